@@ -12,7 +12,7 @@ FUZZ_FLAGS := -Cpasses=sancov-module -Cllvm-args=-sanitizer-coverage-level=4 \
 FUZZ_HOST := $(shell rustc -vV | sed -n 's/^host: //p')
 FUZZ_SECONDS ?= 60
 
-.PHONY: help demo build test verify lints reference fix quick-tests bench trace-hand-over raft-step micro micro-quick growth crowds bounds fuzz powercut powercut-quick powercut-nosync sim sim-quick sim-builds sim-mutants coverage release bench-cluster failover soak identity rotation calm replace disks full leases line diverged peer-port held cluster-quick cluster-up cluster-down cluster-status client-cancel client-cpu set-cost fencing compare page-test alerts-test deploy rolling-restart upgrade rollback replace-node deploy-quick deploy-test inventory-named upgrade-formats alerts-live page-cost
+.PHONY: help demo build test verify lints reference fix quick-tests bench raft-step micro micro-quick growth crowds bounds fuzz powercut powercut-quick powercut-nosync sim sim-quick sim-builds sim-mutants coverage release bench-cluster failover soak identity rotation calm replace disks full leases line diverged peer-port held cluster-quick cluster-up cluster-down cluster-status client-cancel client-cpu set-cost fencing compare page-test alerts-test deploy rolling-restart upgrade rollback replace-node deploy-quick deploy-test inventory-named upgrade-formats alerts-live page-cost
 
 help:
 	@echo 'make demo      a ticket sale on a cluster of three on this machine, whose leader dies half-way'
@@ -25,7 +25,6 @@ help:
 	@echo 'make bench     a slice of these; then the published load against this server and a bare ceiling, by turns; one hot key'
 	@echo 'make growth    throughput and p99 against keys, waiters, connections, shards and the age of the log; plots'
 	@echo 'make bench-cluster  the same load against clusters of three on this machine'
-	@echo 'make trace-hand-over  where a hand-over of a hot key goes, by tracepoints of the kernel (root, python3)'
 	@echo 'make raft-step what a step of the Raft core costs'
 	@echo 'make fuzz      each fuzz target for FUZZ_SECONDS (60)'
 	@echo 'make powercut  power cuts under load on a disk that forgets (root); SEED=n CUTS=n'
@@ -151,11 +150,6 @@ growth: release
 # Clusters of three and the load on this machine, by turns with the ceiling.
 bench-cluster: release
 	$(RELEASE)/bench --server $(RELEASE)/ticketing --cluster $(BENCH_ARGS)
-
-# Where a hand-over of one hot key goes; needs root, tracefs and python3.
-trace-hand-over: release
-	mountpoint -q /sys/kernel/tracing || mount -t tracefs nodev /sys/kernel/tracing
-	python3 bench/scripts/trace-hand-over.py $(RELEASE)/ticketing $(RELEASE)/bench
 
 # What a step of the Raft core costs.
 raft-step:

@@ -11,17 +11,19 @@ use serde::Deserialize;
 use ticketing_raftlog::Durability;
 
 use crate::limits;
-use crate::runtime::Cores;
+use crate::runtime::allowed_cores;
 use crate::security::files;
 use crate::security::tls::Acceptor;
 use crate::security::token::{ADMIN_TOKEN_VARIABLE, CLIENT_TOKEN_VARIABLE, Token, Tokens};
 
 mod cluster;
+mod cores;
 mod formats;
 mod reference;
 
 pub use cluster::ClusterConfig;
 use cluster::FilePeers;
+pub use cores::CoreChoice;
 pub use formats::Formats;
 pub use reference::reference;
 
@@ -104,44 +106,6 @@ impl ConsensusCore {
             Self::Own => false,
             Self::Shared => true,
         }
-    }
-}
-
-/// Which processor cores the executors stay on.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum CoreChoice {
-    /// Any that no other server has, the last ones first, if there is one for each
-    /// executor; else none in particular.
-    #[default]
-    Auto,
-    /// None in particular: for machines whose cores are shared out by others.
-    Any,
-    /// These, the consensus role's executor first.
-    These(Vec<usize>),
-}
-
-impl<'de> Deserialize<'de> for CoreChoice {
-    fn deserialize<D: serde::Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        #[derive(Deserialize)]
-        #[serde(
-            untagged,
-            expecting = "cores is \"auto\", \"any\", or a list like [2, 3]"
-        )]
-        enum Written {
-            Word(Word),
-            List(Vec<usize>),
-        }
-        #[derive(Deserialize)]
-        #[serde(rename_all = "lowercase")]
-        enum Word {
-            Auto,
-            Any,
-        }
-        Ok(match Written::deserialize(from)? {
-            Written::Word(Word::Auto) => Self::Auto,
-            Written::Word(Word::Any) => Self::Any,
-            Written::List(cores) => Self::These(cores),
-        })
     }
 }
 
@@ -495,9 +459,7 @@ impl Config {
             cluster.check(&self, &mut problems);
         }
         self.check_tokens(&mut problems);
-        if let CoreChoice::These(named) = &self.cores
-            && let Err(problem) = Cores::check(named, self.executors())
-        {
+        if let Err(problem) = self.cores.assign(self.executors(), &allowed_cores()) {
             problems.push(problem);
         }
         if let Some(connections) = self.limits.connections
@@ -670,7 +632,7 @@ pub fn place_and_reason(text: &str, error: &toml::de::Error) -> String {
 }
 
 fn shards(asked: Option<u16>, problems: &mut Vec<String>) -> u16 {
-    let shards = asked.map_or_else(default_shards, usize::from);
+    let shards = asked.map_or_else(|| default_shards(cores()), usize::from);
     if !limits::SHARDS.contains(&shards) {
         problems.push(format!(
             "shards = {shards}: must be {} to {}",
@@ -695,9 +657,9 @@ fn formats(asked: Option<u32>, problems: &mut Vec<String>) -> Formats {
     })
 }
 
-/// One core is the consensus role's; the others are shards.
-fn default_shards() -> usize {
-    (cores() - 1).clamp(*limits::SHARDS.start(), *limits::SHARDS.end())
+/// Leaves one core for consensus.
+fn default_shards(cores: usize) -> usize {
+    (cores - 1).clamp(1, limits::SHARDS_DEFAULT_MAX)
 }
 
 fn tls(files: Option<FileTls>, base: &Path, problems: &mut Vec<String>) -> Option<Acceptor> {

@@ -260,6 +260,15 @@ impl ConsensusCounters {
     }
 }
 
+/// Executor stalls, published by the watchdog.
+#[derive(Debug, Default)]
+pub struct StallCounters {
+    /// Shard and consensus loops that are stalled now.
+    pub current: Counter,
+    /// Stalls since startup.
+    pub total: Counter,
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

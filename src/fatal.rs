@@ -96,6 +96,9 @@ impl Fatal {
 pub fn exit_on_panic() {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
+        if crate::runtime::is_starting_executor() {
+            return;
+        }
         print(info);
         Fatal::Panic.exit(format_args!(
             "a fault in the program ({info}); everything acknowledged is on disk: start it again and report this line"

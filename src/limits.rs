@@ -12,6 +12,10 @@ use std::time::Duration;
 /// Shards a node may have.
 pub const SHARDS: RangeInclusive<usize> = 1..=64;
 
+/// Upper bound of the default shard count. It lets an ordinary user run a local cluster within
+/// [`MEMLOCK_USUAL_BYTES`] however many cores the machine has.
+pub const SHARDS_DEFAULT_MAX: usize = 4;
+
 /// Cores up to which the consensus role shares the first shard's executor unless
 /// told otherwise: there, a hand-over between two threads costs more than the
 /// two roles cost each other.
@@ -41,40 +45,6 @@ pub const QUESTIONS_WAITING: usize = 16;
 pub const ORDERS_RECORD_BYTES: u64 = 16 << 20;
 /// Bytes of the reason for taking a lock back.
 pub const REASON_BYTES: usize = 1_024;
-
-/// Blocks of writes past the page cache: no disk's are larger.
-pub const DIRECT_BLOCK_BYTES: usize = ticketing_raftlog::limits::BLOCK_BYTES;
-
-/// How long an executor on a core of its own looks for what comes while an append is on its way before
-/// it sleeps, if there is more than one hand-over in it. An append takes 40 to 150 microseconds on a disk that is worth having.
-pub const EXPECT_APPEND: Duration = Duration::from_micros(300);
-
-/// How long it looks, once an append has ended, for what clients say to the answers
-/// that go out then: who was granted a key for a moment's work gives it back at once.
-pub const EXPECT_CLIENT: Duration = Duration::from_micros(60);
-
-/// A look for news takes less than this, what the kernel's workers do in between
-/// included, unless another process runs on the core.
-pub const CORE_AWAY: Duration = Duration::from_micros(50);
-
-/// An executor that met another process on its core sleeps at once for that many
-/// times as long as it was away, and at most [`CORE_AWAY_MOST`].
-pub const CORE_AWAY_FACTOR: u32 = 10;
-/// See [`CORE_AWAY_FACTOR`].
-pub const CORE_AWAY_MOST: Duration = Duration::from_millis(100);
-
-/// How often an executor on a core of its own looks whether it gets enough of it.
-pub const CORE_LOOK_EVERY: Duration = Duration::from_millis(250);
-/// It is starved while it waits for the core for this part of the time,
-pub const CORE_STARVED_WAIT: f64 = 0.2;
-/// and for this part of the time that it could run in: more than a process beside it that takes turns with it costs.
-pub const CORE_STARVED_SHARE: f64 = 0.6;
-/// That often in a row, and it leaves the core.
-pub const CORE_STARVED_LOOKS: u32 = 4;
-/// How long it stays away; each time twice as long.
-pub const CORE_BACK_FIRST: Duration = Duration::from_secs(30);
-/// See [`CORE_BACK_FIRST`].
-pub const CORE_BACK_MOST: Duration = Duration::from_secs(16 * 60);
 
 /// Bytes that may wait to be sent to one peer; what comes beyond is lost, and the Raft core sends it
 /// again. Twice the core's window.
@@ -161,19 +131,44 @@ pub const ORPHAN_RETRY_MS: u64 = 150;
 /// Grants that one shard has released so; of more than that the leases end.
 pub const ORPHANS_MOST: usize = 4_096;
 
-/// Requests that an executor may have for its io_uring before it must make them.
-pub const RING_DEPTH: u32 = 256;
+/// Submission queue entries in each of an executor's three io_uring instances. Further requests
+/// wait in glommio's own queue.
+pub const RING_DEPTH: usize = 128;
 
-/// Completions that the kernel keeps for an executor in its io_uring; more wait
-/// in the kernel's own memory.
-pub const RING_COMPLETIONS: u32 = 4_096;
+/// The ring depth if the memlock limit is at least [`MEMLOCK_LARGE_BYTES`]; it takes 1.5 MiB per
+/// executor. The kernel sizes its hash table of pending polls by the depth, and glommio makes it
+/// scan a bucket several times per wake-up, which is slow with thousands of connections.
+pub const RING_DEPTH_LARGE: usize = 4_096;
+/// See [`RING_DEPTH_LARGE`]. Enough for the maximum shard count, and what `make deploy` sets.
+pub const MEMLOCK_LARGE_BYTES: u64 = 128 << 20;
 
-/// Locked memory an executor's rings need, for a user who is not root.
-pub const MEMLOCK_PER_EXECUTOR_BYTES: u64 = 512 * 1024;
+/// An executor's registered I/O buffers: glommio's minimum. Larger appends use the heap.
+pub const IO_BUFFER_BYTES: usize = 64 << 10;
 
-/// Open files that are not client connections: log segments, rings, the
-/// admin address.
+/// Locked memory per executor: each of its three rings is charged for itself and the I/O buffers.
+pub const MEMLOCK_PER_EXECUTOR_BYTES: u64 = 256 << 10;
+
+/// glommio refuses to start with a lower memlock limit, even as root.
+pub const MEMLOCK_MIN_BYTES: u64 = 512 << 10;
+
+/// The kernel's and systemd's default memlock limit, shared by all processes of a user.
+pub const MEMLOCK_USUAL_BYTES: u64 = 8 << 20;
+
+/// How long startup waits for the kernel to free the locked memory of a process that has exited.
+pub const MEMLOCK_WAIT: Duration = Duration::from_secs(2);
+/// See [`MEMLOCK_WAIT`].
+pub const MEMLOCK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
+
+// Two three-node clusters with default settings fit, which `make test` relies on.
+const _: () = assert!(
+    2 * 3 * (SHARDS_DEFAULT_MAX as u64 + 1) * MEMLOCK_PER_EXECUTOR_BYTES <= MEMLOCK_USUAL_BYTES
+);
+
+/// Open files reserved for log segments, peers and the admin address.
 pub const OPEN_FILES_RESERVE: u64 = 256;
+
+/// Open files per executor: three rings, an eventfd and a listener.
+pub const OPEN_FILES_PER_EXECUTOR: u64 = 5;
 
 /// Client connections of a whole node. Beyond it a new one is closed without a
 /// byte, which a client takes as a reason to come back later.
@@ -377,11 +372,10 @@ pub const CLAIMS_PER_PORT: usize = 16;
 /// address cannot be had.
 pub const CLAIM_WITHIN: Duration = Duration::from_secs(2);
 
-/// How often the watchdog wakes each executor, and how long an executor may go
-/// without a sign of life before that is reported.
+/// How often the watchdog wakes each executor and checks its progress.
 pub const WATCHDOG_EVERY: Duration = Duration::from_millis(250);
-/// See [`WATCHDOG_EVERY`].
-pub const WATCHDOG_STALL: Duration = Duration::from_secs(2);
+/// Consecutive checks without progress after which an executor counts as stalled: two seconds.
+pub const WATCHDOG_STALL_CHECKS: u32 = 8;
 
 /// Silence on a connection before the kernel asks whether the other side is
 /// still there, and how it asks: a peer that vanished without a word is found

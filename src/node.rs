@@ -8,14 +8,14 @@ use std::time::Duration;
 use ticketing_raftlog::Durability;
 
 use crate::admin::{self, Desk, NodeView, Shards};
-use crate::config::{Config, CoreChoice};
+use crate::config::Config;
 use crate::fatal::{Fatal, exit_on_failed_mapping, exit_on_panic};
 use crate::lanes::Doorbell;
 use crate::limits::CLAIM_WITHIN;
 use crate::node_signals::NodeSignals;
 use crate::probe;
 use crate::requests::{Request, Requests};
-use crate::runtime::Cores;
+use crate::runtime;
 use crate::security::port::{self, Claim};
 use crate::watchdog;
 
@@ -69,7 +69,7 @@ pub fn serve(config: &Config) {
     let doorbells = parts.doorbells();
     let cores = cores_of(config);
     let (running, pulses) = parts.start(config, found, &cores);
-    watchdog::start(pulses);
+    watchdog::start(pulses, Arc::clone(&view.stalls));
 
     let mut told = false;
     while signals.shards_listening() < config.shards {
@@ -128,18 +128,16 @@ fn ring(doorbells: &[Arc<Doorbell>]) {
     doorbells.iter().for_each(|doorbell| doorbell.ring());
 }
 
-fn cores_of(config: &Config) -> Cores {
+fn cores_of(config: &Config) -> Vec<usize> {
     let executors = config.executors();
-    let cores = match &config.cores {
-        CoreChoice::Auto => Cores::free(executors),
-        CoreChoice::Any => Cores::default(),
-        CoreChoice::These(named) => Cores::named(named, executors)
-            .unwrap_or_else(|problem| Fatal::Environment.exit(problem)),
-    };
+    let cores = config.cores.assign(executors, &runtime::allowed_cores());
+    let cores = cores.unwrap_or_else(|problem| Fatal::Environment.exit(problem));
+    let pinned_to = (!cores.is_empty()).then(|| tracing::field::debug(&cores));
     tracing::info!(
+        shards = config.shards,
         executors,
-        cores = ?cores.list(),
-        "executors stay on these cores, or run on any if none is named"
+        pinned_to,
+        "starting executors"
     );
     cores
 }

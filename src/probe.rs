@@ -1,16 +1,21 @@
 //! What the machine must offer, checked before anything is touched, with the
 //! remedy in the message.
 
-use std::fs;
+use std::{fs, io};
 
 use rustix::process::{Resource, getrlimit, setrlimit};
 
 use crate::limits::{
-    CONNECTIONS_DEFAULT, CONNECTIONS_LEAST, MEMLOCK_PER_EXECUTOR_BYTES, OPEN_FILES_RESERVE,
+    CONNECTIONS_DEFAULT, CONNECTIONS_LEAST, MEMLOCK_MIN_BYTES, MEMLOCK_PER_EXECUTOR_BYTES,
+    OPEN_FILES_PER_EXECUTOR, OPEN_FILES_RESERVE,
 };
+use crate::runtime;
 
-/// The oldest kernel whose io_uring has what the executors use.
+/// The oldest supported kernel.
 const KERNEL_LEAST: (u32, u32) = (6, 1);
+
+const MEMLOCK_REMEDY: &str =
+    "raise LimitMEMLOCK (ulimit -l), which all processes of this user share, or run fewer shards";
 
 /// What the probe found room for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,35 +29,59 @@ pub struct Room {
 #[derive(Clone, Debug)]
 struct Machine {
     kernel_release: String,
-    io_uring_disabled: Option<String>,
     privileged: bool,
     memlock_bytes: Option<u64>,
     open_files_hard: Option<u64>,
 }
 
 /// Checks the machine for a node of `executors` executors, and raises the
-/// open-files limit as far as it goes.
+/// soft limits on open files and locked memory to the hard limits.
 ///
 /// # Errors
 /// What is missing and what to set, in one line.
 pub fn machine(executors: usize, connections: Option<u32>) -> Result<Room, String> {
     let machine = Machine::look();
     let room = judge(&machine, executors, connections)?;
-    let mut files = getrlimit(Resource::Nofile);
-    files.current = files.maximum;
-    setrlimit(Resource::Nofile, files)
-        .map_err(|error| format!("the open-files limit could not be raised: {error}"))?;
+    for (resource, name) in [
+        (Resource::Nofile, "open-files"),
+        (Resource::Memlock, "memlock"),
+    ] {
+        let mut limit = getrlimit(resource);
+        limit.current = limit.maximum;
+        setrlimit(resource, limit)
+            .map_err(|error| format!("the {name} limit could not be raised: {error}"))?;
+    }
+    runtime::probe_io_uring().map_err(|error| {
+        let sysctl = fs::read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default();
+        let remedy = io_uring_remedy(error.kind(), sysctl.trim());
+        format!("io_uring is unavailable: {error}; {remedy}")
+    })?;
     Ok(room)
 }
 
-/// Says why an executor could not be made, from the kernel's reason.
+/// The message, with remedy, for an executor that failed to start although [`machine`] passed.
 #[must_use]
-pub fn explain_executor_failure(reason: &str) -> String {
-    format!(
-        "io_uring cannot be used here ({reason}): if a container or a sandbox runs this, allow the \
-         system calls io_uring_setup, io_uring_enter and io_uring_register; if the reason is memory, \
-         raise LimitMEMLOCK (ulimit -l)"
-    )
+pub fn explain_executor_failure(error: &io::Error) -> String {
+    let remedy = match error.kind() {
+        io::ErrorKind::OutOfMemory => MEMLOCK_REMEDY,
+        _ => "check LimitMEMLOCK (ulimit -l), TasksMax (ulimit -u) and the cores setting",
+    };
+    format!("cannot start an executor: {error}; {remedy}")
+}
+
+fn io_uring_remedy(error: io::ErrorKind, io_uring_disabled: &str) -> &'static str {
+    match (error, io_uring_disabled) {
+        (io::ErrorKind::OutOfMemory, _) => MEMLOCK_REMEDY,
+        (_, "2") => "enable it with sysctl -w kernel.io_uring_disabled=0",
+        (_, "1") => {
+            "enable it with sysctl -w kernel.io_uring_disabled=0, or add this user to the group \
+             in kernel.io_uring_group"
+        }
+        _ => {
+            "use a kernel with CONFIG_IO_URING, and in a container or sandbox allow the system \
+             calls io_uring_setup, io_uring_enter and io_uring_register"
+        }
+    }
 }
 
 impl Machine {
@@ -60,9 +89,8 @@ impl Machine {
         let uname = rustix::system::uname();
         Self {
             kernel_release: uname.release().to_string_lossy().into_owned(),
-            io_uring_disabled: fs::read_to_string("/proc/sys/kernel/io_uring_disabled").ok(),
             privileged: rustix::process::geteuid().is_root(),
-            memlock_bytes: getrlimit(Resource::Memlock).current,
+            memlock_bytes: getrlimit(Resource::Memlock).maximum,
             open_files_hard: getrlimit(Resource::Nofile).maximum,
         }
     }
@@ -77,36 +105,21 @@ fn judge(machine: &Machine, executors: usize, connections: Option<u32>) -> Resul
             machine.kernel_release, KERNEL_LEAST.0, KERNEL_LEAST.1
         ));
     }
-    match machine.io_uring_disabled.as_deref().map(str::trim) {
-        Some("2") => {
-            return Err(
-                "io_uring is switched off on this machine: sysctl -w kernel.io_uring_disabled=0"
-                    .into(),
-            );
-        }
-        Some("1") if !machine.privileged => {
-            return Err(
-                "io_uring is switched off for ordinary users: sysctl -w kernel.io_uring_disabled=0, \
-                 or add this user to the group in kernel.io_uring_group"
-                    .into(),
-            );
-        }
-        _ => {}
-    }
-    let needed_bytes = MEMLOCK_PER_EXECUTOR_BYTES * executors as u64;
+    // The kernel does not charge root for rings.
+    let charged = if machine.privileged { 0 } else { executors };
+    let needed_bytes = MEMLOCK_MIN_BYTES.max(MEMLOCK_PER_EXECUTOR_BYTES * charged as u64);
     if let Some(memlock_bytes) = machine.memlock_bytes
-        && !machine.privileged
         && memlock_bytes < needed_bytes
     {
         return Err(format!(
-            "only {} KiB of memory may be locked, and {executors} executors need {} KiB: raise \
-             LimitMEMLOCK in the service, or ulimit -l (counted for all processes of one user)",
+            "the memlock limit is {} KiB but this node needs {} KiB; {MEMLOCK_REMEDY}",
             memlock_bytes / 1024,
             needed_bytes / 1024
         ));
     }
     let open_files = machine.open_files_hard.unwrap_or(u64::MAX);
-    let fit = u32::try_from(open_files.saturating_sub(OPEN_FILES_RESERVE)).unwrap_or(u32::MAX);
+    let reserved = OPEN_FILES_RESERVE + OPEN_FILES_PER_EXECUTOR * executors as u64;
+    let fit = u32::try_from(open_files.saturating_sub(reserved)).unwrap_or(u32::MAX);
     let wanted = connections.unwrap_or(CONNECTIONS_DEFAULT);
     if fit >= wanted {
         return Ok(Room {
@@ -120,7 +133,7 @@ fn judge(machine: &Machine, executors: usize, connections: Option<u32>) -> Resul
     Err(format!(
         "at most {open_files} files may be open, and {least} connections need {}: raise LimitNOFILE \
          in the service (ulimit -Hn), or lower limits.connections",
-        u64::from(least) + OPEN_FILES_RESERVE
+        u64::from(least) + reserved
     ))
 }
 
@@ -136,7 +149,6 @@ mod tests {
     fn good() -> Machine {
         Machine {
             kernel_release: "6.1.0-9-amd64".into(),
-            io_uring_disabled: Some("0\n".into()),
             privileged: false,
             memlock_bytes: Some(8 * 1024 * 1024),
             open_files_hard: Some(1_048_576),
@@ -165,21 +177,12 @@ mod tests {
     }
 
     #[test]
-    fn io_uring_switched_off_is_refused_with_the_switch() {
-        let mut machine = good();
-        machine.io_uring_disabled = Some("2\n".into());
-        machine.privileged = true;
-        let refused = judge(&machine, 1, None).expect_err("off for all");
-        assert!(refused.contains("kernel.io_uring_disabled=0"), "{refused}");
-        machine.io_uring_disabled = Some("1\n".into());
-        assert!(judge(&machine, 1, None).is_ok(), "root may");
-        machine.privileged = false;
-        assert!(judge(&machine, 1, None).is_err());
-        machine.io_uring_disabled = None;
-        assert!(
-            judge(&machine, 1, None).is_ok(),
-            "kernels without the switch"
-        );
+    fn the_io_uring_remedy_matches_the_cause() {
+        use io::ErrorKind::{OutOfMemory, PermissionDenied};
+        assert!(io_uring_remedy(PermissionDenied, "2").contains("io_uring_disabled=0"));
+        assert!(io_uring_remedy(PermissionDenied, "1").contains("io_uring_group"));
+        assert!(io_uring_remedy(PermissionDenied, "0").contains("io_uring_setup"));
+        assert!(io_uring_remedy(OutOfMemory, "1").contains("LimitMEMLOCK"));
     }
 
     #[test]
@@ -198,8 +201,9 @@ mod tests {
 
     #[test]
     fn open_files_bound_the_connections() {
+        let reserved = OPEN_FILES_RESERVE + OPEN_FILES_PER_EXECUTOR;
         let mut machine = good();
-        machine.open_files_hard = Some(OPEN_FILES_RESERVE + 1_000);
+        machine.open_files_hard = Some(reserved + 1_000);
         assert_eq!(
             judge(&machine, 1, None),
             Ok(Room { connections: 1_000 }),
@@ -208,7 +212,7 @@ mod tests {
         assert!(judge(&machine, 1, Some(1_000)).is_ok());
         let refused = judge(&machine, 1, Some(1_001)).expect_err("one too many");
         assert!(refused.contains("LimitNOFILE"), "{refused}");
-        machine.open_files_hard = Some(OPEN_FILES_RESERVE + u64::from(CONNECTIONS_LEAST) - 1);
+        machine.open_files_hard = Some(reserved + u64::from(CONNECTIONS_LEAST) - 1);
         assert!(judge(&machine, 1, None).is_err());
     }
 }

@@ -1,16 +1,15 @@
-//! A thread that looks after the executors from outside.
+//! A thread that wakes the executors periodically and detects those that make no progress.
 //!
-//! The runtime is known to be able to park an executor while tasks of it are
-//! runnable. With the preemption timer at its default that has never been seen,
-//! and this makes it harmless: every executor is woken now and then by a thread
-//! that is none, and one that shows no sign of life is reported.
+//! glommio can park an executor that has runnable tasks if its preemption timer fires at the wrong
+//! moment (`docs/adr/0015-glommio.md`). The periodic wake-up bounds that delay. Any other stall,
+//! such as a blocked system call, is logged and fails the health probes.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::task::Waker;
 
-use crate::counters::{ConsensusCounters, ShardCounters};
+use crate::counters::{ConsensusCounters, ShardCounters, StallCounters};
 use crate::lanes::Doorbell;
-use crate::limits::{WATCHDOG_EVERY, WATCHDOG_STALL};
+use crate::limits::{WATCHDOG_EVERY, WATCHDOG_STALL_CHECKS};
 
 /// Something that counts the rounds of an executor's main loop.
 pub trait Rounds: Send + Sync {
@@ -30,78 +29,76 @@ impl Rounds for ConsensusCounters {
     }
 }
 
-/// One executor under watch.
+/// The main loop of a shard or of consensus, as the watchdog sees it.
 pub struct Pulse {
     name: String,
+    executor: Waker,
     doorbell: Arc<Doorbell>,
     rounds: Arc<dyn Rounds>,
-    seen: u64,
-    since: Instant,
-    reported: bool,
-}
-
-/// What a look at a pulse found.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Finding {
-    /// It goes on, or has not been still for long.
-    Alive,
-    /// It has been still for too long, and nobody was told yet.
-    Stalled,
-    /// It went on after a stall.
-    Recovered,
+    rounds_seen: u64,
+    // Checks rather than time, so that resuming a suspended process does not look like a stall.
+    missed_checks: u32,
 }
 
 impl Pulse {
-    /// Watches the main loop behind `doorbell`.
-    pub fn new(name: &str, doorbell: &Arc<Doorbell>, rounds: Arc<dyn Rounds>) -> Self {
+    /// Watches the loop that waits on `doorbell` and runs on the executor that `executor` wakes.
+    pub fn new(
+        name: &str,
+        executor: &Waker,
+        doorbell: Arc<Doorbell>,
+        rounds: Arc<dyn Rounds>,
+    ) -> Self {
         Self {
             name: name.to_owned(),
-            doorbell: Arc::clone(doorbell),
-            seen: rounds.rounds(),
+            executor: executor.clone(),
+            doorbell,
+            rounds_seen: rounds.rounds(),
             rounds,
-            since: Instant::now(),
-            reported: false,
+            missed_checks: 0,
         }
     }
 
-    fn look(&mut self, now: Instant) -> Finding {
+    fn check(&mut self, stalls: &StallCounters) {
         let rounds = self.rounds.rounds();
-        if rounds != self.seen {
-            self.seen = rounds;
-            self.since = now;
-            if std::mem::take(&mut self.reported) {
-                return Finding::Recovered;
+        if rounds != self.rounds_seen {
+            if self.is_stalled() {
+                stalls.current.set(stalls.current.get() - 1);
+                tracing::warn!(executor = self.name, "executor recovered");
             }
-        } else if !self.reported && now.duration_since(self.since) >= WATCHDOG_STALL {
-            self.reported = true;
-            return Finding::Stalled;
+            self.rounds_seen = rounds;
+            self.missed_checks = 0;
+        } else if self.is_stalled() {
+            // Each undelivered wake-up holds a task reference, and glommio counts those in 16 bits.
+            return;
+        } else {
+            self.missed_checks += 1;
+            if self.is_stalled() {
+                stalls.current.add(1);
+                stalls.total.add(1);
+                tracing::error!(
+                    executor = self.name,
+                    "executor stalled; failing health probes"
+                );
+            }
         }
-        Finding::Alive
+        self.doorbell.ring();
+        // Ringing a doorbell that has already been rung does not wake the executor.
+        self.executor.wake_by_ref();
+    }
+
+    fn is_stalled(&self) -> bool {
+        self.missed_checks >= WATCHDOG_STALL_CHECKS
     }
 }
 
 /// Watches `pulses` for as long as the process lives.
-pub fn start(mut pulses: Vec<Pulse>) {
+pub fn start(mut pulses: Vec<Pulse>, stalls: Arc<StallCounters>) {
     std::thread::Builder::new()
         .name("watchdog".into())
         .spawn(move || {
             loop {
                 std::thread::sleep(WATCHDOG_EVERY);
-                let now = Instant::now();
-                for pulse in &mut pulses {
-                    match pulse.look(now) {
-                        Finding::Alive => {}
-                        Finding::Stalled => tracing::error!(
-                            executor = pulse.name,
-                            "no sign of life for {:?}",
-                            Duration::from_secs(WATCHDOG_STALL.as_secs())
-                        ),
-                        Finding::Recovered => {
-                            tracing::warn!(executor = pulse.name, "goes on again");
-                        }
-                    }
-                    pulse.doorbell.ring();
-                }
+                pulses.iter_mut().for_each(|pulse| pulse.check(&stalls));
             }
         })
         .unwrap_or_else(|error| crate::fatal::Fatal::Executor.exit(error));
@@ -109,19 +106,37 @@ pub fn start(mut pulses: Vec<Pulse>) {
 
 #[cfg(test)]
 mod tests {
+    use std::task::Wake;
+
     use super::*;
+    use crate::counters::Counter;
+
+    #[derive(Default)]
+    struct Wakes(Counter);
+
+    impl Wake for Wakes {
+        fn wake(self: Arc<Self>) {
+            self.0.add(1);
+        }
+    }
 
     #[test]
-    fn a_still_executor_is_reported_once_and_its_recovery_too() {
-        let counters = Arc::new(ShardCounters::default());
-        let mut pulse = Pulse::new("shard-0", &Doorbell::new(), Arc::clone(&counters) as _);
-        let start = pulse.since;
-        let just_before = start + WATCHDOG_STALL - Duration::from_millis(1);
-        assert_eq!(pulse.look(just_before), Finding::Alive);
-        assert_eq!(pulse.look(start + WATCHDOG_STALL), Finding::Stalled);
-        assert_eq!(pulse.look(start + 2 * WATCHDOG_STALL), Finding::Alive);
-        counters.rounds.add(1);
-        assert_eq!(pulse.look(start + 2 * WATCHDOG_STALL), Finding::Recovered);
-        assert_eq!(pulse.look(start + 3 * WATCHDOG_STALL), Finding::Stalled);
+    fn a_stall_is_counted_once_and_causes_a_bounded_number_of_wake_ups() {
+        let shard = Arc::new(ShardCounters::default());
+        let wakes = Arc::new(Wakes::default());
+        let waker = Waker::from(Arc::clone(&wakes));
+        let mut pulse = Pulse::new("shard-0", &waker, Doorbell::new(), Arc::clone(&shard) as _);
+        let stalls = StallCounters::default();
+        let mut check = |times| {
+            (0..times).for_each(|_| pulse.check(&stalls));
+            (stalls.current.get(), stalls.total.get())
+        };
+        assert_eq!(check(WATCHDOG_STALL_CHECKS - 1), (0, 0));
+        assert_eq!(check(1), (1, 1));
+        assert_eq!(check(100), (1, 1));
+        assert_eq!(wakes.0.get(), u64::from(WATCHDOG_STALL_CHECKS));
+        shard.rounds.add(1);
+        assert_eq!(check(1), (0, 1));
+        assert_eq!(check(WATCHDOG_STALL_CHECKS), (1, 2));
     }
 }

@@ -109,7 +109,7 @@ fn pure_parts_have_no_clock_no_randomness_no_io_and_no_random_order() {
         "fs",
         "net",
         "io",
-        "io_uring",
+        "glommio",
         "tokio",
         "tracing",
         "unsafe",
@@ -159,12 +159,12 @@ fn imports_go_one_way() {
     );
     forbid(
         "raftlog/src",
-        &["ticketing_protocol", "io_uring"],
+        &["ticketing_protocol", "glommio"],
         "the log knows nothing of locks, the protocol or the runtime",
     );
     forbid(
         "protocol/src",
-        &["ticketing_raftlog", "io_uring"],
+        &["ticketing_raftlog", "glommio"],
         "the protocol imports nothing of ours",
     );
     for path in ["raftlog/src", "protocol/src"] {
@@ -190,18 +190,18 @@ fn imports_go_one_way() {
 }
 
 #[test]
-fn one_folder_knows_the_ring_and_two_files_may_be_unsafe() {
+fn only_the_runtime_uses_glommio_and_two_files_may_be_unsafe() {
     for (file, code) in code_of("src") {
         let name = file
             .strip_prefix(env!("CARGO_MANIFEST_DIR"))
             .expect("below the root");
         assert!(
-            name.starts_with("src/runtime") || !code.contains("io_uring::"),
-            "{} knows the ring",
+            name.starts_with("src/runtime") || !code.contains("glommio::"),
+            "{} uses glommio directly",
             name.display()
         );
         assert!(
-            name == Path::new("src/runtime/ring.rs") || !mentions(&code, "unsafe"),
+            name == Path::new("src/runtime/fd.rs") || !mentions(&code, "unsafe"),
             "{} is unsafe",
             name.display()
         );

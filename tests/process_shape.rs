@@ -7,6 +7,9 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::time::{Duration, Instant};
 
+use nix::sys::ptrace;
+use support::sandbox::{inspectable, on_own_thread};
+use support::server::http_get;
 use support::{Options, PATIENCE, RawClient, Server, wait_until};
 
 fn rings(pid: u32) -> usize {
@@ -42,16 +45,16 @@ fn executors(pid: u32) -> usize {
 }
 
 #[test]
-fn each_executor_has_a_ring_of_its_own_and_the_segment_is_mapped() {
+fn each_executor_has_its_own_rings_and_the_segment_is_mapped() {
     for shards in [1_u16, 2, 3] {
-        let server = Server::start(Options::shards(shards));
+        let server = inspectable(|| Server::start(Options::shards(shards)));
         let mut client = RawClient::connect(server.address);
         let token = client.hold("k", 5);
         client.give_back("k", token);
         let pid = server.pid();
         let (rings, executors) = (rings(pid), executors(pid));
         assert!(executors >= usize::from(shards), "{:?}", thread_names(pid));
-        assert_eq!(rings, executors, "one ring for each executor");
+        assert_eq!(rings, 3 * executors, "glommio has three rings per executor");
 
         let maps = fs::read_to_string(format!("/proc/{pid}/maps")).expect("the process lives");
         let log = server.data_dir().join("log");
@@ -90,7 +93,7 @@ fn the_consensus_role_has_an_executor_of_its_own_or_shares_the_first_shards() {
 #[test]
 fn closed_connections_leave_no_descriptor_and_an_idle_server_costs_nothing() {
     let log = "\n[log]\nsegment_bytes = 1048576\nsnapshot_log_bytes = 2097152\n";
-    let server = Server::start(Options::shards(2).limits(log));
+    let server = inspectable(|| Server::start(Options::shards(2).limits(log)));
     let pid = server.pid();
     // Each segment has a descriptor, and filling them is no idling.
     server.wait_metric("log_segments", 4);
@@ -150,7 +153,7 @@ fn cores_of_threads(pid: u32) -> Vec<(String, String)> {
 }
 
 #[test]
-fn the_executor_and_its_append_thread_stay_on_the_named_core_and_the_others_do_not() {
+fn only_executors_are_pinned_and_only_if_configured() {
     let everywhere = cores_of_threads(std::process::id()).remove(0).1;
     let last = everywhere
         .rsplit(['-', ','])
@@ -159,7 +162,8 @@ fn the_executor_and_its_append_thread_stay_on_the_named_core_and_the_others_do_n
         .to_owned();
     for (cores, expected) in [
         (format!("cores = [{last}]"), &last),
-        ("cores = \"any\"".to_owned(), &everywhere),
+        ("cores = \"pinned\"".to_owned(), &last),
+        (String::new(), &everywhere),
     ] {
         let top = format!("consensus_core = \"shared\"\n{cores}");
         let server = Server::start(Options::shards(1).top(top.leak()));
@@ -181,4 +185,38 @@ fn the_executor_and_its_append_thread_stay_on_the_named_core_and_the_others_do_n
         let has = |wanted: &str| threads.iter().any(|(name, _)| name == wanted);
         assert!(has("shard-0") && has("watchdog"), "{threads:?}");
     }
+}
+
+#[test]
+fn probes_fail_while_an_executor_is_stalled() {
+    let options = Options::shards(2).top("consensus_core = \"own\"");
+    let server = inspectable(|| Server::start(options));
+    let probes = || ["/healthz", "/readyz"].map(|path| http_get(server.admin, path).is_ok());
+    for name in ["shard-1", "consensus"] {
+        assert_eq!(probes(), [true; 2]);
+        // The stopped threads resume when the tracing thread exits.
+        on_own_thread(|| {
+            for task in fs::read_dir(format!("/proc/{}/task", server.pid()))
+                .expect("it runs")
+                .flatten()
+            {
+                let comm = fs::read_to_string(task.path().join("comm")).unwrap_or_default();
+                if comm.trim() == name {
+                    let id = task
+                        .file_name()
+                        .to_string_lossy()
+                        .parse()
+                        .expect("a thread id");
+                    let id = nix::unistd::Pid::from_raw(id);
+                    // A new helper thread briefly has its parent's name, and cannot always be traced.
+                    let _ = ptrace::seize(id, ptrace::Options::empty())
+                        .and_then(|()| ptrace::interrupt(id));
+                }
+            }
+            wait_until("both probes fail", || probes() == [false; 2]);
+        });
+        wait_until("both probes pass", || probes() == [true; 2]);
+    }
+    assert!(server.metric("executor_stalls") >= 2);
+    RawClient::connect(server.address).hold("k", 5);
 }

@@ -24,7 +24,7 @@ use ticketing::limits::{
 };
 use ticketing::locks::{Command, HeldLock, Proposals, Shape};
 use ticketing::node_signals::NodeSignals;
-use ticketing::runtime::{Clock, Cores, Executor};
+use ticketing::runtime::{Clock, Executor, allowed_cores};
 use ticketing_bench::machine::{Awake, Machine};
 use ticketing_bench::report::median;
 use ticketing_raftlog::{Durability, Folder, LogIndex, OpenOptions, Opened, Term};
@@ -191,7 +191,7 @@ fn start(
         signals: Arc::clone(signals),
         cluster: None,
     };
-    let core = Cores::free(1).of(0);
+    let core = allowed_cores().pop();
     let role = Executor::spawn(ROLE, core, move || consensus::run(setup))?;
     let driver = Driver {
         bell: driver_bell,

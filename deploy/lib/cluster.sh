@@ -68,6 +68,8 @@ node_config() {
 		admin_token_file = "admin.token"
 	END
 	previous_token "$folder" client previous_client_token_file
+	# A deployed node has its host to itself.
+	grep -qE '^[[:space:]]*cores[[:space:]]*=' "${SETTINGS:-/dev/null}" || echo 'cores = "pinned"'
 	# Its own keys first, then its tables; [peers] may come behind them.
 	[[ -z $SETTINGS ]] || cat "$SETTINGS"
 	cat <<-END
@@ -143,7 +145,7 @@ check_config() {
 	done
 	# Which cores there are is the host's affair, not this machine's.
 	"$BINARY" check-config "$to/ticketing.toml" > "$WORK/why" 2>&1 \
-		|| ! grep -v 'which this process may not run on' "$WORK/why" > "$WORK/wrong" || {
+		|| ! grep -v 'this process may' "$WORK/why" > "$WORK/wrong" || {
 		echo "$(name_of "$slot"): its configuration would be wrong${SETTINGS:+ (see $SETTINGS)}; no node was changed:" >&2
 		# What is missing belongs into the folder from which this one was put together.
 		sed "s|$to/ticketing.toml|its configuration|g; s|$to/|$STATE/$folder/|g" "$WORK/wrong" >&2

@@ -8,8 +8,8 @@ node 10.99.0.12 user=deployer port=2222
 settings settings.toml
 ssh_config ssh.conf
 END
-# All on one machine: no core is any node's own.
-echo 'cores = "any"' > "$FOLDER/settings.toml"
+# The defaults, so that pinning is tested inside the service's sandbox.
+: > "$FOLDER/settings.toml"
 
 say 'a bad host is refused, and no host is touched'
 state_of_hosts > "$FOLDER/before"

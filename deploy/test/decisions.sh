@@ -204,6 +204,17 @@ versions v2/v1 v2/ v2/v1
 versions v2/v0 v2/v1 v2/v1
 [[ $(earlier) == v1 ]] || fail 'a used host decides what to go back to'
 
+# Executors are pinned unless the settings say otherwise.
+cores_with() (
+	# shellcheck disable=SC2317 # node_config calls them
+	{ node_id() { :; }; cluster_id() { :; }; }
+	inventory "$THREE"
+	SETTINGS=$1 node_config 0 slot-0 | grep '^cores'
+)
+echo 'cores = [3, 2]' > "$WORK/settings.toml"
+[[ $(cores_with '') == 'cores = "pinned"' ]] || fail 'not pinned by default'
+[[ $(cores_with "$WORK/settings.toml") == 'cores = [3, 2]' ]] || fail 'the cores setting is ignored'
+
 # Only what a node does not read again needs a start.
 TOML=$WORK/ticketing.toml
 starts() { TRIED=$((TRIED + 1)); needs_start 0 file "$TOML" "/etc/ticketing/$1" 644 root; }

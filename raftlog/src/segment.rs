@@ -12,7 +12,7 @@ use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use memmap2::Mmap;
-use rustix::fs::{FlockOperation, OFlags, fcntl_getfl, fcntl_setfl, flock};
+use rustix::fs::{FlockOperation, flock};
 
 use crate::disk;
 use crate::error::OpenError;
@@ -134,17 +134,6 @@ impl Segment {
     #[must_use]
     pub fn file(&self) -> &File {
         &self.file
-    }
-
-    /// Has writes to the file go past the page cache, which have to be of whole blocks, from memory that is
-    /// aligned as they are; or through it again.
-    ///
-    /// # Errors
-    /// When its file system knows no such writes: [`io::ErrorKind::InvalidInput`].
-    pub fn write_past_cache(&self, past: bool) -> io::Result<()> {
-        let mut flags = fcntl_getfl(&self.file)?;
-        flags.set(OFlags::DIRECT, past);
-        Ok(fcntl_setfl(&self.file, flags)?)
     }
 
     /// The offset below which batches can be read.

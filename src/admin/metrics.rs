@@ -185,6 +185,11 @@ impl Snapshot {
                 consensus.batches.get(),
             ),
             ("log_commands", "Entries in them", consensus.commands.get()),
+            (
+                "executor_stalls",
+                "Times a shard or consensus made no progress for two seconds",
+                view.stalls.total.get(),
+            ),
             ("log_syncs", "Syncs done", consensus.syncs.get()),
             (
                 "snapshots",

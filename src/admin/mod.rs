@@ -100,7 +100,7 @@ fn router(view: Arc<NodeView>, shards: Shards, desk: Desk, guard: Option<Shared<
     };
     let all = Router::new()
         .route("/", get(page::page))
-        .route("/healthz", get(|| async { "alive\n" }))
+        .route("/healthz", get(health))
         .route("/readyz", get(ready))
         .with_state(view)
         .merge(guarded);
@@ -177,8 +177,20 @@ fn late() -> Response {
         .into_response()
 }
 
+const STALLED: (StatusCode, &str) = (StatusCode::SERVICE_UNAVAILABLE, "an executor is stalled\n");
+
+async fn health(State(view): State<Arc<NodeView>>) -> impl IntoResponse {
+    if view.stalls.current.get() > 0 {
+        STALLED
+    } else {
+        (StatusCode::OK, "alive\n")
+    }
+}
+
 async fn ready(State(view): State<Arc<NodeView>>) -> impl IntoResponse {
-    if view.is_serving() {
+    if view.stalls.current.get() > 0 {
+        STALLED
+    } else if view.is_serving() {
         (StatusCode::OK, "serving\n")
     } else {
         (StatusCode::SERVICE_UNAVAILABLE, "not serving\n")

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use ticketing_raftlog::{Durability, NodeId};
 
 use crate::cluster_view::ClusterView;
-use crate::counters::{ConsensusCounters, Counter, ShardCounters};
+use crate::counters::{ConsensusCounters, Counter, ShardCounters, StallCounters};
 use crate::lanes::Sender;
 use crate::lanes::messages::{FromConsensus, ToConsensus, ToShard};
 use crate::runtime;
@@ -23,6 +23,7 @@ pub struct NodeView {
     node_id: NodeId,
     durability: Durability,
     phase: AtomicU8,
+    pub(crate) stalls: Arc<StallCounters>,
     pub(super) shards: Vec<Arc<ShardCounters>>,
     pub(super) consensus: Arc<ConsensusCounters>,
     pub(super) cluster: Option<Arc<ClusterView>>,
@@ -142,6 +143,7 @@ impl NodeView {
             node_id,
             durability,
             phase: AtomicU8::new(STARTING),
+            stalls: Arc::default(),
             shards,
             consensus,
             cluster,

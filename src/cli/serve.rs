@@ -10,7 +10,7 @@ use tracing_subscriber::EnvFilter;
 
 use super::Failure;
 use crate::config::{self, Config, SingleFlags};
-use crate::node;
+use crate::{node, runtime};
 
 /// Runs a node until SIGTERM or SIGINT; prints one line when it serves.
 #[derive(Debug, clap::Args)]
@@ -24,7 +24,7 @@ pub(super) struct Args {
     /// The data folder; made when it does not exist.
     #[arg(long, value_name = "DIR", required_unless_present = "config")]
     data_dir: Option<PathBuf>,
-    /// Cores that hold connections and keys [default: all cores but one, at least one].
+    /// Executors that serve connections and keys [default: cores minus one, between 1 and 4].
     #[arg(long, value_name = "N")]
     shards: Option<u16>,
     /// What an acknowledgement means: on disk, or in the kernel's page cache.
@@ -51,6 +51,7 @@ enum LogFormat {
 }
 
 pub(super) fn run(args: Args) -> Result<(), Failure> {
+    runtime::register_membarrier();
     log_to_stderr(args.log_format);
     let config = match (args.config, args.data_dir) {
         (Some(file), _) => Config::from_file(&file),

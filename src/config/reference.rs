@@ -87,7 +87,10 @@ fn top() -> Section {
                 "shards",
                 1,
                 &limits::SHARDS,
-                "Cores for connections and keys. By default all but one, at least one.",
+                &format!(
+                    "Executors that serve connections and keys. Default: the number of cores minus one, between 1 and {}.",
+                    limits::SHARDS_DEFAULT_MAX
+                ),
             ),
             optional(
                 "durability",
@@ -124,10 +127,10 @@ fn top() -> Section {
             ),
             optional(
                 "cores",
-                "\"auto\"",
-                "Which processor cores the executors stay on. \"auto\": cores that no other server has, if there \
-                 are enough; \"any\": none in particular; or a list, the consensus role's first: [3, 1, 2]. One \
-                 whose core other processes want leaves it for a while.",
+                "\"any\"",
+                "CPU pinning of the executors. \"any\": unpinned; \"pinned\": the highest-numbered cores this \
+                 process may use; or a list, the consensus executor first: [3, 1, 2]. Pin only to cores that \
+                 no other busy process uses.",
             ),
             optional(
                 "consensus_core",

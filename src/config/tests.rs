@@ -147,17 +147,32 @@ fn cores_are_chosen_by_a_word_or_a_list_and_a_wrong_list_is_refused() {
         ))
         .map(|config| config.cores)
     };
-    assert_eq!(cores(""), Ok(CoreChoice::Auto));
-    assert_eq!(cores("cores = \"auto\"\n"), Ok(CoreChoice::Auto));
+    assert_eq!(cores(""), Ok(CoreChoice::Any));
+    assert_eq!(cores("cores = \"pinned\"\n"), Ok(CoreChoice::Pinned));
     assert_eq!(cores("cores = \"any\"\n"), Ok(CoreChoice::Any));
     assert_eq!(cores("cores = [0]\n"), Ok(CoreChoice::These(vec![0])));
     for (written, told) in [
-        ("cores = \"all\"\n", "\"auto\", \"any\", or a list"),
-        ("cores = []\n", "names no core"),
+        ("cores = \"all\"\n", "\"any\", \"pinned\", or a list"),
+        ("cores = []\n", "needs its own core"),
         ("cores = [0, 0]\n", "twice"),
-        ("cores = [100000]\n", "numbered from 0 to"),
+        ("cores = [100000]\n", "may not run on core"),
     ] {
         let refused = cores(written).expect_err(written).to_string();
         assert!(refused.contains(told), "{written}: {refused}");
     }
+}
+
+#[test]
+fn pinned_executors_get_one_allowed_core_each() {
+    let allowed = [0, 2, 5];
+    assert_eq!(CoreChoice::Any.assign(9, &allowed), Ok(vec![]));
+    assert_eq!(CoreChoice::Pinned.assign(2, &allowed), Ok(vec![5, 2]));
+    assert!(CoreChoice::Pinned.assign(4, &allowed).is_err());
+    let listed = CoreChoice::These(vec![2, 0, 5]);
+    assert_eq!(listed.assign(2, &allowed), Ok(vec![2, 0]));
+}
+
+#[test]
+fn the_default_shard_count_leaves_a_core_for_consensus_and_is_capped() {
+    assert_eq!([1, 2, 4, 5, 64].map(default_shards), [1, 1, 3, 4, 4]);
 }

@@ -11,8 +11,8 @@ use ticketing_raftlog::{
 
 use crate::lanes::messages::FromConsensus;
 use crate::limits::{
-    EXPECT_APPEND, FULL_REMINDER_MS, IDLE_MARK_MS, PROPOSALS_AHEAD, REMOVAL_RETRY_MS,
-    SPARE_RETRY_MS, SPARES_AHEAD_IDLE_MS, SPARES_AHEAD_RETRY_MS,
+    FULL_REMINDER_MS, IDLE_MARK_MS, PROPOSALS_AHEAD, REMOVAL_RETRY_MS, SPARE_RETRY_MS,
+    SPARES_AHEAD_IDLE_MS, SPARES_AHEAD_RETRY_MS,
 };
 use crate::locks::Fate;
 use crate::runtime;
@@ -25,8 +25,6 @@ use super::room::is_full;
 use super::stopping::Stop;
 use super::tail::{Entries, Proposing};
 
-/// A release and the grant behind it.
-const HAND_OVER_ENTRIES: u32 = 2;
 /// Batches appended in one turn when none of them has to be waited for.
 const APPENDS_PER_TURN: usize = 8;
 
@@ -225,12 +223,6 @@ impl Role {
                     bytes: std::mem::take(&mut write.bytes),
                     sync,
                 });
-                // Its end wakes this executor by itself, and at little cost: worth looking for is what others send meanwhile.
-                // Behind a single hand-over all clients wait for it.
-                let others_send = self.cluster.is_some() || write.entries > HAND_OVER_ENTRIES;
-                if sync && others_send {
-                    runtime::expect_news(EXPECT_APPEND);
-                }
                 self.writing = Some((write, sync));
                 if let Some(appended) = done {
                     self.appended(appended);
@@ -238,6 +230,7 @@ impl Role {
             }
             Err(NeedSegment { batch }) => {
                 self.starved = true;
+                self.disk.close_segment();
                 if let Some(index) = self.tail.anew_behind() {
                     self.log.give_way(index);
                 }

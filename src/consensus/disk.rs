@@ -1,20 +1,18 @@
-//! Appends to the log, on their way to the disk.
+//! Writes log appends to their segment.
 //!
-//! What is to be synced goes there through the executor's ring, past the page cache, as one request that is done
-//! when the disk has it (`docs/adr/0011-direct-writes.md`): however long that takes, the consensus role goes on.
+//! A durable append is one direct write through io_uring (`docs/adr/0011-direct-writes.md`), or a
+//! write and sync on a helper thread where direct I/O is unavailable. Neither blocks the executor.
 
 use std::io;
-use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::FileExt;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
+use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
+use futures_lite::future::{BoxedLocal, FutureExt as _};
 use ticketing_raftlog::{Segment, UseNumber};
 
-use crate::limits::EXPECT_CLIENT;
-use crate::runtime::{self, Blocks, DurableWrite};
+use crate::runtime::{self, DirectFile};
 
 /// One append: bytes, and where they go.
 #[derive(Debug)]
@@ -37,29 +35,18 @@ pub(super) struct Appended {
 
 /// The disk, as the consensus role sees it. At most one append is on its way at a time: what arrives meanwhile
 /// gathers for the next.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(super) struct Disk {
-    blocks: Blocks,
-    aim: Option<Aim>,
-    writing: Option<Writing>,
+    target: Option<Target>,
+    writing: Option<BoxedLocal<(Target, Appended)>>,
     done: Option<Appended>,
 }
 
-/// How writes go to a segment.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct Aim {
+/// The segment that durable appends currently go to.
+struct Target {
     use_number: UseNumber,
-    /// Whether they are to go past the page cache, and whether they do.
-    wanted: bool,
-    past_cache: bool,
-}
-
-/// An append on its way.
-#[derive(Debug)]
-struct Writing {
-    append: Append,
-    write: DurableWrite,
-    began: Instant,
+    /// `None` if direct I/O is unavailable for this segment.
+    direct: Option<DirectFile>,
 }
 
 impl Disk {
@@ -68,86 +55,34 @@ impl Disk {
         self.writing.is_some() || self.done.is_some()
     }
 
-    /// Begins an append; one that needs no sync is carried out in place and given back at once: it only copies
-    /// into the page cache.
+    /// Starts an append, which [`Disk::poll`] then drives. An append without `sync` only copies
+    /// into the page cache, so its result is returned immediately.
     ///
     /// # Panics
     /// While another one is on its way.
     pub(super) fn append(&mut self, append: Append) -> Option<Appended> {
         assert!(!self.is_busy(), "one append at a time");
         let began = Instant::now();
-        self.aim_at(&append.segment, append.sync);
         if !append.sync {
-            let file = append.segment.file();
-            let result = file.write_all_at(&append.bytes, append.offset);
+            let result = write_buffered(&append);
             return Some(ended(append, result, began));
         }
-        let mut blocks = std::mem::take(&mut self.blocks);
-        blocks.copy(&append.bytes);
-        self.writing = Some(Writing {
-            write: begin(&append, blocks),
-            append,
-            began,
-        });
+        self.writing = Some(write_durably(self.target.take(), append, began).boxed_local());
         None
     }
 
-    /// Has writes to the segment go past the page cache if they can and are `wanted` to, or else through it.
-    fn aim_at(&mut self, segment: &Segment, wanted: bool) {
-        let use_number = segment.use_number();
-        if self
-            .aim
-            .is_none_or(|aim| (aim.use_number, aim.wanted) != (use_number, wanted))
-        {
-            let set = segment.write_past_cache(wanted).is_ok();
-            self.aim = Some(Aim {
-                use_number,
-                wanted,
-                past_cache: wanted && set,
-            });
-        }
+    /// Closes the current segment, so that deleting it frees its space.
+    pub(super) fn close_segment(&mut self) {
+        self.target = None;
     }
 
     /// Ready once an append is there to be taken.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        while let Some(writing) = &mut self.writing {
-            let Poll::Ready((blocks, result)) = Pin::new(&mut writing.write).poll(cx) else {
-                return Poll::Pending;
-            };
-            let wanted = writing.append.bytes.len();
-            match result {
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {
-                    writing.write = begin(&writing.append, blocks);
-                }
-                // A file system that cannot, not in blocks of this size, or not all of it at once: through the
-                // page cache it can. What was written already is written once more.
-                result
-                    if self.aim.is_some_and(|aim| aim.past_cache)
-                        && is_refused_or_short(&result, wanted) =>
-                {
-                    let through = writing.append.segment.write_past_cache(false);
-                    debug_assert!(through.is_ok(), "that is what a file is at first");
-                    self.aim = self.aim.map(|aim| Aim {
-                        past_cache: false,
-                        ..aim
-                    });
-                    writing.write = begin(&writing.append, blocks);
-                }
-                result => {
-                    self.blocks = blocks;
-                    let result = result.and_then(|written| match written == wanted {
-                        true => Ok(()),
-                        false => Err(io::Error::new(
-                            io::ErrorKind::WriteZero,
-                            format!("only {written} of {wanted} bytes were written"),
-                        )),
-                    });
-                    let Some(writing) = self.writing.take() else {
-                        unreachable!("it was just looked at");
-                    };
-                    self.done = Some(ended(writing.append, result, writing.began));
-                }
-            }
+        if let Some(writing) = &mut self.writing {
+            let (target, appended) = ready!(writing.poll(cx));
+            self.writing = None;
+            self.target = Some(target);
+            self.done = Some(appended);
         }
         match self.done {
             Some(_) => Poll::Ready(()),
@@ -157,24 +92,54 @@ impl Disk {
 
     /// The append that is done, if it is.
     pub(super) fn take_done(&mut self) -> Option<Appended> {
-        let done = self.done.take()?;
-        runtime::expect_news(EXPECT_CLIENT);
-        Some(done)
+        self.done.take()
     }
 }
 
-/// A segment, open for as long as the kernel writes to its file.
-struct Target(Arc<Segment>);
-
-impl AsFd for Target {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.0.file().as_fd()
+impl Target {
+    async fn open(segment: &Segment) -> Self {
+        let direct = DirectFile::reopen(segment.file()).await;
+        if let Err(error) = &direct {
+            let path = segment.path().display();
+            tracing::warn!(%path, %error, "direct I/O is unavailable; using write and fdatasync");
+        }
+        Self {
+            use_number: segment.use_number(),
+            direct: direct.ok(),
+        }
     }
 }
 
-fn begin(append: &Append, blocks: Blocks) -> DurableWrite {
-    let target = Target(Arc::clone(&append.segment));
-    DurableWrite::begin(Box::new(target), blocks, append.offset)
+async fn write_durably(
+    target: Option<Target>,
+    append: Append,
+    began: Instant,
+) -> (Target, Appended) {
+    let mut target = match target {
+        Some(target) if target.use_number == append.segment.use_number() => target,
+        _ => Target::open(&append.segment).await,
+    };
+    if let Some(direct) = &target.direct {
+        let result = direct.write_at(&append.bytes, append.offset).await;
+        if !is_refused_or_short(&result, append.bytes.len()) {
+            return (target, ended(append, result.map(drop), began));
+        }
+        let path = append.segment.path().display();
+        tracing::warn!(%path, "a direct write was rejected or short; using write and fdatasync");
+        target.direct = None;
+    }
+    let appended = runtime::blocking(move || {
+        let result = write_buffered(&append).and_then(|()| append.segment.file().sync_data());
+        ended(append, result, began)
+    });
+    (target, appended.await)
+}
+
+fn write_buffered(append: &Append) -> io::Result<()> {
+    append
+        .segment
+        .file()
+        .write_all_at(&append.bytes, append.offset)
 }
 
 fn is_refused_or_short(result: &io::Result<usize>, wanted: usize) -> bool {
@@ -213,12 +178,14 @@ mod tests {
         let segment = Arc::new(Segment::create(&spec).expect("a segment"));
         let executor = runtime::Executor::spawn("test", None, move || async move {
             let mut disk = Disk::default();
-            // The later ones are shorter than what the blocks held before.
             for (at, length, sync) in [
                 (1, 8_192, true),
                 (3, 4_096, true),
                 (4, 4_096, false),
                 (5, 4_096, true),
+                // Unaligned, so the direct write is rejected and the fallback takes over.
+                (6, 100, true),
+                (7, 4_096, true),
             ] {
                 let done = disk.append(Append {
                     segment: Arc::clone(&segment),
@@ -238,8 +205,7 @@ mod tests {
                 };
                 assert!(appended.result.is_ok() && appended.bytes.len() == length);
                 assert!(!disk.is_busy() && disk.take_done().is_none());
-                // Not through the segment's own description, which may be set to whole blocks.
-                let file = std::fs::File::open(segment.path()).expect("readable");
+                let file = segment.file();
                 let mut read = vec![0; length];
                 file.read_exact_at(&mut read, at * 4_096).expect("readable");
                 assert_eq!(read, vec![at as u8; length]);

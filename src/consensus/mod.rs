@@ -95,10 +95,9 @@ pub async fn run(setup: Setup) {
     let mut role = Role::new(setup);
     let mut goes_on_at_once = false;
     loop {
-        // What has arrived in the sockets meanwhile goes into the same batch. And without a look at the ring
-        // now and then no write would ever be done.
-        if role.may_append() || goes_on_at_once {
-            runtime::after_io().await;
+        if goes_on_at_once {
+            // Otherwise a busy loop would never submit its writes or read its sockets.
+            runtime::yield_to_reactor().await;
         }
         if role.turn() {
             break;

@@ -322,12 +322,6 @@ impl Role {
         any
     }
 
-    /// True when the next turn may begin an append.
-    pub(super) fn may_append(&self) -> bool {
-        let has_some = !self.proposals.is_empty() || self.from_shards.depth() > 0;
-        has_some && self.job.is_none() && !self.disk.is_busy()
-    }
-
     fn take_in(&mut self) {
         // What is not taken stays in the lane, and the shards tighten
         // admission when that is full. A stop must hear of the shards' ends even

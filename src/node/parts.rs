@@ -25,7 +25,7 @@ use crate::locks::TableLimits;
 use crate::node_signals::NodeSignals;
 use crate::peers;
 use crate::probe;
-use crate::runtime::{Clock, Cores, Executor};
+use crate::runtime::{self, Clock, Executor};
 use crate::security::handshake::Gate;
 use crate::shard::{self, ConnectionLimits};
 use crate::watchdog::Pulse;
@@ -164,16 +164,12 @@ impl Parts {
         self,
         config: &Config,
         found: Found,
-        cores: &Cores,
+        cores: &[usize],
     ) -> (Vec<Executor>, Vec<Pulse>) {
         let gate = gate(config, &self.secrets, &found.opened);
         let cluster = self.cluster_setup(config, &found.opened, found.member);
         let opened = found.opened;
-        let mut pulses = vec![Pulse::new(
-            "consensus",
-            &self.consensus_doorbell,
-            Arc::clone(&self.consensus_counters) as _,
-        )];
+        let mut pulses = Vec::new();
         let consensus = consensus::Setup {
             clock: self.clock,
             key_seed: self.key_seed,
@@ -184,7 +180,7 @@ impl Parts {
             last: (opened.recovery.last_index, opened.recovery.last_term),
             log: opened.log,
             folder: opened.folder,
-            doorbell: self.consensus_doorbell,
+            doorbell: Arc::clone(&self.consensus_doorbell),
             from_shards: self.from_shards,
             snapshot: opened.snapshot,
             snapshots: SnapshotPolicy {
@@ -193,7 +189,7 @@ impl Parts {
             },
             snapshot_chunks: self.snapshot_chunks,
             to_shards: self.commits,
-            counters: self.consensus_counters,
+            counters: Arc::clone(&self.consensus_counters),
             signals: Arc::clone(&self.signals),
             cluster,
         };
@@ -202,17 +198,12 @@ impl Parts {
         if !config.consensus_shared
             && let Some(consensus) = shared.take()
         {
-            running.push(executor("consensus", cores.of(0), move || {
+            running.push(executor("consensus", cores.first().copied(), move || {
                 consensus::run(consensus)
             }));
         }
         for (id, part) in self.shards.into_iter().enumerate() {
             let name = format!("shard-{id}");
-            pulses.push(Pulse::new(
-                &name,
-                &part.doorbell,
-                Arc::clone(&part.counters) as _,
-            ));
             let setup = shard::Setup {
                 id: u16::try_from(id).unwrap_or(u16::MAX),
                 clock: self.clock,
@@ -227,26 +218,39 @@ impl Parts {
                     in_flight: config.limits.requests_in_flight,
                     output_bytes: config.limits.output_bytes,
                 },
-                doorbell: part.doorbell,
+                doorbell: Arc::clone(&part.doorbell),
                 from_shards: part.from_shards,
                 from_consensus: part.from_consensus,
                 to_shards: self.to_shards.clone(),
                 to_consensus: self.to_consensus.clone(),
                 to_snapshot: self.to_snapshot.clone(),
-                counters: part.counters,
+                counters: Arc::clone(&part.counters),
                 signals: Arc::clone(&self.signals),
             };
             let beside = shared.take();
-            let core = cores.of(running.len());
-            running.push(executor(&name, core, move || async move {
-                match beside {
-                    Some(consensus) => {
-                        crate::runtime::both(shard::run(setup), consensus::run(consensus)).await;
-                    }
-                    None => shard::run(setup).await,
+            let core = cores.get(running.len()).copied();
+            let shard = executor(&name, core, move || async move {
+                let consensus = beside.map(|setup| runtime::spawn_local(consensus::run(setup)));
+                shard::run(setup).await;
+                if let Some(consensus) = consensus {
+                    consensus.await;
                 }
-            }));
+            });
+            pulses.push(Pulse::new(
+                &name,
+                shard.waker(),
+                part.doorbell,
+                part.counters,
+            ));
+            running.push(shard);
         }
+        // Consensus runs on the first executor, whether or not it shares it.
+        pulses.push(Pulse::new(
+            "consensus",
+            running[0].waker(),
+            self.consensus_doorbell,
+            self.consensus_counters,
+        ));
         (running, pulses)
     }
 
@@ -316,9 +320,8 @@ fn executor<F>(
 where
     F: Future<Output = ()> + 'static,
 {
-    Executor::spawn(name, core, main).unwrap_or_else(|error| {
-        Fatal::Environment.exit(probe::explain_executor_failure(&error.to_string()))
-    })
+    Executor::spawn(name, core, main)
+        .unwrap_or_else(|error| Fatal::Environment.exit(probe::explain_executor_failure(&error)))
 }
 
 fn table_limits(config: &Config) -> TableLimits {

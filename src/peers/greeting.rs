@@ -183,12 +183,13 @@ async fn judge(
         return Err("what is remembered of it is still on its way to this node's disk".into());
     }
     let inner = Rc::clone(inner);
-    runtime::to_its_end(async move {
+    runtime::spawn_local(async move {
         let judged = judge_and_remember(Rc::clone(&inner), theirs).await;
         inner.borrow_mut().judged.end(node);
         judged
     })
     .await
+    .unwrap_or_else(|| Err("this node is shutting down".into()))
 }
 
 async fn judge_and_remember(

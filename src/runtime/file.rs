@@ -1,115 +1,53 @@
-//! Writes to files that are on the disk when they are done.
+//! Durable direct writes through glommio's `DmaFile`.
 
-use std::fmt;
-use std::future::Future;
+use std::fs::File;
 use std::io;
-use std::os::fd::AsFd;
-use std::pin::Pin;
-use std::rc::Rc;
-use std::task::{Context, Poll};
+use std::os::fd::AsRawFd as _;
 
-use bytemuck::{Pod, Zeroable};
+use glommio::io::{DmaFile, OpenOptions};
+use rustix::fs::{FlockOperation, flock};
 
-use super::executor::{Local, current};
-use crate::limits::DIRECT_BLOCK_BYTES;
+use super::fd;
 
-/// Memory for writes past the page cache: whole blocks, aligned as the disk's are.
-#[derive(Default)]
-pub struct Blocks(Vec<Block>);
+/// A file opened with `O_DIRECT` and `O_DSYNC`: a completed write is on stable storage.
+#[derive(Debug)]
+pub struct DirectFile(DmaFile);
 
-#[derive(Clone, Copy, Pod, Zeroable)]
-#[repr(C, align(4096))]
-struct Block([u8; DIRECT_BLOCK_BYTES]);
-
-const _: () = assert!(
-    align_of::<Block>() == DIRECT_BLOCK_BYTES && size_of::<Block>() == DIRECT_BLOCK_BYTES,
-    "blocks lie side by side"
-);
-
-impl Blocks {
-    /// Takes in a copy of `bytes`, instead of what was there.
+impl DirectFile {
+    /// Opens `file` a second time, since `DmaFile` cannot adopt a descriptor, and takes a shared
+    /// `flock`. An io_uring write can outlive a killed process; the lock lasts until that write
+    /// completes, and recovery waits for it (`docs/adr/0011-direct-writes.md`).
     ///
-    /// # Panics
-    /// When they are not whole blocks.
-    pub fn copy(&mut self, bytes: &[u8]) {
-        assert!(
-            bytes.len().is_multiple_of(DIRECT_BLOCK_BYTES),
-            "whole blocks"
-        );
-        self.0
-            .resize(bytes.len() / DIRECT_BLOCK_BYTES, Block::zeroed());
-        bytemuck::cast_slice_mut(&mut self.0).copy_from_slice(bytes);
+    /// # Errors
+    /// The kernel's error; `InvalidInput` if the file system does not support direct I/O.
+    pub async fn reopen(file: &File) -> io::Result<Self> {
+        // Unlike the file's name, this path cannot come to mean a different file.
+        let path = format!("/proc/self/fd/{}", file.as_raw_fd());
+        // Write-only, so that glommio's probe for polled I/O (a read) fails. With polled I/O the
+        // executor would spin for as long as the disk takes.
+        let file = OpenOptions::new()
+            .write(true)
+            .custom_flags(libc::O_DSYNC)
+            .dma_open(path)
+            .await?;
+        flock(fd::of_file(&file), FlockOperation::NonBlockingLockShared)?;
+        Ok(Self(file))
     }
 
-    /// What was taken in.
-    #[must_use]
-    pub fn bytes(&self) -> &[u8] {
-        bytemuck::cast_slice(&self.0)
-    }
-}
-
-impl fmt::Debug for Blocks {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} blocks", self.0.len())
-    }
-}
-
-/// A write that is on the disk when it is done: gives the blocks back, and how many bytes were written or
-/// the kernel's reason. Dropped before, it goes on, and nobody hears of it.
-///
-/// It never blocks the executor, however long the disk takes.
-#[must_use]
-pub struct DurableWrite {
-    local: Rc<Local>,
-    // `None` once it has given its result.
-    place: Option<usize>,
-}
-
-impl DurableWrite {
-    /// Begins to write `blocks` at `offset_bytes` of a file, which stays open until it is done.
+    /// Writes `bytes` at `offset_bytes`, both multiples of the disk's block size, and returns the
+    /// number of bytes written. If the future is dropped, the write may or may not happen.
     ///
-    /// # Panics
-    /// On a thread that is no executor's.
-    pub fn begin(file: Box<dyn AsFd>, blocks: Blocks, offset_bytes: u64) -> Self {
-        let local = current();
-        let place = local
-            .ring
-            .borrow_mut()
-            .begin_write(file, blocks, offset_bytes);
-        Self {
-            local,
-            place: Some(place),
-        }
-    }
-}
-
-impl Future for DurableWrite {
-    type Output = (Blocks, io::Result<usize>);
-
-    /// # Panics
-    /// When polled again after it was ready.
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
-        let Some(place) = self.place else {
-            panic!("a write gives its result once");
-        };
-        let polled = self.local.ring.borrow_mut().poll_written(place, cx);
-        if polled.is_ready() {
-            self.place = None;
-        }
-        polled
-    }
-}
-
-impl fmt::Debug for DurableWrite {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("DurableWrite").field(&self.place).finish()
-    }
-}
-
-impl Drop for DurableWrite {
-    fn drop(&mut self) {
-        if let Some(place) = self.place {
-            self.local.ring.borrow_mut().forget_write(place);
+    /// # Errors
+    /// The kernel's error; `InvalidInput` if the write is not aligned.
+    pub async fn write_at(&self, bytes: &[u8], offset_bytes: u64) -> io::Result<usize> {
+        loop {
+            let mut buffer = self.0.alloc_dma_buffer(bytes.len());
+            buffer.as_bytes_mut().copy_from_slice(bytes);
+            let written = self.0.write_at(buffer, offset_bytes).await;
+            match written.map_err(io::Error::from) {
+                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+                result => return result,
+            }
         }
     }
 }

@@ -1,28 +1,29 @@
-//! The executors, their sockets, writes and timers: the only place that knows how a core
-//! is run (one io_uring each, `docs/adr/0007-our-own-executor.md`).
+//! The server's interface to glommio: executors, timers, sockets and direct writes. The
+//! workarounds for glommio's pitfalls live here (`docs/adr/0015-glommio.md`).
 //!
-//! Everything here is one executor's own and never leaves its thread, except
-//! [`Executor`] handles and the wakers of its tasks.
+//! Sockets, files and timers belong to one executor and never leave its thread.
 
 mod cores;
 mod executor;
+mod fd;
 mod file;
 mod net;
-mod ring;
-mod starvation;
 
-use std::cell::RefCell;
-use std::future::{Future, poll_fn};
 use std::io;
 use std::pin::Pin;
-use std::rc::Rc;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
-pub use cores::Cores;
-use executor::Timer;
-pub use executor::{Executor, after_io, expect_news, spawn_local};
-pub use file::{Blocks, DurableWrite};
+use futures_lite::future;
+use glommio::timer::Timer;
+
+pub use cores::allowed_cores;
+pub use executor::{
+    Executor, is_starting_executor, probe_io_uring, register_membarrier, spawn_local,
+    yield_to_reactor,
+};
+pub use file::DirectFile;
+pub use glommio::timer::sleep;
 pub use net::{Listener, QuietListener, Socket};
 
 /// One point in time that all cores of a process count from.
@@ -70,21 +71,15 @@ pub fn unix_ms() -> u64 {
     })
 }
 
-/// Runs `work` on a helper thread, for what has no asynchronous form. Helpers are
-/// as many as there is work at a time: none waits behind another. It starts at once,
-/// on any core.
+/// Starts `work` on an unpinned helper thread. The pool grows on demand; glommio's own has a fixed
+/// size and would queue a vote behind a snapshot.
 pub fn blocking<R: Send + 'static>(
     work: impl FnOnce() -> R + Send + 'static,
 ) -> impl Future<Output = R> + Unpin {
     blocking::unblock(|| {
-        cores::roam();
+        cores::unpin();
         work()
     })
-}
-
-/// Ready after `duration`.
-pub async fn sleep(duration: Duration) {
-    Timer::after(duration).await;
 }
 
 /// A timer that can be polled beside other things and moved.
@@ -108,7 +103,7 @@ impl Alarm {
         };
         let keep = matches!(&self.armed, Some((at_ms, _)) if *at_ms <= deadline_ms);
         if !keep {
-            let timer = Timer::after(clock.until(deadline_ms));
+            let timer = Timer::new(clock.until(deadline_ms));
             self.armed = Some((deadline_ms, timer));
         }
         let Some((_, timer)) = &mut self.armed else {
@@ -129,56 +124,11 @@ impl Alarm {
 /// # Errors
 /// `TimedOut` when it did not end in time; it is dropped then.
 pub async fn timeout<T>(limit: Duration, work: impl Future<Output = T>) -> io::Result<T> {
-    let mut work = std::pin::pin!(work);
-    let mut timer = Timer::after(limit);
-    poll_fn(|cx| {
-        if let Poll::Ready(value) = work.as_mut().poll(cx) {
-            return Poll::Ready(Ok(value));
-        }
-        Pin::new(&mut timer)
-            .poll(cx)
-            .map(|_| Err(io::ErrorKind::TimedOut.into()))
-    })
-    .await
-}
-
-/// Runs `work` as a task of its own, to its end, even if whoever waits for it is dropped.
-pub async fn to_its_end<T: 'static>(work: impl Future<Output = T> + 'static) -> T {
-    let done = Rc::new(RefCell::new((None, None::<Waker>)));
-    let result = Rc::clone(&done);
-    spawn_local(async move {
-        let value = work.await;
-        let mut done = done.borrow_mut();
-        done.0 = Some(value);
-        if let Some(waker) = done.1.take() {
-            waker.wake();
-        }
-    });
-    poll_fn(|cx| {
-        let mut result = result.borrow_mut();
-        if let Some(value) = result.0.take() {
-            return Poll::Ready(value);
-        }
-        result.1 = Some(cx.waker().clone());
-        Poll::Pending
-    })
-    .await
-}
-
-/// Runs both futures to their end, as parts of one task.
-pub async fn both(one: impl Future<Output = ()>, other: impl Future<Output = ()>) {
-    let (mut one, mut other) = (std::pin::pin!(one), std::pin::pin!(other));
-    let (mut one_ended, mut other_ended) = (false, false);
-    poll_fn(|cx| {
-        one_ended = one_ended || one.as_mut().poll(cx).is_ready();
-        other_ended = other_ended || other.as_mut().poll(cx).is_ready();
-        if one_ended && other_ended {
-            Poll::Ready(())
-        } else {
-            Poll::Pending
-        }
-    })
-    .await;
+    let expired = async {
+        sleep(limit).await;
+        Err(io::ErrorKind::TimedOut.into())
+    };
+    future::or(async { Ok(work.await) }, expired).await
 }
 
 #[cfg(test)]

@@ -1,29 +1,30 @@
-//! Sockets, as one executor sees them: calls that never block, and the ring to
-//! say when to make them.
+//! TCP sockets on glommio. They are created with `socket2` and then adopted, because glommio can
+//! neither set the listen backlog nor bind before connecting.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
-use std::io::{self, Read as _, Write as _};
-use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
-use std::os::fd::{AsFd, BorrowedFd};
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::os::fd::{AsFd as _, BorrowedFd};
+use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll, ready};
+use std::task::{Context, Poll};
 
+use futures_lite::{AsyncRead as _, AsyncWrite as _};
+use glommio::net::{TcpListener, TcpStream};
+use rustix::net::{Shutdown, shutdown};
 use socket2::{Domain, Protocol, Type};
 
 use crate::limits::{
     KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES, LISTEN_BACKLOG, PEER_UNACKNOWLEDGED,
 };
 
-use super::executor::Watch;
-use super::ring::Interest;
+use super::fd;
 
 /// A listening socket of this executor. Several executors may listen on one
 /// address; the kernel spreads the connections over them.
 #[derive(Debug)]
 pub struct Listener {
-    // Before the socket, so that it ends first.
-    arriving: Watch,
     socket: TcpListener,
 }
 
@@ -38,16 +39,13 @@ impl Listener {
         let domain = Domain::for_address(address);
         let socket = socket2::Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
         socket.set_reuse_port(true)?;
-        socket.set_nonblocking(true)?;
         socket.bind(&address.into())?;
         // Of a burst larger than this the kernel drops some that believe
         // themselves connected.
         socket.listen(LISTEN_BACKLOG)?;
         prepare(socket.as_fd())?;
-        let socket = TcpListener::from(socket);
         Ok(Self {
-            arriving: Watch::new(socket.as_fd(), Interest::Read),
-            socket,
+            socket: fd::adopt(socket),
         })
     }
 
@@ -56,7 +54,7 @@ impl Listener {
     /// # Errors
     /// The kernel's reason.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
-        self.socket.local_addr()
+        Ok(self.socket.local_addr()?)
     }
 
     /// The next connection, its options set.
@@ -64,19 +62,7 @@ impl Listener {
     /// # Errors
     /// The kernel's reason; running out of descriptors is the usual one.
     pub async fn accept(&self) -> io::Result<Socket> {
-        poll_fn(|cx| {
-            loop {
-                ready!(self.arriving.poll_ready(cx));
-                match self.socket.accept() {
-                    Ok((stream, _)) => return Poll::Ready(Socket::new(stream)),
-                    Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                        self.arriving.not_ready();
-                    }
-                    Err(error) => return Poll::Ready(Err(error)),
-                }
-            }
-        })
-        .await
+        Ok(Socket::new(self.socket.accept().await?))
     }
 }
 
@@ -85,7 +71,7 @@ impl Listener {
 /// some 200 ms, and until then whoever connects believes that somebody is there.
 #[derive(Debug)]
 pub struct QuietListener {
-    socket: Arc<TcpListener>,
+    socket: Arc<socket2::Socket>,
 }
 
 impl QuietListener {
@@ -101,7 +87,7 @@ impl QuietListener {
         socket.bind(&address.into())?;
         socket.listen(LISTEN_BACKLOG)?;
         Ok(Self {
-            socket: Arc::new(TcpListener::from(socket)),
+            socket: Arc::new(socket),
         })
     }
 
@@ -112,7 +98,7 @@ impl QuietListener {
     pub async fn accept(&self) -> io::Result<Socket> {
         let socket = Arc::clone(&self.socket);
         let (stream, _) = super::blocking(move || socket.accept()).await?;
-        Socket::new(stream)
+        Ok(Socket::new(fd::adopt(stream)))
     }
 }
 
@@ -120,11 +106,7 @@ impl QuietListener {
 /// by another of the same executor.
 #[derive(Debug)]
 pub struct Socket {
-    // Before the stream, so that they end first.
-    arriving: Watch,
-    // While the kernel has no room for what is to be sent.
-    room: RefCell<Option<Watch>>,
-    stream: TcpStream,
+    pub(super) stream: RefCell<TcpStream>,
 }
 
 impl Socket {
@@ -146,23 +128,16 @@ impl Socket {
                 if error.raw_os_error() == Some(rustix::io::Errno::INPROGRESS.raw_os_error()) => {}
             done => done?,
         }
-        let socket = Self::new(TcpStream::from(socket))?;
-        let room = Watch::new(socket.stream.as_fd(), Interest::Write);
-        poll_fn(|cx| room.poll_ready(cx)).await;
-        drop(room);
-        match socket.stream.take_error()? {
-            Some(error) => Err(error),
-            None => Ok(socket),
-        }
+        let socket = Self::new(fd::adopt(socket));
+        // An empty write is pending while the socket connects, then returns the outcome.
+        poll_fn(|cx| socket.poll_write(cx, &[])).await?;
+        Ok(socket)
     }
 
-    fn new(stream: TcpStream) -> io::Result<Self> {
-        stream.set_nonblocking(true)?;
-        Ok(Self {
-            arriving: Watch::new(stream.as_fd(), Interest::Read),
-            room: RefCell::new(None),
-            stream,
-        })
+    fn new(stream: TcpStream) -> Self {
+        Self {
+            stream: RefCell::new(stream),
+        }
     }
 
     /// Reads what has arrived into `buffer`; zero at the end of the stream.
@@ -170,17 +145,7 @@ impl Socket {
     /// # Errors
     /// The kernel's reason when the connection is broken.
     pub fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
-        loop {
-            ready!(self.arriving.poll_ready(cx));
-            match (&self.stream).read(buffer) {
-                Ok(count) => return Poll::Ready(Ok(count)),
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    self.arriving.not_ready();
-                }
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(error) => return Poll::Ready(Err(error)),
-            }
-        }
+        Pin::new(&mut *self.stream.borrow_mut()).poll_read(cx, buffer)
     }
 
     /// Hands bytes to the kernel without waiting; the number it took, or
@@ -189,43 +154,26 @@ impl Socket {
     /// # Errors
     /// The kernel's reason when the connection is broken.
     pub fn poll_write(&self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        loop {
-            match (&self.stream).write(bytes) {
-                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
-                    let mut room = self.room.borrow_mut();
-                    let room = room
-                        .get_or_insert_with(|| Watch::new(self.stream.as_fd(), Interest::Write));
-                    room.not_ready();
-                    // Told anew, as what was told before is not so any more.
-                    let _ = room.poll_ready(cx);
-                    return Poll::Pending;
-                }
-                Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                done => {
-                    self.room.borrow_mut().take();
-                    return Poll::Ready(done);
-                }
-            }
-        }
+        Pin::new(&mut *self.stream.borrow_mut()).poll_write(cx, bytes)
     }
 
     /// The other side's IP address, if the kernel still knows it.
     #[must_use]
     pub fn peer_ip(&self) -> Option<IpAddr> {
-        let address = self.stream.peer_addr().ok()?;
+        let address = self.stream.borrow().peer_addr().ok()?;
         Some(address.ip().to_canonical())
     }
 
     /// Ends both directions, so that a pending read sees the end at once.
     pub fn close(&self) {
         // An error means the other side was faster.
-        let _ = self.stream.shutdown(Shutdown::Both);
+        let _ = shutdown(fd::of_stream(&self.stream.borrow()), Shutdown::Both);
     }
 
     /// Says that nothing more will be sent; what was written still arrives.
     pub fn finish(&self) {
         // An error means the other side was faster.
-        let _ = self.stream.shutdown(Shutdown::Write);
+        let _ = shutdown(fd::of_stream(&self.stream.borrow()), Shutdown::Write);
     }
 }
 
@@ -248,10 +196,4 @@ fn give_up_unacknowledged(fd: BorrowedFd<'_>) -> io::Result<()> {
     let ms = u32::try_from(PEER_UNACKNOWLEDGED.as_millis()).unwrap_or(u32::MAX);
     rustix::net::sockopt::set_tcp_user_timeout(fd, ms)?;
     Ok(())
-}
-
-impl AsFd for Socket {
-    fn as_fd(&self) -> BorrowedFd<'_> {
-        self.stream.as_fd()
-    }
 }

@@ -1,15 +1,13 @@
-use std::cell::{Cell, RefCell};
+use std::cell::Cell;
+use std::future::poll_fn;
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, SocketAddr, TcpStream};
-use std::os::fd::AsFd as _;
 use std::rc::Rc;
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 
 use super::*;
 use crate::lanes::{Doorbell, lane};
-use crate::limits::{DIRECT_BLOCK_BYTES, RING_DEPTH};
+use crate::limits::{MEMLOCK_LARGE_BYTES, RING_DEPTH, RING_DEPTH_LARGE};
 
 fn run<F: Future<Output = ()> + 'static>(main: impl FnOnce() -> F + Send + 'static) {
     let executor = Executor::spawn("test", None, main).expect("it starts");
@@ -47,29 +45,6 @@ fn jobs_on_helper_threads_do_not_wait_for_each_other_and_may_be_polled_at_will()
 }
 
 #[test]
-fn timers_are_due_in_order_and_one_that_was_dropped_is_not() {
-    run(|| async {
-        let due = Rc::new(RefCell::new(Vec::new()));
-        for ms in [30, 10, 20] {
-            let due = Rc::clone(&due);
-            spawn_local(async move {
-                sleep(Duration::from_millis(ms)).await;
-                due.borrow_mut().push(ms);
-            });
-        }
-        let never = timeout(Duration::from_millis(1), sleep(Duration::from_secs(60))).await;
-        assert_eq!(
-            never.map_err(|error| error.kind()),
-            Err(io::ErrorKind::TimedOut)
-        );
-        let begun = Instant::now();
-        sleep(Duration::from_millis(60)).await;
-        assert!(begun.elapsed() >= Duration::from_millis(60));
-        assert_eq!(*due.borrow(), [10, 20, 30]);
-    });
-}
-
-#[test]
 fn no_wake_up_from_another_thread_is_lost() {
     run(|| async {
         let (there, back) = (Doorbell::new(), Doorbell::new());
@@ -97,7 +72,8 @@ fn no_wake_up_from_another_thread_is_lost() {
 
 #[test]
 fn more_sockets_than_the_ring_takes_requests_are_all_served() {
-    let sockets = RING_DEPTH as usize + 44;
+    // Enough to overflow the completion queue too.
+    let sockets = 3 * RING_DEPTH;
     run(move || async move {
         let (listener, address) = listen();
         let clients = blocking(move || {
@@ -293,29 +269,6 @@ fn a_socket_that_is_dropped_while_something_happens_to_it_is_closed_for_good() {
 }
 
 #[test]
-fn tasks_that_are_left_are_dropped_with_what_they_own() {
-    struct Tells(Arc<Doorbell>);
-    impl Drop for Tells {
-        fn drop(&mut self) {
-            self.0.ring();
-        }
-    }
-    let told = Doorbell::new();
-    let tells = Tells(Arc::clone(&told));
-    run(|| async move {
-        let (listener, _) = listen();
-        spawn_local(async move {
-            let _tells = tells;
-            let _ = listener.accept().await;
-            unreachable!("nobody connects");
-        });
-        sleep(Duration::from_millis(1)).await;
-    });
-    let mut cx = Context::from_waker(std::task::Waker::noop());
-    assert!(told.poll_rung(&mut cx).is_ready());
-}
-
-#[test]
 fn a_burst_waits_to_be_accepted_and_every_socket_has_its_options() {
     use crate::limits::{KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES};
     use rustix::net::sockopt;
@@ -336,7 +289,8 @@ fn a_burst_waits_to_be_accepted_and_every_socket_has_its_options() {
             waiting.push(stream.unwrap_or_else(|error| panic!("{number}: {error}")));
         }
         let socket = listener.accept().await.expect("accepted");
-        let fd = socket.as_fd();
+        let stream = socket.stream.borrow();
+        let fd = fd::of_stream(&stream);
         assert_eq!(sockopt::socket_reuseaddr(fd), Ok(true));
         assert_eq!(sockopt::tcp_nodelay(fd), Ok(true));
         assert_eq!(sockopt::socket_keepalive(fd), Ok(true));
@@ -346,22 +300,15 @@ fn a_burst_waits_to_be_accepted_and_every_socket_has_its_options() {
     });
 }
 
-fn allowed_here() -> Vec<usize> {
-    let set = rustix::thread::sched_getaffinity(None).expect("asked");
-    (0..rustix::thread::CpuSet::MAX_CPU)
-        .filter(|core| set.is_set(*core))
-        .collect()
-}
-
 #[test]
 fn an_executor_stays_on_its_core_with_its_threads_and_without_its_jobs() {
-    let everywhere = allowed_here();
+    let everywhere = allowed_cores();
     let core = everywhere[everywhere.len() - 1];
     let (tell, told) = mpsc::channel();
     let executor = Executor::spawn("test", Some(core), move || async move {
-        let own = allowed_here();
-        let thread = std::thread::spawn(allowed_here).join().expect("it ends");
-        let job = blocking(allowed_here).await;
+        let own = allowed_cores();
+        let thread = std::thread::spawn(allowed_cores).join().expect("it ends");
+        let job = blocking(allowed_cores).await;
         tell.send((own, thread, job)).expect("somebody listens");
     });
     executor.expect("it starts").join().expect("no panic");
@@ -374,221 +321,73 @@ fn an_executor_stays_on_its_core_with_its_threads_and_without_its_jobs() {
 }
 
 #[test]
-fn cores_are_one_for_each_executor_and_no_two_servers_have_the_same() {
-    let everywhere = allowed_here();
-    assert_eq!(Cores::free(everywhere.len() + 1).list(), [0; 0]);
-    let first = Cores::free(1);
-    let second = Cores::free(1);
-    // Other tests of this machine may have some.
-    assert!(first.of(0) != second.of(0) || first.of(0).is_none());
-    let refused = |cores: &[usize], executors| Cores::named(cores, executors).expect_err("wrong");
-    let one = everywhere[0];
-    assert!(Cores::named(&[one], 1).is_ok_and(|cores| cores.of(0) == Some(one)));
-    assert!(refused(&[one], 2).contains("names 1, and 2 executors"));
-    assert!(refused(&[one, one], 2).contains("twice"));
-    assert!(refused(&[], 1).contains("\"any\""));
-    let last = rustix::thread::CpuSet::MAX_CPU - 1;
-    assert!(refused(&[last], 1).contains("may not run on"));
-    for none in [last + 1, usize::MAX] {
-        assert!(refused(&[none], 1).contains("numbered from 0 to"));
-    }
+fn rings_are_large_only_with_a_large_memlock_limit() {
+    let depths = [
+        Some(MEMLOCK_LARGE_BYTES - 1),
+        Some(MEMLOCK_LARGE_BYTES),
+        None,
+    ]
+    .map(executor::ring_depth);
+    assert_eq!(depths, [RING_DEPTH, RING_DEPTH_LARGE, RING_DEPTH_LARGE]);
 }
 
 #[test]
-fn an_executor_whose_core_others_want_leaves_it() {
-    let everywhere = allowed_here();
-    if everywhere.len() < 2 {
-        return;
-    }
-    let core = everywhere[0];
-    let ends = Arc::new(AtomicBool::new(false));
-    let beside: Vec<_> = (0..6)
-        .map(|_| {
-            let ends = Arc::clone(&ends);
-            std::thread::spawn(move || {
-                keep_here_on(&[core]);
-                while !ends.load(Ordering::Relaxed) {
-                    std::hint::spin_loop();
-                }
-            })
-        })
-        .collect();
-    let (tell, told) = std::sync::mpsc::channel();
-    let executor = Executor::spawn("test", Some(core), move || async move {
-        let began = Instant::now();
-        while allowed_here() == [core] && began.elapsed() < Duration::from_secs(20) {
-            // Busy, as far as it is let.
-            let until = Instant::now() + Duration::from_millis(1);
-            while Instant::now() < until {
-                std::hint::spin_loop();
-            }
-            sleep(Duration::from_micros(1)).await;
-        }
-        tell.send(allowed_here()).expect("somebody listens");
-    });
-    executor.expect("it starts").join().expect("no panic");
-    ends.store(true, Ordering::Relaxed);
-    for thread in beside {
-        thread.join().expect("it ends");
-    }
-    assert_eq!(told.recv().expect("told"), everywhere);
-}
-
-#[test]
-fn where_an_administrator_puts_a_thread_it_stays() {
-    let everywhere = allowed_here();
-    if everywhere.len() < 2 {
-        return;
-    }
-    let (core, other) = (everywhere[0], everywhere[1]);
-    let thread = std::thread::spawn(move || {
-        // What the process may run on is asked for before anything is kept anywhere.
-        cores::stay_on(core).expect("allowed");
-        keep_here_on(&[other]);
-        assert!(!cores::leave(core) && !cores::return_to(core));
-        assert_eq!(allowed_here(), [other]);
-        keep_here_on(&[core]);
-        assert!(cores::leave(core));
-        assert_eq!(allowed_here(), everywhere);
-        assert!(cores::return_to(core));
-        assert_eq!(allowed_here(), [core]);
-    });
-    thread.join().expect("it ends");
-}
-
-fn keep_here_on(cores: &[usize]) {
-    let mut set = rustix::thread::CpuSet::new();
-    cores.iter().for_each(|&core| set.set(core));
-    rustix::thread::sched_setaffinity(None, &set).expect("allowed");
-}
-
-fn on_a_core<F: Future<Output = ()> + 'static>(main: impl FnOnce() -> F + Send + 'static) {
-    let everywhere = allowed_here();
-    let executor = Executor::spawn("test", everywhere.last().copied(), main).expect("it starts");
-    executor.join().expect("no panic");
-}
-
-fn cpu_time() -> Duration {
-    let time = rustix::time::clock_gettime(rustix::time::ClockId::ThreadCPUTime);
-    Duration::new(time.tv_sec as u64, time.tv_nsec as u32)
-}
-
-#[test]
-fn work_that_goes_to_its_end_does_so_when_nobody_waits_for_it_any_more() {
+fn a_spawned_task_starts_later_and_outlives_its_handle() {
     run(|| async {
-        assert_eq!(to_its_end(async { 7 }).await, 7);
-        let ended = std::rc::Rc::new(std::cell::Cell::new(false));
-        let work = to_its_end({
-            let ended = std::rc::Rc::clone(&ended);
-            async move {
-                sleep(Duration::from_millis(20)).await;
-                ended.set(true);
-            }
-        });
-        let waited = timeout(Duration::from_millis(1), work).await;
-        assert!(waited.is_err() && !ended.get());
-        while !ended.get() {
-            sleep(Duration::from_millis(1)).await;
-        }
+        let ran = Rc::new(Cell::new(false));
+        let flag = Rc::clone(&ran);
+        drop(spawn_local(async move { flag.set(true) }));
+        assert!(!ran.get());
+        spawn_local(async {}).await;
+        assert!(ran.get());
     });
 }
 
 #[test]
-fn who_expects_news_hears_of_all_of_it_and_sleeps_once_none_is_expected() {
-    on_a_core(|| async {
-        expect_news(Duration::from_secs(60));
-        let began = Instant::now();
-        sleep(Duration::from_millis(5)).await;
-        assert!(began.elapsed() < Duration::from_secs(30), "a timer is news");
-        let answered = blocking(|| {
-            std::thread::sleep(Duration::from_millis(5));
-            7
-        });
-        assert_eq!(answered.await, 7, "so is another thread's");
+fn a_busy_loop_that_yields_to_the_reactor_does_not_starve_sockets() {
+    run(|| async {
         let (listener, address) = listen();
-        let client = TcpStream::connect(address).expect("connected");
+        let mut client = TcpStream::connect(address).expect("connected");
         let socket = listener.accept().await.expect("accepted");
-        let late = std::thread::spawn(move || {
-            std::thread::sleep(Duration::from_millis(5));
-            let mut client = client;
-            client.write_all(b"hello").expect("written");
-        });
-        assert_eq!(read(&socket, &mut [0; 16]).await, 5, "and a client's");
-        late.join().expect("no panic");
-        assert!(began.elapsed() < Duration::from_secs(30));
-    });
-    on_a_core(|| async {
-        let before = cpu_time();
-        expect_news(Duration::from_millis(1));
-        sleep(Duration::from_millis(300)).await;
-        let used = cpu_time() - before;
-        assert!(used < Duration::from_millis(100), "{used:?} of 300 ms");
-    });
-    // Without a core of its own it does not look at all.
-    run(|| async {
-        let before = cpu_time();
-        expect_news(Duration::from_millis(300));
-        sleep(Duration::from_millis(300)).await;
-        let used = cpu_time() - before;
-        assert!(used < Duration::from_millis(100), "{used:?} of 300 ms");
+        client.write_all(b"x").expect("sent");
+        let peek = rustix::net::RecvFlags::PEEK;
+        rustix::net::recv(fd::of_stream(&socket.stream.borrow()), &mut [0], peek).expect("arrived");
+        let reader = spawn_local(async move { read(&socket, &mut [0; 8]).await });
+        for _ in 0..3 {
+            yield_to_reactor().await;
+        }
+        assert_eq!(future::poll_once(reader).await, Some(Some(1)));
     });
 }
 
 #[test]
-fn writes_are_carried_out_whether_or_not_somebody_waits_for_them() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let path = folder.path().join("file");
-    std::fs::write(&path, vec![0; 4 * DIRECT_BLOCK_BYTES]).expect("written");
-    let read = |path: &std::path::Path| std::fs::read(path).expect("readable");
-    let expected = |filled: [u8; 4]| {
-        let block = |byte| vec![byte; DIRECT_BLOCK_BYTES];
-        filled.into_iter().flat_map(block).collect::<Vec<u8>>()
-    };
-    run({
-        let path = path.clone();
-        move || async move {
-            let open = || {
-                let mut options = std::fs::OpenOptions::new();
-                Box::new(options.write(true).open(&path).expect("opened"))
-            };
-            let blocks = |count: usize, byte| {
-                let mut blocks = Blocks::default();
-                blocks.copy(&vec![byte; count * DIRECT_BLOCK_BYTES]);
-                blocks
-            };
-            let block = DIRECT_BLOCK_BYTES as u64;
-            let (given_back, written) = DurableWrite::begin(open(), blocks(2, 1), block).await;
-            assert_eq!(written.expect("written"), 2 * DIRECT_BLOCK_BYTES);
-            assert_eq!(given_back.bytes(), blocks(2, 1).bytes());
-            assert_eq!(read(&path), expected([0, 1, 1, 0]));
+fn connect_binds_the_source_address_and_reports_a_refusal() {
+    run(|| async {
+        let from = [127, 0, 0, 9].into();
+        let (listener, mut address) = listen();
+        let _client = Socket::connect(from, address).await.expect("connected");
+        assert_eq!(
+            listener.accept().await.expect("accepted").peer_ip(),
+            Some(from)
+        );
+        address.set_ip(from);
+        let refused = Socket::connect(from, address)
+            .await
+            .expect_err("no listener");
+        assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
+    });
+}
 
-            drop(DurableWrite::begin(open(), blocks(1, 2), 3 * block));
-            let began = Instant::now();
-            while read(&path) != expected([0, 1, 1, 2]) {
-                assert!(
-                    began.elapsed() < Duration::from_secs(10),
-                    "it is carried out"
-                );
-                sleep(Duration::from_millis(1)).await;
-            }
-
-            let only_readable = Box::new(std::fs::File::open(&path).expect("opened"));
-            let (_, refused) = DurableWrite::begin(only_readable, blocks(1, 3), 0).await;
-            assert_eq!(
-                refused.expect_err("refused").raw_os_error(),
-                Some(9),
-                "EBADF"
-            );
-            // The executor ends before it hears of this one.
-            let _late = DurableWrite::begin(open(), blocks(1, 4), 0);
+#[test]
+fn a_direct_file_holds_a_shared_lock_of_its_own() {
+    run(|| async {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let direct = DirectFile::reopen(file.as_file()).await.expect("reopened");
+        assert!(file.as_file().try_lock().is_err(), "recovery must wait");
+        // The second write is larger than the registered buffers.
+        for bytes in [vec![1; 4_096], vec![2; 1 << 20]] {
+            assert_eq!(direct.write_at(&bytes, 0).await.ok(), Some(bytes.len()));
+            assert!(std::fs::read(file.path()).expect("readable") == bytes);
         }
     });
-    let began = Instant::now();
-    while read(&path) != expected([4, 1, 1, 2]) {
-        assert!(
-            began.elapsed() < Duration::from_secs(10),
-            "it is carried out"
-        );
-        std::thread::sleep(Duration::from_millis(1));
-    }
 }

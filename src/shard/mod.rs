@@ -29,7 +29,7 @@ use crate::lanes::messages::{FromConsensus, SnapshotChunk, ToConsensus, ToShard}
 use crate::lanes::{Doorbell, Receiver, Sender};
 use crate::locks::TableLimits;
 use crate::node_signals::NodeSignals;
-use crate::runtime::{Alarm, Clock};
+use crate::runtime::{self, Alarm, Clock};
 use crate::security::handshake::Gate;
 
 use state::Shard;
@@ -93,13 +93,21 @@ pub async fn run(setup: Setup) {
     let mut serving = false;
     loop {
         let deadline_ms = shard.borrow().next_deadline_ms();
+        let mut waited = false;
         poll_fn(|cx| {
-            if doorbell.poll_rung(cx).is_ready() {
+            if doorbell.poll_rung(cx).is_ready()
+                || alarm.poll_due(cx, &clock, deadline_ms).is_ready()
+            {
                 return Poll::Ready(());
             }
-            alarm.poll_due(cx, &clock, deadline_ms)
+            waited = true;
+            Poll::Pending
         })
         .await;
+        if !waited {
+            // Other cores can keep this loop busy indefinitely.
+            runtime::yield_to_reactor().await;
+        }
         let pumped = shard.borrow_mut().pump();
         if pumped.ready && !serving {
             serving = true;

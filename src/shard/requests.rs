@@ -1,5 +1,6 @@
 //! From bytes of a connection to requests at the shard that owns their key.
 
+use std::ops::ControlFlow;
 use std::task::{Context, Poll};
 
 use ticketing_protocol::KeySetRef;
@@ -22,19 +23,24 @@ const READS_PER_POLL: usize = 4;
 struct Over;
 
 impl Shard {
-    /// Reads and serves one connection; ready when it is over.
-    pub(super) fn poll_connection(&mut self, at: ConnectionRef, cx: &mut Context<'_>) -> Poll<()> {
+    /// Reads and serves one connection; breaks when it is closed, and continues when it has used
+    /// its [`READS_PER_POLL`] and must yield.
+    pub(super) fn poll_connection(
+        &mut self,
+        at: ConnectionRef,
+        cx: &mut Context<'_>,
+    ) -> Poll<ControlFlow<()>> {
         let now_ms = self.look_at_clock();
         match self.connection(at) {
             Some(connection) => connection.keep_waker(cx),
-            None => return Poll::Ready(()),
+            None => return Poll::Ready(ControlFlow::Break(())),
         }
         self.flush_connection(at, now_ms);
         for _ in 0..READS_PER_POLL {
             if !self.may_read(at, now_ms) {
                 return match self.connection(at) {
                     Some(connection) if !connection.closing => Poll::Pending,
-                    _ => Poll::Ready(()),
+                    _ => Poll::Ready(ControlFlow::Break(())),
                 };
             }
             // All connections share one buffer, lent out for one read.
@@ -46,12 +52,11 @@ impl Shard {
                 Poll::Ready(Ok(())) => self.setup.doorbell.ring(),
                 Poll::Ready(Err(Over)) => {
                     self.setup.doorbell.ring();
-                    return Poll::Ready(());
+                    return Poll::Ready(ControlFlow::Break(()));
                 }
             }
         }
-        cx.waker().wake_by_ref();
-        Poll::Pending
+        Poll::Ready(ControlFlow::Continue(()))
     }
 
     /// Whether there is room for what a read may bring in; without, the

@@ -90,7 +90,10 @@ async fn connection(shard: Rc<RefCell<Shard>>, socket: Socket) {
         }
     };
     let Some(at) = at else { return };
-    poll_fn(|cx| shard.borrow_mut().poll_connection(at, cx)).await;
+    let read = || poll_fn(|cx| shard.borrow_mut().poll_connection(at, cx));
+    while read().await.is_continue() {
+        runtime::yield_to_reactor().await;
+    }
     let mut shard = shard.borrow_mut();
     shard.remove_connection(at);
     shard.setup.signals.connection_gone();

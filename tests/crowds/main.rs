@@ -49,7 +49,9 @@ fn assemble(clients: usize, strangers: usize, ratio_most: Option<f64>) {
         open_files >= needed,
         "needs {needed} open files: ulimit -n {open_files}"
     );
-    let server = Server::start(Options::shards(2).durability("memory").limits(LIMITS));
+    let server = support::sandbox::inspectable(|| {
+        Server::start(Options::shards(2).durability("memory").limits(LIMITS))
+    });
     let pid = server.pid();
     // Once through, so that what is made at the first use is there.
     check(

@@ -9,6 +9,7 @@ mod handshake;
 mod malformed;
 mod pipelining;
 mod ports;
+mod preflight;
 mod remedies;
 mod sets;
 mod startup;

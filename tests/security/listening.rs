@@ -7,14 +7,17 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use crate::support::cluster::Cluster;
-use crate::support::server::{BINARY, EXIT_LISTEN};
+use crate::support::sandbox::inspectable;
+use crate::support::server::{BINARY, EXIT_LISTEN, KillOnDrop};
 use crate::support::{PATIENCE, wait_until};
 
 const LISTENS: &str = "0A";
 
-/// Every internet address on which a process listens or takes datagrams. Root, or the process's own user, may ask.
+/// Every internet address on which a process listens or takes datagrams.
 fn listened_on(pid: u32) -> BTreeSet<SocketAddr> {
-    let files = fs::read_dir(format!("/proc/{pid}/fd")).expect("its files");
+    let files = fs::read_dir(format!("/proc/{pid}/fd"))
+        .into_iter()
+        .flatten();
     let sockets: BTreeSet<String> = files
         .filter_map(|file| fs::read_link(file.ok()?.path()).ok())
         .filter_map(|target| {
@@ -56,32 +59,30 @@ fn a_single_node_without_flags_listens_on_one_loopback_port() {
     let folder = tempfile::tempdir().expect("a folder");
     let data = folder.path().join("data");
     let began = Instant::now();
-    let (mut child, found) = loop {
-        let mut child = Command::new(BINARY)
+    let found = loop {
+        let mut command = Command::new(BINARY);
+        command
             .args(["serve", "--data-dir"])
             .arg(&data)
             .env_remove("TICKETING_CLIENT_TOKEN")
             .stdout(Stdio::null())
-            .stderr(Stdio::null())
-            .spawn()
-            .expect("it starts");
+            .stderr(Stdio::null());
+        let mut child = KillOnDrop(inspectable(|| command.spawn()).expect("it starts"));
         let (mut ended, mut found) = (None, BTreeSet::new());
         wait_until("it listens", || {
-            ended = child.try_wait().expect("its status");
+            ended = child.0.try_wait().expect("its status");
             if ended.is_none() {
-                found = listened_on(child.id());
+                found = listened_on(child.0.id());
             }
             ended.is_some() || !found.is_empty()
         });
         let Some(ended) = ended else {
-            break (child, found);
+            break found;
         };
         // Somebody else uses the default port for a moment, as other tests do.
         assert_eq!(ended.code(), Some(EXIT_LISTEN));
         assert!(began.elapsed() < PATIENCE, "port 5225 is taken");
     };
-    child.kill().expect("it ran");
-    child.wait().expect("reaped");
     assert_eq!(found, BTreeSet::from([([127, 0, 0, 1], 5225).into()]));
 }
 
@@ -89,7 +90,7 @@ fn a_single_node_without_flags_listens_on_one_loopback_port() {
 fn a_cluster_made_without_hosts_listens_on_loopback_alone() {
     let mut cluster = Cluster::make(25_600);
     for slot in 0..3 {
-        cluster.start(slot);
+        inspectable(|| cluster.start(slot));
     }
     for slot in 0..3 {
         let all = BTreeSet::from([

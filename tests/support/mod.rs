@@ -12,6 +12,7 @@ pub mod cluster;
 pub mod known;
 pub mod raw;
 pub mod rng;
+pub mod sandbox;
 pub mod server;
 pub mod usage;
 

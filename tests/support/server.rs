@@ -396,6 +396,16 @@ impl Drop for Running {
     }
 }
 
+/// A child process that is killed and reaped on drop, so that a failing test does not leak it.
+pub struct KillOnDrop(pub Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
 /// Runs the binary to its end.
 pub fn run(args: &[&str]) -> Output {
     finished(Command::new(BINARY).args(args).env_remove(TOKEN_VARIABLE))

@@ -1,0 +1,64 @@
+//! Startup on a machine where io_uring or locked memory is unavailable.
+
+use std::process::{Command, Output};
+
+use ticketing::fatal::Fatal;
+
+use crate::support::sandbox::denying;
+use crate::support::server::{BINARY, finished};
+
+/// Runs `serve` after the shell command `setup`; it is expected to exit.
+fn serve(setup: &str) -> Output {
+    let dir = tempfile::tempdir().expect("a directory");
+    let script =
+        format!("{setup}; exec \"$0\" serve --listen 127.0.0.1:0 --shards 1 --data-dir \"$1\"");
+    finished(
+        Command::new("sh")
+            .args(["-c", &script, BINARY])
+            .arg(dir.path().join("data")),
+    )
+}
+
+#[track_caller]
+fn assert_refused(output: &Output, remedy: &str) {
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(
+        output.status.code(),
+        Some(Fatal::Environment.code()),
+        "{stderr}"
+    );
+    assert!(
+        stderr.contains(remedy) && !stderr.contains("panicked"),
+        "{stderr}"
+    );
+}
+
+#[test]
+fn a_denied_io_uring_system_call_exits_with_the_remedy() {
+    for syscall in [
+        libc::SYS_io_uring_setup,
+        libc::SYS_io_uring_enter,
+        libc::SYS_io_uring_register,
+    ] {
+        for errno in [libc::EPERM, libc::ENOSYS] {
+            assert_refused(
+                &denying(syscall, errno, || serve(":")),
+                "allow the system calls",
+            );
+        }
+    }
+}
+
+#[test]
+fn a_low_memlock_limit_exits_with_the_remedy() {
+    for kib in [0, 64, 511] {
+        assert_refused(&serve(&format!("ulimit -l {kib}")), "LimitMEMLOCK");
+    }
+}
+
+#[test]
+fn memlock_used_up_by_another_process_exits_with_the_remedy() {
+    // Only some kernels charge rings to the limit, so the error is injected.
+    let injected = denying(libc::SYS_io_uring_setup, libc::ENOMEM, || serve(":"));
+    assert_refused(&injected, "LimitMEMLOCK");
+}
