@@ -182,7 +182,7 @@ NO_SYNC := $(abspath $(TARGET))/no-sync
 
 powercut-nosync:
 	rm -rf $(NO_SYNC)/source && mkdir -p $(NO_SYNC)/source
-	tar -c Cargo.toml Cargo.lock bench clients examples loadgen protocol raftlog src tests | tar -x -C $(NO_SYNC)/source
+	tar -c Cargo.toml Cargo.lock bench clients diagnostics examples loadgen protocol raftlog src tests | tar -x -C $(NO_SYNC)/source
 	patch --batch --forward --directory $(NO_SYNC)/source --strip 1 < tests/powercut/no-sync.patch
 	CARGO_TARGET_DIR=$(NO_SYNC)/build $(CARGO) build --locked --manifest-path $(NO_SYNC)/source/Cargo.toml \
 		--package ticketing@0.1.0 --bin ticketing

@@ -1,6 +1,7 @@
 //! Why a server stops: one exit code per reason, so that a service manager can
 //! tell what may be restarted from what must not be.
 
+use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fmt::Display;
 use std::path::Path;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ pub enum Fatal {
     Disk = 14,
     /// A fault of the program.
     Panic = 15,
-    /// An executor could not be started, or ended before it was asked to.
+    /// The watchdog could not be started, or an executor ended unexpectedly.
     Executor = 16,
     /// A mapped part of the log could not be read back from the disk (SIGBUS).
     MappedRead = 17,
@@ -80,13 +81,13 @@ impl Fatal {
         Self::ALL.into_iter().find(|fatal| *fatal as u8 == code)
     }
 
-    /// Ends the process at once, in one line on stderr and in the log.
+    /// Logs the reason and exits. A blocked stderr delays the exit by at most one second.
     ///
     /// No destructor runs and nothing more is written: what was acknowledged
     /// is on the disk already, and what was not must not become so now.
     pub fn exit(self, why: impl Display) -> ! {
         tracing::error!(code = self.code(), reason = ?self, "stopping: {why}");
-        eprintln!("ticketing: {why}");
+        ticketing_diagnostics::report_fatal(format_args!("ticketing: {why}"));
         std::process::exit(self.code());
     }
 }
@@ -94,12 +95,15 @@ impl Fatal {
 /// Turns a panic on any thread into an exit of the whole process: an executor
 /// that lost a task would go on serving with half of its state.
 pub fn exit_on_panic() {
-    let print = std::panic::take_hook();
-    std::panic::set_hook(Box::new(move |info| {
+    // The default hook is not chained, because it blocks on a full stderr.
+    std::panic::set_hook(Box::new(|info| {
         if crate::runtime::is_starting_executor() {
             return;
         }
-        print(info);
+        let backtrace = Backtrace::capture();
+        if backtrace.status() == BacktraceStatus::Captured {
+            ticketing_diagnostics::report(backtrace);
+        }
         Fatal::Panic.exit(format_args!(
             "a fault in the program ({info}); everything acknowledged is on disk: start it again and report this line"
         ));

@@ -7,6 +7,9 @@
 //! core accepted, the [`consensus`] role makes what they propose durable, and
 //! [`lanes`] carry batches between the two.
 
+// `eprintln!` can block or panic; use `ticketing_diagnostics`.
+#![deny(clippy::print_stderr)]
+
 pub mod admin;
 pub mod cli;
 pub mod cluster_view;
@@ -18,6 +21,7 @@ pub mod inspect;
 pub mod lanes;
 pub mod limits;
 pub mod locks;
+mod logging;
 pub mod node;
 pub mod node_signals;
 pub mod operator;

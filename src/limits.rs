@@ -6,6 +6,7 @@
 //! A `_DEFAULT` can be changed in the configuration, between its `_MIN` and
 //! `_MAX`; the rest are fixed.
 
+use std::num::NonZeroU32;
 use std::ops::RangeInclusive;
 use std::time::Duration;
 
@@ -376,6 +377,13 @@ pub const CLAIM_WITHIN: Duration = Duration::from_secs(2);
 pub const WATCHDOG_EVERY: Duration = Duration::from_millis(250);
 /// Consecutive checks without progress after which an executor counts as stalled: two seconds.
 pub const WATCHDOG_STALL_CHECKS: u32 = 8;
+
+/// Lines that one logging statement may emit in a burst. Further lines are suppressed and counted.
+pub const LOG_BURST_LINES: NonZeroU32 = NonZeroU32::new(20).unwrap();
+/// The sustained rate after [`LOG_BURST_LINES`].
+pub const LOG_LINES_PER_SECOND: NonZeroU32 = NonZeroU32::new(1).unwrap();
+/// Watchdog checks between two reports of lost log lines: five seconds.
+pub const LOG_LOSS_REPORT_CHECKS: u32 = 20;
 
 /// Silence on a connection before the kernel asks whether the other side is
 /// still there, and how it asks: a peer that vanished without a word is found

@@ -192,8 +192,11 @@ fn announce(config: &Config, listen: SocketAddr, admin: Option<SocketAddr>) {
         None => "single".to_owned(),
         Some(cluster) => format!("cluster slot {}", cluster.slot),
     };
-    println!(
+    let ready = format!(
         "ticketing ready: listening on {listen} ({mode}, {durability}, {shards} shard{}{tls}{admin})",
         if shards == 1 { "" } else { "s" }
     );
+    // Startup warnings come before the ready line.
+    ticketing_diagnostics::flush();
+    ticketing_diagnostics::write_with_timeout(io::stdout, ready);
 }

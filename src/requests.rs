@@ -46,6 +46,7 @@ impl Requests {
                 };
                 if request == Request::Stop && watched.load(Ordering::Acquire) {
                     tracing::info!("stopped before it served");
+                    ticketing_diagnostics::flush();
                     std::process::exit(0);
                 }
                 if tell.send(request).is_err() {

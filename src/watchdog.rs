@@ -9,7 +9,8 @@ use std::task::Waker;
 
 use crate::counters::{ConsensusCounters, ShardCounters, StallCounters};
 use crate::lanes::Doorbell;
-use crate::limits::{WATCHDOG_EVERY, WATCHDOG_STALL_CHECKS};
+use crate::limits::{LOG_LOSS_REPORT_CHECKS, WATCHDOG_EVERY, WATCHDOG_STALL_CHECKS};
+use crate::logging::LossReporter;
 
 /// Something that counts the rounds of an executor's main loop.
 pub trait Rounds: Send + Sync {
@@ -91,14 +92,18 @@ impl Pulse {
     }
 }
 
-/// Watches `pulses` for as long as the process lives.
+/// Watches `pulses` for as long as the process lives, and reports lost log lines.
 pub fn start(mut pulses: Vec<Pulse>, stalls: Arc<StallCounters>) {
     std::thread::Builder::new()
         .name("watchdog".into())
         .spawn(move || {
+            let mut lost_lines = LossReporter::default();
             loop {
-                std::thread::sleep(WATCHDOG_EVERY);
-                pulses.iter_mut().for_each(|pulse| pulse.check(&stalls));
+                for _ in 0..LOG_LOSS_REPORT_CHECKS {
+                    std::thread::sleep(WATCHDOG_EVERY);
+                    pulses.iter_mut().for_each(|pulse| pulse.check(&stalls));
+                }
+                lost_lines.report();
             }
         })
         .unwrap_or_else(|error| crate::fatal::Fatal::Executor.exit(error));

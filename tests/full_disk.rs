@@ -202,6 +202,9 @@ fn acquires_are_busy_releases_and_expiries_go_on_and_the_service_resumes() {
     );
     assert_eq!(server.metric("log_full"), 1);
     assert_eq!(server.metric("snapshots"), 0, "there was no room for one");
+    support::wait_until("the full disk is logged", || {
+        server.stderr().contains("the next log segment")
+    });
     let said = server.stderr();
     assert_eq!(
         said.matches("no room for the next log segment").count(),

@@ -382,7 +382,9 @@ fn a_full_disk_is_a_reason_for_a_snapshot_and_then_it_goes_on() {
         let asked = send(&mut client, burst(&mut rng, &known));
         known.take_in(&mut client, asked);
     }
-    assert!(server.stderr().contains("no room for the next log segment"));
+    support::wait_until("the full disk is logged", || {
+        server.stderr().contains("no room for the next log segment")
+    });
     drop(client);
     server.kill9();
     server.restart();

@@ -5,6 +5,9 @@
 //! [`referee`], who judges at that moment, and to the [`tally`], which counts; neither grows with the run. A [`report`]
 //! is made of both, as JSON, a table and a page ([`html`]). [`merge`] puts those of several processes together.
 
+// `eprintln!` can block or panic; use `ticketing_diagnostics`.
+#![deny(clippy::print_stderr)]
+
 pub mod args;
 pub mod chaos;
 pub mod checker;

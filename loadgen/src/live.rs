@@ -1,15 +1,17 @@
 //! What is told while a run goes on, on standard error: on a terminal some lines that are drawn anew, elsewhere a line a
 //! second. What happens once is told in a line of its own, above them.
 
-use std::io::{self, IsTerminal, Write};
+use std::io::{self, IsTerminal};
 use std::time::Duration;
 
+use console::Term;
 use indicatif::{MultiProgress, ProgressBar, ProgressDrawTarget, ProgressStyle};
 use tokio::time::Instant;
 
 use crate::tally::Tally;
 
 const DRAWN_EVERY: Duration = Duration::from_millis(500);
+const REDRAWS_PER_SECOND_MAX: u8 = 20;
 const TOLD_EVERY: Duration = Duration::from_secs(1);
 
 /// See the module.
@@ -42,7 +44,12 @@ impl Screen {
             Ok(style) => style,
             Err(_) => unreachable!("the templates are right"),
         };
-        let all = MultiProgress::with_draw_target(ProgressDrawTarget::stderr());
+        // Drawn through the queue, so that a paused terminal does not pause the load.
+        let terminal = Term::read_write_pair(io::stdin(), ticketing_diagnostics::stderr());
+        let all = MultiProgress::with_draw_target(ProgressDrawTarget::term(
+            terminal,
+            REDRAWS_PER_SECOND_MAX,
+        ));
         // Lines that are longer than the terminal is wide are cut off at its edge.
         let line = |template: &str| all.add(ProgressBar::new(0).with_style(style(template)));
         Self {
@@ -56,11 +63,10 @@ impl Screen {
 impl Live {
     /// Something has happened.
     pub fn say(&self, text: &str) {
-        // Nobody to tell it to is no reason to end.
-        let _ = match &self.screen {
-            Some(screen) => screen.all.println(text),
-            None => writeln!(io::stderr(), "{text}"),
-        };
+        match &self.screen {
+            Some(screen) => drop(screen.all.println(text)),
+            None => ticketing_diagnostics::report(text),
+        }
     }
 
     /// Shows how it goes, for ever: dropping the future ends it. `length` is how long it is planned to last, and `also`

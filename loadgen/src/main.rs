@@ -1,5 +1,8 @@
 //! The `loadgen` binary.
 
+// `eprintln!` can block or panic; use `ticketing_diagnostics`.
+#![deny(clippy::print_stderr)]
+
 use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
@@ -7,7 +10,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use clap::Parser;
+use ticketing_diagnostics::{flush, parse_args, report_fatal};
 use ticketing_loadgen::args::{Cli, Command, Output, Scenario};
 use ticketing_loadgen::chaos::Victims;
 use ticketing_loadgen::connect::{Target, make_room};
@@ -27,7 +30,7 @@ const BAD_USAGE: u8 = 2;
 const END_WITHIN: Duration = Duration::from_secs(1);
 
 fn main() -> ExitCode {
-    let result = match Cli::parse().command {
+    let result = match parse_args::<Cli>().command {
         Command::Run(scenario) => measured(&scenario),
         Command::Merge { results, output } => merge::merge(&results)
             .and_then(|report| written(&report, &output).map(|()| report.violations == 0))
@@ -37,7 +40,7 @@ fn main() -> ExitCode {
         Ok(true) => ExitCode::SUCCESS,
         Ok(false) => ExitCode::from(FAILED),
         Err((code, why)) => {
-            eprintln!("loadgen: {why}");
+            report_fatal(format_args!("loadgen: {why}"));
             ExitCode::from(code)
         }
     }
@@ -58,6 +61,7 @@ fn measured(scenario: &Scenario) -> Result<bool, (u8, String)> {
         }
     });
     live.done();
+    flush();
     runtime.shutdown_timeout(END_WITHIN);
     let report = done.map_err(failed)?;
     written(&report, &common.output).map_err(failed)?;

@@ -68,6 +68,36 @@ fn every_scenario_runs_and_every_promise_holds() {
     );
 }
 
+#[tokio::test]
+async fn a_full_or_closed_stderr_does_not_stop_the_load() {
+    let server = Server::start();
+    let (reader, full) = std::io::pipe().expect("a pipe");
+    rustix::io::ioctl_fionbio(&full, true).expect("non-blocking");
+    while rustix::io::write(&full, &[0; 4_096]).is_ok() {}
+    rustix::io::ioctl_fionbio(&full, false).expect("blocking");
+    let exit_code = async |args: &[&str]| {
+        let mut command = tokio::process::Command::from(loadgen(args));
+        command.stderr(full.try_clone().expect("a descriptor"));
+        let status = command.stdout(Stdio::null()).kill_on_drop(true).status();
+        let status = tokio::time::timeout(std::time::Duration::from_secs(60), status).await;
+        status.expect("it does not hang").expect("it runs").code()
+    };
+    let address = server.address.to_string();
+    let run = [
+        "steady",
+        "--warm-up=0",
+        "--seconds=1",
+        "--connect",
+        &address,
+    ];
+    assert_eq!(exit_code(&run).await, Some(0));
+    drop(reader);
+    assert_eq!(
+        exit_code(&["merge", "/no/such/a", "/no/such/b"]).await,
+        Some(1)
+    );
+}
+
 #[test]
 fn a_sale_sells_no_seat_twice() {
     let server = Server::start();

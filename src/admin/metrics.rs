@@ -190,6 +190,16 @@ impl Snapshot {
                 "Times a shard or consensus made no progress for two seconds",
                 view.stalls.total.get(),
             ),
+            (
+                "stderr_lines_dropped",
+                "Log lines lost because stderr was blocked or failed",
+                ticketing_diagnostics::dropped_lines(),
+            ),
+            (
+                "stderr_lines_suppressed",
+                "Log lines suppressed by the rate limit",
+                crate::logging::suppressed_lines(),
+            ),
             ("log_syncs", "Syncs done", consensus.syncs.get()),
             (
                 "snapshots",

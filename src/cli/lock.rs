@@ -156,11 +156,11 @@ async fn supervise(
 async fn give_back(key: &str, ticket: Ticket) {
     match ticket.release().await {
         Ok(Released::Released) => {}
-        Ok(Released::NotCurrent) => eprintln!(
+        Ok(Released::NotCurrent) => ticketing_diagnostics::report(format_args!(
             "ticketing: {key}: it was not held any more when the command had ended: others may have had it \
              meanwhile, which only a check of TICKETING_TOKEN at the database tells"
-        ),
-        Err(error) => eprintln!("ticketing: {key}: {error}"),
+        )),
+        Err(error) => ticketing_diagnostics::report(format_args!("ticketing: {key}: {error}")),
     }
 }
 

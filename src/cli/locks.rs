@@ -69,10 +69,10 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
     };
     let locks = admins.locks(address, &query)?;
     if !leads {
-        eprintln!(
+        ticketing_diagnostics::report(format_args!(
             "ticketing: the node at {address} does not lead: it knows who holds what, but lines are kept by the \
              leader"
-        );
+        ));
     }
     if args.json {
         println!(

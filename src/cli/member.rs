@@ -265,7 +265,7 @@ pub(super) fn say() -> impl FnMut(&str) {
     let mut said = String::new();
     move |why| {
         if why != said {
-            eprintln!("not yet: {why}");
+            ticketing_diagnostics::report(format_args!("not yet: {why}"));
             said = why.to_owned();
         }
     }

@@ -19,6 +19,7 @@ use clap::{CommandFactory, Parser, Subcommand};
 use rustix::process::{DumpableBehavior, set_dumpable_behavior};
 use signal_hook::consts::SIGPIPE;
 use signal_hook::flag::register_conditional_shutdown;
+use ticketing_diagnostics::{flush, parse_args, report, report_fatal};
 
 /// Something that was asked for did not work.
 pub const FAILED: u8 = 1;
@@ -108,9 +109,11 @@ fn end_with_the_reader() {
 pub fn run() -> ExitCode {
     // Tokens and keys of TLS are in memory: no core dump has them, and no other process of this account looks in.
     if let Err(error) = set_dumpable_behavior(DumpableBehavior::NotDumpable) {
-        eprintln!("ticketing: warning: core dumps cannot be switched off: {error}");
+        report(format_args!(
+            "ticketing: warning: core dumps cannot be switched off: {error}"
+        ));
     }
-    let command = Cli::parse().command;
+    let command = parse_args::<Cli>().command;
     if !matches!(command, Command::Serve(_) | Command::Lock(_)) {
         end_with_the_reader();
     }
@@ -127,15 +130,19 @@ pub fn run() -> ExitCode {
         Command::Log(command) => log::run(&command),
         Command::Completions(args) => help::completions(&args, &mut Cli::command()),
         Command::Man(args) => help::man(&args, Cli::command()),
-        Command::Lock(args) => match lock::run(&args) {
-            Ok(code) => return ExitCode::from(code),
-            Err(failure) => Err(failure),
-        },
+        Command::Lock(args) => return finish(lock::run(&args)),
     };
-    match done {
-        Ok(()) => ExitCode::SUCCESS,
+    finish(done.map(|()| 0))
+}
+
+fn finish(result: Result<u8, Failure>) -> ExitCode {
+    match result {
+        Ok(code) => {
+            flush();
+            ExitCode::from(code)
+        }
         Err(failure) => {
-            eprintln!("ticketing: {}", failure.message);
+            report_fatal(format_args!("ticketing: {failure}"));
             ExitCode::from(failure.code)
         }
     }

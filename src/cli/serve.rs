@@ -1,16 +1,14 @@
 //! `ticketing serve`
 
-use std::io::IsTerminal;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::ValueEnum;
 use ticketing_raftlog::Durability;
-use tracing_subscriber::EnvFilter;
 
 use super::Failure;
 use crate::config::{self, Config, SingleFlags};
-use crate::{node, runtime};
+use crate::{logging, node, runtime};
 
 /// Runs a node until SIGTERM or SIGINT; prints one line when it serves.
 #[derive(Debug, clap::Args)]
@@ -34,8 +32,8 @@ pub(super) struct Args {
     #[arg(long, value_name = "ADDR", value_parser = config::address)]
     admin: Option<SocketAddr>,
     /// How the log on stderr looks.
-    #[arg(long, value_enum, default_value_t = LogFormat::Text)]
-    log_format: LogFormat,
+    #[arg(long, value_enum, default_value_t = logging::Format::Text)]
+    log_format: logging::Format,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -44,15 +42,9 @@ enum DurabilityFlag {
     Memory,
 }
 
-#[derive(Clone, Copy, Debug, ValueEnum)]
-enum LogFormat {
-    Text,
-    Json,
-}
-
 pub(super) fn run(args: Args) -> Result<(), Failure> {
     runtime::register_membarrier();
-    log_to_stderr(args.log_format);
+    logging::init(args.log_format);
     let config = match (args.config, args.data_dir) {
         (Some(file), _) => Config::from_file(&file),
         (None, Some(data_dir)) => Config::from_flags(SingleFlags {
@@ -73,19 +65,4 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
     };
     node::serve(&config.map_err(Failure::bad_usage)?);
     Ok(())
-}
-
-/// `RUST_LOG` chooses what is logged; warnings and the node's own milestones
-/// when it is not set.
-fn log_to_stderr(format: LogFormat) {
-    let filter =
-        EnvFilter::try_from_default_env().unwrap_or_else(|_| EnvFilter::new("warn,ticketing=info"));
-    let builder = tracing_subscriber::fmt()
-        .with_env_filter(filter)
-        .with_writer(std::io::stderr)
-        .with_ansi(std::io::stderr().is_terminal());
-    match format {
-        LogFormat::Text => builder.init(),
-        LogFormat::Json => builder.json().init(),
-    }
 }

@@ -48,7 +48,7 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
     }
     if several {
         for failure in &failures {
-            eprintln!("ticketing: {failure}");
+            ticketing_diagnostics::report(format_args!("ticketing: {failure}"));
         }
     }
     match (failures.pop(), several) {

@@ -2,13 +2,14 @@
 
 use std::fs::{self, File, OpenOptions};
 use std::net::SocketAddr;
+use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Command, ExitStatus, Stdio};
 
 use serde_json::Value;
 use tempfile::TempDir;
 
-use super::server::{BINARY, http_get, run};
+use super::server::{BINARY, KillOnDrop, http_get, run};
 use super::wait_until;
 
 /// A cluster of three. Dropped, its nodes are killed and reaped.
@@ -18,6 +19,8 @@ pub struct Cluster {
     nodes: [Option<Child>; 3],
     /// For `RUST_LOG`.
     pub log: &'static str,
+    /// Replaces the log files as the nodes' stdout and stderr.
+    pub output: Option<OwnedFd>,
 }
 
 impl Cluster {
@@ -48,6 +51,7 @@ impl Cluster {
             ports,
             nodes: [None, None, None],
             log: "info",
+            output: None,
         }
     }
 
@@ -81,7 +85,10 @@ impl Cluster {
     /// Starts a slot's node, and waits until others can talk to it.
     pub fn start(&mut self, slot: u16) {
         let folder = self.folder(slot.into());
-        let log = log_file(&folder);
+        let log = match &self.output {
+            Some(output) => output.try_clone().expect("a descriptor"),
+            None => log_file(&folder).into(),
+        };
         let child = Command::new(BINARY)
             .args(["serve", "--config"])
             .arg(folder.join("ticketing.toml"))
@@ -103,6 +110,11 @@ impl Cluster {
             child.kill().expect("it ran until now");
             child.wait().expect("it is reaped");
         }
+    }
+
+    /// Waits for a slot's node to exit.
+    pub fn wait_exit(&mut self, slot: u16) -> ExitStatus {
+        KillOnDrop(self.nodes[usize::from(slot)].take().expect("it runs")).wait()
     }
 
     /// Its process id.

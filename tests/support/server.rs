@@ -265,20 +265,7 @@ impl Server {
 
     /// One metric by its name, without `ticketing_` and `_total`, with its labels.
     pub fn metric(&self, name: &str) -> u64 {
-        let text = self.metrics();
-        let (name, labels) = name
-            .find('{')
-            .map_or((name, ""), |brace| name.split_at(brace));
-        for name in [
-            format!("ticketing_{name}{labels} "),
-            format!("ticketing_{name}_total{labels} "),
-        ] {
-            let value = text.lines().find_map(|line| line.strip_prefix(&name));
-            if let Some(value) = value {
-                return value.parse().expect("a whole number");
-            }
-        }
-        panic!("no metric {name}{labels} in:\n{text}");
+        metric(self.admin, name)
     }
 
     /// Waits until a metric has exactly this value: gauges are published a moment after the answer
@@ -399,6 +386,16 @@ impl Drop for Running {
 /// A child process that is killed and reaped on drop, so that a failing test does not leak it.
 pub struct KillOnDrop(pub Child);
 
+impl KillOnDrop {
+    /// Waits for the process to exit; panics if it hangs.
+    pub fn wait(mut self) -> ExitStatus {
+        wait_until("the process exits", || {
+            self.0.try_wait().expect("its status").is_some()
+        });
+        self.0.wait().expect("its status")
+    }
+}
+
 impl Drop for KillOnDrop {
     fn drop(&mut self) {
         let _ = self.0.kill();
@@ -468,6 +465,24 @@ pub fn dump_log(folder: &Path, from: u64) -> Vec<serde_json::Value> {
     text.lines()
         .map(|line| serde_json::from_str(line).expect("JSON"))
         .collect()
+}
+
+/// One metric of the node at `admin`; see [`Server::metric`].
+pub fn metric(admin: SocketAddr, name: &str) -> u64 {
+    let text = http_get(admin, "/metrics").expect("metrics");
+    let (name, labels) = name
+        .find('{')
+        .map_or((name, ""), |brace| name.split_at(brace));
+    for name in [
+        format!("ticketing_{name}{labels} "),
+        format!("ticketing_{name}_total{labels} "),
+    ] {
+        let value = text.lines().find_map(|line| line.strip_prefix(&name));
+        if let Some(value) = value {
+            return value.parse().expect("a whole number");
+        }
+    }
+    panic!("no metric {name}{labels} in:\n{text}");
 }
 
 /// A GET over plain HTTP; the body of a 200.

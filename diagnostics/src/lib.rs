@@ -1,0 +1,169 @@
+//! A stderr writer that never blocks or kills the process.
+//!
+//! `eprintln!` blocks when stderr is a full pipe and panics when it is a closed one. Here lines go
+//! through `tracing-appender`'s bounded queue to a writer thread. Lines that do not fit or cannot
+//! be written are dropped and counted. Call [`flush`] or [`report_fatal`] before exiting.
+
+use std::fmt::Display;
+use std::io::{self, Write};
+use std::os::fd::{AsFd, AsRawFd, RawFd};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{OnceLock, mpsc};
+use std::thread;
+use std::time::{Duration, Instant};
+
+use nix::sys::signal::{SigSet, Signal};
+use rustix::event::{PollFd, PollFlags, Timespec, poll};
+use rustix::io::Errno;
+use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder};
+
+/// Lines that can wait for stderr. Further lines are dropped.
+pub const QUEUE_LINES_MAX: usize = 4_096;
+
+/// How long [`flush`] and [`write_with_timeout`] wait for a slow reader.
+pub const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// `None` if the writer thread could not be started.
+static QUEUE: OnceLock<Option<NonBlocking>> = OnceLock::new();
+static SUBMITTED: AtomicU64 = AtomicU64::new(0);
+static WRITTEN: AtomicU64 = AtomicU64::new(0);
+static FAILED: AtomicU64 = AtomicU64::new(0);
+
+/// A handle to the queue. Each `write` is queued or dropped as a whole, and always succeeds.
+#[derive(Clone, Debug)]
+pub struct Stderr(Option<NonBlocking>);
+
+/// Returns a handle to the queue. The first call starts the writer thread.
+#[must_use]
+pub fn stderr() -> Stderr {
+    let start = || {
+        let (queue, guard) = NonBlockingBuilder::default()
+            .buffered_lines_limit(QUEUE_LINES_MAX)
+            .thread_name("stderr")
+            .finish(Sink);
+        // Dropping the guard while the queue is full would print to stdout, which may block too.
+        std::mem::forget(guard);
+        queue
+    };
+    Stderr(
+        QUEUE
+            .get_or_init(|| std::panic::catch_unwind(start).ok())
+            .clone(),
+    )
+}
+
+/// Queues one line for stderr.
+pub fn report(line: impl Display) {
+    let _ = stderr().write_all(format!("{line}\n").as_bytes());
+}
+
+/// Writes the last line before an exit. It follows the queued lines if they drain in time, and
+/// overtakes them otherwise. Takes at most twice [`WRITE_TIMEOUT`].
+pub fn report_fatal(line: impl Display) {
+    flush();
+    write_with_timeout(io::stderr, line);
+}
+
+/// Waits up to [`WRITE_TIMEOUT`] for the lines queued so far.
+pub fn flush() {
+    let deadline = Instant::now() + WRITE_TIMEOUT;
+    let submitted = SUBMITTED.load(Ordering::Relaxed);
+    while WRITTEN.load(Ordering::Relaxed) + dropped_lines() < submitted && Instant::now() < deadline
+    {
+        thread::sleep(Duration::from_millis(1));
+    }
+}
+
+/// Writes one line to `stream`, bypassing the queue and ignoring errors. After [`WRITE_TIMEOUT`]
+/// this returns and the write continues in the background.
+pub fn write_with_timeout<S: AsFd + 'static>(stream: fn() -> S, line: impl Display) {
+    let line = format!("{line}\n");
+    let (done, wait) = mpsc::channel();
+    let bytes = line.clone().into_bytes();
+    let writer = thread::Builder::new().spawn(move || done.send(write_blocking(stream(), &bytes)));
+    if writer.is_ok() {
+        let _ = wait.recv_timeout(WRITE_TIMEOUT);
+    } else if wait_writable(stream(), Some(&Timespec::default())) {
+        // The process is out of threads, and this line may be the one that says so.
+        let _ = write_blocking(stream(), line.as_bytes());
+    }
+}
+
+/// Lines lost since startup because the queue was full or stderr returned an error.
+#[must_use]
+pub fn dropped_lines() -> u64 {
+    let queue = QUEUE.get().and_then(Option::as_ref);
+    let overflowed = queue.map_or(0, |queue| queue.error_counter().dropped_lines());
+    overflowed as u64 + FAILED.load(Ordering::Relaxed)
+}
+
+/// Like [`clap::Parser::parse`], but reports a usage error through [`report_fatal`].
+#[must_use]
+pub fn parse_args<T: clap::Parser>() -> T {
+    T::try_parse().unwrap_or_else(|error| {
+        if !error.use_stderr() {
+            error.exit();
+        }
+        report_fatal(error.to_string().trim_end());
+        std::process::exit(error.exit_code())
+    })
+}
+
+impl Write for Stderr {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        SUBMITTED.fetch_add(1, Ordering::Relaxed);
+        if let Some(queue) = &mut self.0 {
+            return queue.write(bytes);
+        }
+        FAILED.fetch_add(1, Ordering::Relaxed);
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Lets progress bars query the terminal's size.
+impl AsRawFd for Stderr {
+    fn as_raw_fd(&self) -> RawFd {
+        io::stderr().as_raw_fd()
+    }
+}
+
+/// The writer thread's end of the queue.
+struct Sink;
+
+impl Write for Sink {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        match write_blocking(io::stderr(), bytes) {
+            Ok(()) => WRITTEN.fetch_add(1, Ordering::Relaxed),
+            Err(_) => FAILED.fetch_add(1, Ordering::Relaxed),
+        };
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Writes to the descriptor directly, so that a stuck thread holds no standard stream's lock.
+fn write_blocking(stream: impl AsFd, mut bytes: &[u8]) -> io::Result<()> {
+    // A write raises these on a closed pipe, at the file size limit, and in a background job.
+    SigSet::from_iter([Signal::SIGPIPE, Signal::SIGXFSZ, Signal::SIGTTOU]).thread_block()?;
+    while !bytes.is_empty() {
+        match rustix::io::write(&stream, bytes) {
+            Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
+            Ok(count) => bytes = &bytes[count..],
+            // The parent process may have made the descriptor non-blocking.
+            Err(Errno::AGAIN | Errno::INTR) => _ = wait_writable(&stream, None),
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(())
+}
+
+fn wait_writable(stream: impl AsFd, timeout: Option<&Timespec>) -> bool {
+    poll(&mut [PollFd::new(&stream, PollFlags::OUT)], timeout) == Ok(1)
+}
