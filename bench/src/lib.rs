@@ -7,6 +7,7 @@
 //!
 //! `growth` has a load of its own, and finds what becomes of throughput and latency as everything grows.
 
+pub mod baseline;
 pub mod ceiling;
 pub mod cluster;
 pub mod growth;

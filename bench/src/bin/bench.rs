@@ -40,6 +40,9 @@ struct Compare {
     /// The `ticketing` program. Without it, only the ceiling is measured.
     #[arg(long)]
     server: Option<PathBuf>,
+    /// Compare `--server` with this `ticketing` binary on six loads, instead of with the ceiling.
+    #[arg(long, requires = "server", conflicts_with_all = ["cluster", "json", "pairs", "warm_up_pairs", "hot_pairs"])]
+    baseline: Option<PathBuf>,
     /// Clusters of three instead of single nodes, and no hot key.
     #[arg(long)]
     cluster: bool,
@@ -190,6 +193,14 @@ fn compare(args: &Compare) -> Result<(), Box<dyn Error>> {
         (Some(_), true) => &[System::Ceiling, System::ClusterSync, System::ClusterMemory],
     };
     let awake = Awake::keep(!args.let_cores_sleep);
+    if let Some(baseline) = &args.baseline {
+        return ticketing_bench::baseline::compare(
+            &programs,
+            baseline,
+            args.rounds,
+            &args.data_root,
+        );
+    }
     let machine = Machine::look(&args.data_root, &awake)?;
     let mut physical = Physical::new(&args.data_root)?;
     let mut runs: Vec<Run> = Vec::new();
