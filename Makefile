@@ -16,7 +16,7 @@ FUZZ_SECONDS ?= 60
 
 help:
 	@echo 'make demo      a ticket sale on a cluster of three on this machine, whose leader dies half-way'
-	@echo 'make test      every test that CI runs'
+	@echo 'make test      every test that needs only Rust, as an ordinary user'
 	@echo 'make verify    formatting, lints, the quick tests; edits nothing; make lints: without the tests'
 	@echo 'make fix       the same, and edits what can be fixed by itself'
 	@echo 'make crowds    10,000 clients after one key, with 5,000 strangers beside them'
@@ -34,7 +34,7 @@ help:
 	@echo 'make sim-mutants  mistakes made on purpose, and which checker finds each'
 	@echo 'make cluster-up / cluster-status / cluster-down  a cluster of three on this machine'
 	@echo 'make failover  how long nobody is granted anything when a cluster loses its leader (root); ROUNDS=n'
-	@echo 'make soak      a cluster under load while nodes are killed, cut off, replaced (root); MINUTES=n NODES=n SEED=n SETS=1'
+	@echo 'make soak      a cluster under load while nodes are killed, cut off, replaced (root); MINUTES=n NODES=n SHARDS=n SEED=n SETS=1'
 	@echo 'make identity  nodes that are not who they say are refused (root); make rotation: tokens and certificates changed under load'
 	@echo 'make calm      nobody is elected under full load (root); MINUTES=n'
 	@echo 'make replace   a follower and the leader are replaced under full load; make disks: theirs hang and are slow (root)'
@@ -197,10 +197,11 @@ powercut-nosync:
 
 # Clusters of real processes in a network namespace of their own. Needs root, unshare, ip and nft. SEED=n draws
 # other faults. What counts as time without a grant is the longest silence from the event on.
+# SHARDS=4 runs any of them in the production shape: 4 shards and a dedicated consensus executor.
 ROUNDS ?= 20
 MINUTES ?= 10
 NODES ?= 3
-CLUSTER_TESTS = $(RELEASE)/cluster-tests --server $(RELEASE)/ticketing --nodes $(NODES)
+CLUSTER_TESTS = $(RELEASE)/cluster-tests --server $(RELEASE)/ticketing --nodes $(NODES) $(if $(SHARDS),--shards $(SHARDS))
 
 failover: release
 	$(CLUSTER_TESTS) failover --rounds $(ROUNDS)
@@ -255,7 +256,7 @@ held: release
 # What CI runs of them.
 cluster-quick: identity rotation line diverged peer-port
 	$(CLUSTER_TESTS) chaos --seconds 30 --seed 1
-	$(CLUSTER_TESTS) chaos --seconds 30 --seed 2 --sets
+	$(CLUSTER_TESTS) $(if $(SHARDS),,--shards 4) chaos --seconds 30 --seed 2 --sets
 	$(CLUSTER_TESTS) held
 	$(CLUSTER_TESTS) upgrade
 	$(MAKE) --no-print-directory failover ROUNDS=3

@@ -217,6 +217,10 @@ fn probes_fail_while_an_executor_is_stalled() {
         });
         wait_until("both probes pass", || probes() == [true; 2]);
     }
+    // The cluster scenarios search the logs for this text.
+    wait_until("it is logged", || {
+        server.stderr().contains("executor stalled")
+    });
     assert!(server.metric("executor_stalls") >= 2);
     RawClient::connect(server.address).hold("k", 5);
 }

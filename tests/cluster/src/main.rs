@@ -46,6 +46,9 @@ struct Cli {
     /// Nodes of the cluster.
     #[arg(long, default_value_t = 3)]
     nodes: usize,
+    /// Run each node with this many shards and a dedicated consensus executor.
+    #[arg(long)]
+    shards: Option<u16>,
     #[command(subcommand)]
     command: Command,
 }
@@ -137,7 +140,7 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    match run() {
+    match run().and_then(|()| nodes::check_no_stalls()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(why) => {
             eprintln!("cluster-tests: FAILED: {why}");
@@ -149,6 +152,9 @@ fn main() -> ExitCode {
 fn run() -> Result<(), String> {
     let cli = Cli::parse();
     network::enter()?;
+    if let Some(shards) = cli.shards {
+        nodes::SHARDS.get_or_init(|| shards);
+    }
     let server = cli.server.canonicalize();
     let server = server.map_err(|error| format!("{}: {error}", cli.server.display()))?;
     match cli.command {

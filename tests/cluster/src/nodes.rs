@@ -5,6 +5,8 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, ExitStatus, Stdio};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, kill_process};
@@ -18,6 +20,20 @@ pub const PATIENCE: Duration = Duration::from_secs(20);
 
 /// The exit code of a node whose place another has taken.
 const EXIT_REPLACED: i32 = 18;
+
+/// If set, every node runs this many shards and a dedicated consensus executor.
+pub static SHARDS: OnceLock<u16> = OnceLock::new();
+
+/// Executor stalls in the logs of all clusters dropped so far.
+static STALLS: AtomicUsize = AtomicUsize::new(0);
+
+/// Fails if any node of the finished scenario logged an executor stall.
+pub fn check_no_stalls() -> Result<(), String> {
+    match STALLS.load(Ordering::Relaxed) {
+        0 => Ok(()),
+        stalls => Err(format!("the nodes logged {stalls} executor stalls")),
+    }
+}
 
 /// What fills a slot.
 struct Node {
@@ -78,6 +94,9 @@ impl Cluster {
         let text =
             fs::read_to_string(root.join("cluster.json")).map_err(|error| error.to_string())?;
         let description: Value = serde_json::from_str(&text).map_err(|error| error.to_string())?;
+        for slot in 0..nodes {
+            configure_shards(&root.join(format!("slot-{slot}")))?;
+        }
         let admins = description["admin_addrs"]
             .as_array()
             .cloned()
@@ -207,9 +226,11 @@ impl Cluster {
         let words: Vec<&str> = said.split_whitespace().collect();
         let id = words.get(1).ok_or("add-node said nothing")?.to_string();
         let prefix = id.get(..8).ok_or("add-node named no node")?;
+        let dir = root.join(format!("slot-{slot}-{prefix}"));
+        configure_shards(&dir)?;
         Ok(Newcomer {
             slot,
-            folder: root.join(format!("slot-{slot}-{prefix}")),
+            folder: dir,
             peer_addr: format!("{}:{peer}", host(slot)),
             admin: format!("{}:{admin}", host(slot)),
             id,
@@ -509,8 +530,21 @@ impl Drop for Cluster {
                 let _ = child.kill();
                 let _ = child.wait();
             }
+            let log = fs::read_to_string(node.folder.join("log.txt")).unwrap_or_default();
+            for line in log.lines().filter(|line| line.contains("executor stalled")) {
+                println!("{}: {line}", node.folder.display());
+                STALLS.fetch_add(1, Ordering::Relaxed);
+            }
         }
     }
+}
+
+/// Applies [`SHARDS`] to the config of a new node.
+fn configure_shards(dir: &Path) -> Result<(), String> {
+    SHARDS.get().map_or(Ok(()), |shards| {
+        let settings = format!("\nshards = {shards}\nconsensus_core = \"own\"\nmode = ");
+        edit(dir, &[("\nmode = ", &settings)])
+    })
 }
 
 fn spawn(binary: &Path, folder: &Path, environment: &[(String, String)]) -> Result<Child, String> {
