@@ -245,7 +245,7 @@ fn a_command_that_cannot_be_run_gives_the_key_back() {
     let folder = tempfile::tempdir().expect("a folder");
     let file = folder.path().join("not-a-program");
     fs::write(&file, "text\n").expect("written");
-    for (program, expected) in [("no-such-program-anywhere", 127), (shown(&file), 126)] {
+    for (program, expected) in [("/no/such/program", 127), (shown(&file), 126)] {
         let output = lock(server.address, "k", &["--", program]).output();
         let output = output.expect("it runs");
         assert_eq!(code(&output), expected, "{output:?}");
