@@ -225,9 +225,6 @@ pub const ACCEPT_BREATH: Duration = Duration::from_micros(100);
 /// the lower of this and `net.core.somaxconn`.
 pub const LISTEN_BACKLOG: i32 = 16_384;
 
-/// Ciphertext read at once from one connection.
-pub const TLS_READ_BYTES: usize = 16 * 1024;
-
 /// Plaintext encrypted at once for one connection: what one TLS record holds.
 pub const TLS_RECORD_BYTES: usize = 16 * 1024;
 

@@ -20,7 +20,7 @@ use rustls::{
 };
 
 use super::files;
-use crate::limits::{TLS_READ_BYTES, TLS_RECORD_BYTES};
+use crate::limits::TLS_RECORD_BYTES;
 use crate::runtime::Socket;
 
 /// What the server shows to clients.
@@ -303,10 +303,21 @@ struct State {
     taken: usize,
 }
 
+/// Adapts a socket to the non-blocking reader that rustls expects.
+struct Ciphertext<'a, 'b>(&'a Socket, &'a mut Context<'b>);
+
+impl io::Read for Ciphertext<'_, '_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        match self.0.poll_read(self.1, buffer) {
+            Poll::Ready(result) => result,
+            Poll::Pending => Err(io::ErrorKind::WouldBlock.into()),
+        }
+    }
+}
+
 impl TlsSocket {
     fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
         let state = &mut *self.state.borrow_mut();
-        let mut arrived = [0; TLS_READ_BYTES];
         loop {
             // What a full socket kept from an earlier handshake message.
             if let Poll::Ready(Err(error)) = state.flush(&self.socket, cx) {
@@ -316,18 +327,17 @@ impl TlsSocket {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 done => return Poll::Ready(done),
             }
-            let count = ready!(self.socket.poll_read(cx, &mut arrived))?;
-            if count == 0 {
-                return Poll::Ready(Ok(0));
+            // Read once, then drain: rustls takes no more input while its plaintext buffer is
+            // full, or after `close_notify`.
+            match state.session.read_tls(&mut Ciphertext(&self.socket, cx)) {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Poll::Pending,
+                Ok(1..) => {}
+                ended => return Poll::Ready(ended),
             }
-            let mut rest = &arrived[..count];
-            while !rest.is_empty() {
-                state.session.read_tls(&mut rest)?;
-                if let Err(error) = state.session.process_new_packets() {
-                    // The alert that says what was wrong, if it can still be sent.
-                    let _ = state.flush(&self.socket, cx);
-                    return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, error)));
-                }
+            if let Err(error) = state.session.process_new_packets() {
+                // The alert that says what was wrong, if it can still be sent.
+                let _ = state.flush(&self.socket, cx);
+                return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, error)));
             }
         }
     }

@@ -1,16 +1,18 @@
 //! A client's handshake that somebody has overheard. Answers that are wrong from the start are in `tests/frames`.
 
+use std::io::{Read, Write};
+use std::net::TcpStream;
 use std::sync::Arc;
 
-use rustls::ClientConfig;
+use rustls::{ClientConfig, ClientConnection, StreamOwned};
 use ticketing_protocol::handshake::{
     ACCEPTED, HELLO_LEN, REFUSED, ServerHello, client_auth, single_fingerprint,
 };
 use ticketing_protocol::{ParsedReply, Reply, parse_reply};
 
-use crate::support::raw::{acquire, release};
+use crate::support::raw::{acquire, open, release};
 use crate::support::{Options, Server};
-use crate::wire::{certify, connect, replay, tls_section, trusting};
+use crate::wire::{all_that_comes, certify, connect, replay, tls_section, trusting};
 
 const TOKEN: &str = "clients-know-this-one";
 const KEY: &str = "seat";
@@ -83,4 +85,63 @@ fn an_overheard_handshake_under_tls_opens_nothing() {
         &tls_section(folder.path()),
         Some(&trusting(folder.path(), None)),
     );
+}
+
+type TlsStream = StreamOwned<ClientConnection, TcpStream>;
+
+/// A TLS server, and a connection that has read its hello.
+fn tls_connection() -> (Server, TlsStream, ServerHello) {
+    let dir = tempfile::tempdir().expect("a directory");
+    certify(dir.path());
+    let server = Server::start(
+        Options::shards(1)
+            .token(TOKEN)
+            .tables(&tls_section(dir.path())),
+    );
+    let session = ClientConnection::new(trusting(dir.path(), None), server.address.ip().into());
+    let mut tls = StreamOwned::new(
+        session.expect("a session"),
+        open(server.address).expect("connected"),
+    );
+    let mut hello = [0; HELLO_LEN];
+    tls.read_exact(&mut hello).expect("a hello");
+    (server, tls, ServerHello::parse(&hello).expect("a hello"))
+}
+
+/// Sends the pending records and `trailer` in one write.
+fn send_records(tls: &mut TlsStream, trailer: &[u8]) {
+    let mut bytes = Vec::new();
+    while tls.conn.write_tls(&mut bytes).expect("encoded") > 0 {}
+    bytes.extend(trailer);
+    tls.sock.write_all(&bytes).expect("sent");
+}
+
+#[test]
+fn bytes_after_close_notify_do_not_hang_the_executor() {
+    let (server, mut tls, _) = tls_connection();
+    tls.conn.send_close_notify();
+    send_records(&mut tls, &[b'x'; 12_000]);
+    all_that_comes(&mut tls.sock);
+    server.wait_metric("handshakes_dropped", 1);
+}
+
+#[test]
+fn small_tls_records_after_a_full_one_are_all_read() {
+    let (server, mut tls, hello) = tls_connection();
+    tls.write_all(&client_auth(
+        TOKEN.as_bytes(),
+        &single_fingerprint(),
+        &hello,
+    ))
+    .expect("sent");
+    tls.read_exact(&mut [0]).expect("a verdict");
+    let requests: Vec<u8> = (1..=1_600)
+        .flat_map(|id| acquire(id, KEY, 0, 100))
+        .collect();
+    let (full, rest) = requests.split_at(ticketing::limits::TLS_RECORD_BYTES);
+    for record in [full].into_iter().chain(rest.chunks(100)) {
+        tls.conn.writer().write_all(record).expect("buffered");
+    }
+    send_records(&mut tls, &[]);
+    server.wait_metric("acquires", 1_600);
 }
