@@ -97,7 +97,7 @@ impl Fatal {
 pub fn exit_on_panic() {
     // The default hook is not chained, because it blocks on a full stderr.
     std::panic::set_hook(Box::new(|info| {
-        if crate::runtime::is_starting_executor() {
+        if crate::runtime::is_catching_panic() {
             return;
         }
         let backtrace = Backtrace::capture();

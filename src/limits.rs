@@ -57,6 +57,9 @@ pub const PEER_INPUT_BYTES: usize = 32 << 20;
 /// Bytes read from a peer at once; a longer frame makes room for itself.
 pub const PEER_READ_BYTES: usize = 64 << 10;
 
+/// Bytes read from one peer before its task yields to the others.
+pub const PEER_YIELD_BYTES: usize = 1 << 20;
+
 /// Frames from peers taken in before the rest of a turn: appends and answers must not wait for a flood.
 pub const PEER_EVENTS_PER_TURN: usize = 256;
 
@@ -137,8 +140,8 @@ pub const ORPHANS_MOST: usize = 4_096;
 pub const RING_DEPTH: usize = 128;
 
 /// The ring depth if the memlock limit is at least [`MEMLOCK_LARGE_BYTES`]; it takes 1.5 MiB per
-/// executor. The kernel sizes its hash table of pending polls by the depth, and glommio makes it
-/// scan a bucket several times per wake-up, which is slow with thousands of connections.
+/// executor. Deeper rings get a larger kernel hash table of pending polls. That table is searched
+/// on every wake-up, and a small one is slow with thousands of connections.
 pub const RING_DEPTH_LARGE: usize = 4_096;
 /// See [`RING_DEPTH_LARGE`]. Enough for the maximum shard count, and what `make deploy` sets.
 pub const MEMLOCK_LARGE_BYTES: u64 = 128 << 20;
@@ -146,7 +149,7 @@ pub const MEMLOCK_LARGE_BYTES: u64 = 128 << 20;
 /// An executor's registered I/O buffers: glommio's minimum. Larger appends use the heap.
 pub const IO_BUFFER_BYTES: usize = 64 << 10;
 
-/// Locked memory per executor: each of its three rings is charged for itself and the I/O buffers.
+/// Locked memory per executor: three rings of 16 KiB, and [`IO_BUFFER_BYTES`] once per ring.
 pub const MEMLOCK_PER_EXECUTOR_BYTES: u64 = 256 << 10;
 
 /// glommio refuses to start with a lower memlock limit, even as root.
@@ -164,6 +167,11 @@ pub const MEMLOCK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 const _: () = assert!(
     2 * 3 * (SHARDS_DEFAULT_MAX as u64 + 1) * MEMLOCK_PER_EXECUTOR_BYTES <= MEMLOCK_USUAL_BYTES
 );
+
+/// Threads per executor: its own, and glommio's blocking thread.
+pub const THREADS_PER_EXECUTOR: usize = 2;
+/// Further threads a node must be able to start: helpers, io_uring workers, admin and watchdog.
+pub const THREADS_RESERVE: usize = 16 + ADMIN_HELPERS;
 
 /// Open files reserved for log segments, peers and the admin address.
 pub const OPEN_FILES_RESERVE: u64 = 256;

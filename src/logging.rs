@@ -31,7 +31,7 @@ pub(crate) fn init(format: Format) {
     let output = fmt::layer()
         .with_writer(move || stderr.clone())
         .with_ansi(io::stderr().is_terminal())
-        // It would report them with `eprintln!`.
+        // The layer reports its own errors with `eprintln!`, which can block.
         .log_internal_errors(false);
     let subscriber = tracing_subscriber::registry()
         .with(filter)

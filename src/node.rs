@@ -40,7 +40,7 @@ pub fn serve(config: &Config) {
         Fatal::Environment.exit(format_args!("signals cannot be caught: {error}"));
     }
     let stop = Requests::watch().unwrap_or_else(|error| {
-        Fatal::Environment.exit(format_args!("signals cannot be caught: {error}"))
+        Fatal::Environment.exit(format_args!("cannot start the signal thread: {error}; check TasksMax (ulimit -u) and LimitNOFILE (ulimit -n)"))
     });
     let room = probe::machine(config.executors(), config.limits.connections)
         .unwrap_or_else(|missing| Fatal::Environment.exit(missing));

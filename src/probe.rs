@@ -1,13 +1,13 @@
 //! What the machine must offer, checked before anything is touched, with the
 //! remedy in the message.
 
-use std::{fs, io};
+use std::{fs, io, thread};
 
 use rustix::process::{Resource, getrlimit, setrlimit};
 
 use crate::limits::{
     CONNECTIONS_DEFAULT, CONNECTIONS_LEAST, MEMLOCK_MIN_BYTES, MEMLOCK_PER_EXECUTOR_BYTES,
-    OPEN_FILES_PER_EXECUTOR, OPEN_FILES_RESERVE,
+    OPEN_FILES_PER_EXECUTOR, OPEN_FILES_RESERVE, THREADS_PER_EXECUTOR, THREADS_RESERVE,
 };
 use crate::runtime;
 
@@ -15,7 +15,7 @@ use crate::runtime;
 const KERNEL_LEAST: (u32, u32) = (6, 1);
 
 const MEMLOCK_REMEDY: &str =
-    "raise LimitMEMLOCK (ulimit -l), which all processes of this user share, or run fewer shards";
+    "raise LimitMEMLOCK (ulimit -l), which all processes of this user share";
 
 /// What the probe found room for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -51,6 +51,10 @@ pub fn machine(executors: usize, connections: Option<u32>) -> Result<Room, Strin
         setrlimit(resource, limit)
             .map_err(|error| format!("the {name} limit could not be raised: {error}"))?;
     }
+    let threads = THREADS_RESERVE + THREADS_PER_EXECUTOR * executors;
+    probe_threads(threads).map_err(|error| {
+        format!("cannot start {threads} threads: {error}; raise TasksMax (ulimit -u)")
+    })?;
     runtime::probe_io_uring().map_err(|error| {
         let sysctl = fs::read_to_string("/proc/sys/kernel/io_uring_disabled").unwrap_or_default();
         let remedy = io_uring_remedy(error.kind(), sysctl.trim());
@@ -67,6 +71,15 @@ pub fn explain_executor_failure(error: &io::Error) -> String {
         _ => "check LimitMEMLOCK (ulimit -l), TasksMax (ulimit -u) and the cores setting",
     };
     format!("cannot start an executor: {error}; {remedy}")
+}
+
+/// Helper threads start on demand, and the pool would wait forever for one that cannot start.
+fn probe_threads(count: usize) -> io::Result<()> {
+    if count == 0 {
+        return Ok(());
+    }
+    let next = thread::Builder::new().spawn(move || probe_threads(count - 1))?;
+    next.join().map_err(|_| io::ErrorKind::Other)?
 }
 
 fn io_uring_remedy(error: io::ErrorKind, io_uring_disabled: &str) -> &'static str {

@@ -38,22 +38,24 @@ impl Requests {
         let is_opening = Arc::new(AtomicBool::new(true));
         let watched = Arc::clone(&is_opening);
         let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP])?;
-        std::thread::spawn(move || {
-            for signal in signals.forever() {
-                let request = match signal {
-                    SIGHUP => Request::Reload,
-                    _ => Request::Stop,
-                };
-                if request == Request::Stop && watched.load(Ordering::Acquire) {
-                    tracing::info!("stopped before it served");
-                    ticketing_diagnostics::flush();
-                    std::process::exit(0);
+        std::thread::Builder::new()
+            .name("signals".into())
+            .spawn(move || {
+                for signal in signals.forever() {
+                    let request = match signal {
+                        SIGHUP => Request::Reload,
+                        _ => Request::Stop,
+                    };
+                    if request == Request::Stop && watched.load(Ordering::Acquire) {
+                        tracing::info!("stopped before it served");
+                        ticketing_diagnostics::flush();
+                        std::process::exit(0);
+                    }
+                    if tell.send(request).is_err() {
+                        return;
+                    }
                 }
-                if tell.send(request).is_err() {
-                    return;
-                }
-            }
-        });
+            })?;
         Ok(Self { asked, is_opening })
     }
 

@@ -1,4 +1,4 @@
-//! No state of stderr or stdout can block or kill a command, and log floods are rate-limited.
+//! Diagnostics cannot block or kill a command, and log floods are rate-limited.
 
 mod support;
 

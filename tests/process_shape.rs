@@ -196,6 +196,7 @@ fn probes_fail_while_an_executor_is_stalled() {
         assert_eq!(probes(), [true; 2]);
         // The stopped threads resume when the tracing thread exits.
         on_own_thread(|| {
+            let mut stopped = 0;
             for task in fs::read_dir(format!("/proc/{}/task", server.pid()))
                 .expect("it runs")
                 .flatten()
@@ -209,10 +210,12 @@ fn probes_fail_while_an_executor_is_stalled() {
                         .expect("a thread id");
                     let id = nix::unistd::Pid::from_raw(id);
                     // A new helper thread briefly has its parent's name, and cannot always be traced.
-                    let _ = ptrace::seize(id, ptrace::Options::empty())
-                        .and_then(|()| ptrace::interrupt(id));
+                    stopped += ptrace::seize(id, ptrace::Options::empty())
+                        .and_then(|()| ptrace::interrupt(id))
+                        .map_or(0, |()| 1);
                 }
             }
+            assert!(stopped > 0, "this test must be allowed to ptrace its child");
             wait_until("both probes fail", || probes() == [false; 2]);
         });
         wait_until("both probes pass", || probes() == [true; 2]);

@@ -88,7 +88,7 @@ fn top() -> Section {
                 1,
                 &limits::SHARDS,
                 &format!(
-                    "Executors that serve connections and keys. Default: the number of cores minus one, between 1 and {}.",
+                    "Executors that serve connections and keys. The default is the number of cores minus one, capped at {}. Allowed:",
                     limits::SHARDS_DEFAULT_MAX
                 ),
             ),

@@ -11,7 +11,7 @@ use ticketing_protocol::peer::{Body, Frame, Parsed, parse};
 use ticketing_raftlog::NodeId;
 use ticketing_raftlog::peers::ProcessId;
 
-use crate::limits::{PEER_ALIVE_MS, PEER_INPUT_BYTES, PEER_READ_BYTES};
+use crate::limits::{PEER_ALIVE_MS, PEER_INPUT_BYTES, PEER_READ_BYTES, PEER_YIELD_BYTES};
 use crate::runtime::{self, spawn_local};
 use crate::security::tls::ClientStream;
 
@@ -150,12 +150,20 @@ async fn say_alive(inner: Rc<RefCell<Inner>>, connection: Rc<Connection>) {
 async fn read_frames(inner: &Rc<RefCell<Inner>>, connection: &Connection) -> Result<(), String> {
     let mut buffer = vec![0; PEER_READ_BYTES];
     let (mut start, mut end) = (0, 0);
+    let mut bytes_since_yield = 0;
     loop {
+        if bytes_since_yield >= PEER_YIELD_BYTES {
+            bytes_since_yield = 0;
+            runtime::yield_to_reactor().await;
+        }
         has_room(inner).await;
         let read = poll_fn(|cx| connection.stream.poll_read(cx, &mut buffer[end..])).await;
         match read {
             Ok(0) => return Ok(()),
-            Ok(count) => end += count,
+            Ok(count) => {
+                end += count;
+                bytes_since_yield += count;
+            }
             // How a connection ends when the other process does.
             Err(_) => return Ok(()),
         }

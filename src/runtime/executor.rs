@@ -3,7 +3,7 @@
 use std::cell::Cell;
 use std::future::poll_fn;
 use std::io;
-use std::panic::catch_unwind;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::mpsc;
 use std::task::{Poll, Waker};
 use std::thread::{self, JoinHandle};
@@ -22,7 +22,7 @@ use crate::limits::{
 };
 
 thread_local! {
-    static STARTING: Cell<bool> = const { Cell::new(false) };
+    static CATCHING_PANIC: Cell<bool> = const { Cell::new(false) };
 }
 
 /// A glommio executor running on its own thread.
@@ -97,11 +97,22 @@ pub fn probe_io_uring() -> io::Result<()> {
     ring.submit().map(drop)
 }
 
-/// Whether this thread is creating an executor. glommio panics there when it runs out of threads
-/// or locked memory, and [`Executor::spawn`] returns an error if the panic hook lets it unwind.
+/// Whether a panic on this thread will be turned into an error. If so, a panic hook must return.
 #[must_use]
-pub fn is_starting_executor() -> bool {
-    STARTING.get()
+pub fn is_catching_panic() -> bool {
+    CATCHING_PANIC.get()
+}
+
+/// Runs a glommio call that panics on a problem with the machine, and returns that as an error.
+pub(super) fn catch_panic<T>(call: impl FnOnce() -> T) -> io::Result<T> {
+    CATCHING_PANIC.set(true);
+    let result = catch_unwind(AssertUnwindSafe(call));
+    CATCHING_PANIC.set(false);
+    result.map_err(|payload| {
+        let formatted = payload.downcast_ref::<String>().map(String::as_str);
+        let message = formatted.or(payload.downcast_ref::<&str>().copied());
+        io::Error::other(format!("glommio: {}", message.unwrap_or("unknown error")))
+    })
 }
 
 /// Queues `task` on the current executor. It runs to completion even if the handle is dropped.
@@ -138,16 +149,14 @@ pub async fn yield_to_reactor() {
 }
 
 fn build(placement: &Placement) -> io::Result<LocalExecutor> {
-    STARTING.set(true);
-    let built = catch_unwind(|| {
+    let built = catch_panic(|| {
         // Keep the default preemption timer: with a short one glommio parks with runnable tasks.
         LocalExecutorBuilder::new(placement.clone())
             .ring_depth(ring_depth(getrlimit(Resource::Memlock).current))
             .io_memory(IO_BUFFER_BYTES)
             .make()
     });
-    STARTING.set(false);
-    Ok(built.map_err(|_| io::Error::other("out of locked memory or threads"))??)
+    Ok(built??)
 }
 
 pub(super) fn ring_depth(memlock_bytes: Option<u64>) -> usize {

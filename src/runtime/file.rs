@@ -1,12 +1,15 @@
 //! Durable direct writes through glommio's `DmaFile`.
 
 use std::fs::File;
+use std::future::poll_fn;
 use std::io;
 use std::os::fd::AsRawFd as _;
+use std::pin::pin;
 
 use glommio::io::{DmaFile, OpenOptions};
 use rustix::fs::{FlockOperation, flock};
 
+use super::executor::catch_panic;
 use super::fd;
 
 /// A file opened with `O_DIRECT` and `O_DSYNC`: a completed write is on stable storage.
@@ -25,11 +28,12 @@ impl DirectFile {
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
         // Write-only, so that glommio's probe for polled I/O (a read) fails. With polled I/O the
         // executor would spin for as long as the disk takes.
-        let file = OpenOptions::new()
-            .write(true)
-            .custom_flags(libc::O_DSYNC)
-            .dma_open(path)
-            .await?;
+        let mut options = OpenOptions::new();
+        options.write(true).custom_flags(libc::O_DSYNC);
+        let mut open = pin!(options.dma_open(path));
+        // glommio panics if `statfs` fails or sysfs does not describe the device as it expects.
+        let file =
+            poll_fn(|cx| catch_panic(|| open.as_mut().poll(cx))?.map_err(io::Error::from)).await?;
         flock(fd::of_file(&file), FlockOperation::NonBlockingLockShared)?;
         Ok(Self(file))
     }

@@ -23,8 +23,8 @@ const READS_PER_POLL: usize = 4;
 struct Over;
 
 impl Shard {
-    /// Reads and serves one connection; breaks when it is closed, and continues when it has used
-    /// its [`READS_PER_POLL`] and must yield.
+    /// Reads and serves one connection. Returns `Break` once it is closed, or `Continue` after
+    /// [`READS_PER_POLL`] reads, when the caller must yield.
     pub(super) fn poll_connection(
         &mut self,
         at: ConnectionRef,

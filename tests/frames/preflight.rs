@@ -1,8 +1,9 @@
-//! Startup on a machine where io_uring or locked memory is unavailable.
+//! Startup on a machine where io_uring, locked memory or threads are unavailable.
 
 use std::process::{Command, Output};
 
 use ticketing::fatal::Fatal;
+use ticketing::runtime::{DirectFile, Executor};
 
 use crate::support::sandbox::denying;
 use crate::support::server::{BINARY, finished};
@@ -61,4 +62,32 @@ fn memlock_used_up_by_another_process_exits_with_the_remedy() {
     // Only some kernels charge rings to the limit, so the error is injected.
     let injected = denying(libc::SYS_io_uring_setup, libc::ENOMEM, || serve(":"));
     assert_refused(&injected, "LimitMEMLOCK");
+}
+
+#[test]
+fn too_few_threads_exit_with_the_remedy() {
+    // `ulimit -u` does not apply to root, so limit the address space for 256 MiB stacks instead.
+    for mib in [512, 4_096] {
+        let setup = format!(
+            "export RUST_MIN_STACK={}; ulimit -v {}",
+            256 << 20,
+            mib << 10
+        );
+        assert_refused(&serve(&setup), "TasksMax");
+    }
+}
+
+#[test]
+fn a_glommio_panic_while_opening_a_segment_becomes_an_error() {
+    let reopen = || async {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let error = DirectFile::reopen(file.as_file())
+            .await
+            .expect_err("no statfs");
+        assert!(error.to_string().contains("EACCES"), "{error}");
+    };
+    let executor = denying(libc::SYS_statfs, libc::EACCES, || {
+        Executor::spawn("test", None, reopen)
+    });
+    executor.expect("it starts").join().expect("no panic");
 }
