@@ -6,7 +6,6 @@ use std::sync::mpsc::SyncSender;
 use crate::inspect::{Expiry, LockStatus, Question, TakenBack, Wanted};
 use crate::limits::{EVENTS_KEPT, LOCKS_LOOKED_AT_PER_ROUND, QUESTIONS_WAITING};
 use crate::locks::{Answer, Command, LockState, LockView, Origin, key_hash};
-use crate::runtime;
 
 use super::leadership::{Asked, OPERATOR, foreign};
 use super::state::Shard;
@@ -82,7 +81,7 @@ impl Shard {
     }
 
     /// Remembers a lease that ran out, unless it did before this start and is only read again.
-    pub(super) fn remember_expiry(&mut self, command: Command<'_>) {
+    pub(super) fn remember_expiry(&mut self, unix_ms: u64, command: Command<'_>) {
         let (Command::Expire { token, .. } | Command::ExpireSet { token, .. }) = command else {
             return;
         };
@@ -94,7 +93,7 @@ impl Shard {
             expiries.pop_front();
         }
         expiries.push_back(Expiry {
-            at_ms: runtime::unix_ms(),
+            at_ms: unix_ms,
             key: String::from_utf8_lossy(command.key()).into_owned(),
             token,
         });

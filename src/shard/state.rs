@@ -1,5 +1,6 @@
 //! The state of one shard, and the pump that moves everything on.
 
+use std::cell::LazyCell;
 use std::collections::VecDeque;
 
 use slab::Slab;
@@ -383,6 +384,8 @@ impl Shard {
     }
 
     fn apply(&mut self, now_ms: u64, committed: &Committed) {
+        // Read at most once per batch, which can hold thousands of expiries.
+        let unix_ms = LazyCell::new(crate::runtime::unix_ms);
         for record in &committed.records {
             let entry = committed.lie_in.record(record.offset);
             let command = match Command::decode(entry.payload) {
@@ -402,7 +405,7 @@ impl Shard {
                 &mut self.outputs,
             );
             if applied == (Applied::Expired { existed: true }) {
-                self.remember_expiry(command);
+                self.remember_expiry(*unix_ms, command);
             }
         }
     }
