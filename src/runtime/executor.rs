@@ -55,6 +55,8 @@ impl Executor {
                 let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
                 let _ = started.send(Ok(waker));
                 main().await;
+                // A dropped file is closed, and its lock released, only when the reactor next runs.
+                yield_to_reactor().await;
             }),
             Err(error) => drop(started.send(Err(error))),
         })?;

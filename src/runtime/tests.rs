@@ -379,9 +379,10 @@ fn connect_binds_the_source_address_and_reports_a_refusal() {
 }
 
 #[test]
-fn a_direct_file_holds_a_shared_lock_of_its_own() {
-    run(|| async {
-        let file = tempfile::NamedTempFile::new().expect("a file");
+fn a_direct_file_holds_a_shared_lock_until_it_is_dropped() {
+    let file = tempfile::NamedTempFile::new().expect("a file");
+    let recovery = file.reopen().expect("opened");
+    run(|| async move {
         let direct = DirectFile::reopen(file.as_file()).await.expect("reopened");
         assert!(file.as_file().try_lock().is_err(), "recovery must wait");
         // The second write is larger than the registered buffers.
@@ -390,4 +391,9 @@ fn a_direct_file_holds_a_shared_lock_of_its_own() {
             assert!(std::fs::read(file.path()).expect("readable") == bytes);
         }
     });
+    let deadline = Instant::now() + Duration::from_secs(20);
+    while recovery.try_lock().is_err() {
+        assert!(Instant::now() < deadline, "the executor leaked the file");
+        std::thread::yield_now();
+    }
 }
