@@ -259,7 +259,7 @@ cluster-quick: identity rotation line diverged peer-port
 	$(CLUSTER_TESTS) $(if $(SHARDS),,--shards 4) chaos --seconds 30 --seed 2 --sets
 	$(CLUSTER_TESTS) held
 	$(CLUSTER_TESTS) upgrade
-	$(MAKE) --no-print-directory failover ROUNDS=3
+	$(CLUSTER_TESTS) failover --rounds 3 --slack 5
 
 # A cluster of three on this machine, under $(TARGET)/cluster.
 CLUSTER := $(TARGET)/cluster

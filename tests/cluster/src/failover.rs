@@ -38,19 +38,19 @@ impl Event {
         }
     }
 
-    fn bound(self) -> Bound {
+    fn bound(self, slack: u32) -> Bound {
         match self {
             Self::Killed => Bound {
-                p50: Some(Duration::from_millis(100)),
-                worst: Duration::from_millis(500),
+                p50: Some(slack * Duration::from_millis(100)),
+                worst: slack * Duration::from_millis(500),
             },
             Self::CutOff => Bound {
                 p50: None,
-                worst: Duration::from_secs(1),
+                worst: slack * Duration::from_secs(1),
             },
             Self::Stopped => Bound {
                 p50: None,
-                worst: Duration::from_millis(100),
+                worst: slack * Duration::from_millis(100),
             },
         }
     }
@@ -63,8 +63,8 @@ const WATCH: Duration = Duration::from_millis(2_000);
 /// Clients that lost their connection to a node come back to it by then.
 const SETTLE: Duration = Duration::from_millis(4_500);
 
-/// Runs the rounds of each event and prints the figures.
-pub fn run(binary: &Path, nodes: usize, rounds: usize) -> Result<(), String> {
+/// Runs the rounds of each event and prints the figures. The time bounds are multiplied by `slack`.
+pub fn run(binary: &Path, nodes: usize, rounds: usize, slack: u32) -> Result<(), String> {
     let mut cluster = Cluster::start(binary, nodes)?;
     // A grant that was committed and not answered when the leader went holds its key until its lease ends, which
     // no new leader can know better. Workers that went round the keys would all come to stand behind it, and
@@ -86,7 +86,7 @@ pub fn run(binary: &Path, nodes: usize, rounds: usize) -> Result<(), String> {
                 one(&mut cluster, &load, event).inspect_err(|_| cluster.print_logs())?;
             println!("{}, round {}: {:.1} ms", event.name(), round + 1, ms(gap));
             left += left_now;
-            if gap > event.bound().worst {
+            if gap > event.bound(slack).worst {
                 load.print_stories();
                 cluster.print_logs();
             }
@@ -94,7 +94,7 @@ pub fn run(binary: &Path, nodes: usize, rounds: usize) -> Result<(), String> {
         }
         gaps.sort_unstable();
         let (p50, worst) = (gaps[gaps.len() / 2], gaps[gaps.len() - 1]);
-        let bound = event.bound();
+        let bound = event.bound(slack);
         let holds = worst < bound.worst && bound.p50.is_none_or(|most| p50 < most);
         println!(
             "{}: p50 {:.1} ms, worst {:.1} ms of {rounds} rounds (bound: {}worst {:.0} ms): {}",

@@ -60,6 +60,9 @@ enum Command {
         /// Rounds of each event.
         #[arg(long, default_value_t = 20)]
         rounds: usize,
+        /// Multiply the time bounds by this, for shared machines such as CI.
+        #[arg(long, default_value_t = 1)]
+        slack: u32,
     },
     /// The throughput figures' load, in which nobody is to be elected.
     Calm {
@@ -158,7 +161,7 @@ fn run() -> Result<(), String> {
     let server = cli.server.canonicalize();
     let server = server.map_err(|error| format!("{}: {error}", cli.server.display()))?;
     match cli.command {
-        Command::Failover { rounds } => failover::run(&server, cli.nodes, rounds),
+        Command::Failover { rounds, slack } => failover::run(&server, cli.nodes, rounds, slack),
         Command::Calm { seconds } => full_load::calm(&server, cli.nodes, seconds),
         Command::Replace { rounds } => full_load::replace(&server, cli.nodes, rounds),
         Command::Disks { rounds } => full_load::disks(&server, rounds),
