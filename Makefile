@@ -46,7 +46,7 @@ help:
 	@echo 'make coverage  which regions of the Raft core and of recovery the tests run; needs llvm-cov'
 	@echo 'make client-cancel  100,000 acquires of the Rust client cancelled at random instants; make client-cpu: its CPU time a pair'
 	@echo 'make set-cost  what a set of four keys costs against a single key'
-	@echo 'make deploy INVENTORY=FILE  a cluster on 3 or 5 hosts, over ssh (docs/deploying.md); DRY_RUN=1 only says what it would do'
+	@echo 'make deploy INVENTORY=FILE  a cluster on 3 or 5 hosts, over ssh (docs/guide/deploying.md); DRY_RUN=1 only says what it would do'
 	@echo 'make rolling-restart / upgrade / rollback / cluster-status INVENTORY=FILE  one node after the other; BINARY=PATH'
 	@echo 'make replace-node INVENTORY=FILE SLOT=K HOST=H  a new node in the place of one that is gone'
 	@echo 'make deploy-quick  what decides in deployments; make deploy-test  all of that on hosts that it makes itself (root, systemd, openssh-server)'
@@ -99,13 +99,13 @@ lints:
 
 verify: lints quick-tests
 
-# docs/configuration.md anew, from what the program prints.
+# docs/reference/configuration.md anew, from what the program prints.
 reference:
 	@{ printf '%s\n\n' '# The configuration file' \
 		'Made by `make reference` from what `ticketing check-config --reference` prints.'; \
 		printf '%s\n' '```toml'; $(CARGO) run --quiet --locked --bin ticketing -- check-config --reference; \
-		printf '%s\n' '```'; } > docs/configuration.md.new
-	@mv docs/configuration.md.new docs/configuration.md
+		printf '%s\n' '```'; } > docs/reference/configuration.md.new
+	@mv docs/reference/configuration.md.new docs/reference/configuration.md
 
 fix:
 	$(CARGO) fmt --all

@@ -10,7 +10,7 @@ use std::sync::atomic::AtomicBool;
 /// A reason to end the process, with its exit code.
 ///
 /// Codes 1 and 2 are the command line's own (failed; bad usage or
-/// configuration). `docs/operations.md` lists all of them for operators.
+/// configuration). `docs/guide/operations.md` lists all of them for operators.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Fatal {

@@ -29,8 +29,8 @@ fn every_exit_code_is_in_the_guides_and_no_other() {
     let mut expected = vec![0, 1, 2];
     expected.extend(Fatal::ALL.iter().map(|fatal| fatal.code()));
     for (guide, chapter) in [
-        ("docs/operations.md", "\n## Exit codes"),
-        ("docs/runbook.md", "\n## A node has ended"),
+        ("docs/guide/operations.md", "\n## Exit codes"),
+        ("docs/guide/runbook.md", "\n## A node has ended"),
     ] {
         let listed = numbered_rows(guide, chapter);
         let listed: Vec<i32> = listed.into_iter().map(|(code, _)| code).collect();
@@ -40,7 +40,7 @@ fn every_exit_code_is_in_the_guides_and_no_other() {
 
 #[test]
 fn the_service_starts_a_node_again_after_the_codes_that_the_runbook_says() {
-    let rows = numbered_rows("docs/runbook.md", "\n## A node has ended");
+    let rows = numbered_rows("docs/guide/runbook.md", "\n## A node has ended");
     let ends = rows.iter().filter(|(_, again)| again == "no");
     // Stopped in order, it is not started again either; that is `on-failure`.
     let ends = ends.filter(|(code, _)| *code != 0);
@@ -50,12 +50,15 @@ fn the_service_starts_a_node_again_after_the_codes_that_the_runbook_says() {
     let line = format!("\nRestartPreventExitStatus={}\n", ends.join(" "));
     assert!(unit.contains(&line), "not{line}");
     let told = format!("would help nobody ({}:", ends.join(", "));
-    assert!(document("docs/deploying.md").contains(&told), "not {told}");
+    assert!(
+        document("docs/guide/deploying.md").contains(&told),
+        "not {told}"
+    );
 }
 
 #[test]
 fn the_reference_of_the_configuration_is_the_one_that_the_program_prints() {
-    let page = document("docs/configuration.md");
+    let page = document("docs/reference/configuration.md");
     let shown = page.split("```toml\n").nth(1);
     let shown = shown.and_then(|rest| rest.split("```").next());
     assert_eq!(
@@ -67,7 +70,7 @@ fn the_reference_of_the_configuration_is_the_one_that_the_program_prints() {
 
 #[test]
 fn the_configuration_in_the_operations_guide_is_valid_and_its_values_the_defaults() {
-    let guide = document("docs/operations.md");
+    let guide = document("docs/guide/operations.md");
     let chapter = guide.split("## The configuration file").nth(1);
     let example = chapter
         .expect("the chapter")
@@ -203,7 +206,7 @@ fn what_the_tables_about_the_raft_core_name_exists() {
                 })
             })
     };
-    let page = document("docs/raft.md");
+    let page = document("docs/internals/raft.md");
     let (mut names, mut tests) = (0, 0);
     for row in page.lines().filter(|line| line.starts_with("| ")) {
         // "`file.rs`: `test`" is a test of that file; "`test...`" begins like that.

@@ -9,7 +9,7 @@ use std::path::Path;
 use support::{Options, RawClient, Server, wait_until};
 
 const ALERTS: &str = "deploy/alerts/ticketing.yml";
-const GUIDE: &str = "docs/metrics.md";
+const GUIDE: &str = "docs/reference/metrics.md";
 
 fn file(name: &str) -> String {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(name);
@@ -56,7 +56,7 @@ fn every_metric_that_is_named_anywhere_is_exported_and_explained() {
         "deploy/alerts/ticketing_test.yml",
         "deploy/grafana/ticketing.json",
         GUIDE,
-        "docs/operations.md",
+        "docs/guide/operations.md",
     ] {
         let mentioned = mentioned(&file(name));
         assert!(!mentioned.is_empty(), "{name} names metrics");

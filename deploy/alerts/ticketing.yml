@@ -1,4 +1,4 @@
-# Alert rules for Prometheus. What each means and what to do: docs/metrics.md.
+# Alert rules for Prometheus. What each means and what to do: docs/reference/metrics.md.
 # They take all targets of one `job` for one cluster; scrape every 5 s or more often.
 groups:
   - name: ticketing
@@ -9,7 +9,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "No node of {{ $labels.job }} grants locks"
-          runbook: "docs/metrics.md#ticketingnobodyleads"
+          runbook: "docs/reference/metrics.md#ticketingnobodyleads"
 
       - alert: TicketingNodeDown
         expr: up{job=~".*ticketing.*"} == 0
@@ -17,7 +17,7 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.instance }} does not answer"
-          runbook: "docs/metrics.md#ticketingnodedown"
+          runbook: "docs/reference/metrics.md#ticketingnodedown"
 
       - alert: TicketingLogFull
         expr: ticketing_log_full == 1
@@ -25,14 +25,14 @@ groups:
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.instance }} has no room for its log: acquires are answered Busy"
-          runbook: "docs/metrics.md#ticketinglogfull"
+          runbook: "docs/reference/metrics.md#ticketinglogfull"
 
       - alert: TicketingGrantRejected
         expr: increase(ticketing_grants_rejected_total[10m]) > 0
         labels: { severity: page }
         annotations:
           summary: "{{ $labels.instance }} met a grant of a key that was held"
-          runbook: "docs/metrics.md#ticketinggrantrejected"
+          runbook: "docs/reference/metrics.md#ticketinggrantrejected"
 
       - alert: TicketingDiskFilling
         expr: ticketing_disk_free_bytes / ticketing_disk_size_bytes < 0.1
@@ -40,7 +40,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "Under 10 % of the disk of {{ $labels.instance }} are free"
-          runbook: "docs/metrics.md#ticketingdiskfilling"
+          runbook: "docs/reference/metrics.md#ticketingdiskfilling"
 
       - alert: TicketingMemberAway
         expr: ticketing_member_connected == 0 and on (job, instance) ticketing_leading == 1
@@ -48,7 +48,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "The leader of {{ $labels.job }} has no connection with slot {{ $labels.slot }}"
-          runbook: "docs/metrics.md#ticketingmemberaway"
+          runbook: "docs/reference/metrics.md#ticketingmemberaway"
 
       - alert: TicketingMemberBehind
         expr: ticketing_member_lag > 100000
@@ -56,21 +56,21 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "Slot {{ $labels.slot }} of {{ $labels.job }} is {{ $value }} entries behind"
-          runbook: "docs/metrics.md#ticketingmemberbehind"
+          runbook: "docs/reference/metrics.md#ticketingmemberbehind"
 
       - alert: TicketingLeaderChangesOften
         expr: max by (job) (increase(ticketing_leader_changes_total[10m])) > 3
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.job }} changed its leader more than three times in ten minutes"
-          runbook: "docs/metrics.md#ticketingleaderchangesoften"
+          runbook: "docs/reference/metrics.md#ticketingleaderchangesoften"
 
       - alert: TicketingRestartsOften
         expr: changes(ticketing_start_time_seconds[15m]) > 2
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.instance }} started more than twice in a quarter of an hour"
-          runbook: "docs/metrics.md#ticketingrestartsoften"
+          runbook: "docs/reference/metrics.md#ticketingrestartsoften"
 
       - alert: TicketingSlowReleases
         expr: histogram_quantile(0.99, sum by (job, le) (rate(ticketing_release_seconds_bucket[2m]))) > 0.1
@@ -78,7 +78,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "One release in a hundred takes {{ $labels.job }} over 100 ms"
-          runbook: "docs/metrics.md#ticketingslowreleases"
+          runbook: "docs/reference/metrics.md#ticketingslowreleases"
 
       - alert: TicketingSlowDisk
         expr: histogram_quantile(0.99, sum by (job, instance, le) (rate(ticketing_log_append_seconds_bucket[5m]))) > 0.05
@@ -86,7 +86,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "One write in a hundred takes the disk of {{ $labels.instance }} over 50 ms"
-          runbook: "docs/metrics.md#ticketingslowdisk"
+          runbook: "docs/reference/metrics.md#ticketingslowdisk"
 
       - alert: TicketingOverloaded
         expr: rate(ticketing_admission_refused_total[1m]) > 0
@@ -94,7 +94,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.instance }} turns acquires away because it cannot keep up"
-          runbook: "docs/metrics.md#ticketingoverloaded"
+          runbook: "docs/reference/metrics.md#ticketingoverloaded"
 
       - alert: TicketingConnectionsTurnedAway
         expr: rate(ticketing_connections_turned_away_total[1m]) > 0 or rate(ticketing_accept_errors_total[1m]) > 0
@@ -102,7 +102,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "{{ $labels.instance }} turns connections away"
-          runbook: "docs/metrics.md#ticketingconnectionsturnedaway"
+          runbook: "docs/reference/metrics.md#ticketingconnectionsturnedaway"
 
       - alert: TicketingLeasesRunOut
         expr: max by (job) (rate(ticketing_expired_total[5m])) > 0.01 * sum by (job) (rate(ticketing_answers_total{kind="acquired"}[5m]))
@@ -110,7 +110,7 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "More than one lock in a hundred of {{ $labels.job }} is taken back because its lease ran out"
-          runbook: "docs/metrics.md#ticketingleasesrunout"
+          runbook: "docs/reference/metrics.md#ticketingleasesrunout"
 
       - alert: TicketingWrongTokens
         expr: rate(ticketing_handshakes_refused_total[5m]) > 0
@@ -118,4 +118,4 @@ groups:
         labels: { severity: ticket }
         annotations:
           summary: "Somebody shows {{ $labels.instance }} a wrong client token again and again"
-          runbook: "docs/metrics.md#ticketingwrongtokens"
+          runbook: "docs/reference/metrics.md#ticketingwrongtokens"

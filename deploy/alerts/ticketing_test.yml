@@ -39,14 +39,14 @@ tests:
           - exp_labels: { severity: page, job: ticketing }
             exp_annotations:
               summary: "No node of ticketing grants locks"
-              runbook: "docs/metrics.md#ticketingnobodyleads"
+              runbook: "docs/reference/metrics.md#ticketingnobodyleads"
       - eval_time: 2m30s
         alertname: TicketingNodeDown
         exp_alerts:
           - exp_labels: { severity: page, job: ticketing, instance: b }
             exp_annotations:
               summary: "b does not answer"
-              runbook: "docs/metrics.md#ticketingnodedown"
+              runbook: "docs/reference/metrics.md#ticketingnodedown"
 
   - name: the leader has lost a follower, and is slow
     interval: 5s
@@ -65,11 +65,11 @@ tests:
           - exp_labels: { severity: ticket, job: ticketing, instance: a, slot: "2" }
             exp_annotations:
               summary: "The leader of ticketing has no connection with slot 2"
-              runbook: "docs/metrics.md#ticketingmemberaway"
+              runbook: "docs/reference/metrics.md#ticketingmemberaway"
       - eval_time: 5m
         alertname: TicketingSlowReleases
         exp_alerts:
           - exp_labels: { severity: ticket, job: ticketing }
             exp_annotations:
               summary: "One release in a hundred takes ticketing over 100 ms"
-              runbook: "docs/metrics.md#ticketingslowreleases"
+              runbook: "docs/reference/metrics.md#ticketingslowreleases"

@@ -22,7 +22,7 @@ lets_in() {
 		--identity "$("$BINARY" cluster fingerprint --dir "$INVENTORY.cluster")" -- true
 }
 
-# As docs/deploying.md has it: both tokens let in on all nodes before the old ones go.
+# As docs/guide/deploying.md has it: both tokens let in on all nodes before the old ones go.
 change_tokens() {
 	local slot kind new_client new_peer
 	new_client=$(openssl rand -hex 32) new_peer=$(openssl rand -hex 32)
@@ -40,7 +40,7 @@ change_tokens() {
 	"$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
 }
 
-# As docs/runbook.md has it for tokens that others have got hold of: the old ones go at once.
+# As docs/guide/runbook.md has it for tokens that others have got hold of: the old ones go at once.
 replace_tokens() {
 	local kind slot token
 	for kind in admin peer; do

@@ -1,4 +1,4 @@
-//! The worked examples of `docs/protocol-api.md`, read and written again.
+//! The worked examples of `docs/reference/client-protocol.md`, read and written again.
 
 #[path = "support/document.rs"]
 mod document;
@@ -9,7 +9,7 @@ use ticketing_protocol::handshake::{
 };
 use ticketing_protocol::{Parsed, ParsedReply, parse_reply, parse_request};
 
-const DOCUMENT: Document = Document(include_str!("../../docs/protocol-api.md"));
+const DOCUMENT: Document = Document(include_str!("../../docs/reference/client-protocol.md"));
 
 #[test]
 fn the_handshake_in_the_document_is_one() {

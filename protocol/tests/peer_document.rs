@@ -1,4 +1,4 @@
-//! The worked examples of `docs/protocol-cluster.md`, read and written again.
+//! The worked examples of `docs/reference/peer-protocol.md`, read and written again.
 
 #[path = "support/document.rs"]
 mod document;
@@ -7,7 +7,7 @@ use document::Document;
 use ticketing_protocol::peer::hello::{HELLO_LEN, dialled_proof, encode_verdict, parse_verdict};
 use ticketing_protocol::peer::{Frame, Hello, Parsed, Verdict, parse};
 
-const DOCUMENT: Document = Document(include_str!("../../docs/protocol-cluster.md"));
+const DOCUMENT: Document = Document(include_str!("../../docs/reference/peer-protocol.md"));
 
 #[test]
 fn every_frame_in_the_document_is_one() {

@@ -1,7 +1,7 @@
 //! The byte layouts of every file: segments with their batches and records, identity,
 //! state, and what is remembered of peers.
 //!
-//! Pure: no I/O. `docs/log-format.md` describes the same layouts for people. All integers are
+//! Pure: no I/O. `docs/reference/log-format.md` describes the same layouts for people. All integers are
 //! little-endian, and structures are read where they lie.
 
 use bytemuck::{Pod, Zeroable};

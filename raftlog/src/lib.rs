@@ -75,7 +75,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! `docs/log-format.md` has every byte of the files, and recovery's rules.
+//! `docs/reference/log-format.md` has every byte of the files, and recovery's rules.
 
 pub mod blocking;
 pub mod format;

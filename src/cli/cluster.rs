@@ -365,7 +365,7 @@ impl NodeFolder<'_> {
             .map(|peer| format!("\"{peer}\""))
             .collect();
         format!(
-            "# A node of a cluster. docs/operations.md explains every setting; `ticketing check-config` checks \
+            "# A node of a cluster. docs/guide/operations.md explains every setting; `ticketing check-config` checks \
              them.\n\
              mode = \"cluster\"\n\
              # This node's place in the clients' address list.\n\

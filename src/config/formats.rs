@@ -1,4 +1,4 @@
-//! What a node writes while nodes of an older program are about, or may have to come back (`docs/deploying.md`,
+//! What a node writes while nodes of an older program are about, or may have to come back (`docs/guide/deploying.md`,
 //! `docs/adr/0013-formats.md`).
 
 use std::ops::RangeInclusive;

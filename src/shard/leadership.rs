@@ -1,4 +1,4 @@
-//! Requests while leadership is elsewhere, on its way, or lost (`docs/raft.md`); of a single node only that
+//! Requests while leadership is elsewhere, on its way, or lost (`docs/internals/raft.md`); of a single node only that
 //! it serves.
 
 use std::collections::{BTreeMap, VecDeque};

@@ -1,5 +1,5 @@
 //! Sells the seats of a hall in PostgreSQL, one buyer at a time by a lock of Ticketing: with fenced
-//! writes, and in the ways that look right and are not. `docs/fencing.md` says why of each.
+//! writes, and in the ways that look right and are not. `docs/guide/fencing.md` says why of each.
 
 use std::fmt;
 use std::str::FromStr;

@@ -266,7 +266,7 @@ fn a_token_is_compared_within_its_domain_only_and_an_older_one_is_refused() {
 #[test]
 #[ignore = "make fencing: needs postgresql"]
 fn the_guides_statements_are_valid() {
-    let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/fencing.md");
+    let guide = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/guide/fencing.md");
     let guide = std::fs::read_to_string(guide).expect("the guide");
     let chapter = guide.split("\n## PostgreSQL").nth(1).expect("the chapter");
     let chapter = chapter.split("\n## ").next().unwrap_or_default();

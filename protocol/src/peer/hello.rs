@@ -132,7 +132,7 @@ pub enum HelloError {
 }
 
 /// Why a node is not talked to, though it knows the token. What it does then is in
-/// `docs/protocol-cluster.md`.
+/// `docs/reference/peer-protocol.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Refusal {

@@ -5,7 +5,7 @@
 //! never assumes that it happened. What the network brings may be anything; what the caller itself
 //! reports must be true.
 //!
-//! `docs/raft.md` says where each rule of the paper and the thesis is, and which test holds it.
+//! `docs/internals/raft.md` says where each rule of the paper and the thesis is, and which test holds it.
 
 mod bugs;
 mod change;

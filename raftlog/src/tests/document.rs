@@ -1,4 +1,4 @@
-//! The worked example of `docs/log-format.md` is a batch that this code writes and reads.
+//! The worked example of `docs/reference/log-format.md` is a batch that this code writes and reads.
 
 use crate::batch::{Control, EntryKind};
 use crate::format::{SEGMENT, crc_seed};
@@ -9,7 +9,7 @@ use crate::snapshot::{Encoder, SnapshotMeta};
 use crate::types::{ClusterId, LogIndex, NodeId, Position, Term, UseNumber};
 use crate::writer::{Planner, Room, Start};
 
-const DOCUMENT: &str = include_str!("../../../docs/log-format.md");
+const DOCUMENT: &str = include_str!("../../../docs/reference/log-format.md");
 
 /// The cluster id of the example: 00, 01, ... 0f.
 const CLUSTER: ClusterId = ClusterId([0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15]);

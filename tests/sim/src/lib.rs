@@ -3,7 +3,7 @@
 //! One `u64` seed decides everything: sizes, faults, what clients do and when. A run of the same
 //! seed is the same run, in every build, so a failure is told by its seed. What decides in the
 //! server (the Raft core, the log's planning and recovery, the lock tables) is the code that ships;
-//! the network, disks, clocks and processes are made up ([`world`]); `docs/testing.md` has how to
+//! the network, disks, clocks and processes are made up ([`world`]); `docs/internals/testing.md` has how to
 //! use it.
 
 pub mod checkers;

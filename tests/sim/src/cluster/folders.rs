@@ -1,8 +1,8 @@
 //! Folders that are not the node's: empty ones, old copies, copies of a node that runs, another
 //! cluster's. Only in situations in which every peer can know better; what no peer that is asked
-//! remembers cannot be caught ([`docs/raft.md`]).
+//! remembers cannot be caught ([`docs/internals/raft.md`]).
 //!
-//! [`docs/raft.md`]: ../../../../docs/raft.md
+//! [`docs/internals/raft.md`]: ../../../../docs/internals/raft.md
 
 use std::collections::BTreeMap;
 
