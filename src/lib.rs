@@ -4,31 +4,22 @@
 //! The lock table ([`locks`]) and the Raft core with its log
 //! ([`ticketing_raftlog`]) are plain functions of state and input; around them,
 //! each [`shard`] runs on an executor of its own with the connections that its
-//! core accepted, the [`consensus`] role makes what they propose durable, and
-//! [`lanes`] carry batches between the two.
+//! core accepted, the [`replica`] makes what they propose durable, and
+//! [`channels`] carry batches between the two.
 
 // `eprintln!` can block or panic; use `ticketing_diagnostics`.
 #![deny(clippy::print_stderr)]
 
 pub mod admin;
+pub mod channels;
 pub mod cli;
-pub mod cluster_view;
 pub mod config;
-pub mod consensus;
-pub mod counters;
-pub mod fatal;
-pub mod inspect;
-pub mod lanes;
 pub mod limits;
 pub mod locks;
-mod logging;
-pub mod node;
-pub mod node_signals;
-pub mod operator;
+pub mod metrics;
 pub mod peers;
-pub mod probe;
-pub mod requests;
+pub mod replica;
 pub mod runtime;
 pub mod security;
+pub mod server;
 pub mod shard;
-pub mod watchdog;

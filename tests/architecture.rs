@@ -79,13 +79,7 @@ fn words_are_found_as_words() {
 
 #[test]
 fn what_a_core_owns_is_never_locked() {
-    for path in [
-        "src/locks",
-        "src/shard",
-        "src/consensus",
-        "src/lanes.rs",
-        "src/lanes",
-    ] {
+    for path in ["src/locks", "src/shard", "src/replica", "src/channels"] {
         forbid(
             path,
             &["Mutex", "RwLock", "Condvar", "tokio"],
@@ -154,7 +148,13 @@ fn pure_parts_have_no_clock_no_randomness_no_io_and_no_random_order() {
 fn imports_go_one_way() {
     forbid(
         "src/locks",
-        &["ticketing_raftlog", "consensus", "lanes", "runtime", "node"],
+        &[
+            "ticketing_raftlog",
+            "replica",
+            "channels",
+            "runtime",
+            "server",
+        ],
         "the lock table knows nothing of the log, the executors or sockets",
     );
     forbid(
@@ -177,7 +177,7 @@ fn imports_go_one_way() {
         }
     }
     // They meet only through the messages of the lanes.
-    for (path, word) in [("src/shard", "consensus"), ("src/consensus", "shard")] {
+    for (path, word) in [("src/shard", "replica"), ("src/replica", "shard")] {
         for (file, code) in code_of(path) {
             let import = format!("crate::{word}");
             assert!(

@@ -14,8 +14,8 @@ use rustix::process::{Pid, Signal, kill_process};
 use support::cluster::Cluster;
 use support::server::{BINARY, KillOnDrop, http_get, metric, run};
 use support::{Options, Server, wait_until};
-use ticketing::fatal::{Fatal, exit_on_panic};
 use ticketing::limits::{LOG_BURST_LINES, LOG_LINES_PER_SECOND};
+use ticketing::runtime::fatal::{Fatal, exit_on_panic};
 use ticketing::runtime::{self, Executor};
 use ticketing_diagnostics::{QUEUE_LINES_MAX, dropped_lines, report, report_fatal};
 

@@ -131,7 +131,7 @@ fn a_mapping_that_cannot_be_read_ends_the_process_with_a_code_of_its_own() {
     let (status, _) = server.wait_exit();
     assert_eq!(
         status.code(),
-        Some(ticketing::fatal::Fatal::MappedRead.code())
+        Some(ticketing::runtime::fatal::Fatal::MappedRead.code())
     );
 }
 

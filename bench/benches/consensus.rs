@@ -14,16 +14,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use clap::Parser;
-use ticketing::consensus::{self, SnapshotPolicy};
-use ticketing::counters::ConsensusCounters;
-use ticketing::lanes::messages::{Committed, FromConsensus, Lead, SnapshotChunk, ToConsensus};
-use ticketing::lanes::{Doorbell, Receiver, Sender, lane};
+use ticketing::channels::flags::NodeSignals;
+use ticketing::channels::messages::{Committed, FromConsensus, Lead, SnapshotChunk, ToConsensus};
+use ticketing::channels::{Doorbell, Receiver, Sender, lane};
 use ticketing::limits::{
     COMMITTED_MESSAGES_WAITING, PROPOSAL_MESSAGES, SNAPSHOT_CHUNKS_WAITING,
     SNAPSHOT_LOCKS_PER_CHUNK, SNAPSHOT_LOG_BYTES_DEFAULT, SNAPSHOT_LOG_ENTRIES_DEFAULT,
 };
 use ticketing::locks::{Command, HeldLock, Proposals, Shape};
-use ticketing::node_signals::NodeSignals;
+use ticketing::metrics::counters::ConsensusCounters;
+use ticketing::replica::{self, SnapshotPolicy};
 use ticketing::runtime::{Clock, Executor, allowed_cores};
 use ticketing_bench::machine::{Awake, Machine};
 use ticketing_bench::report::median;
@@ -168,7 +168,7 @@ fn start(
     let (to_role, from_shards) = lane(PROPOSAL_MESSAGES, &role_bell);
     let (to_snapshot, snapshot_chunks) = lane(SNAPSHOT_CHUNKS_WAITING, &role_bell);
     let (to_driver, from_role) = lane(COMMITTED_MESSAGES_WAITING, &driver_bell);
-    let setup = consensus::Setup {
+    let setup = replica::Setup {
         clock: Clock::start(),
         key_seed: 0,
         durability: Durability::Memory,
@@ -192,7 +192,7 @@ fn start(
         cluster: None,
     };
     let core = allowed_cores().pop();
-    let role = Executor::spawn(ROLE, core, move || consensus::run(setup))?;
+    let role = Executor::spawn(ROLE, core, move || replica::run(setup))?;
     let driver = Driver {
         bell: driver_bell,
         role_bell,

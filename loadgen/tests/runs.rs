@@ -127,7 +127,7 @@ fn an_interrupted_run_tells_what_was_done_until_then_in_every_form() {
     let server = Server::start();
     let folder = tempfile::tempdir().expect("a folder");
     for signal in ["-INT", "-TERM"] {
-        let page = folder.path().join("page.html");
+        let page = folder.path().join("dashboard.html");
         let mut child = loadgen(&["uncontended", "--tasks", "4"])
             .args(["--connect", &server.address.to_string(), "--html"])
             .arg(&page)

@@ -9,7 +9,7 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 
-use crate::counters::{Counter, Histogram, ShardCounters, Times};
+use crate::metrics::counters::{Counter, Histogram, ShardCounters, Times};
 
 use super::{NodeStatus, NodeView};
 
@@ -198,7 +198,7 @@ impl Snapshot {
             (
                 "stderr_lines_suppressed",
                 "Log lines suppressed by the rate limit",
-                crate::logging::suppressed_lines(),
+                crate::runtime::logging::suppressed_lines(),
             ),
             ("log_syncs", "Syncs done", consensus.syncs.get()),
             (

@@ -2,11 +2,11 @@
 //! published counters; what it asks of a shard is answered between that one's rounds. Nothing here can slow a
 //! shard down.
 
+mod audit;
+mod commands;
+mod dashboard;
 mod listener;
 mod metrics;
-mod orders;
-mod page;
-mod record;
 mod shards;
 mod view;
 
@@ -25,15 +25,15 @@ use axum::serve::ListenerExt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cluster_view::LeaderChange;
-use crate::inspect::{Expiry, Wanted};
+use crate::channels::inspect::{Expiry, Wanted};
 use crate::limits::{ADMIN_HELPERS, ADMIN_HELPERS_KEPT, LOCKS_SHOWN_MOST, LOCKS_WITHIN};
+use crate::metrics::cluster_view::LeaderChange;
 use crate::security::shared::Shared;
 use crate::security::token::Token;
 
+pub use audit::{ORDER_FILES, Record};
+pub use commands::{Desk, OrderBody, SignedOrder, node_id};
 use listener::Bounded;
-pub use orders::{Desk, OrderBody, SignedOrder, node_id};
-pub use record::{ORDER_FILES, Record};
 pub use shards::Shards;
 pub use view::{ClusterStatus, Lanes, MemberStatus, NodeStatus, NodeView};
 
@@ -80,7 +80,7 @@ pub fn start(
 
 fn router(view: Arc<NodeView>, shards: Shards, desk: Desk, guard: Option<Shared<Token>>) -> Router {
     let orders = Router::new()
-        .route("/orders", post(orders::take))
+        .route("/orders", post(commands::take))
         .with_state(Arc::new(desk));
     let guarded = Router::new()
         .route("/metrics", get(exposition))
@@ -99,13 +99,13 @@ fn router(view: Arc<NodeView>, shards: Shards, desk: Desk, guard: Option<Shared<
         Some(token) => guarded.layer(middleware::from_fn_with_state(token, only_operators)),
     };
     let all = Router::new()
-        .route("/", get(page::page))
+        .route("/", get(dashboard::page))
         .route("/healthz", get(health))
         .route("/readyz", get(ready))
         .with_state(view)
         .merge(guarded);
     if is_local {
-        all.layer(middleware::from_fn(page::only_local_names))
+        all.layer(middleware::from_fn(dashboard::only_local_names))
     } else {
         all
     }
@@ -117,7 +117,7 @@ async fn only_operators(
     request: Request,
     next: Next,
 ) -> Response {
-    if orders::shows(request.headers(), &token) {
+    if commands::shows(request.headers(), &token) {
         return next.run(request).await;
     }
     (
@@ -220,8 +220,8 @@ async fn status(State(view): State<Arc<NodeView>>) -> Json<NodeStatus> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::counters::ConsensusCounters;
-    use crate::lanes::{Doorbell, lane};
+    use crate::channels::{Doorbell, lane};
+    use crate::metrics::counters::ConsensusCounters;
     use ticketing_raftlog::{Durability, NodeId};
 
     const TOKEN: &str = "0123456789abcdef";

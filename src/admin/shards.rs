@@ -6,12 +6,12 @@ use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
-use crate::cluster_view::ClusterView;
-use crate::inspect::{Expiry, LockStatus, Question, TakenBack, Wanted};
-use crate::lanes::messages::ToShard;
-use crate::lanes::{Sender, owner_of};
+use crate::channels::inspect::{Expiry, LockStatus, Question, TakenBack, Wanted};
+use crate::channels::messages::ToShard;
+use crate::channels::{Sender, owner_of};
 use crate::limits::EVENTS_KEPT;
 use crate::locks::key_hash;
+use crate::metrics::cluster_view::ClusterView;
 
 /// The way to the shards.
 #[derive(Clone, Debug)]

@@ -7,10 +7,10 @@ use std::sync::atomic::{AtomicU8, Ordering};
 use serde::{Deserialize, Serialize};
 use ticketing_raftlog::{Durability, NodeId};
 
-use crate::cluster_view::ClusterView;
-use crate::counters::{ConsensusCounters, Counter, ShardCounters, StallCounters};
-use crate::lanes::Sender;
-use crate::lanes::messages::{FromConsensus, ToConsensus, ToShard};
+use crate::channels::Sender;
+use crate::channels::messages::{FromConsensus, ToConsensus, ToShard};
+use crate::metrics::cluster_view::ClusterView;
+use crate::metrics::counters::{ConsensusCounters, Counter, ShardCounters, StallCounters};
 use crate::runtime;
 
 const STARTING: u8 = 0;

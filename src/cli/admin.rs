@@ -8,9 +8,9 @@ use serde::de::DeserializeOwned;
 
 use super::Failure;
 use crate::admin::{NodeStatus, OrderBody, SignedOrder};
+use crate::channels::admin::Done;
+use crate::channels::inspect::LockStatus;
 use crate::config::{self, Config};
-use crate::inspect::LockStatus;
-use crate::operator::Done;
 use crate::security::token::{ADMIN_TOKEN_VARIABLE, Token};
 
 /// How long a node may take to answer.

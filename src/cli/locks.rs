@@ -6,7 +6,7 @@ use super::Failure;
 use super::admin::Nodes;
 use super::member::{leads, say};
 use crate::admin::OrderBody;
-use crate::inspect::LockStatus;
+use crate::channels::inspect::LockStatus;
 
 /// How long to go on asking until a lock is taken back.
 const WITHIN: Duration = Duration::from_secs(10);

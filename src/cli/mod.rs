@@ -104,7 +104,7 @@ fn end_with_the_reader() {
 }
 
 /// Runs the command line; the exit code is 0, 1 (failed), 2 (bad usage or
-/// configuration), one of [`crate::fatal::Fatal`], or what `ticketing lock` says in its help.
+/// configuration), one of [`crate::runtime::fatal::Fatal`], or what `ticketing lock` says in its help.
 #[must_use]
 pub fn run() -> ExitCode {
     // Tokens and keys of TLS are in memory: no core dump has them, and no other process of this account looks in.

@@ -8,7 +8,8 @@ use ticketing_raftlog::Durability;
 
 use super::Failure;
 use crate::config::{self, Config, SingleFlags};
-use crate::{logging, node, runtime};
+use crate::runtime::{self, logging};
+use crate::server;
 
 /// Runs a node until SIGTERM or SIGINT; prints one line when it serves.
 #[derive(Debug, clap::Args)]
@@ -63,6 +64,6 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
             ));
         }
     };
-    node::serve(&config.map_err(Failure::bad_usage)?);
+    server::serve(&config.map_err(Failure::bad_usage)?);
     Ok(())
 }

@@ -29,7 +29,7 @@ pub mod limits;
 mod apply;
 #[cfg(feature = "bugs")]
 mod bugs;
-mod cut;
+mod capture;
 mod deadlines;
 mod entry;
 mod held;
@@ -47,8 +47,8 @@ mod wheel;
 
 #[cfg(feature = "bugs")]
 pub use bugs::TableBug;
+pub use capture::CutChunk;
 pub use command::{Command, CommandError};
-pub use cut::CutChunk;
 pub use held::{
     HELD_LOCK_BYTES_MAX, HELD_SET_BYTES_MAX, HeldLock, HeldLockError, Shape, held_locks,
 };

@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
+use super::capture::Cut;
 use super::command::Command;
-use super::cut::Cut;
 use super::entry::{Lock, Locks, PendingGrant, Removal};
 use super::limits::{
     COUNT_MAX, FRESH_LEADER_HURRY_MS, FRESH_LEADER_MS, FRESH_LEADER_WAIT_S_MIN, KEY_BYTES_MAX,

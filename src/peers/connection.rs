@@ -15,7 +15,7 @@ use crate::limits::{PEER_ALIVE_MS, PEER_INPUT_BYTES, PEER_READ_BYTES, PEER_YIELD
 use crate::runtime::{self, spawn_local};
 use crate::security::tls::ClientStream;
 
-use super::book;
+use super::address_table;
 use super::convert::received;
 use super::{Event, Inner};
 
@@ -192,7 +192,7 @@ async fn read_frames(inner: &Rc<RefCell<Inner>>, connection: &Connection) -> Res
                             },
                         consumed,
                     } => {
-                        book::told(inner, connection, addresses);
+                        address_table::told(inner, connection, addresses);
                         start += consumed;
                     }
                     Parsed::Frame { frame, consumed } => {

@@ -5,12 +5,12 @@
 //! connection is used both ways: what is for a node goes over the one that this node dialled, or over one that
 //! the other did, so that a node at an address that nobody knows yet is reached as soon as it dials.
 
-mod book;
+mod address_table;
 mod connection;
 mod convert;
-mod dialling;
-mod greeting;
-mod strangers;
+mod dialer;
+mod handshake;
+mod unauthenticated;
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -26,18 +26,18 @@ use ticketing_raftlog::peers::{Incarnation, Live, ProcessId, Reason};
 use ticketing_raftlog::raft::{Config, EntryId};
 use ticketing_raftlog::{ClusterId, LogIndex, NodeId, PeersFile, Reserve, Term};
 
-use crate::lanes::Doorbell;
+use crate::channels::Doorbell;
 use crate::limits::PEER_OUTPUT_BYTES;
 use crate::runtime::{Clock, QuietListener, spawn_local};
 use crate::security::shared::Shared;
 use crate::security::tls::PeerTls;
 use crate::security::token::Tokens;
 
-use book::Book;
+use address_table::Book;
 use connection::Connection;
 pub use convert::{Received, body};
-use greeting::Judged;
-use strangers::Strangers;
+use handshake::Judged;
+use unauthenticated::Strangers;
 
 /// What the connections are made with.
 #[derive(Debug)]
@@ -187,11 +187,11 @@ impl Peers {
             judged: Judged::default(),
             ended: false,
         }));
-        spawn_local(dialling::accept(Rc::clone(&inner), listener));
+        spawn_local(dialer::accept(Rc::clone(&inner), listener));
         for address in dial {
-            spawn_local(dialling::dial(Rc::clone(&inner), address));
+            spawn_local(dialer::dial(Rc::clone(&inner), address));
         }
-        book::dial_wanted(&inner);
+        address_table::dial_wanted(&inner);
         Ok(Self { inner })
     }
 
@@ -204,7 +204,7 @@ impl Peers {
             !inner.is_told(node) && inner.book.note(&config, node, address)
         };
         if news {
-            book::changed(&self.inner);
+            address_table::changed(&self.inner);
         }
     }
 
@@ -227,7 +227,7 @@ impl Peers {
     pub fn know(&self, known: Known) {
         let before = std::mem::replace(&mut self.inner.borrow_mut().known, known);
         if before.config != known.config {
-            book::dial_wanted(&self.inner);
+            address_table::dial_wanted(&self.inner);
         }
     }
 
@@ -271,7 +271,7 @@ impl Peers {
         let due = inner.file.as_ref().is_some_and(|f| f.is_save_due(now_ms));
         if due && !inner.save_running {
             inner.save_running = true;
-            spawn_local(greeting::save(Rc::clone(&self.inner)));
+            spawn_local(handshake::save(Rc::clone(&self.inner)));
         }
     }
 
@@ -284,7 +284,7 @@ impl Peers {
 
     /// A configuration is committed behind `before`: who left is remembered.
     pub fn committed(&self, before: Config, now: Config) {
-        spawn_local(greeting::committed(Rc::clone(&self.inner), before, now));
+        spawn_local(handshake::committed(Rc::clone(&self.inner), before, now));
     }
 
     /// Sends what waits and closes everything.

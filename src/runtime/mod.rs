@@ -4,9 +4,12 @@
 //! Sockets, files and timers belong to one executor and never leave its thread.
 
 mod cores;
+pub(crate) mod disk;
 mod executor;
+pub mod fatal;
 mod fd;
 mod file;
+pub(crate) mod logging;
 mod net;
 
 use std::io;

@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::mpsc;
 
 use super::*;
-use crate::lanes::{Doorbell, lane};
+use crate::channels::{Doorbell, lane};
 use crate::limits::{MEMLOCK_LARGE_BYTES, RING_DEPTH, RING_DEPTH_LARGE};
 
 fn run<F: Future<Output = ()> + 'static>(main: impl FnOnce() -> F + Send + 'static) {

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::mpsc::SyncSender;
 
-use crate::inspect::{Expiry, LockStatus, Question, TakenBack, Wanted};
+use crate::channels::inspect::{Expiry, LockStatus, Question, TakenBack, Wanted};
 use crate::limits::{EVENTS_KEPT, LOCKS_LOOKED_AT_PER_ROUND, QUESTIONS_WAITING};
 use crate::locks::{Answer, Command, LockState, LockView, Origin, key_hash};
 

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, VecDeque};
 use ticketing_protocol::reply::{ErrorCode, Reply};
 use ticketing_raftlog::{NodeId, Term};
 
-use crate::lanes::messages::{Lead, ToConsensus};
+use crate::channels::messages::{Lead, ToConsensus};
 use crate::limits::{ORPHAN_RETRY_MS, ORPHANS_MOST, PARKED_MOST, PARKED_MS};
 use crate::locks::limits::RELEASE_ANSWER_MS;
 use crate::locks::{Answer, Command, Fate, KeySet, Origin, Orphan};

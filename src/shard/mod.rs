@@ -13,9 +13,9 @@ mod leadership;
 mod outbox;
 mod requests;
 mod serve;
+mod shutdown;
 mod snapshot;
 mod state;
-mod stop;
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -24,11 +24,11 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
 
-use crate::counters::ShardCounters;
-use crate::lanes::messages::{FromConsensus, SnapshotChunk, ToConsensus, ToShard};
-use crate::lanes::{Doorbell, Receiver, Sender};
+use crate::channels::flags::NodeSignals;
+use crate::channels::messages::{FromConsensus, SnapshotChunk, ToConsensus, ToShard};
+use crate::channels::{Doorbell, Receiver, Sender};
 use crate::locks::TableLimits;
-use crate::node_signals::NodeSignals;
+use crate::metrics::counters::ShardCounters;
 use crate::runtime::{self, Alarm, Clock};
 use crate::security::handshake::Gate;
 

@@ -1,8 +1,8 @@
 //! What waits to leave a shard for another one: batches that are sent once per
 //! wake-up, and kept when the lane is full.
 
-use crate::lanes::Sender;
-use crate::lanes::messages::{Forwarded, ForwardedRequest, ToShard};
+use crate::channels::Sender;
+use crate::channels::messages::{Forwarded, ForwardedRequest, ToShard};
 use crate::locks::{Answer, GrantRef, Origin, Part};
 
 /// The outbox towards one other shard.
@@ -96,7 +96,7 @@ impl Outbox {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::lanes::{Doorbell, lane};
+    use crate::channels::{Doorbell, lane};
 
     fn origin(request_id: u64) -> Origin {
         Origin {

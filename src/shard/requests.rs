@@ -7,7 +7,7 @@ use ticketing_protocol::KeySetRef;
 use ticketing_protocol::reply::{ErrorCode, Reply};
 use ticketing_protocol::request::{Parsed, Request, parse_request};
 
-use crate::lanes::messages::ForwardedRequest;
+use crate::channels::messages::ForwardedRequest;
 use crate::limits::STALLED_READ;
 use crate::locks::key_hash;
 

@@ -6,8 +6,7 @@ use std::collections::VecDeque;
 use slab::Slab;
 use ticketing_protocol::reply::{ErrorCode, Reply};
 
-use crate::counters::between_us;
-use crate::lanes::{
+use crate::channels::{
     self,
     messages::{Committed, Forwarded, ForwardedRequest, FromConsensus, ToConsensus, ToShard},
 };
@@ -16,6 +15,7 @@ use crate::limits::{
     STALLED_WRITE,
 };
 use crate::locks::{Answer, Applied, Command, GrantRef, LockTable, Origin, Outputs, Owners};
+use crate::metrics::counters::between_us;
 use crate::security::tls::ClientStream;
 use ticketing_raftlog::Term;
 
@@ -24,8 +24,8 @@ use super::connection::{Connection, InFlight};
 use super::inspect::Inspection;
 use super::leadership::{Asked, Leadership};
 use super::outbox::Outbox;
+use super::shutdown::Stop;
 use super::snapshot::Cutting;
-use super::stop::Stop;
 
 /// Messages taken from one lane in one round: a flood from one side must not
 /// keep the others waiting.
@@ -108,7 +108,7 @@ impl Shard {
 
     /// The shard that owns a key of this hash.
     pub(super) fn owner_of(&self, key_hash: u64) -> u16 {
-        lanes::owner_of(key_hash, self.setup.to_shards.len())
+        channels::owner_of(key_hash, self.setup.to_shards.len())
     }
 
     /// True while acquires are let in.
@@ -390,7 +390,7 @@ impl Shard {
             let entry = committed.lie_in.record(record.offset);
             let command = match Command::decode(entry.payload) {
                 Ok(command) => command,
-                Err(error) => crate::fatal::Fatal::Corrupt.exit(format_args!(
+                Err(error) => crate::runtime::fatal::Fatal::Corrupt.exit(format_args!(
                     "the committed entry {} cannot be read ({error}): it was written by another \
                      version or is damaged; do not start this node again on this folder",
                     entry.index.0

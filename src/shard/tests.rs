@@ -8,14 +8,14 @@ use ticketing_raftlog::{LogIndex, RecordKind, RecordRef, Term};
 
 use super::state::Shard;
 use super::{ConnectionLimits, Setup};
-use crate::lanes::messages::{
+use crate::channels::flags::NodeSignals;
+use crate::channels::messages::{
     Committed, CommittedRecord, Forwarded, ForwardedRequest, FromConsensus, Lead, Records,
     Restored, SnapshotChunk, ToConsensus, ToShard,
 };
-use crate::lanes::{Doorbell, Receiver, Sender, lane};
+use crate::channels::{Doorbell, Receiver, Sender, lane};
 use crate::limits::STOP_AT_MOST;
 use crate::locks::{Answer, Command, HeldLock, LockView, Origin, Shape, TableLimits, key_hash};
-use crate::node_signals::NodeSignals;
 use crate::runtime::Clock;
 use crate::security::handshake::Gate;
 use crate::security::shared::Shared;

@@ -2,7 +2,7 @@
 
 use std::process::{Command, Output};
 
-use ticketing::fatal::Fatal;
+use ticketing::runtime::fatal::Fatal;
 use ticketing::runtime::{DirectFile, Executor};
 
 use crate::support::sandbox::denying;

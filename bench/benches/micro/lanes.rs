@@ -4,7 +4,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use criterion::{Criterion, Throughput};
-use ticketing::lanes::{Doorbell, lane};
+use ticketing::channels::{Doorbell, lane};
 use ticketing::limits::LANE_MESSAGES;
 
 pub fn run(criterion: &mut Criterion) {

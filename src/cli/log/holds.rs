@@ -14,8 +14,8 @@ use ticketing_raftlog::{
 use super::ledger::{End, Holding, Ledger, Since, UnixMs};
 use super::{DumpArgs, Failure, is_wanted, names, open, time};
 use crate::admin::{ORDER_FILES, OrderBody, SignedOrder};
+use crate::channels::admin::Done;
 use crate::locks::{Command, Shape, held_locks};
-use crate::operator::Done;
 
 /// A live node may take a snapshot between two looks at its folder; hardly ever twice in a row.
 const MAX_ATTEMPTS: u32 = 5;

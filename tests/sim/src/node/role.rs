@@ -6,7 +6,7 @@ mod outputs;
 use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
-use ticketing::lanes::owner_of;
+use ticketing::channels::owner_of;
 use ticketing::locks::{Fate, key_hash};
 use ticketing_raftlog::raft::{
     ConfigEntry, Core, EntryId, Input, Output, Role, Slot, Snapshot, Start, StartError,

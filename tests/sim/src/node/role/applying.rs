@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use ticketing::lanes::owner_of;
+use ticketing::channels::owner_of;
 use ticketing::locks::{Command, Fate, key_hash};
 use ticketing_raftlog::raft::{AppendKind, EntryId, Snapshot};
 use ticketing_raftlog::{LogIndex, Position};

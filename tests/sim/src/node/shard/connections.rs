@@ -1,6 +1,6 @@
 //! The connections' side.
 
-use ticketing::lanes::owner_of;
+use ticketing::channels::owner_of;
 use ticketing::locks::{Origin, key_hash};
 
 use super::Shard;

@@ -1,6 +1,6 @@
 //! What is applied, cut and restored.
 
-use ticketing::lanes::owner_of;
+use ticketing::channels::owner_of;
 use ticketing::locks::{Applied, Command, held_locks, key_hash};
 use ticketing_raftlog::LogIndex;
 use xxhash_rust::xxh3::xxh3_128;

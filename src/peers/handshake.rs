@@ -1,0 +1,393 @@
+//! Who is at the other end: the hello of both sides, its proof, and whether to believe it.
+
+use std::cell::RefCell;
+use std::fmt;
+use std::io;
+use std::rc::Rc;
+use std::time::Duration;
+
+use ticketing_protocol::limits::SLOT_UNKNOWN;
+use ticketing_protocol::peer::EntryId;
+use ticketing_protocol::peer::hello::{
+    self, DIALLED_LEN, HELLO_LEN, Hello, NONCE_LEN, PROOF_LEN, Refusal as WireRefusal, VERDICT_LEN,
+    Verdict,
+};
+use ticketing_raftlog::limits::PEERS_SAVE_MS;
+use ticketing_raftlog::peers::{self, Claim, Incarnation, Memory, ProcessId, Reason};
+use ticketing_raftlog::raft::Config;
+use ticketing_raftlog::{ClusterId, LogIndex, NodeId, PeersFile, Reserve, Term};
+
+use crate::limits::PEER_GREETINGS_JUDGED;
+use crate::runtime;
+use crate::runtime::disk::{fatal_unless, hold_again, is_full, with_reserve};
+use crate::security::tls::ClientStream;
+use crate::security::token::Token;
+
+use super::connection::Connection;
+use super::unauthenticated::Stranger;
+use super::{Event, Inner};
+
+/// Why there is no connection.
+#[derive(Debug)]
+pub(super) enum Ungreeted {
+    /// It broke, as it does when a process ends: worth another try at once.
+    Broken(io::Error),
+    /// One of the two does not want the other.
+    Unwanted(String),
+}
+
+impl fmt::Display for Ungreeted {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Self::Broken(error) => write!(f, "the connection broke: {error}"),
+            Self::Unwanted(why) => f.write_str(why),
+        }
+    }
+}
+
+impl From<String> for Ungreeted {
+    fn from(why: String) -> Self {
+        Self::Unwanted(why)
+    }
+}
+
+impl From<&str> for Ungreeted {
+    fn from(why: &str) -> Self {
+        Self::Unwanted(why.to_owned())
+    }
+}
+
+/// Whose greetings are being judged.
+#[derive(Debug, Default)]
+pub(super) struct Judged(Vec<NodeId>);
+
+impl Judged {
+    /// Whether one more of that node may be: then it is counted until [`Judged::end`].
+    fn begin(&mut self, node: NodeId) -> bool {
+        let is_free = self.0.iter().filter(|other| **other == node).count() < PEER_GREETINGS_JUDGED;
+        if is_free {
+            self.0.push(node);
+        }
+        is_free
+    }
+
+    fn end(&mut self, node: NodeId) {
+        if let Some(at) = self.0.iter().position(|other| *other == node) {
+            self.0.swap_remove(at);
+        }
+    }
+}
+
+/// The side that accepts: says who it is, hears who came, and says what it thinks of it.
+pub(super) async fn accepted(
+    inner: &Rc<RefCell<Inner>>,
+    stream: ClientStream,
+    stranger: &Rc<Stranger>,
+) -> Result<Rc<Connection>, Ungreeted> {
+    let own = own_hello(inner)?;
+    stream
+        .write_all(&own.encode())
+        .await
+        .map_err(Ungreeted::Broken)?;
+    let mut answer = [0; DIALLED_LEN];
+    stream
+        .read_exact(&mut answer)
+        .await
+        .map_err(Ungreeted::Broken)?;
+    let (theirs, proof) = split(&answer);
+    let theirs = Hello::parse(&theirs).map_err(|error| Ungreeted::Unwanted(error.to_string()))?;
+    let tokens = inner.borrow().setup.tokens.get();
+    let proves = |token: &&Token| hello::verify_dialled(token.bytes(), &own, &theirs, &proof);
+    let Some(token) = tokens.iter().find(proves).cloned() else {
+        return Err("it does not know the peer token".into());
+    };
+    inner.borrow_mut().strangers.leave(stranger);
+    let judged = judge(inner, theirs).await?;
+    let verdict = match &judged {
+        Ok(()) => Verdict::Welcome,
+        Err(refusal) => Verdict::Refused(wire_refusal(refusal.reason())),
+    };
+    let bytes = hello::encode_verdict(token.bytes(), &own, &theirs, verdict);
+    stream.write_all(&bytes).await.map_err(Ungreeted::Broken)?;
+    judged.map_err(|refusal| {
+        stream.finish();
+        Ungreeted::Unwanted(refusal.to_string())
+    })?;
+    let mut inner = inner.borrow_mut();
+    let (node, process) = (NodeId(theirs.node_id), ProcessId(theirs.process));
+    Ok(Connection::new(&mut inner, node, process, false, stream))
+}
+
+/// The side that dialled: hears who is there, says who it is, and hears what the other thinks of it.
+pub(super) async fn dialled(
+    inner: &Rc<RefCell<Inner>>,
+    stream: ClientStream,
+    token: Token,
+) -> Result<Rc<Connection>, Ungreeted> {
+    let mut bytes = [0; HELLO_LEN];
+    stream
+        .read_exact(&mut bytes)
+        .await
+        .map_err(Ungreeted::Broken)?;
+    let theirs = Hello::parse(&bytes).map_err(|error| Ungreeted::Unwanted(error.to_string()))?;
+    let own = own_hello(inner)?;
+    let mut answer = own.encode().to_vec();
+    answer.extend_from_slice(&hello::dialled_proof(token.bytes(), &theirs, &own));
+    stream.write_all(&answer).await.map_err(Ungreeted::Broken)?;
+    let mut bytes = [0; VERDICT_LEN];
+    stream.read_exact(&mut bytes).await.map_err(|_| {
+        Ungreeted::from(
+            "it closed the connection without an answer: it has another peer token, or is busy",
+        )
+    })?;
+    let verdict = hello::parse_verdict(token.bytes(), &theirs, &own, &bytes)
+        .ok_or("it does not know the peer token")?;
+    let node = NodeId(theirs.node_id);
+    if node == own_id(inner) {
+        return Err("it is this node itself: correct the peers' addresses".into());
+    }
+    match verdict {
+        Verdict::Refused(refusal) => {
+            let reason = reason(refusal);
+            if theirs.cluster_id == inner.borrow().setup.cluster_id.0 {
+                inner.borrow_mut().push(Event::Unwelcome(node, reason));
+            }
+            return Err(format!("it refuses this node: {reason}").into());
+        }
+        Verdict::Welcome => inner.borrow_mut().push(Event::Welcome(node)),
+    }
+    judge(inner, theirs)
+        .await?
+        .map_err(|refusal| Ungreeted::Unwanted(refusal.to_string()))?;
+    let mut inner = inner.borrow_mut();
+    Ok(Connection::new(
+        &mut inner,
+        node,
+        ProcessId(theirs.process),
+        true,
+        stream,
+    ))
+}
+
+/// Whether to believe who the other side says it is. Who is let in is remembered, synced: on a slow disk that may
+/// outlast the greeting, and must come to its end all the same, as it has the file meanwhile. An error when it cannot
+/// be remembered now.
+async fn judge(
+    inner: &Rc<RefCell<Inner>>,
+    theirs: Hello,
+) -> Result<Result<(), peers::Refusal>, Ungreeted> {
+    let version = theirs.versions.agree(hello::SPOKEN);
+    let node = NodeId(theirs.node_id);
+    tracing::debug!(?node, version, "a peer that knows the token");
+    if !inner.borrow_mut().judged.begin(node) {
+        return Err("what is remembered of it is still on its way to this node's disk".into());
+    }
+    let inner = Rc::clone(inner);
+    runtime::spawn_local(async move {
+        let judged = judge_and_remember(Rc::clone(&inner), theirs).await;
+        inner.borrow_mut().judged.end(node);
+        judged
+    })
+    .await
+    .unwrap_or_else(|| Err("this node is shutting down".into()))
+}
+
+async fn judge_and_remember(
+    inner: Rc<RefCell<Inner>>,
+    theirs: Hello,
+) -> Result<Result<(), peers::Refusal>, Ungreeted> {
+    let claim = Claim {
+        cluster_id: ClusterId(theirs.cluster_id),
+        node_id: NodeId(theirs.node_id),
+        incarnation: Incarnation(theirs.incarnation),
+        starts: theirs.start_counter,
+        process: ProcessId(theirs.process),
+        term: Term(theirs.term),
+        last_index: LogIndex(theirs.last.index),
+    };
+    let file = take_file(&inner).await;
+    let known = inner.borrow().known;
+    let live = inner.borrow().live(claim.node_id, claim.process);
+    let judged = peers::Known {
+        cluster_id: inner.borrow().setup.cluster_id,
+        config: &known.config,
+        leads: known.leads,
+        memories: file.memories(),
+    }
+    .judge(live.as_ref(), &claim);
+    match judged {
+        Ok(memory) => {
+            let reserve = inner.borrow().reserve.clone();
+            let (file, result) = let_in(file, known.config, claim.node_id, memory, reserve).await;
+            give_back(&inner, file);
+            match result {
+                Err(error) if is_full(&error) => {
+                    Err(format!("no room to keep who is let in ({error}): make room on the disk of the data folder").into())
+                }
+                result => {
+                    fatal_unless(result, "keeping who was let in");
+                    Ok(Ok(()))
+                }
+            }
+        }
+        Err(refusal) => {
+            give_back(&inner, file);
+            Ok(Err(refusal))
+        }
+    }
+}
+
+async fn let_in(
+    mut file: PeersFile,
+    config: Config,
+    node: NodeId,
+    memory: Memory,
+    reserve: Reserve,
+) -> (PeersFile, io::Result<()>) {
+    if file.memories().of(node) == Some(&memory) {
+        return (file, Ok(()));
+    }
+    runtime::blocking(move || {
+        // A node that comes back may be the one that makes a majority.
+        let was_held = reserve.is_held();
+        let result = with_reserve(&reserve, || file.let_in(&config, node, memory));
+        if was_held {
+            hold_again(&reserve);
+        }
+        (file, result)
+    })
+    .await
+}
+
+/// Saves what was acknowledged.
+pub(super) async fn save(inner: Rc<RefCell<Inner>>) {
+    keep(&inner, "keeping what peers acknowledged", PeersFile::save).await;
+    inner.borrow_mut().save_running = false;
+}
+
+/// Remembers who left with a configuration.
+pub(super) async fn committed(inner: Rc<RefCell<Inner>>, before: Config, now: Config) {
+    let committed = move |file: &mut PeersFile| file.committed(&before, &now);
+    keep(&inner, "keeping who left the cluster", committed).await;
+}
+
+/// Has a change of the file synced. Without room for it what is remembered is in memory only until there is some: it
+/// takes a crash of this node as well for it to be forgotten.
+async fn keep(
+    inner: &Rc<RefCell<Inner>>,
+    doing: &str,
+    change: impl FnOnce(&mut PeersFile) -> io::Result<()> + Send + 'static,
+) {
+    let mut file = take_file(inner).await;
+    let (mut file, mut result) = runtime::blocking(move || {
+        let result = change(&mut file);
+        (file, result)
+    })
+    .await;
+    while let Err(error) = result {
+        if !is_full(&error) {
+            return fatal_unless(Err(error), doing);
+        }
+        tracing::debug!("{doing}: no room ({error}); trying again");
+        give_back(inner, file);
+        runtime::sleep(Duration::from_millis(PEERS_SAVE_MS)).await;
+        file = take_file(inner).await;
+        (file, result) = runtime::blocking(move || {
+            let result = file.save();
+            (file, result)
+        })
+        .await;
+    }
+    give_back(inner, file);
+}
+
+/// The file, for one job at a time.
+async fn take_file(inner: &Rc<RefCell<Inner>>) -> PeersFile {
+    loop {
+        if let Some(file) = inner.borrow_mut().file.take() {
+            return file;
+        }
+        runtime::sleep(Duration::from_millis(1)).await;
+    }
+}
+
+fn give_back(inner: &Rc<RefCell<Inner>>, mut file: PeersFile) {
+    let mut inner = inner.borrow_mut();
+    for one in std::mem::take(&mut inner.acknowledged) {
+        file.acknowledged(one.node, one.term, one.up_to, one.commit, one.now_ms);
+    }
+    inner.file = Some(file);
+}
+
+fn own_hello(inner: &Rc<RefCell<Inner>>) -> Result<Hello, String> {
+    let inner = inner.borrow();
+    let mut nonce = [0; NONCE_LEN];
+    getrandom::fill(&mut nonce).map_err(|error| error.to_string())?;
+    let setup = &inner.setup;
+    Ok(Hello {
+        versions: hello::SPOKEN,
+        slot: setup.slot.unwrap_or(SLOT_UNKNOWN),
+        cluster_id: setup.cluster_id.0,
+        node_id: setup.node_id.0,
+        incarnation: setup.incarnation.0,
+        start_counter: setup.starts,
+        process: setup.process.0,
+        term: inner.known.term.0,
+        last: EntryId {
+            term: inner.known.last.term.0,
+            index: inner.known.last.index.0,
+        },
+        nonce,
+    })
+}
+
+fn own_id(inner: &Rc<RefCell<Inner>>) -> NodeId {
+    inner.borrow().setup.node_id
+}
+
+fn split(answer: &[u8; DIALLED_LEN]) -> ([u8; HELLO_LEN], [u8; PROOF_LEN]) {
+    let (mut theirs, mut proof) = ([0; HELLO_LEN], [0; PROOF_LEN]);
+    theirs.copy_from_slice(&answer[..HELLO_LEN]);
+    proof.copy_from_slice(&answer[HELLO_LEN..]);
+    (theirs, proof)
+}
+
+fn wire_refusal(reason: Reason) -> WireRefusal {
+    match reason {
+        Reason::OtherCluster => WireRefusal::OtherCluster,
+        Reason::NotAMember => WireRefusal::NotAMember,
+        Reason::RunsTwice => WireRefusal::SecondProcess,
+        Reason::Replaced => WireRefusal::Replaced,
+        Reason::AnotherFolder => WireRefusal::OtherIncarnation,
+        Reason::SeenBefore => WireRefusal::OldStart,
+        Reason::LogLost => WireRefusal::LostLog,
+    }
+}
+
+fn reason(refusal: WireRefusal) -> Reason {
+    match refusal {
+        WireRefusal::OtherCluster => Reason::OtherCluster,
+        WireRefusal::NotAMember => Reason::NotAMember,
+        WireRefusal::SecondProcess => Reason::RunsTwice,
+        WireRefusal::Replaced => Reason::Replaced,
+        WireRefusal::OtherIncarnation => Reason::AnotherFolder,
+        WireRefusal::OldStart => Reason::SeenBefore,
+        WireRefusal::LostLog => Reason::LogLost,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn so_many_greetings_of_one_node_are_judged_at_once_and_no_more() {
+        let (one, other) = (NodeId([1; 16]), NodeId([2; 16]));
+        let mut judged = Judged::default();
+        assert!((0..PEER_GREETINGS_JUDGED).all(|_| judged.begin(one)));
+        assert!(!judged.begin(one));
+        assert!(judged.begin(other), "another node has its own");
+        judged.end(one);
+        assert!(judged.begin(one) && !judged.begin(one));
+    }
+}

@@ -1,0 +1,379 @@
+//! Snapshots on their way between nodes.
+
+use std::fs::{File, OpenOptions};
+use std::future::Future;
+use std::io;
+use std::os::unix::fs::FileExt as _;
+use std::path::Path;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use ticketing_raftlog::raft::{ConfigEntry, EntryId, Input, Snapshot};
+use ticketing_raftlog::snapshot::SNAPSHOT_TRAILER_BYTES;
+use ticketing_raftlog::{LogIndex, Position, SnapshotMeta, SnapshotReader};
+use xxhash_rust::xxh3::xxh3_64;
+
+use crate::channels::messages::FromConsensus;
+use crate::limits::{FULL_REMINDER_MS, SNAPSHOT_RETRY_MS};
+use crate::locks::Fate;
+use crate::runtime;
+
+use super::restore::Restore;
+use super::snapshots::{Written, goes_up_to};
+use super::state::Role;
+use crate::runtime::disk::{fatal_unless, hold_again, is_full, with_reserve};
+
+/// What tells a snapshot from every other of the same index: its file's trailer has the checksum of all
+/// its chunks' checksums.
+pub(super) fn identity_of(reader: &SnapshotReader) -> Snapshot {
+    let meta = reader.meta();
+    let identity = File::open(reader.path()).and_then(|file| identity_of_file(&file, &meta));
+    identity.unwrap_or_else(|error| {
+        fatal_unless(Err(error), "reading a snapshot");
+        unreachable!("an error ends the process");
+    })
+}
+
+fn identity_of_file(file: &File, meta: &SnapshotMeta) -> io::Result<Snapshot> {
+    let bytes = file.metadata()?.len();
+    let mut trailer = [0; SNAPSHOT_TRAILER_BYTES];
+    let at = bytes.checked_sub(SNAPSHOT_TRAILER_BYTES as u64);
+    let at = at.ok_or(io::ErrorKind::UnexpectedEof)?;
+    file.read_exact_at(&mut trailer, at)?;
+    Ok(Snapshot {
+        last: EntryId {
+            term: meta.term,
+            index: meta.index,
+        },
+        bytes,
+        id: xxh3_64(&trailer),
+    })
+}
+
+/// Snapshots that peers are sent: open, so that they stay readable when a newer one takes their place.
+#[derive(Debug, Default)]
+pub(super) struct Sending {
+    files: Vec<(Snapshot, File)>,
+}
+
+impl Sending {
+    pub(super) fn new(newest: Option<&SnapshotReader>) -> Self {
+        let mut sending = Self::default();
+        if let Some(reader) = newest {
+            sending.add(identity_of(reader), File::open(reader.path()));
+        }
+        sending
+    }
+
+    fn add(&mut self, snapshot: Snapshot, file: io::Result<File>) {
+        match file {
+            Ok(file) => self.files.push((snapshot, file)),
+            Err(error) => fatal_unless(Err(error), "opening a snapshot"),
+        }
+    }
+}
+
+/// A snapshot that is coming in.
+#[derive(Default)]
+pub(super) struct Incoming {
+    receiving: Option<(Snapshot, File)>,
+    job: Option<Job>,
+    // One that found no room, and when to ask for it again.
+    again: Option<(Snapshot, u64)>,
+    // When that was said.
+    told_ms: Option<u64>,
+}
+
+type Job = Pin<Box<dyn Future<Output = Installed>>>;
+
+struct Installed {
+    snapshot: Snapshot,
+    // `None` when what came is no such snapshot. Twice, as peers may be sent it while it is read.
+    opened: io::Result<Option<(SnapshotReader, File)>>,
+}
+
+impl Incoming {
+    /// When a snapshot is to be asked for again.
+    pub(super) fn again_ms(&self) -> Option<u64> {
+        self.again.map(|(_, at_ms)| at_ms)
+    }
+
+    fn store(
+        &mut self,
+        path: &Path,
+        snapshot: Snapshot,
+        offset: u64,
+        chunk: &[u8],
+    ) -> io::Result<()> {
+        let known = self.receiving.as_ref().map(|(known, _)| *known);
+        if offset == 0 || known != Some(snapshot) {
+            let file = OpenOptions::new()
+                .read(true)
+                .write(true)
+                .create(true)
+                .truncate(true)
+                .open(path)?;
+            self.receiving = Some((snapshot, file));
+        }
+        let Some((_, file)) = &self.receiving else {
+            unreachable!("it was opened above");
+        };
+        file.write_all_at(chunk, offset)
+    }
+}
+
+impl Role {
+    /// Bytes of a snapshot that a peer is sent.
+    pub(super) fn snapshot_bytes(
+        &self,
+        snapshot: &Snapshot,
+        offset: u64,
+        bytes: u32,
+        out: &mut Vec<u8>,
+    ) -> Option<()> {
+        let cluster = self.cluster.as_ref()?;
+        let mut files = cluster.sending.files.iter();
+        let found = files.find(|(known, _)| known == snapshot);
+        // Else the peer waits until it is sent the part again.
+        debug_assert!(
+            found.is_some(),
+            "{snapshot:?} is sent, and its file is kept"
+        );
+        let (_, file) = found?;
+        let start = out.len();
+        out.resize(start + bytes as usize, 0);
+        fatal_unless(
+            file.read_exact_at(&mut out[start..], offset),
+            "reading a snapshot",
+        );
+        Some(())
+    }
+
+    /// A snapshot of this node's own is written.
+    pub(super) fn snapshot_written(&mut self, written: Written) {
+        let Written {
+            meta,
+            file,
+            log_for_peers,
+        } = written;
+        if self.cluster.is_none() {
+            self.log.recycle(&meta);
+            return;
+        }
+        let snapshot = match identity_of_file(&file, &meta) {
+            Ok(snapshot) => snapshot,
+            Err(error) => return fatal_unless(Err(error), "reading a snapshot"),
+        };
+        let needed = self.core.needed_from().map(LogIndex::previous);
+        let last = goes_up_to(&self.log, meta.index, needed, log_for_peers);
+        if let Some(term) = self.log.term_at(last)
+            && last > self.log.index().base()
+        {
+            self.log.recycle(&SnapshotMeta {
+                index: last,
+                term,
+                ..meta
+            });
+        }
+        let first_index = self.log.index().base().next();
+        self.keep_for_sending(
+            snapshot,
+            file,
+            Input::Compacted {
+                snapshot,
+                first_index,
+            },
+        );
+    }
+
+    /// Has the core know of a new snapshot, whose file is at hand by then: it may have its first part sent at once.
+    /// Those before it are kept for as long as a peer is sent them.
+    fn keep_for_sending(&mut self, snapshot: Snapshot, file: File, news: Input) {
+        if let Some(cluster) = &mut self.cluster {
+            cluster.sending.add(snapshot, Ok(file));
+        }
+        self.step(news);
+        let core = &self.core;
+        if let Some(cluster) = &mut self.cluster {
+            let files = &mut cluster.sending.files;
+            files.retain(|(known, _)| {
+                known.last.index >= snapshot.last.index || core.sends_snapshot(known)
+            });
+        }
+    }
+
+    /// Stores bytes of a snapshot that came in.
+    pub(super) fn store_chunk(&mut self, snapshot: Snapshot, offset: u64, bytes: u32) {
+        let path = self.log.install_spec().received_path();
+        let Some(cluster) = &mut self.cluster else {
+            return;
+        };
+        let incoming = &mut cluster.incoming;
+        // The core has begun anew by itself.
+        incoming.again = None;
+        let chunk = &self.received[..bytes as usize];
+        // The reserve is for it too: it lets segments be used again, as a snapshot of this node's own does.
+        let stored = with_reserve(&self.log.reserve(), || {
+            incoming.store(&path, snapshot, offset, chunk)
+        });
+        match stored {
+            Ok(()) => self.inputs.push_back(Input::SnapshotChunkStored {
+                snapshot,
+                next_offset: offset + u64::from(bytes),
+            }),
+            Err(error) if is_full(&error) => self.has_no_room_for(snapshot, &error),
+            Err(error) => fatal_unless(Err(error), "storing a snapshot"),
+        }
+    }
+
+    /// Gives back what a snapshot that came has taken of the disk, and asks for it again later: at once there would be
+    /// no more room than now.
+    fn has_no_room_for(&mut self, snapshot: Snapshot, error: &io::Error) {
+        let path = self.log.install_spec().received_path();
+        let reserve = self.log.reserve();
+        let now_ms = self.clock.now_ms();
+        let Some(cluster) = &mut self.cluster else {
+            return;
+        };
+        let incoming = &mut cluster.incoming;
+        incoming.receiving = None;
+        incoming.again = Some((snapshot, now_ms + SNAPSHOT_RETRY_MS));
+        let told_ms = incoming.told_ms;
+        if told_ms.is_none_or(|told_ms| now_ms >= told_ms + FULL_REMINDER_MS) {
+            incoming.told_ms = Some(now_ms);
+            tracing::warn!(
+                index = %snapshot.last.index,
+                bytes = snapshot.bytes,
+                "no room for the leader's snapshot ({error}): this node stays behind until there is; make room on the \
+                 disk of the data folder"
+            );
+        }
+        match std::fs::remove_file(&path) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => {
+                fatal_unless(Err(error), "dropping a snapshot that came");
+            }
+            _ => {}
+        }
+        // One of this node's own may be making room with the reserve, and holds it again itself.
+        if !self.snapshots.is_making_room() {
+            runtime::spawn_local(async move {
+                runtime::blocking(move || hold_again(&reserve)).await;
+            });
+        }
+    }
+
+    /// Asks for a snapshot that found no room, once there may be some.
+    pub(super) fn ask_for_snapshot_again(&mut self, now_ms: u64) {
+        let Some(cluster) = &mut self.cluster else {
+            return;
+        };
+        let due = cluster
+            .incoming
+            .again
+            .take_if(|(_, at_ms)| now_ms >= *at_ms);
+        if let Some((snapshot, _)) = due {
+            self.step(Input::SnapshotInstalled {
+                snapshot,
+                valid: false,
+            });
+        }
+    }
+
+    /// Checks a snapshot that came in, and puts it in the place of the newest.
+    pub(super) fn install(&mut self, snapshot: Snapshot, config: ConfigEntry) {
+        let spec = self.log.install_spec();
+        let reserve = self.log.reserve();
+        let Some(cluster) = &mut self.cluster else {
+            return;
+        };
+        let Some((_, file)) = cluster.incoming.receiving.take() else {
+            unreachable!("what is installed was stored");
+        };
+        tracing::info!(index = %snapshot.last.index, bytes = snapshot.bytes, "installing the leader's snapshot");
+        cluster.incoming.job = Some(Box::pin(async move {
+            let install = move || {
+                file.sync_all()?;
+                let meta = SnapshotMeta {
+                    index: snapshot.last.index,
+                    term: snapshot.last.term,
+                    position: Position::ZERO,
+                };
+                if identity_of_file(&file, &meta)? != snapshot {
+                    return Ok(None);
+                }
+                let Some(reader) = spec.install(&snapshot.last, &config)? else {
+                    return Ok(None);
+                };
+                let file = File::open(reader.path())?;
+                Ok(Some((reader, file)))
+            };
+            let opened = runtime::blocking(move || {
+                let opened = with_reserve(&reserve, install);
+                if opened.is_ok() {
+                    // What came is gone by now, and an older snapshot with it.
+                    hold_again(&reserve);
+                }
+                opened
+            })
+            .await;
+            Installed { snapshot, opened }
+        }));
+    }
+
+    /// Polls an installation; ready when it has ended.
+    pub(super) fn poll_install(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+        let Some(cluster) = &mut self.cluster else {
+            return Poll::Pending;
+        };
+        let Some(job) = &mut cluster.incoming.job else {
+            return Poll::Pending;
+        };
+        let Poll::Ready(installed) = job.as_mut().poll(cx) else {
+            return Poll::Pending;
+        };
+        cluster.incoming.job = None;
+        let snapshot = installed.snapshot;
+        let (reader, file) = match installed.opened {
+            Ok(Some(opened)) => opened,
+            Ok(None) => {
+                tracing::warn!(index = %snapshot.last.index, "the snapshot that came is not the one announced");
+                self.step(Input::SnapshotInstalled {
+                    snapshot,
+                    valid: false,
+                });
+                return Poll::Ready(());
+            }
+            Err(error) if is_full(&error) => {
+                self.has_no_room_for(snapshot, &error);
+                return Poll::Ready(());
+            }
+            Err(error) => {
+                fatal_unless(Err(error), "installing a snapshot");
+                return Poll::Ready(());
+            }
+        };
+        cluster.incoming.told_ms = None;
+        let decided = cluster
+            .fates
+            .covered(snapshot.last.index, snapshot.last.term);
+        let decided = decided.into_iter().map(|(pending, dropped)| {
+            let fate = if dropped {
+                Fate::Dropped
+            } else {
+                Fate::Unknown
+            };
+            (pending, fate)
+        });
+        self.tell_fates(decided.collect());
+        self.snapshots.forget();
+        if let Some(cluster) = &mut self.cluster {
+            cluster.hashes.forget();
+        }
+        self.fan_out.tell_all(|| FromConsensus::Reset);
+        self.fan_out.go_on_behind(snapshot.last.index);
+        self.restore = Some(Restore::new(reader));
+        let valid = true;
+        self.keep_for_sending(snapshot, file, Input::SnapshotInstalled { snapshot, valid });
+        Poll::Ready(())
+    }
+}

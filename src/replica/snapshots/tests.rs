@@ -1,0 +1,109 @@
+//! What a failure says of the reserve, and how much log stays for nodes that lag.
+
+use std::future::ready;
+use std::task::Waker;
+
+use ticketing_raftlog::raft::{Config, ConfigEntry};
+use ticketing_raftlog::{EntryKind, Folder, NodeId, OpenOptions, Term, blocking};
+
+use super::*;
+use crate::channels::{Doorbell, lane};
+
+/// A log of several segments, and the last index of each of its batches.
+fn log() -> (tempfile::TempDir, Folder, Log, Vec<LogIndex>) {
+    let dir = tempfile::tempdir().expect("a folder");
+    let options = OpenOptions {
+        now_unix_s: 1_790_000_000,
+        segment_bytes: ticketing_raftlog::limits::MIN_SEGMENT_BYTES,
+        ..OpenOptions::default()
+    };
+    let opened = Folder::open_single(&dir.path().join("data"), &options).expect("opened");
+    let mut log = opened.log;
+    let mut batches = Vec::new();
+    for _ in 0..12 {
+        blocking::ensure_spare(&mut log).expect("room");
+        let mut batch = log.begin(Vec::new());
+        let pushed = batch.push(EntryKind::Command, Term(1), &[1; 12_000]);
+        batches.push(pushed.expect("an empty batch has room"));
+        let write = log.finish(batch).expect("there is a spare");
+        blocking::append(&mut log, write).expect("appended");
+    }
+    assert!(log.could_recycle());
+    (dir, opened.folder, log, batches)
+}
+
+const POLICY: SnapshotPolicy = SnapshotPolicy {
+    log_bytes: 1_000,
+    log_entries: 1_000,
+};
+
+fn snapshots(log: &Log) -> Snapshots {
+    let (_, from_shards) = lane(1, &Doorbell::new());
+    Snapshots::new(POLICY, from_shards, 1, log)
+}
+
+/// One is begun, the disk is found full while it is taken if `is_pressed`, and it finds no room.
+fn fails(snapshots: &mut Snapshots, log: &Log, index: LogIndex, is_pressed: bool) {
+    let config = ConfigEntry {
+        index: LogIndex(0),
+        config: Config::new(&[NodeId([1; 16])], &[]).expect("one voter"),
+    };
+    snapshots.begin(log.snapshot_spec(index, config));
+    if is_pressed {
+        snapshots.press();
+    }
+    let full = io::Error::from(io::ErrorKind::StorageFull);
+    snapshots.job = Some(Box::pin(ready(Done::Written(Err(full)))));
+    let mut cx = Context::from_waker(Waker::noop());
+    let counters = ConsensusCounters::default();
+    let failed = snapshots.poll_job(&mut cx, NOW_MS, log, &counters);
+    assert!(matches!(failed, Poll::Ready(None)));
+    assert!(matches!(snapshots.state, State::Discarding(1)));
+    snapshots.state = State::Idle;
+}
+
+const NOW_MS: u64 = 10_000;
+
+#[test]
+fn only_a_snapshot_that_had_the_reserve_shows_that_none_can_help() {
+    let (_dir, _folder, log, batches) = log();
+    let last = batches[batches.len() - 1];
+    for pressed_while_taken in [false, true] {
+        let mut snapshots = snapshots(&log);
+        fails(&mut snapshots, &log, last, pressed_while_taken);
+        assert!(!snapshots.are_no_help(&log), "the reserve is there");
+        if !pressed_while_taken {
+            assert!(!snapshots.is_waiting(NOW_MS, &log), "not at once");
+            snapshots.press();
+        }
+        assert!(snapshots.is_waiting(NOW_MS, &log), "at once, with it");
+        fails(&mut snapshots, &log, last, false);
+        assert!(snapshots.are_no_help(&log));
+        snapshots.press();
+        assert!(!snapshots.is_waiting(NOW_MS, &log));
+        assert!(snapshots.is_waiting(NOW_MS + SNAPSHOT_RETRY_MS, &log));
+    }
+}
+
+#[test]
+fn a_node_that_lags_keeps_so_much_log_and_none_of_what_another_needs() {
+    let (_dir, _folder, log, batches) = log();
+    let last = batches[batches.len() - 1];
+    let (far, near) = (batches[1], batches[8]);
+    let up_to = |needed: &[LogIndex], most| goes_up_to(&log, last, needed.iter().copied(), most);
+    let far_bytes = log.bytes_behind(far);
+    assert_eq!(up_to(&[], u64::MAX), last);
+    assert_eq!(up_to(&[near, far], far_bytes), far);
+    assert_eq!(up_to(&[near, far], far_bytes - 1), near);
+    assert_eq!(up_to(&[far], far_bytes - 1), last);
+}
+
+#[test]
+fn the_log_kept_for_nodes_that_lag_is_bounded_by_what_a_snapshot_costs() {
+    let (_dir, _folder, log, _) = log();
+    let kept = |bytes, needs_segments| log_for_peers(&POLICY, bytes, &log, needs_segments);
+    assert_eq!(kept(10, false), POLICY.log_bytes * LOG_KEPT_FOR_PEERS);
+    assert_eq!(kept(5_000, false), 5_000 * LOG_KEPT_FOR_PEERS);
+    let newest = log.segments().last().expect("there is one");
+    assert_eq!(kept(5_000, true), u64::from(newest.written_bytes()));
+}

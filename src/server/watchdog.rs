@@ -1,0 +1,147 @@
+//! A thread that wakes the executors periodically and detects those that make no progress.
+//!
+//! glommio can park an executor that has runnable tasks if its preemption timer fires at the wrong
+//! moment (`docs/adr/0015-glommio.md`). The periodic wake-up bounds that delay. Any other stall,
+//! such as a blocked system call, is logged and fails the health probes.
+
+use std::sync::Arc;
+use std::task::Waker;
+
+use crate::channels::Doorbell;
+use crate::limits::{LOG_LOSS_REPORT_CHECKS, WATCHDOG_EVERY, WATCHDOG_STALL_CHECKS};
+use crate::metrics::counters::{ConsensusCounters, ShardCounters, StallCounters};
+use crate::runtime::logging::LossReporter;
+
+/// Something that counts the rounds of an executor's main loop.
+pub trait Rounds: Send + Sync {
+    /// Rounds so far.
+    fn rounds(&self) -> u64;
+}
+
+impl Rounds for ShardCounters {
+    fn rounds(&self) -> u64 {
+        self.rounds.get()
+    }
+}
+
+impl Rounds for ConsensusCounters {
+    fn rounds(&self) -> u64 {
+        self.rounds.get()
+    }
+}
+
+/// The main loop of a shard or of consensus, as the watchdog sees it.
+pub struct Pulse {
+    name: String,
+    executor: Waker,
+    doorbell: Arc<Doorbell>,
+    rounds: Arc<dyn Rounds>,
+    rounds_seen: u64,
+    // Checks rather than time, so that resuming a suspended process does not look like a stall.
+    missed_checks: u32,
+}
+
+impl Pulse {
+    /// Watches the loop that waits on `doorbell` and runs on the executor that `executor` wakes.
+    pub fn new(
+        name: &str,
+        executor: &Waker,
+        doorbell: Arc<Doorbell>,
+        rounds: Arc<dyn Rounds>,
+    ) -> Self {
+        Self {
+            name: name.to_owned(),
+            executor: executor.clone(),
+            doorbell,
+            rounds_seen: rounds.rounds(),
+            rounds,
+            missed_checks: 0,
+        }
+    }
+
+    fn check(&mut self, stalls: &StallCounters) {
+        let rounds = self.rounds.rounds();
+        if rounds != self.rounds_seen {
+            if self.is_stalled() {
+                stalls.current.set(stalls.current.get() - 1);
+                tracing::warn!(executor = self.name, "executor recovered");
+            }
+            self.rounds_seen = rounds;
+            self.missed_checks = 0;
+        } else if self.is_stalled() {
+            // Each undelivered wake-up holds a task reference, and glommio counts those in 16 bits.
+            return;
+        } else {
+            self.missed_checks += 1;
+            if self.is_stalled() {
+                stalls.current.add(1);
+                stalls.total.add(1);
+                tracing::error!(
+                    executor = self.name,
+                    "executor stalled; failing health probes"
+                );
+            }
+        }
+        self.doorbell.ring();
+        // Ringing a doorbell that has already been rung does not wake the executor.
+        self.executor.wake_by_ref();
+    }
+
+    fn is_stalled(&self) -> bool {
+        self.missed_checks >= WATCHDOG_STALL_CHECKS
+    }
+}
+
+/// Watches `pulses` for as long as the process lives, and reports lost log lines.
+pub fn start(mut pulses: Vec<Pulse>, stalls: Arc<StallCounters>) {
+    std::thread::Builder::new()
+        .name("watchdog".into())
+        .spawn(move || {
+            let mut lost_lines = LossReporter::default();
+            loop {
+                for _ in 0..LOG_LOSS_REPORT_CHECKS {
+                    std::thread::sleep(WATCHDOG_EVERY);
+                    pulses.iter_mut().for_each(|pulse| pulse.check(&stalls));
+                }
+                lost_lines.report();
+            }
+        })
+        .unwrap_or_else(|error| crate::runtime::fatal::Fatal::Executor.exit(error));
+}
+
+#[cfg(test)]
+mod tests {
+    use std::task::Wake;
+
+    use super::*;
+    use crate::metrics::counters::Counter;
+
+    #[derive(Default)]
+    struct Wakes(Counter);
+
+    impl Wake for Wakes {
+        fn wake(self: Arc<Self>) {
+            self.0.add(1);
+        }
+    }
+
+    #[test]
+    fn a_stall_is_counted_once_and_causes_a_bounded_number_of_wake_ups() {
+        let shard = Arc::new(ShardCounters::default());
+        let wakes = Arc::new(Wakes::default());
+        let waker = Waker::from(Arc::clone(&wakes));
+        let mut pulse = Pulse::new("shard-0", &waker, Doorbell::new(), Arc::clone(&shard) as _);
+        let stalls = StallCounters::default();
+        let mut check = |times| {
+            (0..times).for_each(|_| pulse.check(&stalls));
+            (stalls.current.get(), stalls.total.get())
+        };
+        assert_eq!(check(WATCHDOG_STALL_CHECKS - 1), (0, 0));
+        assert_eq!(check(1), (1, 1));
+        assert_eq!(check(100), (1, 1));
+        assert_eq!(wakes.0.get(), u64::from(WATCHDOG_STALL_CHECKS));
+        shard.rounds.add(1);
+        assert_eq!(check(1), (0, 1));
+        assert_eq!(check(WATCHDOG_STALL_CHECKS), (1, 2));
+    }
+}
