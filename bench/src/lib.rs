@@ -15,5 +15,6 @@ pub mod hot_key;
 pub mod load;
 pub mod machine;
 pub mod physical;
+pub mod raft_step;
 pub mod report;
 pub mod servers;

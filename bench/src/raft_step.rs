@@ -1,5 +1,6 @@
-//! One batch of 64 commands through the Raft core, on the leader of three and on a follower: what `step_cost.rs`
-//! bounds and the microbenchmarks time.
+//! Steps the Raft core through batches of commands, as a leader of three nodes and as a follower.
+//!
+//! The microbenchmarks time these steps, and the tests count their allocations.
 
 use ticketing_raftlog::raft::{
     AppendKind, Body, Config, ConfigEntry, Core, EntryId, Input, Message, Output, Role, Run,
@@ -10,9 +11,9 @@ use ticketing_raftlog::{HardState, LogIndex, NodeId, Term};
 /// Commands in a batch.
 pub const BATCH: u32 = 64;
 const BATCH_BYTES: u64 = BATCH as u64 * 48;
-/// A snapshot is taken, and the log forgotten up to there, after so many batches.
+/// Batches between log compactions.
 pub const COMPACT_EVERY: u64 = 1_000;
-/// Where real logs begin.
+/// Production logs start at a large index too.
 const BASE: LogIndex = LogIndex(1 << 50);
 
 fn node(n: u8) -> NodeId {
@@ -37,10 +38,8 @@ fn core(n: u8) -> Core {
         }],
         timing: Timing::default(),
         seed: u64::from(n),
-        #[cfg(feature = "bugs")]
-        bug: None,
     })
-    .expect("a new node")
+    .expect("valid initial state")
 }
 
 fn received(from: u8, term: Term, body: Body) -> Input {
@@ -50,7 +49,7 @@ fn received(from: u8, term: Term, body: Body) -> Input {
     }
 }
 
-/// A leader of three, both followers streaming.
+/// Elects node 1 and brings both followers up to date.
 fn leader(outputs: &mut Vec<Output>) -> Core {
     let mut core = core(1);
     core.step(Input::Tick { now_ms: 0 }, outputs);
@@ -65,14 +64,17 @@ fn leader(outputs: &mut Vec<Output>) -> Core {
         Output::PersistHardState(hard) => Some(*hard),
         _ => None,
     });
-    core.step(Input::HardStatePersisted(hard.expect("it stands")), outputs);
+    core.step(
+        Input::HardStatePersisted(hard.expect("the candidate persists its vote")),
+        outputs,
+    );
     core.step(received(2, Term(1), Body::VoteAnswer { granted }), outputs);
     assert_eq!(core.role(), Role::Leader);
     acknowledge(&mut core, outputs);
     core
 }
 
-/// Everything is persisted here and there.
+/// Reports the whole log as persisted on all three nodes.
 fn acknowledge(core: &mut Core, outputs: &mut Vec<Output>) {
     let up_to = core.last_index();
     let epoch = core.epoch();
@@ -103,15 +105,15 @@ fn compact(core: &mut Core, outputs: &mut Vec<Output>) {
     );
 }
 
-/// The leader of three, with both followers streaming.
-pub struct Leading {
+/// A leader with two up-to-date followers.
+pub struct LeaderStep {
     core: Core,
     outputs: Vec<Output>,
     batches: u64,
 }
 
-impl Leading {
-    pub fn new() -> Self {
+impl Default for LeaderStep {
+    fn default() -> Self {
         let mut outputs = Vec::new();
         Self {
             core: leader(&mut outputs),
@@ -119,8 +121,10 @@ impl Leading {
             batches: 0,
         }
     }
+}
 
-    /// Proposes a batch, and has it persisted here and acknowledged by both others.
+impl LeaderStep {
+    /// Proposes and commits one batch.
     pub fn batch(&mut self) {
         self.outputs.clear();
         let propose = Input::Propose {
@@ -132,7 +136,11 @@ impl Leading {
             matches!(output, Output::Send { message, .. }
                 if matches!(message.body, Body::Append { run, .. } if run.count == BATCH))
         });
-        assert_eq!(sent.count(), 2, "to both followers, without waiting");
+        assert_eq!(
+            sent.count(),
+            2,
+            "the batch must be sent to both followers immediately"
+        );
         acknowledge(&mut self.core, &mut self.outputs);
         self.batches += 1;
         if self.batches.is_multiple_of(COMPACT_EVERY) {
@@ -141,16 +149,16 @@ impl Leading {
     }
 }
 
-/// A follower of a leader that streams.
-pub struct Following {
+/// An up-to-date follower.
+pub struct FollowerStep {
     core: Core,
     outputs: Vec<Output>,
     previous: EntryId,
     batches: u64,
 }
 
-impl Following {
-    pub fn new() -> Self {
+impl Default for FollowerStep {
+    fn default() -> Self {
         let mut outputs = Vec::new();
         let mut core = core(2);
         core.step(Input::Tick { now_ms: 0 }, &mut outputs);
@@ -176,8 +184,10 @@ impl Following {
             batches: 0,
         }
     }
+}
 
-    /// Receives a batch, persists and acknowledges it.
+impl FollowerStep {
+    /// Receives, persists and acknowledges one batch.
     pub fn batch(&mut self) {
         self.outputs.clear();
         let term = Term(1);
@@ -196,10 +206,10 @@ impl Following {
         let epoch = self.core.epoch();
         let persisted = Input::Persisted { epoch, up_to };
         self.core.step(persisted, &mut self.outputs);
-        let told = self.outputs.iter().any(|output| {
+        let acknowledged = self.outputs.iter().any(|output| {
             matches!(output, Output::Send { message, .. } if message.body == Body::Matched { up_to })
         });
-        assert!(told, "acknowledged once persisted");
+        assert!(acknowledged, "a persisted batch must be acknowledged");
         self.previous = EntryId { term, index: up_to };
         self.batches += 1;
         if self.batches % COMPACT_EVERY == 1 {

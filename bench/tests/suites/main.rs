@@ -1,0 +1,5 @@
+//! Integration tests of the benchmark tools.
+
+mod allocations;
+mod ceiling;
+mod cli;
