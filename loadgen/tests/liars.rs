@@ -1,15 +1,12 @@
 //! Servers that break their promises, or only stall: the real program finds the ones out, and measures the others.
 
-#[path = "../../clients/rust/tests/support/mod.rs"]
-mod support;
-
 use std::collections::VecDeque;
 use std::process::Output;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-use support::fake::{Act, Fake, Seen, generous};
+use ticketing_harness::fake::{Action, FakeServer, Received, grant_all};
 use ticketing_protocol::{Reply, RequestKind};
 use tokio::process::Command;
 
@@ -29,7 +26,7 @@ struct Keeper {
 
 impl Keeper {
     /// A server of one key that lets only one hold it.
-    fn script(next: Next) -> impl Fn(&Seen) -> Act + Send + Sync + 'static {
+    fn script(next: Next) -> impl Fn(&Received) -> Action + Send + Sync + 'static {
         let keeper = Mutex::new(Self {
             line: VecDeque::new(),
             token: 1_000,
@@ -38,13 +35,13 @@ impl Keeper {
         move |seen| keeper.lock().expect("not poisoned").act(seen)
     }
 
-    fn act(&mut self, seen: &Seen) -> Act {
+    fn act(&mut self, seen: &Received) -> Action {
         let mut replies = Vec::new();
         match seen.kind {
             RequestKind::Acquire => {
                 self.line.push_back(seen.id);
                 if self.line.len() > 1 {
-                    return Act::Nothing;
+                    return Action::Ignore;
                 }
             }
             _ => {
@@ -63,11 +60,11 @@ impl Keeper {
             let token = self.token;
             replies.push(Reply::Acquired { request_id, token });
         }
-        Act::Reply(replies)
+        Action::Reply(replies)
     }
 }
 
-async fn loadgen(server: &Fake, args: &[&str]) -> Output {
+async fn loadgen(server: &FakeServer, args: &[&str]) -> Output {
     Command::new(env!("CARGO_BIN_EXE_loadgen"))
         .args(args)
         .args(["--connect", &server.address.to_string()])
@@ -79,7 +76,7 @@ async fn loadgen(server: &Fake, args: &[&str]) -> Output {
 }
 
 /// Its result, after it has found such a violation and failed for it.
-async fn found(kind: &str, server: &Fake, args: &[&str]) {
+async fn found(kind: &str, server: &FakeServer, args: &[&str]) {
     let output = loadgen(server, args).await;
     let report: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
     assert_eq!(output.status.code(), Some(1), "{kind}: {report}");
@@ -93,7 +90,7 @@ const STEADY: &[&str] = &["steady", "--rate", "20", "--keys", "1", "--seconds", 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_honest_server_passes() {
-    let server = Fake::single(Keeper::script(Next::First)).await;
+    let server = FakeServer::single(Keeper::script(Next::First)).await;
     let args = [STEADY, &["--hold", "100", "--connections", "1"]].concat();
     let output = loadgen(&server, &args).await;
     assert!(output.status.success(), "{output:?}");
@@ -101,16 +98,16 @@ async fn an_honest_server_passes() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_holders_at_once_fail_the_run() {
-    let server = Fake::single(generous()).await;
+    let server = FakeServer::single(grant_all()).await;
     let args = ["hot-key", "--tasks", "2", "--hold", "20", "--seconds", "1"];
     found("overlap", &server, &args).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_token_that_repeats_fails_the_run() {
-    let server = Fake::single(|seen| {
+    let server = FakeServer::single(|seen| {
         let (request_id, token) = (seen.id, 7);
-        Act::reply(match seen.kind {
+        Action::reply(match seen.kind {
             RequestKind::Acquire => Reply::Acquired { request_id, token },
             _ => Reply::Released { request_id },
         })
@@ -131,9 +128,9 @@ async fn a_token_that_repeats_fails_the_run() {
 #[tokio::test(flavor = "multi_thread")]
 async fn tokens_that_fall_fail_the_run() {
     let next = AtomicU64::new(1 << 40);
-    let server = Fake::single(move |seen| {
+    let server = FakeServer::single(move |seen| {
         let (request_id, token) = (seen.id, next.fetch_sub(1, Ordering::Relaxed));
-        Act::reply(match seen.kind {
+        Action::reply(match seen.kind {
             RequestKind::Acquire => Reply::Acquired { request_id, token },
             _ => Reply::Released { request_id },
         })
@@ -153,9 +150,9 @@ async fn tokens_that_fall_fail_the_run() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_answer_that_comes_after_the_wait_fails_the_run() {
-    let server = Fake::single(|seen| {
+    let server = FakeServer::single(|seen| {
         std::thread::sleep(Duration::from_millis(2_000));
-        generous()(seen)
+        grant_all()(seen)
     })
     .await;
     let args = [
@@ -174,19 +171,19 @@ async fn an_answer_that_comes_after_the_wait_fails_the_run() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn who_is_served_out_of_turn_fails_the_run() {
-    let server = Fake::single(Keeper::script(Next::Last)).await;
+    let server = FakeServer::single(Keeper::script(Next::Last)).await;
     let args = [STEADY, &["--hold", "100", "--connections", "1"]].concat();
     found("out of turn", &server, &args).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_that_is_taken_from_its_holder_fails_the_run() {
-    let generous = generous();
-    let server = Fake::single(move |seen| match seen.kind {
-        RequestKind::Release => Act::reply(Reply::NotFound {
+    let grant_all = grant_all();
+    let server = FakeServer::single(move |seen| match seen.kind {
+        RequestKind::Release => Action::reply(Reply::NotFound {
             request_id: seen.id,
         }),
-        _ => generous(seen),
+        _ => grant_all(seen),
     })
     .await;
     let args = [
@@ -205,15 +202,15 @@ async fn a_key_that_is_taken_from_its_holder_fails_the_run() {
 /// on average. Who asked only when the last answer was there would see one slow answer of many.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stall_is_not_left_out_of_the_percentiles() {
-    let (generous, began) = (generous(), Mutex::new(None));
-    let server = Fake::single(move |seen| {
+    let (grant_all, began) = (grant_all(), Mutex::new(None));
+    let server = FakeServer::single(move |seen| {
         let mut began = began.lock().expect("not poisoned");
         let since = began.get_or_insert_with(Instant::now).elapsed();
         // It is asked again only when it is over.
         if (1_000..2_000).contains(&since.as_millis()) {
             std::thread::sleep(Duration::from_millis(2_000).saturating_sub(since));
         }
-        generous(seen)
+        grant_all(seen)
     })
     .await;
     let args = [
@@ -236,14 +233,14 @@ async fn a_stall_is_not_left_out_of_the_percentiles() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_second_interrupt_ends_a_run_that_hangs_at_once() {
-    let server = Fake::single(|_| Act::Nothing).await;
+    let server = FakeServer::single(|_| Action::Ignore).await;
     let child = Command::new(env!("CARGO_BIN_EXE_loadgen"))
         .args(["hot-key", "--connect", &server.address.to_string()])
         .env_remove("TICKETING_CLIENT_TOKEN")
         .stderr(std::process::Stdio::piped())
         .spawn()
         .expect("it starts");
-    server.wait_seen(RequestKind::Acquire, 1).await;
+    server.wait_received(RequestKind::Acquire, 1).await;
     let pid = child.id().expect("it runs").to_string();
     let began = Instant::now();
     for _ in 0..2 {

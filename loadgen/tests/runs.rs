@@ -1,12 +1,9 @@
 //! The real program against the real server.
 
-#[path = "../../clients/rust/tests/support/mod.rs"]
-mod support;
-
 use std::io::{BufRead, BufReader};
 use std::process::{Command, Output, Stdio};
 
-use support::server::Server;
+use ticketing_harness::{Options, Server};
 
 fn loadgen(args: &[&str]) -> Command {
     let mut command = Command::new(env!("CARGO_BIN_EXE_loadgen"));
@@ -21,7 +18,7 @@ fn json(output: &Output) -> serde_json::Value {
 
 #[test]
 fn every_scenario_runs_and_every_promise_holds() {
-    let server = Server::start();
+    let server = Server::start(Options::in_memory());
     let scenarios: [(&[&str], f64); 3] = [
         (
             &["steady", "--rate", "500", "--keys", "40", "--hold", "2"],
@@ -70,7 +67,7 @@ fn every_scenario_runs_and_every_promise_holds() {
 
 #[tokio::test]
 async fn a_full_or_closed_stderr_does_not_stop_the_load() {
-    let server = Server::start();
+    let server = Server::start(Options::in_memory());
     let (reader, full) = std::io::pipe().expect("a pipe");
     rustix::io::ioctl_fionbio(&full, true).expect("non-blocking");
     while rustix::io::write(&full, &[0; 4_096]).is_ok() {}
@@ -100,7 +97,7 @@ async fn a_full_or_closed_stderr_does_not_stop_the_load() {
 
 #[test]
 fn a_sale_sells_no_seat_twice() {
-    let server = Server::start();
+    let server = Server::start(Options::in_memory());
     let output = loadgen(&["sale", "--buyers", "3000", "--seats", "100", "--hold", "1"])
         .args([
             "--connect",
@@ -124,7 +121,7 @@ fn a_sale_sells_no_seat_twice() {
 
 #[test]
 fn an_interrupted_run_tells_what_was_done_until_then_in_every_form() {
-    let server = Server::start();
+    let server = Server::start(Options::in_memory());
     let folder = tempfile::tempdir().expect("a folder");
     for signal in ["-INT", "-TERM"] {
         let page = folder.path().join("dashboard.html");
@@ -167,7 +164,7 @@ const HELD_MS: &str = "60000";
 
 #[test]
 fn what_was_held_when_a_run_was_cut_off_is_in_its_history() {
-    let server = Server::start();
+    let server = Server::start(Options::in_memory());
     let folder = tempfile::tempdir().expect("a folder");
     let history = folder.path().join("history");
     let child = loadgen(&["uncontended", "--tasks", "4", "--hold", HELD_MS])
@@ -179,7 +176,7 @@ fn what_was_held_when_a_run_was_cut_off_is_in_its_history() {
         .stderr(Stdio::null())
         .spawn()
         .expect("it starts");
-    let deadline = std::time::Instant::now() + support::PATIENCE;
+    let deadline = std::time::Instant::now() + ticketing_harness::TIMEOUT;
     while server.metric("locks_held") < 4 {
         assert!(std::time::Instant::now() < deadline, "not all hold keys");
         std::thread::sleep(std::time::Duration::from_millis(10));
@@ -208,7 +205,7 @@ fn with_files(files: u64, args: &[&str]) -> Output {
 
 #[test]
 fn connections_need_open_files_and_that_is_told_before_the_start() {
-    let server = Server::start();
+    let server = Server::start(Options::in_memory());
     let address = server.address.to_string();
     let args = ["uncontended", "--connect", &address, "--connections", "101"];
     let args = [

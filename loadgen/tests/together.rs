@@ -1,16 +1,14 @@
 //! Clusters whose leader dies, and several processes at once: the real programs.
 
-#[path = "../../clients/rust/tests/support/mod.rs"]
-mod support;
-
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 use std::sync::atomic::AtomicBool;
 
 use serde_json::Value;
-use support::fake::{Fake, generous};
-use support::server::{Server, binary};
 use tempfile::TempDir;
+use ticketing_harness::fake::{FakeServer, grant_all};
+use ticketing_harness::process::binary;
+use ticketing_harness::{Options, Server};
 use ticketing_loadgen::local::LocalCluster;
 
 fn loadgen(args: &[&str]) -> Command {
@@ -151,7 +149,7 @@ fn merged(results: &[PathBuf]) -> (Option<i32>, Value) {
 
 #[test]
 fn two_processes_that_share_keys_are_checked_together() {
-    let server = Server::start();
+    let server = Server::start(Options::in_memory());
     let folder = TempDir::new().expect("a folder");
     let args = ["hot-key", "--tasks", "10"];
     let results = two(
@@ -183,7 +181,7 @@ fn two_processes_that_share_keys_are_checked_together() {
 #[tokio::test(flavor = "multi_thread")]
 async fn what_no_process_can_see_alone_is_found_together() {
     // It gives one key to both, and each holds it alone as far as it knows.
-    let server = Fake::single(generous()).await;
+    let server = FakeServer::single(grant_all()).await;
     let folder = TempDir::new().expect("a folder");
     let address = server.address.to_string();
     let args = [

@@ -5,13 +5,14 @@
 //! or in an error of one of three kinds that ask for three reactions:
 //!
 //! ```
-//! # #[path = "../tests/support/doc.rs"] mod doc;
+//! # use ticketing_harness::fake::{FakeServer, grant_all};
 //! use std::time::Duration;
 //! use ticketing_client::{AcquireError, Client, Released};
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
-//! # let address = doc::server().await;
+//! # let server = FakeServer::single(grant_all()).await;
+//! # let address = server.address.to_string();
 //! let seconds = Duration::from_secs;
 //! let client = Client::single(address).connect()?;
 //!

@@ -4,23 +4,17 @@
 //! `make fencing`: it needs Debian's package `postgresql`.
 
 mod postgres;
-#[path = "../../../clients/rust/tests/support/server.rs"]
-#[allow(dead_code, reason = "the client's tests use the rest of it")]
-mod server;
 
 use std::io::{BufRead, BufReader, Write};
-use std::process::{Child, ChildStdin, Command, Stdio};
+use std::process::{ChildStdin, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 use postgres::Postgres;
-use rustix::process::{Pid, Signal, kill_process};
 use seats_postgres::{OPEN, SCHEMA, SELL, Way, put_up};
-use server::Server;
+use ticketing_harness::{Options, Process, Server, Signal, TIMEOUT};
 
-/// How long anything may take that takes milliseconds on an idle machine.
-const PATIENCE: Duration = Duration::from_secs(30);
 const SEATS: i64 = 8;
 /// A server that starts again begins every lease anew, so this is well above a buyer's lease.
 const KILLED_EVERY: Duration = Duration::from_secs(5);
@@ -29,7 +23,7 @@ const STOPPED_EVERY: usize = 3;
 
 /// A buyer: a process of its own. Dropped, it is killed and reaped.
 struct Buyer {
-    child: Child,
+    process: Process,
     stdin: ChildStdin,
     says: Receiver<String>,
 }
@@ -51,13 +45,17 @@ impl Buyer {
                 let _ = sender.send(line);
             }
         });
-        Self { child, stdin, says }
+        Self {
+            process: Process(child),
+            stdin,
+            says,
+        }
     }
 
     /// Its next line; empty if it ended without one.
     fn line(&self) -> String {
         use std::sync::mpsc::RecvTimeoutError::{Disconnected, Timeout};
-        match self.says.recv_timeout(PATIENCE) {
+        match self.says.recv_timeout(TIMEOUT) {
             Ok(line) => line,
             Err(Disconnected) => String::new(),
             Err(Timeout) => panic!("a buyer says nothing"),
@@ -66,17 +64,6 @@ impl Buyer {
 
     fn press_enter(&mut self) {
         self.stdin.write_all(b"\n").expect("it reads");
-    }
-
-    fn signal(&self, signal: Signal) {
-        kill_process(Pid::from_child(&self.child), signal).expect("it is there");
-    }
-}
-
-impl Drop for Buyer {
-    fn drop(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
     }
 }
 
@@ -107,7 +94,7 @@ fn sell_out(server: &str, database: &Postgres, hall: &str, way: Way) -> Sale {
     let mut turns = 0;
     let began = Instant::now();
     loop {
-        assert!(began.elapsed() < PATIENCE * 4, "never sold out: {sale:?}");
+        assert!(began.elapsed() < TIMEOUT * 4, "never sold out: {sale:?}");
         let name = format!("buyer {turns}");
         let mut buyer = Buyer::start(server, &database.address(), hall, &name, way);
         let line = buyer.line();
@@ -121,7 +108,7 @@ fn sell_out(server: &str, database: &Postgres, hall: &str, way: Way) -> Sale {
         }
         turns += 1;
         if stopped.is_none() && turns % STOPPED_EVERY == 1 {
-            buyer.signal(Signal::STOP);
+            buyer.process.signal(Signal::STOP);
             stopped = Some(buyer);
             continue;
         }
@@ -141,7 +128,7 @@ fn sell_out(server: &str, database: &Postgres, hall: &str, way: Way) -> Sale {
             wake(late, &mut sale);
         }
         // It gives the key back before it ends.
-        let _ = buyer.child.wait();
+        let _ = buyer.process.wait();
     }
     sale.sold = database.pairs(&format!(
         "SELECT seat, token FROM sales WHERE hall = '{hall}' ORDER BY id"
@@ -152,7 +139,7 @@ fn sell_out(server: &str, database: &Postgres, hall: &str, way: Way) -> Sale {
 /// Has a stopped buyer go on, and counts what became of its write.
 fn wake(mut late: Buyer, sale: &mut Sale) {
     late.press_enter();
-    late.signal(Signal::CONT);
+    late.process.signal(Signal::CONT);
     match late.line() {
         line if line.starts_with("refused: ") => sale.stale_refused += 1,
         line if line.starts_with("sold seat ") => sale.stale_made += 1,
@@ -172,7 +159,7 @@ fn domain_of(server: &str) -> ticketing_client::Domain {
 #[ignore = "make fencing: needs postgresql"]
 fn fenced_writes_never_oversell_and_every_other_way_does() {
     let database = &Postgres::start();
-    let mut server = Server::start();
+    let mut server = Server::start(Options::in_memory());
     let address = &server.address.to_string();
     let domain = domain_of(address);
     let ways: Vec<(String, Way)> = [Way::Fenced; 2]

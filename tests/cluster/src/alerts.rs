@@ -12,17 +12,16 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use server::limits::SEGMENT_BYTES_DEFAULT;
+use ticketing_harness::cluster::extend_config;
+use ticketing_harness::{RawClient, TIMEOUT, raw};
 use ticketing_protocol::Reply;
 
-use crate::clients::{Clients, answer};
-use crate::dashboard;
+use crate::clients::Clients;
 use crate::disks::{Disk, SLOW_FROZEN, SLOW_THAWED};
-use crate::diverged;
-use crate::held;
 use crate::load::{Load, Shape};
-use crate::nodes::{Cluster, PATIENCE, extend_config};
+use crate::nodes::Cluster;
 use crate::prometheus::{Prometheus, State, shorten};
-use crate::raw::{self, RawClient};
+use crate::{dashboard, diverged, held};
 
 const NODES: usize = 3;
 /// The shortest windows are a minute: four scrapes are left of it.
@@ -60,7 +59,7 @@ pub fn run(binary: &Path, rules: &Path, dashboard: &Path) -> Result<(), String> 
     let text = std::fs::read_to_string(rules);
     let text = text.map_err(|error| format!("{}: {error}", rules.display()))?;
     let rules = shorten(&text, DIVISOR)?;
-    let mut cluster = Cluster::make(binary, NODES)?;
+    let mut cluster = Cluster::create(binary, NODES)?;
     diverged::add_a_lock(&cluster, LONE_LEASE_MS)?;
     let disks = Disk::for_each(&cluster)?;
     let config = format!(
@@ -68,14 +67,14 @@ pub fn run(binary: &Path, rules: &Path, dashboard: &Path) -> Result<(), String> 
          [log]\nsegment_bytes = {SEGMENT_BYTES}\n"
     );
     for slot in 0..NODES {
-        extend_config(&cluster.folder(slot), &config)?;
+        extend_config(&cluster.node_dir(slot), &config)?;
     }
     // The one with the lone lock comes last, and follows.
     for slot in (0..NODES).filter(|&slot| slot != diverged::SLOT) {
-        cluster.run(slot)?;
+        cluster.spawn(slot)?;
     }
     cluster.leader()?;
-    cluster.run(diverged::SLOT)?;
+    cluster.spawn(diverged::SLOT)?;
     cluster.wait_listening(diverged::SLOT)?;
     let done = provoke_all(&mut cluster, &disks, &rules, dashboard);
     done.inspect_err(|_| cluster.print_logs())
@@ -108,7 +107,7 @@ fn provoke_all(
     println!("alerts: the {queries} queries of the dashboard's {panels} panels are answered");
     lose_the_majority(cluster, &mut watch)?;
 
-    load.wait_for_grant(PATIENCE)?;
+    load.wait_for_grant(TIMEOUT)?;
     let healed = Instant::now();
     watch.all_fired()?;
     watch.wait_quiet(&watch.names())?;
@@ -146,7 +145,7 @@ fn change_leaders(cluster: &Cluster, watch: &mut Watch) -> Result<(), String> {
         };
         cluster.wait_until("the wanted node leads", || {
             cluster.transfer(to);
-            cluster.says_it_leads(to)
+            cluster.is_leader(to)
         })?;
         if change == 0 {
             // Granted once the lone lock's lease has run out: then all nodes hold the same again.
@@ -158,12 +157,12 @@ fn change_leaders(cluster: &Cluster, watch: &mut Watch) -> Result<(), String> {
 
 fn take_and_give_back(client: &mut RawClient, wait_s: u8) -> Result<(), String> {
     client.send_acquire(diverged::KEY, wait_s, 10);
-    let reply = answer(client, PATIENCE);
+    let reply = client.try_reply(TIMEOUT);
     let Ok(Reply::Acquired { token, .. }) = reply else {
         return Err(format!("{} was not granted: {reply:?}", diverged::KEY));
     };
     client.send_release(diverged::KEY, token);
-    match answer(client, PATIENCE) {
+    match client.try_reply(TIMEOUT) {
         Ok(Reply::Released { .. }) => Ok(()),
         other => Err(format!("{} was not given back: {other:?}", diverged::KEY)),
     }
@@ -175,7 +174,7 @@ fn restart_often(cluster: &mut Cluster, watch: &mut Watch) -> Result<(), String>
     let slot = follower(cluster)?;
     for _ in 0..RESTARTS {
         cluster.kill(slot)?;
-        cluster.run(slot)?;
+        cluster.spawn(slot)?;
         cluster.wait_listening(slot)?;
         std::thread::sleep(BETWEEN_RESTARTS);
     }
@@ -225,7 +224,9 @@ fn trouble_of_clients_and_disks(
         }
         client.send_bytes(&bytes);
         for _ in 0..2 * IN_FLIGHT {
-            answer(&mut client, PATIENCE).map_err(|error| format!("no answer: {error}"))?;
+            client
+                .try_reply(TIMEOUT)
+                .map_err(|error| format!("no answer: {error}"))?;
         }
         Ok(())
     });
@@ -300,7 +301,7 @@ pub fn use_up_a_segment(cluster: &Cluster) -> Result<(), String> {
             client.send_bytes(&bytes);
             written += bytes.len();
             for _ in &sets {
-                match answer(&mut client, PATIENCE) {
+                match client.try_reply(TIMEOUT) {
                     Ok(Reply::SetAcquired { request_id, token }) => {
                         tokens[(request_id - first) as usize] = token;
                     }
@@ -327,7 +328,7 @@ fn lose_a_follower(cluster: &mut Cluster, watch: &mut Watch) -> Result<(), Strin
     held::give_all_back(cluster, &held)?;
     watch.fires(down)?;
     watch.fires(behind)?;
-    cluster.run(slot)?;
+    cluster.spawn(slot)?;
     cluster.wait_listening(slot)?;
     cluster.wait_caught_up(slot)
 }

@@ -3,12 +3,13 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use fastrand::Rng;
 use rustix::process::Signal;
+use ticketing_harness::TIMEOUT;
 
 use crate::load::{LEASE, Load, Shape};
 use crate::network;
-use crate::nodes::{Cluster, PATIENCE};
-use crate::rng::Rng;
+use crate::nodes::Cluster;
 
 /// What is done to the cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,10 +56,10 @@ pub fn run(binary: &Path, nodes: usize, seconds: u64, seed: u64, sets: bool) -> 
         sets,
         ..cluster.shape()
     })?;
-    let mut rng = Rng::new(seed);
+    let mut rng = Rng::with_seed(seed);
     let done = storm(&mut cluster, &load, &mut rng, Duration::from_secs(seconds));
     let done = done.and_then(|faults| {
-        load.wait_for_grant(PATIENCE)?;
+        load.wait_for_grant(TIMEOUT)?;
         Ok(faults)
     });
     if done.is_err() {
@@ -85,7 +86,7 @@ fn storm(
         if round.is_empty() {
             round = FAULTS.to_vec();
             for at in (1..round.len()).rev() {
-                round.swap(at, rng.below(at as u64 + 1) as usize);
+                round.swap(at, rng.u64(..at as u64 + 1) as usize);
             }
         }
         let Some(fault) = round.pop() else {
@@ -93,10 +94,10 @@ fn storm(
         };
         // The leader as often as not: it matters most.
         let leader = cluster.leader()?;
-        let slot = if rng.one_in(2) {
+        let slot = if rng.bool() {
             leader
         } else {
-            rng.below(cluster.slots() as u64) as usize
+            rng.u64(..cluster.slots() as u64) as usize
         };
         let is_leader = if slot == leader { " (the leader)" } else { "" };
         println!("{fault:?} slot {slot}{is_leader}");
@@ -120,12 +121,12 @@ fn storm(
 
 fn inflict(cluster: &mut Cluster, rng: &mut Rng, fault: Fault, slot: usize) -> Result<(), String> {
     let slots = cluster.slots();
-    let other = (slot + 1 + rng.below(slots as u64 - 1) as usize) % slots;
+    let other = (slot + 1 + rng.u64(..slots as u64 - 1) as usize) % slots;
     match fault {
         Fault::Kill => {
             cluster.kill(slot)?;
             rest(rng, 50, 2_500);
-            cluster.run(slot)?;
+            cluster.spawn(slot)?;
             cluster.wait_listening(slot)?;
         }
         Fault::Freeze => {
@@ -135,12 +136,12 @@ fn inflict(cluster: &mut Cluster, rng: &mut Rng, fault: Fault, slot: usize) -> R
         }
         Fault::Restart => {
             cluster.signal(slot, Signal::TERM)?;
-            let status = cluster.reap(slot)?;
+            let status = cluster.wait_exit(slot)?;
             if !status.success() {
                 return Err(format!("a planned stop ended with {status}"));
             }
             rest(rng, 0, 1_000);
-            cluster.run(slot)?;
+            cluster.spawn(slot)?;
             cluster.wait_listening(slot)?;
         }
         Fault::CutOff => {
@@ -169,7 +170,7 @@ fn inflict(cluster: &mut Cluster, rng: &mut Rng, fault: Fault, slot: usize) -> R
             network::heal()?;
         }
         Fault::Replace => {
-            if rng.one_in(2) {
+            if rng.bool() {
                 cluster.kill(slot)?;
             }
             cluster.replace(slot)?;
@@ -183,6 +184,6 @@ fn inflict(cluster: &mut Cluster, rng: &mut Rng, fault: Fault, slot: usize) -> R
 }
 
 fn rest(rng: &mut Rng, least_ms: u64, most_ms: u64) {
-    let ms = least_ms + rng.below(most_ms - least_ms + 1);
+    let ms = least_ms + rng.u64(..most_ms - least_ms + 1);
     std::thread::sleep(Duration::from_millis(ms));
 }

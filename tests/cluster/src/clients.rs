@@ -1,14 +1,12 @@
 //! Clients of raw frames, which follow the leader.
 
-use std::io;
 use std::net::SocketAddr;
-use std::time::Duration;
 
+use ticketing_harness::{RawClient, TIMEOUT};
 use ticketing_protocol::Reply;
 
 use crate::load::Shape;
-use crate::nodes::{Cluster, PATIENCE};
-use crate::raw::RawClient;
+use crate::nodes::Cluster;
 
 /// Whom clients of a cluster connect to, and as whom.
 #[derive(Clone, Debug)]
@@ -35,20 +33,10 @@ impl Clients {
     }
 }
 
-/// The next answer to a request; what servers say of the leader by themselves is left out.
-pub fn answer(client: &mut RawClient, within: Duration) -> io::Result<Reply> {
-    loop {
-        match client.try_reply(within)? {
-            Reply::Leader { .. } => {}
-            reply => return Ok(reply),
-        }
-    }
-}
-
 /// Acquires a key that must be free; its token.
 pub fn hold(client: &mut RawClient, key: &str, lease_s: u8) -> Result<u64, String> {
     client.send_acquire(key, 0, lease_s);
-    match answer(client, PATIENCE) {
+    match client.try_reply(TIMEOUT) {
         Ok(Reply::Acquired { token, .. }) => Ok(token),
         other => Err(format!("{key} is not free: {other:?}")),
     }

@@ -7,8 +7,9 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
+use ticketing_harness::cluster::edit_config;
 
-use crate::nodes::{Cluster, copy_folder, edit};
+use crate::nodes::{Cluster, copy_folder};
 
 /// A slow disk stands still for so long...
 pub const SLOW_FROZEN: Duration = Duration::from_millis(150);
@@ -32,9 +33,12 @@ impl Disk {
     pub fn for_each(cluster: &Cluster) -> Result<Vec<Self>, String> {
         let give = |slot| {
             let disk = Self::mount(&cluster.root(), slot)?;
-            let data = disk.move_here(&cluster.folder(slot).join("data"))?;
+            let data = disk.move_here(&cluster.node_dir(slot).join("data"))?;
             let changed = format!("data_dir = \"{}\"", data.display());
-            edit(&cluster.folder(slot), &[("data_dir = \"data\"", &changed)])?;
+            edit_config(
+                &cluster.node_dir(slot),
+                &[("data_dir = \"data\"", &changed)],
+            )?;
             Ok(disk)
         };
         (0..cluster.slots()).map(give).collect()

@@ -4,11 +4,12 @@ use std::path::Path;
 
 use server::locks::{HeldLock, Shape};
 use server::runtime::fatal::Fatal;
+use ticketing_harness::TIMEOUT;
 use ticketing_raftlog::snapshot::SNAPSHOT_DIR;
 use ticketing_raftlog::{Folder, OpenOptions, SnapshotSpec, SnapshotWriter};
 
 use crate::load::Load;
-use crate::nodes::{Cluster, PATIENCE};
+use crate::nodes::Cluster;
 
 /// The node that has it.
 pub const SLOT: usize = 2;
@@ -20,10 +21,10 @@ const LEASE_MS: u32 = 250_000;
 /// Gives a follower, and then the leader, a lock that nobody else has.
 pub fn run(binary: &Path) -> Result<(), String> {
     for leads in [false, true] {
-        let mut cluster = Cluster::make(binary, 3)?;
+        let mut cluster = Cluster::create(binary, 3)?;
         add_a_lock(&cluster, LEASE_MS)?;
         for slot in 0..3 {
-            cluster.run(slot)?;
+            cluster.spawn(slot)?;
         }
         for slot in 0..3 {
             cluster.wait_listening(slot)?;
@@ -37,7 +38,7 @@ pub fn run(binary: &Path) -> Result<(), String> {
             // Refused as long as that node has not served for a while.
             cluster.wait_until("the wanted node leads", || {
                 cluster.transfer(wanted);
-                cluster.says_it_leads(wanted)
+                cluster.is_leader(wanted)
             })?;
         }
         let load = Load::start(&cluster.full_load())?;
@@ -49,7 +50,7 @@ pub fn run(binary: &Path) -> Result<(), String> {
 
 fn stops(cluster: &mut Cluster, load: &Load, leads: bool) -> Result<(), String> {
     // At the next index at which hashes are compared.
-    let status = cluster.reap(SLOT)?;
+    let status = cluster.wait_exit(SLOT)?;
     if status.code() != Some(Fatal::Diverged.code()) {
         return Err(format!("the node that is wrong ended with {status}"));
     }
@@ -62,10 +63,10 @@ fn stops(cluster: &mut Cluster, load: &Load, leads: bool) -> Result<(), String> 
             return Err(format!("slot {slot} was right and has stopped too"));
         }
     }
-    load.wait_for_grant(PATIENCE)?;
+    load.wait_for_grant(TIMEOUT)?;
     // Its slot can be filled again, and what the others hold is what the new node holds.
     cluster.replace(SLOT)?;
-    load.wait_for_grant(PATIENCE)?;
+    load.wait_for_grant(TIMEOUT)?;
     let whose = if leads { "the leader" } else { "a follower" };
     println!(
         "diverged: {whose} with one lock more than the others stops; {}",
@@ -79,7 +80,7 @@ fn stops(cluster: &mut Cluster, load: &Load, leads: bool) -> Result<(), String> 
 
 /// Puts a lock that nobody was granted into the snapshot that a node begins with. Its lease runs while that node leads.
 pub fn add_a_lock(cluster: &Cluster, lease_ms: u32) -> Result<(), String> {
-    let data = cluster.folder(SLOT).join("data");
+    let data = cluster.node_dir(SLOT).join("data");
     let opened = Folder::open_member(&data, &OpenOptions::default());
     let opened = opened.map_err(|error| error.to_string())?.opened;
     let snapshot = opened.snapshot.ok_or("a new node has no snapshot")?;

@@ -4,10 +4,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
+use ticketing_harness::TIMEOUT;
 
 use crate::load::{Load, Shape};
 use crate::network;
-use crate::nodes::{Cluster, PATIENCE};
+use crate::nodes::Cluster;
 
 /// How the leader goes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,7 +81,7 @@ pub fn run(binary: &Path, nodes: usize, rounds: usize, slack: u32) -> Result<(),
         let before = load.counts.summary();
         for round in 0..rounds {
             std::thread::sleep(SETTLE);
-            load.wait_for_grant(PATIENCE)
+            load.wait_for_grant(TIMEOUT)
                 .inspect_err(|_| cluster.print_logs())?;
             let (gap, left_now) =
                 one(&mut cluster, &load, event).inspect_err(|_| cluster.print_logs())?;
@@ -146,11 +147,11 @@ fn one(cluster: &mut Cluster, load: &Load, event: Event) -> Result<(Duration, us
     match event {
         Event::Killed => {
             std::thread::sleep((began + BACK_WITHIN).saturating_duration_since(Instant::now()) / 2);
-            cluster.run(leader)?;
+            cluster.spawn(leader)?;
         }
         Event::CutOff => network::heal()?,
         Event::Stopped => {
-            let status = cluster.reap(leader)?;
+            let status = cluster.wait_exit(leader)?;
             if !status.success() {
                 return Err(format!("a planned stop ended with {status}"));
             }
@@ -164,7 +165,7 @@ fn one(cluster: &mut Cluster, load: &Load, event: Event) -> Result<(Duration, us
                     now - indeterminate
                 ));
             }
-            cluster.run(leader)?;
+            cluster.spawn(leader)?;
         }
     }
     cluster.wait_listening(leader)?;
@@ -172,7 +173,7 @@ fn one(cluster: &mut Cluster, load: &Load, event: Event) -> Result<(Duration, us
 }
 
 fn silence(load: &Load, began: Instant) -> Result<Duration, String> {
-    load.wait_for_grant(PATIENCE)?;
+    load.wait_for_grant(TIMEOUT)?;
     Ok(load.longest_silence(began, Instant::now()))
 }
 

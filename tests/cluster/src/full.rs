@@ -5,12 +5,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
+use ticketing_harness::cluster::extend_config;
 
 use crate::alerts::use_up_a_segment;
 use crate::clients::{Clients, hold};
 use crate::disks::Disk;
 use crate::held::{FORGOTTEN_AFTER, acquire, give_all_back};
-use crate::nodes::{Cluster, extend_config};
+use crate::nodes::Cluster;
 
 const NODES: usize = 3;
 /// Small, so that a few thousand commands go through many segments.
@@ -43,14 +44,14 @@ const FULL_FOR: Duration = Duration::from_secs(3);
 
 /// Runs it.
 pub fn run(binary: &Path) -> Result<(), String> {
-    let mut cluster = Cluster::make(binary, NODES)?;
+    let mut cluster = Cluster::create(binary, NODES)?;
     let disks = Disk::for_each(&cluster)?;
     let log = format!(
         "\n[log]\nsegment_bytes = {SEGMENT_BYTES}\nsnapshot_log_bytes = {SNAPSHOT_LOG_BYTES}\n"
     );
     for slot in 0..NODES {
-        extend_config(&cluster.folder(slot), &log)?;
-        cluster.run(slot)?;
+        extend_config(&cluster.node_dir(slot), &log)?;
+        cluster.spawn(slot)?;
     }
     for slot in 0..NODES {
         cluster.wait_listening(slot)?;
@@ -140,7 +141,7 @@ fn follower_is_full(cluster: &mut Cluster, disks: &[Disk]) -> Result<(), String>
         disks[follower].fill()?;
         match away {
             Away::Stopped => cluster.signal(follower, Signal::CONT)?,
-            Away::Killed => cluster.run(follower)?,
+            Away::Killed => cluster.spawn(follower)?,
         }
         if locks > 0 {
             cluster.wait_until("the follower has no room", || {
@@ -171,10 +172,10 @@ fn follower_is_full(cluster: &mut Cluster, disks: &[Disk]) -> Result<(), String>
 
 /// Waits until a node has on its disk what is committed by now: what it has handed out may be far ahead of that.
 fn wait_synced(cluster: &Cluster, slot: usize) -> Result<(), String> {
-    let committed = (0..NODES).filter_map(|slot| cluster.own(slot, "commit_index"));
+    let committed = (0..NODES).filter_map(|slot| cluster.status_field(slot, "commit_index"));
     let committed = committed.max().ok_or("no node says what is committed")?;
     cluster.wait_until(&format!("slot {slot} has all of it on its disk"), || {
-        let synced = cluster.own(slot, "synced_index");
+        let synced = cluster.status_field(slot, "synced_index");
         synced.is_some_and(|synced| synced >= committed)
     })
 }
@@ -194,7 +195,7 @@ fn all_are_full(cluster: &mut Cluster, disks: &[Disk]) -> Result<(), String> {
     let follower = (cluster.leader()? + 1) % NODES;
     disks[follower].make_room()?;
     cluster.kill(follower)?;
-    cluster.run(follower)?;
+    cluster.spawn(follower)?;
     wait_synced(cluster, follower)?;
     for slot in (0..NODES).filter(|&slot| slot != follower) {
         disks[slot].make_room()?;

@@ -4,9 +4,11 @@
 use std::path::Path;
 use std::time::{Duration, Instant};
 
+use ticketing_harness::TIMEOUT;
+
 use crate::disks::{self, Disk};
 use crate::load::Load;
-use crate::nodes::{Cluster, PATIENCE};
+use crate::nodes::Cluster;
 
 /// Connections, caches and the log have what they need by then.
 const WARM_UP: Duration = Duration::from_secs(3);
@@ -70,7 +72,7 @@ pub fn replace(binary: &Path, nodes: usize, rounds: usize) -> Result<(), String>
             let (before, _) = load.counts.p99(began, Instant::now());
             let began = Instant::now();
             cluster
-                .take_place(newcomer)
+                .promote(newcomer)
                 .inspect_err(|_| cluster.print_logs())?;
             let took = began.elapsed();
             let (during, grants) = load.counts.p99(began, Instant::now());
@@ -103,10 +105,10 @@ pub fn replace(binary: &Path, nodes: usize, rounds: usize) -> Result<(), String>
 /// Slows and hangs the disks of a follower and of the leader, each on a file system of its own.
 pub fn disks(binary: &Path, rounds: usize) -> Result<(), String> {
     const NODES: usize = 3;
-    let mut cluster = Cluster::make(binary, NODES)?;
+    let mut cluster = Cluster::create(binary, NODES)?;
     let all = Disk::for_each(&cluster)?;
     for slot in 0..NODES {
-        cluster.run(slot)?;
+        cluster.spawn(slot)?;
     }
     for slot in 0..NODES {
         cluster.wait_listening(slot)?;
@@ -152,7 +154,7 @@ pub fn disks(binary: &Path, rounds: usize) -> Result<(), String> {
         let mut gave_up = None;
         let frozen = all[leader].freeze_for(HANGS)?;
         while began.elapsed() < HANGS && gave_up.is_none() {
-            if !cluster.says_it_leads(leader) {
+            if !cluster.is_leader(leader) {
                 gave_up = Some(began.elapsed());
             }
             std::thread::sleep(Duration::from_millis(2));
@@ -174,7 +176,7 @@ pub fn disks(binary: &Path, rounds: usize) -> Result<(), String> {
             return Err(format!("nobody was granted anything for {longest:?}"));
         }
         cluster.wait_caught_up(leader)?;
-        load.wait_for_grant(PATIENCE)?;
+        load.wait_for_grant(TIMEOUT)?;
     }
     println!("disks: {}", load.counts.summary());
     match load.counts.violation() {

@@ -5,11 +5,13 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
+use ticketing_harness::TIMEOUT;
+use ticketing_harness::cluster::extend_config;
 use ticketing_protocol::Reply;
 use ticketing_raftlog::limits::SNAPSHOT_CHUNK_BYTES;
 
-use crate::clients::{Clients, answer};
-use crate::nodes::{Cluster, PATIENCE, extend_config};
+use crate::clients::Clients;
+use crate::nodes::Cluster;
 
 /// The longest that can be asked for: no lease may end in this test.
 const LEASE_S: u8 = 250;
@@ -33,11 +35,11 @@ pub type Held = (String, u64);
 
 /// Runs it.
 pub fn run(binary: &Path, count: usize) -> Result<(), String> {
-    let mut cluster = Cluster::make(binary, 3)?;
+    let mut cluster = Cluster::create(binary, 3)?;
     for slot in 0..cluster.slots() {
         let log = format!("\n[log]\nsnapshot_log_entries = {SNAPSHOT_LOG_ENTRIES}\n");
-        extend_config(&cluster.folder(slot), &log)?;
-        cluster.run(slot)?;
+        extend_config(&cluster.node_dir(slot), &log)?;
+        cluster.spawn(slot)?;
     }
     for slot in 0..cluster.slots() {
         cluster.wait_listening(slot)?;
@@ -55,12 +57,12 @@ fn through_snapshots(cluster: &mut Cluster, count: usize) -> Result<(), String> 
     cluster.kill(away)?;
     std::thread::sleep(FORGOTTEN_AFTER);
     held.extend(acquire(cluster, "late", count - count / 2)?);
-    cluster.run(away)?;
+    cluster.spawn(away)?;
     cluster.wait_until("a snapshot comes", || {
         installed(cluster, away).next().is_some()
     })?;
     cluster.kill(away)?;
-    cluster.run(away)?;
+    cluster.spawn(away)?;
     agree(cluster, held.len())?;
     let mut parts = self::parts(cluster, away)?;
     // Another one begins with nothing.
@@ -69,10 +71,10 @@ fn through_snapshots(cluster: &mut Cluster, count: usize) -> Result<(), String> 
     parts = parts.min(self::parts(cluster, replaced)?);
     // And one has its place by a snapshot alone: the entries that gave it are gone when it asks for them.
     let newcomer = cluster.add_node(replaced)?;
-    cluster.take_place_and_die(newcomer)?;
+    cluster.promote_and_kill(newcomer)?;
     std::thread::sleep(FORGOTTEN_AFTER);
     held.extend(acquire(cluster, "meanwhile", 3 * SNAPSHOT_LOG_ENTRIES)?);
-    cluster.run(replaced)?;
+    cluster.spawn(replaced)?;
     agree(cluster, held.len())?;
     parts = parts.min(self::parts(cluster, replaced)?);
     cluster.wait_listening(replaced)?;
@@ -91,13 +93,13 @@ fn through_snapshots(cluster: &mut Cluster, count: usize) -> Result<(), String> 
         if before != survivor {
             cluster.wait_until("the wanted node leads", || {
                 cluster.transfer(survivor);
-                cluster.says_it_leads(survivor)
+                cluster.is_leader(survivor)
             })?;
         }
         none_is_free(cluster, &held)?;
     }
     cluster.signal(replaced, Signal::KILL)?;
-    cluster.reap(replaced)?;
+    cluster.wait_exit(replaced)?;
     none_is_free(cluster, &held)?;
     give_all_back(cluster, &held)?;
     if began.elapsed() > DONE_WITHIN {
@@ -152,7 +154,7 @@ fn agree(cluster: &Cluster, count: usize) -> Result<(), String> {
         seen = (0..cluster.slots())
             .map(|slot| {
                 let held = cluster.status(slot)?["locks_held"].as_u64()?;
-                Some((cluster.own(slot, "applied_index")?, held))
+                Some((cluster.status_field(slot, "applied_index")?, held))
             })
             .collect();
         let holds = |one: &Option<(u64, u64)>| one.is_some_and(|(_, held)| held == count as u64);
@@ -226,7 +228,9 @@ fn ask(cluster: &Cluster, keys: &[Held], asked: Asked) -> Result<Vec<Reply>, Str
             };
             sent += 1;
         }
-        let reply = answer(&mut client, PATIENCE).map_err(|error| format!("no answer: {error}"))?;
+        let reply = client
+            .try_reply(TIMEOUT)
+            .map_err(|error| format!("no answer: {error}"))?;
         let at = reply
             .request_id()
             .and_then(|id| (id as usize).checked_sub(1));

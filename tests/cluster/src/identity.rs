@@ -6,9 +6,11 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
+use ticketing_harness::TIMEOUT;
+use ticketing_harness::cluster::edit_config;
 
 use crate::load::Load;
-use crate::nodes::{Cluster, PATIENCE, copy_folder, edit};
+use crate::nodes::{Cluster, copy_folder};
 
 /// The exit code of a folder that cannot be used.
 const EXIT_FOLDER: i32 = 12;
@@ -46,9 +48,9 @@ fn copy_beside_its_original(binary: &Path) -> Result<(), String> {
     let slot = (cluster.leader()? + 1) % 3;
     // Of a follower that runs, with other ports, so that only its name is the same.
     let copy = cluster.root().join("copy");
-    copy_folder(&cluster.folder(slot), &copy)?;
+    copy_folder(&cluster.node_dir(slot), &copy)?;
     fs::remove_file(copy.join("log.txt")).map_err(|error| error.to_string())?;
-    edit(
+    edit_config(
         &copy,
         &[
             (":5225\"\ndata_dir", ":5299\"\ndata_dir"),
@@ -56,20 +58,20 @@ fn copy_beside_its_original(binary: &Path) -> Result<(), String> {
             (":7225\"", ":7299\""),
         ],
     )?;
-    let before = cluster.own(slot, "term");
-    let at = cluster.run_other(&copy)?;
+    let before = cluster.status_field(slot, "term");
+    let _duplicate = cluster.spawn_in(&copy)?;
     // While the original lives the copy keeps trying, as it cannot know which of the two it is.
     std::thread::sleep(Duration::from_secs(5));
     let log = fs::read_to_string(copy.join("log.txt")).unwrap_or_default();
     if !log.contains("another process") || log.contains("connected peer") {
         return Err(format!("the copy does not say that it is refused:\n{log}"));
     }
-    let after = cluster.own(slot, "term");
+    let after = cluster.status_field(slot, "term");
     if !cluster.is_running(slot) || before != after {
         return Err(format!("the original was disturbed: {before:?}, {after:?}"));
     }
-    load.wait_for_grant(PATIENCE)?;
-    cluster.kill_other(at)
+    load.wait_for_grant(TIMEOUT)?;
+    Ok(())
 }
 
 fn old_backup(binary: &Path) -> Result<(), String> {
@@ -78,49 +80,49 @@ fn old_backup(binary: &Path) -> Result<(), String> {
     let slot = (cluster.leader()? + 1) % 3;
     stop(&mut cluster, slot)?;
     let backup = cluster.root().join("backup");
-    copy_folder(&cluster.folder(slot).join("data"), &backup)?;
-    cluster.run(slot)?;
+    copy_folder(&cluster.node_dir(slot).join("data"), &backup)?;
+    cluster.spawn(slot)?;
     cluster.wait_listening(slot)?;
     std::thread::sleep(Duration::from_secs(1));
     stop(&mut cluster, slot)?;
-    let data = cluster.folder(slot).join("data");
+    let data = cluster.node_dir(slot).join("data");
     fs::remove_dir_all(&data).map_err(|error| error.to_string())?;
     copy_folder(&backup, &data)?;
-    cluster.run(slot)?;
-    let status = cluster.reap(slot)?;
-    expect(status, EXIT_UNWELCOME, &cluster.folder(slot))?;
+    cluster.spawn(slot)?;
+    let status = cluster.wait_exit(slot)?;
+    expect(status, EXIT_UNWELCOME, &cluster.node_dir(slot))?;
     // However often it is started: its counter would pass what the others have seen.
     for _ in 0..5 {
-        cluster.run(slot)?;
-        let status = cluster.reap(slot)?;
-        expect(status, EXIT_UNWELCOME, &cluster.folder(slot))?;
+        cluster.spawn(slot)?;
+        let status = cluster.wait_exit(slot)?;
+        expect(status, EXIT_UNWELCOME, &cluster.node_dir(slot))?;
     }
     says(&cluster, slot, "this folder is not used any more")?;
-    load.wait_for_grant(PATIENCE)?;
+    load.wait_for_grant(TIMEOUT)?;
     // Its slot can be filled again.
     cluster.replace(slot)?;
-    load.wait_for_grant(PATIENCE).map(drop)
+    load.wait_for_grant(TIMEOUT).map(drop)
 }
 
 fn lost_and_foreign_folders(binary: &Path) -> Result<(), String> {
     let mut cluster = Cluster::start(binary, 3)?;
     stop(&mut cluster, 0)?;
-    let data = cluster.folder(0).join("data");
+    let data = cluster.node_dir(0).join("data");
     fs::remove_dir_all(&data).map_err(|error| error.to_string())?;
     for make in [false, true] {
         if make {
             fs::create_dir(&data).map_err(|error| error.to_string())?;
         }
-        cluster.run(0)?;
-        let status = cluster.reap(0)?;
-        expect(status, EXIT_FOLDER, &cluster.folder(0))?;
+        cluster.spawn(0)?;
+        let status = cluster.wait_exit(0)?;
+        expect(status, EXIT_FOLDER, &cluster.node_dir(0))?;
         says(&cluster, 0, "ticketing cluster add-node")?;
     }
     // Another cluster's node, with the tokens of this one.
-    let other = Cluster::make(binary, 3)?;
+    let other = Cluster::create(binary, 3)?;
     fs::remove_dir(&data).map_err(|error| error.to_string())?;
-    copy_folder(&other.folder(0).join("data"), &data)?;
-    cluster.run(0)?;
+    copy_folder(&other.node_dir(0).join("data"), &data)?;
+    cluster.spawn(0)?;
     std::thread::sleep(Duration::from_secs(2));
     if cluster.is_running(0) {
         cluster.kill(0)?;
@@ -128,18 +130,18 @@ fn lost_and_foreign_folders(binary: &Path) -> Result<(), String> {
     says(&cluster, 0, "another cluster")?;
     // Nobody else minds.
     let load = Load::start(&cluster.shape())?;
-    load.wait_for_grant(PATIENCE).map(drop)
+    load.wait_for_grant(TIMEOUT).map(drop)
 }
 
 fn wrong_place(binary: &Path) -> Result<(), String> {
-    let mut cluster = Cluster::make(binary, 3)?;
-    edit(&cluster.folder(0), &[("slot = 0", "slot = 1")])?;
-    cluster.run(0)?;
-    let status = cluster.reap(0)?;
-    expect(status, EXIT_FOLDER, &cluster.folder(0))?;
+    let mut cluster = Cluster::create(binary, 3)?;
+    edit_config(&cluster.node_dir(0), &[("slot = 0", "slot = 1")])?;
+    cluster.spawn(0)?;
+    let status = cluster.wait_exit(0)?;
+    expect(status, EXIT_FOLDER, &cluster.node_dir(0))?;
     says(&cluster, 0, "slot 0")?;
-    edit(&cluster.folder(0), &[("slot = 1", "slot = 0")])?;
-    let config = cluster.folder(1).join("ticketing.toml");
+    edit_config(&cluster.node_dir(0), &[("slot = 1", "slot = 0")])?;
+    let config = cluster.node_dir(1).join("ticketing.toml");
     let text = fs::read_to_string(&config).map_err(|error| error.to_string())?;
     let start = text.find("addresses = [").ok_or("no addresses")?;
     let end = text[start..].find(']').ok_or("no addresses")? + start;
@@ -154,9 +156,9 @@ fn wrong_place(binary: &Path) -> Result<(), String> {
             &text[end..]
         );
         fs::write(&config, edited).map_err(|error| error.to_string())?;
-        cluster.run(1)?;
-        let status = cluster.reap(1)?;
-        expect(status, 2, &cluster.folder(1))?;
+        cluster.spawn(1)?;
+        let status = cluster.wait_exit(1)?;
+        expect(status, 2, &cluster.node_dir(1))?;
         says(&cluster, 1, "3 or 5")?;
     }
     for nodes in ["1", "2", "4", "6", "7"] {
@@ -222,8 +224,8 @@ fn impossible_orders(binary: &Path) -> Result<(), String> {
     // Nothing is left to apply where nobody asks for anything.
     cluster.wait_until("all is applied that is committed", || {
         (0..3).all(|slot| {
-            let committed = cluster.own(slot, "commit_index");
-            committed.is_some() && committed == cluster.own(slot, "applied_index")
+            let committed = cluster.status_field(slot, "commit_index");
+            committed.is_some() && committed == cluster.status_field(slot, "applied_index")
         })
     })
 }
@@ -252,9 +254,9 @@ fn majority_gone(binary: &Path) -> Result<(), String> {
         took.as_secs_f64()
     );
     for &slot in &others {
-        cluster.run(slot)?;
+        cluster.spawn(slot)?;
     }
-    let back = load.wait_for_grant(PATIENCE)?;
+    let back = load.wait_for_grant(TIMEOUT)?;
     println!(
         "  granted again {:.0} ms after the others were started",
         back.as_secs_f64() * 1e3
@@ -267,11 +269,11 @@ fn majority_lost(binary: &Path) -> Result<(), String> {
     let load = Load::start(&cluster.shape())?;
     for slot in [0, 1] {
         cluster.kill(slot)?;
-        let data = cluster.folder(slot).join("data");
+        let data = cluster.node_dir(slot).join("data");
         fs::remove_dir_all(&data).map_err(|error| error.to_string())?;
-        cluster.run(slot)?;
-        let status = cluster.reap(slot)?;
-        expect(status, EXIT_FOLDER, &cluster.folder(slot))?;
+        cluster.spawn(slot)?;
+        let status = cluster.wait_exit(slot)?;
+        expect(status, EXIT_FOLDER, &cluster.node_dir(slot))?;
     }
     std::thread::sleep(Duration::from_secs(2));
     let began = Instant::now();
@@ -301,7 +303,7 @@ fn majority_lost(binary: &Path) -> Result<(), String> {
 
 fn stop(cluster: &mut Cluster, slot: usize) -> Result<(), String> {
     cluster.signal(slot, Signal::TERM)?;
-    let status = cluster.reap(slot)?;
+    let status = cluster.wait_exit(slot)?;
     match status.success() {
         true => Ok(()),
         false => Err(format!("a planned stop ended with {status}")),
@@ -335,19 +337,19 @@ fn all_moved(binary: &Path) -> Result<(), String> {
     let load = Load::start(&cluster.shape())?;
     for slot in 0..3 {
         cluster.replace(slot)?;
-        load.wait_for_grant(PATIENCE)?;
+        load.wait_for_grant(TIMEOUT)?;
     }
     all_connected(&cluster)?;
     for slot in 0..3 {
         stop(&mut cluster, slot)?;
     }
     for slot in 0..3 {
-        cluster.run(slot)?;
+        cluster.spawn(slot)?;
     }
     for slot in 0..3 {
         cluster.wait_listening(slot)?;
     }
-    load.wait_for_grant(PATIENCE)?;
+    load.wait_for_grant(TIMEOUT)?;
     all_connected(&cluster)
 }
 

@@ -8,12 +8,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use ticketing_harness::{RawClient, TIMEOUT};
 use ticketing_protocol::Reply;
 
-use crate::clients::{Clients, answer, hold};
+use crate::clients::{Clients, hold};
 use crate::load::Load;
-use crate::nodes::{Cluster, PATIENCE};
-use crate::raw::RawClient;
+use crate::nodes::Cluster;
 
 /// Connections that acquire.
 const CONNECTIONS: usize = 4;
@@ -38,12 +38,12 @@ const STORM_FREE_WITHIN: Duration = Duration::from_secs(3);
 
 /// Runs both; every node's wall clock jumps all the while.
 pub fn run(binary: &Path, count: usize) -> Result<(), String> {
-    let mut cluster = Cluster::make(binary, 3)?;
+    let mut cluster = Cluster::create(binary, 3)?;
     let clock = cluster.root().join("wall-clock");
     set_clock(&clock, "+0")?;
-    cluster.set_environment(fake_clock(&clock)?);
+    cluster.env = fake_clock(&clock)?;
     for slot in 0..cluster.slots() {
-        cluster.run(slot)?;
+        cluster.spawn(slot)?;
     }
     for slot in 0..cluster.slots() {
         cluster.wait_listening(slot)?;
@@ -119,7 +119,7 @@ fn same_second(cluster: &Cluster, load: &Load, count: usize) -> Result<(), Strin
     let watched = Instant::now();
     let mut worst = Duration::ZERO;
     for _ in 0..sample.len() {
-        let (request_id, token) = match answer(&mut waiter, PATIENCE) {
+        let (request_id, token) = match waiter.try_reply(TIMEOUT) {
             Ok(Reply::Acquired { request_id, token }) => (request_id, token),
             other => return Err(format!("somebody who waits is not served: {other:?}")),
         };
@@ -145,7 +145,7 @@ fn same_second(cluster: &Cluster, load: &Load, count: usize) -> Result<(), Strin
         if left.is_some_and(|left| left <= others) {
             break Instant::now();
         }
-        if last_end.elapsed() > GONE_WITHIN + PATIENCE {
+        if last_end.elapsed() > GONE_WITHIN + TIMEOUT {
             return Err(format!(
                 "{left:?} locks are left {:?} after the last lease's end",
                 last_end.elapsed()
@@ -201,7 +201,7 @@ fn acquire_all(
             sent += 1;
         }
         // Answers of different shards overtake each other.
-        match answer(&mut client, PATIENCE) {
+        match client.try_reply(TIMEOUT) {
             Ok(Reply::Acquired { request_id, token }) => {
                 let oldest = sent - asked.len() + 1;
                 let at = request_id as usize - oldest;
@@ -242,7 +242,7 @@ fn elections(cluster: &Cluster, load: &Load) -> Result<(), String> {
     let mut elections = 0;
     let mut asked_at = Instant::now();
     while !held.is_empty() {
-        if began.elapsed() > lease + PATIENCE {
+        if began.elapsed() > lease + TIMEOUT {
             return Err(format!("{} keys are never free", held.len()));
         }
         // Until the leases' end and a little longer.
@@ -275,7 +275,7 @@ fn elections(cluster: &Cluster, load: &Load) -> Result<(), String> {
             began.elapsed()
         ));
     }
-    load.wait_for_grant(PATIENCE).map(drop)
+    load.wait_for_grant(TIMEOUT).map(drop)
 }
 
 /// Tries to get every key at once; whoever gets one must not have got it early.
@@ -286,7 +286,7 @@ fn try_all(prober: &mut RawClient, held: &mut Vec<Held>, began: Instant) -> Resu
         if sent.is_none() {
             return Ok(());
         }
-        match answer(prober, PATIENCE) {
+        match prober.try_reply(TIMEOUT) {
             Ok(Reply::Acquired { token, .. }) => {
                 let age = one.asked.elapsed();
                 if age < Duration::from_secs(one.lease_s.into()) || token <= one.token {

@@ -6,11 +6,12 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use ticketing_harness::raw::is_closed;
+use ticketing_harness::{RawClient, TIMEOUT};
 use ticketing_protocol::Reply;
 
-use crate::clients::{Clients, answer, hold};
-use crate::nodes::{Cluster, PATIENCE};
-use crate::raw::{RawClient, is_closed};
+use crate::clients::{Clients, hold};
+use crate::nodes::Cluster;
 
 const KEY: &str = "the-one-seat";
 /// The longest that can be asked for, and longer than any round.
@@ -82,7 +83,7 @@ fn one(
             let mut holder = new.connect()?;
             holder.send_release(KEY, token);
             let free = Instant::now();
-            match answer(&mut holder, PATIENCE) {
+            match holder.try_reply(TIMEOUT) {
                 Ok(Reply::Released { .. }) => free,
                 other => return Err(format!("the holder's release on the new leader: {other:?}")),
             }
@@ -151,7 +152,7 @@ fn wait_for_line(cluster: &Cluster, slot: usize, count: u64) -> Result<(), Strin
 fn hear_the_end(client: &mut RawClient, waiters: usize) -> Result<usize, String> {
     let mut answered = 0;
     loop {
-        match answer(client, PATIENCE) {
+        match client.try_reply(TIMEOUT) {
             Ok(Reply::Acquired { .. }) => {
                 return Err("a waiter was granted a key that is held".to_owned());
             }
@@ -170,7 +171,7 @@ fn take_turns(mut client: RawClient, waiters: usize, turns: &Turns) -> Result<()
     let deadline = Instant::now() + LINE_WITHIN;
     while left > 0 {
         let within = deadline.saturating_duration_since(Instant::now());
-        match answer(&mut client, within) {
+        match client.try_reply(within) {
             Ok(Reply::Acquired { request_id, token }) => {
                 turns.first.get_or_init(Instant::now);
                 if turns.is_held.swap(true, Ordering::SeqCst) {

@@ -21,11 +21,6 @@ mod network;
 mod nodes;
 mod peer_port;
 mod prometheus;
-#[path = "../../support/raw.rs"]
-#[allow(dead_code, reason = "single nodes' tests use another part of it")]
-mod raw;
-#[path = "../../support/rng.rs"]
-mod rng;
 mod rotation;
 mod upgrade;
 
@@ -35,8 +30,6 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 
 // What the client of raw frames waits for at most.
-use nodes::PATIENCE;
-
 #[derive(Parser)]
 #[command(version)]
 struct Cli {

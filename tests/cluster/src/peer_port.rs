@@ -9,12 +9,13 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use fastrand::Rng;
+use ticketing_harness::TIMEOUT;
 use ticketing_protocol::peer::hello::{DIALLED_LEN, HELLO_LEN};
 
 use crate::disks::Disk;
 use crate::load::Load;
-use crate::nodes::{Cluster, PATIENCE, host};
-use crate::rng::Rng;
+use crate::nodes::{Cluster, host};
 
 /// Silent connections with each node.
 const SILENT: usize = 350;
@@ -34,7 +35,7 @@ pub fn run(binary: &Path) -> Result<(), String> {
 fn strangers(binary: &Path) -> Result<(), String> {
     let mut cluster = Cluster::start(binary, 3)?;
     let load = Load::start(&cluster.shape())?;
-    load.wait_for_grant(PATIENCE)?;
+    load.wait_for_grant(TIMEOUT)?;
     let (before, leader) = (cluster.terms(), cluster.leader()?);
     let began = Instant::now();
     let strangers = Strangers::let_loose(cluster.slots());
@@ -56,7 +57,7 @@ fn strangers(binary: &Path) -> Result<(), String> {
     let follower = (leader + 1) % 3;
     cluster.kill(follower)?;
     let killed = Instant::now();
-    cluster.run(follower)?;
+    cluster.spawn(follower)?;
     cluster.wait_until("the others are connected with it", || {
         connected(&cluster, follower)
     })?;
@@ -65,16 +66,16 @@ fn strangers(binary: &Path) -> Result<(), String> {
         killed.elapsed().as_secs_f64() * 1e3
     );
     strangers.leave()?;
-    load.wait_for_grant(PATIENCE)?;
+    load.wait_for_grant(TIMEOUT)?;
     load.counts.violation().map_or(Ok(()), Err)
 }
 
 /// Another node has to remember who is let in, and cannot while its disk hangs: it does so later.
 fn a_greeting_while_the_disk_hangs(binary: &Path) -> Result<(), String> {
-    let mut cluster = Cluster::make(binary, 3)?;
+    let mut cluster = Cluster::create(binary, 3)?;
     let all = Disk::for_each(&cluster)?;
     for slot in 0..3 {
-        cluster.run(slot)?;
+        cluster.spawn(slot)?;
     }
     for slot in 0..3 {
         cluster.wait_listening(slot)?;
@@ -83,7 +84,7 @@ fn a_greeting_while_the_disk_hangs(binary: &Path) -> Result<(), String> {
     let (back, hung) = ((leader + 1) % 3, (leader + 2) % 3);
     let frozen = all[hung].freeze_for(HANGS)?;
     cluster.kill(back)?;
-    cluster.run(back)?;
+    cluster.spawn(back)?;
     frozen.wait()?;
     cluster.wait_until("all are connected", || {
         connected(&cluster, back) && connected(&cluster, hung)
@@ -166,7 +167,7 @@ fn silent(address: SocketAddr, leave: &AtomicBool, came: &AtomicU64) {
 
 /// Answers the hello with half of one, with another node's of before, or with anything at all.
 fn rude(address: SocketAddr, leave: &AtomicBool, came: &AtomicU64) {
-    let mut rng = Rng::new(u64::from(address.port()));
+    let mut rng = Rng::with_seed(u64::from(address.port()));
     let mut heard = [0; HELLO_LEN];
     for number in 0.. {
         if leave.load(Ordering::Acquire) {
@@ -185,7 +186,7 @@ fn rude(address: SocketAddr, leave: &AtomicBool, came: &AtomicU64) {
         match number % 4 {
             0 => answer.truncate(HELLO_LEN / 2),
             1 => {}
-            2 => answer = (0..1 << 20).map(|_| rng.below(256) as u8).collect(),
+            2 => answer = (0..1 << 20).map(|_| rng.u8(..)).collect(),
             _ => answer.extend([u8::MAX; 64]),
         }
         let _ = stream.read_exact(&mut heard);

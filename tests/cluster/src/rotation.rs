@@ -9,9 +9,11 @@ use std::time::Duration;
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use rustix::process::Signal;
+use ticketing_harness::TIMEOUT;
+use ticketing_harness::cluster::edit_config;
 
 use crate::load::{Load, Shape};
-use crate::nodes::{Cluster, PATIENCE, edit, host};
+use crate::nodes::{Cluster, host};
 
 /// Signs the nodes' certificates.
 type Authority = CertifiedIssuer<'static, KeyPair>;
@@ -21,18 +23,18 @@ const MOMENT: Duration = Duration::from_millis(300);
 
 /// Runs it.
 pub fn run(binary: &Path) -> Result<(), String> {
-    let mut cluster = Cluster::make(binary, 3)?;
+    let mut cluster = Cluster::create(binary, 3)?;
     let authority = authority()?;
     let roots = cluster.root().join("authority.pem");
     write(&roots, authority.pem().as_bytes())?;
     for slot in 0..3 {
         certify(&cluster, &authority, slot)?;
-        let folder = cluster.folder(slot);
+        let folder = cluster.node_dir(slot);
         let tls = "\n[tls]\ncertificate_file = \"node.pem\"\nkey_file = \"node.key\"\n\
                    \n[peers.tls]\ncertificate_file = \"node.pem\"\nkey_file = \"node.key\"\n\
                    authority_file = \"../authority.pem\"\nmutual = true\n";
         append(&folder.join("ticketing.toml"), tls)?;
-        cluster.run(slot)?;
+        cluster.spawn(slot)?;
     }
     for slot in 0..3 {
         cluster.wait_listening(slot)?;
@@ -42,7 +44,7 @@ pub fn run(binary: &Path) -> Result<(), String> {
         ..cluster.shape()
     };
     let load = Load::start(&shape)?;
-    load.wait_for_grant(PATIENCE)?;
+    load.wait_for_grant(TIMEOUT)?;
     let before = seen(&cluster)?;
 
     let old = shape.token.clone();
@@ -53,14 +55,14 @@ pub fn run(binary: &Path) -> Result<(), String> {
     };
     // Something is wrong: nothing is changed.
     for slot in 0..3 {
-        write_secret(&cluster.folder(slot).join("client.token"), b"short\n")?;
+        write_secret(&cluster.node_dir(slot).join("client.token"), b"short\n")?;
     }
     reload(&cluster, &load)?;
     drop(Load::start(&shape)?);
 
     // Both tokens let in, then only the new one.
     for slot in 0..3 {
-        let folder = cluster.folder(slot);
+        let folder = cluster.node_dir(slot);
         write_secret(&folder.join("client.token"), new.as_bytes())?;
         write_secret(&folder.join("client-previous.token"), old.as_bytes())?;
         write_secret(
@@ -69,14 +71,14 @@ pub fn run(binary: &Path) -> Result<(), String> {
         )?;
         write_secret(&folder.join("peer.token"), b"a-new-peer-token-for-the-test")?;
         certify(&cluster, &authority, slot)?;
-        edit(
+        edit_config(
             &folder,
             &[(
                 "client_token_file = \"client.token\"",
                 "client_token_file = \"client.token\"\nprevious_client_token_file = \"client-previous.token\"",
             )],
         )?;
-        edit(
+        edit_config(
             &folder,
             &[(
                 "token_file = \"peer.token\"",
@@ -87,17 +89,17 @@ pub fn run(binary: &Path) -> Result<(), String> {
     }
     drop(Load::start(&shape)?);
     let new_load = Load::start(&renewed)?;
-    new_load.wait_for_grant(PATIENCE)?;
+    new_load.wait_for_grant(TIMEOUT)?;
     for slot in 0..3 {
-        let folder = cluster.folder(slot);
-        edit(
+        let folder = cluster.node_dir(slot);
+        edit_config(
             &folder,
             &[(
                 "\nprevious_client_token_file = \"client-previous.token\"",
                 "",
             )],
         )?;
-        edit(
+        edit_config(
             &folder,
             &[("\nprevious_token_file = \"peer-previous.token\"", "")],
         )?;
@@ -109,7 +111,7 @@ pub fn run(binary: &Path) -> Result<(), String> {
     drop(Load::start(&renewed)?);
 
     // Who came with the old token is still there, and so is the leader.
-    load.wait_for_grant(PATIENCE)?;
+    load.wait_for_grant(TIMEOUT)?;
     let after = seen(&cluster)?;
     if after != before {
         return Err(format!(
@@ -124,10 +126,10 @@ pub fn run(binary: &Path) -> Result<(), String> {
     // A node that starts now is let in by the others with what is new.
     let follower = (cluster.leader()? + 1) % 3;
     cluster.signal(follower, Signal::TERM)?;
-    cluster.reap(follower)?;
-    cluster.run(follower)?;
+    cluster.wait_exit(follower)?;
+    cluster.spawn(follower)?;
     cluster.wait_listening(follower)?;
-    new_load.wait_for_grant(PATIENCE)?;
+    new_load.wait_for_grant(TIMEOUT)?;
     println!(
         "tokens and certificates changed under load: {}",
         load.counts.summary()
@@ -139,7 +141,7 @@ pub fn run(binary: &Path) -> Result<(), String> {
 fn seen(cluster: &Cluster) -> Result<Vec<(u64, usize)>, String> {
     let node = |slot: usize| {
         let term = cluster
-            .own(slot, "term")
+            .status_field(slot, "term")
             .ok_or("a node does not tell its term")?;
         Ok((term, cluster.log(slot).matches("connection lost").count()))
     };
@@ -151,7 +153,7 @@ fn reload(cluster: &Cluster, load: &Load) -> Result<(), String> {
         cluster.signal(slot, Signal::HUP)?;
     }
     std::thread::sleep(MOMENT);
-    load.wait_for_grant(PATIENCE).map(drop)
+    load.wait_for_grant(TIMEOUT).map(drop)
 }
 
 fn authority() -> Result<Authority, String> {
@@ -168,7 +170,7 @@ fn certify(cluster: &Cluster, authority: &Authority, slot: usize) -> Result<(), 
     let made = params
         .signed_by(&key, authority)
         .map_err(|error| error.to_string())?;
-    let folder = cluster.folder(slot);
+    let folder = cluster.node_dir(slot);
     write(&folder.join("node.pem"), made.pem().as_bytes())?;
     write_secret(&folder.join("node.key"), key.serialize_pem().as_bytes())
 }

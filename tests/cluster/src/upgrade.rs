@@ -10,13 +10,14 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use serde_json::{Value, json};
+use ticketing_harness::TIMEOUT;
 use ticketing_protocol::peer::hello::{
     HELLO_LEN, SPOKEN, VERDICT_LEN, dialled_proof, parse_verdict,
 };
 use ticketing_protocol::peer::{EntryId, Hello, Refusal, Verdict, Versions};
 
 use crate::load::Load;
-use crate::nodes::{Cluster, PATIENCE, host};
+use crate::nodes::{Cluster, host};
 
 /// The longest time without a grant: a leader hands over, and its clients go where it sends them.
 const SILENCE_AT_MOST: Duration = Duration::from_secs(1);
@@ -45,10 +46,10 @@ pub fn run(binary: &Path, older: Option<&Path>) -> Result<(), String> {
         binary,
         formats: None,
     });
-    let mut cluster = Cluster::make(older.unwrap_or(binary), 3)?;
+    let mut cluster = Cluster::create(older.unwrap_or(binary), 3)?;
     for slot in 0..cluster.slots() {
         install(&mut cluster, slot, before.as_ref().unwrap_or(&kept))?;
-        cluster.run(slot)?;
+        cluster.spawn(slot)?;
     }
     for slot in 0..cluster.slots() {
         cluster.wait_listening(slot)?;
@@ -106,22 +107,22 @@ fn roll(cluster: &mut Cluster, load: &Load, to: &Program<'_>) -> Result<(), Stri
             let next = (leader + 1) % slots;
             // Refused until clients have had time to come to that node.
             cluster.wait_until("another node leads", || {
-                cluster.says_it_leads(next) || {
+                cluster.is_leader(next) || {
                     cluster.transfer(next);
                     false
                 }
             })?;
         }
         cluster.signal(slot, Signal::TERM)?;
-        let status = cluster.reap(slot)?;
+        let status = cluster.wait_exit(slot)?;
         if !status.success() {
             return Err(format!("slot {slot} ended with {status}"));
         }
         install(cluster, slot, to)?;
-        cluster.run(slot)?;
+        cluster.spawn(slot)?;
         cluster.wait_listening(slot)?;
         cluster.wait_caught_up(slot)?;
-        load.wait_for_grant(PATIENCE)?;
+        load.wait_for_grant(TIMEOUT)?;
     }
     println!("every node runs {}; {}", to.name, load.counts.summary());
     Ok(())
@@ -129,8 +130,8 @@ fn roll(cluster: &mut Cluster, load: &Load, to: &Program<'_>) -> Result<(), Stri
 
 /// Has a slot's next start run that program, with its configuration.
 fn install(cluster: &mut Cluster, slot: usize, program: &Program<'_>) -> Result<(), String> {
-    cluster.set_binary(program.binary);
-    let config = cluster.folder(slot).join("ticketing.toml");
+    cluster.binary = program.binary.to_owned();
+    let config = cluster.node_dir(slot).join("ticketing.toml");
     let text = fs::read_to_string(&config).map_err(|error| error.to_string())?;
     let others = text.lines().filter(|line| !line.starts_with("formats"));
     let formats = program.formats.map(|number| format!("formats = {number}"));
@@ -142,7 +143,7 @@ fn install(cluster: &mut Cluster, slot: usize, program: &Program<'_>) -> Result<
 fn wait_for_versions(cluster: &Cluster, expected: &[u32]) -> Result<(), String> {
     let expected: BTreeSet<u32> = expected.iter().copied().collect();
     cluster.wait_until(&format!("every log has versions {expected:?}"), || {
-        (0..cluster.slots()).all(|slot| versions(&cluster.folder(slot)) == Some(expected.clone()))
+        (0..cluster.slots()).all(|slot| versions(&cluster.node_dir(slot)) == Some(expected.clone()))
     })
 }
 
@@ -186,10 +187,10 @@ fn understands_later_peers(cluster: &Cluster) -> Result<(), String> {
 /// What slot 0's node answers a node of another cluster that knows the token; `None` when it closes.
 fn greet(cluster: &Cluster, versions: Versions) -> Result<Option<Verdict>, String> {
     let failed = |error: std::io::Error| format!("the peer port of slot 0: {error}");
-    let token = fs::read(cluster.folder(0).join("peer.token")).map_err(failed)?;
+    let token = fs::read(cluster.node_dir(0).join("peer.token")).map_err(failed)?;
     let token = token.trim_ascii_end();
     let mut stream = TcpStream::connect(format!("{}:6225", host(0))).map_err(failed)?;
-    stream.set_read_timeout(Some(PATIENCE)).map_err(failed)?;
+    stream.set_read_timeout(Some(TIMEOUT)).map_err(failed)?;
     let mut heard = [0; HELLO_LEN];
     stream.read_exact(&mut heard).map_err(failed)?;
     let theirs = Hello::parse(&heard).map_err(|error| error.to_string())?;
@@ -221,8 +222,8 @@ fn every_log_is_whole(cluster: &mut Cluster) -> Result<(), String> {
         cluster.signal(slot, Signal::TERM)?;
     }
     for slot in 0..cluster.slots() {
-        cluster.reap(slot)?;
-        let data = cluster.folder(slot).join("data");
+        cluster.wait_exit(slot)?;
+        let data = cluster.node_dir(slot).join("data");
         let said = cluster.command(&["log", "verify", "--json", &data.to_string_lossy()])?;
         let report: Value = serde_json::from_str(&said).map_err(|error| error.to_string())?;
         if report["verdict"] != "clean" || report["segment_versions"] != json!([1, 2]) {

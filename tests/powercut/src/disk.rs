@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 
-use crate::rng::Rng;
+use fastrand::Rng;
 
 /// What is written as one piece at best.
 const BLOCK_BYTES: usize = 4096;
@@ -200,7 +200,7 @@ impl File {
 
     fn cut(&mut self, rng: &mut Rng, damage: &mut Damage) {
         let grown = self.now.len() != self.durable.len();
-        let size = if grown && rng.one_in(2) {
+        let size = if grown && rng.bool() {
             self.durable.len()
         } else {
             self.now.len()
@@ -208,19 +208,19 @@ impl File {
         self.now.resize(size, 0);
         self.durable.resize(size, 0);
         // Each block on its own, or all of a file alike: both happen.
-        let alike = rng.one_in(4).then(|| rng.below(2));
+        let alike = (rng.u64(..4) == 0).then(|| rng.u64(..2));
         for block in std::mem::take(&mut self.unsynced) {
             let range = range_of(block, size);
             let sectors = range.len().div_ceil(SECTOR_BYTES) as u64;
-            let arrived = match alike.unwrap_or_else(|| rng.below(3)) {
+            let arrived = match alike.unwrap_or_else(|| rng.u64(..3)) {
                 0 => {
                     damage.lost += 1;
                     continue;
                 }
                 2 if sectors > 1 => {
                     damage.torn += 1;
-                    let at = range.start + (1 + rng.below(sectors - 1)) as usize * SECTOR_BYTES;
-                    if rng.one_in(2) {
+                    let at = range.start + (1 + rng.u64(..sectors - 1)) as usize * SECTOR_BYTES;
+                    if rng.bool() {
                         range.start..at
                     } else {
                         at..range.end
@@ -245,7 +245,7 @@ impl Folder {
 
     fn cut(&mut self, rng: &mut Rng, damage: &mut Damage) {
         let changes = std::mem::take(&mut self.unsynced);
-        let arrived = rng.below(changes.len() as u64 + 1) as usize;
+        let arrived = rng.u64(..changes.len() as u64 + 1) as usize;
         damage.names_lost += (changes.len() - arrived) as u64;
         for change in &changes[..arrived] {
             change
@@ -285,7 +285,7 @@ mod tests {
 
     fn cut(disk: &mut Disk, seed: u64) -> Damage {
         let mut damage = Damage::default();
-        disk.cut(&mut Rng::new(seed), &mut damage);
+        disk.cut(&mut Rng::with_seed(seed), &mut damage);
         damage
     }
 

@@ -11,26 +11,13 @@
 mod disk;
 mod failed_sync;
 mod fuse;
-#[path = "../../support/known.rs"]
-mod known;
-#[allow(
-    dead_code,
-    reason = "shared with the integration tests, which use all of it"
-)]
-#[path = "../../support/raw.rs"]
-mod raw;
-#[path = "../../support/rng.rs"]
-mod rng;
-mod server;
+mod machine;
 mod trial;
-mod work;
+mod workload;
 
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::time::Duration;
 
-/// How long anything may take that takes milliseconds on an idle machine.
-pub const PATIENCE: Duration = Duration::from_secs(30);
 const CUTS_DEFAULT: u64 = 50;
 const SEED_DEFAULT: u64 = 7;
 
@@ -59,8 +46,7 @@ fn run() -> Result<(), String> {
     let seed = number("SEED")?.unwrap_or(SEED_DEFAULT);
     let cuts = number("CUTS")?.unwrap_or(CUTS_DEFAULT);
     println!("powercut: SEED={seed} CUTS={cuts}");
-    trial::run(binary.clone(), seed, cuts)
-        .map_err(|why| format!("SEED={seed} CUTS={cuts}: {why}"))?;
+    trial::run(&binary, seed, cuts).map_err(|why| format!("SEED={seed} CUTS={cuts}: {why}"))?;
     failed_sync::run(&binary, seed).map_err(|why| format!("SEED={seed}: a failed sync: {why}"))
 }
 

@@ -1,20 +1,17 @@
 //! The cuts, and what must hold after each.
 
 use std::collections::BTreeMap;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
-use tempfile::TempDir;
+use fastrand::Rng;
+use ticketing_harness::history::{History, LEASE_S, own_key};
+use ticketing_harness::{RawClient, Result, Server, try_wait_for};
 use ticketing_protocol::Reply;
 
-use crate::disk::Damage;
-use crate::fuse::{Powered, SharedDisk, locked, mount};
-use crate::known::{Known, LEASE_S, own_key};
-use crate::raw::RawClient;
-use crate::rng::Rng;
-use crate::server::{Machine, Server, kill9};
-use crate::work::{OWN_KEYS, work};
+use crate::fuse::{SharedDisk, locked};
+use crate::machine::Machine;
+use crate::workload::{OWN_KEYS, work};
 
 const WORKERS: u64 = 4;
 /// One run in so many is in `memory` durability, and which of them. Counted, not drawn, so that
@@ -35,14 +32,10 @@ const LOG_LARGE: &str = "segment_bytes = 1048576\n";
 const LOST_LOUDLY: &str = "every lock is lost";
 
 struct Trial {
-    machine: Machine,
-    disk: SharedDisk,
-    at: PathBuf,
     rng: Rng,
     highest_token: u64,
     is_memory: bool,
     totals: Totals,
-    damage: Damage,
 }
 
 #[derive(Debug, Default)]
@@ -68,35 +61,31 @@ struct Log {
 }
 
 /// Cuts the power so many times; the reason when something does not hold.
-pub fn run(binary: PathBuf, seed: u64, cuts: u64) -> Result<(), String> {
-    let folder = TempDir::with_prefix("powercut-").map_err(|error| error.to_string())?;
-    let at = folder.path().join("disk");
-    std::fs::create_dir(&at).map_err(|error| error.to_string())?;
+pub fn run(binary: &Path, seed: u64, cuts: u64) -> Result<(), String> {
+    let mut rng = Rng::with_seed(seed);
+    let mut machine = Machine::new(binary, rng.fork());
     let mut trial = Trial {
-        machine: Machine {
-            binary,
-            folder: folder.path().to_path_buf(),
-        },
-        disk: Arc::new(Mutex::new(Powered::new())),
-        at,
-        rng: Rng::new(seed),
+        rng,
         highest_token: 0,
         is_memory: false,
         totals: Totals::default(),
-        damage: Damage::default(),
     };
     let began = Instant::now();
     let mut before = None;
     for cut in 1..=cuts {
         before = Some(
             trial
-                .round(cut, before)
+                .round(&mut machine, cut, before)
                 .map_err(|why| format!("at cut {cut}: {why}"))?,
         );
     }
-    trial.last_check(before)?;
-    println!("{:?}\n{:?}", trial.totals, trial.damage);
-    if trial.totals.grants == 0 || trial.damage.lost + trial.damage.torn == 0 {
+    machine
+        .power_cycle("sync", LOG_SMALL, |_, mut server| {
+            trial.recover(&mut server, before)
+        })
+        .map_err(|error| format!("after the last power loss: {error}"))?;
+    println!("{:?}\n{:?}", trial.totals, machine.damage);
+    if trial.totals.grants == 0 || machine.damage.lost + machine.damage.torn == 0 {
         return Err("no cut met a write that was not synced".to_owned());
     }
     println!(
@@ -108,77 +97,32 @@ pub fn run(binary: PathBuf, seed: u64, cuts: u64) -> Result<(), String> {
 
 impl Trial {
     /// Starts the server on what the last cut left, checks it, loads it, and cuts the power.
-    fn round(&mut self, cut: u64, before: Option<Vec<Known>>) -> Result<Vec<Known>, String> {
-        let was_memory = self.is_memory;
+    fn round(
+        &mut self,
+        machine: &mut Machine,
+        cut: u64,
+        before: Option<Vec<History>>,
+    ) -> Result<Vec<History>> {
+        let durability = |is_memory| if is_memory { "memory" } else { "sync" };
         let is_memory = cut % MEMORY_EVERY == MEMORY_AT;
-        let log = if self.rng.one_in(3) {
+        let log = if self.rng.u64(..3) == 0 {
             LOG_LARGE
         } else {
             LOG_SMALL
         };
         if before.is_some() && cut % START_CUT_EVERY == START_CUT_AT {
-            self.configure(was_memory, log);
-            self.cut_start()?;
+            machine.power_cycle(durability(self.is_memory), log, |disk, mut server| {
+                server.spawn();
+                std::thread::sleep(Duration::from_millis(self.rng.u64(..START_CUT_WITHIN_MS)));
+                locked(disk).is_on = false;
+                Ok(())
+            })?;
+            self.totals.cuts_at_start += 1;
         }
-        let known = self.up(before, was_memory, is_memory, log, true)?;
-        self.is_memory = is_memory;
-        Ok(known)
-    }
-
-    fn last_check(&mut self, before: Option<Vec<Known>>) -> Result<(), String> {
-        let was_memory = self.is_memory;
-        self.up(before, was_memory, false, LOG_SMALL, false)
-            .map(drop)
-            .map_err(|why| format!("after the last cut: {why}"))
-    }
-
-    fn up(
-        &mut self,
-        before: Option<Vec<Known>>,
-        was_memory: bool,
-        is_memory: bool,
-        log: &str,
-        with_load: bool,
-    ) -> Result<Vec<Known>, String> {
-        self.machine.boot(&mut self.rng);
-        let session = mount(&self.disk, &self.at).map_err(|error| format!("mount: {error}"))?;
-        let known = self.up_mounted(before, was_memory, is_memory, log, with_load);
-        // Whatever happened, the file system must not stay mounted.
-        locked(&self.disk).is_on = false;
-        let unmounted = session.umount_and_join();
-        let known = known?;
-        unmounted.map_err(|error| format!("unmount: {error}"))?;
-        self.cut_disk();
-        Ok(known)
-    }
-
-    fn up_mounted(
-        &mut self,
-        before: Option<Vec<Known>>,
-        was_memory: bool,
-        is_memory: bool,
-        log: &str,
-        with_load: bool,
-    ) -> Result<Vec<Known>, String> {
-        self.configure(is_memory, log);
-        let known_log = match &before {
-            Some(known) if !was_memory => Some(self.check_log(known)?),
-            _ => None,
-        };
-        let server = self
-            .machine
-            .start()
-            .map_err(|stderr| format!("the server does not start:\n{stderr}"))?;
-        if let Some(known) = &before {
-            if was_memory && !server.stderr().contains(LOST_LOUDLY) {
-                return Err(format!("lost in silence:\n{}", server.stderr()));
-            }
-            self.check_server(&server, known, &known_log.unwrap_or_default())?;
-        }
-        if !with_load {
-            return Ok(Vec::new());
-        }
-        let known = self.load_and_cut(server);
+        let known = machine.power_cycle(durability(is_memory), log, |disk, mut server| {
+            self.recover(&mut server, before)?;
+            Ok(self.load_and_cut(disk, server))
+        })?;
         for known in &known {
             self.totals.grants += known.granted.len();
             self.totals.releases += known.released.len();
@@ -188,53 +132,42 @@ impl Trial {
             true => self.totals.cuts_memory += 1,
             false => self.totals.cuts_sync += 1,
         }
+        self.is_memory = is_memory;
         Ok(known)
     }
 
-    /// Cuts the power while the server starts.
-    fn cut_start(&mut self) -> Result<(), String> {
-        self.machine.boot(&mut self.rng);
-        let session = mount(&self.disk, &self.at).map_err(|error| format!("mount: {error}"))?;
-        let mut child = self.machine.spawn();
-        std::thread::sleep(Duration::from_millis(self.rng.below(START_CUT_WITHIN_MS)));
-        locked(&self.disk).is_on = false;
-        kill9(&mut child);
-        session
-            .umount_and_join()
-            .map_err(|error| format!("unmount: {error}"))?;
-        self.cut_disk();
-        self.totals.cuts_at_start += 1;
-        Ok(())
+    /// Starts the server and checks its state against the previous round's histories.
+    fn recover(&mut self, server: &mut Server, before: Option<Vec<History>>) -> Result {
+        let Some(known) = before else {
+            return server.try_start();
+        };
+        let log = if self.is_memory {
+            Log::default()
+        } else {
+            self.check_log(server, &known)?
+        };
+        server.try_start()?;
+        if self.is_memory {
+            try_wait_for("the server warns that all locks were lost", || {
+                server.stderr().contains(LOST_LOUDLY).then_some(())
+            })?;
+        }
+        self.check_server(server, &known, &log)
     }
 
-    fn cut_disk(&mut self) {
-        let mut powered = locked(&self.disk);
-        powered.disk.cut(&mut self.rng, &mut self.damage);
-        powered.is_on = true;
-    }
-
-    fn configure(&self, is_memory: bool, log: &str) {
-        let durability = if is_memory { "memory" } else { "sync" };
-        self.machine.configure(&self.data(), durability, log);
-    }
-
-    fn data(&self) -> PathBuf {
-        self.at.join("data")
-    }
-
-    fn load_and_cut(&mut self, server: Server) -> Vec<Known> {
-        let load = Duration::from_millis(LOAD_AT_LEAST_MS + self.rng.below(LOAD_SPREAD_MS));
+    fn load_and_cut(&mut self, disk: &SharedDisk, server: Server) -> Vec<History> {
+        let load = Duration::from_millis(LOAD_AT_LEAST_MS + self.rng.u64(..LOAD_SPREAD_MS));
         let address = server.address;
-        let disk = Arc::clone(&self.disk);
+
         std::thread::scope(|scope| {
             let workers: Vec<_> = (0..WORKERS)
                 .map(|worker| {
-                    let seed = self.rng.below(u64::MAX);
+                    let seed = self.rng.u64(..u64::MAX);
                     scope.spawn(move || work(address, worker, seed))
                 })
                 .collect();
             std::thread::sleep(load);
-            locked(&disk).is_on = false;
+            locked(disk).is_on = false;
             drop(server);
             workers
                 .into_iter()
@@ -244,14 +177,17 @@ impl Trial {
     }
 
     /// The log is not corrupt, and has everything that was acknowledged.
-    fn check_log(&mut self, known: &[Known]) -> Result<Log, String> {
-        let report = self.machine.verify(&self.data())?;
+    fn check_log(&mut self, server: &Server, known: &[History]) -> Result<Log, String> {
+        let report: serde_json::Value = server
+            .log_command(&["verify", "--json"])?
+            .parse()
+            .expect("JSON");
         let is_torn = report["verdict"] == "torn tail";
         if !is_torn && report["verdict"] != "clean" {
             return Err(format!("the log is damaged: {report}"));
         }
         self.totals.torn_tails += usize::from(is_torn);
-        let log = read_log(&self.machine, &self.data())?;
+        let log = read_log(server)?;
         self.totals.with_snapshot += usize::from(log.snapshot > 0);
         for known in known {
             for (token, key) in &known.granted {
@@ -278,7 +214,12 @@ impl Trial {
     }
 
     /// The server knows what its log says. Leaves every key free.
-    fn check_server(&mut self, server: &Server, known: &[Known], log: &Log) -> Result<(), String> {
+    fn check_server(
+        &mut self,
+        server: &Server,
+        known: &[History],
+        log: &Log,
+    ) -> Result<(), String> {
         let tokens = known.iter().flat_map(|known| &known.granted);
         self.highest_token = tokens
             .map(|&(token, _)| token)
@@ -326,9 +267,9 @@ impl Trial {
     }
 }
 
-fn read_log(machine: &Machine, data: &Path) -> Result<Log, String> {
+fn read_log(server: &Server) -> Result<Log, String> {
     let mut log = Log::default();
-    for line in machine.dump(data)? {
+    for line in server.dump_log(&[]) {
         let index = line["index"].as_u64().ok_or("a line without an index")?;
         log.last = log.last.max(index);
         let key = line["key"].as_str().unwrap_or_default().to_owned();

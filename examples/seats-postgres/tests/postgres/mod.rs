@@ -8,9 +8,8 @@ use std::time::{Duration, Instant};
 
 use rustix::process::{Pid, Signal, geteuid, kill_process};
 use tempfile::TempDir;
+use ticketing_harness::TIMEOUT;
 use tokio_postgres::{Client, Error, NoTls};
-
-use super::PATIENCE;
 
 /// Dropped, it is stopped and its data removed.
 pub struct Postgres {
@@ -94,7 +93,7 @@ impl Postgres {
     }
 
     fn wait_until_ready(&self) {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         self.runtime.block_on(async {
             while tokio_postgres::connect(&self.address(), NoTls)
                 .await

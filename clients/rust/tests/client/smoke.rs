@@ -1,0 +1,32 @@
+//! Against the real server: the way from the builder to a release.
+
+use ticketing_client::{Client, Released};
+use ticketing_harness::{Options, Server, millis, secs};
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_key_is_acquired_and_given_back() {
+    let mut server = Server::start(Options::in_memory().token("a-client-token-of-20"));
+    let client = Client::single(server.address.to_string())
+        .token("a-client-token-of-20")
+        .connect()
+        .expect("a valid configuration");
+    client.ready(secs(10)).await.expect("ready");
+    let ticket = client
+        .acquire("k", secs(2), secs(30), secs(1))
+        .await
+        .expect("acquired");
+    assert!(ticket.token() > 0 && ticket.time_left() > secs(28));
+    assert_eq!(ticket.release().await, Ok(Released::Released));
+    drop(
+        client
+            .acquire("k", secs(2), secs(30), secs(1))
+            .await
+            .expect("acquired"),
+    );
+    let held = client.acquire("k", secs(2), secs(30), secs(1)).await;
+    assert!(held.expect("a dropped ticket is given back").time_left() > millis(1));
+    client.close().await;
+    let log = server.kill_and_dump_log();
+    assert_eq!(log.matches(" grant k ").count(), 3, "{log}");
+    assert_eq!(log.matches(" release k ").count(), 3, "{log}");
+}

@@ -1,0 +1,422 @@
+//! A cluster of server processes on loopback.
+
+mod replace;
+
+use std::fs::{self, File};
+use std::net::{SocketAddr, TcpStream};
+use std::os::fd::OwnedFd;
+use std::path::{Path, PathBuf};
+use std::process::ExitStatus;
+use std::sync::Once;
+
+pub use replace::Replacement;
+use serde_json::Value;
+use tempfile::TempDir;
+
+use crate::admin::{http_get, http_get_within};
+use crate::ports::Ports;
+use crate::process::{binary, clean_command, stdout_of, temp_dir};
+use crate::{Process, RawClient, Result, Signal, millis, try_wait_for};
+
+/// A cluster whose nodes are addressed by slot. All processes are killed on drop.
+pub struct Cluster {
+    /// The binary for nodes and commands started from now on.
+    pub binary: PathBuf,
+    /// Extra environment variables for nodes started from now on.
+    pub env: Vec<(String, String)>,
+    /// If set, receives the nodes' stdout and stderr instead of their log files.
+    pub output: Option<OwnedFd>,
+    /// The contents of `cluster.json` at creation.
+    pub identity: Value,
+    nodes: Vec<Node>,
+    /// Directories of every node ever started, including replaced ones.
+    started_dirs: Vec<PathBuf>,
+    settings: String,
+    replacements: u16,
+    logs_printed: Once,
+    dir: TempDir,
+    _ports: Option<Ports>,
+}
+
+struct Node {
+    dir: PathBuf,
+    peer: SocketAddr,
+    admin: SocketAddr,
+    process: Option<Process>,
+}
+
+impl Cluster {
+    /// Creates three nodes on reserved ports of 127.0.0.1, without starting them.
+    pub fn create() -> Result<Self> {
+        let ports = Ports::reserve();
+        let [client, peer, admin] = [0, 3, 6].map(|offset| (ports.first + offset).to_string());
+        let args = [
+            "--client-port",
+            &client,
+            "--peer-port",
+            &peer,
+            "--admin-port",
+            &admin,
+        ];
+        let mut cluster = Self::init(binary(), 3, &args)?;
+        cluster._ports = Some(ports);
+        Ok(cluster)
+    }
+
+    /// Creates three nodes and waits until all of them accept clients.
+    pub fn start() -> Result<Self> {
+        let mut cluster = Self::create()?;
+        cluster.start_all()?;
+        Ok(cluster)
+    }
+
+    /// Runs `cluster init` with the extra `args`, without starting any node.
+    pub fn init(binary: &Path, nodes: usize, args: &[&str]) -> Result<Self> {
+        let dir = temp_dir();
+        let root = dir.path().join("cluster");
+        let init = ["cluster", "init", "--nodes", &nodes.to_string(), "--dir"];
+        stdout_of(clean_command(binary).args(init).arg(&root).args(args))?;
+        let text = fs::read(root.join("cluster.json")).expect("read cluster.json");
+        let identity: Value = serde_json::from_slice(&text).expect("valid JSON");
+        let nodes = (0..nodes).map(|slot| Node {
+            dir: root.join(format!("slot-{slot}")),
+            peer: parse_address(&identity["peer_addrs"][slot]),
+            admin: parse_address(&identity["admin_addrs"][slot]),
+            process: None,
+        });
+        Ok(Self {
+            binary: binary.to_owned(),
+            env: Vec::new(),
+            output: None,
+            nodes: nodes.collect(),
+            identity,
+            started_dirs: Vec::new(),
+            settings: String::new(),
+            replacements: 0,
+            logs_printed: Once::new(),
+            dir,
+            _ports: None,
+        })
+    }
+
+    /// Adds top-level lines to the config of every node, including future replacements.
+    pub fn add_settings(&mut self, lines: &str) -> Result {
+        self.settings += &format!("{lines}\n");
+        self.nodes
+            .iter()
+            .try_for_each(|node| prepend_config(&node.dir, lines))
+    }
+
+    /// The number of slots.
+    pub fn slots(&self) -> usize {
+        self.nodes.len()
+    }
+
+    /// The directory created by `cluster init`.
+    pub fn root(&self) -> PathBuf {
+        self.dir.path().join("cluster")
+    }
+
+    /// The directory with a node's config, tokens and data.
+    pub fn node_dir(&self, slot: usize) -> PathBuf {
+        self.nodes[slot].dir.clone()
+    }
+
+    /// A slot's client address.
+    pub fn client_address(&self, slot: usize) -> SocketAddr {
+        parse_address(&self.identity["client_addrs"][slot])
+    }
+
+    /// All client addresses, in slot order.
+    pub fn client_addresses(&self) -> Vec<String> {
+        (0..self.slots())
+            .map(|slot| self.client_address(slot).to_string())
+            .collect()
+    }
+
+    /// A node's peer address.
+    pub fn peer(&self, slot: usize) -> SocketAddr {
+        self.nodes[slot].peer
+    }
+
+    /// A node's admin address.
+    pub fn admin(&self, slot: usize) -> SocketAddr {
+        self.nodes[slot].admin
+    }
+
+    /// All admin addresses, comma-separated for `--admin`.
+    pub fn admins(&self) -> String {
+        join_admins(&self.nodes)
+    }
+
+    /// The `client`, `peer` or `admin` token of slot 0; empty if the file is missing.
+    pub fn token(&self, kind: &str) -> String {
+        let text = fs::read_to_string(self.nodes[0].dir.join(format!("{kind}.token")));
+        text.unwrap_or_default().trim_end().to_owned()
+    }
+
+    /// The cluster's identity fingerprint, in hex.
+    pub fn fingerprint_hex(&self) -> &str {
+        self.identity["identity_fingerprint"]
+            .as_str()
+            .expect("fingerprint field")
+    }
+
+    /// The cluster's identity fingerprint.
+    pub fn fingerprint(&self) -> [u8; 32] {
+        hex::FromHex::from_hex(self.fingerprint_hex()).expect("valid fingerprint")
+    }
+
+    /// Opens an authenticated client connection to a node.
+    pub fn connect(&self, slot: usize) -> Result<RawClient> {
+        let (address, token) = (self.client_address(slot), self.token("client"));
+        RawClient::try_connect_to(address, token.as_bytes(), &self.fingerprint())
+            .map_err(|error| format!("cannot connect to {address}: {error}"))
+    }
+
+    /// Starts every node and waits until all of them accept clients.
+    pub fn start_all(&mut self) -> Result {
+        (0..self.slots()).try_for_each(|slot| self.spawn(slot))?;
+        (0..self.slots()).try_for_each(|slot| self.wait_listening(slot))
+    }
+
+    /// Starts one node and waits for its admin and peer ports, which open without a quorum.
+    pub fn start_node(&mut self, slot: usize) -> Result {
+        self.spawn(slot)?;
+        self.wait_until(&format!("slot {slot} accepts peers"), || {
+            self.status(slot).is_some() && TcpStream::connect(self.peer(slot)).is_ok()
+        })
+    }
+
+    /// Starts one node without waiting.
+    pub fn spawn(&mut self, slot: usize) -> Result {
+        self.nodes[slot].process = Some(self.spawn_in(&self.node_dir(slot))?);
+        Ok(())
+    }
+
+    /// Starts a node from any directory, such as a copy of a member's. The caller owns the process.
+    pub fn spawn_in(&mut self, dir: &Path) -> Result<Process> {
+        if !self.started_dirs.iter().any(|started| started == dir) {
+            self.started_dirs.push(dir.to_owned());
+        }
+        let output = || {
+            let output = match &self.output {
+                Some(output) => output.try_clone().map(File::from),
+                None => File::options()
+                    .create(true)
+                    .append(true)
+                    .open(dir.join("log.txt")),
+            };
+            output.map_err(|error| format!("cannot open the log in {}: {error}", dir.display()))
+        };
+        let mut command = clean_command(&self.binary);
+        command
+            .args(["serve", "--config"])
+            .arg(dir.join("ticketing.toml"));
+        command.envs(self.env.iter().cloned());
+        Ok(Process::spawn(command.stdout(output()?).stderr(output()?)))
+    }
+
+    /// Whether a node was started and has not exited.
+    pub fn is_running(&mut self, slot: usize) -> bool {
+        let process = self.nodes[slot].process.as_mut();
+        process.is_some_and(|process| process.exit_status().is_none())
+    }
+
+    /// A running node's process ID.
+    pub fn pid(&self, slot: usize) -> u32 {
+        self.nodes[slot]
+            .process
+            .as_ref()
+            .expect("node is running")
+            .pid()
+    }
+
+    /// Sends `signal` to a node without waiting for its effect.
+    pub fn signal(&self, slot: usize, signal: Signal) -> Result {
+        let process = self.nodes[slot].process.as_ref();
+        process.ok_or_else(|| not_running(slot))?.signal(signal);
+        Ok(())
+    }
+
+    /// Sends SIGKILL to a node and reaps it.
+    pub fn kill(&mut self, slot: usize) -> Result {
+        self.signal(slot, Signal::KILL)?;
+        self.wait_exit(slot).map(drop)
+    }
+
+    /// Waits for a node to exit.
+    pub fn wait_exit(&mut self, slot: usize) -> Result<ExitStatus> {
+        let process = self.nodes[slot].process.take();
+        let status = process.ok_or_else(|| not_running(slot))?.wait();
+        status.map_err(|error| format!("slot {slot}: {error}"))
+    }
+
+    /// Runs `ticketing ARGS` with the admin token and returns its stdout.
+    pub fn command(&self, args: &[&str]) -> Result<String> {
+        stdout_of(
+            clean_command(&self.binary)
+                .args(args)
+                .env("TICKETING_ADMIN_TOKEN", self.token("admin")),
+        )
+    }
+
+    /// Requests a leadership transfer and returns the command's output or error message.
+    pub fn transfer(&self, to: usize) -> String {
+        let (to, admins) = (to.to_string(), self.admins());
+        self.command(&["transfer-leader", "--to", &to, "--admin", &admins])
+            .unwrap_or_else(|error| error)
+    }
+
+    /// A node's `/status`, or `None` if it is down. The timeout is short, as it may be frozen.
+    pub fn status(&self, slot: usize) -> Option<Value> {
+        self.nodes[slot].process.as_ref()?;
+        let text = http_get_within(self.admin(slot), "/status", millis(500)).ok()?;
+        serde_json::from_str(&text).ok()
+    }
+
+    /// A numeric field, such as `term`, from a node's own entry in its member list.
+    pub fn status_field(&self, slot: usize, field: &str) -> Option<u64> {
+        find_member(&self.status(slot)?, |member| member["is_self"] == true)?[field].as_u64()
+    }
+
+    /// Each node's current term, or `None` for unreachable nodes.
+    pub fn terms(&self) -> Vec<Option<u64>> {
+        (0..self.slots())
+            .map(|slot| self.status_field(slot, "term"))
+            .collect()
+    }
+
+    /// Whether a node considers itself the leader.
+    pub fn is_leader(&self, slot: usize) -> bool {
+        let leads = |member: &Value| {
+            member["role"] == "leader"
+                && member["slot"] == slot
+                && member["last_contact_ms"].is_null()
+        };
+        self.status(slot)
+            .is_some_and(|status| find_member(&status, leads).is_some())
+    }
+
+    /// Whether the node in `slot`, which must be up, has a connection to slot `peer`.
+    pub fn is_connected(&self, slot: usize, peer: usize) -> bool {
+        let text = http_get(self.admin(slot), "/status").expect("fetch status");
+        let status = serde_json::from_str(&text).expect("valid JSON");
+        find_member(&status, |member| {
+            member["slot"] == peer && member["is_connected"] == true
+        })
+        .is_some()
+    }
+
+    /// Waits for a leader and returns its slot.
+    pub fn leader(&self) -> Result<usize> {
+        try_wait_for("a leader is elected", || {
+            (0..self.slots()).find(|&slot| self.is_leader(slot))
+        })
+        .inspect_err(|_| self.print_logs())
+    }
+
+    /// Waits until a node accepts client connections.
+    pub fn wait_listening(&self, slot: usize) -> Result {
+        self.wait_until(&format!("slot {slot} accepts clients"), || {
+            TcpStream::connect(self.client_address(slot)).is_ok()
+        })
+    }
+
+    /// Waits until a node's commit index is near the highest one, which keeps moving under load.
+    pub fn wait_caught_up(&self, slot: usize) -> Result {
+        const LAG_MAX: u64 = 2_000;
+        let committed = |slot| self.status_field(slot, "commit_index");
+        self.wait_until(&format!("slot {slot} has caught up"), || {
+            let highest = (0..self.slots()).filter_map(committed).max();
+            committed(slot).is_some_and(|index| index + LAG_MAX >= highest.unwrap_or(u64::MAX))
+        })
+    }
+
+    /// Calls `poll` until it returns true. On timeout, prints the logs and fails.
+    pub fn wait_until(&self, condition: &str, mut poll: impl FnMut() -> bool) -> Result {
+        try_wait_for(condition, || poll().then_some(())).inspect_err(|_| self.print_logs())
+    }
+
+    /// A node's stdout and stderr, across restarts.
+    pub fn log(&self, slot: usize) -> String {
+        read_log(&self.nodes[slot].dir)
+    }
+
+    /// The directory and output of every node ever started.
+    pub fn logs(&self) -> impl Iterator<Item = (&Path, String)> {
+        self.started_dirs.iter().map(|dir| (&**dir, read_log(dir)))
+    }
+
+    /// Prints the tail of every node's output. Later calls do nothing.
+    pub fn print_logs(&self) {
+        self.logs_printed.call_once(|| {
+            for (dir, log) in self.logs() {
+                let lines: Vec<&str> = log.lines().collect();
+                let tail = lines[lines.len().saturating_sub(40)..].join("\n");
+                println!("--- tail of {}/log.txt\n{tail}", dir.display());
+            }
+        });
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            self.print_logs();
+        }
+    }
+}
+
+/// Applies `(old, new)` text replacements to the config in `dir`. Fails if `old` is missing.
+pub fn edit_config(dir: &Path, changes: &[(&str, &str)]) -> Result {
+    rewrite_config(dir, |mut text| {
+        for (old, new) in changes {
+            if !text.contains(old) {
+                return Err(format!("the config in {} lacks `{old}`", dir.display()));
+            }
+            text = text.replace(old, new);
+        }
+        Ok(text)
+    })
+}
+
+/// Appends TOML sections to the config in `dir`.
+pub fn extend_config(dir: &Path, sections: &str) -> Result {
+    rewrite_config(dir, |text| Ok(text + sections))
+}
+
+fn prepend_config(dir: &Path, lines: &str) -> Result {
+    rewrite_config(dir, |text| Ok(format!("{lines}\n{text}")))
+}
+
+fn rewrite_config(dir: &Path, rewrite: impl FnOnce(String) -> Result<String>) -> Result {
+    let path = dir.join("ticketing.toml");
+    let describe = |error| format!("{}: {error}", path.display());
+    let text = fs::read_to_string(&path).map_err(describe)?;
+    fs::write(&path, rewrite(text)?).map_err(describe)
+}
+
+fn find_member(status: &Value, matches: impl Fn(&Value) -> bool) -> Option<&Value> {
+    status["members"]
+        .as_array()?
+        .iter()
+        .find(|member| matches(member))
+}
+
+fn join_admins<'a>(nodes: impl IntoIterator<Item = &'a Node>) -> String {
+    let addresses = nodes.into_iter().map(|node| node.admin.to_string());
+    addresses.collect::<Vec<_>>().join(",")
+}
+
+fn parse_address(value: &Value) -> SocketAddr {
+    serde_json::from_value(value.clone()).expect("valid address")
+}
+
+fn read_log(dir: &Path) -> String {
+    fs::read_to_string(dir.join("log.txt")).unwrap_or_default()
+}
+
+fn not_running(slot: usize) -> String {
+    format!("slot {slot} is not running")
+}

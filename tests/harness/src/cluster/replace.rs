@@ -1,0 +1,123 @@
+//! Replaces a node with the same commands that an operator would run.
+
+use std::net::SocketAddr;
+
+use super::{Cluster, Node, find_member, join_admins, prepend_config};
+use crate::process::EXIT_REPLACED;
+use crate::{Result, Signal};
+
+/// A node created by [`Cluster::add_node`] that has not been started.
+pub struct Replacement {
+    slot: usize,
+    id: String,
+    node: Node,
+}
+
+impl Cluster {
+    /// Replaces the node in `slot`, which may be running or not.
+    pub fn replace(&mut self, slot: usize) -> Result {
+        let replacement = self.add_node(slot)?;
+        self.promote(replacement)
+    }
+
+    /// Creates the directory of a replacement node. Its ports are not reserved, so the caller
+    /// should run in a private network namespace.
+    pub fn add_node(&mut self, slot: usize) -> Result<Replacement> {
+        // The old node may still be listening, so every replacement gets new ports.
+        self.replacements += 1;
+        let host = self.peer(slot).ip();
+        let [peer, admin] =
+            [16_225, 17_225].map(|base| SocketAddr::new(host, base + self.replacements));
+        let output = self.command(&[
+            "cluster",
+            "add-node",
+            &format!("--dir={}", self.root().display()),
+            &format!("--slot={slot}"),
+            &format!("--peer-port={}", peer.port()),
+            &format!("--admin-port={}", admin.port()),
+        ])?;
+        let id = output
+            .split(|c: char| !c.is_ascii_hexdigit())
+            .find(|word| word.len() == 32)
+            .ok_or("add-node printed no node ID")?
+            .to_owned();
+        let dir = self.root().join(format!("slot-{slot}-{}", &id[..8]));
+        prepend_config(&dir, &self.settings)?;
+        let node = Node {
+            dir,
+            peer,
+            admin,
+            process: None,
+        };
+        Ok(Replacement { slot, id, node })
+    }
+
+    /// Adds the replacement as a learner and promotes it. Returns once the old node has exited
+    /// and the new one accepts clients.
+    pub fn promote(&mut self, replacement: Replacement) -> Result {
+        let slot = replacement.slot;
+        self.swap_in(replacement, false)?;
+        self.wait_listening(slot)
+    }
+
+    /// Like [`Cluster::promote`], but kills the new node before it learns of its promotion.
+    pub fn promote_and_kill(&mut self, replacement: Replacement) -> Result {
+        self.swap_in(replacement, true)
+    }
+
+    fn swap_in(&mut self, Replacement { slot, id, node }: Replacement, kill: bool) -> Result {
+        let old = std::mem::replace(&mut self.nodes[slot], node);
+        self.spawn(slot)?;
+        let mut admins = join_admins(
+            self.nodes
+                .iter()
+                .chain(old.process.is_some().then_some(&old)),
+        );
+        let member = |action, option: &str, admins: &str| {
+            self.command(&[
+                "member",
+                action,
+                option,
+                "--node-id",
+                &id,
+                "--admin",
+                admins,
+            ])
+        };
+        member(
+            "add-learner",
+            &format!("--peer-addr={}", self.peer(slot)),
+            &admins,
+        )?;
+        if kill {
+            let leader = self.leader()?;
+            self.wait_until("the learner has caught up", || {
+                self.has_all_committed(leader, &id) == Some(true)
+            })?;
+            // Promotion requires recent contact with the learner, so freeze it now and kill it later.
+            self.signal(slot, Signal::STOP)?;
+            admins = join_admins(
+                self.nodes
+                    .iter()
+                    .filter(|node| node.admin != self.admin(slot)),
+            );
+        }
+        member("replace", &format!("--slot={slot}"), &admins)?;
+        if kill {
+            self.kill(slot)?;
+        }
+        if let Some(mut process) = old.process {
+            let status = process.wait()?;
+            if status.code() != Some(EXIT_REPLACED) {
+                return Err(format!("replaced node of slot {slot}: unexpected {status}"));
+            }
+        }
+        Ok(())
+    }
+
+    fn has_all_committed(&self, leader: usize, id: &str) -> Option<bool> {
+        let status = self.status(leader)?;
+        let member = find_member(&status, |member| member["node_id"] == id)?;
+        Some(member["synced_index"].as_u64()? >= self.status_field(leader, "commit_index")?)
+    }
+}

@@ -1,0 +1,368 @@
+//! A scripted server on a real socket, for testing clients.
+
+use std::collections::HashMap;
+use std::net::SocketAddr;
+use std::sync::{Arc, Mutex};
+use std::time::Instant;
+
+use ticketing_protocol::handshake::{
+    ACCEPTED, AUTH_LEN, Mode, REFUSED, ServerHello, single_fingerprint, verify_client_auth,
+};
+use ticketing_protocol::{Parsed, Reply, Request, RequestKind, parse_request};
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::mpsc;
+use tokio::task::JoinHandle;
+
+/// The identity fingerprint of every fake cluster.
+pub const FINGERPRINT: [u8; 32] = [7; 32];
+
+/// A request received by a [`FakeServer`]. Fields that its kind lacks are zero.
+#[derive(Clone, Debug, PartialEq)]
+#[expect(missing_docs, reason = "mirrors the protocol's request fields")]
+pub struct Received {
+    /// The connection's index, in accept order.
+    pub connection: usize,
+    pub at: Instant,
+    pub id: u64,
+    pub kind: RequestKind,
+    pub wait_s: u8,
+    pub lease_s: u8,
+    pub token: u64,
+    pub keys: Vec<String>,
+}
+
+/// A script's reaction to a request.
+#[derive(Clone, Debug)]
+pub enum Action {
+    /// Send these replies.
+    Reply(Vec<Reply>),
+    /// Send these bytes.
+    Bytes(Vec<u8>),
+    /// Close the connection.
+    Close,
+    /// Do not reply.
+    Ignore,
+}
+
+impl Action {
+    /// Sends a single reply.
+    pub fn reply(reply: Reply) -> Self {
+        Self::Reply(vec![reply])
+    }
+}
+
+/// How a [`FakeServer`] behaves during the handshake.
+#[derive(Clone, Debug)]
+pub struct Handshake {
+    /// The slot in a cluster, or `None` for single mode.
+    pub slot: Option<u8>,
+    /// The client token to require.
+    pub token: Vec<u8>,
+    /// Overrides the hello message.
+    pub hello: Option<Vec<u8>>,
+    /// Overrides the accept/refuse byte.
+    pub verdict: Option<u8>,
+    /// Accept connections but never send anything.
+    pub is_silent: bool,
+    /// Close connections immediately after accepting them.
+    pub closes: bool,
+}
+
+impl Handshake {
+    /// A well-behaved single-mode server.
+    pub fn single() -> Self {
+        Self {
+            slot: None,
+            token: Vec::new(),
+            hello: None,
+            verdict: None,
+            is_silent: false,
+            closes: false,
+        }
+    }
+
+    /// A well-behaved cluster node.
+    pub fn slot(slot: u8) -> Self {
+        Self {
+            slot: Some(slot),
+            ..Self::single()
+        }
+    }
+}
+
+type Script = dyn Fn(&Received) -> Action + Send + Sync;
+
+#[derive(Default)]
+struct State {
+    accepted: Vec<Instant>,
+    open: HashMap<usize, mpsc::UnboundedSender<Option<Vec<u8>>>>,
+    received: Vec<Received>,
+}
+
+/// A server that passes each request to a script. All connections are closed on drop.
+pub struct FakeServer {
+    /// The address that clients connect to.
+    pub address: SocketAddr,
+    state: Arc<Mutex<State>>,
+    handshake: Arc<Mutex<Handshake>>,
+    accepting: JoinHandle<()>,
+}
+
+impl FakeServer {
+    /// Starts a single-mode server that requires no token.
+    pub async fn single(script: impl Fn(&Received) -> Action + Send + Sync + 'static) -> Self {
+        Self::start(Handshake::single(), script).await
+    }
+
+    /// Starts a server on a free port.
+    pub async fn start(
+        handshake: Handshake,
+        script: impl Fn(&Received) -> Action + Send + Sync + 'static,
+    ) -> Self {
+        let anywhere = SocketAddr::from(([127, 0, 0, 1], 0));
+        Self::start_at(anywhere, handshake, script).await
+    }
+
+    /// Starts a server on `address`.
+    pub async fn start_at(
+        address: SocketAddr,
+        handshake: Handshake,
+        script: impl Fn(&Received) -> Action + Send + Sync + 'static,
+    ) -> Self {
+        let listener = TcpListener::bind(address).await.expect("a port");
+        let address = listener.local_addr().expect("bound");
+        let state = Arc::new(Mutex::new(State::default()));
+        let handshake = Arc::new(Mutex::new(handshake));
+        let (shared_state, shared_handshake) = (Arc::clone(&state), Arc::clone(&handshake));
+        let script: Arc<Script> = Arc::new(script);
+        let accepting = tokio::spawn(async move {
+            let mut connections = tokio::task::JoinSet::new();
+            loop {
+                let Ok((stream, _)) = listener.accept().await else {
+                    continue;
+                };
+                // Disable Nagle's algorithm, as the real server does.
+                stream.set_nodelay(true).expect("set");
+                let (sender, outbox) = mpsc::unbounded_channel();
+                let index = {
+                    let mut state = shared_state.lock().expect("not poisoned");
+                    state.accepted.push(Instant::now());
+                    let index = state.accepted.len() - 1;
+                    state.open.insert(index, sender);
+                    index
+                };
+                let handshake = shared_handshake.lock().expect("not poisoned").clone();
+                let (shared_state, script) = (Arc::clone(&shared_state), Arc::clone(&script));
+                connections.spawn(async move {
+                    serve(stream, index, &handshake, &*script, &shared_state, outbox).await;
+                    shared_state
+                        .lock()
+                        .expect("not poisoned")
+                        .open
+                        .remove(&index);
+                });
+            }
+        });
+        Self {
+            address,
+            state,
+            handshake,
+            accepting,
+        }
+    }
+
+    /// Changes the handshake for future connections.
+    pub fn set_handshake(&self, handshake: Handshake) {
+        *self.handshake.lock().expect("not poisoned") = handshake;
+    }
+
+    /// All requests received so far.
+    pub fn received(&self) -> Vec<Received> {
+        self.state.lock().expect("not poisoned").received.clone()
+    }
+
+    /// The requests of one kind received so far.
+    pub fn received_of(&self, kind: RequestKind) -> Vec<Received> {
+        let mut received = self.received();
+        received.retain(|received| received.kind == kind);
+        received
+    }
+
+    /// Waits for at least `count` requests of one kind and returns them.
+    pub async fn wait_received(&self, kind: RequestKind, count: usize) -> Vec<Received> {
+        crate::eventually("requests arrive", || self.received_of(kind).len() >= count).await;
+        self.received_of(kind)
+    }
+
+    /// When each connection was accepted.
+    pub fn accepted(&self) -> Vec<Instant> {
+        self.state.lock().expect("not poisoned").accepted.clone()
+    }
+
+    /// How many connections are open.
+    pub fn open(&self) -> usize {
+        self.state.lock().expect("not poisoned").open.len()
+    }
+
+    /// Sends raw bytes on one connection.
+    pub fn send(&self, connection: usize, bytes: Vec<u8>) {
+        self.enqueue(connection, Some(bytes));
+    }
+
+    /// Sends a reply on one connection.
+    pub fn send_reply(&self, connection: usize, reply: Reply) {
+        self.send(connection, encoded(&[reply]));
+    }
+
+    /// Closes one connection.
+    pub fn close(&self, connection: usize) {
+        self.enqueue(connection, None);
+    }
+
+    fn enqueue(&self, connection: usize, outgoing: Option<Vec<u8>>) {
+        let state = self.state.lock().expect("not poisoned");
+        if let Some(open) = state.open.get(&connection) {
+            let _ = open.send(outgoing);
+        }
+    }
+}
+
+impl Drop for FakeServer {
+    fn drop(&mut self) {
+        self.accepting.abort();
+    }
+}
+
+/// Encodes `replies` back to back.
+pub fn encoded(replies: &[Reply]) -> Vec<u8> {
+    let mut bytes = Vec::new();
+    for reply in replies {
+        reply.encode(&mut bytes);
+    }
+    bytes
+}
+
+async fn serve(
+    mut stream: TcpStream,
+    index: usize,
+    handshake: &Handshake,
+    script: &Script,
+    state: &Mutex<State>,
+    mut outbox: mpsc::UnboundedReceiver<Option<Vec<u8>>>,
+) {
+    if handshake.closes {
+        return;
+    }
+    if handshake.is_silent {
+        let _ = stream.read(&mut [0; 64]).await;
+        return;
+    }
+    if authenticate(&mut stream, handshake).await.is_none() {
+        return;
+    }
+    let mut buffer = Vec::new();
+    loop {
+        let mut chunk = [0; 4096];
+        tokio::select! {
+            outgoing = outbox.recv() => match outgoing {
+                Some(Some(bytes)) => {
+                    if stream.write_all(&bytes).await.is_err() { return }
+                }
+                _ => return,
+            },
+            count = stream.read(&mut chunk) => match count {
+                Ok(count) if count > 0 => buffer.extend_from_slice(&chunk[..count]),
+                _ => return,
+            },
+        }
+        while let Parsed::Frame { request, consumed } = parse_request(&buffer) {
+            let request = request.expect("the client sends valid requests");
+            let received = to_received(index, request);
+            buffer.drain(..consumed);
+            state
+                .lock()
+                .expect("not poisoned")
+                .received
+                .push(received.clone());
+            let bytes = match script(&received) {
+                Action::Reply(replies) => encoded(&replies),
+                Action::Bytes(bytes) => bytes,
+                Action::Ignore => continue,
+                Action::Close => return,
+            };
+            if stream.write_all(&bytes).await.is_err() {
+                return;
+            }
+        }
+    }
+}
+
+async fn authenticate(stream: &mut TcpStream, handshake: &Handshake) -> Option<()> {
+    let hello = ServerHello {
+        mode: handshake.slot.map_or(Mode::Single, |_| Mode::Cluster),
+        slot: handshake.slot.unwrap_or(255),
+        nonce: [9; 16],
+    };
+    let bytes = handshake
+        .hello
+        .clone()
+        .unwrap_or_else(|| hello.encode().to_vec());
+    stream.write_all(&bytes).await.ok()?;
+    let mut proof = [0; AUTH_LEN];
+    stream.read_exact(&mut proof).await.ok()?;
+    let fingerprint = handshake
+        .slot
+        .map_or_else(single_fingerprint, |_| FINGERPRINT);
+    let is_valid = verify_client_auth(&handshake.token, &fingerprint, &hello, &proof);
+    let verdict = if is_valid { ACCEPTED } else { REFUSED };
+    let verdict = handshake.verdict.unwrap_or(verdict);
+    stream.write_all(&[verdict]).await.ok()?;
+    (verdict == ACCEPTED).then_some(())
+}
+
+fn to_received(connection: usize, request: Request<'_>) -> Received {
+    let text = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
+    let (wait_s, lease_s, token, keys) = match request {
+        Request::Acquire {
+            wait_s,
+            lease_s,
+            key,
+            ..
+        } => (wait_s, lease_s, 0, vec![text(key)]),
+        Request::Release { token, key, .. } => (0, 0, token, vec![text(key)]),
+        Request::AcquireSet {
+            wait_s,
+            lease_s,
+            keys,
+            ..
+        } => (wait_s, lease_s, 0, keys.iter().map(text).collect()),
+        Request::ReleaseSet { token, keys, .. } => (0, 0, token, keys.iter().map(text).collect()),
+    };
+    Received {
+        connection,
+        at: Instant::now(),
+        id: request.request_id(),
+        kind: request.kind(),
+        wait_s,
+        lease_s,
+        token,
+        keys,
+    }
+}
+
+/// A script that grants every acquire immediately, with increasing tokens, and confirms every
+/// release.
+pub fn grant_all() -> impl Fn(&Received) -> Action + Send + Sync + 'static {
+    let next = std::sync::atomic::AtomicU64::new(1);
+    move |received| {
+        let token = next.fetch_add(1, std::sync::atomic::Ordering::Relaxed);
+        let request_id = received.id;
+        Action::reply(match received.kind {
+            RequestKind::Acquire => Reply::Acquired { request_id, token },
+            RequestKind::AcquireSet => Reply::SetAcquired { request_id, token },
+            RequestKind::Release => Reply::Released { request_id },
+            RequestKind::ReleaseSet => Reply::SetReleased { request_id },
+        })
+    }
+}

@@ -1,0 +1,37 @@
+//! The harness shared by all integration and system tests.
+//!
+//! - [`Server`] and [`Cluster`] run the `ticketing` binary in a temporary directory.
+//! - [`RawClient`] sends protocol frames, including malformed ones.
+//! - [`FaultProxy`] drops, delays or resets TCP traffic.
+//! - [`FakeServer`] replies according to a script, for testing clients.
+//!
+//! Tests must pass on a heavily loaded machine. Wait for a condition with [`wait_until`] instead of
+//! sleeping, and wrap every upper bound on elapsed time in [`time_limit`].
+
+pub mod admin;
+mod certificate;
+pub mod cluster;
+pub mod fake;
+pub mod history;
+mod ports;
+pub mod process;
+mod proxy;
+pub mod raw;
+mod server;
+mod time;
+pub mod usage;
+
+pub use certificate::Certificate;
+pub use cluster::Cluster;
+pub use fake::FakeServer;
+pub use process::{Process, Signal};
+pub use proxy::{FaultProxy, NetworkFault};
+pub use raw::RawClient;
+pub use server::{Options, Server};
+pub use time::{
+    SLACK, TIMEOUT, eventually, millis, secs, strict_timing, time_limit, try_wait_for, wait_for,
+    wait_until,
+};
+
+/// A result whose error is a message for the person running the test.
+pub type Result<T = (), E = String> = std::result::Result<T, E>;

@@ -1,0 +1,35 @@
+//! Reserves ports for servers whose addresses must be known in advance or survive a restart.
+
+use std::net::TcpListener;
+use std::ops::Range;
+
+/// Below the ephemeral range, so that outgoing connections cannot take these ports.
+const RANGE: Range<u16> = 8_200..10_000;
+const BLOCK_LEN: u16 = 10;
+
+/// Nine consecutive free ports on 127.0.0.1.
+pub(crate) struct Ports {
+    pub(crate) first: u16,
+    /// Listening on the preceding port keeps other tests, in any process, out of this block.
+    _guard: TcpListener,
+}
+
+impl Ports {
+    pub(crate) fn reserve() -> Self {
+        let bind = |port| TcpListener::bind(("127.0.0.1", port)).ok();
+        // A probing bind could leak into a concurrently forked child and keep the port busy.
+        let is_free = |port| std::net::TcpStream::connect(("127.0.0.1", port)).is_err();
+        let mut blocks: Vec<u16> = RANGE.step_by(BLOCK_LEN.into()).collect();
+        fastrand::shuffle(&mut blocks);
+        let ports = blocks.into_iter().find_map(|base| {
+            let ports = Self {
+                first: base + 1,
+                _guard: bind(base)?,
+            };
+            (ports.first..base + BLOCK_LEN)
+                .all(is_free)
+                .then_some(ports)
+        });
+        ports.expect("find a free block of ports")
+    }
+}

@@ -1,0 +1,166 @@
+//! Running the `ticketing` binary and other child processes.
+
+use std::ffi::OsStr;
+use std::io::{Read, Seek};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, ExitStatus, Output, Stdio};
+use std::sync::LazyLock;
+use std::{env, fs};
+
+pub use rustix::process::Signal;
+use rustix::process::{Pid, kill_process};
+use tempfile::TempDir;
+
+use crate::{Result, try_wait_for};
+
+/// Exit code for invalid arguments or an invalid config.
+pub const EXIT_USAGE: i32 = 2;
+/// Exit code for an address that cannot be bound.
+pub const EXIT_LISTEN: i32 = 11;
+/// Exit code for an unusable data directory.
+pub const EXIT_DATA_DIR: i32 = 12;
+/// Exit code of a node whose slot was given to another node.
+pub const EXIT_REPLACED: i32 = 18;
+
+/// A child process that is killed and reaped on drop, so that a failing test does not leak it.
+pub struct Process(pub Child);
+
+impl Process {
+    /// Spawns `command`. Panics if that fails.
+    pub fn spawn(command: &mut Command) -> Self {
+        Self(
+            command
+                .spawn()
+                .unwrap_or_else(|error| panic!("cannot run {command:?}: {error}")),
+        )
+    }
+
+    /// The process ID.
+    pub fn pid(&self) -> u32 {
+        self.0.id()
+    }
+
+    /// Sends `signal` without waiting for its effect.
+    pub fn signal(&self, signal: Signal) {
+        kill_process(Pid::from_child(&self.0), signal).expect("send signal");
+    }
+
+    /// The exit status, or `None` while the process is running.
+    pub fn exit_status(&mut self) -> Option<ExitStatus> {
+        self.0.try_wait().expect("poll child process")
+    }
+
+    /// Waits for the process to exit. Fails after [`TIMEOUT`](crate::TIMEOUT).
+    pub fn wait(&mut self) -> Result<ExitStatus> {
+        try_wait_for("the process exits", || self.exit_status())
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        let _ = self.0.kill();
+        let _ = self.0.wait();
+    }
+}
+
+/// The `ticketing` binary built with the same profile as the running test.
+pub fn binary() -> &'static Path {
+    static BINARY: LazyLock<Option<PathBuf>> = LazyLock::new(|| find_above_executable("ticketing"));
+    BINARY
+        .as_deref()
+        .expect("the server binary is missing; run `cargo build` first")
+}
+
+/// Creates a directory under `target/tmp`, because `/tmp` is often a small tmpfs.
+pub fn temp_dir() -> TempDir {
+    let parent = find_above_executable("CACHEDIR.TAG")
+        .map_or_else(env::temp_dir, |tag| tag.with_file_name("tmp"));
+    fs::create_dir_all(&parent)
+        .and_then(|()| TempDir::with_prefix_in("test-", parent))
+        .expect("create temporary directory")
+}
+
+fn find_above_executable(name: &str) -> Option<PathBuf> {
+    let executable = env::current_exe().ok()?;
+    executable
+        .ancestors()
+        .map(|dir| dir.join(name))
+        .find(|path| path.is_file())
+}
+
+/// A command that does not inherit `TICKETING_*` settings or Cargo's per-package variables.
+///
+/// Build scripts watch the latter, so a nested `cargo` would rebuild many dependencies.
+pub fn clean_command(program: impl AsRef<OsStr>) -> Command {
+    const PREFIXES: [&str; 4] = [
+        "TICKETING_",
+        "CARGO_PKG_",
+        "CARGO_MANIFEST_",
+        "CARGO_BIN_EXE_",
+    ];
+    let mut command = Command::new(program);
+    for (name, _) in env::vars_os() {
+        if PREFIXES
+            .iter()
+            .any(|prefix| name.to_string_lossy().starts_with(prefix))
+        {
+            command.env_remove(name);
+        }
+    }
+    command.stdin(Stdio::null());
+    command
+}
+
+/// A [`clean_command`] for the `ticketing` binary.
+pub fn ticketing() -> Command {
+    clean_command(binary())
+}
+
+/// Runs `ticketing ARGS` to completion.
+pub fn run(args: &[&str]) -> Output {
+    run_to_exit(ticketing().args(args))
+}
+
+/// Like [`Command::output`], but panics after [`TIMEOUT`](crate::TIMEOUT).
+pub fn run_to_exit(command: &mut Command) -> Output {
+    let files = [(); 2].map(|()| tempfile::tempfile().expect("create temporary file"));
+    let [stdout, stderr] = files.each_ref().map(|file| file.try_clone().expect("dup"));
+    let status = Process::spawn(command.stdin(Stdio::null()).stdout(stdout).stderr(stderr)).wait();
+    let [stdout, stderr] = files.map(|mut file| {
+        let mut bytes = Vec::new();
+        file.rewind()
+            .and_then(|()| file.read_to_end(&mut bytes))
+            .expect("read output");
+        bytes
+    });
+    match status {
+        Ok(status) => Output {
+            status,
+            stdout,
+            stderr,
+        },
+        Err(error) => panic!("{command:?}: {error}\n{}", String::from_utf8_lossy(&stderr)),
+    }
+}
+
+/// Runs `command` with no time limit and returns its stdout. On failure, the error has all output.
+pub fn stdout_of(command: &mut Command) -> Result<String> {
+    let words = [command.get_program()]
+        .into_iter()
+        .chain(command.get_args());
+    let name = words
+        .map(OsStr::to_string_lossy)
+        .collect::<Vec<_>>()
+        .join(" ");
+    let output = command
+        .output()
+        .map_err(|error| format!("{name}: {error}"))?;
+    let stdout = String::from_utf8_lossy(&output.stdout).into_owned();
+    if !output.status.success() {
+        return Err(format!(
+            "{name}: {stdout}{}",
+            String::from_utf8_lossy(&output.stderr)
+        ));
+    }
+    Ok(stdout)
+}

@@ -1,0 +1,178 @@
+//! A TCP proxy that injects network faults between a client and a server.
+
+use fastrand::Rng;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
+use tokio::task::{JoinHandle, JoinSet};
+
+/// The fault that a [`FaultProxy`] applies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum NetworkFault {
+    /// Forward all traffic.
+    None,
+    /// Discard traffic in both directions, keeping the connection open.
+    BlackHole,
+    /// Stop reading from the client, so that its writes block. Replies are still forwarded.
+    Stall,
+    /// Reset the connection after this many more bytes from the server.
+    TruncateReplies(usize),
+    /// Reset the connection after this many more bytes from the client.
+    TruncateRequests(usize),
+    /// Add random delays and reset each connection after a random number of bytes.
+    Chaos {
+        /// Seeds the delays and byte counts.
+        seed: u64,
+        /// Exclusive upper bound on the bytes forwarded in one direction.
+        below: u64,
+    },
+}
+
+/// A proxy for one server. All connections are reset on drop.
+pub struct FaultProxy {
+    /// The address that clients connect to.
+    pub address: SocketAddr,
+    fault: watch::Sender<NetworkFault>,
+    resets: watch::Sender<u64>,
+    accepting: JoinHandle<()>,
+}
+
+impl FaultProxy {
+    /// Starts a proxy on a free port.
+    pub async fn to(server: SocketAddr) -> Self {
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
+        let address = listener.local_addr().expect("bound");
+        let (fault, faults) = watch::channel(NetworkFault::None);
+        let (resets, reset) = watch::channel(0);
+        let accepting = tokio::spawn(async move {
+            let mut connections = JoinSet::new();
+            let mut seeds = Rng::with_seed(1);
+            while let Ok((client, _)) = listener.accept().await {
+                let Ok(server) = TcpStream::connect(server).await else {
+                    continue;
+                };
+                let _ = (client.set_nodelay(true), server.set_nodelay(true));
+                let (faults, mut reset) = (faults.clone(), reset.clone());
+                reset.mark_unchanged();
+                let rng = seeds.fork();
+                connections.spawn(async move {
+                    tokio::select! {
+                        () = relay(client, server, faults, rng) => {}
+                        _ = reset.changed() => {}
+                    }
+                });
+            }
+        });
+        Self {
+            address,
+            fault,
+            resets,
+            accepting,
+        }
+    }
+
+    /// Applies `fault` to current and future connections.
+    pub fn set(&self, fault: NetworkFault) {
+        self.fault.send_replace(fault);
+    }
+
+    /// Resets every open connection.
+    pub fn reset_all(&self) {
+        self.resets.send_modify(|count| *count += 1);
+    }
+}
+
+impl Drop for FaultProxy {
+    fn drop(&mut self) {
+        self.accepting.abort();
+    }
+}
+
+async fn relay(
+    client: TcpStream,
+    server: TcpStream,
+    faults: watch::Receiver<NetworkFault>,
+    mut rng: Rng,
+) {
+    for stream in [&client, &server] {
+        // With zero linger, dropping the socket sends a TCP reset.
+        let linger = Some(Duration::ZERO);
+        let _ = socket2::SockRef::from(stream).set_linger(linger);
+    }
+    let (from_client, to_client) = client.into_split();
+    let (from_server, to_server) = server.into_split();
+    let (up, down) = (rng.fork(), rng.fork());
+    tokio::select! {
+        () = pump(from_client, to_server, faults.clone(), true, up) => {}
+        () = pump(from_server, to_client, faults.clone(), false, down) => {}
+    }
+}
+
+async fn pump(
+    mut from: OwnedReadHalf,
+    mut to: OwnedWriteHalf,
+    mut faults: watch::Receiver<NetworkFault>,
+    to_server: bool,
+    mut rng: Rng,
+) {
+    let mut buffer = vec![0; 16 << 10];
+    let mut remaining: Option<usize> = None;
+    loop {
+        if to_server && *faults.borrow_and_update() == NetworkFault::Stall {
+            if faults.changed().await.is_err() {
+                return;
+            }
+            remaining = None;
+            continue;
+        }
+        let count = tokio::select! {
+            count = from.read(&mut buffer) => match count {
+                Ok(count) if count > 0 => count,
+                Ok(_) if to_server => {
+                    // Forward the half-close and keep relaying replies until the server closes.
+                    let _ = to.shutdown().await;
+                    return std::future::pending().await;
+                }
+                _ => return,
+            },
+            changed = faults.changed() => {
+                if changed.is_err() { return }
+                remaining = None;
+                continue;
+            }
+        };
+        let fault = *faults.borrow();
+        let reset_after = match (fault, to_server) {
+            (NetworkFault::BlackHole, _) => continue,
+            (NetworkFault::TruncateRequests(bytes), true)
+            | (NetworkFault::TruncateReplies(bytes), false) => Some(bytes),
+            (NetworkFault::Chaos { seed, below }, _) => {
+                let mut chaos = Rng::with_seed(seed ^ rng.u64(..));
+                if chaos.u64(..8) == 0 {
+                    tokio::time::sleep(Duration::from_millis(chaos.u64(..20))).await;
+                }
+                Some(chaos.u64(..below) as usize)
+            }
+            _ => None,
+        };
+        if reset_after.is_some() && remaining.is_none() {
+            remaining = reset_after;
+        }
+        let forwarded = remaining.map_or(count, |remaining| remaining.min(count));
+        if to.write_all(&buffer[..forwarded]).await.is_err() {
+            return;
+        }
+        if let Some(remaining) = &mut remaining {
+            *remaining -= forwarded;
+            if forwarded < count || *remaining == 0 {
+                // Let the peer read the forwarded bytes before the reset discards them.
+                tokio::time::sleep(Duration::from_millis(5)).await;
+                return;
+            }
+        }
+    }
+}

@@ -1,0 +1,76 @@
+//! Polling helpers and time limits.
+
+use std::time::{Duration, Instant};
+
+use crate::Result;
+
+/// How long to wait before declaring that an operation hangs.
+pub const TIMEOUT: Duration = secs(30);
+
+/// Allowance for scheduling and disk delays on an otherwise idle machine.
+pub const SLACK: Duration = millis(700);
+
+const POLL_INTERVAL: Duration = millis(2);
+
+/// Shorthand for [`Duration::from_secs`].
+pub const fn secs(seconds: u64) -> Duration {
+    Duration::from_secs(seconds)
+}
+
+/// Shorthand for [`Duration::from_millis`].
+pub const fn millis(milliseconds: u64) -> Duration {
+    Duration::from_millis(milliseconds)
+}
+
+/// Whether `STRICT_TIMING` is set, which enables assertions that only hold on an idle machine.
+pub fn strict_timing() -> bool {
+    std::env::var_os("STRICT_TIMING").is_some()
+}
+
+/// An upper bound on elapsed time: `expected` under [`strict_timing`], otherwise a hang limit.
+pub fn time_limit(expected: Duration) -> Duration {
+    if strict_timing() {
+        expected
+    } else {
+        expected + TIMEOUT
+    }
+}
+
+/// Calls `poll` until it returns a value. Fails after [`TIMEOUT`], quoting `condition`.
+pub fn try_wait_for<T>(condition: &str, mut poll: impl FnMut() -> Option<T>) -> Result<T> {
+    let deadline = Instant::now() + TIMEOUT;
+    while Instant::now() < deadline {
+        if let Some(value) = poll() {
+            return Ok(value);
+        }
+        std::thread::sleep(POLL_INTERVAL);
+    }
+    Err(format!("timed out waiting until {condition}"))
+}
+
+/// Like [`try_wait_for`], but panics on timeout.
+#[track_caller]
+pub fn wait_for<T>(condition: &str, poll: impl FnMut() -> Option<T>) -> T {
+    match try_wait_for(condition, poll) {
+        Ok(value) => value,
+        Err(error) => panic!("{error}"),
+    }
+}
+
+/// Calls `poll` until it returns true. Panics after [`TIMEOUT`].
+#[track_caller]
+pub fn wait_until(condition: &str, mut poll: impl FnMut() -> bool) {
+    wait_for(condition, || poll().then_some(()));
+}
+
+/// The async version of [`wait_until`].
+pub async fn eventually(condition: &str, mut poll: impl FnMut() -> bool) {
+    let deadline = Instant::now() + TIMEOUT;
+    while !poll() {
+        assert!(
+            Instant::now() < deadline,
+            "timed out waiting until {condition}"
+        );
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}

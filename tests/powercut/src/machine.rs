@@ -1,0 +1,79 @@
+//! A simulated machine: a disk that can lose power, and a boot ID that changes on every boot.
+
+use std::fs;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex};
+
+use fastrand::Rng;
+use tempfile::TempDir;
+use ticketing_harness::{Options, Result, Server};
+
+use crate::disk::Damage;
+use crate::fuse::{Powered, SharedDisk, Syncs, locked, mount};
+
+/// Mounts the file `$1` over the kernel's boot ID and runs the remaining arguments.
+const WITH_BOOT_ID: &str =
+    "mount --bind \"$1\" /proc/sys/kernel/random/boot_id && shift && exec \"$@\"";
+
+pub struct Machine {
+    binary: PathBuf,
+    dir: TempDir,
+    disk: SharedDisk,
+    rng: Rng,
+    pub damage: Damage,
+}
+
+impl Machine {
+    pub fn new(binary: &Path, rng: Rng) -> Self {
+        let dir = TempDir::with_prefix("powercut-").expect("create temporary directory");
+        fs::create_dir(dir.path().join("disk")).expect("create mount point");
+        Self {
+            binary: binary.to_owned(),
+            dir,
+            disk: Arc::new(Mutex::new(Powered::new())),
+            rng,
+            damage: Damage::default(),
+        }
+    }
+
+    /// Boots the machine, calls `body` with a server that has not been started, and then powers
+    /// off. `log` holds the lines of the config's `[log]` section.
+    pub fn power_cycle<T>(
+        &mut self,
+        durability: &'static str,
+        log: &str,
+        body: impl FnOnce(&SharedDisk, Server) -> Result<T>,
+    ) -> Result<T> {
+        let (boot_id, mount_point) = (
+            self.dir.path().join("boot_id"),
+            self.dir.path().join("disk"),
+        );
+        let uuid = [8, 4, 4, 4, 12]
+            .map(|digits| (0..digits).map(|_| self.rng.digit(16)).collect::<String>());
+        fs::write(&boot_id, uuid.join("-") + "\n").expect("write boot ID");
+        let mut launcher = ["unshare", "--mount", "sh", "-c", WITH_BOOT_ID, "sh"]
+            .map(Into::into)
+            .to_vec();
+        launcher.extend([boot_id.into_os_string(), self.binary.clone().into()]);
+        let options = Options::shards(2)
+            .durability(durability)
+            .sections(&format!("[log]\n{log}"))
+            .data_dir(mount_point.join("data"))
+            .launcher(launcher);
+
+        let session = mount(&self.disk, &mount_point).map_err(|error| format!("mount: {error}"))?;
+        let result = body(&self.disk, Server::new(options));
+        // Unmount even if `body` failed.
+        locked(&self.disk).is_on = false;
+        let unmounted = session.umount_and_join();
+        let value = result?;
+        unmounted.map_err(|error| format!("unmount: {error}"))?;
+
+        let mut device = locked(&self.disk);
+        device.disk.cut(&mut self.rng, &mut self.damage);
+        device.is_on = true;
+        device.syncs = Syncs::Work;
+        device.syncs_met = 0;
+        Ok(value)
+    }
+}

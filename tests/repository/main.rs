@@ -1,0 +1,4 @@
+//! Checks on the repository itself, such as that the documentation matches the code.
+
+mod documents;
+mod quick_start;

@@ -1,0 +1,5 @@
+//! The subcommands other than `serve`.
+
+mod admin;
+mod lock;
+mod log_dump;

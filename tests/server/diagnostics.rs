@@ -1,0 +1,255 @@
+//! Diagnostics cannot block or kill a command, and log floods are rate-limited.
+
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, PipeReader, Read, Write};
+use std::net::TcpStream;
+use std::os::fd::OwnedFd;
+use std::process::{Command, Stdio};
+use std::time::Instant;
+
+use rustix::io::ioctl_fionbio;
+use rustix::process::Signal;
+use ticketing::limits::{LOG_BURST_LINES, LOG_LINES_PER_SECOND};
+use ticketing::runtime::fatal::{Fatal, exit_on_panic};
+use ticketing::runtime::{self, Executor};
+use ticketing_diagnostics::{QUEUE_LINES_MAX, dropped_lines, report, report_fatal};
+use ticketing_harness::admin::{http_get, metric};
+use ticketing_harness::process::{binary, run, ticketing};
+use ticketing_harness::{Cluster, Options, Process, Result, Server, TIMEOUT, wait_until};
+
+/// Set when this test binary runs one of its `child_` functions as a subprocess.
+const CHILD: &str = "TICKETING_TEST_CHILD";
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Fault {
+    ClosedPipe,
+    FullPipe,
+    FullNonBlockingPipe,
+    FullDisk,
+}
+
+const FAULTS: [Fault; 4] = [
+    Fault::ClosedPipe,
+    Fault::FullPipe,
+    Fault::FullNonBlockingPipe,
+    Fault::FullDisk,
+];
+
+impl Fault {
+    /// An output with this fault, and the read end that keeps a full pipe open.
+    fn open(self) -> (OwnedFd, Option<PipeReader>) {
+        let (reader, mut writer) = io::pipe().expect("a pipe");
+        match self {
+            Self::ClosedPipe => (writer.into(), None),
+            Self::FullDisk => (File::create("/dev/full").expect("/dev/full").into(), None),
+            Self::FullPipe | Self::FullNonBlockingPipe => {
+                ioctl_fionbio(&writer, true).expect("non-blocking");
+                while writer.write(&[b'\n'; 4_096]).is_ok() {}
+                ioctl_fionbio(&writer, self == Self::FullNonBlockingPipe).expect("restored");
+                (writer.into(), Some(reader))
+            }
+        }
+    }
+
+    /// The exit code of `command` with this fault on its stderr.
+    fn exit_code(self, command: &mut Command) -> Option<i32> {
+        let (stderr, _reader) = self.open();
+        let child = command.stdout(Stdio::null()).stderr(stderr).spawn();
+        Process(child.expect("it starts"))
+            .wait()
+            .expect("exit")
+            .code()
+    }
+}
+
+fn child(name: &str) -> Command {
+    let mut command = Command::new(std::env::current_exe().expect("this test"));
+    command
+        .args(["--exact", &format!("diagnostics::{name}"), "--nocapture"])
+        .env(CHILD, "1");
+    command
+}
+
+/// Waits until the cluster grants `key`, and returns the leader's slot.
+fn wait_for_grant(cluster: &Cluster, key: &str) -> usize {
+    let config = cluster.node_dir(0).with_file_name("client.toml");
+    let config = config.to_str().expect("text");
+    let lock = [
+        "lock", key, "--config", config, "--wait", "1", "--lease", "4", "--", "true",
+    ];
+    let mut leader = None;
+    wait_until("a lock is granted", || {
+        leader = (0..3).find(|&slot| {
+            http_get(cluster.admin(slot), "/status")
+                .is_ok_and(|json| json.contains("\"is_ready\":true"))
+        });
+        leader.is_some() && run(&lock).status.success()
+    });
+    leader.expect("waited for it")
+}
+
+#[test]
+fn a_cluster_with_broken_outputs_reloads_fails_over_and_stops() -> Result {
+    for fault in FAULTS {
+        println!("{fault:?}");
+        let (output, _reader) = fault.open();
+        let mut cluster = Cluster::create()?;
+        cluster.output = Some(output);
+        cluster.start_all()?;
+        let leader = wait_for_grant(&cluster, "at-start");
+        (0..3).try_for_each(|slot| cluster.signal(slot, Signal::HUP))?;
+
+        let follower = (leader + 1) % 3;
+        cluster.kill(follower)?;
+        let leader = wait_for_grant(&cluster, "without-a-follower");
+        cluster.start_node(follower)?;
+        cluster.kill(leader)?;
+        let leader = wait_for_grant(&cluster, "after-failover");
+
+        if matches!(fault, Fault::ClosedPipe | Fault::FullDisk) {
+            assert!(metric(cluster.admin(leader), "stderr_lines_dropped") > 0);
+        }
+        let other = (0..3)
+            .find(|&slot| slot != leader && http_get(cluster.admin(slot), "/healthz").is_ok());
+        let other = other.expect("a healthy follower");
+        cluster.signal(other, Signal::TERM)?;
+        assert_eq!(cluster.wait_exit(other)?.code(), Some(0));
+    }
+    Ok(())
+}
+
+#[test]
+fn commands_keep_their_exit_codes_when_stderr_is_broken() {
+    let server = Server::start(Options::shards(1));
+    let cases = [
+        ("--no-such-flag".to_owned(), 2),
+        ("check-config /no/such/file".to_owned(), 2),
+        (format!("status --admin 127.0.0.1:1,{}", server.admin), 1),
+        (
+            format!("lock k --connect {} -- /no/such/file", server.address),
+            127,
+        ),
+        (
+            "serve --listen 127.0.0.1:0 --data-dir /dev/null/x".to_owned(),
+            Fatal::Folder.code(),
+        ),
+    ];
+    for fault in FAULTS {
+        for (args, code) in &cases {
+            let actual = fault.exit_code(ticketing().args(args.split(' ')));
+            assert_eq!(actual, Some(*code), "{fault:?}: {args}");
+        }
+    }
+}
+
+#[test]
+fn a_log_file_at_the_file_size_limit_does_not_kill_the_process() {
+    let status = Command::new("sh")
+        .args(["-c", "ulimit -f 0; exec \"$0\" --no-such-flag"])
+        .arg(binary())
+        .stderr(tempfile::tempfile().expect("a file"))
+        .status();
+    assert_eq!(status.expect("it runs").code(), Some(2));
+}
+
+#[test]
+fn junk_connections_are_rate_limited_without_hiding_other_lines() -> Result {
+    let began = Instant::now();
+    let mut cluster = Cluster::create()?;
+    cluster.start_node(0)?;
+    for _ in 0..1_000 {
+        let mut stream = TcpStream::connect(cluster.peer(0)).expect("connected");
+        stream.write_all(&[b'x'; 512]).expect("sent");
+        let _ = stream.read_to_end(&mut Vec::new());
+    }
+    cluster.signal(0, Signal::HUP)?;
+    wait_until("the reload and the loss are logged", || {
+        let log = cluster.log(0);
+        log.contains("are read again") && log.contains("log lines lost")
+    });
+    let logged = cluster.log(0).matches("on the peer port").count() as u64;
+    let burst = u64::from(LOG_BURST_LINES.get());
+    let sustained = u64::from(LOG_LINES_PER_SECOND.get()) * (began.elapsed().as_secs() + 1);
+    assert!(
+        (burst..=burst + sustained).contains(&logged),
+        "{logged} lines"
+    );
+    assert!(logged + metric(cluster.admin(0), "stderr_lines_suppressed") >= 1_000);
+    Ok(())
+}
+
+#[test]
+fn child_overflows_the_queue() {
+    if std::env::var_os(CHILD).is_some() {
+        (0..2 * QUEUE_LINES_MAX).for_each(|_| report("filler"));
+        println!("dropped {}", dropped_lines());
+        report_fatal("the fatal line");
+        std::thread::sleep(TIMEOUT);
+    }
+}
+
+#[test]
+fn a_full_queue_counts_dropped_lines_and_does_not_drop_the_fatal_one() {
+    let (stderr, reader) = Fault::FullPipe.open();
+    let spawned = child("child_overflows_the_queue")
+        .stdout(Stdio::piped())
+        .stderr(stderr)
+        .spawn();
+    let mut child = Process(spawned.expect("it starts"));
+    let stdout = BufReader::new(child.0.stdout.as_mut().expect("piped"));
+    let dropped = stdout
+        .lines()
+        .find_map(|line| line.ok()?.split_once("dropped ")?.1.parse().ok());
+    // The writer thread may have taken one line off the queue.
+    assert!((QUEUE_LINES_MAX - 1..=QUEUE_LINES_MAX).contains(&dropped.expect("a count")));
+    let mut stderr = BufReader::new(reader.expect("open")).lines();
+    assert!(stderr.any(|line| line.expect("text") == "the fatal line"));
+}
+
+/// In a child process of its own: an executor one of whose tasks panics, while
+/// its main task would go on for ever.
+#[test]
+fn child_panics_in_a_task() {
+    if std::env::var_os(CHILD).is_none() {
+        return;
+    }
+    exit_on_panic();
+    let executor = Executor::spawn("test", None, || async {
+        runtime::spawn_local(async { panic!("a fault in one task") });
+        loop {
+            runtime::sleep(std::time::Duration::from_secs(1)).await;
+        }
+    })
+    .expect("an executor");
+    executor.join().expect("never reached");
+}
+
+#[test]
+fn a_panic_in_any_task_ends_the_whole_process_with_its_code() {
+    let mut command = child("child_panics_in_a_task");
+    let child = command.output().expect("the child ran");
+    for fault in FAULTS {
+        assert_eq!(
+            fault.exit_code(&mut command),
+            Some(Fatal::Panic.code()),
+            "{fault:?}"
+        );
+    }
+    let said = String::from_utf8_lossy(&child.stderr);
+    assert_eq!(child.status.code(), Some(Fatal::Panic.code()), "{said}");
+    assert!(said.contains("a fault in one task"), "{said}");
+}
+
+#[test]
+fn who_stops_reading_ends_the_program_without_a_panic() {
+    let (reader, writer) = std::io::pipe().expect("a pipe");
+    drop(reader);
+    let output = ticketing()
+        .args(["check-config", "--reference"])
+        .stdout(writer)
+        .stderr(std::process::Stdio::piped())
+        .output()
+        .expect("it runs");
+    assert_eq!(output.status.code(), Some(128 + 13), "{output:?}");
+    assert!(output.stderr.is_empty(), "{output:?}");
+}

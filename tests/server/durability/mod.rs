@@ -1,0 +1,5 @@
+//! Acknowledged state survives crashes, compaction and full disks.
+
+mod crash;
+mod full_disk;
+mod snapshots;

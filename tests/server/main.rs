@@ -1,0 +1,14 @@
+//! Integration tests that run the `ticketing` binary.
+
+mod cli;
+mod client_failures;
+mod diagnostics;
+mod durability;
+mod metrics;
+mod offline_log;
+mod protocol;
+mod resources;
+mod sandbox;
+mod security;
+mod shutdown;
+mod startup;

@@ -1,0 +1,138 @@
+//! What the alert rules, the dashboard and the documents name is there: every metric is exported, every alert explained.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::Path;
+
+use ticketing_harness::{Options, RawClient, Server, wait_until};
+
+const ALERTS: &str = "deploy/alerts/ticketing.yml";
+const GUIDE: &str = "docs/reference/metrics.md";
+
+fn file(name: &str) -> String {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join(name);
+    fs::read_to_string(&path).unwrap_or_else(|error| panic!("{name}: {error}"))
+}
+
+/// The names of metrics that a text mentions.
+fn mentioned(text: &str) -> BTreeSet<String> {
+    let is_part = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    text.split(|c| !is_part(c))
+        .filter(|word| word.starts_with("ticketing_"))
+        .map(str::to_owned)
+        .collect()
+}
+
+/// Each metric by the name that one asks for, with the further names that a histogram has.
+fn exported(text: &str) -> Vec<(String, Vec<String>)> {
+    let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
+    types
+        .map(|line| {
+            let (name, kind) = line.split_once(' ').expect("a name and a type");
+            let named = |suffix: &str| format!("{name}{suffix}");
+            match kind {
+                "counter" => (named("_total"), Vec::new()),
+                "info" => (named("_info"), Vec::new()),
+                "histogram" => (named(""), ["_bucket", "_sum", "_count"].map(named).into()),
+                "gauge" => (named(""), Vec::new()),
+                other => panic!("{name} is a {other}"),
+            }
+        })
+        .collect()
+}
+
+#[test]
+fn every_metric_that_is_named_anywhere_is_exported_and_explained() {
+    let server = Server::start(Options::shards(2));
+    let exported = exported(&server.metrics());
+    let all: BTreeSet<&String> = exported
+        .iter()
+        .flat_map(|(name, more)| more.iter().chain([name]))
+        .collect();
+    for name in [
+        ALERTS,
+        "deploy/alerts/ticketing_test.yml",
+        "deploy/grafana/ticketing.json",
+        GUIDE,
+        "docs/guide/operations.md",
+    ] {
+        let mentioned = mentioned(&file(name));
+        assert!(!mentioned.is_empty(), "{name} names metrics");
+        for metric in mentioned {
+            assert!(
+                all.contains(&metric),
+                "{name} names {metric}, which no server exports"
+            );
+        }
+    }
+    let explained = mentioned(&file(GUIDE));
+    for (name, _) in &exported {
+        assert!(explained.contains(name), "{GUIDE} does not explain {name}");
+    }
+}
+
+#[test]
+fn every_alert_has_its_lines_in_the_guide() {
+    let (rules, guide) = (file(ALERTS), file(GUIDE));
+    let all_after = |text: &str, start: &str| -> Vec<String> {
+        let lines = text
+            .lines()
+            .filter_map(|line| line.trim().strip_prefix(start));
+        lines
+            .map(|rest| rest.trim_matches('"').to_owned())
+            .collect()
+    };
+    let alerts = all_after(&rules, "- alert: ");
+    assert!(!alerts.is_empty());
+    assert_eq!(all_after(&guide, "### "), alerts, "in the same order");
+    let links: Vec<String> = alerts
+        .iter()
+        .map(|alert| format!("{GUIDE}#{}", alert.to_lowercase()))
+        .collect();
+    assert_eq!(all_after(&rules, "runbook: "), links);
+}
+
+#[test]
+fn histograms_count_what_was_answered_and_how_long_it_took() {
+    const HELD_MS: u64 = 300;
+    let server = Server::start(Options::shards(2));
+    let mut client = RawClient::connect(server.address);
+    let token = client.hold("seat", 100);
+    let second = client.send_acquire("seat", 100, 100);
+    server.wait_metric("waiting", 1);
+    std::thread::sleep(std::time::Duration::from_millis(HELD_MS));
+    client.send_release("seat", token);
+    let replies = [client.reply(), client.reply()];
+    assert!(replies.iter().any(|r| r.request_id() == Some(second)));
+
+    let stages = ["parse", "queue", "commit", "apply", "reply"];
+    // Some are noted only behind the answer.
+    wait_until("two of each stage", || {
+        let counted = |stage| server.metric(&format!("{stage}_seconds_count")) >= 2;
+        stages.into_iter().all(counted)
+    });
+    let text = server.metrics();
+    let value = |name: &str| -> f64 {
+        let line = text.lines().find_map(|line| line.strip_prefix(name));
+        let value = line.unwrap_or_else(|| panic!("no {name} in:\n{text}"));
+        value.trim().parse().expect("a number")
+    };
+    assert_eq!(value("ticketing_acquire_seconds_count "), 2.0);
+    assert_eq!(value("ticketing_release_seconds_count "), 1.0);
+    let waited = value("ticketing_acquire_seconds_sum ");
+    assert!(waited >= HELD_MS as f64 / 1e3 && waited < 60.0, "{waited}");
+    let all = value("ticketing_acquire_seconds_bucket{le=\"+Inf\"} ");
+    let short = value("ticketing_acquire_seconds_bucket{le=\"0.262144\"} ");
+    assert_eq!((all, short), (2.0, 1.0), "one waited, one did not");
+    for name in ["commit", "log_append"] {
+        assert!(value(&format!("ticketing_{name}_seconds_count ")) >= 2.0);
+        assert!(value(&format!("ticketing_{name}_seconds_sum ")) > 0.0);
+    }
+    for stage in stages {
+        // Each request by itself, one after the other, and none took longer than all of this.
+        let sum = value(&format!("ticketing_{stage}_seconds_sum "));
+        assert!((0.0..60.0).contains(&sum), "{stage}: {sum}");
+    }
+    let entries = value("ticketing_log_batch_entries_sum ");
+    assert_eq!(entries, value("ticketing_log_commands_total "));
+}

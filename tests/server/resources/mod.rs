@@ -1,0 +1,8 @@
+//! Memory, CPU, thread and descriptor usage of the server process.
+//!
+//! Memory means anonymous RSS, which excludes the mapped log segments.
+
+mod connections;
+mod contention;
+mod memory;
+mod process;

@@ -1,0 +1,187 @@
+//! The shape of the running process: rings, mappings, threads, what an idle
+//! server costs.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use nix::sys::ptrace;
+use procfs::process::{FDTarget, MMapPath, Status};
+use ticketing_harness::admin::http_get;
+use ticketing_harness::usage::{descriptors, inspect, threads};
+use ticketing_harness::{Options, RawClient, Server, Signal, wait_for, wait_until};
+
+use crate::sandbox::{inspectable, on_own_thread};
+
+fn rings(pid: u32) -> usize {
+    descriptors(pid)
+        .iter()
+        .filter(|fd| matches!(fd, FDTarget::AnonInode(name) if name.contains("io_uring")))
+        .count()
+}
+
+/// The executors' names: their helper threads carry the same ones.
+fn executors(pid: u32) -> usize {
+    threads(pid)
+        .into_iter()
+        .map(|thread| thread.name)
+        .filter(|name| name.starts_with("shard-") || name == "consensus")
+        .collect::<BTreeSet<String>>()
+        .len()
+}
+
+#[test]
+fn each_executor_has_its_own_rings_and_the_segment_is_mapped() {
+    for shards in [1_u16, 2, 3] {
+        let server = inspectable(|| Server::start(Options::shards(shards)));
+        let mut client = RawClient::connect(server.address);
+        let token = client.hold("k", 5);
+        client.release_held("k", token);
+        let pid = server.pid();
+        let (rings, executors) = (rings(pid), executors(pid));
+        assert!(executors >= usize::from(shards), "{executors}");
+        assert_eq!(rings, 3 * executors, "glommio has three rings per executor");
+
+        let maps = inspect(pid).maps().expect("the process lives");
+        let log = server.data_dir().join("log");
+        let mapped: Vec<_> = maps
+            .into_iter()
+            .filter(|map| matches!(&map.pathname, MMapPath::Path(path) if path.starts_with(&log)))
+            .collect();
+        assert!(
+            !mapped.is_empty(),
+            "no segment of {} is mapped",
+            log.display()
+        );
+        assert!(
+            mapped.iter().all(|map| map.perms.as_str() == "r--s"),
+            "segments are mapped shared and read-only: {mapped:?}"
+        );
+    }
+}
+
+#[test]
+fn the_consensus_role_has_an_executor_of_its_own_or_shares_the_first_shards() {
+    for (top, executors_expected) in [
+        ("consensus_core = \"own\"", 3),
+        ("consensus_core = \"shared\"", 2),
+    ] {
+        let server = Server::start(Options::shards(2).settings(top));
+        let mut client = RawClient::connect(server.address);
+        for key in ["a", "b", "c", "d"] {
+            let token = client.hold(key, 5);
+            client.release_held(key, token);
+        }
+        assert_eq!(executors(server.pid()), executors_expected, "{top}");
+    }
+}
+
+#[test]
+fn closed_connections_leave_no_descriptor_and_an_idle_server_costs_nothing() {
+    let log = "\n[log]\nsegment_bytes = 1048576\nsnapshot_log_bytes = 2097152\n";
+    let server = inspectable(|| Server::start(Options::shards(2).sections(log)));
+    let pid = server.pid();
+    // Each segment has a descriptor, and filling them is no idling.
+    server.wait_metric("log_segments", 4);
+    std::thread::sleep(Duration::from_millis(500));
+    let before = descriptors(pid).len();
+    let clients: Vec<RawClient> = (0..200)
+        .map(|_| RawClient::connect(server.address))
+        .collect();
+    assert!(descriptors(pid).len() >= before + 200);
+    drop(clients);
+    wait_until("all descriptors are given back", || {
+        descriptors(pid).len() <= before
+    });
+
+    let ticks = || {
+        let stat = inspect(pid).stat().expect("the process lives");
+        stat.utime + stat.stime
+    };
+    // A tick is 10 ms, so this is at most 2 % of a core; it is far less.
+    let (start, watched) = (ticks(), Duration::from_secs(3));
+    std::thread::sleep(watched);
+    let used = ticks() - start;
+    println!("idle: {} ms of CPU in {watched:?}", used * 10);
+    assert!(used <= 6, "an idle server used {used} ticks in {watched:?}");
+}
+
+#[test]
+fn a_mapping_that_cannot_be_read_ends_the_process_with_a_code_of_its_own() {
+    let mut server = Server::start(Options::shards(1));
+    server.signal(Signal::BUS);
+    let (status, _) = server.wait_exit();
+    assert_eq!(
+        status.code(),
+        Some(ticketing::runtime::fatal::Fatal::MappedRead.code())
+    );
+}
+
+#[test]
+fn only_executors_are_pinned_and_only_if_configured() {
+    let everywhere = threads(std::process::id()).remove(0).cpus_allowed_list;
+    let &(_, last) = everywhere
+        .iter()
+        .flatten()
+        .last()
+        .expect("at least one core");
+    let pinned = Some(vec![(last, last)]);
+    for (cores, expected) in [
+        (format!("cores = [{last}]"), &pinned),
+        ("cores = \"pinned\"".to_owned(), &pinned),
+        (String::new(), &everywhere),
+    ] {
+        let top = format!("consensus_core = \"shared\"\n{cores}");
+        let server = Server::start(Options::shards(1).settings(&top));
+        let mut client = RawClient::connect(server.address);
+        let token = client.hold("a", 5);
+        client.release_held("a", token);
+        let is_expected = |Status {
+                               name,
+                               cpus_allowed_list: on,
+                               ..
+                           }: &Status| match name.as_str() {
+            "shard-0" => on == expected,
+            // The kernel's own, for what a ring cannot do without waiting.
+            name => name.starts_with("iou-") || *on == everywhere,
+        };
+
+        // One that was started for work on the disk is where its executor is until it has some, or ends.
+        let threads = wait_for(&format!("CPU affinities match `{cores}`"), || {
+            Some(threads(server.pid())).filter(|threads| threads.iter().all(is_expected))
+        });
+        let has = |wanted: &str| threads.iter().any(|thread| thread.name == wanted);
+        assert!(has("shard-0") && has("watchdog"), "{threads:?}");
+    }
+}
+
+#[test]
+fn probes_fail_while_an_executor_is_stalled() {
+    let options = Options::shards(2).settings("consensus_core = \"own\"");
+    let server = inspectable(|| Server::start(options));
+    let probes = || ["/healthz", "/readyz"].map(|path| http_get(server.admin, path).is_ok());
+    for name in ["shard-1", "consensus"] {
+        assert_eq!(probes(), [true; 2]);
+        // The stopped threads resume when the tracing thread exits.
+        on_own_thread(|| {
+            let mut stopped = 0;
+            for thread in threads(server.pid()) {
+                if thread.name == name {
+                    let id = nix::unistd::Pid::from_raw(thread.pid);
+                    // A new helper thread briefly has its parent's name, and cannot always be traced.
+                    stopped += ptrace::seize(id, ptrace::Options::empty())
+                        .and_then(|()| ptrace::interrupt(id))
+                        .map_or(0, |()| 1);
+                }
+            }
+            assert!(stopped > 0, "this test must be allowed to ptrace its child");
+            wait_until("both probes fail", || probes() == [false; 2]);
+        });
+        wait_until("both probes pass", || probes() == [true; 2]);
+    }
+    // The cluster scenarios search the logs for this text.
+    wait_until("it is logged", || {
+        server.stderr().contains("executor stalled")
+    });
+    assert!(server.metric("executor_stalls") >= 2);
+    RawClient::connect(server.address).hold("k", 5);
+}

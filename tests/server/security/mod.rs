@@ -1,0 +1,11 @@
+//! Resistance to replay, downgrade and man-in-the-middle attacks, and to leaking secrets.
+
+mod admin_port;
+mod client_port;
+mod core_dump;
+mod listening;
+mod mitm;
+mod peer_port;
+mod redaction;
+mod tls;
+mod wire;

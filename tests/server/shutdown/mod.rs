@@ -1,0 +1,4 @@
+//! Graceful shutdown on SIGTERM.
+
+mod draining;
+mod in_flight;

@@ -1,0 +1,6 @@
+//! Startup failures and their exit codes and messages.
+
+mod arguments;
+mod files;
+mod ports;
+mod preflight;

@@ -1,0 +1,94 @@
+//! Startup on a machine where io_uring, locked memory or threads are unavailable.
+
+use std::process::{Command, Output};
+
+use ticketing::runtime::fatal::Fatal;
+use ticketing::runtime::{DirectFile, Executor};
+use ticketing_harness::process::{binary, run_to_exit};
+
+use crate::sandbox::denying;
+
+/// Runs `serve` after the shell command `setup`; it is expected to exit.
+fn serve(setup: &str) -> Output {
+    let dir = tempfile::tempdir().expect("a directory");
+    let script =
+        format!("{setup}; exec \"$0\" serve --listen 127.0.0.1:0 --shards 1 --data-dir \"$1\"");
+    run_to_exit(
+        Command::new("sh")
+            .args(["-c", &script])
+            .arg(binary())
+            .arg(dir.path().join("data")),
+    )
+}
+
+#[track_caller]
+fn assert_refused(output: &Output, remedy: &str) {
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(
+        output.status.code(),
+        Some(Fatal::Environment.code()),
+        "{stderr}"
+    );
+    assert!(
+        stderr.contains(remedy) && !stderr.contains("panicked"),
+        "{stderr}"
+    );
+}
+
+#[test]
+fn a_denied_io_uring_system_call_exits_with_the_remedy() {
+    for syscall in [
+        libc::SYS_io_uring_setup,
+        libc::SYS_io_uring_enter,
+        libc::SYS_io_uring_register,
+    ] {
+        for errno in [libc::EPERM, libc::ENOSYS] {
+            assert_refused(
+                &denying(syscall, errno, || serve(":")),
+                "allow the system calls",
+            );
+        }
+    }
+}
+
+#[test]
+fn a_low_memlock_limit_exits_with_the_remedy() {
+    for kib in [0, 64, 511] {
+        assert_refused(&serve(&format!("ulimit -l {kib}")), "LimitMEMLOCK");
+    }
+}
+
+#[test]
+fn memlock_used_up_by_another_process_exits_with_the_remedy() {
+    // Only some kernels charge rings to the limit, so the error is injected.
+    let injected = denying(libc::SYS_io_uring_setup, libc::ENOMEM, || serve(":"));
+    assert_refused(&injected, "LimitMEMLOCK");
+}
+
+#[test]
+fn too_few_threads_exit_with_the_remedy() {
+    // `ulimit -u` does not apply to root, so limit the address space for 256 MiB stacks instead.
+    for mib in [512, 4_096] {
+        let setup = format!(
+            "export RUST_MIN_STACK={}; ulimit -v {}",
+            256 << 20,
+            mib << 10
+        );
+        assert_refused(&serve(&setup), "TasksMax");
+    }
+}
+
+#[test]
+fn a_glommio_panic_while_opening_a_segment_becomes_an_error() {
+    let reopen = || async {
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        let error = DirectFile::reopen(file.as_file())
+            .await
+            .expect_err("no statfs");
+        assert!(error.to_string().contains("EACCES"), "{error}");
+    };
+    let executor = denying(libc::SYS_statfs, libc::EACCES, || {
+        Executor::spawn("test", None, reopen)
+    });
+    executor.expect("it starts").join().expect("no panic");
+}
