@@ -341,9 +341,6 @@ pub const SNAPSHOT_CHUNKS_WAITING: usize = 4;
 /// How long to wait before a snapshot is tried again that found no room.
 pub const SNAPSHOT_RETRY_MS: u64 = 1_000;
 
-/// How long to wait before another snapshot is taken so that log segments of later formats can go.
-pub const SHED_RETRY_MS: u64 = 2_000;
-
 /// How long to wait before trying again to make a log segment on a full disk.
 pub const SPARE_RETRY_MS: u64 = 100;
 
@@ -356,9 +353,6 @@ pub const SPARES_AHEAD_FREE: u64 = 16;
 
 /// How long to wait before looking again whether it has.
 pub const SPARES_AHEAD_RETRY_MS: u64 = 60_000;
-
-/// How long to wait before trying again to remove log segments that nothing needs.
-pub const REMOVAL_RETRY_MS: u64 = 1_000;
 
 /// How often a node whose disk is full says so again.
 pub const FULL_REMINDER_MS: u64 = 60_000;

@@ -1,8 +1,8 @@
 //! One batch: what goes into it, and building its bytes. Pure.
 
 use crate::format::{
-    BATCH_HEADER_BYTES, BATCH_MAGIC, BatchHeader, RecordHeader, RecordKind, TIMES_SINCE,
-    TRAILER_BYTES, batch_crc, padded_batch_bytes, padded_record_bytes, trailer,
+    BATCH_HEADER_BYTES, BATCH_MAGIC, BatchHeader, RecordHeader, RecordKind, TRAILER_BYTES,
+    batch_crc, padded_batch_bytes, padded_record_bytes, trailer,
 };
 use crate::limits::{MAX_BATCH_BYTES, MAX_PAYLOAD_BYTES, MAX_RECORDS_PER_BATCH};
 use crate::parse::RecordRef;
@@ -289,11 +289,7 @@ impl BatchBuilder {
             records: self.records,
             entries: self.entries,
             flags: place.flags,
-            written_unix_ms: if place.version >= TIMES_SINCE {
-                self.written_unix_ms
-            } else {
-                0
-            },
+            written_unix_ms: self.written_unix_ms,
         };
         self.bytes[..BATCH_HEADER_BYTES].copy_from_slice(bytemuck::bytes_of(&header));
         header.crc = batch_crc(place.seed, &self.bytes);
@@ -321,8 +317,6 @@ pub(crate) struct Place {
     pub synced: Position,
     pub seed: u32,
     pub flags: u32,
-    /// Of the segment.
-    pub version: u32,
 }
 
 /// What the index of batches needs to know of one.

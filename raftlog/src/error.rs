@@ -31,24 +31,17 @@ pub enum OpenError {
     },
     /// A file has a version that this program does not read. Nothing in the folder was changed.
     #[error(
-        "{}: format version {found}, and this program reads {}; {}",
-        file.display(),
-        if oldest == newest { format!("version {newest}") } else { format!("versions {oldest} to {newest}") },
-        if found > newest {
-            "start the newer program that wrote it (run with `formats` set to an earlier number, it brings the folder back to what older programs read)"
-        } else {
-            "start an older program that reads both versions first, and then this one"
-        }
+        "{}: format version {found} is not supported (this binary reads version {supported}); \
+         start the release that wrote it",
+        file.display()
     )]
     OtherVersion {
         /// The file.
         file: PathBuf,
         /// The version it has.
         found: u32,
-        /// The oldest version of such a file that is read here.
-        oldest: u32,
         /// The newest.
-        newest: u32,
+        supported: u32,
     },
     /// A file is not what its name says.
     #[error(
@@ -226,8 +219,7 @@ impl OpenError {
             BlockFault::Version { found, kind } => Self::OtherVersion {
                 file,
                 found,
-                oldest: kind.oldest,
-                newest: kind.newest,
+                supported: kind.version,
             },
         }
     }

@@ -20,7 +20,6 @@ use rustix::fs::{FlockOperation, flock};
 use crate::batch::Control;
 use crate::disk;
 use crate::error::OpenError;
-use crate::format::SEGMENT;
 use crate::hardstate::{HardStateStore, NodeState, STATE_FILE};
 use crate::identity::{self, IDENTITY_FILE, Identity};
 use crate::incarnation;
@@ -62,8 +61,6 @@ pub struct OpenOptions {
     pub now_unix_s: u64,
     /// Size of new segments: a multiple of 4,096 in `MIN_SEGMENT_BYTES..=MAX_SEGMENT_BYTES`.
     pub segment_bytes: u32,
-    /// The version of segments that are created: one of [`crate::format::SEGMENT`]'s.
-    pub segment_version: u32,
     /// How many recycled segments to keep for coming spares; at most
     /// [`crate::limits::MAX_RETIRED_SEGMENTS`].
     pub retired_segments: usize,
@@ -83,7 +80,6 @@ impl Default for OpenOptions {
             boot_id: BootId::default(),
             now_unix_s: 0,
             segment_bytes: DEFAULT_SEGMENT_BYTES,
-            segment_version: SEGMENT.newest,
             retired_segments: DEFAULT_RETIRED_SEGMENTS,
             new_cluster_id: ClusterId::default(),
             new_node_id: NodeId::default(),
@@ -370,7 +366,6 @@ impl Folder {
             cluster_id: identity.cluster_id,
             use_number: UseNumber(1),
             segment_bytes: options.segment_bytes,
-            version: options.segment_version,
             surplus: Vec::new(),
             reuse: None,
         };
@@ -463,14 +458,6 @@ impl OpenOptions {
             return Err(OpenError::BadOption {
                 why: format!(
                     "segments of {bytes} bytes: must be a multiple of {BLOCK_BYTES} between {MIN_SEGMENT_BYTES} and {MAX_SEGMENT_BYTES}"
-                ),
-            });
-        }
-        if !SEGMENT.reads(self.segment_version) {
-            return Err(OpenError::BadOption {
-                why: format!(
-                    "segments of version {}: must be {} to {}",
-                    self.segment_version, SEGMENT.oldest, SEGMENT.newest
                 ),
             });
         }

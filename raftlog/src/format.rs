@@ -23,20 +23,15 @@ const _: () = assert!(
 pub struct FileKind {
     /// First bytes.
     pub magic: [u8; 8],
-    /// The oldest version that is read.
-    pub oldest: u32,
     /// The newest version that is read, and the one that is written unless an older one is asked for.
-    pub newest: u32,
+    pub version: u32,
 }
 
 /// A segment file. Version 2: its batches say when they were written.
 pub const SEGMENT: FileKind = FileKind {
     magic: *b"TCKSEG\xff\0",
-    oldest: 1,
-    newest: 2,
+    version: 2,
 };
-/// From this version of a segment on, its batches say when they were written.
-pub const TIMES_SINCE: u32 = 2;
 
 /// The identity file.
 pub const IDENTITY: FileKind = FileKind::first(*b"TCKIDN\xff\0");
@@ -53,17 +48,7 @@ pub const SNAPSHOT: FileKind = FileKind::first(*b"TCKSNP\xff\0");
 impl FileKind {
     /// A kind of which there is one version so far.
     const fn first(magic: [u8; 8]) -> Self {
-        Self {
-            magic,
-            oldest: 1,
-            newest: 1,
-        }
-    }
-
-    /// Whether this program reads that version.
-    #[must_use]
-    pub const fn reads(&self, version: u32) -> bool {
-        self.oldest <= version && version <= self.newest
+        Self { magic, version: 1 }
     }
 }
 
@@ -396,7 +381,7 @@ pub(crate) fn judge_block<'a>(bytes: &'a [u8], kind: &FileKind) -> Result<&'a [u
         return Err(BlockFault::Damaged);
     }
     let found: u32 = read(&block[8..]).ok_or(BlockFault::WrongMagic)?;
-    if !kind.reads(found) {
+    if found != kind.version {
         return Err(BlockFault::Version { found, kind: *kind });
     }
     Ok(block)

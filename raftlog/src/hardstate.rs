@@ -206,7 +206,7 @@ fn other(newest: &Newest) -> usize {
 fn encode(state: &NodeState, sequence: u64) -> Vec<u8> {
     seal_block(&StateLayout {
         magic: STATE.magic,
-        version: STATE.newest,
+        version: STATE.version,
         crc: 0,
         sequence,
         term: state.hard.term.0,

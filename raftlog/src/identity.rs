@@ -44,7 +44,7 @@ pub(crate) fn load(dir: &Path) -> Result<Option<Identity>, OpenError> {
 pub(crate) fn encode(identity: &Identity) -> Vec<u8> {
     seal_block(&IdentityLayout {
         magic: IDENTITY.magic,
-        version: IDENTITY.newest,
+        version: IDENTITY.version,
         crc: 0,
         cluster_id: identity.cluster_id.0,
         node_id: identity.node_id.0,

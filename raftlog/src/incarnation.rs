@@ -42,7 +42,7 @@ pub(crate) fn load_or_draw(
             }
             let layout = IncarnationLayout {
                 magic: INCARNATION.magic,
-                version: INCARNATION.newest,
+                version: INCARNATION.version,
                 crc: 0,
                 node_id: identity.node_id.0,
                 incarnation: options.new_incarnation.0,

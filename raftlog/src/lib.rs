@@ -114,7 +114,7 @@ pub use format::RecordKind;
 pub use hardstate::{HardStateStore, NodeState};
 pub use identity::Identity;
 pub use index::{BatchIndex, Span};
-pub use log::{Location, Log, NeedSegment, PendingWrite, Removal};
+pub use log::{Location, Log, NeedSegment, PendingWrite};
 pub use parse::{BatchRef, RecordRef, Records};
 pub use peers_file::PeersFile;
 pub use reader::{LogReader, LogReport};

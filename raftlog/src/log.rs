@@ -2,8 +2,6 @@
 
 mod recycling;
 
-pub use recycling::Removal;
-
 use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -102,10 +100,6 @@ pub struct Log {
     snapshot_dir: PathBuf,
     cluster_id: ClusterId,
     segment_bytes: u32,
-    // In which new segments are written.
-    version: u32,
-    // The last segment of a later version, which programs that know no later one than `version` cannot read.
-    later_up_to: UseNumber,
     // Oldest first; the last is the one appended to.
     segments: VecDeque<Arc<Segment>>,
     // What follows the last of them, in that order: one, or more that were made while there was time.
@@ -139,7 +133,6 @@ pub(crate) struct Parts {
     pub snapshot_dir: PathBuf,
     pub cluster_id: ClusterId,
     pub segment_bytes: u32,
-    pub version: u32,
     pub retired_max: usize,
     pub segments: VecDeque<Arc<Segment>>,
     pub spares: VecDeque<Segment>,
@@ -154,13 +147,7 @@ impl Log {
             !parts.segments.is_empty(),
             "a log has a segment to append to"
         );
-        let later = parts
-            .segments
-            .iter()
-            .filter(|s| s.version() > parts.version);
         Self {
-            later_up_to: later.map(|s| s.use_number()).max().unwrap_or_default(),
-            version: parts.version,
             dir: parts.dir,
             snapshot_dir: parts.snapshot_dir,
             cluster_id: parts.cluster_id,
@@ -276,10 +263,7 @@ impl Log {
     /// version waits, which a mark begins.
     #[must_use]
     pub fn needs_mark(&self) -> bool {
-        let versions = (self.segments.back(), self.spares.front());
-        let changes =
-            matches!(versions, (Some(active), Some(spare)) if active.version() != spare.version());
-        changes || self.planner.needs_mark()
+        self.planner.needs_mark()
     }
 
     /// Whether a spare segment is at hand.
@@ -416,6 +400,5 @@ pub(crate) fn room_of(segment: &Segment) -> Room {
     Room {
         use_number: segment.use_number(),
         segment_bytes: segment.segment_bytes(),
-        version: segment.version(),
     }
 }

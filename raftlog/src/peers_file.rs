@@ -147,7 +147,7 @@ fn encode(cluster_id: ClusterId, node_id: NodeId, memories: &Memories) -> Vec<u8
     let (records, left) = memories.counts();
     let mut bytes = seal_block(&PeersLayout {
         magic: PEERS.magic,
-        version: PEERS.newest,
+        version: PEERS.version,
         crc: 0,
         cluster_id: cluster_id.0,
         node_id: node_id.0,

@@ -42,8 +42,6 @@ pub struct LogReport {
     pub mark: Position,
     /// Segments read.
     pub segments: usize,
-    /// Their versions, each once, ascending: who reads all of them can open the log.
-    pub versions: Vec<u32>,
     /// Batches that count.
     pub batches: u64,
     /// Entries that count.
@@ -166,10 +164,7 @@ impl LogReader {
         let (snapshot, damaged) = newest_whole(&self.snapshot_dir, self.identity.cluster_id)?;
         let covered = snapshot.as_ref().map(SnapshotReader::meta);
         let mut scan = self.begin(covered);
-        let mut versions = self.each_segment(|_, bytes| scan.segment(bytes, |_| {}))?;
-        let segments = versions.len();
-        versions.sort_unstable();
-        versions.dedup();
+        let segments = self.each_segment(|_, bytes| scan.segment(bytes, |_| {}))?;
         let index = scan.index();
         let verdict = scan.verdict(same_boot);
         let damaged_snapshot = match (verdict, damaged) {
@@ -185,7 +180,6 @@ impl LogReader {
             end: scan.end(),
             mark: scan.mark(),
             segments,
-            versions,
             batches: scan.batches(),
             entries: index.entries(),
             first_index: index.base().next(),
@@ -199,10 +193,10 @@ impl LogReader {
     fn each_segment(
         &self,
         mut visit: impl FnMut(&Path, &SegmentBytes<'_>),
-    ) -> Result<Vec<u32>, OpenError> {
+    ) -> Result<usize, OpenError> {
         let list_error = |e| OpenError::io(&self.log_dir, "list the log", e);
         let uses = segment::list(&self.log_dir).map_err(list_error)?;
-        let (mut bytes, mut versions) = (Vec::new(), Vec::with_capacity(uses.len()));
+        let mut bytes = Vec::new();
         for use_number in &uses {
             let path = self.log_dir.join(segment::file_name(*use_number));
             let file =
@@ -219,8 +213,7 @@ impl LogReader {
                 bytes: &bytes,
             };
             visit(&path, &read);
-            versions.push(header.version);
         }
-        Ok(versions)
+        Ok(uses.len())
     }
 }

@@ -159,7 +159,6 @@ fn restart_log(
         cluster_id: identity.cluster_id,
         use_number: use_after(log_dir, &old)?,
         segment_bytes: options.segment_bytes,
-        version: options.segment_version,
         surplus: Vec::new(),
         reuse: None,
     };
@@ -455,7 +454,7 @@ fn assemble(
 ) -> Result<Log, OpenError> {
     let log_dir = &dir.join(LOG_DIR);
     let uses: Vec<UseNumber> = segments.iter().map(Segment::use_number).collect();
-    let mut next_use = use_after(log_dir, &uses)?;
+    let next_use = use_after(log_dir, &uses)?;
     let (mut used, mut spares) = (VecDeque::new(), VecDeque::new());
     for segment in segments {
         if let Some(kept) = scan
@@ -474,24 +473,6 @@ fn assemble(
             disk::remove_if_present(segment.path())
                 .map_err(|e| OpenError::io(segment.path(), "remove an empty segment", e))?;
         }
-    }
-    let (mut spares, others): (VecDeque<_>, VecDeque<_>) = spares
-        .into_iter()
-        .partition(|spare| spare.version() == options.segment_version);
-    for other in others {
-        let spec = SegmentSpec {
-            dir: log_dir.clone(),
-            cluster_id: identity.cluster_id,
-            use_number: next_use,
-            segment_bytes: options.segment_bytes,
-            version: options.segment_version,
-            surplus: Vec::new(),
-            reuse: Some(other.use_number()),
-        };
-        // Its mapping ends before the file is touched.
-        drop(other);
-        spares.extend(made_again(&spec)?);
-        next_use = use_after(log_dir, &[next_use])?;
     }
     let Some(active) = used.back() else {
         unreachable!("a log without a batch that counts is corrupt");
@@ -512,7 +493,6 @@ fn assemble(
         snapshot_dir: dir.join(SNAPSHOT_DIR),
         cluster_id: identity.cluster_id,
         segment_bytes: options.segment_bytes,
-        version: options.segment_version,
         retired_max: options.retired_segments,
         segments: used,
         spares,
@@ -520,21 +500,6 @@ fn assemble(
         planner,
         index: scan.into_index(),
     }))
-}
-
-/// The spare, in the version that is written now. Its file is kept: on a full disk the room of a removed one is
-/// not to be had again.
-fn made_again(spec: &SegmentSpec) -> Result<Option<Segment>, OpenError> {
-    match Segment::create(spec) {
-        Ok(segment) => Ok(Some(segment)),
-        // The log asks for one when it needs it, and says that there is no room.
-        Err(error) if disk::is_full(&error) => Ok(None),
-        Err(error) => Err(OpenError::io(
-            &spec.dir,
-            "write the spare segment's header",
-            error,
-        )),
-    }
 }
 
 /// Skips to the floor that an earlier trim has set, unless the log is there already.

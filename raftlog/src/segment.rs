@@ -34,8 +34,6 @@ pub struct SegmentSpec {
     pub use_number: UseNumber,
     /// The file's size.
     pub segment_bytes: u32,
-    /// The version it is written in: one of [`SEGMENT`]'s.
-    pub version: u32,
     /// Segments that nothing needs any more, oldest first: they are removed before.
     pub surplus: Vec<UseNumber>,
     /// A segment of the same size that nothing needs any more: its file is used again. `None` for
@@ -49,7 +47,6 @@ pub struct Segment {
     use_number: UseNumber,
     prior_use: UseNumber,
     segment_bytes: u32,
-    version: u32,
     path: PathBuf,
     file: File,
     map: Mmap,
@@ -116,12 +113,6 @@ impl Segment {
     #[must_use]
     pub fn segment_bytes(&self) -> u32 {
         self.segment_bytes
-    }
-
-    /// The version of its header, in which its batches are written.
-    #[must_use]
-    pub fn version(&self) -> u32 {
-        self.version
     }
 
     /// Where the file is, for handles of the caller's own.
@@ -270,7 +261,6 @@ impl Segment {
             use_number: UseNumber(header.use_number),
             prior_use: UseNumber(header.prior_use),
             segment_bytes: header.segment_bytes,
-            version: header.version,
             path,
             file,
             map,
@@ -403,7 +393,7 @@ fn judge_header(
 fn header_of(spec: &SegmentSpec) -> SegmentHeader {
     SegmentHeader {
         magic: SEGMENT.magic,
-        version: spec.version,
+        version: SEGMENT.version,
         crc: 0,
         cluster_id: spec.cluster_id.0,
         use_number: spec.use_number.0,

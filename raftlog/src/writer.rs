@@ -27,8 +27,6 @@ pub struct Room {
     pub use_number: UseNumber,
     /// The file's size, header block included.
     pub segment_bytes: u32,
-    /// The version that its batches are written in.
-    pub version: u32,
 }
 
 /// Where a planned batch goes.
@@ -183,10 +181,8 @@ impl Planner {
         let bytes = batch.padded_bytes();
         let fits = |room: Room, offset: u32| offset as usize + bytes <= room.segment_bytes as usize;
         let next = spare.filter(|spare| fits(*spare, SEGMENT_HEADER_BYTES as u32));
-        let stays = fits(self.active, self.offset)
-            && next.is_none_or(|spare| spare.version == self.active.version);
         let (room, offset, rolled) = match next {
-            _ if stays => (self.active, self.offset, false),
+            _ if fits(self.active, self.offset) => (self.active, self.offset, false),
             Some(spare) => {
                 assert!(spare.use_number > self.active.use_number);
                 (spare, SEGMENT_HEADER_BYTES as u32, true)
@@ -209,7 +205,6 @@ impl Planner {
             synced: self.synced,
             seed: crc_seed(self.cluster_id, room.use_number),
             flags,
-            version: room.version,
         });
         self.active = room;
         self.offset = offset + summary.bytes;

@@ -79,7 +79,6 @@ fn verify(args: &VerifyArgs) -> Result<(), Failure> {
                 "verdict": verdict,
                 "at": place,
                 "segments": report.segments,
-                "segment_versions": report.versions,
                 "batches": report.batches,
                 "entries": report.entries,
                 "first_index": report.first_index.0,
@@ -109,9 +108,6 @@ fn verify(args: &VerifyArgs) -> Result<(), Failure> {
                 ""
             }
         );
-        if let [oldest, .., newest] = report.versions[..] {
-            println!("its segments are of versions {oldest} to {newest}");
-        }
         if let Some(snapshot) = &report.snapshot {
             println!(
                 "snapshot up to index {}, term {}: {} locks held",

@@ -18,13 +18,11 @@ use crate::security::token::{ADMIN_TOKEN_VARIABLE, CLIENT_TOKEN_VARIABLE, Token,
 
 mod cluster;
 mod cores;
-mod formats;
 mod reference;
 
 pub use cluster::ClusterConfig;
 use cluster::FilePeers;
 pub use cores::CoreChoice;
-pub use formats::Formats;
 pub use reference::reference;
 
 /// A node's configuration, checked.
@@ -54,8 +52,6 @@ pub struct Config {
     pub limits: Limits,
     /// How the log lies on the disk.
     pub log: LogConfig,
-    /// In which versions this node writes.
-    pub formats: Formats,
     /// The file that all of it came from, if it came from one.
     pub source: Option<PathBuf>,
     /// The other nodes; none of a single node.
@@ -211,7 +207,6 @@ struct FileConfig {
     limits: FileLimits,
     #[serde(default)]
     log: FileLog,
-    formats: Option<u32>,
     slot: Option<u8>,
     admin_token_file: Option<PathBuf>,
     peers: Option<FilePeers>,
@@ -337,7 +332,6 @@ impl Config {
             cores: CoreChoice::default(),
             limits: Limits::default(),
             log: LogConfig::default(),
-            formats: Formats::NEWEST,
             source: None,
             cluster: None,
         };
@@ -406,7 +400,6 @@ impl Config {
             cores: parsed.cores,
             limits: parsed.limits.checked(&mut problems),
             log: parsed.log.checked(&mut problems),
-            formats: formats(parsed.formats, &mut problems),
             source: Some(path.to_path_buf()),
             cluster,
         };
@@ -641,20 +634,6 @@ fn shards(asked: Option<u16>, problems: &mut Vec<String>) -> u16 {
         ));
     }
     u16::try_from(shards).unwrap_or(u16::MAX)
-}
-
-fn formats(asked: Option<u32>, problems: &mut Vec<String>) -> Formats {
-    let Some(asked) = asked else {
-        return Formats::NEWEST;
-    };
-    Formats::new(asked).unwrap_or_else(|| {
-        problems.push(format!(
-            "formats = {asked}: this program writes {} to {}; leave it out for the newest",
-            Formats::ALL.start(),
-            Formats::ALL.end()
-        ));
-        Formats::NEWEST
-    })
 }
 
 /// Leaves one core for consensus.

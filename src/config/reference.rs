@@ -4,7 +4,7 @@
 use std::fmt::{Display, Write as _};
 use std::ops::RangeInclusive;
 
-use super::{Formats, Limits, LogConfig};
+use super::{Limits, LogConfig};
 use crate::limits;
 use crate::security::token::{ADMIN_TOKEN_VARIABLE, CLIENT_TOKEN_VARIABLE, PEER_TOKEN_VARIABLE};
 
@@ -140,13 +140,6 @@ fn top() -> Section {
                      shard, or \"auto\", which shares on {} cores or fewer.",
                     limits::SHARED_CORES_MOST
                 ),
-            ),
-            bounded(
-                "formats",
-                Formats::NEWEST.number(),
-                &Formats::ALL,
-                "Keeps this node at what an older program reads, so that it can be gone back to after an upgrade; by \
-                 default the newest.",
             ),
         ],
     }

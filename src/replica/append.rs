@@ -11,8 +11,8 @@ use ticketing_raftlog::{
 
 use crate::channels::messages::FromConsensus;
 use crate::limits::{
-    FULL_REMINDER_MS, IDLE_MARK_MS, PROPOSALS_AHEAD, REMOVAL_RETRY_MS, SPARE_RETRY_MS,
-    SPARES_AHEAD_IDLE_MS, SPARES_AHEAD_RETRY_MS,
+    FULL_REMINDER_MS, IDLE_MARK_MS, PROPOSALS_AHEAD, SPARE_RETRY_MS, SPARES_AHEAD_IDLE_MS,
+    SPARES_AHEAD_RETRY_MS,
 };
 use crate::locks::Fate;
 use crate::runtime;
@@ -309,7 +309,6 @@ impl Role {
             Done::Spare(Ok(segment)) => {
                 self.log.give_spare(segment);
                 self.starved = false;
-                self.tell_formats();
                 if let Some(since_ms) = self.full_since_ms.take() {
                     self.step(Input::DiskRoom { has_room: true });
                     self.tell_room();
@@ -333,29 +332,6 @@ impl Role {
             Done::Spare(Err(error)) | Done::SpareAhead(Err(error)) => {
                 fatal_unless(Err(error), "making a log segment");
             }
-            Done::Removed(Ok(())) => {
-                self.log.removed();
-                self.tell_formats();
-            }
-            Done::Removed(Err(error)) if is_full(&error) => {
-                // Which of them are gone does not matter: all of them are removed again.
-                tracing::warn!("old log segments could not be removed: {error}; trying again");
-                self.removal_retry_ms = self.clock.now_ms() + REMOVAL_RETRY_MS;
-            }
-            Done::Removed(Err(error)) => {
-                fatal_unless(Err(error), "removing log segments that nothing needs");
-            }
-        }
-    }
-
-    /// Says so once an older program can go on with the folder, which it could not at the start.
-    fn tell_formats(&mut self) {
-        if self.later_formats && !self.log.has_later_version() {
-            self.later_formats = false;
-            tracing::info!(
-                "the data folder has nothing left of later formats than those configured: a program that knows \
-                 these can go on with it"
-            );
         }
     }
 
@@ -402,10 +378,6 @@ impl Role {
             let use_reserve =
                 takes_room && self.starved && self.full_since_ms.is_some() && no_snapshot;
             self.spare_job = Some(jobs::spare(spec, self.log.reserve(), use_reserve));
-        } else if now_ms >= self.removal_retry_ms
-            && let Some(removal) = self.log.wants_removal()
-        {
-            self.spare_job = Some(jobs::remove(removal));
         } else if self.spare_ahead_ms().is_some_and(|at_ms| now_ms >= at_ms)
             && let Some(spec) = self.log.wants_spare_ahead()
         {

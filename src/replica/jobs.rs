@@ -6,9 +6,7 @@ use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
 
-use ticketing_raftlog::{
-    HardState, HardStateStore, LogIndex, Removal, Reserve, Segment, SegmentSpec,
-};
+use ticketing_raftlog::{HardState, HardStateStore, LogIndex, Reserve, Segment, SegmentSpec};
 
 use crate::limits::SPARES_AHEAD_FREE;
 use crate::runtime;
@@ -48,8 +46,6 @@ pub(super) enum Done {
     Spare(io::Result<Segment>),
     /// One more was made than is needed now.
     SpareAhead(io::Result<Segment>),
-    /// Segments that nothing needs were removed.
-    Removed(io::Result<()>),
 }
 
 /// Syncs every segment, before a clean stop of a log kept in memory.
@@ -119,11 +115,6 @@ pub(super) fn clean_stop(mut store: HardStateStore) -> Job {
         .await;
         Done::CleanStop { store, result }
     })
-}
-
-/// Removes segments that nothing needs.
-pub(super) fn remove(removal: Removal) -> Job {
-    Box::pin(async move { Done::Removed(runtime::blocking(move || removal.run()).await) })
 }
 
 /// Makes the next segment: from the reserve if `use_reserve`, else behind the reserve. A snapshot that failed may

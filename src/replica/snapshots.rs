@@ -19,8 +19,7 @@ use ticketing_raftlog::{
 use crate::channels::Receiver;
 use crate::channels::messages::{FromConsensus, SnapshotChunk};
 use crate::limits::{
-    LOG_KEPT_FOR_PEERS, SHED_RETRY_MS, SNAPSHOT_CHUNKS_WAITING, SNAPSHOT_RETRY_MS,
-    SNAPSHOT_SEGMENT_FILES,
+    LOG_KEPT_FOR_PEERS, SNAPSHOT_CHUNKS_WAITING, SNAPSHOT_RETRY_MS, SNAPSHOT_SEGMENT_FILES,
 };
 use crate::metrics::counters::ConsensusCounters;
 use crate::runtime;
@@ -54,8 +53,6 @@ pub(super) struct Snapshots {
     retry_ms: u64,
     // A peer needs one.
     wanted: bool,
-    // When one may be taken again so that segments of later formats can go.
-    shed_ms: u64,
     state: State,
     job: Option<Job>,
 }
@@ -113,7 +110,6 @@ impl Snapshots {
             no_room: false,
             retry_ms: 0,
             wanted: false,
-            shed_ms: 0,
             state: State::Idle,
             job: None,
         }
@@ -272,13 +268,10 @@ impl Snapshots {
                 counters.snapshot_bytes.set(bytes);
                 self.log_bytes = self.log_bytes.saturating_sub(taking.log_bytes);
                 self.log_entries = self.log_entries.saturating_sub(taking.log_entries);
-                let needs_segments = self.pressed || log.could_shed();
-                let log_for_peers = log_for_peers(&self.policy, bytes, log, needs_segments);
+                let log_for_peers = log_for_peers(&self.policy, bytes, log, self.pressed);
                 self.pressed = false;
                 self.no_room = false;
                 self.wanted = false;
-                // A peer may still need what it covers.
-                self.shed_ms = now_ms + SHED_RETRY_MS;
                 self.state = State::Idle;
                 return Poll::Ready(Some(Written {
                     meta,
@@ -308,7 +301,6 @@ impl Snapshots {
                 || self.log_entries >= self.policy.log_entries
                 || log.segment_files() >= SNAPSHOT_SEGMENT_FILES
                 || self.wanted
-                || now_ms >= self.shed_ms && log.could_shed()
                 || self.pressed && log.could_recycle())
     }
 

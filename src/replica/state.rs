@@ -70,13 +70,10 @@ pub(super) struct Role {
     pub(super) blocked: Option<BatchBuilder>,
     pub(super) job: Option<Job>,
     pub(super) spare_job: Option<Job>,
-    // The folder has segments of a later version than the one that is written.
-    pub(super) later_formats: bool,
     // Something fits no segment that is there.
     pub(super) starved: bool,
     pub(super) spare_retry_ms: u64,
     pub(super) ahead_retry_ms: u64,
-    pub(super) removal_retry_ms: u64,
     // Since when there is no room for the next segment, and when that was said.
     pub(super) full_since_ms: Option<u64>,
     pub(super) full_told_ms: Option<u64>,
@@ -110,7 +107,6 @@ impl Role {
         // What the snapshot covers is handed out with it.
         let first = setup.log.index().base().next();
         let shards = setup.to_shards.len();
-        let later_formats = setup.log.has_later_version();
         let core = match &setup.cluster {
             Some(cluster) => core(cluster.start(&setup)),
             None => core(Start::single(
@@ -161,11 +157,9 @@ impl Role {
             blocked: None,
             job: None,
             spare_job: None,
-            later_formats,
             starved: false,
             spare_retry_ms: 0,
             ahead_retry_ms: 0,
-            removal_retry_ms: 0,
             full_since_ms: None,
             full_told_ms: None,
             writing: None,
@@ -258,13 +252,12 @@ impl Role {
             .then_some(self.idle_since_ms + IDLE_MARK_MS);
         let spare_ms = (self.spare_retry_ms > now_ms).then_some(self.spare_retry_ms);
         let ahead_ms = self.spare_ahead_ms();
-        let removal_ms = (self.removal_retry_ms > now_ms).then_some(self.removal_retry_ms);
         let snapshot_ms = self.snapshots.next_deadline_ms(now_ms);
         let received_ms = self.cluster.as_ref().and_then(|c| c.incoming.again_ms());
         // While the log is being closed the core is told nothing, so its deadlines stay where they are.
         let is_ticking = self.cluster.is_some() && self.stop == Stop::Serving;
         let cluster_ms = is_ticking.then(|| self.core.next_deadline_ms());
-        let disk_ms = [spare_ms, ahead_ms, removal_ms, snapshot_ms, received_ms];
+        let disk_ms = [spare_ms, ahead_ms, snapshot_ms, received_ms];
         [lane_ms, mark_ms, cluster_ms]
             .into_iter()
             .chain(disk_ms)

@@ -34,7 +34,6 @@ pub(super) fn open(config: &Config) -> Found {
     let options = OpenOptions {
         durability: config.durability,
         segment_bytes: config.log.segment_bytes,
-        segment_version: config.formats.segment_version(),
         retired_segments: retired_segments(&config.log),
         boot_id: boot_id(),
         now_unix_s: SystemTime::now()

@@ -4,7 +4,6 @@ use std::time::{Duration, Instant};
 
 use criterion::{Criterion, Throughput};
 use ticketing::locks::Command;
-use ticketing_raftlog::format::SEGMENT;
 use ticketing_raftlog::{
     ClusterId, EntryKind, Folder, Log, LogIndex, OpenOptions, PendingWrite, Planner, PlannerStart,
     Position, Room, Term, UseNumber, blocking,
@@ -108,7 +107,6 @@ fn room(use_number: UseNumber) -> Room {
     Room {
         use_number,
         segment_bytes: SEGMENT_BYTES,
-        version: SEGMENT.newest,
     }
 }
 

@@ -1,32 +1,13 @@
 //! Spare segments, snapshots, and using segments again that a snapshot covers.
 
-use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 
 use super::{Log, Retired};
 use crate::limits::{MAX_SEGMENTS, SEGMENT_HEADER_BYTES};
 use crate::raft::ConfigEntry;
-use crate::segment::{Segment, SegmentSpec, remove_oldest_first};
+use crate::segment::{Segment, SegmentSpec};
 use crate::snapshot::{InstallSpec, Reserve, SnapshotMeta, SnapshotSpec, path_of, received_path};
 use crate::types::{LogIndex, UseNumber};
-
-/// Segment files that nothing needs any more, to be removed at once.
-#[derive(Debug)]
-pub struct Removal {
-    dir: PathBuf,
-    uses: Vec<UseNumber>,
-}
-
-impl Removal {
-    /// Removes them, synced. Blocks.
-    ///
-    /// # Errors
-    /// Whatever the system reports.
-    pub fn run(&self) -> io::Result<()> {
-        remove_oldest_first(&self.dir, &self.uses)
-    }
-}
 
 impl Log {
     /// What spare segment to create ([`Segment::create`], on a thread that may block), once:
@@ -68,7 +49,6 @@ impl Log {
             let oldest = self.retired.pop_front().map(|oldest| oldest.use_number);
             self.surplus.extend(oldest);
         }
-        self.shed(1);
         // What is surplus is gone before there is another one.
         if self.retired.is_empty() && !may_grow(self.segments.len()) {
             return None;
@@ -80,7 +60,6 @@ impl Log {
             cluster_id: self.cluster_id,
             use_number: self.next_use,
             segment_bytes: self.segment_bytes,
-            version: self.version,
             surplus: self.surplus.clone(),
             reuse: self.reusing,
         })
@@ -107,59 +86,6 @@ impl Log {
         self.spare_asked = false;
         // It is unknown what became of it, and none behind it may go before it does.
         self.surplus.extend(self.reusing.take());
-    }
-
-    /// What to remove now ([`Removal::run`], on a thread that may block, while no spare is being made), then to confirm
-    /// with [`Log::removed`]: segments of a later version than the one written now, kept for nothing, for
-    /// which an older program would refuse the folder. None before a spare is there, which may have to be made of one.
-    pub fn wants_removal(&mut self) -> Option<Removal> {
-        if !self.has_spare() || self.spare_asked {
-            return None;
-        }
-        self.shed(0);
-        let is_due = self.has_later(self.surplus.first().copied());
-        is_due.then(|| Removal {
-            dir: self.dir.clone(),
-            uses: self.surplus.clone(),
-        })
-    }
-
-    /// What [`Log::wants_removal`] named is gone.
-    pub fn removed(&mut self) {
-        self.surplus.clear();
-    }
-
-    /// Whether a snapshot would let segments go that are of a later version than the one written now.
-    #[must_use]
-    pub fn could_shed(&self) -> bool {
-        self.could_recycle() && self.has_later(self.segments.front().map(|s| s.use_number()))
-    }
-
-    /// Whether any segment file is of a later version than the one written now.
-    #[must_use]
-    pub fn has_later_version(&self) -> bool {
-        let retired = self.retired.front().map(|oldest| oldest.use_number);
-        let in_use = self.segments.front().map(|s| s.use_number());
-        [self.surplus.first().copied(), retired, in_use]
-            .into_iter()
-            .any(|oldest| self.has_later(oldest))
-    }
-
-    /// Whether there is one among those from `oldest` on.
-    fn has_later(&self, oldest: Option<UseNumber>) -> bool {
-        oldest.is_some_and(|oldest| oldest <= self.later_up_to)
-    }
-
-    /// Keeps none that an older program could not read, nor what is older than such a one: the oldest goes first.
-    /// But `for_spare` of all there are, which a spare is made from at once: its room is not to be had again on a
-    /// full disk.
-    fn shed(&mut self, for_spare: usize) {
-        while self.retired.len() > for_spare
-            && self.has_later(self.retired.front().map(|oldest| oldest.use_number))
-        {
-            let oldest = self.retired.pop_front().map(|oldest| oldest.use_number);
-            self.surplus.extend(oldest);
-        }
     }
 
     /// What to write a snapshot of the state at `index` with, on a thread that may block; `config` is

@@ -153,7 +153,7 @@ impl Encoder {
         padded[..members.len()].copy_from_slice(&members);
         out.extend_from_slice(&seal_block(&SnapshotHeader {
             magic: SNAPSHOT.magic,
-            version: SNAPSHOT.newest,
+            version: SNAPSHOT.version,
             crc: 0,
             cluster_id: cluster_id.0,
             index: meta.index.0,

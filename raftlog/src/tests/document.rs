@@ -1,7 +1,7 @@
 //! The worked example of `docs/reference/log-format.md` is a batch that this code writes and reads.
 
 use crate::batch::{Control, EntryKind};
-use crate::format::{SEGMENT, crc_seed};
+use crate::format::crc_seed;
 use crate::limits::{BLOCK_BYTES, MIN_SEGMENT_BYTES};
 use crate::parse::{Block, inspect};
 use crate::raft::{Config, ConfigEntry};
@@ -55,7 +55,6 @@ fn written() -> Vec<u8> {
         active: Room {
             use_number: UseNumber(1),
             segment_bytes: MIN_SEGMENT_BYTES,
-            version: SEGMENT.newest,
         },
         offset: POSITION.offset(),
         previous_crc: 0x1122_3344,

@@ -1,7 +1,6 @@
 //! A log whose disk is a vector of bytes per segment.
 
 use crate::batch::{BatchSummary, Control, EntryKind};
-use crate::format::SEGMENT;
 use crate::limits::{MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES};
 use crate::raft::{Config, Replacement, Slot};
 use crate::scan::{Scan, SegmentBytes, Verdict};
@@ -43,7 +42,6 @@ impl MemLog {
         let room = Room {
             use_number,
             segment_bytes: MIN_SEGMENT_BYTES,
-            version: SEGMENT.newest,
         };
         let planner = Planner::new(Start {
             cluster_id: CLUSTER,
@@ -131,7 +129,6 @@ impl MemLog {
         let spare = Room {
             use_number: UseNumber(last.0 + 1),
             segment_bytes: MIN_SEGMENT_BYTES,
-            version: SEGMENT.newest,
         };
         let planned = self
             .planner

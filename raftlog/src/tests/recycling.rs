@@ -9,7 +9,6 @@ use crate::batch::EntryKind;
 use crate::blocking;
 use crate::disk::faults;
 use crate::folder::{Folder, OpenOptions, Opened};
-use crate::format::SEGMENT;
 use crate::limits::MIN_SEGMENT_BYTES;
 use crate::raft::ConfigEntry;
 use crate::segment::Segment;
@@ -35,7 +34,7 @@ fn options(boot: u8) -> OpenOptions {
 }
 
 /// A folder in memory where there is one: what is durable is the test's to decide.
-fn folder() -> tempfile::TempDir {
+fn foptions() -> tempfile::TempDir {
     let in_memory = Path::new("/dev/shm");
     if in_memory.is_dir() {
         tempfile::tempdir_in(in_memory).expect("a folder")
@@ -138,7 +137,7 @@ enum Cut {
 
 #[test]
 fn cut_short_after_any_step_everything_acknowledged_is_there_and_goes_on() {
-    let template = folder();
+    let template = foptions();
     let mut opened = open(template.path(), 1);
     let mut state = (0, LogIndex(0));
     faults::arm(usize::MAX);
@@ -156,7 +155,7 @@ fn cut_short_after_any_step_everything_acknowledged_is_there_and_goes_on() {
             Cut::Power { names: 1 },
             Cut::PowerAndOrder,
         ] {
-            let dir = folder();
+            let dir = foptions();
             let mut opened = open(dir.path(), 1);
             let mut acknowledged = (0, LogIndex(0));
             faults::arm(step);
@@ -202,7 +201,7 @@ fn cut_short_after_any_step_everything_acknowledged_is_there_and_goes_on() {
 fn a_full_disk_while_a_segment_is_used_again_leaves_nothing_behind_that_a_start_trips_over() {
     // Each step of making the spare fails once, then works.
     for failing in 0..6 {
-        let dir = folder();
+        let dir = foptions();
         let mut opened = open(dir.path(), 1);
         let mut state = (0, LogIndex(0));
         run(&mut opened, &mut state).expect("nothing fails");
@@ -244,7 +243,7 @@ fn make_ahead(opened: &mut Opened) -> usize {
 
 #[test]
 fn spares_made_ahead_are_bounded_outlast_a_start_and_are_used_in_turn() {
-    let dir = folder();
+    let dir = foptions();
     let mut opened = open(dir.path(), 1);
     let mut state = (0, LogIndex(0));
     assert_eq!(
@@ -273,14 +272,10 @@ fn spares_made_ahead_are_bounded_outlast_a_start_and_are_used_in_turn() {
 }
 
 #[test]
-fn a_start_in_another_version_that_is_cut_short_anywhere_loses_nothing() {
-    let older = |boot| OpenOptions {
-        segment_version: SEGMENT.oldest,
-        ..options(boot)
-    };
+fn a_start_that_is_cut_short_anywhere_loses_nothing() {
     let mut cuts = 0;
     for step in 0.. {
-        let dir = folder();
+        let dir = foptions();
         let mut opened = open(dir.path(), 1);
         let mut state = (0, LogIndex(0));
         append(&mut opened, &mut state).expect("it works");
@@ -288,7 +283,7 @@ fn a_start_in_another_version_that_is_cut_short_anywhere_loses_nothing() {
         make_ahead(&mut opened);
         drop(opened);
         faults::arm(step);
-        let result = Folder::open_single(dir.path(), &older(1));
+        let result = Folder::open_single(dir.path(), &options(1));
         let undurable = faults::disarm();
         if let Ok(opened) = result {
             assert!(opened.log.has_spare());
@@ -297,7 +292,7 @@ fn a_start_in_another_version_that_is_cut_short_anywhere_loses_nothing() {
         cuts += 1;
         undurable.cut_power(|_, _| false);
         for boot in [2, 3] {
-            let opened = Folder::open_single(dir.path(), &older(boot));
+            let opened = Folder::open_single(dir.path(), &options(boot));
             let mut opened = opened.unwrap_or_else(|error| panic!("step {step}: {error}"));
             assert_eq!(state_of(&mut opened), state, "step {step}");
             append(&mut opened, &mut state).expect("it goes on");

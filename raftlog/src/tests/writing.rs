@@ -7,7 +7,6 @@ use proptest::prelude::*;
 
 use super::memlog::{BASE, CLUSTER, MemLog, scan};
 use crate::batch::{Control, EntryKind};
-use crate::format::SEGMENT;
 use crate::limits::{
     BLOCK_BYTES, CEILING_MARGIN, CEILING_STEP, MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES,
 };
@@ -85,7 +84,6 @@ fn with_ceiling(next: u64, ceiling: u64) -> Planner {
         active: Room {
             use_number: UseNumber(1),
             segment_bytes: MIN_SEGMENT_BYTES,
-            version: SEGMENT.newest,
         },
         offset: 2 * BLOCK_BYTES as u32,
         previous_crc: 0,

@@ -4,7 +4,6 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use ticketing_raftlog::format::SEGMENT;
 use ticketing_raftlog::limits::MIN_SEGMENT_BYTES;
 use ticketing_raftlog::peers::Incarnation;
 use ticketing_raftlog::{
@@ -23,7 +22,6 @@ pub fn options(boot_id: BootId, durability: Durability) -> OpenOptions {
         boot_id,
         now_unix_s: NOW_UNIX_S,
         segment_bytes: MIN_SEGMENT_BYTES,
-        segment_version: SEGMENT.newest,
         retired_segments: 2,
         new_cluster_id: ClusterId([0xc; 16]),
         new_node_id: NodeId([0xd; 16]),

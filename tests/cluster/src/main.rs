@@ -106,9 +106,9 @@ enum Command {
     Identity,
     /// Tokens and certificates that are changed under load.
     Rotation,
-    /// Every node is upgraded to newer formats, taken back, and upgraded again.
+    /// Every node is upgraded, rolled back, and upgraded again.
     Upgrade {
-        /// An older program to begin with and to go back to; otherwise `--server`, kept at the first formats.
+        /// An older program to begin with and to go back to; otherwise `--server`.
         #[arg(long)]
         older: Option<PathBuf>,
     },

@@ -274,15 +274,15 @@ fn a_folder_of_a_newer_format_is_refused_and_left_alone() {
     let file = server.data_dir().join("identity");
     let original = fs::read(&file).expect("readable");
     let mut layout: IdentityLayout = open_block(&original, &IDENTITY).expect("an identity");
-    layout.version = IDENTITY.newest + 1;
+    layout.version = IDENTITY.version + 1;
     let newer = seal_block(&layout);
     fs::write(&file, &newer).expect("written");
-    let version = format!("format version {}", IDENTITY.newest + 1);
+    let version = format!("format version {}", IDENTITY.version + 1);
     let shown = file.display().to_string();
     assert_refused(
         &mut serve(&server.data_dir()),
         EXIT_DATA_DIR,
-        &[&shown, &version, "start the newer program"],
+        &[&shown, &version, "start the release that wrote it"],
     );
     assert_eq!(fs::read(&file).expect("readable"), newer);
     fs::write(&file, original).expect("written");

@@ -5,7 +5,6 @@ mod recovery;
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use ticketing_raftlog::format::SEGMENT;
 use ticketing_raftlog::limits::{MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES};
 use ticketing_raftlog::raft::{AppendKind, EntryId, Epoch};
 use ticketing_raftlog::{
@@ -95,7 +94,6 @@ impl MemLog {
         let room = Room {
             use_number: next_use(disk),
             segment_bytes: MIN_SEGMENT_BYTES,
-            version: SEGMENT.newest,
         };
         while !disk.segments().is_empty() {
             disk.remove_oldest();
@@ -242,7 +240,6 @@ impl MemLog {
         let spare = Room {
             use_number: next_use(disk),
             segment_bytes: MIN_SEGMENT_BYTES,
-            version: SEGMENT.newest,
         };
         match self.retired.pop_front() {
             Some(_) => disk.reuse_oldest(spare.use_number),

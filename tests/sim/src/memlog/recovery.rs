@@ -2,7 +2,6 @@
 
 use std::collections::VecDeque;
 
-use ticketing_raftlog::format::SEGMENT;
 use ticketing_raftlog::limits::{MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES};
 use ticketing_raftlog::raft::{AppendKind, ConfigEntry, EntryId, Extent, ExtentKind};
 use ticketing_raftlog::{
@@ -184,7 +183,6 @@ impl MemLog {
         let room = Room {
             use_number: end.use_number(),
             segment_bytes: MIN_SEGMENT_BYTES,
-            version: SEGMENT.newest,
         };
         let planner = Planner::new(PlannerStart {
             cluster_id: CLUSTER,
@@ -211,7 +209,6 @@ impl MemLog {
             spare: is_spare.then_some(Room {
                 use_number: behind,
                 segment_bytes: MIN_SEGMENT_BYTES,
-                version: SEGMENT.newest,
             }),
             asked: VecDeque::new(),
             blocked: None,
