@@ -112,13 +112,13 @@ fn pure_parts_have_no_clock_no_randomness_no_io_and_no_random_order() {
     for path in [
         "src/locks",
         "raftlog/src/raft",
-        "raftlog/src/batch.rs",
+        "raftlog/src/wal/batch.rs",
         "raftlog/src/format.rs",
-        "raftlog/src/index.rs",
+        "raftlog/src/wal/index.rs",
         "raftlog/src/peers",
-        "raftlog/src/scan.rs",
+        "raftlog/src/recovery/scan.rs",
         "raftlog/src/snapshot/format.rs",
-        "raftlog/src/writer.rs",
+        "raftlog/src/wal/planner.rs",
         "tests/sim/src/node",
     ] {
         forbid(

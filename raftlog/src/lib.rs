@@ -77,51 +77,33 @@
 //!
 //! `docs/reference/log-format.md` has every byte of the files, and recovery's rules.
 
-pub mod blocking;
 pub mod format;
 pub mod limits;
 pub mod peers;
 pub mod raft;
 pub mod snapshot;
 
-mod batch;
-mod disk;
+mod datadir;
 mod error;
-mod folder;
-mod hardstate;
-mod identity;
-mod incarnation;
-mod index;
-mod log;
-mod parse;
-mod peers_file;
-mod reader;
+mod fs;
 mod recovery;
-mod retired;
-mod scan;
-mod segment;
 #[cfg(test)]
 mod tests;
 mod types;
-mod versions;
-mod writer;
+mod wal;
 
-pub use batch::{BatchBuilder, BatchSummary, Control, EntryKind, Full};
-pub use disk::is_full as is_disk_full;
+pub use datadir::hardstate::{HardStateStore, NodeState};
+pub use datadir::identity::Identity;
+pub use datadir::peers_file::PeersFile;
+pub use datadir::retired::retire;
+pub use datadir::{Folder, Genesis, NewMember, OpenOptions};
 pub use error::OpenError;
-pub use folder::{Folder, Genesis, NewMember, OpenOptions, Opened, OpenedMember};
 pub use format::RecordKind;
-pub use hardstate::{HardStateStore, NodeState};
-pub use identity::Identity;
-pub use index::{BatchIndex, Span};
-pub use log::{Location, Log, NeedSegment, PendingWrite};
-pub use parse::{BatchRef, RecordRef, Records};
-pub use peers_file::PeersFile;
-pub use reader::{LogReader, LogReport};
-pub use recovery::{RecoveryReport, Trimmed};
-pub use retired::retire;
-pub use scan::{Kept, Scan, SegmentBytes, Verdict};
-pub use segment::{Segment, SegmentSpec};
+pub use fs::is_full as is_disk_full;
+pub use recovery::open::{Opened, OpenedMember};
+pub use recovery::reader::{LogReader, LogReport};
+pub use recovery::repair::{RecoveryReport, Trimmed};
+pub use recovery::scan::{Kept, Scan, SegmentBytes, Verdict};
 pub use snapshot::{
     Decoder as SnapshotDecoder, Encoder as SnapshotEncoder, Reserve, SnapshotMeta, SnapshotReader,
     SnapshotSpec, SnapshotWriter, SnapshotWritten,
@@ -129,4 +111,10 @@ pub use snapshot::{
 pub use types::{
     BootId, ClusterId, Durability, HardState, LogIndex, Mode, NodeId, Position, Term, UseNumber,
 };
-pub use writer::{Planned, Planner, Room, Start as PlannerStart};
+pub use wal::batch::{BatchBuilder, BatchSummary, Control, EntryKind, Full};
+pub use wal::blocking;
+pub use wal::index::{BatchIndex, Span};
+pub use wal::log::{Location, Log, NeedSegment, PendingWrite};
+pub use wal::parse::{BatchRef, RecordRef, Records};
+pub use wal::planner::{Planned, Planner, Room, Start as PlannerStart};
+pub use wal::segment::{Segment, SegmentSpec};

@@ -9,11 +9,11 @@
 //! [`Known::judge`] is for the side that is asked; [`Standing`] is for the one that was refused, and says
 //! when it has to exit.
 
-mod memory;
-mod standing;
+mod refusals;
+mod registry;
 
-pub use memory::{Memories, Memory};
-pub use standing::{Outcome, Standing};
+pub use refusals::{Outcome, Standing};
+pub use registry::{Memories, Memory};
 
 use crate::limits::{PEER_ASK_MS, PEER_SILENT_MS};
 use crate::raft::Config;

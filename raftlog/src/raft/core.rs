@@ -2,13 +2,13 @@
 
 use super::bugs::Bug;
 use super::config::{ConfigEntry, Configs};
-use super::confirm::Confirms;
 use super::extents::Extents;
-use super::hint::Hint;
+use super::fast_failover::Hint;
 use super::install::Incoming;
 use super::jitter::Jitter;
 use super::message::{Body, EntryId, Message, Report, Snapshot};
 use super::progress::Progress;
+use super::read_index::Confirms;
 use super::start::{ExtentKind, Start, StartError, Timing, check_configs};
 use super::transfer::Transfer;
 use super::types::{AppendKind, Epoch, Input, Output, PeerProgress, Role};

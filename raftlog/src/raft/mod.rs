@@ -8,22 +8,22 @@
 //! `docs/internals/raft.md` says where each rule of the paper and the thesis is, and which test holds it.
 
 mod bugs;
-mod change;
 mod config;
 mod config_bytes;
-mod confirm;
 mod core;
+mod dispatch;
 mod election;
 mod extents;
+mod fast_failover;
 mod follower;
-mod hint;
 mod install;
 mod jitter;
+mod membership;
 mod message;
-mod persisting;
+mod persistence;
 mod progress;
 mod quorum;
-mod receiving;
+mod read_index;
 mod replication;
 mod roles;
 mod snapshot;

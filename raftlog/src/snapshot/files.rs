@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::disk;
+use crate::fs;
 use crate::types::LogIndex;
 
 /// The folder of snapshots inside the data folder.
@@ -28,7 +28,7 @@ pub(crate) fn received_path(dir: &Path) -> PathBuf {
 /// The indexes of the snapshots in a folder, ascending; none when there is no folder.
 pub(crate) fn list(dir: &Path) -> io::Result<Vec<LogIndex>> {
     let mut found = Vec::new();
-    let paths = match disk::list(dir) {
+    let paths = match fs::list(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(found),
         paths => paths?,
     };
@@ -51,28 +51,28 @@ pub(crate) fn list(dir: &Path) -> io::Result<Vec<LogIndex>> {
 /// snapshot of its own while it is sent one.
 pub(crate) fn remove_older(dir: &Path, index: LogIndex) -> io::Result<()> {
     for older in list(dir)?.into_iter().filter(|older| *older < index) {
-        disk::remove_if_present(&path_of(dir, older))?;
+        fs::remove_if_present(&path_of(dir, older))?;
     }
-    disk::sync_dir(dir)
+    fs::sync_dir(dir)
 }
 
 /// Removes every snapshot, synced.
 pub(crate) fn remove_all(dir: &Path) -> io::Result<()> {
     let all = list(dir)?;
     for index in &all {
-        disk::remove_if_present(&path_of(dir, *index))?;
+        fs::remove_if_present(&path_of(dir, *index))?;
     }
     if !all.is_empty() {
-        disk::sync_dir(dir)?;
+        fs::sync_dir(dir)?;
     }
     Ok(())
 }
 
 /// Removes snapshots that were never finished: for a start, when nobody writes one.
 pub(crate) fn sweep_unfinished(dir: &Path) -> io::Result<()> {
-    for path in disk::list(dir)? {
+    for path in fs::list(dir)? {
         if path.extension() == Some(OsStr::new("new")) {
-            disk::remove_if_present(&path)?;
+            fs::remove_if_present(&path)?;
         }
     }
     Ok(())

@@ -73,7 +73,7 @@ impl InstallSpec {
             }
         }
         writer.finish()?;
-        crate::disk::remove_if_present(&self.received)?;
+        crate::fs::remove_if_present(&self.received)?;
         SnapshotReader::open(&self.dir, self.cluster_id, last.index)
             .map(Some)
             .map_err(again)

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use super::files::path_of;
 use super::format::{Decoder, Fault, SnapshotMeta};
-use crate::disk;
 use crate::error::OpenError;
+use crate::fs;
 use crate::limits::BLOCK_BYTES;
 use crate::raft::ConfigEntry;
 use crate::types::{ClusterId, LogIndex};
@@ -51,9 +51,9 @@ impl SnapshotReader {
         index: LogIndex,
     ) -> Result<Self, OpenError> {
         let path = path.to_path_buf();
-        let file = disk::open(&path).map_err(|e| OpenError::io(&path, "open the snapshot", e))?;
+        let file = fs::open(&path).map_err(|e| OpenError::io(&path, "open the snapshot", e))?;
         let file_bytes =
-            disk::size(&file).map_err(|e| OpenError::io(&path, "look at the snapshot", e))?;
+            fs::size(&file).map_err(|e| OpenError::io(&path, "look at the snapshot", e))?;
         let mut file = BufReader::with_capacity(READ_BYTES, file);
         let decoder = begin(&path, &mut file, file_bytes, cluster_id)?;
         if decoder.meta().index != index {
@@ -108,7 +108,7 @@ impl SnapshotReader {
         body.clear();
         while let Some(size) = self.decoder.wants() {
             self.buffer.resize(size, 0);
-            disk::read_exact(&mut self.file, &mut self.buffer)
+            fs::read_exact(&mut self.file, &mut self.buffer)
                 .map_err(|e| OpenError::io(&self.path, "read the snapshot", e))?;
             let fed = self.decoder.feed(&self.buffer);
             if let Some(chunk) = fed.map_err(|fault| refused(&self.path, fault))? {
@@ -121,7 +121,7 @@ impl SnapshotReader {
 
     /// Goes back to the first chunk.
     fn rewind(&mut self) -> Result<(), OpenError> {
-        disk::rewind(&mut self.file)
+        fs::rewind(&mut self.file)
             .map_err(|e| OpenError::io(&self.path, "read the snapshot", e))?;
         self.decoder = begin(&self.path, &mut self.file, self.file_bytes, self.cluster_id)?;
         Ok(())
@@ -135,7 +135,7 @@ fn begin(
     cluster_id: ClusterId,
 ) -> Result<Decoder, OpenError> {
     let mut block = vec![0; BLOCK_BYTES.min(usize::try_from(file_bytes).unwrap_or(BLOCK_BYTES))];
-    disk::read_exact(file, &mut block)
+    fs::read_exact(file, &mut block)
         .map_err(|e: io::Error| OpenError::io(path, "read the snapshot", e))?;
     Decoder::begin(&block, file_bytes, cluster_id).map_err(|fault| refused(path, fault))
 }

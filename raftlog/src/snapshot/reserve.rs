@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use rustix::fs::FallocateFlags;
 
-use crate::disk;
+use crate::fs;
 
 /// Zeros written at a time where the file system cannot allocate.
 const FILL_BYTES: usize = 1 << 20;
@@ -43,7 +43,7 @@ impl Reserve {
         if self.is_held() {
             return Ok(());
         }
-        let file = disk::create(&self.path)?;
+        let file = fs::create(&self.path)?;
         let result = allocate(&file, self.bytes);
         if result.is_err() {
             // The first error is the one to report; a leftover counts as not held.
@@ -57,7 +57,7 @@ impl Reserve {
     /// # Errors
     /// Whatever the system reports.
     pub fn release(&self) -> io::Result<()> {
-        disk::remove_if_present(&self.path)
+        fs::remove_if_present(&self.path)
     }
 
     /// Whether all of it is allocated.
@@ -82,7 +82,7 @@ fn write_zeros(file: &File, bytes: u64) -> io::Result<()> {
     while offset < bytes {
         let left = usize::try_from(bytes - offset).unwrap_or(FILL_BYTES);
         let part = &zeros[..left.min(FILL_BYTES)];
-        disk::write_at(file, part, offset)?;
+        fs::write_at(file, part, offset)?;
         offset += part.len() as u64;
     }
     Ok(())
@@ -121,7 +121,7 @@ mod tests {
     fn without_fallocate_it_is_written() {
         let dir = tempfile::tempdir().expect("a folder");
         let reserve = Reserve::new(dir.path(), (1 << 20) + 4_096);
-        let file = disk::create(&reserve.path).expect("created");
+        let file = fs::create(&reserve.path).expect("created");
         write_zeros(&file, reserve.bytes).expect("room");
         assert!(reserve.is_held());
     }

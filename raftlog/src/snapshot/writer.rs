@@ -6,7 +6,7 @@ use std::path::PathBuf;
 
 use super::files::{path_of, remove_older, unfinished_path_of};
 use super::format::{Encoder, SnapshotMeta};
-use crate::disk;
+use crate::fs;
 use crate::limits::SNAPSHOT_SYNC_BYTES;
 use crate::raft::ConfigEntry;
 use crate::types::ClusterId;
@@ -52,7 +52,7 @@ impl SnapshotWriter {
     /// Whatever the system reports, and then nothing is left of it; a full disk is
     /// [`io::ErrorKind::StorageFull`], and harmless.
     pub fn create(spec: &SnapshotSpec) -> io::Result<Self> {
-        let file = disk::create(&unfinished_path_of(&spec.dir, spec.meta.index))?;
+        let file = fs::create(&unfinished_path_of(&spec.dir, spec.meta.index))?;
         let mut buffer = Vec::new();
         let encoder = Encoder::begin(spec.cluster_id, &spec.meta, &spec.config, &mut buffer);
         let mut writer = Self {
@@ -90,7 +90,7 @@ impl SnapshotWriter {
         self.flush()?;
         // Bit by bit, so that the log's own syncs never wait behind all of it.
         if self.written - self.synced >= SNAPSHOT_SYNC_BYTES {
-            disk::sync(&self.file)?;
+            fs::sync(&self.file)?;
             self.synced = self.written;
         }
         Ok(())
@@ -105,15 +105,15 @@ impl SnapshotWriter {
         let index = self.meta.index;
         let dir = &self.dir;
         let bytes = self.encoder.end(&mut self.buffer);
-        let whole = disk::write_at(&self.file, &self.buffer, self.written)
-            .and_then(|()| disk::sync(&self.file));
+        let whole = fs::write_at(&self.file, &self.buffer, self.written)
+            .and_then(|()| fs::sync(&self.file));
         if let Err(error) = whole {
             // The first error is the one to report; a leftover is swept at the next start.
-            let _ = disk::remove_if_present(&unfinished_path_of(dir, index));
+            let _ = fs::remove_if_present(&unfinished_path_of(dir, index));
             return Err(error);
         }
-        disk::rename(&unfinished_path_of(dir, index), &path_of(dir, index))?;
-        disk::sync_dir(dir)?;
+        fs::rename(&unfinished_path_of(dir, index), &path_of(dir, index))?;
+        fs::sync_dir(dir)?;
         remove_older(dir, index)?;
         Ok(SnapshotWritten {
             bytes,
@@ -126,11 +126,11 @@ impl SnapshotWriter {
     /// # Errors
     /// Whatever the system reports; a leftover is swept at the next start.
     pub fn abandon(self) -> io::Result<()> {
-        disk::remove_if_present(&unfinished_path_of(&self.dir, self.meta.index))
+        fs::remove_if_present(&unfinished_path_of(&self.dir, self.meta.index))
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        disk::write_at(&self.file, &self.buffer, self.written)?;
+        fs::write_at(&self.file, &self.buffer, self.written)?;
         self.written += self.buffer.len() as u64;
         self.buffer.clear();
         Ok(())

@@ -3,11 +3,11 @@
 use proptest::prelude::*;
 
 use super::memlog::{BASE, CLUSTER, MemLog, config};
-use crate::batch::{Control, EntryKind, Full};
 use crate::format::{BATCH_HEADER_BYTES, RecordKind, batch_crc, crc_seed, padded_record_bytes};
 use crate::limits::{BLOCK_BYTES, MAX_PAYLOAD_BYTES, MAX_RECORDS_PER_BATCH, MIN_SEGMENT_BYTES};
-use crate::parse::{BatchRef, Block, inspect};
 use crate::types::{ClusterId, LogIndex, Position, Term, UseNumber};
+use crate::wal::batch::{Control, EntryKind, Full};
+use crate::wal::parse::{BatchRef, Block, inspect};
 
 fn valid<'a>(bytes: &'a [u8], position: Position) -> Option<BatchRef<'a>> {
     match inspect(bytes, position, crc_seed(CLUSTER, position.use_number())) {

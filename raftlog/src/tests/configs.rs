@@ -1,13 +1,13 @@
 //! The configurations that a log is recovered with, whole and under damage.
 
 use super::memlog::{BASE, Disk, MemLog, config, is_corrupt, is_torn, scan};
-use crate::batch::{BatchSummary, Control};
 use crate::format::{BATCH_HEADER_BYTES, batch_crc, crc_seed};
 use crate::limits::BLOCK_BYTES;
 use crate::raft::ConfigEntry;
-use crate::scan::{Scan, Verdict};
+use crate::recovery::scan::{Scan, Verdict};
 use crate::snapshot::SnapshotMeta;
 use crate::types::{LogIndex, Position, Term, UseNumber};
+use crate::wal::batch::{BatchSummary, Control};
 
 fn at(index: LogIndex, n: u8) -> ConfigEntry {
     let config = config(n);

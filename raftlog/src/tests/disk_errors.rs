@@ -4,17 +4,17 @@
 use std::fs;
 use std::path::Path;
 
-use crate::batch::EntryKind;
-use crate::blocking;
-use crate::disk::faults;
+use crate::datadir::{Folder, OpenOptions, Opened};
 use crate::error::OpenError;
-use crate::folder::{Folder, OpenOptions, Opened};
+use crate::fs::faults;
 use crate::limits::{BLOCK_BYTES, MIN_SEGMENT_BYTES};
 use crate::raft::ConfigEntry;
-use crate::reader::LogReader;
-use crate::scan::Verdict;
+use crate::recovery::reader::LogReader;
+use crate::recovery::scan::Verdict;
 use crate::snapshot::SnapshotWriter;
 use crate::types::{BootId, Durability, LogIndex, Position, Term};
+use crate::wal::batch::EntryKind;
+use crate::wal::blocking;
 
 const BOOT: BootId = BootId([1; 16]);
 const NEXT_BOOT: BootId = BootId([2; 16]);

@@ -1,13 +1,13 @@
 //! The worked example of `docs/reference/log-format.md` is a batch that this code writes and reads.
 
-use crate::batch::{Control, EntryKind};
 use crate::format::crc_seed;
 use crate::limits::{BLOCK_BYTES, MIN_SEGMENT_BYTES};
-use crate::parse::{Block, inspect};
 use crate::raft::{Config, ConfigEntry};
 use crate::snapshot::{Encoder, SnapshotMeta};
 use crate::types::{ClusterId, LogIndex, NodeId, Position, Term, UseNumber};
-use crate::writer::{Planner, Room, Start};
+use crate::wal::batch::{Control, EntryKind};
+use crate::wal::parse::{Block, inspect};
+use crate::wal::planner::{Planner, Room, Start};
 
 const DOCUMENT: &str = include_str!("../../../docs/reference/log-format.md");
 

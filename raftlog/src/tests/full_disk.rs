@@ -8,14 +8,14 @@ use super::members::{
     BOOT, NEXT_BOOT, append, append_many, entries, entry_of, last_at, new_member, open, options,
     receive,
 };
-use crate::batch::{BatchBuilder, Control, EntryKind};
-use crate::blocking;
-use crate::disk::faults;
+use crate::datadir::{Folder, OpenedMember};
 use crate::error::OpenError;
-use crate::folder::{Folder, OpenedMember};
-use crate::log::Log;
-use crate::segment::Segment;
+use crate::fs::faults;
 use crate::types::Term;
+use crate::wal::batch::{BatchBuilder, Control, EntryKind};
+use crate::wal::blocking;
+use crate::wal::log::Log;
+use crate::wal::segment::Segment;
 
 /// Less than a segment takes.
 const SOME_ROOM: u64 = 16 << 10;

@@ -7,17 +7,17 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::disk_errors::copy;
-use crate::batch::{Control, EntryKind};
-use crate::blocking;
-use crate::disk::faults;
+use crate::datadir::{Folder, Genesis, NewMember, OpenOptions, OpenedMember};
 use crate::error::OpenError;
-use crate::folder::{Folder, Genesis, NewMember, OpenOptions, OpenedMember};
+use crate::fs::faults;
 use crate::limits::{BLOCK_BYTES, MIN_SEGMENT_BYTES};
 use crate::peers::Incarnation;
 use crate::raft::{Config, ConfigEntry, EntryId};
-use crate::segment;
 use crate::snapshot::{SnapshotReader, SnapshotSpec, SnapshotWriter};
 use crate::types::{BootId, ClusterId, Durability, LogIndex, Mode, NodeId, Position, Term};
+use crate::wal::batch::{Control, EntryKind};
+use crate::wal::blocking;
+use crate::wal::segment;
 
 pub(super) const BOOT: BootId = BootId([1; 16]);
 pub(super) const NEXT_BOOT: BootId = BootId([2; 16]);
@@ -213,7 +213,7 @@ fn a_start_waits_for_what_a_process_before_it_has_the_kernel_write() {
     let opened = open(&dir);
     let written = opened.opened.log.segments().next().expect("one").clone();
     drop(opened);
-    let log_dir = dir.join(crate::folder::LOG_DIR);
+    let log_dir = dir.join(crate::datadir::LOG_DIR);
     let refused = segment::await_writes(&log_dir, Duration::from_millis(20)).expect_err("refused");
     assert!(
         matches!(refused, OpenError::StillWritten { .. }),
@@ -277,7 +277,11 @@ fn a_retired_folder_is_never_opened_again_and_says_why() {
     drop(open(&dir));
     crate::retire(&dir, 19, "an old backup").expect("written");
     crate::retire(&dir, 18, "replaced too").expect("the first reason stays");
-    let starts = || crate::hardstate::read_only(&dir).expect("whole").starts;
+    let starts = || {
+        crate::datadir::hardstate::read_only(&dir)
+            .expect("whole")
+            .starts
+    };
     let before = starts();
     for _ in 0..3 {
         let refused = refusal(&dir);

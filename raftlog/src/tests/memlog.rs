@@ -1,11 +1,11 @@
 //! A log whose disk is a vector of bytes per segment.
 
-use crate::batch::{BatchSummary, Control, EntryKind};
 use crate::limits::{MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES};
 use crate::raft::{Config, Replacement, Slot};
-use crate::scan::{Scan, SegmentBytes, Verdict};
+use crate::recovery::scan::{Scan, SegmentBytes, Verdict};
 use crate::types::{ClusterId, LogIndex, NodeId, Position, Term, UseNumber};
-use crate::writer::{Planner, Room, Start};
+use crate::wal::batch::{BatchSummary, Control, EntryKind};
+use crate::wal::planner::{Planner, Room, Start};
 
 pub(super) const CLUSTER: ClusterId = ClusterId([7; 16]);
 /// The index before the first entry.

@@ -2,7 +2,7 @@
 
 use super::memlog::{MemLog, is_corrupt, judge};
 use crate::limits::BLOCK_BYTES;
-use crate::scan::Verdict;
+use crate::recovery::scan::Verdict;
 
 #[test]
 fn whichever_blocks_reached_the_disk_the_whole_batches_before_the_first_hole_count() {

@@ -3,11 +3,11 @@
 use proptest::prelude::*;
 
 use super::memlog::{BASE, Disk, MemLog, is_corrupt, is_torn, judge, scan};
-use crate::batch::{BatchSummary, Control};
 use crate::format::BATCH_HEADER_BYTES;
 use crate::limits::{BLOCK_BYTES, SEGMENT_HEADER_BYTES};
-use crate::scan::Verdict;
+use crate::recovery::scan::Verdict;
 use crate::types::{Position, Term, UseNumber};
+use crate::wal::batch::{BatchSummary, Control};
 
 /// Three batches behind the log's first, of one, three and two blocks; all but the last synced
 /// when the last one was written, if `marked`.

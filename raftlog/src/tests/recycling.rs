@@ -5,15 +5,15 @@
 use std::io;
 use std::path::Path;
 
-use crate::batch::EntryKind;
-use crate::blocking;
-use crate::disk::faults;
-use crate::folder::{Folder, OpenOptions, Opened};
+use crate::datadir::{Folder, OpenOptions, Opened};
+use crate::fs::faults;
 use crate::limits::MIN_SEGMENT_BYTES;
 use crate::raft::ConfigEntry;
-use crate::segment::Segment;
 use crate::snapshot::SnapshotWriter;
 use crate::types::{BootId, LogIndex, Term};
+use crate::wal::batch::EntryKind;
+use crate::wal::blocking;
+use crate::wal::segment::Segment;
 
 /// Five entries fill a segment: each round fills one at least, and one of them many.
 const ENTRIES_PER_ROUND: [usize; 4] = [6, 6, 24, 6];
@@ -211,7 +211,7 @@ fn a_full_disk_while_a_segment_is_used_again_leaves_nothing_behind_that_a_start_
             if let Some(spec) = log.wants_spare() {
                 reused += usize::from(spec.reuse.is_some());
                 faults::arm(failing);
-                let result = crate::segment::Segment::create(&spec);
+                let result = crate::wal::segment::Segment::create(&spec);
                 drop(faults::disarm());
                 match result {
                     Ok(segment) => log.give_spare(segment),

@@ -6,13 +6,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use proptest::prelude::*;
 
 use super::memlog::{BASE, CLUSTER, MemLog, scan};
-use crate::batch::{Control, EntryKind};
 use crate::limits::{
     BLOCK_BYTES, CEILING_MARGIN, CEILING_STEP, MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES,
 };
-use crate::scan::Verdict;
+use crate::recovery::scan::Verdict;
 use crate::types::{LogIndex, Position, Term, UseNumber};
-use crate::writer::{Planner, Room, Start};
+use crate::wal::batch::{Control, EntryKind};
+use crate::wal::planner::{Planner, Room, Start};
 
 #[test]
 fn without_a_spare_a_full_segment_changes_nothing() {

@@ -1,6 +1,6 @@
 //! A cluster at work: elections, replication, and what a leader's death costs.
 
-use super::net::{Net, node_id};
+use super::network::{Net, node_id};
 use crate::raft::{Body, Input, Output, RefusalReason, Role};
 use crate::types::{LogIndex, NodeId};
 

@@ -1,6 +1,6 @@
 //! What a peer may say at most, at the bound and one past it.
 
-use super::net::{Net, node_id};
+use super::network::{Net, node_id};
 use crate::limits::{
     LEARNER_APPEND_ENTRIES, LEARNER_WINDOW_ENTRIES, MAX_APPEND_BYTES, MAX_APPEND_ENTRIES,
     MAX_PEER_INDEX, MAX_RECORDS_PER_BATCH, MAX_TERM, PROMOTION_LAG_ENTRIES,

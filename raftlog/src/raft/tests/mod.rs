@@ -2,13 +2,13 @@
 
 mod basics;
 mod bounds;
-mod disks;
-mod lies;
-mod net;
+mod invalid_messages;
+mod network;
 mod parts;
 mod random;
 mod sending;
 mod single;
+mod slow_disk;
 mod snapshots;
 
 /// What the network needs; outside this crate it is built against the public names.

@@ -1,6 +1,6 @@
 //! One part at a time: windows, backtracking, confirmations, sockets' hints.
 
-use super::net::{Net, node_id};
+use super::network::{Net, node_id};
 use crate::limits::{
     MAX_CONFIRMS, MAX_PROPOSAL_BYTES, MAX_RECORDS_PER_BATCH, WINDOW_BYTES, WINDOW_ENTRIES,
 };

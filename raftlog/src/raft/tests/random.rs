@@ -1,7 +1,7 @@
-//! Random runs: everything that can go wrong, in any order, while the checks of [`super::net`]
+//! Random runs: everything that can go wrong, in any order, while the checks of [`super::network`]
 //! look on; then calm, in which the cluster must find together again.
 
-use super::net::{Net, node_id};
+use super::network::{Net, node_id};
 use crate::raft::jitter::Jitter;
 use crate::raft::{Change, Input, Role, Slot};
 use crate::types::NodeId;

@@ -1,6 +1,6 @@
 //! Snapshots on the leader's side, and how one arrives.
 
-use super::net::node_id;
+use super::network::node_id;
 use super::parts::{heard, leader, matched, persisted, place, start, steps};
 use crate::limits::SNAPSHOT_CHUNK_BYTES;
 use crate::raft::{Body, ConfigEntry, Core, Epoch, Input, Output, Snapshot, Timing};

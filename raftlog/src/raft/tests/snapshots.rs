@@ -1,6 +1,6 @@
 //! Snapshots that come at the wrong time: overtaken, answered late, or in each other's way.
 
-use super::net::node_id;
+use super::network::node_id;
 use crate::raft::{
     AppendKind, Body, Config, ConfigEntry, Core, EntryId, Input, Message, Output, Run, Snapshot,
     Start, Timing,

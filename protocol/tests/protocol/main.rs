@@ -1,0 +1,12 @@
+//! Integration tests of the `ticketing-protocol` public API.
+
+mod bounds;
+mod client_doc;
+mod document;
+mod frames;
+mod handshake;
+mod malformed;
+mod peer;
+mod peer_doc;
+mod roundtrip;
+mod support;

@@ -1,0 +1,67 @@
+//! Whether this program reads every file of a data folder, found out before anything in it is changed.
+
+use std::io;
+use std::path::Path;
+
+use crate::datadir::LOG_DIR;
+use crate::datadir::hardstate::STATE_FILE;
+use crate::datadir::identity::IDENTITY_FILE;
+use crate::datadir::incarnation::INCARNATION_FILE;
+use crate::datadir::peers_file::PEERS_FILE;
+use crate::error::OpenError;
+use crate::format::{
+    BlockFault, FileKind, IDENTITY, INCARNATION, PEERS, SEGMENT, SNAPSHOT, STATE, judge_block,
+};
+use crate::fs;
+use crate::limits::BLOCK_BYTES;
+use crate::snapshot::{self, SNAPSHOT_DIR};
+use crate::wal::segment;
+
+/// Refuses a folder that has a whole header block of a version that is not read here. What is missing or damaged is
+/// left for whoever reads the file: it is judged there.
+pub(crate) fn check(dir: &Path) -> Result<(), OpenError> {
+    let single = [
+        (IDENTITY_FILE, &IDENTITY, 1),
+        (STATE_FILE, &STATE, 2),
+        (PEERS_FILE, &PEERS, 1),
+        (INCARNATION_FILE, &INCARNATION, 1),
+    ];
+    for (name, kind, blocks) in single {
+        check_file(&dir.join(name), kind, blocks)?;
+    }
+    let (log_dir, snapshot_dir) = (dir.join(LOG_DIR), dir.join(SNAPSHOT_DIR));
+    for use_number in listed(&log_dir, segment::list(&log_dir))? {
+        check_file(&log_dir.join(segment::file_name(use_number)), &SEGMENT, 1)?;
+    }
+    for index in listed(&snapshot_dir, snapshot::list(&snapshot_dir))? {
+        check_file(&snapshot::path_of(&snapshot_dir, index), &SNAPSHOT, 1)?;
+    }
+    Ok(())
+}
+
+fn listed<T>(dir: &Path, found: io::Result<Vec<T>>) -> Result<Vec<T>, OpenError> {
+    match found {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+        found => found.map_err(|e| OpenError::io(dir, "look into the folder", e)),
+    }
+}
+
+fn check_file(path: &Path, kind: &FileKind, blocks: u64) -> Result<(), OpenError> {
+    let failed = |e| OpenError::io(path, "read the file's version", e);
+    let file = match fs::open(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        file => file.map_err(failed)?,
+    };
+    let size = fs::size(&file).map_err(failed)?;
+    let mut block = [0; BLOCK_BYTES];
+    for at in (0..blocks).map(|number| number * BLOCK_BYTES as u64) {
+        if at + BLOCK_BYTES as u64 > size {
+            return Ok(());
+        }
+        fs::read_exact_at(&file, &mut block, at).map_err(failed)?;
+        if let Err(fault @ BlockFault::Version { .. }) = judge_block(&block, kind) {
+            return Err(OpenError::block(path, fault));
+        }
+    }
+    Ok(())
+}

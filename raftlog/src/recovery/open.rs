@@ -1,0 +1,107 @@
+//! Opens a data directory for writing: locks it, then recovers its log.
+
+use std::path::Path;
+
+use super::repair::{self, RecoveryReport};
+use crate::datadir::hardstate::HardStateStore;
+use crate::datadir::identity::Identity;
+use crate::datadir::peers_file::PeersFile;
+use crate::datadir::{Folder, OpenOptions, incarnation};
+use crate::error::OpenError;
+use crate::peers::Incarnation;
+use crate::raft::{Config, ConfigEntry};
+use crate::snapshot::SnapshotReader;
+use crate::types::HardState;
+use crate::wal::log::Log;
+
+/// A folder opened for writing.
+#[derive(Debug)]
+pub struct Opened {
+    /// Keep it for as long as anything else of these is used: it holds the lock.
+    pub folder: Folder,
+    /// Whose log it is.
+    pub identity: Identity,
+    /// Term and vote.
+    pub hard_state: HardState,
+    /// Where term and vote are written.
+    pub store: HardStateStore,
+    /// The log.
+    pub log: Log,
+    /// What the log goes on from, if it does not begin at its first index: load it, then apply
+    /// the log's entries.
+    pub snapshot: Option<SnapshotReader>,
+    /// What was found, and done about it.
+    pub recovery: RecoveryReport,
+}
+
+/// The folder of a cluster's node, opened for writing.
+#[derive(Debug)]
+pub struct OpenedMember {
+    /// As of a single node.
+    pub opened: Opened,
+    /// Drawn at the folder's first start.
+    pub incarnation: Incarnation,
+    /// What is remembered of other nodes.
+    pub peers: PeersFile,
+    /// The configurations that the Raft core starts from.
+    pub configs: Vec<ConfigEntry>,
+}
+
+impl Folder {
+    /// Opens a single node's data directory, creating it if needed, and recovers its log. Blocks.
+    ///
+    /// # Errors
+    /// An [`OpenError`], whose message includes the remedy.
+    pub fn open_single(dir: &Path, options: &OpenOptions) -> Result<Opened, OpenError> {
+        let (folder, identity, created) = Self::lock_single(dir, options)?;
+        let mut store = HardStateStore::open(dir)?;
+        let (log, snapshot, mut recovery) = repair::recover(dir, &identity, &mut store, options)?;
+        recovery.created = created;
+        Ok(Opened {
+            folder,
+            identity,
+            hard_state: store.state().hard,
+            store,
+            log,
+            snapshot,
+            recovery,
+        })
+    }
+
+    /// Opens a directory made by [`Folder::create_member`] and recovers its log. Blocks.
+    ///
+    /// # Errors
+    /// An [`OpenError`], whose message includes the remedy.
+    pub fn open_member(dir: &Path, options: &OpenOptions) -> Result<OpenedMember, OpenError> {
+        let (folder, identity) = Self::lock_member(dir, options)?;
+        let mut store = HardStateStore::open(dir)?;
+        let peers = PeersFile::open(dir, identity.cluster_id, identity.node_id)?;
+        if repair::has_lost_memory(&store, options) {
+            return Err(OpenError::LostMemory {
+                dir: dir.to_path_buf(),
+            });
+        }
+        let (log, snapshot, recovery) = repair::recover(dir, &identity, &mut store, options)?;
+        let incarnation = incarnation::load_or_draw(dir, &identity, recovery.last_term, options)?;
+        let unknown = ConfigEntry {
+            index: log.index().base(),
+            config: Config::unknown(),
+        };
+        let begins = snapshot.as_ref().map_or(unknown, SnapshotReader::config);
+        let configs = ConfigEntry::list(Some(begins), &recovery.configs);
+        Ok(OpenedMember {
+            opened: Opened {
+                folder,
+                identity,
+                hard_state: store.state().hard,
+                store,
+                log,
+                snapshot,
+                recovery,
+            },
+            incarnation,
+            peers,
+            configs,
+        })
+    }
+}

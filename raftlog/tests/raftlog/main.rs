@@ -1,0 +1,8 @@
+//! Integration tests of the `ticketing-raftlog` public API.
+
+mod common;
+mod crashes;
+mod datadir;
+mod scenarios;
+mod snapshots;
+mod versions;
