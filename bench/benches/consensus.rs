@@ -27,7 +27,7 @@ use ticketing::replica::{self, SnapshotPolicy};
 use ticketing::runtime::{Clock, Executor, allowed_cores};
 use ticketing_bench::machine::{Awake, Machine};
 use ticketing_bench::report::median;
-use ticketing_raftlog::{Durability, Folder, LogIndex, OpenOptions, Opened, Term};
+use ticketing_raftlog::{DataDir, Durability, LogIndex, OpenOptions, Opened, Term};
 
 /// What the role has to reach.
 const LEAST_COMMANDS_PER_S: f64 = 1_000_000.0;
@@ -153,7 +153,7 @@ fn open(folder: &Path) -> Result<Opened, Box<dyn Error>> {
         now_unix_s: SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs(),
         ..OpenOptions::default()
     };
-    Ok(Folder::open_single(&folder.join("data"), &options)?)
+    Ok(DataDir::open_single(&folder.join("data"), &options)?)
 }
 
 /// Starts the role with a new log below `folder`, on a core of its own.
@@ -175,7 +175,7 @@ fn start(
         node_id: opened.identity.node_id,
         hard_state: opened.hard_state,
         hard_state_store: opened.store,
-        folder: opened.folder,
+        folder: opened.data_dir,
         log: opened.log,
         snapshot: opened.snapshot,
         snapshots: SnapshotPolicy {

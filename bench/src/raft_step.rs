@@ -57,7 +57,7 @@ fn leader(outputs: &mut Vec<Output>) -> Core {
     core.step(Input::Tick { now_ms }, outputs);
     let granted = true;
     core.step(
-        received(2, Term(1), Body::PreVoteAnswer { granted }),
+        received(2, Term(1), Body::PreVoteReply { granted }),
         outputs,
     );
     let hard = outputs.iter().find_map(|output| match output {
@@ -68,7 +68,7 @@ fn leader(outputs: &mut Vec<Output>) -> Core {
         Input::HardStatePersisted(hard.expect("the candidate persists its vote")),
         outputs,
     );
-    core.step(received(2, Term(1), Body::VoteAnswer { granted }), outputs);
+    core.step(received(2, Term(1), Body::VoteReply { granted }), outputs);
     assert_eq!(core.role(), Role::Leader);
     acknowledge(&mut core, outputs);
     core

@@ -14,7 +14,7 @@ use ticketing_raftlog::format::{batch_crc, crc_seed};
 use ticketing_raftlog::limits::BLOCK_BYTES;
 use ticketing_raftlog::raft::Config;
 use ticketing_raftlog::{
-    ClusterId, EntryKind, Folder, NodeId, OpenOptions, Scan, SegmentBytes, Term, UseNumber,
+    ClusterId, EntryKind, DataDir, NodeId, OpenOptions, Scan, SegmentBytes, Term, SegmentId,
     blocking,
 };
 
@@ -31,7 +31,7 @@ static IMAGE: LazyLock<Vec<u8>> = LazyLock::new(|| {
         new_cluster_id: CLUSTER,
         ..OpenOptions::default()
     };
-    let mut opened = Folder::open_single(dir.path(), &options).expect("opened");
+    let mut opened = DataDir::open_single(dir.path(), &options).expect("opened");
     for batch in 0..BATCHES {
         let mut builder = opened.log.begin(Vec::new());
         for entry in 0..=batch {
@@ -63,8 +63,8 @@ fuzz_target!(|input: &[u8]| {
     }
     let judge = |same_boot| {
         let segment = SegmentBytes {
-            use_number: UseNumber(1),
-            prior_use: UseNumber(0),
+            segment_id: SegmentId(1),
+            recycled_from: SegmentId(0),
             bytes: &bytes,
         };
         let mut scan = Scan::new(CLUSTER);
@@ -108,6 +108,6 @@ fn seal(bytes: &mut [u8], at: usize) {
     let Some(batch) = bytes.get_mut(start..start + BLOCK_BYTES) else {
         return;
     };
-    let crc = batch_crc(crc_seed(CLUSTER, UseNumber(1)), batch);
+    let crc = batch_crc(crc_seed(CLUSTER, SegmentId(1)), batch);
     batch[8..12].copy_from_slice(&crc.to_le_bytes());
 }

@@ -25,7 +25,7 @@ pub enum OpenError {
         "{}: a write of an earlier process has still not come to its end on this disk; what is in the log is known only then: see what keeps the disk, then start again",
         file.display()
     )]
-    StillWritten {
+    WriteInFlight {
         /// The segment.
         file: PathBuf,
     },
@@ -35,7 +35,7 @@ pub enum OpenError {
          start the release that wrote it",
         file.display()
     )]
-    OtherVersion {
+    UnsupportedVersion {
         /// The file.
         file: PathBuf,
         /// The version it has.
@@ -81,7 +81,7 @@ pub enum OpenError {
         "{}: no data folder of a cluster's node, and a start makes none: a node whose folder is lost must not come back under its id; make a new one with `ticketing cluster add-node` and put it in the lost one's place, or correct data_dir",
         dir.display()
     )]
-    NoMember {
+    NotInitialized {
         /// The folder.
         dir: PathBuf,
     },
@@ -90,7 +90,7 @@ pub enum OpenError {
         "{}: the machine went down while this node kept its log in memory only: what it acknowledged is lost, so it must not come back under its id; make a new node with `ticketing cluster add-node` and put it in this one's place",
         dir.display()
     )]
-    LostMemory {
+    MemoryLogLost {
         /// The folder.
         dir: PathBuf,
     },
@@ -125,7 +125,7 @@ pub enum OpenError {
         "{}: not a folder, or below something that is none; name a folder for the data: a new node makes it",
         path.display()
     )]
-    NotAFolder {
+    NotADirectory {
         /// What was named.
         path: PathBuf,
     },
@@ -186,7 +186,7 @@ impl OpenError {
             io::ErrorKind::PermissionDenied | io::ErrorKind::ReadOnlyFilesystem => {
                 Self::NoAccess { path, source }
             }
-            io::ErrorKind::NotADirectory => Self::NotAFolder { path },
+            io::ErrorKind::NotADirectory => Self::NotADirectory { path },
             io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded => {
                 Self::NoSpace { path, source }
             }
@@ -216,7 +216,7 @@ impl OpenError {
                 offset: 0,
                 why: "its first block's checksum is wrong".into(),
             },
-            BlockFault::Version { found, kind } => Self::OtherVersion {
+            BlockFault::Version { found, kind } => Self::UnsupportedVersion {
                 file,
                 found,
                 supported: kind.version,
@@ -244,7 +244,7 @@ mod tests {
             assert!(error.to_string().contains("free some space"));
         }
         let error = sorted(io::ErrorKind::NotADirectory);
-        assert!(matches!(error, OpenError::NotAFolder { .. }));
+        assert!(matches!(error, OpenError::NotADirectory { .. }));
         let error = sorted(io::ErrorKind::TimedOut);
         assert!(matches!(error, OpenError::Io { .. }));
         assert!(error.to_string().starts_with("/d/log: cannot write"));
@@ -269,7 +269,7 @@ mod tests {
                 holder: None,
             }
             .to_string(),
-            OpenError::StillWritten { file: file.clone() }.to_string(),
+            OpenError::WriteInFlight { file: file.clone() }.to_string(),
         ];
         for message in messages {
             assert!(

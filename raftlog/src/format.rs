@@ -7,7 +7,7 @@
 use bytemuck::{Pod, Zeroable};
 
 use crate::limits::BLOCK_BYTES;
-use crate::types::{ClusterId, Position, UseNumber};
+use crate::types::{ClusterId, Position, SegmentId};
 
 // Headers are reinterpreted in place, so memory order must be file order.
 const _: () = assert!(
@@ -82,9 +82,9 @@ pub struct SegmentHeader {
     /// The log's cluster.
     pub cluster_id: [u8; 16],
     /// Which use of the file this is.
-    pub use_number: u32,
+    pub segment_id: u32,
     /// The use whose bytes may still lie in the file; 0 when it was zero-filled.
-    pub prior_use: u32,
+    pub recycled_from: u32,
     /// Size of the whole file.
     pub segment_bytes: u32,
     /// Zero.
@@ -298,8 +298,8 @@ pub struct PeerRecord {
 
 /// What the checksum of every batch in that use of a segment starts from.
 #[must_use]
-pub fn crc_seed(cluster_id: ClusterId, use_number: UseNumber) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&cluster_id.0), &use_number.0.to_le_bytes())
+pub fn crc_seed(cluster_id: ClusterId, segment_id: SegmentId) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(&cluster_id.0), &segment_id.0.to_le_bytes())
 }
 
 /// The checksum of a whole padded batch, leaving out the field that holds it.

@@ -2,7 +2,7 @@
 //!
 //! Two halves that know nothing of each other's inside, nor of locks, sockets or executors.
 //!
-//! The **log** ([`Folder`], [`Log`]) keeps entries with opaque payloads in preallocated segments.
+//! The **log** ([`DataDir`], [`Log`]) keeps entries with opaque payloads in preallocated segments.
 //! It only plans appends; the caller writes and syncs them (or lets [`blocking`] do so), and reads
 //! entries in place from a mapping.
 //!
@@ -12,11 +12,11 @@
 //!
 //! ```
 //! use ticketing_raftlog::raft::{AppendKind, Core, Epoch, Input, Output, Start};
-//! use ticketing_raftlog::{EntryKind, Folder, OpenOptions, blocking};
+//! use ticketing_raftlog::{EntryKind, DataDir, OpenOptions, blocking};
 //!
 //! # let dir = tempfile::tempdir()?;
 //! # let options = OpenOptions { segment_bytes: 1 << 20, now_unix_s: 1_700_000_000, ..OpenOptions::default() };
-//! let mut node = Folder::open_single(dir.path(), &options)?;
+//! let mut node = DataDir::open_single(dir.path(), &options)?;
 //! let mut core = Core::new(Start::single(
 //!     node.identity.node_id,
 //!     node.hard_state,
@@ -96,7 +96,7 @@ pub use datadir::hardstate::{HardStateStore, NodeState};
 pub use datadir::identity::Identity;
 pub use datadir::peers_file::PeersFile;
 pub use datadir::retired::retire;
-pub use datadir::{Folder, Genesis, NewMember, OpenOptions};
+pub use datadir::{DataDir, Genesis, NewMember, OpenOptions};
 pub use error::OpenError;
 pub use format::RecordKind;
 pub use fs::is_full as is_disk_full;
@@ -109,12 +109,12 @@ pub use snapshot::{
     SnapshotSpec, SnapshotWriter, SnapshotWritten,
 };
 pub use types::{
-    BootId, ClusterId, Durability, HardState, LogIndex, Mode, NodeId, Position, Term, UseNumber,
+    BootId, ClusterId, Durability, HardState, LogIndex, Mode, NodeId, Position, SegmentId, Term,
 };
 pub use wal::batch::{BatchBuilder, BatchSummary, Control, EntryKind, Full};
 pub use wal::blocking;
 pub use wal::index::{BatchIndex, Span};
 pub use wal::log::{Location, Log, NeedSegment, PendingWrite};
 pub use wal::parse::{BatchRef, RecordRef, Records};
-pub use wal::planner::{Planned, Planner, Room, Start as PlannerStart};
+pub use wal::planner::{Planned, Planner, SegmentInfo, Start as PlannerStart};
 pub use wal::segment::{Segment, SegmentSpec};

@@ -117,7 +117,7 @@ pub const CONFIG_BYTES: u64 = 256;
 pub const MAX_TERM: u64 = 1 << 60;
 
 /// Most requests for a confirmation of leadership that wait at once; more are answered no.
-pub const MAX_CONFIRMS: usize = 1 << 10;
+pub const MAX_PENDING_READS: usize = 1 << 10;
 
 /// Farthest that a learner may be behind its leader's log when it is to become a voter, in
 /// entries.
@@ -125,7 +125,7 @@ pub const PROMOTION_LAG_ENTRIES: u64 = 4 << 10;
 
 /// A connection between nodes on which nothing came for this long, in milliseconds, is asked
 /// something that every node answers, so that silence means something.
-pub const PEER_ASK_MS: u64 = 200;
+pub const PEER_PING_MS: u64 = 200;
 
 /// A connection between nodes on which nothing came for this long, in milliseconds, is dead: its
 /// process gives up its name. Sockets of a process that ended close at once, so this is for a machine
@@ -135,23 +135,23 @@ pub const PEER_SILENT_MS: u64 = 1_000;
 
 /// How long a process may be told that another one under its name is alive, in milliseconds, before
 /// it counts as the second one: far longer than an earlier process takes to be found dead.
-pub const SECOND_PROCESS_RETRY_MS: u64 = 10_000;
+pub const DUPLICATE_PROCESS_RETRY_MS: u64 = 10_000;
 
 /// Most nodes whose folders are remembered; members are, and then the ones seen last.
 pub const MAX_REMEMBERED_NODES: usize = 64;
 
 /// Most nodes of which it is remembered that they left; the ones that left last are.
-pub const MAX_LEFT_NODES: usize = 256;
+pub const MAX_REMOVED_NODES: usize = 256;
 
 /// What a peer acknowledged is on the disk after this long, in milliseconds: an acknowledgement does
 /// not wait for it.
 pub const PEERS_SAVE_MS: u64 = 1_000;
 
 /// How long a start waits for writes that a process before it has left on their way.
-pub const AWAIT_WRITES_AT_MOST: Duration = Duration::from_secs(10);
+pub const AWAIT_WRITES_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// How often it looks whether they have come to their end.
-pub const AWAIT_WRITES_EVERY: Duration = Duration::from_millis(5);
+pub const AWAIT_WRITES_INTERVAL: Duration = Duration::from_millis(5);
 
 const _: () = {
     assert!(SEGMENT_HEADER_BYTES.is_multiple_of(BLOCK_BYTES));
@@ -185,7 +185,7 @@ const _: () = {
     assert!(MAX_VOTERS + MAX_LEARNERS < u8::MAX as usize);
     // A live process has a few tries to answer before it counts as dead, and a restarted one to come
     // in after that.
-    assert!(PEER_ASK_MS * 4 <= PEER_SILENT_MS && PEER_SILENT_MS * 4 <= SECOND_PROCESS_RETRY_MS);
+    assert!(PEER_PING_MS * 4 <= PEER_SILENT_MS && PEER_SILENT_MS * 4 <= DUPLICATE_PROCESS_RETRY_MS);
     // There is always one to forget that is no member.
     assert!(MAX_VOTERS + 1 + MAX_LEARNERS < MAX_REMEMBERED_NODES);
 };

@@ -54,7 +54,7 @@ pub struct BootId(pub [u8; 16]);
 /// Which use of a segment file: grows by one each time a segment is put to use, for the whole
 /// life of the log, so that bytes left over from an earlier use are told apart.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct UseNumber(pub u32);
+pub struct SegmentId(pub u32);
 
 /// A byte position in the log: the segment's use number, then the offset in its file.
 ///
@@ -68,8 +68,8 @@ impl Position {
 
     /// The position `offset` bytes into the segment with that use number.
     #[must_use]
-    pub const fn new(use_number: UseNumber, offset: u32) -> Self {
-        Self((use_number.0 as u64) << 32 | offset as u64)
+    pub const fn new(segment_id: SegmentId, offset: u32) -> Self {
+        Self((segment_id.0 as u64) << 32 | offset as u64)
     }
 
     /// As stored: the use number in the upper half, the offset in the lower.
@@ -86,8 +86,8 @@ impl Position {
 
     /// The segment's use number.
     #[must_use]
-    pub const fn use_number(self) -> UseNumber {
-        UseNumber((self.0 >> 32) as u32)
+    pub const fn segment_id(self) -> SegmentId {
+        SegmentId((self.0 >> 32) as u32)
     }
 
     /// The offset in the segment's file, in bytes.
@@ -203,7 +203,7 @@ impl fmt::Display for LogIndex {
     }
 }
 
-impl fmt::Display for UseNumber {
+impl fmt::Display for SegmentId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)
     }
@@ -211,7 +211,7 @@ impl fmt::Display for UseNumber {
 
 impl fmt::Debug for Position {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "Position({}+{})", self.use_number().0, self.offset())
+        write!(f, "Position({}+{})", self.segment_id().0, self.offset())
     }
 }
 
@@ -230,10 +230,10 @@ mod tests {
 
     #[test]
     fn positions_order_by_use_then_offset() {
-        let a = Position::new(UseNumber(1), u32::MAX);
-        let b = Position::new(UseNumber(2), 0);
+        let a = Position::new(SegmentId(1), u32::MAX);
+        let b = Position::new(SegmentId(2), 0);
         assert!(Position::ZERO < a && a < b);
-        assert_eq!((a.use_number(), a.offset()), (UseNumber(1), u32::MAX));
+        assert_eq!((a.segment_id(), a.offset()), (SegmentId(1), u32::MAX));
         assert_eq!(Position::from_u64(b.as_u64()), b);
     }
 

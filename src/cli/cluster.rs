@@ -9,7 +9,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use ticketing_protocol::handshake::cluster_fingerprint;
 use ticketing_raftlog::raft::Config as Members;
-use ticketing_raftlog::{ClusterId, Folder, Genesis, NewMember, NodeId};
+use ticketing_raftlog::{ClusterId, DataDir, Genesis, NewMember, NodeId};
 
 use super::Failure;
 use crate::config;
@@ -355,7 +355,7 @@ impl NodeFolder<'_> {
             write_new(&self.dir.join(name), token, 0o600)?;
         }
         write_new(&self.dir.join(CONFIG_FILE), self.config().as_bytes(), 0o644)?;
-        Folder::create_member(&self.dir.join("data"), member).map_err(Failure::failed)
+        DataDir::create_member(&self.dir.join("data"), member).map_err(Failure::failed)
     }
 
     fn config(&self) -> String {

@@ -30,7 +30,7 @@ pub enum Received {
         key: Vec<u8>,
     },
     /// That grant is current no more.
-    ReleaseAnswer {
+    ReleaseReply {
         /// The request's number.
         number: u64,
     },
@@ -68,12 +68,12 @@ pub fn received(frame: &peer::Frame<'_>) -> Option<Received> {
     let term = Term(frame.term);
     let body = match frame.body {
         Body::PreVote { last } => raft::Body::PreVote { last: entry(last) },
-        Body::PreVoteAnswer { granted } => raft::Body::PreVoteAnswer { granted },
+        Body::PreVoteReply { granted } => raft::Body::PreVoteReply { granted },
         Body::Vote { last, transfer } => raft::Body::Vote {
             last: entry(last),
             transfer,
         },
-        Body::VoteAnswer { granted } => raft::Body::VoteAnswer { granted },
+        Body::VoteReply { granted } => raft::Body::VoteReply { granted },
         Body::Append {
             previous,
             commit,
@@ -109,15 +109,15 @@ pub fn received(frame: &peer::Frame<'_>) -> Option<Received> {
             commit: LogIndex(commit),
             rank,
         },
-        Body::HeartbeatAnswer {
+        Body::HeartbeatReply {
             round,
             received,
             report,
-        } => raft::Body::HeartbeatAnswer {
+        } => raft::Body::HeartbeatReply {
             round,
             received: LogIndex(received),
             report: Report {
-                has_room: report.has_room,
+                has_space: report.has_space,
                 fit_to_lead: report.fit_to_lead,
             },
         },
@@ -139,17 +139,17 @@ pub fn received(frame: &peer::Frame<'_>) -> Option<Received> {
                 bytes: u32::try_from(chunk.len()).ok()?,
             }
         }
-        Body::SnapshotAnswer {
+        Body::SnapshotReply {
             snapshot,
             next_offset,
-        } => raft::Body::SnapshotAnswer {
+        } => raft::Body::SnapshotReply {
             snapshot: snapshot_of(snapshot),
             next_offset,
         },
         Body::TimeoutNow => raft::Body::TimeoutNow,
-        Body::DoYouLead => raft::Body::DoYouLead,
+        Body::LeaderProbe => raft::Body::LeaderProbe,
         Body::NotLeading => raft::Body::NotLeading,
-        Body::TermOver => raft::Body::TermOver,
+        Body::StaleTerm => raft::Body::StaleTerm,
         Body::NeedsSnapshot => raft::Body::NeedsSnapshot,
         Body::Release { number, token, key } => {
             return Some(Received::Release {
@@ -158,7 +158,7 @@ pub fn received(frame: &peer::Frame<'_>) -> Option<Received> {
                 key: key.to_vec(),
             });
         }
-        Body::ReleaseAnswer { number } => return Some(Received::ReleaseAnswer { number }),
+        Body::ReleaseReply { number } => return Some(Received::ReleaseReply { number }),
         Body::StateHash { index, hash } => {
             return Some(Received::StateHash {
                 index: LogIndex(index),
@@ -214,12 +214,12 @@ fn run_kind(previous: LogIndex, run: &peer::Run<'_>) -> Option<AppendKind> {
 pub fn body<'a>(message: &Message, bytes: &'a [u8], config: &'a mut Vec<u8>) -> Body<'a> {
     match message.body {
         raft::Body::PreVote { last } => Body::PreVote { last: wire(last) },
-        raft::Body::PreVoteAnswer { granted } => Body::PreVoteAnswer { granted },
+        raft::Body::PreVoteReply { granted } => Body::PreVoteReply { granted },
         raft::Body::Vote { last, transfer } => Body::Vote {
             last: wire(last),
             transfer,
         },
-        raft::Body::VoteAnswer { granted } => Body::VoteAnswer { granted },
+        raft::Body::VoteReply { granted } => Body::VoteReply { granted },
         raft::Body::Append {
             previous,
             run,
@@ -253,15 +253,15 @@ pub fn body<'a>(message: &Message, bytes: &'a [u8], config: &'a mut Vec<u8>) -> 
             commit: commit.0,
             rank,
         },
-        raft::Body::HeartbeatAnswer {
+        raft::Body::HeartbeatReply {
             round,
             received,
             report,
-        } => Body::HeartbeatAnswer {
+        } => Body::HeartbeatReply {
             round,
             received: received.0,
             report: peer::Report {
-                has_room: report.has_room,
+                has_space: report.has_space,
                 fit_to_lead: report.fit_to_lead,
             },
         },
@@ -280,17 +280,17 @@ pub fn body<'a>(message: &Message, bytes: &'a [u8], config: &'a mut Vec<u8>) -> 
                 bytes,
             }
         }
-        raft::Body::SnapshotAnswer {
+        raft::Body::SnapshotReply {
             snapshot,
             next_offset,
-        } => Body::SnapshotAnswer {
+        } => Body::SnapshotReply {
             snapshot: wire_snapshot(&snapshot),
             next_offset,
         },
         raft::Body::TimeoutNow => Body::TimeoutNow,
-        raft::Body::DoYouLead => Body::DoYouLead,
+        raft::Body::LeaderProbe => Body::LeaderProbe,
         raft::Body::NotLeading => Body::NotLeading,
-        raft::Body::TermOver => Body::TermOver,
+        raft::Body::StaleTerm => Body::StaleTerm,
     }
 }
 

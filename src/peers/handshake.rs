@@ -9,11 +9,11 @@ use std::time::Duration;
 use ticketing_protocol::limits::SLOT_UNKNOWN;
 use ticketing_protocol::peer::EntryId;
 use ticketing_protocol::peer::hello::{
-    self, DIALLED_LEN, HELLO_LEN, Hello, NONCE_LEN, PROOF_LEN, Refusal as WireRefusal, VERDICT_LEN,
-    Verdict,
+    self, DIALER_REPLY_LEN, HELLO_LEN, Hello, NONCE_LEN, PROOF_LEN, Refusal as WireRefusal,
+    VERDICT_LEN, Verdict,
 };
 use ticketing_raftlog::limits::PEERS_SAVE_MS;
-use ticketing_raftlog::peers::{self, Claim, Incarnation, Memory, ProcessId, Reason};
+use ticketing_raftlog::peers::{self, Claim, Incarnation, PeerHistory, ProcessId, Reason};
 use ticketing_raftlog::raft::Config;
 use ticketing_raftlog::{ClusterId, LogIndex, NodeId, PeersFile, Reserve, Term};
 
@@ -89,7 +89,7 @@ pub(super) async fn accepted(
         .write_all(&own.encode())
         .await
         .map_err(Ungreeted::Broken)?;
-    let mut answer = [0; DIALLED_LEN];
+    let mut answer = [0; DIALER_REPLY_LEN];
     stream
         .read_exact(&mut answer)
         .await
@@ -97,14 +97,14 @@ pub(super) async fn accepted(
     let (theirs, proof) = split(&answer);
     let theirs = Hello::parse(&theirs).map_err(|error| Ungreeted::Unwanted(error.to_string()))?;
     let tokens = inner.borrow().setup.tokens.get();
-    let proves = |token: &&Token| hello::verify_dialled(token.bytes(), &own, &theirs, &proof);
+    let proves = |token: &&Token| hello::verify_dialer(token.bytes(), &own, &theirs, &proof);
     let Some(token) = tokens.iter().find(proves).cloned() else {
         return Err("it does not know the peer token".into());
     };
     inner.borrow_mut().strangers.leave(stranger);
     let judged = judge(inner, theirs).await?;
     let verdict = match &judged {
-        Ok(()) => Verdict::Welcome,
+        Ok(()) => Verdict::Accepted,
         Err(refusal) => Verdict::Refused(wire_refusal(refusal.reason())),
     };
     let bytes = hello::encode_verdict(token.bytes(), &own, &theirs, verdict);
@@ -132,7 +132,7 @@ pub(super) async fn dialled(
     let theirs = Hello::parse(&bytes).map_err(|error| Ungreeted::Unwanted(error.to_string()))?;
     let own = own_hello(inner)?;
     let mut answer = own.encode().to_vec();
-    answer.extend_from_slice(&hello::dialled_proof(token.bytes(), &theirs, &own));
+    answer.extend_from_slice(&hello::dialer_proof(token.bytes(), &theirs, &own));
     stream.write_all(&answer).await.map_err(Ungreeted::Broken)?;
     let mut bytes = [0; VERDICT_LEN];
     stream.read_exact(&mut bytes).await.map_err(|_| {
@@ -154,7 +154,7 @@ pub(super) async fn dialled(
             }
             return Err(format!("it refuses this node: {reason}").into());
         }
-        Verdict::Welcome => inner.borrow_mut().push(Event::Welcome(node)),
+        Verdict::Accepted => inner.borrow_mut().push(Event::Welcome(node)),
     }
     judge(inner, theirs)
         .await?
@@ -176,7 +176,7 @@ async fn judge(
     inner: &Rc<RefCell<Inner>>,
     theirs: Hello,
 ) -> Result<Result<(), peers::Refusal>, Ungreeted> {
-    let version = theirs.versions.agree(hello::SPOKEN);
+    let version = theirs.versions.agree(hello::SUPPORTED_VERSIONS);
     let node = NodeId(theirs.node_id);
     tracing::debug!(?node, version, "a peer that knows the token");
     if !inner.borrow_mut().judged.begin(node) {
@@ -208,13 +208,13 @@ async fn judge_and_remember(
     let file = take_file(&inner).await;
     let known = inner.borrow().known;
     let live = inner.borrow().live(claim.node_id, claim.process);
-    let judged = peers::Known {
+    let judged = peers::Admission {
         cluster_id: inner.borrow().setup.cluster_id,
         config: &known.config,
         leads: known.leads,
-        memories: file.memories(),
+        registry: file.registry(),
     }
-    .judge(live.as_ref(), &claim);
+    .check(live.as_ref(), &claim);
     match judged {
         Ok(memory) => {
             let reserve = inner.borrow().reserve.clone();
@@ -241,16 +241,16 @@ async fn let_in(
     mut file: PeersFile,
     config: Config,
     node: NodeId,
-    memory: Memory,
+    memory: PeerHistory,
     reserve: Reserve,
 ) -> (PeersFile, io::Result<()>) {
-    if file.memories().of(node) == Some(&memory) {
+    if file.registry().of(node) == Some(&memory) {
         return (file, Ok(()));
     }
     runtime::blocking(move || {
         // A node that comes back may be the one that makes a majority.
         let was_held = reserve.is_held();
-        let result = with_reserve(&reserve, || file.let_in(&config, node, memory));
+        let result = with_reserve(&reserve, || file.record_admission(&config, node, memory));
         if was_held {
             hold_again(&reserve);
         }
@@ -325,7 +325,7 @@ fn own_hello(inner: &Rc<RefCell<Inner>>) -> Result<Hello, String> {
     getrandom::fill(&mut nonce).map_err(|error| error.to_string())?;
     let setup = &inner.setup;
     Ok(Hello {
-        versions: hello::SPOKEN,
+        versions: hello::SUPPORTED_VERSIONS,
         slot: setup.slot.unwrap_or(SLOT_UNKNOWN),
         cluster_id: setup.cluster_id.0,
         node_id: setup.node_id.0,
@@ -345,7 +345,7 @@ fn own_id(inner: &Rc<RefCell<Inner>>) -> NodeId {
     inner.borrow().setup.node_id
 }
 
-fn split(answer: &[u8; DIALLED_LEN]) -> ([u8; HELLO_LEN], [u8; PROOF_LEN]) {
+fn split(answer: &[u8; DIALER_REPLY_LEN]) -> ([u8; HELLO_LEN], [u8; PROOF_LEN]) {
     let (mut theirs, mut proof) = ([0; HELLO_LEN], [0; PROOF_LEN]);
     theirs.copy_from_slice(&answer[..HELLO_LEN]);
     proof.copy_from_slice(&answer[HELLO_LEN..]);
@@ -356,11 +356,11 @@ fn wire_refusal(reason: Reason) -> WireRefusal {
     match reason {
         Reason::OtherCluster => WireRefusal::OtherCluster,
         Reason::NotAMember => WireRefusal::NotAMember,
-        Reason::RunsTwice => WireRefusal::SecondProcess,
+        Reason::DuplicateProcess => WireRefusal::DuplicateProcess,
         Reason::Replaced => WireRefusal::Replaced,
-        Reason::AnotherFolder => WireRefusal::OtherIncarnation,
-        Reason::SeenBefore => WireRefusal::OldStart,
-        Reason::LogLost => WireRefusal::LostLog,
+        Reason::IncarnationMismatch => WireRefusal::IncarnationMismatch,
+        Reason::StaleStartCounter => WireRefusal::StaleStartCounter,
+        Reason::LogLost => WireRefusal::LogLost,
     }
 }
 
@@ -368,11 +368,11 @@ fn reason(refusal: WireRefusal) -> Reason {
     match refusal {
         WireRefusal::OtherCluster => Reason::OtherCluster,
         WireRefusal::NotAMember => Reason::NotAMember,
-        WireRefusal::SecondProcess => Reason::RunsTwice,
+        WireRefusal::DuplicateProcess => Reason::DuplicateProcess,
         WireRefusal::Replaced => Reason::Replaced,
-        WireRefusal::OtherIncarnation => Reason::AnotherFolder,
-        WireRefusal::OldStart => Reason::SeenBefore,
-        WireRefusal::LostLog => Reason::LogLost,
+        WireRefusal::IncarnationMismatch => Reason::IncarnationMismatch,
+        WireRefusal::StaleStartCounter => Reason::StaleStartCounter,
+        WireRefusal::LogLost => Reason::LogLost,
     }
 }
 

@@ -22,7 +22,7 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use ticketing_protocol::peer::{Body, Frame};
-use ticketing_raftlog::peers::{Incarnation, Live, ProcessId, Reason};
+use ticketing_raftlog::peers::{Incarnation, LiveConnection, ProcessId, Reason};
 use ticketing_raftlog::raft::{Config, EntryId};
 use ticketing_raftlog::{ClusterId, LogIndex, NodeId, PeersFile, Reserve, Term};
 
@@ -279,7 +279,7 @@ impl Peers {
     pub fn has_left(&self, node: NodeId) -> Option<bool> {
         let inner = self.inner.borrow();
         let file = inner.file.as_ref()?;
-        Some(file.memories().has_left(node))
+        Some(file.registry().was_removed(node))
     }
 
     /// A configuration is committed behind `before`: who left is remembered.
@@ -319,13 +319,13 @@ impl Inner {
     }
 
     /// The connection that is open under that name, if another process has it.
-    fn live(&self, node: NodeId, process: ProcessId) -> Option<Live> {
+    fn live(&self, node: NodeId, process: ProcessId) -> Option<LiveConnection> {
         let now_ms = self.setup.clock.now_ms();
         let node = self.nodes.get(&node)?;
         let other = |c: &&Rc<Connection>| c.process != process;
         let newest = node.connections.iter().filter(other);
         newest
-            .map(|connection| Live {
+            .map(|connection| LiveConnection {
                 process: connection.process,
                 silent_ms: now_ms.saturating_sub(connection.heard_ms.get()),
             })

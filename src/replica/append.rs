@@ -232,7 +232,7 @@ impl Role {
                 self.starved = true;
                 self.disk.close_segment();
                 if let Some(index) = self.tail.anew_behind() {
-                    self.log.give_way(index);
+                    self.log.discard_if_superseded(index);
                 }
                 // An empty batch is a mark, which is made anew.
                 self.blocked = (!batch.is_empty()).then_some(batch);
@@ -307,10 +307,10 @@ impl Role {
                 self.store = Some(store);
             }
             Done::Spare(Ok(segment)) => {
-                self.log.give_spare(segment);
+                self.log.add_spare(segment);
                 self.starved = false;
                 if let Some(since_ms) = self.full_since_ms.take() {
-                    self.step(Input::DiskRoom { has_room: true });
+                    self.step(Input::DiskSpace { has_space: true });
                     self.tell_room();
                     if self.full_told_ms.is_some_and(|told_ms| told_ms >= since_ms) {
                         tracing::warn!("there is room for the log again: acquires are served");
@@ -339,7 +339,7 @@ impl Role {
     /// releases, expiries, and whoever stands in line already.
     fn disk_full(&mut self, now_ms: u64, error: &io::Error) {
         let since_ms = *self.full_since_ms.get_or_insert(now_ms);
-        self.step(Input::DiskRoom { has_room: false });
+        self.step(Input::DiskSpace { has_space: false });
         self.tell_room();
         // A snapshot may make room for a moment, again and again.
         let told_ms = self.full_told_ms;
@@ -356,7 +356,7 @@ impl Role {
     /// Has acquires refused while this disk, or most of the others', have no room.
     pub(super) fn tell_room(&self) {
         let room = self.full_since_ms.is_none()
-            && (self.cluster.is_none() || self.core.quorum_has_room())
+            && (self.cluster.is_none() || self.core.quorum_has_space())
             && !self.diverged;
         self.signals.set_log_full(!room);
     }

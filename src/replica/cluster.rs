@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use ticketing_protocol::peer::Body as WireBody;
-use ticketing_raftlog::peers::{Outcome, Reason, Standing};
+use ticketing_raftlog::peers::{Outcome, Reason, RefusalTracker};
 use ticketing_raftlog::raft::{
     Body, Config, ConfigEntry, Core, EntryId, Extent, ExtentKind, Input, Message, Start, Timing,
 };
@@ -62,7 +62,7 @@ pub(super) struct Cluster {
     pub(super) published: (u64, (bool, Option<u8>)),
     pub(super) orders: Orders,
     pub(super) hashes: Hashes,
-    standing: Standing,
+    standing: RefusalTracker,
     confirms: BTreeMap<u64, (u16, u64)>,
     next_confirm: u64,
     // Confirmed; the answer goes out behind what was committed by then.
@@ -174,7 +174,7 @@ impl Cluster {
             published: (0, (false, None)),
             orders: Orders::default(),
             hashes: Hashes::default(),
-            standing: Standing::new(node_id),
+            standing: RefusalTracker::new(node_id),
             confirms: BTreeMap::new(),
             next_confirm: 0,
             confirmed: VecDeque::new(),
@@ -230,7 +230,7 @@ impl Role {
                 Event::Frame(from, received) => self.take_frame(from, received, now_ms),
                 Event::Welcome(by) => {
                     if let Some(cluster) = &mut self.cluster {
-                        cluster.standing.let_in(by);
+                        cluster.standing.record_admission(by);
                     }
                 }
                 Event::Unwelcome(by, reason) => self.unwelcome(by, reason, now_ms),
@@ -268,7 +268,7 @@ impl Role {
                         });
                 }
             }
-            Received::ReleaseAnswer { number } => {
+            Received::ReleaseReply { number } => {
                 self.fan_out
                     .tell_all(|| FromConsensus::OrphanDone { token: number });
             }
@@ -298,7 +298,7 @@ impl Role {
         if let Outcome::Exit(reason) = cluster.standing.outcome(&config) {
             match reason {
                 // Which of the two processes has the folder that counts is not known: it may be this one's.
-                Reason::RunsTwice => Fatal::Unwelcome.exit(reason),
+                Reason::DuplicateProcess => Fatal::Unwelcome.exit(reason),
                 Reason::Replaced => Fatal::Replaced.retire(&cluster.folder, reason),
                 _ => Fatal::Unwelcome.retire(&cluster.folder, reason),
             }
@@ -393,7 +393,7 @@ impl Role {
         cluster.next_confirm += 1;
         let name = cluster.next_confirm;
         cluster.confirms.insert(name, (shard, request));
-        self.step(Input::Confirm { request: name });
+        self.step(Input::ReadIndex { request: name });
     }
 
     pub(super) fn confirmed(&mut self, name: u64, index: Option<LogIndex>) {
@@ -425,7 +425,7 @@ impl Role {
     }
 
     pub(super) fn tell_released(&mut self, peer: NodeId, number: u64) {
-        self.send_wire(peer, self.core.term(), WireBody::ReleaseAnswer { number });
+        self.send_wire(peer, self.core.term(), WireBody::ReleaseReply { number });
     }
 
     pub(super) fn config_committed(&mut self, config: Config) {
@@ -450,7 +450,7 @@ impl Role {
     pub(super) fn pump_cluster(&mut self, now_ms: u64) {
         let handed_out = self.fan_out.next();
         let known = known(&self.core);
-        let room = self.core.quorum_has_room();
+        let room = self.core.quorum_has_space();
         let Some(cluster) = &mut self.cluster else {
             return;
         };

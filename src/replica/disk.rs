@@ -10,7 +10,7 @@ use std::task::{Context, Poll, ready};
 use std::time::Instant;
 
 use futures_lite::future::{BoxedLocal, FutureExt as _};
-use ticketing_raftlog::{Segment, UseNumber};
+use ticketing_raftlog::{Segment, SegmentId};
 
 use crate::runtime::{self, DirectFile};
 
@@ -44,7 +44,7 @@ pub(super) struct Disk {
 
 /// The segment that durable appends currently go to.
 struct Target {
-    use_number: UseNumber,
+    segment_id: SegmentId,
     /// `None` if direct I/O is unavailable for this segment.
     direct: Option<DirectFile>,
 }
@@ -104,7 +104,7 @@ impl Target {
             tracing::warn!(%path, %error, "direct I/O is unavailable; using write and fdatasync");
         }
         Self {
-            use_number: segment.use_number(),
+            segment_id: segment.segment_id(),
             direct: direct.ok(),
         }
     }
@@ -116,7 +116,7 @@ async fn write_durably(
     began: Instant,
 ) -> (Target, Appended) {
     let mut target = match target {
-        Some(target) if target.use_number == append.segment.use_number() => target,
+        Some(target) if target.segment_id == append.segment.segment_id() => target,
         _ => Target::open(&append.segment).await,
     };
     if let Some(direct) = &target.direct {
@@ -169,9 +169,8 @@ mod tests {
         let spec = SegmentSpec {
             dir: dir.path().to_path_buf(),
             cluster_id: ClusterId([1; 16]),
-            use_number: UseNumber(1),
+            segment_id: SegmentId(1),
             segment_bytes: ticketing_raftlog::limits::MIN_SEGMENT_BYTES,
-            version: ticketing_raftlog::format::SEGMENT.newest,
             surplus: Vec::new(),
             reuse: None,
         };

@@ -30,7 +30,7 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use ticketing_raftlog::{
-    Durability, Folder, HardState, HardStateStore, Log, LogIndex, NodeId, SnapshotReader, Term,
+    DataDir, Durability, HardState, HardStateStore, Log, LogIndex, NodeId, SnapshotReader, Term,
 };
 
 use crate::channels::flags::NodeSignals;
@@ -59,7 +59,7 @@ pub struct Setup {
     /// Where they are kept.
     pub hard_state_store: HardStateStore,
     /// The data folder, locked for this process while this lives.
-    pub folder: Folder,
+    pub folder: DataDir,
     /// The log, as recovered.
     pub log: Log,
     /// What the log goes on from.

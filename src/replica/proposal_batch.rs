@@ -62,7 +62,7 @@ impl Gathering {
         for message in self.messages.iter().take_while(|m| m.term == term) {
             for unit in message.proposals.units().skip(filled.units) {
                 // Neighbours stay neighbours: a unit goes in whole.
-                if !batch.has_room_for(2, COMMAND_BYTES_MAX) {
+                if !batch.has_capacity_for(2, COMMAND_BYTES_MAX) {
                     return filled;
                 }
                 for payload in unit.payloads() {

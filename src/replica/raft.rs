@@ -66,8 +66,8 @@ impl Role {
             Output::Commit { .. } => {}
             Output::RoleChanged { role, term, leader } => self.role_changed(role, term, leader),
             Output::ProposalRefused { .. } => self.accepted = false,
-            Output::Confirmed { request, index } => self.confirmed(request, Some(index)),
-            Output::NotConfirmed { request } => self.confirmed(request, None),
+            Output::ReadIndexReady { request, index } => self.confirmed(request, Some(index)),
+            Output::ReadIndexFailed { request } => self.confirmed(request, None),
             Output::ConfigChanged {
                 config,
                 index,

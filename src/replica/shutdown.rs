@@ -78,10 +78,10 @@ impl Role {
         if self.drained < self.shards {
             return;
         }
-        if self.leading.is_some() && self.hand_over == HandOver::Due && !self.core.is_handing_over()
+        if self.leading.is_some() && self.hand_over == HandOver::Due && !self.core.is_transferring()
         {
             self.hand_over = HandOver::Tried;
-            self.step(Input::HandOver);
+            self.step(Input::TransferForShutdown);
         }
         if self.leading.is_none() {
             // Should it lead once more, that is handed over as well.
@@ -89,7 +89,7 @@ impl Role {
             if !std::mem::replace(&mut self.handed_over, true) {
                 self.fan_out.tell_all(|| FromConsensus::HandedOver);
             }
-        } else if !self.core.is_handing_over() {
+        } else if !self.core.is_transferring() {
             // It found nobody, or nothing came of it.
             let at_ms = now_ms + HEARTBEAT_MS;
             self.hand_over = HandOver::Again { at_ms };

@@ -103,7 +103,7 @@ impl Snapshots {
             policy,
             from_shards,
             shards,
-            log_bytes: log.bytes_behind(log.index().base()),
+            log_bytes: log.bytes_after(log.index().base()),
             log_entries: log.index().entries(),
             reserve: log.reserve(),
             pressed: false,
@@ -174,7 +174,7 @@ impl Snapshots {
 
     /// True when one is to be begun, and only waits for where it can end.
     pub(super) fn is_waiting(&self, now_ms: u64, log: &Log) -> bool {
-        matches!(self.state, State::Idle) && now_ms >= self.retry_ms && self.is_due(now_ms, log)
+        matches!(self.state, State::Idle) && now_ms >= self.retry_ms && self.is_due(log)
     }
 
     /// Moves on what can move without waiting. `persisted` is how far the log
@@ -295,7 +295,7 @@ impl Snapshots {
         Poll::Ready(None)
     }
 
-    fn is_due(&self, now_ms: u64, log: &Log) -> bool {
+    fn is_due(&self, log: &Log) -> bool {
         self.log_entries > 0
             && (self.log_bytes >= self.policy.log_bytes
                 || self.log_entries >= self.policy.log_entries
@@ -341,7 +341,7 @@ pub(super) fn goes_up_to(
     most_bytes: u64,
 ) -> LogIndex {
     needed
-        .filter(|needed| log.bytes_behind(*needed) <= most_bytes)
+        .filter(|needed| log.bytes_after(*needed) <= most_bytes)
         .fold(index, LogIndex::min)
 }
 

@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 
 use ticketing_raftlog::raft::{Core, Input, Output, Start};
 use ticketing_raftlog::{
-    BatchBuilder, Durability, Folder, HardState, HardStateStore, Log, LogIndex, NodeId,
+    BatchBuilder, DataDir, Durability, HardState, HardStateStore, Log, LogIndex, NodeId,
     PendingWrite, Term,
 };
 
@@ -59,7 +59,7 @@ pub(super) struct Role {
     pub(super) store: Option<HardStateStore>,
     pub(super) second_slot: Option<Job>,
     // Held for its lock.
-    pub(super) _folder: Folder,
+    pub(super) _folder: DataDir,
     pub(super) fan_out: FanOut,
     // The snapshot, until all of it is with the shards.
     pub(super) restore: Option<Restore>,

@@ -172,7 +172,7 @@ impl Tail {
                 Op::Entries(entries) => bytes += entries.records.len(),
             }
         }
-        log.has_room_for(bytes, changes)
+        log.has_capacity_for(bytes, changes)
     }
 
     /// Nothing more goes into the file: a batch that was to be written next never is.

@@ -8,7 +8,7 @@ use ticketing_raftlog::limits::MAX_RETIRED_SEGMENTS;
 use ticketing_raftlog::peers::Incarnation;
 use ticketing_raftlog::raft::ConfigEntry;
 use ticketing_raftlog::{
-    BootId, ClusterId, Folder, NodeId, OpenError, OpenOptions, Opened, PeersFile, RecoveryReport,
+    BootId, ClusterId, DataDir, NodeId, OpenError, OpenOptions, Opened, PeersFile, RecoveryReport,
 };
 
 use crate::config::{ClusterConfig, Config, LogConfig};
@@ -44,11 +44,11 @@ pub(super) fn open(config: &Config) -> Found {
         new_incarnation: Incarnation(random_id()),
     };
     let found = match config.cluster {
-        None => Folder::open_single(&config.data_dir, &options).map(|opened| Found {
+        None => DataDir::open_single(&config.data_dir, &options).map(|opened| Found {
             opened,
             member: None,
         }),
-        Some(_) => Folder::open_member(&config.data_dir, &options).map(|found| Found {
+        Some(_) => DataDir::open_member(&config.data_dir, &options).map(|found| Found {
             opened: found.opened,
             member: Some(Member {
                 incarnation: found.incarnation,

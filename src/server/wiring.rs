@@ -179,7 +179,7 @@ impl Parts {
             hard_state_store: opened.store,
             last: (opened.recovery.last_index, opened.recovery.last_term),
             log: opened.log,
-            folder: opened.folder,
+            folder: opened.data_dir,
             doorbell: Arc::clone(&self.consensus_doorbell),
             from_shards: self.from_shards,
             snapshot: opened.snapshot,

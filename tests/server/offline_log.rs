@@ -3,7 +3,7 @@
 use std::fs;
 use std::path::Path;
 
-use ticketing_raftlog::{BootId, Durability, Folder, HardState, OpenOptions, Opened, Term};
+use ticketing_raftlog::{BootId, DataDir, Durability, HardState, OpenOptions, Opened, Term};
 
 /// Opens the data directory and starts a new term.
 pub fn open(data: &Path) -> Opened {
@@ -13,7 +13,7 @@ pub fn open(data: &Path) -> Opened {
         boot_id: BootId::parse(&boot_id).expect("a boot id"),
         ..OpenOptions::default()
     };
-    let mut opened = Folder::open_single(data, &options).expect("it opens");
+    let mut opened = DataDir::open_single(data, &options).expect("it opens");
     let hard = HardState {
         term: Term(opened.hard_state.term.0 + 1),
         voted_for: Some(opened.identity.node_id),

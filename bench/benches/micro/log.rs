@@ -5,8 +5,8 @@ use std::time::{Duration, Instant};
 use criterion::{Criterion, Throughput};
 use ticketing::locks::Command;
 use ticketing_raftlog::{
-    ClusterId, EntryKind, Folder, Log, LogIndex, OpenOptions, PendingWrite, Planner, PlannerStart,
-    Position, Room, Term, UseNumber, blocking,
+    ClusterId, DataDir, EntryKind, Log, LogIndex, OpenOptions, PendingWrite, Planner, PlannerStart,
+    Position, SegmentId, SegmentInfo, Term, blocking,
 };
 
 const BATCH: u64 = 64;
@@ -63,26 +63,26 @@ fn commands() -> Vec<Vec<u8>> {
 struct Plan {
     planner: Planner,
     buffer: Vec<u8>,
-    next_use: UseNumber,
+    next_use: SegmentId,
 }
 
 impl Plan {
     fn new() -> Self {
-        let use_number = UseNumber(1);
+        let segment_id = SegmentId(1);
         let start = PlannerStart {
             cluster_id: ClusterId([1; 16]),
-            active: room(use_number),
+            active: room(segment_id),
             offset: ticketing_raftlog::limits::SEGMENT_HEADER_BYTES as u32,
             previous_crc: 0,
             next_index: LogIndex(1),
             last_term: TERM,
-            carried: Position::new(use_number, 0),
+            carried: Position::new(segment_id, 0),
             ceiling: None,
         };
         Self {
             planner: Planner::new(start),
             buffer: Vec::new(),
-            next_use: UseNumber(2),
+            next_use: SegmentId(2),
         }
     }
 
@@ -96,16 +96,16 @@ impl Plan {
         let planned = self.planner.plan(batch, spare, false);
         let planned = planned.expect("the spare is empty");
         if planned.rolled {
-            self.next_use = UseNumber(self.next_use.0 + 1);
+            self.next_use = SegmentId(self.next_use.0 + 1);
         }
         self.planner.written(&planned.summary);
         self.buffer = planned.bytes;
     }
 }
 
-fn room(use_number: UseNumber) -> Room {
-    Room {
-        use_number,
+fn room(segment_id: SegmentId) -> SegmentInfo {
+    SegmentInfo {
+        segment_id,
         segment_bytes: SEGMENT_BYTES,
     }
 }
@@ -114,7 +114,7 @@ fn room(use_number: UseNumber) -> Room {
 struct Files {
     log: Log,
     // Dropped behind the log.
-    _folder: (Folder, tempfile::TempDir),
+    _folder: (DataDir, tempfile::TempDir),
 }
 
 impl Files {
@@ -125,10 +125,10 @@ impl Files {
             now_unix_s: 1,
             ..OpenOptions::default()
         };
-        let opened = Folder::open_single(&dir.path().join("data"), &options).expect("a new log");
+        let opened = DataDir::open_single(&dir.path().join("data"), &options).expect("a new log");
         Self {
             log: opened.log,
-            _folder: (opened.folder, dir),
+            _folder: (opened.data_dir, dir),
         }
     }
 

@@ -61,7 +61,7 @@ pub struct SnapshotId {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Report {
     /// Its disk has room.
-    pub has_room: bool,
+    pub has_space: bool,
     /// Leadership may be handed to it.
     pub fit_to_lead: bool,
 }
@@ -108,7 +108,7 @@ pub enum Body<'a> {
         last: EntryId,
     },
     /// Kind 2: The answer: one byte, 0 or 1.
-    PreVoteAnswer {
+    PreVoteReply {
         /// It would.
         granted: bool,
     },
@@ -120,7 +120,7 @@ pub enum Body<'a> {
         transfer: bool,
     },
     /// Kind 4: The answer: one byte, 0 or 1.
-    VoteAnswer {
+    VoteReply {
         /// The vote is given.
         granted: bool,
     },
@@ -155,7 +155,7 @@ pub enum Body<'a> {
         rank: u8,
     },
     /// Kind 9: Round u64, received index u64, report u8.
-    HeartbeatAnswer {
+    HeartbeatReply {
         /// The heartbeat's round.
         round: u64,
         /// How far the sender's log is the leader's.
@@ -179,7 +179,7 @@ pub enum Body<'a> {
         bytes: &'a [u8],
     },
     /// Kind 11: Snapshot, next offset u64.
-    SnapshotAnswer {
+    SnapshotReply {
         /// Of which snapshot.
         snapshot: SnapshotId,
         /// The next byte that the sender needs.
@@ -188,11 +188,11 @@ pub enum Body<'a> {
     /// Kind 12: Stand for election at once. Empty.
     TimeoutNow,
     /// Kind 13: Do you still lead? Empty.
-    DoYouLead,
+    LeaderProbe,
     /// Kind 14: The sender does not lead. Empty.
     NotLeading,
     /// Kind 15: What this answers is of a term that is over. Empty.
-    TermOver,
+    StaleTerm,
     /// Kind 16: the sender knows no members, and needs a snapshot to begin with. Empty.
     NeedsSnapshot,
     /// Kind 32: An ex-leader asks the leader to release a grant that nobody wants: number u64, token
@@ -206,7 +206,7 @@ pub enum Body<'a> {
         key: &'a [u8],
     },
     /// Kind 33: The release is done, or there was nothing to release: number u64.
-    ReleaseAnswer {
+    ReleaseReply {
         /// The request's number.
         number: u64,
     },
@@ -231,23 +231,23 @@ impl<'a> Body<'a> {
     pub fn kind(&self) -> u8 {
         match self {
             Self::PreVote { .. } => kind::PRE_VOTE,
-            Self::PreVoteAnswer { .. } => kind::PRE_VOTE_ANSWER,
+            Self::PreVoteReply { .. } => kind::PRE_VOTE_ANSWER,
             Self::Vote { .. } => kind::VOTE,
-            Self::VoteAnswer { .. } => kind::VOTE_ANSWER,
+            Self::VoteReply { .. } => kind::VOTE_ANSWER,
             Self::Append { .. } => kind::APPEND,
             Self::Matched { .. } => kind::MATCHED,
             Self::Conflict { .. } => kind::CONFLICT,
             Self::Heartbeat { .. } => kind::HEARTBEAT,
-            Self::HeartbeatAnswer { .. } => kind::HEARTBEAT_ANSWER,
+            Self::HeartbeatReply { .. } => kind::HEARTBEAT_ANSWER,
             Self::SnapshotChunk { .. } => kind::SNAPSHOT_CHUNK,
-            Self::SnapshotAnswer { .. } => kind::SNAPSHOT_ANSWER,
+            Self::SnapshotReply { .. } => kind::SNAPSHOT_ANSWER,
             Self::TimeoutNow => kind::TIMEOUT_NOW,
-            Self::DoYouLead => kind::DO_YOU_LEAD,
+            Self::LeaderProbe => kind::DO_YOU_LEAD,
             Self::NotLeading => kind::NOT_LEADING,
-            Self::TermOver => kind::TERM_OVER,
+            Self::StaleTerm => kind::TERM_OVER,
             Self::NeedsSnapshot => kind::NEEDS_SNAPSHOT,
             Self::Release { .. } => kind::RELEASE,
-            Self::ReleaseAnswer { .. } => kind::RELEASE_ANSWER,
+            Self::ReleaseReply { .. } => kind::RELEASE_ANSWER,
             Self::StateHash { .. } => kind::STATE_HASH,
             Self::Ready => kind::READY,
             Self::Alive => kind::ALIVE,
@@ -259,7 +259,7 @@ impl<'a> Body<'a> {
     pub(super) fn encode(&self, out: &mut Vec<u8>) {
         match *self {
             Self::PreVote { last } => last.encode(out),
-            Self::PreVoteAnswer { granted } | Self::VoteAnswer { granted } => {
+            Self::PreVoteReply { granted } | Self::VoteReply { granted } => {
                 out.push(u8::from(granted));
             }
             Self::Vote { last, transfer } => {
@@ -292,14 +292,14 @@ impl<'a> Body<'a> {
                 put_u64(out, commit);
                 out.push(rank);
             }
-            Self::HeartbeatAnswer {
+            Self::HeartbeatReply {
                 round,
                 received,
                 report,
             } => {
                 put_u64(out, round);
                 put_u64(out, received);
-                out.push(u8::from(report.has_room) | u8::from(report.fit_to_lead) << 1);
+                out.push(u8::from(report.has_space) | u8::from(report.fit_to_lead) << 1);
             }
             Self::SnapshotChunk {
                 snapshot,
@@ -316,7 +316,7 @@ impl<'a> Body<'a> {
                 out.extend_from_slice(config);
                 out.extend_from_slice(bytes);
             }
-            Self::SnapshotAnswer {
+            Self::SnapshotReply {
                 snapshot,
                 next_offset,
             } => {
@@ -324,9 +324,9 @@ impl<'a> Body<'a> {
                 put_u64(out, next_offset);
             }
             Self::TimeoutNow
-            | Self::DoYouLead
+            | Self::LeaderProbe
             | Self::NotLeading
-            | Self::TermOver
+            | Self::StaleTerm
             | Self::NeedsSnapshot
             | Self::Ready
             | Self::Alive => {}
@@ -335,7 +335,7 @@ impl<'a> Body<'a> {
                 put_u64(out, token);
                 out.extend_from_slice(key);
             }
-            Self::ReleaseAnswer { number } => put_u64(out, number),
+            Self::ReleaseReply { number } => put_u64(out, number),
             Self::StateHash { index, hash } => {
                 put_u64(out, index);
                 out.extend_from_slice(&hash.to_le_bytes());
@@ -364,14 +364,14 @@ impl<'a> Body<'a> {
             kind::PRE_VOTE => Self::PreVote {
                 last: EntryId::read(reader)?,
             },
-            kind::PRE_VOTE_ANSWER => Self::PreVoteAnswer {
+            kind::PRE_VOTE_ANSWER => Self::PreVoteReply {
                 granted: reader.bool()?,
             },
             kind::VOTE => Self::Vote {
                 last: EntryId::read(reader)?,
                 transfer: reader.bool()?,
             },
-            kind::VOTE_ANSWER => Self::VoteAnswer {
+            kind::VOTE_ANSWER => Self::VoteReply {
                 granted: reader.bool()?,
             },
             kind::APPEND => Self::Append {
@@ -391,7 +391,7 @@ impl<'a> Body<'a> {
                 commit: reader.u64()?,
                 rank: reader.u8()?,
             },
-            kind::HEARTBEAT_ANSWER => Self::HeartbeatAnswer {
+            kind::HEARTBEAT_ANSWER => Self::HeartbeatReply {
                 round: reader.u64()?,
                 received: reader.u64()?,
                 report: Report::read(reader)?,
@@ -414,21 +414,21 @@ impl<'a> Body<'a> {
                     bytes: Some(reader.rest()).filter(|bytes| bytes.len() <= PEER_CHUNK_MAX)?,
                 }
             }
-            kind::SNAPSHOT_ANSWER => Self::SnapshotAnswer {
+            kind::SNAPSHOT_ANSWER => Self::SnapshotReply {
                 snapshot: SnapshotId::read(reader)?,
                 next_offset: reader.u64()?,
             },
             kind::TIMEOUT_NOW => Self::TimeoutNow,
-            kind::DO_YOU_LEAD => Self::DoYouLead,
+            kind::DO_YOU_LEAD => Self::LeaderProbe,
             kind::NOT_LEADING => Self::NotLeading,
-            kind::TERM_OVER => Self::TermOver,
+            kind::TERM_OVER => Self::StaleTerm,
             kind::NEEDS_SNAPSHOT => Self::NeedsSnapshot,
             kind::RELEASE => Self::Release {
                 number: reader.u64()?,
                 token: reader.u64().filter(|token| *token != 0)?,
                 key: Some(reader.rest()).filter(|key| validate_key(key).is_ok())?,
             },
-            kind::RELEASE_ANSWER => Self::ReleaseAnswer {
+            kind::RELEASE_ANSWER => Self::ReleaseReply {
                 number: reader.u64()?,
             },
             kind::STATE_HASH => Self::StateHash {
@@ -505,7 +505,7 @@ impl Report {
     fn read(reader: &mut Reader<'_>) -> Option<Self> {
         let bits = reader.u8().filter(|bits| *bits < 4)?;
         Some(Self {
-            has_room: bits & 1 != 0,
+            has_space: bits & 1 != 0,
             fit_to_lead: bits & 2 != 0,
         })
     }

@@ -41,13 +41,13 @@ pub const HELLO_LEN: usize = 144;
 /// Bytes of a proof.
 pub const PROOF_LEN: usize = 32;
 /// Bytes of the answer of the side that dialled: its hello, then its proof.
-pub const DIALLED_LEN: usize = HELLO_LEN + PROOF_LEN;
+pub const DIALER_REPLY_LEN: usize = HELLO_LEN + PROOF_LEN;
 /// Bytes of the answer to that: the verdict, then the proof.
 pub const VERDICT_LEN: usize = 1 + PROOF_LEN;
 /// Bytes of a nonce.
 pub const NONCE_LEN: usize = 32;
 /// The versions of the protocol between nodes that this program speaks.
-pub const SPOKEN: Versions = Versions { oldest: 1, more: 0 };
+pub const SUPPORTED_VERSIONS: Versions = Versions { oldest: 1, more: 0 };
 
 const MAGIC: [u8; 8] = *b"TCKPEER1";
 const DIALLED_DOMAIN: [u8; 16] = *b"TCK/PEER/DIALED1";
@@ -122,7 +122,7 @@ pub enum HelloError {
     Magic,
     /// No version that both speak.
     #[error(
-        "the other side speaks {0} of the protocol between nodes, this one {SPOKEN}: upgrade the node with \
+        "the other side speaks {0} of the protocol between nodes, this one {SUPPORTED_VERSIONS}: upgrade the node with \
          the older program, one release after the other"
     )]
     Version(Versions),
@@ -141,14 +141,14 @@ pub enum Refusal {
     /// 3: no member; only a leader says so, as another node may not have heard of it yet.
     NotAMember = 3,
     /// 4: the same node id with another incarnation: its folder was made anew, or is a copy.
-    OtherIncarnation = 4,
+    IncarnationMismatch = 4,
     /// 5: a start counter that is not above the last one seen of another process.
-    OldStart = 5,
+    StaleStartCounter = 5,
     /// 6: a log that lacks what this node acknowledged.
-    LostLog = 6,
+    LogLost = 6,
     /// 7: another process with this node id is connected, and answers: the one before a restart that is
     /// not gone yet, or a copy.
-    SecondProcess = 7,
+    DuplicateProcess = 7,
     /// 8: it was replaced or removed, for good.
     Replaced = 8,
 }
@@ -158,10 +158,10 @@ impl Refusal {
     pub const ALL: [Self; 7] = [
         Self::OtherCluster,
         Self::NotAMember,
-        Self::OtherIncarnation,
-        Self::OldStart,
-        Self::LostLog,
-        Self::SecondProcess,
+        Self::IncarnationMismatch,
+        Self::StaleStartCounter,
+        Self::LogLost,
+        Self::DuplicateProcess,
         Self::Replaced,
     ];
 }
@@ -170,7 +170,7 @@ impl Refusal {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// Go on with frames.
-    Welcome,
+    Accepted,
     /// The connection is closed after this.
     Refused(Refusal),
 }
@@ -180,14 +180,14 @@ impl Verdict {
 
     fn to_byte(self) -> u8 {
         match self {
-            Self::Welcome => Self::WELCOME,
+            Self::Accepted => Self::WELCOME,
             Self::Refused(why) => why as u8,
         }
     }
 
     fn from_byte(byte: u8) -> Option<Self> {
         if byte == Self::WELCOME {
-            return Some(Self::Welcome);
+            return Some(Self::Accepted);
         }
         let why = Refusal::ALL.into_iter().find(|why| *why as u8 == byte);
         why.map(Self::Refused)
@@ -234,7 +234,7 @@ impl Hello {
             oldest: u16::from_le_bytes([bytes[8], bytes[9]]),
             more: bytes[11],
         };
-        if versions.agree(SPOKEN).is_none() {
+        if versions.agree(SUPPORTED_VERSIONS).is_none() {
             return Err(HelloError::Version(versions));
         }
         Self::read(&mut reader)
@@ -273,19 +273,19 @@ impl Hello {
 
 /// The proof of the side that dialled: that it knows `token`, over both hellos.
 #[must_use]
-pub fn dialled_proof(token: &[u8], accepting: &Hello, dialling: &Hello) -> [u8; PROOF_LEN] {
+pub fn dialer_proof(token: &[u8], accepting: &Hello, dialling: &Hello) -> [u8; PROOF_LEN] {
     proof(token, &DIALLED_DOMAIN, accepting, dialling, &[])
 }
 
 /// Whether that proof is right, found out in constant time.
 #[must_use]
-pub fn verify_dialled(
+pub fn verify_dialer(
     token: &[u8],
     accepting: &Hello,
     dialling: &Hello,
     claimed: &[u8; PROOF_LEN],
 ) -> bool {
-    dialled_proof(token, accepting, dialling)
+    dialer_proof(token, accepting, dialling)
         .ct_eq(claimed)
         .into()
 }

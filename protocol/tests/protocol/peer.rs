@@ -9,8 +9,8 @@ use ticketing_protocol::limits::{
 use ticketing_protocol::peer::addresses::ENTRY_LEN;
 use ticketing_protocol::peer::body::KINDS;
 use ticketing_protocol::peer::hello::{
-    self, HELLO_LEN, PROOF_LEN, VERDICT_LEN, dialled_proof, encode_verdict, parse_verdict,
-    verify_dialled,
+    self, HELLO_LEN, PROOF_LEN, VERDICT_LEN, dialer_proof, encode_verdict, parse_verdict,
+    verify_dialer,
 };
 use ticketing_protocol::peer::{
     Address, AddressesBuffer, Body, EntryId, Frame, Hello, HelloError, Kind, Malformed, Parsed,
@@ -68,12 +68,12 @@ fn bodies<'a>(config: &'a [u8], listed: &'a AddressesBuffer) -> Vec<Body<'a>> {
     };
     vec![
         Body::PreVote { last },
-        Body::PreVoteAnswer { granted: true },
+        Body::PreVoteReply { granted: true },
         Body::Vote {
             last,
             transfer: true,
         },
-        Body::VoteAnswer { granted: false },
+        Body::VoteReply { granted: false },
         Body::Append {
             previous: last,
             commit: 69,
@@ -94,11 +94,11 @@ fn bodies<'a>(config: &'a [u8], listed: &'a AddressesBuffer) -> Vec<Body<'a>> {
             commit: 69,
             rank: 1,
         },
-        Body::HeartbeatAnswer {
+        Body::HeartbeatReply {
             round: 12,
             received: 72,
             report: Report {
-                has_room: true,
+                has_space: true,
                 fit_to_lead: false,
             },
         },
@@ -109,21 +109,21 @@ fn bodies<'a>(config: &'a [u8], listed: &'a AddressesBuffer) -> Vec<Body<'a>> {
             config,
             bytes: b"some of the file",
         },
-        Body::SnapshotAnswer {
+        Body::SnapshotReply {
             snapshot,
             next_offset: 8_192,
         },
         Body::TimeoutNow,
-        Body::DoYouLead,
+        Body::LeaderProbe,
         Body::NotLeading,
-        Body::TermOver,
+        Body::StaleTerm,
         Body::NeedsSnapshot,
         Body::Release {
             number: 5,
             token: 71,
             key: b"seat/A-12",
         },
-        Body::ReleaseAnswer { number: 5 },
+        Body::ReleaseReply { number: 5 },
         Body::StateHash {
             index: 70,
             hash: u128::MAX - 1,
@@ -219,12 +219,12 @@ fn values_that_cannot_be_are_refused() {
         );
         assert!(parsed, "{body:?}");
     };
-    refused(Body::VoteAnswer { granted: true }, &|body| body[0] = 2);
+    refused(Body::VoteReply { granted: true }, &|body| body[0] = 2);
     let report = Report {
-        has_room: true,
+        has_space: true,
         fit_to_lead: true,
     };
-    let answer = Body::HeartbeatAnswer {
+    let answer = Body::HeartbeatReply {
         round: 1,
         received: 2,
         report,
@@ -275,7 +275,7 @@ fn values_that_cannot_be_are_refused() {
 
     let frame = encoded(&Frame {
         term: 9,
-        body: Body::TermOver,
+        body: Body::StaleTerm,
     });
     for (at, byte) in [(5, 1), (7, 1), (20, 1), (23, 1)] {
         let mut changed = frame.clone();
@@ -391,7 +391,7 @@ fn bounds_hold_and_one_past_them_is_refused() {
 
 fn hello(n: u8) -> Hello {
     Hello {
-        versions: hello::SPOKEN,
+        versions: hello::SUPPORTED_VERSIONS,
         slot: n,
         cluster_id: [0xc1; 16],
         node_id: node(n),
@@ -432,10 +432,10 @@ fn a_hello_is_read_as_it_was_written_and_nothing_else_is_one() {
 #[test]
 fn a_proof_is_good_for_its_token_its_side_and_its_connection_alone() {
     let (accepting, dialling) = (hello(1), hello(2));
-    let proof = dialled_proof(TOKEN, &accepting, &dialling);
-    assert!(verify_dialled(TOKEN, &accepting, &dialling, &proof));
-    assert!(!verify_dialled(b"another", &accepting, &dialling, &proof));
-    assert!(!verify_dialled(TOKEN, &dialling, &accepting, &proof));
+    let proof = dialer_proof(TOKEN, &accepting, &dialling);
+    assert!(verify_dialer(TOKEN, &accepting, &dialling, &proof));
+    assert!(!verify_dialer(b"another", &accepting, &dialling, &proof));
+    assert!(!verify_dialer(TOKEN, &dialling, &accepting, &proof));
     for at in 16..HELLO_LEN {
         for which in 0..2 {
             let mut hellos = [accepting.encode(), dialling.encode()];
@@ -443,17 +443,17 @@ fn a_proof_is_good_for_its_token_its_side_and_its_connection_alone() {
             let [Ok(a), Ok(d)] = hellos.map(|bytes| Hello::parse(&bytes)) else {
                 panic!("still a hello");
             };
-            assert!(!verify_dialled(TOKEN, &a, &d, &proof), "byte {at}");
+            assert!(!verify_dialer(TOKEN, &a, &d, &proof), "byte {at}");
         }
     }
     for at in 0..PROOF_LEN {
         let mut changed = proof;
         changed[at] ^= 1;
-        assert!(!verify_dialled(TOKEN, &accepting, &dialling, &changed));
+        assert!(!verify_dialer(TOKEN, &accepting, &dialling, &changed));
     }
 
     let refusals = Refusal::ALL.map(Verdict::Refused);
-    for verdict in refusals.into_iter().chain([Verdict::Welcome]) {
+    for verdict in refusals.into_iter().chain([Verdict::Accepted]) {
         let bytes = encode_verdict(TOKEN, &accepting, &dialling, verdict);
         let heard = parse_verdict(TOKEN, &accepting, &dialling, &bytes);
         assert_eq!(heard, Some(verdict));
@@ -506,7 +506,7 @@ fn two_nodes_talk_in_the_newest_version_that_both_speak() {
 
 #[test]
 fn a_later_program_is_understood_as_long_as_it_speaks_a_version_of_ours() {
-    let newest = hello::SPOKEN.newest();
+    let newest = hello::SUPPORTED_VERSIONS.newest();
     let of = |oldest, more| Hello {
         versions: Versions { oldest, more },
         ..hello(1)
@@ -514,9 +514,9 @@ fn a_later_program_is_understood_as_long_as_it_speaks_a_version_of_ours() {
     let later = of(newest, 1);
     assert_eq!(Hello::parse(&later.encode()), Ok(later));
     // Its proof is over what it said, so nobody in between can talk it down to an old version.
-    let proof = dialled_proof(TOKEN, &hello(2), &later);
-    assert!(verify_dialled(TOKEN, &hello(2), &later, &proof));
-    assert!(!verify_dialled(TOKEN, &hello(2), &of(newest, 0), &proof));
+    let proof = dialer_proof(TOKEN, &hello(2), &later);
+    assert!(verify_dialer(TOKEN, &hello(2), &later, &proof));
+    assert!(!verify_dialer(TOKEN, &hello(2), &of(newest, 0), &proof));
 
     let strange = of(newest + 1, 3);
     let refused = Hello::parse(&strange.encode());

@@ -1,7 +1,7 @@
 //! The worked examples of `docs/reference/peer-protocol.md`, read and written again.
 
 use crate::document::Document;
-use ticketing_protocol::peer::hello::{HELLO_LEN, dialled_proof, encode_verdict, parse_verdict};
+use ticketing_protocol::peer::hello::{HELLO_LEN, dialer_proof, encode_verdict, parse_verdict};
 use ticketing_protocol::peer::{Frame, Hello, Parsed, Verdict, parse};
 
 const DOCUMENT: Document = Document(include_str!("../../../docs/reference/peer-protocol.md"));
@@ -39,13 +39,13 @@ fn the_hellos_and_proofs_in_the_document_fit_together() {
     let dialling = read(&dialled[..HELLO_LEN]);
     assert_eq!(
         dialled[HELLO_LEN..],
-        dialled_proof(&token, &accepting, &dialling)
+        dialer_proof(&token, &accepting, &dialling)
     );
     let verdict = DOCUMENT.example("verdict");
-    let welcome = encode_verdict(&token, &accepting, &dialling, Verdict::Welcome);
+    let welcome = encode_verdict(&token, &accepting, &dialling, Verdict::Accepted);
     assert_eq!(verdict, welcome);
     assert_eq!(
         parse_verdict(&token, &accepting, &dialling, &welcome),
-        Some(Verdict::Welcome)
+        Some(Verdict::Accepted)
     );
 }

@@ -1,13 +1,13 @@
 //! A node's data folder: its lock, its creation, and opening it for writing.
 //!
 //! ```text
-//! DIR/lock      held (flock) by the one process that has the folder open
+//! DIR/lock      held (flock) by the one process that has the data_dir open
 //! DIR/identity  whose log this is; written once
 //! DIR/state     term, vote and what else must never be forgotten
 //! DIR/peers     of a cluster's node: what is remembered of the others
 //! DIR/log/      segments, named by use number
 //! DIR/snapshots/  what the state was at one index, named by it
-//! DIR/creating  only while the folder is being created
+//! DIR/creating  only while the data_dir is being created
 //! ```
 
 pub(crate) mod hardstate;
@@ -30,14 +30,14 @@ use crate::datadir::peers_file::{PEERS_FILE, PeersFile, UNFINISHED_FILE};
 use crate::error::OpenError;
 use crate::fs;
 use crate::limits::{
-    AWAIT_WRITES_AT_MOST, BLOCK_BYTES, DEFAULT_RETIRED_SEGMENTS, DEFAULT_SEGMENT_BYTES,
+    AWAIT_WRITES_TIMEOUT, BLOCK_BYTES, DEFAULT_RETIRED_SEGMENTS, DEFAULT_SEGMENT_BYTES,
     INDEXES_PER_SECOND, MAX_INDEX, MAX_RETIRED_SEGMENTS, MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES,
 };
 use crate::peers::Incarnation;
 use crate::raft::{Config, ConfigEntry};
 use crate::snapshot::{self, SNAPSHOT_DIR, SnapshotMeta, SnapshotSpec, SnapshotWriter};
 use crate::types::{
-    BootId, ClusterId, Durability, LogIndex, Mode, NodeId, Position, Term, UseNumber,
+    BootId, ClusterId, Durability, LogIndex, Mode, NodeId, Position, SegmentId, Term,
 };
 use crate::wal::batch::Control;
 use crate::wal::log::room_of;
@@ -125,13 +125,13 @@ impl NewMember {
 
 /// A data folder that this process has to itself until this is dropped.
 #[derive(Debug)]
-pub struct Folder {
+pub struct DataDir {
     dir: PathBuf,
     // Held for its lock.
     _lock: File,
 }
 
-impl Folder {
+impl DataDir {
     /// Opens a single node's folder, creating it where there is none, and recovers its log.
     ///
     /// # Errors
@@ -149,7 +149,7 @@ impl Folder {
         })?;
         // Before anything is put into it.
         refuse_foreign(dir)?;
-        let folder = Self::lock(dir)?;
+        let data_dir = Self::lock(dir)?;
         let new = Identity {
             mode: Mode::Single,
             cluster_id: options.new_cluster_id,
@@ -158,7 +158,7 @@ impl Folder {
             first_index: NewMember::first_index_at(options.now_unix_s),
             created_unix_s: options.now_unix_s,
         };
-        let created = folder.create_unless_there(&new, None, options)?;
+        let created = data_dir.create_unless_there(&new, None, options)?;
         let Some(identity) = identity::load(dir)? else {
             return Err(foreign(dir, "its identity file has just vanished"));
         };
@@ -168,7 +168,7 @@ impl Folder {
                 found: identity.mode,
             });
         }
-        Ok((folder, identity, created))
+        Ok((data_dir, identity, created))
     }
 
     fn lock(dir: &Path) -> Result<Self, OpenError> {
@@ -178,7 +178,7 @@ impl Folder {
             fs::open_or_create(&path).map_err(|e| OpenError::io(&path, "open the lock file", e))?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => {
-                segment::await_writes(&dir.join(LOG_DIR), AWAIT_WRITES_AT_MOST)?;
+                segment::await_writes(&dir.join(LOG_DIR), AWAIT_WRITES_TIMEOUT)?;
                 versions::check(dir)?;
             }
             Err(rustix::io::Errno::WOULDBLOCK) => {
@@ -217,7 +217,7 @@ impl Folder {
         options.check()?;
         make_dir(dir).map_err(|error| OpenError::io(dir, "create the folder", error))?;
         refuse_foreign(dir)?;
-        let folder = Self::lock(dir)?;
+        let data_dir = Self::lock(dir)?;
         let identity = Identity {
             mode: Mode::Cluster,
             cluster_id: member.cluster_id,
@@ -229,14 +229,14 @@ impl Folder {
             created_unix_s: member.now_unix_s,
         };
         let config = member.genesis.map(|genesis| genesis.config);
-        let made = folder.create_unless_there(&identity, config, &options)?;
+        let made = data_dir.create_unless_there(&identity, config, &options)?;
         match made {
             true => Ok(()),
             false => Err(foreign(dir, "it is a node's data folder already")),
         }
     }
 
-    /// Opens the folder of a cluster's node, which [`Folder::create_member`] made, and recovers its log.
+    /// Opens the folder of a cluster's node, which [`DataDir::create_member`] made, and recovers its log.
     ///
     /// # Errors
     /// Every [`OpenError`]; each names its remedy.
@@ -245,13 +245,13 @@ impl Folder {
         options: &OpenOptions,
     ) -> Result<(Self, Identity), OpenError> {
         options.check()?;
-        let absent = |dir: &Path| OpenError::NoMember {
+        let absent = |dir: &Path| OpenError::NotInitialized {
             dir: dir.to_path_buf(),
         };
         if !dir.is_dir() || !fs::exists(&dir.join(IDENTITY_FILE)).unwrap_or(true) {
             return Err(absent(dir));
         }
-        let folder = Self::lock(dir)?;
+        let data_dir = Self::lock(dir)?;
         let unfinished = fs::exists(&dir.join(CREATING_FILE))
             .map_err(|e| OpenError::io(dir, "look into the folder", e))?;
         if unfinished {
@@ -267,7 +267,7 @@ impl Folder {
             });
         }
         retired::check(dir)?;
-        Ok((folder, identity))
+        Ok((data_dir, identity))
     }
 
     /// Creates what belongs into a new folder; `false` when it is there already.
@@ -299,7 +299,7 @@ impl Folder {
         let spec = SegmentSpec {
             dir: log_dir,
             cluster_id: identity.cluster_id,
-            use_number: UseNumber(1),
+            segment_id: SegmentId(1),
             segment_bytes: options.segment_bytes,
             surplus: Vec::new(),
             reuse: None,
@@ -327,8 +327,8 @@ impl Folder {
         let log_dir = self.dir.join(LOG_DIR);
         if fs::exists(&log_dir)? {
             sweep_unfinished(&log_dir)?;
-            for use_number in segment::list(&log_dir)? {
-                fs::remove_if_present(&log_dir.join(segment::file_name(use_number)))?;
+            for segment_id in segment::list(&log_dir)? {
+                fs::remove_if_present(&log_dir.join(segment::file_name(segment_id)))?;
             }
         }
         let snapshot_dir = self.dir.join(SNAPSHOT_DIR);

@@ -8,7 +8,7 @@ use crate::error::OpenError;
 use crate::format::{PEERS, PeersLayout, open_block, seal_block};
 use crate::fs;
 use crate::limits::{BLOCK_BYTES, PEERS_SAVE_MS};
-use crate::peers::{Memories, Memory};
+use crate::peers::{PeerHistory, PeerRegistry};
 use crate::raft::Config;
 use crate::types::{ClusterId, LogIndex, NodeId, Term};
 
@@ -30,7 +30,7 @@ pub struct PeersFile {
     dir: PathBuf,
     cluster_id: ClusterId,
     node_id: NodeId,
-    memories: Memories,
+    registry: PeerRegistry,
     /// Since when something that was acknowledged is not on the disk.
     unsaved_since_ms: Option<u64>,
 }
@@ -41,7 +41,7 @@ impl PeersFile {
     /// # Errors
     /// Whatever the system reports.
     pub fn create(dir: &Path, cluster_id: ClusterId, node_id: NodeId) -> io::Result<()> {
-        let bytes = encode(cluster_id, node_id, &Memories::default());
+        let bytes = encode(cluster_id, node_id, &PeerRegistry::default());
         fs::write_synced(&dir.join(PEERS_FILE), &bytes)
     }
 
@@ -65,29 +65,34 @@ impl PeersFile {
             dir: dir.to_path_buf(),
             cluster_id,
             node_id,
-            memories: judge(&bytes, &path, cluster_id, node_id)?,
+            registry: judge(&bytes, &path, cluster_id, node_id)?,
             unsaved_since_ms: None,
         })
     }
 
     /// What is remembered.
     #[must_use]
-    pub fn memories(&self) -> &Memories {
-        &self.memories
+    pub fn registry(&self) -> &PeerRegistry {
+        &self.registry
     }
 
-    /// A node is let in as [`crate::peers::Known::judge`] says; `config` has the members. Synced if
+    /// A node is let in as [`crate::peers::Admission::judge`] says; `config` has the members. Synced if
     /// anything is new. Blocks.
     ///
     /// # Errors
     /// Whatever the system reports; then the node is not let in, and nothing of it is remembered.
-    pub fn let_in(&mut self, config: &Config, node: NodeId, memory: Memory) -> io::Result<()> {
-        if self.memories.of(node) == Some(&memory) {
+    pub fn record_admission(
+        &mut self,
+        config: &Config,
+        node: NodeId,
+        memory: PeerHistory,
+    ) -> io::Result<()> {
+        if self.registry.of(node) == Some(&memory) {
             return Ok(());
         }
-        let before = self.memories.clone();
-        self.memories.remember(config, node, memory);
-        self.save().inspect_err(|_| self.memories = before)
+        let before = self.registry.clone();
+        self.registry.remember(config, node, memory);
+        self.save().inspect_err(|_| self.registry = before)
     }
 
     /// A configuration is committed, behind the committed one `before`. Synced if anybody left. Blocks.
@@ -95,7 +100,7 @@ impl PeersFile {
     /// # Errors
     /// Whatever the system reports.
     pub fn committed(&mut self, before: &Config, now: &Config) -> io::Result<()> {
-        match self.memories.committed(before, now) {
+        match self.registry.committed(before, now) {
             true => self.save(),
             false => Ok(()),
         }
@@ -112,12 +117,12 @@ impl PeersFile {
         commit: LogIndex,
         now_ms: u64,
     ) {
-        let Some(memory) = self.memories.of_mut(node) else {
+        let Some(memory) = self.registry.of_mut(node) else {
             return;
         };
         let before = *memory;
-        memory.acknowledges(term, up_to);
-        memory.commits(term, commit);
+        memory.record_ack(term, up_to);
+        memory.record_commit(term, commit);
         if *memory != before {
             self.unsaved_since_ms.get_or_insert(now_ms);
         }
@@ -135,16 +140,16 @@ impl PeersFile {
     /// # Errors
     /// Whatever the system reports.
     pub fn save(&mut self) -> io::Result<()> {
-        let bytes = encode(self.cluster_id, self.node_id, &self.memories);
+        let bytes = encode(self.cluster_id, self.node_id, &self.registry);
         fs::replace_synced(&self.dir.join(PEERS_FILE), &bytes)?;
         self.unsaved_since_ms = None;
         Ok(())
     }
 }
 
-fn encode(cluster_id: ClusterId, node_id: NodeId, memories: &Memories) -> Vec<u8> {
-    let body = memories.encode();
-    let (records, left) = memories.counts();
+fn encode(cluster_id: ClusterId, node_id: NodeId, registry: &PeerRegistry) -> Vec<u8> {
+    let body = registry.encode();
+    let (records, left) = registry.counts();
     let mut bytes = seal_block(&PeersLayout {
         magic: PEERS.magic,
         version: PEERS.version,
@@ -167,7 +172,7 @@ fn judge(
     path: &Path,
     cluster_id: ClusterId,
     node_id: NodeId,
-) -> Result<Memories, OpenError> {
+) -> Result<PeerRegistry, OpenError> {
     let layout: PeersLayout =
         open_block(bytes, &PEERS).map_err(|fault| OpenError::block(path, fault))?;
     if (layout.cluster_id, layout.node_id) != (cluster_id.0, node_id.0) {
@@ -179,7 +184,7 @@ fn judge(
         let why = "the checksum of what is remembered is wrong";
         return Err(OpenError::corrupt(path, BLOCK_BYTES as u64, why));
     }
-    Memories::decode(layout.records as usize, layout.left as usize, body).ok_or_else(|| {
+    PeerRegistry::decode(layout.records as usize, layout.left as usize, body).ok_or_else(|| {
         let why = "what is remembered is not as many nodes as the file says, each once";
         OpenError::corrupt(path, BLOCK_BYTES as u64, why)
     })
@@ -202,8 +207,8 @@ mod tests {
         Config::new(&[SELF, node(2), node(3)], &[node(4)]).expect("valid")
     }
 
-    fn memory(node_id: NodeId, starts: u64) -> Memory {
-        Memory::first(&Claim {
+    fn memory(node_id: NodeId, starts: u64) -> PeerHistory {
+        PeerHistory::first(&Claim {
             cluster_id: CLUSTER,
             node_id,
             incarnation: Incarnation([5; 16]),
@@ -219,9 +224,9 @@ mod tests {
         PeersFile::open(dir, CLUSTER, SELF).expect("whole")
     }
 
-    fn reopened(dir: &Path) -> Memories {
+    fn reopened(dir: &Path) -> PeerRegistry {
         let file = PeersFile::open(dir, CLUSTER, SELF).expect("whole");
-        file.memories
+        file.registry
     }
 
     #[test]
@@ -229,14 +234,16 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let mut file = made(dir.path());
         let (first, second) = (memory(node(2), 1), memory(node(2), 2));
-        file.let_in(&members(), node(2), first).expect("kept");
+        file.record_admission(&members(), node(2), first)
+            .expect("kept");
         faults::arm(0);
-        let result = file.let_in(&members(), node(2), second);
+        let result = file.record_admission(&members(), node(2), second);
         drop(faults::disarm());
         assert!(result.is_err());
-        assert_eq!(file.memories().of(node(2)), Some(&first));
+        assert_eq!(file.registry().of(node(2)), Some(&first));
         // Tried again, it is kept as if it came for the first time.
-        file.let_in(&members(), node(2), second).expect("kept");
+        file.record_admission(&members(), node(2), second)
+            .expect("kept");
         assert_eq!(reopened(dir.path()).of(node(2)), Some(&second));
     }
 
@@ -244,14 +251,14 @@ mod tests {
     fn what_is_remembered_survives_a_restart() {
         let dir = tempfile::tempdir().expect("a folder");
         let mut file = made(dir.path());
-        assert_eq!(*file.memories(), Memories::default());
-        file.let_in(&members(), node(2), memory(node(2), 3))
+        assert_eq!(*file.registry(), PeerRegistry::default());
+        file.record_admission(&members(), node(2), memory(node(2), 3))
             .expect("synced");
-        assert_eq!(reopened(dir.path()), file.memories);
+        assert_eq!(reopened(dir.path()), file.registry);
         let without = Config::new(&[SELF, node(2), node(3)], &[]).expect("valid");
         file.committed(&members(), &without).expect("synced");
-        assert_eq!(reopened(dir.path()), file.memories);
-        assert!(file.memories().has_left(node(4)));
+        assert_eq!(reopened(dir.path()), file.registry);
+        assert!(file.registry().was_removed(node(4)));
     }
 
     #[test]
@@ -259,7 +266,8 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let mut file = made(dir.path());
         let known = memory(node(2), 3);
-        file.let_in(&members(), node(2), known).expect("synced");
+        file.record_admission(&members(), node(2), known)
+            .expect("synced");
         file.acknowledged(node(3), Term(1), LogIndex(20), LogIndex(20), 0);
         assert!(!file.is_save_due(u64::MAX), "of one that is not known");
         for now_ms in [5_000, 5_500] {
@@ -273,7 +281,7 @@ mod tests {
             "not yet there"
         );
         file.save().expect("synced");
-        assert_eq!(reopened(dir.path()), file.memories);
+        assert_eq!(reopened(dir.path()), file.registry);
         file.acknowledged(node(2), Term(1), LogIndex(19), LogIndex(10), 9_000);
         assert!(!file.is_save_due(u64::MAX), "nothing new");
     }
@@ -286,15 +294,15 @@ mod tests {
                 let dir = tempfile::tempdir().expect("a folder");
                 let mut file = made(dir.path());
                 fs::sync_dir(dir.path()).expect("synced");
-                let before = file.memories.clone();
+                let before = file.registry.clone();
                 let mut after = before.clone();
                 after.remember(&members(), node(2), memory(node(2), 3));
                 faults::arm(steps);
-                let result = file.let_in(&members(), node(2), memory(node(2), 3));
+                let result = file.record_admission(&members(), node(2), memory(node(2), 3));
                 faults::disarm().cut_power(|_, _| keep_names);
                 let found = reopened(dir.path());
                 if result.is_ok() {
-                    assert_eq!((&found, &file.memories), (&after, &after));
+                    assert_eq!((&found, &file.registry), (&after, &after));
                     assert!(steps >= 5, "create, write, sync, rename, sync");
                     break;
                 }
@@ -311,7 +319,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a folder");
         let path = dir.path().join(PEERS_FILE);
         let mut file = made(dir.path());
-        file.let_in(&members(), node(2), memory(node(2), 3))
+        file.record_admission(&members(), node(2), memory(node(2), 3))
             .expect("synced");
         file.committed(&members(), &Config::new(&[SELF], &[]).expect("valid"))
             .expect("synced");

@@ -30,8 +30,8 @@ pub(crate) fn check(dir: &Path) -> Result<(), OpenError> {
         check_file(&dir.join(name), kind, blocks)?;
     }
     let (log_dir, snapshot_dir) = (dir.join(LOG_DIR), dir.join(SNAPSHOT_DIR));
-    for use_number in listed(&log_dir, segment::list(&log_dir))? {
-        check_file(&log_dir.join(segment::file_name(use_number)), &SEGMENT, 1)?;
+    for segment_id in listed(&log_dir, segment::list(&log_dir))? {
+        check_file(&log_dir.join(segment::file_name(segment_id)), &SEGMENT, 1)?;
     }
     for index in listed(&snapshot_dir, snapshot::list(&snapshot_dir))? {
         check_file(&snapshot::path_of(&snapshot_dir, index), &SNAPSHOT, 1)?;

@@ -6,16 +6,16 @@
 //! wiped, copied and restored folders, and it remembers who left the cluster for good. What no peer that
 //! is asked remembers cannot be caught.
 //!
-//! [`Known::judge`] is for the side that is asked; [`Standing`] is for the one that was refused, and says
+//! [`Admission::check`] is for the side that is asked; [`RefusalTracker`] is for the one that was refused, and says
 //! when it has to exit.
 
 mod refusals;
 mod registry;
 
-pub use refusals::{Outcome, Standing};
-pub use registry::{Memories, Memory};
+pub use refusals::{Outcome, RefusalTracker};
+pub use registry::{PeerHistory, PeerRegistry};
 
-use crate::limits::{PEER_ASK_MS, PEER_SILENT_MS};
+use crate::limits::{PEER_PING_MS, PEER_SILENT_MS};
 use crate::raft::Config;
 use crate::types::{ClusterId, LogIndex, NodeId, Term};
 
@@ -51,18 +51,18 @@ pub struct Claim {
 /// When a newcomer is let in the earlier connection is closed: its process, should it wake up, has to
 /// say its name again, and is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Live {
+pub struct LiveConnection {
     /// Whose it is.
     pub process: ProcessId,
     /// For how long nothing came on it, in milliseconds of a monotonic clock.
     pub silent_ms: u64,
 }
 
-impl Live {
+impl LiveConnection {
     /// Whether to ask it something: followers have little to say to each other.
     #[must_use]
-    pub fn is_to_be_asked(&self) -> bool {
-        self.silent_ms >= PEER_ASK_MS
+    pub fn needs_ping(&self) -> bool {
+        self.silent_ms >= PEER_PING_MS
     }
 
     /// Whether its process counts as alive.
@@ -74,7 +74,7 @@ impl Live {
 
 /// What a node knows when another says who it is.
 #[derive(Debug, Clone, Copy)]
-pub struct Known<'a> {
+pub struct Admission<'a> {
     /// The cluster.
     pub cluster_id: ClusterId,
     /// The members, as the latest configuration in this node's log has them.
@@ -82,7 +82,7 @@ pub struct Known<'a> {
     /// Whether this node leads: then its log has the latest configuration there is.
     pub leads: bool,
     /// What is remembered.
-    pub memories: &'a Memories,
+    pub registry: &'a PeerRegistry,
 }
 
 /// Why a node is refused, with what the one that refuses it knows.
@@ -102,13 +102,13 @@ pub enum Refusal {
         "node {0} comes back with another data folder than before; its state is lost: add a new node \
          in its place"
     )]
-    AnotherFolder(NodeId),
+    IncarnationMismatch(NodeId),
     /// A start counter that was seen before, from another process.
     #[error(
         "node {node} says that its folder was started {claimed} times, and {seen} were seen: this is a \
          copy or a restored backup; add a new node in its place"
     )]
-    SeenBefore {
+    StaleStartCounter {
         /// The node.
         node: NodeId,
         /// Its counter.
@@ -122,7 +122,7 @@ pub enum Refusal {
          not gone yet, and it tries again; if not, a copy of the folder runs: stop one of the two, and \
          find out which is the copy"
     )]
-    RunsTwice(NodeId),
+    DuplicateProcess(NodeId),
     /// The log lacks entries that the node acknowledged.
     #[error(
         "the log of node {node} ends at {has}, and it has acknowledged {needs}: entries are lost; add a \
@@ -147,30 +147,30 @@ pub enum Reason {
     /// [`Refusal::NotAMember`].
     #[error("this node is not added to the cluster yet; add it, and it goes on by itself")]
     NotAMember,
-    /// [`Refusal::RunsTwice`].
+    /// [`Refusal::DuplicateProcess`].
     #[error(
         "another process under this node's id is alive: a copy of this data folder runs; stop one of \
          the two, find out which is the copy, and remove that"
     )]
-    RunsTwice,
+    DuplicateProcess,
     /// [`Refusal::Replaced`].
     #[error(
         "this node was replaced or removed while it was away, and its id is not used again; its data \
          folder can be removed"
     )]
     Replaced,
-    /// [`Refusal::AnotherFolder`].
+    /// [`Refusal::IncarnationMismatch`].
     #[error(
         "the cluster knows this node's id with another data folder: this one is not the node's; add \
          a new node in its place"
     )]
-    AnotherFolder,
-    /// [`Refusal::SeenBefore`].
+    IncarnationMismatch,
+    /// [`Refusal::StaleStartCounter`].
     #[error(
         "the cluster has seen a later start of this data folder: this is a copy or a restored backup; \
          add a new node in its place"
     )]
-    SeenBefore,
+    StaleStartCounter,
     /// [`Refusal::LogLost`].
     #[error(
         "this node's log lacks entries that it acknowledged: state is lost; add a new node in its place"
@@ -184,7 +184,7 @@ pub enum Consequence {
     /// It tries again for as long as it takes: the other side may be behind, the address wrong, or the
     /// node be added in a moment.
     Retry,
-    /// It tries again; once it was told for [`crate::limits::SECOND_PROCESS_RETRY_MS`], as [`Self::Exit`].
+    /// It tries again; once it was told for [`crate::limits::DUPLICATE_PROCESS_RETRY_MS`], as [`Self::Exit`].
     RetryForAWhile,
     /// It exits, when a majority of the voters says so: no try can succeed.
     Exit,
@@ -196,10 +196,11 @@ impl Reason {
     pub fn consequence(self) -> Consequence {
         match self {
             Self::OtherCluster | Self::NotAMember => Consequence::Retry,
-            Self::RunsTwice => Consequence::RetryForAWhile,
-            Self::Replaced | Self::AnotherFolder | Self::SeenBefore | Self::LogLost => {
-                Consequence::Exit
-            }
+            Self::DuplicateProcess => Consequence::RetryForAWhile,
+            Self::Replaced
+            | Self::IncarnationMismatch
+            | Self::StaleStartCounter
+            | Self::LogLost => Consequence::Exit,
         }
     }
 }
@@ -212,28 +213,32 @@ impl Refusal {
             Self::OtherCluster(_) => Reason::OtherCluster,
             Self::NotAMember(_) => Reason::NotAMember,
             Self::Replaced(_) => Reason::Replaced,
-            Self::AnotherFolder(_) => Reason::AnotherFolder,
-            Self::SeenBefore { .. } => Reason::SeenBefore,
-            Self::RunsTwice(_) => Reason::RunsTwice,
+            Self::IncarnationMismatch(_) => Reason::IncarnationMismatch,
+            Self::StaleStartCounter { .. } => Reason::StaleStartCounter,
+            Self::DuplicateProcess(_) => Reason::DuplicateProcess,
             Self::LogLost { .. } => Reason::LogLost,
         }
     }
 }
 
-impl Known<'_> {
+impl Admission<'_> {
     /// Judges a claim; `live` is the connection that is open under that name.
     ///
     /// Gives what to remember from now on, synced before the node is let in.
     ///
     /// # Errors
     /// Why it is refused; what is remembered stays.
-    pub fn judge(&self, live: Option<&Live>, claim: &Claim) -> Result<Memory, Refusal> {
+    pub fn check(
+        &self,
+        live: Option<&LiveConnection>,
+        claim: &Claim,
+    ) -> Result<PeerHistory, Refusal> {
         let node = claim.node_id;
         if claim.cluster_id != self.cluster_id {
             return Err(Refusal::OtherCluster(node));
         }
         if !self.config.is_member(node) {
-            if self.memories.has_left(node) {
+            if self.registry.was_removed(node) {
                 return Err(Refusal::Replaced(node));
             }
             // Only a leader's configuration is surely not behind: who was away must hear of members
@@ -242,26 +247,26 @@ impl Known<'_> {
                 return Err(Refusal::NotAMember(node));
             }
         }
-        match self.memories.of(node) {
-            Some(memory) => memory.judge(live, claim),
-            None => Ok(Memory::first(claim)),
+        match self.registry.of(node) {
+            Some(memory) => memory.check(live, claim),
+            None => Ok(PeerHistory::first(claim)),
         }
     }
 }
 
-impl Memory {
-    fn judge(&self, live: Option<&Live>, claim: &Claim) -> Result<Self, Refusal> {
+impl PeerHistory {
+    fn check(&self, live: Option<&LiveConnection>, claim: &Claim) -> Result<Self, Refusal> {
         let node = claim.node_id;
         if claim.incarnation != self.incarnation {
-            return Err(Refusal::AnotherFolder(node));
+            return Err(Refusal::IncarnationMismatch(node));
         }
         // Before the counter, which the start of a copy raises too.
         if live.is_some_and(|live| live.is_alive() && live.process != claim.process) {
-            return Err(Refusal::RunsTwice(node));
+            return Err(Refusal::DuplicateProcess(node));
         }
         let same_process = claim.process == self.process;
         if same_process != (claim.starts == self.starts) || claim.starts < self.starts {
-            return Err(Refusal::SeenBefore {
+            return Err(Refusal::StaleStartCounter {
                 node,
                 claimed: claim.starts,
                 seen: self.starts,

@@ -1,7 +1,7 @@
 //! When a node that is refused has to exit.
 
 use super::{Consequence, Reason};
-use crate::limits::SECOND_PROCESS_RETRY_MS;
+use crate::limits::DUPLICATE_PROCESS_RETRY_MS;
 use crate::raft::Config;
 use crate::types::NodeId;
 
@@ -9,7 +9,7 @@ use crate::types::NodeId;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
     /// It goes on, and tries again where it was refused.
-    GoOn,
+    Continue,
     /// It exits with that reason: nothing that it does can help.
     Exit(Reason),
 }
@@ -20,7 +20,7 @@ pub enum Outcome {
 /// another cluster at a mistaken address: only refusals by a majority of the voters do, of both
 /// majorities while one is being replaced.
 #[derive(Debug, Clone)]
-pub struct Standing {
+pub struct RefusalTracker {
     node_id: NodeId,
     /// At most one for each voter.
     refusals: Vec<Told>,
@@ -34,7 +34,7 @@ struct Told {
     last_ms: u64,
 }
 
-impl Standing {
+impl RefusalTracker {
     /// Nothing heard yet by that node.
     #[must_use]
     pub fn new(node_id: NodeId) -> Self {
@@ -45,7 +45,7 @@ impl Standing {
     }
 
     /// `by` lets this node in.
-    pub fn let_in(&mut self, by: NodeId) {
+    pub fn record_admission(&mut self, by: NodeId) {
         self.refusals.retain(|told| told.by != by);
     }
 
@@ -75,12 +75,12 @@ impl Standing {
     pub fn outcome(&self, config: &Config) -> Outcome {
         let is_final = |node| self.final_reason(node).is_some();
         if !config.has_majority(is_final) {
-            return Outcome::GoOn;
+            return Outcome::Continue;
         }
         let given = || config.members().filter_map(|node| self.final_reason(node));
         let times = |reason| given().filter(|other| *other == reason).count();
         let most = given().max_by_key(|reason| (times(*reason), std::cmp::Reverse(*reason as u8)));
-        most.map_or(Outcome::GoOn, Outcome::Exit)
+        most.map_or(Outcome::Continue, Outcome::Exit)
     }
 
     /// Why that voter refuses this node for good, if it does.
@@ -89,7 +89,9 @@ impl Standing {
         let is_final = match told.reason.consequence() {
             Consequence::Retry => false,
             // From when it was first told so to when it was last: silence proves nothing.
-            Consequence::RetryForAWhile => told.last_ms - told.since_ms >= SECOND_PROCESS_RETRY_MS,
+            Consequence::RetryForAWhile => {
+                told.last_ms - told.since_ms >= DUPLICATE_PROCESS_RETRY_MS
+            }
             Consequence::Exit => true,
         };
         is_final.then_some(told.reason)
@@ -113,8 +115,8 @@ mod tests {
         Config::new(&voters, &[]).expect("valid")
     }
 
-    fn refused_by(config: &Config, voters: &[u8], reason: Reason) -> Standing {
-        let mut standing = Standing::new(SELF);
+    fn refused_by(config: &Config, voters: &[u8], reason: Reason) -> RefusalTracker {
+        let mut standing = RefusalTracker::new(SELF);
         for voter in voters {
             standing.refused(config, node(*voter), reason, 0);
         }
@@ -128,17 +130,21 @@ mod tests {
             let voters: Vec<u8> = (1..=majority).collect();
             for reason in [
                 Reason::Replaced,
-                Reason::AnotherFolder,
-                Reason::SeenBefore,
+                Reason::IncarnationMismatch,
+                Reason::StaleStartCounter,
                 Reason::LogLost,
             ] {
                 let all = refused_by(&config, &voters, reason);
                 assert_eq!(all.outcome(&config), Outcome::Exit(reason));
                 let one_less = refused_by(&config, &voters[1..], reason);
-                assert_eq!(one_less.outcome(&config), Outcome::GoOn);
+                assert_eq!(one_less.outcome(&config), Outcome::Continue);
                 let mut changed = all.clone();
-                changed.let_in(node(1));
-                assert_eq!(changed.outcome(&config), Outcome::GoOn, "one thinks again");
+                changed.record_admission(node(1));
+                assert_eq!(
+                    changed.outcome(&config),
+                    Outcome::Continue,
+                    "one thinks again"
+                );
             }
         }
     }
@@ -151,7 +157,7 @@ mod tests {
             for voter in [1, 2] {
                 all.refused(&config, node(voter), reason, u64::MAX);
             }
-            assert_eq!(all.outcome(&config), Outcome::GoOn);
+            assert_eq!(all.outcome(&config), Outcome::Continue);
         }
     }
 
@@ -160,14 +166,14 @@ mod tests {
         let config = cluster(4);
         let mut standing = refused_by(&config, &[1, 2, 2, 1, 9, 50, 51], Reason::Replaced);
         assert_eq!(standing.refusals.len(), 2);
-        assert_eq!(standing.outcome(&config), Outcome::GoOn);
+        assert_eq!(standing.outcome(&config), Outcome::Continue);
         standing.refused(&config, node(3), Reason::Replaced, 0);
         assert_eq!(standing.outcome(&config), Outcome::Exit(Reason::Replaced));
         // Two of them are no voters any more.
         let later = Config::new(&[1, 6, 7, 8, 9].map(node), &[]).expect("valid");
-        assert_eq!(standing.outcome(&later), Outcome::GoOn);
+        assert_eq!(standing.outcome(&later), Outcome::Continue);
         let nobody = Config::unknown();
-        assert_eq!(standing.outcome(&nobody), Outcome::GoOn);
+        assert_eq!(standing.outcome(&nobody), Outcome::Continue);
         standing.refused(&later, node(6), Reason::Replaced, 0);
         assert_eq!(standing.refusals.len(), 2, "who is no voter is forgotten");
     }
@@ -181,8 +187,12 @@ mod tests {
         let voters = [node(1), node(2), SELF];
         let joint = Config::joint(&voters, replacement, &[]).expect("valid");
         let outcome = |voters: &[u8]| refused_by(&joint, voters, Reason::LogLost).outcome(&joint);
-        assert_eq!(outcome(&[1, 2]), Outcome::GoOn, "1 alone of the new voters");
-        assert_eq!(outcome(&[2, 4]), Outcome::GoOn);
+        assert_eq!(
+            outcome(&[1, 2]),
+            Outcome::Continue,
+            "1 alone of the new voters"
+        );
+        assert_eq!(outcome(&[2, 4]), Outcome::Continue);
         assert_eq!(outcome(&[1, 2, 4]), Outcome::Exit(Reason::LogLost));
         // Who is being replaced hears it from the others.
         let replacement = replacement.map(|r| Replacement { slot: Slot(2), ..r });
@@ -195,20 +205,28 @@ mod tests {
     fn who_is_told_for_long_enough_that_another_process_lives_is_the_second_one() {
         let config = cluster(2);
         let told_until = |last_ms| {
-            let mut standing = refused_by(&config, &[1, 2], Reason::RunsTwice);
+            let mut standing = refused_by(&config, &[1, 2], Reason::DuplicateProcess);
             for voter in [1, 2] {
-                standing.refused(&config, node(voter), Reason::RunsTwice, last_ms);
+                standing.refused(&config, node(voter), Reason::DuplicateProcess, last_ms);
             }
             standing
         };
-        let before = told_until(SECOND_PROCESS_RETRY_MS - 1);
-        assert_eq!(before.outcome(&config), Outcome::GoOn);
-        let after = told_until(SECOND_PROCESS_RETRY_MS);
-        assert_eq!(after.outcome(&config), Outcome::Exit(Reason::RunsTwice));
+        let before = told_until(DUPLICATE_PROCESS_RETRY_MS - 1);
+        assert_eq!(before.outcome(&config), Outcome::Continue);
+        let after = told_until(DUPLICATE_PROCESS_RETRY_MS);
+        assert_eq!(
+            after.outcome(&config),
+            Outcome::Exit(Reason::DuplicateProcess)
+        );
         let mut again = after;
-        again.let_in(node(2));
-        again.refused(&config, node(2), Reason::RunsTwice, SECOND_PROCESS_RETRY_MS);
-        assert_eq!(again.outcome(&config), Outcome::GoOn, "counted anew");
+        again.record_admission(node(2));
+        again.refused(
+            &config,
+            node(2),
+            Reason::DuplicateProcess,
+            DUPLICATE_PROCESS_RETRY_MS,
+        );
+        assert_eq!(again.outcome(&config), Outcome::Continue, "counted anew");
     }
 
     #[test]

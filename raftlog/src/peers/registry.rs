@@ -2,7 +2,7 @@
 
 use super::{Claim, Incarnation, ProcessId};
 use crate::format::{PeerRecord, read};
-use crate::limits::{MAX_LEFT_NODES, MAX_REMEMBERED_NODES};
+use crate::limits::{MAX_REMEMBERED_NODES, MAX_REMOVED_NODES};
 use crate::raft::Config;
 use crate::types::{LogIndex, NodeId, Term};
 
@@ -11,7 +11,7 @@ const ID_BYTES: usize = size_of::<NodeId>();
 
 /// What a peer remembers of a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Memory {
+pub struct PeerHistory {
     pub(super) incarnation: Incarnation,
     pub(super) starts: u64,
     pub(super) process: ProcessId,
@@ -21,7 +21,7 @@ pub struct Memory {
     pub(super) committed: LogIndex,
 }
 
-impl Memory {
+impl PeerHistory {
     /// What to remember of a node that was never seen.
     #[must_use]
     pub fn first(claim: &Claim) -> Self {
@@ -35,7 +35,7 @@ impl Memory {
     }
 
     /// The node acknowledges its log up to `up_to` to this peer, which leads in `term`.
-    pub fn acknowledges(&mut self, term: Term, up_to: LogIndex) {
+    pub fn record_ack(&mut self, term: Term, up_to: LogIndex) {
         let (newest, last) = self.acknowledged;
         if term > newest {
             self.acknowledged = (term, up_to);
@@ -45,7 +45,7 @@ impl Memory {
     }
 
     /// This peer, which leads in `term`, knows everything up to `commit` committed.
-    pub fn commits(&mut self, term: Term, commit: LogIndex) {
+    pub fn record_commit(&mut self, term: Term, commit: LogIndex) {
         let (newest, last) = self.acknowledged;
         if term == newest {
             self.committed = self.committed.max(last.min(commit));
@@ -55,36 +55,36 @@ impl Memory {
 
 /// What is remembered of every node.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
-pub struct Memories {
+pub struct PeerRegistry {
     /// The one that was first seen first.
-    nodes: Vec<(NodeId, Memory)>,
+    nodes: Vec<(NodeId, PeerHistory)>,
     /// The one that left first.
     left: Vec<NodeId>,
 }
 
-impl Memories {
+impl PeerRegistry {
     /// What is remembered of a node.
     #[must_use]
-    pub fn of(&self, node: NodeId) -> Option<&Memory> {
+    pub fn of(&self, node: NodeId) -> Option<&PeerHistory> {
         let found = self.nodes.iter().find(|(other, _)| *other == node);
         found.map(|(_, memory)| memory)
     }
 
     /// The same, to add what it acknowledged.
-    pub fn of_mut(&mut self, node: NodeId) -> Option<&mut Memory> {
+    pub fn of_mut(&mut self, node: NodeId) -> Option<&mut PeerHistory> {
         let found = self.nodes.iter_mut().find(|(other, _)| *other == node);
         found.map(|(_, memory)| memory)
     }
 
     /// Whether the node is known to have left the cluster.
     #[must_use]
-    pub fn has_left(&self, node: NodeId) -> bool {
+    pub fn was_removed(&self, node: NodeId) -> bool {
         self.left.contains(&node)
     }
 
     /// Remembers a node that is let in. With [`MAX_REMEMBERED_NODES`] others, one that is no member of
     /// `config` is forgotten.
-    pub fn remember(&mut self, config: &Config, node: NodeId, memory: Memory) {
+    pub fn remember(&mut self, config: &Config, node: NodeId, memory: PeerHistory) {
         if let Some(known) = self.of_mut(node) {
             *known = memory;
             return;
@@ -104,7 +104,7 @@ impl Memories {
         for node in before.members().filter(|node| !now.is_member(*node)) {
             self.nodes.retain(|(other, _)| *other != node);
             self.left.retain(|other| *other != node);
-            if self.left.len() == MAX_LEFT_NODES {
+            if self.left.len() == MAX_REMOVED_NODES {
                 self.left.remove(0);
             }
             self.left.push(node);
@@ -143,22 +143,22 @@ impl Memories {
 
     /// Reads that many memories, and that many that left, and all of the bytes.
     ///
-    /// `None` when they are not what [`Memories::encode`] writes.
+    /// `None` when they are not what [`PeerRegistry::encode`] writes.
     #[must_use]
     pub fn decode(nodes: usize, left: usize, bytes: &[u8]) -> Option<Self> {
-        let counts_fit = nodes <= MAX_REMEMBERED_NODES && left <= MAX_LEFT_NODES;
+        let counts_fit = nodes <= MAX_REMEMBERED_NODES && left <= MAX_REMOVED_NODES;
         if !counts_fit || bytes.len() != body_bytes(nodes, left) {
             return None;
         }
-        let mut memories = Self::default();
+        let mut registry = Self::default();
         let (records, ids) = bytes.split_at_checked(nodes * RECORD_BYTES)?;
         for record in records.chunks(RECORD_BYTES) {
             let record: PeerRecord = read(record)?;
             let node = NodeId(record.node_id);
-            if memories.of(node).is_some() {
+            if registry.of(node).is_some() {
                 return None;
             }
-            let memory = Memory {
+            let memory = PeerHistory {
                 incarnation: Incarnation(record.incarnation),
                 starts: record.starts,
                 process: ProcessId(record.process),
@@ -168,16 +168,16 @@ impl Memories {
                 ),
                 committed: LogIndex(record.committed),
             };
-            memories.nodes.push((node, memory));
+            registry.nodes.push((node, memory));
         }
         let (ids, _) = ids.as_chunks::<ID_BYTES>();
         for node in ids.iter().map(|id| NodeId(*id)) {
-            if memories.has_left(node) {
+            if registry.was_removed(node) {
                 return None;
             }
-            memories.left.push(node);
+            registry.left.push(node);
         }
-        Some(memories)
+        Some(registry)
     }
 }
 

@@ -1,7 +1,7 @@
 //! Verdicts, and what is remembered.
 
 use super::*;
-use crate::limits::{MAX_LEFT_NODES, MAX_REMEMBERED_NODES};
+use crate::limits::{MAX_REMEMBERED_NODES, MAX_REMOVED_NODES};
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 const NODE: NodeId = node(1);
@@ -34,27 +34,31 @@ fn claim(folder: u8, starts: u64, process: u8, term: u64, last_index: u64) -> Cl
 }
 
 /// Folder 1, third start, process 30; acknowledged 50 in term 4, of which 40 is committed.
-fn memory() -> Memory {
-    let mut memory = Memory::first(&claim(1, 3, 30, 4, 20));
-    memory.acknowledges(Term(4), LogIndex(50));
-    memory.commits(Term(4), LogIndex(40));
+fn memory() -> PeerHistory {
+    let mut memory = PeerHistory::first(&claim(1, 3, 30, 4, 20));
+    memory.record_ack(Term(4), LogIndex(50));
+    memory.record_commit(Term(4), LogIndex(40));
     memory
 }
 
-fn judged(memories: &Memories, live: Option<&Live>, claim: &Claim) -> Result<Memory, Refusal> {
-    let known = Known {
+fn judged(
+    registry: &PeerRegistry,
+    live: Option<&LiveConnection>,
+    claim: &Claim,
+) -> Result<PeerHistory, Refusal> {
+    let known = Admission {
         cluster_id: CLUSTER,
         config: &config([1, 2, 3], &[]),
         leads: true,
-        memories,
+        registry,
     };
-    known.judge(live, claim)
+    known.check(live, claim)
 }
 
-fn remembered() -> Memories {
-    let mut memories = Memories::default();
-    memories.remember(&config([1, 2, 3], &[]), NODE, memory());
-    memories
+fn remembered() -> PeerRegistry {
+    let mut registry = PeerRegistry::default();
+    registry.remember(&config([1, 2, 3], &[]), NODE, memory());
+    registry
 }
 
 fn verdict(claim: &Claim) -> Result<(), Refusal> {
@@ -64,12 +68,12 @@ fn verdict(claim: &Claim) -> Result<(), Refusal> {
 #[test]
 fn who_was_never_seen_is_believed_and_remembered() {
     let first = claim(1, 1, 10, 0, 0);
-    let mut memories = Memories::default();
-    let memory = judged(&memories, None, &first).expect("nobody remembers anything");
-    assert_eq!(memory, Memory::first(&first));
-    memories.remember(&config([1, 2, 3], &[]), NODE, memory);
+    let mut registry = PeerRegistry::default();
+    let memory = judged(&registry, None, &first).expect("nobody remembers anything");
+    assert_eq!(memory, PeerHistory::first(&first));
+    registry.remember(&config([1, 2, 3], &[]), NODE, memory);
     assert_eq!(
-        judged(&memories, None, &first),
+        judged(&registry, None, &first),
         Ok(memory),
         "it connects again"
     );
@@ -87,12 +91,12 @@ fn an_ordinary_restart_is_let_in() {
 #[test]
 fn an_empty_folder_is_refused() {
     let wiped = claim(2, 1, 40, 0, 0);
-    assert_eq!(verdict(&wiped), Err(Refusal::AnotherFolder(NODE)));
+    assert_eq!(verdict(&wiped), Err(Refusal::IncarnationMismatch(NODE)));
 }
 
 #[test]
 fn copies_and_old_folders_are_refused() {
-    let seen_before = |claimed| Refusal::SeenBefore {
+    let seen_before = |claimed| Refusal::StaleStartCounter {
         node: NODE,
         claimed,
         seen: 3,
@@ -112,8 +116,8 @@ fn copies_and_old_folders_are_refused() {
 
 #[test]
 fn while_a_process_answers_no_other_takes_its_name() {
-    let memories = remembered();
-    let live = |silent_ms| Live {
+    let registry = remembered();
+    let live = |silent_ms| LiveConnection {
         process: ProcessId([30; 16]),
         silent_ms,
     };
@@ -122,14 +126,14 @@ fn while_a_process_answers_no_other_takes_its_name() {
         for starts in [2, 3, 4, 400] {
             let second = claim(1, starts, 40, 4, 50);
             assert_eq!(
-                judged(&memories, Some(&live(silent_ms)), &second),
-                Err(Refusal::RunsTwice(NODE)),
+                judged(&registry, Some(&live(silent_ms)), &second),
+                Err(Refusal::DuplicateProcess(NODE)),
                 "start {starts}"
             );
         }
         let same = claim(1, 3, 30, 4, 50);
         assert!(
-            judged(&memories, Some(&live(silent_ms)), &same).is_ok(),
+            judged(&registry, Some(&live(silent_ms)), &same).is_ok(),
             "it connects again"
         );
     }
@@ -137,47 +141,47 @@ fn while_a_process_answers_no_other_takes_its_name() {
 
 #[test]
 fn who_fell_silent_loses_its_name_and_is_refused_when_it_wakes_up() {
-    let mut memories = remembered();
-    let silent = Live {
+    let mut registry = remembered();
+    let silent = LiveConnection {
         process: ProcessId([30; 16]),
         silent_ms: PEER_SILENT_MS,
     };
     let behind = claim(1, 3, 40, 4, 50);
     assert!(
         matches!(
-            judged(&memories, Some(&silent), &behind),
-            Err(Refusal::SeenBefore { .. })
+            judged(&registry, Some(&silent), &behind),
+            Err(Refusal::StaleStartCounter { .. })
         ),
         "silence does not help a copy that did not raise its counter"
     );
     let newcomer = claim(1, 4, 40, 4, 50);
-    let next = judged(&memories, Some(&silent), &newcomer).expect("a restart");
-    memories.remember(&config([1, 2, 3], &[]), NODE, next);
+    let next = judged(&registry, Some(&silent), &newcomer).expect("a restart");
+    registry.remember(&config([1, 2, 3], &[]), NODE, next);
     let earlier = claim(1, 3, 30, 4, 50);
-    let seen_before = Refusal::SeenBefore {
+    let seen_before = Refusal::StaleStartCounter {
         node: NODE,
         claimed: 3,
         seen: 4,
     };
-    assert_eq!(judged(&memories, None, &earlier), Err(seen_before));
-    let live = Live {
+    assert_eq!(judged(&registry, None, &earlier), Err(seen_before));
+    let live = LiveConnection {
         process: ProcessId([40; 16]),
         silent_ms: 0,
     };
     assert_eq!(
-        judged(&memories, Some(&live), &earlier),
-        Err(Refusal::RunsTwice(NODE)),
+        judged(&registry, Some(&live), &earlier),
+        Err(Refusal::DuplicateProcess(NODE)),
         "and told that the other one lives while that does"
     );
 }
 
 #[test]
 fn a_quiet_connection_is_asked_before_it_counts_as_dead() {
-    let live = |silent_ms| Live {
+    let live = |silent_ms| LiveConnection {
         process: ProcessId([30; 16]),
         silent_ms,
     };
-    assert!(!live(PEER_ASK_MS - 1).is_to_be_asked() && live(PEER_ASK_MS).is_to_be_asked());
+    assert!(!live(PEER_PING_MS - 1).needs_ping() && live(PEER_PING_MS).needs_ping());
     assert!(live(PEER_SILENT_MS - 1).is_alive() && !live(PEER_SILENT_MS).is_alive());
 }
 
@@ -222,13 +226,13 @@ fn a_process_that_has_acknowledged_more_since_it_dialled_is_let_in() {
 fn what_is_remembered_only_grows() {
     let mut memory = memory();
     let before = memory;
-    memory.acknowledges(Term(3), LogIndex(90));
-    memory.acknowledges(Term(4), LogIndex(45));
-    memory.commits(Term(3), LogIndex(90));
-    memory.commits(Term(4), LogIndex(30));
+    memory.record_ack(Term(3), LogIndex(90));
+    memory.record_ack(Term(4), LogIndex(45));
+    memory.record_commit(Term(3), LogIndex(90));
+    memory.record_commit(Term(4), LogIndex(30));
     assert_eq!(memory, before);
-    memory.acknowledges(Term(6), LogIndex(42));
-    memory.commits(Term(6), LogIndex(60));
+    memory.record_ack(Term(6), LogIndex(42));
+    memory.record_commit(Term(6), LogIndex(60));
     assert_eq!(
         (memory.acknowledged.1, memory.committed),
         (LogIndex(42), LogIndex(42))
@@ -247,22 +251,22 @@ fn another_cluster_is_refused_before_anything_else() {
 #[test]
 fn who_left_is_told_so_and_who_was_never_there_by_the_leader_only() {
     let (before, now) = (config([1, 2, 3], &[5]), config([4, 2, 3], &[]));
-    let mut memories = remembered();
-    assert!(memories.committed(&before, &now));
-    assert!(!memories.committed(&now, &now), "nobody left");
-    assert_eq!(memories.of(NODE), None, "its folder is of no interest now");
+    let mut registry = remembered();
+    assert!(registry.committed(&before, &now));
+    assert!(!registry.committed(&now, &now), "nobody left");
+    assert_eq!(registry.of(NODE), None, "its folder is of no interest now");
     let asked = |config: &Config, leads, node_id| {
-        let known = Known {
+        let known = Admission {
             cluster_id: CLUSTER,
             config,
             leads,
-            memories: &memories,
+            registry: &registry,
         };
         let claim = Claim {
             node_id,
             ..claim(1, 4, 40, 4, 50)
         };
-        known.judge(None, &claim).map(|_| ())
+        known.check(None, &claim).map(|_| ())
     };
     for leads in [false, true] {
         for left in [1, 5] {
@@ -299,11 +303,11 @@ fn every_refusal_has_a_consequence() {
     let expect = [
         (Refusal::OtherCluster(NODE), Consequence::Retry),
         (Refusal::NotAMember(NODE), Consequence::Retry),
-        (Refusal::RunsTwice(NODE), Consequence::RetryForAWhile),
+        (Refusal::DuplicateProcess(NODE), Consequence::RetryForAWhile),
         (Refusal::Replaced(NODE), Consequence::Exit),
-        (Refusal::AnotherFolder(NODE), Consequence::Exit),
+        (Refusal::IncarnationMismatch(NODE), Consequence::Exit),
         (
-            Refusal::SeenBefore {
+            Refusal::StaleStartCounter {
                 node: NODE,
                 claimed: 1,
                 seen: 2,
@@ -327,85 +331,85 @@ fn every_refusal_has_a_consequence() {
 #[test]
 fn members_are_remembered_and_others_forgotten_first() {
     let (members, memory) = (config([1, 2, 3], &[]), memory());
-    let mut memories = Memories::default();
-    memories.remember(&members, NODE, memory);
+    let mut registry = PeerRegistry::default();
+    registry.remember(&members, NODE, memory);
     for n in 1..MAX_REMEMBERED_NODES as u16 {
-        memories.remember(&members, numbered(n), memory);
+        registry.remember(&members, numbered(n), memory);
     }
-    assert_eq!(memories.counts().0, MAX_REMEMBERED_NODES);
-    memories.remember(&members, numbered(2), memory);
+    assert_eq!(registry.counts().0, MAX_REMEMBERED_NODES);
+    registry.remember(&members, numbered(2), memory);
     assert!(
-        memories.of(numbered(1)).is_some(),
+        registry.of(numbered(1)).is_some(),
         "there is room at the bound"
     );
-    memories.remember(&members, numbered(900), memory);
-    assert_eq!(memories.counts().0, MAX_REMEMBERED_NODES);
-    assert!(memories.of(numbered(1)).is_none() && memories.of(numbered(2)).is_some());
-    assert!(memories.of(NODE).is_some());
+    registry.remember(&members, numbered(900), memory);
+    assert_eq!(registry.counts().0, MAX_REMEMBERED_NODES);
+    assert!(registry.of(numbered(1)).is_none() && registry.of(numbered(2)).is_some());
+    assert!(registry.of(NODE).is_some());
 }
 
 #[test]
 fn the_last_to_leave_are_remembered() {
-    let mut memories = Memories::default();
+    let mut registry = PeerRegistry::default();
     let with = |n| Config::new(&[1, 2, 3].map(node), &[numbered(n)]).expect("valid");
     let without = config([1, 2, 3], &[]);
-    for n in 0..MAX_LEFT_NODES as u16 {
-        assert!(memories.committed(&with(n), &without));
+    for n in 0..MAX_REMOVED_NODES as u16 {
+        assert!(registry.committed(&with(n), &without));
     }
-    assert!(memories.has_left(numbered(0)));
-    assert!(memories.committed(&with(900), &without));
-    assert_eq!(memories.counts().1, MAX_LEFT_NODES);
-    assert!(!memories.has_left(numbered(0)) && memories.has_left(numbered(1)));
-    assert!(memories.committed(&with(1), &without));
+    assert!(registry.was_removed(numbered(0)));
+    assert!(registry.committed(&with(900), &without));
+    assert_eq!(registry.counts().1, MAX_REMOVED_NODES);
+    assert!(!registry.was_removed(numbered(0)) && registry.was_removed(numbered(1)));
+    assert!(registry.committed(&with(1), &without));
     assert_eq!(
-        memories.counts().1,
-        MAX_LEFT_NODES,
+        registry.counts().1,
+        MAX_REMOVED_NODES,
         "it stands in it only once"
     );
-    assert!(memories.committed(&with(901), &without));
-    assert!(memories.has_left(numbered(1)) && !memories.has_left(numbered(2)));
+    assert!(registry.committed(&with(901), &without));
+    assert!(registry.was_removed(numbered(1)) && !registry.was_removed(numbered(2)));
 }
 
 #[test]
 fn memories_come_back_from_their_bytes_and_from_no_others() {
     let members = config([1, 2, 3], &[]);
-    let mut memories = remembered();
-    memories.remember(&members, node(2), Memory::first(&claim(5, 1, 2, 3, 4)));
-    memories.committed(&config([1, 2, 3], &[8, 9]), &members);
-    let bytes = memories.encode();
-    let (nodes, left) = memories.counts();
+    let mut registry = remembered();
+    registry.remember(&members, node(2), PeerHistory::first(&claim(5, 1, 2, 3, 4)));
+    registry.committed(&config([1, 2, 3], &[8, 9]), &members);
+    let bytes = registry.encode();
+    let (nodes, left) = registry.counts();
     assert_eq!((nodes, left), (2, 2));
     assert_eq!(
-        Memories::decode(nodes, left, &bytes),
-        Some(memories.clone())
+        PeerRegistry::decode(nodes, left, &bytes),
+        Some(registry.clone())
     );
     for length in 0..bytes.len() {
-        assert_eq!(Memories::decode(nodes, left, &bytes[..length]), None);
+        assert_eq!(PeerRegistry::decode(nodes, left, &bytes[..length]), None);
     }
     let longer = [&bytes[..], &[0]].concat();
-    assert_eq!(Memories::decode(nodes, left, &longer), None);
+    assert_eq!(PeerRegistry::decode(nodes, left, &longer), None);
     let twice = bytes[..80].repeat(2);
-    assert_eq!(Memories::decode(2, 0, &twice), None, "one node twice");
+    assert_eq!(PeerRegistry::decode(2, 0, &twice), None, "one node twice");
     assert_eq!(
-        Memories::decode(0, 2, &[1; 32]),
+        PeerRegistry::decode(0, 2, &[1; 32]),
         None,
         "one that left twice"
     );
 
-    let mut full = Memories::default();
+    let mut full = PeerRegistry::default();
     for n in 0..MAX_REMEMBERED_NODES as u16 {
         full.remember(&members, numbered(n), memory());
     }
-    for n in 0..MAX_LEFT_NODES as u16 {
+    for n in 0..MAX_REMOVED_NODES as u16 {
         let with = Config::new(&[1, 2, 3].map(node), &[numbered(1_000 + n)]).expect("valid");
         full.committed(&with, &members);
     }
     let (nodes, left) = full.counts();
-    assert_eq!((nodes, left), (MAX_REMEMBERED_NODES, MAX_LEFT_NODES));
+    assert_eq!((nodes, left), (MAX_REMEMBERED_NODES, MAX_REMOVED_NODES));
     let bytes = full.encode();
-    assert_eq!(Memories::decode(nodes, left, &bytes), Some(full));
+    assert_eq!(PeerRegistry::decode(nodes, left, &bytes), Some(full));
     let one_more = [&bytes[..80], &bytes[..]].concat();
-    assert_eq!(Memories::decode(nodes + 1, left, &one_more), None);
+    assert_eq!(PeerRegistry::decode(nodes + 1, left, &one_more), None);
     let one_more = [&bytes[..], &[1; 16]].concat();
-    assert_eq!(Memories::decode(nodes, left + 1, &one_more), None);
+    assert_eq!(PeerRegistry::decode(nodes, left + 1, &one_more), None);
 }

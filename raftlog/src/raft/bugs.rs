@@ -8,7 +8,7 @@ pub enum Bug {
     /// A node gives its vote to everybody who asks, any number of times in a term (against 5.2).
     VotesTwice,
     /// A node votes and acknowledges before it has persisted (against figure 2).
-    AnswersBeforePersisting,
+    RepliesBeforePersisting,
     /// A leader counts itself before its own copy is persisted.
     LeaderCountsUnpersisted,
     /// A leader does not begin its term with a no-op, and confirms reads without (against

@@ -157,7 +157,7 @@ impl Core {
             room_search_at_ms: 0,
             writing_since_ms: None,
             report: Report {
-                has_room: true,
+                has_space: true,
                 fit_to_lead: false,
             },
             log,
@@ -180,9 +180,9 @@ impl Core {
             Input::PeerConnected { peer } => self.peer_connected(peer, outputs),
             Input::PeerLost { peer } => self.peer_lost(peer),
             Input::PeerRefused { peer } => self.peer_refused(peer),
-            Input::Confirm { request } => self.confirm(request, outputs),
+            Input::ReadIndex { request } => self.confirm(request, outputs),
             Input::Transfer { to } => self.start_transfer(self.fit_successor(to), outputs),
-            Input::HandOver => self.start_transfer(self.known_successor(), outputs),
+            Input::TransferForShutdown => self.start_transfer(self.known_successor(), outputs),
             Input::Change(change) => self.change(change, outputs),
             Input::Compacted {
                 snapshot,
@@ -195,7 +195,7 @@ impl Core {
             Input::SnapshotInstalled { snapshot, valid } => {
                 self.snapshot_installed(snapshot, valid, outputs);
             }
-            Input::DiskRoom { has_room } => self.report.has_room = has_room,
+            Input::DiskSpace { has_space } => self.report.has_space = has_space,
             Input::FitToLead { fit } => self.report.fit_to_lead = fit,
         }
         self.tell_role(outputs);

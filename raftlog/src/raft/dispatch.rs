@@ -17,10 +17,10 @@ impl Core {
             Body::Vote { last, transfer } => {
                 return self.answer_vote(from, term, last, transfer, outputs);
             }
-            Body::PreVoteAnswer { granted: true } => {
+            Body::PreVoteReply { granted: true } => {
                 return self.pre_vote_granted(from, term, outputs);
             }
-            Body::DoYouLead => return self.answer_whether_it_leads(from, outputs),
+            Body::LeaderProbe => return self.answer_whether_it_leads(from, outputs),
             _ => {}
         }
         let leads = matches!(
@@ -29,7 +29,7 @@ impl Core {
         );
         if term < self.hard.term {
             if leads || body == Body::TimeoutNow {
-                self.send(from, Body::TermOver, outputs);
+                self.send(from, Body::StaleTerm, outputs);
             }
             return;
         }
@@ -62,21 +62,21 @@ impl Core {
             } => self.take_chunk(from, snapshot, config, offset, bytes, outputs),
             Body::TimeoutNow => self.stand_at_once(from, outputs),
             Body::NotLeading => self.told_not_leading(from),
-            Body::VoteAnswer { granted } => self.count_vote(from, granted, outputs),
-            Body::PreVoteAnswer { .. } => self.pre_vote_refused(from),
+            Body::VoteReply { granted } => self.count_vote(from, granted, outputs),
+            Body::PreVoteReply { .. } => self.pre_vote_refused(from),
             Body::Matched { up_to } => self.peer_matched(from, up_to, outputs),
             Body::Conflict { refused, hint } => self.peer_conflict(from, refused, hint, outputs),
             Body::NeedsSnapshot => self.peer_needs_snapshot(from, outputs),
-            Body::HeartbeatAnswer {
+            Body::HeartbeatReply {
                 round,
                 received,
                 report,
             } => self.heartbeat_answered(from, round, received, report, outputs),
-            Body::SnapshotAnswer {
+            Body::SnapshotReply {
                 snapshot,
                 next_offset,
             } => self.snapshot_answered(from, snapshot, next_offset, outputs),
-            Body::TermOver | Body::PreVote { .. } | Body::Vote { .. } | Body::DoYouLead => {}
+            Body::StaleTerm | Body::PreVote { .. } | Body::Vote { .. } | Body::LeaderProbe => {}
         }
     }
 

@@ -84,17 +84,17 @@ impl Core {
         if term <= self.hard.term {
             // With this node's term the other can ask again; without, two that each refuse the
             // other, for its term and for its log, would do so for ever.
-            return self.send(from, Body::PreVoteAnswer { granted: false }, outputs);
+            return self.send(from, Body::PreVoteReply { granted: false }, outputs);
         }
         if self.has_live_leader() || last < self.last_for_votes() {
-            return self.send(from, Body::PreVoteAnswer { granted: false }, outputs);
+            return self.send(from, Body::PreVoteReply { granted: false }, outputs);
         }
         // Two that ask at once would split the votes.
         if self.role == Role::PreCandidate {
             self.role = Role::Follower;
         }
         self.give_way();
-        let body = Body::PreVoteAnswer { granted: true };
+        let body = Body::PreVoteReply { granted: true };
         let message = Message { term, body };
         outputs.push(Output::Send { to: from, message });
     }
@@ -129,7 +129,7 @@ impl Core {
         outputs: &mut Vec<Output>,
     ) {
         if term < self.hard.term {
-            return self.send(from, Body::VoteAnswer { granted: false }, outputs);
+            return self.send(from, Body::VoteReply { granted: false }, outputs);
         }
         if term > self.hard.term {
             // Who hears a leader lets nobody disturb it, unless it wants so (thesis 4.2.3).
@@ -143,7 +143,7 @@ impl Core {
         let free = free || self.makes(Bug::VotesTwice);
         let stands = matches!(self.role, Role::Candidate | Role::Leader);
         if !free || stands || last < self.last_for_votes() {
-            return self.send(from, Body::VoteAnswer { granted: false }, outputs);
+            return self.send(from, Body::VoteReply { granted: false }, outputs);
         }
         if voted_for != Some(from) {
             self.set_hard(HardState {
@@ -159,9 +159,9 @@ impl Core {
 
     /// Gives the vote that is due, once it is persisted.
     pub(super) fn give_vote(&mut self, outputs: &mut Vec<Output>) {
-        let may = self.hard_persisted || self.makes(Bug::AnswersBeforePersisting);
+        let may = self.hard_persisted || self.makes(Bug::RepliesBeforePersisting);
         if let Some(to) = self.vote_due.take_if(|_| may) {
-            self.send(to, Body::VoteAnswer { granted: true }, outputs);
+            self.send(to, Body::VoteReply { granted: true }, outputs);
         }
     }
 
@@ -184,7 +184,7 @@ impl Core {
     /// not persisted was acknowledged, so none of it is committed on its account; and with a disk
     /// that takes nothing more it cannot lead itself, so it must not stand in another's way.
     fn last_for_votes(&self) -> EntryId {
-        let takes_nothing = self.disk_hangs() || !self.report.has_room;
+        let takes_nothing = self.disk_hangs() || !self.report.has_space;
         match self.log.term_at(self.persisted) {
             Some(term) if takes_nothing => EntryId {
                 term,

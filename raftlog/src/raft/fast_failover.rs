@@ -58,7 +58,7 @@ impl Core {
                 self.resume_snapshot(place, outputs);
             }
         } else if self.is_suspected(peer) {
-            self.send(peer, Body::DoYouLead, outputs);
+            self.send(peer, Body::LeaderProbe, outputs);
         }
     }
 

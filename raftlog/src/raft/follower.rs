@@ -110,7 +110,7 @@ impl Core {
             return;
         };
         let mut up_to = self.verified.min(self.persisted);
-        if self.makes(Bug::AnswersBeforePersisting) {
+        if self.makes(Bug::RepliesBeforePersisting) {
             up_to = self.verified;
         } else if !self.hard_persisted {
             return;
@@ -135,7 +135,7 @@ impl Core {
         if !self.is_installing() {
             self.commit_up_to(commit, outputs);
         }
-        let body = Body::HeartbeatAnswer {
+        let body = Body::HeartbeatReply {
             round,
             received: self.verified,
             report: self.report,

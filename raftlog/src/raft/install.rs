@@ -86,7 +86,7 @@ impl Core {
             });
         }
         let next_offset = incoming.stored;
-        let body = Body::SnapshotAnswer {
+        let body = Body::SnapshotReply {
             snapshot,
             next_offset,
         };
@@ -181,7 +181,7 @@ impl Core {
         if let Some(leader) = self.leader
             && self.role == Role::Follower
         {
-            let body = Body::SnapshotAnswer {
+            let body = Body::SnapshotReply {
                 snapshot,
                 next_offset,
             };

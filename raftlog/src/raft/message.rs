@@ -50,7 +50,7 @@ pub struct Snapshot {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Report {
     /// Its disk has room.
-    pub has_room: bool,
+    pub has_space: bool,
     /// Leadership may be handed to it.
     pub fit_to_lead: bool,
 }
@@ -64,7 +64,7 @@ pub enum Body {
         last: EntryId,
     },
     /// The answer; a refusal carries the answering node's own term.
-    PreVoteAnswer {
+    PreVoteReply {
         /// Whether it would.
         granted: bool,
     },
@@ -76,7 +76,7 @@ pub enum Body {
         transfer: bool,
     },
     /// The answer; a vote is persisted before it is given.
-    VoteAnswer {
+    VoteReply {
         /// Whether it is given.
         granted: bool,
     },
@@ -115,7 +115,7 @@ pub enum Body {
         rank: u8,
     },
     /// The answer. Never waits for a sync.
-    HeartbeatAnswer {
+    HeartbeatReply {
         /// The heartbeat's round.
         round: u64,
         /// Up to where the sender's log is the leader's, persisted or not.
@@ -135,7 +135,7 @@ pub enum Body {
         bytes: u32,
     },
     /// How much of a snapshot the sender has.
-    SnapshotAnswer {
+    SnapshotReply {
         /// Of which.
         snapshot: Snapshot,
         /// The next byte it needs. Once it has installed it all it answers [`Body::Matched`].
@@ -144,9 +144,9 @@ pub enum Body {
     /// Stand for election at once: leadership is yours to take (thesis 3.10).
     TimeoutNow,
     /// A connection closed: do you still lead? A leader answers with a heartbeat.
-    DoYouLead,
+    LeaderProbe,
     /// The sender does not lead, or no more.
     NotLeading,
     /// The message that this answers is of a term that is over.
-    TermOver,
+    StaleTerm,
 }

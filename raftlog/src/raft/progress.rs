@@ -110,12 +110,12 @@ impl Progress {
     }
 
     /// Whether its disk has room, as far as is known.
-    pub(super) fn has_room(&self) -> bool {
-        self.report.is_none_or(|report| report.has_room)
+    pub(super) fn has_space(&self) -> bool {
+        self.report.is_none_or(|report| report.has_space)
     }
 
     pub(super) fn is_fit(&self) -> bool {
         self.report
-            .is_some_and(|report| report.has_room && report.fit_to_lead)
+            .is_some_and(|report| report.has_space && report.fit_to_lead)
     }
 }

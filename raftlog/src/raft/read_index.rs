@@ -7,7 +7,7 @@ use super::core::Core;
 use super::message::{Body, Report};
 use super::progress::State;
 use super::types::{Output, Role};
-use crate::limits::MAX_CONFIRMS;
+use crate::limits::MAX_PENDING_READS;
 use crate::types::{LogIndex, NodeId};
 
 /// Requests that wait for a round to be answered.
@@ -28,7 +28,7 @@ struct Waiting {
 impl Confirms {
     pub(super) fn new() -> Self {
         Self {
-            waiting: VecDeque::with_capacity(MAX_CONFIRMS),
+            waiting: VecDeque::with_capacity(MAX_PENDING_READS),
         }
     }
 
@@ -39,8 +39,8 @@ impl Confirms {
 
 impl Core {
     pub(super) fn confirm(&mut self, request: u64, outputs: &mut Vec<Output>) {
-        if self.role != Role::Leader || self.confirms.waiting.len() == MAX_CONFIRMS {
-            return outputs.push(Output::NotConfirmed { request });
+        if self.role != Role::Leader || self.confirms.waiting.len() == MAX_PENDING_READS {
+            return outputs.push(Output::ReadIndexFailed { request });
         }
         // Until its no-op is committed a leader's commit index may be behind what others have
         // committed; all of that is before the no-op (section 8).
@@ -168,7 +168,7 @@ impl Core {
             && first.index <= self.commit
         {
             self.confirms.waiting.pop_front();
-            outputs.push(Output::Confirmed {
+            outputs.push(Output::ReadIndexReady {
                 request: first.request,
                 index: first.index,
             });
@@ -178,7 +178,7 @@ impl Core {
     /// Leadership is lost.
     pub(super) fn give_up_confirms(&mut self, outputs: &mut Vec<Output>) {
         for Waiting { request, .. } in self.confirms.waiting.drain(..) {
-            outputs.push(Output::NotConfirmed { request });
+            outputs.push(Output::ReadIndexFailed { request });
         }
     }
 }

@@ -22,7 +22,7 @@ pub(super) struct Transfer {
 impl Core {
     /// Whether this node leads, and is handing that over: nothing is proposed meanwhile.
     #[must_use]
-    pub fn is_handing_over(&self) -> bool {
+    pub fn is_transferring(&self) -> bool {
         self.transfer.is_some()
     }
 
@@ -112,7 +112,7 @@ impl Core {
 
     /// A leader whose disk is full hands over to a voter whose is not.
     fn look_for_room(&mut self, outputs: &mut Vec<Output>) {
-        if self.report.has_room || self.now_ms < self.room_search_at_ms {
+        if self.report.has_space || self.now_ms < self.room_search_at_ms {
             return;
         }
         if let Some(to) = self.fit_successor(None) {
@@ -148,8 +148,8 @@ impl Core {
     /// Whether a majority of the voters has room on its disk, this node included; who has not told
     /// yet counts as having some.
     #[must_use]
-    pub fn quorum_has_room(&self) -> bool {
-        let own = u64::from(self.report.has_room);
-        self.quorum_value(own, |peer| u64::from(peer.has_room())) == 1
+    pub fn quorum_has_space(&self) -> bool {
+        let own = u64::from(self.report.has_space);
+        self.quorum_value(own, |peer| u64::from(peer.has_space())) == 1
     }
 }

@@ -68,8 +68,8 @@ pub enum Input {
         peer: NodeId,
     },
     /// Somebody must know that this node still leads (thesis 6.4). Answered by
-    /// [`Output::Confirmed`] or [`Output::NotConfirmed`].
-    Confirm {
+    /// [`Output::ReadIndexReady`] or [`Output::ReadIndexFailed`].
+    ReadIndex {
         /// The caller's name for the request.
         request: u64,
     },
@@ -80,7 +80,7 @@ pub enum Input {
     },
     /// This node is about to end: hand leadership over as with [`Input::Transfer`], to a voter that is not fit to
     /// lead if none is.
-    HandOver,
+    TransferForShutdown,
     /// Change the cluster's members, one change at a time. A refusal is answered at once by
     /// [`Output::ChangeRefused`]; otherwise [`Output::ConfigChanged`] and
     /// [`Output::ConfigCommitted`] tell how it goes on.
@@ -108,9 +108,9 @@ pub enum Input {
         valid: bool,
     },
     /// Whether the disk has room for more than its reserve. It has, until told otherwise.
-    DiskRoom {
+    DiskSpace {
         /// It has.
-        has_room: bool,
+        has_space: bool,
     },
     /// Whether leadership may be handed to this node: not in its first seconds of serving
     /// clients, nor while it stops. It may not, until told otherwise.
@@ -210,14 +210,14 @@ pub enum Output {
     },
     /// This node led after the request had come in: whatever was committed anywhere by then is at
     /// or below `index`, and `index` is committed.
-    Confirmed {
+    ReadIndexReady {
         /// The request.
         request: u64,
         /// Its commit index.
         index: LogIndex,
     },
     /// This node does not lead, or has lost its leadership, or too many such requests wait.
-    NotConfirmed {
+    ReadIndexFailed {
         /// The request.
         request: u64,
     },

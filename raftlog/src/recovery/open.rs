@@ -6,7 +6,7 @@ use super::repair::{self, RecoveryReport};
 use crate::datadir::hardstate::HardStateStore;
 use crate::datadir::identity::Identity;
 use crate::datadir::peers_file::PeersFile;
-use crate::datadir::{Folder, OpenOptions, incarnation};
+use crate::datadir::{DataDir, OpenOptions, incarnation};
 use crate::error::OpenError;
 use crate::peers::Incarnation;
 use crate::raft::{Config, ConfigEntry};
@@ -18,7 +18,7 @@ use crate::wal::log::Log;
 #[derive(Debug)]
 pub struct Opened {
     /// Keep it for as long as anything else of these is used: it holds the lock.
-    pub folder: Folder,
+    pub data_dir: DataDir,
     /// Whose log it is.
     pub identity: Identity,
     /// Term and vote.
@@ -47,18 +47,18 @@ pub struct OpenedMember {
     pub configs: Vec<ConfigEntry>,
 }
 
-impl Folder {
+impl DataDir {
     /// Opens a single node's data directory, creating it if needed, and recovers its log. Blocks.
     ///
     /// # Errors
     /// An [`OpenError`], whose message includes the remedy.
     pub fn open_single(dir: &Path, options: &OpenOptions) -> Result<Opened, OpenError> {
-        let (folder, identity, created) = Self::lock_single(dir, options)?;
+        let (data_dir, identity, created) = Self::lock_single(dir, options)?;
         let mut store = HardStateStore::open(dir)?;
         let (log, snapshot, mut recovery) = repair::recover(dir, &identity, &mut store, options)?;
         recovery.created = created;
         Ok(Opened {
-            folder,
+            data_dir,
             identity,
             hard_state: store.state().hard,
             store,
@@ -68,16 +68,16 @@ impl Folder {
         })
     }
 
-    /// Opens a directory made by [`Folder::create_member`] and recovers its log. Blocks.
+    /// Opens a directory made by [`DataDir::create_member`] and recovers its log. Blocks.
     ///
     /// # Errors
     /// An [`OpenError`], whose message includes the remedy.
     pub fn open_member(dir: &Path, options: &OpenOptions) -> Result<OpenedMember, OpenError> {
-        let (folder, identity) = Self::lock_member(dir, options)?;
+        let (data_dir, identity) = Self::lock_member(dir, options)?;
         let mut store = HardStateStore::open(dir)?;
         let peers = PeersFile::open(dir, identity.cluster_id, identity.node_id)?;
         if repair::has_lost_memory(&store, options) {
-            return Err(OpenError::LostMemory {
+            return Err(OpenError::MemoryLogLost {
                 dir: dir.to_path_buf(),
             });
         }
@@ -91,7 +91,7 @@ impl Folder {
         let configs = ConfigEntry::list(Some(begins), &recovery.configs);
         Ok(OpenedMember {
             opened: Opened {
-                folder,
+                data_dir,
                 identity,
                 hard_state: store.state().hard,
                 store,

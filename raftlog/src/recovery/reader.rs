@@ -13,7 +13,7 @@ use crate::fs;
 use crate::recovery::repair::newest_whole;
 use crate::recovery::scan::{Scan, SegmentBytes, Verdict};
 use crate::snapshot::{SNAPSHOT_DIR, SnapshotMeta, SnapshotReader};
-use crate::types::{BootId, LogIndex, Position, Term, UseNumber};
+use crate::types::{BootId, LogIndex, Position, SegmentId, Term};
 use crate::wal::parse::BatchRef;
 use crate::wal::segment::{self, read_header};
 
@@ -66,7 +66,7 @@ impl LogReader {
     /// Opens a folder for reading.
     ///
     /// # Errors
-    /// As [`crate::Folder::open_single`], but for the lock, and nothing is created.
+    /// As [`crate::DataDir::open_single`], but for the lock, and nothing is created.
     pub fn open(dir: &Path) -> Result<Self, OpenError> {
         let Some(identity) = identity::load(dir)? else {
             return Err(foreign(dir, "it has no identity file"));
@@ -88,7 +88,7 @@ impl LogReader {
     /// The file that holds a position.
     #[must_use]
     pub fn path_of(&self, position: Position) -> PathBuf {
-        self.log_dir.join(segment::file_name(position.use_number()))
+        self.log_dir.join(segment::file_name(position.segment_id()))
     }
 
     /// Judges the log as a start under `boot_id` would. Takes a segment's size of memory.
@@ -137,7 +137,7 @@ impl LogReader {
         let end = report.end;
         let mut scan = self.begin(report.snapshot);
         self.each_segment(|path, bytes| {
-            if bytes.use_number <= end.use_number() {
+            if bytes.segment_id <= end.segment_id() {
                 scan.segment(bytes, |batch| {
                     if batch.position() < end {
                         visit(path, batch);
@@ -155,7 +155,7 @@ impl LogReader {
 
     fn begin(&self, snapshot: Option<SnapshotMeta>) -> Scan {
         match snapshot {
-            Some(covered) => Scan::behind(self.identity.cluster_id, covered),
+            Some(covered) => Scan::after_snapshot(self.identity.cluster_id, covered),
             None => Scan::new(self.identity.cluster_id),
         }
     }
@@ -197,18 +197,18 @@ impl LogReader {
         let list_error = |e| OpenError::io(&self.log_dir, "list the log", e);
         let uses = segment::list(&self.log_dir).map_err(list_error)?;
         let mut bytes = Vec::new();
-        for use_number in &uses {
-            let path = self.log_dir.join(segment::file_name(*use_number));
+        for segment_id in &uses {
+            let path = self.log_dir.join(segment::file_name(*segment_id));
             let file = fs::open(&path).map_err(|e| OpenError::io(&path, "open the segment", e))?;
-            let header = read_header(&file, &path, self.identity.cluster_id, *use_number)?;
+            let header = read_header(&file, &path, self.identity.cluster_id, *segment_id)?;
             bytes.resize(header.segment_bytes as usize, 0);
             // Read, not mapped: a live node writes to this file.
             fs::read_exact_at(&file, &mut bytes, 0)
                 .map_err(|e| OpenError::io(&path, "read the segment", e))?;
-            let prior_use = UseNumber(header.prior_use);
+            let recycled_from = SegmentId(header.recycled_from);
             let read = SegmentBytes {
-                use_number: *use_number,
-                prior_use,
+                segment_id: *segment_id,
+                recycled_from,
                 bytes: &bytes,
             };
             visit(&path, &read);

@@ -17,7 +17,7 @@ use crate::limits::{
 use crate::raft::ConfigEntry;
 use crate::recovery::scan::{Scan, SegmentBytes, Verdict};
 use crate::snapshot::{self, Reserve, SNAPSHOT_DIR, SnapshotMeta, SnapshotReader};
-use crate::types::{ClusterId, Durability, LogIndex, Mode, Position, Term, UseNumber};
+use crate::types::{ClusterId, Durability, LogIndex, Mode, Position, SegmentId, Term};
 use crate::wal::batch::Control;
 use crate::wal::blocking;
 use crate::wal::log::{Log, Parts, room_of};
@@ -83,7 +83,7 @@ pub struct Trimmed {
 
 fn scan_behind(covered: Option<SnapshotMeta>, identity: &Identity, segments: &[Segment]) -> Scan {
     let mut scan = match covered {
-        Some(covered) => Scan::behind(identity.cluster_id, covered),
+        Some(covered) => Scan::after_snapshot(identity.cluster_id, covered),
         None => Scan::new(identity.cluster_id),
     };
     for segment in segments {
@@ -100,8 +100,8 @@ fn begun_anew<'a>(
     segments: &'a [Segment],
 ) -> Option<&'a Segment> {
     let begins = |segment: &Segment| {
-        let position = Position::new(segment.use_number(), SEGMENT_HEADER_BYTES as u32);
-        let seed = crc_seed(identity.cluster_id, segment.use_number());
+        let position = Position::new(segment.segment_id(), SEGMENT_HEADER_BYTES as u32);
+        let seed = crc_seed(identity.cluster_id, segment.segment_id());
         let bytes = &segment.whole()[SEGMENT_HEADER_BYTES..];
         let Block::Batch(batch) = inspect(bytes, position, seed) else {
             return false;
@@ -129,7 +129,7 @@ fn begins_behind_nothing(
     let known = covered.map_or(identity.first_index.previous(), |covered| covered.index);
     let first = scan.kept().first()?;
     (identity.mode == Mode::Cluster && scan.index().base() > known)
-        .then(|| Position::new(first.use_number, SEGMENT_HEADER_BYTES as u32))
+        .then(|| Position::new(first.segment_id, SEGMENT_HEADER_BYTES as u32))
 }
 
 /// Ends what a start that was cut short had begun: the older segments go, the new one has all that is needed.
@@ -140,7 +140,7 @@ fn drop_older(log_dir: &Path, begun: &Segment) -> io::Result<()> {
     fs::write_at(begun.file(), &copy, SEGMENT_HEADER_BYTES as u64)?;
     fs::sync(begun.file())?;
     let mut older = segment::list(log_dir)?;
-    older.retain(|number| *number < begun.use_number());
+    older.retain(|number| *number < begun.segment_id());
     segment::remove_oldest_first(log_dir, &older)
 }
 
@@ -157,7 +157,7 @@ fn restart_log(
     let spec = SegmentSpec {
         dir: log_dir.to_path_buf(),
         cluster_id: identity.cluster_id,
-        use_number: use_after(log_dir, &old)?,
+        segment_id: use_after(log_dir, &old)?,
         segment_bytes: options.segment_bytes,
         surplus: Vec::new(),
         reuse: None,
@@ -172,7 +172,7 @@ fn restart_log(
 
 /// Makes room for the first segment of a new log: with what is held for a snapshot, then with the old log, the newest
 /// segment first, so that what is left can be told for one that is to be dropped. False when only its first is left.
-fn make_room(log_dir: &Path, reserve: &Reserve, old: &mut Vec<UseNumber>) -> io::Result<bool> {
+fn make_room(log_dir: &Path, reserve: &Reserve, old: &mut Vec<SegmentId>) -> io::Result<bool> {
     if reserve.is_held() {
         reserve.release()?;
         return Ok(true);
@@ -223,7 +223,7 @@ pub(crate) fn recover(
     let mut scan = scan_behind(covered, identity, &segments);
     if let Some(covered) = covered.filter(|_| identity.mode == Mode::Cluster) {
         let begun = begun_anew(&covered, identity, &segments);
-        let is_overtaken = begun.is_none() && scan.was_overtaken(same_boot);
+        let is_overtaken = begun.is_none() && scan.is_superseded(same_boot);
         let is_begun = begun.is_some();
         if let Some(begun) = begun {
             drop_older(log_dir, begun).map_err(io_error)?;
@@ -259,7 +259,7 @@ pub(crate) fn recover(
                     .map_err(io_error)?;
             }
             let segments_dropped = trim(log_dir, &segments, scan.end()).map_err(io_error)?;
-            segments.retain(|segment| segment.use_number() <= scan.end().use_number());
+            segments.retain(|segment| segment.segment_id() <= scan.end().segment_id());
             Some(Trimmed {
                 at,
                 why,
@@ -385,8 +385,8 @@ fn open_segments(log_dir: &Path, identity: &Identity) -> Result<Vec<Segment>, Op
 
 fn bytes_of(segment: &Segment) -> SegmentBytes<'_> {
     SegmentBytes {
-        use_number: segment.use_number(),
-        prior_use: segment.prior_use(),
+        segment_id: segment.segment_id(),
+        recycled_from: segment.recycled_from(),
         bytes: segment.whole(),
     }
 }
@@ -396,10 +396,10 @@ fn trim(log_dir: &Path, segments: &[Segment], end: Position) -> io::Result<usize
     let zeroes = vec![0; CHUNK_BYTES];
     let mut dropped = 0;
     for segment in segments {
-        if segment.use_number() > end.use_number() {
+        if segment.segment_id() > end.segment_id() {
             fs::remove_if_present(segment.path())?;
             dropped += 1;
-        } else if segment.use_number() == end.use_number() {
+        } else if segment.segment_id() == end.segment_id() {
             let size = u64::from(segment.segment_bytes());
             let mut at = u64::from(end.offset());
             while at < size {
@@ -422,13 +422,13 @@ fn rewrite_above_mark(segments: &[Segment], scan: &Scan) -> io::Result<u64> {
     for kept in scan
         .kept()
         .iter()
-        .filter(|kept| kept.use_number >= mark.use_number())
+        .filter(|kept| kept.segment_id >= mark.segment_id())
     {
-        let Some(segment) = segments.iter().find(|s| s.use_number() == kept.use_number) else {
+        let Some(segment) = segments.iter().find(|s| s.segment_id() == kept.segment_id) else {
             unreachable!("segments that count were read, and are not dropped");
         };
         let mut at = SEGMENT_HEADER_BYTES as u32;
-        if kept.use_number == mark.use_number() {
+        if kept.segment_id == mark.segment_id() {
             at = at.max(mark.offset());
         }
         while at < kept.end {
@@ -453,19 +453,19 @@ fn assemble(
     ceiling: Option<LogIndex>,
 ) -> Result<Log, OpenError> {
     let log_dir = &dir.join(LOG_DIR);
-    let uses: Vec<UseNumber> = segments.iter().map(Segment::use_number).collect();
+    let uses: Vec<SegmentId> = segments.iter().map(Segment::segment_id).collect();
     let next_use = use_after(log_dir, &uses)?;
     let (mut used, mut spares) = (VecDeque::new(), VecDeque::new());
     for segment in segments {
         if let Some(kept) = scan
             .kept()
             .iter()
-            .find(|k| k.use_number == segment.use_number())
+            .find(|k| k.segment_id == segment.segment_id())
         {
             segment.set_written(kept.end);
             used.push_back(Arc::new(segment));
         } else if spares.len() <= options.retired_segments
-            && segment.use_number() > scan.end().use_number()
+            && segment.segment_id() > scan.end().segment_id()
             && segment.segment_bytes() == options.segment_bytes
         {
             spares.push_back(segment);
@@ -487,7 +487,7 @@ fn assemble(
         carried: scan.mark(),
         ceiling,
     })
-    .with_segments_of(options.segment_bytes);
+    .with_segment_bytes(options.segment_bytes);
     Ok(Log::new(Parts {
         dir: log_dir.clone(),
         snapshot_dir: dir.join(SNAPSHOT_DIR),
@@ -529,15 +529,15 @@ fn write_gap(log: &mut Log, floor: LogIndex) -> io::Result<Option<(LogIndex, Log
     Ok(Some((from, floor)))
 }
 
-fn use_after(log_dir: &Path, uses: &[UseNumber]) -> Result<UseNumber, OpenError> {
+fn use_after(log_dir: &Path, uses: &[SegmentId]) -> Result<SegmentId, OpenError> {
     let last = uses.last().map_or(0, |number| number.0);
     match last.checked_add(1) {
-        Some(next) => Ok(UseNumber(next)),
+        Some(next) => Ok(SegmentId(next)),
         None => Err(OpenError::corrupt(log_dir, 0, "use numbers are used up")),
     }
 }
 
 fn corrupt(log_dir: &Path, at: Position, why: &str) -> OpenError {
-    let file = log_dir.join(segment::file_name(at.use_number()));
+    let file = log_dir.join(segment::file_name(at.segment_id()));
     OpenError::corrupt(&file, u64::from(at.offset()), why)
 }

@@ -7,7 +7,7 @@ use crate::format::crc_seed;
 use crate::limits::{BLOCK_BYTES, SEGMENT_HEADER_BYTES};
 use crate::raft::ConfigEntry;
 use crate::snapshot::SnapshotMeta;
-use crate::types::{ClusterId, Position, Term, UseNumber};
+use crate::types::{ClusterId, Position, SegmentId, Term};
 use crate::wal::batch::{BatchSummary, Control};
 use crate::wal::index::BatchIndex;
 use crate::wal::parse::{BatchRef, Block, inspect, trailer_of};
@@ -16,9 +16,9 @@ use crate::wal::parse::{BatchRef, Block, inspect, trailer_of};
 #[derive(Debug, Clone, Copy)]
 pub struct SegmentBytes<'a> {
     /// Which use.
-    pub use_number: UseNumber,
+    pub segment_id: SegmentId,
     /// The use whose bytes may lie behind this one's; 0 when the file was zero-filled.
-    pub prior_use: UseNumber,
+    pub recycled_from: SegmentId,
     /// The whole file.
     pub bytes: &'a [u8],
 }
@@ -27,7 +27,7 @@ pub struct SegmentBytes<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Kept {
     /// Which segment.
-    pub use_number: UseNumber,
+    pub segment_id: SegmentId,
     /// The offset behind its last batch that counts.
     pub end: u32,
 }
@@ -72,7 +72,7 @@ pub struct Scan {
     broken: Option<(Position, &'static str)>,
     batches: u64,
     #[cfg(feature = "bugs")]
-    takes_any_use: bool,
+    ignore_segment_id: bool,
 }
 
 /// What lies behind the last batch that counts.
@@ -103,22 +103,22 @@ impl Scan {
             broken: None,
             batches: 0,
             #[cfg(feature = "bugs")]
-            takes_any_use: false,
+            ignore_segment_id: false,
         }
     }
 
     /// Tells it to make the mistake of not looking at the use number of batches.
     #[cfg(feature = "bugs")]
-    pub fn takes_any_use(&mut self, takes: bool) {
-        self.takes_any_use = takes;
+    pub fn ignore_segment_id(&mut self, takes: bool) {
+        self.ignore_segment_id = takes;
     }
 
     /// Nothing read yet, of a log whose first segments may be gone: `snapshot` is synced.
     #[must_use]
-    pub fn behind(cluster_id: ClusterId, snapshot: SnapshotMeta) -> Self {
+    pub fn after_snapshot(cluster_id: ClusterId, snapshot: SnapshotMeta) -> Self {
         Self {
             covered: Some(snapshot),
-            index: BatchIndex::behind(snapshot.index, snapshot.term),
+            index: BatchIndex::after_snapshot(snapshot.index, snapshot.term),
             mark: snapshot.position,
             ..Self::new(cluster_id)
         }
@@ -132,13 +132,13 @@ impl Scan {
         assert!(
             self.kept
                 .last()
-                .is_none_or(|kept| kept.use_number < segment.use_number)
+                .is_none_or(|kept| kept.segment_id < segment.segment_id)
         );
         assert!(segment.bytes.len().is_multiple_of(BLOCK_BYTES));
-        let seed = crc_seed(self.cluster_id, segment.use_number);
+        let seed = crc_seed(self.cluster_id, segment.segment_id);
         let mut at = SEGMENT_HEADER_BYTES;
         while self.damage.is_none() && self.broken.is_none() && at < segment.bytes.len() {
-            let position = Position::new(segment.use_number, at as u32);
+            let position = Position::new(segment.segment_id, at as u32);
             let Block::Batch(batch) = self.inspect(&segment.bytes[at..], position, seed) else {
                 break;
             };
@@ -170,7 +170,7 @@ impl Scan {
     /// before, or has one of another term there, and then nothing from there on was ever committed. The process ended
     /// between installing the snapshot and dropping the log. Such a snapshot's header has no position of this log.
     #[must_use]
-    pub fn was_overtaken(&self, same_boot: bool) -> bool {
+    pub fn is_superseded(&self, same_boot: bool) -> bool {
         let overtaken = self.covered.is_some_and(|covered| {
             covered.position == Position::ZERO
                 && self.index.base() < covered.index
@@ -282,7 +282,7 @@ impl Scan {
     /// Takes in a batch that continues the chain; `false` when its content cannot be right.
     fn take(&mut self, batch: &BatchRef<'_>) -> bool {
         let applied = batch
-            .summarize(self.index.least_next_term())
+            .summarize(self.index.min_next_term())
             .and_then(|summary| self.index.apply(&summary).map(|()| summary));
         match applied {
             Ok(summary) => {
@@ -294,11 +294,11 @@ impl Scan {
                 self.clean_stop = batch.is_clean_stop();
                 self.batches += 1;
                 let kept = Kept {
-                    use_number: self.end.use_number(),
+                    segment_id: self.end.segment_id(),
                     end: self.end.offset(),
                 };
                 match self.kept.last_mut() {
-                    Some(last) if last.use_number == kept.use_number => *last = kept,
+                    Some(last) if last.segment_id == kept.segment_id => *last = kept,
                     _ => self.kept.push(kept),
                 }
                 true
@@ -343,7 +343,7 @@ impl Scan {
 
     /// Looks for remains of batches in the part of a segment that does not count.
     fn look_behind(&mut self, segment: &SegmentBytes<'_>, from: usize, seed: u32) {
-        let zero_filled = segment.prior_use == UseNumber(0);
+        let zero_filled = segment.recycled_from == SegmentId(0);
         let earlier_damage = self.damage.is_some();
         // The bytes that the one cut-off batch at `from` may have reached.
         let mut reach = from + BLOCK_BYTES;
@@ -354,7 +354,7 @@ impl Scan {
                 at += BLOCK_BYTES;
                 continue;
             }
-            let position = Position::new(segment.use_number, at as u32);
+            let position = Position::new(segment.segment_id, at as u32);
             match self.inspect(&segment.bytes[at..], position, seed) {
                 Block::Batch(batch) => {
                     self.mark = self.mark.max(batch.synced());
@@ -392,7 +392,7 @@ impl Scan {
             }
             let began = trailer_of(block);
             let began_at = began.offset() as usize;
-            if began.use_number() == segment.use_number
+            if began.segment_id() == segment.segment_id
                 && began_at.is_multiple_of(BLOCK_BYTES)
                 && (from..=at).contains(&began_at)
             {
@@ -413,8 +413,8 @@ impl Scan {
     fn inspect<'a>(&self, bytes: &'a [u8], position: Position, seed: u32) -> Block<'a> {
         let found = inspect(bytes, position, seed);
         let claimed = crate::wal::parse::claimed_position(bytes);
-        if self.takes_any_use && claimed.offset() == position.offset() {
-            let seed = crc_seed(self.cluster_id, claimed.use_number());
+        if self.ignore_segment_id && claimed.offset() == position.offset() {
+            let seed = crc_seed(self.cluster_id, claimed.segment_id());
             return inspect(bytes, claimed, seed);
         }
         found

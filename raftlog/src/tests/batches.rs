@@ -5,12 +5,12 @@ use proptest::prelude::*;
 use super::memlog::{BASE, CLUSTER, MemLog, config};
 use crate::format::{BATCH_HEADER_BYTES, RecordKind, batch_crc, crc_seed, padded_record_bytes};
 use crate::limits::{BLOCK_BYTES, MAX_PAYLOAD_BYTES, MAX_RECORDS_PER_BATCH, MIN_SEGMENT_BYTES};
-use crate::types::{ClusterId, LogIndex, Position, Term, UseNumber};
+use crate::types::{ClusterId, LogIndex, Position, SegmentId, Term};
 use crate::wal::batch::{Control, EntryKind, Full};
 use crate::wal::parse::{BatchRef, Block, inspect};
 
 fn valid<'a>(bytes: &'a [u8], position: Position) -> Option<BatchRef<'a>> {
-    match inspect(bytes, position, crc_seed(CLUSTER, position.use_number())) {
+    match inspect(bytes, position, crc_seed(CLUSTER, position.segment_id())) {
         Block::Batch(batch) => Some(batch),
         Block::Started(_) | Block::Other => None,
     }
@@ -102,7 +102,7 @@ proptest! {
         for (at, byte) in noise {
             bytes[at.min(end - 1)] = byte;
         }
-        let crc = batch_crc(crc_seed(CLUSTER, UseNumber(1)), &bytes);
+        let crc = batch_crc(crc_seed(CLUSTER, SegmentId(1)), &bytes);
         bytes[8..12].copy_from_slice(&crc.to_le_bytes());
         let batch = valid(&bytes, summary.position).expect("its checksum is right");
         if let Ok(again) = batch.summarize(Term(0)) {
@@ -133,12 +133,12 @@ fn a_batch_counts_only_in_its_place_its_use_and_its_cluster() {
     let summary = log.append(&[b"abc"]);
     let bytes = log.bytes_of(&summary);
     let here = summary.position;
-    let next_block = Position::new(here.use_number(), here.offset() + BLOCK_BYTES as u32);
+    let next_block = Position::new(here.segment_id(), here.offset() + BLOCK_BYTES as u32);
     assert!(valid(&bytes, next_block).is_none());
-    assert!(valid(&bytes, Position::new(UseNumber(2), here.offset())).is_none());
+    assert!(valid(&bytes, Position::new(SegmentId(2), here.offset())).is_none());
     for seed in [
-        crc_seed(CLUSTER, UseNumber(2)),
-        crc_seed(ClusterId([8; 16]), UseNumber(1)),
+        crc_seed(CLUSTER, SegmentId(2)),
+        crc_seed(ClusterId([8; 16]), SegmentId(1)),
     ] {
         assert!(!matches!(inspect(&bytes, here, seed), Block::Batch(_)));
     }
@@ -226,7 +226,7 @@ fn forged(change: impl FnOnce(&mut [u8])) -> (Vec<u8>, Position) {
     let summary = log.write(batch, false);
     let mut bytes = log.bytes_of(&summary);
     change(&mut bytes);
-    let crc = batch_crc(crc_seed(CLUSTER, UseNumber(1)), &bytes);
+    let crc = batch_crc(crc_seed(CLUSTER, SegmentId(1)), &bytes);
     bytes[8..12].copy_from_slice(&crc.to_le_bytes());
     (bytes, summary.position)
 }
@@ -307,7 +307,7 @@ fn a_batch_has_room_for_exactly_what_can_be_pushed() {
     let mut batch = log.planner.begin(Vec::new(), None);
     let (first, payload) = (batch.first_index(), [7; 12_001]);
     let record = batch.byte_len();
-    while batch.has_room_for(1, payload.len()) {
+    while batch.has_capacity_for(1, payload.len()) {
         let pushed = batch.push(EntryKind::Command, Term(5), &payload);
         assert!(pushed.is_ok(), "{} bytes so far", batch.byte_len());
     }
@@ -317,5 +317,5 @@ fn a_batch_has_room_for_exactly_what_can_be_pushed() {
     assert_eq!(bytes, entries * (24 + 12_008));
     assert_eq!(batch.first_index().plus(entries as u64), batch.next_index());
     assert_eq!(batch.first_index(), first);
-    assert!(batch.has_room_for(1, 1) && !batch.has_room_for(2, 8_000));
+    assert!(batch.has_capacity_for(1, 1) && !batch.has_capacity_for(2, 8_000));
 }

@@ -6,7 +6,7 @@ use crate::limits::BLOCK_BYTES;
 use crate::raft::ConfigEntry;
 use crate::recovery::scan::{Scan, Verdict};
 use crate::snapshot::SnapshotMeta;
-use crate::types::{LogIndex, Position, Term, UseNumber};
+use crate::types::{LogIndex, Position, SegmentId, Term};
 use crate::wal::batch::{BatchSummary, Control};
 
 fn at(index: LogIndex, n: u8) -> ConfigEntry {
@@ -85,11 +85,11 @@ fn behind_a_snapshot_they_are_found_as_well() {
         term: Term(1),
         position: covered.end(),
     };
-    let mut scan = Scan::behind(super::memlog::CLUSTER, meta);
+    let mut scan = Scan::after_snapshot(super::memlog::CLUSTER, meta);
     for disk in &log.disks {
         let segment = crate::SegmentBytes {
-            use_number: disk.use_number,
-            prior_use: disk.prior_use,
+            segment_id: disk.segment_id,
+            recycled_from: disk.recycled_from,
             bytes: &disk.bytes,
         };
         scan.segment(&segment, |_| {});
@@ -101,7 +101,7 @@ fn batch_bytes<'a>(disks: &'a mut [Disk], batch: &BatchSummary) -> &'a mut [u8] 
     let at = batch.position.offset() as usize;
     let disk = disks
         .iter_mut()
-        .find(|disk| disk.use_number == batch.position.use_number());
+        .find(|disk| disk.segment_id == batch.position.segment_id());
     &mut disk.expect("there").bytes[at..at + batch.bytes as usize]
 }
 
@@ -179,7 +179,7 @@ fn malformed_members_in_a_whole_batch_are_corruption_at_its_place() {
         let behind = log.append_configs(&[config(2)]);
         let bytes = batch_bytes(&mut log.disks, &batch);
         forge(&mut bytes[record..]);
-        let crc = batch_crc(crc_seed(super::memlog::CLUSTER, UseNumber(1)), bytes);
+        let crc = batch_crc(crc_seed(super::memlog::CLUSTER, SegmentId(1)), bytes);
         bytes[8..12].copy_from_slice(&crc.to_le_bytes());
         let scan = scan(&log.disks);
         assert_eq!(scan.configs().len(), 1, "{what}: only what was before");
@@ -188,7 +188,7 @@ fn malformed_members_in_a_whole_batch_are_corruption_at_its_place() {
             let Verdict::Corrupt { at, why } = scan.verdict(same_boot) else {
                 panic!("{what} passed");
             };
-            assert_eq!(at, Position::new(UseNumber(1), batch.position.offset()));
+            assert_eq!(at, Position::new(SegmentId(1), batch.position.offset()));
             assert!(why.contains("configuration"), "{what}: {why}");
         }
     }

@@ -4,7 +4,6 @@
 use std::fs;
 use std::path::Path;
 
-use crate::datadir::{Folder, OpenOptions, Opened};
 use crate::error::OpenError;
 use crate::fs::faults;
 use crate::limits::{BLOCK_BYTES, MIN_SEGMENT_BYTES};
@@ -15,6 +14,7 @@ use crate::snapshot::SnapshotWriter;
 use crate::types::{BootId, Durability, LogIndex, Position, Term};
 use crate::wal::batch::EntryKind;
 use crate::wal::blocking;
+use crate::{DataDir, OpenOptions, Opened};
 
 const BOOT: BootId = BootId([1; 16]);
 const NEXT_BOOT: BootId = BootId([2; 16]);
@@ -31,7 +31,7 @@ fn options(boot_id: BootId) -> OpenOptions {
 }
 
 fn open(dir: &Path, boot_id: BootId) -> Opened {
-    Folder::open_single(dir, &options(boot_id)).expect("it opens")
+    DataDir::open_single(dir, &options(boot_id)).expect("it opens")
 }
 
 fn append_unsynced(opened: &mut Opened, payload: &[u8]) -> Position {
@@ -96,7 +96,7 @@ fn cut_short_at_every_step(template: &Path, options: &OpenOptions) -> usize {
     let place = tempfile::tempdir().expect("a folder");
     let dir = place.path().join("whole");
     copy(template, &dir);
-    let whole = Folder::open_single(&dir, options).expect("it opens");
+    let whole = DataDir::open_single(&dir, options).expect("it opens");
     let (expected, next_index) = (content(&whole), whole.log.next_index());
     drop(whole);
     for step in 0.. {
@@ -104,7 +104,7 @@ fn cut_short_at_every_step(template: &Path, options: &OpenOptions) -> usize {
             let dir = place.path().join(format!("{step}-{power_fails}"));
             copy(template, &dir);
             faults::arm(step);
-            let result = Folder::open_single(&dir, options);
+            let result = DataDir::open_single(&dir, options);
             let undurable = faults::disarm();
             let error = match result {
                 Ok(opened) => {
@@ -126,7 +126,7 @@ fn cut_short_at_every_step(template: &Path, options: &OpenOptions) -> usize {
                 // It has a handle of the lock file.
                 drop(undurable);
             }
-            let again = Folder::open_single(&dir, &next).expect("it opens now");
+            let again = DataDir::open_single(&dir, &next).expect("it opens now");
             assert_eq!(content(&again), expected, "step {step}");
             assert!(again.log.next_index() >= next_index, "step {step}");
         }
@@ -195,7 +195,7 @@ fn a_log_that_was_in_memory_only_and_is_lost() {
         durability: Durability::Memory,
         ..options(boot_id)
     };
-    let opened = Folder::open_single(template.path(), &in_memory(BOOT));
+    let opened = DataDir::open_single(template.path(), &in_memory(BOOT));
     let mut opened = opened.expect("it opens");
     append(&mut opened, b"lost");
     snapshot(&mut opened);

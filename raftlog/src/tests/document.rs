@@ -4,17 +4,17 @@ use crate::format::crc_seed;
 use crate::limits::{BLOCK_BYTES, MIN_SEGMENT_BYTES};
 use crate::raft::{Config, ConfigEntry};
 use crate::snapshot::{Encoder, SnapshotMeta};
-use crate::types::{ClusterId, LogIndex, NodeId, Position, Term, UseNumber};
+use crate::types::{ClusterId, LogIndex, NodeId, Position, SegmentId, Term};
 use crate::wal::batch::{Control, EntryKind};
 use crate::wal::parse::{Block, inspect};
-use crate::wal::planner::{Planner, Room, Start};
+use crate::wal::planner::{Planner, SegmentInfo, Start};
 
 const DOCUMENT: &str = include_str!("../../../docs/reference/log-format.md");
 
 /// The cluster id of the example: 00, 01, ... 0f.
 const CLUSTER: ClusterId = ClusterId([0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15]);
 /// Behind a first batch in the first block that holds any.
-const POSITION: Position = Position::new(UseNumber(1), 0x2000);
+const POSITION: Position = Position::new(SegmentId(1), 0x2000);
 
 /// The bytes of one of the document's hex dumps; lines that it leaves out are zero.
 fn documented(dump: usize, size: usize) -> Vec<u8> {
@@ -52,8 +52,8 @@ fn documented(dump: usize, size: usize) -> Vec<u8> {
 fn written() -> Vec<u8> {
     let mut planner = Planner::new(Start {
         cluster_id: CLUSTER,
-        active: Room {
-            use_number: UseNumber(1),
+        active: SegmentInfo {
+            segment_id: SegmentId(1),
             segment_bytes: MIN_SEGMENT_BYTES,
         },
         offset: POSITION.offset(),
@@ -83,7 +83,7 @@ fn the_documents_example_is_what_is_written() {
 #[test]
 fn the_documents_example_reads_as_the_document_says() {
     let bytes = documented(1, BLOCK_BYTES);
-    let Block::Batch(batch) = inspect(&bytes, POSITION, crc_seed(CLUSTER, UseNumber(1))) else {
+    let Block::Batch(batch) = inspect(&bytes, POSITION, crc_seed(CLUSTER, SegmentId(1))) else {
         panic!("not a batch");
     };
     let summary = batch.summarize(Term(2)).expect("valid");
@@ -113,7 +113,7 @@ fn snapshot() -> Vec<u8> {
     let meta = SnapshotMeta {
         index: LogIndex(token),
         term: Term(3),
-        position: Position::new(UseNumber(1), 0x3000),
+        position: Position::new(SegmentId(1), 0x3000),
     };
     let mut bytes = Vec::new();
     let id = |first| NodeId(std::array::from_fn(|n| first + n as u8));

@@ -8,7 +8,6 @@ use super::members::{
     BOOT, NEXT_BOOT, append, append_many, entries, entry_of, last_at, new_member, open, options,
     receive,
 };
-use crate::datadir::{Folder, OpenedMember};
 use crate::error::OpenError;
 use crate::fs::faults;
 use crate::types::Term;
@@ -16,6 +15,7 @@ use crate::wal::batch::{BatchBuilder, Control, EntryKind};
 use crate::wal::blocking;
 use crate::wal::log::Log;
 use crate::wal::segment::Segment;
+use crate::{DataDir, OpenedMember};
 
 /// Less than a segment takes.
 const SOME_ROOM: u64 = 16 << 10;
@@ -24,7 +24,7 @@ const _: () = assert!(SOME_ROOM < crate::limits::MIN_SEGMENT_BYTES as u64);
 /// A node's folder with several segments, and a snapshot that was installed and has not taken the log's place yet: the
 /// log ends before it, or goes on in another leader's term. With the reserve if it `is_held`.
 fn overtaken(data: &Path, ahead: u64, is_held: bool) {
-    Folder::create_member(data, &new_member(true)).expect("made");
+    DataDir::create_member(data, &new_member(true)).expect("made");
     let mut opened = open(data);
     append_many(&mut opened, 2, 10);
     while opened.opened.log.segments().count() < 4 {
@@ -48,7 +48,7 @@ fn a_start_that_drops_its_log_finds_the_room_in_it() {
             let data = place.path().join("data");
             overtaken(&data, ahead, is_held);
             faults::limit_room(Some((SOME_ROOM, error)));
-            let result = Folder::open_member(&data, &options(BOOT));
+            let result = DataDir::open_member(&data, &options(BOOT));
             faults::limit_room(None);
             let opened = result.unwrap_or_else(|error| panic!("{ahead}, {is_held}: {error}"));
             let log = &opened.opened.log;
@@ -73,7 +73,7 @@ fn such_a_start_can_be_cut_short_anywhere() {
             copy(&data, &dir);
             faults::limit_room(Some((SOME_ROOM, ErrorKind::StorageFull)));
             faults::arm(step);
-            let result = Folder::open_member(&dir, &options(BOOT));
+            let result = DataDir::open_member(&dir, &options(BOOT));
             let undurable = faults::disarm();
             let is_whole = result.is_ok();
             drop(result);
@@ -88,7 +88,7 @@ fn such_a_start_can_be_cut_short_anywhere() {
                     BOOT
                 }
             };
-            let again = Folder::open_member(&dir, &options(next));
+            let again = DataDir::open_member(&dir, &options(next));
             faults::limit_room(None);
             let again = again.unwrap_or_else(|error| panic!("{ahead}, step {step}: {error}"));
             let base = again.opened.log.index().base();
@@ -145,12 +145,12 @@ fn a_log_without_any_room_left_gives_way_to_a_snapshot() {
         let mut batch = log.begin_with(Vec::new(), reset);
         if done > 0 {
             batch = log.finish(batch).expect_err("no room").batch;
-            log.give_way(last.index);
+            log.discard_if_superseded(last.index);
         }
         if done > 1 {
             let spec = log.wants_spare().expect("there is none");
             assert!(spec.reuse.is_some(), "a new one would find no room");
-            log.give_spare(Segment::create(&spec).expect("it takes no room"));
+            log.add_spare(Segment::create(&spec).expect("it takes no room"));
         }
         if done > 2 {
             let write = log.finish(batch).expect("there is a spare");
@@ -167,7 +167,7 @@ fn a_log_without_any_room_left_gives_way_to_a_snapshot() {
 /// Opens it on a disk that is full, or not.
 fn again(data: &Path, is_full: bool) -> OpenedMember {
     faults::limit_room(is_full.then_some((0, ErrorKind::StorageFull)));
-    let opened = Folder::open_member(data, &options(BOOT));
+    let opened = DataDir::open_member(data, &options(BOOT));
     faults::limit_room(None);
     opened.unwrap_or_else(|error| panic!("{error}"))
 }
@@ -176,14 +176,14 @@ fn again(data: &Path, is_full: bool) -> OpenedMember {
 fn a_log_that_goes_on_behind_the_snapshots_index_keeps_its_segments() {
     let place = tempfile::tempdir().expect("a folder");
     let data = place.path().join("data");
-    Folder::create_member(&data, &new_member(true)).expect("made");
+    DataDir::create_member(&data, &new_member(true)).expect("made");
     let mut opened = open(&data);
     while opened.opened.log.segments().count() < 4 {
         append(&mut opened, 2, &[1; 12_000]);
     }
     let log = &mut opened.opened.log;
     // In another term: what is behind it would be taken for what follows the snapshot.
-    log.give_way(last_at(5, 3).index);
+    log.discard_if_superseded(last_at(5, 3).index);
     assert_eq!(log.segments().count(), 4);
 }
 
@@ -191,15 +191,15 @@ fn a_log_that_goes_on_behind_the_snapshots_index_keeps_its_segments() {
 fn a_first_start_cut_short_anywhere_is_begun_again() {
     let template = tempfile::tempdir().expect("a folder");
     let data = template.path().join("data");
-    Folder::create_member(&data, &new_member(true)).expect("made");
+    DataDir::create_member(&data, &new_member(true)).expect("made");
     for step in 0.. {
         let place = tempfile::tempdir().expect("a folder");
         let dir = place.path().join("data");
         copy(&data, &dir);
         faults::arm(step);
-        let result = Folder::open_member(&dir, &options(BOOT));
+        let result = DataDir::open_member(&dir, &options(BOOT));
         drop(faults::disarm());
-        let again = |_: OpenError| Folder::open_member(&dir, &options(BOOT)).map(|_| ());
+        let again = |_: OpenError| DataDir::open_member(&dir, &options(BOOT)).map(|_| ());
         let is_whole = result.is_ok();
         result
             .map(|_| ())
@@ -215,9 +215,9 @@ fn a_first_start_cut_short_anywhere_is_begun_again() {
 fn a_first_start_without_room_is_begun_again_when_there_is_some() {
     let place = tempfile::tempdir().expect("a folder");
     let data = place.path().join("data");
-    Folder::create_member(&data, &new_member(true)).expect("made");
+    DataDir::create_member(&data, &new_member(true)).expect("made");
     faults::limit_room(Some((0, ErrorKind::StorageFull)));
-    let refused = Folder::open_member(&data, &options(BOOT));
+    let refused = DataDir::open_member(&data, &options(BOOT));
     faults::limit_room(None);
     let refused = refused.expect_err("there is no room for its name");
     assert!(refused.to_string().contains("incarnation"), "{refused}");

@@ -7,7 +7,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use super::disk_errors::copy;
-use crate::datadir::{Folder, Genesis, NewMember, OpenOptions, OpenedMember};
 use crate::error::OpenError;
 use crate::fs::faults;
 use crate::limits::{BLOCK_BYTES, MIN_SEGMENT_BYTES};
@@ -18,6 +17,7 @@ use crate::types::{BootId, ClusterId, Durability, LogIndex, Mode, NodeId, Positi
 use crate::wal::batch::{Control, EntryKind};
 use crate::wal::blocking;
 use crate::wal::segment;
+use crate::{DataDir, Genesis, NewMember, OpenOptions, OpenedMember};
 
 pub(super) const BOOT: BootId = BootId([1; 16]);
 pub(super) const NEXT_BOOT: BootId = BootId([2; 16]);
@@ -58,11 +58,11 @@ pub(super) fn options(boot_id: BootId) -> OpenOptions {
 }
 
 pub(super) fn open(dir: &Path) -> OpenedMember {
-    Folder::open_member(dir, &options(BOOT)).expect("it opens")
+    DataDir::open_member(dir, &options(BOOT)).expect("it opens")
 }
 
 fn refusal(dir: &Path) -> OpenError {
-    Folder::open_member(dir, &options(BOOT)).expect_err("it is refused")
+    DataDir::open_member(dir, &options(BOOT)).expect_err("it is refused")
 }
 
 pub(super) fn append(opened: &mut OpenedMember, term: u64, payload: &[u8]) -> LogIndex {
@@ -104,7 +104,7 @@ pub(super) fn entries(opened: &OpenedMember) -> Vec<(u64, u64)> {
 fn the_first_members_find_their_configuration_in_front_of_the_log() {
     let place = tempfile::tempdir().expect("a folder");
     let dir = place.path().join("data");
-    Folder::create_member(&dir, &new_member(true)).expect("made");
+    DataDir::create_member(&dir, &new_member(true)).expect("made");
     let opened = open(&dir);
     assert_eq!(opened.opened.identity.cluster_id, CLUSTER);
     assert_eq!(opened.opened.identity.mode, Mode::Cluster);
@@ -122,7 +122,7 @@ fn the_first_members_find_their_configuration_in_front_of_the_log() {
 fn a_node_that_joins_knows_nobody_and_begins_below_every_snapshot() {
     let place = tempfile::tempdir().expect("a folder");
     let dir = place.path().join("data");
-    Folder::create_member(&dir, &new_member(false)).expect("made");
+    DataDir::create_member(&dir, &new_member(false)).expect("made");
     let opened = open(&dir);
     assert_eq!(opened.opened.log.index().base(), LogIndex(0));
     assert_eq!(opened.configs.len(), 1);
@@ -134,13 +134,13 @@ fn a_node_that_joins_knows_nobody_and_begins_below_every_snapshot() {
 fn each_start_is_counted_and_the_incarnation_stays() {
     let place = tempfile::tempdir().expect("a folder");
     let dir = place.path().join("data");
-    Folder::create_member(&dir, &new_member(true)).expect("made");
+    DataDir::create_member(&dir, &new_member(true)).expect("made");
     for start in 1..=3 {
         let mut other = options(BOOT);
         if start > 1 {
             other.new_incarnation = Incarnation([start; 16]);
         }
-        let opened = Folder::open_member(&dir, &other).expect("it opens");
+        let opened = DataDir::open_member(&dir, &other).expect("it opens");
         assert_eq!(opened.incarnation, Incarnation([9; 16]));
         assert_eq!(opened.opened.store.state().starts, u64::from(start));
     }
@@ -150,15 +150,15 @@ fn each_start_is_counted_and_the_incarnation_stays() {
 fn what_is_no_members_folder_is_refused() {
     let place = tempfile::tempdir().expect("a folder");
     let dir = place.path().join("data");
-    assert!(matches!(refusal(&dir), OpenError::NoMember { .. }));
+    assert!(matches!(refusal(&dir), OpenError::NotInitialized { .. }));
     assert!(!dir.exists(), "nothing is made by a start");
     fs::create_dir(&dir).expect("made");
-    assert!(matches!(refusal(&dir), OpenError::NoMember { .. }));
+    assert!(matches!(refusal(&dir), OpenError::NotInitialized { .. }));
     assert_eq!(fs::read_dir(&dir).expect("readable").count(), 0);
 
     // A single node's.
     let single = place.path().join("single");
-    drop(Folder::open_single(&single, &options(BOOT)).expect("made"));
+    drop(DataDir::open_single(&single, &options(BOOT)).expect("made"));
     let refused = refusal(&single);
     assert!(
         matches!(
@@ -171,8 +171,8 @@ fn what_is_no_members_folder_is_refused() {
         "{refused}"
     );
     // And a member's is no single node's.
-    Folder::create_member(&dir, &new_member(true)).expect("made in an empty folder");
-    let refused = Folder::open_single(&dir, &options(BOOT)).expect_err("refused");
+    DataDir::create_member(&dir, &new_member(true)).expect("made in an empty folder");
+    let refused = DataDir::open_single(&dir, &options(BOOT)).expect_err("refused");
     assert!(
         matches!(
             refused,
@@ -185,11 +185,11 @@ fn what_is_no_members_folder_is_refused() {
     );
     // Nothing is made over either.
     for taken in [&single, &dir] {
-        let refused = Folder::create_member(taken, &new_member(true)).expect_err("refused");
+        let refused = DataDir::create_member(taken, &new_member(true)).expect_err("refused");
         assert!(matches!(refused, OpenError::Foreign { .. }), "{refused}");
     }
     fs::write(place.path().join("file"), b"mine").expect("written");
-    let refused = Folder::create_member(place.path(), &new_member(true)).expect_err("refused");
+    let refused = DataDir::create_member(place.path(), &new_member(true)).expect_err("refused");
     assert!(matches!(refused, OpenError::Foreign { .. }), "{refused}");
 }
 
@@ -197,7 +197,7 @@ fn what_is_no_members_folder_is_refused() {
 fn a_second_process_is_refused() {
     let place = tempfile::tempdir().expect("a folder");
     let dir = place.path().join("data");
-    Folder::create_member(&dir, &new_member(true)).expect("made");
+    DataDir::create_member(&dir, &new_member(true)).expect("made");
     let opened = open(&dir);
     assert!(matches!(refusal(&dir), OpenError::Locked { .. }));
     drop(opened);
@@ -208,7 +208,7 @@ fn a_second_process_is_refused() {
 fn a_start_waits_for_what_a_process_before_it_has_the_kernel_write() {
     let place = tempfile::tempdir().expect("a folder");
     let dir = place.path().join("data");
-    Folder::create_member(&dir, &new_member(true)).expect("made");
+    DataDir::create_member(&dir, &new_member(true)).expect("made");
     // The folder is free, and a request to the kernel has the segment open.
     let opened = open(&dir);
     let written = opened.opened.log.segments().next().expect("one").clone();
@@ -216,7 +216,7 @@ fn a_start_waits_for_what_a_process_before_it_has_the_kernel_write() {
     let log_dir = dir.join(crate::datadir::LOG_DIR);
     let refused = segment::await_writes(&log_dir, Duration::from_millis(20)).expect_err("refused");
     assert!(
-        matches!(refused, OpenError::StillWritten { .. }),
+        matches!(refused, OpenError::WriteInFlight { .. }),
         "{refused}"
     );
 
@@ -240,7 +240,7 @@ fn a_start_waits_for_what_a_process_before_it_has_the_kernel_write() {
 fn a_lost_incarnation_or_memory_is_no_start() {
     let place = tempfile::tempdir().expect("a folder");
     let dir = place.path().join("data");
-    Folder::create_member(&dir, &new_member(true)).expect("made");
+    DataDir::create_member(&dir, &new_member(true)).expect("made");
     let mut opened = open(&dir);
     append(&mut opened, 1, b"known to others");
     drop(opened);
@@ -260,20 +260,23 @@ fn a_lost_incarnation_or_memory_is_no_start() {
         durability: Durability::Memory,
         ..options(boot_id)
     };
-    let mut opened = Folder::open_member(&dir, &memory(BOOT)).expect("it opens");
+    let mut opened = DataDir::open_member(&dir, &memory(BOOT)).expect("it opens");
     append(&mut opened, 1, b"in memory");
     drop(opened);
-    let refused = Folder::open_member(&dir, &memory(NEXT_BOOT)).expect_err("refused");
-    assert!(matches!(refused, OpenError::LostMemory { .. }), "{refused}");
+    let refused = DataDir::open_member(&dir, &memory(NEXT_BOOT)).expect_err("refused");
+    assert!(
+        matches!(refused, OpenError::MemoryLogLost { .. }),
+        "{refused}"
+    );
     // The process alone may die.
-    drop(Folder::open_member(&dir, &memory(BOOT)).expect("it opens"));
+    drop(DataDir::open_member(&dir, &memory(BOOT)).expect("it opens"));
 }
 
 #[test]
 fn a_retired_folder_is_never_opened_again_and_says_why() {
     let place = tempfile::tempdir().expect("a folder");
     let dir = place.path().join("data");
-    Folder::create_member(&dir, &new_member(true)).expect("made");
+    DataDir::create_member(&dir, &new_member(true)).expect("made");
     drop(open(&dir));
     crate::retire(&dir, 19, "an old backup").expect("written");
     crate::retire(&dir, 18, "replaced too").expect("the first reason stays");
@@ -308,21 +311,21 @@ fn a_creation_that_was_cut_short_is_refused_and_can_be_done_again() {
     for step in 0.. {
         let dir = place.path().join(step.to_string());
         faults::arm(step);
-        let made = Folder::create_member(&dir, &new_member(true));
+        let made = DataDir::create_member(&dir, &new_member(true));
         drop(faults::disarm());
         if made.is_ok() {
             break;
         }
         cuts += 1;
-        match Folder::open_member(&dir, &options(BOOT)) {
+        match DataDir::open_member(&dir, &options(BOOT)) {
             // All that was left to do was to remove the marker for good.
             Ok(opened) => assert_eq!(opened.configs[0].config, members()),
             Err(error) => {
                 assert!(
-                    matches!(error, OpenError::NoMember { .. }),
+                    matches!(error, OpenError::NotInitialized { .. }),
                     "step {step}: {error}"
                 );
-                Folder::create_member(&dir, &new_member(true)).expect("made now");
+                DataDir::create_member(&dir, &new_member(true)).expect("made now");
                 assert_eq!(open(&dir).configs[0].config, members());
             }
         }
@@ -334,16 +337,16 @@ fn a_creation_that_was_cut_short_is_refused_and_can_be_done_again() {
 fn a_folder_with_the_mark_of_a_creation_is_nobodys() {
     let place = tempfile::tempdir().expect("a folder");
     let dir = place.path().join("data");
-    Folder::create_member(&dir, &new_member(true)).expect("made");
+    DataDir::create_member(&dir, &new_member(true)).expect("made");
     fs::write(dir.join("creating"), b"").expect("written");
-    assert!(matches!(refusal(&dir), OpenError::NoMember { .. }));
+    assert!(matches!(refusal(&dir), OpenError::NotInitialized { .. }));
 }
 
 #[test]
 fn a_torn_tail_is_trimmed_and_no_index_is_skipped() {
     let place = tempfile::tempdir().expect("a folder");
     let dir = place.path().join("data");
-    Folder::create_member(&dir, &new_member(true)).expect("made");
+    DataDir::create_member(&dir, &new_member(true)).expect("made");
     let mut opened = open(&dir);
     let kept = append(&mut opened, 1, b"kept");
     let torn = opened.opened.log.written_end();
@@ -354,7 +357,7 @@ fn a_torn_tail_is_trimmed_and_no_index_is_skipped() {
     let at = torn.offset() as usize + BLOCK_BYTES;
     bytes[at..at + BLOCK_BYTES].fill(0);
     fs::write(&file, bytes).expect("written");
-    let mut opened = Folder::open_member(&dir, &options(NEXT_BOOT)).expect("it opens");
+    let mut opened = DataDir::open_member(&dir, &options(NEXT_BOOT)).expect("it opens");
     let trimmed = opened.opened.recovery.trimmed;
     assert_eq!(trimmed.map(|trimmed| trimmed.at), Some(torn));
     // A majority has what was acknowledged, and its indexes.
@@ -419,7 +422,7 @@ fn an_installed_snapshot_takes_the_logs_place_before_and_behind_its_reset() {
     for is_reset in [false, true] {
         let place = tempfile::tempdir().expect("a folder");
         let dir = place.path().join("data");
-        Folder::create_member(&dir, &new_member(false)).expect("made");
+        DataDir::create_member(&dir, &new_member(false)).expect("made");
         let mut opened = open(&dir);
         let last = last_at(50, 3);
         receive(&opened, last, entry_of(last));
@@ -458,7 +461,7 @@ fn a_log_that_disagrees_with_an_installed_snapshot_is_dropped_and_one_that_agree
     for (earlier, kept) in [(80, 0), (50, 30), (20, 60)] {
         let place = tempfile::tempdir().expect("a folder");
         let dir = place.path().join("data");
-        Folder::create_member(&dir, &new_member(true)).expect("made");
+        DataDir::create_member(&dir, &new_member(true)).expect("made");
         let mut opened = open(&dir);
         append_many(&mut opened, 2, earlier);
         append_many(&mut opened, 3, 80 - earlier);
@@ -483,7 +486,7 @@ fn a_log_that_disagrees_with_an_installed_snapshot_is_dropped_and_one_that_agree
 fn a_log_that_was_begun_anew_is_nothing_without_its_snapshot() {
     let place = tempfile::tempdir().expect("a folder");
     let dir = place.path().join("data");
-    Folder::create_member(&dir, &new_member(true)).expect("made");
+    DataDir::create_member(&dir, &new_member(true)).expect("made");
     let last = last_at(50, 3);
     let opened = open(&dir);
     receive(&opened, last, entry_of(last));
@@ -523,7 +526,7 @@ fn every_step_fails_once(overtaken_entries: u64) {
     let last = last_at(50, 3);
     let template = tempfile::tempdir().expect("a folder");
     let data = template.path().join("data");
-    Folder::create_member(&data, &new_member(overtaken_entries > 0)).expect("made");
+    DataDir::create_member(&data, &new_member(overtaken_entries > 0)).expect("made");
     let mut opened = open(&data);
     if overtaken_entries > 0 {
         append_many(&mut opened, 2, overtaken_entries);
@@ -540,7 +543,7 @@ fn every_step_fails_once(overtaken_entries: u64) {
             let dir = place.path().join("data");
             copy(&data, &dir);
             faults::arm(step);
-            let result = Folder::open_member(&dir, &options(BOOT));
+            let result = DataDir::open_member(&dir, &options(BOOT));
             let undurable = faults::disarm();
             match result {
                 // Whether there is an identity is looked at twice, and the first look may fail.
@@ -565,7 +568,7 @@ fn every_step_fails_once(overtaken_entries: u64) {
                     BOOT
                 }
             };
-            let again = Folder::open_member(&dir, &options(next));
+            let again = DataDir::open_member(&dir, &options(next));
             let again =
                 again.unwrap_or_else(|error| panic!("step {step}, {power_fails}: {error:?}"));
             assert_eq!(again.opened.log.index().base(), last.index, "step {step}");
@@ -589,7 +592,7 @@ fn an_installation_cut_short_anywhere_is_before_it_or_behind_it() {
     for step in 0.. {
         let place = tempfile::tempdir().expect("a folder");
         let dir = place.path().join("data");
-        Folder::create_member(&dir, &new_member(true)).expect("made");
+        DataDir::create_member(&dir, &new_member(true)).expect("made");
         let mut opened = open(&dir);
         let kept = append(&mut opened, 1, b"its own");
         receive(&opened, last, entry_of(last));
@@ -602,7 +605,7 @@ fn an_installation_cut_short_anywhere_is_before_it_or_behind_it() {
             break;
         }
         undurable.cut_power(|_, _| false);
-        let opened = Folder::open_member(&dir, &options(NEXT_BOOT)).expect("it opens");
+        let opened = DataDir::open_member(&dir, &options(NEXT_BOOT)).expect("it opens");
         if opened.opened.log.index().base() == last.index {
             assert_eq!(entries(&opened), []);
             behind += 1;
@@ -619,7 +622,7 @@ fn an_installation_cut_short_anywhere_is_before_it_or_behind_it() {
 fn what_is_no_such_snapshot_changes_nothing() {
     let place = tempfile::tempdir().expect("a folder");
     let dir = place.path().join("data");
-    Folder::create_member(&dir, &new_member(true)).expect("made");
+    DataDir::create_member(&dir, &new_member(true)).expect("made");
     let opened = open(&dir);
     let spec = opened.opened.log.install_spec();
     let last = last_at(50, 3);

@@ -3,9 +3,9 @@
 use crate::limits::{MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES};
 use crate::raft::{Config, Replacement, Slot};
 use crate::recovery::scan::{Scan, SegmentBytes, Verdict};
-use crate::types::{ClusterId, LogIndex, NodeId, Position, Term, UseNumber};
+use crate::types::{ClusterId, LogIndex, NodeId, Position, SegmentId, Term};
 use crate::wal::batch::{BatchSummary, Control, EntryKind};
-use crate::wal::planner::{Planner, Room, Start};
+use crate::wal::planner::{Planner, SegmentInfo, Start};
 
 pub(super) const CLUSTER: ClusterId = ClusterId([7; 16]);
 /// The index before the first entry.
@@ -14,8 +14,8 @@ pub(super) const BASE: LogIndex = LogIndex(1000);
 /// A segment's bytes and what may lie behind them.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Disk {
-    pub use_number: UseNumber,
-    pub prior_use: UseNumber,
+    pub segment_id: SegmentId,
+    pub recycled_from: SegmentId,
     pub bytes: Vec<u8>,
 }
 
@@ -37,10 +37,10 @@ pub(super) struct Outcome {
 
 impl MemLog {
     /// A log that begins in the use with that number, its first batch (a Reset) synced.
-    pub fn in_use(use_number: u32) -> Self {
-        let use_number = UseNumber(use_number);
-        let room = Room {
-            use_number,
+    pub fn in_use(segment_id: u32) -> Self {
+        let segment_id = SegmentId(segment_id);
+        let room = SegmentInfo {
+            segment_id,
             segment_bytes: MIN_SEGMENT_BYTES,
         };
         let planner = Planner::new(Start {
@@ -55,8 +55,8 @@ impl MemLog {
         });
         let bytes = vec![0; MIN_SEGMENT_BYTES as usize];
         let disk = Disk {
-            use_number,
-            prior_use: UseNumber(0),
+            segment_id,
+            recycled_from: SegmentId(0),
             bytes,
         };
         let mut log = Self {
@@ -125,9 +125,9 @@ impl MemLog {
     }
 
     pub fn write(&mut self, batch: crate::BatchBuilder, clean_stop: bool) -> BatchSummary {
-        let last = self.disks.last().expect("one at least").use_number;
-        let spare = Room {
-            use_number: UseNumber(last.0 + 1),
+        let last = self.disks.last().expect("one at least").segment_id;
+        let spare = SegmentInfo {
+            segment_id: SegmentId(last.0 + 1),
             segment_bytes: MIN_SEGMENT_BYTES,
         };
         let planned = self
@@ -136,8 +136,8 @@ impl MemLog {
             .expect("the spare has room");
         if planned.rolled {
             self.disks.push(Disk {
-                use_number: spare.use_number,
-                prior_use: UseNumber(0),
+                segment_id: spare.segment_id,
+                recycled_from: SegmentId(0),
                 bytes: vec![0; MIN_SEGMENT_BYTES as usize],
             });
         }
@@ -153,7 +153,7 @@ impl MemLog {
         let disk = self
             .disks
             .iter()
-            .find(|d| d.use_number == batch.position.use_number());
+            .find(|d| d.segment_id == batch.position.segment_id());
         let at = batch.position.offset() as usize;
         disk.expect("there").bytes[at..at + batch.bytes as usize].to_vec()
     }
@@ -162,11 +162,11 @@ impl MemLog {
 pub(super) fn scan(disks: &[Disk]) -> Scan {
     let mut scan = Scan::new(CLUSTER);
     for disk in disks {
-        let (use_number, prior_use) = (disk.use_number, disk.prior_use);
+        let (segment_id, recycled_from) = (disk.segment_id, disk.recycled_from);
         scan.segment(
             &SegmentBytes {
-                use_number,
-                prior_use,
+                segment_id,
+                recycled_from,
                 bytes: &disk.bytes,
             },
             |_| {},

@@ -6,7 +6,7 @@ use super::memlog::{BASE, Disk, MemLog, is_corrupt, is_torn, judge, scan};
 use crate::format::BATCH_HEADER_BYTES;
 use crate::limits::{BLOCK_BYTES, SEGMENT_HEADER_BYTES};
 use crate::recovery::scan::Verdict;
-use crate::types::{Position, Term, UseNumber};
+use crate::types::{Position, SegmentId, Term};
 use crate::wal::batch::{BatchSummary, Control};
 
 /// Three batches behind the log's first, of one, three and two blocks; all but the last synced
@@ -28,7 +28,7 @@ fn cut(log: &MemLog, batch: &BatchSummary, keep: usize) -> Vec<Disk> {
     let at = batch.position.offset() as usize;
     let disk = disks
         .iter_mut()
-        .find(|d| d.use_number == batch.position.use_number());
+        .find(|d| d.segment_id == batch.position.segment_id());
     disk.expect("there").bytes[at + keep..at + batch.bytes as usize].fill(0);
     disks
 }
@@ -37,7 +37,7 @@ fn flip(disks: &mut [Disk], batch: &BatchSummary, bit: usize) {
     let at = batch.position.offset() as usize + bit / 8;
     let disk = disks
         .iter_mut()
-        .find(|d| d.use_number == batch.position.use_number());
+        .find(|d| d.segment_id == batch.position.segment_id());
     disk.expect("there").bytes[at] ^= 1 << (bit % 8);
 }
 
@@ -189,7 +189,7 @@ fn bytes_of_an_earlier_use_are_never_accepted() {
     let written = log.planner.written_end().offset() as usize;
     let stale = &earlier.disks[0].bytes;
     let disk = &mut log.disks[0];
-    disk.prior_use = UseNumber(3);
+    disk.recycled_from = SegmentId(3);
     disk.bytes[written..].copy_from_slice(&stale[written..]);
     for same_boot in [false, true] {
         let outcome = judge(&log.disks, same_boot);
@@ -258,8 +258,8 @@ fn a_log_goes_on_from_segment_to_segment() {
     let mut with_spare = log.disks.clone();
     let bytes = vec![0; with_spare[0].bytes.len()];
     with_spare.push(Disk {
-        use_number: UseNumber(4),
-        prior_use: UseNumber(0),
+        segment_id: SegmentId(4),
+        recycled_from: SegmentId(0),
         bytes,
     });
     assert_eq!(judge(&with_spare, true).verdict, Verdict::Clean);
@@ -279,7 +279,7 @@ fn the_first_batch_of_a_segment_cut_off_is_a_torn_tail() {
                 "{keep} kept: {:?}",
                 outcome.verdict
             );
-            assert_eq!(outcome.end.use_number(), UseNumber(2));
+            assert_eq!(outcome.end.segment_id(), SegmentId(2));
         }
     }
 }
@@ -305,7 +305,7 @@ fn a_missing_segment_is_corruption() {
 fn damage_in_an_earlier_segment_is_corruption() {
     let log = rolled();
     let batch = log.batches[2];
-    assert_eq!(batch.position.use_number(), UseNumber(1));
+    assert_eq!(batch.position.segment_id(), SegmentId(1));
     let mut disks = log.disks.clone();
     flip(&mut disks, &batch, 8 * 100);
     let Verdict::Corrupt { at, .. } = judge(&disks, false).verdict else {

@@ -5,7 +5,6 @@
 use std::io;
 use std::path::Path;
 
-use crate::datadir::{Folder, OpenOptions, Opened};
 use crate::fs::faults;
 use crate::limits::MIN_SEGMENT_BYTES;
 use crate::raft::ConfigEntry;
@@ -14,13 +13,14 @@ use crate::types::{BootId, LogIndex, Term};
 use crate::wal::batch::EntryKind;
 use crate::wal::blocking;
 use crate::wal::segment::Segment;
+use crate::{DataDir, OpenOptions, Opened};
 
 /// Five entries fill a segment: each round fills one at least, and one of them many.
 const ENTRIES_PER_ROUND: [usize; 4] = [6, 6, 24, 6];
 const RETIRED: usize = 2;
 
 fn open(dir: &Path, boot: u8) -> Opened {
-    Folder::open_single(dir, &options(boot)).expect("it opens")
+    DataDir::open_single(dir, &options(boot)).expect("it opens")
 }
 
 fn options(boot: u8) -> OpenOptions {
@@ -34,7 +34,7 @@ fn options(boot: u8) -> OpenOptions {
 }
 
 /// A folder in memory where there is one: what is durable is the test's to decide.
-fn foptions() -> tempfile::TempDir {
+fn temp_dir() -> tempfile::TempDir {
     let in_memory = Path::new("/dev/shm");
     if in_memory.is_dir() {
         tempfile::tempdir_in(in_memory).expect("a folder")
@@ -137,7 +137,7 @@ enum Cut {
 
 #[test]
 fn cut_short_after_any_step_everything_acknowledged_is_there_and_goes_on() {
-    let template = foptions();
+    let template = temp_dir();
     let mut opened = open(template.path(), 1);
     let mut state = (0, LogIndex(0));
     faults::arm(usize::MAX);
@@ -155,7 +155,7 @@ fn cut_short_after_any_step_everything_acknowledged_is_there_and_goes_on() {
             Cut::Power { names: 1 },
             Cut::PowerAndOrder,
         ] {
-            let dir = foptions();
+            let dir = temp_dir();
             let mut opened = open(dir.path(), 1);
             let mut acknowledged = (0, LogIndex(0));
             faults::arm(step);
@@ -201,7 +201,7 @@ fn cut_short_after_any_step_everything_acknowledged_is_there_and_goes_on() {
 fn a_full_disk_while_a_segment_is_used_again_leaves_nothing_behind_that_a_start_trips_over() {
     // Each step of making the spare fails once, then works.
     for failing in 0..6 {
-        let dir = foptions();
+        let dir = temp_dir();
         let mut opened = open(dir.path(), 1);
         let mut state = (0, LogIndex(0));
         run(&mut opened, &mut state).expect("nothing fails");
@@ -214,7 +214,7 @@ fn a_full_disk_while_a_segment_is_used_again_leaves_nothing_behind_that_a_start_
                 let result = crate::wal::segment::Segment::create(&spec);
                 drop(faults::disarm());
                 match result {
-                    Ok(segment) => log.give_spare(segment),
+                    Ok(segment) => log.add_spare(segment),
                     Err(_) => log.spare_failed(),
                 }
             }
@@ -235,7 +235,7 @@ fn make_ahead(opened: &mut Opened) -> usize {
     while let Some(spec) = opened.log.wants_spare_ahead() {
         assert!(!opened.log.could_use_spare_ahead(), "one at a time");
         let segment = Segment::create(&spec).expect("room");
-        opened.log.give_spare(segment);
+        opened.log.add_spare(segment);
         made += 1;
     }
     made
@@ -243,7 +243,7 @@ fn make_ahead(opened: &mut Opened) -> usize {
 
 #[test]
 fn spares_made_ahead_are_bounded_outlast_a_start_and_are_used_in_turn() {
-    let dir = foptions();
+    let dir = temp_dir();
     let mut opened = open(dir.path(), 1);
     let mut state = (0, LogIndex(0));
     assert_eq!(
@@ -275,7 +275,7 @@ fn spares_made_ahead_are_bounded_outlast_a_start_and_are_used_in_turn() {
 fn a_start_that_is_cut_short_anywhere_loses_nothing() {
     let mut cuts = 0;
     for step in 0.. {
-        let dir = foptions();
+        let dir = temp_dir();
         let mut opened = open(dir.path(), 1);
         let mut state = (0, LogIndex(0));
         append(&mut opened, &mut state).expect("it works");
@@ -283,7 +283,7 @@ fn a_start_that_is_cut_short_anywhere_loses_nothing() {
         make_ahead(&mut opened);
         drop(opened);
         faults::arm(step);
-        let result = Folder::open_single(dir.path(), &options(1));
+        let result = DataDir::open_single(dir.path(), &options(1));
         let undurable = faults::disarm();
         if let Ok(opened) = result {
             assert!(opened.log.has_spare());
@@ -292,7 +292,7 @@ fn a_start_that_is_cut_short_anywhere_loses_nothing() {
         cuts += 1;
         undurable.cut_power(|_, _| false);
         for boot in [2, 3] {
-            let opened = Folder::open_single(dir.path(), &options(boot));
+            let opened = DataDir::open_single(dir.path(), &options(boot));
             let mut opened = opened.unwrap_or_else(|error| panic!("step {step}: {error}"));
             assert_eq!(state_of(&mut opened), state, "step {step}");
             append(&mut opened, &mut state).expect("it goes on");

@@ -6,7 +6,7 @@ use crate::format::seal_block;
 use crate::limits::{BLOCK_BYTES, CONFIG_BYTES, MAX_INDEX, MAX_SNAPSHOT_CHUNK_BYTES};
 use crate::raft::{Config, ConfigEntry};
 use crate::snapshot::{Decoder, Encoder, Fault, SnapshotHeader, SnapshotMeta};
-use crate::types::{ClusterId, LogIndex, Position, Term, UseNumber};
+use crate::types::{ClusterId, LogIndex, Position, SegmentId, Term};
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
 
@@ -14,7 +14,7 @@ fn meta() -> SnapshotMeta {
     SnapshotMeta {
         index: LogIndex(1_000),
         term: Term(3),
-        position: Position::new(UseNumber(2), 0x3000),
+        position: Position::new(SegmentId(2), 0x3000),
     }
 }
 

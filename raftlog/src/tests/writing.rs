@@ -10,9 +10,9 @@ use crate::limits::{
     BLOCK_BYTES, CEILING_MARGIN, CEILING_STEP, MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES,
 };
 use crate::recovery::scan::Verdict;
-use crate::types::{LogIndex, Position, Term, UseNumber};
+use crate::types::{LogIndex, Position, SegmentId, Term};
 use crate::wal::batch::{Control, EntryKind};
-use crate::wal::planner::{Planner, Room, Start};
+use crate::wal::planner::{Planner, SegmentInfo, Start};
 
 #[test]
 fn without_a_spare_a_full_segment_changes_nothing() {
@@ -36,7 +36,7 @@ fn without_a_spare_a_full_segment_changes_nothing() {
     let summary = log.write(batch, false);
     assert_eq!(
         summary.position,
-        Position::new(UseNumber(2), SEGMENT_HEADER_BYTES as u32)
+        Position::new(SegmentId(2), SEGMENT_HEADER_BYTES as u32)
     );
     assert_eq!(summary.first_index, next);
 }
@@ -57,7 +57,7 @@ fn two_batches_begun_at_once_cannot_both_be_finished() {
 fn nothing_counts_as_synced_before_it_is_written() {
     let mut log = MemLog::new();
     let end = log.planner.written_end();
-    let beyond = Position::new(end.use_number(), end.offset() + 1);
+    let beyond = Position::new(end.segment_id(), end.offset() + 1);
     assert!(catch_unwind(AssertUnwindSafe(|| log.planner.synced(beyond))).is_err());
 }
 
@@ -81,8 +81,8 @@ fn each_batch_carries_what_was_synced_before_it() {
 fn with_ceiling(next: u64, ceiling: u64) -> Planner {
     Planner::new(Start {
         cluster_id: CLUSTER,
-        active: Room {
-            use_number: UseNumber(1),
+        active: SegmentInfo {
+            segment_id: SegmentId(1),
             segment_bytes: MIN_SEGMENT_BYTES,
         },
         offset: 2 * BLOCK_BYTES as u32,

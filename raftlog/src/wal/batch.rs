@@ -212,7 +212,7 @@ impl BatchBuilder {
 
     /// Whether `entries` more, each of up to `payload_bytes`, can be pushed.
     #[must_use]
-    pub fn has_room_for(&self, entries: u32, payload_bytes: usize) -> bool {
+    pub fn has_capacity_for(&self, entries: u32, payload_bytes: usize) -> bool {
         let more = entries as usize * padded_record_bytes(payload_bytes);
         let end = self.bytes.len() + more;
         self.records + entries <= MAX_RECORDS_PER_BATCH
@@ -347,7 +347,7 @@ impl BatchSummary {
     #[must_use]
     pub fn end(&self) -> Position {
         Position::new(
-            self.position.use_number(),
+            self.position.segment_id(),
             self.position.offset() + self.bytes,
         )
     }

@@ -12,10 +12,10 @@ use crate::wal::segment::Segment;
 /// Whatever the system reports; the log must not be used after a failed write or sync.
 pub fn append(log: &mut Log, write: PendingWrite) -> io::Result<Vec<u8>> {
     write_only(log, &write)?;
-    let unsynced_from = log.synced_end().use_number();
+    let unsynced_from = log.synced_end().segment_id();
     for segment in log
         .segments()
-        .filter(|segment| segment.use_number() >= unsynced_from)
+        .filter(|segment| segment.segment_id() >= unsynced_from)
     {
         rustix::fs::fdatasync(segment.file())?;
     }
@@ -46,7 +46,7 @@ pub fn ensure_spare(log: &mut Log) -> io::Result<()> {
     };
     match Segment::create(&spec) {
         Ok(segment) => {
-            log.give_spare(segment);
+            log.add_spare(segment);
             Ok(())
         }
         Err(error) => {

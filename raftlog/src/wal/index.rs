@@ -36,7 +36,7 @@ impl BatchIndex {
     /// Nothing taken in yet, of a log that may begin with any batch up to the one behind `index`:
     /// a snapshot covers what came before. `term` is the term of the entry at `index`.
     #[must_use]
-    pub fn behind(index: LogIndex, term: Term) -> Self {
+    pub fn after_snapshot(index: LogIndex, term: Term) -> Self {
         Self {
             covered: Some((index, term)),
             ..Self::default()
@@ -166,7 +166,7 @@ impl BatchIndex {
 
     /// What the term of the next entry is at least, as far as the log itself says.
     #[must_use]
-    pub fn least_next_term(&self) -> Term {
+    pub fn min_next_term(&self) -> Term {
         if self.only_marks {
             Term::default()
         } else {
@@ -222,7 +222,7 @@ impl BatchIndex {
                 if batch.first_index != self.next {
                     return Err("a batch's first index does not follow on the entry before");
                 }
-                if batch.first_term < self.least_next_term() {
+                if batch.first_term < self.min_next_term() {
                     return Err("a batch's first term is below the entry before");
                 }
             }
@@ -265,11 +265,11 @@ impl BatchIndex {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::types::UseNumber;
+    use crate::types::SegmentId;
 
     fn batch(control: Option<Control>, first: u64, entries: u32, term: u64) -> BatchSummary {
         BatchSummary {
-            position: Position::new(UseNumber(1), 4096),
+            position: Position::new(SegmentId(1), 4096),
             bytes: 4096,
             crc: 0,
             control,
@@ -310,7 +310,7 @@ mod tests {
             (11, 11, true),
             (9, 11, false),
         ] {
-            let mut index = BatchIndex::behind(LogIndex(covered), Term(6));
+            let mut index = BatchIndex::after_snapshot(LogIndex(covered), Term(6));
             let oldest = batch(None, 12, 2, 5);
             if index.apply(&oldest).is_err() {
                 assert!(!fits, "it begins behind what is covered");
@@ -336,7 +336,7 @@ mod tests {
 
     #[test]
     fn the_oldest_batches_may_be_of_an_earlier_term_than_the_snapshot_before_them() {
-        let mut index = BatchIndex::behind(LogIndex(10), Term(6));
+        let mut index = BatchIndex::after_snapshot(LogIndex(10), Term(6));
         index
             .apply(&batch(None, 11, 2, 4))
             .expect("truncated later");
@@ -358,17 +358,17 @@ mod tests {
     #[test]
     fn entries_of_an_earlier_term_may_follow_a_mark_that_is_the_oldest_batch_left() {
         // The snapshot has entry 10 in term 6; the log had it, and 11, in term 4 before.
-        let behind = || BatchIndex::behind(LogIndex(10), Term(6));
-        let mut index = behind();
+        let after_snapshot = || BatchIndex::after_snapshot(LogIndex(10), Term(6));
+        let mut index = after_snapshot();
         index.apply(&batch(None, 11, 0, 0)).expect("a mark");
         assert_eq!(
-            (index.last_term(), index.least_next_term()),
+            (index.last_term(), index.min_next_term()),
             (Term(6), Term(0))
         );
         index
             .apply(&batch(None, 11, 1, 4))
             .expect("of an earlier term");
-        assert_eq!(index.least_next_term(), Term(4));
+        assert_eq!(index.min_next_term(), Term(4));
         let truncate = Control::Truncate {
             from: LogIndex(10),
             previous_term: Term(3),
@@ -382,7 +382,7 @@ mod tests {
             "terms do not fall"
         );
 
-        let mut index = behind();
+        let mut index = after_snapshot();
         index.apply(&batch(None, 11, 0, 0)).expect("a mark");
         index
             .apply(&batch(None, 11, 1, 6))

@@ -4,11 +4,11 @@ use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use crate::types::{ClusterId, LogIndex, Position, Term, UseNumber};
+use crate::types::{ClusterId, LogIndex, Position, SegmentId, Term};
 use crate::wal::batch::{BatchBuilder, BatchSummary, Control};
 use crate::wal::index::{BatchIndex, Span};
 use crate::wal::parse::RecordRef;
-use crate::wal::planner::{Planner, Room};
+use crate::wal::planner::{Planner, SegmentInfo};
 use crate::wal::segment::Segment;
 
 /// The batch fits no segment at hand. Prepare one ([`Log::wants_spare`]), then finish again.
@@ -76,10 +76,10 @@ impl Location {
 /// The log of one node, held by its one writer.
 ///
 /// ```
-/// use ticketing_raftlog::{EntryKind, Folder, OpenOptions, Term, blocking};
+/// use ticketing_raftlog::{EntryKind, DataDir, OpenOptions, Term, blocking};
 /// # let dir = tempfile::tempdir()?;
 /// # let options = OpenOptions { segment_bytes: 1 << 20, now_unix_s: 1_700_000_000, ..OpenOptions::default() };
-/// let mut opened = Folder::open_single(dir.path(), &options)?;
+/// let mut opened = DataDir::open_single(dir.path(), &options)?;
 /// let log = &mut opened.log;
 ///
 /// let mut batch = log.begin(Vec::new());
@@ -103,14 +103,14 @@ pub struct Log {
     // What follows the last of them, in that order: one, or more that were made while there was time.
     pub(super) spares: VecDeque<Segment>,
     pub(super) spare_asked: bool,
-    pub(super) next_use: UseNumber,
+    pub(super) next_use: SegmentId,
     // Segments that nothing needs any more, oldest first, none older than those in `surplus`.
     pub(super) retired: VecDeque<Retired>,
     pub(super) retired_max: usize,
     // To be removed before the next spare is made, oldest first.
-    pub(super) surplus: Vec<UseNumber>,
+    pub(super) surplus: Vec<SegmentId>,
     // The one that the spare asked for is made from.
-    pub(super) reusing: Option<UseNumber>,
+    pub(super) reusing: Option<SegmentId>,
     pub(super) planner: Planner,
     pub(super) index: BatchIndex,
     // Up to where a synced snapshot has everything; `None` as long as there is none.
@@ -120,7 +120,7 @@ pub struct Log {
 /// A segment that is not in use, nor mapped, any more.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Retired {
-    pub(super) use_number: UseNumber,
+    pub(super) segment_id: SegmentId,
     pub(super) segment_bytes: u32,
 }
 
@@ -134,7 +134,7 @@ pub(crate) struct Parts {
     pub retired_max: usize,
     pub segments: VecDeque<Arc<Segment>>,
     pub spares: VecDeque<Segment>,
-    pub next_use: UseNumber,
+    pub next_use: SegmentId,
     pub planner: Planner,
     pub index: BatchIndex,
 }
@@ -180,16 +180,16 @@ impl Log {
     fn begin_any(&self, buffer: Vec<u8>, control: Option<Control>) -> BatchBuilder {
         match self.has_spare() {
             true => self.planner.begin(buffer, control),
-            false => self.planner.begin_in_the_rest(buffer, control),
+            false => self.planner.begin_without_spare(buffer, control),
         }
     }
 
     /// Whether entries that wait to be appended are sure to find room in the segments at hand, whatever comes behind
-    /// them: see [`Planner::has_room_for`].
+    /// them: see [`Planner::has_capacity_for`].
     #[must_use]
-    pub fn has_room_for(&self, record_bytes: usize, changes: usize) -> bool {
+    pub fn has_capacity_for(&self, record_bytes: usize, changes: usize) -> bool {
         let spare = self.spares.front().map(room_of);
-        self.planner.has_room_for(record_bytes, changes, spare)
+        self.planner.has_capacity_for(record_bytes, changes, spare)
     }
 
     /// Seals a batch for its place in the log. An empty one becomes a mark.
@@ -360,7 +360,7 @@ impl Log {
         let Some(segment) = self.segments.back() else {
             unreachable!("a log has a segment to append to");
         };
-        assert_eq!(segment.use_number(), summary.position.use_number());
+        assert_eq!(segment.segment_id(), summary.position.segment_id());
         Ok(PendingWrite {
             segment: Arc::clone(segment),
             offset: u64::from(summary.position.offset()),
@@ -374,13 +374,13 @@ impl Log {
     }
 
     fn location(&self, span: Span) -> Location {
-        let wanted = span.position.use_number();
+        let wanted = span.position.segment_id();
         let at = self
             .segments
-            .partition_point(|segment| segment.use_number() < wanted);
+            .partition_point(|segment| segment.segment_id() < wanted);
         let segment = &self.segments[at];
         assert_eq!(
-            segment.use_number(),
+            segment.segment_id(),
             wanted,
             "the index points into segments that are there"
         );
@@ -394,9 +394,9 @@ impl Log {
 }
 
 /// The room of a segment, for planning.
-pub(crate) fn room_of(segment: &Segment) -> Room {
-    Room {
-        use_number: segment.use_number(),
+pub(crate) fn room_of(segment: &Segment) -> SegmentInfo {
+    SegmentInfo {
+        segment_id: segment.segment_id(),
         segment_bytes: segment.segment_bytes(),
     }
 }

@@ -7,14 +7,14 @@ use crate::limits::{
     BLOCK_BYTES, CEILING_MARGIN, CEILING_STEP, MAX_PAYLOAD_BYTES, MAX_RECORDS_PER_BATCH,
     MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES,
 };
-use crate::types::{ClusterId, LogIndex, Position, Term, UseNumber};
+use crate::types::{ClusterId, LogIndex, Position, SegmentId, Term};
 use crate::wal::batch::{BatchBuilder, BatchSummary, Control, Place};
 
 /// What a batch takes that has the longest entry behind a change of the log's shape.
 const ENTRY_BATCH_BYTES: usize =
     padded_batch_bytes(padded_record_bytes(0) + padded_record_bytes(MAX_PAYLOAD_BYTES));
 
-// Else a batch could be full with less than `Planner::has_room_for` counts on.
+// Else a batch could be full with less than `Planner::has_capacity_for` counts on.
 const _: () = assert!(
     MIN_SEGMENT_BYTES as usize - SEGMENT_HEADER_BYTES - ENTRY_BATCH_BYTES >= 32 << 10
         && MAX_RECORDS_PER_BATCH as usize * padded_record_bytes(0) >= 32 << 10
@@ -22,9 +22,9 @@ const _: () = assert!(
 
 /// A segment as far as planning needs it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Room {
+pub struct SegmentInfo {
     /// Which use.
-    pub use_number: UseNumber,
+    pub segment_id: SegmentId,
     /// The file's size, header block included.
     pub segment_bytes: u32,
 }
@@ -44,7 +44,7 @@ pub struct Planned {
 #[derive(Debug)]
 pub struct Planner {
     cluster_id: ClusterId,
-    active: Room,
+    active: SegmentInfo,
     /// The size of the segments behind the active one.
     coming_bytes: u32,
     offset: u32,
@@ -66,7 +66,7 @@ pub struct Start {
     /// Whose log it is.
     pub cluster_id: ClusterId,
     /// The segment that is being written.
-    pub active: Room,
+    pub active: SegmentInfo,
     /// Where the next batch goes in it.
     pub offset: u32,
     /// The checksum of the last batch; 0 before the first.
@@ -88,7 +88,7 @@ impl Planner {
     /// When a batch carries a synced position behind the log's end.
     #[must_use]
     pub fn new(start: Start) -> Self {
-        let end = Position::new(start.active.use_number, start.offset);
+        let end = Position::new(start.active.segment_id, start.offset);
         assert!(start.carried <= end);
         Self {
             cluster_id: start.cluster_id,
@@ -108,7 +108,7 @@ impl Planner {
 
     /// From now on batches fit a segment of that size too, as the next one may be smaller than the active one.
     #[must_use]
-    pub fn with_segments_of(mut self, segment_bytes: u32) -> Self {
+    pub fn with_segment_bytes(mut self, segment_bytes: u32) -> Self {
         self.coming_bytes = segment_bytes;
         self
     }
@@ -122,7 +122,7 @@ impl Planner {
     /// As [`Planner::begin`], while there is no spare: the batch takes no more than the active segment has left, so that
     /// what waited first goes into the file even if there is no room for all that came behind it.
     #[must_use]
-    pub fn begin_in_the_rest(&self, buffer: Vec<u8>, control: Option<Control>) -> BatchBuilder {
+    pub fn begin_without_spare(&self, buffer: Vec<u8>, control: Option<Control>) -> BatchBuilder {
         let rest = self.rest_bytes();
         let most = if rest < ENTRY_BATCH_BYTES {
             usize::MAX
@@ -143,7 +143,12 @@ impl Planner {
     /// none, whatever is appended behind them: their records take `record_bytes`, and they are cut into batches by
     /// `changes` of the log's shape and by the bounds of batches.
     #[must_use]
-    pub fn has_room_for(&self, record_bytes: usize, changes: usize, spare: Option<Room>) -> bool {
+    pub fn has_capacity_for(
+        &self,
+        record_bytes: usize,
+        changes: usize,
+        spare: Option<SegmentInfo>,
+    ) -> bool {
         let room = spare.map_or(self.rest_bytes(), |spare| {
             spare.segment_bytes as usize - SEGMENT_HEADER_BYTES
         });
@@ -170,7 +175,7 @@ impl Planner {
     pub fn plan(
         &mut self,
         batch: BatchBuilder,
-        spare: Option<Room>,
+        spare: Option<SegmentInfo>,
         clean_stop: bool,
     ) -> Result<Planned, BatchBuilder> {
         assert_eq!(
@@ -179,12 +184,13 @@ impl Planner {
             "another batch was finished in between"
         );
         let bytes = batch.padded_bytes();
-        let fits = |room: Room, offset: u32| offset as usize + bytes <= room.segment_bytes as usize;
+        let fits =
+            |room: SegmentInfo, offset: u32| offset as usize + bytes <= room.segment_bytes as usize;
         let next = spare.filter(|spare| fits(*spare, SEGMENT_HEADER_BYTES as u32));
         let (room, offset, rolled) = match next {
             _ if fits(self.active, self.offset) => (self.active, self.offset, false),
             Some(spare) => {
-                assert!(spare.use_number > self.active.use_number);
+                assert!(spare.segment_id > self.active.segment_id);
                 (spare, SEGMENT_HEADER_BYTES as u32, true)
             }
             None => return Err(batch),
@@ -200,10 +206,10 @@ impl Planner {
         let flags = mark | if clean_stop { FLAG_CLEAN_STOP } else { 0 };
         self.next_index = batch.next_index();
         let (bytes, summary) = batch.seal(Place {
-            position: Position::new(room.use_number, offset),
+            position: Position::new(room.segment_id, offset),
             previous_crc: self.previous_crc,
             synced: self.synced,
-            seed: crc_seed(self.cluster_id, room.use_number),
+            seed: crc_seed(self.cluster_id, room.segment_id),
             flags,
         });
         self.active = room;

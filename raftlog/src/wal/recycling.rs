@@ -6,7 +6,7 @@ use super::log::{Log, Retired};
 use crate::limits::{MAX_SEGMENTS, SEGMENT_HEADER_BYTES};
 use crate::raft::ConfigEntry;
 use crate::snapshot::{InstallSpec, Reserve, SnapshotMeta, SnapshotSpec, path_of, received_path};
-use crate::types::{LogIndex, UseNumber};
+use crate::types::{LogIndex, SegmentId};
 use crate::wal::segment::{Segment, SegmentSpec};
 
 impl Log {
@@ -46,7 +46,7 @@ impl Log {
                 .front()
                 .is_some_and(|oldest| oldest.segment_bytes != self.segment_bytes)
         {
-            let oldest = self.retired.pop_front().map(|oldest| oldest.use_number);
+            let oldest = self.retired.pop_front().map(|oldest| oldest.segment_id);
             self.surplus.extend(oldest);
         }
         // What is surplus is gone before there is another one.
@@ -54,11 +54,11 @@ impl Log {
             return None;
         }
         self.spare_asked = true;
-        self.reusing = self.retired.pop_front().map(|oldest| oldest.use_number);
+        self.reusing = self.retired.pop_front().map(|oldest| oldest.segment_id);
         Some(SegmentSpec {
             dir: self.dir.clone(),
             cluster_id: self.cluster_id,
-            use_number: self.next_use,
+            segment_id: self.next_use,
             segment_bytes: self.segment_bytes,
             surplus: self.surplus.clone(),
             reuse: self.reusing,
@@ -69,15 +69,15 @@ impl Log {
     ///
     /// # Panics
     /// When it is not the one asked for.
-    pub fn give_spare(&mut self, segment: Segment) {
+    pub fn add_spare(&mut self, segment: Segment) {
         assert!(
-            self.spare_asked && segment.use_number() == self.next_use,
+            self.spare_asked && segment.segment_id() == self.next_use,
             "not the one asked for"
         );
         self.spare_asked = false;
         self.surplus.clear();
         self.reusing = None;
-        self.next_use = UseNumber(self.next_use.0 + 1);
+        self.next_use = SegmentId(self.next_use.0 + 1);
         self.spares.push_back(segment);
     }
 
@@ -152,7 +152,7 @@ impl Log {
     /// A snapshot from another node up to `index` is synced, and there is no room to say in the log that it takes the
     /// place of it. Where the log ends before `index`, all its segments but the last can be used again already: a start
     /// drops such a log. Nothing may be on its way to the file, and nothing is read of the log from here on.
-    pub fn give_way(&mut self, index: LogIndex) {
+    pub fn discard_if_superseded(&mut self, index: LogIndex) {
         let end = self.index.next_index();
         if end > index || end.previous() <= self.index.base() {
             return;
@@ -165,16 +165,16 @@ impl Log {
     /// How many bytes of the segments in use hold what comes behind `index`, or are not used yet
     /// because something else did not fit them.
     #[must_use]
-    pub fn bytes_behind(&self, index: LogIndex) -> u64 {
+    pub fn bytes_after(&self, index: LogIndex) -> u64 {
         let Some(span) = self.index.at_or_after(index.next()) else {
             return 0;
         };
         let from = span.position;
         self.segments
             .iter()
-            .filter(|segment| segment.use_number() >= from.use_number())
+            .filter(|segment| segment.segment_id() >= from.segment_id())
             .map(|segment| {
-                let begin = if segment.use_number() == from.use_number() {
+                let begin = if segment.segment_id() == from.segment_id() {
                     from.offset()
                 } else {
                     SEGMENT_HEADER_BYTES as u32
@@ -211,7 +211,7 @@ impl Log {
                 return;
             }
             let retired = Retired {
-                use_number: oldest.use_number(),
+                segment_id: oldest.segment_id(),
                 segment_bytes: oldest.segment_bytes(),
             };
             // Its mapping ends here, before the file is touched.

@@ -18,9 +18,9 @@ use crate::error::OpenError;
 use crate::format::{SEGMENT, SegmentHeader, open_block, seal_block};
 use crate::fs;
 use crate::limits::{
-    AWAIT_WRITES_EVERY, BLOCK_BYTES, MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES,
+    AWAIT_WRITES_INTERVAL, BLOCK_BYTES, MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES,
 };
-use crate::types::{ClusterId, Position, UseNumber};
+use crate::types::{ClusterId, Position, SegmentId};
 use crate::wal::parse::{BatchRef, RecordRef};
 
 /// What [`Segment::create`] is to create.
@@ -31,21 +31,21 @@ pub struct SegmentSpec {
     /// The log's cluster.
     pub cluster_id: ClusterId,
     /// The use number, which also names the file.
-    pub use_number: UseNumber,
+    pub segment_id: SegmentId,
     /// The file's size.
     pub segment_bytes: u32,
     /// Segments that nothing needs any more, oldest first: they are removed before.
-    pub surplus: Vec<UseNumber>,
+    pub surplus: Vec<SegmentId>,
     /// A segment of the same size that nothing needs any more: its file is used again. `None` for
     /// a new file.
-    pub reuse: Option<UseNumber>,
+    pub reuse: Option<SegmentId>,
 }
 
 /// A preallocated file that holds batches, mapped for reading.
 #[derive(Debug)]
 pub struct Segment {
-    use_number: UseNumber,
-    prior_use: UseNumber,
+    segment_id: SegmentId,
+    recycled_from: SegmentId,
     segment_bytes: u32,
     path: PathBuf,
     file: File,
@@ -80,8 +80,8 @@ impl Segment {
     /// # Errors
     /// Whatever the system reports; a full disk is [`io::ErrorKind::StorageFull`].
     pub fn create(spec: &SegmentSpec) -> io::Result<Self> {
-        let unfinished = spec.dir.join(format!("{:08x}.new", spec.use_number.0));
-        let path = spec.dir.join(file_name(spec.use_number));
+        let unfinished = spec.dir.join(format!("{:08x}.new", spec.segment_id.0));
+        let path = spec.dir.join(file_name(spec.segment_id));
         spec.remove_surplus()?;
         let file = match spec.reuse {
             Some(old) => Self::take_over(spec, old, &unfinished),
@@ -105,8 +105,8 @@ impl Segment {
 
     /// The use number.
     #[must_use]
-    pub fn use_number(&self) -> UseNumber {
-        self.use_number
+    pub fn segment_id(&self) -> SegmentId {
+        self.segment_id
     }
 
     /// The file's size.
@@ -165,7 +165,7 @@ impl Segment {
             written.len()
         );
         let batch = BatchRef::trusted(&written[offset as usize..]);
-        match batch.filter(|b| b.position() == Position::new(self.use_number, offset)) {
+        match batch.filter(|b| b.position() == Position::new(self.segment_id, offset)) {
             Some(batch) => batch,
             None => panic!("no batch at offset {offset} of {}", self.path.display()),
         }
@@ -175,12 +175,12 @@ impl Segment {
     pub(crate) fn open(
         dir: &Path,
         cluster_id: ClusterId,
-        use_number: UseNumber,
+        segment_id: SegmentId,
     ) -> Result<Self, OpenError> {
-        let path = dir.join(file_name(use_number));
+        let path = dir.join(file_name(segment_id));
         let file =
             fs::open_for_writing(&path).map_err(|e| OpenError::io(&path, "open the segment", e))?;
-        let header = read_header(&file, &path, cluster_id, use_number)?;
+        let header = read_header(&file, &path, cluster_id, segment_id)?;
         let shown = path.clone();
         Self::map(file, path, &header, SEGMENT_HEADER_BYTES as u32)
             .map_err(|e| OpenError::io(&shown, "map the segment", e))
@@ -192,8 +192,8 @@ impl Segment {
     }
 
     /// The use whose bytes may still lie behind what was written; 0 for none.
-    pub(crate) fn prior_use(&self) -> UseNumber {
-        self.prior_use
+    pub(crate) fn recycled_from(&self) -> SegmentId {
+        self.recycled_from
     }
 
     /// From now on `bytes` of the file can be read.
@@ -229,7 +229,7 @@ impl Segment {
 
     /// Makes the file of an earlier use that of the next one, without touching what lies behind
     /// its header: a batch of another use is none in this one.
-    fn take_over(spec: &SegmentSpec, old: UseNumber, unfinished: &Path) -> io::Result<File> {
+    fn take_over(spec: &SegmentSpec, old: SegmentId, unfinished: &Path) -> io::Result<File> {
         fs::rename(&spec.dir.join(file_name(old)), unfinished)?;
         // Before the header changes: under its old name the file would be damaged.
         fs::sync_dir(&spec.dir)?;
@@ -258,8 +258,8 @@ impl Segment {
         // Until the kernel is done with the last write through it, be this process there or not.
         flock(&file, FlockOperation::NonBlockingLockShared)?;
         Ok(Self {
-            use_number: UseNumber(header.use_number),
-            prior_use: UseNumber(header.prior_use),
+            segment_id: SegmentId(header.segment_id),
+            recycled_from: SegmentId(header.recycled_from),
             segment_bytes: header.segment_bytes,
             path,
             file,
@@ -278,18 +278,18 @@ pub(crate) fn await_writes(log_dir: &Path, at_most: Duration) -> Result<(), Open
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         uses => uses.map_err(|e| OpenError::io(log_dir, "look for segments", e))?,
     };
-    for use_number in uses {
-        let path = log_dir.join(file_name(use_number));
+    for segment_id in uses {
+        let path = log_dir.join(file_name(segment_id));
         let failed = |e| OpenError::io(&path, "lock the segment", e);
         let file = fs::open(&path).map_err(failed)?;
         loop {
             match flock(&file, FlockOperation::NonBlockingLockExclusive) {
                 Ok(()) => break,
                 Err(rustix::io::Errno::WOULDBLOCK) if began.elapsed() < at_most => {
-                    std::thread::sleep(AWAIT_WRITES_EVERY);
+                    std::thread::sleep(AWAIT_WRITES_INTERVAL);
                 }
                 Err(rustix::io::Errno::WOULDBLOCK) => {
-                    return Err(OpenError::StillWritten { file: path });
+                    return Err(OpenError::WriteInFlight { file: path });
                 }
                 Err(error) => return Err(failed(error.into())),
             }
@@ -300,21 +300,21 @@ pub(crate) fn await_writes(log_dir: &Path, at_most: Duration) -> Result<(), Open
 
 /// Removes segments so that at every moment, and after a power cut too, those that are left follow
 /// on one another.
-pub(crate) fn remove_oldest_first(dir: &Path, uses: &[UseNumber]) -> io::Result<()> {
-    for use_number in uses {
-        fs::remove_if_present(&dir.join(file_name(*use_number)))?;
+pub(crate) fn remove_oldest_first(dir: &Path, uses: &[SegmentId]) -> io::Result<()> {
+    for segment_id in uses {
+        fs::remove_if_present(&dir.join(file_name(*segment_id)))?;
         fs::sync_dir(dir)?;
     }
     Ok(())
 }
 
 /// The name of the segment file with that use number.
-pub(crate) fn file_name(use_number: UseNumber) -> String {
-    format!("{:08x}.seg", use_number.0)
+pub(crate) fn file_name(segment_id: SegmentId) -> String {
+    format!("{:08x}.seg", segment_id.0)
 }
 
 /// The use numbers of the segments in a folder, ascending.
-pub(crate) fn list(dir: &Path) -> io::Result<Vec<UseNumber>> {
+pub(crate) fn list(dir: &Path) -> io::Result<Vec<SegmentId>> {
     let mut found = Vec::new();
     for path in fs::list(dir)? {
         let name = path.file_name().and_then(|name| name.to_str());
@@ -322,9 +322,9 @@ pub(crate) fn list(dir: &Path) -> io::Result<Vec<UseNumber>> {
             continue;
         };
         if let Ok(number) = u32::from_str_radix(digits, 16)
-            && file_name(UseNumber(number)) == format!("{digits}.seg")
+            && file_name(SegmentId(number)) == format!("{digits}.seg")
         {
-            found.push(UseNumber(number));
+            found.push(SegmentId(number));
         }
     }
     found.sort_unstable();
@@ -336,7 +336,7 @@ pub(crate) fn read_header(
     file: &File,
     path: &Path,
     cluster_id: ClusterId,
-    use_number: UseNumber,
+    segment_id: SegmentId,
 ) -> Result<SegmentHeader, OpenError> {
     let size = fs::size(file).map_err(|e| OpenError::io(path, "look at the segment", e))?;
     let mut block = [0; BLOCK_BYTES];
@@ -349,7 +349,7 @@ pub(crate) fn read_header(
     }
     fs::read_exact_at(file, &mut block, 0)
         .map_err(|e| OpenError::io(path, "read the segment", e))?;
-    judge_header(&block, size, path, cluster_id, use_number)
+    judge_header(&block, size, path, cluster_id, segment_id)
 }
 
 fn judge_header(
@@ -357,7 +357,7 @@ fn judge_header(
     size: u64,
     path: &Path,
     cluster_id: ClusterId,
-    use_number: UseNumber,
+    segment_id: SegmentId,
 ) -> Result<SegmentHeader, OpenError> {
     let header: SegmentHeader =
         open_block(block, &SEGMENT).map_err(|fault| OpenError::block(path, fault))?;
@@ -368,7 +368,7 @@ fn judge_header(
             "the segment belongs to another cluster",
         ));
     }
-    if header.use_number != use_number.0 {
+    if header.segment_id != segment_id.0 {
         return Err(OpenError::corrupt(
             path,
             32,
@@ -396,8 +396,8 @@ fn header_of(spec: &SegmentSpec) -> SegmentHeader {
         version: SEGMENT.version,
         crc: 0,
         cluster_id: spec.cluster_id.0,
-        use_number: spec.use_number.0,
-        prior_use: spec.reuse.unwrap_or_default().0,
+        segment_id: spec.segment_id.0,
+        recycled_from: spec.reuse.unwrap_or_default().0,
         segment_bytes: spec.segment_bytes,
         reserved: 0,
     }

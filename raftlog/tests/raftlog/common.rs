@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use ticketing_raftlog::limits::MIN_SEGMENT_BYTES;
 use ticketing_raftlog::peers::Incarnation;
 use ticketing_raftlog::{
-    BootId, ClusterId, Durability, EntryKind, Folder, Log, LogIndex, NodeId, OpenError,
+    BootId, ClusterId, DataDir, Durability, EntryKind, Log, LogIndex, NodeId, OpenError,
     OpenOptions, Opened, PendingWrite, Position, Term, blocking,
 };
 
@@ -30,7 +30,7 @@ pub fn options(boot_id: BootId, durability: Durability) -> OpenOptions {
 }
 
 pub fn try_open(dir: &Path, boot_id: BootId) -> Result<Opened, OpenError> {
-    Folder::open_single(dir, &options(boot_id, Durability::Sync))
+    DataDir::open_single(dir, &options(boot_id, Durability::Sync))
 }
 
 pub fn open(dir: &Path, boot_id: BootId) -> Opened {
@@ -38,7 +38,7 @@ pub fn open(dir: &Path, boot_id: BootId) -> Opened {
 }
 
 pub fn open_memory(dir: &Path, boot_id: BootId) -> Opened {
-    Folder::open_single(dir, &options(boot_id, Durability::Memory)).expect("it opens")
+    DataDir::open_single(dir, &options(boot_id, Durability::Memory)).expect("it opens")
 }
 
 pub fn refusal(result: Result<Opened, OpenError>) -> OpenError {
@@ -84,7 +84,7 @@ pub fn replay(log: &Log) -> Vec<(LogIndex, Vec<u8>)> {
 
 pub fn segment_file(dir: &Path, position: Position) -> PathBuf {
     dir.join("log")
-        .join(format!("{:08x}.seg", position.use_number().0))
+        .join(format!("{:08x}.seg", position.segment_id().0))
 }
 
 /// Changes bytes of a file behind everybody's back.

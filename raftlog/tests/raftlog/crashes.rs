@@ -7,7 +7,7 @@ use ticketing_raftlog::format::{batch_crc, crc_seed};
 use ticketing_raftlog::limits::{CEILING_STEP, GAP_INDEXES};
 use ticketing_raftlog::raft::{Config, ConfigEntry};
 use ticketing_raftlog::{
-    Control, Durability, EntryKind, Folder, LogIndex, LogReader, NodeId, OpenError, Opened,
+    Control, DataDir, Durability, EntryKind, LogIndex, LogReader, NodeId, OpenError, Opened,
     Position, Term, Verdict, blocking,
 };
 
@@ -231,7 +231,7 @@ fn a_log_in_memory_is_lost_with_its_machine_and_no_token_comes_twice() {
             bytes[9000..20000].fill(0xff)
         });
         let opened =
-            Folder::open_single(dir.path(), &options(BOOT_B, durability)).expect("it opens");
+            DataDir::open_single(dir.path(), &options(BOOT_B, durability)).expect("it opens");
         assert_eq!(opened.recovery.lost_memory_log, Some(ceiling));
         assert_eq!(opened.log.next_index(), ceiling);
         assert_eq!(
@@ -243,7 +243,7 @@ fn a_log_in_memory_is_lost_with_its_machine_and_no_token_comes_twice() {
         let raised = (durability == Durability::Memory).then(|| ceiling.plus(CEILING_STEP));
         assert_eq!(opened.recovery.ceiling, raised);
         drop(opened);
-        let again = Folder::open_single(dir.path(), &options(BOOT_B, durability)).expect("opens");
+        let again = DataDir::open_single(dir.path(), &options(BOOT_B, durability)).expect("opens");
         assert_eq!(
             (again.recovery.lost_memory_log, again.log.next_index()),
             (None, ceiling)
@@ -260,7 +260,7 @@ fn a_lost_log_begins_higher_again_when_its_start_is_cut_short() {
     // The last use number there is: no new segment can be created.
     let last = dir.path().join("log/ffffffff.seg");
     fs::write(&last, "").expect("written");
-    let refused = Folder::open_single(dir.path(), &options(BOOT_B, Durability::Memory));
+    let refused = DataDir::open_single(dir.path(), &options(BOOT_B, Durability::Memory));
     assert!(refusal(refused).to_string().contains("used up"));
     fs::remove_file(&last).expect("removed");
     let opened = open_memory(dir.path(), BOOT_B);
@@ -426,7 +426,7 @@ fn members_that_cannot_be_stop_the_node_and_name_the_place() {
     let mut opened = open(dir.path(), BOOT_A);
     let begin = opened.log.written_end();
     append_config(&mut opened, 8);
-    let seed = crc_seed(opened.identity.cluster_id, begin.use_number());
+    let seed = crc_seed(opened.identity.cluster_id, begin.segment_id());
     drop(opened);
     let file = segment_file(dir.path(), begin);
     damage(&file, |bytes| {

@@ -11,8 +11,8 @@ use ticketing_raftlog::limits::{
     INDEXES_PER_SECOND, MAX_INDEX, MAX_SEGMENT_BYTES, MAX_SEGMENTS, MIN_SEGMENT_BYTES,
 };
 use ticketing_raftlog::{
-    Durability, EntryKind, Folder, HardState, LogIndex, Mode, NodeId, OpenError, OpenOptions, Term,
-    blocking,
+    DataDir, Durability, EntryKind, HardState, LogIndex, Mode, NodeId, OpenError, OpenOptions,
+    Term, blocking,
 };
 
 const SEGMENT_FILE: &str = "log/00000001.seg";
@@ -46,7 +46,7 @@ fn index_0_is_never_given_even_without_a_clock() {
         now_unix_s: 0,
         ..options(BOOT_A, Durability::Sync)
     };
-    let opened = Folder::open_single(dir.path(), &options).expect("it opens");
+    let opened = DataDir::open_single(dir.path(), &options).expect("it opens");
     assert_eq!(opened.log.next_index(), LogIndex(1));
 }
 
@@ -92,7 +92,7 @@ fn a_spare_left_by_the_last_run_is_used_by_the_next() {
     for _ in 0..40 {
         append(&mut opened.log, &[1; 3000]);
     }
-    let uses: Vec<u32> = opened.log.segments().map(|s| s.use_number().0).collect();
+    let uses: Vec<u32> = opened.log.segments().map(|s| s.segment_id().0).collect();
     assert_eq!(uses, (1..=uses.len() as u32).collect::<Vec<_>>());
 }
 
@@ -124,7 +124,7 @@ fn a_batch_without_room_waits_for_its_segment() {
     log.spare_failed();
     blocking::ensure_spare(log).expect("room on the disk");
     let write = log.finish(batch).expect("there is a spare");
-    assert_eq!(write.segment.use_number().0, 2);
+    assert_eq!(write.segment.segment_id().0, 2);
     blocking::append(log, write).expect("written");
 }
 
@@ -136,7 +136,7 @@ fn a_log_whose_segments_shall_be_smaller_goes_on_in_them() {
             segment_bytes,
             ..options(BOOT_A, Durability::Sync)
         };
-        Folder::open_single(dir.path(), &options).expect("it opens")
+        DataDir::open_single(dir.path(), &options).expect("it opens")
     };
     let full_batch = |log: &mut ticketing_raftlog::Log| {
         blocking::ensure_spare(log).expect("room on the disk");
@@ -331,7 +331,7 @@ fn segment_sizes_are_checked_at_their_bounds() {
             segment_bytes,
             ..options(BOOT_A, Durability::Sync)
         };
-        Folder::open_single(dir.path(), &options)
+        DataDir::open_single(dir.path(), &options)
     };
     assert!(with(MIN_SEGMENT_BYTES).is_ok());
     for bytes in [
@@ -356,7 +356,7 @@ fn a_clock_centuries_ahead_is_refused_and_one_second_less_is_not() {
             now_unix_s,
             ..options(BOOT_A, Durability::Sync)
         };
-        Folder::open_single(dir.path(), &options)
+        DataDir::open_single(dir.path(), &options)
     };
     let bound = MAX_INDEX / INDEXES_PER_SECOND / 2;
     assert!(matches!(refusal(with(bound)), OpenError::BadOption { .. }));

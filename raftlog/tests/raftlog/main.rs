@@ -3,6 +3,5 @@
 mod common;
 mod crashes;
 mod datadir;
-mod scenarios;
 mod snapshots;
 mod versions;

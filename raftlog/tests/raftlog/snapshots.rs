@@ -8,7 +8,7 @@ use crate::common::*;
 use ticketing_raftlog::limits::{MAX_RETIRED_SEGMENTS, MIN_SEGMENT_BYTES};
 use ticketing_raftlog::raft::{Config, ConfigEntry};
 use ticketing_raftlog::{
-    Durability, Folder, Log, LogIndex, LogReader, NodeId, OpenError, OpenOptions, Opened,
+    DataDir, Durability, Log, LogIndex, LogReader, NodeId, OpenError, OpenOptions, Opened,
     SnapshotMeta, SnapshotWriter, Term, Verdict, blocking,
 };
 
@@ -116,9 +116,9 @@ fn files_and_the_index_of_batches_stay_bounded() {
         assert!(segment_files(dir.path()).len() <= 6, "round {round}");
         assert_eq!(segment_files(dir.path()).len(), opened.log.segment_files());
         assert!(opened.log.index().spans().is_empty());
-        assert_eq!(opened.log.bytes_behind(last), 0);
+        assert_eq!(opened.log.bytes_after(last), 0);
     }
-    assert!(opened.log.written_end().use_number().0 > 40);
+    assert!(opened.log.written_end().segment_id().0 > 40);
     assert_eq!(
         fs::read_dir(dir.path().join("snapshots"))
             .expect("a folder")
@@ -126,7 +126,7 @@ fn files_and_the_index_of_batches_stay_bounded() {
         1
     );
     let last = fill(&mut opened.log, 1);
-    assert_eq!(opened.log.bytes_behind(last.previous()), 12_288);
+    assert_eq!(opened.log.bytes_after(last.previous()), 12_288);
 }
 
 #[test]
@@ -137,7 +137,7 @@ fn only_as_many_segments_as_asked_for_are_kept_and_the_bound_holds() {
             retired_segments: keep,
             ..options(BOOT_A, Durability::Sync)
         };
-        let mut opened = Folder::open_single(dir.path(), &options).expect("it opens");
+        let mut opened = DataDir::open_single(dir.path(), &options).expect("it opens");
         let last = fill(&mut opened.log, 31);
         assert_eq!(opened.log.segments().count(), 7);
         snapshot(&mut opened.log, last);
@@ -158,7 +158,7 @@ fn only_as_many_segments_as_asked_for_are_kept_and_the_bound_holds() {
             retired_segments,
             ..options(BOOT_A, Durability::Sync)
         };
-        Folder::open_single(dir.path(), &options)
+        DataDir::open_single(dir.path(), &options)
     };
     assert!(with(MAX_RETIRED_SEGMENTS).is_ok());
     let error = refusal(with(MAX_RETIRED_SEGMENTS + 1));
@@ -196,7 +196,7 @@ fn segments_of_another_size_are_not_used_again() {
         segment_bytes: 2 * MIN_SEGMENT_BYTES,
         ..options(BOOT_A, Durability::Sync)
     };
-    let mut opened = Folder::open_single(dir.path(), &larger).expect("it opens");
+    let mut opened = DataDir::open_single(dir.path(), &larger).expect("it opens");
     assert_eq!(replay(&opened.log), expected);
     for _ in 0..3 {
         let last = fill(&mut opened.log, 12);
@@ -210,7 +210,7 @@ fn segments_of_another_size_are_not_used_again() {
         assert_eq!(size, 2 * u64::from(MIN_SEGMENT_BYTES), "{name}");
     }
     drop(opened);
-    Folder::open_single(dir.path(), &larger).expect("it opens");
+    DataDir::open_single(dir.path(), &larger).expect("it opens");
 }
 
 #[test]
@@ -373,7 +373,7 @@ fn a_torn_tail_behind_a_snapshot_is_trimmed_and_its_indexes_skipped() {
     let begin = opened.log.written_end();
     let lost = append_unsynced(&mut opened.log, &[9; 6_000]);
     let segment = segment_file(dir.path(), opened.log.written_end());
-    let same_segment = begin.use_number() == opened.log.written_end().use_number();
+    let same_segment = begin.segment_id() == opened.log.written_end().segment_id();
     let at = if same_segment {
         begin.offset() as usize
     } else {

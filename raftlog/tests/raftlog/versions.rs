@@ -11,8 +11,8 @@ use ticketing_raftlog::format::{
 use ticketing_raftlog::limits::{BLOCK_BYTES, MIN_SEGMENT_BYTES};
 use ticketing_raftlog::raft::Config;
 use ticketing_raftlog::{
-    ClusterId, Durability, EntryKind, Folder, Genesis, Log, LogIndex, LogReader, NewMember, NodeId,
-    OpenError, Opened, Term, blocking,
+    ClusterId, DataDir, Durability, EntryKind, Genesis, Log, LogIndex, LogReader, NewMember,
+    NodeId, OpenError, Opened, Term, blocking,
 };
 
 const TIME: u64 = 1_800_000_000_123;
@@ -57,7 +57,7 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 /// The folder of a cluster's node, which has every kind of file.
 fn member(dir: &Path) {
     let nodes = [1, 2, 3].map(|node| NodeId([node; 16]));
-    let made = Folder::create_member(
+    let made = DataDir::create_member(
         dir,
         &NewMember {
             cluster_id: ClusterId([7; 16]),
@@ -71,7 +71,7 @@ fn member(dir: &Path) {
         },
     );
     made.expect("it is made");
-    drop(Folder::open_member(dir, &options(BOOT_A, Durability::Sync)).expect("it opens"));
+    drop(DataDir::open_member(dir, &options(BOOT_A, Durability::Sync)).expect("it opens"));
 }
 
 fn only_file(dir: &Path) -> PathBuf {
@@ -84,7 +84,7 @@ fn each_kind_of_file_is_refused_one_version_past_its_bounds_and_nothing_is_chang
     let dir = tempfile::tempdir().expect("a folder");
     let dir = dir.path().join("data");
     member(&dir);
-    let open = || Folder::open_member(&dir, &options(BOOT_A, Durability::Sync));
+    let open = || DataDir::open_member(&dir, &options(BOOT_A, Durability::Sync));
     let kinds: [(PathBuf, usize, FileKind); 7] = [
         (dir.join("identity"), 0, IDENTITY),
         (dir.join("state"), 0, STATE),
@@ -104,7 +104,7 @@ fn each_kind_of_file_is_refused_one_version_past_its_bounds_and_nothing_is_chang
             let error = open().expect_err("it is refused");
             let said = error.to_string();
             let shown = file.display();
-            let OpenError::OtherVersion {
+            let OpenError::UnsupportedVersion {
                 found, supported, ..
             } = error
             else {
@@ -136,7 +136,7 @@ fn idle(log: &mut Log) {
 fn a_log_without_a_snapshot_keeps_its_beginning() {
     let dir = tempfile::tempdir().expect("a folder");
     let (joining, single) = (dir.path().join("joining"), dir.path().join("single"));
-    let made = Folder::create_member(
+    let made = DataDir::create_member(
         &joining,
         &NewMember {
             cluster_id: ClusterId([7; 16]),
@@ -149,7 +149,7 @@ fn a_log_without_a_snapshot_keeps_its_beginning() {
     made.expect("it is made");
     drop(open_synced(&single));
     for _ in 0..4 {
-        let opened = Folder::open_member(&joining, &options(BOOT_A, Durability::Sync));
+        let opened = DataDir::open_member(&joining, &options(BOOT_A, Durability::Sync));
         let mut log = opened.expect("it opens").opened.log;
         idle(&mut log);
         assert_eq!(log.index().base(), LogIndex(0));
@@ -183,7 +183,7 @@ fn a_first_batch_that_begins_a_segment_of_its_own_does_not_take_the_logs_beginni
 }
 
 fn open_synced(dir: &Path) -> Opened {
-    Folder::open_single(dir, &options(BOOT_A, Durability::Sync)).expect("open")
+    DataDir::open_single(dir, &options(BOOT_A, Durability::Sync)).expect("open")
 }
 
 #[test]

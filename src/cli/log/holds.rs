@@ -318,11 +318,11 @@ fn line(as_json: bool, holding: &Holding, order: Option<&TakenBack>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use ticketing_raftlog::UseNumber;
+    use ticketing_raftlog::SegmentId;
 
     #[test]
     fn what_a_later_truncation_drops_does_not_count() {
-        let at = |offset| Position::new(UseNumber(1), offset);
+        let at = |offset| Position::new(SegmentId(1), offset);
         let truncations = Truncations::of(vec![(at(10), 50), (at(20), 40), (at(30), 60)]);
         // A truncation drops what came before it, and stands first in its own batch.
         for (batch, dropped_from) in [

@@ -4,20 +4,20 @@ use std::future::ready;
 use std::task::Waker;
 
 use ticketing_raftlog::raft::{Config, ConfigEntry};
-use ticketing_raftlog::{EntryKind, Folder, NodeId, OpenOptions, Term, blocking};
+use ticketing_raftlog::{DataDir, EntryKind, NodeId, OpenOptions, Term, blocking};
 
 use super::*;
 use crate::channels::{Doorbell, lane};
 
 /// A log of several segments, and the last index of each of its batches.
-fn log() -> (tempfile::TempDir, Folder, Log, Vec<LogIndex>) {
+fn log() -> (tempfile::TempDir, DataDir, Log, Vec<LogIndex>) {
     let dir = tempfile::tempdir().expect("a folder");
     let options = OpenOptions {
         now_unix_s: 1_790_000_000,
         segment_bytes: ticketing_raftlog::limits::MIN_SEGMENT_BYTES,
         ..OpenOptions::default()
     };
-    let opened = Folder::open_single(&dir.path().join("data"), &options).expect("opened");
+    let opened = DataDir::open_single(&dir.path().join("data"), &options).expect("opened");
     let mut log = opened.log;
     let mut batches = Vec::new();
     for _ in 0..12 {
@@ -29,7 +29,7 @@ fn log() -> (tempfile::TempDir, Folder, Log, Vec<LogIndex>) {
         blocking::append(&mut log, write).expect("appended");
     }
     assert!(log.could_recycle());
-    (dir, opened.folder, log, batches)
+    (dir, opened.data_dir, log, batches)
 }
 
 const POLICY: SnapshotPolicy = SnapshotPolicy {
@@ -91,7 +91,7 @@ fn a_node_that_lags_keeps_so_much_log_and_none_of_what_another_needs() {
     let last = batches[batches.len() - 1];
     let (far, near) = (batches[1], batches[8]);
     let up_to = |needed: &[LogIndex], most| goes_up_to(&log, last, needed.iter().copied(), most);
-    let far_bytes = log.bytes_behind(far);
+    let far_bytes = log.bytes_after(far);
     assert_eq!(up_to(&[], u64::MAX), last);
     assert_eq!(up_to(&[near, far], far_bytes), far);
     assert_eq!(up_to(&[near, far], far_bytes - 1), near);

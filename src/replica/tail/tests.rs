@@ -1,17 +1,17 @@
 //! What is read of a log whose end is still on its way to the disk.
 
 use super::*;
-use ticketing_raftlog::{Folder, OpenOptions, PendingWrite, blocking};
+use ticketing_raftlog::{DataDir, OpenOptions, PendingWrite, blocking};
 
 /// A log with five entries of term 1, and the index of the first.
-fn log() -> (tempfile::TempDir, Folder, Log, LogIndex) {
+fn log() -> (tempfile::TempDir, DataDir, Log, LogIndex) {
     let dir = tempfile::tempdir().expect("a folder");
     let options = OpenOptions {
         now_unix_s: 1_790_000_000,
         segment_bytes: ticketing_raftlog::limits::MIN_SEGMENT_BYTES,
         ..OpenOptions::default()
     };
-    let opened = Folder::open_single(&dir.path().join("data"), &options).expect("opened");
+    let opened = DataDir::open_single(&dir.path().join("data"), &options).expect("opened");
     let mut log = opened.log;
     let mut batch = log.begin(Vec::new());
     let first = batch.first_index();
@@ -21,7 +21,7 @@ fn log() -> (tempfile::TempDir, Folder, Log, LogIndex) {
     }
     let write = sealed(&mut log, batch);
     blocking::append(&mut log, write).expect("appended");
-    (dir, opened.folder, log, first)
+    (dir, opened.data_dir, log, first)
 }
 
 fn sealed(log: &mut Log, batch: BatchBuilder) -> PendingWrite {

@@ -6,7 +6,7 @@ use server::locks::{HeldLock, Shape};
 use server::runtime::fatal::Fatal;
 use ticketing_harness::TIMEOUT;
 use ticketing_raftlog::snapshot::SNAPSHOT_DIR;
-use ticketing_raftlog::{Folder, OpenOptions, SnapshotSpec, SnapshotWriter};
+use ticketing_raftlog::{DataDir, OpenOptions, SnapshotSpec, SnapshotWriter};
 
 use crate::load::Load;
 use crate::nodes::Cluster;
@@ -81,7 +81,7 @@ fn stops(cluster: &mut Cluster, load: &Load, leads: bool) -> Result<(), String> 
 /// Puts a lock that nobody was granted into the snapshot that a node begins with. Its lease runs while that node leads.
 pub fn add_a_lock(cluster: &Cluster, lease_ms: u32) -> Result<(), String> {
     let data = cluster.node_dir(SLOT).join("data");
-    let opened = Folder::open_member(&data, &OpenOptions::default());
+    let opened = DataDir::open_member(&data, &OpenOptions::default());
     let opened = opened.map_err(|error| error.to_string())?.opened;
     let snapshot = opened.snapshot.ok_or("a new node has no snapshot")?;
     let spec = SnapshotSpec {

@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 use ticketing_harness::TIMEOUT;
-use ticketing_protocol::peer::hello::{DIALLED_LEN, HELLO_LEN};
+use ticketing_protocol::peer::hello::{DIALER_REPLY_LEN, HELLO_LEN};
 
 use crate::disks::Disk;
 use crate::load::Load;
@@ -181,7 +181,7 @@ fn rude(address: SocketAddr, leave: &AtomicBool, came: &AtomicU64) {
         // Errors are what they come for.
         let _ = stream.set_read_timeout(Some(Duration::from_millis(50)));
         let _ = stream.set_write_timeout(Some(Duration::from_millis(50)));
-        let mut answer = vec![0; DIALLED_LEN];
+        let mut answer = vec![0; DIALER_REPLY_LEN];
         answer[..HELLO_LEN].copy_from_slice(&heard);
         match number % 4 {
             0 => answer.truncate(HELLO_LEN / 2),

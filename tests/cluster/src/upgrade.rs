@@ -10,7 +10,7 @@ use rustix::process::Signal;
 use serde_json::Value;
 use ticketing_harness::TIMEOUT;
 use ticketing_protocol::peer::hello::{
-    HELLO_LEN, SPOKEN, VERDICT_LEN, dialled_proof, parse_verdict,
+    HELLO_LEN, SUPPORTED_VERSIONS, VERDICT_LEN, dialer_proof, parse_verdict,
 };
 use ticketing_protocol::peer::{EntryId, Hello, Refusal, Verdict, Versions};
 
@@ -100,7 +100,7 @@ fn roll(cluster: &mut Cluster, load: &Load, to: &Path) -> Result<(), String> {
 
 /// A node answers one that speaks later versions of the protocol too, and closes on one that speaks only such.
 fn understands_later_peers(cluster: &Cluster) -> Result<(), String> {
-    let newest = SPOKEN.newest();
+    let newest = SUPPORTED_VERSIONS.newest();
     let later_too = Versions {
         oldest: newest,
         more: 2,
@@ -142,7 +142,7 @@ fn greet(cluster: &Cluster, versions: Versions) -> Result<Option<Verdict>, Strin
         nonce: [0xee; 32],
     };
     let mut answer = own.encode().to_vec();
-    answer.extend(dialled_proof(token, &theirs, &own));
+    answer.extend(dialer_proof(token, &theirs, &own));
     stream.write_all(&answer).map_err(failed)?;
     let mut verdict = [0; VERDICT_LEN];
     Ok(match stream.read_exact(&mut verdict) {

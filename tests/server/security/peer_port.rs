@@ -8,7 +8,7 @@ use ticketing_harness::raw::read_until_closed;
 use ticketing_harness::{Certificate, Cluster, Result, wait_until};
 use ticketing_protocol::peer::EntryId;
 use ticketing_protocol::peer::hello::{
-    HELLO_LEN, Hello, SPOKEN, VERDICT_LEN, Verdict, dialled_proof, parse_verdict,
+    HELLO_LEN, Hello, SUPPORTED_VERSIONS, VERDICT_LEN, Verdict, dialer_proof, parse_verdict,
 };
 
 use super::wire::{Wire, connect, replay, trusting};
@@ -26,7 +26,7 @@ fn id(hex: &serde_json::Value) -> [u8; 16] {
 pub fn hello(cluster: &Cluster) -> Hello {
     let identity = &cluster.identity;
     Hello {
-        versions: SPOKEN,
+        versions: SUPPORTED_VERSIONS,
         slot: PLAYED as u8,
         cluster_id: id(&identity["cluster_id"]),
         node_id: id(&identity["node_ids"][PLAYED]),
@@ -45,7 +45,7 @@ pub fn greet(wire: &mut dyn Wire, own: &Hello, token: &[u8]) -> Option<Verdict> 
     wire.read_exact(&mut bytes).ok()?;
     let theirs = Hello::parse(&bytes).expect("a hello");
     let mut answer = own.encode().to_vec();
-    answer.extend_from_slice(&dialled_proof(token, &theirs, own));
+    answer.extend_from_slice(&dialer_proof(token, &theirs, own));
     wire.write_all(&answer).ok()?;
     let mut verdict = [0; VERDICT_LEN];
     wire.read_exact(&mut verdict).ok()?;
@@ -64,7 +64,7 @@ fn replays(mut cluster: Cluster, tls: Option<&Arc<ClientConfig>>) -> Result {
         let verdict = greet(&mut *wire, &own, token.as_bytes());
         assert_eq!(
             verdict,
-            Some(Verdict::Welcome),
+            Some(Verdict::Accepted),
             "what is played back was good"
         );
         wait_until("it counts as connected", || cluster.is_connected(0, PLAYED));
@@ -133,7 +133,7 @@ fn a_certificate_of_another_authority_or_none_is_refused() -> Result {
     };
     assert_eq!(verdict(None), None);
     assert_eq!(verdict(Some(&other)), None);
-    assert_eq!(verdict(Some(&certificate)), Some(Verdict::Welcome));
+    assert_eq!(verdict(Some(&certificate)), Some(Verdict::Accepted));
     // Plain text is no way in either, and is told nothing.
     let plain = [&own.encode()[..], &[0; 32]].concat();
     let came = replay(cluster.peer(0), &plain);

@@ -9,7 +9,7 @@ use ticketing_raftlog::limits::{MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES};
 use ticketing_raftlog::raft::{AppendKind, EntryId, Epoch};
 use ticketing_raftlog::{
     BatchBuilder, BatchSummary, ClusterId, Control, EntryKind, Full, LogIndex, Planner,
-    PlannerStart, Position, Room, Term, UseNumber,
+    PlannerStart, Position, SegmentId, SegmentInfo, Term,
 };
 
 pub use self::recovery::{Recovered, RecoveryBugs};
@@ -27,7 +27,7 @@ const RETIRED_MAX: usize = 2;
 #[derive(Debug)]
 pub struct Write {
     /// The segment.
-    pub use_number: UseNumber,
+    pub segment_id: SegmentId,
     /// Where in it.
     pub offset: u32,
     /// What.
@@ -46,15 +46,15 @@ pub struct Write {
 #[derive(Debug)]
 pub struct MemLog {
     planner: Planner,
-    room: Room,
+    room: SegmentInfo,
     base: EntryId,
     entries: VecDeque<Entry>,
     writes: VecDeque<Write>,
     /// Per segment, the largest index that a batch in it holds.
-    reach: VecDeque<(UseNumber, LogIndex)>,
+    reach: VecDeque<(SegmentId, LogIndex)>,
     /// Segments before those that are in use, the oldest first.
-    retired: VecDeque<UseNumber>,
-    spare: Option<Room>,
+    retired: VecDeque<SegmentId>,
+    spare: Option<SegmentInfo>,
     /// What is to be written, in order.
     asked: VecDeque<Asked>,
     /// A batch that found no segment.
@@ -91,14 +91,14 @@ impl MemLog {
     /// next [`MemLog::take_write`]s.
     #[must_use]
     pub fn create(disk: &mut Disk, base: EntryId) -> Self {
-        let room = Room {
-            use_number: next_use(disk),
+        let room = SegmentInfo {
+            segment_id: next_use(disk),
             segment_bytes: MIN_SEGMENT_BYTES,
         };
         while !disk.segments().is_empty() {
             disk.remove_oldest();
         }
-        let made = disk.add(room.use_number, room.segment_bytes);
+        let made = disk.add(room.segment_id, room.segment_bytes);
         assert_eq!(made, Ok(()), "one segment has room where one was");
         let planner = Planner::new(PlannerStart {
             cluster_id: CLUSTER,
@@ -116,7 +116,7 @@ impl MemLog {
             base,
             entries: VecDeque::new(),
             writes: VecDeque::new(),
-            reach: VecDeque::from([(room.use_number, LogIndex(0))]),
+            reach: VecDeque::from([(room.segment_id, LogIndex(0))]),
             retired: VecDeque::new(),
             spare: None,
             asked: VecDeque::new(),
@@ -228,7 +228,7 @@ impl MemLog {
     pub fn make_spare(&mut self, disk: &mut Disk) -> Result<(), NoRoom> {
         while self.reach.len() > 1
             && self.reach[0].1 <= self.compacted
-            && self.reach[0].0 < self.synced_end().use_number()
+            && self.reach[0].0 < self.synced_end().segment_id()
         {
             self.retired
                 .extend(self.reach.pop_front().map(|(number, _)| number));
@@ -237,13 +237,13 @@ impl MemLog {
             self.retired.pop_front();
             disk.remove_oldest();
         }
-        let spare = Room {
-            use_number: next_use(disk),
+        let spare = SegmentInfo {
+            segment_id: next_use(disk),
             segment_bytes: MIN_SEGMENT_BYTES,
         };
         match self.retired.pop_front() {
-            Some(_) => disk.reuse_oldest(spare.use_number),
-            None => disk.add(spare.use_number, spare.segment_bytes)?,
+            Some(_) => disk.reuse_oldest(spare.segment_id),
+            None => disk.add(spare.segment_id, spare.segment_bytes)?,
         }
         self.spare = Some(spare);
         self.go_on();
@@ -359,7 +359,7 @@ impl MemLog {
             && let Some(spare) = self.spare.take()
         {
             self.room = spare;
-            self.reach.push_back((spare.use_number, LogIndex(0)));
+            self.reach.push_back((spare.segment_id, LogIndex(0)));
         }
         let summary = planned.summary;
         self.newest = Some(summary);
@@ -368,7 +368,7 @@ impl MemLog {
             last.1 = last.1.max(up_to);
         }
         self.writes.push_back(Write {
-            use_number: summary.position.use_number(),
+            segment_id: summary.position.segment_id(),
             offset: summary.position.offset(),
             bytes: planned.bytes,
             summary,
@@ -381,9 +381,9 @@ impl MemLog {
 }
 
 /// The use number behind all there are.
-fn next_use(disk: &Disk) -> UseNumber {
-    let last = disk.segments().last().map_or(0, |file| file.use_number.0);
-    UseNumber(last + 1)
+fn next_use(disk: &Disk) -> SegmentId {
+    let last = disk.segments().last().map_or(0, |file| file.segment_id.0);
+    SegmentId(last + 1)
 }
 
 impl Journal for MemLog {

@@ -29,7 +29,7 @@ impl Mutant {
     #[cfg(feature = "bugs")]
     pub const ALL: &[(Self, u64)] = &[
         (Self::Core(Bug::VotesTwice), 200),
-        (Self::Core(Bug::AnswersBeforePersisting), 400),
+        (Self::Core(Bug::RepliesBeforePersisting), 400),
         (Self::Core(Bug::LeaderCountsUnpersisted), 400),
         (Self::Core(Bug::NoNoop), 200),
         (Self::Core(Bug::JointCountsOneMajority), 100),

@@ -174,7 +174,7 @@ fn messages_from_strangers_and_liars_change_nothing() {
         commit: LogIndex(u64::MAX),
     };
     let report = Report {
-        has_room: true,
+        has_space: true,
         fit_to_lead: true,
     };
     let bodies = [
@@ -193,17 +193,17 @@ fn messages_from_strangers_and_liars_change_nothing() {
             refused: LogIndex(0),
             hint: place(0, 0),
         },
-        Body::HeartbeatAnswer {
+        Body::HeartbeatReply {
             round: u64::MAX,
             received: LogIndex(u64::MAX),
             report,
         },
-        Body::VoteAnswer { granted: true },
-        Body::PreVoteAnswer { granted: true },
+        Body::VoteReply { granted: true },
+        Body::PreVoteReply { granted: true },
         Body::TimeoutNow,
         Body::NotLeading,
-        Body::TermOver,
-        Body::DoYouLead,
+        Body::StaleTerm,
+        Body::LeaderProbe,
     ];
     let before: Vec<LogIndex> = net.nodes.iter().map(|n| LogIndex(n.log.last())).collect();
     for body in bodies {
@@ -229,18 +229,18 @@ fn a_leader_knows_whether_a_majority_has_room() {
     let [a, b, c] = [1, 2, 3].map(node_id);
     net.elect(a);
     assert!(
-        net.core(a).quorum_has_room(),
+        net.core(a).quorum_has_space(),
         "nobody has told the opposite"
     );
     net.run(100);
     let mut room = |full: &[NodeId]| {
         for id in [a, b, c] {
-            let has_room = !full.contains(&id);
-            net.step(id, Input::DiskRoom { has_room });
+            let has_space = !full.contains(&id);
+            net.step(id, Input::DiskSpace { has_space });
         }
         net.run(100);
         assert_eq!(net.leader(), Some(a), "nobody is fit to take over");
-        net.core(a).quorum_has_room()
+        net.core(a).quorum_has_space()
     };
     assert!(room(&[]));
     assert!(room(&[b]) && room(&[a]));

@@ -54,12 +54,12 @@ fn body(dice: &mut Jitter) -> Body {
     let flag = dice.between(0, 2) == 0;
     match dice.between(0, 20) {
         0 => Body::PreVote { last: place(dice) },
-        1 => Body::PreVoteAnswer { granted: flag },
+        1 => Body::PreVoteReply { granted: flag },
         2 => Body::Vote {
             last: place(dice),
             transfer: flag,
         },
-        3 => Body::VoteAnswer { granted: flag },
+        3 => Body::VoteReply { granted: flag },
         4..8 => Body::Append {
             previous: place(dice),
             run: Run {
@@ -86,11 +86,11 @@ fn body(dice: &mut Jitter) -> Body {
             commit: LogIndex(number(dice, MAX_PEER_INDEX)),
             rank: number(dice, 255) as u8,
         },
-        12 => Body::HeartbeatAnswer {
+        12 => Body::HeartbeatReply {
             round: number(dice, 1 << 40),
             received: LogIndex(number(dice, MAX_PEER_INDEX)),
             report: Report {
-                has_room: flag,
+                has_space: flag,
                 fit_to_lead: true,
             },
         },
@@ -103,16 +103,16 @@ fn body(dice: &mut Jitter) -> Body {
             offset: number(dice, 20),
             bytes: number(dice, 20) as u32,
         },
-        15 => Body::SnapshotAnswer {
+        15 => Body::SnapshotReply {
             snapshot,
             next_offset: number(dice, 20),
         },
         16 => Body::TimeoutNow,
         17 => Body::NotLeading,
-        18 => Body::DoYouLead,
+        18 => Body::LeaderProbe,
         _ => match flag {
             true => Body::NeedsSnapshot,
-            false => Body::TermOver,
+            false => Body::StaleTerm,
         },
     }
 }
@@ -169,8 +169,8 @@ impl Shell {
             self.step(Input::Tick { now_ms }, dice);
             let term = Term(self.core.term().0.saturating_add(1));
             let granted = true;
-            self.hear(term, Body::PreVoteAnswer { granted }, dice);
-            self.hear(self.core.term(), Body::VoteAnswer { granted }, dice);
+            self.hear(term, Body::PreVoteReply { granted }, dice);
+            self.hear(self.core.term(), Body::VoteReply { granted }, dice);
         }
         let up_to = self.core.last_index();
         self.hear(self.core.term(), Body::Matched { up_to }, dice);
@@ -232,7 +232,7 @@ proptest! {
                         let snapshot = Snapshot { last, bytes: 10, id: 3 };
                         Input::Compacted { snapshot, first_index: index.next() }
                     }
-                    0 => Input::Confirm { request: 1 },
+                    0 => Input::ReadIndex { request: 1 },
                     1 => Input::Transfer { to: None },
                     2 => Input::PeerLost { peer },
                     3 => Input::PeerRefused { peer },

@@ -3,11 +3,11 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::api::{
-    AppendKind, Body, Change, Config, ConfigEntry, Core, EntryId, Epoch, Extent, ExtentKind,
-    HardState, Input, LogIndex, Message, NodeId, Output, Role, Snapshot, Source, Start, Term,
-    Timing,
+use crate::raft::{
+    AppendKind, Body, Change, Config, ConfigEntry, Core, EntryId, Epoch, Extent, ExtentKind, Input,
+    Message, Output, Role, Snapshot, Source, Start, Timing,
 };
+use crate::types::{HardState, LogIndex, NodeId, Term};
 
 /// An entry as the state machine sees it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -113,7 +113,7 @@ pub struct Net {
     /// What was committed anywhere when each confirmation was asked for.
     asked: BTreeMap<u64, u64>,
     #[cfg(feature = "bugs")]
-    pub bug: Option<super::api::Bug>,
+    pub bug: Option<crate::raft::Bug>,
 }
 
 pub fn node_id(n: u8) -> NodeId {
@@ -327,7 +327,7 @@ impl Net {
         let request = self.asked.len() as u64;
         let committed = self.committed.keys().last().copied().unwrap_or(0);
         self.asked.insert(request, committed);
-        self.step(id, Input::Confirm { request });
+        self.step(id, Input::ReadIndex { request });
     }
 
     pub fn change(&mut self, id: NodeId, change: Change) {
@@ -346,8 +346,8 @@ impl Net {
     pub fn persist(&mut self, id: NodeId) {
         loop {
             let node = self.node_mut(id);
-            let has_room = |write: &Write| !node.is_full || matches!(write, Write::Hard(_));
-            let Some(place) = node.writes.iter().position(has_room) else {
+            let has_space = |write: &Write| !node.is_full || matches!(write, Write::Hard(_));
+            let Some(place) = node.writes.iter().position(has_space) else {
                 break;
             };
             let write = node.writes.remove(place).expect("it is there");
@@ -544,7 +544,7 @@ impl Net {
             }
             Output::ConfigChanged { config, .. } => self.node_mut(id).config = config,
             // Linearizable reads (thesis 6.4).
-            Output::Confirmed { request, index } => assert!(
+            Output::ReadIndexReady { request, index } => assert!(
                 index.0 >= self.asked[&request],
                 "{id} confirms {index}, and {} was committed before",
                 self.asked[&request]
@@ -591,7 +591,7 @@ impl Net {
         let mut entries = Vec::new();
         match message.body {
             // Persist before you vote or acknowledge (paper, figure 2).
-            Body::VoteAnswer { granted: true } => {
+            Body::VoteReply { granted: true } => {
                 let vote = HardState {
                     term: message.term,
                     voted_for: Some(to),

@@ -2,7 +2,7 @@
 
 use super::network::{Net, node_id};
 use crate::limits::{
-    MAX_CONFIRMS, MAX_PROPOSAL_BYTES, MAX_RECORDS_PER_BATCH, WINDOW_BYTES, WINDOW_ENTRIES,
+    MAX_PENDING_READS, MAX_PROPOSAL_BYTES, MAX_RECORDS_PER_BATCH, WINDOW_BYTES, WINDOW_ENTRIES,
 };
 use crate::raft::{
     Body, Config, ConfigEntry, Core, EntryId, Epoch, Extent, ExtentKind, Input, Message, Output,
@@ -54,9 +54,9 @@ fn a_newcomer_that_knows_of_no_members_answers_what_it_is_asked() {
     let mut configs = start().configs;
     configs[0].config = Config::unknown();
     let mut core = Core::new(Start { configs, ..start() }).expect("one node's state");
-    assert!(!core.quorum_has_room());
-    let outputs = steps(&mut core, Input::DiskRoom { has_room: true });
-    assert!(!core.quorum_has_room() && outputs.is_empty());
+    assert!(!core.quorum_has_space());
+    let outputs = steps(&mut core, Input::DiskSpace { has_space: true });
+    assert!(!core.quorum_has_space() && outputs.is_empty());
     assert_eq!(core.next_deadline_ms(), 0);
     steps(&mut core, Input::Tick { now_ms: 10_000 });
     assert_eq!(
@@ -73,22 +73,19 @@ pub(super) fn leader() -> Core {
     let granted = true;
     steps(
         &mut core,
-        heard(node_id(2), 1, Body::PreVoteAnswer { granted }),
+        heard(node_id(2), 1, Body::PreVoteReply { granted }),
     );
     let vote = HardState {
         term: Term(1),
         voted_for: Some(node_id(1)),
     };
     steps(&mut core, Input::HardStatePersisted(vote));
-    steps(
-        &mut core,
-        heard(node_id(2), 1, Body::VoteAnswer { granted }),
-    );
+    steps(&mut core, heard(node_id(2), 1, Body::VoteReply { granted }));
     assert_eq!(core.role(), Role::Leader);
     persisted(&mut core, 1);
     matched(&mut core, node_id(2), 1);
     assert_eq!(core.commit(), LogIndex(1));
-    let first_round = Body::HeartbeatAnswer {
+    let first_round = Body::HeartbeatReply {
         round: 1,
         received: LogIndex(1),
         report: core_report(),
@@ -194,7 +191,7 @@ fn a_lost_append_is_found_by_the_next_heartbeat_and_a_stale_refusal_is_not_belie
     steps(&mut core, one);
     let outputs = steps(&mut core, Input::Tick { now_ms: 1_050 });
     let round = rounds(&outputs)[0];
-    let answer = |received| Body::HeartbeatAnswer {
+    let answer = |received| Body::HeartbeatReply {
         round,
         received: LogIndex(received),
         report: core_report(),
@@ -218,7 +215,7 @@ fn a_lost_append_is_found_by_the_next_heartbeat_and_a_stale_refusal_is_not_belie
 
 fn core_report() -> crate::raft::Report {
     crate::raft::Report {
-        has_room: true,
+        has_space: true,
         fit_to_lead: true,
     }
 }
@@ -250,12 +247,12 @@ fn logs_that_parted_over_many_terms_come_together_in_a_question_a_term() {
 #[test]
 fn requests_that_come_together_share_a_round() {
     let mut core = leader();
-    let outputs = steps(&mut core, Input::Confirm { request: 1 });
+    let outputs = steps(&mut core, Input::ReadIndex { request: 1 });
     let first = rounds(&outputs)[0];
     for request in 2..5 {
-        assert_eq!(steps(&mut core, Input::Confirm { request }), []);
+        assert_eq!(steps(&mut core, Input::ReadIndex { request }), []);
     }
-    let answer = |round| Body::HeartbeatAnswer {
+    let answer = |round| Body::HeartbeatReply {
         round,
         received: LogIndex(1),
         report: core_report(),
@@ -264,7 +261,7 @@ fn requests_that_come_together_share_a_round() {
     assert_eq!(stale, [], "that round was sent before");
     let outputs = steps(&mut core, heard(node_id(2), 1, answer(first)));
     let index = LogIndex(1);
-    assert_eq!(outputs[0], Output::Confirmed { request: 1, index });
+    assert_eq!(outputs[0], Output::ReadIndexReady { request: 1, index });
     assert_eq!(rounds(&outputs), [first + 1], "the others' round");
     let outputs = steps(&mut core, heard(node_id(3), 1, answer(first + 1)));
     let confirmed: Vec<u64> = outputs.iter().filter_map(request_confirmed).collect();
@@ -273,7 +270,7 @@ fn requests_that_come_together_share_a_round() {
 
 fn request_confirmed(output: &Output) -> Option<u64> {
     match output {
-        Output::Confirmed { request, .. } => Some(*request),
+        Output::ReadIndexReady { request, .. } => Some(*request),
         _ => None,
     }
 }
@@ -281,16 +278,16 @@ fn request_confirmed(output: &Output) -> Option<u64> {
 #[test]
 fn confirmations_that_wait_are_bounded_and_all_answered() {
     let mut core = leader();
-    for request in 0..MAX_CONFIRMS as u64 {
-        let outputs = steps(&mut core, Input::Confirm { request });
-        assert!(!outputs.contains(&Output::NotConfirmed { request }));
+    for request in 0..MAX_PENDING_READS as u64 {
+        let outputs = steps(&mut core, Input::ReadIndex { request });
+        assert!(!outputs.contains(&Output::ReadIndexFailed { request }));
     }
-    let request = MAX_CONFIRMS as u64;
-    let outputs = steps(&mut core, Input::Confirm { request });
-    assert_eq!(outputs, [Output::NotConfirmed { request }]);
-    let outputs = steps(&mut core, heard(node_id(3), 2, Body::TermOver));
-    let no = |output: &&Output| matches!(output, Output::NotConfirmed { .. });
-    assert_eq!(outputs.iter().filter(no).count(), MAX_CONFIRMS);
+    let request = MAX_PENDING_READS as u64;
+    let outputs = steps(&mut core, Input::ReadIndex { request });
+    assert_eq!(outputs, [Output::ReadIndexFailed { request }]);
+    let outputs = steps(&mut core, heard(node_id(3), 2, Body::StaleTerm));
+    let no = |output: &&Output| matches!(output, Output::ReadIndexFailed { .. });
+    assert_eq!(outputs.iter().filter(no).count(), MAX_PENDING_READS);
 }
 
 #[test]
@@ -443,7 +440,7 @@ fn a_voter_refuses_who_has_less_of_the_log() {
     let answer = |outputs: &[Output]| {
         outputs.iter().find_map(|output| match output {
             Output::Send { message, .. } => match message.body {
-                Body::VoteAnswer { granted } | Body::PreVoteAnswer { granted } => Some(granted),
+                Body::VoteReply { granted } | Body::PreVoteReply { granted } => Some(granted),
                 _ => None,
             },
             _ => None,
@@ -476,7 +473,7 @@ fn a_voter_refuses_who_has_less_of_the_log() {
 #[test]
 fn who_asks_in_a_term_that_is_over_gets_no_vote_and_learns_the_term() {
     let mut core = leader();
-    let later = heard(node_id(3), 7, Body::TermOver);
+    let later = heard(node_id(3), 7, Body::StaleTerm);
     assert!(!steps(&mut core, later).is_empty());
     assert_eq!((core.role(), core.term()), (Role::Follower, Term(7)));
     let (last, transfer) = (place(6, 1_000), true);
@@ -486,7 +483,7 @@ fn who_asks_in_a_term_that_is_over_gets_no_vote_and_learns_the_term() {
     );
     let refused = Message {
         term: Term(7),
-        body: Body::VoteAnswer { granted: false },
+        body: Body::VoteReply { granted: false },
     };
     let answers = outputs.iter().filter_map(|output| match output {
         Output::Send { to, message } => Some((*to, *message)),
@@ -501,13 +498,13 @@ fn a_later_term_makes_a_follower_of_whoever_hears_of_it() {
     let mut candidate = Core::new(start()).expect("one node's state");
     steps(&mut candidate, Input::Tick { now_ms: 0 });
     steps(&mut candidate, Input::Tick { now_ms: 10_000 });
-    let granted = Body::PreVoteAnswer { granted: true };
+    let granted = Body::PreVoteReply { granted: true };
     steps(&mut candidate, heard(node_id(2), 1, granted));
     for (mut core, role, term) in [(candidate, Role::Candidate, 1), (leader(), Role::Leader, 1)] {
         assert_eq!((core.role(), core.term()), (role, Term(term)));
-        steps(&mut core, heard(node_id(3), term, Body::TermOver));
+        steps(&mut core, heard(node_id(3), term, Body::StaleTerm));
         assert_eq!(core.role(), role, "its own term is none");
-        let outputs = steps(&mut core, heard(node_id(3), 9, Body::TermOver));
+        let outputs = steps(&mut core, heard(node_id(3), 9, Body::StaleTerm));
         assert_eq!((core.role(), core.term()), (Role::Follower, Term(9)));
         let hard = HardState {
             term: Term(9),
@@ -605,7 +602,7 @@ fn a_split_vote_is_tried_again_in_a_hurry_if_the_leader_is_known_to_be_gone() {
     steps(&mut core, heard(node_id(2), 1, Body::NotLeading));
     steps(&mut core, Input::Tick { now_ms: 5 });
     let granted = true;
-    let yes = heard(node_id(3), 2, Body::PreVoteAnswer { granted });
+    let yes = heard(node_id(3), 2, Body::PreVoteReply { granted });
     steps(&mut core, yes);
     assert_eq!(core.role(), Role::Candidate);
     let vote = HardState {
@@ -615,10 +612,7 @@ fn a_split_vote_is_tried_again_in_a_hurry_if_the_leader_is_known_to_be_gone() {
     steps(&mut core, Input::HardStatePersisted(vote));
     assert!(core.next_deadline_ms() >= 505, "votes take a sync");
     let granted = false;
-    steps(
-        &mut core,
-        heard(node_id(3), 2, Body::VoteAnswer { granted }),
-    );
+    steps(&mut core, heard(node_id(3), 2, Body::VoteReply { granted }));
     assert!((15..=35).contains(&core.next_deadline_ms()));
 }
 

@@ -58,14 +58,14 @@ fn disturb(net: &mut Net, dice: &mut Jitter) {
         84 => net.cut_both(node, other),
         85 => net.cut.clear(),
         86 => net.confirm(node),
-        87 if dice.between(0, 2) == 0 => net.step(node, Input::HandOver),
+        87 if dice.between(0, 2) == 0 => net.step(node, Input::TransferForShutdown),
         87 => net.step(node, Input::Transfer { to: Some(other) }),
         88 => net.step(node, Input::PeerLost { peer: other }),
         89 => net.step(node, Input::PeerRefused { peer: other }),
         90 | 91 => net.step(node, Input::PeerConnected { peer: other }),
         92 => {
-            let has_room = dice.between(0, 2) == 0;
-            net.step(node, Input::DiskRoom { has_room });
+            let has_space = dice.between(0, 2) == 0;
+            net.step(node, Input::DiskSpace { has_space });
         }
         93 => {
             net.persist(node);
@@ -109,8 +109,8 @@ fn calm(net: &mut Net) {
             true => net.persist(*id),
             false => net.start(*id),
         }
-        let has_room = true;
-        net.step(*id, Input::DiskRoom { has_room });
+        let has_space = true;
+        net.step(*id, Input::DiskSpace { has_space });
     }
     net.run(2_000);
     // Nothing is proposed any more: what was lost must not wait for that.
@@ -234,7 +234,7 @@ mod bugs {
         for bug in [
             Bug::CommitsEarlierTermByCounting,
             Bug::VotesTwice,
-            Bug::AnswersBeforePersisting,
+            Bug::RepliesBeforePersisting,
             Bug::LeaderCountsUnpersisted,
             Bug::NoNoop,
             Bug::JointCountsOneMajority,

@@ -32,7 +32,7 @@ fn a_snapshot_goes_in_chunks_and_again_if_it_was_damaged() {
     let answers = |outputs: &[Output]| -> Vec<u64> {
         let of = |output: &Output| match output {
             Output::Send { message, .. } => match message.body {
-                Body::SnapshotAnswer { next_offset, .. } => Some(next_offset),
+                Body::SnapshotReply { next_offset, .. } => Some(next_offset),
                 _ => None,
             },
             _ => None,
@@ -193,7 +193,7 @@ fn begins_anew(how: Anew) {
     assert!(core.sends_snapshot(&older), "what is on its way goes on");
     let answered = |next_offset| {
         let snapshot = older;
-        let body = Body::SnapshotAnswer {
+        let body = Body::SnapshotReply {
             snapshot,
             next_offset,
         };

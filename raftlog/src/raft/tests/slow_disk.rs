@@ -16,7 +16,7 @@ fn who_has_no_room_votes_for_a_log_that_has_all_it_acknowledged() {
     net.run(100);
     // Only the full one gets the last entry, and cannot keep it.
     net.node_mut(full).is_full = true;
-    net.step(full, Input::DiskRoom { has_room: false });
+    net.step(full, Input::DiskSpace { has_space: false });
     net.loses = |envelope| {
         envelope.to == node_id(2) && matches!(envelope.message.body, Body::Append { .. })
     };

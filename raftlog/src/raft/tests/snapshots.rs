@@ -205,7 +205,7 @@ fn a_snapshot_that_finds_no_room_is_fetched_anew_from_its_start() {
         snapshot: wanted,
         valid: false,
     };
-    let again = Body::SnapshotAnswer {
+    let again = Body::SnapshotReply {
         snapshot: wanted,
         next_offset: 0,
     };

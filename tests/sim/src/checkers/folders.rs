@@ -53,12 +53,16 @@ impl Folders {
         verdict: Result<(), Reason>,
     ) -> Check {
         let expected: &[Reason] = match kind {
-            None => &[Reason::RunsTwice, Reason::NotAMember, Reason::Replaced],
-            Some(Kind::Empty) => &[Reason::AnotherFolder],
+            None => &[
+                Reason::DuplicateProcess,
+                Reason::NotAMember,
+                Reason::Replaced,
+            ],
+            Some(Kind::Empty) => &[Reason::IncarnationMismatch],
             // For a moment the process before may seem to be there. What its log lacks does not matter: it
             // would go unseen by who has never led.
-            Some(Kind::Old) => &[Reason::SeenBefore, Reason::RunsTwice],
-            Some(Kind::Copy) => &[Reason::RunsTwice],
+            Some(Kind::Old) => &[Reason::StaleStartCounter, Reason::DuplicateProcess],
+            Some(Kind::Copy) => &[Reason::DuplicateProcess],
             Some(Kind::Foreign) => &[Reason::OtherCluster],
         };
         match verdict {

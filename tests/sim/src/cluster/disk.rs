@@ -74,7 +74,7 @@ impl Sim {
             self.story.note(&[14, node as u64, u64::from(made)]);
             let what = if made { "has room" } else { "is full" };
             self.tell(|| format!("the disk of node {node} {what}"));
-            self.core_input(node, Input::DiskRoom { has_room: made });
+            self.core_input(node, Input::DiskSpace { has_space: made });
         }
         self.carry_out(node, effects);
     }
@@ -134,7 +134,7 @@ impl Sim {
             Some(Job::Write(write)) => {
                 let mut reported = Vec::new();
                 let mut write_one = |write: Write| {
-                    disk.write(write.use_number, write.offset, &write.bytes);
+                    disk.write(write.segment_id, write.offset, &write.bytes);
                     process.log.written(&write.summary);
                     reported.push(Reported {
                         summary: write.summary,
@@ -191,7 +191,7 @@ impl Sim {
                 for (at, one) in reported.iter().enumerate() {
                     let position = one.summary.position;
                     let on_disk = host.disk.is_durable(
-                        position.use_number(),
+                        position.segment_id(),
                         position.offset(),
                         one.summary.end().offset(),
                     );

@@ -215,14 +215,14 @@ impl Sim {
         if self.faulty.rotten || self.folders.kind_of(node).is_some() {
             return;
         }
-        let Some((use_number, offset)) = self.hosts[node].acknowledged_byte(&mut self.faulty.rng)
+        let Some((segment_id, offset)) = self.hosts[node].acknowledged_byte(&mut self.faulty.rng)
         else {
             return;
         };
         self.faulty.rotten = true;
-        self.hosts[node].disk.rot(use_number, offset, offset as u8);
+        self.hosts[node].disk.rot(segment_id, offset, offset as u8);
         self.checks.rots(node);
-        self.tell(|| format!("a bit flips on node {node}, segment {use_number}, byte {offset}"));
+        self.tell(|| format!("a bit flips on node {node}, segment {segment_id}, byte {offset}"));
         let power = self.faulty.rng.chance(500);
         self.end_process(node, power);
         self.restart_later(node);

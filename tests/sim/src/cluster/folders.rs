@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use ticketing_raftlog::peers::{Incarnation, Memories};
+use ticketing_raftlog::peers::{Incarnation, PeerRegistry};
 use ticketing_raftlog::raft::ConfigEntry;
 use ticketing_raftlog::{ClusterId, HardState};
 
@@ -47,7 +47,7 @@ pub struct Folder {
     pub(super) snapshot: Option<SnapshotFile>,
     pub(super) installing: Option<SnapshotFile>,
     pub(super) first_config: ConfigEntry,
-    pub(super) memories: Memories,
+    pub(super) memories: PeerRegistry,
 }
 
 #[derive(Debug)]

@@ -3,13 +3,13 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use ticketing::locks::TableLimits;
-use ticketing_raftlog::peers::{Incarnation, Memories, Standing};
+use ticketing_raftlog::peers::{Incarnation, PeerRegistry, RefusalTracker};
 #[cfg(feature = "bugs")]
 use ticketing_raftlog::raft::Bug;
 use ticketing_raftlog::raft::{Config, ConfigEntry, EntryId, Epoch, Input, Start, Timing};
 use ticketing_raftlog::{
-    BatchSummary, ClusterId, HardState, LogIndex, NodeId, Position, Scan, SegmentBytes, Term,
-    UseNumber, Verdict,
+    BatchSummary, ClusterId, HardState, LogIndex, NodeId, Position, Scan, SegmentBytes, SegmentId,
+    Term, Verdict,
 };
 
 use crate::memlog::{CLUSTER, MemLog, RecoveryBugs, Write};
@@ -147,7 +147,7 @@ pub struct Process {
     /// Another process still has the port, which is tried again.
     pub opening: bool,
     /// Who has refused this process.
-    pub standing: Standing,
+    pub standing: RefusalTracker,
 }
 
 /// What is fixed about a machine in a run.
@@ -218,9 +218,9 @@ pub struct Host {
     /// Its node was replaced or removed, and has ended for good.
     pub gone: bool,
     /// What it remembers of its peers: synced before anything follows from it.
-    pub memories: Memories,
+    pub memories: PeerRegistry,
     /// What of that is on the disk.
-    pub memories_saved: Memories,
+    pub memories_saved: PeerRegistry,
     /// When it was saved last.
     pub saved_us: Us,
     /// The cluster that the folder belongs to.
@@ -240,7 +240,7 @@ impl Host {
         let base = first.map_or(EntryId::default(), |_| GENESIS);
         let mut log = MemLog::create(&mut disk, base);
         while let Some(write) = log.take_write() {
-            disk.write(write.use_number, write.offset, &write.bytes);
+            disk.write(write.segment_id, write.offset, &write.bytes);
         }
         let sync = disk.begin_sync();
         disk.end_sync(&sync);
@@ -264,8 +264,8 @@ impl Host {
             }),
             in_use: first.is_some(),
             gone: false,
-            memories: Memories::default(),
-            memories_saved: Memories::default(),
+            memories: PeerRegistry::default(),
+            memories_saved: PeerRegistry::default(),
             saved_us: 0,
             cluster_id: CLUSTER,
             incarnation: None,
@@ -375,7 +375,7 @@ impl Host {
             open: false,
             shut: false,
             opening: false,
-            standing: Standing::new(self.id),
+            standing: RefusalTracker::new(self.id),
         });
         Ok(recovered.trimmed)
     }
@@ -404,21 +404,21 @@ impl Host {
 
     /// A byte of a batch that the log itself proves to have been synced.
     #[must_use]
-    pub fn acknowledged_byte(&self, rng: &mut Rng) -> Option<(UseNumber, u32)> {
+    pub fn acknowledged_byte(&self, rng: &mut Rng) -> Option<(SegmentId, u32)> {
         let mut scan = match &self.snapshot {
-            Some(file) => Scan::behind(CLUSTER, file.meta()),
+            Some(file) => Scan::after_snapshot(CLUSTER, file.meta()),
             None => Scan::new(CLUSTER),
         };
         let mut batches = Vec::new();
         for file in self.disk.segments() {
             let segment = SegmentBytes {
-                use_number: file.use_number,
-                prior_use: file.prior_use,
+                segment_id: file.segment_id,
+                recycled_from: file.recycled_from,
                 bytes: file.durable(),
             };
             scan.segment(&segment, |batch| {
                 let end = batch.position().offset() + batch.padded_bytes();
-                batches.push((batch.position(), Position::new(file.use_number, end)));
+                batches.push((batch.position(), Position::new(file.segment_id, end)));
             });
         }
         batches.retain(|(_, end)| *end < scan.mark());
@@ -427,7 +427,7 @@ impl Host {
         }
         let (start, _) = *rng.pick(&batches);
         Some((
-            start.use_number(),
+            start.segment_id(),
             start.offset() + rng.below(HEADER_BYTES) as u32,
         ))
     }

@@ -122,7 +122,7 @@ impl Sim {
         if self.plan.asks_names {
             return self.knocks(node, peer);
         }
-        if !self.hosts[node].memories.has_left(self.ids[peer]) {
+        if !self.hosts[node].memories.was_removed(self.ids[peer]) {
             return true;
         }
         let reach = self.net.reaches(node, peer) && self.net.reaches(peer, node);

@@ -4,7 +4,9 @@
 //! In the other runs frames go wherever the network carries them, which asks more of the cores.
 
 use ticketing_raftlog::NodeId;
-use ticketing_raftlog::peers::{Claim, Known, Live, Memory, Outcome, ProcessId, Reason};
+use ticketing_raftlog::peers::{
+    Admission, Claim, LiveConnection, Outcome, PeerHistory, ProcessId, Reason,
+};
 use ticketing_raftlog::raft::{Body, Role};
 
 use super::host::Host;
@@ -64,7 +66,7 @@ impl Sim {
         if !self.hosts[node].is_up() || !self.hosts[peer].is_up() {
             return false;
         }
-        if self.hosts[node].memories.has_left(self.ids[peer]) {
+        if self.hosts[node].memories.was_removed(self.ids[peer]) {
             self.links.remove(&pair(node, peer));
             self.meets_again.remove(&pair(node, peer));
         }
@@ -123,8 +125,8 @@ impl Sim {
                 *saved_us = now_us;
             }
             if let Some(memory) = memories.of_mut(id) {
-                memory.acknowledges(message.term, up_to);
-                memory.commits(message.term, core.commit());
+                memory.record_ack(message.term, up_to);
+                memory.record_commit(message.term, core.commit());
             }
         }
     }
@@ -205,19 +207,19 @@ impl Sim {
         };
         let core = process.role.core();
         let config = core.config().config;
-        let known = Known {
+        let known = Admission {
             cluster_id: self.hosts[judge].cluster_id,
             config: &config,
             leads: core.role() == Role::Leader,
-            memories: &self.hosts[judge].memories,
+            registry: &self.hosts[judge].memories,
         };
         let bug = self.setup.shell_bug;
         let live = live.filter(|_| bug != Some(ShellBug::LetsCopyIn));
-        let judged = known.judge(live.as_ref(), &claim);
+        let judged = known.check(live.as_ref(), &claim);
         let judged = judged.map_err(|refusal| refusal.reason());
         let judged = match judged {
-            Err(Reason::SeenBefore) if bug == Some(ShellBug::OldFolderVotes) => {
-                Ok(Memory::first(&claim))
+            Err(Reason::StaleStartCounter) if bug == Some(ShellBug::OldFolderVotes) => {
+                Ok(PeerHistory::first(&claim))
             }
             judged => judged,
         };
@@ -242,7 +244,7 @@ impl Sim {
                     (low != judge && high != judge) || other == node || ids[other] != id
                 });
                 if let Some(process) = &mut self.hosts[node].process {
-                    process.standing.let_in(self.ids[judge]);
+                    process.standing.record_admission(self.ids[judge]);
                 }
                 true
             }
@@ -276,7 +278,7 @@ impl Sim {
     }
 
     /// The connection that `judge` has open under the name of `node`, with another process.
-    fn live(&self, judge: usize, node: usize) -> Option<Live> {
+    fn live(&self, judge: usize, node: usize) -> Option<LiveConnection> {
         let now_us = self.events.now_us();
         let (id, life) = (self.ids[node], self.hosts[node].life);
         let open = |other: usize| {
@@ -296,7 +298,7 @@ impl Sim {
                 && self.net.reaches(judge, other)
                 && self.net.reaches(other, judge);
             let silent_us = now_us - link.heard_us[1 - at];
-            Some(Live {
+            Some(LiveConnection {
                 process: process_id(other, of_other),
                 silent_ms: if answers { 0 } else { silent_us / MS },
             })
@@ -337,7 +339,7 @@ impl Sim {
         match outcome {
             Outcome::Exit(Reason::Replaced) => return self.leaves(node),
             Outcome::Exit(reason) => return self.exits(node, reason),
-            Outcome::GoOn => {}
+            Outcome::Continue => {}
         }
         if reason == Reason::Replaced {
             self.shut(node);

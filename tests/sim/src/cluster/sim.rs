@@ -488,7 +488,7 @@ impl Sim {
         let unfinished: usize = self.clients.iter().map(Client::unfinished).sum();
         let knows_left = |voter: NodeId, node: NodeId| {
             let host = self.hosts.get(host_of(voter));
-            host.is_some_and(|host| host.is_up() && host.memories.has_left(node))
+            host.is_some_and(|host| host.is_up() && host.memories.was_removed(node))
         };
         self.checks
             .finish(now_us, &processes, unfinished, &knows_left);

@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use ticketing_raftlog::limits::{MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES};
 use ticketing_raftlog::raft::{AppendKind, ConfigEntry, EntryId, Extent, ExtentKind};
 use ticketing_raftlog::{
-    LogIndex, Planner, PlannerStart, Position, RecordKind, Room, Scan, SegmentBytes, SnapshotMeta,
-    UseNumber, Verdict,
+    LogIndex, Planner, PlannerStart, Position, RecordKind, Scan, SegmentBytes, SegmentId,
+    SegmentInfo, SnapshotMeta, Verdict,
 };
 
 use super::{CLUSTER, MemLog};
@@ -43,7 +43,7 @@ struct Read {
     scan: Scan,
     entries: VecDeque<(LogIndex, Entry)>,
     /// Per segment, the largest index that a batch in it holds.
-    reach: VecDeque<(UseNumber, LogIndex)>,
+    reach: VecDeque<(SegmentId, LogIndex)>,
 }
 
 impl Read {
@@ -51,7 +51,7 @@ impl Read {
         #[cfg(not(feature = "bugs"))]
         let _ = bugs;
         let mut scan = match snapshot {
-            Some(covered) => Scan::behind(CLUSTER, covered),
+            Some(covered) => Scan::after_snapshot(CLUSTER, covered),
             None => Scan::new(CLUSTER),
         };
         let mut entries: VecDeque<(LogIndex, Entry)> = VecDeque::new();
@@ -59,12 +59,12 @@ impl Read {
         for file in disk.segments() {
             let mut top = LogIndex(0);
             let segment = SegmentBytes {
-                use_number: file.use_number,
-                prior_use: file.prior_use,
+                segment_id: file.segment_id,
+                recycled_from: file.recycled_from,
                 bytes: &file.bytes,
             };
             #[cfg(feature = "bugs")]
-            scan.takes_any_use(bugs.takes_stale);
+            scan.ignore_segment_id(bugs.takes_stale);
             scan.segment(&segment, |batch| {
                 for (_, record) in batch.records() {
                     let kind = match record.kind {
@@ -103,7 +103,7 @@ impl Read {
                     entries.push_back((record.index, entry));
                 }
             });
-            reach.push_back((file.use_number, top));
+            reach.push_back((file.segment_id, top));
         }
         Self {
             scan,
@@ -126,7 +126,7 @@ impl MemLog {
     ) -> Result<Recovered, Verdict> {
         let mut read = Read::of(disk, snapshot, bugs);
         if let Some(covered) = snapshot
-            && read.scan.was_overtaken(same_boot)
+            && read.scan.is_superseded(same_boot)
         {
             let last = EntryId {
                 term: covered.term,
@@ -134,7 +134,7 @@ impl MemLog {
             };
             let mut log = Self::create(disk, last);
             while let Some(write) = log.take_write() {
-                disk.write(write.use_number, write.offset, &write.bytes);
+                disk.write(write.segment_id, write.offset, &write.bytes);
             }
             let sync = disk.begin_sync();
             disk.end_sync(&sync);
@@ -153,35 +153,35 @@ impl MemLog {
             Verdict::Corrupt { .. } => return Err(verdict),
         };
         let (end, mark) = (scan.end(), scan.mark());
-        reach.retain(|(number, _)| *number <= end.use_number());
-        let behind = UseNumber(end.use_number().0 + 1);
-        let is_spare = !trimmed && disk.segments().iter().any(|f| f.use_number == behind);
-        disk.drop_above(if is_spare { behind } else { end.use_number() });
+        reach.retain(|(number, _)| *number <= end.segment_id());
+        let behind = SegmentId(end.segment_id().0 + 1);
+        let is_spare = !trimmed && disk.segments().iter().any(|f| f.segment_id == behind);
+        disk.drop_above(if is_spare { behind } else { end.segment_id() });
         if trimmed {
             let zeroes = vec![0; MIN_SEGMENT_BYTES as usize - end.offset() as usize];
-            disk.write(end.use_number(), end.offset(), &zeroes);
+            disk.write(end.segment_id(), end.offset(), &zeroes);
         }
         // What no mark proves is written again; then all of it is synced.
         for kept in scan.kept() {
-            let from = SEGMENT_HEADER_BYTES.max(if kept.use_number == mark.use_number() {
+            let from = SEGMENT_HEADER_BYTES.max(if kept.segment_id == mark.segment_id() {
                 mark.offset() as usize
             } else {
                 0
             });
-            if kept.use_number >= mark.use_number() && from < kept.end as usize {
+            if kept.segment_id >= mark.segment_id() && from < kept.end as usize {
                 let file = disk
                     .segments()
                     .iter()
-                    .find(|f| f.use_number == kept.use_number);
+                    .find(|f| f.segment_id == kept.segment_id);
                 let copy = file.map(|file| file.bytes[from..kept.end as usize].to_vec());
-                disk.write(kept.use_number, from as u32, &copy.unwrap_or_default());
+                disk.write(kept.segment_id, from as u32, &copy.unwrap_or_default());
             }
         }
         let sync = disk.begin_sync();
         disk.end_sync(&sync);
 
-        let room = Room {
-            use_number: end.use_number(),
+        let room = SegmentInfo {
+            segment_id: end.segment_id(),
             segment_bytes: MIN_SEGMENT_BYTES,
         };
         let planner = Planner::new(PlannerStart {
@@ -206,8 +206,8 @@ impl MemLog {
             writes: VecDeque::new(),
             reach,
             retired: VecDeque::new(),
-            spare: is_spare.then_some(Room {
-                use_number: behind,
+            spare: is_spare.then_some(SegmentInfo {
+                segment_id: behind,
                 segment_bytes: MIN_SEGMENT_BYTES,
             }),
             asked: VecDeque::new(),

@@ -11,7 +11,7 @@ const BASE: EntryId = EntryId {
 fn write_all(log: &mut MemLog, disk: &mut Disk) {
     loop {
         while let Some(write) = log.take_write() {
-            disk.write(write.use_number, write.offset, &write.bytes);
+            disk.write(write.segment_id, write.offset, &write.bytes);
             log.written(&write.summary);
         }
         if !log.wants_spare() {
@@ -123,7 +123,7 @@ fn recycled_segments_leave_a_log_behind_its_snapshot() {
     write_all(&mut log, &mut disk);
     sync(&mut log, &mut disk);
     assert!(disk.segments().len() < files);
-    assert!(disk.segments().iter().any(|file| file.prior_use.0 > 0));
+    assert!(disk.segments().iter().any(|file| file.recycled_from.0 > 0));
     let bugs = RecoveryBugs::default();
     let meta = SnapshotMeta {
         index: snapshot.index,
@@ -170,7 +170,7 @@ fn without_room_for_a_segment_what_is_asked_for_waits_and_then_comes_in_order() 
     for step in 0..50 {
         append(&mut log, 1, &format!("entry {step}"));
         while let Some(write) = log.take_write() {
-            disk.write(write.use_number, write.offset, &write.bytes);
+            disk.write(write.segment_id, write.offset, &write.bytes);
             log.written(&write.summary);
         }
     }

@@ -211,7 +211,10 @@ impl Consensus {
 
     /// Something that concerns the core alone: time, disks, connections.
     pub fn input(&mut self, input: Input, journal: &mut impl Journal, effects: &mut Vec<Effect>) {
-        if let Input::DiskRoom { has_room } = input {
+        if let Input::DiskSpace {
+            has_space: has_room,
+        } = input
+        {
             self.has_room = has_room;
         }
         self.step(input, &mut Payloads::default(), journal, effects);
@@ -324,7 +327,7 @@ impl Consensus {
                 self.confirmed += 1;
                 let request_of_core = self.confirmed;
                 self.confirms.insert(request_of_core, (shard, request));
-                let input = Input::Confirm {
+                let input = Input::ReadIndex {
                     request: request_of_core,
                 };
                 self.input(input, journal, effects);
@@ -448,7 +451,7 @@ impl Consensus {
             self.leaving = false;
             effects.push(Effect::Replaced);
         }
-        let room = self.has_room && self.core.quorum_has_room();
+        let room = self.has_room && self.core.quorum_has_space();
         if room != self.told_room {
             self.told_room = room;
             self.tell_all(&ToShard::Room(room), effects);
@@ -508,7 +511,7 @@ impl Consensus {
     fn go_on_stopping(&mut self, journal: &mut impl Journal, effects: &mut Vec<Effect>) {
         if self.stop == Stop::Draining && self.quiet == self.shards {
             self.stop = Stop::HandingOver;
-            self.input(Input::HandOver, journal, effects);
+            self.input(Input::TransferForShutdown, journal, effects);
         }
     }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use ticketing_raftlog::UseNumber;
+use ticketing_raftlog::SegmentId;
 use ticketing_raftlog::limits::{BLOCK_BYTES, MIN_SEGMENT_BYTES};
 
 use super::rng::Rng;
@@ -18,9 +18,9 @@ const RESERVE_BYTES: u64 = MIN_SEGMENT_BYTES as u64;
 #[derive(Clone, Debug)]
 pub struct SegmentFile {
     /// Which use.
-    pub use_number: UseNumber,
+    pub segment_id: SegmentId,
     /// The use whose bytes may lie behind this one's.
-    pub prior_use: UseNumber,
+    pub recycled_from: SegmentId,
     /// What a process reads.
     pub bytes: Vec<u8>,
     durable: Vec<u8>,
@@ -69,7 +69,7 @@ impl Default for Disk {
 /// Blocks on their way to the device.
 #[derive(Clone, Debug, Default)]
 pub struct Sync {
-    blocks: Vec<(UseNumber, u32)>,
+    blocks: Vec<(SegmentId, u32)>,
 }
 
 /// What a power cut did to unsynced blocks.
@@ -94,12 +94,12 @@ impl Disk {
     ///
     /// # Errors
     /// [`NoRoom`] when the disk has no room for it.
-    pub fn add(&mut self, use_number: UseNumber, bytes: u32) -> Result<(), NoRoom> {
+    pub fn add(&mut self, segment_id: SegmentId, bytes: u32) -> Result<(), NoRoom> {
         self.allocate(u64::from(bytes))?;
         let content = vec![0; bytes as usize];
         self.segments.push(SegmentFile {
-            use_number,
-            prior_use: UseNumber(0),
+            segment_id,
+            recycled_from: SegmentId(0),
             bytes: content.clone(),
             durable: content,
             dirty: BTreeSet::new(),
@@ -108,10 +108,10 @@ impl Disk {
     }
 
     /// Makes the oldest segment that of the next use; its bytes stay.
-    pub fn reuse_oldest(&mut self, use_number: UseNumber) {
+    pub fn reuse_oldest(&mut self, segment_id: SegmentId) {
         let mut file = self.segments.remove(0);
-        file.prior_use = file.use_number;
-        file.use_number = use_number;
+        file.recycled_from = file.segment_id;
+        file.segment_id = segment_id;
         self.segments.push(file);
     }
 
@@ -122,11 +122,11 @@ impl Disk {
     }
 
     /// Drops every segment of a use above `last`.
-    pub fn drop_above(&mut self, last: UseNumber) {
+    pub fn drop_above(&mut self, last: SegmentId) {
         while self
             .segments
             .last()
-            .is_some_and(|file| file.use_number > last)
+            .is_some_and(|file| file.segment_id > last)
         {
             let file = self.segments.pop();
             self.free_bytes += file.map_or(0, |file| file.bytes.len() as u64);
@@ -187,8 +187,8 @@ impl Disk {
     ///
     /// # Panics
     /// When there is no such segment, or the bytes do not fit it.
-    pub fn write(&mut self, use_number: UseNumber, offset: u32, bytes: &[u8]) {
-        let file = self.file_mut(use_number);
+    pub fn write(&mut self, segment_id: SegmentId, offset: u32, bytes: &[u8]) {
+        let file = self.file_mut(segment_id);
         let at = offset as usize;
         file.bytes[at..at + bytes.len()].copy_from_slice(bytes);
         let blocks = at / BLOCK_BYTES..(at + bytes.len()).div_ceil(BLOCK_BYTES);
@@ -199,7 +199,7 @@ impl Disk {
     #[must_use]
     pub fn begin_sync(&self) -> Sync {
         let blocks_of = |file: &SegmentFile| {
-            let number = file.use_number;
+            let number = file.segment_id;
             file.dirty
                 .iter()
                 .map(move |&block| (number, block))
@@ -213,7 +213,7 @@ impl Disk {
     /// The sync has ended: its blocks are durable.
     pub fn end_sync(&mut self, sync: &Sync) {
         for &(number, block) in &sync.blocks {
-            if let Some(file) = self.segments.iter_mut().find(|f| f.use_number == number) {
+            if let Some(file) = self.segments.iter_mut().find(|f| f.segment_id == number) {
                 file.dirty.remove(&block);
                 let range = block as usize * BLOCK_BYTES..(block as usize + 1) * BLOCK_BYTES;
                 file.durable[range.clone()].copy_from_slice(&file.bytes[range]);
@@ -223,8 +223,8 @@ impl Disk {
 
     /// Whether what a process reads in a segment from one offset to another would survive a power cut.
     #[must_use]
-    pub fn is_durable(&self, use_number: UseNumber, from: u32, to: u32) -> bool {
-        let file = self.segments.iter().find(|f| f.use_number == use_number);
+    pub fn is_durable(&self, segment_id: SegmentId, from: u32, to: u32) -> bool {
+        let file = self.segments.iter().find(|f| f.segment_id == segment_id);
         let range = from as usize..to as usize;
         file.is_some_and(|file| file.bytes[range.clone()] == file.durable[range])
     }
@@ -266,20 +266,20 @@ impl Disk {
     ///
     /// # Panics
     /// When there is no such segment or byte.
-    pub fn rot(&mut self, use_number: UseNumber, offset: u32, bit: u8) {
-        let file = self.file_mut(use_number);
+    pub fn rot(&mut self, segment_id: SegmentId, offset: u32, bit: u8) {
+        let file = self.file_mut(segment_id);
         file.bytes[offset as usize] ^= 1 << (bit % 8);
         file.durable[offset as usize] ^= 1 << (bit % 8);
     }
 
-    fn file_mut(&mut self, use_number: UseNumber) -> &mut SegmentFile {
+    fn file_mut(&mut self, segment_id: SegmentId) -> &mut SegmentFile {
         match self
             .segments
             .iter_mut()
-            .find(|f| f.use_number == use_number)
+            .find(|f| f.segment_id == segment_id)
         {
             Some(file) => file,
-            None => panic!("no segment of use {use_number}"),
+            None => panic!("no segment of use {segment_id}"),
         }
     }
 }
@@ -290,9 +290,9 @@ mod tests {
 
     fn written() -> Disk {
         let mut disk = Disk::default();
-        disk.add(UseNumber(1), 16 * BLOCK_BYTES as u32)
+        disk.add(SegmentId(1), 16 * BLOCK_BYTES as u32)
             .expect("room");
-        disk.write(UseNumber(1), 0, &[1; 4 * BLOCK_BYTES]);
+        disk.write(SegmentId(1), 0, &[1; 4 * BLOCK_BYTES]);
         disk
     }
 
@@ -302,7 +302,7 @@ mod tests {
         for seed in 0..50 {
             let mut disk = written();
             let sync = disk.begin_sync();
-            disk.write(UseNumber(1), 4 * BLOCK_BYTES as u32, &[2; 2 * BLOCK_BYTES]);
+            disk.write(SegmentId(1), 4 * BLOCK_BYTES as u32, &[2; 2 * BLOCK_BYTES]);
             disk.end_sync(&sync);
             let report = disk.power_cut(&mut Rng::new(seed));
             lost += report.lost;
@@ -328,7 +328,7 @@ mod tests {
                 .all(|&b| b == 1);
         }
         assert!(!all_kept);
-        disk.rot(UseNumber(1), 5, 3);
+        disk.rot(SegmentId(1), 5, 3);
         assert_eq!(disk.segments()[0].bytes[5], 1 ^ 8);
     }
 
@@ -337,16 +337,16 @@ mod tests {
         let mut disk = written();
         let sync = disk.begin_sync();
         disk.end_sync(&sync);
-        disk.reuse_oldest(UseNumber(2));
+        disk.reuse_oldest(SegmentId(2));
         let file = &disk.segments()[0];
-        let uses = (file.use_number, file.prior_use);
-        assert_eq!(uses, (UseNumber(2), UseNumber(1)));
+        let uses = (file.segment_id, file.recycled_from);
+        assert_eq!(uses, (SegmentId(2), SegmentId(1)));
         assert_eq!((file.bytes[0], file.durable()[0]), (1, 1));
         // A lost write leaves what lay there.
         let mut stale = false;
         for seed in 0..20 {
             let mut copy = disk.clone();
-            copy.write(UseNumber(2), 0, &[2; BLOCK_BYTES]);
+            copy.write(SegmentId(2), 0, &[2; BLOCK_BYTES]);
             copy.power_cut(&mut Rng::new(seed));
             stale |= copy.segments()[0].bytes[..BLOCK_BYTES]
                 .iter()
@@ -361,7 +361,7 @@ mod tests {
         let size = 16 * BLOCK_BYTES as u32;
         disk.hold_reserve();
         disk.fill(1_000);
-        assert_eq!(disk.add(UseNumber(2), size), Err(NoRoom));
+        assert_eq!(disk.add(SegmentId(2), size), Err(NoRoom));
         assert_eq!(disk.save_snapshot(1_001, false), Err(NoRoom));
         assert_eq!(
             disk.save_snapshot(1_000 + RESERVE_BYTES + 1, true),
@@ -373,12 +373,12 @@ mod tests {
             Err(NoRoom),
             "what is left of it is not enough to keep it again"
         );
-        disk.reuse_oldest(UseNumber(2));
+        disk.reuse_oldest(SegmentId(2));
         disk.remove_oldest();
-        assert_eq!(disk.add(UseNumber(3), size), Ok(()));
+        assert_eq!(disk.add(SegmentId(3), size), Ok(()));
         disk.make_room();
-        assert_eq!(disk.add(UseNumber(4), size), Ok(()));
-        disk.drop_above(UseNumber(3));
+        assert_eq!(disk.add(SegmentId(4), size), Ok(()));
+        disk.drop_above(SegmentId(3));
         assert_eq!(disk.segments().len(), 1);
     }
 }

@@ -126,12 +126,12 @@ impl Consensus {
             }
             // The queue keeps what was refused.
             Output::ProposalRefused { .. } => {}
-            Output::Confirmed { request, index } => {
+            Output::ReadIndexReady { request, index } => {
                 if let Some((shard, request)) = self.confirms.remove(&request) {
                     effects.push(Effect::ToShard(shard, ToShard::Confirmed(request, index)));
                 }
             }
-            Output::NotConfirmed { request } => {
+            Output::ReadIndexFailed { request } => {
                 if let Some((shard, request)) = self.confirms.remove(&request) {
                     effects.push(Effect::ToShard(shard, ToShard::NotConfirmed(request)));
                 }

@@ -29,19 +29,13 @@
 //! | `expect a log 1 1 2` | the terms of the entries in the log |
 //! | `expect a voters a b d`, `expect a learners d` | the configuration in force |
 //! | `expect a>b append`, `expect a>b no append` | what is on its way |
-//! | `expect a said Confirmed`, `expect a not Confirmed` | an output whose text has these words |
+//! | `expect a said ReadIndexReady`, `expect a not Confirmed` | an output whose text has these words |
 
-#[allow(dead_code, reason = "the crate's own tests use the rest of it")]
 use std::path::{Path, PathBuf};
 
-use net::{Envelope, Net, node_id};
-use ticketing_raftlog::NodeId;
-use ticketing_raftlog::raft::{Body, Change, Config, Input, Role, Slot};
-
-mod api {
-    pub use ticketing_raftlog::raft::*;
-    pub use ticketing_raftlog::{HardState, LogIndex, NodeId, Term};
-}
+use super::network::{Envelope, Net, node_id};
+use crate::NodeId;
+use crate::raft::{Body, Change, Config, Input, Role, Slot};
 
 /// A script being run.
 struct Script {
@@ -141,21 +135,21 @@ fn link(word: &str) -> Result<(NodeId, NodeId), String> {
 fn kind(envelope: &Envelope) -> &'static str {
     match envelope.message.body {
         Body::PreVote { .. } => "pre-vote",
-        Body::PreVoteAnswer { .. } => "pre-vote-answer",
+        Body::PreVoteReply { .. } => "pre-vote-answer",
         Body::Vote { .. } => "vote",
-        Body::VoteAnswer { .. } => "vote-answer",
+        Body::VoteReply { .. } => "vote-answer",
         Body::Append { .. } => "append",
         Body::Matched { .. } => "matched",
         Body::Conflict { .. } => "conflict",
         Body::NeedsSnapshot => "needs-snapshot",
         Body::Heartbeat { .. } => "heartbeat",
-        Body::HeartbeatAnswer { .. } => "heartbeat-answer",
+        Body::HeartbeatReply { .. } => "heartbeat-answer",
         Body::SnapshotChunk { .. } => "chunk",
-        Body::SnapshotAnswer { .. } => "chunk-answer",
+        Body::SnapshotReply { .. } => "chunk-answer",
         Body::TimeoutNow => "timeout-now",
-        Body::DoYouLead => "do-you-lead",
+        Body::LeaderProbe => "do-you-lead",
         Body::NotLeading => "not-leading",
-        Body::TermOver => "term-over",
+        Body::StaleTerm => "term-over",
     }
 }
 
@@ -231,7 +225,7 @@ impl Script {
                 net.propose(node(who)?, count);
             }
             ["confirm", who] => net.confirm(node(who)?),
-            ["hand-over", who] => net.step(node(who)?, Input::HandOver),
+            ["hand-over", who] => net.step(node(who)?, Input::TransferForShutdown),
             ["transfer", who] => net.step(node(who)?, Input::Transfer { to: None }),
             ["transfer", who, to] => {
                 let to = Some(node(to)?);
@@ -253,8 +247,8 @@ impl Script {
             ["compact", who, "keep", keep] => net.compact(node(who)?, number(keep)?),
             ["fit", who] => net.step(node(who)?, Input::FitToLead { fit: true }),
             ["room", who, has] => {
-                let has_room = *has == "yes";
-                net.step(node(who)?, Input::DiskRoom { has_room });
+                let has_space = *has == "yes";
+                net.step(node(who)?, Input::DiskSpace { has_space });
             }
             ["lost", who, peer] => {
                 let peer = node(peer)?;
@@ -377,12 +371,12 @@ fn equal<T: PartialEq + std::fmt::Debug>(found: &T, expected: &T) -> Result<(), 
 }
 
 #[cfg(feature = "bugs")]
-fn bug(name: &str) -> ticketing_raftlog::raft::Bug {
-    use ticketing_raftlog::raft::Bug;
+fn bug(name: &str) -> crate::raft::Bug {
+    use crate::raft::Bug;
     match name {
         "CommitsEarlierTermByCounting" => Bug::CommitsEarlierTermByCounting,
         "VotesTwice" => Bug::VotesTwice,
-        "AnswersBeforePersisting" => Bug::AnswersBeforePersisting,
+        "RepliesBeforePersisting" => Bug::RepliesBeforePersisting,
         "LeaderCountsUnpersisted" => Bug::LeaderCountsUnpersisted,
         "NoNoop" => Bug::NoNoop,
         "JointCountsOneMajority" => Bug::JointCountsOneMajority,
