@@ -1,11 +1,11 @@
-//! Ticketing: a distributed lock server for the moment a ticket sale opens.
+//! Ticketing: a distributed lock server for ticket-sale spikes.
 //!
-//! Everything that decides is pure, everything that touches the world is thin.
-//! The lock table ([`locks`]) and the Raft core with its log
-//! ([`ticketing_raftlog`]) are plain functions of state and input; around them,
-//! each [`shard`] runs on an executor of its own with the connections that its
-//! core accepted, the [`replica`] makes what they propose durable, and
-//! [`channels`] carry batches between the two.
+//! Each [`shard`] runs on its own executor and owns some client connections and a [`locks`] table.
+//! Shards propose commands to the [`replica`], which commits them through Raft
+//! ([`ticketing_raftlog`]) and sends them back to be applied. The two communicate only over
+//! [`channels`]. The lock table and the Raft core are pure state machines.
+//!
+//! Start reading at [`server::serve`].
 
 // `eprintln!` can block or panic; use `ticketing_diagnostics`.
 #![deny(clippy::print_stderr)]

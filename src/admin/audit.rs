@@ -1,4 +1,4 @@
-//! The record of operators' orders: a line before each is carried out, and one with what became of it.
+//! The audit log of admin commands: one line before each command runs, and one with its result.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, Write};
@@ -13,14 +13,14 @@ use super::commands::SignedOrder;
 use crate::channels::admin::Done;
 use crate::limits::ORDERS_RECORD_BYTES;
 
-/// Its name in the data folder.
+/// File name of the audit log in the data directory.
 pub const ORDERS_FILE: &str = "orders.jsonl";
-/// The one before.
+/// File name after rotation.
 const EARLIER_FILE: &str = "orders.1.jsonl";
-/// Both, the earlier first.
+/// The audit log's files, oldest first.
 pub const ORDER_FILES: [&str; 2] = [EARLIER_FILE, ORDERS_FILE];
 
-/// The file, one line of JSON for each event.
+/// An append-only file with one JSON object per line.
 #[derive(Debug)]
 pub struct Record {
     path: PathBuf,
@@ -33,13 +33,13 @@ struct Line<'a> {
     from: SocketAddr,
     #[serde(flatten)]
     signed: &'a SignedOrder,
-    /// Missing in the line that says that it begins.
+    /// Absent from the line written before the command runs.
     #[serde(skip_serializing_if = "Option::is_none")]
     done: Option<&'a Done>,
 }
 
 impl Record {
-    /// In that folder; opened when the first order comes.
+    /// An audit log in `dir`. The file is opened on the first write.
     #[must_use]
     pub fn in_folder(dir: &Path) -> Self {
         Self {
@@ -48,10 +48,10 @@ impl Record {
         }
     }
 
-    /// Writes a line, and has it on the disk.
+    /// Appends a line and syncs it, rotating the file first if it is full.
     ///
     /// # Errors
-    /// The kernel's reason.
+    /// Any I/O error.
     pub fn write(
         &self,
         signed: &SignedOrder,
@@ -59,7 +59,9 @@ impl Record {
         done: Option<&Done>,
     ) -> io::Result<()> {
         let at = jiff::Timestamp::now().to_string();
-        tracing::warn!(%from, by = signed.by, order = ?signed.order, ?done, "an operator's order");
+        let json = serde_json::to_string(&signed.order)?;
+        let result = done.map(ToString::to_string);
+        tracing::warn!(%from, by = signed.by, result, "admin command {json}");
         let line = Line {
             at,
             from,
@@ -98,14 +100,14 @@ mod tests {
     use crate::admin::OrderBody;
 
     #[test]
-    fn what_is_ordered_and_what_became_of_it_stand_in_the_file() {
-        let dir = tempfile::tempdir().expect("a folder");
+    fn records_command_and_result() {
+        let dir = tempfile::tempdir().expect("temp dir");
         let record = Record::in_folder(dir.path());
         let signed = SignedOrder {
             order: OrderBody::ForceRelease {
                 key: "seat-1".to_owned(),
                 token: 7,
-                reason: "its server burnt".to_owned(),
+                reason: "its host crashed".to_owned(),
             },
             by: "ann".to_owned(),
         };
@@ -136,8 +138,8 @@ mod tests {
     }
 
     #[test]
-    fn a_full_record_is_put_aside() {
-        let dir = tempfile::tempdir().expect("a folder");
+    fn rotates_when_full() {
+        let dir = tempfile::tempdir().expect("temp dir");
         let record = Record::in_folder(dir.path());
         let signed = SignedOrder {
             order: OrderBody::Drain,

@@ -1,4 +1,5 @@
-//! Operators' orders: taken in with a token of their own, written down, and handed to whoever carries them out.
+//! Admin commands: authenticated with the admin token, written to the audit log, and forwarded to
+//! the replica or a shard.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -24,75 +25,75 @@ use crate::security::token::Token;
 use super::audit::Record;
 use super::shards::Shards;
 
-/// A release is answered within 1.5 s.
+/// Longer than the 1.5 s within which the lock table replies to a release.
 const TAKEN_BACK_WITHIN: Duration = Duration::from_secs(2);
 
-/// Where orders are taken in.
+/// State of the `/commands` route.
 #[derive(Debug)]
 pub struct Desk {
-    /// To the consensus role.
+    /// Channel to the replica.
     pub to_consensus: Sender<ToConsensus>,
-    /// To the shards.
+    /// Channels to the shards.
     pub shards: Shards,
-    /// What an operator must know.
+    /// The admin token.
     pub token: Shared<Token>,
-    /// Where orders are written down.
+    /// Records every command.
     pub record: Record,
 }
 
-/// An order as it comes over HTTP.
+/// An admin command in its JSON form.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "order")]
 pub enum OrderBody {
-    /// A node joins, without a vote.
+    /// Add a non-voting member.
     AddLearner {
-        /// Its identity.
+        /// The learner's node ID, in hex.
         node_id: String,
-        /// Where it listens for the other nodes.
+        /// The learner's peer address.
         peer_addr: SocketAddr,
     },
-    /// A node without a vote leaves.
+    /// Remove a non-voting member.
     RemoveLearner {
-        /// Its identity.
+        /// The learner's node ID, in hex.
         node_id: String,
     },
-    /// A learner takes a voter's place.
+    /// Replace a voter with a learner.
     Replace {
-        /// The place.
+        /// The slot of the voter to replace.
         slot: u8,
-        /// The learner.
+        /// The learner's node ID, in hex.
         node_id: String,
     },
-    /// Leadership goes to that slot's node.
+    /// Transfer leadership.
     Transfer {
-        /// The place.
+        /// The slot of the new leader.
         slot: u8,
     },
-    /// The node hands leadership over and takes none.
+    /// Give up leadership and decline transfers until restarted.
     Drain,
-    /// A lock is taken back from its holder.
+    /// Release a lock on behalf of its holder.
     ForceRelease {
-        /// Its name.
+        /// The lock's key.
         key: String,
-        /// The grant that is to end; no other is touched.
+        /// The fencing token of the grant to release. No other grant is affected.
         token: u64,
-        /// Why.
+        /// Free text for the audit log.
         reason: String,
     },
 }
 
-/// An order, and who says that it is his.
+/// The body of a POST to `/commands`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SignedOrder {
-    /// What is asked.
+    /// The command to run.
     #[serde(flatten)]
     pub order: OrderBody,
-    /// A name, for the record: nobody checks it.
+    /// The operator's name for the audit log. It is not verified.
     #[serde(default)]
     pub by: String,
 }
 
-/// Whom an order is for.
+/// A validated command and the component that executes it.
 enum For {
     Consensus(Order),
     Shards { key: Box<[u8]>, token: u64 },
@@ -104,10 +105,10 @@ impl OrderBody {
         Ok(For::Consensus(match self {
             Self::ForceRelease { key, token, reason } => {
                 validate_key(key.as_bytes())
-                    .map_err(|error| format!("\"{key}\" is no key: {error}"))?;
+                    .map_err(|error| format!("invalid key \"{key}\": {error}"))?;
                 if reason.trim().is_empty() || reason.len() > REASON_BYTES {
                     return Err(format!(
-                        "a reason is needed, for the record: up to {REASON_BYTES} bytes"
+                        "a reason of 1 to {REASON_BYTES} bytes is required for the audit log"
                     ));
                 }
                 let key = key.as_bytes().into();
@@ -128,19 +129,20 @@ impl OrderBody {
     }
 }
 
-/// Reads a node's identity as an operator writes it.
+/// Parses a node ID from hex.
 ///
 /// # Errors
-/// What it looks like.
+/// A message that describes the expected format.
 pub fn node_id(text: &str) -> Result<NodeId, String> {
     NodeId::parse(text).ok_or_else(|| {
         format!(
-            "\"{text}\" is no node id: 32 lower-case hex digits, as `ticketing status` shows them"
+            "invalid node ID \"{text}\": expected 32 lower-case hex digits, as shown by \
+             `ticketing status`"
         )
     })
 }
 
-/// Takes an order in, and says what came of it.
+/// Handles a POST to `/commands`.
 pub(super) async fn take(
     State(desk): State<Arc<Desk>>,
     ConnectInfo(from): ConnectInfo<SocketAddr>,
@@ -148,12 +150,13 @@ pub(super) async fn take(
     Json(signed): Json<SignedOrder>,
 ) -> Response {
     if desk.token.get().is_none() {
-        let why = "this node has no admin token, so it takes no orders: name an admin_token_file in its \
-                   configuration file and send it SIGHUP, or start it with TICKETING_ADMIN_TOKEN";
+        let why = "admin commands are disabled because this node has no admin token; set \
+             admin_token_file and send SIGHUP, or start it with TICKETING_ADMIN_TOKEN";
         return (StatusCode::UNAUTHORIZED, why).into_response();
     }
     if !shows(&headers, &desk.token) {
-        let why = "orders need the admin token: --config FILE names it, or TICKETING_ADMIN_TOKEN";
+        let why = "admin commands require the admin token; pass --config FILE or set \
+             TICKETING_ADMIN_TOKEN";
         return (StatusCode::UNAUTHORIZED, why).into_response();
     }
     let order = match signed.order.parse() {
@@ -161,14 +164,14 @@ pub(super) async fn take(
         Err(why) => return (StatusCode::BAD_REQUEST, why).into_response(),
     };
     let done = tokio::task::spawn_blocking(move || {
-        // Nothing is done that is not written down.
+        // Never run a command that is missing from the audit log.
         if let Err(error) = desk.record.write(&signed, from, None) {
-            let why = format!("the record of orders cannot be written ({error}): nothing was done");
+            let why = format!("cannot write the audit log ({error}); the command was not run");
             return Done::Refused { why };
         }
         let done = desk.carry_out(order);
         if let Err(error) = desk.record.write(&signed, from, Some(&done)) {
-            tracing::error!("what became of an operator's order is not written down: {error}");
+            tracing::error!("cannot write the command's result to the audit log: {error}");
         }
         done
     });
@@ -178,7 +181,7 @@ pub(super) async fn take(
     }
 }
 
-/// Whether a request shows the admin token.
+/// Whether the request carries the admin token.
 pub(super) fn shows(headers: &HeaderMap, token: &Shared<Token>) -> bool {
     headers
         .get(header::AUTHORIZATION)
@@ -200,7 +203,7 @@ impl Desk {
             For::Shards { key, token } => self.take_back(key, token),
         };
         done.unwrap_or_else(|| Done::Later {
-            why: "the node did not get to it in time".to_owned(),
+            why: "the node did not process the command in time".to_owned(),
         })
     }
 
@@ -208,21 +211,23 @@ impl Desk {
         let refused = |why: &str| Done::Refused {
             why: why.to_owned(),
         };
-        Some(match self.shards.take_back(key, token, TAKEN_BACK_WITHIN)? {
-            TakenBack::Released => Done::Accepted,
-            TakenBack::NotCurrent => refused(
-                "nobody holds that key under that token (any more): `ticketing locks --key KEY` shows who does",
-            ),
-            TakenBack::PartOfSet => refused(
-                "that key is held as one of a set: name the set's first key, the first in the order of bytes of \
-                 those that `ticketing locks` shows with that token",
-            ),
-            TakenBack::NotLeading => Done::NotLeader {
-                leader_slot: self.shards.leader_slot(),
+        Some(
+            match self.shards.take_back(key, token, TAKEN_BACK_WITHIN)? {
+                TakenBack::Released => Done::Accepted,
+                TakenBack::NotCurrent => {
+                    refused("the key is not held with that token; see `ticketing locks --key KEY`")
+                }
+                TakenBack::PartOfSet => refused(
+                    "the key is part of a key set; name the set's first key (in byte order) among \
+                 those that `ticketing locks` shows with this token",
+                ),
+                TakenBack::NotLeading => Done::NotLeader {
+                    leader_slot: self.shards.leader_slot(),
+                },
+                TakenBack::Unknown => Done::Later {
+                    why: "the release was proposed but has not committed yet".to_owned(),
+                },
             },
-            TakenBack::Unknown => Done::Later {
-                why: "the release is in the log, and nobody knows yet whether it will be committed".to_owned(),
-            },
-        })
+        )
     }
 }

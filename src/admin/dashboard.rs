@@ -1,4 +1,4 @@
-//! The page that shows a node in a browser: one file, which asks nobody but this address.
+//! The dashboard: a single HTML file that makes requests only to this admin server.
 
 use std::net::IpAddr;
 
@@ -8,19 +8,19 @@ use axum::middleware::Next;
 use axum::response::{Html, IntoResponse, Response};
 
 const PAGE: &str = include_str!("dashboard.html");
-/// Stands in the page for the number that its own script and style show.
+/// Placeholder for the Content-Security-Policy nonce.
 const NONCE: &str = "{NONCE}";
 
-/// The page. It has no data of its own: the browser asks for that, with the admin token where one is needed.
+/// Serves the static page. It needs no token because the browser fetches all data separately.
 pub(super) async fn page() -> Response {
     let mut random = [0; 16];
     if let Err(error) = getrandom::fill(&mut random) {
-        let why = format!("the kernel gives no random bytes: {error}\n");
+        let why = format!("cannot get random bytes from the kernel: {error}\n");
         return (StatusCode::INTERNAL_SERVER_ERROR, why).into_response();
     }
     let nonce = format!("{:032x}", u128::from_ne_bytes(random));
-    // Keys come from outside. Nothing of theirs could run, or be made into HTML, or be sent anywhere, even if the
-    // page had a mistake.
+    // Keys are untrusted input. This policy stops script injection and data exfiltration even if
+    // the page has a bug.
     let policy = format!(
         "default-src 'none'; script-src 'nonce-{nonce}'; style-src 'nonce-{nonce}'; connect-src 'self'; \
          img-src data:; base-uri 'none'; form-action 'none'; frame-ancestors 'none'; \
@@ -35,17 +35,18 @@ pub(super) async fn page() -> Response {
     (headers, Html(PAGE.replace(NONCE, &nonce))).into_response()
 }
 
-/// Refuses requests that name this machine by any name but its own: a web page from elsewhere whose name was made
-/// to point here ("DNS rebinding") would otherwise read what is for this machine's users only.
+/// Rejects unexpected Host headers. Otherwise a remote web page could read a loopback-only admin
+/// server through DNS rebinding.
 pub(super) async fn only_local_names(request: Request, next: Next) -> Response {
     if is_local_name(request.headers()) {
         return next.run(request).await;
     }
-    let why = "this address is asked for by an IP address or as localhost, by no other name\n";
+    let why = "the Host header must be an IP address or localhost\n";
     (StatusCode::FORBIDDEN, why).into_response()
 }
 
-/// Whether each Host header is an IP address or `localhost`. Browsers always send one; a program may leave it out.
+/// Whether every Host header is an IP address or `localhost`. A missing header passes, because
+/// browsers always send one.
 fn is_local_name(headers: &HeaderMap) -> bool {
     headers.get_all(header::HOST).iter().all(is_local_host)
 }
@@ -98,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn the_page_asks_nobody_else_and_makes_no_html() {
+    fn page_has_no_external_requests_or_html_injection() {
         for forbidden in [
             "http:",
             "//cdn",

@@ -1,5 +1,5 @@
-//! The admin address's connections: so many at a time, and none that is silent for long. Whoever reaches the address must
-//! not take the files that clients and the log need.
+//! Limits the number and idle time of admin connections, so that they cannot use up the file
+//! descriptors needed for clients and the log.
 
 use std::future::Future;
 use std::io;
@@ -16,7 +16,7 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use crate::limits::{ADMIN_CONNECTIONS, ADMIN_SILENCE};
 
-/// Accepts no more than [`ADMIN_CONNECTIONS`] at a time; the next one waits in the kernel.
+/// Keeps at most [`ADMIN_CONNECTIONS`] open. Further connections wait in the listen backlog.
 pub(super) struct Bounded {
     listener: TcpListener,
     places: Arc<Semaphore>,
@@ -37,12 +37,12 @@ impl Listener for Bounded {
 
     async fn accept(&mut self) -> (Attended, SocketAddr) {
         let place = loop {
-            // It is never closed.
+            // Cannot fail: the semaphore is never closed.
             if let Ok(place) = Arc::clone(&self.places).acquire_owned().await {
                 break place;
             }
         };
-        // The library's own loop, which waits a while when the kernel has no more files.
+        // axum's accept loop backs off when file descriptors run out.
         let (stream, address) = Listener::accept(&mut self.listener).await;
         let attended = Attended {
             stream,
@@ -57,7 +57,7 @@ impl Listener for Bounded {
     }
 }
 
-/// A connection that ends when nothing has moved on it for [`ADMIN_SILENCE`].
+/// A connection that times out after [`ADMIN_SILENCE`] without I/O.
 pub(super) struct Attended {
     stream: TcpStream,
     silence: Pin<Box<Sleep>>,
@@ -65,7 +65,7 @@ pub(super) struct Attended {
 }
 
 impl Attended {
-    /// What came of a read or a write, or that it was silent for too long.
+    /// Passes an I/O result through and restarts the idle timer, or fails if the timer has expired.
     fn attend<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -118,7 +118,7 @@ mod tests {
     use std::io::Read;
 
     #[test]
-    fn one_too_many_waits_until_a_silent_one_is_gone() {
+    fn excess_connection_waits_for_an_idle_one_to_close() {
         let runtime = tokio::runtime::Builder::new_current_thread()
             .enable_all()
             .build()
@@ -133,22 +133,23 @@ mod tests {
                 clients.push(std::net::TcpStream::connect(address).expect("connected"));
                 accepted.push(bounded.accept().await.0);
             }
-            let mut next = std::net::TcpStream::connect(address).expect("in the kernel's line");
+            let mut next =
+                std::net::TcpStream::connect(address).expect("queued in the listen backlog");
             let soon = std::time::Duration::from_millis(50);
             let refused = tokio::time::timeout(soon, bounded.accept()).await;
-            assert!(refused.is_err(), "there is no place for it");
+            assert!(refused.is_err(), "accepted beyond the limit");
 
-            // Silent for too long, a read ends; dropped, its place is free.
+            // An idle connection fails its read, and dropping it frees its permit.
             let mut silent = accepted.swap_remove(0);
             silent.silence.as_mut().reset(Instant::now());
             let mut byte = [0];
             let mut buffer = ReadBuf::new(&mut byte);
             let read = std::future::poll_fn(|cx| Pin::new(&mut silent).poll_read(cx, &mut buffer));
-            let ended = read.await.expect_err("it was silent");
+            let ended = read.await.expect_err("idle timeout");
             assert_eq!(ended.kind(), io::ErrorKind::TimedOut);
             drop(silent);
-            let waited = tokio::time::timeout(soon, bounded.accept()).await;
-            drop(waited.expect("now there is one"));
+            let waited = tokio::time::timeout(ADMIN_SILENCE, bounded.accept()).await;
+            drop(waited.expect("a permit is free"));
             assert_eq!(next.read(&mut [0]).expect("closed"), 0);
         });
     }

@@ -1,4 +1,4 @@
-//! The metrics in the text form that Prometheus reads.
+//! Metrics in the Prometheus text format.
 
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric, NoLabelSet, text};
@@ -13,10 +13,7 @@ use crate::metrics::counters::{Counter, Histogram, ShardCounters, Times};
 
 use super::{NodeStatus, NodeView};
 
-/// The exposition as of now.
-///
-/// # Errors
-/// Never in practice: writing to a string does not fail.
+/// Encodes the current values of all metrics.
 pub(super) fn encode(view: &NodeView) -> Result<String, std::fmt::Error> {
     let mut registry = Registry::with_prefix("ticketing");
     registry.register_collector(Box::new(Snapshot::of(view)));
@@ -25,32 +22,30 @@ pub(super) fn encode(view: &NodeView) -> Result<String, std::fmt::Error> {
     Ok(text)
 }
 
-/// Times are kept in microseconds, and shown in seconds.
+/// Durations are recorded in microseconds and exposed in seconds.
 const PER_SECOND: f64 = 1e6;
 
 type OfShard = fn(&ShardCounters) -> &Counter;
 
-/// Sums over all shards that only grow.
+/// Counters, summed over all shards.
 const COUNTERS: &[(&str, &str, OfShard)] = &[
     ("connections_accepted", "Connections accepted", |s| {
         &s.accepted
     }),
     (
         "connections_turned_away",
-        "Connections closed at once because there were too many",
+        "Connections closed on accept because of a connection limit or shutdown",
         |s| &s.turned_away,
     ),
-    ("accept_errors", "Accepts that the kernel refused", |s| {
-        &s.accept_errors
-    }),
+    ("accept_errors", "Failed accept calls", |s| &s.accept_errors),
     (
         "handshakes_refused",
-        "Handshakes with a wrong answer",
+        "Handshakes that failed authentication",
         |s| &s.handshakes_refused,
     ),
     (
         "handshakes_dropped",
-        "Handshakes broken off or too slow",
+        "Handshakes that were aborted or timed out",
         |s| &s.handshakes_dropped,
     ),
     (
@@ -60,40 +55,38 @@ const COUNTERS: &[(&str, &str, OfShard)] = &[
     ),
     (
         "connections_stalled",
-        "Connections closed for taking nothing or leaving no room",
+        "Connections closed for not reading replies or for too many requests in flight",
         |s| &s.stalled,
     ),
     ("acquires", "Acquires received", |s| &s.acquires),
     ("releases", "Releases received", |s| &s.releases),
     (
         "requests_forwarded",
-        "Requests for a key of another shard",
+        "Requests forwarded to the shard that owns their key",
         |s| &s.forwarded,
     ),
     (
         "admission_refused",
-        "Acquires answered Busy because the log or a lane was backed up",
+        "Acquires rejected as Busy because of backpressure",
         |s| &s.admission_refused,
     ),
-    (
-        "expired",
-        "Locks taken back because their lease ran out",
-        |s| &s.expired,
-    ),
+    ("expired", "Leases that expired", |s| &s.expired),
     (
         "ghosts",
-        "Grants released because their requester was gone",
+        "Grants released because the client had disconnected or timed out",
         |s| &s.ghosts,
     ),
-    ("taken_back", "Locks that operators took back", |s| {
+    ("taken_back", "Locks released with force-release", |s| {
         &s.taken_back
     }),
-    ("grants_rejected", "Grants that met a held key", |s| {
-        &s.grants_rejected
-    }),
+    (
+        "grants_rejected",
+        "Committed grants rejected because the key was held",
+        |s| &s.grants_rejected,
+    ),
 ];
 
-/// Answers, by kind, summed over all shards.
+/// Reply counters by kind, summed over all shards.
 const ANSWERS: &[(&str, OfShard)] = &[
     ("acquired", |s| &s.answered_acquired),
     ("released", |s| &s.answered_released),
@@ -105,18 +98,16 @@ const ANSWERS: &[(&str, OfShard)] = &[
     ("moved", |s| &s.answered_moved),
 ];
 
-/// Sums over all shards that come and go.
+/// Gauges, summed over all shards.
 const GAUGES: &[(&str, &str, OfShard)] = &[
-    (
-        "connections",
-        "Connections that have passed the handshake",
-        |s| &s.connections,
-    ),
+    ("connections", "Authenticated client connections", |s| {
+        &s.connections
+    }),
     ("unauthenticated", "Connections in the handshake", |s| {
         &s.unauthenticated
     }),
     ("locks_held", "Locks held", |s| &s.locks_held),
-    ("waiting", "Requests in line", |s| &s.waiting),
+    ("waiting", "Requests in wait queues", |s| &s.waiting),
 ];
 
 #[derive(Debug)]
@@ -130,7 +121,7 @@ struct Snapshot {
     status: NodeStatus,
 }
 
-/// Histograms added up: their sum, and each bucket's bound and count.
+/// Merged histograms: the sum of all samples, and each bucket's upper bound and count.
 #[derive(Debug, Default)]
 struct Distribution {
     sum: f64,
@@ -138,7 +129,7 @@ struct Distribution {
 }
 
 impl Distribution {
-    /// In units of which a histogram's numbers have `per_unit`.
+    /// Merges `histograms`, dividing their values by `per_unit`.
     fn of<'a, const FIRST_BIT: u32, const BUCKETS: usize>(
         histograms: impl Iterator<Item = &'a Histogram<FIRST_BIT, BUCKETS>>,
         per_unit: f64,
@@ -184,7 +175,11 @@ impl Snapshot {
                 "Log batches written",
                 consensus.batches.get(),
             ),
-            ("log_commands", "Entries in them", consensus.commands.get()),
+            (
+                "log_commands",
+                "Log entries written",
+                consensus.commands.get(),
+            ),
             (
                 "executor_stalls",
                 "Times a shard or consensus made no progress for two seconds",
@@ -200,15 +195,11 @@ impl Snapshot {
                 "Log lines suppressed by the rate limit",
                 crate::runtime::logging::suppressed_lines(),
             ),
-            ("log_syncs", "Syncs done", consensus.syncs.get()),
-            (
-                "snapshots",
-                "Snapshots written since the start",
-                consensus.snapshots.get(),
-            ),
+            ("log_syncs", "Log syncs", consensus.syncs.get()),
+            ("snapshots", "Snapshots written", consensus.snapshots.get()),
             (
                 "leader_changes",
-                "Times that somebody began to lead, as this node learnt",
+                "Leader changes seen by this node",
                 view.cluster
                     .as_ref()
                     .map_or(0, |cluster| cluster.leader_changes_in_all()),
@@ -219,26 +210,22 @@ impl Snapshot {
             .map(|&(name, help, of)| (name, help, view.sum(of)))
             .collect();
         gauges.extend([
-            (
-                "shards",
-                "Cores that hold connections and keys",
-                view.shards.len() as u64,
-            ),
+            ("shards", "Number of shards", view.shards.len() as u64),
             ("term", "Raft term", consensus.term.get()),
             ("last_index", "Last log index", consensus.last_index.get()),
             (
                 "persisted_index",
-                "Last log index that is persisted",
+                "Last persisted log index",
                 consensus.persisted_index.get(),
             ),
             (
                 "commit_index",
-                "Last log index that is committed",
+                "Last committed log index",
                 consensus.commit_index.get(),
             ),
             (
                 "proposal_bytes_waiting",
-                "Bytes of proposals that wait for a batch",
+                "Bytes of proposals waiting to be appended",
                 consensus.waiting_bytes.get(),
             ),
             (
@@ -248,7 +235,8 @@ impl Snapshot {
             ),
             (
                 "log_full",
-                "1 while the disk has no room for the next segment, and acquires are answered Busy",
+                "1 while the disk is too full for a new log segment and acquires are rejected as \
+                 Busy",
                 consensus.log_full.get(),
             ),
             (
@@ -269,21 +257,21 @@ impl Snapshot {
         gauges.extend([
             (
                 "leading",
-                "1 while this node leads and serves",
+                "1 while this node is the leader and ready to serve",
                 u64::from(leads),
             ),
             (
                 "leader_known",
-                "1 while this node knows who leads",
+                "1 while this node knows the leader",
                 u64::from(knows_leader),
             ),
             (
                 "start_time_seconds",
-                "When the process started, in seconds since 1970",
+                "Process start as a Unix timestamp",
                 view.started_ms / 1_000,
             ),
         ]);
-        // A disk that does not say has no such metric, rather than one that is wrong.
+        // If statvfs fails, omit the disk metrics instead of reporting wrong values.
         let disk = view
             .data_dir
             .as_deref()
@@ -292,12 +280,12 @@ impl Snapshot {
             gauges.extend([
                 (
                     "disk_free_bytes",
-                    "Room on the disk of the data folder",
+                    "Free space on the data directory's file system",
                     disk.f_bavail * disk.f_frsize,
                 ),
                 (
                     "disk_size_bytes",
-                    "Size of that disk",
+                    "Size of the data directory's file system",
                     disk.f_blocks * disk.f_frsize,
                 ),
             ]);
@@ -310,42 +298,42 @@ impl Snapshot {
             times: vec![
                 (
                     "acquire",
-                    "From an acquire's arrival to its grant's answer, standing in line included",
+                    "Latency of granted acquires, including time in the wait queue",
                     of_shards(|shard| &shard.acquire_us),
                 ),
                 (
                     "release",
-                    "From a release's arrival to its answer",
+                    "Latency of successful releases",
                     of_shards(|shard| &shard.release_us),
                 ),
                 (
                     "parse",
-                    "From when clients' requests were read to when they were passed on",
+                    "Time from reading requests to routing them",
                     of_shards(|shard| &shard.parse_us),
                 ),
                 (
                     "queue",
-                    "From a proposal of a shard's to its place in the log, on the leader",
+                    "Time that proposals wait before the leader appends them",
                     of_log(&consensus.queue_us),
                 ),
                 (
                     "apply",
-                    "From a commit to the shard that applies it, on the leader",
+                    "Time from a commit on the leader until a shard starts applying it",
                     of_shards(|shard| &shard.apply_us),
                 ),
                 (
                     "reply",
-                    "Applying, answering, and handing the answers to the kernel",
+                    "Time to apply entries and write the replies to their sockets",
                     of_shards(|shard| &shard.reply_us),
                 ),
                 (
                     "commit",
-                    "From a batch's way into the log to its commit, on the leader",
+                    "Time from appending a batch on the leader to its commit",
                     of_log(&consensus.commit_us),
                 ),
                 (
                     "log_append",
-                    "Writing a batch to the log, and syncing it",
+                    "Time to write and sync a log batch",
                     of_log(&consensus.append_us),
                 ),
             ],
@@ -384,28 +372,28 @@ impl Collector for Snapshot {
             answers.get_or_create(&[("kind", kind)]).inc_by(value);
         }
         let metric =
-            encoder.encode_descriptor("answers", "Answers sent", None, answers.metric_type())?;
+            encoder.encode_descriptor("answers", "Replies sent", None, answers.metric_type())?;
         answers.encode(metric)?;
         for (name, help, times) in &self.times {
             times.encode(&mut encoder, (name, help, Some(&Unit::Seconds)))?;
         }
-        let of_batches = ("log_batch_entries", "Entries in each batch", None);
+        let of_batches = ("log_batch_entries", "Entries per log batch", None);
         self.batches.encode(&mut encoder, of_batches)?;
         let lanes = self
             .lanes
             .iter()
             .map(|&(lane, depth)| (lane.to_owned(), depth as u64));
-        let help = "Messages that wait in the fullest lane of a kind between two cores";
+        let help = "Messages queued in the fullest cross-core channel of each kind";
         by_label(&mut encoder, ("lane_depth", help), "lane", lanes)?;
         let others = self.status.members.iter().filter(|member| !member.is_self);
         let others = others.filter_map(|member| Some((member.slot?.to_string(), member)));
         let connected = others
             .clone()
             .map(|(slot, member)| (slot, u64::from(member.is_connected)));
-        let help = "1 while this node has a connection with the other one in that slot";
+        let help = "1 while this node is connected to the peer in the given slot";
         by_label(&mut encoder, ("member_connected", help), "slot", connected)?;
         let lag = others.filter_map(|(slot, member)| Some((slot, member.lag?)));
-        let help = "Entries that the node in that slot has yet to get; known to the leader";
+        let help = "Log entries by which the peer in the given slot lags; reported by the leader";
         by_label(&mut encoder, ("member_lag", help), "slot", lag)?;
         let status = &self.status;
         let build = Info::new([
@@ -413,13 +401,13 @@ impl Collector for Snapshot {
             ("mode", status.mode.clone()),
             ("durability", status.durability.clone()),
         ]);
-        let help = "Which server this is";
+        let help = "Server version, mode and durability";
         let metric = encoder.encode_descriptor("build", help, None, build.metric_type())?;
         build.encode(metric)
     }
 }
 
-/// A gauge with one value for each value of a label.
+/// Encodes a gauge family with one label.
 fn by_label(
     encoder: &mut DescriptorEncoder<'_>,
     (name, help): (&str, &str),

@@ -1,6 +1,7 @@
-//! The admin address: metrics, health, status, locks and operators' orders, on one thread of its own. It reads
-//! published counters; what it asks of a shard is answered between that one's rounds. Nothing here can slow a
-//! shard down.
+//! The admin HTTP server: metrics, health probes, status, lock listings and admin commands.
+//!
+//! It runs on its own thread and reads published counters. Shards process its queries
+//! incrementally, so that monitoring does not delay clients.
 
 mod audit;
 mod commands;
@@ -37,12 +38,11 @@ use listener::Bounded;
 pub use shards::Shards;
 pub use view::{ClusterStatus, Lanes, MemberStatus, NodeStatus, NodeView};
 
-/// Serves the admin address on a thread of its own, and gives the address back
-/// as the kernel bound it. Where others than this machine's can reach it, all but the probes need the token
-/// of the desk; while that has none nothing else is served there.
+/// Starts the admin server and returns its bound address. On a non-loopback address, every route
+/// except the probes and the static dashboard page requires the admin token.
 ///
 /// # Errors
-/// The kernel's reason when the address cannot be used.
+/// The address cannot be bound or the thread cannot be started.
 pub fn start(
     address: SocketAddr,
     view: Arc<NodeView>,
@@ -58,7 +58,7 @@ pub fn start(
         .max_blocking_threads(ADMIN_HELPERS)
         .thread_keep_alive(ADMIN_HELPERS_KEPT)
         .build()?;
-    // The first one is there before the machine can be out of threads.
+    // Start one helper thread now, in case the thread limit is reached later.
     drop(runtime.spawn_blocking(|| ()));
     std::thread::Builder::new()
         .name("admin".into())
@@ -67,12 +67,12 @@ pub fn start(
                 let listener = tokio::net::TcpListener::from_std(listener)?;
                 let router = router(view, shards, desk, guard);
                 let service = router.into_make_service_with_connect_info::<SocketAddr>();
-                // Tapped, the address of the other side is known to the routes.
+                // axum provides `ConnectInfo` for a custom listener only through `tap_io`.
                 let listener = Bounded::new(listener).tap_io(|_| ());
                 axum::serve(listener, service).await
             });
             if let Err(error) = served {
-                tracing::error!("the admin address is not served any more: {error}");
+                tracing::error!("admin server stopped: {error}");
             }
         })?;
     Ok(bound)
@@ -111,7 +111,6 @@ fn router(view: Arc<NodeView>, shards: Shards, desk: Desk, guard: Option<Shared<
     }
 }
 
-/// Lets only those on who show the admin token.
 async fn only_operators(
     State(token): State<Shared<Token>>,
     request: Request,
@@ -123,7 +122,8 @@ async fn only_operators(
     (
         StatusCode::UNAUTHORIZED,
         [(header::WWW_AUTHENTICATE, "Bearer")],
-        "this address can be reached from elsewhere: show the admin token (Authorization: Bearer ...)\n",
+        "this address is not on loopback and requires the admin token (Authorization: Bearer \
+         ...)\n",
     )
         .into_response()
 }
@@ -148,7 +148,7 @@ async fn locks(State(shards): State<Shards>, Query(query): Query<LocksQuery>) ->
     }
 }
 
-/// What happened lately: the answer of `/events`.
+/// The response of `/events`.
 #[derive(Debug, Serialize)]
 struct Events {
     leader_changes: Vec<LeaderChange>,
@@ -172,7 +172,7 @@ async fn events(State(shards): State<Shards>) -> Response {
 fn late() -> Response {
     (
         StatusCode::SERVICE_UNAVAILABLE,
-        "the shards did not answer in time: ask again in a moment\n",
+        "the shards did not reply in time; try again\n",
     )
         .into_response()
 }
@@ -199,7 +199,7 @@ async fn ready(State(view): State<Arc<NodeView>>) -> impl IntoResponse {
 
 async fn exposition(State(view): State<Arc<NodeView>>) -> impl IntoResponse {
     const TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    // It asks the disk for its room, which may hang.
+    // Encoding calls statvfs, which can block on a hung disk.
     let encoded = tokio::task::spawn_blocking(move || metrics::encode(&view)).await;
     let why = match encoded {
         Ok(Ok(text)) => return (StatusCode::OK, [(header::CONTENT_TYPE, TYPE)], text),
@@ -262,7 +262,7 @@ mod tests {
         for &(name, value) in headers {
             request = request.header(name, value);
         }
-        request.call().expect("answered")
+        request.call().expect("a reply")
     }
 
     fn code(address: SocketAddr, path: &str, token: Option<&str>) -> u16 {
@@ -273,7 +273,7 @@ mod tests {
     }
 
     #[test]
-    fn the_page_is_for_everybody_and_bound_to_this_address() {
+    fn dashboard_is_public_and_has_a_strict_policy() {
         for address in [[127, 0, 0, 1], [0, 0, 0, 0]] {
             let answer = ask(serve(address, true), "/", &[]);
             assert_eq!(answer.status().as_u16(), 200);
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn on_loopback_no_other_name_is_answered() {
+    fn loopback_rejects_other_host_names() {
         let here = serve([127, 0, 0, 1], true);
         for path in [
             "/", "/status", "/metrics", "/locks", "/events", "/orders", "/readyz",
@@ -295,14 +295,14 @@ mod tests {
         }
         let answer = ask(here, "/status", &[("Host", "localhost:7225")]);
         assert_eq!(answer.status().as_u16(), 200);
-        // Elsewhere a name is usual, and the token guards what there is.
+        // On a public address host names are allowed, because the token protects the data.
         let everywhere = serve([0, 0, 0, 0], true);
         let answer = ask(everywhere, "/", &[("Host", "node-1.example")]);
         assert_eq!(answer.status().as_u16(), 200);
     }
 
     #[test]
-    fn where_others_can_reach_it_all_but_the_probes_needs_the_token() {
+    fn public_address_requires_token_except_for_probes() {
         let here = serve([127, 0, 0, 1], true);
         for path in ["/status", "/metrics", "/locks", "/events"] {
             assert_eq!(code(here, path, None), 200, "{path} on loopback");
@@ -310,7 +310,11 @@ mod tests {
         for (has_token, right) in [(true, 200), (false, 401)] {
             let everywhere = serve([0, 0, 0, 0], has_token);
             assert_eq!(code(everywhere, "/healthz", None), 200);
-            assert_eq!(code(everywhere, "/readyz", None), 503, "it does not serve");
+            assert_eq!(
+                code(everywhere, "/readyz", None),
+                503,
+                "the node is still starting"
+            );
             for path in ["/status", "/metrics", "/locks", "/events"] {
                 assert_eq!(code(everywhere, path, None), 401, "{path}");
                 assert_eq!(code(everywhere, path, Some("0123456789abcdeF")), 401);

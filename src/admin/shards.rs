@@ -1,4 +1,4 @@
-//! Asking the shards, from the admin address's thread.
+//! Blocking queries from the admin server to the shards.
 
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -13,19 +13,19 @@ use crate::limits::EVENTS_KEPT;
 use crate::locks::key_hash;
 use crate::metrics::cluster_view::ClusterView;
 
-/// The way to the shards.
+/// The admin server's handle to the shards.
 #[derive(Clone, Debug)]
 pub struct Shards {
-    /// To each, by number.
+    /// One channel per shard, indexed by shard ID.
     pub to_shards: Vec<Sender<ToShard>>,
     /// Seed of the hash that spreads keys over them.
     pub key_seed: u64,
-    /// Who leads; none of a single node.
+    /// The published cluster state; `None` in single mode.
     pub cluster: Option<Arc<ClusterView>>,
 }
 
 impl Shards {
-    /// The locks that are wanted, hottest first; none when a shard did not answer `within` that. Blocks.
+    /// Returns the selected locks, hottest first, or `None` if a shard does not reply in time.
     #[must_use]
     pub fn locks(&self, wanted: &Wanted, within: Duration) -> Option<Vec<LockStatus>> {
         let ask = |answer| Question::Locks {
@@ -40,19 +40,19 @@ impl Shards {
         Some(all)
     }
 
-    /// The leases that ran out last, the latest first; none when a shard did not answer `within` that. Blocks.
+    /// Returns recent lease expiries, newest first, or `None` if a shard does not reply in time.
     #[must_use]
     pub fn expiries(&self, within: Duration) -> Option<Vec<Expiry>> {
         let mut all = self.ask_all(|answer| Question::Expiries { answer }, within)?;
         all.sort_by_key(|expiry| (Reverse(expiry.at_ms), Reverse(expiry.token)));
-        // A set expires on each shard that has one of its keys.
+        // Every shard that owns a key of a key set reports its expiry, so deduplicate by token.
         let mut seen = HashSet::new();
         all.retain(|expiry| seen.insert(expiry.token));
         all.truncate(EVENTS_KEPT);
         Some(all)
     }
 
-    /// What all shards answer to one question.
+    /// Sends a query to every shard and concatenates the replies.
     fn ask_all<T>(
         &self,
         question: impl Fn(SyncSender<Vec<T>>) -> Question,
@@ -75,7 +75,7 @@ impl Shards {
         Some(all)
     }
 
-    /// Takes a lock back from its holder; none when nobody can tell what became of it. Blocks.
+    /// Releases a lock on behalf of its holder. Returns `None` if the outcome is unknown.
     #[must_use]
     pub fn take_back(&self, key: Box<[u8]>, token: u64, within: Duration) -> Option<TakenBack> {
         let owner = owner_of(key_hash(self.key_seed, &key), self.to_shards.len());
@@ -85,7 +85,7 @@ impl Shards {
         answered.recv_timeout(within).ok()
     }
 
-    /// The leader's place, if one is known.
+    /// The leader's slot, if known.
     #[must_use]
     pub fn leader_slot(&self) -> Option<u8> {
         self.cluster.as_ref()?.get().leader_slot

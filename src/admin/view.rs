@@ -1,4 +1,4 @@
-//! What the admin address can see of the node.
+//! Node status for the admin server.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -17,7 +17,7 @@ const STARTING: u8 = 0;
 const SERVING: u8 = 1;
 const STOPPING: u8 = 2;
 
-/// The node, as its published counters show it.
+/// Read-only access to the node's published counters.
 #[derive(Debug)]
 pub struct NodeView {
     node_id: NodeId,
@@ -32,19 +32,19 @@ pub struct NodeView {
     pub(super) data_dir: Option<PathBuf>,
 }
 
-/// The lanes between the node's cores, to see how much waits in them.
+/// The cross-core channels, kept only to report their depths.
 #[derive(Debug)]
 pub struct Lanes {
     /// To each shard, from the others.
     pub to_shards: Vec<Sender<ToShard>>,
-    /// To each shard, from the consensus role.
+    /// From the replica to each shard.
     pub committed: Vec<Sender<FromConsensus>>,
-    /// To the consensus role.
+    /// From the shards to the replica.
     pub to_consensus: Sender<ToConsensus>,
 }
 
 impl Lanes {
-    /// Each kind, and the messages in the fullest lane of it.
+    /// The depth of the fullest channel of each kind.
     pub(super) fn depths(&self) -> [(&'static str, usize); 3] {
         let to_shards = self.to_shards.iter().map(Sender::depth).max();
         let committed = self.committed.iter().map(Sender::depth).max();
@@ -56,7 +56,7 @@ impl Lanes {
     }
 }
 
-/// The answer of `/status`, and what `ticketing status --json` prints.
+/// The response of `/status` and the output of `ticketing status --json`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
     /// The server's version.
@@ -67,70 +67,69 @@ pub struct NodeStatus {
     pub durability: String,
     /// `starting`, `serving` or `stopping`.
     pub phase: String,
-    /// Cores that hold connections and keys.
+    /// Number of shards.
     pub shards: usize,
     /// Client connections that have passed the handshake.
     pub connections: u64,
     /// Locks held.
     pub locks_held: u64,
-    /// Requests in line.
+    /// Requests in wait queues.
     pub waiting: u64,
-    /// What is known of the cluster; none of a single node.
+    /// `None` in single mode.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterStatus>,
-    /// Each member of the cluster; of a single node, itself.
+    /// The cluster's members; in single mode only this node.
     pub members: Vec<MemberStatus>,
 }
 
-/// The cluster, as the answering node sees it.
+/// The cluster as seen by the reporting node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterStatus {
-    /// Its identity.
+    /// The cluster ID, in hex.
     pub cluster_id: String,
-    /// What its clients are configured with.
+    /// The fingerprint that clients use to identify the cluster, in hex.
     pub identity_fingerprint: String,
-    /// The answering node's place.
+    /// The reporting node's slot.
     pub slot: u8,
-    /// The leader's place, if one is known.
+    /// The leader's slot, if known.
     pub leader_slot: Option<u8>,
-    /// Whether the answering node leads and serves.
+    /// Whether the reporting node is the leader and ready to serve.
     pub is_ready: bool,
-    /// Log index of the list of members in force.
+    /// Log index of the current membership configuration.
     pub config_index: u64,
-    /// Whether that is committed.
+    /// Whether the current configuration is committed.
     pub config_committed: bool,
 }
 
-/// One member, as the answering node sees it.
+/// One member as seen by the reporting node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberStatus {
-    /// Its place in the clients' address list; none in single mode.
+    /// Position in the clients' address list; `None` for learners and in single mode.
     pub slot: Option<u8>,
-    /// Its identity.
+    /// The node ID, in hex.
     pub node_id: String,
-    /// `leader`, `follower`, `candidate`, `learner`, or `joining`: about to take a voter's place.
+    /// `leader`, `follower`, `candidate`, `learner`, or `joining` (replacing a voter).
     pub role: String,
-    /// Whether it is the answering node.
+    /// Whether this member is the reporting node.
     pub is_self: bool,
-    /// Whether the answering node has a connection with it.
+    /// Whether the reporting node is connected to this member.
     pub is_connected: bool,
-    /// Its term; of the answering node only.
+    /// Current term. Known only for the reporting node.
     pub term: Option<u64>,
-    /// Log index committed; of the answering node only.
+    /// Commit index. Known only for the reporting node.
     pub commit_index: Option<u64>,
-    /// Log index applied on every shard; of the answering node only.
+    /// Log index applied on every shard. Known only for the reporting node.
     pub applied_index: Option<u64>,
-    /// Log index on its disk (in memory durability: in its page cache); of others only where the
-    /// answering node leads.
+    /// Last persisted log index. Only the leader knows it for other members.
     pub synced_index: Option<u64>,
-    /// Entries it has yet to get, where that is known.
+    /// Log entries by which this member lags the leader, if known.
     pub lag: Option<u64>,
-    /// Milliseconds since it was last heard of; none for the answering node.
+    /// Milliseconds since the leader last heard from this member, if known.
     pub last_contact_ms: Option<u64>,
 }
 
 impl NodeView {
-    /// A node that is starting.
+    /// Creates the view in the `starting` phase.
     #[must_use]
     pub fn new(
         node_id: NodeId,
@@ -153,7 +152,7 @@ impl NodeView {
         }
     }
 
-    /// With the lanes and the data folder, for the metrics that are of them.
+    /// Enables the channel depth and disk space metrics.
     #[must_use]
     pub fn with(self, lanes: Lanes, data_dir: PathBuf) -> Self {
         Self {
@@ -163,28 +162,28 @@ impl NodeView {
         }
     }
 
-    /// Clients are served from now on.
+    /// Enters the `serving` phase.
     pub fn set_serving(&self) {
         self.phase.store(SERVING, Ordering::Release);
     }
 
-    /// A stop was asked for.
+    /// Enters the `stopping` phase.
     pub fn set_stopping(&self) {
         self.phase.store(STOPPING, Ordering::Release);
     }
 
-    /// Whether clients are served.
+    /// Whether the node is in the `serving` phase.
     #[must_use]
     pub fn is_serving(&self) -> bool {
         self.phase.load(Ordering::Acquire) == SERVING
     }
 
-    /// Adds one number up over all shards.
+    /// Sums a counter over all shards.
     pub(super) fn sum(&self, of: impl Fn(&ShardCounters) -> &Counter) -> u64 {
         self.shards.iter().map(|shard| of(shard).get()).sum()
     }
 
-    /// The status as of now.
+    /// Returns the current status.
     #[must_use]
     pub fn status(&self) -> NodeStatus {
         let phase = match self.phase.load(Ordering::Acquire) {

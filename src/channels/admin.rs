@@ -1,70 +1,81 @@
-//! What operators ask of the consensus role, and what they are told.
+//! Admin commands for the replica, and their results.
 
+use std::fmt;
 use std::net::SocketAddr;
 use std::sync::mpsc::SyncSender;
 
 use serde::{Deserialize, Serialize};
 use ticketing_raftlog::NodeId;
 
-/// What is asked.
+/// A membership or leadership command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Order {
-    /// A node joins, without a vote.
+    /// Add a non-voting member.
     AddLearner {
-        /// Which.
+        /// The new learner.
         node: NodeId,
-        /// Where it listens for the other nodes.
+        /// The learner's peer address.
         address: SocketAddr,
     },
-    /// A node without a vote leaves.
+    /// Remove a non-voting member.
     RemoveLearner(NodeId),
-    /// A learner takes a voter's place.
+    /// Replace a voter with a learner.
     Replace {
-        /// The place.
+        /// The slot of the voter to replace.
         slot: u8,
-        /// The learner.
+        /// The learner to promote.
         new: NodeId,
     },
-    /// Leadership goes to that slot's node; to the best one if none is named.
+    /// Transfer leadership to the given slot, or to the most suitable voter if `None`.
     Transfer(Option<u8>),
-    /// This node hands leadership over and takes none that is handed to it, until it is started again.
+    /// Give up leadership and decline transfers until restarted.
     Drain,
 }
 
-/// What came of it.
+/// The result of an admin command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "result")]
 pub enum Done {
-    /// It has begun, or is done; the status shows how it goes on.
+    /// The command has started or finished. Poll the status to see it complete.
     Accepted,
-    /// Not now: ask again in a moment.
+    /// A temporary failure; retry shortly.
     Later {
-        /// Why.
+        /// The reason, for the operator.
         why: String,
     },
-    /// This node does not lead; the one at that slot may.
+    /// This node is not the leader.
     NotLeader {
-        /// The leader's place, if one is known.
+        /// The leader's slot, if known.
         leader_slot: Option<u8>,
     },
-    /// It cannot be.
+    /// A permanent failure.
     Refused {
-        /// Why, and what to do.
+        /// The reason and the remedy, for the operator.
         why: String,
     },
 }
 
-/// An order, and where its answer goes.
+impl fmt::Display for Done {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Accepted => "accepted",
+            Self::NotLeader { .. } => "not the leader",
+            Self::Later { why } | Self::Refused { why } => why,
+        })
+    }
+}
+
+/// An admin command with its reply channel.
 #[derive(Debug)]
 pub struct Slip {
-    /// What is asked.
+    /// The command to run.
     pub order: Order,
-    /// Takes one answer without waiting.
+    /// Receives the result. Its capacity is 1, so sending never blocks.
     pub answer: SyncSender<Done>,
 }
 
 impl Slip {
-    /// Answers; whoever asked may be gone.
+    /// Sends the result, ignoring a caller that has stopped waiting.
     pub fn done(&self, done: Done) {
         let _ = self.answer.try_send(done);
     }

@@ -1,9 +1,8 @@
-//! The few things that concern the whole process: how many connections there
-//! are, whether it serves, whether it is to stop.
+//! Process-wide atomic flags and connection counts.
 
 use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, Ordering};
 
-/// Written and read by every core, without order.
+/// Atomic state shared by all executors.
 #[derive(Debug, Default)]
 pub struct NodeSignals {
     connections: AtomicU32,
@@ -17,74 +16,76 @@ pub struct NodeSignals {
 }
 
 impl NodeSignals {
-    /// Asks every core to stop in order. Ring their doorbells afterwards.
+    /// Requests a graceful shutdown. Ring the executors' doorbells afterwards.
     pub fn ask_to_stop(&self) {
         self.stop.store(true, Ordering::Release);
     }
 
-    /// True once a stop was asked for.
+    /// Whether a graceful shutdown was requested.
     #[must_use]
     pub fn stop_asked(&self) -> bool {
         self.stop.load(Ordering::Acquire)
     }
 
-    /// Says whether there is room for the log's next segment.
+    /// Sets the flag read by [`Self::log_full`].
     pub fn set_log_full(&self, full: bool) {
         self.log_full.store(full, Ordering::Release);
     }
 
-    /// True while there is no room on the disk for the log's next segment.
+    /// Whether acquires must be rejected: this node or a majority is out of disk space, or the
+    /// voters' lock states have diverged.
     #[must_use]
     pub fn log_full(&self) -> bool {
         self.log_full.load(Ordering::Acquire)
     }
 
-    /// This node of a cluster has something to tell clients: the client port is wanted.
+    /// Asks the main thread to claim the client port, because this node can now serve or redirect
+    /// clients.
     pub fn want_port(&self) {
         self.port_wanted.store(true, Ordering::Release);
     }
 
-    /// True once the client port is wanted.
+    /// Whether [`Self::want_port`] was called.
     #[must_use]
     pub fn port_wanted(&self) -> bool {
         self.port_wanted.load(Ordering::Acquire)
     }
 
-    /// The client port is this process's: ring the shards' doorbells afterwards.
+    /// Records that the client port is claimed. Ring the shards' doorbells afterwards.
     pub fn open_port(&self) {
         self.port_open.store(true, Ordering::Release);
     }
 
-    /// True once the shards of a cluster's node may listen.
+    /// Whether the shards may listen. Used only in cluster mode.
     #[must_use]
     pub fn port_open(&self) -> bool {
         self.port_open.load(Ordering::Acquire)
     }
 
-    /// Says whether clients are to stay away, though the port is open: another node may have this one's place.
+    /// Sets the flag read by [`Self::shut`].
     pub fn set_shut(&self, shut: bool) {
         self.shut.store(shut, Ordering::Release);
     }
 
-    /// True while clients are to stay away.
+    /// Whether clients must be disconnected because this node may have been replaced.
     #[must_use]
     pub fn shut(&self) -> bool {
         self.shut.load(Ordering::Acquire)
     }
 
-    /// One more shard listens.
+    /// Records that one more shard is listening.
     pub fn shard_listens(&self) {
         self.listening.fetch_add(1, Ordering::AcqRel);
     }
 
-    /// How many shards listen.
+    /// The number of listening shards.
     #[must_use]
     pub fn shards_listening(&self) -> u16 {
         self.listening.load(Ordering::Acquire)
     }
 
-    /// Counts one more connection in, a stranger still; false, and not counted,
-    /// when there are `connections` or `strangers` already.
+    /// Counts a new, unauthenticated connection. Returns `false` without counting it if either
+    /// limit is reached.
     pub fn admit(&self, connections: u32, strangers: u32) -> bool {
         if !increment_below(&self.connections, connections) {
             return false;
@@ -96,12 +97,12 @@ impl NodeSignals {
         true
     }
 
-    /// A stranger has passed the handshake, or is about to be counted out.
+    /// Records the end of a handshake, successful or not.
     pub fn stranger_known(&self) {
         self.strangers.fetch_sub(1, Ordering::AcqRel);
     }
 
-    /// A connection is gone.
+    /// Records that an admitted connection has closed.
     pub fn connection_gone(&self) {
         self.connections.fetch_sub(1, Ordering::AcqRel);
     }
@@ -120,13 +121,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_are_admitted_up_to_the_bound_and_not_one_past() {
+    fn admits_connections_up_to_both_limits() {
         let signals = NodeSignals::default();
         assert!(signals.admit(2, 2));
         assert!(signals.admit(2, 2));
-        assert!(!signals.admit(2, 2), "two connections are enough");
+        assert!(!signals.admit(2, 2), "connection limit");
         signals.connection_gone();
-        assert!(!signals.admit(2, 2), "both strangers are still strangers");
+        assert!(!signals.admit(2, 2), "unauthenticated connection limit");
         signals.stranger_known();
         assert!(signals.admit(2, 2));
     }

@@ -1,93 +1,93 @@
-//! What operators ask of the shards: which locks there are, and to take one back.
+//! Admin queries for the shards, and their results.
 
 use std::sync::mpsc::SyncSender;
 
 use serde::{Deserialize, Serialize};
 
-/// What a shard is asked.
+/// An admin request to a shard. Each reply channel has capacity 1, so replying never blocks.
 #[derive(Debug)]
 pub enum Question {
-    /// Which locks there are. Looked up a few at a time, so that nobody waits for it.
+    /// List locks. The table is scanned incrementally to avoid delaying clients.
     Locks {
-        /// Which are wanted.
+        /// Selects the locks.
         wanted: Wanted,
-        /// Takes one answer without waiting.
+        /// Receives the matching locks.
         answer: SyncSender<Vec<LockStatus>>,
     },
-    /// Which leases ran out last.
+    /// List recent lease expiries.
     Expiries {
-        /// Takes one answer without waiting.
+        /// Receives the expiries, oldest first.
         answer: SyncSender<Vec<Expiry>>,
     },
-    /// Take a lock back from its holder.
+    /// Release a lock on behalf of its holder.
     Release {
-        /// Its name.
+        /// The lock's key.
         key: Box<[u8]>,
-        /// The grant that is to end; no other is touched.
+        /// The fencing token of the grant to release. No other grant is affected.
         token: u64,
-        /// Takes one answer without waiting.
+        /// Receives the result.
         answer: SyncSender<TakenBack>,
     },
 }
 
-/// Which locks are wanted.
+/// Selects locks to list.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Wanted {
-    /// That one.
+    /// The lock with this key.
     Key(Box<[u8]>),
-    /// So many, those with the longest lines first.
+    /// Up to this many locks, longest wait queue first.
     Hottest(usize),
 }
 
-/// One lock, as the answering node sees it.
+/// One lock as seen by the reporting node.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockStatus {
-    /// Its name.
+    /// The lock's key.
     pub key: String,
-    /// `held`, or what is in the log for it: `granting`, `releasing`, `expiring`.
+    /// `held`, or the uncommitted transition: `granting`, `releasing` or `expiring`.
     pub state: String,
-    /// The fencing token of who holds it.
+    /// The holder's fencing token.
     pub token: Option<u64>,
-    /// For how long it has been held, in milliseconds; since a start or a new snapshot at most.
+    /// Milliseconds held. An underestimate after a restart or a snapshot installation.
     pub held_ms: u64,
-    /// The lease that was asked for, in milliseconds.
+    /// The requested lease, in milliseconds.
     pub lease_ms: u32,
-    /// What is left of it, in milliseconds.
+    /// The remaining lease, in milliseconds.
     pub lease_left_ms: u64,
-    /// How many stand in line. Lines are kept by the leader alone.
+    /// Length of the wait queue. Only the leader has wait queues.
     pub waiting: u32,
 }
 
 impl LockStatus {
-    /// What decides who is hottest: the longer line, then the longer holding.
+    /// Sort key for the hottest locks: queue length, then time held.
     #[must_use]
     pub fn heat(&self) -> (u32, u64) {
         (self.waiting, self.held_ms)
     }
 }
 
-/// A lease that ran out and took its lock back.
+/// An expired lease.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expiry {
-    /// When the answering node applied it, in milliseconds since 1970 by its clock.
+    /// When the reporting node applied the expiry, in Unix milliseconds.
     pub at_ms: u64,
-    /// The lock; of a set its first key.
+    /// The lock's key, or the first key of a key set.
     pub key: String,
-    /// The fencing token that it was held under.
+    /// The expired grant's fencing token.
     pub token: u64,
 }
 
-/// What became of taking a lock back.
+/// The result of a forced release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TakenBack {
-    /// The holder has it no more.
+    /// The lock was released.
     Released,
-    /// That token is not the current one of that key.
+    /// The key is not held with that token.
     NotCurrent,
-    /// That key is held as one of a set, which ends by its first key only.
+    /// The key belongs to a key set, which must be released by its first key.
     PartOfSet,
-    /// This node does not lead.
+    /// This node is not the leader.
     NotLeading,
-    /// It is in the log, and nobody knows yet whether it will be committed.
+    /// The release was proposed but has not committed yet.
     Unknown,
 }

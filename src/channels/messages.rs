@@ -1,5 +1,4 @@
-//! What the cores say to each other: the only meeting point of the shards and
-//! the consensus role.
+//! Messages between executors. They are the only interface between the shards and the replica.
 
 use std::sync::Arc;
 
@@ -15,20 +14,20 @@ use crate::locks::{Answer, Fate, GrantRef, Origin, Part, Proposals};
 pub enum ToShard {
     /// Requests for keys that the receiver owns.
     Forwarded(Forwarded),
-    /// Answers to requests that came in on the receiver's connections.
+    /// Replies to requests that arrived on the receiver's connections.
     Answers {
-        /// The shard that owns the keys, where an undeliverable grant goes back.
+        /// The shard that owns the keys. Undeliverable grants are returned to it.
         owner: u16,
-        /// In the order in which they were decided.
+        /// The replies, in the order they were decided.
         answers: Vec<(Origin, Answer)>,
     },
-    /// What the shards' tables say to each other about sets, in order.
+    /// Messages that coordinate key sets across shards, in order.
     Parts(Vec<Part>),
-    /// What an operator asks, from the admin address.
+    /// A query from the admin server.
     Question(Question),
 }
 
-/// Requests on their way to the shard that owns their keys, in order.
+/// An ordered batch of requests for the shard that owns their keys.
 #[derive(Debug, Default)]
 pub struct Forwarded {
     items: Vec<ForwardedItem>,
@@ -44,56 +43,56 @@ struct ForwardedItem {
     request: ForwardedRequest,
 }
 
-/// What is asked of the shard that owns the key.
+/// A request forwarded to the shard that owns its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ForwardedRequest {
     /// Acquire the key.
     Acquire {
-        /// When it arrived, on the clock that all cores share.
+        /// Arrival time on the process clock.
         arrived_ms: u64,
-        /// How long it will stand in line, in seconds.
+        /// Maximum time in the wait queue, in seconds.
         wait_s: u8,
-        /// How long it may hold the key, in seconds.
+        /// The requested lease, in seconds.
         lease_s: u8,
     },
     /// Release the key.
     Release {
-        /// When it arrived, on the clock that all cores share.
+        /// Arrival time on the process clock.
         arrived_ms: u64,
-        /// The token it was granted under.
+        /// The grant's fencing token.
         token: u64,
     },
-    /// Acquire a set, whose first key the receiver owns.
+    /// Acquire a key set whose first key the receiver owns.
     AcquireSet {
-        /// When it arrived, on the clock that all cores share.
+        /// Arrival time on the process clock.
         arrived_ms: u64,
-        /// How long it will stand in line, in seconds.
+        /// Maximum time in the wait queues, in seconds.
         wait_s: u8,
-        /// How long it may hold the keys, in seconds.
+        /// The requested lease, in seconds.
         lease_s: u8,
     },
-    /// Release a set, whose first key the receiver owns.
+    /// Release a key set whose first key the receiver owns.
     ReleaseSet {
-        /// When it arrived, on the clock that all cores share.
+        /// Arrival time on the process clock.
         arrived_ms: u64,
-        /// The token it was granted under.
+        /// The grant's fencing token.
         token: u64,
     },
-    /// The requester's connection is gone.
+    /// Cancel the request because its connection has closed.
     Disconnect,
-    /// An answer could not be handed to the kernel.
+    /// Release this grant because its reply could not be written to the socket.
     Undelivered(GrantRef),
 }
 
 impl Forwarded {
-    /// Adds one request. `key` is empty for what needs none; of a set it is all its keys, encoded, and `key_hash`
-    /// the hash of the first.
+    /// Adds a request. For a key set, `key` is the encoded set and `key_hash` the hash of its first
+    /// key. `key` is empty for requests without one.
     pub fn push(&mut self, origin: Origin, key_hash: u64, key: &[u8], request: ForwardedRequest) {
         let key_start = u32::try_from(self.keys.len()).unwrap_or(u32::MAX);
         let key_len = u32::try_from(key.len()).unwrap_or(u32::MAX);
         assert!(
             key_start < u32::MAX - key_len,
-            "a message of requests is far below 4 GiB"
+            "forwarded batch exceeds 4 GiB"
         );
         self.keys.extend_from_slice(key);
         self.items.push(ForwardedItem {
@@ -105,19 +104,19 @@ impl Forwarded {
         });
     }
 
-    /// How many requests it carries.
+    /// The number of requests.
     #[must_use]
     pub fn len(&self) -> usize {
         self.items.len()
     }
 
-    /// True when it carries none.
+    /// Whether the batch has no requests.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.items.is_empty()
     }
 
-    /// The requests: who asks, the key's hash, the key, what is asked.
+    /// Iterates over `(origin, key hash, key, request)`.
     pub fn iter(&self) -> impl Iterator<Item = (Origin, u64, &[u8], ForwardedRequest)> {
         self.items.iter().map(|item| {
             let start = item.key_start as usize;
@@ -127,199 +126,199 @@ impl Forwarded {
     }
 }
 
-/// From a shard to the consensus role.
+/// From a shard to the replica.
 #[derive(Debug)]
 pub enum ToConsensus {
-    /// Commands to append, as they lie in the message.
+    /// Commands to append to the log, in order.
     Proposals {
-        /// The shard that proposes them.
+        /// The proposing shard.
         shard: u16,
-        /// The leadership in which it does.
+        /// The term in which the shard believes this node to be leader.
         term: Term,
-        /// What.
+        /// The encoded commands.
         proposals: Proposals,
-        /// When, on the clock that all cores share, in microseconds that wrap around.
+        /// Proposal time on the process clock, in wrapping microseconds.
         since_us: u32,
     },
-    /// Confirm that this node leads.
+    /// Start a ReadIndex round (Raft dissertation, section 6.4).
     Confirm {
-        /// The shard that asks.
+        /// The requesting shard.
         shard: u16,
-        /// Its name for the request.
+        /// An ID that the reply echoes.
         request: u64,
     },
-    /// Ask the leader to release a grant that nobody wants.
+    /// Request that the leader release an orphaned grant (see [`crate::locks::Orphan`]).
     Orphan {
-        /// The lock's name; of a set the first.
+        /// The lock's key, or the first key of a key set.
         key: Box<[u8]>,
         /// The grant's token.
         token: u64,
     },
-    /// A grant that a peer wanted released is current no more.
+    /// A release requested by a peer has completed.
     PeerReleased {
-        /// The peer.
+        /// The peer to notify.
         peer: NodeId,
-        /// Its name for the request.
+        /// The peer's request ID.
         number: u64,
     },
-    /// What this shard held when everything up to `index` was applied.
+    /// The shard's contribution to the state hash.
     StateSum {
-        /// The index.
+        /// The log index at which the sum was taken.
         index: LogIndex,
-        /// The sum of its locks' hashes.
+        /// The sum of the hashes of the shard's held locks.
         sum: u128,
     },
-    /// An operator asks for something.
+    /// An admin command.
     Operator(Slip),
-    /// This shard leaves what it is asked for to the next leader, and nothing of its is in the log.
+    /// Shutdown: the shard has stopped proposing and has no commands in flight, so leadership can
+    /// be transferred.
     Drained,
     /// This shard has applied everything up to the barrier.
     Reached {
         /// The barrier's log index.
         index: LogIndex,
     },
-    /// This shard has closed its connections, and nothing is under way in it.
+    /// Shutdown: the shard has closed its connections and is idle.
     Quiet {
-        /// Whether it had anything to do since it said so before, of which
-        /// something may be on its way to another shard.
+        /// Whether the shard did any work since its previous report. If so, a message may still be
+        /// in flight to another shard.
         active: bool,
     },
 }
 
-/// From the consensus role to a shard, in log order.
+/// From the replica to a shard, in log order.
 #[derive(Debug)]
 pub enum FromConsensus {
     /// Committed commands whose keys this shard owns.
     Committed(Committed),
-    /// Everything below `index` that concerns this shard has been sent: say so
-    /// when it is applied.
+    /// Marks a new leader's no-op entry. The shard replies with [`ToConsensus::Reached`] once it
+    /// has applied all earlier entries.
     Barrier {
-        /// The log index it stands at.
+        /// The no-op's log index.
         index: LogIndex,
     },
-    /// Locks of the snapshot that the log goes on from, before any of its entries.
+    /// Locks from a snapshot. They precede the log entries that follow that snapshot.
     Restore(Restored),
-    /// Everything up to `index` that concerns this shard has been sent: cut here,
-    /// and send what is held in [`SnapshotChunk`]s.
+    /// Capture the held locks now and send them as [`SnapshotChunk`]s.
     Snapshot {
-        /// The log index it stands at.
+        /// The last log index that the snapshot covers.
         index: LogIndex,
     },
-    /// Everything up to `index` that concerns this shard has been sent: say what is held there.
+    /// Report the sum of the held locks' hashes.
     StateSum {
-        /// The index.
+        /// The last log index that the sum covers.
         index: LogIndex,
     },
-    /// Where this node stands has changed.
+    /// The node's leadership state has changed.
     Lead(Lead),
-    /// The leader at that slot serves: tell the clients.
+    /// Notify clients that the leader in this slot is ready.
     LeaderReady(u8),
-    /// The state is another one from here on: forget what is held, and take in what follows.
+    /// Clear the lock table, because a snapshot from the leader follows.
     Reset,
-    /// Commands that this shard proposed will not be applied as its own.
+    /// Proposals of this shard that were lost in a leader change or covered by an installed
+    /// snapshot.
     Dropped {
-        /// The commands.
+        /// The encoded commands.
         commands: Vec<Vec<u8>>,
-        /// What is known of them.
+        /// Whether they are known not to have committed.
         fate: Fate,
     },
-    /// The answer to a confirmation: whether this node led behind the request; everything that was
-    /// committed by then and concerns this shard has been sent.
+    /// The result of a ReadIndex round. On success it follows all entries up to the read index.
     Confirmed {
-        /// The request.
+        /// The request's ID.
         request: u64,
-        /// It led.
+        /// Whether a majority acknowledged this node as leader.
         leads: bool,
     },
-    /// A peer wants a grant released.
+    /// A former leader requests the release of an orphaned grant.
     PeerRelease {
-        /// The peer.
+        /// The requesting peer.
         peer: NodeId,
-        /// Its name for the request.
+        /// The peer's request ID.
         number: u64,
-        /// The lock's name.
+        /// The lock's key, or the first key of a key set.
         key: Vec<u8>,
         /// The grant's token.
         token: u64,
     },
-    /// A grant that the leader was asked to release is current no more.
+    /// The leader reports that an orphaned grant is no longer held.
     OrphanDone {
         /// The grant's token.
         token: u64,
     },
-    /// This node stops, and does not lead any more, if it did.
+    /// Shutdown: this node is not the leader, so idle connections may be closed.
     HandedOver,
-    /// This node stops, but nobody has taken over: take releases again.
+    /// Shutdown: the leadership transfer failed. Resume proposing releases.
     StillLeads,
-    /// It tries again to hand over: leave releases to the next leader, and say so once nothing is in the log.
+    /// Shutdown: the transfer will be retried. Stop proposing and send [`ToConsensus::Drained`]
+    /// again.
     HandsOver,
-    /// Every shard was quiet, but not all of them for long enough: say so again.
+    /// Shutdown: some shard was active during the last round. Send [`ToConsensus::Quiet`] again.
     StillQuiet,
-    /// Every shard has stopped and the log is closed: end.
+    /// Shutdown: the log is closed. Exit.
     End,
 }
 
-/// Where a node stands.
+/// The node's leadership state, as shards see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Lead {
-    /// Another node leads, at that slot if it is known.
+    /// Not the leader. Holds the leader's slot, if known.
     Follows(Option<u8>),
-    /// This node leads, and does not serve yet.
+    /// Elected, but not ready to serve yet.
     Elected,
-    /// This node leads in that term: the no-op of the term is applied on every shard.
+    /// Leader in this term, with the term's no-op applied on every shard.
     Ready(Term),
 }
 
 /// Locks whose keys the receiver owns, from a snapshot.
 #[derive(Debug)]
 pub struct Restored {
-    /// The last log index that is in the snapshot.
+    /// The last log index that the snapshot covers.
     pub index: LogIndex,
-    /// One [`crate::locks::HeldLock`] behind the other.
+    /// Concatenated [`crate::locks::HeldLock`] encodings.
     pub locks: Vec<u8>,
 }
 
-/// From a shard to the consensus role, on a lane of its own: a part of what it
-/// held at a cut.
+/// Part of a shard's snapshot, sent to the replica on a dedicated channel.
 #[derive(Debug)]
 pub struct SnapshotChunk {
-    /// The log index of the cut.
+    /// The last log index that the snapshot covers.
     pub index: LogIndex,
-    /// How many locks are in it.
+    /// The number of locks in `bytes`.
     pub locks: u32,
-    /// One [`crate::locks::HeldLock`] behind the other.
+    /// Concatenated [`crate::locks::HeldLock`] encodings.
     pub bytes: Vec<u8>,
-    /// Whether this shard has more of them.
+    /// Whether more chunks follow from this shard.
     pub more: bool,
 }
 
 /// Committed commands, read in place.
 #[derive(Debug)]
 pub struct Committed {
-    /// Where they lie.
+    /// The buffer that `records` point into.
     pub lie_in: Records,
-    /// True when this node appended them as the leader it still is.
+    /// Whether this process proposed the commands, so that requests may be waiting for them.
     pub own: bool,
-    /// When it was sent, on the clock that all cores share, in microseconds that wrap around.
+    /// Dispatch time on the process clock, in wrapping microseconds.
     pub since_us: u32,
-    /// In log order.
+    /// The commands' locations, in log order.
     pub records: Vec<CommittedRecord>,
 }
 
-/// What records lie in.
+/// A buffer of log records.
 #[derive(Clone, Debug)]
 pub enum Records {
-    /// The log.
+    /// A memory-mapped log segment.
     Segment(Arc<Segment>),
-    /// Memory: what was appended last, or is not appended here yet.
+    /// Recent entries kept in memory. They may not be on this node's disk yet.
     Memory(Bytes),
 }
 
 impl Records {
-    /// The record at that offset.
+    /// Returns the record at byte `offset`.
     ///
     /// # Panics
-    /// When none starts there: the caller is wrong.
+    /// If no record starts there.
     #[must_use]
     pub fn record(&self, offset: u32) -> RecordRef<'_> {
         match self {
@@ -335,9 +334,9 @@ impl Records {
 /// One committed command.
 #[derive(Clone, Copy, Debug)]
 pub struct CommittedRecord {
-    /// Where the record lies, in bytes from the beginning.
+    /// The record's byte offset in its buffer.
     pub offset: u32,
-    /// The hash of its key; of a set's first.
+    /// The hash of the key, or of the first key of a key set.
     pub key_hash: u64,
 }
 
@@ -346,7 +345,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn forwarded_requests_come_out_as_they_went_in() {
+    fn forwarded_requests_round_trip() {
         let origin = |request_id| Origin {
             shard: 1,
             connection: 2,

@@ -1,14 +1,9 @@
-//! The lock-free lanes between cores.
+//! Lock-free channels between executors.
 //!
-//! A lane is a bounded multi-producer queue into one core, with that core's
-//! [`Doorbell`] beside it. Sending never blocks: a full lane gives the item
-//! back, and the sender keeps it until there is room. A receiver that sleeps is
-//! woken; one that is already awake, or already told, costs the sender nothing.
+//! A channel is a bounded multi-producer queue paired with the receiver's [`Doorbell`]. Sending
+//! never blocks: a full channel returns the item, and the sender retries later.
 //!
-//! Lanes cannot deadlock as long as every core keeps draining what comes in
-//! while something of its own waits to go out, which is how the shard and the
-//! consensus role are written: a full outgoing lane parks the item, never the
-//! executor.
+//! Channels cannot deadlock, because shards keep draining their inputs while an output is full.
 
 pub mod admin;
 pub mod flags;
@@ -24,8 +19,7 @@ use std::time::Duration;
 use atomic_waker::AtomicWaker;
 use crossbeam_channel::{TryRecvError, TrySendError};
 
-/// Wakes one core's main loop from anywhere, any number of times at the price
-/// of one wake-up.
+/// Wakes an executor's main loop from any thread. Repeated rings coalesce into one wake-up.
 #[derive(Debug, Default)]
 pub struct Doorbell {
     rung: AtomicBool,
@@ -33,30 +27,28 @@ pub struct Doorbell {
 }
 
 impl Doorbell {
-    /// A doorbell that nobody waits at yet.
+    /// Creates a doorbell that has not been rung.
     #[must_use]
     pub fn new() -> Arc<Self> {
         Arc::new(Self::default())
     }
 
-    /// Asks the owner to look at its lanes. Cheap when it was already asked.
+    /// Wakes the owner so that it polls its channels. Cheap if a wake-up is already pending.
     pub fn ring(&self) {
-        // The item was queued before this store, so whoever sees the flag sees
-        // the item too.
+        // The item was queued before this store, so a receiver that sees the flag also sees the
+        // item.
         if !self.rung.swap(true, Ordering::AcqRel) {
             self.waker.wake();
         }
     }
 
-    /// Ready once the bell has been rung since the last time this was ready.
-    /// Only the owning core may poll.
+    /// Ready if the doorbell was rung since the last ready poll. Only the owner may poll.
     pub fn poll_rung(&self, cx: &mut Context<'_>) -> Poll<()> {
         if self.rung.swap(false, Ordering::AcqRel) {
             return Poll::Ready(());
         }
         self.waker.register(cx.waker());
-        // A ring between the first look and the registration woke nobody, so
-        // look again now that the waker is in place.
+        // Check again: a ring just before the waker was registered would otherwise be lost.
         if self.rung.swap(false, Ordering::AcqRel) {
             return Poll::Ready(());
         }
@@ -66,7 +58,7 @@ impl Doorbell {
 
 pub use crate::locks::owner_of;
 
-/// The sending end of a lane; clone it for every core that sends.
+/// The sending end of a channel. Clone it for each sender.
 #[derive(Debug)]
 pub struct Sender<T> {
     queue: crossbeam_channel::Sender<T>,
@@ -83,10 +75,10 @@ impl<T> Clone for Sender<T> {
 }
 
 impl<T> Sender<T> {
-    /// Queues `item` and rings the receiver's bell.
+    /// Queues `item` and rings the receiver's doorbell.
     ///
     /// # Errors
-    /// Gives the item back when the lane is full, or its receiver has ended.
+    /// Returns the item if the channel is full or the receiver was dropped.
     pub fn try_send(&self, item: T) -> Result<(), T> {
         match self.queue.try_send(item) {
             Ok(()) => {
@@ -97,29 +89,28 @@ impl<T> Sender<T> {
         }
     }
 
-    /// How many items wait in the lane now.
+    /// The number of queued items.
     #[must_use]
     pub fn depth(&self) -> usize {
         self.queue.len()
     }
 }
 
-/// The receiving end of a lane.
+/// The receiving end of a channel.
 #[derive(Debug)]
 pub struct Receiver<T> {
     queue: crossbeam_channel::Receiver<T>,
 }
 
 impl<T> Receiver<T> {
-    /// The next item, if one waits.
+    /// Returns the next item without blocking.
     #[must_use]
     pub fn try_recv(&self) -> Option<T> {
         self.queue.try_recv().ok()
     }
 
-    /// Waits for the next item, on a thread that is no executor and owns
-    /// `doorbell`; none once every sender is gone. It sleeps at once: spinning
-    /// first would take the core from those who make the next item.
+    /// Blocks for the next item, or returns `None` once all senders are dropped. For plain threads
+    /// only. It parks without spinning, which would take CPU time from the senders.
     #[must_use]
     pub fn recv_parked(&self, doorbell: &Doorbell) -> Option<T> {
         let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
@@ -136,15 +127,14 @@ impl<T> Receiver<T> {
         }
     }
 
-    /// How many items wait in the lane now.
+    /// The number of queued items.
     #[must_use]
     pub fn depth(&self) -> usize {
         self.queue.len()
     }
 }
 
-/// How long a parked receiver sleeps before it looks whether its senders are
-/// gone, which rings nobody.
+/// Dropping a sender does not ring the doorbell, so a parked receiver checks at this interval.
 const PARKED_AT_MOST: Duration = Duration::from_secs(1);
 
 struct Unpark(Thread);
@@ -155,7 +145,7 @@ impl Wake for Unpark {
     }
 }
 
-/// A lane of at most `capacity` items into the core that owns `doorbell`.
+/// Creates a channel of `capacity` items whose receiver owns `doorbell`.
 #[must_use]
 pub fn lane<T>(capacity: usize, doorbell: &Arc<Doorbell>) -> (Sender<T>, Receiver<T>) {
     let (sender, receiver) = crossbeam_channel::bounded(capacity);
@@ -183,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_lane_gives_the_item_back_and_one_less_is_taken() {
+    fn full_channel_returns_the_item() {
         let (sender, receiver) = lane(2, &Doorbell::new());
         assert_eq!(sender.try_send(1), Ok(()));
         assert_eq!(sender.try_send(2), Ok(()));
@@ -196,7 +186,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sleeping_receiver_is_woken_once_and_a_busy_one_not_at_all() {
+    fn wakes_only_a_sleeping_receiver_and_only_once() {
         let counter = Arc::new(CountingWaker::default());
         let waker = Waker::from(Arc::clone(&counter));
         let mut cx = Context::from_waker(&waker);
@@ -204,7 +194,11 @@ mod tests {
         let (sender, _receiver) = lane(8, &doorbell);
 
         assert!(sender.try_send(0).is_ok());
-        assert_eq!(counter.0.load(Ordering::SeqCst), 0, "nobody slept");
+        assert_eq!(
+            counter.0.load(Ordering::SeqCst),
+            0,
+            "no waker was registered"
+        );
         assert!(doorbell.poll_rung(&mut cx).is_ready());
         assert!(doorbell.poll_rung(&mut cx).is_pending());
 

@@ -1,4 +1,4 @@
-//! Talking to nodes' admin addresses: which ones, with which token, and how an order goes.
+//! HTTP client for the nodes' admin servers.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -13,25 +13,22 @@ use crate::channels::inspect::LockStatus;
 use crate::config::{self, Config};
 use crate::security::token::{ADMIN_TOKEN_VARIABLE, Token};
 
-/// How long a node may take to answer.
 const ANSWER_WITHIN: Duration = Duration::from_secs(3);
-/// An answer is no longer than that: so many locks are never shown.
+/// Larger than the longest possible lock listing.
 const ANSWER_BYTES: u64 = 64 << 20;
-/// How long to wait before asking again.
 const AGAIN_AFTER: Duration = Duration::from_millis(200);
 
-/// Which nodes to ask.
+/// Flags that select the nodes to contact.
 #[derive(Clone, Debug, clap::Args)]
 pub(super) struct Nodes {
-    /// A node's configuration, which names its admin address and its tokens.
+    /// A node's config file, from which the admin address and token are read.
     #[arg(long, value_name = "FILE", conflicts_with = "admin")]
     config: Option<PathBuf>,
-    /// Admin addresses of nodes; orders need TICKETING_ADMIN_TOKEN then.
+    /// Comma-separated admin addresses. Commands that change state also need TICKETING_ADMIN_TOKEN.
     #[arg(long, value_name = "ADDR", value_delimiter = ',', required_unless_present = "config", value_parser = config::address)]
     admin: Vec<SocketAddr>,
 }
 
-/// The nodes to ask, found.
 pub(super) struct Admins {
     addresses: Vec<SocketAddr>,
     token: Token,
@@ -39,7 +36,7 @@ pub(super) struct Admins {
 }
 
 impl Nodes {
-    /// Finds the addresses and the token.
+    /// Resolves the flags to admin addresses and a token.
     pub(super) fn find(&self) -> Result<Admins, Failure> {
         let agent = ureq::Agent::config_builder()
             .timeout_global(Some(ANSWER_WITHIN))
@@ -76,12 +73,12 @@ impl Nodes {
 }
 
 impl Admins {
-    /// How many there are.
+    /// The number of admin addresses.
     pub(super) fn len(&self) -> usize {
         self.addresses.len()
     }
 
-    /// Each address with the status of the node there.
+    /// Fetches every node's status.
     pub(super) fn statuses(&self) -> Vec<(SocketAddr, Result<NodeStatus, Failure>)> {
         let ask = |&address: &SocketAddr| (address, self.status(address));
         self.addresses.iter().map(ask).collect()
@@ -90,25 +87,26 @@ impl Admins {
     fn status(&self, admin: SocketAddr) -> Result<NodeStatus, Failure> {
         let unreachable = |error: ureq::Error| {
             Failure::failed(format!(
-                "no status from http://{admin}/status: {error}; is the node running with --admin {admin}?"
+                "cannot fetch http://{admin}/status: {error}; is the node running with --admin \
+                 {admin}?"
             ))
         };
         self.get(admin, "/status", &[]).map_err(unreachable)?
     }
 
-    /// The locks that `query` asks a node for, hottest first.
+    /// Fetches the locks that match `query`, hottest first.
     pub(super) fn locks(
         &self,
         admin: SocketAddr,
         query: &[(&str, &str)],
     ) -> Result<Vec<LockStatus>, Failure> {
         let unreachable = |error: ureq::Error| {
-            Failure::failed(format!("no locks from http://{admin}/locks: {error}"))
+            Failure::failed(format!("cannot fetch http://{admin}/locks: {error}"))
         };
         self.get(admin, "/locks", query).map_err(unreachable)?
     }
 
-    /// What a node says at a path, if it can be asked at all.
+    /// Fetches JSON. The outer error is a transport failure, the inner one a bad response.
     fn get<T: DeserializeOwned>(
         &self,
         admin: SocketAddr,
@@ -117,7 +115,7 @@ impl Admins {
     ) -> Result<Result<T, Failure>, ureq::Error> {
         let url = format!("http://{admin}{path}");
         let mut request = self.agent.get(&url).query_pairs(query.iter().copied());
-        // On loopback nobody asks for it.
+        // Reads on loopback need no token.
         if !admin.ip().is_loopback()
             && let Ok(token) = std::str::from_utf8(self.token.bytes())
         {
@@ -137,12 +135,14 @@ impl Admins {
             ))));
         }
         Ok(serde_json::from_str(&text).map_err(|error| {
-            Failure::failed(format!("{url} is not a node of this version: {error}"))
+            Failure::failed(format!(
+                "unexpected response from {url}: {error}; check the address and the node's version"
+            ))
         }))
     }
 
-    /// Gives an order to whoever leads, or to the only node that is known, until it is accepted.
-    /// `progress` is called with each reason why not yet.
+    /// Sends a command to each node in turn until one accepts it. Calls `progress` with the reason
+    /// for each retry.
     pub(super) fn order(
         &self,
         order: &OrderBody,
@@ -151,8 +151,8 @@ impl Admins {
     ) -> Result<(), Failure> {
         let token = self.token_text()?;
         let deadline = Instant::now() + within;
-        let mut last = Failure::failed("no node was asked");
-        // Of a try before, nobody knows the end.
+        let mut last = Failure::failed("no admin address was given");
+        // Set once an attempt has an unknown outcome.
         let mut may_be_done = false;
         loop {
             for &address in &self.addresses {
@@ -160,23 +160,23 @@ impl Admins {
                     Ok(Done::Accepted) => return Ok(()),
                     Ok(Done::Refused { why }) if may_be_done => {
                         return Err(Failure::failed(format!(
-                            "{why}; a try a moment ago may have done it"
+                            "{why}; an earlier attempt may have succeeded"
                         )));
                     }
                     Ok(Done::Refused { why }) => return Err(Failure::failed(why)),
                     Ok(Done::Later { why }) => {
                         may_be_done = true;
                         progress(&why);
-                        last = Failure::failed(format!("not within {within:?}: {why}"));
+                        last = Failure::failed(format!("timed out after {within:?}: {why}"));
                     }
                     Ok(Done::NotLeader { leader_slot }) => {
                         last = Failure::failed(match leader_slot {
                             Some(slot) => format!(
-                                "the node at {address} does not lead: the one of slot {slot} does; ask that \
-                                 one (--admin takes several addresses, with commas between)"
+                                "the node at {address} is not the leader; send the command to \
+                                 slot {slot} (--admin accepts a comma-separated list)"
                             ),
                             None => format!(
-                                "the node at {address} does not lead, and knows nobody who does"
+                                "the node at {address} is not the leader and does not know of one"
                             ),
                         });
                     }
@@ -193,14 +193,14 @@ impl Admins {
         }
     }
 
-    /// The token that orders need.
     fn token_text(&self) -> Result<&str, Failure> {
         let token = std::str::from_utf8(self.token.bytes()).map_err(|_| {
-            Failure::bad_usage("the admin token is not text, which an HTTP header must be")
+            Failure::bad_usage("the admin token must be valid UTF-8 to be sent in an HTTP header")
         })?;
         if token.is_empty() {
             return Err(Failure::bad_usage(format!(
-                "orders need the admin token: --config FILE names it, or set {ADMIN_TOKEN_VARIABLE}"
+                "admin commands require the admin token; pass --config FILE or set \
+                 {ADMIN_TOKEN_VARIABLE}"
             )));
         }
         Ok(token)
@@ -208,7 +208,7 @@ impl Admins {
 
     fn send(&self, admin: SocketAddr, token: &str, order: &OrderBody) -> Result<Done, Failure> {
         let failed = |error: ureq::Error| {
-            Failure::failed(format!("no answer from http://{admin}/orders: {error}"))
+            Failure::failed(format!("no response from http://{admin}/orders: {error}"))
         };
         let signed = SignedOrder {
             order: order.clone(),
@@ -225,7 +225,7 @@ impl Admins {
         let status = answer.status();
         let text = answer.body_mut().read_to_string().map_err(failed)?;
         if status.is_client_error() {
-            // Asking again makes it no better.
+            // Retrying cannot fix a 4xx error.
             let why = match text.trim() {
                 "" => format!("http://{admin}/orders: {status}: is that a node's admin address?"),
                 why => why.to_owned(),
@@ -242,7 +242,7 @@ impl Admins {
     }
 }
 
-/// Who gives an order, for the record: the account, on which machine.
+/// `user@host`, for the audit log.
 fn operator() -> String {
     let account = ["SUDO_USER", "USER", "LOGNAME"]
         .into_iter()

@@ -5,13 +5,13 @@ use std::path::PathBuf;
 use super::Failure;
 use crate::config::{self, Config};
 
-/// Says "ok", or every problem of a configuration at once.
+/// Validate a config file and print "ok" or every problem.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// The file to check.
     #[arg(value_name = "FILE", required_unless_present = "reference")]
     file: Option<PathBuf>,
-    /// Print every key that a file may have instead, with its default and bounds, as a file to start from.
+    /// Print a template with every setting, its default and its range.
     #[arg(long, conflicts_with = "file")]
     reference: bool,
 }

@@ -1,4 +1,4 @@
-//! `ticketing cluster`: making a cluster's identity and its nodes' folders.
+//! `ticketing cluster`: creates a cluster's identity and its node directories.
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
@@ -21,7 +21,7 @@ mod file;
 const CONFIG_FILE: &str = "ticketing.toml";
 const TOKENS: [&str; 3] = ["client.token", "peer.token", "admin.token"];
 
-/// Makes a cluster: its identity, its configuration files, its nodes' data folders.
+/// Create the identity, config files and data directories of a cluster.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Command {
     Init(Init),
@@ -29,62 +29,66 @@ pub(super) enum Command {
     AddNode(AddNode),
 }
 
-/// A new cluster: a new identity, and for each node a folder with its configuration, its tokens and its data
-/// folder. Copy each `slot-K` folder to its host.
+/// Create a new cluster.
+///
+/// Writes one `slot-K` directory per node, with its config, tokens and data directory. Copy each to
+/// its host.
 #[derive(Debug, clap::Args)]
 pub(super) struct Init {
-    /// Where to make it; must not exist, or be empty.
+    /// Output directory; must be empty or not exist.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// How many nodes: 3 or 5.
+    /// Number of nodes: 3 or 5.
     #[arg(long, value_name = "N")]
     nodes: usize,
-    /// Each node's address, by slot [default: all on 127.0.0.1, slot K on ports + K].
+    /// Each node's IP address, in slot order [default: 127.0.0.1, with K added to the ports of slot
+    /// K].
     #[arg(long, value_name = "ADDR", value_delimiter = ',', value_parser = host)]
     hosts: Vec<IpAddr>,
-    /// Where clients connect.
+    /// Port for client connections.
     #[arg(long, value_name = "PORT", default_value_t = 5225)]
     client_port: u16,
-    /// Where the nodes connect to each other.
+    /// Port for connections between nodes.
     #[arg(long, value_name = "PORT", default_value_t = 6225)]
     peer_port: u16,
-    /// Where metrics, health and status are served, on 127.0.0.1 of each node.
+    /// Port for metrics, health and status, on each node's loopback address.
     #[arg(long, value_name = "PORT", default_value_t = 7225)]
     admin_port: u16,
 }
 
-/// Prints the 64 hex digits that clients of the cluster are configured with.
+/// Print the fingerprint that clients use to identify the cluster.
 #[derive(Debug, clap::Args)]
 pub(super) struct Fingerprint {
-    /// The folder that `cluster init` made.
+    /// The directory created by `cluster init`.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
 }
 
-/// A folder for a node that is to take a slot over: with a new identity, and nothing in its log.
+/// Create the directory for a replacement node, with a new node ID and an empty log.
 #[derive(Debug, clap::Args)]
 pub(super) struct AddNode {
-    /// The folder that `cluster init` made.
+    /// The directory created by `cluster init`.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
-    /// The slot that it is to fill.
+    /// The slot that the new node will take over.
     #[arg(long, value_name = "K")]
     slot: u8,
-    /// Its address [default: that of the slot's first node, with ports 100 higher, or 200 if those are taken...].
+    /// The new node's IP address [default: that of the slot's original node].
     #[arg(long, value_name = "ADDR", value_parser = host)]
     host: Option<IpAddr>,
-    /// Where it listens for the other nodes.
+    /// Port for connections between nodes [default: the slot's, raised in steps of 100 until
+    /// unused].
     #[arg(long, value_name = "PORT")]
     peer_port: Option<u16>,
-    /// Where metrics, health and status are served.
+    /// Port for metrics, health and status [default: chosen like --peer-port].
     #[arg(long, value_name = "PORT")]
     admin_port: Option<u16>,
 }
 
 fn host(text: &str) -> Result<IpAddr, String> {
-    let ip = text.parse().map_err(|_| {
-        format!("\"{text}\" is not an address in numbers (names are not looked up)")
-    })?;
+    let ip = text
+        .parse()
+        .map_err(|_| format!("\"{text}\" is not an IP address (host names are not supported)"))?;
     config::of_one_host(ip)
 }
 
@@ -103,12 +107,12 @@ fn init(args: &Init) -> Result<(), Failure> {
     let nodes = args.nodes;
     if nodes != 3 && nodes != 5 {
         return Err(Failure::bad_usage(format!(
-            "--nodes {nodes}: 3 or 5 (an even number costs more and tolerates no more faults)"
+            "--nodes {nodes}: must be 3 or 5"
         )));
     }
     if !args.hosts.is_empty() && args.hosts.len() != nodes {
         return Err(Failure::bad_usage(format!(
-            "--hosts names {} addresses for {nodes} nodes: one for each, in the order of the slots",
+            "--hosts has {} addresses for {nodes} nodes; give one per node, in slot order",
             args.hosts.len()
         )));
     }
@@ -174,7 +178,7 @@ fn init(args: &Init) -> Result<(), Failure> {
         client_file(&file).as_bytes(),
         0o644,
     )?;
-    // Last: a folder without it was not finished.
+    // Written last, so that its presence shows that initialization completed.
     file.store(dir)?;
     println!(
         "cluster {} of {nodes} nodes in {}",
@@ -191,7 +195,7 @@ fn init(args: &Init) -> Result<(), Failure> {
     Ok(())
 }
 
-/// What `ticketing lock --config` reads, and what other clients are to be configured with.
+/// The contents of `client.toml`.
 fn client_file(cluster: &ClusterFile) -> String {
     let addresses: Vec<String> = cluster
         .client_addrs
@@ -206,7 +210,7 @@ fn client_file(cluster: &ClusterFile) -> String {
 }
 
 fn add_node(args: &AddNode) -> Result<(), Failure> {
-    // One at a time: each has to see what the one before took.
+    // Serialize concurrent runs, so that they do not pick the same ports.
     let folder = fs::File::open(&args.dir).and_then(|dir| dir.lock().map(|()| dir));
     let _locked =
         folder.map_err(|error| Failure::failed(format!("{}: {error}", args.dir.display())))?;
@@ -228,7 +232,7 @@ fn add_node(args: &AddNode) -> Result<(), Failure> {
         (Some(_), Some(_)) => (peer, admin),
         _ => cluster.free_ports(peer, admin).ok_or_else(|| {
             Failure::bad_usage(
-                "the ports are too high to add 100: give --peer-port and --admin-port",
+                "no default port is available below 65536; pass --peer-port and --admin-port",
             )
         })?,
     };
@@ -252,7 +256,7 @@ fn add_node(args: &AddNode) -> Result<(), Failure> {
     let member = NewMember {
         cluster_id: ClusterId::parse(&cluster.cluster_id).ok_or_else(|| {
             Failure::failed(format!(
-                "{CLUSTER_FILE}: \"{}\" is no cluster id",
+                "{CLUSTER_FILE}: invalid cluster ID \"{}\"",
                 cluster.cluster_id
             ))
         })?,
@@ -283,7 +287,7 @@ fn add_node(args: &AddNode) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Where the nodes of a new cluster listen, by slot.
+/// The listen addresses of a new cluster, indexed by slot.
 struct Places {
     client: Vec<SocketAddr>,
     peer: Vec<SocketAddr>,
@@ -296,7 +300,7 @@ impl Places {
         let on_one_host = args.hosts.is_empty();
         let place = |slot: usize, port: u16| {
             let host = args.hosts.get(slot).copied().unwrap_or(local);
-            // Checked to be in range.
+            // `init` has checked that port + slot fits.
             let offset = if on_one_host { slot as u16 } else { 0 };
             SocketAddr::new(host, port + offset)
         };
@@ -322,12 +326,12 @@ impl Places {
         let mut seen = Vec::new();
         for (slot, peer) in self.peer.iter().enumerate() {
             for address in [self.client[slot], *peer, self.admin[slot]] {
-                // Each host has a loopback address of its own.
+                // Include the host: the same loopback address on two hosts is no conflict.
                 let place = (file::host_of(*peer), address);
                 if seen.contains(&place) {
                     return Err(Failure::bad_usage(format!(
-                        "{address} would be listened on twice, the second time by slot {slot}'s node: give \
-                         hosts or ports further apart"
+                        "{address} is used twice, the second time by slot {slot}; choose \
+                         different hosts, or ports further apart"
                     )));
                 }
                 seen.push(place);
@@ -337,7 +341,7 @@ impl Places {
     }
 }
 
-/// What is made for one node.
+/// The contents of one node's directory.
 struct NodeFolder<'a> {
     dir: PathBuf,
     slot: usize,
@@ -365,23 +369,12 @@ impl NodeFolder<'_> {
             .map(|peer| format!("\"{peer}\""))
             .collect();
         format!(
-            "# A node of a cluster. docs/guide/operations.md explains every setting; `ticketing check-config` checks \
-             them.\n\
-             mode = \"cluster\"\n\
-             # This node's place in the clients' address list.\n\
-             slot = {}\n\
-             listen = \"{}\"\n\
-             data_dir = \"data\"\n\
-             durability = \"sync\"\n\
-             admin = \"{}\"\n\
-             client_token_file = \"client.token\"\n\
-             admin_token_file = \"admin.token\"\n\
-             \n\
-             [peers]\n\
-             listen = \"{}\"\n\
-             # Of each slot.\n\
-             addresses = [{}]\n\
-             token_file = \"peer.token\"\n",
+            "# `ticketing check-config --reference` describes every setting.\nmode = \
+             \"cluster\"\n# This node's position in the clients' address list.\nslot = \
+             {}\nlisten = \"{}\"\ndata_dir = \"data\"\ndurability = \"sync\"\nadmin = \
+             \"{}\"\nclient_token_file = \"client.token\"\nadmin_token_file = \
+             \"admin.token\"\n\n[peers]\nlisten = \"{}\"\n# In slot order.\naddresses = \
+             [{}]\ntoken_file = \"peer.token\"\n",
             self.slot,
             self.listen,
             self.admin,
@@ -391,7 +384,7 @@ impl NodeFolder<'_> {
     }
 }
 
-/// The tokens of a cluster, from the first of its slots whose folder is still here.
+/// Reads the cluster's tokens from the first slot directory that has them.
 fn read_tokens(dir: &Path, slots: usize) -> Result<[Vec<u8>; 3], Failure> {
     let found = (0..slots).find_map(|slot| {
         let dir = dir.join(format!("slot-{slot}"));
@@ -400,7 +393,8 @@ fn read_tokens(dir: &Path, slots: usize) -> Result<[Vec<u8>; 3], Failure> {
     });
     found.ok_or_else(|| {
         Failure::failed(format!(
-            "no folder {}/slot-K has {}: keep one of them there, the new node needs the same tokens",
+            "no {}/slot-K directory contains {}; restore one, because the new node needs the \
+             same tokens",
             dir.display(),
             TOKENS.join(", ")
         ))
@@ -417,7 +411,7 @@ fn make_empty(dir: &Path) -> Result<(), Failure> {
                 return Ok(());
             }
             Err(Failure::failed(format!(
-                "{} has something in it already: name a folder that does not exist; nothing was changed",
+                "{} is not empty; choose a new directory (nothing was changed)",
                 dir.display()
             )))
         }
@@ -445,8 +439,9 @@ fn new_token() -> Result<Vec<u8>, Failure> {
 
 fn random_id() -> Result<[u8; 16], Failure> {
     let mut id = [0; 16];
-    getrandom::fill(&mut id)
-        .map_err(|error| Failure::failed(format!("the kernel gives no random bytes: {error}")))?;
+    getrandom::fill(&mut id).map_err(|error| {
+        Failure::failed(format!("cannot get random bytes from the kernel: {error}"))
+    })?;
     Ok(id)
 }
 
@@ -459,7 +454,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_two_nodes_on_a_host_listen_at_the_same_address() {
+    fn rejects_address_conflicts_on_one_host() {
         let check = |hosts: &[&str], peer_port, admin_port| {
             let places = Places::of(&Init {
                 dir: PathBuf::new(),
@@ -472,7 +467,7 @@ mod tests {
             places.check().is_ok()
         };
         assert!(check(&[], 6225, 7225));
-        // Slot 1's clients, and slot 2's other nodes, would be where slot 0's operators are.
+        // On one host each port range spans three ports, and in these cases two ranges overlap.
         for (peer_port, admin_port) in [(6225, 5226), (6225, 6227), (5227, 7225)] {
             assert!(
                 !check(&[], peer_port, admin_port),
@@ -480,13 +475,16 @@ mod tests {
             );
         }
         let hosts = ["10.0.0.1", "10.0.0.2", "10.0.0.3"];
-        assert!(check(&hosts, 6225, 7225), "each has a loopback address");
+        assert!(
+            check(&hosts, 6225, 7225),
+            "each host has its own loopback address"
+        );
         assert!(check(&hosts, 6225, 5226));
         assert!(!check(&hosts, 5225, 7225));
     }
 
     #[test]
-    fn no_cluster_is_made_at_an_address_that_is_no_hosts() {
+    fn hosts_must_be_unicast_ip_addresses() {
         for ip in ["0.0.0.0", "::", "224.0.0.1", "255.255.255.255", "node-1"] {
             assert!(host(ip).is_err(), "{ip}");
         }

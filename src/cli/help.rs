@@ -8,18 +8,18 @@ use clap_complete::Shell;
 
 use super::Failure;
 
-/// Prints what a shell needs to complete this program's commands and flags.
+/// Print a shell completion script.
 #[derive(Debug, clap::Args)]
 pub(super) struct Completions {
-    /// Which shell.
+    /// The shell to generate it for.
     #[arg(value_name = "SHELL")]
     shell: Shell,
 }
 
-/// Writes the manual: a page for each command, for `man`.
+/// Write a man page for each command.
 #[derive(Debug, clap::Args)]
 pub(super) struct Man {
-    /// The folder that gets them; made when it does not exist.
+    /// Output directory; created if missing.
     #[arg(long, value_name = "DIR")]
     dir: PathBuf,
 }

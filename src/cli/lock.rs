@@ -15,64 +15,69 @@ use self::child::{Child, Ended};
 use super::{BAD_USAGE, FAILED, Failure};
 use crate::limits::{LOCK_LEASE_S, LOCK_STOP_AT_MOST, LOCK_WAIT_S};
 
-/// The key is held, and --wait was 0; or its line or the server is full.
+/// The key is held and --wait was 0, or the server is at capacity.
 const BUSY: u8 = 120;
-/// The wait ran out.
 const TIMED_OUT: u8 = 121;
-/// Nobody can tell whether the key was granted.
+/// It is unknown whether the key was granted.
 const INDETERMINATE: u8 = 122;
 /// The lease was about to end, and the command was stopped.
 const LEASE_ENDS: u8 = 123;
-/// As shells and timeout(1) have it: the command is there and cannot be run, or is not there.
+/// 126 and 127 follow the convention of shells and timeout(1).
 const CANNOT_RUN: u8 = 126;
 const NOT_FOUND: u8 = 127;
-/// What shells add to the number of the signal that ended a command.
+/// Added to the number of the signal that killed the command, as shells do.
 const BY_SIGNAL: u8 = 128;
 
-/// Run a command while holding a key.
+/// Run a command while holding a lock
 ///
-/// The command gets the fencing token in TICKETING_TOKEN: hand it to the database with every write. Its exit
-/// code is passed on (128 + N if signal N ended it). Otherwise: 120 busy, 121 timed out, 122 nobody can tell
-/// whether the key was granted (the command was not run, and the key may be held until the lease ends), 123 the
-/// lease was about to end and the command was stopped, 126 and 127 it could not be run, 1 no server could be
-/// asked, 2 bad usage.
+/// The command receives the fencing token in TICKETING_TOKEN. Pass it to the database with every
+/// write.
 ///
-/// A lease cannot be made longer: a command that is not done shortly before its end gets SIGTERM, then SIGKILL,
-/// and with it, unless standard input is a terminal, everything that it has started and that is still in its
-/// process group. The lease counts from before the wait, so it has to be longer than that.
+/// Leases cannot be renewed. A command still running shortly before the lease expires gets SIGTERM,
+/// then SIGKILL. Unless stdin is a terminal, so does its whole process group. The lease is counted
+/// from the start of the wait, so it must be longer than the wait.
 ///
-/// Signals that this program gets are passed on to the command; while it waits for the key they end the wait.
+/// Signals cancel the wait, or are forwarded to the command once it runs.
+///
+/// The exit code is the command's (128 + N if signal N killed it), or:
+/// - 120: busy
+/// - 121: timed out
+/// - 122: indeterminate; the command was not run, but the key may be held until the lease expires
+/// - 123: the command was stopped because the lease was about to expire
+/// - 126, 127: the command is not executable, or was not found
+/// - 1: no server was available
+/// - 2: bad usage
 #[derive(Debug, clap::Args)]
 #[command(verbatim_doc_comment)]
 pub(super) struct Args {
-    /// The key: 1 to 128 bytes of UTF-8 without spaces and line ends.
+    /// The key: 1 to 128 bytes of UTF-8 without spaces or line breaks.
     key: String,
-    /// How many seconds to wait for the key, 0 to 249; 0 is one try.
+    /// Seconds to wait for the lock, 0 to 249; 0 tries once.
     #[arg(long, value_name = "S", default_value_t = LOCK_WAIT_S)]
     wait: u8,
-    /// How many seconds the key is held at most, from before the wait on, 1 to 250.
+    /// Lease in seconds, counted from the start of the wait, 1 to 250.
     #[arg(long, value_name = "S", default_value_t = LOCK_LEASE_S)]
     lease: u8,
     #[command(flatten)]
     servers: servers::Servers,
-    /// The command and its arguments, behind `--`.
+    /// The command and its arguments, after `--`.
     #[arg(last = true, required = true, value_name = "COMMAND")]
     command: Vec<OsString>,
 }
 
-/// Runs the command; gives the exit code to end with.
+/// Runs the command and returns the exit code for this process.
 pub(super) fn run(args: &Args) -> Result<u8, Failure> {
     let longest = ticketing_protocol::limits::LEASE_S_MAX;
     if !(1..=longest).contains(&args.lease) {
         return Err(Failure::bad_usage(format!(
-            "--lease {}: 1 to {longest} seconds",
+            "--lease {}: must be 1 to {longest} seconds",
             args.lease
         )));
     }
     if args.wait >= args.lease {
         return Err(Failure::bad_usage(format!(
-            "--wait {} --lease {}: the lease counts from before the wait and has to be longer than that \
-             (it is at most {longest} s)",
+            "--wait {} --lease {}: the lease includes the wait, so it must be longer (at most \
+             {longest} s)",
             args.wait, args.lease
         )));
     }
@@ -81,7 +86,7 @@ pub(super) fn run(args: &Args) -> Result<u8, Failure> {
     runtime.block_on(async {
         let client = args.servers.connect()?;
         let result = hold_and_run(args, &client).await;
-        // What was abandoned or dropped is given back before this program ends.
+        // Let background releases finish before exiting.
         client.close().await;
         result
     })
@@ -91,7 +96,7 @@ async fn hold_and_run(args: &Args, client: &Client) -> Result<u8, Failure> {
     let mut signals = Signals::new().map_err(Failure::failed)?;
     let seconds = |s: u8| Duration::from_secs(s.into());
     let lease = seconds(args.lease);
-    // Less would be over before the command is.
+    // With less of the lease left, the command could be stopped as soon as it starts.
     let min_work = lease / 4;
     let acquire = client.acquire(&*args.key, seconds(args.wait), lease, min_work);
     let ticket = tokio::select! {
@@ -115,15 +120,16 @@ async fn hold_and_run(args: &Args, client: &Client) -> Result<u8, Failure> {
     let ended = match ended {
         Some(ended) => ended.map_err(Failure::failed)?,
         None => {
-            // Half of what is left is for the command to end by itself, the rest for the kernel to end it.
+            // The command gets half of the remaining time to exit; the rest is for SIGKILL to take
+            // effect.
             let stopped = child.stop(ticket.ending(stop_within / 2)).await;
             stopped.map_err(Failure::failed)?;
             give_back(&args.key, ticket).await;
             return Err(Failure::with_code(
                 LEASE_ENDS,
                 format!(
-                    "{}: the lease of {} s was about to end, and the command was stopped: longer work is not \
-                     supported",
+                    "{}: the command was stopped because the lease of {} s was about to expire; \
+                     leases cannot be renewed",
                     args.key, args.lease
                 ),
             ));
@@ -136,7 +142,7 @@ async fn hold_and_run(args: &Args, client: &Client) -> Result<u8, Failure> {
     })
 }
 
-/// Waits for the command, passing signals on; `None` when the lease is about to end.
+/// Waits for the command and forwards signals. Returns `None` if the lease is about to expire.
 async fn supervise(
     child: &mut Child,
     signals: &mut Signals,
@@ -152,13 +158,14 @@ async fn supervise(
     }
 }
 
-/// Gives the key back. That it may not have been is told, and changes no exit code: the lease ends it.
+/// Releases the lock. A failure is reported but does not change the exit code, because the lease
+/// will expire anyway.
 async fn give_back(key: &str, ticket: Ticket) {
     match ticket.release().await {
         Ok(Released::Released) => {}
         Ok(Released::NotCurrent) => ticketing_diagnostics::report(format_args!(
-            "ticketing: {key}: it was not held any more when the command had ended: others may have had it \
-             meanwhile, which only a check of TICKETING_TOKEN at the database tells"
+            "ticketing: {key}: the lock was lost before the command exited; another holder may \
+             have run, so writes are safe only if the database checks TICKETING_TOKEN"
         )),
         Err(error) => ticketing_diagnostics::report(format_args!("ticketing: {key}: {error}")),
     }
@@ -178,7 +185,7 @@ fn not_acquired(key: &str, error: &AcquireError) -> Failure {
     Failure::with_code(code, format!("{key}: {error}"))
 }
 
-/// The signals that are passed on.
+/// The signals to forward, with their numbers.
 struct Signals(Vec<(u8, Signal)>);
 
 impl Signals {
@@ -202,7 +209,7 @@ impl Signals {
             .map(Self)
     }
 
-    /// The number of the next one.
+    /// Waits for a signal and returns its number.
     async fn next(&mut self) -> u8 {
         std::future::poll_fn(|cx| {
             for (number, signal) in &mut self.0 {

@@ -8,38 +8,40 @@ use super::member::{leads, say};
 use crate::admin::OrderBody;
 use crate::channels::inspect::LockStatus;
 
-/// How long to go on asking until a lock is taken back.
+/// How long to retry a forced release.
 const WITHIN: Duration = Duration::from_secs(10);
 
-/// Shows who holds which key, for how long still, and how many stand in line; the longest lines first.
+/// List held locks with their leases and waiters, longest wait queue first.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     #[command(flatten)]
     nodes: Nodes,
-    /// Only this key.
+    /// Show only this key.
     #[arg(long, value_name = "K", conflicts_with = "top")]
     key: Option<String>,
-    /// How many.
+    /// Maximum number of locks to show.
     #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=crate::limits::LOCKS_SHOWN_MOST as i64))]
     top: u32,
-    /// For programs.
+    /// Print JSON.
     #[arg(long)]
     json: bool,
 }
 
-/// Takes a key back from whoever holds it under that token, and hands it on. The holder is not told: only the
-/// fencing token keeps it from writing.
+/// Release a lock on behalf of its holder.
+///
+/// The next waiter is granted the lock. The old holder is not notified, so only the fencing token
+/// stops its writes.
 #[derive(Debug, clap::Args)]
 pub(super) struct ForceRelease {
-    /// The key; of a set its first.
+    /// The key, or the first key of a key set.
     #[arg(value_name = "KEY")]
     key: String,
     #[command(flatten)]
     nodes: Nodes,
-    /// The fencing token that is to end, as `ticketing locks` shows it; no other grant is touched.
+    /// The fencing token shown by `ticketing locks`; no other grant is released.
     #[arg(long, value_name = "T")]
     token: u64,
-    /// Why, for the record in the node's data folder.
+    /// Reason to record in the audit log.
     #[arg(long, value_name = "TEXT")]
     reason: String,
 }
@@ -70,8 +72,8 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
     let locks = admins.locks(address, &query)?;
     if !leads {
         ticketing_diagnostics::report(format_args!(
-            "ticketing: the node at {address} does not lead: it knows who holds what, but lines are kept by the \
-             leader"
+            "ticketing: the node at {address} is not the leader; it shows holders, but only the \
+             leader has wait queues"
         ));
     }
     if args.json {
@@ -92,10 +94,7 @@ pub(super) fn force_release(args: &ForceRelease) -> Result<(), Failure> {
         reason: args.reason.clone(),
     };
     args.nodes.find()?.order(&order, WITHIN, say())?;
-    println!(
-        "{} is taken back from the holder of token {}",
-        args.key, args.token
-    );
+    println!("released {} (token {})", args.key, args.token);
     Ok(())
 }
 
@@ -129,7 +128,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_lock_is_a_line() {
+    fn prints_one_row_per_lock() {
         assert_eq!(table(&[]), "no lock is held\n");
         let lock = LockStatus {
             key: "seat/A-12".to_owned(),

@@ -14,42 +14,41 @@ use ticketing_raftlog::{BootId, LogReader, LogReport, NodeId, RecordKind, Record
 use super::Failure;
 use crate::locks::{Command as LockCommand, Shape, held_locks};
 
-/// Reads a stopped or a live node's log.
+/// Inspect the log of a stopped or running node.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Command {
     Verify(VerifyArgs),
     Dump(DumpArgs),
 }
 
-/// Says whether the log is whole, as a start of the node would judge it.
+/// Check the log for damage, using the same rules as startup recovery.
 #[derive(Debug, clap::Args)]
 pub(super) struct VerifyArgs {
-    /// The data folder.
+    /// The data directory.
     #[arg(value_name = "DIR")]
     dir: PathBuf,
-    /// For programs.
+    /// Print JSON.
     #[arg(long)]
     json: bool,
 }
 
-/// Prints what is in the snapshot and the log: who got what when.
+/// Print the locks in the snapshot and the entries in the log.
 #[derive(Debug, clap::Args)]
 pub(super) struct DumpArgs {
-    /// The data folder.
+    /// The data directory.
     #[arg(value_name = "DIR")]
     dir: PathBuf,
-    /// Start at this log index; without it, with what the newest snapshot holds and then what
-    /// came behind it.
+    /// Start at this log index [default: the newest snapshot, then the entries after it].
     #[arg(long, value_name = "I")]
     from: Option<u64>,
-    /// Only what concerns this key.
+    /// Show only this key.
     #[arg(long, value_name = "K")]
     key: Option<String>,
-    /// One line for each time that a key was held, instead of the entries: under which token, from when to when,
-    /// and how it ended. With --from, without what had ended before that index.
+    /// Print one line per grant, with its token, start, end and how it ended. With --from, omit
+    /// grants that ended before that index.
     #[arg(long)]
     holds: bool,
-    /// One JSON object a line.
+    /// Print one JSON object per line.
     #[arg(long)]
     json: bool,
 }
@@ -115,7 +114,7 @@ fn verify(args: &VerifyArgs) -> Result<(), Failure> {
             );
         }
         if let Some(damaged) = &report.damaged_snapshot {
-            println!("a newer snapshot is damaged, and not needed: {damaged}");
+            println!("a newer snapshot is damaged but not needed for recovery: {damaged}");
         }
         if let Some((file, offset, why)) = &place {
             println!("{} at offset {offset}: {why}", file.display());
@@ -123,7 +122,8 @@ fn verify(args: &VerifyArgs) -> Result<(), Failure> {
     }
     match report.verdict {
         Verdict::Corrupt { .. } => Err(Failure::failed(
-            "acknowledged data is damaged: keep the folder for inspection and replace this node",
+            "acknowledged data is damaged; keep the data directory for inspection and replace \
+             this node",
         )),
         Verdict::Clean | Verdict::TornTail { .. } => Ok(()),
     }
@@ -153,7 +153,7 @@ fn dump(args: &DumpArgs) -> Result<(), Failure> {
         .map_err(Failure::failed)
 }
 
-/// Every lock that the newest snapshot holds.
+/// Prints every lock in the newest snapshot.
 fn show_snapshot(args: &DumpArgs, reader: &LogReader) -> Result<(), Failure> {
     let Some(mut snapshot) = reader.snapshot().map_err(Failure::failed)? else {
         return Ok(());
@@ -244,7 +244,7 @@ fn show(args: &DumpArgs, record: &RecordRef<'_>, written_unix_ms: Option<u64>) {
     print_line(args, index, term, what, &keys, Some(detail), at);
 }
 
-/// When that was, as people and programs read it.
+/// Formats a timestamp as RFC 3339 with milliseconds.
 fn time(unix_ms: u64) -> Option<String> {
     let ms = i64::try_from(unix_ms).ok()?;
     jiff::Timestamp::from_millisecond(ms)
@@ -261,7 +261,7 @@ fn is_wanted(args: &DumpArgs, keys: &[Cow<'_, str>]) -> bool {
     wanted.is_none_or(|wanted| keys.iter().any(|key| key == wanted))
 }
 
-/// The members, by slot, and who is about to take whose slot.
+/// Prints a membership configuration entry.
 fn print_config(args: &DumpArgs, index: u64, term: u64, config: &Config, at: Option<&str>) {
     println!("{}", config_line(args.json, index, term, config, at));
 }
@@ -324,7 +324,7 @@ fn print_line(
         }
         println!("{line}");
     } else {
-        // No key has a space in it.
+        // Keys cannot contain spaces, so a space is a safe separator.
         let key: String = keys.iter().map(|key| format!(" {key}")).collect();
         let detail = detail.map_or(String::new(), |(name, value)| format!(" {name}={value}"));
         let at = at.map_or(String::new(), |at| format!(" at={at}"));
@@ -338,7 +338,7 @@ mod tests {
     use ticketing_raftlog::raft::{Replacement, Slot};
 
     #[test]
-    fn a_configuration_is_shown_with_its_members_for_people_and_for_programs() {
+    fn formats_config_as_text_and_json() {
         let id = |n| NodeId([n; 16]);
         let hex = |n: u8| format!("{n:02x}").repeat(16);
         let voters = [id(1), id(2), id(3)];

@@ -10,14 +10,14 @@ use super::admin::{Admins, Nodes};
 use crate::admin::{MemberStatus, NodeStatus, OrderBody, node_id};
 use crate::config;
 
-/// How long to wait until a change has begun, and until it is committed.
+/// How long to wait for a change to be accepted and committed.
 const WITHIN: Duration = Duration::from_secs(60);
 const LOOK_EVERY: Duration = Duration::from_millis(100);
-/// An order that has been accepted and not led to anything for so long is given again: the leader that accepted it may have
-/// lost it when it went, and a hand-over may have ended with a third node's election.
+/// An accepted command with no visible effect is sent again after this long. The leader may have
+/// failed, or a third node may have won the election.
 const ORDER_AGAIN_AFTER: Duration = Duration::from_secs(2);
 
-/// Shows and changes the cluster's members, one change at a time.
+/// List or change the cluster's members, one change at a time.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Command {
     List(List),
@@ -26,64 +26,63 @@ pub(super) enum Command {
     Remove(Remove),
 }
 
-/// Lists the members.
+/// List the members.
 #[derive(Debug, clap::Args)]
 pub(super) struct List {
     #[command(flatten)]
     nodes: Nodes,
-    /// For programs.
+    /// Print JSON.
     #[arg(long)]
     json: bool,
 }
 
-/// Lets a node join, without a vote: it gets the log and keeps up.
+/// Add a learner, which replicates the log but does not vote.
 #[derive(Debug, clap::Args)]
 pub(super) struct AddLearner {
     #[command(flatten)]
     nodes: Nodes,
-    /// The node's identity, as `cluster add-node` printed it.
+    /// The node ID printed by `cluster add-node`.
     #[arg(long, value_name = "ID", value_parser = node_id)]
     node_id: NodeId,
-    /// Where it listens for the other nodes.
+    /// The learner's peer address.
     #[arg(long, value_name = "ADDR", value_parser = config::reachable)]
     peer_addr: SocketAddr,
 }
 
-/// Gives a voter's slot to a learner that has caught up; the voter leaves.
+/// Replace a voter with a learner that has caught up.
 #[derive(Debug, clap::Args)]
 pub(super) struct Replace {
     #[command(flatten)]
     nodes: Nodes,
-    /// The slot.
+    /// The slot of the voter to replace.
     #[arg(long, value_name = "K")]
     slot: u8,
-    /// The learner's identity.
+    /// The learner's node ID.
     #[arg(long, value_name = "ID", value_parser = node_id)]
     node_id: NodeId,
 }
 
-/// Removes a learner.
+/// Remove a learner.
 #[derive(Debug, clap::Args)]
 pub(super) struct Remove {
     #[command(flatten)]
     nodes: Nodes,
-    /// The learner's identity.
+    /// The learner's node ID.
     #[arg(long, value_name = "ID", value_parser = node_id)]
     node_id: NodeId,
 }
 
-/// Has another slot's node lead.
+/// Transfer leadership to another node.
 #[derive(Debug, clap::Args)]
 pub(super) struct TransferLeader {
     #[command(flatten)]
     nodes: Nodes,
-    /// The slot of the node that is to lead.
+    /// The slot of the new leader.
     #[arg(long, value_name = "SLOT")]
     to: u8,
 }
 
-/// Has a node hand leadership over and take none that is handed to it, until it is started again: before work
-/// on its machine.
+/// Move leadership off a node until it restarts, for example before maintenance.
 #[derive(Debug, clap::Args)]
 pub(super) struct Drain {
     #[command(flatten)]
@@ -101,10 +100,7 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
             };
             let is_in = |status: &NodeStatus| status.members.iter().any(|m| m.node_id == node_id);
             change(&args.nodes, &order, is_in)?;
-            println!(
-                "node {node_id} is a learner; the others look for it at {}",
-                args.peer_addr
-            );
+            println!("node {node_id} is a learner at {}", args.peer_addr);
             Ok(())
         }
         Command::Replace(args) => {
@@ -119,7 +115,7 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
                 others.all(|m| m.node_id == node_id)
             };
             change(&args.nodes, &order, has_it)?;
-            println!("slot {} is node {node_id}'s", args.slot);
+            println!("slot {} is now node {node_id}", args.slot);
             Ok(())
         }
         Command::Remove(args) => {
@@ -128,11 +124,11 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
                 node_id: node_id.clone(),
             };
             let is_out = |status: &NodeStatus| {
-                // Another node may not have heard yet that it ever was one.
+                // Trust only the leader: a lagging follower may never have seen the learner.
                 leads(status) && status.members.iter().all(|m| m.node_id != node_id)
             };
             change(&args.nodes, &order, is_out)?;
-            println!("node {node_id} is no member any more");
+            println!("node {node_id} was removed");
             Ok(())
         }
     }
@@ -160,7 +156,7 @@ fn list(args: &List) -> Result<(), Failure> {
 
 pub(super) fn transfer(args: &TransferLeader) -> Result<(), Failure> {
     let order = OrderBody::Transfer { slot: args.to };
-    let what = format!("slot {} leads", args.to);
+    let what = format!("slot {} is the leader", args.to);
     carry_out(&args.nodes.find()?, &order, &what, |status| {
         let cluster = status.cluster.as_ref();
         cluster.is_some_and(|cluster| cluster.leader_slot == Some(args.to))
@@ -173,21 +169,24 @@ pub(super) fn drain(args: &Drain) -> Result<(), Failure> {
     let admins = args.nodes.find()?;
     if admins.len() != 1 {
         return Err(Failure::bad_usage(
-            "drain is for one node: give one address",
+            "drain applies to one node; give one address",
         ));
     }
-    carry_out(&admins, &OrderBody::Drain, "another node leads", |status| {
-        let cluster = status.cluster.as_ref();
-        cluster.is_some_and(|c| c.leader_slot.is_some_and(|leader| leader != c.slot))
-    })?;
-    println!(
-        "drained: another node leads, and this one takes no leadership until it is started again"
-    );
+    carry_out(
+        &admins,
+        &OrderBody::Drain,
+        "another node is the leader",
+        |status| {
+            let cluster = status.cluster.as_ref();
+            cluster.is_some_and(|c| c.leader_slot.is_some_and(|leader| leader != c.slot))
+        },
+    )?;
+    println!("drained: this node will avoid leadership until it restarts");
     Ok(())
 }
 
-/// Orders a change, and waits until it is committed. Whoever leads decides whether it can be, and accepts
-/// what is done already: `is_done` is only asked once it has.
+/// Requests a membership change and waits for it to commit. `is_done` is checked only after the
+/// leader has accepted the command, which it also does for a repeated one.
 fn change(
     nodes: &Nodes,
     order: &OrderBody,
@@ -195,14 +194,13 @@ fn change(
 ) -> Result<(), Failure> {
     carry_out(&nodes.find()?, order, "the change is committed", |status| {
         let committed = status.cluster.as_ref().is_some_and(|c| c.config_committed);
-        // A node that has not joined yet knows of nobody.
+        // A node that has not joined yet has an empty configuration.
         let knows = status.members.iter().any(|member| member.slot.is_some());
         committed && knows && is_done(status)
     })
 }
 
-/// Gives an order, and waits until what it is for `holds` on a node: any will do, as what is committed on one is
-/// committed.
+/// Sends a command and waits until any node's status satisfies `holds`.
 fn carry_out(
     admins: &Admins,
     order: &OrderBody,
@@ -228,16 +226,16 @@ fn carry_out(
         if Instant::now() >= deadline {
             return Err(failure.unwrap_or_else(|| {
                 Failure::failed(format!(
-                    "not within {WITHIN:?}: {what}; `ticketing status` shows how far it is"
+                    "timed out after {WITHIN:?} waiting until {what}; check `ticketing status`"
                 ))
             }));
         }
-        // Whoever is asked may not lead any more, and what is waited for may come all the same.
+        // Keep waiting on failure: the node may have stepped down while the change still completes.
         failure = admins.order(order, ORDER_AGAIN_AFTER, &mut say).err();
     }
 }
 
-/// The status of the node that leads, or else of any that answers.
+/// The leader's status, or else that of any reachable node.
 fn best(admins: &Admins) -> Result<NodeStatus, Failure> {
     let mut found: Option<NodeStatus> = None;
     let mut failure = Failure::failed("no address was given");
@@ -254,18 +252,18 @@ fn best(admins: &Admins) -> Result<NodeStatus, Failure> {
     found.ok_or(failure)
 }
 
-/// Whether the answering node leads, as far as it knows; a single node does.
+/// Whether the reporting node believes it is the leader. Always true in single mode.
 pub(super) fn leads(status: &NodeStatus) -> bool {
     let cluster = status.cluster.as_ref();
     cluster.is_none_or(|c| c.leader_slot == Some(c.slot))
 }
 
-/// Says each reason once.
+/// Returns a callback that prints retry reasons, skipping repeats.
 pub(super) fn say() -> impl FnMut(&str) {
     let mut said = String::new();
     move |why| {
         if why != said {
-            ticketing_diagnostics::report(format_args!("not yet: {why}"));
+            ticketing_diagnostics::report(format_args!("waiting: {why}"));
             said = why.to_owned();
         }
     }

@@ -21,16 +21,15 @@ use signal_hook::consts::SIGPIPE;
 use signal_hook::flag::register_conditional_shutdown;
 use ticketing_diagnostics::{flush, parse_args, report, report_fatal};
 
-/// Something that was asked for did not work.
+/// Exit code of a failed command.
 pub const FAILED: u8 = 1;
-/// What was asked for makes no sense: bad usage, or a bad configuration.
+/// Exit code for invalid arguments or configuration.
 pub const BAD_USAGE: u8 = 2;
 
-/// A distributed lock server for the moment a ticket sale opens.
+/// A distributed lock server for ticket-sale spikes.
 ///
-/// It puts everybody who wants a key in a fair line, lets one through at a
-/// time, gives each a fencing token that only grows, and takes the key back
-/// when its lease runs out.
+/// Clients wait for a key in a FIFO queue, receive a monotonic fencing token, and lose the lock
+/// when its lease expires.
 #[derive(Debug, Parser)]
 #[command(name = "ticketing", version, disable_help_subcommand = true)]
 struct Cli {
@@ -58,7 +57,7 @@ enum Command {
     Man(help::Man),
 }
 
-/// Why a command did not do what it was asked to.
+/// An error message with its exit code.
 #[derive(Debug)]
 pub(crate) struct Failure {
     code: u8,
@@ -79,7 +78,6 @@ impl Failure {
         }
     }
 
-    /// With an exit code of its own.
     pub(crate) fn with_code(code: u8, message: impl std::fmt::Display) -> Self {
         Self {
             code,
@@ -95,27 +93,27 @@ impl Failure {
     }
 }
 
-/// Ends the program when nobody reads on what it prints (`ticketing status | head -n 1`), as other tools do.
-fn end_with_the_reader() {
+/// Exits quietly when stdout is closed, as in `ticketing status | head -n 1`.
+fn exit_on_sigpipe() {
     const ENDED_BY_SIGPIPE: i32 = 128 + SIGPIPE;
     let always = Arc::new(AtomicBool::new(true));
-    // Without it such a print is a panic, which is no more than ugly.
+    // If this fails, printing to a closed pipe panics, which is harmless.
     let _ = register_conditional_shutdown(SIGPIPE, ENDED_BY_SIGPIPE, always);
 }
 
-/// Runs the command line; the exit code is 0, 1 (failed), 2 (bad usage or
-/// configuration), one of [`crate::runtime::fatal::Fatal`], or what `ticketing lock` says in its help.
+/// Runs the command line. Returns 0, [`FAILED`], [`BAD_USAGE`], or a code of `ticketing lock`. The
+/// server may also exit with a [`crate::runtime::fatal::Fatal`] code.
 #[must_use]
 pub fn run() -> ExitCode {
-    // Tokens and keys of TLS are in memory: no core dump has them, and no other process of this account looks in.
+    // Keep tokens and TLS keys out of core dumps, and away from the user's other processes.
     if let Err(error) = set_dumpable_behavior(DumpableBehavior::NotDumpable) {
         report(format_args!(
-            "ticketing: warning: core dumps cannot be switched off: {error}"
+            "ticketing: warning: cannot disable core dumps: {error}"
         ));
     }
     let command = parse_args::<Cli>().command;
     if !matches!(command, Command::Serve(_) | Command::Lock(_)) {
-        end_with_the_reader();
+        exit_on_sigpipe();
     }
     let done = match command {
         Command::Serve(args) => serve::run(args),

@@ -11,28 +11,28 @@ use crate::config::{self, Config, SingleFlags};
 use crate::runtime::{self, logging};
 use crate::server;
 
-/// Runs a node until SIGTERM or SIGINT; prints one line when it serves.
+/// Run a node until SIGTERM or SIGINT; prints one line when ready.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// Everything in a file, instead of flags.
+    /// Read all settings from a file instead of flags.
     #[arg(long, value_name = "FILE", conflicts_with_all = ["listen", "data_dir", "shards", "durability", "admin"])]
     config: Option<PathBuf>,
-    /// Where clients connect; an address that others can reach needs a token in TICKETING_CLIENT_TOKEN.
+    /// Client address; requires TICKETING_CLIENT_TOKEN unless on loopback.
     #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:5225", value_parser = config::address)]
     listen: SocketAddr,
-    /// The data folder; made when it does not exist.
+    /// The data directory; created if missing.
     #[arg(long, value_name = "DIR", required_unless_present = "config")]
     data_dir: Option<PathBuf>,
     /// Executors that serve connections and keys [default: cores minus one, between 1 and 4].
     #[arg(long, value_name = "N")]
     shards: Option<u16>,
-    /// What an acknowledgement means: on disk, or in the kernel's page cache.
+    /// Acknowledge writes once they are on disk (sync) or in the page cache (memory).
     #[arg(long, value_enum, default_value_t = DurabilityFlag::Sync)]
     durability: DurabilityFlag,
-    /// Where metrics, health and status are served; an address that others can reach needs TICKETING_ADMIN_TOKEN.
+    /// Address for metrics, health and status; requires TICKETING_ADMIN_TOKEN unless on loopback.
     #[arg(long, value_name = "ADDR", value_parser = config::address)]
     admin: Option<SocketAddr>,
-    /// How the log on stderr looks.
+    /// Format of the log lines on stderr.
     #[arg(long, value_enum, default_value_t = logging::Format::Text)]
     log_format: logging::Format,
 }
@@ -60,7 +60,7 @@ pub(super) fn run(args: Args) -> Result<(), Failure> {
         }),
         (None, None) => {
             return Err(Failure::bad_usage(
-                "--data-dir DIR or --config FILE is needed",
+                "--data-dir DIR or --config FILE is required",
             ));
         }
     };

@@ -4,12 +4,12 @@ use super::Failure;
 use super::admin::Nodes;
 use crate::admin::NodeStatus;
 
-/// Shows each member: role, term, indexes, lag; locks held and waiting.
+/// Show each member's role, term, indexes and lag, and the lock counts.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     #[command(flatten)]
     nodes: Nodes,
-    /// For programs: the status of one node, or a list of those of several.
+    /// Print JSON: an object for one node, or an array for several.
     #[arg(long)]
     json: bool,
 }
@@ -55,7 +55,7 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
         (None, _) => Ok(()),
         (Some(failure), false) => Err(failure),
         (Some(_), true) => Err(Failure::failed(format!(
-            "{} of {asked} nodes gave no status",
+            "{} of {asked} nodes did not report a status",
             asked - answered.len()
         ))),
     }
@@ -82,7 +82,7 @@ fn print(status: &NodeStatus) {
             cluster.slot,
             match cluster.leader_slot {
                 Some(slot) => format!("slot {slot}"),
-                None => "not known".to_owned(),
+                None => "unknown".to_owned(),
             }
         );
     }
@@ -103,10 +103,10 @@ fn print(status: &NodeStatus) {
             shown(member.synced_index),
             shown(member.lag),
             match (member.is_self, member.last_contact_ms) {
-                (true, _) => "here".to_owned(),
+                (true, _) => "self".to_owned(),
                 (false, Some(ms)) => format!("{ms} ms"),
                 (false, None) if member.is_connected => "connected".to_owned(),
-                (false, None) => "away".to_owned(),
+                (false, None) => "offline".to_owned(),
             }
         );
     }

@@ -1,4 +1,4 @@
-//! What the configuration of a cluster's node has beside a single node's.
+//! Settings that apply only in cluster mode.
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -9,19 +9,19 @@ use super::{Config, FileAddress, TokenFiles, reachable};
 use crate::security::tls::PeerTls;
 use crate::security::token::{PEER_TOKEN_VARIABLE, Tokens};
 
-/// How many voters a cluster may have.
+/// The supported numbers of voters.
 pub const VOTERS: [usize; 2] = [3, 5];
 
-/// What a cluster's node knows of the others, checked.
+/// Validated cluster settings.
 #[derive(Clone, Debug)]
 pub struct ClusterConfig {
-    /// Its place in the clients' address list.
+    /// This node's position in the clients' address list.
     pub slot: u8,
-    /// Where it listens for the other nodes.
+    /// This node's peer address.
     pub peer_listen: SocketAddr,
-    /// Where each slot's node listens for the others.
+    /// The peer address of each slot.
     pub addresses: Vec<SocketAddr>,
-    /// What every node of the cluster knows.
+    /// The secrets that authenticate peers.
     pub peer_tokens: Tokens,
     /// TLS between the nodes.
     pub peer_tls: Option<PeerTls>,
@@ -57,19 +57,19 @@ impl FilePeers {
         let voters = self.addresses.len();
         if !VOTERS.contains(&voters) {
             problems.push(format!(
-                "peers.addresses has {voters} addresses: a cluster has 3 or 5 voters, one address for \
-                 each slot (an even number costs more and tolerates no more faults)"
+                "peers.addresses has {voters} addresses; a cluster needs 3 or 5, one per slot"
             ));
         }
         let Some(slot) = slot else {
             problems.push(
-                "slot is missing: the place of this node in the clients' address list".into(),
+                "slot is missing; set it to this node's position in the clients' address list"
+                    .into(),
             );
             return None;
         };
         if usize::from(slot) >= voters {
             problems.push(format!(
-                "slot = {slot}: with {voters} addresses slots are 0 to {}",
+                "slot = {slot}: with {voters} addresses it must be 0 to {}",
                 voters.saturating_sub(1)
             ));
         }
@@ -89,8 +89,7 @@ impl FilePeers {
         });
         if peer_tokens.current.is_none() {
             problems.push(format!(
-                "the nodes of a cluster prove to each other that they know a peer token: set \
-                 {PEER_TOKEN_VARIABLE}, or peers.token_file"
+                "cluster mode requires a peer token; set {PEER_TOKEN_VARIABLE} or peers.token_file"
             ));
         }
         Some(ClusterConfig {
@@ -112,13 +111,12 @@ impl ClusterConfig {
         let listen = self.peer_listen;
         if listen.port() == 0 || config.listen.port() == 0 {
             problems.push(
-                "listen and peers.listen of a cluster's node need a port: others are told where it is"
-                    .to_owned(),
+                "listen and peers.listen need a fixed port in cluster mode, not 0".to_owned(),
             );
         }
         if listen == config.listen || Some(listen) == config.admin {
             problems.push(format!(
-                "peers.listen = {listen}: give the other nodes a port of their own"
+                "peers.listen = {listen}: already used by listen or admin; choose another port"
             ));
         }
         for (slot, address) in self.addresses.iter().enumerate() {
@@ -127,7 +125,7 @@ impl ClusterConfig {
             }
             if self.addresses[..slot].contains(address) {
                 problems.push(format!(
-                    "peers.addresses has {address} twice: each slot has an address of its own"
+                    "peers.addresses has {address} twice; each slot needs its own address"
                 ));
             }
         }

@@ -1,5 +1,4 @@
-//! The configuration: parsed into values that cannot be wrong, or refused with
-//! every problem at once.
+//! Parses and validates the configuration, reporting all problems at once.
 
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -25,47 +24,47 @@ use cluster::FilePeers;
 pub use cores::CoreChoice;
 pub use reference::reference;
 
-/// A node's configuration, checked.
+/// A node's validated configuration.
 #[derive(Clone, Debug)]
 pub struct Config {
-    /// Where clients connect.
+    /// The address for client connections.
     pub listen: SocketAddr,
-    /// The data folder.
+    /// The data directory.
     pub data_dir: PathBuf,
-    /// Cores that hold connections and keys.
+    /// Number of shards.
     pub shards: u16,
-    /// What an acknowledgement means.
+    /// When a log entry counts as persisted.
     pub durability: Durability,
-    /// Where metrics, health and status are served.
+    /// The address of the admin server, if enabled.
     pub admin: Option<SocketAddr>,
-    /// What a client must know.
+    /// The secrets that authenticate clients.
     pub client_tokens: Tokens,
-    /// What operators must know; without it no orders are taken.
+    /// The secret that authenticates operators. If empty, admin commands are disabled.
     pub admin_token: Token,
-    /// TLS towards clients.
+    /// TLS for client connections.
     pub tls: Option<Acceptor>,
-    /// Whether the consensus role runs on the first shard's executor.
+    /// Whether the replica runs on the first shard's executor.
     pub consensus_shared: bool,
-    /// Which cores the executors stay on.
+    /// CPU pinning of the executors.
     pub cores: CoreChoice,
-    /// Bounds.
+    /// Resource limits.
     pub limits: Limits,
-    /// How the log lies on the disk.
+    /// Segment size and snapshot thresholds.
     pub log: LogConfig,
-    /// The file that all of it came from, if it came from one.
+    /// The config file's path; `None` if configured by flags.
     pub source: Option<PathBuf>,
-    /// The other nodes; none of a single node.
+    /// `None` in single mode.
     pub cluster: Option<ClusterConfig>,
 }
 
-/// How the log lies on the disk (see [`crate::limits`]).
+/// The `[log]` section (see [`crate::limits`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LogConfig {
-    /// Size of its segments.
+    /// Size of a segment file.
     pub segment_bytes: u32,
-    /// Bytes after which a snapshot is taken.
+    /// Log bytes between snapshots.
     pub snapshot_log_bytes: u64,
-    /// Entries after which a snapshot is taken.
+    /// Log entries between snapshots.
     pub snapshot_log_entries: u64,
 }
 
@@ -79,22 +78,21 @@ impl Default for LogConfig {
     }
 }
 
-/// Where the consensus role runs.
+/// Where the replica runs.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ConsensusCore {
-    /// On an executor of its own, unless there are no more than
-    /// [`limits::SHARED_CORES_MOST`] cores.
+    /// `Shared` on machines with at most [`limits::SHARED_CORES_MOST`] cores, otherwise `Own`.
     #[default]
     Auto,
-    /// On an executor of its own.
+    /// On a dedicated executor.
     Own,
-    /// On the first shard's executor, where cores are scarce.
+    /// On the first shard's executor.
     Shared,
 }
 
 impl ConsensusCore {
-    /// Whether it runs on the first shard's executor, on a machine of `cores`.
+    /// Whether the replica shares an executor on a machine with `cores` cores.
     #[must_use]
     pub fn is_shared(self, cores: usize) -> bool {
         match self {
@@ -105,12 +103,10 @@ impl ConsensusCore {
     }
 }
 
-/// The bounds that can be configured, for the whole node unless said otherwise
-/// (see [`crate::limits`]).
+/// The `[limits]` section. Limits are per node unless stated otherwise (see [`crate::limits`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Client connections; when not configured, as many as the default and the
-    /// open-files limit allow.
+    /// Client connections. `None` means the default, lowered to fit the open-files limit.
     pub connections: Option<u32>,
     /// Client connections that have not passed the handshake.
     pub unauthenticated_connections: u32,
@@ -118,15 +114,15 @@ pub struct Limits {
     pub handshake_ms: u32,
     /// Requests in flight on one connection.
     pub requests_in_flight: u32,
-    /// Bytes of answers that may wait for one connection.
+    /// Bytes of unsent replies per connection.
     pub output_bytes: u32,
     /// Locks that may be held on one shard.
     pub locks_per_shard: u32,
-    /// Requests that may stand in line on one shard.
+    /// Waiters per shard.
     pub waiters_per_shard: u32,
-    /// Requests that may stand in line for one key.
+    /// Waiters per key.
     pub waiters_per_key: u32,
-    /// How long before the end of its wait a request is told that it ran out.
+    /// How long before its deadline a waiter is sent TimedOut, in milliseconds.
     pub wait_margin_ms: u32,
 }
 
@@ -146,18 +142,18 @@ impl Default for Limits {
     }
 }
 
-/// Everything that is wrong with a configuration.
+/// All validation errors of a configuration.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Problems(Vec<String>);
 
 impl Problems {
-    /// One problem.
+    /// Wraps a single error message.
     #[must_use]
     pub fn one(problem: impl Into<String>) -> Self {
         Self(vec![problem.into()])
     }
 
-    /// Each problem, in the order of the file.
+    /// Iterates over the error messages.
     pub fn iter(&self) -> impl Iterator<Item = &str> {
         self.0.iter().map(String::as_str)
     }
@@ -171,18 +167,18 @@ impl fmt::Display for Problems {
 
 impl std::error::Error for Problems {}
 
-/// What may be given on the command line of a single node instead of in a file.
+/// Command-line settings for single mode.
 #[derive(Clone, Debug)]
 pub struct SingleFlags {
-    /// Where clients connect.
+    /// The address for client connections.
     pub listen: SocketAddr,
-    /// The data folder.
+    /// The data directory.
     pub data_dir: PathBuf,
-    /// Cores that hold connections and keys.
+    /// Number of shards; `None` for the default.
     pub shards: Option<u16>,
-    /// What an acknowledgement means.
+    /// When a log entry counts as persisted.
     pub durability: Durability,
-    /// Where metrics, health and status are served.
+    /// The address of the admin server, if enabled.
     pub admin: Option<SocketAddr>,
 }
 
@@ -224,43 +220,41 @@ impl TryFrom<String> for FileAddress {
     }
 }
 
-/// Parses an address and a port, both in numbers: what a name stands for can
-/// change, and be two addresses, of which only one would be listened on.
+/// Parses an IP address and port. Host names are rejected because they can resolve to several
+/// addresses, and only one would be bound.
 ///
 /// # Errors
-/// What to write instead.
+/// A message with the expected format.
 pub fn address(text: &str) -> Result<SocketAddr, String> {
     text.parse().map_err(|_| {
         format!(
-            "\"{text}\" is not an address and a port in numbers: write it like 127.0.0.1:5225 or \
-             [::1]:5225 (names are not looked up)"
+            "\"{text}\" is not an IP address and port; write it like 127.0.0.1:5225 or \
+             [::1]:5225 (host names are not supported)"
         )
     })
 }
 
-/// Parses an address and a port that others are to connect to.
+/// Parses an address that other nodes will connect to.
 ///
 /// # Errors
-/// What to write instead.
+/// The address is malformed, is not unicast, or has port 0.
 pub fn reachable(text: &str) -> Result<SocketAddr, String> {
     let address = address(text)?;
     if address.port() == 0 {
-        return Err(format!(
-            "{address} has no port that others could connect to"
-        ));
+        return Err(format!("{address} needs a fixed port, not 0"));
     }
     of_one_host(address.ip()).map(|_| address)
 }
 
-/// Refuses addresses that no single host has.
+/// Checks that `ip` identifies one host.
 ///
 /// # Errors
-/// What to write instead.
+/// It is a wildcard, multicast or broadcast address.
 pub fn of_one_host(ip: IpAddr) -> Result<IpAddr, String> {
     let is_broadcast = ip == IpAddr::V4(Ipv4Addr::BROADCAST);
     if ip.is_unspecified() || ip.is_multicast() || is_broadcast {
         return Err(format!(
-            "{ip} is no host's own address: others connect there, so name the one that they reach it by"
+            "{ip} is not a unicast address; use the address at which other hosts reach this node"
         ));
     }
     Ok(ip)
@@ -311,10 +305,10 @@ struct FileLimits {
 }
 
 impl Config {
-    /// From the command line's flags, and the token from the environment.
+    /// Builds a config from flags, with tokens from the environment.
     ///
     /// # Errors
-    /// Every problem at once.
+    /// All validation problems.
     pub fn from_flags(flags: SingleFlags) -> Result<Self, Problems> {
         let mut problems = Vec::new();
         let client_token = token(None, CLIENT_TOKEN_VARIABLE, &mut problems);
@@ -338,15 +332,15 @@ impl Config {
         config.check(problems)
     }
 
-    /// From a file; its paths may be relative to it.
+    /// Reads a config file. Relative paths are resolved against its directory.
     ///
     /// # Errors
-    /// Every problem at once, or where the file cannot be parsed.
+    /// The first syntax error, or all validation problems.
     pub fn from_file(path: &Path) -> Result<Self, Problems> {
         let shown = path.display();
         let bytes = files::read("configuration file", path).map_err(Problems::one)?;
         let text = String::from_utf8(bytes)
-            .map_err(|_| Problems::one(format!("{shown}: it is not text in UTF-8")))?;
+            .map_err(|_| Problems::one(format!("{shown}: not valid UTF-8")))?;
         let parsed: FileConfig = toml::from_str(&text).map_err(|error| {
             Problems::one(format!("{shown}, {}", place_and_reason(&text, &error)))
         })?;
@@ -369,15 +363,14 @@ impl Config {
             (FileMode::Single, None) if parsed.slot.is_none() => None,
             (FileMode::Single, _) => {
                 problems.push(
-                    "slot and [peers] are of a cluster's node: set mode = \"cluster\", or leave them out"
-                        .to_owned(),
+                    "slot and [peers] require mode = \"cluster\"; set it or remove them".to_owned(),
                 );
                 None
             }
             (FileMode::Cluster, None) => {
                 problems.push(
-                    "a cluster's node needs [peers], with listen, addresses and token_file: \
-                     `ticketing cluster init` writes such files"
+                    "cluster mode requires [peers] with listen, addresses and token_file; \
+                     `ticketing cluster init` writes a complete config"
                         .to_owned(),
                 );
                 None
@@ -406,11 +399,11 @@ impl Config {
         config.check(problems)
     }
 
-    /// The same with the addresses that `running` was started with: they stay as they are until the next start, so
-    /// a reload's secrets must be right for them, whatever the file says by now.
+    /// Validates a reloaded config against the addresses of the `running` one. A reload does not
+    /// rebind sockets, so the new secrets must suit the old addresses.
     ///
     /// # Errors
-    /// Every problem at once.
+    /// All validation problems.
     pub fn at_addresses_of(mut self, running: &Self) -> Result<Self, Problems> {
         self.listen = running.listen;
         self.admin = running.admin;
@@ -420,8 +413,7 @@ impl Config {
         self.check(Vec::new())
     }
 
-    /// How many executors run: one for each shard, and one for the consensus role
-    /// unless that shares one.
+    /// The number of executors: one per shard, plus one for the replica unless it shares.
     #[must_use]
     pub fn executors(&self) -> usize {
         usize::from(self.shards) + usize::from(!self.consensus_shared)
@@ -430,21 +422,21 @@ impl Config {
     fn check(self, mut problems: Vec<String>) -> Result<Self, Problems> {
         if self.client_tokens.current.is_none() && !self.listen.ip().is_loopback() {
             problems.push(format!(
-                "listen = {}: an address that others can reach needs a client token: set \
-                 {CLIENT_TOKEN_VARIABLE}, or client_token_file in a config file; or listen on 127.0.0.1",
+                "listen = {}: a non-loopback address requires a client token; set \
+                 {CLIENT_TOKEN_VARIABLE} or client_token_file, or listen on 127.0.0.1",
                 self.listen
             ));
         }
         if let Some(admin) = self.admin {
             if !admin.ip().is_loopback() && self.admin_token.is_none() {
                 problems.push(format!(
-                    "admin = {admin}: an address that others can reach needs an admin token: set \
-                     {ADMIN_TOKEN_VARIABLE}, or admin_token_file in a config file; or use a loopback address"
+                    "admin = {admin}: a non-loopback address requires an admin token; set \
+                     {ADMIN_TOKEN_VARIABLE} or admin_token_file, or use a loopback address"
                 ));
             }
             if admin == self.listen && admin.port() != 0 {
                 problems.push(format!(
-                    "admin = {admin}: clients connect there; give it a port of its own"
+                    "admin = {admin}: already used by listen; choose another port"
                 ));
             }
         }
@@ -486,8 +478,8 @@ impl Config {
             .collect();
         if (1..tokens.len()).any(|at| tokens[..at].contains(&tokens[at])) {
             problems.push(
-                "two of the client, the peer and the admin token are the same: a client could pose as a \
-                 node or an operator; give each its own"
+                "the client, peer and admin tokens must all differ, or a client could \
+                 impersonate a node or an operator"
                     .to_owned(),
             );
         }
@@ -615,7 +607,7 @@ impl FileLog {
     }
 }
 
-/// Where a file is wrong, and how, without its text: somebody may have written a token there.
+/// Formats a TOML error without quoting the offending line, which might contain a secret.
 #[must_use]
 pub fn place_and_reason(text: &str, error: &toml::de::Error) -> String {
     let line = error
@@ -654,7 +646,7 @@ fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, usize::from)
 }
 
-/// Where a token and the one before it are kept.
+/// Paths of the current token and, during rotation, the previous one.
 struct TokenFiles {
     current: Option<PathBuf>,
     previous: Option<PathBuf>,
@@ -668,7 +660,8 @@ impl TokenFiles {
             previous.and_then(|read| read.map_err(|problem| problems.push(problem)).ok());
         if current.is_none() && previous.is_some() {
             problems.push(
-                "a previous token without a current one lets everybody in: name the current one's file"
+                "a previous token without a current one would disable authentication; set the \
+                 current token file"
                     .to_owned(),
             );
         }
@@ -677,7 +670,7 @@ impl TokenFiles {
 }
 
 fn token(file: Option<&Path>, variable: &str, problems: &mut Vec<String>) -> Token {
-    // As bytes: a token that is no text must not count as none.
+    // Read as bytes, so that a non-UTF-8 token is not treated as unset.
     let found = match std::env::var_os(variable) {
         Some(value) if !value.is_empty() => Token::new(value.as_bytes(), variable),
         _ => match file {

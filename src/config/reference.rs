@@ -1,5 +1,4 @@
-//! Every key of the configuration file, with its default, its bounds and what it is for, as a file that can be
-//! started from.
+//! Generates a config template with every setting, its default and its range.
 
 use std::fmt::{Display, Write as _};
 use std::ops::RangeInclusive;
@@ -8,23 +7,18 @@ use super::{Limits, LogConfig};
 use crate::limits;
 use crate::security::token::{ADMIN_TOKEN_VARIABLE, CLIENT_TOKEN_VARIABLE, PEER_TOKEN_VARIABLE};
 
-/// A part of the file.
 struct Section {
-    /// Its table; none of the top.
+    /// The TOML table name; `None` for the top level.
     table: Option<&'static str>,
-    /// What it is for.
     meaning: &'static str,
-    /// Whether a file need not have it.
     optional: bool,
     keys: Vec<Key>,
 }
 
-/// One key.
 struct Key {
     name: &'static str,
-    /// Its value, as TOML has it: the default, or an example where it has to be set.
+    /// The default in TOML syntax, or an example if there is no default.
     value: String,
-    /// Whether a file need not have it.
     optional: bool,
     meaning: String,
 }
@@ -54,7 +48,7 @@ fn bounded<T: Display>(
     meaning: &str,
 ) -> Key {
     let (start, end) = (range.start(), range.end());
-    optional(name, default, format!("{meaning} {start} to {end}."))
+    optional(name, default, format!("{meaning} Range: {start} to {end}."))
 }
 
 fn top() -> Section {
@@ -66,63 +60,66 @@ fn top() -> Section {
             needed(
                 "mode",
                 "\"cluster\"",
-                "\"single\": one node by itself; or \"cluster\": one of 3 or 5.",
+                "\"single\" for a standalone node, or \"cluster\" for one of 3 or 5 nodes.",
             ),
             needed(
                 "slot",
                 "0",
-                "In a cluster: this node's place in the clients' address list, from 0 on.",
+                "Cluster mode only: this node's position in the clients' address list, from 0.",
             ),
             needed(
                 "listen",
                 "\"10.0.0.1:5225\"",
-                "Where clients connect. In numbers.",
+                "IP address and port for client connections.",
             ),
             needed(
                 "data_dir",
                 "\"data\"",
-                "The data folder. This path, and every other, may be relative to this file's folder.",
+                "The data directory. All relative paths are resolved against this file's \
+                 directory.",
             ),
             bounded(
                 "shards",
                 1,
                 &limits::SHARDS,
                 &format!(
-                    "Executors that serve connections and keys. The default is the number of cores minus one, capped at {}. Allowed:",
+                    "Executors that serve connections and keys. The default is the number of \
+                     cores minus one, capped at {}.",
                     limits::SHARDS_DEFAULT_MAX
                 ),
             ),
             optional(
                 "durability",
                 "\"sync\"",
-                "What an acknowledgement means: \"sync\", synced on the disks of a majority; \"memory\", in the \
-                 memory of a majority's machines.",
+                "When a write is acknowledged: \"sync\" once a majority has it on disk, \
+                 \"memory\" once a majority has it in the page cache.",
             ),
             optional(
                 "admin",
                 "\"127.0.0.1:7225\"",
-                "Where metrics, health and status are served, and operators' orders taken. Not served if left \
-                 out.",
+                "Address for the dashboard, metrics, health probes and admin commands. Disabled \
+                 if unset.",
             ),
             optional(
                 "client_token_file",
                 "\"client.token\"",
                 format!(
-                    "What clients must know, or {CLIENT_TOKEN_VARIABLE}; needed unless listen is on loopback. \
-                     Mode 0600."
+                    "The secret that authenticates clients (mode 0600); {CLIENT_TOKEN_VARIABLE} \
+                     takes precedence. Required unless listen is on loopback."
                 ),
             ),
             optional(
                 "previous_client_token_file",
                 "\"client-previous.token\"",
-                "A second token that clients may know instead, while it is being changed.",
+                "A second client token, accepted during rotation.",
             ),
             optional(
                 "admin_token_file",
                 "\"admin.token\"",
                 format!(
-                    "What operators must know to give orders, or {ADMIN_TOKEN_VARIABLE}; without it no orders are \
-                     taken. Needed for anything but /healthz and /readyz if admin is not on loopback. Mode 0600."
+                    "The secret that authenticates operators (mode 0600); {ADMIN_TOKEN_VARIABLE} \
+                     takes precedence. Required for admin commands. If admin is not on loopback, \
+                     also required for reads other than /healthz and /readyz."
                 ),
             ),
             optional(
@@ -136,7 +133,7 @@ fn top() -> Section {
                 "consensus_core",
                 "\"auto\"",
                 format!(
-                    "Whether the consensus role has an executor of its own: \"own\", \"shared\" with the first \
+                    "Where Raft runs: on its \"own\" executor, on one \"shared\" with the first \
                      shard, or \"auto\", which shares on {} cores or fewer.",
                     limits::SHARED_CORES_MOST
                 ),
@@ -148,7 +145,7 @@ fn top() -> Section {
 fn tls() -> Section {
     Section {
         table: Some("tls"),
-        meaning: "With it clients must speak TLS.",
+        meaning: "If present, clients must use TLS.",
         optional: true,
         keys: vec![
             needed(
@@ -165,62 +162,63 @@ fn bounds() -> Section {
     let default = Limits::default();
     Section {
         table: Some("limits"),
-        meaning: "What is bounded, of the whole node unless it says otherwise.",
+        meaning: "Limits are per node unless stated otherwise.",
         optional: true,
         keys: vec![
             bounded(
                 "connections",
                 limits::CONNECTIONS_DEFAULT,
                 &limits::CONNECTIONS,
-                "Client connections; by default as many of these as the open-files limit allows.",
+                "Client connections. The default is lowered to fit the open-files limit.",
             ),
             bounded(
                 "unauthenticated_connections",
                 default.unauthenticated_connections,
                 &limits::UNAUTHENTICATED,
-                "Those of them that have not passed the handshake.",
+                "Client connections that have not completed the handshake.",
             ),
             bounded(
                 "handshake_ms",
                 default.handshake_ms,
                 &limits::HANDSHAKE_MS,
-                "How long a handshake may take.",
+                "Timeout for the client handshake.",
             ),
             bounded(
                 "requests_in_flight",
                 default.requests_in_flight,
                 &limits::IN_FLIGHT,
-                "Requests in flight on one connection; beyond it acquires are answered Busy.",
+                "Requests in flight per connection; further acquires get Busy.",
             ),
             bounded(
                 "output_bytes",
                 default.output_bytes,
                 &limits::OUTPUT_BYTES,
-                "Answers that may wait for one connection; beyond it the connection is not read.",
+                "Unsent replies per connection; above this the server stops reading from it.",
             ),
             bounded(
                 "locks_per_shard",
                 default.locks_per_shard,
                 &limits::LOCKS_PER_SHARD,
-                "Locks that may be held on one shard; beyond it acquires are answered Busy.",
+                "Held locks per shard; further acquires get Busy.",
             ),
             bounded(
                 "waiters_per_shard",
                 default.waiters_per_shard,
                 &limits::WAITERS_PER_SHARD,
-                "Requests that may stand in line on one shard; beyond it they are answered Busy.",
+                "Waiters per shard; further acquires get Busy.",
             ),
             bounded(
                 "waiters_per_key",
                 default.waiters_per_key,
                 &limits::WAITERS_PER_KEY,
-                "Requests that may stand in line for one key; beyond it they are answered Busy.",
+                "Waiters per key; further acquires get Busy.",
             ),
             bounded(
                 "wait_margin_ms",
                 default.wait_margin_ms,
                 &limits::WAIT_MARGIN_MS,
-                "How long before the end of its wait a request is told that it ran out.",
+                "How long before its deadline a waiter is sent TimedOut, so that the reply \
+                 arrives in time.",
             ),
         ],
     }
@@ -230,7 +228,7 @@ fn log() -> Section {
     let default = LogConfig::default();
     Section {
         table: Some("log"),
-        meaning: "The log on the disk.",
+        meaning: "The Raft log.",
         optional: true,
         keys: vec![
             bounded(
@@ -243,13 +241,13 @@ fn log() -> Section {
                 "snapshot_log_bytes",
                 default.snapshot_log_bytes,
                 &limits::SNAPSHOT_LOG_BYTES,
-                "Bytes of log after which a snapshot is taken: the log keeps about twice as much.",
+                "Log bytes between snapshots. The log takes about twice this much disk space.",
             ),
             bounded(
                 "snapshot_log_entries",
                 default.snapshot_log_entries,
                 &limits::SNAPSHOT_LOG_ENTRIES,
-                "Entries of the log after which a snapshot is taken: what a start applies at most.",
+                "Log entries between snapshots. This bounds the replay at startup.",
             ),
         ],
     }
@@ -258,31 +256,28 @@ fn log() -> Section {
 fn peers() -> Section {
     Section {
         table: Some("peers"),
-        meaning: "In a cluster, and only there: the other nodes.",
+        meaning: "Cluster mode only: connections between nodes.",
         optional: false,
         keys: vec![
-            needed(
-                "listen",
-                "\"10.0.0.1:6225\"",
-                "Where this node listens for the others.",
-            ),
+            needed("listen", "\"10.0.0.1:6225\"", "This node's peer address."),
             needed(
                 "addresses",
                 "[\"10.0.0.1:6225\", \"10.0.0.2:6225\", \"10.0.0.3:6225\"]",
-                "Where each slot's node listens for the others, 3 or 5 of them. A node that has another address \
-                 by now is found through the others.",
+                "The peer address of each slot, 3 or 5 in total. Nodes learn changed addresses \
+                 from each other.",
             ),
             optional(
                 "token_file",
                 "\"peer.token\"",
                 format!(
-                    "What every node of the cluster must know, or {PEER_TOKEN_VARIABLE}. Mode 0600."
+                    "The secret that authenticates peers (mode 0600); {PEER_TOKEN_VARIABLE} \
+                     takes precedence."
                 ),
             ),
             optional(
                 "previous_token_file",
                 "\"peer-previous.token\"",
-                "A second token that the others may know instead, while it is being changed.",
+                "A second peer token, accepted during rotation.",
             ),
         ],
     }
@@ -291,30 +286,31 @@ fn peers() -> Section {
 fn peer_tls() -> Section {
     Section {
         table: Some("peers.tls"),
-        meaning: "With it the nodes speak TLS among themselves; all of them or none.",
+        meaning: "If present, peer connections use TLS. Enable it on all nodes or none.",
         optional: true,
         keys: vec![
             needed(
                 "certificate_file",
                 "\"peer.pem\"",
-                "PEM, the node's own certificate first; it names the IP address in peers.listen.",
+                "PEM, the node's own certificate first. It must be valid for the IP address in \
+                 peers.listen.",
             ),
             needed("key_file", "\"peer.key\"", "PEM, mode 0600."),
             needed(
                 "authority_file",
                 "\"authority.pem\"",
-                "PEM: who has signed the others' certificates.",
+                "PEM: the CA that signed the peers' certificates.",
             ),
             optional(
                 "mutual",
                 false,
-                "Whether who dials must show a certificate too.",
+                "Whether the connecting node must also present a certificate.",
             ),
         ],
     }
 }
 
-/// The whole file, with everything that may be left out commented out.
+/// Returns the template, with optional settings commented out.
 #[must_use]
 pub fn reference() -> String {
     let mut out = String::new();
@@ -322,9 +318,10 @@ pub fn reference() -> String {
         let _ = writeln!(out, "{text}");
     };
     line(
-        "# Every key of ticketing.toml. One that is commented out shows its default, or an example",
+        "# Every setting of ticketing.toml. Commented-out settings show their default, or an \
+         example",
     );
-    line("# where there is none. A file that has a key that is not here is refused.");
+    line("# if there is none. Unknown settings are rejected.");
     for section in [top(), tls(), bounds(), log(), peers(), peer_tls()] {
         line("");
         for text in wrapped(section.meaning) {
@@ -348,7 +345,7 @@ pub fn reference() -> String {
     out
 }
 
-/// Words in lines of some 90 characters.
+/// Wraps text at 90 columns.
 fn wrapped(text: &str) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split_whitespace() {
@@ -370,7 +367,7 @@ mod tests {
     use super::super::FileConfig;
     use super::*;
 
-    /// The reference with every line that is commented out, and is no text, in force.
+    /// The template with all optional settings uncommented.
     fn in_force() -> String {
         let uncommented = |line: &str| match line.strip_prefix("# ") {
             Some(rest) if rest.starts_with('[') || is_assignment(rest) => rest.to_owned(),
@@ -385,7 +382,7 @@ mod tests {
             .is_some_and(|(name, _)| name.chars().all(|c| c.is_ascii_lowercase() || c == '_'))
     }
 
-    /// The keys that a table may have, from what the parser says of one that it may not.
+    /// The keys that the parser accepts in `table`, taken from its error for an unknown key.
     fn known(table: &str) -> BTreeSet<String> {
         let whole = in_force();
         let marked = match table {
@@ -404,7 +401,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_may_have_what_the_reference_has_and_nothing_else() {
+    fn reference_lists_exactly_the_accepted_keys() {
         for section in [top(), tls(), bounds(), log(), peers(), peer_tls()] {
             let table = section.table.unwrap_or_default();
             let mut expected: BTreeSet<String> =
@@ -422,9 +419,10 @@ mod tests {
     }
 
     #[test]
-    fn the_reference_is_a_file_and_what_it_leaves_out_is_the_default() {
+    fn reference_parses_and_shows_the_defaults() {
         let written: FileConfig = toml::from_str(&reference()).expect("it parses");
-        let whole: FileConfig = toml::from_str(&in_force()).expect("it parses in force");
+        let whole: FileConfig =
+            toml::from_str(&in_force()).expect("the uncommented template parses");
         let mut problems = Vec::new();
         assert_eq!(
             whole.log.checked(&mut problems),

@@ -2,7 +2,7 @@ use super::*;
 use std::fs;
 
 fn parse(text: &str) -> Result<Config, Problems> {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("temp dir");
     let path = dir.path().join("ticketing.toml");
     fs::write(&path, text).expect("written");
     Config::from_file(&path)
@@ -15,8 +15,8 @@ fn problems_of(text: &str) -> String {
 }
 
 #[test]
-fn the_smallest_file_gives_the_defaults_and_paths_beside_it() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn minimal_file_has_defaults_and_relative_paths() {
+    let dir = tempfile::tempdir().expect("temp dir");
     let path = dir.path().join("ticketing.toml");
     fs::write(&path, SMALLEST).expect("written");
     let config = Config::from_file(&path).expect("valid");
@@ -27,7 +27,7 @@ fn the_smallest_file_gives_the_defaults_and_paths_beside_it() {
 }
 
 #[test]
-fn every_problem_is_told_at_once() {
+fn reports_all_problems_at_once() {
     let text = "mode = \"single\"\nlisten = \"0.0.0.0:5225\"\ndata_dir = \"data\"\nshards = 65\n\
                 admin = \"0.0.0.0:7225\"\n[limits]\nconnections = 0\nwait_margin_ms = 70000\n";
     let refused = parse(text).expect_err("must be refused");
@@ -44,7 +44,7 @@ fn every_problem_is_told_at_once() {
 }
 
 #[test]
-fn an_unknown_or_mistyped_field_names_its_line() {
+fn syntax_errors_name_the_line() {
     let refused = problems_of(&format!("{SMALLEST}listn = 3\n"));
     assert!(
         refused.contains("line 4") && refused.contains("listn"),
@@ -55,7 +55,7 @@ fn an_unknown_or_mistyped_field_names_its_line() {
 }
 
 #[test]
-fn each_limit_holds_at_its_bounds_and_not_one_past() {
+fn enforces_limit_ranges() {
     let cases = [
         ("connections", limits::CONNECTIONS),
         ("unauthenticated_connections", limits::UNAUTHENTICATED),
@@ -85,7 +85,7 @@ fn each_limit_holds_at_its_bounds_and_not_one_past() {
 }
 
 #[test]
-fn shards_hold_at_their_bounds_and_not_one_past() {
+fn enforces_shard_range() {
     for (shards, valid) in [(0, false), (1, true), (64, true), (65, false)] {
         let parsed = parse(&format!("{SMALLEST}shards = {shards}\n"));
         assert_eq!(parsed.is_ok(), valid, "shards = {shards}");
@@ -93,7 +93,7 @@ fn shards_hold_at_their_bounds_and_not_one_past() {
 }
 
 #[test]
-fn an_address_that_others_can_reach_needs_a_token() {
+fn public_address_requires_a_token() {
     let open = SMALLEST.replace("127.0.0.1", "0.0.0.0");
     let refused = problems_of(&open);
     assert!(refused.contains(CLIENT_TOKEN_VARIABLE), "{refused}");
@@ -103,7 +103,7 @@ fn an_address_that_others_can_reach_needs_a_token() {
 }
 
 #[test]
-fn the_log_section_holds_at_its_bounds_and_not_one_past() {
+fn enforces_log_ranges() {
     let with = |name: &str, value: u64| {
         parse(&format!("{SMALLEST}[log]\n{name} = {value}\n")).map(|config| config.log)
     };
@@ -140,7 +140,7 @@ fn the_log_section_holds_at_its_bounds_and_not_one_past() {
 }
 
 #[test]
-fn cores_are_chosen_by_a_word_or_a_list_and_a_wrong_list_is_refused() {
+fn parses_and_validates_cores() {
     let cores = |written: &str| {
         parse(&format!(
             "{SMALLEST}shards = 1\nconsensus_core = \"shared\"\n{written}"

@@ -1,4 +1,4 @@
-//! Committed commands, in log order.
+//! Applies committed commands to the table.
 
 use super::command::Command;
 use super::entry::{PendingGrant, Removal, lease_end_ms, lock_hash};
@@ -9,11 +9,11 @@ use super::types::{Answer, Applied, GrantRef, Orphan, Outputs};
 use super::wheel::NIL;
 
 impl LockTable {
-    /// Applies the committed entry `index`, whose key hashes to `key_hash`.
+    /// Applies the committed entry at `index`. Never fails.
     ///
-    /// `own`: this table proposed it in this leadership, so it is the oldest of that kind that
-    /// the table has in flight for its key. Entries come in log order; one that is not above
-    /// [`LockTable::applied_index`] changes nothing. Total: no entry makes it fail.
+    /// Set `own` if this table proposed the command; it then matches the oldest in-flight command
+    /// of its kind for the key. Entries must arrive in log order. Those at or below
+    /// [`LockTable::applied_index`] are ignored.
     pub fn apply(
         &mut self,
         now_ms: u64,
@@ -89,7 +89,7 @@ impl LockTable {
         }
 
         let lock = found.unwrap_or_else(|| self.locks.insert(key_hash, key, self.epoch));
-        // Longer ones do not decode; the timers rely on it.
+        // Decoding already rejects longer leases, but the timer wheel would panic on one.
         let lease_ms = lease_ms.min(LEASE_MS_MAX);
         self.take_lock(lock, index, lease_ms, false);
         let lease_end_ms = lease_end_ms(self.now_ms, lease_ms);
@@ -100,7 +100,7 @@ impl LockTable {
         Applied::Granted { token: index }
     }
 
-    /// The free `lock` is held under `token` from now on.
+    /// Marks the free `lock` as held with `token`.
     pub(super) fn take_lock(&mut self, lock: u32, token: u64, lease_ms: u32, is_part: bool) {
         self.preserve(lock);
         let granted_ms = self.now_ms;
@@ -114,7 +114,7 @@ impl LockTable {
         self.stats.held += 1;
     }
 
-    /// The held `lock` is free from now on.
+    /// Marks the held `lock` as free.
     pub(super) fn free_lock(&mut self, lock: u32) {
         self.preserve(lock);
         let entry = self.locks.get_mut(lock);
@@ -126,10 +126,11 @@ impl LockTable {
         self.stats.held -= 1;
     }
 
-    /// Gives the fresh grant of `lock` to who asked for it, or takes it back.
+    /// Sends a new grant to its requester, or releases it if the requester has stopped waiting.
     fn hand_out(&mut self, lock: u32, pending: PendingGrant, out: &mut Outputs) {
         match pending {
-            // Another leadership's grant, or one from before a restart: its lease runs in full.
+            // Proposed by another leader or before a restart. A client may hold it, so its lease
+            // runs in full.
             PendingGrant::None | PendingGrant::Kept(_) => return,
             PendingGrant::For(request) => {
                 self.waits.cancel(&mut self.requests, request);
@@ -138,7 +139,7 @@ impl LockTable {
                     let grant = GrantRef { slot: lock, token };
                     return self.answer_and_forget(request, Answer::Acquired { token, grant }, out);
                 }
-                // Its time was up, only the clock had not come round to it yet.
+                // The deadline has passed, although its timer has not fired yet.
                 self.answer_and_forget(request, Answer::Indeterminate, out);
             }
             PendingGrant::Ghost => {}
@@ -149,17 +150,17 @@ impl LockTable {
             return;
         }
         if self.role == Role::Following {
-            // It was proposed under a leadership that is over: only the leader can release it.
+            // This node has stepped down, and only the leader can release the grant.
             return self.orphan(lock, out);
         }
-        // With the removal of another leadership's grant still in the log, one more would be too
-        // many: then the lease ends this grant.
+        // Only one removal may be in flight per lock. If an older one still is, leave this grant to
+        // expire.
         if self.locks.get(lock).removal == Removal::None {
             self.propose_removal(lock, Removal::Release, NIL, out);
         }
     }
 
-    /// Hands the grant of `lock`, which nobody wants, to the caller to release.
+    /// Outputs the current grant of `lock` as an [`Orphan`].
     pub(super) fn orphan(&mut self, lock: u32, out: &mut Outputs) {
         let entry = self.locks.get(lock);
         out.orphans.push(Orphan {
@@ -168,7 +169,8 @@ impl LockTable {
         });
     }
 
-    /// A rejected Grant: the request was not granted, and is the first in line again.
+    /// Returns a request whose Grant was rejected to the head of the queue, or fails it if it
+    /// cannot wait.
     fn line_up_again(&mut self, lock: u32, request: u32, out: &mut Outputs) {
         self.waits.cancel(&mut self.requests, request);
         let unknown_ms = self.requests.get(request).timer.deadline_ms();
@@ -191,7 +193,7 @@ impl LockTable {
         self.answer_and_forget(request, answer, out);
     }
 
-    /// Whether the command removed a grant.
+    /// Applies a Release or Expire. Returns whether it removed a grant.
     fn apply_removal(
         &mut self,
         key_hash: u64,
@@ -231,7 +233,7 @@ impl LockTable {
         removed
     }
 
-    /// Parked releases name the grant that is gone now, whatever removed it.
+    /// Replies NotFound to the duplicate releases of a grant that was just removed.
     pub(super) fn answer_parked(&mut self, lock: u32, out: &mut Outputs) {
         while let Some(request) = self.locks.get(lock).parked.head() {
             self.detach(request);
@@ -239,7 +241,7 @@ impl LockTable {
         }
     }
 
-    /// The own Grant in flight, now applied.
+    /// Clears and returns the lock's in-flight Grant.
     pub(super) fn take_grant(&mut self, lock: u32) -> PendingGrant {
         if self.kept_for(lock).is_some() {
             return PendingGrant::None;
@@ -251,7 +253,7 @@ impl LockTable {
         grant
     }
 
-    /// The own removal in flight, now applied: gives the request to answer, or `NIL`.
+    /// Clears the lock's in-flight removal. Returns the request waiting for it, or `NIL`.
     pub(super) fn take_removal(&mut self, lock: u32, kind: Removal, token: u64) -> u32 {
         let entry = self.locks.get_mut(lock);
         if entry.removal != kind || entry.removal_token != token {
@@ -263,7 +265,7 @@ impl LockTable {
         std::mem::replace(&mut entry.releaser, NIL)
     }
 
-    /// After a change: proposes what the lock needs next, and drops it when nothing is left.
+    /// Call after every change to a lock: proposes its next command, or deletes it if it is unused.
     pub(super) fn settle(&mut self, lock: u32, out: &mut Outputs) {
         let entry = self.locks.get(lock);
         if entry.is_held() && entry.removal == Removal::None {
@@ -279,8 +281,8 @@ impl LockTable {
         }
     }
 
-    /// A held lock without a removal in the log. Only if commands of another leadership came in
-    /// between can there be anything to do: what waited for the removal that missed.
+    /// Retries a parked release or re-arms the lease. Needed only after a leader change made an
+    /// in-flight removal miss or get dropped.
     fn settle_held(&mut self, lock: u32, out: &mut Outputs) {
         let entry = self.locks.get_mut(lock);
         if let Some(request) = entry.parked.head() {

@@ -1,26 +1,26 @@
-//! Mistakes that a table can be told to make, so that tests prove that they would be caught.
+//! Injected bugs, which prove that the simulator's checkers can fail.
 
 use super::table::LockTable;
 
-/// A mistake.
+/// A bug that can be injected into the lock table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TableBug {
-    /// The last in line is served first.
+    /// The wait queue is LIFO.
     TakesTheLastFirst,
-    /// A waiter that was told TimedOut is granted all the same.
+    /// A Grant is proposed for a waiter that has timed out.
     GrantsAfterTimedOut,
-    /// A grant that nobody is there to take is left to its lease.
+    /// A grant whose requester is gone is left to expire instead of being released.
     KeepsGhosts,
-    /// Every other set asks for its keys from the last to the first.
+    /// Every second key set reserves its keys in reverse order.
     ReservesOutOfOrder,
-    /// A set is answered as soon as its home has applied it.
+    /// A key set is acknowledged before all of its shards have applied it.
     AnswersBeforeAllApplied,
-    /// One key of a set is given back.
+    /// A single key of a key set can be released.
     ReleasesAPart,
 }
 
 impl LockTable {
-    /// From now on it makes that mistake.
+    /// Enables `bug`, or restores correct behavior with `None`.
     pub fn make_mistake(&mut self, bug: Option<TableBug>) {
         self.bug = bug;
     }

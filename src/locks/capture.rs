@@ -1,8 +1,7 @@
-//! A consistent cut of the table, taken bit by bit while commands go on being applied.
+//! Captures a point-in-time snapshot of the table while commands continue to be applied.
 //!
-//! The cut is the state at one moment. Locks are written a few at a time, by their place in the
-//! store; one that is about to change before its turn is written first, as it was. So nothing
-//! stops for a million locks, and what comes out is exactly what was held at the cut
+//! A cursor scans the locks in chunks. A lock that changes before the cursor reaches it is copied
+//! first (copy-on-write), so even a large table never pauses the shard
 //! (`docs/adr/0003-incremental-cut.md`).
 
 use super::entry::{Lock, lease_end_ms, lock_hash};
@@ -11,45 +10,47 @@ use super::keyset::KeySet;
 use super::limits::{LEASE_MS_MAX, SET_KEYS_MAX};
 use super::table::LockTable;
 
-/// Locks that a set counts for, in a chunk: it is no longer than so many of them.
+/// A key set counts as this many locks towards the chunk size.
 const SET_WEIGHT: u32 = SET_KEYS_MAX as u32;
 const _: () = assert!(HELD_SET_BYTES_MAX <= SET_KEYS_MAX * HELD_LOCK_BYTES_MAX);
 
-/// A cut being written.
+/// A snapshot capture in progress.
 #[derive(Debug)]
 pub(super) struct Cut {
     at_ms: u64,
-    /// Places below this are written.
+    /// The next slab index to scan.
     next: u32,
-    /// Places from here on held nothing at the cut.
+    /// The slab's upper bound when the capture began.
     end: u32,
-    /// Locks that changed before their turn, as they were: bounded by the table, as each lock is
-    /// written once.
+    /// The old state of locks that changed before being scanned. Each lock is copied at most once.
     changed: Vec<u8>,
-    /// Bytes of it that are taken.
+    /// Bytes of `changed` already emitted.
     taken: usize,
-    /// Sets up to this token are written; tokens only grow, so sets need no places.
+    /// Key sets are scanned in token order; those up to this token are done.
     pub(super) sets_done: u64,
-    /// Sets above this token were not held at the cut.
+    /// Key sets with higher tokens were granted after the capture began.
     pub(super) sets_end: u64,
 }
 
-/// What was taken of a cut.
+/// The result of [`LockTable::snapshot_chunk`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CutChunk {
-    /// How many locks.
+    /// The number of locks and key sets written.
     pub locks: u32,
-    /// Whether there is more to take.
+    /// Whether more chunks follow.
     pub more: bool,
 }
 
 impl LockTable {
-    /// Cuts: what is held now is what [`LockTable::snapshot_chunk`] gives, whatever is applied
-    /// meanwhile. Takes no time.
+    /// Starts capturing the current state in O(1). Read it with [`LockTable::snapshot_chunk`].
     ///
-    /// Panics if a cut is not finished yet.
+    /// # Panics
+    /// If a capture is in progress.
     pub fn begin_snapshot(&mut self, now_ms: u64) {
-        assert!(self.cut.is_none(), "a cut is being written already");
+        assert!(
+            self.cut.is_none(),
+            "a snapshot capture is already in progress"
+        );
         let at_ms = self.observe(now_ms);
         self.epoch = self.epoch.wrapping_add(1);
         self.cut = Some(Cut {
@@ -63,12 +64,14 @@ impl LockTable {
         });
     }
 
-    /// Appends locks and sets of the cut to `out` (see [`HeldLock`]): looks at `max_locks` at most, a set counts
-    /// for sixteen, and the last one may pass that. Without a cut there is nothing.
+    /// Scans about `max_locks` locks and appends the captured ones to `out` as [`HeldLock`]s. A key
+    /// set counts as 16 locks and may overshoot the limit. Writes nothing if no capture is in
+    /// progress.
     ///
-    /// Panics if `max_locks` is zero.
+    /// # Panics
+    /// If `max_locks` is zero.
     pub fn snapshot_chunk(&mut self, max_locks: u32, out: &mut Vec<u8>) -> CutChunk {
-        assert!(max_locks > 0, "a chunk of no locks");
+        assert!(max_locks > 0, "max_locks must be positive");
         let Some(cut) = &mut self.cut else {
             return CutChunk {
                 locks: 0,
@@ -109,14 +112,14 @@ impl LockTable {
         CutChunk { locks, more }
     }
 
-    /// Forgets the cut that is being written, if there is one.
+    /// Cancels the capture in progress, if any.
     pub fn abandon_snapshot(&mut self) {
         self.cut = None;
     }
 
-    /// Adds a lock from a snapshot; what is left of its lease is counted down from now.
+    /// Adds a lock from a snapshot and counts its remaining lease from now.
     ///
-    /// `false`, and nothing happens, if the key is held already: no snapshot has a key twice.
+    /// Returns `false` if the key is already held, which means that the snapshot is invalid.
     pub fn restore_lock(&mut self, now_ms: u64, key_hash: u64, held: &HeldLock<'_>) -> bool {
         let now_ms = self.observe(now_ms);
         if let Shape::Set(keys) = held.shape {
@@ -133,7 +136,7 @@ impl LockTable {
             .locks
             .find(key_hash, held.key)
             .unwrap_or_else(|| self.locks.insert(key_hash, held.key, self.epoch));
-        // This clock may run faster than the one it was counted down on before.
+        // Add the drift allowance again: this clock may run faster than the snapshot writer's.
         let whole_ms = lease_end_ms(now_ms, held.lease_ms);
         let end_ms = lease_end_ms(now_ms, held.left_ms.min(LEASE_MS_MAX)).min(whole_ms);
         let entry = self.locks.get_mut(lock);
@@ -151,20 +154,20 @@ impl LockTable {
         true
     }
 
-    /// Everything up to `index` is in what was restored.
+    /// Records that the restored snapshot covers the log up to `index`.
     pub fn restored_up_to(&mut self, index: u64) {
         self.applied_index = self.applied_index.max(index);
         self.set_requests.applied_everywhere(index);
     }
 
     fn restore_set(&mut self, held: &HeldLock<'_>, keys: KeySet<'_>) -> bool {
-        // This clock may run faster than the one it was counted down on before.
+        // Add the drift allowance again: this clock may run faster than the snapshot writer's.
         let whole_ms = lease_end_ms(self.now_ms, held.lease_ms);
         let end_ms = lease_end_ms(self.now_ms, held.left_ms.min(LEASE_MS_MAX)).min(whole_ms);
         self.sets.insert(held.token, held.lease_ms, keys, end_ms)
     }
 
-    /// To be called before a set that is held goes.
+    /// Copies a key set into the capture in progress. Call before removing the set.
     pub(super) fn preserve_set(&mut self, token: u64) {
         let Some(cut) = &mut self.cut else {
             return;
@@ -177,7 +180,8 @@ impl LockTable {
         }
     }
 
-    /// To be called before a lock's token, lease or deadline change.
+    /// Copies a lock into the capture in progress. Call before changing its token, lease or
+    /// deadline.
     pub(super) fn preserve(&mut self, lock: u32) {
         let Some(cut) = &mut self.cut else {
             return;
@@ -194,7 +198,7 @@ impl LockTable {
 }
 
 impl Cut {
-    /// Moves the next of what changed to `out`, and gives what it counts for; `None` when there is none.
+    /// Moves the next copied lock to `out` and returns its weight, or `None` if none is left.
     fn take_changed(&mut self, out: &mut Vec<u8>) -> Option<u32> {
         let rest = &self.changed[self.taken..];
         if rest.is_empty() {
@@ -212,14 +216,14 @@ impl Cut {
                     Shape::Set(_) => SET_WEIGHT,
                 })
             }
-            Err(error) => unreachable!("it was encoded here: {error}"),
+            Err(error) => unreachable!("a captured lock failed to decode: {error}"),
         }
     }
 }
 
 fn held(lock: &Lock, at_ms: u64) -> HeldLock<'_> {
     let (shape, end_ms) = match lock.is_part {
-        // The set has the lease; this is what a list of locks shows.
+        // The key set owns the lease timer. This value is only used for lock listings.
         true => (Shape::Part, lease_end_ms(lock.granted_ms, lock.lease_ms)),
         false => (Shape::Lock, lock.lease_timer.deadline_ms()),
     };
@@ -229,7 +233,7 @@ fn held(lock: &Lock, at_ms: u64) -> HeldLock<'_> {
         shape,
         token: lock.token,
         lease_ms: lock.lease_ms,
-        // It was granted before the cut, so no more than the whole lease is left.
+        // The remaining time cannot exceed the full lease, so it fits in 32 bits.
         left_ms: left_ms.min(lease_end_ms(0, lock.lease_ms)) as u32,
     }
 }

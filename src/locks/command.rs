@@ -5,13 +5,13 @@
 //! | offset | bytes | field |
 //! |---|---|---|
 //! | 0 | 1 | kind: 1 Grant, 2 Release, 3 Expire, 4 GrantSet, 5 ReleaseSet, 6 ExpireSet |
-//! | 1 | 1 | kinds 1 to 3: key length, 1 to 128; of a set: zero |
+//! | 1 | 1 | key length, 1 to 128; zero for key sets |
 //! | 2 | 2 | zero |
 //! | 4 | 4 | Grant, GrantSet: lease in milliseconds, 1 to 250,000; else zero |
-//! | 8 | 8 | the others: token, not zero (absent in a Grant or GrantSet) |
+//! | 8 | 8 | non-zero token (absent in a Grant or GrantSet) |
 //! | 8 or 16 | | the key, or the keys of the set (see [`KeySet`]), then zeros up to a multiple of 8 |
 //!
-//! The encoding is canonical: what decodes encodes to the same bytes. Key bytes are not checked
+//! The encoding is canonical: each command has exactly one encoding. Key bytes are not checked
 //! for UTF-8 here; that is done before a key is accepted from a client.
 
 use thiserror::Error;
@@ -36,10 +36,10 @@ pub const COMMAND_BYTES_MAX: usize =
     HEADER_BYTES + TOKEN_BYTES + KEY_SET_BYTES_MAX.next_multiple_of(8);
 const _: () = assert!(COMMAND_BYTES_MAX.is_multiple_of(8));
 
-/// One change of lock state (behaviour, section 4).
+/// A replicated change of lock state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Command<'a> {
-    /// Acquire `key`. The token is not inside: it is the index of the entry in the log.
+    /// Acquire `key`. The fencing token is the entry's log index.
     Grant {
         /// The lock's name.
         key: &'a [u8],
@@ -53,11 +53,11 @@ pub enum Command<'a> {
         /// The fencing token of the grant to release.
         token: u64,
     },
-    /// The lease of `key` ran out; removes only if `token` is the current one.
+    /// Expire the lease of `key`, only if `token` is the current one.
     Expire {
         /// The lock's name.
         key: &'a [u8],
-        /// The fencing token of the grant whose lease ran out.
+        /// The fencing token of the expired grant.
         token: u64,
     },
     /// Acquire all of `keys`, under one token: the index of the entry in the log.
@@ -74,11 +74,11 @@ pub enum Command<'a> {
         /// The fencing token of the grant to release.
         token: u64,
     },
-    /// The lease of `keys` ran out; removes those whose current token is `token`.
+    /// Expire those of `keys` whose current token is `token`.
     ExpireSet {
         /// The locks' names.
         keys: KeySet<'a>,
-        /// The fencing token of the grant whose lease ran out.
+        /// The fencing token of the expired grant.
         token: u64,
     },
 }
@@ -86,36 +86,36 @@ pub enum Command<'a> {
 /// Why a payload is not a command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum CommandError {
-    /// The payload is not as long as its header says.
-    #[error("command of {actual} bytes where its header asks for {expected}")]
+    /// The payload length does not match its header.
+    #[error("command has {actual} bytes, expected {expected}")]
     Length {
-        /// What the header asks for; the header's own size if that is missing.
+        /// The length implied by the header, or the header size if the header is incomplete.
         expected: usize,
-        /// What there is.
+        /// The payload length.
         actual: usize,
     },
-    /// The kind is none that this version knows.
+    /// The command kind is unknown to this version.
     #[error("unknown command kind {0}: written by a newer version?")]
     Kind(u8),
     /// The key is empty or too long.
-    #[error("key of {0} bytes in a command, allowed are 1 to 128")]
+    #[error("command has a key of {0} bytes, expected 1 to 128")]
     KeyLength(usize),
     /// The lease is zero or too long.
-    #[error("lease of {0} ms in a command, allowed are 1 to 250,000")]
+    #[error("command has a lease of {0} ms, expected 1 to 250,000")]
     Lease(u32),
     /// A Release or Expire carries token 0.
     #[error("token 0 in a command")]
     ZeroToken,
-    /// The keys are no set.
-    #[error("keys in a command that are not 2 to 16, of 1 to 128 bytes each, in ascending order")]
+    /// The key set is malformed.
+    #[error("command has an invalid key set: expected 2 to 16 ascending keys of 1 to 128 bytes")]
     KeySet,
-    /// Bytes that must be zero are not.
-    #[error("bytes that must be zero are not")]
+    /// A padding or reserved byte is not zero.
+    #[error("command has non-zero padding")]
     Padding,
 }
 
 impl<'a> Command<'a> {
-    /// The lock that the command is about; of a set the first.
+    /// The command's key, or the first key of its key set.
     pub fn key(&self) -> &'a [u8] {
         match *self {
             Command::Grant { key, .. }
@@ -127,7 +127,7 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// The keys of a set; `None` of a command about one lock.
+    /// The command's key set; `None` for single-key commands.
     pub fn keys(&self) -> Option<KeySet<'a>> {
         match *self {
             Command::GrantSet { keys, .. }
@@ -137,7 +137,7 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// Its kind, its lease in milliseconds and its token, as far as it has them.
+    /// Returns `(kind, lease_ms, token)` as encoded.
     fn fields(&self) -> (u8, u32, Option<u64>) {
         match *self {
             Command::Grant { lease_ms, .. } => (KIND_GRANT, lease_ms, None),
@@ -149,7 +149,7 @@ impl<'a> Command<'a> {
         }
     }
 
-    /// What comes last: the key, or the keys of the set.
+    /// The variable-length part: the key or the encoded key set.
     fn tail(&self) -> &'a [u8] {
         match self.keys() {
             Some(keys) => keys.as_bytes(),
@@ -166,8 +166,8 @@ impl<'a> Command<'a> {
 
     /// Appends the payload to `out`.
     ///
-    /// Panics if the key, the lease or the token is outside its bounds: a command is only built
-    /// from checked values, and an entry that no node can read must never reach a log.
+    /// # Panics
+    /// If the key, lease or token is out of range. An undecodable entry must never reach the log.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let (kind, lease_ms, token) = self.fields();
         let tail = self.tail();
@@ -197,7 +197,10 @@ impl<'a> Command<'a> {
         out.extend_from_slice(&[0; 8][..padding]);
     }
 
-    /// Reads one payload. Total: any bytes give a command or an error.
+    /// Decodes a payload. Never panics.
+    ///
+    /// # Errors
+    /// The payload is not a canonical encoding of a command.
     pub fn decode(payload: &'a [u8]) -> Result<Command<'a>, CommandError> {
         let Some((header, rest)) = payload.split_first_chunk::<HEADER_BYTES>() else {
             return Err(CommandError::Length {

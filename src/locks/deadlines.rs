@@ -1,4 +1,4 @@
-//! What happens because time passes.
+//! Request timeouts and lease expiry.
 
 use super::entry::Removal;
 use super::limits::ADVANCE_BUDGET;
@@ -8,10 +8,10 @@ use super::types::{Answer, Outputs};
 use super::wheel::NIL;
 
 impl LockTable {
-    /// Moves time on: requests whose time is up are answered, then leases that ended are expired.
+    /// Advances time: fails requests past their deadline, then proposes lease expiries.
     ///
-    /// At most [`ADVANCE_BUDGET`] of each are handled; while more are due,
-    /// [`LockTable::next_deadline_ms`] says so.
+    /// Handles at most [`ADVANCE_BUDGET`] of each. If more are due, [`LockTable::next_deadline_ms`]
+    /// returns the current time.
     pub fn advance(&mut self, now_ms: u64, out: &mut Outputs) {
         self.observe(now_ms);
         for _ in 0..ADVANCE_BUDGET {
@@ -27,7 +27,8 @@ impl LockTable {
             self.set_time_up(number, out);
         }
         self.run_parts(out);
-        // Only a leader expires. What ended before the table became ready stays due until then.
+        // Only the leader expires leases. On other nodes they stay due until the table becomes
+        // ready.
         if self.role != Role::Serving {
             return;
         }
@@ -46,8 +47,7 @@ impl LockTable {
         self.run_parts(out);
     }
 
-    /// When to call [`LockTable::advance`] next: the earliest deadline, or the latest time seen if
-    /// one was passed already. `None` if nothing waits for the clock.
+    /// When to call [`LockTable::advance`] next, or `None` if no timer is set.
     pub fn next_deadline_ms(&self) -> Option<u64> {
         let waits_ms = self.waits.next_deadline_ms();
         let leases_ms = self
@@ -76,8 +76,8 @@ impl LockTable {
     }
 
     fn lease_up(&mut self, lock: u32, out: &mut Outputs) {
-        // Its timer is off while a removal is in the log, unless another leadership's Grant came
-        // in between; that lease is set again when the removal turns out to have missed it.
+        // A removal can be in flight here only if another leader's Grant overtook it. `settle`
+        // re-arms the lease when that removal misses.
         if self.locks.get(lock).removal == Removal::None {
             self.propose_removal(lock, Removal::Expire, NIL, out);
         }

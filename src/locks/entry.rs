@@ -1,4 +1,4 @@
-//! One lock, and the store of all locks of a table.
+//! Per-key state and its storage.
 
 use hashbrown::HashTable;
 use slab::Slab;
@@ -9,11 +9,11 @@ use super::parts::Place;
 use super::requests::Line;
 use super::wheel::{NIL, TimerArena, TimerNode};
 
-/// A router may have used the lowest or the highest bits of a key's hash to pick the shard, so
-/// those say little here; the rotation puts bits from the middle where the index looks.
+/// Shard selection may fix the lowest or highest bits of a key's hash. Rotating lets the hash table
+/// use the middle bits.
 const INDEX_ROTATION: u32 = 20;
 
-/// A Release or Expire that is in the log and not yet applied.
+/// A Release or Expire that is proposed but not yet applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Removal {
     None,
@@ -21,45 +21,45 @@ pub(super) enum Removal {
     Expire,
 }
 
-/// A Grant that is in the log and not yet applied.
+/// The next holder of a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum PendingGrant {
     None,
-    /// For this request.
+    /// A Grant is in flight for this request.
     For(u32),
-    /// For nobody any more: its requester is gone, or was told Indeterminate.
+    /// A Grant is in flight, but its requester has disconnected or was sent Indeterminate.
     Ghost,
-    /// None is in the log: the key is kept for a set, whose turn has come.
+    /// The key is reserved for a key set.
     Kept(Place),
 }
 
-/// One key: what is applied, what is in the log, who stands in line.
+/// One key's applied state, in-flight commands and wait queue.
 #[derive(Debug)]
 pub(super) struct Lock {
     pub(super) key: Box<[u8]>,
     pub(super) key_hash: u64,
-    /// The current token; 0 while nobody holds the lock.
+    /// The current token, or 0 if the lock is free.
     pub(super) token: u64,
     /// When the current grant was applied.
     pub(super) granted_ms: u64,
-    /// When its lease ends, stretched and with its grace; armed unless a removal is in the log.
+    /// Fires at [`lease_end_ms`]. Disarmed while a removal is in flight.
     pub(super) lease_timer: TimerNode,
     pub(super) lease_ms: u32,
-    /// The current grant is of a set, which has the lease.
+    /// Whether the key is held as part of a key set, which then owns the lease timer.
     pub(super) is_part: bool,
-    /// The last cut that it is no part of, or is written of; its place in the store, apart from
-    /// that, says whether it was written.
+    /// If this equals the table's epoch, the current snapshot capture skips the lock: it was
+    /// already copied, or was created later.
     pub(super) epoch: u32,
     pub(super) removal: Removal,
-    /// The token in that removal. It is the current one, unless a command of another leadership
-    /// came in between.
+    /// The token that `removal` targets. It differs from `token` only if another leader's command
+    /// was applied in between.
     pub(super) removal_token: u64,
-    /// The request that asked for that removal and still wants its answer, or `NIL`.
+    /// The request waiting for `removal` to apply, or `NIL`.
     pub(super) releaser: u32,
     pub(super) grant: PendingGrant,
-    /// Acquires, first come, first served.
+    /// The FIFO queue of acquires.
     pub(super) waiters: Line,
-    /// Releases of the current token that came while its removal was in the log.
+    /// Duplicate releases that arrived while a removal was in flight.
     pub(super) parked: Line,
 }
 
@@ -87,24 +87,25 @@ impl Lock {
         self.token != 0
     }
 
-    /// Whether a Grant proposed now would find the lock free, or has to be the next command.
+    /// Whether the next holder can be chosen: none is pending, and the lock is free or being freed.
     pub(super) fn awaits_grant(&self) -> bool {
         self.grant == PendingGrant::None && (!self.is_held() || self.removal != Removal::None)
     }
 
-    /// Whether nothing is known of the key any more: then nobody stands in its line either.
+    /// Whether the lock is free with nothing in flight, which implies an empty wait queue.
     pub(super) fn is_idle(&self) -> bool {
         !self.is_held() && self.removal == Removal::None && self.grant == PendingGrant::None
     }
 }
 
-/// When the leader may propose the Expire of a lease that begins at `granted_ms`.
+/// The earliest time at which a lease may be expired, including the clock drift allowance and the
+/// grace period.
 pub(super) fn lease_end_ms(granted_ms: u64, lease_ms: u32) -> u64 {
     let stretched_ms = (u64::from(lease_ms) * LEASE_STRETCH_PER_MILLE).div_ceil(1_000);
     granted_ms.saturating_add(stretched_ms + LEASE_GRACE_MS)
 }
 
-/// The hash of one held lock, for the sum over all of them.
+/// One held lock's contribution to the state hash.
 pub(super) fn lock_hash(key: &[u8], token: u64, lease_ms: u32) -> u128 {
     const NUMBERS: usize = size_of::<u64>() + size_of::<u32>();
     let mut bytes = [0; KEY_BYTES_MAX + NUMBERS];
@@ -118,13 +119,12 @@ pub(super) fn lock_hash(key: &[u8], token: u64, lease_ms: u32) -> u128 {
 /// All locks of a table, by index and by key.
 pub(super) struct Locks {
     slab: Slab<Lock>,
-    /// Places that were ever taken.
+    /// One more than the highest slab index ever used.
     places: u32,
     index: HashTable<u32>,
 }
 
 impl Locks {
-    /// A store with address space for `capacity` locks.
     pub(super) fn with_capacity(capacity: usize) -> Self {
         Self {
             slab: Slab::with_capacity(capacity),
@@ -145,15 +145,15 @@ impl Locks {
         self.index.find(place(key_hash), same).copied()
     }
 
-    /// Every lock's index is below this.
+    /// An exclusive upper bound of the slab indexes.
     pub(super) fn places(&self) -> u32 {
         self.places
     }
 
-    /// Adds a lock that [`Locks::find`] does not know, and that is no part of the cut `epoch`.
+    /// Adds a lock for a new key. The snapshot capture numbered `epoch` will skip it.
     pub(super) fn insert(&mut self, key_hash: u64, key: &[u8], epoch: u32) -> u32 {
         let id = self.slab.insert(Lock::new(key, key_hash, epoch));
-        assert!(id < NIL as usize, "more locks than 32-bit indexes");
+        assert!(id < NIL as usize, "lock index exceeds 32 bits");
         let id = id as u32;
         self.places = self.places.max(id + 1);
         let slab = &self.slab;
@@ -182,7 +182,7 @@ impl Locks {
         }
     }
 
-    /// The lock at `id`, if there is one: for references that come from outside.
+    /// Like `get`, for an `id` that may be stale.
     pub(super) fn lookup(&self, id: u32) -> Option<&Lock> {
         self.slab.get(id as usize)
     }
@@ -195,7 +195,7 @@ impl Locks {
         &mut self.slab[id as usize]
     }
 
-    /// All locks, by index: an order that the calls made decide, not a hash.
+    /// Iterates in slab order, which is deterministic.
     pub(super) fn iter(&self) -> impl Iterator<Item = &Lock> {
         self.slab.iter().map(|(_, lock)| lock)
     }
@@ -222,12 +222,12 @@ mod tests {
 
     #[test]
     fn a_lock_is_at_most_128_bytes() {
-        // With its key on the heap and its place in the index, a million fit in 300 MiB.
+        // With their keys and index entries, a million locks must fit in 300 MiB.
         assert!(size_of::<Lock>() <= 128, "{}", size_of::<Lock>());
     }
 
     #[test]
-    fn a_lease_is_stretched_rounded_up_and_graced() {
+    fn lease_end_includes_drift_and_grace() {
         assert_eq!(lease_end_ms(0, 1_000), 1_001 + 20);
         assert_eq!(lease_end_ms(7, 1_001), 7 + 1_003 + 20);
         assert_eq!(lease_end_ms(0, 250_000), 250_250 + 20);

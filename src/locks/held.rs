@@ -1,21 +1,21 @@
-//! A held lock as a snapshot keeps it.
+//! The snapshot encoding of a held lock.
 //!
-//! Little-endian, one behind the other without padding:
+//! Little-endian, concatenated without padding:
 //!
 //! | offset | bytes | field |
 //! |---|---|---|
-//! | 0 | 8 | token, not zero |
+//! | 0 | 8 | non-zero token |
 //! | 8 | 3 | lease in milliseconds, at most 250,000 |
-//! | 11 | 1 | shape: 0 a lock, 1 a lock that is part of a set, 2 a set |
-//! | 12 | 4 | milliseconds left, when the snapshot was cut, until an Expire could be proposed |
-//! | 16 | 1 | key length, 1 to 128; of a set: how many keys |
-//! | 17 | key length | key; of a set: each key behind its length (see [`KeySet`]) |
+//! | 11 | 1 | shape: 0 single lock, 1 member of a key set, 2 key set |
+//! | 12 | 4 | milliseconds from the capture until the lease may be expired |
+//! | 16 | 1 | key length, 1 to 128; for a key set, the number of keys |
+//! | 17 | key length | the key; for a key set, length-prefixed keys (see [`KeySet`]) |
 //!
-//! The locks of a set are written one by one, each by the shard that owns it, and the set by the one that owns
-//! its first key: it has the lease.
+//! Each member of a key set is written by the shard that owns it. The owner of the first key also
+//! writes a record for the set, which carries the lease.
 //!
-//! What is left includes the stretch and the grace of the lease, so it may be longer than the
-//! lease itself by a moment.
+//! The remaining time includes the drift allowance and grace period, so it can slightly exceed the
+//! lease.
 
 use thiserror::Error;
 
@@ -33,23 +33,23 @@ pub const HELD_LOCK_BYTES_MAX: usize = HEADER_BYTES + 1 + KEY_BYTES_MAX;
 /// Longest encoding of one held set, in bytes.
 pub const HELD_SET_BYTES_MAX: usize = HEADER_BYTES + KEY_SET_BYTES_MAX;
 
-/// What a grant is of.
+/// The kind of a snapshot record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Shape<'a> {
-    /// A lock of its own.
+    /// A single lock.
     Lock,
     /// A lock that was granted as part of a set.
     Part,
-    /// A set; its locks are apart.
+    /// A key set. Its members have separate records.
     Set(KeySet<'a>),
 }
 
-/// A held lock: key, who may release it, and how long it lasts.
+/// A held lock or key set in a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct HeldLock<'a> {
-    /// The lock's name; of a set the first.
+    /// The lock's key, or the first key of a key set.
     pub key: &'a [u8],
-    /// What it is.
+    /// The kind of record.
     pub shape: Shape<'a>,
     /// The fencing token of the grant.
     pub token: u64,
@@ -59,33 +59,33 @@ pub struct HeldLock<'a> {
     pub left_ms: u32,
 }
 
-/// Why bytes are not a held lock.
+/// An error from decoding a [`HeldLock`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 pub enum HeldLockError {
-    /// The bytes end before the lock does.
-    #[error("a held lock is cut off")]
+    /// The input ends within the record.
+    #[error("held lock is truncated")]
     CutOff,
     /// The token is zero.
     #[error("token 0 in a held lock")]
     ZeroToken,
     /// The key is empty or too long.
-    #[error("key of {0} bytes in a held lock, allowed are 1 to 128")]
+    #[error("held lock has a key of {0} bytes, expected 1 to 128")]
     KeyLength(usize),
-    /// The shape is none that this version knows.
+    /// The shape is unknown to this version.
     #[error("unknown shape {0} of a held lock: written by a newer version?")]
     Shape(u8),
-    /// The keys are no set.
-    #[error("keys of a held set that are not 2 to 16, of 1 to 128 bytes each, in ascending order")]
+    /// The key set is malformed.
+    #[error("held lock has an invalid key set: expected 2 to 16 ascending keys of 1 to 128 bytes")]
     KeySet,
     /// The lease is too long.
-    #[error("lease of {0} ms in a held lock, allowed are up to 250,000")]
+    #[error("held lock has a lease of {0} ms, expected at most 250,000")]
     Lease(u32),
-    /// More is left than the lease ever had.
-    #[error("{left_ms} ms are left of a lease of {lease_ms} ms in a held lock")]
+    /// The remaining time exceeds the lease.
+    #[error("held lock has {left_ms} ms left of a {lease_ms} ms lease")]
     Left {
-        /// The lease.
+        /// The granted lease.
         lease_ms: u32,
-        /// What is left of it.
+        /// The recorded remaining time.
         left_ms: u32,
     },
 }
@@ -93,10 +93,11 @@ pub enum HeldLockError {
 impl<'a> HeldLock<'a> {
     /// Appends the lock to `out`.
     ///
-    /// Panics if a field is outside its bounds: a snapshot that no node can load must not be made.
+    /// # Panics
+    /// If a field is out of range. An unloadable snapshot must never be written.
     pub fn encode(&self, out: &mut Vec<u8>) {
         if let Err(error) = self.check() {
-            panic!("a lock that is held cannot be: {error}");
+            panic!("cannot encode an invalid lock: {error}");
         }
         out.extend_from_slice(&self.token.to_le_bytes());
         let shape = match self.shape {
@@ -117,8 +118,10 @@ impl<'a> HeldLock<'a> {
         }
     }
 
-    /// Reads the lock at the start of `bytes`; gives it and the bytes behind it. Total: any bytes
-    /// give a lock or an error.
+    /// Decodes the first record of `bytes` and returns it with the remaining bytes. Never panics.
+    ///
+    /// # Errors
+    /// The record is truncated or a field is out of range.
     pub fn decode(bytes: &'a [u8]) -> Result<(Self, &'a [u8]), HeldLockError> {
         let Some((header, rest)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
             return Err(HeldLockError::CutOff);
@@ -176,7 +179,7 @@ impl<'a> HeldLock<'a> {
     }
 }
 
-/// The locks in the chunk of a snapshot, up to and with the first error.
+/// Iterates over the locks in a snapshot chunk, stopping after the first error.
 pub fn held_locks(chunk: &[u8]) -> impl Iterator<Item = Result<HeldLock<'_>, HeldLockError>> {
     let mut rest = chunk;
     std::iter::from_fn(move || {

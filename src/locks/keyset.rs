@@ -1,20 +1,21 @@
-//! The keys of a set, as they lie in commands and snapshots: count u8 · count x (length u8, key).
+//! The encoding of a key set in commands and snapshots: a `u8` count, then each key prefixed by its
+//! `u8` length.
 
 use super::limits::{KEY_BYTES_MAX, SET_KEYS_MAX, SET_KEYS_MIN};
 
 /// Longest encoding of a set's keys, in bytes.
 pub const KEY_SET_BYTES_MAX: usize = 1 + SET_KEYS_MAX * (1 + KEY_BYTES_MAX);
 
-/// 2 to 16 keys, strictly ascending bytewise, in the bytes they came in. Key bytes are not checked for
-/// UTF-8 here; that is done before a set is accepted from a client.
+/// A borrowed encoding of 2 to 16 keys in strictly ascending byte order. UTF-8 is validated
+/// earlier, when the request is parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeySet<'a> {
-    // Made by `split`, or by `known` of what that gave, so every invariant holds.
+    // Always validated by `split`.
     encoded: &'a [u8],
 }
 
 impl<'a> KeySet<'a> {
-    /// Reads a set that fills `encoded` exactly; `None` if it is none.
+    /// Parses a key set that fills `encoded` exactly, or returns `None`.
     pub fn parse(encoded: &'a [u8]) -> Option<Self> {
         match Self::split(encoded) {
             Some((keys, [])) => Some(keys),
@@ -22,20 +23,20 @@ impl<'a> KeySet<'a> {
         }
     }
 
-    /// A set that was read from other bytes of the same content: nothing is checked again.
+    /// Wraps a copy of a previously validated encoding without checking it again.
     pub(super) fn known(encoded: &'a [u8]) -> Self {
-        debug_assert!(Self::parse(encoded).is_some(), "it was a set before");
+        debug_assert!(Self::parse(encoded).is_some(), "invalid key set");
         Self { encoded }
     }
 
-    /// Reads the set at the start of `bytes`; gives it and the bytes behind it. `None` if there is none: the
-    /// count, a key's length or the order is out of bounds, or the bytes end before it does.
+    /// Parses the key set at the start of `bytes` and returns it with the remaining bytes. Returns
+    /// `None` if it is truncated or has an invalid count, key length or order.
     pub fn split(bytes: &'a [u8]) -> Option<(Self, &'a [u8])> {
         let (&count, mut rest) = bytes.split_first()?;
         if !(SET_KEYS_MIN..=SET_KEYS_MAX).contains(&usize::from(count)) {
             return None;
         }
-        // No key is below the empty slice, and no key is empty: the first always passes.
+        // Starting from the empty slice makes the order check reject an empty first key too.
         let mut previous: &[u8] = &[];
         for _ in 0..count {
             let (&length, behind) = rest.split_first()?;
@@ -49,13 +50,13 @@ impl<'a> KeySet<'a> {
         Some((Self { encoded }, rest))
     }
 
-    /// How many keys.
+    /// The number of keys.
     #[expect(clippy::len_without_is_empty, reason = "a set has at least two keys")]
     pub fn len(&self) -> usize {
         usize::from(self.encoded[0])
     }
 
-    /// The first key, which decides the shard that carries the set.
+    /// The first key. The shard that owns it coordinates the set.
     pub fn first(&self) -> &'a [u8] {
         let length = usize::from(self.encoded[1]);
         &self.encoded[2..2 + length]
@@ -72,7 +73,7 @@ impl<'a> KeySet<'a> {
         })
     }
 
-    /// The count and the keys, as they lie.
+    /// The encoded form.
     pub fn as_bytes(&self) -> &'a [u8] {
         self.encoded
     }
@@ -98,7 +99,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_come_out_as_they_went_in_and_what_is_behind_them_is_left() {
+    fn round_trips_and_returns_trailing_bytes() {
         let mut bytes = encode(&[b"a", b"ab", b"b"]);
         let set = KeySet::parse(&bytes).expect("a set");
         assert_eq!((set.len(), set.first()), (3, &b"a"[..]));
@@ -133,7 +134,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_no_set_is_none() {
+    fn rejects_malformed_sets() {
         for keys in [
             &[&b"b"[..], b"a"][..],
             &[b"a", b"a"],
@@ -144,7 +145,7 @@ mod tests {
         }
         let bytes = encode(&[b"a", b"b"]);
         for end in 0..bytes.len() {
-            assert_eq!(KeySet::split(&bytes[..end]), None, "cut at {end}");
+            assert_eq!(KeySet::split(&bytes[..end]), None, "truncated at {end}");
         }
     }
 }

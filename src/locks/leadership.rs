@@ -1,4 +1,4 @@
-//! Losing leadership, and what becomes of commands that were proposed before.
+//! Stepping down, and resolving the proposals that were in flight.
 
 use super::command::Command;
 use super::entry::{PendingGrant, Removal};
@@ -6,29 +6,28 @@ use super::table::{LockTable, Role};
 use super::types::{Answer, Outputs};
 use super::wheel::NIL;
 
-/// What became of a proposed command that will not be applied here.
+/// The outcome of a proposal that this table will never apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Fate {
-    /// It never was in the log, or an entry of another term is committed in its place.
+    /// It did not commit: it was never appended, or another leader's entry replaced it.
     Dropped,
-    /// A snapshot was installed over its index, so nobody can tell here.
+    /// It may have committed: an installed snapshot covers its index.
     Unknown,
 }
 
 impl LockTable {
-    /// Leadership is lost: the table only applies from now on.
+    /// Stops serving after a loss of leadership. Does nothing on a follower.
     ///
-    /// Who stands in line is answered NotActive; a release in the log Indeterminate, as repeating
-    /// it is harmless. An acquire whose Grant is in the log waits for its fate: an
-    /// [`LockTable::apply`] with `own`, a [`LockTable::dropped`], or the end of its time. Nothing
-    /// happens if the table does not serve.
+    /// Waiters get NotActive. In-flight releases get Indeterminate, since retrying them is
+    /// harmless. An acquire whose Grant is in flight keeps waiting for [`LockTable::apply`],
+    /// [`LockTable::dropped`] or its deadline.
     pub fn step_down(&mut self, now_ms: u64, out: &mut Outputs) {
         self.observe(now_ms);
         if self.role == Role::Following {
             return;
         }
         self.role = Role::Following;
-        // An index cannot be walked while its locks change, and leadership is lost rarely.
+        // Collect the IDs because the loop mutates the store. Stepping down is rare.
         let locks: Vec<u32> = self.locks.ids().collect();
         for lock in locks {
             while let Some(waiter) = self.locks.get(lock).waiters.head() {
@@ -53,10 +52,10 @@ impl LockTable {
         self.run_parts(out);
     }
 
-    /// `command`, which this table proposed while it served, will not be applied as its own.
+    /// Reports that `command`, proposed by this table, will never be applied here.
     ///
-    /// It is the oldest of that kind that the table has in flight for its key, as with
-    /// [`LockTable::apply`]. A grant whose Release is dropped becomes an orphan.
+    /// It must be the oldest in-flight command of its kind for the key. A grant whose Release is
+    /// dropped becomes an [`super::Orphan`].
     pub fn dropped(
         &mut self,
         now_ms: u64,
@@ -94,7 +93,7 @@ impl LockTable {
                 self.dropped_removal(lock, Removal::Expire, token, out)
             }
             Command::GrantSet { .. } | Command::ReleaseSet { .. } | Command::ExpireSet { .. } => {
-                unreachable!("sets were seen to above")
+                unreachable!("key set commands are handled above")
             }
         }
         self.settle(lock, out);
@@ -109,7 +108,7 @@ impl LockTable {
         }
         let entry = self.locks.get(lock);
         if kind == Removal::Release && entry.is_held() && entry.token == token {
-            // Whoever wanted it released, client or table, has no other grant to use.
+            // The holder is done with the grant, so have the new leader release it.
             self.orphan(lock, out);
         }
     }

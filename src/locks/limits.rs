@@ -1,8 +1,8 @@
-//! Every bound of the lock table, and the times it answers by.
+//! The lock table's limits and deadlines.
 
 use super::wheel::HORIZON_MS;
 
-/// Longest key, in bytes (behaviour, section 6).
+/// Longest key, in bytes.
 pub const KEY_BYTES_MAX: usize = 128;
 /// Fewest keys in a set.
 pub const SET_KEYS_MIN: usize = 2;
@@ -15,21 +15,22 @@ pub const LEASE_S_MAX: u8 = 250;
 /// Longest lease that a Grant may carry, in milliseconds.
 pub const LEASE_MS_MAX: u32 = LEASE_S_MAX as u32 * 1_000;
 
-/// Added to every lease, stretched by [`LEASE_STRETCH_PER_MILLE`], before an Expire is proposed.
+/// Grace period added to every lease before an Expire is proposed.
 pub const LEASE_GRACE_MS: u64 = 20;
-/// Clock rates differ: a lease is counted down as this many thousandths of its length.
+/// Allowance for clock drift: leases are multiplied by this value divided by 1,000.
 pub const LEASE_STRETCH_PER_MILLE: u64 = 1_001;
 
-/// An acquire with wait 0 is answered at the latest this long after it arrived.
+/// Reply deadline for an acquire with wait 0.
 pub const TRY_ANSWER_MS: u64 = 4_500;
-/// A release is answered at the latest this long after it arrived.
+/// Reply deadline for a release.
 pub const RELEASE_ANSWER_MS: u64 = 1_500;
-/// Acquires that arrive this soon after the table became ready are answered earlier, because a
-/// client that tries again rounds what is left of its wait up to whole seconds.
+/// For this long after a leader becomes ready, waits are shortened. A client retrying after a
+/// failover rounds its remaining wait up to whole seconds, and would otherwise get the reply too
+/// late.
 pub const FRESH_LEADER_MS: u64 = 5_000;
-/// How much earlier those acquires are answered.
+/// The amount by which waits are shortened during [`FRESH_LEADER_MS`].
 pub const FRESH_LEADER_HURRY_MS: u64 = 1_000;
-/// Shortest wait, in seconds, that is answered earlier under a fresh leader.
+/// Waits below this many seconds are never shortened.
 pub const FRESH_LEADER_WAIT_S_MIN: u8 = 2;
 
 /// Default of [`TableLimits::set_bytes_total`]: 32,000 of the largest sets, half a million of four short keys.
@@ -37,30 +38,30 @@ pub const SET_BYTES_TOTAL_DEFAULT: usize = 64 << 20;
 
 /// Default of [`TableLimits::wait_margin_ms`].
 pub const WAIT_MARGIN_MS_DEFAULT: u64 = 50;
-/// Largest [`TableLimits::wait_margin_ms`]: a wait of one second must leave time to stand in line.
+/// Largest [`TableLimits::wait_margin_ms`]. It must be well below the shortest wait, one second.
 pub const WAIT_MARGIN_MS_MAX: u64 = 500;
 
-/// Deadlines of each kind (waits, leases) handled by one `advance`; what is left over is due at
-/// once, so that a burst of deadlines does not hold its core for long.
+/// Timers of each kind handled per call of `advance`, so that a burst of deadlines cannot stall the
+/// executor.
 pub const ADVANCE_BUDGET: usize = 8_192;
 
-/// Locks for which a table reserves address space when it is made, however high its limit.
+/// Upper bound of the lock capacity allocated up front.
 pub const PREALLOCATED_LOCKS_MAX: usize = 1 << 20;
-/// Requests for which a table reserves address space when it is made, however high its limit.
+/// Upper bound of the request capacity allocated up front.
 pub const PREALLOCATED_REQUESTS_MAX: usize = 1 << 17;
 
 /// Largest value of every count in [`TableLimits`]: indexes are 32 bits wide, and records of
 /// several kinds share one index space.
 pub const COUNT_MAX: usize = 1 << 28;
 
-// A wait of one second, or of two under a fresh leader, still has a moment to stand in line.
+// The shortest waits must stay positive after the margins are subtracted.
 const _: () = assert!(WAIT_MARGIN_MS_MAX < 1_000);
 const _: () =
     assert!(FRESH_LEADER_WAIT_S_MIN as u64 * 1_000 > FRESH_LEADER_HURRY_MS + WAIT_MARGIN_MS_MAX);
 // Waiting, granting, releasing and parked requests together stay below the 32-bit index space.
 const _: () = assert!(4 * COUNT_MAX < u32::MAX as usize);
 const _: () = assert!(KEY_BYTES_MAX <= u8::MAX as usize);
-// The timers reach as far as the longest lease and the longest wait.
+// The timer wheel must cover the longest lease and the longest wait.
 const LEASE_END_MS_MAX: u64 =
     (LEASE_MS_MAX as u64 * LEASE_STRETCH_PER_MILLE).div_ceil(1_000) + LEASE_GRACE_MS;
 const _: () = assert!(LEASE_END_MS_MAX < HORIZON_MS && u8::MAX as u64 * 1_000 < HORIZON_MS);
@@ -68,20 +69,20 @@ const _: () = assert!(LEASE_END_MS_MAX < HORIZON_MS && u8::MAX as u64 * 1_000 < 
 /// The bounds of one shard's lock table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TableLimits {
-    /// Requests that may stand in one key's line; the next gets Busy.
+    /// Waiters per key. Further acquires get Busy.
     pub waiters_per_key: usize,
-    /// Requests that may stand in all lines together; the next gets Busy.
+    /// Waiters across all keys. Further acquires get Busy.
     pub waiters_total: usize,
-    /// Bytes of keys of all sets that are waited for together, encoded; the next gets Busy.
+    /// Encoded key bytes of all pending key set requests. Further acquires get Busy.
     pub set_bytes_total: usize,
-    /// Keys held or with a command in the log; an acquire that would add one gets Busy.
+    /// Keys that are held or have a command in flight. Acquires of further keys get Busy.
     pub locks_total: usize,
-    /// Repeated releases that may wait for the one in the log; the next gets Indeterminate,
-    /// which is always safe to say of a release.
+    /// Duplicate releases waiting for an in-flight removal. Further ones get Indeterminate, which
+    /// is always safe for a release.
     pub parked_releases: usize,
-    /// Milliseconds before the end of a request's wait at which it is answered TimedOut.
+    /// How long before its deadline a waiter is sent TimedOut, in milliseconds.
     pub wait_margin_ms: u64,
-    /// Seed of the hash by which requests are found again; request ids come from outside.
+    /// Hash seed of the request index. It should be secret, because clients choose request IDs.
     pub origin_seed: u64,
 }
 
@@ -100,7 +101,7 @@ impl Default for TableLimits {
 }
 
 impl TableLimits {
-    /// Panics unless every value is inside its bound; a config is checked before it gets here.
+    /// Panics if a value is out of range. Config validation rejects such values earlier.
     pub(super) fn assert_valid(&self) {
         assert!(
             self.wait_margin_ms <= WAIT_MARGIN_MS_MAX,

@@ -1,11 +1,10 @@
-//! The lock table of one shard: keys, lines of waiters, leases and deadlines.
+//! One shard's lock table: keys, wait queues, leases and deadlines.
 //!
-//! Everything here is a plain function of state and input. Time comes in as a value, outputs go
-//! into a buffer of the caller's, and nothing is random or ordered by a hash: the same calls give
-//! the same answers and proposals on every machine.
+//! The table is a deterministic state machine. The caller passes in the time and an output buffer.
 //!
-//! [`LockTable`] answers requests and *proposes* commands for the replicated log; a lock changes
-//! hands only when a command comes back, committed, through [`LockTable::apply`]:
+//! [`LockTable`] replies to requests and *proposes* commands for the replicated log. A command is
+//! *in flight* until it commits and is passed to [`LockTable::apply`]. Only then does the lock's
+//! holder change:
 //!
 //! ```
 //! use ticketing::locks::{Answer, Command, LockTable, Origin, Outputs, TableLimits, key_hash};
@@ -16,7 +15,7 @@
 //! let hash = key_hash(0, b"gate");
 //! table.acquire(0, origin, 0, hash, b"gate", 5, 30, &mut out);
 //!
-//! // The log got it as entry 41, and a majority has it.
+//! // The proposal commits as log entry 41.
 //! let payload = out.proposals.payloads().next().unwrap().to_vec();
 //! let command = Command::decode(&payload).unwrap();
 //! table.apply(1, 41, hash, command, true, &mut out);

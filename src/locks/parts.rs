@@ -1,27 +1,29 @@
-//! What the tables of a node say to each other about sets, and the places in line that sets have
-//! (`docs/adr/0012-sets-of-keys.md`).
+//! Key reservations for key sets, and the messages that coordinate them across shards.
+//!
+//! The *home shard*, which owns a set's first key, reserves the keys in order and then proposes one
+//! GrantSet (`docs/adr/0012-sets-of-keys.md`).
 
 use super::entry::{PendingGrant, Removal};
 use super::requests::{Phase, Request};
 use super::table::{LockTable, Role};
 use super::types::{Answer, Origin, Outputs, key_hash};
 
-/// The connection in the origin of a place: no shard has as many.
+/// The connection index that marks an [`Origin`] as a reservation instead of a client request.
 const PLACE: u32 = u32::MAX;
 
-/// A set's place in the line of one of its keys.
+/// Identifies a key set's queued or granted reservation of one key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Place {
-    /// The shard that carries the set.
+    /// The shard that coordinates the set.
     pub home: u16,
-    /// Its number there. A set lasts minutes at most, and so many numbers days at least.
+    /// The request's number on its home shard. Numbers wrap far more slowly than requests complete.
     pub set: u32,
-    /// Which of its keys, from 0.
+    /// The key's index within the set.
     pub part: u8,
 }
 
 impl Place {
-    /// The place that an origin names, if it is none of a client's.
+    /// Decodes the reservation from `origin`, or returns `None` for a client request.
     pub(super) fn of(origin: &Origin) -> Option<Self> {
         if origin.connection != PLACE {
             return None;
@@ -43,87 +45,85 @@ impl Place {
     }
 }
 
-/// What became of a set's asking for a key.
+/// The result of trying to reserve a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Asked {
-    /// The key is kept for it.
     Kept,
-    /// It stands in line.
     InLine,
-    /// Neither: the key is not free and it asked only once, or there is no room.
+    /// The key is busy and the request does not wait, or a limit was reached.
     Refused,
 }
 
-/// A message from one table of a node to another.
+/// A message about a key set between two lock tables of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Part {
-    /// To a key's owner: stand in its line, and keep it for the set when it is free and its turn has come.
+    /// To a key's owner: queue for the key, and reserve it on reaching the head.
     Reserve {
-        /// For whom.
+        /// Identifies the key set and the key's index in it.
         place: Place,
         /// The lock's name.
         key: Box<[u8]>,
-        /// Only if it is free now.
+        /// Fail instead of queueing if the key is busy.
         once: bool,
     },
-    /// To a key's owner: the set has done with the place.
+    /// To a key's owner: cancel a reservation.
     Withdraw {
-        /// Whose.
+        /// The reservation to cancel.
         place: Place,
         /// The lock's name.
         key: Box<[u8]>,
     },
-    /// To a key's owner: is that token current?
+    /// To a key's owner: check whether the key is held with `token`.
     Check {
-        /// For whom.
+        /// Identifies the key set and the key's index in it.
         place: Place,
         /// The lock's name.
         key: Box<[u8]>,
-        /// The token.
+        /// The fencing token to check.
         token: u64,
     },
-    /// To the set's home: the key is kept for it.
+    /// To the home shard: the key is reserved.
     Reserved {
-        /// Which.
+        /// The reservation that succeeded.
         place: Place,
     },
-    /// To the set's home: the key cannot be had.
+    /// To the home shard: the key cannot be reserved.
     Refused {
-        /// Which.
+        /// The reservation that failed.
         place: Place,
-        /// What the requester is told.
+        /// The reply for the client.
         answer: Answer,
     },
-    /// To the set's home: the answer to a check.
+    /// To the home shard: the result of a `Check`.
     Checked {
-        /// Of which key.
+        /// Identifies the key that was checked.
         place: Place,
-        /// The key is held under that token.
+        /// Whether the key is held with the token.
         is_current: bool,
     },
-    /// To the set's home: an entry about a set that this node proposed is applied.
+    /// To the home shard: the sender has applied a key set command that this node proposed.
     Applied {
-        /// Its index.
+        /// The command's log index.
         index: u64,
-        /// Of a grant: every key of this shard's is the set's.
+        /// For a GrantSet, whether all of the sender's keys were granted.
         all: bool,
     },
 }
 
 impl LockTable {
-    /// Takes a message from another table of the node.
+    /// Handles a message from another shard's table.
     pub fn part(&mut self, now_ms: u64, part: Part, out: &mut Outputs) {
         self.observe(now_ms);
         self.take_part(part, out);
         self.run_parts(out);
     }
 
-    /// Says something to a table of the node, once [`LockTable::run_parts`] comes round to it.
+    /// Queues a message for [`LockTable::run_parts`].
     pub(super) fn send_part(&mut self, to: u16, part: Part) {
         self.parts.push_back((to, part));
     }
 
-    /// Sends out what is to be said about sets, and takes what is for this table itself.
+    /// Handles queued messages addressed to this table, and outputs the others.
     pub(super) fn run_parts(&mut self, out: &mut Outputs) {
         while let Some((to, part)) = self.parts.pop_front() {
             if to == self.owners.shard {
@@ -136,7 +136,7 @@ impl LockTable {
 
     fn take_part(&mut self, part: Part, out: &mut Outputs) {
         match part {
-            // The other shard has heard before this one that the node leads.
+            // The sender learned before this shard that the node is the leader. Defer until ready.
             Part::Reserve { .. } | Part::Check { .. } if self.role == Role::Following => {
                 self.early.push(part);
             }
@@ -168,7 +168,7 @@ impl LockTable {
         self.send_part(place.home, Part::Refused { place, answer });
     }
 
-    /// A set asks for a key of this table's; only if it is free now, with `once`.
+    /// Reserves a local key for a key set. If the key is busy, queues for it unless `once` is set.
     pub(super) fn ask_for(&mut self, place: Place, key: &[u8], once: bool) -> Asked {
         let hash = key_hash(self.owners.key_seed, key);
         let Some(lock) = self.locks.find(hash, key) else {
@@ -200,15 +200,15 @@ impl LockTable {
         Asked::InLine
     }
 
-    /// Whether the key is free for a set. With a removal in the log it is for one of this shard's own, whose
-    /// GrantSet goes behind it; one that another shard proposes could overtake it.
+    /// Whether the key can be reserved now. While a removal is in flight only a local set may
+    /// reserve it, because another shard's GrantSet could overtake the removal in the log.
     fn may_keep(&self, lock: u32, place: Place) -> bool {
         let entry = self.locks.get(lock);
         let is_own = place.home == self.owners.shard;
         entry.awaits_grant() && (entry.removal == Removal::None || is_own)
     }
 
-    /// The set whose place is the head of the line keeps the key, if that is free.
+    /// Grants the reservation at the head of the wait queue, if the key is available.
     pub(super) fn keep_if_free(&mut self, lock: u32, waiter: u32, place: Place) {
         if self.may_keep(lock, place) {
             self.leave_line(lock, waiter);
@@ -218,7 +218,7 @@ impl LockTable {
         }
     }
 
-    /// The set has done with its place, wherever that is.
+    /// Cancels a reservation, whether deferred, queued or granted.
     pub(super) fn withdraw(&mut self, place: Place, key: &[u8], out: &mut Outputs) {
         if !self.early.is_empty() {
             let of = |part: &Part| matches!(part, Part::Reserve { place: of, .. } if *of == place);
@@ -239,7 +239,7 @@ impl LockTable {
         self.settle(lock, out);
     }
 
-    /// The place for which the key of `lock` is kept, if it is.
+    /// The reservation that currently has `lock`, if any.
     pub(super) fn kept_for(&self, lock: u32) -> Option<Place> {
         match self.locks.get(lock).grant {
             PendingGrant::Kept(place) => Some(place),
@@ -247,8 +247,8 @@ impl LockTable {
         }
     }
 
-    /// A leadership is over, and so is what its sets kept, except the first key of one that is in the log:
-    /// by that its request is found.
+    /// Drops the lock's reservation at step-down. The first key of an in-flight GrantSet stays
+    /// reserved, because the request is looked up through it.
     pub(super) fn give_up_kept(&mut self, lock: u32, out: &mut Outputs) {
         let Some(place) = self.kept_for(lock) else {
             return;

@@ -1,15 +1,13 @@
-//! A buffer of proposals on their way to the log.
+//! A buffer of proposed commands.
 
 use super::command::Command;
 
-/// In front of every payload: its length (u32) and how many commands of its unit follow (u32).
+/// Frame header: the payload length (u32) and the number of commands left in its unit (u32).
 const FRAME_BYTES: usize = 8;
 
-/// Commands to append to the log, in order, in units of one or two neighbours.
+/// Commands to append to the log, grouped into [`Unit`]s.
 ///
-/// A unit is proposed as one message: nothing else may come between its commands. The buffer
-/// keeps its memory over [`Proposals::clear`], and adding a command allocates nothing once the
-/// buffer is warm. Frame: length u32, commands of this unit that follow u32, payload.
+/// The buffer keeps its capacity across [`Proposals::clear`].
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Proposals {
     bytes: Vec<u8>,
@@ -22,12 +20,12 @@ impl Proposals {
         Self::default()
     }
 
-    /// How many commands are inside.
+    /// The number of commands.
     pub fn len(&self) -> usize {
         self.commands
     }
 
-    /// Whether nothing is inside.
+    /// Whether there are no commands.
     pub fn is_empty(&self) -> bool {
         self.commands == 0
     }
@@ -48,13 +46,13 @@ impl Proposals {
         self.frame(command, 0);
     }
 
-    /// Adds a unit of two neighbours: nothing comes between them.
+    /// Adds two commands that must be adjacent in the log.
     pub fn push_pair(&mut self, first: Command<'_>, second: Command<'_>) {
         self.frame(first, 1);
         self.frame(second, 0);
     }
 
-    /// Moves everything in `other` behind what is here; `other` keeps its memory.
+    /// Moves all commands from `other` to the end of this buffer.
     pub fn append(&mut self, other: &mut Proposals) {
         self.bytes.extend_from_slice(&other.bytes);
         self.commands += other.commands;
@@ -87,19 +85,19 @@ impl Proposals {
     }
 }
 
-/// One unit: commands that are neighbours in the log.
+/// One command, or a pair that must be adjacent in the log, such as a Release and the next Grant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Unit<'a> {
     bytes: &'a [u8],
 }
 
 impl<'a> Unit<'a> {
-    /// How many commands it has: 1 or 2.
+    /// The number of commands: 1 or 2.
     pub fn len(&self) -> usize {
         self.payloads().count()
     }
 
-    /// Never: a unit has at least one command.
+    /// Always `false`.
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }
@@ -132,7 +130,7 @@ impl<'a> Iterator for Units<'a> {
     }
 }
 
-/// Iterator over payload and number of commands of its unit that follow.
+/// Iterates over `(payload, commands left in the unit)`.
 struct Frames<'a> {
     bytes: &'a [u8],
 }

@@ -1,4 +1,4 @@
-//! Requests that wait for an answer, and the lines they stand in.
+//! Pending requests and their queues.
 
 use hashbrown::HashTable;
 use slab::Slab;
@@ -8,20 +8,19 @@ use super::parts::Place;
 use super::types::Origin;
 use super::wheel::{NIL, TimerArena, TimerNode};
 
-/// What a request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// An acquire in its key's line.
+    /// An acquire in its key's wait queue.
     Queued,
-    /// An acquire whose Grant is in the log.
+    /// An acquire whose Grant is in flight.
     Granting,
-    /// The release whose command is in the log.
+    /// A release whose command is in flight.
     Releasing,
-    /// A release that waits for the fate of a removal of the same token.
+    /// A duplicate release, waiting for an in-flight removal of the same token.
     Parked,
 }
 
-/// One request. It exists only while its answer is owed.
+/// A request that has not been replied to.
 #[derive(Debug)]
 pub(super) struct Request {
     pub(super) origin: Origin,
@@ -30,9 +29,9 @@ pub(super) struct Request {
     prev: u32,
     next: u32,
     pub(super) phase: Phase,
-    /// Wait 0: one try that never stands in line.
+    /// Set for wait 0: fail instead of queueing.
     pub(super) once: bool,
-    /// What an acquire asks for; 0 in a release.
+    /// The requested lease; 0 for a release.
     pub(super) lease_s: u8,
 }
 
@@ -50,13 +49,13 @@ impl Request {
         }
     }
 
-    /// Whether it stands in line for a set, and not for a client.
+    /// Whether this is a key set's reservation instead of a client request.
     pub(super) fn is_place(&self) -> bool {
         Place::of(&self.origin).is_some()
     }
 }
 
-/// A line of requests: its ends; the links are in the requests.
+/// An intrusive doubly linked list of requests.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Line {
     head: u32,
@@ -116,7 +115,7 @@ impl Line {
         self.len += 1;
     }
 
-    /// Takes `id`, which must be in this line, out of it, wherever it stands.
+    /// Unlinks `id`, which must be in this queue.
     pub(super) fn remove(&mut self, requests: &mut Requests, id: u32) {
         let request = requests.get_mut(id);
         let (prev, next) = (request.prev, request.next);
@@ -135,7 +134,7 @@ impl Line {
     }
 }
 
-/// All requests that wait, by index and by origin.
+/// All pending requests, indexed by ID and by origin.
 pub(super) struct Requests {
     slab: Slab<Request>,
     index: HashTable<u32>,
@@ -143,7 +142,6 @@ pub(super) struct Requests {
 }
 
 impl Requests {
-    /// A store with address space for `capacity` requests.
     pub(super) fn with_capacity(capacity: usize, seed: u64) -> Self {
         Self {
             slab: Slab::with_capacity(capacity),
@@ -156,7 +154,7 @@ impl Requests {
         self.slab.len()
     }
 
-    /// The index of each, in their order.
+    /// All request IDs, ascending.
     pub(super) fn ids(&self) -> Vec<u32> {
         self.slab.iter().map(|(id, _)| id as u32).collect()
     }
@@ -164,7 +162,7 @@ impl Requests {
     pub(super) fn insert(&mut self, request: Request) -> u32 {
         let place = place(self.seed, &request.origin);
         let id = self.slab.insert(request);
-        assert!(id < NIL as usize, "more requests than 32-bit indexes");
+        assert!(id < NIL as usize, "request index exceeds 32 bits");
         let id = id as u32;
         let (slab, seed) = (&self.slab, self.seed);
         self.index.insert_unique(place, id, |&other| {
@@ -173,7 +171,7 @@ impl Requests {
         id
     }
 
-    /// Removes a request that is in no line and has no timer set.
+    /// Removes a request. It must already be unlinked and its timer canceled.
     pub(super) fn remove(&mut self, id: u32) -> Request {
         let request = self.slab.remove(id as usize);
         assert!(
@@ -225,7 +223,7 @@ mod tests {
 
     #[test]
     fn a_request_is_at_most_72_bytes() {
-        // With its place in the index, 100,000 fit in 64 MiB many times over.
+        // 100,000 waiters must fit well within 64 MiB.
         assert!(size_of::<Request>() <= 72, "{}", size_of::<Request>());
     }
 }

@@ -1,5 +1,5 @@
-//! Sets that are held: what the shard that owns a set's first key knows of it. The locks themselves are in the
-//! tables of the shards that own them, and know that they are parts (`docs/adr/0012-sets-of-keys.md`).
+//! Held key sets and their leases, kept by the shard that owns the first key. Each member lock
+//! lives in its owner's table (`docs/adr/0012-sets-of-keys.md`).
 
 use std::collections::BTreeMap;
 
@@ -16,17 +16,16 @@ use super::table::{LockTable, Role};
 use super::types::{Answer, Applied, Orphan, Outputs};
 use super::wheel::{NIL, TimerArena, TimerNode, TimerWheel};
 
-/// One set.
 #[derive(Debug)]
 pub(super) struct HeldSet {
     pub(super) token: u64,
     lease_ms: u32,
-    /// The removal of this table's that is in the log.
+    /// This table's in-flight removal of the set.
     removal: Removal,
-    /// The release that is answered when that removal has applied, and those that came after it, by number.
+    /// The request waiting for `removal` to apply. `parked` lists its duplicates.
     releaser: Option<u32>,
     parked: Vec<u32>,
-    /// Nobody holds it any more; it is here for the removal that is in the log.
+    /// The set is no longer held, and is kept only until `removal` resolves.
     is_over: bool,
     lease_timer: TimerNode,
     keys: Box<[u8]>,
@@ -37,7 +36,7 @@ impl HeldSet {
         KeySet::known(&self.keys)
     }
 
-    /// As a snapshot keeps it that is cut at `at_ms`.
+    /// The set's record in a snapshot captured at `at_ms`.
     pub(super) fn at(&self, at_ms: u64) -> HeldLock<'_> {
         let left_ms = self.lease_timer.deadline_ms().saturating_sub(at_ms);
         let keys = self.keys();
@@ -46,7 +45,7 @@ impl HeldSet {
             shape: Shape::Set(keys),
             token: self.token,
             lease_ms: self.lease_ms,
-            // It was granted before the cut, so no more than the whole lease is left.
+            // The remaining time cannot exceed the full lease, so it fits in 32 bits.
             left_ms: left_ms.min(lease_end_ms(0, self.lease_ms)) as u32,
         }
     }
@@ -60,7 +59,7 @@ impl TimerArena for Arena {
     }
 }
 
-/// All sets held whose first key is the table's.
+/// The held key sets whose first key this table owns.
 pub(super) struct HeldSets {
     sets: Arena,
     by_token: BTreeMap<u64, u32>,
@@ -76,7 +75,7 @@ impl HeldSets {
         }
     }
 
-    /// How many leases run.
+    /// The number of running lease timers.
     pub(super) fn armed(&self) -> usize {
         self.leases.armed()
     }
@@ -95,37 +94,35 @@ impl HeldSets {
         Some(self.sets.0[id as usize].token)
     }
 
-    /// The set that is held under that token.
     pub(super) fn get(&self, token: u64) -> Option<&HeldSet> {
         let id = *self.by_token.get(&token)?;
         self.sets.0.get(id as usize).filter(|set| !set.is_over)
     }
 
-    /// The keys of the set that is held under that token.
     pub(super) fn keys_of(&self, token: u64) -> Option<KeySet<'_>> {
         self.get(token).map(HeldSet::keys)
     }
 
-    /// Whether a set is held under that token, and no removal of it is in the log.
+    /// Whether the set is held and has no removal in flight.
     pub(super) fn is_untouched(&self, token: u64) -> bool {
         self.get(token)
             .is_some_and(|set| set.removal == Removal::None)
     }
 
-    /// The release of that number is answered when the removal in the log has applied.
+    /// Makes release request `number` wait for the in-flight removal.
     pub(super) fn park(&mut self, token: u64, number: u32) {
         if let Some(id) = self.id(token) {
             self.get_mut(id).parked.push(number);
         }
     }
 
-    /// The first set that is held under a token above `after`, up to `last`.
+    /// The held set with the lowest token in `after + 1..=last`.
     pub(super) fn held_between(&self, after: u64, last: u64) -> Option<&HeldSet> {
         let held = self.by_token.range(after + 1..=last);
         held.filter_map(|(token, _)| self.get(*token)).next()
     }
 
-    /// Adds a set; `false` if there is one under that token.
+    /// Adds a set. Returns `false` if the token is already present.
     pub(super) fn insert(
         &mut self,
         token: u64,
@@ -146,7 +143,7 @@ impl HeldSets {
             lease_timer: TimerNode::idle(),
             keys: keys.as_bytes().into(),
         });
-        assert!(id < NIL as usize, "more sets than 32-bit indexes");
+        assert!(id < NIL as usize, "key set index exceeds 32 bits");
         self.by_token.insert(token, id as u32);
         self.leases.arm(&mut self.sets, id as u32, end_ms);
         true
@@ -160,7 +157,7 @@ impl HeldSets {
         &mut self.sets.0[id as usize]
     }
 
-    /// Drops the set if nothing of it is left.
+    /// Deletes the set if it is no longer held and has no removal in flight.
     fn settle(&mut self, id: u32) {
         let set = &self.sets.0[id as usize];
         if !set.is_over || set.removal != Removal::None {
@@ -173,7 +170,8 @@ impl HeldSets {
 }
 
 impl LockTable {
-    /// Applies a command about a set: to the keys that this table owns, and to the set if the first is one of them.
+    /// Applies a key set command to the keys that this table owns and, on the home shard, to the
+    /// set itself.
     pub(super) fn apply_set(
         &mut self,
         index: u64,
@@ -191,7 +189,7 @@ impl LockTable {
             .filter_map(|key| Some((owners.hash_if_owned(key)?, key)));
         let applied = match command {
             Command::GrantSet { lease_ms, .. } => {
-                // Longer ones do not decode; the timers rely on it.
+                // Decoding already rejects longer leases, but the timer wheel would panic on one.
                 let lease_ms = lease_ms.min(LEASE_MS_MAX);
                 let mut all = true;
                 for (hash, key) in owned {
@@ -243,7 +241,7 @@ impl LockTable {
         applied
     }
 
-    /// Whether the key is the set's from now on.
+    /// Grants one key to a set. Returns `false` if it is already held.
     fn grant_part(
         &mut self,
         token: u64,
@@ -265,7 +263,7 @@ impl LockTable {
         free
     }
 
-    /// Whether any of the keys was held under the token.
+    /// Frees the keys held with `token`. Returns whether there were any.
     fn remove_parts<'a>(
         &mut self,
         owned: impl Iterator<Item = (u64, &'a [u8])>,
@@ -289,13 +287,13 @@ impl LockTable {
         any
     }
 
-    /// Tells the set's home that its entry is applied here.
+    /// Notifies the home shard that this table has applied the entry.
     fn tell_home(&mut self, index: u64, keys: KeySet<'_>, all: bool) {
         let home = self.owners.owner(keys.first());
         self.send_part(home, Part::Applied { index, all });
     }
 
-    /// Whether the set was held; never if this is not its home.
+    /// Removes the set and returns whether it was held. Always `false` except on the home shard.
     fn remove_set(
         &mut self,
         index: u64,
@@ -331,8 +329,8 @@ impl LockTable {
         was_held
     }
 
-    /// Proposes the release of the set under that token, if it is held and no removal of it is in the log.
-    /// `releaser` is the request to answer then.
+    /// Proposes a ReleaseSet, unless the set is not held or is already being removed. `releaser`
+    /// gets the reply.
     pub(super) fn propose_set_release(
         &mut self,
         token: u64,
@@ -355,8 +353,8 @@ impl LockTable {
         }
     }
 
-    /// The removal of the set under that token is in the log: whoever is next in line for a key of this shard's
-    /// goes right behind it. The other shards wait until they have applied it.
+    /// Proposes the next grants of a set's local keys directly after its removal. Other shards must
+    /// apply the removal first.
     fn hand_on_parts(&mut self, token: u64, kind: Removal, out: &mut Outputs) {
         for lock in self.own_parts(token) {
             let entry = self.locks.get_mut(lock);
@@ -366,7 +364,7 @@ impl LockTable {
         }
     }
 
-    /// The locks of this table that are parts of the set under that token.
+    /// The local member locks of the set.
     fn own_parts(&self, token: u64) -> Vec<u32> {
         let keys = self.sets.keys_of(token);
         let own = keys.iter().flat_map(KeySet::iter).filter_map(|key| {
@@ -377,7 +375,7 @@ impl LockTable {
         own.collect()
     }
 
-    /// Hands the set under that token, which nobody wants, to the caller to release.
+    /// Outputs the set as an [`Orphan`].
     pub(super) fn orphan_set(&mut self, token: u64, out: &mut Outputs) {
         if let Some(keys) = self.sets.keys_of(token) {
             out.orphans.push(Orphan {
@@ -387,9 +385,9 @@ impl LockTable {
         }
     }
 
-    /// The lease of the set under that token has ended: proposes its Expire.
+    /// Proposes an ExpireSet for a set whose lease has ended.
     pub(super) fn set_lease_up(&mut self, token: u64, out: &mut Outputs) {
-        debug_assert_eq!(self.role, Role::Serving, "only a leader expires");
+        debug_assert_eq!(self.role, Role::Serving, "only the leader expires leases");
         let Some(id) = self.sets.id(token) else {
             return;
         };
@@ -404,7 +402,7 @@ impl LockTable {
         self.hand_on_parts(token, Removal::Expire, out);
     }
 
-    /// A command about a set, which this table proposed while it served, will not be applied as its own.
+    /// [`LockTable::dropped`] for key set commands.
     pub(super) fn dropped_set(&mut self, command: Command<'_>, fate: Fate, out: &mut Outputs) {
         match command {
             Command::ReleaseSet { token, .. } => {
@@ -421,7 +419,7 @@ impl LockTable {
                 self.dropped_grant_set(keys, answer, out);
             }
             Command::Grant { .. } | Command::Release { .. } | Command::Expire { .. } => {
-                unreachable!("it is about one lock")
+                unreachable!("not a key set command")
             }
         }
     }
@@ -447,7 +445,7 @@ impl LockTable {
         if !is_over {
             self.sets.leases.arm(&mut self.sets.sets, id, end_ms);
             if kind == Removal::Release {
-                // Whoever wanted it released, client or table, has no other grant to use.
+                // The holder is done with the grant, so have the new leader release it.
                 self.orphan_set(token, out);
             }
         }

@@ -1,71 +1,71 @@
-//! What a table shows of itself.
+//! Statistics and read-only views of the lock table.
 
 /// Gauges and counters of one table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TableStats {
     /// Gauge: locks held.
     pub held: u64,
-    /// Gauge: keys known: held, or with a command in the log.
+    /// Gauge: keys that are held or have a command in flight.
     pub locks: u64,
-    /// Gauge: acquires standing in line.
+    /// Gauge: acquires in wait queues.
     pub waiting: u64,
-    /// Gauge: requests that are owed an answer, those in line included.
+    /// Gauge: requests awaiting a reply, including waiters.
     pub requests: u64,
-    /// Gauge: releases parked until a removal in the log is applied.
+    /// Gauge: duplicate releases waiting for an in-flight removal.
     pub parked_releases: u64,
     /// Gauge: own commands proposed and not yet applied.
     pub in_flight: u64,
     /// Gauge: timers set.
     pub timers: u64,
-    /// Answers: Acquired.
+    /// Acquired replies.
     pub acquired: u64,
-    /// Answers: Released.
+    /// Released replies.
     pub released: u64,
-    /// Answers: NotFound.
+    /// NotFound replies.
     pub not_found: u64,
-    /// Answers: TimedOut.
+    /// TimedOut replies.
     pub timed_out: u64,
-    /// Answers: Busy.
+    /// Busy replies.
     pub busy: u64,
-    /// Answers: Indeterminate.
+    /// Indeterminate replies.
     pub indeterminate: u64,
-    /// Answers: NotActive.
+    /// NotActive replies.
     pub not_active: u64,
-    /// Answers: GroupMismatch.
+    /// GroupMismatch replies.
     pub group_mismatch: u64,
-    /// Requests whose requester went before they were answered.
+    /// Requests whose client disconnected before the reply.
     pub disconnected: u64,
     /// Grants applied.
     pub grants: u64,
-    /// Grants that met a held lock.
+    /// Grants rejected because the lock was held.
     pub grants_rejected: u64,
-    /// Releases applied that removed something.
+    /// Releases that freed a lock.
     pub releases: u64,
-    /// Releases applied that met no such lock.
+    /// Releases whose token was not current.
     pub releases_missed: u64,
-    /// Expires applied that removed something.
+    /// Expires that freed a lock.
     pub expires: u64,
-    /// Expires applied that met no such lock.
+    /// Expires whose token was not current.
     pub expires_missed: u64,
-    /// Grants that nobody was there to take, released by the table itself.
+    /// Grants released because the client had disconnected or timed out.
     pub ghosts: u64,
-    /// Own commands that the table did not know as proposed. Never in normal flow.
+    /// Commands marked as this table's that match no in-flight proposal. Should stay 0.
     pub unexpected: u64,
 }
 
-/// What is going on with a lock.
+/// The state of a lock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LockState {
-    /// A Grant is in the log.
+    /// A Grant is in flight.
     Granting,
-    /// Somebody holds it.
+    /// Held, with no removal in flight.
     Held,
-    /// A Release is in the log; with `next`, a Grant behind it.
+    /// A Release is in flight.
     Releasing {
         /// Whether the next holder is chosen.
         next: bool,
     },
-    /// An Expire is in the log; with `next`, a Grant behind it.
+    /// An Expire is in flight.
     Expiring {
         /// Whether the next holder is chosen.
         next: bool,
@@ -77,18 +77,18 @@ pub enum LockState {
 pub struct LockView<'a> {
     /// The lock's name.
     pub key: &'a [u8],
-    /// The hash that came with it.
+    /// The key's hash.
     pub key_hash: u64,
-    /// The current token; `None` while its first Grant is in the log.
+    /// The current token; `None` while the lock is not held.
     pub token: Option<u64>,
     /// The current grant's lease, in milliseconds; 0 without a holder.
     pub lease_ms: u32,
-    /// What is left of it, in milliseconds, without the grace that precedes an Expire.
+    /// The remaining lease in milliseconds, excluding the grace period.
     pub lease_left_ms: u64,
     /// How long it has been held, in milliseconds.
     pub held_for_ms: u64,
-    /// How many stand in line.
+    /// Length of the wait queue.
     pub waiters: usize,
-    /// What is going on with it.
+    /// Whether the lock is held or in transition.
     pub state: LockState,
 }

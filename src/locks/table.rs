@@ -1,4 +1,4 @@
-//! The table: requests come in, answers and proposals go out.
+//! The lock table's state and its single-key requests.
 
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -19,21 +19,20 @@ use super::stats::{LockState, LockView, TableStats};
 use super::types::{Answer, GrantRef, Origin, Outputs, Owners};
 use super::wheel::{NIL, TimerWheel};
 
-/// What the table may do of its own accord.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
-    /// Applies only: recovery, or a node that does not lead. Answers NotActive.
+    /// Only applies entries, during recovery or on a follower. Requests get NotActive.
     Following,
-    /// Serves.
+    /// The node is the leader and ready.
     Serving,
-    /// Planned stop: takes no acquires and expires nothing; releases still work.
+    /// Graceful shutdown: releases still work, but acquires and expiries have stopped.
     Stopping,
 }
 
 /// The lock table of one shard.
 ///
-/// A new table only applies; [`LockTable::set_ready`] makes it serve. Every call takes the time,
-/// in monotonic milliseconds; a time before one already seen counts as that one.
+/// A new table only applies entries until [`LockTable::set_ready`] is called. Times are monotonic
+/// milliseconds; an earlier time than one already seen is treated as that later time.
 pub struct LockTable {
     pub(super) limits: TableLimits,
     pub(super) role: Role,
@@ -46,20 +45,18 @@ pub struct LockTable {
     pub(super) requests: Requests,
     /// Deadlines of requests.
     pub(super) waits: TimerWheel,
-    /// Ends of leases.
+    /// Lease timers.
     pub(super) leases: TimerWheel,
-    /// Sets held whose first key is this table's.
     pub(super) sets: HeldSets,
-    /// Requests for such sets.
     pub(super) set_requests: SetRequests,
-    /// Messages about sets that have not left, to this table's own shard or to another.
+    /// Queued key set messages with their destination shard, which may be this one.
     pub(super) parts: VecDeque<(u16, Part)>,
-    /// What other tables, which serve already, ask this one as soon as it does.
+    /// Key set messages that arrived before this table became ready.
     pub(super) early: Vec<Part>,
     pub(super) owners: Owners,
-    /// Counters, and the gauges that are not read off a store.
+    /// Some gauges are left at zero here and computed by [`LockTable::stats`].
     pub(super) stats: TableStats,
-    /// Counts the cuts.
+    /// The number of the latest snapshot capture.
     pub(super) epoch: u32,
     pub(super) cut: Option<Cut>,
     #[cfg(feature = "bugs")]
@@ -67,7 +64,10 @@ pub struct LockTable {
 }
 
 impl LockTable {
-    /// An empty table. Panics if a limit is outside its own bound (see [`TableLimits`]).
+    /// Creates an empty table.
+    ///
+    /// # Panics
+    /// If a limit is out of range (see [`TableLimits`]).
     pub fn new(limits: TableLimits, now_ms: u64) -> Self {
         limits.assert_valid();
         let locks = limits.locks_total.min(PREALLOCATED_LOCKS_MAX);
@@ -96,14 +96,14 @@ impl LockTable {
         }
     }
 
-    /// The same empty table as one of several of a node.
+    /// Configures an empty table as one shard of several.
     #[must_use]
     pub fn of(self, owners: Owners) -> Self {
         Self { owners, ..self }
     }
 
-    /// Forgets what is held, for a snapshot that takes its place. Only a table that does not serve is reset, and
-    /// only when the fate of every command of its is known: what still waits then is told Indeterminate.
+    /// Clears the table before a snapshot is restored. Call it only after stepping down and
+    /// resolving all proposals. Remaining requests get Indeterminate.
     pub fn reset(&mut self, now_ms: u64, out: &mut Outputs) {
         self.observe(now_ms);
         self.abandon_sets(out);
@@ -120,7 +120,7 @@ impl LockTable {
             bug: self.bug,
             ..fresh
         };
-        // What others still say to the requests of before must not meet those to come.
+        // Keep the numbering, so that late messages about old requests cannot match new ones.
         let set_requests = self.set_requests.renewed();
         *self = Self {
             set_requests,
@@ -128,8 +128,7 @@ impl LockTable {
         };
     }
 
-    /// Begins, or resumes, serving. Leases that ended before are expired by the next
-    /// [`LockTable::advance`].
+    /// Starts or resumes serving. The next [`LockTable::advance`] expires overdue leases.
     pub fn set_ready(&mut self, now_ms: u64) {
         self.ready_ms = self.observe(now_ms);
         self.role = Role::Serving;
@@ -138,16 +137,16 @@ impl LockTable {
             .extend(self.early.drain(..).map(|part| (shard, part)));
     }
 
-    /// A planned stop: everyone in line, and every acquire from now on, is answered NotActive;
-    /// releases and what is in the log go on until [`LockTable::is_quiet`]. No lease is expired any
-    /// more. Nothing happens if the table does not serve.
+    /// Begins a graceful shutdown. Waiters and new acquires get NotActive, and leases stop
+    /// expiring. Releases and in-flight commands continue; see [`LockTable::is_quiet`]. Does
+    /// nothing on a follower.
     pub fn stop_acquires(&mut self, now_ms: u64, out: &mut Outputs) {
         self.observe(now_ms);
         if self.role == Role::Following {
             return;
         }
         self.role = Role::Stopping;
-        // An index cannot be walked while its locks change, and a stop happens once.
+        // Collect the IDs because the loop mutates the store. Shutdown happens only once.
         let locks: Vec<u32> = self.locks.ids().collect();
         for lock in locks {
             while let Some(waiter) = self.locks.get(lock).waiters.head() {
@@ -165,12 +164,13 @@ impl LockTable {
         self.run_parts(out);
     }
 
-    /// An acquire of `key` that arrived at `arrived_ms`, with its wait and its lease in seconds.
+    /// Handles an acquire of `key`. The wait counts from `arrived_ms`.
     ///
-    /// Panics if key or lease is out of bounds: the caller has answered such requests itself.
+    /// # Panics
+    /// If the key or lease is out of range. The caller validates requests.
     #[expect(
         clippy::too_many_arguments,
-        reason = "one request, field by field, without a copy"
+        reason = "avoids copying the request into a struct"
     )]
     pub fn acquire(
         &mut self,
@@ -203,13 +203,15 @@ impl LockTable {
         }
 
         let found = self.locks.find(key_hash, key);
-        // Behind a removal that is in the log a set's place may be the head of the line, and wait for it to apply.
+        // A lock being freed can still have waiters: another shard's key set may be waiting for the
+        // removal to apply.
         let at_once = found.is_none_or(|lock| {
             let lock = self.locks.get(lock);
             !once && lock.awaits_grant() && lock.waiters.is_empty()
         });
         let full = if at_once {
-            // A key whose removal is in the log still counts, and the Grant behind it as well.
+            // The limit also applies to a key whose removal is in flight, since it would otherwise
+            // leave the table.
             self.locks.len() >= self.limits.locks_total
         } else {
             let in_line = found.map_or(0, |lock| self.locks.get(lock).waiters.len());
@@ -240,10 +242,13 @@ impl LockTable {
         }
     }
 
-    /// A release of `key` that arrived at `arrived_ms`.
+    /// Handles a release of `key`.
+    ///
+    /// In a cluster, the caller must first complete a ReadIndex round if `token` is above
+    /// [`LockTable::applied_index`], because a newer leader may have issued it.
     #[expect(
         clippy::too_many_arguments,
-        reason = "one request, field by field, without a copy"
+        reason = "avoids copying the request into a struct"
     )]
     pub fn release(
         &mut self,
@@ -263,9 +268,8 @@ impl LockTable {
             let lock = self.locks.get(lock);
             lock.is_held() && lock.token == token
         });
-        // A token above `applied_index` is answered NotFound as well: a single voter has applied
-        // every Grant it ever acknowledged, so no such token was given out. A cluster's leader
-        // has to confirm that it leads, and apply what is committed, before it asks here.
+        // NotFound is also correct for a token above `applied_index`: a single node has applied
+        // every grant that it acknowledged, and a leader has completed ReadIndex.
         let Some(lock) = current else {
             return self.answer(origin, Answer::NotFound, out);
         };
@@ -281,7 +285,7 @@ impl LockTable {
             self.propose_removal(lock, Removal::Release, request, out);
             self.run_parts(out);
         } else if self.stats.parked_releases >= self.limits.parked_releases as u64 {
-            // Whether the token is still current is not known yet; asking again is harmless.
+            // The outcome of the in-flight removal is unknown, and a retry is harmless.
             self.answer(origin, Answer::Indeterminate, out);
         } else {
             let request = self
@@ -296,9 +300,8 @@ impl LockTable {
         }
     }
 
-    /// The requester of `origin`'s acquire or release is gone: it gets no answer, now or later.
-    /// A Grant in the log is released as soon as it applies. Nothing happens if that request was
-    /// answered already.
+    /// Cancels a pending request whose client has disconnected. It gets no reply, and its in-flight
+    /// Grant is released once applied.
     pub fn disconnect(&mut self, now_ms: u64, origin: Origin) {
         self.observe(now_ms);
         while let Some(request) = self.requests.find(&origin) {
@@ -309,8 +312,7 @@ impl LockTable {
         self.disconnect_set(&origin);
     }
 
-    /// The answer that carried `grant` could not be handed to the kernel: the table releases it.
-    /// Nothing happens if the grant is not the current one any more.
+    /// Releases a grant whose reply could not be written to the socket, if it is still current.
     pub fn undelivered(&mut self, now_ms: u64, grant: GrantRef, out: &mut Outputs) {
         self.observe(now_ms);
         if grant.is_set() {
@@ -329,7 +331,7 @@ impl LockTable {
         }
     }
 
-    /// Whether none of the table's own commands is in the log without being applied.
+    /// Whether no proposals, key set requests or key set messages are pending.
     pub fn is_quiet(&self) -> bool {
         self.stats.in_flight == 0 && self.set_requests.is_empty() && self.parts.is_empty()
     }
@@ -339,8 +341,8 @@ impl LockTable {
         self.applied_index
     }
 
-    /// The sum, modulo 2^128, of the hashes of the locks held, each of its key, token and lease. Tables that
-    /// have applied the same entries have sums that add up to the same, however keys are spread over them.
+    /// The wrapping sum of the hashes of all held locks (key, token and lease). The total over a
+    /// node's shards does not depend on how keys are distributed.
     pub fn state_sum(&self) -> u128 {
         self.state_sum
     }
@@ -358,13 +360,13 @@ impl LockTable {
         }
     }
 
-    /// Every lock, in an order that the calls made decide; for status and snapshots.
+    /// Iterates over all locks in a deterministic order.
     pub fn locks(&self, now_ms: u64) -> impl Iterator<Item = LockView<'_>> {
         let now_ms = now_ms.max(self.now_ms);
         self.locks.iter().map(move |lock| view(lock, now_ms))
     }
 
-    /// The locks at these places, each with its place, for a look at some of them at a time.
+    /// Iterates over the locks in a range of slab indexes, for incremental scans.
     pub fn locks_at(
         &self,
         now_ms: u64,
@@ -376,28 +378,27 @@ impl LockTable {
             .filter_map(move |place| Some((place, view(self.locks.lookup(place)?, now_ms))))
     }
 
-    /// Every lock's place is below this.
+    /// An exclusive upper bound of the indexes for [`LockTable::locks_at`].
     pub fn places(&self) -> u32 {
         self.locks.places()
     }
 
-    /// One lock; `None` if nothing is known of the key.
+    /// Looks up one lock. Returns `None` if the key is unused.
     pub fn lock(&self, now_ms: u64, key_hash: u64, key: &[u8]) -> Option<LockView<'_>> {
         let id = self.locks.find(key_hash, key)?;
         Some(view(self.locks.get(id), now_ms.max(self.now_ms)))
     }
 }
 
-/// When an acquire gets which answer at the latest.
 pub(super) struct AcquireDeadlines {
-    /// TimedOut in line; no Grant is proposed from then on.
+    /// A queued request gets TimedOut at this time, and no Grant is proposed after it.
     pub(super) give_up_ms: u64,
-    /// Indeterminate while its Grant is in the log.
+    /// A request whose Grant is still in flight gets Indeterminate at this time.
     pub(super) unknown_ms: u64,
 }
 
 impl LockTable {
-    /// Takes note of the time: what it passed becomes due.
+    /// Advances the timer wheels and returns the table's current time.
     pub(super) fn observe(&mut self, now_ms: u64) -> u64 {
         if now_ms > self.now_ms {
             self.now_ms = now_ms;
@@ -430,13 +431,13 @@ impl LockTable {
         }
     }
 
-    /// How much later Indeterminate comes than TimedOut would have.
+    /// The gap between the two [`AcquireDeadlines`].
     pub(super) fn unknown_after_give_up_ms(&self) -> u64 {
         self.limits.wait_margin_ms - self.limits.wait_margin_ms / 2
     }
 
-    /// Proposes to remove the current grant of `lock`, and the next Grant right behind it unless
-    /// one is in the log already. `releaser` is the request to answer then, or `NIL`.
+    /// Proposes the removal of the current grant, paired with the next waiter's Grant so that the
+    /// handoff takes one commit. `releaser` gets the reply, unless it is `NIL`.
     pub(super) fn propose_removal(
         &mut self,
         lock: u32,
@@ -474,8 +475,8 @@ impl LockTable {
         }
     }
 
-    /// Takes the first in line whose wait has not run out and puts its Grant in the log; gives
-    /// its lease in seconds. Those before it are answered TimedOut.
+    /// Picks the next holder and returns its lease in seconds; the caller proposes the Grant.
+    /// Overdue waiters ahead of it get TimedOut.
     pub(super) fn choose_next(&mut self, lock: u32, out: &mut Outputs) -> Option<u8> {
         while let Some(waiter) = self.next_waiter(lock) {
             if let Some(place) = Place::of(&self.requests.get(waiter).origin) {
@@ -510,7 +511,7 @@ impl LockTable {
         waiters.head()
     }
 
-    /// Notes that the Grant of `request` goes into the log; the caller proposes it.
+    /// Marks the request's Grant as in flight. The caller proposes it.
     fn enter_log(&mut self, request: u32, unknown_ms: u64) {
         self.waits.arm(&mut self.requests, request, unknown_ms);
         let entry = self.requests.get_mut(request);
@@ -518,13 +519,13 @@ impl LockTable {
         let lock = self.locks.get_mut(entry.lock);
         assert!(
             lock.grant == PendingGrant::None,
-            "two Grants of a lock in the log"
+            "two Grants in flight for one lock"
         );
         lock.grant = PendingGrant::For(request);
         self.stats.in_flight += 1;
     }
 
-    /// Takes a waiter out of its line and stops its clock.
+    /// Removes a waiter from its queue and cancels its timer.
     pub(super) fn leave_line(&mut self, lock: u32, waiter: u32) {
         self.locks
             .get_mut(lock)
@@ -534,7 +535,7 @@ impl LockTable {
         self.waits.cancel(&mut self.requests, waiter);
     }
 
-    /// Cuts a request loose from its lock; what it has in the log stays there.
+    /// Unlinks a request from its lock. Its command, if any, stays in flight.
     pub(super) fn detach(&mut self, request: u32) {
         self.waits.cancel(&mut self.requests, request);
         let Request { lock, phase, .. } = *self.requests.get(request);
@@ -552,7 +553,7 @@ impl LockTable {
         }
     }
 
-    /// Drops the record of a request that was cut loose.
+    /// Deletes a detached request and returns its origin.
     pub(super) fn forget(&mut self, request: u32) -> Origin {
         self.requests.remove(request).origin
     }
@@ -578,7 +579,6 @@ impl LockTable {
     }
 }
 
-/// The Grant of `lock` for a request with that lease.
 pub(super) fn grant_command(lock: &Lock, lease_s: u8) -> Command<'_> {
     Command::Grant {
         key: &lock.key,

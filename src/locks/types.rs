@@ -1,4 +1,4 @@
-//! What goes into the table and what comes out.
+//! The lock table's input and output types.
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
@@ -6,22 +6,21 @@ use super::parts::Part;
 use super::proposals::Proposals;
 use super::wheel::NIL;
 
-/// The hash of a key, computed once per request and handed along with the key.
+/// Hashes a key. Computed once per request and passed along with the key.
 ///
-/// `seed` should be secret, as keys come from outside. A router may pick a shard by the hash's
-/// lowest or highest bits: the table places its keys by others.
+/// `seed` should be secret, so that clients cannot choose colliding keys.
 pub fn key_hash(seed: u64, key: &[u8]) -> u64 {
     xxh3_64_with_seed(key, seed)
 }
 
-/// The shard, of `shards`, that owns a key of this hash.
+/// Maps a key hash to a shard in `0..shards`.
 pub fn owner_of(key_hash: u64, shards: usize) -> u16 {
-    // The high half spreads the keys over shards, independent of how many there are of either.
+    // Multiply-shift range reduction of the upper 32 bits.
     let owner = ((key_hash >> 32) * shards as u64) >> 32;
     u16::try_from(owner).unwrap_or(0)
 }
 
-/// Which keys of a node's a table owns.
+/// The assignment of keys to a node's shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Owners {
     /// The table's shard.
@@ -55,20 +54,20 @@ impl Owners {
     }
 }
 
-/// Who asked. Opaque to the table; while a request is unanswered its origin is unique.
+/// Identifies a request. Must be unique among pending requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Origin {
     /// The shard that holds the connection.
     pub shard: u16,
-    /// The connection's place on that shard.
+    /// The connection's slab index on its shard.
     pub connection: u32,
-    /// Tells one user of that place from the next.
+    /// Distinguishes connections that reuse the same index.
     pub generation: u32,
-    /// The client's id of the request.
+    /// The request ID chosen by the client.
     pub request_id: u64,
 }
 
-/// Names a grant without its key, so that one that could not be delivered can be handed back.
+/// Identifies a grant without its key, for [`super::LockTable::undelivered`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GrantRef {
     pub(super) slot: u32,
@@ -76,7 +75,7 @@ pub struct GrantRef {
 }
 
 impl GrantRef {
-    /// Of a set, which its token names.
+    /// A key set is identified by its token alone.
     pub(super) fn of_set(token: u64) -> Self {
         Self { slot: NIL, token }
     }
@@ -91,33 +90,33 @@ impl GrantRef {
     }
 }
 
-/// What a request is told; exactly one for each, none once its requester is gone.
+/// The table's reply to a request. Each request gets exactly one, unless its client disconnects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Answer {
-    /// The lock is the requester's.
+    /// The lock was granted.
     Acquired {
         /// The fencing token.
         token: u64,
-        /// To hand back if this answer cannot be delivered.
+        /// Used to release the grant if this reply cannot be delivered.
         grant: GrantRef,
     },
-    /// The lock was given back.
+    /// The lock was released.
     Released,
-    /// The token is not the current one of its key.
+    /// The key is not held with that token.
     NotFound,
-    /// The wait ran out; not granted.
+    /// Not granted: the wait timed out.
     TimedOut,
-    /// Held, or no room; not granted.
+    /// Not granted: the lock is held and the wait was 0, or a limit was reached.
     Busy,
-    /// The command is in the log and its fate is not known yet.
+    /// The command was proposed, and it is unknown whether it will commit.
     Indeterminate,
-    /// This table does not serve yet, or any more; not granted.
+    /// Not executed: this table is not serving.
     NotActive,
-    /// The token is current, and of a grant of another shape: of a set, where one key is released.
+    /// The token is current but the keys differ from its grant, such as one key of a key set.
     GroupMismatch,
 }
 
-/// What a committed command did.
+/// The effect of a committed command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Applied {
     /// A Grant took the lock.
@@ -125,47 +124,45 @@ pub enum Applied {
         /// Its fencing token: the index of the entry.
         token: u64,
     },
-    /// A Grant met a held lock. Never in normal flow.
+    /// A Grant found the lock held. This should not happen.
     GrantRejected,
     /// A Release removed the lock.
     Released,
-    /// A Release met no such lock.
+    /// A Release's token was not current.
     NotFound,
     /// An Expire was processed.
     Expired {
-        /// Whether it removed something.
+        /// Whether it freed a lock.
         existed: bool,
     },
-    /// Nothing happened: the entry is not above what was applied already, or its key is out of
-    /// bounds.
+    /// Ignored: the entry was already applied, or its key is invalid.
     Noop,
 }
 
-/// What a call decided. The caller drains it and uses the buffers again.
+/// The table's output buffers. The caller drains and reuses them.
 #[derive(Debug, Default)]
 pub struct Outputs {
-    /// Answers, in the order they were decided.
+    /// Replies, in the order they were decided.
     pub answers: Vec<(Origin, Answer)>,
     /// Commands to append to the log, in order.
     pub proposals: Proposals,
-    /// Grants that nobody wants and that this table cannot release, because it does not serve any
-    /// more: the leader is to be asked to release them, until it answers.
+    /// Grants that the caller must have the leader release, retrying until it replies.
     pub orphans: Vec<Orphan>,
-    /// Messages about sets to the node's other tables, each with its shard, in order.
+    /// Key set messages with their destination shards, in order.
     pub parts: Vec<(u16, Part)>,
 }
 
-/// A grant of an ex-leader's that nobody wants.
+/// An unwanted grant that this node cannot release because it is no longer the leader.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Orphan {
-    /// The lock's name; of a set the first.
+    /// The lock's key, or the first key of a key set.
     pub key: Box<[u8]>,
     /// The fencing token of the grant.
     pub token: u64,
 }
 
 impl Outputs {
-    /// Whether there is nothing to do.
+    /// Whether all buffers are empty.
     pub fn is_empty(&self) -> bool {
         self.answers.is_empty()
             && self.proposals.is_empty()
@@ -173,7 +170,7 @@ impl Outputs {
             && self.parts.is_empty()
     }
 
-    /// Empties all, keeping their memory.
+    /// Clears the buffers, keeping their capacity.
     pub fn clear(&mut self) {
         self.answers.clear();
         self.proposals.clear();

@@ -1,24 +1,24 @@
-//! An intrusive timer wheel with ticks of one millisecond.
+//! An intrusive timer wheel with one-millisecond ticks.
 //!
-//! One bucket for each millisecond up to the farthest deadline there can be, and three levels of
-//! bits that say which are occupied. With fewer buckets, in levels, timers would have to move
-//! down as time passes, thousands of leases in one call; here none ever moves. What time passes
-//! is hung onto the list of due timers bucket by bucket, whole. Timers come due by deadline, then
-//! by insertion. Setting and cancelling are O(1); the nodes live inside the records they time, so
-//! the wheel allocates nothing after it was made, and pages of buckets never used cost nothing.
+//! There is one bucket per millisecond up to the longest deadline, and a three-level bitmap of
+//! occupied buckets. A hierarchical wheel would be smaller, but cascading could move thousands of
+//! leases in one call.
+//!
+//! Timers fire in deadline order, then insertion order. Arming and canceling are O(1) and do not
+//! allocate.
 
 #[cfg(test)]
 mod tests;
 
-/// "No record": ends every chain of 32-bit indexes.
+/// The null index in linked lists.
 pub(super) const NIL: u32 = u32::MAX;
 
-/// A deadline lies less than this many milliseconds ahead.
+/// Deadlines must be less than this many milliseconds ahead.
 pub(super) const HORIZON_MS: u64 = 1 << 18;
 
 const SLOTS: usize = HORIZON_MS as usize;
 
-/// The part of a record that the wheel uses.
+/// The timer state embedded in a record.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct TimerNode {
     deadline_ms: u64,
@@ -28,7 +28,7 @@ pub(super) struct TimerNode {
 }
 
 impl TimerNode {
-    /// A node in no wheel.
+    /// A disarmed timer.
     pub(super) const fn idle() -> Self {
         Self {
             deadline_ms: 0,
@@ -43,26 +43,25 @@ impl TimerNode {
         self.armed
     }
 
-    /// The deadline it was last set to, also after it fired or was cancelled.
+    /// The most recent deadline. Still valid after the timer fires or is canceled.
     pub(super) fn deadline_ms(&self) -> u64 {
         self.deadline_ms
     }
 }
 
-/// Where the records live: the wheel knows them by index.
+/// Storage for records with timers, addressed by index.
 pub(super) trait TimerArena {
     /// The node of record `id`.
     fn timer_mut(&mut self, id: u32) -> &mut TimerNode;
 }
 
-/// The wheel of one kind of deadline.
 pub(super) struct TimerWheel {
-    /// Every timer in a bucket lies after this, and less than the horizon after it.
+    /// The wheel's current time. Timers in buckets are due within `HORIZON_MS` after it.
     elapsed_ms: u64,
     occupied: SlotSet,
-    /// First and last of each bucket; means nothing unless it is occupied.
+    /// Head and tail of each bucket's list. Valid only for occupied buckets.
     buckets: Vec<[u32; 2]>,
-    /// First and last of the due timers, or `NIL`.
+    /// Head and tail of the list of due timers, or `NIL`.
     due: [u32; 2],
     armed: usize,
 }
@@ -84,8 +83,8 @@ impl TimerWheel {
         self.armed
     }
 
-    /// Sets the timer of `id`, which must not be set. A deadline that was reached is due at once;
-    /// one beyond the horizon panics.
+    /// Arms a timer. A past deadline is due immediately. Panics if the timer is armed or the
+    /// deadline is beyond the horizon.
     pub(super) fn arm(&mut self, arena: &mut impl TimerArena, id: u32, deadline_ms: u64) {
         let ahead_ms = deadline_ms.saturating_sub(self.elapsed_ms);
         assert!(ahead_ms < HORIZON_MS, "a deadline beyond the horizon");
@@ -109,7 +108,7 @@ impl TimerWheel {
         }
     }
 
-    /// Unsets the timer of `id`; nothing happens if it is not set.
+    /// Disarms a timer, if it is armed.
     pub(super) fn cancel(&mut self, arena: &mut impl TimerArena, id: u32) {
         let node = arena.timer_mut(id);
         if !node.armed {
@@ -127,7 +126,7 @@ impl TimerWheel {
         };
         self.armed -= 1;
 
-        // Only the first and the last have to know whether they are in a bucket or due.
+        // Which list the timer is in matters only if it is the head or the tail.
         let slot = slot_of(deadline_ms);
         let in_bucket = |end: usize| self.occupied.contains(slot) && self.buckets[slot][end] == id;
         let (first, last) = (in_bucket(0), in_bucket(1));
@@ -154,7 +153,7 @@ impl TimerWheel {
         }
     }
 
-    /// Moves time on to `now_ms`: what it passes becomes due. Time never goes back.
+    /// Advances to `now_ms` and moves elapsed buckets to the due list. Time never goes back.
     pub(super) fn advance_to(&mut self, arena: &mut impl TimerArena, now_ms: u64) {
         while let Some((slot, at_ms)) = self.next_bucket() {
             if at_ms > now_ms {
@@ -167,7 +166,7 @@ impl TimerWheel {
         self.elapsed_ms = self.elapsed_ms.max(now_ms);
     }
 
-    /// Takes the next due timer, unset.
+    /// Disarms and returns the next due timer.
     pub(super) fn pop_due(&mut self, arena: &mut impl TimerArena) -> Option<u32> {
         let id = self.due[0];
         if id == NIL {
@@ -185,7 +184,7 @@ impl TimerWheel {
         self.next_bucket().map(|(_, at_ms)| at_ms)
     }
 
-    /// The occupied bucket that time reaches next, and when.
+    /// The next occupied bucket and its deadline.
     fn next_bucket(&self) -> Option<(usize, u64)> {
         let here = slot_of(self.elapsed_ms);
         let slot = self
@@ -215,7 +214,7 @@ fn join(arena: &mut impl TimerArena, before: u32, after: u32) {
     arena.timer_mut(after).prev = before;
 }
 
-/// A set of slots: a bit each, a bit for each word of those, and a bit for each word of those.
+/// A three-level bitmap. Each upper bit marks a non-zero word in the level below.
 struct SlotSet {
     top: u64,
     middle: [u64; 64],
@@ -237,7 +236,7 @@ impl SlotSet {
         self.bottom[slot / 64] & bit(slot) != 0
     }
 
-    /// Whether it was not inside.
+    /// Returns whether the slot was newly inserted.
     fn insert(&mut self, slot: usize) -> bool {
         let word = &mut self.bottom[slot / 64];
         let new = *word & bit(slot) == 0;
@@ -258,7 +257,7 @@ impl SlotSet {
         }
     }
 
-    /// The lowest slot inside that is not below `slot`.
+    /// The lowest member at or above `slot`.
     fn first_from(&self, slot: usize) -> Option<usize> {
         let (word, group) = (slot / 64, slot / 64 / 64);
         if let Some(found) = lowest(self.bottom[word] & (u64::MAX << (slot % 64))) {
@@ -279,7 +278,7 @@ fn bit(place: usize) -> u64 {
     1 << (place % 64)
 }
 
-/// All bits higher than that of `place`.
+/// A mask of the bits above `place % 64`.
 fn above(place: usize) -> u64 {
     (u64::MAX << (place % 64)) << 1
 }

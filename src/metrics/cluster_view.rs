@@ -1,4 +1,4 @@
-//! What the consensus role publishes of the cluster, for whoever asks at the admin address.
+//! The cluster state that the replica publishes for the admin server.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -10,66 +10,66 @@ use crate::limits::EVENTS_KEPT;
 /// One member, as this node sees it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct MemberView {
-    /// Its place; none of a learner.
+    /// The member's slot; `None` for a learner.
     pub slot: Option<u8>,
-    /// Its identity.
+    /// The node ID, in hex.
     pub node_id: String,
-    /// `leader`, `follower`, `candidate`, `learner`, `joining` (is to take a voter's place), `leaving`.
+    /// `leader`, `follower`, `candidate`, `learner`, or `joining` (replacing a voter).
     pub role: &'static str,
     /// Whether it is this node.
     pub is_self: bool,
-    /// Log index it has on its disk; known of this node, and of all where this node leads.
+    /// Last persisted log index. Only the leader knows it for other members.
     pub synced_index: Option<u64>,
-    /// Milliseconds since it was last heard of, where that is known.
+    /// Milliseconds since the leader last heard from this member, if known.
     pub last_contact_ms: Option<u64>,
-    /// Whether there is a connection with it.
+    /// Whether this node is connected to the member.
     pub is_connected: bool,
 }
 
-/// The cluster as of a moment ago.
+/// A recent copy of the replica's view of the cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterState {
     /// The cluster's identity.
     pub cluster_id: String,
-    /// What its clients are configured with.
+    /// The fingerprint that clients use to identify the cluster, in hex.
     pub fingerprint: String,
-    /// This node's place.
+    /// This node's slot.
     pub slot: u8,
     /// The current term.
     pub term: u64,
-    /// The leader's place, if one is known.
+    /// The leader's slot, if known.
     pub leader_slot: Option<u8>,
-    /// Whether this node leads and serves.
+    /// Whether this node is the leader and ready to serve.
     pub is_ready: bool,
-    /// Last log index of this node, as of when `members` was looked at.
+    /// This node's last log index, sampled together with `members`.
     pub last_index: u64,
-    /// Log index of the configuration in force, and whether it is committed.
+    /// Log index of the current membership configuration.
     pub config_index: u64,
-    /// See `config_index`.
+    /// Whether the current configuration is committed.
     pub config_committed: bool,
-    /// Everybody in it, by slot; learners last.
+    /// Voters in slot order, then learners.
     pub members: Vec<MemberView>,
 }
 
-/// Somebody leads in a term, as this node learnt.
+/// A new leader or term observed by this node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LeaderChange {
-    /// When, in milliseconds since 1970 by this node's clock.
+    /// Time of the observation, in Unix milliseconds.
     pub at_ms: u64,
-    /// The leader's place.
+    /// The leader's slot.
     pub slot: u8,
-    /// Its term.
+    /// The leader's term.
     pub term: u64,
 }
 
-/// Written by the consensus role, read by the admin address.
+/// Written by the replica and read by the admin server.
 #[derive(Debug, Default)]
 pub struct ClusterView(Mutex<Published>);
 
 #[derive(Debug, Default)]
 struct Published {
     state: ClusterState,
-    // The latest last.
+    // Oldest first.
     changes: VecDeque<LeaderChange>,
     changes_in_all: u64,
 }
@@ -81,7 +81,7 @@ impl ClusterView {
         self.lock().state.clone()
     }
 
-    /// Publishes a state, as of `at_ms` (milliseconds since 1970).
+    /// Publishes `state`. `at_ms` is the current time in Unix milliseconds.
     pub fn set(&self, at_ms: u64, state: ClusterState) {
         let mut published = self.lock();
         if let Some(slot) = state.leader_slot {
@@ -100,13 +100,13 @@ impl ClusterView {
         published.state = state;
     }
 
-    /// The latest changes of leader since the start, the last one first.
+    /// Recent leader changes, newest first.
     #[must_use]
     pub fn leader_changes(&self) -> Vec<LeaderChange> {
         self.lock().changes.iter().rev().copied().collect()
     }
 
-    /// How many there were, those that are forgotten included.
+    /// The number of leader changes since startup.
     #[must_use]
     pub fn leader_changes_in_all(&self) -> u64 {
         self.lock().changes_in_all
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_leadership_is_one_change_and_the_latest_are_kept() {
+    fn keeps_recent_leader_changes() {
         let view = ClusterView::default();
         let publish = |at_ms, leader_slot, term| {
             let state = ClusterState {
@@ -138,7 +138,7 @@ mod tests {
             publish(at_ms, Some(2), 1);
         }
         publish(5, None, 2);
-        // The same node leads again: there was an election.
+        // Re-election of the same node counts as a change.
         publish(6, Some(2), 3);
         let change = |at_ms, term| LeaderChange {
             at_ms,

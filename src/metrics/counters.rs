@@ -1,64 +1,62 @@
-//! What each core counts, published where another thread may read it.
+//! Per-executor counters and histograms that other threads can read.
 //!
-//! A core owns its counters and stores them without ordering; a reader sees
-//! each one whole, but not all of one instant.
+//! All accesses are relaxed: each value is atomic, but a set of values is not a consistent
+//! snapshot.
 
 use std::array;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// One published number.
+/// An atomic counter or gauge.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
 
 impl Counter {
-    /// The number as last published.
+    /// Returns the current value.
     #[must_use]
     pub fn get(&self) -> u64 {
         self.0.load(Ordering::Relaxed)
     }
 
-    /// Publishes a new value. Only the owning core may.
+    /// Stores a value. Only the owning executor may call this.
     pub fn set(&self, value: u64) {
         self.0.store(value, Ordering::Relaxed);
     }
 
-    /// Adds to it. Any core may.
+    /// Adds to the value, from any thread.
     pub fn add(&self, more: u64) {
         self.0.fetch_add(more, Ordering::Relaxed);
     }
 
-    /// Takes from it. Any core may.
+    /// Subtracts from the value, from any thread.
     pub fn sub(&self, less: u64) {
         self.0.fetch_sub(less, Ordering::Relaxed);
     }
 }
 
-/// Powers of two between the shortest and the longest time that has a bucket of its own: 16 us and 268 s, which is
-/// longer than any request may wait.
+/// Exponents of the duration buckets: 16 µs to 268 s, which exceeds the longest wait.
 const TIME_BITS: std::ops::Range<u32> = 4..28;
-/// As `TIME_BITS`, for counts: 2 and 65,536.
+/// Exponents of the count buckets: 2 to 65,536.
 const COUNT_BITS: std::ops::Range<u32> = 1..16;
-/// A bucket for all that is below, two for each power of two, and one for all that is above.
+/// Two buckets per power of two, plus one each for underflow and overflow.
 const fn buckets(bits: &std::ops::Range<u32>) -> usize {
     2 * (bits.end - bits.start) as usize + 2
 }
 
-/// How long something took, in microseconds.
+/// A histogram of durations in microseconds.
 pub type Times = Histogram<{ TIME_BITS.start }, { buckets(&TIME_BITS) }>;
-/// How many there were of something.
+/// A histogram of counts.
 pub type Counts = Histogram<{ COUNT_BITS.start }, { buckets(&COUNT_BITS) }>;
 
-/// Microseconds from one instant to another, both on the clock that all cores share, which wraps around. A core counts
-/// all of a round as done when the round began, so what comes from another core can be of a moment later: that took no
-/// time.
+/// Microseconds between two wrapping timestamps, clamped at zero. Executors cache the time, so a
+/// timestamp from another one can be slightly ahead.
 #[must_use]
 pub fn between_us(earlier_us: u32, now_us: u32) -> u64 {
     let signed = now_us.wrapping_sub(earlier_us).cast_signed();
     u64::from(signed.max(0).cast_unsigned())
 }
 
-/// How often a number was how large. One core owns it, so that noting one is two loads and two stores.
+/// A log-scale histogram. It has a single writer, so recording needs no atomic read-modify-write.
 #[derive(Debug)]
 pub struct Histogram<const FIRST_BIT: u32, const BUCKETS: usize> {
     counts: [Counter; BUCKETS],
@@ -75,25 +73,25 @@ impl<const FIRST_BIT: u32, const BUCKETS: usize> Default for Histogram<FIRST_BIT
 }
 
 impl<const FIRST_BIT: u32, const BUCKETS: usize> Histogram<FIRST_BIT, BUCKETS> {
-    /// Notes one. Only the owning core may.
+    /// Records a sample. Only the owning executor may call this.
     pub fn note(&self, value: u64) {
         let count = &self.counts[Self::bucket(value)];
         count.set(count.get() + 1);
         self.sum.set(self.sum.get().wrapping_add(value));
     }
 
-    /// The sum of all that were noted.
+    /// The sum of all samples.
     #[must_use]
     pub fn sum(&self) -> u64 {
         self.sum.get()
     }
 
-    /// Each bucket: the largest number that goes into it, none for the last, and how many have.
+    /// Iterates over `(inclusive upper bound, count)`. The last bucket has no bound.
     pub fn buckets(&self) -> impl Iterator<Item = (Option<u64>, u64)> {
         let bound = |at: usize| match at {
             0 => Some(1 << FIRST_BIT),
             _ if at == BUCKETS - 1 => None,
-            // One and a half times a power of two, and the next power.
+            // Bounds alternate between 1.5 and 2 times a power of two.
             _ => Some((3 + (at as u64 - 1) % 2) << (FIRST_BIT as usize + (at - 1) / 2 - 1)),
         };
         let counts = self.counts.iter().enumerate();
@@ -112,7 +110,7 @@ impl<const FIRST_BIT: u32, const BUCKETS: usize> Histogram<FIRST_BIT, BUCKETS> {
     }
 }
 
-/// What one shard publishes.
+/// One shard's metrics.
 #[derive(Debug, Default)]
 pub struct ShardCounters {
     /// Connections that have passed the handshake.
@@ -121,17 +119,17 @@ pub struct ShardCounters {
     pub unauthenticated: Counter,
     /// Connections accepted since the start.
     pub accepted: Counter,
-    /// Connections closed at once, because there were too many.
+    /// Connections closed on accept because of a connection limit or shutdown.
     pub turned_away: Counter,
-    /// Accepts that the kernel refused (out of descriptors, mostly).
+    /// Failed accept calls, usually for lack of file descriptors.
     pub accept_errors: Counter,
-    /// Handshakes refused for a wrong answer.
+    /// Handshakes that failed authentication.
     pub handshakes_refused: Counter,
-    /// Handshakes that were broken off or took too long.
+    /// Handshakes that were aborted or timed out.
     pub handshakes_dropped: Counter,
     /// Connections closed for malformed framing.
     pub malformed: Counter,
-    /// Connections closed because they took no bytes, or left no room.
+    /// Connections closed for not reading replies or for too many requests in flight.
     pub stalled: Counter,
     /// Acquires received.
     pub acquires: Counter,
@@ -139,101 +137,101 @@ pub struct ShardCounters {
     pub releases: Counter,
     /// Requests whose key belongs to another shard.
     pub forwarded: Counter,
-    /// Acquires answered Busy because proposals or a lane were backed up.
+    /// Acquires rejected as Busy because of backpressure.
     pub admission_refused: Counter,
     /// Locks held now.
     pub locks_held: Counter,
-    /// Waiters in line now.
+    /// Requests in wait queues.
     pub waiting: Counter,
-    /// Answers sent: acquired.
+    /// Acquired replies sent.
     pub answered_acquired: Counter,
-    /// Answers sent: released.
+    /// Released replies sent.
     pub answered_released: Counter,
-    /// Answers sent: not found, or not current.
+    /// NotFound replies sent.
     pub answered_not_found: Counter,
-    /// Answers sent: the wait ran out.
+    /// TimedOut replies sent.
     pub answered_timed_out: Counter,
-    /// Answers sent: busy.
+    /// Busy replies sent.
     pub answered_busy: Counter,
-    /// Answers sent: indeterminate.
+    /// Indeterminate replies sent.
     pub answered_indeterminate: Counter,
-    /// Answers sent: an error with a code.
+    /// Error replies sent.
     pub answered_error: Counter,
-    /// Replies M.
+    /// Redirects to the leader sent.
     pub answered_moved: Counter,
-    /// Leases that ran out and took a lock back.
+    /// Leases that expired.
     pub expired: Counter,
-    /// Grants released because their requester was gone.
+    /// Grants released because the client had disconnected or timed out.
     pub ghosts: Counter,
-    /// Locks that operators took back.
+    /// Locks released with `force-release`.
     pub taken_back: Counter,
-    /// Grants that met a held key, which a healthy server never sees.
+    /// Committed grants rejected because the key was held. Should stay 0.
     pub grants_rejected: Counter,
-    /// Log index applied last.
+    /// Last applied log index.
     pub applied_index: Counter,
-    /// From when an acquire was read to its grant's answer, standing in line included.
+    /// Latency of granted acquires, including time in the wait queue.
     pub acquire_us: Times,
-    /// From when a release was read to its answer "released".
+    /// Latency of successful releases.
     pub release_us: Times,
-    /// From when a connection was read until its shard's next round, which passes on what it asks.
+    /// Time from reading requests until the shard's main loop routes them.
     pub parse_us: Times,
-    /// From a commit to the round in which the shard that owns the keys applies it, of what this node proposed.
+    /// Time from the commit of this node's proposals until the shard starts applying them.
     pub apply_us: Times,
-    /// How long rounds took that answered somebody, until the kernel had the answers.
+    /// Time to apply entries and write the replies to their sockets.
     pub reply_us: Times,
-    /// Rounds of the pump.
+    /// Iterations of the main loop, for the watchdog.
     pub rounds: Counter,
 }
 
-/// What the consensus role publishes.
+/// The replica's metrics.
 #[derive(Debug, Default)]
 pub struct ConsensusCounters {
     /// Current term.
     pub term: Counter,
     /// Last log index appended.
     pub last_index: Counter,
-    /// Last log index known durable (in page cache, in memory durability).
+    /// Last persisted log index.
     pub persisted_index: Counter,
     /// Last log index committed.
     pub commit_index: Counter,
-    /// Last log index handed out to the shards, whatever it holds.
+    /// Last log index processed by the dispatcher, including entries that concern no shard.
     pub handed_index: Counter,
-    /// Of each shard: the last log index that it was handed something for.
+    /// The last log index dispatched to each shard.
     pub handed_to: Vec<Counter>,
     /// Log batches written.
     pub batches: Counter,
-    /// Commands in them.
+    /// Log entries written.
     pub commands: Counter,
-    /// The same of each batch that has any.
+    /// Entries per non-empty batch.
     pub batch_entries: Counts,
     /// Bytes appended, padding included.
     pub bytes: Counter,
-    /// Syncs done.
+    /// Log syncs.
     pub syncs: Counter,
-    /// How long the write of a batch took, its sync included.
+    /// Time to write and sync a batch.
     pub append_us: Times,
-    /// From when a shard proposed something to when all of it was taken into the log.
+    /// Time that proposals wait before they are appended.
     pub queue_us: Times,
-    /// From when what the shards propose was taken into the log to when it was committed, batch by batch.
+    /// Time from appending a batch to its commit.
     pub commit_us: Times,
     /// Bytes of proposals that wait for the next batch.
     pub waiting_bytes: Counter,
-    /// Segment files of the log, those that wait to be used again included.
+    /// Segment files, including spares.
     pub segments: Counter,
-    /// 1 while there is no room on the disk for the next segment.
+    /// 1 while the disk is too full for a new segment.
     pub log_full: Counter,
     /// Snapshots written.
     pub snapshots: Counter,
-    /// Last log index in the newest one.
+    /// Last log index in the newest snapshot.
     pub snapshot_index: Counter,
-    /// Its size, in bytes.
+    /// Size of the newest snapshot, in bytes.
     pub snapshot_bytes: Counter,
-    /// Rounds of the consensus loop.
+    /// Iterations of the main loop, for the watchdog.
     pub rounds: Counter,
 }
 
 impl ConsensusCounters {
-    /// All at zero, for a node of `shards` shards.
+    /// Creates zeroed counters for a node with `shards` shards.
     #[must_use]
     pub fn new(shards: usize) -> Self {
         Self {
@@ -242,13 +240,13 @@ impl ConsensusCounters {
         }
     }
 
-    /// The log index up to which the node has applied everything, with what each shard applied last.
+    /// The log index up to which every shard has applied its entries.
     ///
-    /// A shard sees only what concerns its keys: it is as far as the node once it has applied the last
-    /// entry that it was handed.
+    /// A shard receives only entries for its keys, so it is up to date once it has applied the last
+    /// one dispatched to it.
     #[must_use]
     pub fn applied_index(&self, shards: &[Arc<ShardCounters>]) -> u64 {
-        // In this order, so that what is handed out meanwhile makes the answer smaller and not larger.
+        // Read this first, so that a concurrent dispatch can only lower the result.
         let handed = self.handed_index.get();
         let of_shard = |(to, shard): (&Counter, &Arc<ShardCounters>)| {
             let due = to.get();
@@ -274,7 +272,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_number_is_in_the_first_bucket_that_has_room_for_it() {
+    fn samples_fall_in_the_first_bucket_that_fits() {
         let histogram = Times::default();
         let bounds: Vec<Option<u64>> = histogram.buckets().map(|(bound, _)| bound).collect();
         assert_eq!(bounds[..6], [16, 24, 32, 48, 64, 96].map(Some));
@@ -301,7 +299,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_of_a_moment_later_took_no_time() {
+    fn elapsed_time_wraps_and_clamps_at_zero() {
         assert_eq!(between_us(7, 9), 2);
         assert_eq!(between_us(u32::MAX, 1), 2, "it wraps around");
         assert_eq!(between_us(8, 7), 0);
@@ -309,11 +307,11 @@ mod tests {
     }
 
     #[test]
-    fn applied_is_what_the_slowest_shard_has_of_what_it_was_handed() {
+    fn applied_index_follows_the_slowest_shard() {
         let counters = ConsensusCounters::new(2);
         let shards: Vec<Arc<ShardCounters>> = (0..2).map(|_| Arc::default()).collect();
         assert_eq!(counters.applied_index(&shards), 0);
-        // A no-op at 9, behind a command of shard 0 at 7 and one of shard 1 at 8.
+        // Entry 7 is for shard 0, entry 8 for shard 1, and entry 9 is a no-op.
         counters.handed_index.set(9);
         counters.handed_to[0].set(7);
         counters.handed_to[1].set(8);
@@ -321,6 +319,10 @@ mod tests {
         shards[1].applied_index.set(5);
         assert_eq!(counters.applied_index(&shards), 5);
         shards[1].applied_index.set(8);
-        assert_eq!(counters.applied_index(&shards), 9, "the no-op needs nobody");
+        assert_eq!(
+            counters.applied_index(&shards),
+            9,
+            "no shard has to apply the no-op"
+        );
     }
 }

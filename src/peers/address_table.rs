@@ -1,8 +1,8 @@
-//! Where the other nodes listen: what they say themselves, what others and operators say, and what was kept.
+//! The table of peer addresses.
 //!
-//! Configurations of the cluster carry no addresses. Each node tells those that it is connected with where it
-//! listens, and where they do, so that whoever is reached by one is soon dialled by all. A wrong address does no
-//! harm: who answers there has to prove who it is.
+//! Raft configurations contain no addresses. Instead each node gossips its own address and those of
+//! its connected peers. A wrong address is harmless, because the handshake verifies the peer's
+//! identity.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -23,10 +23,9 @@ use crate::runtime::{self, spawn_local};
 use super::connection::Connection;
 use super::{Inner, dialer};
 
-/// The file's name in the data folder.
+/// File name in the data directory.
 const FILE: &str = "peer-addresses.json";
 
-/// What is known of addresses.
 #[derive(Debug, Default)]
 pub(super) struct Book {
     places: BTreeMap<NodeId, SocketAddr>,
@@ -39,7 +38,7 @@ struct Kept {
 }
 
 impl Book {
-    /// What was kept in `folder`; nothing if that cannot be read, which is told.
+    /// Loads the saved table. Logs a warning and returns an empty one if it is unreadable.
     pub(super) fn load(folder: &Path) -> Self {
         let path = folder.join(FILE);
         let read =
@@ -49,8 +48,7 @@ impl Book {
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(error) => {
                 tracing::warn!(
-                    "{}: {error}; going on without: other nodes are looked for at the configured addresses, \
-                     and tell of the others",
+                    "{}: {error}; falling back to the configured peer addresses",
                     path.display()
                 );
                 Vec::new()
@@ -66,7 +64,7 @@ impl Book {
         }
     }
 
-    /// Keeps it in `folder`. Blocks.
+    /// Replaces the saved table atomically. Blocks.
     fn save(folder: &Path, kept: &[Kept]) -> io::Result<()> {
         let unfinished = folder.join(format!("{FILE}.new"));
         let mut file = File::create(&unfinished)?;
@@ -76,7 +74,8 @@ impl Book {
         File::open(folder)?.sync_all()
     }
 
-    /// Notes an address; `true` if that is news. Where there is no room, who is no member has to go.
+    /// Records an address and returns whether the table changed. A full table first evicts
+    /// non-members.
     pub(super) fn note(&mut self, config: &Config, node: NodeId, address: SocketAddr) -> bool {
         if self.places.get(&node) == Some(&address) {
             return false;
@@ -91,7 +90,6 @@ impl Book {
         true
     }
 
-    /// Where a node listens.
     pub(super) fn of(&self, node: NodeId) -> Option<SocketAddr> {
         self.places.get(&node).copied()
     }
@@ -106,7 +104,7 @@ impl Book {
 }
 
 impl Inner {
-    /// The members' addresses that are to be dialled beside the configured ones.
+    /// Members' addresses to dial in addition to the configured ones.
     pub(super) fn wanted(&self) -> Vec<SocketAddr> {
         let own = self.setup.node_id;
         let members = self.known.config.members().filter(|&node| node != own);
@@ -116,12 +114,13 @@ impl Inner {
             .collect()
     }
 
-    /// Says on a connection where this node listens, and where those do that it is connected with.
+    /// Sends this node's address and those of its connected peers.
     pub(super) fn tell_addresses(&self, connection: &Connection) {
         let mut listed = AddressesBuffer::default();
         listed.push(self.setup.node_id.0, on_wire(self.setup.listen));
         for (&node, state) in &self.nodes {
-            // Only what is known at first hand: what is only heard of would go round for ever.
+            // Forward only addresses announced by their owner. Second-hand ones could circulate
+            // forever.
             let told = state.connections.iter().any(|c| c.told_address.get());
             if let Some(address) = self
                 .book
@@ -140,7 +139,7 @@ impl Inner {
     }
 }
 
-/// Takes in what a node says of addresses, its own among them.
+/// Handles an Addresses frame.
 pub(super) fn told(inner: &Rc<RefCell<Inner>>, connection: &Connection, addresses: Addresses<'_>) {
     let own = inner.borrow().setup.node_id;
     let mut news = false;
@@ -150,7 +149,7 @@ pub(super) fn told(inner: &Rc<RefCell<Inner>>, connection: &Connection, addresse
         let config = inner.known.config;
         if node == connection.node {
             let address = match address.ip().is_unspecified() {
-                // It listens on all of its addresses: the one that it is reached at is one of them.
+                // The peer listens on a wildcard, so use the connection's remote IP.
                 true => connection
                     .remote_ip
                     .map(|ip| SocketAddr::new(ip, address.port())),
@@ -174,7 +173,7 @@ pub(super) fn told(inner: &Rc<RefCell<Inner>>, connection: &Connection, addresse
     }
 }
 
-/// Keeps the book on the disk, and dials who is not dialled yet.
+/// Dials new addresses and saves the table in the background.
 pub(super) fn changed(inner: &Rc<RefCell<Inner>>) {
     dial_wanted(inner);
     inner.borrow_mut().book_unsaved = true;
@@ -189,8 +188,8 @@ pub(super) fn changed(inner: &Rc<RefCell<Inner>>) {
             let saved = runtime::blocking(move || Book::save(&folder, &kept)).await;
             if let Err(error) = saved {
                 tracing::warn!(
-                    "where the other nodes listen was not kept in {FILE}: {error}; after a start they are looked \
-                     for at the configured addresses"
+                    "cannot save {FILE}: {error}; after a restart this node may only know the \
+                     configured peer addresses"
                 );
             }
         }
@@ -198,7 +197,7 @@ pub(super) fn changed(inner: &Rc<RefCell<Inner>>) {
     });
 }
 
-/// Dials the members that are not dialled yet.
+/// Starts a dial task for each member address that lacks one.
 pub(super) fn dial_wanted(inner: &Rc<RefCell<Inner>>) {
     let wanted = inner.borrow().wanted();
     for address in wanted {
@@ -236,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_of_both_families_come_back_from_the_wire() {
+    fn ipv4_and_ipv6_round_trip() {
         for text in [
             "10.0.0.1:6225",
             "[2001:db8::1]:1",
@@ -249,14 +248,14 @@ mod tests {
     }
 
     #[test]
-    fn what_was_kept_is_read_again_and_what_is_no_list_is_nothing() {
-        let folder = tempfile::tempdir().expect("a folder");
+    fn reloads_saved_table_and_ignores_a_damaged_one() {
+        let folder = tempfile::tempdir().expect("temp dir");
         assert!(Book::load(folder.path()).places.is_empty());
         let mut book = Book::default();
         assert!(book.note(&Config::unknown(), node(0), address(0)));
         assert!(!book.note(&Config::unknown(), node(0), address(0)));
         assert!(book.note(&Config::unknown(), node(0), address(1)));
-        Book::save(folder.path(), &book.kept()).expect("room for a file");
+        Book::save(folder.path(), &book.kept()).expect("saved");
         let read = Book::load(folder.path());
         assert_eq!(read.places, BTreeMap::from([(node(0), address(1))]));
         for damaged in [
@@ -264,13 +263,13 @@ mod tests {
             "[{]",
             "[{\"node_id\":\"x\",\"address\":\"127.0.0.1:1\"}]",
         ] {
-            fs::write(folder.path().join(FILE), damaged).expect("room for a file");
+            fs::write(folder.path().join(FILE), damaged).expect("written");
             assert!(Book::load(folder.path()).places.is_empty(), "{damaged}");
         }
     }
 
     #[test]
-    fn where_the_book_is_full_who_is_no_member_goes() {
+    fn full_table_evicts_non_members() {
         let members = [node(0), node(1), node(2)];
         let config = Config::new(&members, &[]).expect("three voters");
         let mut book = Book::default();

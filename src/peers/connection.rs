@@ -1,4 +1,5 @@
-//! One connection with another node: frames out of a bounded buffer, frames into the role's inbox.
+//! One peer connection: writes frames from a bounded buffer and queues received frames for the
+//! replica.
 
 use std::cell::{Cell, RefCell};
 use std::future::poll_fn;
@@ -19,7 +20,7 @@ use super::address_table;
 use super::convert::received;
 use super::{Event, Inner};
 
-/// A connection with a node that was let in.
+/// An authenticated peer connection.
 pub(super) struct Connection {
     pub(super) id: u64,
     pub(super) node: NodeId,
@@ -27,7 +28,7 @@ pub(super) struct Connection {
     pub(super) dialled: bool,
     pub(super) heard_ms: Cell<u64>,
     pub(super) remote_ip: Option<IpAddr>,
-    // It has said where it listens.
+    // Whether the peer has announced its listen address.
     pub(super) told_address: Cell<bool>,
     stream: ClientStream,
     out: RefCell<Out>,
@@ -37,7 +38,7 @@ pub(super) struct Connection {
 struct Out {
     bytes: Vec<u8>,
     waker: Option<Waker>,
-    // Nothing is added any more; what is there still goes.
+    // New frames are dropped, and the connection closes once the buffer is flushed.
     finishing: bool,
 }
 
@@ -63,7 +64,7 @@ impl Connection {
         })
     }
 
-    /// Adds what `write` appends to what waits to be sent, unless `limit` bytes wait already.
+    /// Calls `write` to append a frame, or drops the frame if `limit` bytes are already buffered.
     pub(super) fn write(&self, limit: usize, write: impl FnOnce(&mut Vec<u8>)) {
         let mut out = self.out.borrow_mut();
         if out.finishing || out.bytes.len() >= limit {
@@ -75,7 +76,7 @@ impl Connection {
         }
     }
 
-    /// Closes once what waits is sent.
+    /// Closes after flushing the buffer.
     pub(super) fn finish(&self) {
         let mut out = self.out.borrow_mut();
         out.finishing = true;
@@ -84,7 +85,7 @@ impl Connection {
         }
     }
 
-    /// Closes at once.
+    /// Closes without flushing.
     pub(super) fn close(&self) {
         self.stream.close();
     }
@@ -115,7 +116,7 @@ impl Connection {
     }
 }
 
-/// Runs a connection that was let in until it closes.
+/// Runs an authenticated connection until it closes.
 pub(super) async fn run(inner: &Rc<RefCell<Inner>>, connection: Rc<Connection>) {
     inner.borrow_mut().add(&connection);
     let sender = Rc::clone(&connection);
@@ -131,11 +132,11 @@ pub(super) async fn run(inner: &Rc<RefCell<Inner>>, connection: Rc<Connection>) 
     connection.finish();
     inner.borrow_mut().remove(&connection);
     if let Err(why) = why {
-        tracing::warn!(node = ?connection.node, "connection with a peer closed: {why}");
+        tracing::warn!(node = %connection.node, "peer connection closed: {why}");
     }
 }
 
-/// Says so again and again, as long as the connection lasts.
+/// Sends keepalive frames until the connection closes.
 async fn say_alive(inner: Rc<RefCell<Inner>>, connection: Rc<Connection>) {
     while pause(&inner, PEER_ALIVE_MS).await && !connection.out.borrow().finishing {
         let term = inner.borrow().known.term.0;
@@ -164,7 +165,7 @@ async fn read_frames(inner: &Rc<RefCell<Inner>>, connection: &Connection) -> Res
                 end += count;
                 bytes_since_yield += count;
             }
-            // How a connection ends when the other process does.
+            // A reset is normal when the peer exits.
             Err(_) => return Ok(()),
         }
         let mut need = 1;
@@ -197,7 +198,9 @@ async fn read_frames(inner: &Rc<RefCell<Inner>>, connection: &Connection) -> Res
                     }
                     Parsed::Frame { frame, consumed } => {
                         let Some(received) = received(&frame) else {
-                            return Err("it sent records that are not what it announced".into());
+                            return Err(
+                                "the peer sent records that do not match their frame header".into(),
+                            );
                         };
                         inner
                             .borrow_mut()
@@ -222,7 +225,7 @@ async fn read_frames(inner: &Rc<RefCell<Inner>>, connection: &Connection) -> Res
     }
 }
 
-/// Waits until what the role has not taken in is less than the bound.
+/// Backpressure: waits until the replica's unprocessed input is below the limit.
 async fn has_room(inner: &Rc<RefCell<Inner>>) {
     poll_fn(|cx| {
         let mut inner = inner.borrow_mut();
@@ -235,7 +238,7 @@ async fn has_room(inner: &Rc<RefCell<Inner>>) {
     .await;
 }
 
-/// Waits for that long, or less if the node ends.
+/// Sleeps for `ms`. Returns `false` if the node is shutting down.
 pub(super) async fn pause(inner: &Rc<RefCell<Inner>>, ms: u64) -> bool {
     runtime::sleep(std::time::Duration::from_millis(ms)).await;
     !inner.borrow().ended

@@ -1,4 +1,4 @@
-//! Between the Raft core's messages and the frames on the wire.
+//! Converts between Raft messages and wire frames.
 
 use ticketing_protocol::peer::{self, Body, Kind};
 use ticketing_raftlog::raft::{
@@ -6,50 +6,50 @@ use ticketing_raftlog::raft::{
 };
 use ticketing_raftlog::{LogIndex, RecordKind, RecordRef, Term};
 
-/// What a frame said, and the bytes that came with it.
+/// A decoded peer frame that owns its payload.
 #[derive(Debug)]
 #[expect(
     clippy::large_enum_variant,
-    reason = "nearly all are of the largest kind"
+    reason = "almost every value is the large variant"
 )]
 pub enum Received {
     /// For the Raft core.
     Raft {
-        /// The message.
+        /// The message without its payload.
         message: Message,
-        /// Its entries' records, or its part of a snapshot.
+        /// The payload: log records or a snapshot chunk.
         bytes: Vec<u8>,
     },
-    /// An ex-leader wants a grant released.
+    /// A former leader requests the release of an orphaned grant.
     Release {
-        /// Its name for the request.
+        /// An ID that the reply echoes.
         number: u64,
         /// The grant's token.
         token: u64,
         /// The lock's name.
         key: Vec<u8>,
     },
-    /// That grant is current no more.
+    /// The orphaned grant is no longer held.
     ReleaseReply {
         /// The request's number.
         number: u64,
     },
     /// The hash of the lock state up to an index.
     StateHash {
-        /// The index.
+        /// The last log index that the hash covers.
         index: LogIndex,
-        /// The hash.
+        /// The sum of the hashes of all held locks.
         hash: u128,
     },
-    /// The sender leads in that term, and serves.
+    /// The sender is the leader and ready to serve.
     Ready {
-        /// The term.
+        /// The sender's term.
         term: Term,
     },
 }
 
 impl Received {
-    /// Bytes of memory that it holds, about.
+    /// Approximate memory use, in bytes.
     #[must_use]
     pub fn byte_len(&self) -> usize {
         size_of::<Self>()
@@ -61,7 +61,7 @@ impl Received {
     }
 }
 
-/// Reads a frame whose layout was right; `None` when what it says cannot be.
+/// Converts a parsed frame. Returns `None` if its contents are inconsistent.
 #[must_use]
 pub fn received(frame: &peer::Frame<'_>) -> Option<Received> {
     let mut bytes = Vec::new();
@@ -166,14 +166,15 @@ pub fn received(frame: &peer::Frame<'_>) -> Option<Received> {
             });
         }
         Body::Ready => return Some(Received::Ready { term }),
-        // Not for the role.
+        // The connection handles these itself.
         Body::Alive | Body::Addresses(_) => return None,
     };
     let message = Message { term, body };
     Some(Received::Raft { message, bytes })
 }
 
-/// What the entries are, if the records are those that the run announces, one behind the other.
+/// Returns the kind of the entries, after checking that they are consecutive and match the run's
+/// term, kind and count.
 fn run_kind(previous: LogIndex, run: &peer::Run<'_>) -> Option<AppendKind> {
     let mut rest = run.records;
     let mut next = previous.next();
@@ -203,13 +204,13 @@ fn run_kind(previous: LogIndex, run: &peer::Run<'_>) -> Option<AppendKind> {
         (Kind::Noop, _) => AppendKind::Noop,
         (Kind::Commands, _) => AppendKind::Commands,
         (Kind::Config, Some(config)) => AppendKind::Config(config),
-        // Only probes, and says nothing of what would come.
+        // An empty run is a probe, so its kind does not matter.
         (Kind::Config, None) => AppendKind::Commands,
     })
 }
 
-/// What a message of the core's is on the wire. `bytes` are its entries' records, or its part of a
-/// snapshot; `config` is room for a configuration's bytes.
+/// Converts a Raft message to a frame body. `bytes` is its payload (log records or a snapshot
+/// chunk), and `config` is a scratch buffer.
 #[must_use]
 pub fn body<'a>(message: &Message, bytes: &'a [u8], config: &'a mut Vec<u8>) -> Body<'a> {
     match message.body {

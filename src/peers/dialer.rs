@@ -1,4 +1,4 @@
-//! Finding each other: listening, and dialling again and again.
+//! Accepts and dials peer connections.
 
 use std::cell::RefCell;
 use std::io;
@@ -18,7 +18,7 @@ use super::connection::{pause, run};
 use super::handshake::Ungreeted;
 use super::{Event, Inner, handshake};
 
-/// Accepts whoever comes.
+/// Accepts peer connections until shutdown.
 pub(super) async fn accept(inner: Rc<RefCell<Inner>>, listener: QuietListener) {
     loop {
         let socket = listener.accept().await;
@@ -26,7 +26,7 @@ pub(super) async fn accept(inner: Rc<RefCell<Inner>>, listener: QuietListener) {
             return;
         }
         let Ok(socket) = socket else {
-            // Out of descriptors, mostly.
+            // Usually a lack of file descriptors; back off.
             pause(&inner, PEER_REDIAL_MOST_MS).await;
             continue;
         };
@@ -39,25 +39,25 @@ pub(super) async fn accept(inner: Rc<RefCell<Inner>>, listener: QuietListener) {
                 Some(tls) => tls.get().accept(socket),
             };
             let stream = stream.unwrap_or_else(|error| {
-                Fatal::Panic.exit(format_args!("no TLS session can be made: {error}"))
+                Fatal::Panic.exit(format_args!("cannot create a TLS session: {error}"))
             });
             let greeting = handshake::accepted(&inner, stream, &stranger);
             let greeting = stranger.while_in(greeting);
             let greeted = runtime::timeout(PEER_GREETING_TIMEOUT, greeting).await;
             inner.borrow_mut().strangers.leave(&stranger);
             match greeted {
-                Ok(None) => tracing::debug!("a connection on the peer port made room for another"),
+                Ok(None) => tracing::debug!("evicted an unauthenticated peer connection"),
                 Ok(Some(Ok(connection))) => run(&inner, connection).await,
                 Ok(Some(Err(why))) => {
-                    tracing::info!("a connection on the peer port was closed: {why}")
+                    tracing::info!("inbound peer handshake failed: {why}")
                 }
-                Err(_) => tracing::debug!("a connection on the peer port said nothing in time"),
+                Err(_) => tracing::debug!("inbound peer handshake timed out"),
             }
         });
     }
 }
 
-/// Keeps a connection with whoever listens at `address`, for as long as that is configured, or a member's.
+/// Keeps a connection to `address` for as long as it is configured or belongs to a member.
 pub(super) async fn dial(inner: Rc<RefCell<Inner>>, address: SocketAddr) {
     let mut pause_ms = 0;
     let mut last_seen: Option<NodeId> = None;
@@ -95,9 +95,9 @@ pub(super) async fn dial(inner: Rc<RefCell<Inner>>, address: SocketAddr) {
             Some(tls) => tls.get().connect(socket, address.ip()),
         };
         let stream = stream.unwrap_or_else(|error| {
-            Fatal::Panic.exit(format_args!("no TLS session can be made: {error}"))
+            Fatal::Panic.exit(format_args!("cannot create a TLS session: {error}"))
         });
-        // While the token is being changed, the other side may only know the one before.
+        // During token rotation the peer may only know the previous token, so alternate.
         let tokens = inner.borrow().setup.tokens.get();
         let token = match &tokens.previous {
             Some(previous) if tries % 2 == 1 => previous.clone(),
@@ -115,12 +115,12 @@ pub(super) async fn dial(inner: Rc<RefCell<Inner>>, address: SocketAddr) {
                 tries = 0;
                 said.clear();
                 run(&inner, connection).await;
-                // At once: whether it still listens says whether its process lives.
+                // Redial immediately: a refused connection shows that the peer's process has died.
                 pause_ms = 0;
             }
             Ok(Err(Ungreeted::Unwanted(why))) => {
                 if why != said {
-                    tracing::warn!(%address, "the peer there is not connected: {why}");
+                    tracing::warn!(%address, "outbound peer handshake failed: {why}");
                     said = why;
                 }
                 pause_ms = PEER_REDIAL_MOST_MS;

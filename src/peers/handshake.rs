@@ -1,4 +1,5 @@
-//! Who is at the other end: the hello of both sides, its proof, and whether to believe it.
+//! The peer handshake: both sides prove that they know the peer token, then check each other's
+//! identity against the peers file.
 
 use std::cell::RefCell;
 use std::fmt;
@@ -27,19 +28,18 @@ use super::connection::Connection;
 use super::unauthenticated::Stranger;
 use super::{Event, Inner};
 
-/// Why there is no connection.
 #[derive(Debug)]
 pub(super) enum Ungreeted {
-    /// It broke, as it does when a process ends: worth another try at once.
+    /// The connection failed, perhaps because the peer exited. Retried quickly.
     Broken(io::Error),
-    /// One of the two does not want the other.
+    /// One side rejected the other.
     Unwanted(String),
 }
 
 impl fmt::Display for Ungreeted {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Broken(error) => write!(f, "the connection broke: {error}"),
+            Self::Broken(error) => write!(f, "connection failed: {error}"),
             Self::Unwanted(why) => f.write_str(why),
         }
     }
@@ -57,12 +57,12 @@ impl From<&str> for Ungreeted {
     }
 }
 
-/// Whose greetings are being judged.
+/// The node ID of each identity check in progress.
 #[derive(Debug, Default)]
 pub(super) struct Judged(Vec<NodeId>);
 
 impl Judged {
-    /// Whether one more of that node may be: then it is counted until [`Judged::end`].
+    /// Registers a check until [`Judged::end`]. Returns `false` if the node has reached its limit.
     fn begin(&mut self, node: NodeId) -> bool {
         let is_free = self.0.iter().filter(|other| **other == node).count() < PEER_GREETINGS_JUDGED;
         if is_free {
@@ -78,7 +78,8 @@ impl Judged {
     }
 }
 
-/// The side that accepts: says who it is, hears who came, and says what it thinks of it.
+/// Runs the accepting side: sends a hello, verifies the peer's hello and proof, and sends a
+/// verdict.
 pub(super) async fn accepted(
     inner: &Rc<RefCell<Inner>>,
     stream: ClientStream,
@@ -99,7 +100,7 @@ pub(super) async fn accepted(
     let tokens = inner.borrow().setup.tokens.get();
     let proves = |token: &&Token| hello::verify_dialer(token.bytes(), &own, &theirs, &proof);
     let Some(token) = tokens.iter().find(proves).cloned() else {
-        return Err("it does not know the peer token".into());
+        return Err("the peer has the wrong peer token".into());
     };
     inner.borrow_mut().strangers.leave(stranger);
     let judged = judge(inner, theirs).await?;
@@ -118,7 +119,7 @@ pub(super) async fn accepted(
     Ok(Connection::new(&mut inner, node, process, false, stream))
 }
 
-/// The side that dialled: hears who is there, says who it is, and hears what the other thinks of it.
+/// Runs the dialing side: reads the peer's hello, sends a hello and proof, and reads the verdict.
 pub(super) async fn dialled(
     inner: &Rc<RefCell<Inner>>,
     stream: ClientStream,
@@ -137,14 +138,15 @@ pub(super) async fn dialled(
     let mut bytes = [0; VERDICT_LEN];
     stream.read_exact(&mut bytes).await.map_err(|_| {
         Ungreeted::from(
-            "it closed the connection without an answer: it has another peer token, or is busy",
+            "the peer closed the connection without a reply; it has a different peer token or is \
+             busy",
         )
     })?;
     let verdict = hello::parse_verdict(token.bytes(), &theirs, &own, &bytes)
-        .ok_or("it does not know the peer token")?;
+        .ok_or("the peer has the wrong peer token")?;
     let node = NodeId(theirs.node_id);
     if node == own_id(inner) {
-        return Err("it is this node itself: correct the peers' addresses".into());
+        return Err("this node dialed itself; correct peers.addresses".into());
     }
     match verdict {
         Verdict::Refused(refusal) => {
@@ -152,7 +154,7 @@ pub(super) async fn dialled(
             if theirs.cluster_id == inner.borrow().setup.cluster_id.0 {
                 inner.borrow_mut().push(Event::Unwelcome(node, reason));
             }
-            return Err(format!("it refuses this node: {reason}").into());
+            return Err(format!("the peer rejected this node: {reason}").into());
         }
         Verdict::Accepted => inner.borrow_mut().push(Event::Welcome(node)),
     }
@@ -169,18 +171,20 @@ pub(super) async fn dialled(
     ))
 }
 
-/// Whether to believe who the other side says it is. Who is let in is remembered, synced: on a slow disk that may
-/// outlast the greeting, and must come to its end all the same, as it has the file meanwhile. An error when it cannot
-/// be remembered now.
+/// Checks the peer's identity and durably records it if accepted. The outer error means that it
+/// cannot be recorded now.
+///
+/// The work runs in its own task: it owns the peers file, so a handshake timeout must not cancel
+/// it.
 async fn judge(
     inner: &Rc<RefCell<Inner>>,
     theirs: Hello,
 ) -> Result<Result<(), peers::Refusal>, Ungreeted> {
     let version = theirs.versions.agree(hello::SUPPORTED_VERSIONS);
     let node = NodeId(theirs.node_id);
-    tracing::debug!(?node, version, "a peer that knows the token");
+    tracing::debug!(%node, version, "peer authenticated");
     if !inner.borrow_mut().judged.begin(node) {
-        return Err("what is remembered of it is still on its way to this node's disk".into());
+        return Err("earlier handshakes with this peer are still waiting for the disk".into());
     }
     let inner = Rc::clone(inner);
     runtime::spawn_local(async move {
@@ -221,11 +225,13 @@ async fn judge_and_remember(
             let (file, result) = let_in(file, known.config, claim.node_id, memory, reserve).await;
             give_back(&inner, file);
             match result {
-                Err(error) if is_full(&error) => {
-                    Err(format!("no room to keep who is let in ({error}): make room on the disk of the data folder").into())
-                }
+                Err(error) if is_full(&error) => Err(format!(
+                    "cannot record the peer's identity ({error}); free some space in the \
+                         data directory's file system"
+                )
+                .into()),
                 result => {
-                    fatal_unless(result, "keeping who was let in");
+                    fatal_unless(result, "recording a peer's identity");
                     Ok(Ok(()))
                 }
             }
@@ -248,7 +254,7 @@ async fn let_in(
         return (file, Ok(()));
     }
     runtime::blocking(move || {
-        // A node that comes back may be the one that makes a majority.
+        // Use the disk reserve if necessary: this peer may be needed for a majority.
         let was_held = reserve.is_held();
         let result = with_reserve(&reserve, || file.record_admission(&config, node, memory));
         if was_held {
@@ -259,20 +265,20 @@ async fn let_in(
     .await
 }
 
-/// Saves what was acknowledged.
+/// Persists the log indexes that peers have acknowledged.
 pub(super) async fn save(inner: Rc<RefCell<Inner>>) {
-    keep(&inner, "keeping what peers acknowledged", PeersFile::save).await;
+    keep(&inner, "saving peer acknowledgments", PeersFile::save).await;
     inner.borrow_mut().save_running = false;
 }
 
-/// Remembers who left with a configuration.
+/// Records the members that a committed configuration removed.
 pub(super) async fn committed(inner: Rc<RefCell<Inner>>, before: Config, now: Config) {
     let committed = move |file: &mut PeersFile| file.committed(&before, &now);
-    keep(&inner, "keeping who left the cluster", committed).await;
+    keep(&inner, "recording removed members", committed).await;
 }
 
-/// Has a change of the file synced. Without room for it what is remembered is in memory only until there is some: it
-/// takes a crash of this node as well for it to be forgotten.
+/// Applies and syncs a change to the peers file, retrying while the disk is full. Meanwhile the
+/// change is in memory, so it is lost only if this node also crashes.
 async fn keep(
     inner: &Rc<RefCell<Inner>>,
     doing: &str,
@@ -288,7 +294,7 @@ async fn keep(
         if !is_full(&error) {
             return fatal_unless(Err(error), doing);
         }
-        tracing::debug!("{doing}: no room ({error}); trying again");
+        tracing::debug!("{doing} failed: {error}; retrying");
         give_back(inner, file);
         runtime::sleep(Duration::from_millis(PEERS_SAVE_MS)).await;
         file = take_file(inner).await;
@@ -301,7 +307,7 @@ async fn keep(
     give_back(inner, file);
 }
 
-/// The file, for one job at a time.
+/// Waits for exclusive use of the peers file.
 async fn take_file(inner: &Rc<RefCell<Inner>>) -> PeersFile {
     loop {
         if let Some(file) = inner.borrow_mut().file.take() {
@@ -381,12 +387,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn so_many_greetings_of_one_node_are_judged_at_once_and_no_more() {
+    fn limits_concurrent_checks_per_node() {
         let (one, other) = (NodeId([1; 16]), NodeId([2; 16]));
         let mut judged = Judged::default();
         assert!((0..PEER_GREETINGS_JUDGED).all(|_| judged.begin(one)));
         assert!(!judged.begin(one));
-        assert!(judged.begin(other), "another node has its own");
+        assert!(judged.begin(other), "the limit is per node");
         judged.end(one);
         assert!(judged.begin(one) && !judged.begin(one));
     }

@@ -1,9 +1,8 @@
-//! Connections with the cluster's other nodes. All of it runs on the consensus role's executor.
+//! The peer transport. It runs on the replica's executor.
 //!
-//! Every node dials every address it was configured with, and those it has heard of, and accepts
-//! whoever proves to know the peer token and is believed to be who it says ([`ticketing_raftlog::peers`]). A
-//! connection is used both ways: what is for a node goes over the one that this node dialled, or over one that
-//! the other did, so that a node at an address that nobody knows yet is reached as soon as it dials.
+//! Each node dials all configured and gossiped addresses. It accepts peers that know the peer token
+//! and pass the identity checks of [`ticketing_raftlog::peers`]. Connections carry traffic both
+//! ways, so a node at an unknown address is reachable as soon as it dials in.
 
 mod address_table;
 mod connection;
@@ -39,96 +38,95 @@ pub use convert::{Received, body};
 use handshake::Judged;
 use unauthenticated::Strangers;
 
-/// What the connections are made with.
+/// Parameters of the peer transport.
 #[derive(Debug)]
 pub struct Setup {
-    /// The cluster.
+    /// The cluster's ID.
     pub cluster_id: ClusterId,
-    /// This node.
+    /// This node's ID.
     pub node_id: NodeId,
-    /// Its place; `None` before it has one.
+    /// This node's slot, if it has one.
     pub slot: Option<u8>,
-    /// Its folder.
+    /// Identifies this node's data directory.
     pub incarnation: Incarnation,
-    /// How often that was started.
+    /// How many times a node has started on the data directory.
     pub starts: u64,
-    /// This process.
+    /// A random ID of this process.
     pub process: ProcessId,
-    /// Where it listens.
+    /// This node's peer address.
     pub listen: SocketAddr,
-    /// Where the other slots' nodes listen, as configured.
+    /// The configured addresses of the other slots.
     pub dial: Vec<SocketAddr>,
-    /// The data folder, where it is kept where nodes listen.
+    /// The data directory, where the address table is saved.
     pub folder: PathBuf,
-    /// What every node of the cluster knows.
+    /// The secrets that authenticate peers.
     pub tokens: Shared<Tokens>,
     /// TLS between the nodes, if they use it.
     pub tls: Option<Shared<PeerTls>>,
     /// The clock that all cores share.
     pub clock: Clock,
-    /// Rung when something has happened.
+    /// The replica's doorbell, rung for each event.
     pub doorbell: Arc<Doorbell>,
 }
 
-/// What has happened.
+/// An event for the replica.
 #[derive(Debug)]
 #[expect(
     clippy::large_enum_variant,
-    reason = "nearly all are of the largest kind"
+    reason = "almost every value is the large variant"
 )]
 pub enum Event {
-    /// What is sent to this node from now on arrives, as long as the connection lasts; what was sent
-    /// before may not have.
+    /// Frames to this peer now use a new connection. Earlier frames may have been lost.
     Connected(NodeId),
-    /// There is no connection with it any more.
+    /// The last connection to this peer has closed.
     Lost(NodeId),
-    /// Its machine says that nobody listens there.
+    /// The peer's host refused the connection, so its process is probably dead.
     Refused(NodeId),
-    /// It sent something.
+    /// The peer sent a frame.
     Frame(NodeId, Received),
-    /// It does not believe that this node is who it says.
+    /// The peer rejected this node's identity.
     Unwelcome(NodeId, Reason),
-    /// It lets this node in.
+    /// The peer accepted this node's identity.
     Welcome(NodeId),
 }
 
-/// The connections.
+/// The replica's handle to the peer transport.
 #[derive(Clone)]
 pub struct Peers {
     inner: Rc<RefCell<Inner>>,
 }
 
-/// What the consensus role knows, for judging others and for saying who this node is.
+/// The Raft state that handshakes need.
 #[derive(Clone, Copy, Debug)]
 pub struct Known {
-    /// The members, as the latest configuration in the log has them.
+    /// The latest configuration in the log.
     pub config: Config,
-    /// Whether this node leads.
+    /// Whether this node is the leader.
     pub leads: bool,
-    /// Its term.
+    /// The current term.
     pub term: Term,
-    /// Its log's last entry.
+    /// The last log entry.
     pub last: EntryId,
 }
 
 pub(crate) struct Inner {
     setup: Setup,
     known: Known,
-    // `None` while a job on a helper thread has it.
+    // `None` while a helper thread is writing it.
     file: Option<PeersFile>,
-    // Room on the disk for letting somebody in when there is no other.
+    // Reserved disk space, so that a peer can be admitted on a full disk.
     reserve: Reserve,
-    // Acknowledged meanwhile.
+    // Acknowledgments received while `file` was `None`.
     acknowledged: VecDeque<Acknowledged>,
     save_running: bool,
     book: Book,
     book_unsaved: bool,
     book_saving: bool,
-    // Addresses beside the configured ones that a task dials.
+    // Gossiped addresses that have a dial task.
     dialled: BTreeSet<SocketAddr>,
     events: VecDeque<Event>,
     event_bytes: usize,
-    // Connections that are not read because too much waits here.
+    // Readers paused by backpressure.
     paused: Vec<Waker>,
     nodes: BTreeMap<NodeId, Node>,
     next_connection: u64,
@@ -149,15 +147,15 @@ struct Acknowledged {
 #[derive(Default)]
 struct Node {
     connections: Vec<Rc<Connection>>,
-    // The one that is sent on.
+    // The ID of the connection used for sending.
     sending: Option<u64>,
 }
 
 impl Peers {
-    /// Listens and dials.
+    /// Starts listening and dialing.
     ///
     /// # Errors
-    /// When the address cannot be listened on.
+    /// The peer address cannot be bound.
     pub fn start(
         setup: Setup,
         known: Known,
@@ -195,12 +193,12 @@ impl Peers {
         Ok(Self { inner })
     }
 
-    /// An operator says where a node listens that is to join.
+    /// Records a new learner's address, as given by the operator.
     pub fn note_address(&self, node: NodeId, address: SocketAddr) {
         let news = {
             let mut inner = self.inner.borrow_mut();
             let config = inner.known.config;
-            // Who is connected knows better.
+            // An address announced by the node itself takes precedence.
             !inner.is_told(node) && inner.book.note(&config, node, address)
         };
         if news {
@@ -208,7 +206,7 @@ impl Peers {
         }
     }
 
-    /// What has happened next, if anything did.
+    /// Returns the next queued event.
     pub fn next_event(&self) -> Option<Event> {
         let mut inner = self.inner.borrow_mut();
         let event = inner.events.pop_front()?;
@@ -223,7 +221,7 @@ impl Peers {
         Some(event)
     }
 
-    /// Takes note of what the consensus role knows now.
+    /// Updates the Raft state used in handshakes.
     pub fn know(&self, known: Known) {
         let before = std::mem::replace(&mut self.inner.borrow_mut().known, known);
         if before.config != known.config {
@@ -231,7 +229,8 @@ impl Peers {
         }
     }
 
-    /// Sends a frame, if there is a connection and it takes bytes; what was sent may be lost.
+    /// Sends a frame on a best-effort basis. It is dropped if the peer is disconnected or its
+    /// buffer is full.
     pub fn send(&self, to: NodeId, term: Term, body: Body<'_>) {
         let inner = self.inner.borrow();
         let Some(connection) = inner.nodes.get(&to).and_then(Node::sending) else {
@@ -248,7 +247,8 @@ impl Peers {
         inner.nodes.get(&node).is_some_and(|n| n.sending.is_some())
     }
 
-    /// A node acknowledges its log up to `up_to` to this one, which leads in `term`.
+    /// Records that `node` has acknowledged the log up to `up_to`, so that a later loss of those
+    /// entries is detected.
     pub fn acknowledged(
         &self,
         node: NodeId,
@@ -275,19 +275,19 @@ impl Peers {
         }
     }
 
-    /// Whether a node was a member once and is none any more; `None` while that is being written down.
+    /// Whether `node` is a former member. `None` while the peers file is being written.
     pub fn has_left(&self, node: NodeId) -> Option<bool> {
         let inner = self.inner.borrow();
         let file = inner.file.as_ref()?;
         Some(file.registry().was_removed(node))
     }
 
-    /// A configuration is committed behind `before`: who left is remembered.
+    /// Records the members removed by the committed change from `before` to `now`.
     pub fn committed(&self, before: Config, now: Config) {
         spawn_local(handshake::committed(Rc::clone(&self.inner), before, now));
     }
 
-    /// Sends what waits and closes everything.
+    /// Flushes and closes all connections.
     pub fn end(&self) {
         let mut inner = self.inner.borrow_mut();
         inner.ended = true;
@@ -318,7 +318,7 @@ impl Inner {
         self.setup.doorbell.ring();
     }
 
-    /// The connection that is open under that name, if another process has it.
+    /// The most recently active connection from a different process with the same node ID.
     fn live(&self, node: NodeId, process: ProcessId) -> Option<LiveConnection> {
         let now_ms = self.setup.clock.now_ms();
         let node = self.nodes.get(&node)?;
@@ -332,13 +332,13 @@ impl Inner {
             .min_by_key(|live| live.silent_ms)
     }
 
-    /// Whether a node that is connected has said where it listens.
+    /// Whether `node` is connected and has announced its address.
     fn is_told(&self, node: NodeId) -> bool {
         let node = self.nodes.get(&node);
         node.is_some_and(|node| node.connections.iter().any(|c| c.told_address.get()))
     }
 
-    /// Adds a connection that is let in; those of an earlier process of the node are closed.
+    /// Registers an authenticated connection, and closes those from the node's earlier processes.
     fn add(&mut self, connection: &Rc<Connection>) {
         let node = self.nodes.entry(connection.node).or_default();
         for other in &node.connections {
@@ -359,12 +359,12 @@ impl Inner {
         }
     }
 
-    /// Chooses the connection to send on, and says so if it is another one now.
+    /// Selects the connection for sending, and emits an event if it changes.
     fn choose(&mut self, id: NodeId) {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;
         };
-        // The one that is sent on stays as long as it can: changing loses what is on its way.
+        // Keep the current connection while it lasts, because switching can lose frames in flight.
         let stays = node.sending().is_some();
         if stays {
             return;

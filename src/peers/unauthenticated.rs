@@ -1,6 +1,5 @@
-//! Connections on the peer port that have not shown yet that they know the peer token. With as many as there may be,
-//! the next one takes the place of the oldest: whoever belongs here needs a moment only, so that a flood of others
-//! does not keep it out.
+//! Limits unauthenticated connections on the peer port by evicting the oldest. A real peer
+//! authenticates quickly, so a flood of idle connections cannot lock it out.
 
 use std::cell::{Cell, RefCell};
 use std::collections::VecDeque;
@@ -11,11 +10,10 @@ use std::task::{Poll, Waker};
 
 use crate::limits::PEER_STRANGERS;
 
-/// All of them, the oldest first.
+/// Oldest first.
 #[derive(Default)]
 pub(super) struct Strangers(VecDeque<Rc<Stranger>>);
 
-/// One of them.
 #[derive(Default)]
 pub(super) struct Stranger {
     is_out: Cell<bool>,
@@ -23,7 +21,7 @@ pub(super) struct Stranger {
 }
 
 impl Strangers {
-    /// One more, in the place of the oldest if there are too many.
+    /// Registers a connection, evicting the oldest if the limit is reached.
     pub(super) fn come(&mut self) -> Rc<Stranger> {
         if self.0.len() >= PEER_STRANGERS
             && let Some(oldest) = self.0.pop_front()
@@ -35,7 +33,7 @@ impl Strangers {
         stranger
     }
 
-    /// It has gone, or is none any more.
+    /// Unregisters a connection that has closed or authenticated.
     pub(super) fn leave(&mut self, stranger: &Rc<Stranger>) {
         self.0.retain(|other| !Rc::ptr_eq(other, stranger));
     }
@@ -49,7 +47,7 @@ impl Stranger {
         }
     }
 
-    /// What the future gives; `None` once another one has this one's place.
+    /// Runs `future`, or returns `None` if the connection is evicted first.
     pub(super) async fn while_in<F: Future>(&self, future: F) -> Option<F::Output> {
         let mut future = pin!(future);
         poll_fn(|cx| {
@@ -76,13 +74,13 @@ mod tests {
     }
 
     #[test]
-    fn one_more_than_there_may_be_takes_the_place_of_the_oldest() {
+    fn evicts_the_oldest_at_the_limit() {
         let mut strangers = Strangers::default();
         let mut all: Vec<Rc<Stranger>> = (0..PEER_STRANGERS).map(|_| strangers.come()).collect();
         assert!(all.iter().all(|stranger| is_in(stranger)));
         all.push(strangers.come());
         assert!(!is_in(&all[0]) && all[1..].iter().all(|stranger| is_in(stranger)));
-        // Who has shown the token is none of them, and keeps its place.
+        // An authenticated connection no longer counts and is never evicted.
         strangers.leave(&all[1]);
         all.push(strangers.come());
         assert!(all[1..].iter().all(|stranger| is_in(stranger)));

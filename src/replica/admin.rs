@@ -1,4 +1,4 @@
-//! Carrying out what operators ask.
+//! Executes membership and leadership commands, and publishes the cluster state.
 
 use ticketing_protocol::handshake::cluster_fingerprint;
 use ticketing_raftlog::NodeId;
@@ -13,19 +13,19 @@ use crate::runtime;
 
 use super::state::Role;
 
-/// What operators wait for.
+/// The state of admin commands in progress.
 #[derive(Debug, Default)]
 pub(super) struct Orders {
     transfer: Option<Slip>,
     refused: Option<ChangeRefusal>,
     pub(super) drained: bool,
-    // When a drained node that leads all the same is to hand over again.
+    // The earliest time for a drained leader's next transfer attempt.
     drain_again_ms: u64,
 }
 
 impl Orders {
-    /// Whether this node, which leads, is to hand leadership over now because it is drained: whoever it handed over to
-    /// may have lost the election, and the others may have chosen this one again.
+    /// Whether a drained leader should start another transfer now. It may have been re-elected
+    /// after the previous one.
     fn hands_over_again(&mut self, now_ms: u64) -> bool {
         let is_due = self.drained && self.transfer.is_none() && now_ms >= self.drain_again_ms;
         if is_due {
@@ -36,18 +36,18 @@ impl Orders {
 }
 
 impl Role {
-    /// Does what an operator asks, or begins to.
     pub(super) fn take_order(&mut self, slip: Slip) {
         if self.cluster.is_none() {
             return slip.done(Done::Refused {
-                why: "this is a single node: it has no members".to_owned(),
+                why: "this command requires a cluster, but the node runs in single mode".to_owned(),
             });
         }
         let config = self.core.config().config;
         if let (Order::AddLearner { node, address }, Some(cluster)) = (slip.order, &self.cluster)
             && config.slot_of(node).is_none()
         {
-            // By whoever is asked: the leader of a moment later may be another one.
+            // Record the address even on a follower, which may be the leader when the command is
+            // retried.
             cluster.peers.note_address(node, address);
         }
         let leads = self.core.role() == RaftRole::Leader;
@@ -61,7 +61,7 @@ impl Role {
         }
         let no_such_slot = || Done::Refused {
             why: format!(
-                "this cluster has {} slots, counted from 0",
+                "no such slot: this cluster has {} slots, numbered from 0",
                 config.voters().len()
             ),
         };
@@ -74,10 +74,10 @@ impl Role {
                     return slip.done(no_such_slot());
                 };
                 if old == self.node_id {
-                    // Whoever leads then goes on with it.
+                    // The CLI retries the command on the new leader.
                     self.step(Input::Transfer { to: None });
                     return slip.done(Done::Later {
-                        why: "the leader is the one to be replaced: it hands leadership over first"
+                        why: "the node being replaced is the leader; transferring leadership first"
                             .to_owned(),
                     });
                 }
@@ -110,7 +110,7 @@ impl Role {
         if let Some(cluster) = &mut self.cluster {
             if cluster.orders.transfer.is_some() {
                 return slip.done(Done::Later {
-                    why: "leadership is being handed over already".to_owned(),
+                    why: "a leadership transfer is in progress".to_owned(),
                 });
             }
             cluster.orders.transfer = Some(slip);
@@ -118,26 +118,28 @@ impl Role {
         self.step(Input::Transfer { to });
     }
 
-    /// A hand-over has ended.
+    /// Replies to the admin command that started a leadership transfer.
     pub(super) fn transfer_ended(&mut self, result: TransferResult) {
         let leader_slot = self.leader_slot();
-        let Some(slip) = self.cluster.as_mut().and_then(|c| c.orders.transfer.take()) else {
-            return;
-        };
-        slip.done(match result {
+        let done = match result {
             TransferResult::SteppedDown => Done::Accepted,
             TransferResult::NotLeader => Done::NotLeader { leader_slot },
             TransferResult::TimedOut => Done::Later {
-                why: "the other node has not taken over in time: this one leads on".to_owned(),
+                why: "the leadership transfer timed out".to_owned(),
             },
             TransferResult::Busy => Done::Later {
-                why: "leadership is being handed over already".to_owned(),
+                why: "a leadership transfer is in progress".to_owned(),
             },
             TransferResult::NoTarget => Done::Later {
-                why: "no such voter is heard, has room on its disk, and has served clients for 4 s"
+                why: "no eligible target: it must be reachable, not drained, have free disk \
+                     space, and have accepted clients for 4 s"
                     .to_owned(),
             },
-        });
+        };
+        tracing::info!("leadership transfer: {done}");
+        if let Some(slip) = self.cluster.as_mut().and_then(|c| c.orders.transfer.take()) {
+            slip.done(done);
+        }
     }
 
     fn change(&mut self, slip: &Slip, change: Change) {
@@ -156,26 +158,25 @@ impl Role {
         slip.done(match refused {
             None => Done::Accepted,
             Some(ChangeRefusal::NotLeader) => Done::NotLeader { leader_slot },
-            Some(ChangeRefusal::NotReady) => later("the leader is new and not ready yet"),
-            Some(ChangeRefusal::Busy) => later("another change of members is on its way"),
-            Some(ChangeRefusal::Transferring) => later("leadership is being handed over"),
+            Some(ChangeRefusal::NotReady) => later("the new leader is not ready yet"),
+            Some(ChangeRefusal::Busy) => later("another membership change is in progress"),
+            Some(ChangeRefusal::Transferring) => later("a leadership transfer is in progress"),
             Some(ChangeRefusal::NotCaughtUp) => {
-                later("the learner is not heard, or has not caught up with the log")
+                later("the learner is unreachable or has not caught up with the log")
             }
-            Some(ChangeRefusal::AlreadyMember) => refuse("that node is a member already"),
+            Some(ChangeRefusal::AlreadyMember) => refuse("the node is already a member"),
             Some(ChangeRefusal::NotLearner) => refuse(
-                "that node is no learner: only learners can be removed, and only a learner can take a \
-                 voter's place (ticketing member add-learner)",
+                "the node is not a learner; only learners can be removed or promoted (see \
+                 `ticketing member add-learner`)",
             ),
-            Some(ChangeRefusal::NotInSlot) => refuse("the slot has another voter now"),
-            Some(ChangeRefusal::TooManyLearners) => {
-                refuse("there are as many learners as there may be: remove one first")
+            Some(ChangeRefusal::NotInSlot) => refuse("the slot's voter has changed"),
+            Some(ChangeRefusal::TooManyLearners) => refuse("too many learners; remove one first"),
+            Some(ChangeRefusal::SingleMode) => {
+                refuse("this command requires a cluster, but the node runs in single mode")
             }
-            Some(ChangeRefusal::SingleMode) => refuse("this is a single node: it has no members"),
         });
     }
 
-    /// A change was not begun.
     pub(super) fn change_refused(&mut self, reason: ChangeRefusal) {
         if let Some(cluster) = &mut self.cluster {
             cluster.orders.refused = Some(reason);
@@ -187,7 +188,7 @@ impl Role {
         self.core.config().config.slot_of(leader).map(|slot| slot.0)
     }
 
-    /// Publishes what the admin address shows of the cluster, now and then.
+    /// Publishes the cluster state for the admin server, periodically and on leader changes.
     pub(super) fn publish_cluster(&mut self, now_ms: u64) {
         let leader_slot = self.leader_slot();
         let Some(cluster) = &mut self.cluster else {
@@ -253,7 +254,7 @@ impl Role {
         cluster.view.set(runtime::unix_ms(), state);
         let hands_over = self.ready && cluster.orders.hands_over_again(now_ms);
         if is_news {
-            // Whoever leads now may be of those who hold other locks.
+            // The state hash verdict depends on which node is the leader.
             self.judge_hashes();
         }
         if hands_over {
@@ -262,10 +263,10 @@ impl Role {
     }
 }
 
-/// What is answered to an order that changes nothing: it is done already (whoever asks again may not have had
-/// the first answer), or what the nodes are does not allow it.
+/// Returns the result of a command that needs no membership change, because it is a retry of a
+/// completed one or is invalid.
 ///
-/// `has_left` says whether a node was a member once; `None` while that is not known.
+/// `has_left` reports whether a node is a former member, or `None` if that is temporarily unknown.
 fn without_a_change(
     config: &Config,
     order: Order,
@@ -278,15 +279,13 @@ fn without_a_change(
                 return Some(Done::Accepted);
             }
             let slot = config.slot_of(node)?.0;
-            refused(format!(
-                "node {node} is the voter of slot {slot}, and no learner: nothing is to be done"
-            ))
+            refused(format!("node {node} is already the voter of slot {slot}"))
         }
         Order::RemoveLearner(node) => {
             if let Some(Slot(slot)) = config.slot_of(node) {
                 return refused(format!(
-                    "node {node} is the voter of slot {slot}: a voter leaves only when another node takes its \
-                     place (ticketing member replace --slot {slot})"
+                    "node {node} is the voter of slot {slot}; voters can only be replaced \
+                     (ticketing member replace --slot {slot})"
                 ));
             }
             if config.is_member(node) {
@@ -295,10 +294,10 @@ fn without_a_change(
             match has_left(node) {
                 Some(true) => Some(Done::Accepted),
                 Some(false) => refused(format!(
-                    "node {node} is no member, and was none: `ticketing member list` shows who is"
+                    "node {node} has never been a member; see `ticketing member list`"
                 )),
                 None => Some(Done::Later {
-                    why: "who has left is just being written down".to_owned(),
+                    why: "the list of former members is being updated".to_owned(),
                 }),
             }
         }
@@ -308,8 +307,8 @@ fn without_a_change(
                 return Some(Done::Accepted);
             }
             refused(format!(
-                "node {new} is the voter of slot {in_slot}: a node fills one slot; add another one \
-                 (ticketing cluster add-node --slot {slot})"
+                "node {new} is already the voter of slot {in_slot}; create a new node (ticketing \
+                 cluster add-node --slot {slot})"
             ))
         }
         Order::Transfer(_) | Order::Drain => None,
@@ -321,7 +320,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_drained_node_that_leads_again_hands_over_again_and_not_all_the_time() {
+    fn drained_leader_retries_transfer_periodically() {
         let mut orders = Orders::default();
         assert!(!orders.hands_over_again(10), "it is not drained");
         orders.drained = true;
@@ -351,7 +350,7 @@ mod tests {
     }
 
     #[test]
-    fn what_is_done_already_is_done_again() {
+    fn completed_commands_are_idempotent() {
         let address = ([127, 0, 0, 1], 6225).into();
         let node = LEARNER;
         assert_eq!(
@@ -367,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn a_voter_is_not_taken_for_a_learner() {
+    fn rejects_a_voter_where_a_learner_is_expected() {
         let address = ([127, 0, 0, 1], 6225).into();
         let node = voter(2);
         assert!(refusal(Order::AddLearner { node, address }).contains("the voter of slot 2"));
@@ -379,13 +378,13 @@ mod tests {
     }
 
     #[test]
-    fn a_mistyped_node_is_told_from_one_that_left() {
+    fn rejects_removal_of_an_unknown_node() {
         let typo = NodeId([0xAB; 16]);
-        assert!(refusal(Order::RemoveLearner(typo)).contains("is no member"));
+        assert!(refusal(Order::RemoveLearner(typo)).contains("never been a member"));
     }
 
     #[test]
-    fn a_change_is_left_to_the_core() {
+    fn real_changes_go_to_raft() {
         let address = ([127, 0, 0, 1], 6225).into();
         let node = NodeId([0xAB; 16]);
         assert_eq!(answer(Order::AddLearner { node, address }), None);

@@ -1,4 +1,4 @@
-//! Appending: what goes into the next batch, and what becomes of it.
+//! Builds log batches, schedules disk work and handles its completion.
 
 use std::io;
 use std::sync::Arc;
@@ -25,11 +25,11 @@ use super::state::Role;
 use super::tail::{Entries, Proposing};
 use crate::runtime::disk::{fatal_unless, is_full};
 
-/// Batches appended in one turn when none of them has to be waited for.
+/// Bounds the appends per loop iteration when they complete synchronously (memory durability).
 const APPENDS_PER_TURN: usize = 8;
 
 impl Role {
-    /// Starts work on the disk as long as nothing is with it and there is some.
+    /// Starts disk work until the disk is busy or nothing is left.
     pub(super) fn next_work(&mut self, now_ms: u64) {
         let mut appends = 0;
         while self.job.is_none() && !self.disk.is_busy() && appends < APPENDS_PER_TURN {
@@ -46,18 +46,18 @@ impl Role {
             self.propose_ahead();
         }
         if self.job.is_none() && !self.disk.is_busy() {
-            // More waits: let the shards have what is committed first.
+            // More work remains, but dispatch committed entries to the shards first.
             self.doorbell.ring();
         }
     }
 
-    /// Nothing waits to be appended that could be.
+    /// Whether there is nothing that can be appended now.
     fn is_idle(&self) -> bool {
         let may_propose = self.leading.is_some() && !self.diverged;
         self.tail.is_empty() && (self.proposals.is_empty() || !may_propose)
     }
 
-    /// Whether what is to be done next needs the state file, whose second slot is being written.
+    /// Whether the next step needs the state file while its second copy is still being written.
     fn waits_for_store(&self) -> bool {
         let needed = self.hard_state_due.is_some()
             || self.ceiling_due().is_some()
@@ -65,7 +65,8 @@ impl Role {
         self.store.is_none() && needed
     }
 
-    /// The ceiling to raise before anything more is appended.
+    /// With memory durability: the new durable bound on log indexes that must be written before the
+    /// next append.
     fn ceiling_due(&self) -> Option<LogIndex> {
         self.log
             .ceiling_due(self.tail.anew_behind().map(LogIndex::next))
@@ -84,15 +85,15 @@ impl Role {
             return Some(jobs::ceiling(store, ceiling));
         }
         if self.stop == Stop::Closing && !self.log.has_spare() {
-            // Nobody waits for what found no segment any more: it never was in
-            // the log, and a stop must not wait for room on the disk.
+            // Shutdown must not wait for disk space. The blocked batch was never written, and all
+            // clients have disconnected.
             if let Some(batch) = self.blocked.take() {
                 tracing::warn!(
                     entries = batch.entries(),
-                    "stopping without what the log had no room for"
+                    "shutting down with unwritten entries because the disk is full"
                 );
                 self.proposals = Gathering::default();
-                // Nor may what was to follow it: it would take the places of what is left out.
+                // Later entries must be dropped too, or they would be written at the wrong indexes.
                 self.tail.leave_out();
                 return self.close();
             }
@@ -113,8 +114,8 @@ impl Role {
         None
     }
 
-    /// The next entries to append: what the core has asked for, or what the shards propose, as much as
-    /// fits.
+    /// Builds the next batch from entries that Raft has already appended, or else from new
+    /// proposals.
     fn gather(&mut self) -> Option<BatchBuilder> {
         if let Some(batch) = self.tail.next_batch(&self.log, &mut self.buffer) {
             return Some(batch);
@@ -129,7 +130,8 @@ impl Role {
             return None;
         }
         let count = batch.entries();
-        // A single node that keeps nothing of it in memory reads it from the page cache.
+        // Copy the records only for peers or the cache. Otherwise they are read back from the page
+        // cache.
         let is_read = self.cluster.is_some() || self.tail.keeps_recent();
         self.proposing = is_read.then(|| {
             Proposing::Batch(Entries {
@@ -144,7 +146,8 @@ impl Role {
             bytes: batch.byte_len() as u64,
         });
         if !self.accepted {
-            // Too much is on its way, or leadership is: it stays where it is.
+            // Raft refused because of its in-flight limit or a leadership transfer. The proposals
+            // stay queued.
             self.proposing = None;
             return None;
         }
@@ -152,8 +155,8 @@ impl Role {
         Some(batch)
     }
 
-    /// Has the others write what the shards propose while this node's disk is busy: a majority need not have
-    /// this node in it, and here it goes into the next batch.
+    /// Replicates new proposals while the local disk is busy. Followers can commit them without the
+    /// leader's write (Raft dissertation, section 10.2.1).
     fn propose_ahead(&mut self) {
         while self.cluster.is_some()
             && self.core.role() == RaftRole::Leader
@@ -183,16 +186,16 @@ impl Role {
         }
     }
 
-    /// What the shards proposed is in the log, up to the last entry.
+    /// Removes proposals that Raft has accepted from the queue, and starts timing their commit.
     fn taken(&mut self, filled: Filled) {
         self.commits.proposed(self.last, self.now_us);
-        // The lower half, as the shards' stamps.
+        // Truncate to match the shards' wrapping timestamps.
         let now_us = self.now_us as u32;
         self.proposals
             .taken(filled, now_us, &self.counters.queue_us);
     }
 
-    /// Gives back to the shards what they proposed in a leadership that is over.
+    /// Reports queued proposals from an earlier term to their shards as dropped.
     pub(super) fn hand_back_stale(&mut self) {
         if self.proposals.is_empty() {
             return;
@@ -234,7 +237,7 @@ impl Role {
                 if let Some(index) = self.tail.anew_behind() {
                     self.log.discard_if_superseded(index);
                 }
-                // An empty batch is a mark, which is made anew.
+                // An empty batch is only a sync mark, which is recreated later.
                 self.blocked = (!batch.is_empty()).then_some(batch);
             }
         }
@@ -243,14 +246,14 @@ impl Role {
     pub(super) fn take_store(&mut self) -> HardStateStore {
         match self.store.take() {
             Some(store) => store,
-            None => unreachable!("one job on the disk at a time"),
+            None => unreachable!("another job is using the state file"),
         }
     }
 
     pub(super) fn appended(&mut self, appended: Appended) {
         fatal_unless(appended.result, "appending to the log");
         let Some((write, synced)) = self.writing.take() else {
-            unreachable!("what is done was being written");
+            unreachable!("an append completed without being started");
         };
         self.buffer = appended.bytes;
         self.log.written(&write);
@@ -281,12 +284,12 @@ impl Role {
                 state,
                 result,
             } => {
-                fatal_unless(result, "keeping term and vote");
+                fatal_unless(result, "persisting term and vote");
                 self.second_slot = Some(jobs::second_slot(store));
                 self.step(Input::HardStatePersisted(state));
             }
             Done::SecondSlot { store, result } => {
-                fatal_unless(result, "keeping term and vote a second time");
+                fatal_unless(result, "persisting the second copy of term and vote");
                 self.store = Some(store);
             }
             Done::Ceiling {
@@ -294,7 +297,7 @@ impl Role {
                 ceiling,
                 result,
             } => {
-                fatal_unless(result, "raising the ceiling of the log");
+                fatal_unless(result, "persisting the log index ceiling");
                 self.store = Some(store);
                 self.log.ceiling_raised(ceiling);
             }
@@ -303,7 +306,7 @@ impl Role {
                 self.log.synced(self.log.written_end());
             }
             Done::CleanStop { store, result } => {
-                fatal_unless(result, "recording the stop");
+                fatal_unless(result, "recording the clean shutdown");
                 self.store = Some(store);
             }
             Done::Spare(Ok(segment)) => {
@@ -313,7 +316,7 @@ impl Role {
                     self.step(Input::DiskSpace { has_space: true });
                     self.tell_room();
                     if self.full_told_ms.is_some_and(|told_ms| told_ms >= since_ms) {
-                        tracing::warn!("there is room for the log again: acquires are served");
+                        tracing::warn!("disk space is available again; accepting acquires");
                     }
                 }
             }
@@ -330,30 +333,30 @@ impl Role {
                 self.ahead_retry_ms = self.clock.now_ms() + SPARES_AHEAD_RETRY_MS;
             }
             Done::Spare(Err(error)) | Done::SpareAhead(Err(error)) => {
-                fatal_unless(Err(error), "making a log segment");
+                fatal_unless(Err(error), "creating a log segment");
             }
         }
     }
 
-    /// Has acquires refused until there is room: what is left of the log is for
-    /// releases, expiries, and whoever stands in line already.
+    /// Rejects new acquires, so that the rest of the current segment is left for releases, expiries
+    /// and existing waiters.
     fn disk_full(&mut self, now_ms: u64, error: &io::Error) {
         let since_ms = *self.full_since_ms.get_or_insert(now_ms);
         self.step(Input::DiskSpace { has_space: false });
         self.tell_room();
-        // A snapshot may make room for a moment, again and again.
+        // Rate-limit across episodes: each snapshot may free space only briefly.
         let told_ms = self.full_told_ms;
         if told_ms.is_none_or(|told_ms| now_ms >= told_ms + FULL_REMINDER_MS) {
             self.full_told_ms = Some(now_ms);
             tracing::warn!(
                 full_ms = now_ms - since_ms,
-                "no room for the next log segment ({error}): acquires are answered Busy, releases \
-                 and expiries go on in the last segment; make room on the disk of the data folder"
+                "cannot allocate a log segment ({error}); acquires get Busy while releases and \
+                 expiries continue; free some space in the data directory's file system"
             );
         }
     }
 
-    /// Has acquires refused while this disk, or most of the others', have no room.
+    /// Updates the flag that makes the shards reject acquires.
     pub(super) fn tell_room(&self) {
         let room = self.full_since_ms.is_none()
             && (self.cluster.is_none() || self.core.quorum_has_space())
@@ -369,8 +372,8 @@ impl Role {
             && !self.snapshots.is_making_room()
             && let Some(spec) = self.log.wants_spare()
         {
-            // The reserve is for a snapshot, unless none can help: then it is for
-            // what cannot even be appended any more.
+            // The disk reserve is meant for a snapshot. Spend it on a segment only if appends are
+            // blocked and no snapshot can free space.
             let no_snapshot = !self.ready && self.cluster.is_none()
                 || self.snapshots.are_no_help(&self.log)
                 || self.tail.begins_anew();
@@ -385,7 +388,7 @@ impl Role {
         }
     }
 
-    /// When to make a segment more than is needed now, if there are not enough of them.
+    /// When to preallocate another segment, or `None` if none is wanted now.
     pub(super) fn spare_ahead_ms(&self) -> Option<u64> {
         let has_time = self.spare_job.is_none()
             && self.stop == Stop::Serving

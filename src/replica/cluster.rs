@@ -1,4 +1,4 @@
-//! The other nodes: what they say, what they are told, and what this node knows of itself among them.
+//! The replica's cluster mode: peer events, ReadIndex, and this node's membership.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -29,26 +29,26 @@ use super::outcomes::{Fates, Pending};
 use super::shutdown::Stop;
 use super::state::Role;
 
-/// What a node of a cluster is given at its start.
+/// The replica's parameters in cluster mode.
 #[derive(Debug)]
 pub struct ClusterSetup {
-    /// Its place.
+    /// This node's slot.
     pub slot: u8,
-    /// Its connections.
+    /// Parameters of the peer transport.
     pub peers: peers::Setup,
-    /// What is remembered of other nodes.
+    /// The persisted identities and progress of the other nodes.
     pub file: PeersFile,
-    /// The configurations that the core starts from.
+    /// The membership configurations recovered from the snapshot and the log.
     pub configs: Vec<ConfigEntry>,
-    /// Seed of the core's jitter.
+    /// Seed for randomized election timeouts.
     pub seed: u64,
-    /// How long things take.
+    /// Raft's timeouts.
     pub timing: Timing,
-    /// Where it publishes what it knows of the cluster.
+    /// Receives the cluster state for the admin server.
     pub view: Arc<ClusterView>,
 }
 
-/// What the role keeps about the cluster.
+/// Replica state that exists only in cluster mode.
 pub(super) struct Cluster {
     pub(super) peers: Peers,
     pub(super) fates: Fates,
@@ -58,25 +58,27 @@ pub(super) struct Cluster {
     pub(super) folder: PathBuf,
     pub(super) cluster_id: ClusterId,
     pub(super) view: Arc<ClusterView>,
-    // When, and what of it is news at once.
+    // The last publication's time and `(ready, leader slot)`. A change of the latter is published
+    // immediately.
     pub(super) published: (u64, (bool, Option<u8>)),
     pub(super) orders: Orders,
     pub(super) hashes: Hashes,
     standing: RefusalTracker,
     confirms: BTreeMap<u64, (u16, u64)>,
     next_confirm: u64,
-    // Confirmed; the answer goes out behind what was committed by then.
+    // Successful ReadIndex requests waiting for dispatch to pass their index, as `(index, shard,
+    // request)`.
     confirmed: VecDeque<(LogIndex, u16, u64)>,
     committed: Config,
     listening_since_ms: Option<u64>,
     is_fit: bool,
     told_room: bool,
-    // It leads, and has no place any more.
+    // This leader was removed from the cluster, and exits after stepping down.
     is_leaving: bool,
 }
 
 impl ClusterSetup {
-    /// What the core starts from.
+    /// Builds the Raft core's initial state.
     pub(super) fn start(&self, setup: &Setup) -> Start {
         let index = setup.log.index();
         Start {
@@ -97,12 +99,12 @@ impl ClusterSetup {
     }
 }
 
-/// The log's entries as the core wants them.
+/// Summarizes the log as runs of entries with the same term and kind.
 fn extents(log: &Log) -> Vec<Extent> {
     let mut extents: Vec<Extent> = Vec::new();
     let mut encoded = Vec::new();
     for location in log.batches() {
-        // One run at most goes over from batch to batch in no extent.
+        // Extents never span batches, which bounds their size.
         let mut in_batch = false;
         for (_, record) in location.entries() {
             let kind = match record.kind {
@@ -136,11 +138,11 @@ fn extents(log: &Log) -> Vec<Extent> {
     extents
 }
 
-/// This node has no place in the cluster any more.
+/// Exits permanently because this node was removed from the cluster.
 fn retire(folder: &Path) -> ! {
     Fatal::Replaced.retire(
         folder,
-        "this node was replaced by another one; its data folder can be removed",
+        "this node was replaced; its data directory can be deleted",
     )
 }
 
@@ -159,7 +161,7 @@ impl Cluster {
         let folder = setup.peers.folder.clone();
         let peers = Peers::start(setup.peers, known, setup.file, reserve).unwrap_or_else(|error| {
             Fatal::Listen.exit(format_args!(
-                "cannot listen for the other nodes on {listen}: {error}; is another program using it?"
+                "cannot listen for peers on {listen}: {error}; is another process using it?"
             ))
         });
         Self {
@@ -203,7 +205,7 @@ fn known(core: &Core) -> Known {
 }
 
 impl Role {
-    /// Takes in what the other nodes have said.
+    /// Handles queued peer events.
     pub(super) fn take_events(&mut self, now_ms: u64) {
         for _ in 0..PEER_EVENTS_PER_TURN {
             let Some(cluster) = &self.cluster else {
@@ -214,7 +216,7 @@ impl Role {
             };
             match event {
                 Event::Connected(peer) => {
-                    tracing::info!(?peer, "connected");
+                    tracing::info!(%peer, "peer connected");
                     self.step(Input::PeerConnected { peer });
                     if self.ready
                         && let Some(term) = self.leading
@@ -223,7 +225,7 @@ impl Role {
                     }
                 }
                 Event::Lost(peer) => {
-                    tracing::info!(?peer, "connection lost");
+                    tracing::info!(%peer, "peer disconnected");
                     self.step(Input::PeerLost { peer });
                 }
                 Event::Refused(peer) => self.step(Input::PeerRefused { peer }),
@@ -236,7 +238,7 @@ impl Role {
                 Event::Unwelcome(by, reason) => self.unwelcome(by, reason, now_ms),
             }
         }
-        // More waits: look again behind what else there is.
+        // More events may be queued. Continue in the next iteration.
         self.doorbell.ring();
     }
 
@@ -276,7 +278,7 @@ impl Role {
         }
     }
 
-    /// Remembers what a follower has on its disk.
+    /// Records a follower's persisted index in the peers file.
     fn note_acknowledgement(&self, from: NodeId, message: &Message, now_ms: u64) {
         if let (Some(cluster), Some(term), Body::Matched { up_to }) =
             (&self.cluster, self.leading, message.body)
@@ -297,7 +299,8 @@ impl Role {
         cluster.standing.refused(&config, by, reason, now_ms);
         if let Outcome::Exit(reason) = cluster.standing.outcome(&config) {
             match reason {
-                // Which of the two processes has the folder that counts is not known: it may be this one's.
+                // Do not retire the data directory: this process may have the original, and the
+                // other one the copy.
                 Reason::DuplicateProcess => Fatal::Unwelcome.exit(reason),
                 Reason::Replaced => Fatal::Replaced.retire(&cluster.folder, reason),
                 _ => Fatal::Unwelcome.retire(&cluster.folder, reason),
@@ -306,8 +309,8 @@ impl Role {
         if reason == Reason::Replaced && self.core.leader().is_none() && !self.signals.shut() {
             tracing::warn!(
                 %by,
-                "a node says that this one was replaced, and too few say so to be sure: clients are sent \
-                 away until this node hears a leader"
+                "a minority of peers report that this node was replaced; disconnecting clients \
+                 until a leader makes contact"
             );
             self.signals.set_shut(true);
             self.fan_out
@@ -315,7 +318,7 @@ impl Role {
         }
     }
 
-    /// Sends a message of the core's, with the bytes that belong to it.
+    /// Sends a Raft message with its payload.
     pub(super) fn send(&mut self, to: NodeId, message: &Message) {
         let Some(cluster) = &self.cluster else {
             unreachable!("a single node sends nothing");
@@ -336,7 +339,7 @@ impl Role {
         }
     }
 
-    /// Tells the other nodes, and the own clients, that this node serves.
+    /// Announces to peers and local clients that this leader is ready.
     pub(super) fn tell_ready(&mut self, term: Term) {
         let Some(cluster) = &self.cluster else {
             return;
@@ -348,16 +351,16 @@ impl Role {
         self.fan_out.tell_all(|| FromConsensus::LeaderReady(slot));
     }
 
-    /// Keeps the commands of a leadership that is over, until it is known what became of them.
+    /// At step-down, saves this node's undispatched proposals until their outcome is known.
     pub(super) fn capture_fates(&mut self) {
         let (Some(cluster), Some(term)) = (&mut self.cluster, self.leading) else {
             return;
         };
         let first = self.fan_out.next();
-        // Not the core's: that is ahead of what is being carried out.
+        // Not `core.last_index()`, which already reflects outputs that are still being handled.
         let last = self.last;
         if first <= last {
-            // What is not there was not appended, and has no fate.
+            // Entries missing from the log were never appended and need no tracking.
             self.tail
                 .read(&self.log, first, last.0 - first.0 + 1, |record| {
                     if record.term == term && record.kind == RecordKind::Command {
@@ -372,11 +375,11 @@ impl Role {
         self.leading = None;
     }
 
-    /// Tells the shards what became of commands of a leadership that is over.
+    /// Reports the outcomes of earlier terms' proposals to their shards.
     pub(super) fn tell_fates(&mut self, decided: Vec<(Pending, Fate)>) {
         for (pending, fate) in decided {
             let Ok(command) = crate::locks::Command::decode(&pending.payload) else {
-                unreachable!("it was encoded by a shard of this node");
+                unreachable!("a locally encoded command failed to decode");
             };
             self.fan_out
                 .tell_owner(command.key(), |_| FromConsensus::Dropped {
@@ -388,7 +391,7 @@ impl Role {
 
     pub(super) fn confirm(&mut self, shard: u16, request: u64) {
         let Some(cluster) = &mut self.cluster else {
-            unreachable!("a single node confirms nothing");
+            unreachable!("a single node does not use ReadIndex");
         };
         cluster.next_confirm += 1;
         let name = cluster.next_confirm;
@@ -441,12 +444,12 @@ impl Role {
             if self.leading.is_none() {
                 retire(&cluster.folder);
             }
-            // It hands over first, and steps down.
+            // A leader transfers leadership before it exits.
             cluster.is_leaving = true;
         }
     }
 
-    /// What is to be done now and then among the others.
+    /// Cluster housekeeping, run in every loop iteration.
     pub(super) fn pump_cluster(&mut self, now_ms: u64) {
         let handed_out = self.fan_out.next();
         let known = known(&self.core);
@@ -471,8 +474,8 @@ impl Role {
             self.fan_out
                 .tell(shard, FromConsensus::Confirmed { request, leads });
         }
-        // As soon as there is an answer, be it where the leader is, or that none is known.
-        // Not who is only about to take a place: that one's clients may still be with the old node.
+        // Listen even without a leader, to redirect clients. A joining node waits until it is a
+        // committed voter, because the node it replaces may still serve the slot.
         let is_voter = cluster.committed.voters().contains(&self.node_id);
         if cluster.listening_since_ms.is_none() && is_voter && self.restore.is_none() {
             cluster.listening_since_ms = Some(now_ms);
@@ -492,7 +495,7 @@ impl Role {
         }
     }
 
-    /// The log is going to be closed: nothing more is said or heard.
+    /// Closes the peer connections before the log is closed.
     pub(super) fn leave_cluster(&mut self) {
         debug_assert_ne!(self.stop, Stop::Serving);
         if let Some(cluster) = &self.cluster {

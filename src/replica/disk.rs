@@ -14,27 +14,25 @@ use ticketing_raftlog::{Segment, SegmentId};
 
 use crate::runtime::{self, DirectFile};
 
-/// One append: bytes, and where they go.
 #[derive(Debug)]
 pub(super) struct Append {
     pub segment: Arc<Segment>,
     pub offset: u64,
     pub bytes: Vec<u8>,
-    /// Whether it is to be on the disk before it is reported.
+    /// Whether the write must be durable before it completes.
     pub sync: bool,
 }
 
-/// How an append went.
+/// A completed append.
 #[derive(Debug)]
 pub(super) struct Appended {
-    /// The buffer, to be used again.
+    /// The buffer, returned for reuse.
     pub bytes: Vec<u8>,
     pub result: io::Result<()>,
     pub took_us: u64,
 }
 
-/// The disk, as the consensus role sees it. At most one append is on its way at a time: what arrives meanwhile
-/// gathers for the next.
+/// Runs one append at a time. Proposals that arrive meanwhile form the next batch.
 #[derive(Default)]
 pub(super) struct Disk {
     target: Option<Target>,
@@ -50,7 +48,7 @@ struct Target {
 }
 
 impl Disk {
-    /// True while an append is on its way.
+    /// Whether an append is in progress or its result has not been taken.
     pub(super) fn is_busy(&self) -> bool {
         self.writing.is_some() || self.done.is_some()
     }
@@ -59,7 +57,7 @@ impl Disk {
     /// into the page cache, so its result is returned immediately.
     ///
     /// # Panics
-    /// While another one is on its way.
+    /// If another append is in progress.
     pub(super) fn append(&mut self, append: Append) -> Option<Appended> {
         assert!(!self.is_busy(), "one append at a time");
         let began = Instant::now();
@@ -76,7 +74,7 @@ impl Disk {
         self.target = None;
     }
 
-    /// Ready once an append is there to be taken.
+    /// Ready once [`Disk::take_done`] has a result.
     pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if let Some(writing) = &mut self.writing {
             let (target, appended) = ready!(writing.poll(cx));
@@ -90,7 +88,6 @@ impl Disk {
         }
     }
 
-    /// The append that is done, if it is.
     pub(super) fn take_done(&mut self) -> Option<Appended> {
         self.done.take()
     }
@@ -164,8 +161,8 @@ mod tests {
     use ticketing_raftlog::{ClusterId, SegmentSpec};
 
     #[test]
-    fn an_append_is_reported_with_its_buffer_and_is_in_the_file() {
-        let dir = tempfile::tempdir().expect("a folder");
+    fn append_writes_the_file_and_returns_its_buffer() {
+        let dir = tempfile::tempdir().expect("temp dir");
         let spec = SegmentSpec {
             dir: dir.path().to_path_buf(),
             cluster_id: ClusterId([1; 16]),
@@ -198,7 +195,7 @@ mod tests {
                     Some(appended) => appended,
                     None => {
                         poll_fn(|cx| disk.poll(cx)).await;
-                        assert!(disk.is_busy(), "until it is taken");
+                        assert!(disk.is_busy(), "busy until the result is taken");
                         disk.take_done().expect("it is done")
                     }
                 };
@@ -214,12 +211,15 @@ mod tests {
     }
 
     #[test]
-    fn what_was_not_written_past_the_page_cache_is_written_through_it() {
+    fn only_rejected_or_short_writes_fall_back() {
         let refused = || Err(io::ErrorKind::InvalidInput.into());
         assert!(is_refused_or_short(&refused(), 4_096));
         assert!(is_refused_or_short(&Ok(4_095), 4_096));
         assert!(!is_refused_or_short(&Ok(4_096), 4_096));
         let failed = Err(io::Error::from_raw_os_error(5));
-        assert!(!is_refused_or_short(&failed, 4_096), "a disk that fails");
+        assert!(
+            !is_refused_or_short(&failed, 4_096),
+            "EIO must not be retried"
+        );
     }
 }

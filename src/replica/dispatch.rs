@@ -1,4 +1,4 @@
-//! Committed entries on their way to the shards, in log order.
+//! Dispatches committed entries to the shards, in log order.
 
 use std::sync::Arc;
 
@@ -12,27 +12,26 @@ use crate::locks::{Command, Fate, HeldLockError, KeySet, held_locks, key_hash};
 use super::outcomes::Fates;
 use super::tail::Tail;
 
-/// Hands out what is committed, as far as the lanes have room.
+/// A cursor over the committed log that pauses while a shard's channel is full.
 #[derive(Debug)]
 pub(super) struct FanOut {
     key_seed: u64,
-    // When this turn began: what is handed out says so.
+    // The timestamp for outgoing messages: the start of this loop iteration.
     pub(super) now_us: u32,
     to_shards: Vec<Sender<FromConsensus>>,
-    // What did not fit a lane; while a shard has something here, the cursor
-    // stands still.
+    // Per shard, messages that did not fit its channel. The cursor waits until all are sent.
     parked: Vec<Vec<FromConsensus>>,
     cursor: LogIndex,
     handed_out: Option<LogIndex>,
-    // Of each shard, the last entry or snapshot that it was sent something of.
+    // Per shard, the index of the last entry or snapshot sent to it.
     handed_to: Vec<LogIndex>,
     barrier: Option<LogIndex>,
     barrier_sent: Option<LogIndex>,
-    // Terms in which this node leads or has led: all of their entries are its own.
+    // Terms in which this process was the leader. It proposed all their entries.
     led: Vec<Term>,
-    // Of the last entry that was looked at.
+    // The term of the last entry examined.
     term: Term,
-    // How far apart the indexes are at which the shards are to say what they hold; never, of a single node.
+    // Entries between state hashes; `None` in single mode.
     hash_every: Option<u64>,
     ended: bool,
 }
@@ -61,59 +60,57 @@ impl FanOut {
         }
     }
 
-    /// Has the shards say what they hold, at every index that is a multiple of that.
+    /// Requests a state hash at every multiple of `indexes`.
     pub(super) fn hash_every(&mut self, indexes: u64) {
         self.hash_every = Some(indexes);
     }
 
-    /// This node leads in `term`, whose first entry is at `index`: that becomes a barrier that every
-    /// shard reports.
+    /// Starts a term as leader. Its no-op at `index` becomes a barrier that every shard must
+    /// acknowledge.
     pub(super) fn lead_from(&mut self, index: LogIndex, term: Term) {
         self.barrier = Some(index);
         self.barrier_sent = None;
         self.led.push(term);
     }
 
-    /// This node leads no more: nobody waits for the barrier.
+    /// Cancels the barrier at step-down.
     pub(super) fn lead_no_more(&mut self) {
         self.barrier = None;
         self.barrier_sent = None;
     }
 
-    /// The barrier that was sent down every lane in this leadership.
+    /// The current term's barrier, once it has been sent to the shards.
     pub(super) fn barrier_sent(&self) -> Option<LogIndex> {
         self.barrier_sent
     }
 
-    /// The next entry to hand out.
+    /// The next entry to dispatch.
     pub(super) fn next(&self) -> LogIndex {
         self.cursor
     }
 
-    /// A snapshot up to `index` takes the place of what comes before.
+    /// Moves the cursor past an installed snapshot that ends at `index`.
     pub(super) fn go_on_behind(&mut self, index: LogIndex) {
         self.cursor = index.next();
         self.handed_out = None;
     }
 
-    /// True while a lane is full.
+    /// Whether any message is waiting for channel capacity.
     pub(super) fn is_parked(&self) -> bool {
         self.parked.iter().any(|messages| !messages.is_empty())
     }
 
-    /// The last entry that was handed out, also if it waits for room in a
-    /// lane; none before the first.
+    /// The last entry dispatched, including parked ones.
     pub(super) fn handed_out(&self) -> Option<LogIndex> {
         self.handed_out
     }
 
-    /// Of each shard, the last entry or snapshot that it was sent something of.
     pub(super) fn handed_to(&self) -> &[LogIndex] {
         &self.handed_to
     }
 
-    /// Sends every lock in a snapshot's chunk to the shard that owns its key,
-    /// and every shard a message, even if it owns none of them.
+    /// Routes a snapshot chunk's locks to their shards. Every shard gets a message, so that each
+    /// learns the snapshot's index.
     pub(super) fn restore(&mut self, index: LogIndex, chunk: &[u8]) -> Result<(), HeldLockError> {
         let shards = self.to_shards.len();
         let mut locks = vec![Vec::new(); shards];
@@ -147,8 +144,7 @@ impl FanOut {
         }
     }
 
-    /// Sends every shard the end, ahead of all that found no room in its lane:
-    /// whoever has ended takes nothing in any more. Nothing is sent after it.
+    /// Sends `End` as the last message to every shard, discarding parked messages.
     pub(super) fn end(&mut self) {
         for parked in &mut self.parked {
             parked.clear();
@@ -157,11 +153,10 @@ impl FanOut {
         self.ended = true;
     }
 
-    /// Hands out everything up to `commit`, as far as there is room, but nothing that is still on its way to
-    /// the file unless `ahead`. True when there is more.
+    /// Dispatches entries up to `commit`. Returns `true` if a full channel stopped it.
     ///
-    /// What is committed is on the disks of a majority, which need not have this node among it: whoever waits
-    /// for an answer does not wait for a disk here that is slow or hangs.
+    /// With `ahead`, this includes entries not yet on the local disk. A majority has them, so
+    /// clients need not wait for a slow local write.
     pub(super) fn run(
         &mut self,
         (log, tail): (&Log, &Tail),
@@ -174,7 +169,7 @@ impl FanOut {
             true => commit,
             false => commit.min(log.index().next_index().previous()),
         };
-        // What is committed is behind a truncation that the file may not have yet.
+        // The file may still hold entries that a pending truncation replaces. Do not read those.
         let in_file = commit.min(tail.stale_from().previous());
         let holds_nothing = tail.begins_anew();
         while !self.is_parked() && self.cursor <= commit {
@@ -192,7 +187,7 @@ impl FanOut {
                 });
                 let memory = || Records::Memory(bytes.clone());
                 let taken = self.hand_out(records, commit, memory, fates.as_deref_mut());
-                debug_assert!(taken, "the entry at the cursor is the first of them");
+                debug_assert!(taken, "cached records must start at the cursor");
             } else if self.cursor <= in_file
                 && let Some(location) = log.locate_at_or_after(self.cursor)
             {
@@ -200,7 +195,7 @@ impl FanOut {
                 let taken =
                     self.hand_out(location.entries(), in_file, segment, fates.as_deref_mut());
                 if !taken {
-                    // The batch ends before the cursor: what follows starts behind it.
+                    // This batch has no entry at the cursor; continue with the next.
                     self.cursor = location.last_index.next();
                 }
             } else {
@@ -210,11 +205,11 @@ impl FanOut {
         self.is_parked()
     }
 
-    /// Tells the shards what a committed entry says of commands of a leadership that is over.
+    /// Notifies the shards of proposals that the committed entry proves to be lost.
     fn decide(&mut self, fates: &mut Fates, index: LogIndex, term: Term) {
         for pending in fates.committed(index, term) {
             let Ok(command) = Command::decode(&pending.payload) else {
-                unreachable!("a shard of this node encoded it");
+                unreachable!("a locally encoded command failed to decode");
             };
             self.tell_owner(command.key(), |_| FromConsensus::Dropped {
                 commands: vec![pending.payload.clone()],
@@ -223,7 +218,8 @@ impl FanOut {
         }
     }
 
-    /// Hands out some of `records`, each with its offset in what `lie_in` gives; false when none was next.
+    /// Dispatches a prefix of `all`, whose offsets refer to the buffer from `lie_in`. Returns
+    /// whether the cursor advanced.
     fn hand_out<'a>(
         &mut self,
         all: impl Iterator<Item = (u32, RecordRef<'a>)>,
@@ -245,7 +241,7 @@ impl FanOut {
                 break;
             }
             if record.term > self.term {
-                // Terms never fall along a log: none of the earlier ones comes again.
+                // Terms never decrease along the log, so earlier ones can be forgotten.
                 self.term = record.term;
                 self.led.retain(|led| *led >= record.term);
             }
@@ -256,7 +252,7 @@ impl FanOut {
             if let Some(fates) = fates.as_deref_mut()
                 && !fates.is_empty()
             {
-                // What it decides goes behind what was committed before.
+                // Shards must apply the earlier entries before they learn of dropped proposals.
                 if taken > 0 && fates.would_drop(record.term) {
                     break;
                 }
@@ -267,13 +263,13 @@ impl FanOut {
             self.handed_out = Some(record.index);
             match record.kind {
                 RecordKind::Command => {
-                    // A command that cannot be read goes to the first shard,
-                    // which stops the node over it.
+                    // An undecodable command goes to shard 0, which reports the corruption and
+                    // exits.
                     let command = Command::decode(record.payload);
                     let hash = command.map_or(0, |command| key_hash(self.key_seed, command.key()));
                     let owner = usize::from(owner_of(hash, shards));
                     let mut hand_to = |owner: usize| {
-                        // A set may have several keys of one shard.
+                        // Send a key set only once to a shard that owns several of its keys.
                         if self.handed_to[owner] != record.index {
                             let key_hash = hash;
                             records[owner].push(CommittedRecord { offset, key_hash });
@@ -317,7 +313,7 @@ impl FanOut {
             self.tell_all(|| FromConsensus::StateSum { index });
         }
         if let Some(index) = barrier {
-            // What came before it has been sent, and nothing that came after it.
+            // The loop stopped at the barrier, so it follows exactly the entries before it.
             self.barrier_sent = Some(index);
             self.tell_all(|| FromConsensus::Barrier { index });
         }
@@ -335,7 +331,7 @@ impl FanOut {
         }
     }
 
-    /// Sends what did not fit the lanes, as far as there is room now.
+    /// Retries the parked messages.
     pub(super) fn unpark(&mut self) {
         for (shard, parked) in self.parked.iter_mut().enumerate() {
             let mut messages = std::mem::take(parked).into_iter();

@@ -1,7 +1,7 @@
-//! Whether the nodes hold the same locks: each says the hash of its state at certain indexes, and whoever has
-//! another one than a majority of the voters, the leader among them, is wrong and stops.
+//! Detects diverged lock state. Nodes exchange state hashes at fixed log indexes, and a node exits
+//! if it disagrees with a majority that includes the leader.
 //!
-//! The hash is the sum of the locks' own, so that it says nothing of how many shards a node has.
+//! The hash is a sum over locks, so it does not depend on the number of shards.
 
 use std::collections::BTreeMap;
 
@@ -13,70 +13,61 @@ use crate::runtime::fatal::Fatal;
 
 use super::state::Role;
 
-/// What is known of one index.
+/// The hashes reported for one index.
 #[derive(Clone, Debug, Default)]
 struct Told {
     by: Vec<(NodeId, u128)>,
     judged: bool,
 }
 
-/// What the nodes say of the last few indexes.
+/// The state hashes of recent indexes.
 #[derive(Debug, Default)]
 pub(super) struct Hashes {
     told: BTreeMap<LogIndex, Told>,
-    // Sums of this node's shards that are not complete yet.
+    // Incomplete local hashes, as (shards reported, sum).
     own: BTreeMap<LogIndex, (usize, u128)>,
 }
 
-/// What is to be thought of it.
+/// The result of comparing the hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
-    /// Not enough have said theirs, or all is well.
+    /// The hashes agree, or too few are known.
     GoOn,
-    /// A majority of the voters with the leader has another value than this node.
+    /// This node disagrees with a majority that includes the leader.
     Wrong {
-        /// Where.
         index: LogIndex,
-        /// This node's.
         own: u128,
-        /// The others'.
         others: u128,
     },
-    /// This node leads, and a majority of the voters has another value than it.
-    WrongLeader {
-        /// Where.
-        index: LogIndex,
-    },
-    /// Every voter has said its value, and no value is a majority's.
-    NoMajority {
-        /// Where.
-        index: LogIndex,
-    },
+    /// This node is the leader and disagrees with a majority.
+    WrongLeader { index: LogIndex },
+    /// Every voter has reported, and no hash has a majority.
+    NoMajority { index: LogIndex },
 }
 
-/// Indexes of which values are kept.
+/// The number of indexes for which hashes are kept.
 const KEPT: usize = 8;
 
 impl Hashes {
-    /// A shard's sum at an index; gives the node's once all `shards` have said theirs.
+    /// Adds one shard's sum. Returns the node's hash once all `shards` have reported.
     pub(super) fn shard(&mut self, index: LogIndex, sum: u128, shards: usize) -> Option<u128> {
         let (count, total) = self.own.entry(index).or_insert((0, 0));
         *count += 1;
         *total = total.wrapping_add(sum);
         let done = (*count == shards).then_some(*total);
         if done.is_some() {
-            // Every shard says its sums in order, so what is not complete below this never will be.
+            // Shards report in log order, so incomplete earlier sums will never complete.
             self.own = self.own.split_off(&index.next());
         }
         done
     }
 
-    /// The state is another one: what shards have yet to say of the old one is of no use.
+    /// Discards incomplete sums after a snapshot installation.
     pub(super) fn forget(&mut self) {
         self.own.clear();
     }
 
-    /// What a node says.
+    /// Records a node's hash. Only its first report for an index counts.
     pub(super) fn told(&mut self, by: NodeId, index: LogIndex, hash: u128) {
         let told = self.told.entry(index).or_default();
         if told.by.iter().all(|(node, _)| *node != by) {
@@ -87,7 +78,7 @@ impl Hashes {
         }
     }
 
-    /// Judges what has been said; each index once.
+    /// Compares the hashes of all undecided indexes.
     pub(super) fn judge(
         &mut self,
         own: NodeId,
@@ -119,9 +110,10 @@ impl Hashes {
                         others: hash,
                     };
                 }
-                // Once another leads that is of the majority, this one stops.
+                // The leader transfers leadership first, and exits once a node of the majority has
+                // taken over.
                 Some(_) if leader == Some(own) => return Verdict::WrongLeader { index },
-                // Perhaps it is the leader that is wrong, which will find it out.
+                // Wait until the leader is known to agree with the majority.
                 Some(_) => {}
                 None if all_said => {
                     told.judged = true;
@@ -135,7 +127,7 @@ impl Hashes {
 }
 
 impl Role {
-    /// A shard has said what it held at an index.
+    /// Handles a shard's sum, and broadcasts the node's hash when it is complete.
     pub(super) fn state_sum(&mut self, index: LogIndex, sum: u128) {
         let (node_id, shards) = (self.node_id, self.shards);
         let Some(cluster) = &mut self.cluster else {
@@ -153,7 +145,7 @@ impl Role {
         self.judge_hashes();
     }
 
-    /// Another node has said what it held at an index.
+    /// Handles a peer's state hash.
     pub(super) fn hash_told(&mut self, by: NodeId, index: LogIndex, hash: u128) {
         if let Some(cluster) = &mut self.cluster {
             cluster.hashes.told(by, index, hash);
@@ -172,23 +164,23 @@ impl Role {
             Verdict::Wrong { index, own, others } => Fatal::Diverged.retire(
                 &cluster.folder,
                 format_args!(
-                    "at index {index} this node's locks have the hash {own:032x}, and a majority with the leader \
-                     has {others:032x}: this node is wrong; keep its folder for inspection, report this line, and \
-                     replace the node"
+                    "lock state diverged at index {index}: this node's hash is {own:032x}, the \
+                     majority's is {others:032x}; keep the data directory for inspection, report \
+                     this bug, and replace the node"
                 ),
             ),
             Verdict::WrongLeader { index } => {
                 tracing::error!(
                     %index,
-                    "a majority of the voters holds other locks than this node, which leads: another is to lead"
+                    "this leader's lock state differs from the majority's; transferring leadership"
                 );
                 self.step(Input::Transfer { to: None });
             }
             Verdict::NoMajority { index } => {
                 tracing::error!(
                     %index,
-                    "every voter holds other locks at this index: nobody knows which are right, and nothing is \
-                     granted any more; keep all folders, and report this"
+                    "lock state diverged and no majority agrees; no more locks will be granted; \
+                     keep all data directories and report this bug"
                 );
                 self.diverged = true;
                 self.tell_room();
@@ -220,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn a_node_is_wrong_only_against_a_majority_with_the_leader() {
+    fn diverges_only_from_a_majority_with_the_leader() {
         let wrong = Verdict::Wrong {
             index: AT,
             own: 8,
@@ -228,19 +220,19 @@ mod tests {
         };
         assert_eq!(judged(1, Some(2), &[(1, 8), (2, 7), (3, 7)]), wrong);
         assert_eq!(judged(2, Some(2), &[(1, 8), (2, 7), (3, 7)]), Verdict::GoOn);
-        // Two are no majority against oneself, a learner does not count, and the leader must be among them.
+        // One other voter is not a majority, learners do not count, and the leader must be known.
         assert_eq!(judged(1, Some(2), &[(1, 8), (2, 7)]), Verdict::GoOn);
         assert_eq!(judged(1, Some(2), &[(1, 8), (2, 7), (4, 7)]), Verdict::GoOn);
         assert_eq!(judged(1, Some(3), &[(1, 8), (2, 7), (4, 7)]), Verdict::GoOn);
         assert_eq!(judged(1, None, &[(1, 8), (2, 7), (3, 7)]), Verdict::GoOn);
-        // A learner may be wrong, too.
+        // A learner can diverge too.
         assert_eq!(judged(4, Some(2), &[(4, 8), (2, 7), (3, 7)]), wrong);
-        // Nobody knows without having said its own.
+        // There is no verdict before the node has its own hash.
         assert_eq!(judged(1, Some(2), &[(2, 7), (3, 7)]), Verdict::GoOn);
     }
 
     #[test]
-    fn a_leader_that_is_wrong_has_another_lead_and_stops_then() {
+    fn diverged_leader_transfers_before_exiting() {
         let mut hashes = Hashes::default();
         for (by, hash) in [(1, 8), (2, 7), (3, 7)] {
             hashes.told(node(by), AT, hash);
@@ -259,14 +251,14 @@ mod tests {
     }
 
     #[test]
-    fn three_values_of_three_voters_are_nobodys() {
+    fn three_different_hashes_have_no_majority() {
         let said = [(1, 6), (2, 7), (3, 8)];
         assert_eq!(judged(1, Some(2), &said), Verdict::NoMajority { index: AT });
         assert_eq!(judged(1, Some(2), &said[..2]), Verdict::GoOn);
     }
 
     #[test]
-    fn the_first_word_counts_and_old_indexes_are_forgotten() {
+    fn keeps_first_report_and_recent_indexes() {
         let mut hashes = Hashes::default();
         hashes.told(node(1), AT, 7);
         hashes.told(node(1), AT, 8);
@@ -279,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_nodes_hash_is_complete_with_its_last_shard() {
+    fn hash_completes_with_the_last_shard() {
         let mut hashes = Hashes::default();
         assert_eq!(hashes.shard(AT, u128::MAX, 3), None);
         assert_eq!(hashes.shard(AT, 1, 3), None);
@@ -289,14 +281,18 @@ mod tests {
     }
 
     #[test]
-    fn a_sum_that_came_behind_a_forgetting_goes_with_the_next_hash() {
+    fn stale_partial_sums_are_discarded() {
         let mut hashes = Hashes::default();
         hashes.forget();
-        assert_eq!(hashes.shard(AT, 5, 2), None, "of the state before");
+        assert_eq!(
+            hashes.shard(AT, 5, 2),
+            None,
+            "a late sum from before the snapshot"
+        );
         assert_eq!(hashes.shard(AT.plus(2), 1, 2), None);
         assert_eq!(hashes.shard(AT.plus(1), 1, 2), None);
         assert_eq!(hashes.shard(AT.plus(1), 2, 2), Some(3));
-        assert_eq!(hashes.own.len(), 1, "only what is still to come");
+        assert_eq!(hashes.own.len(), 1, "only the later index remains");
         assert_eq!(hashes.shard(AT.plus(2), 2, 2), Some(3));
         assert!(hashes.own.is_empty());
     }

@@ -1,4 +1,4 @@
-//! Snapshots on their way between nodes.
+//! Sending, receiving and installing snapshots (Raft paper, section 7).
 
 use std::fs::{File, OpenOptions};
 use std::future::Future;
@@ -23,14 +23,14 @@ use super::snapshots::{Written, goes_up_to};
 use super::state::Role;
 use crate::runtime::disk::{fatal_unless, hold_again, is_full, with_reserve};
 
-/// What tells a snapshot from every other of the same index: its file's trailer has the checksum of all
-/// its chunks' checksums.
+/// Identifies a snapshot file. Hashing its trailer, which covers all chunk checksums, distinguishes
+/// files with the same index.
 pub(super) fn identity_of(reader: &SnapshotReader) -> Snapshot {
     let meta = reader.meta();
     let identity = File::open(reader.path()).and_then(|file| identity_of_file(&file, &meta));
     identity.unwrap_or_else(|error| {
         fatal_unless(Err(error), "reading a snapshot");
-        unreachable!("an error ends the process");
+        unreachable!("a disk error exits the process");
     })
 }
 
@@ -50,7 +50,8 @@ fn identity_of_file(file: &File, meta: &SnapshotMeta) -> io::Result<Snapshot> {
     })
 }
 
-/// Snapshots that peers are sent: open, so that they stay readable when a newer one takes their place.
+/// Snapshots being sent to peers. The files stay open, so they remain readable after a newer
+/// snapshot replaces them.
 #[derive(Debug, Default)]
 pub(super) struct Sending {
     files: Vec<(Snapshot, File)>,
@@ -73,14 +74,14 @@ impl Sending {
     }
 }
 
-/// A snapshot that is coming in.
+/// The snapshot being received from the leader.
 #[derive(Default)]
 pub(super) struct Incoming {
     receiving: Option<(Snapshot, File)>,
     job: Option<Job>,
-    // One that found no room, and when to ask for it again.
+    // A snapshot that did not fit on the disk, and when to request it again.
     again: Option<(Snapshot, u64)>,
-    // When that was said.
+    // When the last disk-full warning was logged.
     told_ms: Option<u64>,
 }
 
@@ -88,12 +89,11 @@ type Job = Pin<Box<dyn Future<Output = Installed>>>;
 
 struct Installed {
     snapshot: Snapshot,
-    // `None` when what came is no such snapshot. Twice, as peers may be sent it while it is read.
+    // A reader for restoring and a second handle for sending to peers. `None` if validation failed.
     opened: io::Result<Option<(SnapshotReader, File)>>,
 }
 
 impl Incoming {
-    /// When a snapshot is to be asked for again.
     pub(super) fn again_ms(&self) -> Option<u64> {
         self.again.map(|(_, at_ms)| at_ms)
     }
@@ -123,7 +123,7 @@ impl Incoming {
 }
 
 impl Role {
-    /// Bytes of a snapshot that a peer is sent.
+    /// Appends a range of a snapshot file to `out`, for sending to a peer.
     pub(super) fn snapshot_bytes(
         &self,
         snapshot: &Snapshot,
@@ -134,11 +134,8 @@ impl Role {
         let cluster = self.cluster.as_ref()?;
         let mut files = cluster.sending.files.iter();
         let found = files.find(|(known, _)| known == snapshot);
-        // Else the peer waits until it is sent the part again.
-        debug_assert!(
-            found.is_some(),
-            "{snapshot:?} is sent, and its file is kept"
-        );
+        // In release builds a missing file only drops this chunk.
+        debug_assert!(found.is_some(), "no open file for {snapshot:?}");
         let (_, file) = found?;
         let start = out.len();
         out.resize(start + bytes as usize, 0);
@@ -149,7 +146,7 @@ impl Role {
         Some(())
     }
 
-    /// A snapshot of this node's own is written.
+    /// Compacts the log after a local snapshot has been written.
     pub(super) fn snapshot_written(&mut self, written: Written) {
         let Written {
             meta,
@@ -186,8 +183,8 @@ impl Role {
         );
     }
 
-    /// Has the core know of a new snapshot, whose file is at hand by then: it may have its first part sent at once.
-    /// Those before it are kept for as long as a peer is sent them.
+    /// Registers a new snapshot's file, then notifies Raft, which may send a chunk immediately.
+    /// Older files stay open while they are being sent.
     fn keep_for_sending(&mut self, snapshot: Snapshot, file: File, news: Input) {
         if let Some(cluster) = &mut self.cluster {
             cluster.sending.add(snapshot, Ok(file));
@@ -202,17 +199,17 @@ impl Role {
         }
     }
 
-    /// Stores bytes of a snapshot that came in.
+    /// Writes a received snapshot chunk.
     pub(super) fn store_chunk(&mut self, snapshot: Snapshot, offset: u64, bytes: u32) {
         let path = self.log.install_spec().received_path();
         let Some(cluster) = &mut self.cluster else {
             return;
         };
         let incoming = &mut cluster.incoming;
-        // The core has begun anew by itself.
+        // The transfer has restarted, so cancel the pending retry.
         incoming.again = None;
         let chunk = &self.received[..bytes as usize];
-        // The reserve is for it too: it lets segments be used again, as a snapshot of this node's own does.
+        // A received snapshot may use the disk reserve, because installing it frees segments.
         let stored = with_reserve(&self.log.reserve(), || {
             incoming.store(&path, snapshot, offset, chunk)
         });
@@ -221,14 +218,13 @@ impl Role {
                 snapshot,
                 next_offset: offset + u64::from(bytes),
             }),
-            Err(error) if is_full(&error) => self.has_no_room_for(snapshot, &error),
+            Err(error) if is_full(&error) => self.abort_on_full_disk(snapshot, &error),
             Err(error) => fatal_unless(Err(error), "storing a snapshot"),
         }
     }
 
-    /// Gives back what a snapshot that came has taken of the disk, and asks for it again later: at once there would be
-    /// no more room than now.
-    fn has_no_room_for(&mut self, snapshot: Snapshot, error: &io::Error) {
+    /// Deletes a partly received snapshot on a full disk, and schedules a retry.
+    fn abort_on_full_disk(&mut self, snapshot: Snapshot, error: &io::Error) {
         let path = self.log.install_spec().received_path();
         let reserve = self.log.reserve();
         let now_ms = self.clock.now_ms();
@@ -244,17 +240,17 @@ impl Role {
             tracing::warn!(
                 index = %snapshot.last.index,
                 bytes = snapshot.bytes,
-                "no room for the leader's snapshot ({error}): this node stays behind until there is; make room on the \
-                 disk of the data folder"
+                "cannot store the leader's snapshot ({error}); this node cannot catch up until \
+                 space is freed in the data directory's file system"
             );
         }
         match std::fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                fatal_unless(Err(error), "dropping a snapshot that came");
+                fatal_unless(Err(error), "deleting a partly received snapshot");
             }
             _ => {}
         }
-        // One of this node's own may be making room with the reserve, and holds it again itself.
+        // A local snapshot may be using the reserve's space, and will restore the reserve itself.
         if !self.snapshots.is_making_room() {
             runtime::spawn_local(async move {
                 runtime::blocking(move || hold_again(&reserve)).await;
@@ -262,7 +258,7 @@ impl Role {
         }
     }
 
-    /// Asks for a snapshot that found no room, once there may be some.
+    /// Restarts a transfer that failed on a full disk, once its retry is due.
     pub(super) fn ask_for_snapshot_again(&mut self, now_ms: u64) {
         let Some(cluster) = &mut self.cluster else {
             return;
@@ -279,7 +275,7 @@ impl Role {
         }
     }
 
-    /// Checks a snapshot that came in, and puts it in the place of the newest.
+    /// Validates a received snapshot and makes it the current one, on a helper thread.
     pub(super) fn install(&mut self, snapshot: Snapshot, config: ConfigEntry) {
         let spec = self.log.install_spec();
         let reserve = self.log.reserve();
@@ -287,7 +283,7 @@ impl Role {
             return;
         };
         let Some((_, file)) = cluster.incoming.receiving.take() else {
-            unreachable!("what is installed was stored");
+            unreachable!("installing a snapshot that was not received");
         };
         tracing::info!(index = %snapshot.last.index, bytes = snapshot.bytes, "installing the leader's snapshot");
         cluster.incoming.job = Some(Box::pin(async move {
@@ -310,7 +306,8 @@ impl Role {
             let opened = runtime::blocking(move || {
                 let opened = with_reserve(&reserve, install);
                 if opened.is_ok() {
-                    // What came is gone by now, and an older snapshot with it.
+                    // The temporary file and the older snapshot are deleted, so the reserve should
+                    // fit again.
                     hold_again(&reserve);
                 }
                 opened
@@ -320,7 +317,7 @@ impl Role {
         }));
     }
 
-    /// Polls an installation; ready when it has ended.
+    /// Polls the installation and, on success, starts restoring the shards from the snapshot.
     pub(super) fn poll_install(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let Some(cluster) = &mut self.cluster else {
             return Poll::Pending;
@@ -336,7 +333,7 @@ impl Role {
         let (reader, file) = match installed.opened {
             Ok(Some(opened)) => opened,
             Ok(None) => {
-                tracing::warn!(index = %snapshot.last.index, "the snapshot that came is not the one announced");
+                tracing::warn!(index = %snapshot.last.index, "the received snapshot failed validation; requesting it again");
                 self.step(Input::SnapshotInstalled {
                     snapshot,
                     valid: false,
@@ -344,7 +341,7 @@ impl Role {
                 return Poll::Ready(());
             }
             Err(error) if is_full(&error) => {
-                self.has_no_room_for(snapshot, &error);
+                self.abort_on_full_disk(snapshot, &error);
                 return Poll::Ready(());
             }
             Err(error) => {

@@ -1,5 +1,4 @@
-//! What the consensus role asks of the disk now and then, beside the appends:
-//! each on a helper thread that may block.
+//! Blocking disk operations other than appends. Each runs on a helper thread.
 
 use std::future::Future;
 use std::io;
@@ -13,10 +12,9 @@ use crate::runtime;
 
 use crate::runtime::disk::is_full;
 
-/// A job that was given to a helper thread, until it is done.
 pub(super) type Job = Pin<Box<dyn Future<Output = Done>>>;
 
-/// A job that is done.
+/// The result of a [`Job`].
 pub(super) enum Done {
     /// Every segment is synced.
     AllSynced(io::Result<()>),
@@ -26,29 +24,29 @@ pub(super) enum Done {
         state: HardState,
         result: io::Result<()>,
     },
-    /// Term and vote are on the disk a second time.
+    /// The second copy of term and vote is on the disk.
     SecondSlot {
         store: HardStateStore,
         result: io::Result<()>,
     },
-    /// The ceiling of a log kept in memory is on the disk.
+    /// The log index ceiling is on the disk.
     Ceiling {
         store: HardStateStore,
         ceiling: LogIndex,
         result: io::Result<()>,
     },
-    /// A clean stop is on record.
+    /// The clean shutdown is recorded.
     CleanStop {
         store: HardStateStore,
         result: io::Result<()>,
     },
-    /// A spare segment was made.
+    /// The next segment was allocated.
     Spare(io::Result<Segment>),
-    /// One more was made than is needed now.
+    /// An extra segment was preallocated.
     SpareAhead(io::Result<Segment>),
 }
 
-/// Syncs every segment, before a clean stop of a log kept in memory.
+/// Syncs every segment. With memory durability, a clean shutdown depends on it.
 pub(super) fn sync_all(segments: Vec<Arc<Segment>>) -> Job {
     Box::pin(async move {
         let result = runtime::blocking(move || {
@@ -61,7 +59,7 @@ pub(super) fn sync_all(segments: Vec<Arc<Segment>>) -> Job {
     })
 }
 
-/// Keeps term and vote, in one slot of two.
+/// Persists the first of two copies of term and vote.
 pub(super) fn hard_state(mut store: HardStateStore, state: HardState) -> Job {
     Box::pin(async move {
         let (store, result) = runtime::blocking(move || {
@@ -77,7 +75,7 @@ pub(super) fn hard_state(mut store: HardStateStore, state: HardState) -> Job {
     })
 }
 
-/// Keeps them in the other slot too.
+/// Persists the second copy of term and vote.
 pub(super) fn second_slot(mut store: HardStateStore) -> Job {
     Box::pin(async move {
         let (store, result) = runtime::blocking(move || {
@@ -89,7 +87,8 @@ pub(super) fn second_slot(mut store: HardStateStore) -> Job {
     })
 }
 
-/// Raises the ceiling of a log kept in memory.
+/// Persists a higher bound on log indexes. With memory durability it keeps tokens monotonic after a
+/// power loss.
 pub(super) fn ceiling(mut store: HardStateStore, ceiling: LogIndex) -> Job {
     Box::pin(async move {
         let (store, result) = runtime::blocking(move || {
@@ -105,7 +104,7 @@ pub(super) fn ceiling(mut store: HardStateStore, ceiling: LogIndex) -> Job {
     })
 }
 
-/// Records that everything is in order.
+/// Records a clean shutdown in the state file.
 pub(super) fn clean_stop(mut store: HardStateStore) -> Job {
     Box::pin(async move {
         let (store, result) = runtime::blocking(move || {
@@ -117,13 +116,14 @@ pub(super) fn clean_stop(mut store: HardStateStore) -> Job {
     })
 }
 
-/// Makes the next segment: from the reserve if `use_reserve`, else behind the reserve. A snapshot that failed may
-/// have found no room for that again, as a file system frees some only a while later; what comes free then must
-/// not become a segment. One that is made of an old segment takes no room.
+/// Allocates the next segment, spending the disk reserve if `use_reserve` is set.
+///
+/// Otherwise the reserve is restored before a new file is created, so that the segment cannot take
+/// the space needed for a snapshot.
 pub(super) fn spare(spec: SegmentSpec, reserve: Reserve, use_reserve: bool) -> Job {
     Box::pin(async move {
         let made = runtime::blocking(move || {
-            // What nothing needs makes room first: on a full disk nothing else may.
+            // Delete surplus files first: on a full disk they may be the only space to reclaim.
             spec.remove_surplus()?;
             if use_reserve {
                 reserve.release()?;
@@ -132,7 +132,7 @@ pub(super) fn spare(spec: SegmentSpec, reserve: Reserve, use_reserve: bool) -> J
             }
             let segment = Segment::create(&spec).inspect_err(|_| {
                 if use_reserve {
-                    // A failure is no news: what this returns is the one to report.
+                    // Ignore this error in favor of the original one.
                     let _ = reserve.hold();
                 }
             })?;
@@ -142,7 +142,7 @@ pub(super) fn spare(spec: SegmentSpec, reserve: Reserve, use_reserve: bool) -> J
     })
 }
 
-/// Makes a segment that is not needed yet, unless the disk may need the room for something else.
+/// Preallocates an extra segment, unless free space is low.
 pub(super) fn spare_ahead(spec: SegmentSpec, reserve: Reserve) -> Job {
     Box::pin(async move {
         let made = runtime::blocking(move || {

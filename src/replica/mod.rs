@@ -1,11 +1,8 @@
-//! The consensus role: takes what the shards propose, has the Raft core order
-//! it, makes it durable batch by batch, and hands what is committed back to the
-//! shards that own the keys.
+//! The replica: commits the shards' proposals through Raft and dispatches committed entries to the
+//! shards that own their keys.
 //!
-//! While one batch is on its way to the disk the next one gathers, so that the
-//! price of a sync is shared by all that arrived meanwhile (group commit). The
-//! log itself is the buffer towards the shards: a full lane stops the fan-out
-//! at its cursor, and nothing is dropped.
+//! Proposals that arrive during a disk write form the next batch (group commit). When a shard's
+//! channel is full, dispatch pauses and the log acts as the buffer.
 
 mod admin;
 mod append;
@@ -43,7 +40,7 @@ pub use cluster::ClusterSetup;
 pub use snapshots::SnapshotPolicy;
 use state::Role;
 
-/// What the consensus role is given at its start.
+/// The replica's parameters and recovered state.
 #[derive(Debug)]
 pub struct Setup {
     /// The clock that all cores share.
@@ -52,39 +49,39 @@ pub struct Setup {
     pub key_seed: u64,
     /// When an entry counts as persisted.
     pub durability: Durability,
-    /// Who this node is.
+    /// This node's ID.
     pub node_id: NodeId,
     /// Term and vote, as recovered.
     pub hard_state: HardState,
-    /// Where they are kept.
+    /// Persists term and vote.
     pub hard_state_store: HardStateStore,
-    /// The data folder, locked for this process while this lives.
+    /// Keeps the data directory locked.
     pub folder: DataDir,
     /// The log, as recovered.
     pub log: Log,
-    /// What the log goes on from.
+    /// The snapshot that precedes the log.
     pub snapshot: Option<SnapshotReader>,
-    /// When to take the next one.
+    /// When to take snapshots.
     pub snapshots: SnapshotPolicy,
-    /// Its last entry's index and term, as recovered.
+    /// Index and term of the last recovered entry.
     pub last: (LogIndex, Term),
-    /// Rung for whatever comes in over its lane.
+    /// Wakes the replica when a message arrives.
     pub doorbell: Arc<Doorbell>,
-    /// From the shards.
+    /// Proposals and other messages from the shards.
     pub from_shards: Receiver<ToConsensus>,
-    /// From the shards: what they held at a cut.
+    /// Snapshot chunks from the shards.
     pub snapshot_chunks: Receiver<SnapshotChunk>,
-    /// To every shard, by number.
+    /// One channel per shard, indexed by shard ID.
     pub to_shards: Vec<Sender<FromConsensus>>,
-    /// Where it publishes what it counts.
+    /// The replica's metrics.
     pub counters: Arc<ConsensusCounters>,
-    /// What the whole node tells its parts.
+    /// Process-wide flags.
     pub signals: Arc<NodeSignals>,
-    /// The other nodes; none of a single node.
+    /// `None` in single mode.
     pub cluster: Option<ClusterSetup>,
 }
 
-/// Runs the consensus role until every shard has stopped.
+/// Runs the replica until graceful shutdown completes.
 pub async fn run(setup: Setup) {
     let doorbell = Arc::clone(&setup.doorbell);
     let clock = setup.clock;

@@ -1,43 +1,37 @@
-//! What became of commands that this node proposed in a leadership that is over.
+//! Tracks proposals that were in flight when this node stepped down.
 //!
-//! While a node leads, every entry of its term is its own. Once it does not, a command of its is applied if
-//! the entry committed at its index has its term, and dropped for good once an entry of a later term is
-//! committed at or before its index: terms never fall along a log. Truncation alone proves nothing: the
-//! entry may be on other nodes and come back.
+//! A proposal has committed if the entry committed at its index has its term. It is lost once an
+//! entry of a later term commits at or before its index. Local truncation proves nothing, because
+//! another node may still have the entry and commit it.
 
 use std::collections::VecDeque;
 
 use ticketing_raftlog::{LogIndex, Term};
 
-/// A command whose fate is open.
+/// A proposal whose outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Pending {
-    /// Where it was appended.
     pub index: LogIndex,
-    /// In which term.
     pub term: Term,
-    /// The command.
     pub payload: Vec<u8>,
 }
 
-/// Open fates, oldest first: by term, then by index.
+/// Unresolved proposals, ordered by term and then index.
 #[derive(Debug, Default)]
 pub(super) struct Fates {
     pending: VecDeque<Pending>,
 }
 
 impl Fates {
-    /// Whether nothing is open.
     pub(super) fn is_empty(&self) -> bool {
         self.pending.is_empty()
     }
 
-    /// The fate of a command is open from now on.
     pub(super) fn open(&mut self, pending: Pending) {
         self.pending.push_back(pending);
     }
 
-    /// The entry at `index` is committed and has `term`: gives what is dropped by it.
+    /// Handles a committed entry and returns the proposals that it proves lost.
     pub(super) fn committed(&mut self, index: LogIndex, term: Term) -> Vec<Pending> {
         let mut dropped = Vec::new();
         while let Some(first) = self.pending.front() {
@@ -52,13 +46,13 @@ impl Fates {
         dropped
     }
 
-    /// Whether a committed entry of `term` would drop something.
+    /// Whether committing an entry of `term` would prove any proposal lost.
     pub(super) fn would_drop(&self, term: Term) -> bool {
         self.pending.front().is_some_and(|first| first.term < term)
     }
 
-    /// A snapshot up to `index`, whose entry has `term`, takes the log's place: gives each command that
-    /// it decides, and whether that is known to be dropped.
+    /// Handles an installed snapshot that ends at `index` and `term`. Returns the resolved
+    /// proposals, with `true` if lost and `false` if the outcome cannot be known.
     pub(super) fn covered(&mut self, index: LogIndex, term: Term) -> Vec<(Pending, bool)> {
         let mut decided = Vec::new();
         for pending in std::mem::take(&mut self.pending) {
@@ -96,10 +90,14 @@ mod tests {
     }
 
     #[test]
-    fn a_later_term_at_or_before_its_index_drops_a_command_and_nothing_else_does() {
+    fn only_a_later_term_drops_proposals() {
         let mut fates = fates(&[(3, 10), (3, 11), (3, 12), (5, 11)]);
         assert_eq!(commit(&mut fates, 9, 2), [0; 0]);
-        assert_eq!(commit(&mut fates, 10, 3), [0; 0], "applied as its own");
+        assert_eq!(
+            commit(&mut fates, 10, 3),
+            [0; 0],
+            "the proposal itself committed"
+        );
         assert!(fates.would_drop(Term(4)) && !fates.would_drop(Term(3)));
         assert_eq!(commit(&mut fates, 11, 4), [11, 12]);
         assert_eq!(commit(&mut fates, 12, 6), [11]);
@@ -107,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_hides_fates_below_it_and_decides_older_terms_behind_it() {
+    fn snapshot_hides_covered_outcomes_and_drops_older_terms() {
         let mut fates = fates(&[(3, 10), (3, 20), (4, 21)]);
         let covered = fates.covered(LogIndex(15), Term(4));
         let seen: Vec<(u64, bool)> = covered.iter().map(|(p, d)| (p.index.0, *d)).collect();

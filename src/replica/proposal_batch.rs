@@ -1,4 +1,4 @@
-//! Proposals on their way into the next batch.
+//! Queues the shards' proposals and groups them into batches.
 
 use std::collections::VecDeque;
 
@@ -9,26 +9,26 @@ use crate::locks::Proposals;
 use crate::locks::command::COMMAND_BYTES_MAX;
 use crate::metrics::counters::{Times, between_us};
 
-/// What one shard proposes in one leadership.
+/// One shard's proposals from one term.
 #[derive(Debug)]
 struct Message {
     shard: u16,
     term: Term,
     proposals: Proposals,
-    // When it did.
+    // When the shard proposed them.
     since_us: u32,
 }
 
-/// What the shards propose, until it is in a batch.
+/// Proposals that have not been appended yet.
 #[derive(Debug, Default)]
 pub(super) struct Gathering {
     messages: VecDeque<Message>,
-    // Units of the first message that are in a batch already.
+    // Units of the first message that are already appended.
     units_done: usize,
     pub(super) bytes: usize,
 }
 
-/// How much of it was put into a batch.
+/// The queue position at which a batch ends.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Filled {
     messages: usize,
@@ -52,8 +52,8 @@ impl Gathering {
         }
     }
 
-    /// Copies whole units that were proposed in `term` into `batch` as long as it has room; they stay
-    /// here until [`Gathering::taken`].
+    /// Copies proposals from `term` into `batch` until it is full. They stay queued until
+    /// [`Gathering::taken`].
     pub(super) fn fill(&self, batch: &mut BatchBuilder, term: Term) -> Filled {
         let mut filled = Filled {
             messages: 0,
@@ -61,13 +61,13 @@ impl Gathering {
         };
         for message in self.messages.iter().take_while(|m| m.term == term) {
             for unit in message.proposals.units().skip(filled.units) {
-                // Neighbours stay neighbours: a unit goes in whole.
+                // Never split a pair of commands across batches.
                 if !batch.has_capacity_for(2, COMMAND_BYTES_MAX) {
                     return filled;
                 }
                 for payload in unit.payloads() {
                     let pushed = batch.push(EntryKind::Command, term, payload);
-                    assert!(pushed.is_ok(), "there was room for two of the longest");
+                    assert!(pushed.is_ok(), "capacity was checked above");
                 }
                 filled.units += 1;
             }
@@ -79,9 +79,8 @@ impl Gathering {
         filled
     }
 
-    /// Encodes whole units that were proposed in `term` as records from the entry at `first` on, up to
-    /// the unit that reaches [`PROPOSAL_AHEAD_BYTES`]: gives them, how many entries they are, and what to say
-    /// to [`Gathering::taken`].
+    /// Encodes about [`PROPOSAL_AHEAD_BYTES`] of proposals from `term` as log records starting at
+    /// `first`. Returns the records, their count, and the position for [`Gathering::taken`].
     pub(super) fn encode(&self, first: LogIndex, term: Term) -> (Vec<u8>, u32, Filled) {
         let mut records = Vec::new();
         let mut count = 0;
@@ -114,7 +113,7 @@ impl Gathering {
         (records, count, filled)
     }
 
-    /// What was filled into a batch, or encoded, is in the log; `waited_us` notes how long it took to get there.
+    /// Removes appended proposals and records their queueing time in `waited_us`.
     pub(super) fn taken(&mut self, filled: Filled, now_us: u32, waited_us: &Times) {
         for message in self.messages.drain(..filled.messages) {
             self.bytes -= message.proposals.byte_len();
@@ -123,8 +122,7 @@ impl Gathering {
         self.units_done = filled.units;
     }
 
-    /// Takes out what was proposed in another leadership than that of `term`: it never gets into the
-    /// log. Gives each shard's.
+    /// Removes the leading proposals that are not from `term`, and returns them with their shards.
     pub(super) fn drop_stale(&mut self, term: Option<Term>) -> Vec<(u16, Proposals)> {
         let mut stale = Vec::new();
         while let Some(message) = self.messages.pop_front() {
@@ -173,12 +171,12 @@ mod tests {
             found.push((record.index, record.payload.to_vec()));
             rest = &rest[bytes..];
         }
-        assert!(rest.is_empty(), "nothing but records");
+        assert!(rest.is_empty(), "trailing bytes after the records");
         found
     }
 
     #[test]
-    fn what_is_encoded_is_every_proposal_once_and_in_order() {
+    fn encodes_each_proposal_once_in_order() {
         let mut gathering = Gathering::default();
         let (one, other) = (hand_overs(2), hand_overs(1));
         let expected: Vec<Vec<u8>> = one
@@ -199,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_proposed_after_the_round_began_has_not_waited() {
+    fn queueing_time_is_never_negative() {
         let (mut gathering, waited_us) = (Gathering::default(), Times::default());
         for (since_us, sum) in [(101, 0), (60, 40)] {
             gathering.add(0, TERM, hand_overs(1), since_us);
@@ -210,33 +208,33 @@ mod tests {
     }
 
     #[test]
-    fn what_another_leadership_proposed_is_not_encoded() {
+    fn stale_proposals_are_not_encoded() {
         let mut gathering = Gathering::default();
         gathering.add(0, Term(2), hand_overs(1), 0);
         gathering.add(0, TERM, hand_overs(1), 0);
         let (records, count, _) = gathering.encode(FIRST, TERM);
         assert!(
             records.is_empty() && count == 0,
-            "the stale one comes first"
+            "a stale proposal blocks the queue"
         );
         assert_eq!(gathering.drop_stale(Some(TERM)).len(), 1);
         assert_eq!(gathering.encode(FIRST, TERM).1, 2);
     }
 
     #[test]
-    fn a_proposal_ahead_ends_behind_the_unit_that_reaches_its_bound() {
+    fn batch_ends_with_the_unit_that_reaches_the_limit() {
         let (records, _, _) = {
             let mut one = Gathering::default();
             one.add(0, TERM, hand_overs(1), 0);
             one.encode(FIRST, TERM)
         };
         let units = PROPOSAL_AHEAD_BYTES.div_ceil(records.len()) as u64;
-        // At the bound all of it goes, with one unit more the rest stays.
+        // Exactly at the limit everything fits; one more unit stays queued.
         for more in [0, 1] {
             let mut gathering = Gathering::default();
             gathering.add(0, TERM, hand_overs(units + more), 0);
             let (encoded, count, filled) = gathering.encode(FIRST, TERM);
-            assert_eq!(u64::from(count), 2 * units, "units go in whole");
+            assert_eq!(u64::from(count), 2 * units, "pairs are never split");
             assert!(encoded.len() < PROPOSAL_AHEAD_BYTES + records.len());
             gathering.taken(filled, 0, &Times::default());
             assert_eq!(gathering.is_empty(), more == 0);

@@ -1,4 +1,4 @@
-//! Carrying out what the Raft core decides.
+//! Drives the Raft core and executes its outputs.
 
 use bytes::Bytes;
 use ticketing_raftlog::raft::{AppendKind, Body, Input, Message, Output, Role as RaftRole, Source};
@@ -11,10 +11,10 @@ use super::state::Role;
 use super::tail::{Entries, Op, Proposing, one};
 
 impl Role {
-    /// Gives the core an input, and carries out what it decides, in order.
+    /// Feeds `input` to the core and handles the outputs in order.
     pub(super) fn step(&mut self, input: Input) {
         if self.stop != Stop::Serving && self.cluster.is_some() {
-            // The log is being closed: nothing is to get into it any more.
+            // The log is closing and must not receive more entries.
             return;
         }
         self.inputs.push_back(input);
@@ -37,7 +37,7 @@ impl Role {
                 epoch,
             } => {
                 self.capture_fates();
-                tracing::info!(%from, "the log is cut: another leader's entries take the place");
+                tracing::info!(%from, "truncating entries that conflict with the leader's log");
                 let control = Control::Truncate {
                     from,
                     previous_term,
@@ -46,7 +46,8 @@ impl Role {
                 self.last = from.previous();
             }
             Output::Reset { index, term, epoch } => {
-                // What waits for a segment would keep it from the file for as long as the disk is full.
+                // Drop a batch that is waiting for disk space. It is obsolete and would block the
+                // reset.
                 if self.blocked.take().is_some() {
                     self.starved = false;
                 }
@@ -62,7 +63,7 @@ impl Role {
                 source,
             } => self.append(first, count, term, kind, source),
             Output::Send { to, message } => self.send(to, &message),
-            // Read from the core.
+            // The dispatcher reads the commit index directly from the core.
             Output::Commit { .. } => {}
             Output::RoleChanged { role, term, leader } => self.role_changed(role, term, leader),
             Output::ProposalRefused { .. } => self.accepted = false,
@@ -73,21 +74,21 @@ impl Role {
                 index,
                 committed,
             } => {
-                tracing::info!(%index, members = ?config, "members");
+                let ids = |nodes: &[NodeId]| {
+                    let ids: Vec<_> = nodes.iter().map(NodeId::to_string).collect();
+                    ids.join(",")
+                };
+                let (voters, learners) = (ids(config.voters()), ids(config.learners()));
+                let joining = config.replacement().map(|r| tracing::field::display(r.new));
+                tracing::info!(%index, %voters, %learners, joining, "membership changed");
                 if committed {
-                    // A snapshot brought it: what was committed on the way to it is not told one by one.
+                    // A configuration from a snapshot has no separate ConfigCommitted output.
                     self.config_committed(config);
                 }
             }
             Output::ConfigCommitted { config, .. } => self.config_committed(config),
-            Output::ChangeRefused { change, reason } => {
-                tracing::info!(?change, ?reason, "a change of members was not begun");
-                self.change_refused(reason);
-            }
-            Output::TransferEnded { result } => {
-                tracing::info!(?result, "handing leadership over");
-                self.transfer_ended(result);
-            }
+            Output::ChangeRefused { reason, .. } => self.change_refused(reason),
+            Output::TransferEnded { result } => self.transfer_ended(result),
             Output::StoreSnapshotChunk {
                 snapshot,
                 offset,
@@ -113,10 +114,10 @@ impl Role {
                 self.accepted = true;
                 match self.proposing.take() {
                     Some(Proposing::Ahead(entries)) => {
-                        debug_assert_eq!(entries.first, first, "behind what is on its way");
+                        debug_assert_eq!(entries.first, first, "proposals must continue the log");
                         entries
                     }
-                    // The batch is there already; here it becomes readable.
+                    // The caller writes the batch. Only make its entries readable for replication.
                     Some(Proposing::Batch(entries)) => {
                         return self.tail.writes_own(Some(entries), epoch);
                     }
@@ -140,7 +141,18 @@ impl Role {
 
     fn role_changed(&mut self, role: RaftRole, term: Term, leader: Option<NodeId>) {
         self.counters.term.set(term.0);
-        tracing::info!(term = term.0, ?role, ?leader, "role");
+        let leader_slot = leader.and_then(|leader| self.core.config().config.slot_of(leader));
+        let name = match role {
+            RaftRole::Follower => "follower",
+            RaftRole::PreCandidate => "pre-candidate",
+            RaftRole::Candidate => "candidate",
+            RaftRole::Leader => "leader",
+        };
+        tracing::info!(
+            term = term.0,
+            leader_slot = leader_slot.map(|slot| slot.0),
+            "became {name}"
+        );
         if leader.is_some() {
             self.signals.set_shut(false);
         }
@@ -161,17 +173,21 @@ impl Role {
         let lead = match leading {
             Some(_) => Lead::Elected,
             None => {
-                let slot = leader.and_then(|leader| self.core.config().config.slot_of(leader));
-                // While it is being replaced, a node may follow the one in its own place.
+                // During a replacement the leader may share this node's slot. Do not redirect
+                // clients to the slot they are already using.
                 let own = self.core.config().config.slot_of(self.node_id);
-                Lead::Follows(slot.filter(|_| slot != own).map(|slot| slot.0))
+                Lead::Follows(
+                    leader_slot
+                        .filter(|_| leader_slot != own)
+                        .map(|slot| slot.0),
+                )
             }
         };
         self.fan_out.tell_all(|| FromConsensus::Lead(lead));
     }
 
-    /// The bytes that go with a message: its entries' records, or its part of a snapshot. `None` when
-    /// they are not here any more.
+    /// Appends a message's payload (log records or a snapshot chunk) to `out`. Returns `None` if it
+    /// is no longer available.
     pub(super) fn bytes_of(&self, message: &Message, out: &mut Vec<u8>) -> Option<()> {
         match message.body {
             Body::Append { previous, run, .. } => {
@@ -194,7 +210,7 @@ impl Role {
     }
 }
 
-/// The entries of a message behind the first `skip`; their records were checked when they came.
+/// Extracts `count` entries after the first `skip`. The records were validated on receipt.
 fn received_entries(received: &[u8], skip: u32, first: LogIndex, count: u32) -> Entries {
     let mut rest = received;
     let mut skipped = 0;

@@ -1,5 +1,4 @@
-//! The start: the locks of the snapshot go to the shards that own their keys on
-//! this node, before any entry of the log does.
+//! Loads a snapshot into the shards, before any later log entry is dispatched.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -12,9 +11,8 @@ use crate::runtime::fatal::Fatal;
 
 use super::dispatch::FanOut;
 
-/// A snapshot on its way to the shards.
 pub(super) struct Restore {
-    // `None` while a job has it.
+    // `None` while a helper thread is reading.
     reader: Option<SnapshotReader>,
     job: Option<Job>,
 }
@@ -35,7 +33,7 @@ impl Restore {
         }
     }
 
-    /// Reads on, as long as the lanes have room.
+    /// Starts reading the next chunk, unless a shard's channel is full.
     pub(super) fn turn(&mut self, fan_out: &mut FanOut) {
         fan_out.unpark();
         if !fan_out.is_parked()
@@ -53,8 +51,7 @@ impl Restore {
         }
     }
 
-    /// Polls the helper thread: ready when it has read something, with whether
-    /// that was all.
+    /// Dispatches a chunk once it is read. Returns `Ready(true)` at the end of the snapshot.
     pub(super) fn poll_job(&mut self, cx: &mut Context<'_>, fan_out: &mut FanOut) -> Poll<bool> {
         let Some(job) = &mut self.job else {
             return Poll::Pending;
@@ -69,11 +66,12 @@ impl Restore {
             Ok(None) => true,
             Err(error) => Fatal::Corrupt.exit(error),
         };
-        // At the end every shard hears of it, with nothing more to add.
+        // The final, empty read is dispatched too, so that shards learn the index of an empty
+        // snapshot.
         if let Err(error) = fan_out.restore(index, &read.body) {
             Fatal::Corrupt.exit(format_args!(
-                "{}: {error}: it was written by another version or is damaged; do not start this \
-                 node again on this folder",
+                "{}: {error}; the snapshot is damaged or from another version; do not restart on \
+                 this data directory",
                 read.reader.path().display()
             ));
         }

@@ -1,4 +1,4 @@
-//! The steps of an ordered end.
+//! The replica's part of graceful shutdown.
 
 use ticketing_raftlog::Durability;
 use ticketing_raftlog::raft::Input;
@@ -9,40 +9,35 @@ use crate::limits::HEARTBEAT_MS;
 use super::jobs::{self, Job};
 use super::state::Role;
 
-/// Where a planned stop stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Stop {
-    /// Not every shard is quiet yet, if a stop was asked for at all.
+    /// Running normally, or waiting for the shards to go idle.
     Serving,
-    /// Every shard is quiet: nothing more is taken in, and what is here goes into
-    /// the log.
+    /// All shards are idle. The remaining proposals are being written.
     Closing,
     /// Everything written is being synced.
     Syncing,
-    /// The last mark is on its way.
+    /// The final sync mark is being written to the log.
     Marking,
-    /// The clean stop is being recorded.
+    /// The clean shutdown is being recorded in the state file.
     Recording,
-    /// Done.
     Ended,
 }
 
-/// How far a stopping leader is with handing over.
+/// The state of the leadership transfer during shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum HandOver {
-    /// It does so as soon as every shard has drained.
+    /// Starts once every shard has drained.
     Due,
-    /// It has tried.
     Tried,
-    /// That failed: the shards take releases until it tries again.
+    /// The attempt failed. Shards process releases until the retry.
     Again {
-        /// When, in milliseconds of the node's clock.
         at_ms: u64,
     },
 }
 
 impl Role {
-    /// One more shard is quiet.
+    /// Handles a shard's idle report. Closes the log after a round in which no shard was active.
     pub(super) fn quiet(&mut self, active: bool) {
         self.quiet += 1;
         self.quiet_anew |= active;
@@ -59,12 +54,11 @@ impl Role {
         }
     }
 
-    /// Once no shard has anything in the log any more, a leader hands over until it does not lead: it grants
-    /// nothing, and nobody else can meanwhile. Then the shards say where the new one is until their clients have
-    /// gone.
+    /// Transfers leadership once the shards have drained, retrying until this node has stepped
+    /// down.
     ///
-    /// The core takes nothing in during a try, so the shards keep releases back for as long. Between two tries they
-    /// have them committed here.
+    /// Raft refuses proposals during a transfer, so the shards hold releases back and commit them
+    /// between attempts.
     pub(super) fn hand_over(&mut self, now_ms: u64) {
         if self.cluster.is_none() || self.stop != Stop::Serving {
             return;
@@ -84,13 +78,13 @@ impl Role {
             self.step(Input::TransferForShutdown);
         }
         if self.leading.is_none() {
-            // Should it lead once more, that is handed over as well.
+            // Transfer again if this node is re-elected.
             self.hand_over = HandOver::Due;
             if !std::mem::replace(&mut self.handed_over, true) {
                 self.fan_out.tell_all(|| FromConsensus::HandedOver);
             }
         } else if !self.core.is_transferring() {
-            // It found nobody, or nothing came of it.
+            // There was no eligible target, or the transfer timed out.
             let at_ms = now_ms + HEARTBEAT_MS;
             self.hand_over = HandOver::Again { at_ms };
             self.drained = 0;
@@ -98,7 +92,7 @@ impl Role {
         }
     }
 
-    /// The steps of an ordered end, one job after the other.
+    /// Advances to the next phase of closing the log, and returns its disk job.
     pub(super) fn close(&mut self) -> Option<Job> {
         match self.stop {
             Stop::Serving | Stop::Ended => None,
@@ -111,7 +105,9 @@ impl Role {
                 let mark = self.log.clean_stop_mark(Vec::new());
                 self.write(mark, Durability::Sync);
                 if self.writing.is_none() {
-                    tracing::warn!("no room for the last mark: stopping without it");
+                    tracing::warn!(
+                        "shutting down without a clean-shutdown record because the disk is full"
+                    );
                     self.end();
                 }
                 None

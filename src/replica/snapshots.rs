@@ -1,9 +1,7 @@
-//! When to take a snapshot, and taking it: a barrier goes down every lane in log
-//! order, the shards send what they held there in chunks, a helper thread
-//! writes them, and then the segments that are covered become spares again.
+//! Schedules and writes local snapshots, one at a time.
 //!
-//! One at a time. Nothing waits for it: the shards cut without stopping, and
-//! their chunks wait in a bounded lane of their own.
+//! A marker is sent to every shard in log order. Each shard captures its locks at that point and
+//! streams them in chunks, which a helper thread writes. Requests are served throughout.
 
 use std::fs::File;
 use std::future::Future;
@@ -27,31 +25,30 @@ use crate::runtime;
 use super::dispatch::FanOut;
 use crate::runtime::disk::{fatal_unless, hold_again, is_full};
 
-/// When a snapshot is due.
+/// Snapshot thresholds. Reaching either one triggers a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotPolicy {
-    /// After so many bytes of log since the last one.
+    /// Log bytes since the last snapshot.
     pub log_bytes: u64,
-    /// After so many entries since the last one.
+    /// Log entries since the last snapshot.
     pub log_entries: u64,
 }
 
-/// The snapshots of one node's log.
 pub(super) struct Snapshots {
     policy: SnapshotPolicy,
     from_shards: Receiver<SnapshotChunk>,
     shards: usize,
-    // Since the last snapshot's cut.
+    // Appended since the last snapshot's index.
     log_bytes: u64,
     log_entries: u64,
-    // Room on the disk that only a snapshot may use, and only when pressed.
+    // Disk space set aside for taking a snapshot on a full disk.
     reserve: Reserve,
-    // There is no room on the disk for the next segment.
+    // The next segment could not be allocated.
     pressed: bool,
-    // Nor was there for the last snapshot that was tried, with the reserve.
+    // The last snapshot did not fit even with the reserve.
     no_room: bool,
     retry_ms: u64,
-    // A peer needs one.
+    // A lagging peer needs a snapshot.
     wanted: bool,
     state: State,
     job: Option<Job>,
@@ -60,20 +57,20 @@ pub(super) struct Snapshots {
 enum State {
     Idle,
     Taking(Taking),
-    /// One failed; so many shards have not sent all of theirs yet.
+    /// The snapshot was abandoned, and this many shards are still sending chunks.
     Discarding(usize),
 }
 
 struct Taking {
     meta: SnapshotMeta,
-    // `None` while a job has it.
+    // `None` while a helper thread is writing.
     writer: Option<SnapshotWriter>,
-    // The room of the reserve was given up for it.
+    // Whether the disk reserve was released for this snapshot.
     has_reserve: bool,
     shards_left: usize,
     log_bytes: u64,
     log_entries: u64,
-    // Another one was installed: this one is of a state that is gone.
+    // A snapshot from the leader has made this one obsolete.
     is_void: bool,
 }
 
@@ -84,11 +81,11 @@ enum Done {
     Finished(io::Result<SnapshotWritten>),
 }
 
-/// A snapshot of this node's own, on its disk.
+/// A completed local snapshot.
 pub(super) struct Written {
     pub(super) meta: SnapshotMeta,
     pub(super) file: File,
-    /// Most bytes of log that may stay for nodes that are heard and lag.
+    /// The most log bytes to retain for lagging peers.
     pub(super) log_for_peers: u64,
 }
 
@@ -115,32 +112,32 @@ impl Snapshots {
         }
     }
 
-    /// So much was appended.
+    /// Counts an append towards the thresholds.
     pub(super) fn appended(&mut self, bytes: u64, entries: u64) {
         self.log_bytes += bytes;
         self.log_entries += entries;
     }
 
-    /// The disk is full: what a snapshot covers can be used again.
+    /// Reports a full disk, so that a snapshot is taken to free segments.
     pub(super) fn press(&mut self) {
         if !self.pressed && !self.no_room {
-            // The last one may have failed without the reserve.
+            // Retry immediately: the last attempt did not use the reserve.
             self.retry_ms = 0;
         }
         self.pressed = true;
     }
 
-    /// True while the disk is full, and no snapshot has made room since.
+    /// Whether the disk filled up and no snapshot has completed since.
     pub(super) fn is_pressed(&self) -> bool {
         self.pressed
     }
 
-    /// A peer needs one, as soon as there is anything new to put in.
+    /// Requests a snapshot for a lagging peer.
     pub(super) fn want(&mut self) {
         self.wanted = true;
     }
 
-    /// The state is another node's snapshot from here on.
+    /// Cancels the snapshot in progress, after one from the leader was installed.
     pub(super) fn forget(&mut self) {
         if let State::Taking(taking) = &mut self.state {
             taking.is_void = true;
@@ -150,35 +147,33 @@ impl Snapshots {
         self.log_entries = 0;
     }
 
-    /// True while a snapshot is being taken because the disk is full: the room
-    /// that there is, is for it.
+    /// Whether a snapshot is being taken on a full disk. It has priority for any free space.
     pub(super) fn is_making_room(&self) -> bool {
         self.pressed && matches!(self.state, State::Taking(_))
     }
 
-    /// True when no snapshot would help a full disk: it finds no room itself, or
-    /// would free no segment.
+    /// Whether a snapshot cannot relieve a full disk, because it does not fit or would free no
+    /// segment.
     pub(super) fn are_no_help(&self, log: &Log) -> bool {
         self.no_room || !log.could_recycle()
     }
 
-    /// True while a helper thread has something of it.
+    /// Whether a helper thread is writing.
     pub(super) fn is_busy(&self) -> bool {
         self.job.is_some()
     }
 
-    /// When a turn is due even if nobody asks for one.
+    /// The time of the next retry, if any.
     pub(super) fn next_deadline_ms(&self, now_ms: u64) -> Option<u64> {
         (self.retry_ms > now_ms).then_some(self.retry_ms)
     }
 
-    /// True when one is to be begun, and only waits for where it can end.
+    /// Whether a snapshot is due but has not started.
     pub(super) fn is_waiting(&self, now_ms: u64, log: &Log) -> bool {
         matches!(self.state, State::Idle) && now_ms >= self.retry_ms && self.is_due(log)
     }
 
-    /// Moves on what can move without waiting. `persisted` is how far the log
-    /// is.
+    /// Starts or advances a snapshot without blocking. A snapshot never extends past `persisted`.
     pub(super) fn turn(
         &mut self,
         now_ms: u64,
@@ -236,7 +231,7 @@ impl Snapshots {
         }
     }
 
-    /// Polls the helper thread; ready when it is done, with the snapshot if one is written.
+    /// Polls the helper thread. Returns `Ready(Some(_))` when a snapshot is complete.
     pub(super) fn poll_job(
         &mut self,
         cx: &mut Context<'_>,
@@ -252,7 +247,7 @@ impl Snapshots {
         };
         self.job = None;
         let State::Taking(taking) = &mut self.state else {
-            unreachable!("only a snapshot being taken has jobs");
+            unreachable!("a job completed without a snapshot in progress");
         };
         match done {
             Done::Written(Ok(writer)) => taking.writer = Some(writer),
@@ -280,8 +275,9 @@ impl Snapshots {
                 }));
             }
             Done::Written(Err(error)) | Done::Finished(Err(error)) if is_full(&error) => {
-                tracing::warn!("no room for a snapshot: {error}; trying again later");
-                // Without the reserve that says little: it must not become a segment over it.
+                tracing::warn!("cannot write a snapshot: {error}; will retry");
+                // Only a failure with the reserve shows that snapshots cannot help, which allows
+                // spending the reserve on a segment.
                 self.no_room = taking.has_reserve;
                 if taking.has_reserve || !self.pressed {
                     self.retry_ms = now_ms + SNAPSHOT_RETRY_MS;
@@ -330,10 +326,10 @@ impl Snapshots {
     }
 }
 
-/// Up to where the log can go behind a snapshot up to `index`. What peers that are heard still need, the entries behind
-/// each of `needed`, stays if it is at most `most_bytes`: one whose disk hangs or is full is heard as well, and would
-/// have this log grow until its own disk is full. Each by itself, so that such a one does not cost another what it is
-/// catching up with.
+/// The index up to which the log can be compacted after a snapshot at `index`.
+///
+/// Each reachable peer needs the entries after its index in `needed`. Peers that need more than
+/// `most_bytes` are ignored, so that one with a hung disk cannot fill this node's disk.
 pub(super) fn goes_up_to(
     log: &Log,
     index: LogIndex,
@@ -345,8 +341,8 @@ pub(super) fn goes_up_to(
         .fold(index, LogIndex::min)
 }
 
-/// How much log may stay behind a snapshot of so many bytes for nodes that are heard and lag. When segments are needed
-/// that is no more than the newest one: a majority has what a snapshot covers, so few are sent it instead.
+/// The log bytes to retain for lagging peers, given the snapshot's size. If segments are scarce,
+/// only the newest segment's worth is retained.
 fn log_for_peers(policy: &SnapshotPolicy, bytes: u64, log: &Log, needs_segments: bool) -> u64 {
     if needs_segments || log.segment_files() >= SNAPSHOT_SEGMENT_FILES {
         let newest = log.segments().last();
@@ -355,7 +351,7 @@ fn log_for_peers(policy: &SnapshotPolicy, bytes: u64, log: &Log, needs_segments:
     policy.log_bytes.max(bytes) * LOG_KEPT_FOR_PEERS
 }
 
-/// The chunks that wait, as many as one job writes.
+/// Receives the chunks for one write job.
 fn take_in(
     from_shards: &Receiver<SnapshotChunk>,
     index: LogIndex,
@@ -383,7 +379,7 @@ fn write(mut writer: SnapshotWriter, chunks: Vec<SnapshotChunk>, reserve: Reserv
                 match written {
                     Ok(()) => Ok(writer),
                     Err(error) => {
-                        // The first error is the one to report; a leftover is swept later.
+                        // Report the original error. A leftover temporary file is deleted later.
                         let _ = writer.abandon();
                         hold_again(&reserve);
                         Err(error)

@@ -1,4 +1,4 @@
-//! The consensus role's state, and the turn that moves it on.
+//! The replica's state and main loop iteration.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -30,10 +30,9 @@ use super::snapshots::Snapshots;
 use super::tail::{Proposing, Tail};
 use super::timing::Commits;
 
-/// The consensus role of one node.
 pub(super) struct Role {
     pub(super) clock: Clock,
-    // When this turn began, in microseconds.
+    // The start of this loop iteration.
     pub(super) now_us: u64,
     pub(super) commits: Commits,
     pub(super) durability: Durability,
@@ -46,22 +45,22 @@ pub(super) struct Role {
     pub(super) core: Core,
     pub(super) outputs: Vec<Output>,
     pub(super) inputs: VecDeque<Input>,
-    // What came with the message that is being taken in.
+    // The payload of the Raft message being processed.
     pub(super) received: Vec<u8>,
-    // The proposals that the core is being asked to take, where peers may need them.
+    // The records of the proposal being passed to the core.
     pub(super) proposing: Option<Proposing>,
     pub(super) accepted: bool,
     pub(super) log: Log,
     pub(super) tail: Tail,
-    // The last entry that was appended, in the file or not, as far as the core's decisions are carried out.
+    // The last index among the core's outputs handled so far. It may not be written yet.
     pub(super) last: LogIndex,
-    // `None` while a job has it.
+    // `None` while a helper thread is writing it.
     pub(super) store: Option<HardStateStore>,
     pub(super) second_slot: Option<Job>,
-    // Held for its lock.
+    // Keeps the data directory locked.
     pub(super) _folder: DataDir,
     pub(super) fan_out: FanOut,
-    // The snapshot, until all of it is with the shards.
+    // Set while a snapshot is being loaded into the shards.
     pub(super) restore: Option<Restore>,
     pub(super) snapshots: Snapshots,
     pub(super) proposals: Gathering,
@@ -70,41 +69,39 @@ pub(super) struct Role {
     pub(super) blocked: Option<BatchBuilder>,
     pub(super) job: Option<Job>,
     pub(super) spare_job: Option<Job>,
-    // Something fits no segment that is there.
+    // Whether an append is waiting for a new segment.
     pub(super) starved: bool,
     pub(super) spare_retry_ms: u64,
     pub(super) ahead_retry_ms: u64,
-    // Since when there is no room for the next segment, and when that was said.
+    // When segment allocation first failed on a full disk.
     pub(super) full_since_ms: Option<u64>,
     pub(super) full_told_ms: Option<u64>,
     pub(super) disk: Disk,
-    // What is being written, and whether it is synced.
+    // The write in progress, and whether it includes a sync.
     pub(super) writing: Option<(PendingWrite, bool)>,
     pub(super) buffer: Vec<u8>,
     pub(super) idle_since_ms: u64,
-    // The term in which this node leads, and whether it serves in it.
+    // The current term, if this node is the leader.
     pub(super) leading: Option<Term>,
     pub(super) ready: bool,
     pub(super) reached: usize,
-    // Shards that are quiet in this round of a stop, and whether one of them
-    // was not all along.
+    // Shards that have reported idle in this round of the shutdown.
     pub(super) quiet: usize,
     pub(super) quiet_anew: bool,
     pub(super) stop: Stop,
-    // Shards that have nothing in the log any more, in a stop; whether they know that this node does not lead; and
-    // how far it is with handing over, if it does.
+    // Shards that have drained their proposals for the shutdown's leadership transfer.
     pub(super) drained: usize,
     pub(super) handed_over: bool,
     pub(super) hand_over: HandOver,
-    // Every voter holds other locks.
+    // No majority agrees on the state hash, so proposals have stopped.
     pub(super) diverged: bool,
-    // With a cluster's other nodes; a single node has none.
+    // `None` in single mode.
     pub(super) cluster: Option<Cluster>,
 }
 
 impl Role {
     pub(super) fn new(setup: Setup) -> Self {
-        // What the snapshot covers is handed out with it.
+        // Earlier entries reach the shards through the snapshot.
         let first = setup.log.index().base().next();
         let shards = setup.to_shards.len();
         let core = match &setup.cluster {
@@ -145,7 +142,7 @@ impl Role {
             proposing: None,
             accepted: false,
             log: setup.log,
-            // What is written past the page cache would be read from the disk.
+            // Direct writes bypass the page cache, so cache recent entries to avoid disk reads.
             tail: Tail::new(setup.durability == Durability::Sync),
             last: setup.last.0,
             store: Some(setup.hard_state_store),
@@ -179,8 +176,7 @@ impl Role {
         }
     }
 
-    /// Moves everything on that can move without waiting. True once the node
-    /// has stopped.
+    /// Runs one loop iteration without blocking. Returns `true` once shutdown is complete.
     pub(super) fn turn(&mut self) -> bool {
         self.now_us = self.clock.now_us();
         let now_ms = self.now_us / 1_000;
@@ -196,15 +192,14 @@ impl Role {
         self.hand_over(now_ms);
         self.hand_back_stale();
         if has_appended && self.cluster.is_none() && !self.proposals.is_empty() {
-            // The next append begins in a turn of its own, behind the answers to
-            // this one: beginning it takes time from them.
+            // Defer the next append by one iteration, so that replies for the completed one go out
+            // first.
             self.doorbell.ring();
         } else {
             self.next_work(now_ms);
         }
         if self.proposals.bytes < CONSENSUS_BYTES_WAITING && self.from_shards.depth() > 0 {
-            // Taken in no further than the bound, and there is room again: what
-            // is in the lane has rung already.
+            // Backpressure left messages in the channel, and they will not ring the doorbell again.
             self.doorbell.ring();
         }
         self.want_spare(now_ms);
@@ -213,20 +208,20 @@ impl Role {
             Some(restore) => restore.turn(&mut self.fan_out),
             None => {
                 let fates = self.cluster.as_mut().map(|cluster| &mut cluster.fates);
-                // A snapshot ends with what this node has on its disk. What might find no room there would keep it
-                // from the snapshot that makes some.
+                // A snapshot can cover only persisted entries. Do not apply unpersisted ones when a
+                // snapshot is due or disk space is low: they would block it.
                 let ahead = !self.snapshots.is_waiting(now_ms, &self.log)
                     && self.blocked.is_none()
                     && self.tail.has_room(&self.log);
                 let from = (&self.log, &self.tail);
-                // The lower half, as the shards' clocks.
+                // Truncate to match the shards' wrapping timestamps.
                 self.fan_out.now_us = self.now_us as u32;
                 self.fan_out.run(from, self.core.commit(), ahead, fates);
             }
         }
         let replayed = self.restore.is_none()
             && (self.cluster.is_some() || self.reached == self.shards && self.ready);
-        // A segment that is being made would take the room that the snapshot's reserve gives up.
+        // A concurrent segment allocation would take the reserve space released for the snapshot.
         let has_room_to_itself = !self.snapshots.is_pressed() || self.spare_job.is_none();
         if replayed && self.stop == Stop::Serving && has_room_to_itself {
             let persisted = self.core.persisted();
@@ -242,10 +237,10 @@ impl Role {
         self.stop == Stop::Ended && !self.fan_out.is_parked() && !self.snapshots.is_busy()
     }
 
-    /// When a turn is due even if nobody asks for one.
+    /// When the loop must run again if no event arrives.
     pub(super) fn next_deadline_ms(&self) -> Option<u64> {
         let now_ms = self.clock.now_ms();
-        // A full lane rings nobody when it has room again, so look.
+        // A full channel does not wake its sender when it drains, so poll.
         let lane_ms = self.fan_out.is_parked().then_some(now_ms + 1);
         let mark_due = self.log.needs_mark() && !self.starved;
         let mark_ms = (self.job.is_none() && !self.disk.is_busy() && mark_due)
@@ -254,7 +249,8 @@ impl Role {
         let ahead_ms = self.spare_ahead_ms();
         let snapshot_ms = self.snapshots.next_deadline_ms(now_ms);
         let received_ms = self.cluster.as_ref().and_then(|c| c.incoming.again_ms());
-        // While the log is being closed the core is told nothing, so its deadlines stay where they are.
+        // The core gets no ticks while the log is closing, so its overdue deadlines would cause a
+        // busy loop.
         let is_ticking = self.cluster.is_some() && self.stop == Stop::Serving;
         let cluster_ms = is_ticking.then(|| self.core.next_deadline_ms());
         let disk_ms = [spare_ms, ahead_ms, snapshot_ms, received_ms];
@@ -265,7 +261,7 @@ impl Role {
             .min()
     }
 
-    /// Polls what was given to helper threads; ready when something is done.
+    /// Polls all disk work. Ready if any of it completed.
     pub(super) fn poll_jobs(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut any = Poll::Pending;
         if let Some(restore) = &mut self.restore
@@ -315,14 +311,12 @@ impl Role {
     }
 
     fn take_in(&mut self) {
-        // What is not taken stays in the lane, and the shards tighten
-        // admission when that is full. A stop must hear of the shards' ends even
-        // behind what a full disk keeps from being appended.
+        // Leaving messages in the channel applies backpressure. During shutdown on a full disk,
+        // drain it anyway to receive the shards' idle reports.
         let stuck_in_stop = self.blocked.is_some() && self.signals.stop_asked();
         while stuck_in_stop || self.proposals.bytes < CONSENSUS_BYTES_WAITING {
             match self.from_shards.try_recv() {
-                // Only after waiting as long as a stop waits at most: nobody is
-                // connected any more who could be told what became of it.
+                // This happens only after the shutdown deadline, when no client is left to notify.
                 Some(ToConsensus::Proposals { .. }) if self.stop != Stop::Serving => {}
                 Some(ToConsensus::Proposals {
                     shard,
@@ -351,7 +345,7 @@ impl Role {
         }
     }
 
-    /// Serves once every shard has applied the first entry of this node's term.
+    /// Starts serving once every shard has reached this term's no-op.
     fn become_ready(&mut self) {
         let Some(term) = self.leading else {
             return;

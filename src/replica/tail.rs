@@ -1,6 +1,5 @@
-//! The end of the log, in memory: what the Raft core has asked to be appended and is not in the file yet, in
-//! order, and what was appended last. Peers may need the one before it is written here, and who reads the
-//! other does not wait for the disk (`docs/adr/0011-direct-writes.md`).
+//! The in-memory tail of the log: changes waiting to be written, and a cache of recent entries.
+//! Peers and shards read both without waiting for the disk (`docs/adr/0011-direct-writes.md`).
 
 use std::collections::VecDeque;
 
@@ -15,29 +14,26 @@ use crate::limits::{COMMITTED_RECORDS_PER_MESSAGE, RECENT_BYTES, RECENT_OVERHEAD
 /// A change of the log.
 #[derive(Debug)]
 pub(super) enum Op {
-    /// Its shape.
+    /// A truncation, reset or index gap.
     Control(Control),
-    /// More entries.
     Entries(Entries),
 }
 
 /// Consecutive entries of one term and kind.
 #[derive(Debug)]
 pub(super) struct Entries {
-    /// The first one's index.
     pub first: LogIndex,
-    /// How many.
     pub count: u32,
-    /// Their records, as they lie in the log.
+    /// Encoded as in the log.
     pub records: Bytes,
 }
 
-/// What this node proposes, while the core is asked to take it.
+/// The records of a proposal being passed to the Raft core.
 #[derive(Debug)]
 pub(super) enum Proposing {
-    /// It is in the batch that is written next.
+    /// Already in the next batch to be written.
     Batch(Entries),
-    /// It is to be written behind what is on its way to the disk.
+    /// To be replicated now, and written after the append in progress.
     Ahead(Entries),
 }
 
@@ -50,7 +46,7 @@ impl Entries {
         self.with_offsets().map(|(_, record)| record)
     }
 
-    /// The records, and where each begins.
+    /// Iterates over `(byte offset, record)`.
     fn with_offsets(&self) -> impl Iterator<Item = (usize, RecordRef<'_>)> {
         let mut next = 0;
         std::iter::from_fn(move || {
@@ -61,43 +57,42 @@ impl Entries {
         })
     }
 
-    /// Where the record of the entry at `index` begins; the end, when it would be the next one.
+    /// The byte offset of entry `index`, or the total length if it is absent.
     fn offset_of(&self, index: LogIndex) -> usize {
         self.with_offsets()
             .find(|(_, record)| record.index == index)
             .map_or(self.records.len(), |(offset, _)| offset)
     }
 
-    /// Drops the entries from the one at `from` on, which it has.
+    /// Drops the entries starting at `from`, which must be in range.
     fn truncate(&mut self, from: LogIndex) {
         let end = self.offset_of(from);
         self.records.truncate(end);
         self.count = u32::try_from(from.0 - self.first.0).unwrap_or(self.count);
     }
 
-    /// What keeping it takes.
+    /// The size charged against the cache limit.
     fn kept_bytes(&self) -> usize {
         self.records.len() + RECENT_OVERHEAD_BYTES
     }
 }
 
-/// The end of the log.
 #[derive(Debug)]
 pub(super) struct Tail {
     keeps_recent: bool,
-    // What was appended last, as far as the bound goes: consecutive, and all of it in the file.
+    // The cache: consecutive entries that are already written.
     recent: VecDeque<Entries>,
     recent_bytes: usize,
     queue: VecDeque<(Op, Epoch)>,
-    // What is in the batch that is being written, or waits for a segment.
+    // The entries of the batch that is being written or is waiting for a segment.
     writing: Vec<Entries>,
-    // The change of shape that such a batch begins with.
+    // The control record that starts the batch in `writing`.
     writing_control: Option<Control>,
     writing_epoch: Epoch,
 }
 
 impl Tail {
-    /// Nothing yet; what is appended is kept for a while if `keeps_recent`.
+    /// Creates an empty tail. `keeps_recent` enables the cache.
     pub(super) fn new(keeps_recent: bool) -> Self {
         Self {
             keeps_recent,
@@ -110,28 +105,27 @@ impl Tail {
         }
     }
 
-    /// Whether what is appended is kept for a while.
     pub(super) fn keeps_recent(&self) -> bool {
         self.keeps_recent
     }
 
-    /// True when nothing waits for a batch.
+    /// Whether no changes are queued.
     pub(super) fn is_empty(&self) -> bool {
         self.queue.is_empty()
     }
 
-    /// How many changes wait for a batch.
+    /// The number of queued changes.
     pub(super) fn len(&self) -> usize {
         self.queue.len()
     }
 
-    /// Adds a change, asked for in that epoch.
+    /// Queues a change. `epoch` is reported back to the core once the change is written.
     pub(super) fn push(&mut self, op: Op, epoch: Epoch) {
         self.queue.push_back((op, epoch));
     }
 
-    /// A snapshot takes the place of the log: nothing of what waits is worth writing any more, and neither is a batch that
-    /// was not begun to be written, unless one `is_written` right now.
+    /// Queues a log reset for an installed snapshot and discards the obsolete queued changes. The
+    /// current batch is kept only if `is_written`.
     pub(super) fn begin_anew(
         &mut self,
         index: LogIndex,
@@ -148,7 +142,7 @@ impl Tail {
         self.queue.push_back((Op::Control(control), epoch));
     }
 
-    /// The last index that a snapshot covers whose end of the log is to go into the file next, or waits for a segment.
+    /// The snapshot index of the log reset that is being written or is next in the queue.
     pub(super) fn anew_behind(&self) -> Option<LogIndex> {
         let next = self.queue.front().and_then(|(op, _)| match op {
             Op::Control(control) => Some(*control),
@@ -160,7 +154,7 @@ impl Tail {
         }
     }
 
-    /// Whether all that waits for a batch is sure to find room in the log's segments at hand.
+    /// Whether all queued changes are certain to fit in the allocated segments.
     pub(super) fn has_room(&self, log: &Log) -> bool {
         if self.queue.is_empty() {
             return true;
@@ -175,17 +169,18 @@ impl Tail {
         log.has_capacity_for(bytes, changes)
     }
 
-    /// Nothing more goes into the file: a batch that was to be written next never is.
+    /// Discards all unwritten changes.
     pub(super) fn leave_out(&mut self) {
         self.queue.clear();
         self.writing.clear();
         self.writing_control = None;
     }
 
-    /// The next batch, if anything waits: as much of it as fits, up to the next change of shape.
+    /// Builds a batch from queued changes, up to its capacity or the next control record.
     ///
     /// # Panics
-    /// When its entries do not follow what is in the file: they would be at other indexes than on other nodes.
+    /// If the entries do not continue the log. They would get different indexes than on other
+    /// nodes.
     pub(super) fn next_batch(&mut self, log: &Log, buffer: &mut Vec<u8>) -> Option<BatchBuilder> {
         let (first, epoch) = self.queue.front()?;
         let mut epoch = *epoch;
@@ -197,7 +192,8 @@ impl Tail {
                 let is_anew = matches!(control, Control::Reset { .. });
                 self.queue.pop_front();
                 if is_anew {
-                    // By itself: it needs the least room, and makes all that the older segments have.
+                    // Write a reset alone: the smallest batch is the likeliest to fit, and it frees
+                    // all older segments.
                     self.writing_epoch = epoch;
                     return Some(batch);
                 }
@@ -208,7 +204,7 @@ impl Tail {
         while let Some((Op::Entries(_), asked)) = self.queue.front() {
             let asked = *asked;
             let Some((Op::Entries(entries), _)) = self.queue.pop_front() else {
-                unreachable!("it was just looked at");
+                unreachable!("the queue's front was matched above");
             };
             assert_eq!(
                 entries.first,
@@ -229,13 +225,13 @@ impl Tail {
         Some(batch)
     }
 
-    /// A batch of this node's own proposals is about to be written.
+    /// Registers a batch of local proposals that is about to be written.
     pub(super) fn writes_own(&mut self, entries: Option<Entries>, epoch: Epoch) {
         self.writing.extend(entries);
         self.writing_epoch = epoch;
     }
 
-    /// The batch is in the file: gives the epoch to report.
+    /// Completes the current batch and returns the epoch to report to the core.
     pub(super) fn written(&mut self) -> Epoch {
         match self.writing_control.take() {
             Some(Control::Truncate { from, .. }) => self.drop_recent(from),
@@ -258,7 +254,7 @@ impl Tail {
         self.writing_epoch
     }
 
-    /// What was appended last, from the entry at `from` on, is in the log no more.
+    /// Removes the entries starting at `from` from the cache.
     fn drop_recent(&mut self, from: LogIndex) {
         while let Some(mut entries) = self.recent.pop_back() {
             self.recent_bytes -= entries.kept_bytes();
@@ -273,8 +269,7 @@ impl Tail {
         }
     }
 
-    /// From here on what is in the file is of no account any more: a truncation that is still on its way
-    /// to it has dropped it.
+    /// The first index at which the file is outdated by a pending truncation or reset.
     pub(super) fn stale_from(&self) -> LogIndex {
         let queued = self.queue.iter().filter_map(|(op, _)| match op {
             Op::Control(control) => Some(*control),
@@ -289,8 +284,8 @@ impl Tail {
         first.unwrap_or(LogIndex(u64::MAX))
     }
 
-    /// The entries that hold the one at `index`, if they are in memory, and the last of them that no later
-    /// truncation drops.
+    /// The in-memory run that contains `index`, and its last index that survives pending
+    /// truncations.
     fn holding(&self, index: LogIndex) -> Option<(&Entries, LogIndex)> {
         let mut last = LogIndex(u64::MAX);
         let holds = |entries: &Entries, last: LogIndex| index >= entries.first && index <= last;
@@ -315,7 +310,8 @@ impl Tail {
             last = last.min(control.next_index().previous());
         }
         if self.begins_anew() {
-            // They are from before the snapshot, whatever their indexes are.
+            // Cached entries predate the installed snapshot, even if their indexes overlap later
+            // ones.
             return None;
         }
         let behind = self
@@ -326,13 +322,13 @@ impl Tail {
         holds(entries, last).then_some((entries, last))
     }
 
-    /// True while a snapshot's end of the log is on its way to the file.
+    /// Whether a log reset is waiting to be written.
     pub(super) fn begins_anew(&self) -> bool {
         self.stale_from() == LogIndex(0)
     }
 
-    /// The records from the entry at `first` on that lie next to it in memory, up to `last` and at most
-    /// [`COMMITTED_RECORDS_PER_MESSAGE`], if it is there.
+    /// Returns up to [`COMMITTED_RECORDS_PER_MESSAGE`] contiguous records of `first..=last`, if
+    /// `first` is in memory.
     pub(super) fn held(&self, first: LogIndex, last: LogIndex) -> Option<Bytes> {
         let (entries, counts) = self.holding(first)?;
         let last = last.min(counts);
@@ -341,8 +337,8 @@ impl Tail {
         Some(entries.records.slice(entries.offset_of(first)..end))
     }
 
-    /// Calls `each` with the entries from `first` on, `count` of them, wherever they are; false when the
-    /// log has not got all of them.
+    /// Calls `each` for `count` entries starting at `first`, from memory or the file. Returns
+    /// `false` if any is missing.
     pub(super) fn read(
         &self,
         log: &Log,
@@ -381,7 +377,7 @@ impl Tail {
     }
 }
 
-/// Moves as many entries into `batch` as fit: gives those, and the rest if there is one.
+/// Copies as many entries as fit into `batch`. Returns those and the remainder.
 fn fill(batch: &mut BatchBuilder, entries: Entries) -> (Entries, Option<Entries>) {
     let mut offset = 0;
     let mut count = 0;
@@ -414,12 +410,12 @@ fn entry_kind(kind: RecordKind) -> EntryKind {
         RecordKind::Command => EntryKind::Command,
         RecordKind::Config => EntryKind::Config,
         RecordKind::Truncate | RecordKind::Reset | RecordKind::Gap => {
-            unreachable!("received entries are checked, and own ones are entries")
+            unreachable!("a control record among log entries")
         }
     }
 }
 
-/// One entry of this node's own, beside commands.
+/// Encodes a single entry, such as a no-op or a configuration.
 pub(super) fn one(kind: RecordKind, term: Term, index: LogIndex, payload: &[u8]) -> Entries {
     let mut records = Vec::new();
     RecordRef {

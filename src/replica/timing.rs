@@ -1,4 +1,4 @@
-//! How long it takes until what the shards propose is committed.
+//! Measures commit latency.
 
 use std::collections::VecDeque;
 
@@ -6,25 +6,25 @@ use ticketing_raftlog::LogIndex;
 
 use crate::metrics::counters::ConsensusCounters;
 
-/// Batches on their way that are timed at once; while there are more, only some are.
+/// Uncommitted batches timed at once. Further batches are not sampled.
 const TIMED_MOST: usize = 256;
 
-/// Batches of proposals that are not committed yet: the last entry of each, and when it was taken in.
+/// The last index and append time of each uncommitted batch.
 #[derive(Debug, Default)]
 pub(super) struct Commits {
     waiting: VecDeque<(LogIndex, u64)>,
 }
 
 impl Commits {
-    /// A batch was taken into the log, up to `last`.
+    /// Starts timing the batch that ends at `last`.
     pub(super) fn proposed(&mut self, last: LogIndex, now_us: u64) {
         if self.waiting.len() < TIMED_MOST {
             self.waiting.push_back((last, now_us));
         }
     }
 
-    /// All up to `commit` is committed. A node that does not lead any more has nothing that it could time: other
-    /// entries may take those places.
+    /// Records the latency of batches up to `commit`. After a step-down the samples are discarded,
+    /// because other entries may commit at those indexes.
     pub(super) fn committed(
         &mut self,
         leads: bool,
@@ -49,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_batch_is_timed_to_its_last_entry_and_only_by_who_leads() {
+    fn times_whole_batches_and_only_while_leader() {
         let counters = ConsensusCounters::new(1);
         let mut commits = Commits::default();
         let timed = |counters: &ConsensusCounters| {
@@ -67,7 +67,7 @@ mod tests {
         assert_eq!(
             timed(&counters),
             (1, 200),
-            "another one's entry may be there"
+            "samples are discarded at step-down"
         );
         for index in 10..1_000 {
             commits.proposed(LogIndex(index), 500);

@@ -1,4 +1,5 @@
-//! Room: on the disk, and among the files that may be open. Running out of it harms nothing, and passes.
+//! Disk error policy: running out of space or file descriptors is temporary, and any other error is
+//! fatal.
 
 use std::io;
 
@@ -7,7 +8,7 @@ use ticketing_raftlog::{Reserve, is_disk_full};
 
 use super::fatal::Fatal;
 
-/// Whether there is no room for a new file now: on the disk, or among the files that may be open.
+/// Whether the error is a lack of disk space or file descriptors.
 pub(crate) fn is_full(error: &io::Error) -> bool {
     let has_no_files = matches!(
         Errno::from_io_error(error),
@@ -16,8 +17,8 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
     has_no_files || is_disk_full(error)
 }
 
-/// Does something that takes room on the disk: when there is none, once more with that of the reserve, which is to be
-/// held again behind it. Blocks.
+/// Runs a blocking operation and, if the disk is full, retries it after releasing the reserve. The
+/// caller restores the reserve.
 pub(crate) fn with_reserve<T>(
     reserve: &Reserve,
     mut doing: impl FnMut() -> io::Result<T>,
@@ -31,8 +32,8 @@ pub(crate) fn with_reserve<T>(
     }
 }
 
-/// Keeps the room for the next attempt. A failure is no news: the disk is full
-/// or failing, which whoever called this reports.
+/// Tries to reallocate the reserve. Errors are ignored, because the caller reports a full or
+/// failing disk.
 pub(crate) fn hold_again(reserve: &Reserve) {
     let _ = reserve.hold();
 }
@@ -41,8 +42,8 @@ pub(crate) fn hold_again(reserve: &Reserve) {
 pub(crate) fn fatal_unless(result: io::Result<()>, doing: &str) {
     if let Err(error) = result {
         Fatal::Disk.exit(format_args!(
-            "{doing} failed: {error}; what is on the disk is not known any more, so nothing is \
-             served from it: check the disk, then start again"
+            "{doing} failed: {error}; exiting because the state on disk is unknown; check the \
+             disk, then restart"
         ));
     }
 }
@@ -52,7 +53,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_room_is_told_from_a_failing_disk() {
+    fn distinguishes_full_from_failing_disks() {
         let is_full = |errno: Errno| super::is_full(&errno.into());
         assert!([Errno::NOSPC, Errno::DQUOT, Errno::MFILE, Errno::NFILE].map(is_full) == [true; 4]);
         assert!([Errno::IO, Errno::ROFS, Errno::NOENT].map(is_full) == [false; 3]);

@@ -1,5 +1,5 @@
-//! Why a server stops: one exit code per reason, so that a service manager can
-//! tell what may be restarted from what must not be.
+//! Fatal errors. Each has its own exit code, so that a service manager can decide whether to
+//! restart the server.
 
 use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fmt::Display;
@@ -7,41 +7,39 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-/// A reason to end the process, with its exit code.
+/// A reason to exit, with its exit code.
 ///
-/// Codes 1 and 2 are the command line's own (failed; bad usage or
-/// configuration). `docs/guide/operations.md` lists all of them for operators.
+/// Codes 1 and 2 belong to the command line. `docs/guide/operations.md` lists all codes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Fatal {
-    /// The machine lacks something the server needs: io_uring, memory that may
-    /// be locked, open files.
+    /// The machine lacks a requirement, such as io_uring, locked memory or file descriptors.
     Environment = 10,
-    /// An address could not be listened on.
+    /// An address could not be bound.
     Listen = 11,
-    /// The data folder is in use, unreadable, of a newer format, or not ours.
+    /// The data directory is in use, unreadable, in an unknown format, or belongs to another node.
     Folder = 12,
-    /// The log is damaged below what was acknowledged. Never restart on it.
+    /// Acknowledged log data is damaged. Do not restart.
     Corrupt = 13,
-    /// A write or a sync failed: what is on the disk is no longer known.
+    /// A write or sync failed, so the state on disk is unknown.
     Disk = 14,
-    /// A fault of the program.
+    /// A bug in the server.
     Panic = 15,
     /// The watchdog could not be started, or an executor ended unexpectedly.
     Executor = 16,
     /// A mapped part of the log could not be read back from the disk (SIGBUS).
     MappedRead = 17,
-    /// Another node has taken this one's place. Never restart it.
+    /// This node was replaced. Do not restart.
     Replaced = 18,
-    /// Most of the cluster's nodes do not believe that this is the node it says: its folder is a copy, an
-    /// old backup, or has lost something. Never restart on it.
+    /// A majority rejected this node's identity: its data directory is a copy, an old backup, or
+    /// has lost data. Do not restart.
     Unwelcome = 19,
-    /// This node holds other locks than a majority of the cluster with its leader. Never restart on its folder.
+    /// This node's lock state differs from the majority's. Do not restart.
     Diverged = 20,
 }
 
 impl Fatal {
-    /// Every reason there is, for documentation and its test.
+    /// All variants, for checking the documentation.
     pub const ALL: [Fatal; 11] = [
         Fatal::Environment,
         Fatal::Listen,
@@ -62,20 +60,19 @@ impl Fatal {
         i32::from(self as u8)
     }
 
-    /// Ends the process as [`Fatal::exit`] does, and its data folder's use with it: no later start serves.
+    /// Marks the data directory so that later starts fail, then calls [`Fatal::exit`].
     pub fn retire(self, data_dir: &Path, why: impl Display) -> ! {
         let why = why.to_string();
         if let Err(error) = ticketing_raftlog::retire(data_dir, self as u8, &why) {
             tracing::error!(
-                "{}: that this folder must not be started on again could not be written into it ({error}): see \
-                 to it that nobody does",
+                "cannot mark {} as retired ({error}); make sure that no node is started on it",
                 data_dir.display()
             );
         }
         self.exit(why)
     }
 
-    /// The reason with that exit code.
+    /// Looks up a variant by exit code.
     #[must_use]
     pub fn of_code(code: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|fatal| *fatal as u8 == code)
@@ -83,17 +80,17 @@ impl Fatal {
 
     /// Logs the reason and exits. A blocked stderr delays the exit by at most one second.
     ///
-    /// No destructor runs and nothing more is written: what was acknowledged
-    /// is on the disk already, and what was not must not become so now.
+    /// No destructors run. Acknowledged entries are already persisted, and no others may be written
+    /// now.
     pub fn exit(self, why: impl Display) -> ! {
-        tracing::error!(code = self.code(), reason = ?self, "stopping: {why}");
+        tracing::error!(code = self.code(), "stopping: {why}");
         ticketing_diagnostics::report_fatal(format_args!("ticketing: {why}"));
         std::process::exit(self.code());
     }
 }
 
-/// Turns a panic on any thread into an exit of the whole process: an executor
-/// that lost a task would go on serving with half of its state.
+/// Makes a panic on any thread exit the process. An executor that lost a task would otherwise keep
+/// serving with inconsistent state.
 pub fn exit_on_panic() {
     // The default hook is not chained, because it blocks on a full stderr.
     std::panic::set_hook(Box::new(|info| {
@@ -105,16 +102,16 @@ pub fn exit_on_panic() {
             ticketing_diagnostics::report(backtrace);
         }
         Fatal::Panic.exit(format_args!(
-            "a fault in the program ({info}); everything acknowledged is on disk: start it again and report this line"
+            "internal error ({info}); acknowledged state is safe; restart the node and report \
+             this bug"
         ));
     }));
 }
 
-/// Turns a read of the log's mapping that the disk refused into an exit with a
-/// code of its own.
+/// Makes SIGBUS, raised by a failed read of the mapped log, exit with [`Fatal::MappedRead`].
 ///
 /// # Errors
-/// The kernel's reason when the signal cannot be caught.
+/// The signal handler cannot be installed.
 pub fn exit_on_failed_mapping() -> std::io::Result<()> {
     let always = Arc::new(AtomicBool::new(true));
     signal_hook::flag::register_conditional_shutdown(
@@ -130,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn codes_are_distinct_and_apart_from_the_command_lines_own() {
+    fn exit_codes_are_unique() {
         let mut codes: Vec<i32> = Fatal::ALL.iter().map(|fatal| fatal.code()).collect();
         codes.sort_unstable();
         codes.dedup();

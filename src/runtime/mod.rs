@@ -28,7 +28,7 @@ pub use file::DirectFile;
 pub use glommio::timer::sleep;
 pub use net::{Listener, QuietListener, Socket};
 
-/// One point in time that all cores of a process count from.
+/// The process clock: monotonic time since a start shared by all executors.
 #[derive(Clone, Copy, Debug)]
 pub struct Clock {
     start: Instant,
@@ -43,8 +43,7 @@ impl Clock {
         }
     }
 
-    /// Milliseconds since the start, monotonic: a jump of the wall clock does
-    /// not show.
+    /// Milliseconds since the start. Unaffected by wall-clock jumps.
     #[must_use]
     pub fn now_ms(&self) -> u64 {
         u64::try_from(self.start.elapsed().as_millis()).unwrap_or(u64::MAX)
@@ -63,8 +62,7 @@ impl Clock {
     }
 }
 
-/// Milliseconds since 1970 by the wall clock, which may jump: to tell people when something was, and for nothing
-/// that decides.
+/// Wall-clock time in Unix milliseconds. It can jump, so use it only for display.
 #[must_use]
 pub fn unix_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);
@@ -84,16 +82,15 @@ pub fn blocking<R: Send + 'static>(
     })
 }
 
-/// A timer that can be polled beside other things and moved.
+/// A pollable timer whose deadline can change.
 #[derive(Debug, Default)]
 pub struct Alarm {
     armed: Option<(u64, Timer)>,
 }
 
 impl Alarm {
-    /// Ready once `deadline_ms` has passed; never without a deadline. A timer
-    /// that is armed for an earlier time is left alone: waking early is
-    /// harmless and cheaper than moving it.
+    /// Ready once `deadline_ms` has passed; pending if it is `None`. May fire early for a previous
+    /// deadline, which is cheaper than re-arming the timer.
     pub fn poll_due(
         &mut self,
         cx: &mut Context<'_>,
@@ -124,7 +121,7 @@ impl Alarm {
 /// Runs `work` for at most `limit`.
 ///
 /// # Errors
-/// `TimedOut` when it did not end in time; it is dropped then.
+/// `TimedOut` if the limit is reached; `work` is then dropped.
 pub async fn timeout<T>(limit: Duration, work: impl Future<Output = T>) -> io::Result<T> {
     let expired = async {
         sleep(limit).await;

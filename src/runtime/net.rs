@@ -29,19 +29,18 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Listens on `address`, sharing it with the other executors (and, as the
-    /// kernel sees it, with any process of the same user: check with
-    /// [`crate::security::port::claim`] first).
+    /// Listens on `address` with SO_REUSEPORT. Call [`crate::security::port::claim`] first, because
+    /// other processes of the same user could share it too.
     ///
     /// # Errors
-    /// The kernel's reason when the address cannot be used.
+    /// The address cannot be bound.
     pub fn bind(address: SocketAddr) -> io::Result<Self> {
         let domain = Domain::for_address(address);
         let socket = socket2::Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
         socket.set_reuse_port(true)?;
         socket.bind(&address.into())?;
-        // Of a burst larger than this the kernel drops some that believe
-        // themselves connected.
+        // If the backlog overflows, the kernel drops connections that the client considers
+        // established.
         socket.listen(LISTEN_BACKLOG)?;
         prepare(socket.as_fd())?;
         Ok(Self {
@@ -49,36 +48,35 @@ impl Listener {
         })
     }
 
-    /// The address, its port as the kernel gave it.
+    /// The bound address.
     ///
     /// # Errors
-    /// The kernel's reason.
+    /// `getsockname` failed.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         Ok(self.socket.local_addr()?)
     }
 
-    /// The next connection, its options set.
+    /// Accepts a connection.
     ///
     /// # Errors
-    /// The kernel's reason; running out of descriptors is the usual one.
+    /// Usually a lack of file descriptors.
     pub async fn accept(&self) -> io::Result<Socket> {
         Ok(Socket::new(self.socket.accept().await?))
     }
 }
 
-/// A listening socket whose connections are accepted on a helper thread. When its process is killed
-/// the kernel closes it at once; one that a ring watches is closed with the ring, which takes the kernel
-/// some 200 ms, and until then whoever connects believes that somebody is there.
+/// A listener that accepts on a helper thread, so that it closes as soon as the process dies.
+/// io_uring would keep it open for about 200 ms, which delays the peers' failure detection.
 #[derive(Debug)]
 pub struct QuietListener {
     socket: Arc<socket2::Socket>,
 }
 
 impl QuietListener {
-    /// Listens on `address`, which nobody else may have.
+    /// Listens exclusively on `address`.
     ///
     /// # Errors
-    /// The kernel's reason when the address cannot be used.
+    /// The address cannot be bound.
     pub fn bind(address: SocketAddr) -> io::Result<Self> {
         let domain = Domain::for_address(address);
         let socket = socket2::Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
@@ -91,10 +89,10 @@ impl QuietListener {
         })
     }
 
-    /// The next connection, its options set.
+    /// Accepts a connection.
     ///
     /// # Errors
-    /// The kernel's reason; running out of descriptors is the usual one.
+    /// Usually a lack of file descriptors.
     pub async fn accept(&self) -> io::Result<Socket> {
         let socket = Arc::clone(&self.socket);
         let (stream, _) = super::blocking(move || socket.accept()).await?;
@@ -110,10 +108,10 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// Connects to `address`, from the address of `from` unless that is a wildcard.
+    /// Connects to `address`, using `from` as the source IP unless it is a wildcard.
     ///
     /// # Errors
-    /// The kernel's reason: `ConnectionRefused` when nobody listens there.
+    /// The OS error, such as `ConnectionRefused`.
     pub async fn connect(from: IpAddr, address: SocketAddr) -> io::Result<Self> {
         let domain = Domain::for_address(address);
         let socket = socket2::Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
@@ -140,48 +138,46 @@ impl Socket {
         }
     }
 
-    /// Reads what has arrived into `buffer`; zero at the end of the stream.
+    /// Reads into `buffer`. Returns 0 at the end of the stream.
     ///
     /// # Errors
-    /// The kernel's reason when the connection is broken.
+    /// The connection has failed.
     pub fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut *self.stream.borrow_mut()).poll_read(cx, buffer)
     }
 
-    /// Hands bytes to the kernel without waiting; the number it took, or
-    /// pending, in which case `cx` is woken once it takes more.
+    /// Writes without blocking and returns the number of bytes accepted.
     ///
     /// # Errors
-    /// The kernel's reason when the connection is broken.
+    /// The connection has failed.
     pub fn poll_write(&self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut *self.stream.borrow_mut()).poll_write(cx, bytes)
     }
 
-    /// The other side's IP address, if the kernel still knows it.
+    /// The remote IP address, if still connected.
     #[must_use]
     pub fn peer_ip(&self) -> Option<IpAddr> {
         let address = self.stream.borrow().peer_addr().ok()?;
         Some(address.ip().to_canonical())
     }
 
-    /// Ends both directions, so that a pending read sees the end at once.
+    /// Shuts down both directions, which wakes a pending read.
     pub fn close(&self) {
-        // An error means the other side was faster.
+        // Fails only if the connection is already closed.
         let _ = shutdown(fd::of_stream(&self.stream.borrow()), Shutdown::Both);
     }
 
-    /// Says that nothing more will be sent; what was written still arrives.
+    /// Shuts down the write side. Data already written is still delivered.
     pub fn finish(&self) {
-        // An error means the other side was faster.
+        // Fails only if the connection is already closed.
         let _ = shutdown(fd::of_stream(&self.stream.borrow()), Shutdown::Write);
     }
 }
 
-/// The options of a socket; those that a listener accepts inherit them.
+/// Sets the socket options. Accepted sockets inherit them from their listener.
 fn prepare(fd: BorrowedFd<'_>) -> io::Result<()> {
     use rustix::net::sockopt;
-    // So that connections of the last run that are still closing do not keep
-    // the next one from claiming the address.
+    // Lets a restarted server bind while old connections are in TIME_WAIT.
     sockopt::set_socket_reuseaddr(fd, true)?;
     sockopt::set_tcp_nodelay(fd, true)?;
     sockopt::set_socket_keepalive(fd, true)?;
@@ -191,7 +187,7 @@ fn prepare(fd: BorrowedFd<'_>) -> io::Result<()> {
     Ok(())
 }
 
-/// Between nodes; see [`PEER_UNACKNOWLEDGED`].
+/// For peer connections; see [`PEER_UNACKNOWLEDGED`].
 fn give_up_unacknowledged(fd: BorrowedFd<'_>) -> io::Result<()> {
     let ms = u32::try_from(PEER_UNACKNOWLEDGED.as_millis()).unwrap_or(u32::MAX);
     rustix::net::sockopt::set_tcp_user_timeout(fd, ms)?;

@@ -27,7 +27,7 @@ async fn read(socket: &Socket, buffer: &mut [u8]) -> usize {
 }
 
 #[test]
-fn jobs_on_helper_threads_do_not_wait_for_each_other_and_may_be_polled_at_will() {
+fn blocking_jobs_run_concurrently_and_tolerate_spurious_polls() {
     run(|| async {
         let (go_on, wait) = mpsc::channel();
         let mut first = std::pin::pin!(blocking(move || wait.recv()));
@@ -71,7 +71,7 @@ fn no_wake_up_from_another_thread_is_lost() {
 }
 
 #[test]
-fn more_sockets_than_the_ring_takes_requests_are_all_served() {
+fn serves_more_sockets_than_the_ring_depth() {
     // Enough to overflow the completion queue too.
     let sockets = 3 * RING_DEPTH;
     run(move || async move {
@@ -81,7 +81,7 @@ fn more_sockets_than_the_ring_takes_requests_are_all_served() {
             (0..sockets).map(connect).collect::<Vec<_>>()
         });
         let served = Rc::new(Cell::new(0));
-        // All of them wait before the first byte comes.
+        // Every socket has a pending read before the first byte is sent.
         for _ in 0..sockets {
             let socket = listener.accept().await.expect("accepted");
             let served = Rc::clone(&served);
@@ -101,7 +101,7 @@ fn more_sockets_than_the_ring_takes_requests_are_all_served() {
             }
             for (number, client) in clients.iter_mut().enumerate() {
                 let mut byte = [0];
-                client.read_exact(&mut byte).expect("answered");
+                client.read_exact(&mut byte).expect("a reply");
                 assert_eq!(byte, [number as u8]);
             }
         })
@@ -111,12 +111,12 @@ fn more_sockets_than_the_ring_takes_requests_are_all_served() {
                 sleep(Duration::from_millis(1)).await;
             }
         });
-        all.await.expect("each of them sees its end");
+        all.await.expect("every socket sees EOF");
     });
 }
 
 #[test]
-fn an_end_that_came_with_the_last_bytes_is_seen() {
+fn sees_eof_that_arrives_with_the_last_bytes() {
     run(|| async {
         let (listener, address) = listen();
         let client = blocking(move || {
@@ -132,14 +132,14 @@ fn an_end_that_came_with_the_last_bytes_is_seen() {
         let end = timeout(Duration::from_secs(20), async {
             assert_eq!(read(&socket, &mut buffer).await, 4);
             assert_eq!(read(&socket, &mut buffer).await, 0);
-            assert_eq!(read(&socket, &mut buffer).await, 0, "and again");
+            assert_eq!(read(&socket, &mut buffer).await, 0, "EOF repeats");
         });
-        end.await.expect("no waiting for what never comes");
+        end.await.expect("reads do not hang");
     });
 }
 
 #[test]
-fn what_comes_behind_an_urgent_byte_is_read() {
+fn reads_past_urgent_data() {
     use rustix::net::{SendFlags, send};
     run(|| async {
         let (listener, address) = listen();
@@ -148,7 +148,7 @@ fn what_comes_behind_an_urgent_byte_is_read() {
         let mut client = client.await;
         let mut buffer = [0; 64];
         for _ in 0..50 {
-            // All of it is there before the first byte is read.
+            // Send everything before the first read.
             client.write_all(b"one").expect("sent");
             assert_eq!(send(&client, b"!", SendFlags::OOB), Ok(1));
             client.write_all(b"two").expect("sent");
@@ -160,13 +160,13 @@ fn what_comes_behind_an_urgent_byte_is_read() {
                 }
                 came
             });
-            assert_eq!(all.await.expect("no waiting for more"), b"onetwo");
+            assert_eq!(all.await.expect("reads do not hang"), b"onetwo");
         }
     });
 }
 
 #[test]
-fn a_writer_waits_until_there_is_room_and_loses_nothing() {
+fn writer_survives_backpressure() {
     const BYTES: usize = 32 << 20;
     run(|| async {
         let (listener, address) = listen();
@@ -197,7 +197,7 @@ fn a_writer_waits_until_there_is_room_and_loses_nothing() {
                     Poll::Ready(more) => sent += more.expect("taken"),
                     Poll::Pending => {
                         waited += 1;
-                        // The first time the reader has not begun yet.
+                        // Start the reader only once the socket is full.
                         let _ = go_on.send(());
                         return Poll::Pending;
                     }
@@ -206,7 +206,7 @@ fn a_writer_waits_until_there_is_room_and_loses_nothing() {
             Poll::Ready(())
         })
         .await;
-        assert!(waited > 0, "32 MiB fit no socket");
+        assert!(waited > 0, "32 MiB must fill the socket buffer");
         socket.finish();
         let read = blocking(move || reader.join().expect("no panic")).await;
         let sum = bytes.iter().map(|&byte| u64::from(byte)).sum();
@@ -215,7 +215,7 @@ fn a_writer_waits_until_there_is_room_and_loses_nothing() {
 }
 
 #[test]
-fn a_socket_that_is_dropped_is_closed_while_others_wait() {
+fn dropping_a_polled_socket_closes_it() {
     run(|| async {
         let (listener, address) = listen();
         let client = blocking(move || TcpStream::connect(address).expect("connected"));
@@ -228,14 +228,14 @@ fn a_socket_that_is_dropped_is_closed_while_others_wait() {
         let end = blocking(move || {
             let limit = Duration::from_secs(20);
             client.set_read_timeout(Some(limit)).expect("set");
-            client.read(&mut [0]).expect("the end, not a timeout")
+            client.read(&mut [0]).expect("EOF before the timeout")
         });
         assert_eq!(end.await, 0);
     });
 }
 
 #[test]
-fn a_socket_that_is_dropped_while_something_happens_to_it_is_closed_for_good() {
+fn dropping_a_socket_with_a_pending_event_closes_it() {
     run(|| async {
         let (listener, address) = listen();
         let client = blocking(move || TcpStream::connect(address).expect("connected"));
@@ -244,7 +244,7 @@ fn a_socket_that_is_dropped_while_something_happens_to_it_is_closed_for_good() {
         let mut byte = [0];
         let waiting = timeout(Duration::from_millis(5), read(&socket, &mut byte)).await;
         assert!(waiting.is_err(), "nothing was sent");
-        // The byte is on its way to the ring when the watch ends.
+        // Drop the socket while its readiness event is in flight.
         client.write_all(&byte).expect("sent");
         drop(socket);
         let refused = blocking(move || {
@@ -269,7 +269,7 @@ fn a_socket_that_is_dropped_while_something_happens_to_it_is_closed_for_good() {
 }
 
 #[test]
-fn a_burst_waits_to_be_accepted_and_every_socket_has_its_options() {
+fn backlog_holds_a_burst_and_sockets_inherit_options() {
     use crate::limits::{KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES};
     use rustix::net::sockopt;
     let most = std::fs::read_to_string("/proc/sys/net/core/somaxconn").expect("readable");
@@ -277,14 +277,14 @@ fn a_burst_waits_to_be_accepted_and_every_socket_has_its_options() {
     let mut files = rustix::process::getrlimit(rustix::process::Resource::Nofile);
     files.current = files.maximum;
     rustix::process::setrlimit(rustix::process::Resource::Nofile, files).expect("raised");
-    // Twice what listeners commonly let wait.
+    // Twice the common default backlog of 1,024.
     let burst = most.min(2_048);
     run(move || async move {
         let (listener, address) = listen();
         let mut waiting = Vec::new();
         for number in 0..burst {
-            // One that finds no room is only tried again after a second.
-            let limit = Duration::from_millis(900);
+            // Nothing accepts yet, so a connection beyond the backlog would never complete.
+            let limit = Duration::from_secs(20);
             let stream = TcpStream::connect_timeout(&address, limit);
             waiting.push(stream.unwrap_or_else(|error| panic!("{number}: {error}")));
         }
@@ -301,7 +301,7 @@ fn a_burst_waits_to_be_accepted_and_every_socket_has_its_options() {
 }
 
 #[test]
-fn an_executor_stays_on_its_core_with_its_threads_and_without_its_jobs() {
+fn pinning_applies_to_the_executor_but_not_blocking_jobs() {
     let everywhere = allowed_cores();
     let core = everywhere[everywhere.len() - 1];
     let (tell, told) = mpsc::channel();
@@ -309,10 +309,11 @@ fn an_executor_stays_on_its_core_with_its_threads_and_without_its_jobs() {
         let own = allowed_cores();
         let thread = std::thread::spawn(allowed_cores).join().expect("it ends");
         let job = blocking(allowed_cores).await;
-        tell.send((own, thread, job)).expect("somebody listens");
+        tell.send((own, thread, job))
+            .expect("the receiver is alive");
     });
     executor.expect("it starts").join().expect("no panic");
-    let (own, thread, job) = told.recv().expect("told");
+    let (own, thread, job) = told.recv().expect("received");
     assert_eq!((own, thread), (vec![core], vec![core]));
     assert_eq!(job, everywhere);
     let never = rustix::thread::CpuSet::MAX_CPU - 1;

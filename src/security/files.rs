@@ -1,15 +1,14 @@
-//! Reading the files that a configuration names, with a remedy for each way in
-//! which that fails.
+//! Reads files named in the configuration, with a remedy in each error.
 
 use std::fs;
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-/// Reads a file; `what` says in messages what it is.
+/// Reads a file. `what` describes it in errors.
 ///
 /// # Errors
-/// Which file, what is wrong with it, and what to do.
+/// A message with the path, the cause and a remedy.
 pub fn read(what: &str, path: &Path) -> Result<Vec<u8>, String> {
     fs::read(path).map_err(|error| unreadable(what, path, &error))
 }
@@ -34,14 +33,13 @@ pub fn read_secret(what: &str, path: &Path) -> Result<Vec<u8>, String> {
 fn unreadable(what: &str, path: &Path, error: &io::Error) -> String {
     let remedy = match error.kind() {
         io::ErrorKind::NotFound => {
-            "put the file there, or correct the path (a relative one in a configuration file counts \
-             from that file's folder)"
+            "create the file or correct the path (relative paths in a config file start at its \
+             directory)"
         }
         io::ErrorKind::PermissionDenied => {
-            "make it the property of the user that runs this program, and let that user into its \
-             folders"
+            "give the user running ticketing access to the file and its parent directories"
         }
-        io::ErrorKind::IsADirectory | io::ErrorKind::NotADirectory => "name a file",
+        io::ErrorKind::IsADirectory | io::ErrorKind::NotADirectory => "the path must name a file",
         _ => "check the disk",
     };
     format!("{what} {}: {error}; {remedy}", path.display())

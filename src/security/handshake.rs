@@ -1,5 +1,4 @@
-//! The client handshake, as the server runs it: a fresh nonce, an answer that
-//! proves the token without sending it, one byte.
+//! The server side of the client handshake: a challenge-response proof of the client token.
 
 use std::io;
 use std::time::Duration;
@@ -14,16 +13,16 @@ use crate::security::shared::Shared;
 use crate::security::tls::{Acceptor, ClientStream};
 use crate::security::token::{Token, Tokens};
 
-/// What a client must prove, and how long it may take.
+/// Parameters of the client handshake.
 #[derive(Clone, Debug)]
 pub struct Gate {
-    /// The tokens of which one is to be proved.
+    /// The accepted client tokens.
     pub tokens: Shared<Tokens>,
-    /// Which service the client believes it talks to.
+    /// The cluster fingerprint that the client's proof must include.
     pub fingerprint: [u8; 32],
-    /// As told in the hello.
+    /// Single or cluster mode, sent in the hello.
     pub mode: Mode,
-    /// As told in the hello.
+    /// This node's slot, sent in the hello.
     pub slot: u8,
     /// How long the whole handshake may take, TLS included.
     pub deadline: Duration,
@@ -32,7 +31,7 @@ pub struct Gate {
 }
 
 impl Gate {
-    /// The gate of a single node.
+    /// Handshake parameters for single mode.
     #[must_use]
     pub fn single(
         tokens: Shared<Tokens>,
@@ -55,10 +54,10 @@ impl Gate {
 pub enum Outcome {
     /// The client knows the token.
     Accepted,
-    /// It does not, and was told so.
+    /// The proof was wrong, and the client was sent a refusal.
     Refused,
-    /// It broke off, or let the deadline pass. It was told nothing: the refusal
-    /// byte would make a good client on a bad network give up for ever.
+    /// The connection failed or timed out. No refusal is sent, because clients treat one as
+    /// permanent.
     Dropped,
 }
 
@@ -82,7 +81,7 @@ async fn challenge(stream: &ClientStream, gate: &Gate) -> io::Result<bool> {
     stream.write_all(&hello.encode()).await?;
     let mut answer = [0; AUTH_LEN];
     stream.read_exact(&mut answer).await?;
-    // Every token is tried, so that how long it takes says nothing.
+    // Try every token, so that timing does not reveal which one matched.
     let tokens = gate.tokens.get();
     let proves =
         |token: &Token| verify_client_auth(token.bytes(), &gate.fingerprint, &hello, &answer);

@@ -1,4 +1,4 @@
-//! Who may talk to this server: ports, tokens, handshakes, limits on strangers.
+//! Authentication, TLS and exclusive use of listening ports.
 
 pub mod files;
 pub mod handshake;

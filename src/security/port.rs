@@ -1,8 +1,7 @@
-//! Making sure that a client port is ours alone.
+//! Exclusive claims on listening addresses.
 //!
-//! The executors share one address through SO_REUSEPORT, and with that option
-//! the kernel would let a second server of the same user share it too, in
-//! silence: two holders for one key. So the address is claimed first.
+//! The executors share one address through SO_REUSEPORT. That would also let a second server of the
+//! same user bind it silently, and both would grant the same keys.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -14,7 +13,7 @@ use socket2::{Domain, Protocol, Socket, Type};
 
 use crate::limits::CLAIMS_PER_PORT;
 
-/// Holds an address for as long as it lives.
+/// Keeps an address claimed until dropped.
 #[derive(Debug)]
 pub struct Claim {
     address: SocketAddr,
@@ -22,16 +21,15 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// The address to listen on: as asked for, with port 0 replaced by the
-    /// port that the kernel chose.
+    /// The claimed address, with port 0 replaced by the assigned port.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
     }
 }
 
-/// Claims `address` as [`claim`] does, trying again for as long as `limit` while
-/// it is in use: an earlier run that has just ended lets go of it a moment later.
+/// Retries [`claim`] for up to `limit` while the address is in use, since a previous process may be
+/// about to release it.
 ///
 /// # Errors
 /// As [`claim`].
@@ -48,23 +46,19 @@ pub fn claim_within(address: SocketAddr, limit: Duration) -> io::Result<Claim> {
     }
 }
 
-/// Claims `address` for this process, and with it all that overlaps it: a
-/// wildcard overlaps every address of its port, of either protocol.
+/// Claims `address` for this process. A wildcard conflicts with every IPv4 and IPv6 address on its
+/// port.
 ///
-/// It is bound once without SO_REUSEPORT, which fails while anybody listens on
-/// what it overlaps, and then let go for the executors. Between those two steps
-/// another server could slip in, so names in the kernel's abstract socket
-/// namespace (of this network namespace, gone with the process) are held from
-/// before the first on.
+/// A trial bind without SO_REUSEPORT detects existing listeners. Abstract Unix socket names act as
+/// locks against another server starting concurrently.
 ///
 /// # Errors
-/// `AddrInUse` when another process listens there or holds a claim that
-/// overlaps; else the kernel's reason.
+/// `AddrInUse` on a conflicting listener or claim, or another OS error.
 pub fn claim(address: SocketAddr) -> io::Result<Claim> {
     let names = match address.port() {
-        // Named once the kernel has chosen the port.
+        // Take the locks after the kernel has assigned a port.
         0 => None,
-        // First, so that what is bound to try stands in no other server's way.
+        // Lock first, so that the trial bind cannot disturb another starting server.
         _ => Some(hold_names(address)?),
     };
     let probe = Socket::new(
@@ -72,14 +66,13 @@ pub fn claim(address: SocketAddr) -> io::Result<Claim> {
         Type::STREAM,
         Some(Protocol::TCP),
     )?;
-    // Without it, connections of an earlier run that are still closing would
-    // count as somebody else's.
+    // Ignore a previous process's connections in TIME_WAIT.
     probe.set_reuse_address(true)?;
     probe.bind(&address.into())?;
     let address = probe
         .local_addr()?
         .as_socket()
-        .ok_or_else(|| io::Error::other("the kernel gave no internet address back"))?;
+        .ok_or_else(|| io::Error::other("the bound socket has no IP address"))?;
     let names = names.map_or_else(|| hold_names(address), Ok)?;
     Ok(Claim {
         address,
@@ -87,10 +80,8 @@ pub fn claim(address: SocketAddr) -> io::Result<Claim> {
     })
 }
 
-/// A port has [`CLAIMS_PER_PORT`] places. One address takes its own name and
-/// any place that is free; a wildcard takes all places, so it gets none while
-/// anybody has one, and leaves none. The kernel hands out each name once, so of
-/// any number that come at the same time no two that overlap succeed.
+/// Locks the abstract socket names for `address`. Each port has [`CLAIMS_PER_PORT`] shared names. A
+/// specific address takes one of them plus a name for its IP, and a wildcard takes all of them.
 fn hold_names(address: SocketAddr) -> io::Result<Vec<UnixListener>> {
     let port = address.port();
     let places = (0..CLAIMS_PER_PORT).map(|place| format!("{port}/place-{place}"));
@@ -98,7 +89,7 @@ fn hold_names(address: SocketAddr) -> io::Result<Vec<UnixListener>> {
     if ip.is_unspecified() {
         return places.map(|place| hold_name(&place)).collect();
     }
-    // Only of a link-local address there can be one on each interface.
+    // The same link-local address can exist on several interfaces.
     let interface = match (address, ip) {
         (SocketAddr::V6(address), IpAddr::V6(_)) => address.scope_id(),
         _ => 0,
@@ -127,7 +118,7 @@ mod tests {
     }
 
     #[test]
-    fn a_claimed_address_is_refused_to_a_second_claim_until_let_go() {
+    fn claim_is_exclusive_until_dropped() {
         let first = claim(loopback(0)).expect("a free port");
         let taken = claim(first.address()).expect_err("claimed twice");
         assert_eq!(taken.kind(), io::ErrorKind::AddrInUse);
@@ -141,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_that_overlap_clash_in_either_order_and_others_do_not() {
+    fn only_overlapping_addresses_conflict() {
         let clash = [
             ("0.0.0.0", "127.0.0.1"),
             ("0.0.0.0", "0.0.0.0"),
@@ -168,22 +159,22 @@ mod tests {
     }
 
     #[test]
-    fn a_port_has_room_for_so_many_addresses_and_no_more() {
+    fn limits_claims_per_port() {
         let first = claim(at("127.0.0.1", 0)).expect("a free port");
         let port = first.address().port();
         let mut claims = vec![first];
         for host in 2..=CLAIMS_PER_PORT {
-            claims.push(claim(at(&format!("127.0.0.{host}"), port)).expect("room"));
+            claims.push(claim(at(&format!("127.0.0.{host}"), port)).expect("within capacity"));
         }
         let one_more = at(&format!("127.0.0.{}", CLAIMS_PER_PORT + 1), port);
-        let full = claim(one_more).expect_err("no room");
+        let full = claim(one_more).expect_err("over the limit");
         assert_eq!(full.kind(), io::ErrorKind::AddrInUse);
         claims.pop();
-        claim(one_more).expect("room again");
+        claim(one_more).expect("below the limit again");
     }
 
     #[test]
-    fn of_many_that_come_at_once_no_two_overlap() {
+    fn concurrent_claims_never_overlap() {
         for _ in 0..20 {
             let port = claim(loopback(0)).expect("a free port").address().port();
             let start = std::sync::Barrier::new(6);
@@ -208,22 +199,22 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_is_let_go_in_time_is_claimed_and_no_other() {
+    fn waits_for_an_address_to_be_released() {
         let limit = Duration::from_secs(10);
         let first = claim(loopback(0)).expect("a free port");
         let address = first.address();
-        let taken = claim_within(address, Duration::from_millis(50)).expect_err("not let go");
+        let taken = claim_within(address, Duration::from_millis(50)).expect_err("still claimed");
         assert_eq!(taken.kind(), io::ErrorKind::AddrInUse);
         let letting_go = std::thread::spawn(move || {
             std::thread::sleep(Duration::from_millis(50));
             drop(first);
         });
-        claim_within(address, limit).expect("let go in time");
+        claim_within(address, limit).expect("released in time");
         letting_go.join().expect("ended");
     }
 
     #[test]
-    fn a_port_shared_by_a_stranger_is_refused() {
+    fn detects_a_foreign_reuseport_listener() {
         let stranger = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
         stranger.set_reuse_port(true).expect("the option");
         stranger.set_reuse_address(true).expect("the option");
@@ -234,7 +225,7 @@ mod tests {
             .expect("its address")
             .as_socket()
             .expect("an internet address");
-        let taken = claim(address).expect_err("somebody listens there");
+        let taken = claim(address).expect_err("another socket is listening");
         assert_eq!(taken.kind(), io::ErrorKind::AddrInUse);
     }
 }

@@ -1,25 +1,25 @@
-//! Values that a reload changes while they are in use.
+//! Values that a config reload replaces while they are in use.
 
 use std::sync::{Arc, PoisonError, RwLock};
 
-/// A value that every core reads, now and then, and a reload replaces.
+/// A shared value that can be replaced atomically. Not for the request path, since it takes a lock.
 #[derive(Debug)]
 pub struct Shared<T>(Arc<RwLock<Arc<T>>>);
 
 impl<T> Shared<T> {
-    /// Shares a value.
+    /// Wraps the initial value.
     #[must_use]
     pub fn new(value: T) -> Self {
         Self(Arc::new(RwLock::new(Arc::new(value))))
     }
 
-    /// The value as it is now.
+    /// Returns the current value.
     #[must_use]
     pub fn get(&self) -> Arc<T> {
         Arc::clone(&self.0.read().unwrap_or_else(PoisonError::into_inner))
     }
 
-    /// Replaces the value for whoever reads it from now on.
+    /// Replaces the value for future readers.
     pub fn set(&self, value: T) {
         *self.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(value);
     }
@@ -36,7 +36,7 @@ mod tests {
     use super::Shared;
 
     #[test]
-    fn whoever_has_the_old_value_keeps_it() {
+    fn readers_keep_the_old_value() {
         let shared = Shared::new(1);
         let other = shared.clone();
         let old = other.get();

@@ -1,8 +1,7 @@
-//! TLS towards clients and between nodes: the certificates, and a socket that speaks it.
+//! TLS for client and peer connections, using rustls over the executor's sockets.
 //!
-//! rustls does the cryptography on buffers; the bytes go through the executor's
-//! own sockets. Towards clients only the server is authenticated: they prove
-//! themselves with the token, inside. So do nodes, which may have to show certificates as well.
+//! Clients and peers authenticate with their token inside the TLS session. Peers can also be
+//! required to present certificates.
 
 use std::cell::RefCell;
 use std::io::{self, Read, Write};
@@ -23,18 +22,17 @@ use super::files;
 use crate::limits::TLS_RECORD_BYTES;
 use crate::runtime::Socket;
 
-/// What the server shows to clients.
+/// The server side of TLS.
 #[derive(Clone, Debug)]
 pub struct Acceptor {
     config: Arc<ServerConfig>,
 }
 
 impl Acceptor {
-    /// Reads a certificate chain and its key, both PEM; the key's file must be
-    /// its owner's alone.
+    /// Reads a PEM certificate chain and key. The key file must be private to its owner.
     ///
     /// # Errors
-    /// Which file is wrong, how, and what to do.
+    /// A message with the file, the cause and a remedy.
     pub fn from_files(certificate: &Path, key: &Path) -> Result<Self, String> {
         let own = Identity::from_files(certificate, key)?;
         let config = ServerConfig::builder_with_provider(provider())
@@ -44,18 +42,17 @@ impl Acceptor {
         own.into_server(config)
     }
 
-    /// Puts TLS on a fresh connection; the handshake runs with the first read.
+    /// Wraps an accepted socket. The TLS handshake runs during the first read.
     ///
     /// # Errors
-    /// When rustls cannot make a session, which it always can with a
-    /// configuration that it has taken.
+    /// rustls cannot create a session, which should not happen with a valid config.
     pub fn accept(&self, socket: Socket) -> io::Result<ClientStream> {
         let session = ServerConnection::new(Arc::clone(&self.config)).map_err(io::Error::other)?;
         Ok(ClientStream::under_tls(socket, Connection::Server(session)))
     }
 }
 
-/// What a node shows to others, and what it expects of them.
+/// TLS for inbound and outbound peer connections.
 #[derive(Clone, Debug)]
 pub struct PeerTls {
     accept: Acceptor,
@@ -63,11 +60,11 @@ pub struct PeerTls {
 }
 
 impl PeerTls {
-    /// Reads this node's certificate chain and key and the certificates of whoever signs the nodes', all
-    /// PEM. With `mutual`, whoever connects has to show one, too.
+    /// Reads this node's certificate chain and key, and the CA certificates, all PEM. With
+    /// `mutual`, connecting peers must also present a certificate.
     ///
     /// # Errors
-    /// Which file is wrong, how, and what to do.
+    /// A message with the file, the cause and a remedy.
     pub fn from_files(
         certificate: &Path,
         key: &Path,
@@ -77,10 +74,10 @@ impl PeerTls {
         let own = Identity::from_files(certificate, key)?;
         let shown = authority.display();
         let mut roots = RootCertStore::empty();
-        for signer in chain("authority's certificate file", authority)? {
+        for signer in chain("CA certificate file", authority)? {
             roots
                 .add(signer)
-                .map_err(|error| format!("authority's certificate file {shown}: {error}"))?;
+                .map_err(|error| format!("CA certificate file {shown}: {error}"))?;
         }
         let roots = Arc::new(roots);
         let server = ServerConfig::builder_with_provider(provider())
@@ -90,7 +87,7 @@ impl PeerTls {
             let verifier =
                 WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider())
                     .build()
-                    .map_err(|error| format!("authority's certificate file {shown}: {error}"))?;
+                    .map_err(|error| format!("CA certificate file {shown}: {error}"))?;
             server.with_client_cert_verifier(verifier)
         } else {
             server.with_no_client_auth()
@@ -107,7 +104,7 @@ impl PeerTls {
         })
     }
 
-    /// Puts TLS on a connection that came in.
+    /// Wraps an inbound connection.
     ///
     /// # Errors
     /// As [`Acceptor::accept`].
@@ -115,7 +112,7 @@ impl PeerTls {
         self.accept.accept(socket)
     }
 
-    /// Puts TLS on a connection to `host`, whose certificate must name that address.
+    /// Wraps an outbound connection. The peer's certificate must be valid for `host`.
     ///
     /// # Errors
     /// As [`Acceptor::accept`].
@@ -171,7 +168,7 @@ fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }
 
-/// The certificates in a PEM file, of which there must be one.
+/// Reads one or more certificates from a PEM file.
 fn chain(what: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
     let shown = path.display();
     let pem = files::read(what, path)?;
@@ -180,18 +177,19 @@ fn chain(what: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>, String
         .map_err(|error| format!("{what} {shown}: {error}; it must be PEM"))?;
     if chain.is_empty() {
         return Err(format!(
-            "{what} {shown} holds no certificate: it must be PEM, the server's own first"
+            "{what} {shown} contains no certificate; it must be PEM, with the leaf certificate \
+             first"
         ));
     }
     Ok(chain)
 }
 
-/// A connection, plain or under TLS.
+/// A plaintext or TLS connection.
 #[derive(Debug)]
 pub enum ClientStream {
-    /// As it comes.
+    /// Unencrypted.
     Plain(Socket),
-    /// Under TLS.
+    /// Encrypted.
     Tls(Box<TlsSocket>),
 }
 
@@ -208,10 +206,10 @@ impl ClientStream {
         }))
     }
 
-    /// Reads what has arrived into `buffer`; zero at the end of the stream.
+    /// Reads into `buffer`. Returns 0 at the end of the stream.
     ///
     /// # Errors
-    /// When the connection is broken, or what came is no TLS.
+    /// The connection has failed or carries invalid TLS data.
     pub fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
         match self {
             Self::Plain(socket) => socket.poll_read(cx, buffer),
@@ -219,11 +217,11 @@ impl ClientStream {
         }
     }
 
-    /// Hands bytes to the kernel without waiting; the number it took in full.
-    /// After pending, call again with the same bytes in front.
+    /// Writes without blocking and returns the number of plaintext bytes fully passed to the
+    /// kernel. After `Pending`, the next call must start with the same bytes.
     ///
     /// # Errors
-    /// When the connection is broken.
+    /// The connection has failed.
     pub fn poll_write(&self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         match self {
             Self::Plain(socket) => socket.poll_write(cx, bytes),
@@ -262,17 +260,17 @@ impl ClientStream {
         Ok(())
     }
 
-    /// Ends both directions, so that a pending read sees the end at once.
+    /// Shuts down both directions, which wakes a pending read.
     pub fn close(&self) {
         self.socket().close();
     }
 
-    /// Says that nothing more will be sent; what was written still arrives.
+    /// Shuts down the write side. Data already written is still delivered.
     pub fn finish(&self) {
         self.socket().finish();
     }
 
-    /// The other side's IP address, if the kernel still knows it.
+    /// The remote IP address, if still connected.
     #[must_use]
     pub fn peer_ip(&self) -> Option<IpAddr> {
         self.socket().peer_ip()
@@ -286,7 +284,7 @@ impl ClientStream {
     }
 }
 
-/// A socket under TLS.
+/// A socket with its TLS session.
 #[derive(Debug)]
 pub struct TlsSocket {
     socket: Socket,
@@ -296,7 +294,7 @@ pub struct TlsSocket {
 #[derive(Debug)]
 struct State {
     session: Connection,
-    /// Ciphertext on its way, and how much of it the kernel has taken.
+    /// Buffered ciphertext, of which `sent` bytes are written.
     outgoing: Vec<u8>,
     sent: usize,
     /// Plaintext bytes of the write in progress that are in `outgoing`.
@@ -319,7 +317,7 @@ impl TlsSocket {
     fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
         let state = &mut *self.state.borrow_mut();
         loop {
-            // What a full socket kept from an earlier handshake message.
+            // A full socket may have left handshake data unsent.
             if let Poll::Ready(Err(error)) = state.flush(&self.socket, cx) {
                 return Poll::Ready(Err(error));
             }
@@ -335,7 +333,7 @@ impl TlsSocket {
                 ended => return Poll::Ready(ended),
             }
             if let Err(error) = state.session.process_new_packets() {
-                // The alert that says what was wrong, if it can still be sent.
+                // Try to send the TLS alert.
                 let _ = state.flush(&self.socket, cx);
                 return Poll::Ready(Err(io::Error::new(io::ErrorKind::InvalidData, error)));
             }
@@ -354,7 +352,7 @@ impl TlsSocket {
 }
 
 impl State {
-    /// Hands ciphertext to the kernel; ready once it has taken all there is.
+    /// Writes buffered ciphertext. Ready once all of it is written.
     fn flush(&mut self, socket: &Socket, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while self.session.wants_write() {
             self.session.write_tls(&mut self.outgoing)?;

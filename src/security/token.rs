@@ -1,4 +1,4 @@
-//! Shared secrets: where they come from, and what is refused.
+//! Loading and validating shared secrets.
 
 use std::fmt;
 use std::path::Path;
@@ -9,31 +9,30 @@ use ticketing_protocol::limits::CLIENT_TOKEN_MIN_BYTES;
 
 use super::files;
 
-/// Environment variable that holds the client token, and wins over a file.
+/// Environment variable for the client token. Takes precedence over a file.
 pub const CLIENT_TOKEN_VARIABLE: &str = "TICKETING_CLIENT_TOKEN";
 
-/// Environment variable that holds the operators' token, and wins over a file.
+/// Environment variable for the admin token. Takes precedence over a file.
 pub const ADMIN_TOKEN_VARIABLE: &str = "TICKETING_ADMIN_TOKEN";
 
-/// Environment variable that holds the token that nodes prove to each other, and wins over a file.
+/// Environment variable for the peer token. Takes precedence over a file.
 pub const PEER_TOKEN_VARIABLE: &str = "TICKETING_PEER_TOKEN";
 
-/// A secret that never prints itself.
+/// A secret whose `Debug` output is redacted.
 #[derive(Clone, PartialEq, Eq)]
 pub struct Token(Arc<[u8]>);
 
 impl Token {
-    /// The empty token: whoever reaches the address may use it. Loopback only.
+    /// The empty token, which stands for no token being configured.
     #[must_use]
     pub fn none() -> Self {
         Self(Arc::from([]))
     }
 
-    /// A token of at least [`CLIENT_TOKEN_MIN_BYTES`] bytes; one trailing
-    /// newline, which editors like to add, is not part of it.
+    /// Creates a token, ignoring one trailing newline.
     ///
     /// # Errors
-    /// When it is too short. `source` says in the message where it came from.
+    /// It is shorter than [`CLIENT_TOKEN_MIN_BYTES`]. The message names `source`.
     pub fn new(bytes: &[u8], source: &str) -> Result<Self, String> {
         let bytes = bytes.strip_suffix(b"\n").unwrap_or(bytes);
         if bytes.len() < CLIENT_TOKEN_MIN_BYTES {
@@ -56,14 +55,13 @@ impl Token {
         Self::new(&bytes, &format!("file {}", path.display()))
     }
 
-    /// True for the token that lets everybody in.
+    /// Whether this is the empty token.
     #[must_use]
     pub fn is_none(&self) -> bool {
         self.0.is_empty()
     }
 
-    /// Whether `shown` is the secret; takes as long for every wrong one of its length. The token that lets
-    /// everybody in is nobody's.
+    /// Compares with `shown` in constant time. The empty token matches nothing.
     #[must_use]
     pub fn is(&self, shown: &[u8]) -> bool {
         !self.is_none() && bool::from(self.0.ct_eq(shown))
@@ -76,17 +74,17 @@ impl Token {
     }
 }
 
-/// The token that counts, and the one before it while that is being changed: both let in.
+/// The accepted tokens: the current one and, during rotation, the previous one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Tokens {
-    /// What is shown to others.
+    /// The preferred token.
     pub current: Token,
-    /// What some may still show.
+    /// The token being phased out.
     pub previous: Option<Token>,
 }
 
 impl Tokens {
-    /// One token alone.
+    /// A current token without a previous one.
     #[must_use]
     pub fn one(current: Token) -> Self {
         Self {
@@ -95,7 +93,7 @@ impl Tokens {
         }
     }
 
-    /// The current one first.
+    /// Iterates over the tokens, the current one first.
     pub fn iter(&self) -> impl Iterator<Item = &Token> {
         [&self.current].into_iter().chain(&self.previous)
     }
@@ -118,7 +116,7 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     fn file_with(bytes: &[u8], mode: u32) -> (tempfile::TempDir, std::path::PathBuf) {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("temp dir");
         let path = dir.path().join("client.token");
         fs::write(&path, bytes).expect("written");
         fs::set_permissions(&path, fs::Permissions::from_mode(mode)).expect("mode set");
@@ -126,14 +124,14 @@ mod tests {
     }
 
     #[test]
-    fn sixteen_bytes_are_enough_and_fifteen_are_not() {
+    fn requires_sixteen_bytes() {
         assert!(Token::new(&[b'x'; 16], "a test").is_ok());
         let short = Token::new(&[b'x'; 15], "a test").expect_err("too short");
         assert!(short.contains("15 bytes") && short.contains("at least 16"));
     }
 
     #[test]
-    fn one_trailing_newline_is_ignored_and_no_more() {
+    fn strips_one_trailing_newline() {
         let one = Token::new(b"0123456789abcdef\n", "a test").expect("long enough");
         assert_eq!(one.bytes(), b"0123456789abcdef");
         let two = Token::new(b"0123456789abcdef\n\n", "a test").expect("long enough");
@@ -141,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_others_can_read_is_refused_with_the_remedy() {
+    fn rejects_files_readable_by_others() {
         let (_dir, path) = file_with(b"0123456789abcdef", 0o600);
         assert!(Token::from_file(&path).is_ok());
         for mode in [0o640, 0o604, 0o660, 0o644] {
@@ -152,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn a_token_never_prints_itself() {
+    fn debug_output_is_redacted() {
         let token = Token::new(b"very-secret-token", "a test").expect("long enough");
         assert!(!format!("{token:?}").contains("secret"));
     }

@@ -1,4 +1,4 @@
-//! One node from start to end: the order in which things come up, and go down.
+//! A node's startup and shutdown sequence.
 
 use std::io;
 use std::net::SocketAddr;
@@ -28,25 +28,22 @@ mod wiring;
 use secrets::Secrets;
 use wiring::Parts;
 
-/// How often a start looks whether the node serves yet.
+/// How often startup checks whether the shards are listening.
 const LOOK_EVERY: Duration = Duration::from_millis(2);
 
-/// Runs a node until it is told to stop by SIGTERM or SIGINT.
-///
-/// What makes it impossible to serve ends the process with the exit code of its
-/// reason ([`Fatal`]).
+/// Runs a node until SIGTERM or SIGINT. A [`Fatal`] error exits the process.
 pub fn serve(config: &Config) {
     exit_on_panic();
     if let Err(error) = exit_on_failed_mapping() {
-        Fatal::Environment.exit(format_args!("signals cannot be caught: {error}"));
+        Fatal::Environment.exit(format_args!("cannot install a signal handler: {error}"));
     }
     let stop = Requests::watch().unwrap_or_else(|error| {
         Fatal::Environment.exit(format_args!("cannot start the signal thread: {error}; check TasksMax (ulimit -u) and LimitNOFILE (ulimit -n)"))
     });
     let room = preflight::machine(config.executors(), config.limits.connections)
         .unwrap_or_else(|missing| Fatal::Environment.exit(missing));
-    // A cluster's node takes its client port once it knows that its slot is its own: the node that it
-    // replaces may still have it.
+    // A cluster node claims its client port only once it is a voter, because the node it replaces
+    // may still be using the port.
     let single = config.cluster.is_none();
     let mut claims = Vec::new();
     match &config.cluster {
@@ -92,8 +89,8 @@ pub fn serve(config: &Config) {
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
                     if !std::mem::replace(&mut told, true) {
                         tracing::warn!(
-                            "{} is still in use, perhaps by the node that this one replaces: \
-                             trying again until it is free",
+                            "{} is in use, perhaps by the node being replaced; retrying until it \
+                             is free",
                             config.listen
                         );
                     }
@@ -112,7 +109,7 @@ pub fn serve(config: &Config) {
                 None => {}
             }
         }
-        tracing::info!("stopping: what is in the log finishes first");
+        tracing::info!("shutting down; finishing in-flight requests");
         view.set_stopping();
         signals.ask_to_stop();
     }
@@ -133,7 +130,8 @@ fn cores_of(config: &Config) -> Vec<usize> {
     let executors = config.executors();
     let cores = config.cores.assign(executors, &runtime::allowed_cores());
     let cores = cores.unwrap_or_else(|problem| Fatal::Environment.exit(problem));
-    let pinned_to = (!cores.is_empty()).then(|| tracing::field::debug(&cores));
+    let names: Vec<_> = cores.iter().map(usize::to_string).collect();
+    let pinned_to = (!cores.is_empty()).then(|| tracing::field::display(names.join(",")));
     tracing::info!(
         shards = config.shards,
         executors,
@@ -150,8 +148,8 @@ fn claim(listen: SocketAddr) -> Claim {
 fn refused(listen: SocketAddr, error: &io::Error) -> ! {
     let remedy = match error.kind() {
         io::ErrorKind::AddrInUse => {
-            "another process listens there, on all addresses of that port, or on one of them \
-                 if this asks for all: stop it, or choose another address or port"
+            "another process is listening on this or an overlapping address; stop it, or choose \
+             another address or port"
         }
         io::ErrorKind::AddrNotAvailable => "this machine has no such address",
         io::ErrorKind::PermissionDenied => {
@@ -178,8 +176,8 @@ fn admin_address(
 fn announce(config: &Config, listen: SocketAddr, admin: Option<SocketAddr>) {
     if !listen.ip().is_loopback() && config.tls.is_none() {
         tracing::warn!(
-            "clients on {listen} are not encrypted: whoever can read that network sees every key \
-             and token, and can take over a connection; keep it to a network you trust"
+            "client connections on {listen} are not encrypted, so they can be read or hijacked; \
+             configure [tls] or use a trusted network"
         );
     }
     let durability = match config.durability {

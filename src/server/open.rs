@@ -1,4 +1,4 @@
-//! Opening the data folder, and saying what was found there.
+//! Opens the data directory and logs the result of recovery.
 
 use std::fs;
 use std::path::Path;
@@ -16,20 +16,20 @@ use crate::runtime::fatal::Fatal;
 
 use super::random::random_id;
 
-/// What is in the data folder, and what else a cluster's node needs.
+/// The state recovered from the data directory.
 pub(super) struct Found {
     pub(super) opened: Opened,
     pub(super) member: Option<Member>,
 }
 
-/// What a cluster's node has beside its log.
+/// Recovered state that exists only in cluster mode.
 pub(super) struct Member {
     pub(super) incarnation: Incarnation,
     pub(super) peers: PeersFile,
     pub(super) configs: Vec<ConfigEntry>,
 }
 
-/// Opens the data folder and recovers the log.
+/// Opens the data directory and recovers the log. Exits on failure.
 pub(super) fn open(config: &Config) -> Found {
     let options = OpenOptions {
         durability: config.durability,
@@ -75,14 +75,14 @@ pub(super) fn open(config: &Config) -> Found {
     let reserve = opened.log.reserve();
     if let Err(error) = reserve.hold() {
         tracing::warn!(
-            "no room to keep a reserve for snapshots ({error}): should the disk become full, old \
-             segments may not come free by themselves; make room on the disk of the data folder"
+            "cannot reserve disk space for snapshots ({error}); the node may not recover by \
+             itself from a full disk; free some space in the data directory's file system"
         );
     }
     found
 }
 
-/// Stops a node whose configuration file does not fit the cluster that its folder knows.
+/// Exits if the config file contradicts the membership recorded in the log.
 fn check_place(cluster: &ClusterConfig, node_id: NodeId, member: &Member) {
     let Some(config) = member.configs.last().map(|entry| entry.config) else {
         return;
@@ -90,22 +90,22 @@ fn check_place(cluster: &ClusterConfig, node_id: NodeId, member: &Member) {
     let (voters, addresses) = (config.voters().len(), cluster.addresses.len());
     if voters > 0 && voters != addresses {
         Fatal::Folder.exit(format_args!(
-            "the configuration file names {addresses} peers' addresses, and the cluster of this folder has \
-             {voters} voters: name one address for each"
+            "peers.addresses has {addresses} addresses, but this data directory's cluster has \
+             {voters} voters; give one address per voter"
         ));
     }
     if let Some(slot) = config.slot_of(node_id)
         && slot.0 != cluster.slot
     {
         Fatal::Folder.exit(format_args!(
-            "the folder is that of the node in slot {}, and the configuration file says slot {}: correct one \
-             of data_dir and slot",
+            "the data directory belongs to slot {}, but the config file says slot {}; correct \
+             data_dir or slot",
             slot.0, cluster.slot
         ));
     }
 }
 
-/// As many as come free with each snapshot.
+/// The number of segments to keep for reuse: as many as each snapshot frees.
 fn retired_segments(log: &LogConfig) -> usize {
     let freed = log.snapshot_log_bytes / u64::from(log.segment_bytes) + 1;
     usize::try_from(freed).map_or(MAX_RETIRED_SEGMENTS, |freed| {
@@ -125,25 +125,25 @@ fn report(recovery: &RecoveryReport, folder: &Path) {
     );
     if let Some(damaged) = &recovery.damaged_snapshot {
         tracing::warn!(
-            "the newest snapshot is damaged, and an older one or the log itself still has \
-             everything: {damaged}"
+            "the newest snapshot is damaged; recovered fully from an older snapshot or the log: \
+             {damaged}"
         );
     }
     if let Some(index) = recovery.lost_memory_log {
         tracing::warn!(
-            "the machine went down while the log was kept in memory only: every lock is lost; \
-             starting empty at index {index}, above every token that was ever issued"
+            "all locks were lost because the machine crashed with durability = memory; starting \
+             empty at index {index}, above every token issued so far"
         );
     }
     if let Some(trimmed) = &recovery.trimmed {
         tracing::warn!(
-            "a tail that was never acknowledged was removed at {:?} ({})",
-            trimmed.at,
+            "removed an unacknowledged torn write at segment offset {} ({})",
+            trimmed.at.offset(),
             trimmed.why
         );
     }
     if let Some((from, to)) = recovery.gap {
-        tracing::warn!("indexes {from} up to {to} are skipped, so that no token comes twice");
+        tracing::warn!("skipping log indexes {from} to {to}, so that no token is issued twice");
     }
 }
 
@@ -154,8 +154,7 @@ fn boot_id() -> BootId {
         .and_then(|text| BootId::parse(&text))
         .unwrap_or_else(|| {
             Fatal::Environment.exit(format_args!(
-                "{FILE} cannot be read: without it a crash of the machine cannot be told from one \
-                 of the process; mount /proc"
+                "cannot read {FILE}, which is needed to detect a machine crash; mount /proc"
             ))
         })
 }

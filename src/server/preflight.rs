@@ -1,5 +1,4 @@
-//! What the machine must offer, checked before anything is touched, with the
-//! remedy in the message.
+//! Checks the kernel and resource limits before the data directory is opened.
 
 use std::{fs, io, thread};
 
@@ -17,15 +16,14 @@ const KERNEL_LEAST: (u32, u32) = (6, 1);
 const MEMLOCK_REMEDY: &str =
     "raise LimitMEMLOCK (ulimit -l), which all processes of this user share";
 
-/// What the probe found room for.
+/// The capacity that the machine allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Room {
-    /// Client connections that the open-files limit allows, and the
-    /// configuration asks for.
+    /// The effective limit on client connections.
     pub connections: u32,
 }
 
-/// What the checks look at; gathered once, judged purely.
+/// The inputs of the checks, collected up front so that the checks are testable.
 #[derive(Clone, Debug)]
 struct Machine {
     kernel_release: String,
@@ -34,11 +32,11 @@ struct Machine {
     open_files_hard: Option<u64>,
 }
 
-/// Checks the machine for a node of `executors` executors, and raises the
-/// soft limits on open files and locked memory to the hard limits.
+/// Checks that the machine can run `executors` executors, and raises the soft limits on open files
+/// and locked memory to the hard limits.
 ///
 /// # Errors
-/// What is missing and what to set, in one line.
+/// A one-line message with the missing requirement and its remedy.
 pub fn machine(executors: usize, connections: Option<u32>) -> Result<Room, String> {
     let machine = Machine::look();
     let room = judge(&machine, executors, connections)?;
@@ -114,7 +112,7 @@ fn judge(machine: &Machine, executors: usize, connections: Option<u32>) -> Resul
         && version < KERNEL_LEAST
     {
         return Err(format!(
-            "Linux {} is too old: io_uring as used here needs {}.{} or later",
+            "Linux {} is too old; version {}.{} or later is required",
             machine.kernel_release, KERNEL_LEAST.0, KERNEL_LEAST.1
         ));
     }
@@ -144,8 +142,8 @@ fn judge(machine: &Machine, executors: usize, connections: Option<u32>) -> Resul
     }
     let least = connections.unwrap_or(CONNECTIONS_LEAST);
     Err(format!(
-        "at most {open_files} files may be open, and {least} connections need {}: raise LimitNOFILE \
-         in the service (ulimit -Hn), or lower limits.connections",
+        "the open-files limit is {open_files}, but {least} connections need {}; raise \
+         LimitNOFILE (ulimit -Hn), or lower limits.connections",
         u64::from(least) + reserved
     ))
 }
@@ -169,7 +167,7 @@ mod tests {
     }
 
     #[test]
-    fn a_good_machine_has_room_for_what_is_asked() {
+    fn sufficient_machine_passes() {
         assert_eq!(judge(&good(), 3, Some(500)), Ok(Room { connections: 500 }));
         assert_eq!(
             judge(&good(), 3, None),
@@ -220,7 +218,7 @@ mod tests {
         assert_eq!(
             judge(&machine, 1, None),
             Ok(Room { connections: 1_000 }),
-            "nothing was asked for, so take what there is"
+            "the default shrinks to fit"
         );
         assert!(judge(&machine, 1, Some(1_000)).is_ok());
         let refused = judge(&machine, 1, Some(1_001)).expect_err("one too many");

@@ -2,15 +2,14 @@
 
 use crate::runtime::fatal::Fatal;
 
-/// 128 random bits: an identity.
+/// A random 128-bit ID.
 pub(super) fn random_id() -> [u8; 16] {
     let mut id = [0; 16];
     random(&mut id);
     id
 }
 
-/// Seeds hashes of what comes from outside, so that nobody can choose keys that
-/// collide.
+/// A secret hash seed, so that clients cannot choose colliding keys.
 pub(super) fn secret_seed() -> u64 {
     let mut seed = [0; 8];
     random(&mut seed);
@@ -19,6 +18,8 @@ pub(super) fn secret_seed() -> u64 {
 
 fn random(bytes: &mut [u8]) {
     if let Err(error) = getrandom::fill(bytes) {
-        Fatal::Environment.exit(format_args!("the kernel gives no random bytes: {error}"));
+        Fatal::Environment.exit(format_args!(
+            "cannot get random bytes from the kernel: {error}"
+        ));
     }
 }

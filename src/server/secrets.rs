@@ -1,11 +1,11 @@
-//! Tokens and certificates, and reading them again without closing anything.
+//! Reloads tokens and certificates without closing connections.
 
 use crate::config::Config;
 use crate::security::shared::Shared;
 use crate::security::tls::{Acceptor, PeerTls};
 use crate::security::token::{Token, Tokens};
 
-/// What a reload changes.
+/// The settings that SIGHUP reloads.
 #[derive(Clone, Debug)]
 pub(super) struct Secrets {
     pub(super) client_tokens: Shared<Tokens>,
@@ -28,25 +28,23 @@ impl Secrets {
         }
     }
 
-    /// Reads everything again, and uses it if all of it is right. Connections that are open stay so; new
-    /// ones show and prove what is new.
+    /// Rereads the config file and, if all of it is valid, uses its secrets for new connections.
     pub(super) fn reload(&self, config: &Config) {
         let Some(source) = &config.source else {
-            tracing::warn!(
-                "told to read tokens and certificates again, but nothing came from a file"
-            );
+            tracing::warn!("ignoring SIGHUP: the node was not started with a config file");
             return;
         };
         let new = match Config::from_file(source) {
             Ok(new) => new,
             Err(problems) => {
-                tracing::error!("nothing is changed, as something is wrong: {problems}");
+                tracing::error!("config reload failed; keeping the current config: {problems}");
                 return;
             }
         };
         if new.cluster.is_some() != config.cluster.is_some() {
             tracing::error!(
-                "nothing is changed: the file's mode is another one than this node runs in; that needs a start"
+                "config reload failed; keeping the current config: changing the mode requires a \
+                 restart"
             );
             return;
         }
@@ -54,8 +52,8 @@ impl Secrets {
             Ok(new) => new,
             Err(problems) => {
                 tracing::error!(
-                    "nothing is changed, as this node goes on listening where it was started, and there \
-                     something would be wrong: {problems}"
+                    "config reload failed; keeping the current config: the new one is invalid \
+                     for the addresses in use: {problems}"
                 );
                 return;
             }
@@ -64,7 +62,8 @@ impl Secrets {
             || new.cluster.as_ref().is_some_and(|c| c.peer_tls.is_some()) != self.peer_tls.is_some()
         {
             tracing::error!(
-                "nothing is changed: TLS is turned on or off by a start of the node, not while it runs"
+                "config reload failed; keeping the current config: enabling or disabling TLS \
+                 requires a restart"
             );
             return;
         }
@@ -79,7 +78,7 @@ impl Secrets {
                 shared.set(tls);
             }
         }
-        tracing::info!("tokens and certificates are read again; other settings need a start");
+        tracing::info!("reloaded tokens and certificates; other settings require a restart");
     }
 }
 
@@ -101,7 +100,7 @@ mod tests {
         }
     }
 
-    /// A cluster node's file with these lines about its addresses and tokens.
+    /// Writes a cluster config that includes the top-level settings in `lines`.
     fn write_config(dir: &Path, lines: &str, peer_listen: &str) -> std::path::PathBuf {
         let path = dir.join("ticketing.toml");
         let text = format!(
@@ -121,21 +120,21 @@ mod tests {
     }
 
     #[test]
-    fn a_reload_takes_no_token_from_an_address_that_is_still_in_use() {
+    fn reload_cannot_remove_the_token_of_a_public_address() {
         const CLIENT: &str = "client_token_file = \"client.token\"";
         const ADMIN: &str = "admin_token_file = \"admin.token\"";
         const PUBLIC: &str = "listen = \"0.0.0.0:5225\"\nadmin = \"0.0.0.0:7225\"";
         const PRIVATE: &str = "listen = \"127.0.0.1:5225\"\nadmin = \"127.0.0.1:7225\"";
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().expect("temp dir");
         let dir = dir.path();
         write_tokens(dir, "old");
         let path = write_config(dir, &[PUBLIC, CLIENT, ADMIN].join("\n"), "10.0.0.1:6225");
-        let config = Config::from_file(&path).expect("it is right");
+        let config = Config::from_file(&path).expect("valid config");
         let secrets = Secrets::of(&config);
         let old = tokens(&secrets);
         write_tokens(dir, "new");
         for lines in [[PRIVATE, ADMIN].join("\n"), [PRIVATE, CLIENT].join("\n")] {
-            // Right for a start, and wrong for the sockets that are open.
+            // The file is valid by itself, but would leave an open public socket without a token.
             let path = write_config(dir, &lines, "10.0.0.1:6225");
             assert!(Config::from_file(&path).is_ok());
             secrets.reload(&config);
@@ -147,8 +146,8 @@ mod tests {
         )
         .expect("written");
         secrets.reload(&config);
-        assert_eq!(tokens(&secrets), old, "of a single node");
-        // New addresses are no reason to refuse new tokens: not even one that is in use for something else still.
+        assert_eq!(tokens(&secrets), old, "a mode change is rejected");
+        // Changed addresses do not prevent a reload, even if one conflicts with an open socket.
         write_config(dir, &[PRIVATE, CLIENT, ADMIN].join("\n"), "0.0.0.0:5225");
         secrets.reload(&config);
         for (token, old) in tokens(&secrets).iter().zip(&old) {

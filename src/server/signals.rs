@@ -1,5 +1,4 @@
-//! Signals: SIGTERM and SIGINT ask for a stop, from the first moment on; SIGHUP asks for tokens and
-//! certificates to be read again.
+//! Unix signals: SIGTERM and SIGINT shut the node down, and SIGHUP reloads tokens and certificates.
 
 use std::io;
 use std::sync::Arc;
@@ -10,16 +9,16 @@ use std::time::Duration;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use signal_hook::iterator::Signals;
 
-/// What is asked for.
+/// The action that a signal requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Request {
-    /// Stop, in order.
+    /// Shut down gracefully.
     Stop,
-    /// Read tokens and certificates again.
+    /// Reload tokens and certificates.
     Reload,
 }
 
-/// Watches for requests.
+/// Receives signals from a dedicated thread.
 #[derive(Debug)]
 pub struct Requests {
     asked: mpsc::Receiver<Request>,
@@ -27,12 +26,11 @@ pub struct Requests {
 }
 
 impl Requests {
-    /// Watches on a thread of its own. Until [`Requests::opened`] a request to stop
-    /// ends the process at once, with exit code 0: nobody has been served yet,
-    /// and a folder that is being opened may be left at any instant.
+    /// Starts the signal thread. Until [`Requests::opened`], a stop signal exits immediately with
+    /// code 0, which is safe because recovery tolerates crashes.
     ///
     /// # Errors
-    /// The kernel's reason when the signals cannot be caught.
+    /// The handlers or the thread cannot be created.
     pub fn watch() -> io::Result<Self> {
         let (tell, asked) = mpsc::channel();
         let is_opening = Arc::new(AtomicBool::new(true));
@@ -47,7 +45,7 @@ impl Requests {
                         _ => Request::Stop,
                     };
                     if request == Request::Stop && watched.load(Ordering::Acquire) {
-                        tracing::info!("stopped before it served");
+                        tracing::info!("stopped during startup");
                         ticketing_diagnostics::flush();
                         std::process::exit(0);
                     }
@@ -59,18 +57,18 @@ impl Requests {
         Ok(Self { asked, is_opening })
     }
 
-    /// From now on a stop is the caller's to carry out, in order.
+    /// From now on, delivers stop signals through [`Self::wait`] instead of exiting.
     pub fn opened(&self) {
         self.is_opening.store(false, Ordering::Release);
     }
 
-    /// Waits for a request for that long; gives it if one came.
+    /// Waits up to `limit` for a signal.
     #[must_use]
     pub fn wait(&self, limit: Duration) -> Option<Request> {
         match self.asked.recv_timeout(limit) {
             Ok(request) => Some(request),
             Err(RecvTimeoutError::Timeout) => None,
-            // The watching thread is gone: nobody can ask for anything any more.
+            // Without the signal thread the node could never be stopped gracefully.
             Err(RecvTimeoutError::Disconnected) => Some(Request::Stop),
         }
     }

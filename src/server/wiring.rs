@@ -1,4 +1,4 @@
-//! The parts of a node, before and while they are given to its cores.
+//! Connects a node's components and starts their executors.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -34,7 +34,7 @@ use super::open::{Found, Member};
 use super::random::{random_id, secret_seed};
 use super::secrets::Secrets;
 
-/// The lanes and counters of a node, before they are given to its cores.
+/// A node's channels and counters, before they move to the executors.
 pub(super) struct Parts {
     clock: Clock,
     key_seed: u64,
@@ -130,7 +130,7 @@ impl Parts {
         )
     }
 
-    /// Where operators' orders are taken in: as soon as the node has a token for them, which a reload may bring.
+    /// Created even without an admin token, because a config reload may add one.
     pub(super) fn desk(&self, config: &Config) -> Desk {
         Desk {
             to_consensus: self.to_consensus.clone(),
@@ -140,7 +140,6 @@ impl Parts {
         }
     }
 
-    /// The way to the shards, for the admin address.
     pub(super) fn ask_shards(&self, config: &Config) -> Shards {
         Shards {
             to_shards: self.to_shards.clone(),
@@ -254,7 +253,7 @@ impl Parts {
         (running, pulses)
     }
 
-    /// What this node is given to be one of a cluster's.
+    /// The replica's cluster parameters; `None` in single mode.
     fn cluster_setup(
         &self,
         config: &Config,
@@ -293,7 +292,6 @@ impl Parts {
     }
 }
 
-/// What clients must prove.
 fn gate(config: &Config, secrets: &Secrets, opened: &Opened) -> Gate {
     let deadline = Duration::from_millis(u64::from(config.limits.handshake_ms));
     let single = Gate::single(

@@ -1,5 +1,4 @@
-//! One client connection, as its shard keeps it: what is in flight on it, what
-//! waits for its socket, and which grants have not reached the kernel yet.
+//! A client connection's in-flight requests, output buffer and unsent grants.
 
 use std::collections::VecDeque;
 use std::io;
@@ -10,23 +9,23 @@ use hashbrown::HashMap;
 use crate::locks::GrantRef;
 use crate::security::tls::ClientStream;
 
-/// What a request in flight is, and where it was sent.
+/// A request awaiting its reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InFlight {
     /// The shard that owns its key.
     pub owner: u16,
     /// True for an acquire, false for a release.
     pub acquire: bool,
-    /// Of a set of keys.
+    /// Whether the request is for a key set.
     pub is_set: bool,
-    /// When it was read, in microseconds that wrap around after 71 minutes: no request is in flight for longer.
+    /// Arrival time in microseconds. It wraps after 71 minutes, far longer than any request lasts.
     pub arrived_us: u32,
 }
 
-/// A grant whose answer the kernel has not taken in full.
+/// A grant whose reply is not fully written to the socket.
 #[derive(Debug)]
 struct UnsentGrant {
-    /// Where its answer ends, in bytes since the connection began.
+    /// The offset in the output stream at which the reply ends.
     ends_at: u64,
     owner: u16,
     grant: GrantRef,
@@ -35,23 +34,23 @@ struct UnsentGrant {
 /// One client connection.
 #[derive(Debug)]
 pub struct Connection {
-    /// Tells this connection from an earlier one in the same place.
+    /// Distinguishes connections that reuse the same slab index.
     pub generation: u32,
-    /// Requests that have no answer yet, by their id.
+    /// Pending requests by request ID.
     pub in_flight: HashMap<u64, InFlight>,
     /// Bytes of a frame that has not arrived in full.
     pub partial: Vec<u8>,
-    /// When bytes last came in, or went out.
+    /// The time of the last read or write.
     pub active_ms: u64,
-    /// Since when its socket has taken none of what waits for it.
+    /// When the socket stopped accepting pending output.
     pub write_stalled_since_ms: Option<u64>,
-    /// Since when it is not read, for want of room for a release.
+    /// When reading was paused for too many requests in flight.
     pub read_stalled_since_ms: Option<u64>,
-    /// It is to be closed as soon as its task sees this.
+    /// Makes the connection's task exit on its next poll.
     pub closing: bool,
-    /// Its task waits for room before it reads on.
+    /// Whether reading is paused by backpressure.
     pub paused: bool,
-    /// It is in its shard's list of connections to flush.
+    /// Whether the connection is in the shard's flush list.
     pub dirty: bool,
     stream: ClientStream,
     waker: Option<Waker>,
@@ -84,19 +83,18 @@ impl Connection {
         }
     }
 
-    /// Where to encode an answer.
+    /// The buffer to append replies to.
     pub fn output(&mut self) -> &mut Vec<u8> {
         &mut self.output
     }
 
-    /// Bytes that wait for the socket.
+    /// The number of unsent bytes.
     #[must_use]
     pub fn output_waiting(&self) -> usize {
         self.output.len() - self.output_start
     }
 
-    /// Notes that the answer just encoded is a grant, which goes back to
-    /// `owner` should the kernel never take it.
+    /// Marks the last encoded reply as a grant, which `owner` must release if it is never sent.
     pub fn granted(&mut self, owner: u16, grant: GrantRef) {
         let ends_at = self.handed_over + self.output_waiting() as u64;
         self.unsent.push_back(UnsentGrant {
@@ -106,7 +104,7 @@ impl Connection {
         });
     }
 
-    /// Grants whose answers the kernel did not take, oldest first.
+    /// Removes and returns the unsent grants, oldest first.
     pub fn take_unsent(&mut self) -> impl Iterator<Item = (u16, GrantRef)> {
         std::mem::take(&mut self.unsent)
             .into_iter()
@@ -128,7 +126,6 @@ impl Connection {
         }
     }
 
-    /// Reads what has arrived.
     pub fn poll_read(
         &mut self,
         cx: &mut Context<'_>,
@@ -137,15 +134,15 @@ impl Connection {
         self.stream.poll_read(cx, buffer)
     }
 
-    /// Hands the kernel as much of the output as it takes; the connection's
-    /// own task is woken once it takes more.
+    /// Writes as much output as the socket accepts. The connection's task is woken when it accepts
+    /// more.
     ///
     /// # Errors
-    /// The kernel's reason when the connection is broken.
+    /// The connection has failed.
     pub fn flush(&mut self, now_ms: u64) -> io::Result<()> {
         let result = self.write_out(now_ms);
-        // Also on a connection that broke just now: what the kernel took before
-        // that may have reached the client.
+        // Do this even after an error: grants already written may have reached the client and must
+        // not be released.
         while self
             .unsent
             .front()
@@ -182,7 +179,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Ends the connection in both directions; its task sees the end.
+    /// Shuts the socket down and wakes the connection's task.
     pub fn close(&mut self) {
         self.closing = true;
         self.stream.close();

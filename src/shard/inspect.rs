@@ -1,4 +1,4 @@
-//! Answering operators: locks are looked up a few at a time between rounds, so that nobody waits for it.
+//! Handles admin queries. Lock listings scan the table incrementally to avoid delaying clients.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::mpsc::SyncSender;
@@ -10,29 +10,29 @@ use crate::locks::{Answer, Command, LockState, LockView, Origin, key_hash};
 use super::leadership::{Asked, OPERATOR, foreign};
 use super::state::Shard;
 
-/// What operators have asked and not been told yet.
+/// Pending admin queries and recent expiries.
 #[derive(Debug, Default)]
 pub(super) struct Inspection {
     looks: VecDeque<Look>,
-    // By the number in their origins.
+    // Reply channels, keyed by the `connection` field of the release's origin.
     taken_back: BTreeMap<u32, SyncSender<TakenBack>>,
     numbers: u32,
-    // The latest last.
+    // Oldest first.
     expiries: VecDeque<Expiry>,
 }
 
-/// A look through all locks, and how far it is.
+/// A scan for the hottest locks.
 #[derive(Debug)]
 struct Look {
     next: u32,
     most: usize,
-    // By heat, then place: the coolest is first, and the first to go.
+    // Keyed by (waiters, time held, slab index), so the first entry is the one to evict.
     hottest: BTreeMap<(u32, u64, u32), LockStatus>,
     answer: SyncSender<Vec<LockStatus>>,
 }
 
 impl Shard {
-    /// Takes a question in. One too many is dropped, which its asker hears as no answer.
+    /// Handles a query. Above the limit it is dropped, which closes its reply channel.
     pub(super) fn question(&mut self, now_ms: u64, question: Question) {
         match question {
             Question::Locks {
@@ -41,7 +41,7 @@ impl Shard {
             } => {
                 let hash = key_hash(self.setup.key_seed, &key);
                 let found = self.table.lock(now_ms, hash, &key).map(status);
-                // Whoever asked may be gone.
+                // The admin server may have stopped waiting.
                 let _ = answer.try_send(found.into_iter().collect());
             }
             Question::Locks {
@@ -80,7 +80,7 @@ impl Shard {
         }
     }
 
-    /// Remembers a lease that ran out, unless it did before this start and is only read again.
+    /// Records an expiry for the dashboard, unless it is being replayed at startup.
     pub(super) fn remember_expiry(&mut self, unix_ms: u64, command: Command<'_>) {
         let (Command::Expire { token, .. } | Command::ExpireSet { token, .. }) = command else {
             return;
@@ -99,7 +99,7 @@ impl Shard {
         });
     }
 
-    /// Goes on looking for locks; true while there are more.
+    /// Advances the oldest scan. Returns whether work remains.
     pub(super) fn pump_inspection(&mut self, now_ms: u64) -> bool {
         let Some(look) = self.inspection.looks.front_mut() else {
             return false;
@@ -129,7 +129,7 @@ impl Shard {
         !self.inspection.looks.is_empty()
     }
 
-    /// Tells an operator what became of a lock that was to be taken back.
+    /// Sends the result of a forced release to the admin server.
     pub(super) fn tell_taken_back(&mut self, origin: Origin, answer: Answer) {
         let told = match answer {
             Answer::Released => TakenBack::Released,

@@ -1,5 +1,5 @@
-//! Requests while leadership is elsewhere, on its way, or lost (`docs/internals/raft.md`); of a single node only that
-//! it serves.
+//! Serves, redirects or holds back (parks) requests, depending on the node's leadership state
+//! (`docs/internals/raft.md`).
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -13,14 +13,14 @@ use crate::locks::{Answer, Command, Fate, KeySet, Origin, Orphan};
 
 use super::state::{ConnectionRef, Shard};
 
-/// Origin of releases that a peer asked for.
+/// The `Origin::shard` of releases requested by a peer.
 const PEER: u16 = u16::MAX;
-/// Origin of releases of this node's own orphans.
+/// The `Origin::shard` of releases of this node's orphaned grants.
 const OWN_ORPHAN: u16 = u16::MAX - 1;
-/// Origin of releases that an operator asked for.
+/// The `Origin::shard` of forced releases.
 pub(super) const OPERATOR: u16 = u16::MAX - 2;
 
-/// What is asked for a key.
+/// A lock operation without its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Asked {
     Acquire { wait_s: u8, lease_s: u8 },
@@ -34,13 +34,13 @@ impl Asked {
         matches!(self, Self::Acquire { .. } | Self::AcquireSet { .. })
     }
 
-    /// Then what is asked for is all the keys, encoded.
+    /// If true, the accompanying key bytes are an encoded key set.
     pub(super) fn is_of_set(self) -> bool {
         matches!(self, Self::AcquireSet { .. } | Self::ReleaseSet { .. })
     }
 }
 
-/// One request for a key of this shard's.
+/// A request for a key that this shard owns.
 #[derive(Clone, Debug)]
 struct Request {
     origin: Origin,
@@ -50,7 +50,7 @@ struct Request {
     asked: Asked,
 }
 
-/// A release that waits for the confirmation that this node leads.
+/// A release waiting for ReadIndex.
 #[derive(Debug)]
 struct Confirming {
     origin: Origin,
@@ -66,17 +66,17 @@ struct Asking {
     at_ms: u64,
 }
 
-/// Where the node stands, and what waits for that to change.
+/// The leadership state, and the requests that depend on it.
 #[derive(Debug)]
 pub(super) struct Leadership {
     lead: Lead,
     is_cluster: bool,
-    // Wait for the leader that this node is about to be, or for the one it hands over to.
+    // Requests held back until this node is ready or its successor is known.
     parked: VecDeque<Request>,
     confirming: BTreeMap<u64, Confirming>,
     confirms: u64,
     orphans: VecDeque<Asking>,
-    // Peers that asked for releases, by the number in the origins.
+    // Peers that requested releases, indexed by `Origin::connection`.
     peers: Vec<NodeId>,
 }
 
@@ -93,7 +93,7 @@ impl Leadership {
         }
     }
 
-    /// The term in which this node serves.
+    /// The current term, if this node is the leader and ready.
     pub(super) fn term(&self) -> Option<Term> {
         match self.lead {
             Lead::Ready(term) => Some(term),
@@ -101,7 +101,7 @@ impl Leadership {
         }
     }
 
-    /// What a request is told that was not carried out because of where the node stands.
+    /// The redirect or error for a request that this node cannot serve.
     pub(super) fn refusal(&self, request_id: u64, stopping: bool) -> Reply {
         let code = match self.lead {
             Lead::Follows(Some(slot)) => return Reply::Moved { request_id, slot },
@@ -112,7 +112,6 @@ impl Leadership {
         Reply::Error { request_id, code }
     }
 
-    /// When something is due.
     pub(super) fn next_deadline_ms(&self) -> Option<u64> {
         let parked = self.parked.front().map(|p| p.arrived_ms + PARKED_MS);
         let confirming = self.confirming.values().next();
@@ -123,7 +122,7 @@ impl Leadership {
 }
 
 impl Shard {
-    /// Takes a request for a key that this shard owns.
+    /// Handles a request for a key that this shard owns.
     pub(super) fn ask(
         &mut self,
         now_ms: u64,
@@ -143,8 +142,9 @@ impl Shard {
         }
     }
 
-    /// Whether this is for the leader to which a stopping one hands over: all acquires, and releases for as long as
-    /// a try takes. What does not get into the log here must not be told that nobody knows what became of it.
+    /// Whether a leader that is shutting down holds this request back: always for acquires, and
+    /// during a transfer for releases. Proposing them could end in Indeterminate instead of a
+    /// redirect.
     fn leaves_to_next(&self, asked: Asked) -> bool {
         let stops = match asked.is_acquire() {
             true => self.stop.asked(),
@@ -153,14 +153,15 @@ impl Shard {
         self.leadership.is_cluster && stops
     }
 
-    /// Whether this node stops and leads no more, but does not know yet who does: its clients are to hear that.
+    /// Whether this node has stepped down for shutdown but cannot redirect clients yet, because the
+    /// new leader is unknown.
     fn awaits_next(&self) -> bool {
         self.leadership.is_cluster
             && self.stop.asked()
             && self.leadership.lead == Lead::Follows(None)
     }
 
-    /// Has a request wait for the leader that this node is about to be, or to which it hands over.
+    /// Holds a request back until this node is ready or its successor is known.
     fn park(
         &mut self,
         origin: Origin,
@@ -180,7 +181,6 @@ impl Shard {
         });
     }
 
-    /// Looks again at what waits for a leader.
     pub(super) fn ask_parked(&mut self, now_ms: u64) {
         for request in std::mem::take(&mut self.leadership.parked) {
             let key = (request.key_hash, &*request.key);
@@ -194,7 +194,7 @@ impl Shard {
         }
     }
 
-    /// Nobody leads in whose place this node was: tells so whoever waits for that.
+    /// Replies to all parked requests with a redirect or an error.
     pub(super) fn refuse_parked(&mut self) {
         for request in self.leadership.parked.drain(..) {
             self.outputs
@@ -221,8 +221,8 @@ impl Shard {
                 self.table
                     .acquire_set(now_ms, origin, arrived_ms, keys, wait_s, lease_s, out);
             }
-            // Past what is applied here, only a confirmed leader that has applied as far may say that
-            // a token is not current.
+            // A newer leader may have issued this token. Run ReadIndex before declaring it not
+            // current.
             Asked::Release { token } | Asked::ReleaseSet { token }
                 if self.leadership.is_cluster && token > self.table.applied_index() =>
             {
@@ -257,7 +257,7 @@ impl Shard {
         let out = &mut self.outputs;
         let table = &mut self.table;
         match asked {
-            // Who is no client knows no more of a set than its first key.
+            // Peer and admin releases identify a key set by its first key.
             Asked::Release { token } if origin.shard >= OPERATOR => {
                 table.release_grant(now_ms, origin, arrived_ms, key_hash, key, token, out);
             }
@@ -268,19 +268,19 @@ impl Shard {
                 table.release_set(now_ms, origin, arrived_ms, keys_of(key), token, out);
             }
             Asked::Acquire { .. } | Asked::AcquireSet { .. } => {
-                unreachable!("only releases wait for a confirmation")
+                unreachable!("only releases wait for ReadIndex")
             }
         }
     }
 
-    /// Where this node stands has changed.
+    /// Handles a change of the leadership state.
     pub(super) fn lead(&mut self, now_ms: u64, lead: Lead) {
-        // What was proposed in a leadership that is over and has not left: it never gets into the log.
+        // Proposals not yet sent to the replica belong to the old term and will never be appended.
         let unsent = std::mem::take(&mut self.outputs.proposals);
         self.proposing_since_us = None;
         self.leadership.lead = lead;
         if let Lead::Ready(_) = lead {
-            debug_assert!(unsent.is_empty(), "nothing is proposed before");
+            debug_assert!(unsent.is_empty(), "proposed before the leader was ready");
             self.table.set_ready(now_ms);
             if self.stop.asked() {
                 self.table.stop_acquires(now_ms, &mut self.outputs);
@@ -302,17 +302,17 @@ impl Shard {
         }
     }
 
-    /// What this shard proposed will not be applied as its own.
+    /// Reports to the table that one of its proposals will never be applied here.
     pub(super) fn dropped(&mut self, now_ms: u64, command: &[u8], fate: Fate) {
         let Ok(command) = Command::decode(command) else {
-            unreachable!("it was encoded by a shard of this node");
+            unreachable!("a locally encoded command failed to decode");
         };
         let hash = crate::locks::key_hash(self.setup.key_seed, command.key());
         let out = &mut self.outputs;
         self.table.dropped(now_ms, hash, command, fate, out);
     }
 
-    /// Tells every client where the leader is.
+    /// Notifies every client of the new leader.
     pub(super) fn push_leader(&mut self, slot: u8) {
         let all: Vec<ConnectionRef> = self
             .connections
@@ -327,7 +327,6 @@ impl Shard {
         }
     }
 
-    /// Whether clients may come.
     pub(super) fn may_listen(&self) -> bool {
         if self.leadership.is_cluster {
             self.setup.signals.port_open()
@@ -336,7 +335,7 @@ impl Shard {
         }
     }
 
-    /// The answer to a confirmation.
+    /// Resumes a release after its ReadIndex round.
     pub(super) fn confirmed(&mut self, now_ms: u64, request: u64, leads: bool) {
         let Some(c) = self.leadership.confirming.remove(&request) else {
             return;
@@ -352,7 +351,8 @@ impl Shard {
         }
     }
 
-    /// Sends every client away while another node may have this one's place: they find it by coming back.
+    /// Disconnects all clients while this node may have been replaced, so that they reconnect to
+    /// the replacement.
     fn keep_shut(&mut self) {
         if self.leadership.is_cluster && self.setup.signals.shut() {
             for (_, connection) in &mut self.connections {
@@ -363,11 +363,11 @@ impl Shard {
         }
     }
 
-    /// Does what is due.
+    /// Times out parked requests and ReadIndex waits, and retries orphan releases.
     pub(super) fn pump_leadership(&mut self, now_ms: u64) {
         self.keep_shut();
         for orphan in self.outputs.orphans.drain(..) {
-            // Of more than that the leases end.
+            // Orphaned grants beyond this limit are left to expire.
             if self.leadership.orphans.len() < ORPHANS_MOST {
                 self.leadership
                     .orphans
@@ -391,7 +391,8 @@ impl Shard {
         self.ask_for_orphans(now_ms);
     }
 
-    /// Has every orphan released that is due: by the leader, or here if this node leads again.
+    /// Sends due orphan releases to the leader, or executes them locally if this node was
+    /// re-elected.
     fn ask_for_orphans(&mut self, now_ms: u64) {
         let serves = self.leadership.term().is_some();
         let mut due = Vec::new();
@@ -413,7 +414,7 @@ impl Shard {
         }
     }
 
-    /// A peer wants a grant released that its client did not want.
+    /// Releases an orphaned grant on behalf of a former leader.
     pub(super) fn peer_release(
         &mut self,
         now_ms: u64,
@@ -422,7 +423,10 @@ impl Shard {
         key: &[u8],
         token: u64,
     ) {
-        debug_assert_eq!(number, token, "a release is named by its token");
+        debug_assert_eq!(
+            number, token,
+            "a peer release uses the token as its request ID"
+        );
         let known = self.leadership.peers.iter().position(|p| *p == peer);
         let number = known.unwrap_or_else(|| {
             self.leadership.peers.push(peer);
@@ -439,12 +443,13 @@ impl Shard {
         );
     }
 
-    /// The leader says that this grant is current no more.
+    /// Stops retrying an orphaned grant that is no longer held.
     pub(super) fn orphan_done(&mut self, token: u64) {
         self.leadership.orphans.retain(|a| a.orphan.token != token);
     }
 
-    /// An answer to no client: true if it was one.
+    /// Handles the reply to a peer, orphan or admin release. Returns `false` for a client's
+    /// request.
     pub(super) fn answer_is_foreign(&mut self, origin: Origin, answer: Answer) -> bool {
         let done = matches!(
             answer,
@@ -465,7 +470,7 @@ impl Shard {
         true
     }
 
-    /// Forgets what a requester that is gone has waiting here.
+    /// Cancels a request whose client has disconnected.
     pub(super) fn forget_request(&mut self, now_ms: u64, origin: Origin) {
         self.table.disconnect(now_ms, origin);
         self.leadership.parked.retain(|p| p.origin != origin);
@@ -476,7 +481,7 @@ impl Shard {
 fn keys_of(encoded: &[u8]) -> KeySet<'_> {
     match KeySet::parse(encoded) {
         Some(keys) => keys,
-        None => unreachable!("they were checked when they came in"),
+        None => unreachable!("key sets are validated on arrival"),
     }
 }
 

@@ -1,11 +1,9 @@
-//! One shard: the connections that its core accepted, and the keys that it
-//! owns. Everything here runs on one executor and is never locked.
+//! A shard: the connections that one executor accepted and the keys that it owns. Its state is
+//! never shared or locked.
 //!
-//! A connection's task reads and parses; what it asks for goes to the lock
-//! table at once when this shard owns the key, or into the outbox of the shard
-//! that does. The *pump*, woken once for whatever has happened meanwhile,
-//! takes in what came over the lanes, sends out what the table decided, and
-//! writes to each connection once.
+//! Each connection's task parses requests and passes them to the local lock table or to the outbox
+//! for the owning shard. The main loop (`Shard::pump`) drains the channels, sends the table's
+//! outputs, and flushes each connection once.
 
 mod connection;
 mod inspect;
@@ -34,57 +32,57 @@ use crate::security::handshake::Gate;
 
 use state::Shard;
 
-/// What a shard is given at its start.
+/// A shard's parameters.
 #[derive(Debug)]
 pub struct Setup {
-    /// Its number, below `to_shards.len()`.
+    /// The shard ID, an index into `to_shards`.
     pub id: u16,
     /// The clock that all cores share.
     pub clock: Clock,
     /// Seed of the hash that spreads keys over shards.
     pub key_seed: u64,
-    /// Whether there are other nodes, of which another one may lead.
+    /// Whether the node runs in cluster mode.
     pub is_cluster: bool,
-    /// Where it listens, once the node serves.
+    /// The client address, bound once the node is ready.
     pub listen: SocketAddr,
-    /// What a client must prove.
+    /// Parameters of the client handshake.
     pub gate: Gate,
-    /// Bounds of its lock table.
+    /// Limits of the lock table.
     pub table: TableLimits,
-    /// Bounds of its connections.
+    /// Limits on connections.
     pub limits: ConnectionLimits,
-    /// Rung for whatever comes in over its lanes.
+    /// Wakes the shard when a message arrives.
     pub doorbell: Arc<Doorbell>,
     /// From the other shards.
     pub from_shards: Receiver<ToShard>,
-    /// From the consensus role.
+    /// From the replica.
     pub from_consensus: Receiver<FromConsensus>,
-    /// To every shard, by number; its own place is never used.
+    /// One channel per shard, indexed by shard ID. This shard's entry is unused.
     pub to_shards: Vec<Sender<ToShard>>,
-    /// To the consensus role.
+    /// To the replica.
     pub to_consensus: Sender<ToConsensus>,
-    /// To the consensus role: what was held at a cut.
+    /// Snapshot chunks to the replica.
     pub to_snapshot: Sender<SnapshotChunk>,
-    /// Where it publishes what it counts.
+    /// The shard's metrics.
     pub counters: Arc<ShardCounters>,
-    /// What the whole node tells its parts, and they it.
+    /// Process-wide flags.
     pub signals: Arc<NodeSignals>,
 }
 
-/// Bounds of connections (see [`crate::limits`]).
+/// Limits on connections (see [`crate::limits`]).
 #[derive(Clone, Copy, Debug)]
 pub struct ConnectionLimits {
-    /// Connections of the whole node.
+    /// Connections per node.
     pub connections: u32,
-    /// Connections of the whole node that have not passed the handshake.
+    /// Unauthenticated connections per node.
     pub unauthenticated: u32,
     /// Requests in flight on one connection.
     pub in_flight: u32,
-    /// Bytes that may wait for one connection's socket.
+    /// Bytes of unsent replies per connection.
     pub output_bytes: u32,
 }
 
-/// Runs a shard until the consensus role says that the node has stopped.
+/// Runs a shard until the replica completes the shutdown.
 pub async fn run(setup: Setup) {
     let doorbell = Arc::clone(&setup.doorbell);
     let clock = setup.clock;
@@ -117,7 +115,7 @@ pub async fn run(setup: Setup) {
             break;
         }
         if pumped.more {
-            // More than one round's worth waits: let the connections read first.
+            // Work remains, but let the connection tasks run first.
             doorbell.ring();
         }
     }

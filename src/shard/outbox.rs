@@ -1,11 +1,10 @@
-//! What waits to leave a shard for another one: batches that are sent once per
-//! wake-up, and kept when the lane is full.
+//! Batches messages for another shard, and buffers them while its channel is full.
 
 use crate::channels::Sender;
 use crate::channels::messages::{Forwarded, ForwardedRequest, ToShard};
 use crate::locks::{Answer, GrantRef, Origin, Part};
 
-/// The outbox towards one other shard.
+/// The unsent messages for one other shard.
 #[derive(Debug, Default)]
 pub struct Outbox {
     forwarded: Forwarded,
@@ -15,13 +14,12 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    /// Acquires that wait in it.
+    /// The number of buffered acquires.
     #[must_use]
     pub fn acquires_waiting(&self) -> usize {
         self.acquires
     }
 
-    /// True when nothing waits in it.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.answers.is_empty() && self.forwarded.is_empty() && self.parts.is_empty()
@@ -41,23 +39,22 @@ impl Outbox {
         self.forwarded.push(origin, key_hash, key, request);
     }
 
-    /// Adds the answer to a request that came in on the other shard.
+    /// Adds the reply to a request that arrived on the other shard.
     pub fn answer(&mut self, origin: Origin, answer: Answer) {
         self.answers.push((origin, answer));
     }
 
-    /// Adds what this shard's table says to the other one's.
+    /// Adds a key set message.
     pub fn part(&mut self, part: Part) {
         self.parts.push(part);
     }
 
-    /// Hands a grant back to the shard that owns its key.
+    /// Returns an undeliverable grant to the shard that owns its key.
     pub fn undelivered(&mut self, origin: Origin, grant: GrantRef) {
         self.forward(origin, 0, &[], ForwardedRequest::Undelivered(grant));
     }
 
-    /// Sends what waits, as far as there is room; the rest stays, in order.
-    /// True when nothing stayed.
+    /// Sends as much as the channel accepts. Returns whether the outbox is now empty.
     pub fn flush(&mut self, own: u16, lane: &Sender<ToShard>) -> bool {
         if !self.answers.is_empty() {
             let message = ToShard::Answers {
@@ -85,7 +82,7 @@ impl Outbox {
                     return false;
                 }
                 Err(_) => {
-                    unreachable!("the lane gives back what it was given")
+                    unreachable!("try_send returns the rejected message")
                 }
             }
         }
@@ -108,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_lane_keeps_everything_in_order_for_the_next_time() {
+    fn preserves_order_while_the_channel_is_full() {
         let (sender, receiver) = lane(1, &Doorbell::new());
         let mut outbox = Outbox::default();
         outbox.answer(origin(1), Answer::Released);
@@ -124,18 +121,18 @@ mod tests {
                 lease_s: 1,
             },
         );
-        assert!(!outbox.flush(0, &sender), "the lane holds one message");
+        assert!(!outbox.flush(0, &sender), "the channel is full");
         outbox.answer(origin(4), Answer::NotFound);
         assert_eq!(outbox.acquires_waiting(), 1);
 
         assert!(matches!(receiver.try_recv(), Some(ToShard::Answers { .. })));
-        assert!(!outbox.flush(0, &sender), "answers went, requests did not");
+        assert!(!outbox.flush(0, &sender), "only the replies fit");
         match receiver.try_recv() {
             Some(ToShard::Answers { answers, .. }) => assert_eq!(
                 answers,
                 vec![(origin(2), Answer::Busy), (origin(4), Answer::NotFound)]
             ),
-            other => panic!("expected answers, got {other:?}"),
+            other => panic!("expected replies, got {other:?}"),
         }
         assert!(outbox.flush(0, &sender));
         assert_eq!(outbox.acquires_waiting(), 0);

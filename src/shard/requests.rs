@@ -1,4 +1,4 @@
-//! From bytes of a connection to requests at the shard that owns their key.
+//! Reads and parses client requests, and routes them to the shards that own their keys.
 
 use std::ops::ControlFlow;
 use std::task::{Context, Poll};
@@ -15,11 +15,10 @@ use super::connection::InFlight;
 use super::leadership::Asked;
 use super::state::{ConnectionRef, Shard, millis};
 
-/// Reads of one connection in one poll: a client that sends without end must
-/// not keep the others waiting.
+/// Reads per poll of one connection, so that a flooding client cannot starve the others.
 const READS_PER_POLL: usize = 4;
 
-/// The connection is over: it ended, or what it sent is no frame.
+/// The connection has closed or sent a malformed frame.
 struct Over;
 
 impl Shard {
@@ -43,7 +42,7 @@ impl Shard {
                     _ => Poll::Ready(ControlFlow::Break(())),
                 };
             }
-            // All connections share one buffer, lent out for one read.
+            // All connections share one read buffer.
             let mut buffer = std::mem::take(&mut self.read_buffer);
             let read = self.read_into(&mut buffer, now_ms, at, cx);
             self.read_buffer = buffer;
@@ -59,8 +58,8 @@ impl Shard {
         Poll::Ready(ControlFlow::Continue(()))
     }
 
-    /// Whether there is room for what a read may bring in; without, the
-    /// connection waits for it, watched.
+    /// Whether the connection may be read. Pauses it if it has too many requests in flight or too
+    /// much unsent output.
     fn may_read(&mut self, at: ConnectionRef, now_ms: u64) -> bool {
         let reserve = self.in_flight_with_reserve();
         let output_limit = self.setup.limits.output_bytes as usize;
@@ -191,7 +190,7 @@ impl Shard {
         Ok(())
     }
 
-    /// `key` is the key, or all of a set's, encoded; `first` decides who is asked.
+    /// `key` is the key or the encoded key set. `first` is the key that selects the shard.
     fn take_acquire(
         &mut self,
         now_ms: u64,
@@ -260,7 +259,7 @@ impl Shard {
         self.pass_on(now_ms, at, request_id, (owner, hash, key), asked);
     }
 
-    /// Asks the shard that owns the key, or the first of the set.
+    /// Handles the request locally or forwards it to `owner`.
     fn pass_on(
         &mut self,
         now_ms: u64,

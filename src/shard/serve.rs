@@ -1,4 +1,4 @@
-//! Accepting connections, and the task that each of them has.
+//! The accept loop and the per-connection task.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -13,8 +13,7 @@ use crate::security::tls::ClientStream;
 
 use super::state::Shard;
 
-/// How long to let things be after the kernel refused a connection, which for
-/// want of descriptors it would do again at once.
+/// Backoff after a failed accept, which would otherwise spin while file descriptors are exhausted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 
 /// Starts to accept connections.
@@ -29,7 +28,7 @@ pub(super) fn listen(shard: &Rc<RefCell<Shard>>) {
     let listener = match Listener::bind(address) {
         Ok(listener) => listener,
         Err(error) => Fatal::Listen.exit(format_args!(
-            "cannot listen on {address}: {error}; is another program using it?"
+            "cannot listen on {address}: {error}; is another process using it?"
         )),
     };
     signals.shard_listens();
@@ -54,7 +53,7 @@ async fn accept(shard: Rc<RefCell<Shard>>, listener: Listener) {
             }
             Err(error) => {
                 shard.borrow().setup.counters.accept_errors.add(1);
-                tracing::warn!("a connection could not be accepted: {error}");
+                tracing::warn!("cannot accept a connection: {error}");
                 runtime::sleep(ACCEPT_PAUSE).await;
             }
         }
@@ -67,7 +66,7 @@ async fn connection(shard: Rc<RefCell<Shard>>, socket: Socket) {
         None => ClientStream::Plain(socket),
         Some(tls) => match tls.get().accept(socket) {
             Ok(stream) => stream,
-            Err(error) => Fatal::Panic.exit(format_args!("no TLS session can be made: {error}")),
+            Err(error) => Fatal::Panic.exit(format_args!("cannot create a TLS session: {error}")),
         },
     };
     let outcome = handshake::accept(&stream, &gate).await;
@@ -100,7 +99,7 @@ async fn connection(shard: Rc<RefCell<Shard>>, socket: Socket) {
 }
 
 impl Shard {
-    /// Lets one more connection try the handshake, if there is room.
+    /// Whether a new connection may start the handshake. Counts it if so.
     fn admit_stranger(&mut self) -> bool {
         let limits = &self.setup.limits;
         let counters = &self.setup.counters;

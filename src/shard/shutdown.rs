@@ -1,24 +1,21 @@
-//! A planned stop, as one shard sees it: no new acquires, everything that is in
-//! the log finishes, each connection is told until it has gone quiet.
+//! A shard's part of graceful shutdown: reject new acquires, finish in-flight commands, and close
+//! connections as they go idle.
 //!
-//! One shard's quiet means little while another can still send it something: a
-//! release forwarded just before its connection ended, or a grant that comes
-//! back. So the consensus role asks until, in one round, every shard is quiet
-//! and none has had anything to do since the round before.
+//! An idle shard can still receive a forwarded release or an undeliverable grant. So the replica
+//! polls the shards until all of them have been idle for a whole round.
 
 use crate::channels::messages::ToConsensus;
 use crate::limits::{STOP_AT_MOST, STOP_SILENCE};
 
 use super::state::{ConnectionRef, Shard, millis};
 
-/// How often a stopping shard looks at its connections, in milliseconds.
+/// How often to check for idle connections during shutdown.
 const LOOK_EVERY_MS: u64 = 25;
 
-/// How long before its end a stop refuses what waits for another leader, in milliseconds: the refusal may have to go
-/// through another shard, which closes the connection at the end.
+/// Parked requests are rejected this long before the shutdown deadline, so that the reply can pass
+/// through another shard before it closes the connection.
 const REFUSE_AHEAD_MS: u64 = 4 * LOOK_EVERY_MS;
 
-/// Where a planned stop stands.
 #[derive(Debug, Default)]
 pub(super) struct Stop {
     asked_at_ms: Option<u64>,
@@ -32,22 +29,22 @@ pub(super) struct Stop {
 }
 
 impl Stop {
-    /// True once acquires are refused.
+    /// Whether shutdown has begun.
     pub(super) fn asked(&self) -> bool {
         self.asked_at_ms.is_some()
     }
 
-    /// True while leadership is handed over, for which nothing more may get into the log.
+    /// Whether proposals are suspended for a leadership transfer.
     pub(super) fn hands_over(&self) -> bool {
         self.asked() && !self.still_leads
     }
 
-    /// Nobody has taken over.
+    /// Resumes proposing releases after a failed transfer.
     pub(super) fn still_leads(&mut self) {
         self.still_leads = true;
     }
 
-    /// Leadership is handed over once more, when this shard has said again that it has drained.
+    /// Starts draining for another transfer attempt.
     pub(super) fn hands_over_again(&mut self) {
         self.still_leads = false;
         self.drained = false;
@@ -58,29 +55,28 @@ impl Stop {
         self.refuses
     }
 
-    /// The shard had something to do that may reach another shard.
+    /// Records activity that may have sent a message to another shard.
     pub(super) fn had_work(&mut self) {
         self.idle_since_told = false;
     }
 
-    /// Whoever leads now, or nobody, does so without this node.
+    /// Records that this node is no longer the leader.
     pub(super) fn handed_over(&mut self) {
         self.handed_over = true;
     }
 
-    /// The consensus role wants to hear again once this shard is quiet.
+    /// Starts another round of idle reports.
     pub(super) fn ask_again(&mut self) {
         self.told = false;
     }
 
-    /// When to look at the connections again.
     pub(super) fn next_deadline_ms(&self) -> Option<u64> {
         self.look_at_ms
     }
 }
 
 impl Shard {
-    /// Moves a stop on, once one was asked for.
+    /// Advances the shutdown, if one was requested.
     pub(super) fn pump_stop(&mut self, now_ms: u64) {
         if !self.setup.signals.stop_asked() {
             return;
@@ -95,25 +91,25 @@ impl Shard {
         };
         let ends_at_ms = asked_at_ms + millis(STOP_AT_MOST);
         let refuses_at_ms = ends_at_ms - REFUSE_AHEAD_MS;
-        // What is still on its way here from another shard is left to the next leader as well.
+        // Requests still in transit from other shards do not matter: they are parked on arrival.
         let drained = self.stop.hands_over() && self.table.is_quiet();
         if self.setup.is_cluster && drained && !self.stop.drained {
             self.stop.drained = true;
             self.tell_consensus(ToConsensus::Drained);
         }
         if now_ms >= refuses_at_ms && !self.stop.refuses {
-            // Who waits for another leader hears that there is none, and not only the end of the connection.
+            // Give parked requests a definite error before their connections close.
             self.stop.refuses = true;
             self.refuse_parked();
         }
         if self.stop.told {
-            // Other shards' clients may wait here.
+            // Keep the timer: requests from other shards' clients may be parked here.
             self.stop.look_at_ms = (!self.stop.refuses).then_some(refuses_at_ms);
             return;
         }
         let late = now_ms >= ends_at_ms;
         if late {
-            // What this round has decided, before the connections close.
+            // Flush pending replies before closing the connections.
             self.send_out(now_ms);
         }
         if late || self.stop.handed_over || !self.setup.is_cluster {

@@ -1,4 +1,4 @@
-//! A shard's part of a snapshot: its cut on the way out, its locks on the way in.
+//! Captures and restores a shard's part of a snapshot.
 
 use ticketing_raftlog::LogIndex;
 
@@ -9,23 +9,22 @@ use crate::runtime::fatal::Fatal;
 
 use super::state::Shard;
 
-/// The cut that is being written.
+/// The snapshot capture in progress.
 #[derive(Debug, Default)]
 pub(super) struct Cutting {
     index: Option<LogIndex>,
-    // A chunk for which the lane had no room.
+    // A chunk that did not fit the channel.
     parked: Option<SnapshotChunk>,
 }
 
 impl Cutting {
-    /// True while a chunk waits for room in the lane.
     pub(super) fn is_parked(&self) -> bool {
         self.parked.is_some()
     }
 }
 
 impl Shard {
-    /// Cuts at `index`, up to which everything is applied.
+    /// Starts a capture. All entries up to `index` must have been applied.
     pub(super) fn begin_cut(&mut self, now_ms: u64, index: LogIndex) {
         assert!(
             self.cutting.index.is_none() && !self.cutting.is_parked(),
@@ -35,8 +34,7 @@ impl Shard {
         self.cutting.index = Some(index);
     }
 
-    /// Sends the next chunk of a cut, one each round. True when there is another
-    /// one and room for it.
+    /// Sends one chunk. Returns whether the next one can be tried immediately.
     pub(super) fn pump_cut(&mut self) -> bool {
         let chunk = match self.cutting.parked.take() {
             Some(chunk) => chunk,
@@ -68,7 +66,7 @@ impl Shard {
         }
     }
 
-    /// The state is another one from here on: what is cut of the old one is of no use to anybody.
+    /// Clears the table for a snapshot from the leader, and ends any capture with a final chunk.
     pub(super) fn reset(&mut self, now_ms: u64) {
         self.table.reset(now_ms, &mut self.outputs);
         let waiting = self.cutting.parked.as_mut().filter(|chunk| chunk.more);
@@ -87,7 +85,7 @@ impl Shard {
         }
     }
 
-    /// Takes in locks of the snapshot that the log goes on from.
+    /// Loads locks from a snapshot. Exits if one is invalid.
     pub(super) fn restore(&mut self, now_ms: u64, restored: &Restored) {
         for lock in held_locks(&restored.locks) {
             let loaded = lock.is_ok_and(|lock| {
@@ -96,9 +94,8 @@ impl Shard {
             });
             if !loaded {
                 Fatal::Corrupt.exit(format_args!(
-                    "the snapshot up to {} has a key twice, or a lock that cannot be: it was \
-                     written by another version or is damaged; do not start this node again on \
-                     this folder",
+                    "the snapshot at index {} has a duplicate or invalid lock; it is damaged or \
+                     from another version; do not restart on this data directory",
                     restored.index
                 ));
             }

@@ -1,4 +1,4 @@
-//! The state of one shard, and the pump that moves everything on.
+//! A shard's state and main loop iteration.
 
 use std::cell::LazyCell;
 use std::collections::VecDeque;
@@ -27,18 +27,17 @@ use super::outbox::Outbox;
 use super::shutdown::Stop;
 use super::snapshot::Cutting;
 
-/// Messages taken from one lane in one round: a flood from one side must not
-/// keep the others waiting.
+/// Messages per channel and loop iteration, so that one busy channel cannot starve other work.
 const MESSAGES_PER_ROUND: usize = 256;
 
-/// What a round of the pump found out.
+/// The result of one loop iteration.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Pumped {
     /// Clients may be served.
     pub ready: bool,
     /// The node has stopped.
     pub ended: bool,
-    /// There is more to do at once.
+    /// Work remains, so the loop should run again immediately.
     pub more: bool,
 }
 
@@ -49,7 +48,6 @@ pub(super) struct ConnectionRef {
     pub generation: u32,
 }
 
-/// One shard.
 pub(super) struct Shard {
     pub(super) setup: Setup,
     pub(super) connections: Slab<Connection>,
@@ -62,11 +60,11 @@ pub(super) struct Shard {
     pub(super) cutting: Cutting,
     pub(super) leadership: Leadership,
     pub(super) inspection: Inspection,
-    // When the clock was looked at last, in microseconds that wrap around.
+    // The last clock reading, in wrapping microseconds.
     pub(super) now_us: u32,
-    // When the first connection was read since the last round.
+    // The time of the first socket read since the last loop iteration.
     pub(super) read_since_us: Option<u32>,
-    // When what waits for the consensus role was decided.
+    // When the oldest unsent proposal was made.
     pub(super) proposing_since_us: Option<u32>,
     next_generation: u32,
     dirty: Vec<ConnectionRef>,
@@ -111,7 +109,7 @@ impl Shard {
         channels::owner_of(key_hash, self.setup.to_shards.len())
     }
 
-    /// True while acquires are let in.
+    /// Admission control: whether to accept an acquire for a key of shard `owner`.
     pub(super) fn admits(&self, owner: u16) -> bool {
         if self.setup.signals.log_full() && self.leadership.term().is_some() {
             false
@@ -122,9 +120,9 @@ impl Shard {
         }
     }
 
-    /// When the pump must run at the latest, even if nobody rings.
+    /// When the loop must run again if no event arrives.
     pub(super) fn next_deadline_ms(&self) -> Option<u64> {
-        // A full lane rings nobody when it has room again, so look.
+        // A full channel does not wake its sender when it drains, so poll.
         let retry_ms = (self.outbox_waits || self.consensus_waits || self.cutting.is_parked())
             .then(|| self.setup.clock.now_ms() + 1);
         [
@@ -139,8 +137,7 @@ impl Shard {
         .min()
     }
 
-    /// Takes in what came over the lanes, moves time on, sends out what was
-    /// decided.
+    /// Runs one loop iteration: drains the channels, fires timers, and sends the outputs.
     pub(super) fn pump(&mut self) -> Pumped {
         let began_ms = self.look_at_clock();
         if let Some(since_us) = self.read_since_us.take() {
@@ -167,15 +164,15 @@ impl Shard {
         }
     }
 
-    /// The time in milliseconds. All that is done until the next look counts as done at this one.
+    /// Reads the clock, caches it in `now_us`, and returns it in milliseconds.
     pub(super) fn look_at_clock(&mut self) -> u64 {
         let now_us = self.setup.clock.now_us();
-        // The lower half: it wraps around.
+        // Truncation is intended: these timestamps wrap.
         self.now_us = now_us as u32;
         now_us / 1_000
     }
 
-    /// Microseconds from an earlier look at the clock, or another core's, to the last one.
+    /// Microseconds from `earlier_us` to the last clock reading.
     fn since(&self, earlier_us: u32) -> u64 {
         between_us(earlier_us, self.now_us)
     }
@@ -191,8 +188,7 @@ impl Shard {
         ConnectionRef { index, generation }
     }
 
-    /// Forgets a connection; what it waited for is withdrawn, and grants that
-    /// the kernel did not take are released.
+    /// Removes a connection, cancels its acquires and releases its unsent grants.
     pub(super) fn remove_connection(&mut self, at: ConnectionRef) {
         let Some(mut connection) = self.connections.try_remove(at.index) else {
             return;
@@ -205,7 +201,7 @@ impl Shard {
             .filter(|(_, in_flight)| in_flight.acquire)
             .map(|(&request_id, &in_flight)| (request_id, in_flight))
             .collect();
-        // The map's order is random, and what is decided must not be.
+        // Sort, because hash map order would make the outcome nondeterministic.
         waiting.sort_unstable_by_key(|&(request_id, _)| request_id);
         for (request_id, in_flight) in waiting {
             let origin = self.origin(at, request_id);
@@ -241,7 +237,7 @@ impl Shard {
             .filter(|connection| connection.generation == at.generation)
     }
 
-    /// Encodes an answer that was decided here, without asking the table.
+    /// Queues a reply that does not come from the lock table.
     pub(super) fn reply(&mut self, at: ConnectionRef, reply: Reply) {
         if let Some(connection) = self.connection(at) {
             reply.encode(connection.output());
@@ -249,7 +245,7 @@ impl Shard {
         }
     }
 
-    /// Has the pump write to this connection.
+    /// Schedules the connection for the next flush.
     pub(super) fn mark_dirty(&mut self, at: ConnectionRef) {
         if let Some(connection) = self.connection(at)
             && !connection.dirty
@@ -259,7 +255,7 @@ impl Shard {
         }
     }
 
-    /// Writes to one connection, and watches it should its socket be full.
+    /// Flushes a connection, and starts its stall timer if the socket is full.
     pub(super) fn flush_connection(&mut self, at: ConnectionRef, now_ms: u64) {
         let output_limit = self.setup.limits.output_bytes as usize;
         let in_flight_limit = self.in_flight_with_reserve();
@@ -285,7 +281,7 @@ impl Shard {
         }
     }
 
-    /// Looks at a connection again at `at_ms`, to close it if it is stalled.
+    /// Schedules a stall check for the connection at `at_ms`.
     pub(super) fn watch(&mut self, at: ConnectionRef, at_ms: u64) {
         let place = self
             .stalled
@@ -293,15 +289,15 @@ impl Shard {
         self.stalled.insert(place, (at_ms, at));
     }
 
-    /// In-flight requests at which a connection is not read any more.
+    /// The number of in-flight requests at which reading from a connection pauses.
     pub(super) fn in_flight_with_reserve(&self) -> usize {
         self.setup.limits.in_flight as usize + crate::limits::IN_FLIGHT_RELEASE_RESERVE as usize
     }
 
-    /// Takes in what waits in the lanes: gives the time of the last look at the clock, and whether there is more.
+    /// Handles queued messages. Returns the last clock reading and whether messages remain.
     ///
-    /// Each message has a look at the clock of its own, behind its coming in: this core may have stood still while
-    /// others went on, and a lease that is counted from before its grant would end too early.
+    /// The clock is read after receiving each message. This executor may stall while others
+    /// continue, and a lease counted from before its grant would expire early.
     fn take_in(&mut self, mut now_ms: u64) -> (u64, bool) {
         for _ in 0..MESSAGES_PER_ROUND {
             let Some(message) = self.setup.from_consensus.try_recv() else {
@@ -391,8 +387,8 @@ impl Shard {
             let command = match Command::decode(entry.payload) {
                 Ok(command) => command,
                 Err(error) => crate::runtime::fatal::Fatal::Corrupt.exit(format_args!(
-                    "the committed entry {} cannot be read ({error}): it was written by another \
-                     version or is damaged; do not start this node again on this folder",
+                    "cannot decode committed entry {} ({error}); the log is damaged or from \
+                     another version; do not restart on this data directory",
                     entry.index.0
                 )),
             };
@@ -479,7 +475,7 @@ impl Shard {
             return;
         };
         let Some(in_flight) = connection.in_flight.remove(&request_id) else {
-            panic!("each request gets exactly one answer");
+            panic!("each request gets exactly one reply");
         };
         let is_set = in_flight.is_set;
         let took_us = between_us(in_flight.arrived_us, now_us);
@@ -528,11 +524,10 @@ impl Shard {
 
     pub(super) fn send_out(&mut self, now_ms: u64) {
         let mut answers = Vec::new();
-        // A grant that cannot be delivered may decide further answers.
+        // Releasing an undeliverable grant can produce further replies.
         while !self.outputs.answers.is_empty() {
             std::mem::swap(&mut answers, &mut self.outputs.answers);
-            // Grants first, and so first on their way: everybody else in line
-            // waits for their holders.
+            // Send grants first, because the whole wait queue is blocked until the new holder acts.
             for grants in [true, false] {
                 for &(origin, answer) in &answers {
                     if matches!(answer, Answer::Acquired { .. }) != grants {
@@ -556,7 +551,7 @@ impl Shard {
         for (to, part) in self.outputs.parts.drain(..) {
             self.outboxes[usize::from(to)].part(part);
         }
-        // Who has its answer finds counted what it says.
+        // Publish metrics before replying, so they include this request.
         self.publish();
         self.consensus_waits = !self.send_to_consensus();
         self.outbox_waits = false;
@@ -579,8 +574,7 @@ impl Shard {
         self.dirty = dirty;
     }
 
-    /// True when nothing decided here is on its way out, and nothing from
-    /// another shard waits to be taken in.
+    /// Whether no output is pending and no message from another shard is queued.
     pub(super) fn is_idle(&self) -> bool {
         self.outputs.proposals.is_empty()
             && self.outputs.answers.is_empty()
@@ -590,8 +584,7 @@ impl Shard {
             && self.setup.from_shards.depth() == 0
     }
 
-    /// Tells the consensus role something that must arrive, behind everything
-    /// proposed before.
+    /// Queues a message for the replica. It is never dropped, and follows all earlier proposals.
     pub(super) fn tell_consensus(&mut self, message: ToConsensus) {
         self.to_tell.push_back(message);
     }
@@ -635,7 +628,7 @@ impl Shard {
                 break;
             }
             self.stalled.pop_front();
-            // One that neither reads nor takes anything is watched for both, and closed once.
+            // A connection can have both a read and a write stall timer. Count it only once.
             let Some(connection) = self.connection(at).filter(|c| !c.closing) else {
                 continue;
             };

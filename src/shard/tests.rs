@@ -1,4 +1,4 @@
-//! A shard by itself: what it makes of messages that come over its lanes.
+//! Tests that drive one shard through its channels.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,7 +23,7 @@ use crate::security::token::{Token, Tokens};
 
 const LEASE_MS: u32 = 10_000;
 
-/// The first of two shards of a cluster's node, with the other ends of its lanes.
+/// Shard 0 of a two-shard cluster node, with the other ends of its channels.
 struct Bench {
     shard: Shard,
     clock: Clock,
@@ -31,7 +31,7 @@ struct Bench {
     heard: Receiver<ToConsensus>,
     asks: Sender<ToShard>,
     answers: Receiver<ToShard>,
-    // Kept, so that what is said is not refused.
+    // Keeps the channel open.
     _chunks: Receiver<SnapshotChunk>,
 }
 
@@ -79,10 +79,13 @@ impl Bench {
     }
 
     fn tell(&self, message: FromConsensus) {
-        assert!(self.commits.try_send(message).is_ok(), "there is room");
+        assert!(
+            self.commits.try_send(message).is_ok(),
+            "the channel is full"
+        );
     }
 
-    /// What the other shard asks for one of its clients.
+    /// Forwards a request as if from shard 1.
     fn ask(&self, request_id: u64, key: &[u8], request: ForwardedRequest) {
         let mut forwarded = Forwarded::default();
         let origin = Origin {
@@ -93,10 +96,10 @@ impl Bench {
         };
         forwarded.push(origin, key_hash(0, key), key, request);
         let sent = self.asks.try_send(ToShard::Forwarded(forwarded));
-        assert!(sent.is_ok(), "there is room");
+        assert!(sent.is_ok(), "the channel is full");
     }
 
-    /// What the other shard was answered since.
+    /// Drains the replies sent to shard 1.
     fn answered(&self) -> Vec<(u64, Answer)> {
         let mut answered = Vec::new();
         while let Some(message) = self.answers.try_recv() {
@@ -108,12 +111,12 @@ impl Bench {
         answered
     }
 
-    /// What the consensus role was told since.
+    /// Drains the messages sent to the replica.
     fn told(&self) -> Vec<ToConsensus> {
         std::iter::from_fn(|| self.heard.try_recv()).collect()
     }
 
-    /// Has the other shard ask for the release of what was granted at that index.
+    /// Forwards a release as if from shard 1.
     fn release(&self, request_id: u64, key: &[u8], token: u64) {
         let arrived_ms = self.clock.now_ms();
         self.ask(
@@ -123,7 +126,6 @@ impl Bench {
         );
     }
 
-    /// How long the key has been held by the shard's count.
     fn held_for_ms(&self, key: &[u8]) -> u64 {
         let held = |lock: LockView<'_>| lock.held_for_ms;
         let lock = self
@@ -134,7 +136,7 @@ impl Bench {
     }
 }
 
-/// Bytes that keep whoever is done with them for a while: a core that stands still between two messages.
+/// A buffer that sleeps when dropped, to stall the shard between two messages.
 struct Slow(Vec<u8>, Duration);
 
 impl AsRef<[u8]> for Slow {
@@ -178,7 +180,7 @@ fn committed(index: u64, command: Command<'_>, own: bool, stands_still: Duration
 }
 
 #[test]
-fn a_lease_counts_from_behind_the_message_that_tells_of_it() {
+fn lease_starts_when_its_message_is_received() {
     const STANDS_STILL: Duration = Duration::from_millis(40);
     let stood_still_ms = STANDS_STILL.as_millis() as u64;
     let mut bench = Bench::new();
@@ -201,14 +203,15 @@ fn a_lease_counts_from_behind_the_message_that_tells_of_it() {
     bench.shard.pump();
     let [third, second, restored, first] =
         [&b"third"[..], b"second", b"restored", b"first"].map(|key| bench.held_for_ms(key));
-    // While the core stood still the others went on: these may have been granted only then.
+    // Leases received after a stall must not include it: they may have been granted during the
+    // stall.
     assert!(restored + stood_still_ms <= first, "{restored} {first}");
     assert!(second + stood_still_ms <= first, "{second} {first}");
     assert!(third + stood_still_ms <= second, "{third} {second}");
 }
 
 #[test]
-fn while_a_stopping_node_hands_over_nothing_goes_into_its_log() {
+fn proposes_nothing_during_the_shutdown_transfer() {
     let mut bench = Bench::new();
     bench.tell(granted(1, b"seat", Duration::ZERO));
     bench.tell(FromConsensus::Lead(Lead::Ready(Term(2))));
@@ -227,18 +230,22 @@ fn while_a_stopping_node_hands_over_nothing_goes_into_its_log() {
     bench.ask(8, b"seat", acquire);
     bench.shard.pump();
     while let Some(message) = bench.heard.try_recv() {
-        // The core would take it in only if nobody took over.
+        // No proposal may be sent, because Raft refuses proposals during a transfer.
         assert!(matches!(message, ToConsensus::Quiet { .. }), "{message:?}");
     }
-    assert_eq!(bench.answered(), [], "the next leader may be there at once");
+    assert_eq!(
+        bench.answered(),
+        [],
+        "requests stay parked until the new leader is known"
+    );
     bench.tell(FromConsensus::Lead(Lead::Follows(Some(1))));
     bench.shard.pump();
-    // Which is told as "moved", and asked again there.
+    // NotActive reaches the client as a redirect to the new leader.
     let told = [(7, Answer::NotActive), (8, Answer::NotActive)];
     assert_eq!(bench.answered(), told);
 }
 
-/// The release of a grant, committed where this node leads.
+/// A committed Release that this node proposed.
 fn released(index: u64, key: &[u8], token: u64) -> FromConsensus {
     committed(index, Command::Release { key, token }, true, Duration::ZERO)
 }
@@ -254,7 +261,7 @@ fn has_drained(told: &[ToConsensus]) -> bool {
 }
 
 #[test]
-fn a_stopping_shard_drains_however_many_releases_come() {
+fn new_releases_do_not_delay_draining() {
     let mut bench = Bench::new();
     bench.tell(granted(1, b"first", Duration::ZERO));
     bench.tell(granted(2, b"second", Duration::ZERO));
@@ -264,7 +271,10 @@ fn a_stopping_shard_drains_however_many_releases_come() {
     assert!(proposes(&bench.told()));
     bench.shard.setup.signals.ask_to_stop();
     bench.shard.pump();
-    assert!(!has_drained(&bench.told()), "the first is in the log");
+    assert!(
+        !has_drained(&bench.told()),
+        "the first release is in flight"
+    );
     bench.release(8, b"second", 2);
     bench.tell(released(3, b"first", 1));
     bench.shard.pump();
@@ -274,7 +284,7 @@ fn a_stopping_shard_drains_however_many_releases_come() {
 }
 
 #[test]
-fn a_stopping_leader_that_nobody_follows_takes_releases_between_two_tries() {
+fn commits_releases_between_transfer_attempts() {
     let mut bench = Bench::new();
     for (index, key) in [(1, &b"first"[..]), (2, b"second")] {
         bench.tell(granted(index, key, Duration::ZERO));
@@ -285,7 +295,10 @@ fn a_stopping_leader_that_nobody_follows_takes_releases_between_two_tries() {
     assert!(has_drained(&bench.told()));
     bench.release(7, b"first", 1);
     bench.shard.pump();
-    assert!(!proposes(&bench.told()), "a successor may be there at once");
+    assert!(
+        !proposes(&bench.told()),
+        "releases are parked during the transfer"
+    );
     bench.tell(FromConsensus::StillLeads);
     bench.shard.pump();
     assert!(proposes(&bench.told()));
@@ -298,17 +311,21 @@ fn a_stopping_leader_that_nobody_follows_takes_releases_between_two_tries() {
     bench.shard.pump();
     assert!(has_drained(&bench.told()));
     assert_eq!(bench.answered(), [(7, Answer::Released)]);
-    // The successor stands for election, and is not known yet.
+    // The successor has started its election but has not won yet.
     bench.tell(FromConsensus::Lead(Lead::Follows(None)));
     bench.shard.pump();
-    assert_eq!(bench.answered(), [], "it is to be told who leads");
+    assert_eq!(
+        bench.answered(),
+        [],
+        "the request stays parked until the new leader is known"
+    );
     bench.tell(FromConsensus::Lead(Lead::Follows(Some(1))));
     bench.shard.pump();
     assert_eq!(bench.answered(), [(8, Answer::NotActive)]);
 }
 
 #[test]
-fn a_stop_refuses_what_waits_before_the_other_shards_close_their_connections() {
+fn rejects_parked_requests_before_the_shutdown_deadline() {
     let mut bench = Bench::new();
     bench.tell(granted(1, b"seat", Duration::ZERO));
     bench.tell(FromConsensus::Lead(Lead::Ready(Term(1))));
@@ -322,7 +339,7 @@ fn a_stop_refuses_what_waits_before_the_other_shards_close_their_connections() {
     let looks_at_ms = bench.shard.stop.next_deadline_ms();
     assert!(looks_at_ms.is_some_and(|at_ms| at_ms < ends_at_ms));
     bench.shard.pump_stop(ends_at_ms - 50);
-    // And what comes only now.
+    // A request that arrives after the cutoff is rejected too.
     bench.release(8, b"seat", 1);
     bench.shard.pump();
     let told = [(7, Answer::NotActive), (8, Answer::NotActive)];

@@ -1,4 +1,4 @@
-//! `cluster.json`: what operators know of a cluster.
+//! `cluster.json`: the operator's record of a cluster's identity and addresses.
 
 use std::fs;
 use std::io;
@@ -11,10 +11,9 @@ use super::super::Failure;
 use super::write_new;
 
 pub(super) const CLUSTER_FILE: &str = "cluster.json";
-/// Ports of a node that is added on a host that has nodes already are so far from theirs.
+/// Port offset for a node added on a host that already has one.
 const ADDED_PORT_STEP: u16 = 100;
 
-/// `cluster.json`: what a cluster was made with.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct ClusterFile {
     pub(super) cluster_id: String,
@@ -22,14 +21,14 @@ pub(super) struct ClusterFile {
     pub(super) client_addrs: Vec<SocketAddr>,
     pub(super) peer_addrs: Vec<SocketAddr>,
     pub(super) admin_addrs: Vec<SocketAddr>,
-    /// The first node of each slot.
+    /// The original node of each slot.
     pub(super) node_ids: Vec<String>,
-    /// What `cluster add-node` made since.
+    /// Nodes created by `cluster add-node`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub(super) added: Vec<AddedNode>,
 }
 
-/// A node that was added, whether or not it is a member still.
+/// A node created by `cluster add-node`. It is not necessarily a current member.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct AddedNode {
     pub(super) slot: u8,
@@ -40,12 +39,11 @@ pub(super) struct AddedNode {
 }
 
 impl ClusterFile {
-    /// Reads the file of the cluster that was made in `dir`.
     pub(super) fn load(dir: &Path) -> Result<Self, Failure> {
         let path = dir.join(CLUSTER_FILE);
         let text = fs::read_to_string(&path).map_err(|error| {
             Failure::failed(format!(
-                "{}: {error}; name the folder that `ticketing cluster init` made",
+                "{}: {error}; pass the directory created by `ticketing cluster init`",
                 path.display()
             ))
         })?;
@@ -53,13 +51,13 @@ impl ClusterFile {
             .map_err(|error| Failure::failed(format!("{}: {error}", path.display())))
     }
 
-    /// Writes `cluster.json`, whole or not at all.
+    /// Replaces `cluster.json` atomically.
     pub(super) fn store(&self, dir: &Path) -> Result<(), Failure> {
         let json = serde_json::to_string_pretty(self).map_err(Failure::failed)?;
         let path = dir.join(CLUSTER_FILE);
         let new = dir.join(format!("{CLUSTER_FILE}.new"));
         let failed = |error: io::Error| Failure::failed(format!("{}: {error}", path.display()));
-        // Of a run that was cut short.
+        // An interrupted run may have left the temporary file.
         match fs::remove_file(&new) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
             _ => {}
@@ -71,7 +69,7 @@ impl ClusterFile {
             .map_err(failed)
     }
 
-    /// Whether a node of the cluster on that host, a former one included, listens there.
+    /// Whether a current or former node on `host` uses `address`.
     fn has(&self, host: IpAddr, address: SocketAddr) -> bool {
         let first = self.client_addrs.iter().zip(&self.peer_addrs);
         let first = first.zip(&self.admin_addrs);
@@ -83,8 +81,8 @@ impl ClusterFile {
             .any(|of| host_of(of[1]) == host && of.contains(&address))
     }
 
-    /// Where a node that is added listens for the others and for its operators, where no port is asked for:
-    /// the slot's ports, or the first ones in steps above that no node has.
+    /// Returns default peer and admin addresses for a new node: the given ones, raised in steps
+    /// until both are unused.
     pub(super) fn free_ports(
         &self,
         peer: SocketAddr,
@@ -106,7 +104,7 @@ impl ClusterFile {
     }
 }
 
-/// The host of a node that listens there for the others: every loopback address is of the same one.
+/// The host of a peer address. All loopback addresses count as one host.
 pub(super) fn host_of(peer: SocketAddr) -> IpAddr {
     match peer.ip() {
         ip if ip.is_loopback() => IpAddr::V4(Ipv4Addr::LOCALHOST),
@@ -139,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slot_filled_again_and_again_gets_other_ports_each_time() {
+    fn repeated_replacements_get_distinct_ports() {
         let mut cluster = cluster();
         for port in [6326, 6426, 6526] {
             let (peer, admin) = (cluster.peer_addrs[1], cluster.admin_addrs[1]);
@@ -157,8 +155,8 @@ mod tests {
     }
 
     #[test]
-    fn the_ports_are_those_of_the_slot_where_nobody_else_is() {
-        // On hosts of their own every node has the same admin address.
+    fn new_host_keeps_the_slots_ports() {
+        // On separate hosts every node has the same admin address.
         let on = |port| (1..=3).map(move |host| address(&format!("10.0.0.{host}:{port}")));
         let admin = address("127.0.0.1:7225");
         let cluster = ClusterFile {

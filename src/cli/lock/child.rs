@@ -10,17 +10,14 @@ use std::time::Duration;
 use rustix::process::{Pid, Signal, WaitId, WaitIdOptions};
 use tokio::process;
 
-/// Where the command finds its fencing token.
+/// The environment variable that carries the fencing token.
 const TOKEN_VARIABLE: &str = "TICKETING_TOKEN";
-/// How often a command that was told to stop is looked at.
+/// How often to check whether the command has exited after SIGTERM.
 const LOOK_EVERY: Duration = Duration::from_millis(10);
 
-/// How it ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Ended {
-    /// With that exit code.
     Exited(u8),
-    /// By that signal.
     BySignal(u8),
 }
 
@@ -38,13 +35,13 @@ impl From<ExitStatus> for Ended {
 pub(super) struct Child {
     process: process::Child,
     pid: Pid,
-    /// It leads a process group, so that what it starts can be stopped with it. At a terminal it does not: it
-    /// would be in the background there, and could not read.
+    /// Whether the command leads its own process group, so that its children can be signaled too.
+    /// Not on a terminal, where a background group cannot read input.
     has_group: bool,
 }
 
 impl Child {
-    /// Starts it with the token in its environment, and everything else as this program has it.
+    /// Spawns the command with the fencing token added to its environment.
     pub(super) fn start(command: &[OsString], token: u64) -> io::Result<Self> {
         let has_group = !io::stdin().is_terminal();
         let mut starting = process::Command::new(&command[0]);
@@ -57,7 +54,7 @@ impl Child {
         let process = starting.spawn()?;
         let pid = process.id().and_then(|pid| Pid::from_raw(pid as i32));
         let Some(pid) = pid else {
-            return Err(io::Error::other("it has no process id"));
+            return Err(io::Error::other("the spawned command has no process ID"));
         };
         Ok(Self {
             process,
@@ -66,12 +63,11 @@ impl Child {
         })
     }
 
-    /// Waits until it has ended.
     pub(super) async fn wait(&mut self) -> io::Result<Ended> {
         self.process.wait().await.map(Ended::from)
     }
 
-    /// Passes a signal on. Those that a terminal sends have reached a command at the terminal already.
+    /// Forwards a signal, unless the terminal has already delivered it to the command.
     pub(super) fn pass_on(&self, number: u8) {
         let Some(signal) = Signal::from_named_raw(number.into()) else {
             return;
@@ -81,7 +77,8 @@ impl Child {
         }
     }
 
-    /// Ends it: with SIGTERM, and with SIGKILL what is left when it has ended, or when `until` resolves.
+    /// Sends SIGTERM, waits until the command exits or `until` resolves, then sends SIGKILL to the
+    /// remaining processes.
     pub(super) async fn stop(&mut self, until: impl Future<Output = ()>) -> io::Result<Ended> {
         self.send(Signal::TERM);
         let ended = async {
@@ -93,12 +90,12 @@ impl Child {
             () = ended => {}
             () = until => {}
         }
-        // Before it is waited for: until then its id, and that of its group, is nobody else's.
+        // Kill before reaping: afterwards the process and group IDs could be reused.
         self.send(Signal::KILL);
         self.wait().await
     }
 
-    /// Whether it has ended, without waiting for it.
+    /// Whether the command has exited. Does not reap it.
     fn has_ended(&self) -> bool {
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
         matches!(
@@ -107,7 +104,7 @@ impl Child {
         )
     }
 
-    /// One that has ended meanwhile needs no signal.
+    /// Ignores errors, because the command may already have exited.
     fn send(&self, signal: Signal) {
         let _ = if self.has_group {
             rustix::process::kill_process_group(self.pid, signal)

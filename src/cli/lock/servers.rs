@@ -1,4 +1,4 @@
-//! Which servers to ask for a lock, and with which token.
+//! Connection settings for `ticketing lock`.
 
 use std::path::{Path, PathBuf};
 
@@ -10,10 +10,10 @@ use crate::config;
 use crate::security::files;
 use crate::security::token::{CLIENT_TOKEN_VARIABLE, Token};
 
-/// Which servers to ask.
+/// Flags that select the servers.
 #[derive(Debug, clap::Args)]
 pub(super) struct Servers {
-    /// The server, or the cluster's addresses in the order of the slots.
+    /// The server's address, or the cluster's addresses in slot order.
     #[arg(
         long,
         value_name = "HOST:PORT",
@@ -22,21 +22,21 @@ pub(super) struct Servers {
         conflicts_with = "config"
     )]
     connect: Vec<String>,
-    /// The cluster's identity fingerprint (`ticketing cluster fingerprint`); a single server has none.
+    /// The cluster's fingerprint (`ticketing cluster fingerprint`); omit for a single server.
     #[arg(long, value_name = "HEX", conflicts_with = "config")]
     identity: Option<String>,
-    /// TLS, trusting the certificates in this PEM file.
+    /// Use TLS and trust the certificates in this PEM file.
     #[arg(long, value_name = "FILE", conflicts_with = "config")]
     tls_ca: Option<PathBuf>,
-    /// The file with the client token; TICKETING_CLIENT_TOKEN wins. On loopback a single server needs none.
+    /// File with the client token; TICKETING_CLIENT_TOKEN takes precedence.
     #[arg(long, value_name = "FILE", conflicts_with = "config")]
     token_file: Option<PathBuf>,
-    /// A client's configuration file, like the `client.toml` that `ticketing cluster init` writes.
+    /// A client config file, such as the `client.toml` written by `ticketing cluster init`.
     #[arg(long, value_name = "FILE")]
     config: Option<PathBuf>,
 }
 
-/// A client's configuration file. Paths in it may be relative to it.
+/// A client config file. Relative paths are resolved against its directory.
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct ClientFile {
@@ -47,7 +47,7 @@ struct ClientFile {
 }
 
 impl Servers {
-    /// A client of them, inside a runtime.
+    /// Creates the client. Must be called inside a tokio runtime.
     pub(super) fn connect(&self) -> Result<Client, Failure> {
         let file = match &self.config {
             Some(path) => read(path)?,
@@ -63,8 +63,8 @@ impl Servers {
             ([address], None) => Client::single(address),
             (addresses, None) => {
                 return Err(Failure::bad_usage(format!(
-                    "{} addresses and no identity: a cluster's is printed by `ticketing cluster fingerprint`, a \
-                     single server has one address",
+                    "{} addresses but no identity; set it to the output of `ticketing cluster \
+                     fingerprint`, or give one address for a single server",
                     addresses.len()
                 )));
             }
@@ -92,12 +92,13 @@ impl Servers {
 fn read(path: &Path) -> Result<ClientFile, Failure> {
     let bytes = files::read("configuration file", path).map_err(Failure::bad_usage)?;
     let shown = path.display();
-    let text = String::from_utf8(bytes)
-        .map_err(|_| Failure::bad_usage(format!("configuration file {shown} is not text")))?;
+    let text = String::from_utf8(bytes).map_err(|_| {
+        Failure::bad_usage(format!("configuration file {shown} is not valid UTF-8"))
+    })?;
     let mut file: ClientFile = toml::from_str(&text).map_err(|error| {
         Failure::bad_usage(format!(
-            "{shown}, {}: a client's configuration has connect, identity, tls_ca and token_file (a node's is \
-             another file)",
+            "{shown}, {}; expected a client config with connect, identity, tls_ca and \
+             token_file, not a node config",
             config::place_and_reason(&text, &error)
         ))
     })?;

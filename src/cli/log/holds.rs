@@ -1,4 +1,4 @@
-//! `ticketing log dump --holds`: the holdings of a log, a line for each.
+//! `ticketing log dump --holds`: one line per grant, from its start to its end.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -17,10 +17,10 @@ use crate::admin::{ORDER_FILES, OrderBody, SignedOrder};
 use crate::channels::admin::Done;
 use crate::locks::{Command, Shape, held_locks};
 
-/// A live node may take a snapshot between two looks at its folder; hardly ever twice in a row.
+/// A running node may replace its snapshot while the directory is being read.
 const MAX_ATTEMPTS: u32 = 5;
 
-/// Prints who held what from when to when: what is over in the order in which it ended, then what is still held.
+/// Prints finished holds in the order they ended, then the current ones.
 pub(super) fn dump(args: &DumpArgs) -> Result<(), Failure> {
     let (reader, report, snapshot) = steady(&args.dir)?;
     let report = &report;
@@ -49,7 +49,7 @@ pub(super) fn dump(args: &DumpArgs) -> Result<(), Failure> {
     }
 }
 
-/// A log, and the snapshot that goes with it.
+/// Opens the log and its snapshot, retrying until the two are consistent.
 fn steady(dir: &Path) -> Result<(LogReader, LogReport, Option<SnapshotReader>), Failure> {
     for _ in 0..MAX_ATTEMPTS {
         let (reader, report) = open(dir)?;
@@ -59,16 +59,16 @@ fn steady(dir: &Path) -> Result<(LogReader, LogReport, Option<SnapshotReader>), 
         }
     }
     Err(Failure::failed(
-        "the node took one snapshot after the other while its log was read; read again",
+        "the node kept replacing its snapshot while the log was being read; try again",
     ))
 }
 
-/// The log as it goes by.
+/// Replays log records into a [`Ledger`].
 struct Replay<'a> {
     args: &'a DumpArgs,
     orders: Orders,
     ledger: Ledger,
-    /// Until the log has come to its place.
+    /// Kept until the replay passes the snapshot's index.
     snapshot: Option<SnapshotReader>,
 }
 
@@ -102,7 +102,7 @@ impl Replay<'_> {
         Ok(())
     }
 
-    /// What it says of this place is what was held there.
+    /// Reconciles the ledger with the locks in the snapshot.
     fn take_snapshot(&mut self) -> Result<(), Failure> {
         let Some(mut snapshot) = self.snapshot.take() else {
             return Ok(());
@@ -139,7 +139,7 @@ impl Replay<'_> {
         Ok(())
     }
 
-    /// What ended with the entry at that index.
+    /// Prints the holds ended by the entry at `index`.
     fn print(&self, index: u64, over: &[Holding]) {
         if self.args.from.is_some_and(|from| index < from) {
             return;
@@ -151,7 +151,7 @@ impl Replay<'_> {
     }
 }
 
-/// Entries that were dropped again before they were committed: nobody was told of what they grant.
+/// The log's truncation records. Truncated entries never committed, so the replay skips them.
 struct Truncations(Vec<(Position, u64)>);
 
 impl Truncations {
@@ -167,9 +167,9 @@ impl Truncations {
         Ok(Self::of(found))
     }
 
-    /// From where each stands in the log, and the index from which it drops.
+    /// Takes each truncation's position in the log and the first index that it drops.
     fn of(mut found: Vec<(Position, u64)>) -> Self {
-        // With each the lowest index that it or a later one drops from.
+        // Store with each truncation the lowest index dropped by it or any later one.
         let mut lowest = u64::MAX;
         for (_, index) in found.iter_mut().rev() {
             lowest = lowest.min(*index);
@@ -178,23 +178,23 @@ impl Truncations {
         Self(found)
     }
 
-    /// Entries of the batch there have been dropped from this index on.
+    /// The index from which the entries of the batch at `position` were later truncated.
     fn first_dropped(&self, position: Position) -> Option<u64> {
         let next = self.0.partition_point(|(at, _)| *at <= position);
         self.0.get(next).map(|(_, index)| *index)
     }
 }
 
-/// Who took a key back, and why.
+/// A forced release from the audit log.
 #[derive(Debug, PartialEq, Eq)]
 struct TakenBack {
     by: String,
     reason: String,
-    /// What became of the order is written down, too.
+    /// Whether the audit log also has the command's result.
     is_done: bool,
 }
 
-/// The node's record of operators' orders, as far as they ended a holding, by its token.
+/// Forced releases by fencing token.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Orders(HashMap<u64, TakenBack>);
 
@@ -224,9 +224,10 @@ impl Orders {
         Ok(orders)
     }
 
-    /// Each order has a line before it is carried out, and one with what became of it unless the node ended there.
+    /// Processes one audit line. A command has one line before it runs and, unless the node
+    /// crashed, one with its result.
     fn take(&mut self, line: &[u8]) {
-        // The last line may be on its way, and orders of later versions are none of these.
+        // Skip a partially written last line, and commands added by later versions.
         let Ok(line) = serde_json::from_slice::<OrderLine>(line) else {
             return;
         };
@@ -246,7 +247,7 @@ impl Orders {
             Some(Done::Accepted | Done::Later { .. }) => {
                 self.0.insert(token, taken_back);
             }
-            // An earlier one may have done it.
+            // Keep the record of an earlier attempt that succeeded.
             Some(Done::Refused { .. } | Done::NotLeader { .. }) => {
                 if self.0.get(&token).is_some_and(|order| !order.is_done) {
                     self.0.remove(&token);
@@ -256,7 +257,7 @@ impl Orders {
     }
 }
 
-/// A holding, for people or for programs. `order` counts only where it can have been the end.
+/// Formats a hold as text or JSON. `order` is ignored unless the hold ended with a release.
 fn line(as_json: bool, holding: &Holding, order: Option<&TakenBack>) -> String {
     let keys = names(holding.keys.iter().map(AsRef::as_ref));
     let at = |unix_ms: UnixMs| unix_ms.and_then(time);
@@ -321,10 +322,10 @@ mod tests {
     use ticketing_raftlog::SegmentId;
 
     #[test]
-    fn what_a_later_truncation_drops_does_not_count() {
+    fn finds_entries_dropped_by_later_truncations() {
         let at = |offset| Position::new(SegmentId(1), offset);
         let truncations = Truncations::of(vec![(at(10), 50), (at(20), 40), (at(30), 60)]);
-        // A truncation drops what came before it, and stands first in its own batch.
+        // A truncation is the first record of its batch, so it affects only earlier batches.
         for (batch, dropped_from) in [
             (5, Some(40)),
             (10, Some(40)),
@@ -342,7 +343,7 @@ mod tests {
     }
 
     #[test]
-    fn an_order_counts_unless_it_was_refused() {
+    fn ignores_refused_force_releases() {
         let mut orders = Orders::default();
         let line = |token: u64, reason: &str, done: &str| {
             format!(
@@ -360,7 +361,7 @@ mod tests {
             line(1, "again", refused),
             line(2, "refused", ""),
             line(2, "refused", refused),
-            line(3, "the node ended there", ""),
+            line(3, "node crashed", ""),
             r#"{"at":"x","from":"127.0.0.1:1","order":"drain","by":"ann"}"#.to_owned(),
             r#"{"at":"x","fr"#.to_owned(),
         ] {
@@ -368,6 +369,6 @@ mod tests {
         }
         let reason = |token| orders.0.get(&token).map(|order| order.reason.as_str());
         let reasons = [reason(1), reason(2), reason(3)];
-        assert_eq!(reasons, [Some("done"), None, Some("the node ended there")]);
+        assert_eq!(reasons, [Some("done"), None, Some("node crashed")]);
     }
 }

@@ -1,50 +1,49 @@
-//! Who held which key from when to when: the entries of a log told as holdings.
+//! Reconstructs holds (a grant from start to end) from log entries.
 //!
-//! A grant's token is the index of its entry, so an end that names a token says which grant it ends, whether that
-//! one is still in the log or not. Memory is needed for what is held at one time, however long the log, and for a hash
-//! of each key that it names before its snapshot.
+//! A token is the log index of its grant, so a release identifies the grant even after compaction
+//! has removed it. Memory use depends on the locks held at one time, plus one hash per key seen
+//! before the snapshot's index.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
 
 use crate::locks::Command;
 
-/// A time by the node's wall clock, in milliseconds since 1970; `None` where the log has none.
+/// The node's wall-clock time in Unix milliseconds, if the log records it.
 pub(super) type UnixMs = Option<u64>;
 
-/// When a holding began.
+/// When a hold began.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Since {
-    /// Its grant is older than the log, or older than where the log was begun anew.
+    /// The grant was compacted away, or skipped by a snapshot installation.
     BeforeLog,
-    /// Its grant is in the log.
+    /// The grant is in the log.
     Granted(UnixMs),
 }
 
-/// How a holding ended.
+/// How a hold ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
-    /// Given back: by its holder, by the server because its holder was gone, or by an operator.
+    /// Released by the holder, by an operator, or by the server after the client disconnected.
     Released(UnixMs),
-    /// The lease ran out.
     Expired(UnixMs),
-    /// It is over, and its end is not in this log: the node was given a snapshot instead.
+    /// Ended by an entry that this node skipped when it installed a snapshot.
     NotInLog,
-    /// Not yet.
+    /// Still held.
     Held,
 }
 
 /// One grant, from its beginning to its end.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Holding {
-    /// The key; of a set all of them.
+    /// One key, or all keys of a key set.
     pub(super) keys: Vec<Box<[u8]>>,
     pub(super) token: u64,
-    /// As it was granted; `None` if the log does not say.
+    /// `None` if neither the log nor the snapshot has the grant.
     pub(super) lease_ms: Option<u32>,
     pub(super) since: Since,
     pub(super) end: End,
-    /// By how much the node's clock was set back between the two times, in milliseconds.
+    /// How far the wall clock was set back during the hold, in milliseconds.
     pub(super) set_back_ms: u64,
 }
 
@@ -55,23 +54,23 @@ struct Held {
     since: Since,
     set_back_ms: u64,
     in_snapshot: bool,
-    /// The log was begun anew behind its grant: it may be over, and who got the key next may not be in the log.
+    /// The log was reset after this grant, so a skipped entry may have ended it.
     is_doubtful: bool,
 }
 
-/// The state of the locks at one place of the log, and since when it has been so.
+/// The held locks and their start times at the current replay position.
 #[derive(Debug, Default)]
 pub(super) struct Ledger {
     held: HashMap<Box<[u8]>, Held>,
     clock: Clock,
-    /// Hashes of the keys with an entry so far; only until the state is known.
+    /// Hashes of the keys seen so far. Used only while `is_partial` is set.
     touched: HashSet<u64>,
     hashed_with: RandomState,
-    /// What was held before the first entry is not known.
+    /// Set until the snapshot is reached, because locks granted before the first entry are unknown.
     is_partial: bool,
 }
 
-/// Wall clocks are set back. What was noted then is no order of events, so it is told.
+/// Tracks backward jumps of the wall clock, so that misleading timestamps can be flagged.
 #[derive(Debug, Default)]
 struct Clock {
     now_ms: UnixMs,
@@ -79,8 +78,8 @@ struct Clock {
 }
 
 impl Ledger {
-    /// At the beginning of a log. `is_partial`: there were entries before, and [`Ledger::snapshot`] will say what
-    /// they left.
+    /// Creates an empty ledger. Set `is_partial` if the log was compacted and [`Ledger::snapshot`]
+    /// will supply the missing locks.
     pub(super) fn new(is_partial: bool) -> Self {
         Self {
             is_partial,
@@ -88,7 +87,7 @@ impl Ledger {
         }
     }
 
-    /// What comes now was written at that time.
+    /// Sets the timestamp for the following entries.
     pub(super) fn at(&mut self, written: UnixMs) {
         if let (Some(before), Some(now)) = (self.clock.now_ms, written) {
             self.clock.set_back_ms += before.saturating_sub(now);
@@ -96,7 +95,7 @@ impl Ledger {
         self.clock.now_ms = written.or(self.clock.now_ms);
     }
 
-    /// Takes a committed entry; gives what it ended.
+    /// Applies a committed entry and returns the holds that it ended.
     pub(super) fn apply(&mut self, index: u64, command: Command<'_>) -> Vec<Holding> {
         let keys: Vec<&[u8]> = match command.keys() {
             Some(keys) => keys.iter().collect(),
@@ -148,7 +147,7 @@ impl Ledger {
                 Some(held) if held.token == token => ended.extend(self.held.remove_entry(key)),
                 Some(held) if !held.is_doubtful => {}
                 None if !is_new => {}
-                // Nothing is known of the key but this: so its holder had it before the first entry.
+                // The key's state is unknown, so the grant must predate the available log.
                 _ => {
                     unseen.extend(self.held.remove_entry(key));
                     let held = Held {
@@ -168,12 +167,12 @@ impl Ledger {
         over
     }
 
-    /// Whether this is the first entry about a key of which nothing is known.
+    /// Marks `key` as seen. Returns whether its state was unknown until now.
     fn touch(&mut self, key: &[u8]) -> bool {
         self.is_partial && self.touched.insert(self.hashed_with.hash_one(key))
     }
 
-    /// The log was begun anew behind a snapshot that came from another node.
+    /// Handles a log reset after the installation of a leader's snapshot.
     pub(super) fn begin_anew(&mut self) -> Vec<Holding> {
         if self.is_partial {
             for held in self.held.values_mut() {
@@ -186,7 +185,7 @@ impl Ledger {
         self.holdings(over, End::NotInLog)
     }
 
-    /// A lock that the snapshot of this place has; [`Ledger::snapshot_ends`] comes behind the last one.
+    /// Records one lock of the snapshot. Call [`Ledger::snapshot_ends`] after the last one.
     pub(super) fn snapshot(&mut self, key: &[u8], token: u64, lease_ms: u32) -> Vec<Holding> {
         let known = self.held.get_mut(key);
         if let Some(held) = known.filter(|held| held.token == token) {
@@ -207,7 +206,7 @@ impl Ledger {
         self.holdings(over, End::NotInLog)
     }
 
-    /// From here on all that is held is known.
+    /// Ends the holds that the snapshot lacks. From here on every held lock is known.
     pub(super) fn snapshot_ends(&mut self) -> Vec<Holding> {
         self.is_partial = false;
         self.touched = HashSet::new();
@@ -215,13 +214,13 @@ impl Ledger {
         self.holdings(over, End::NotInLog)
     }
 
-    /// The log ends here: what is still held.
+    /// Returns the holds still open at the end of the log.
     pub(super) fn finish(mut self) -> Vec<Holding> {
         let held = self.held.drain().collect();
         self.holdings(held, End::Held)
     }
 
-    /// One for each grant, in the order of their tokens.
+    /// Groups keys into one hold per grant, sorted by token.
     fn holdings(&self, over: Vec<(Box<[u8]>, Held)>, end: End) -> Vec<Holding> {
         let mut by_token = BTreeMap::new();
         for (key, held) in over {
@@ -255,7 +254,6 @@ mod tests {
 
     const KEY: &[u8] = b"seat";
 
-    /// Lease and times do not matter to most of these.
     fn grant(key: &[u8]) -> Command<'_> {
         Command::Grant { key, lease_ms: 9 }
     }
@@ -270,12 +268,12 @@ mod tests {
     }
 
     #[test]
-    fn a_holding_begins_with_its_grant_and_ends_with_what_names_its_token() {
+    fn hold_spans_grant_to_matching_release() {
         let mut ledger = Ledger::new(false);
         ledger.at(Some(1_000));
         assert_eq!(ledger.apply(7, grant(KEY)), []);
         ledger.at(Some(4_000));
-        // Rejected: the key is held. And nobody holds it under these tokens.
+        // A grant of a held key and releases with wrong tokens have no effect.
         assert_eq!(ledger.apply(8, grant(KEY)), []);
         assert_eq!(ledger.apply(9, release(KEY, 8)), []);
         assert_eq!(ledger.apply(10, release(b"other", 7)), []);
@@ -304,7 +302,7 @@ mod tests {
     }
 
     #[test]
-    fn a_set_is_one_holding() {
+    fn key_set_is_one_hold() {
         let mut ledger = Ledger::new(false);
         let keys = KeySet::parse(b"\x02\x01a\x01b").expect("a set");
         ledger.apply(1, Command::GrantSet { keys, lease_ms: 9 });
@@ -317,18 +315,18 @@ mod tests {
     }
 
     #[test]
-    fn what_was_held_before_the_log_is_known_by_its_end_or_by_the_snapshot() {
+    fn infers_compacted_grants_from_release_or_snapshot() {
         let mut ledger = Ledger::new(true);
         let over = ledger.apply(100, release(KEY, 50));
         assert_eq!(seen(&over), [(50, Since::BeforeLog, End::Released(None))]);
-        // It was given back already, as was whatever came before a grant.
+        // Once a key has been seen, an unknown token no longer implies a compacted grant.
         assert_eq!(ledger.apply(101, release(KEY, 50)), []);
         ledger.apply(102, grant(b"other"));
         assert_eq!(ledger.apply(103, release(b"other", 51)), []);
         assert_eq!(ledger.snapshot(b"other", 102, 9), []);
         assert_eq!(ledger.snapshot(b"long", 52, 9), []);
         assert_eq!(ledger.snapshot_ends(), []);
-        // All that is held is known now.
+        // After the snapshot, releases of unknown grants are ignored.
         assert_eq!(ledger.apply(104, release(b"never", 53)), []);
         let over = ledger.apply(105, release(b"long", 52));
         assert_eq!(seen(&over), [(52, Since::BeforeLog, End::Released(None))]);
@@ -339,14 +337,14 @@ mod tests {
     }
 
     #[test]
-    fn what_ended_while_the_node_did_not_hear_of_it_is_over_at_an_unknown_time() {
+    fn holds_skipped_by_a_reset_end_at_an_unknown_time() {
         let mut ledger = Ledger::new(true);
         for (index, key) in [(1, b"a"), (2, b"b"), (3, b"c"), (4, b"d")] {
             ledger.apply(index, grant(key));
         }
         assert_eq!(ledger.begin_anew(), []);
         let begun = Since::Granted(None);
-        // Somebody else got it meanwhile, and it is granted or given back again.
+        // A new grant, or the release of a newer token, shows that the old hold has ended.
         assert_eq!(
             seen(&ledger.apply(100, grant(b"a"))),
             [(1, begun, End::NotInLog)]
@@ -364,13 +362,13 @@ mod tests {
     }
 
     #[test]
-    fn a_grant_of_a_held_key_is_rejected_in_a_log_that_begins_anew_too() {
+    fn rejects_grant_of_held_key_after_reset() {
         let mut ledger = Ledger::new(true);
-        // So does every log that nothing came before.
+        // A new log also starts with a reset record.
         assert_eq!(ledger.begin_anew(), []);
         assert_eq!(ledger.apply(1, grant(KEY)), []);
         assert_eq!(ledger.apply(2, grant(KEY)), []);
-        // Later on only what was held before is in doubt, until the snapshot has it.
+        // A later reset makes earlier grants uncertain until the snapshot lists them.
         assert_eq!(ledger.begin_anew(), []);
         let begun = Since::Granted(None);
         let over = ledger.apply(10, grant(KEY));
@@ -384,7 +382,7 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_was_set_back_is_told() {
+    fn reports_backward_clock_jumps() {
         let mut ledger = Ledger::new(false);
         ledger.at(Some(10_000));
         ledger.apply(1, grant(KEY));

@@ -1,4 +1,4 @@
-//! Acquires of sets.
+//! Acquiring key sets.
 
 use crate::locks::command::Command;
 use crate::locks::keyset::KeySet;
@@ -10,13 +10,13 @@ use crate::locks::types::{Answer, GrantRef, Origin, Outputs};
 use super::{SetRequest, State, What};
 
 impl LockTable {
-    /// An acquire of all of `keys`, of which the first is this table's, that arrived at `arrived_ms`, with its
-    /// wait and its lease in seconds.
+    /// Handles an acquire of all of `keys`. This table must own the first key.
     ///
-    /// Panics if the lease is out of bounds: the caller has answered such requests itself.
+    /// # Panics
+    /// If the lease is out of range. The caller validates requests.
     #[expect(
         clippy::too_many_arguments,
-        reason = "one request, field by field, without a copy"
+        reason = "avoids copying the request into a struct"
     )]
     pub fn acquire_set(
         &mut self,
@@ -65,8 +65,8 @@ impl LockTable {
         self.ask_for_rest(number, out);
     }
 
-    /// Asks for the set's keys that it has not asked for: one after another in their order, so that no two sets can
-    /// each keep what the other waits for. When it has all of them its grant goes into the log.
+    /// Reserves the remaining keys one at a time, then proposes the GrantSet. Reserving in
+    /// ascending key order prevents deadlock between sets.
     fn ask_for_rest(&mut self, number: u32, out: &mut Outputs) {
         let Some(request) = self.set_requests.requests.get_mut(&number) else {
             return;
@@ -75,7 +75,7 @@ impl LockTable {
             return;
         };
         let once = request.once;
-        // Lent out, for the table to be asked meanwhile.
+        // Move the keys out temporarily, so that `self` can be borrowed mutably.
         let encoded = std::mem::take(&mut request.keys);
         let keys = KeySet::known(&encoded);
         let mut last = Asked::Kept;
@@ -105,7 +105,7 @@ impl LockTable {
         }
     }
 
-    /// The keys with their numbers, in the order in which they are asked for.
+    /// The keys with their indexes, in reservation order.
     #[cfg(not(feature = "bugs"))]
     fn in_order<'a>(
         &self,
@@ -129,14 +129,14 @@ impl LockTable {
         order.into_iter()
     }
 
-    /// All keys are kept for the set: its GrantSet goes into the log.
+    /// Proposes the GrantSet once all keys are reserved.
     fn propose_set(&mut self, number: u32, out: &mut Outputs) {
         let now_ms = self.now_ms;
         let Some(request) = self.set_requests.requests.get_mut(&number) else {
             return;
         };
         if now_ms >= request.deadline_ms {
-            // Its time is up, and the clock comes round to it.
+            // The deadline has passed; the timer will fail the request.
             return;
         }
         request.state = State::Granting;
@@ -161,7 +161,8 @@ impl LockTable {
         }
     }
 
-    /// This table's own GrantSet for `keys` is applied at `index`; `all`: every key of this shard's is the set's.
+    /// Records that this table has applied its own GrantSet. `all` is whether every local key was
+    /// granted.
     pub(in crate::locks) fn set_granted(
         &mut self,
         index: u64,
@@ -180,7 +181,8 @@ impl LockTable {
         self.applied_here(index, keys, What::Granted(number), all, out);
     }
 
-    /// The request whose GrantSet for those keys is in the log: it keeps the first of them.
+    /// Finds the request whose GrantSet for `keys` is in flight, through its reservation of the
+    /// first key.
     fn granting(&self, keys: KeySet<'_>) -> Option<u32> {
         let hash = self.owners.hash_if_owned(keys.first())?;
         let place = self.kept_for(self.locks.find(hash, keys.first())?)?;
@@ -191,7 +193,8 @@ impl LockTable {
         is_its.then_some(place.set)
     }
 
-    /// Every shard has applied the set's grant: gives it to who asked for it, or takes it back.
+    /// Replies once every shard has applied the GrantSet. Releases the set if the requester is gone
+    /// or a key was not granted.
     pub(super) fn hand_out_set(&mut self, number: u32, token: u64, all: bool, out: &mut Outputs) {
         let Some(request) = self.set_requests.requests.get(&number) else {
             return;
@@ -206,7 +209,7 @@ impl LockTable {
         } else if request.once {
             Answer::Busy
         } else {
-            // A key was somebody else's, which never happens in normal flow: the requester may ask again.
+            // A key was already held, which should not happen. NotActive lets the client retry.
             Answer::NotActive
         };
         self.end_set_request(number, answer, out);
@@ -215,7 +218,7 @@ impl LockTable {
         }
     }
 
-    /// Nobody wants the set that is held under `token`.
+    /// Releases a key set that no client received.
     fn give_back(&mut self, token: u64, out: &mut Outputs) {
         self.stats.ghosts += 1;
         #[cfg(feature = "bugs")]
@@ -228,7 +231,7 @@ impl LockTable {
         self.propose_set_release(token, None, out);
     }
 
-    /// The answer that carried the grant of that token could not be handed to the kernel.
+    /// Releases a key set whose reply could not be written to the socket.
     pub(in crate::locks) fn undelivered_set(&mut self, token: u64, out: &mut Outputs) {
         if self.sets.is_untouched(token) {
             self.give_back(token, out);
@@ -236,7 +239,7 @@ impl LockTable {
         }
     }
 
-    /// This table's own GrantSet for `keys` will not be applied as its own: `answer` is what is known of it.
+    /// Fails the request whose GrantSet was dropped, with the given reply.
     pub(in crate::locks) fn dropped_grant_set(
         &mut self,
         keys: KeySet<'_>,

@@ -1,4 +1,4 @@
-//! Requests for sets, as the shard that owns a set's first key carries them from the request to the answer
+//! Key set requests on their home shard, the owner of the first key
 //! (`docs/adr/0012-sets-of-keys.md`).
 
 mod acquire;
@@ -11,30 +11,30 @@ use crate::locks::parts::{Part, Place};
 use crate::locks::table::LockTable;
 use crate::locks::types::{Answer, Origin, Outputs};
 
-/// What a request waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// An acquire that has asked for so many of its keys; the last of them is not kept yet.
+    /// An acquire that has requested its first `asked` keys and is waiting for the last of them.
     Reserving { asked: usize },
-    /// An acquire whose GrantSet is in the log.
+    /// An acquire whose GrantSet is in flight.
     Granting,
     /// An acquire whose GrantSet is applied here, and not yet on every shard.
     Applying,
-    /// A release whose ReleaseSet is in the log or not yet applied on every shard.
+    /// A release whose ReleaseSet is not yet applied on every shard.
     Releasing,
-    /// A release that waits for the fate of a removal of the same token.
+    /// A duplicate release, waiting for an in-flight removal of the same token.
     Parked,
-    /// A release of a token that no set has: so many keys are still to say whether they do.
+    /// A release whose token matches no set. It waits for `left` more keys to be checked, to choose
+    /// between NotFound and GroupMismatch.
     Checking { left: usize, is_current: bool },
 }
 
-/// One request. It exists while its answer is owed, or its GrantSet is under way.
+/// A request that has not been replied to, or whose GrantSet is in flight.
 #[derive(Debug)]
 struct SetRequest {
-    /// `None` once it is answered, or its requester gone.
+    /// `None` after the reply or a disconnect.
     origin: Option<Origin>,
     state: State,
-    /// Its time is up then; of an acquire that is in the log, it is Indeterminate then.
+    /// When the request times out. Moved to `unknown_ms` once its GrantSet is proposed.
     deadline_ms: u64,
     unknown_ms: u64,
     once: bool,
@@ -48,15 +48,15 @@ impl SetRequest {
     }
 }
 
-/// An own entry about a set that is applied on some of its shards.
+/// Tracks which shards have applied a key set command that this table proposed.
 #[derive(Debug, Default)]
 struct Progress {
-    /// What is to be done when it is applied on all; `None` until it is applied here.
+    /// The action once all shards have applied it; `None` until this shard has.
     what: Option<What>,
-    /// Other shards that are to apply it, and those that have.
+    /// The number of other shards involved. `seen` counts those that have reported.
     needed: usize,
     seen: usize,
-    /// Of a grant: every key is the set's.
+    /// For a GrantSet, whether every key so far was granted.
     all: bool,
 }
 
@@ -71,7 +71,7 @@ enum What {
     },
 }
 
-/// All requests for sets whose first key is the table's, by number, by origin and by time.
+/// This shard's key set requests, indexed by number, origin and deadline.
 #[derive(Debug, Default)]
 pub(in crate::locks) struct SetRequests {
     last: u32,
@@ -91,7 +91,7 @@ impl SetRequests {
         self.requests.is_empty()
     }
 
-    /// Bytes of the keys of all requests, encoded.
+    /// Total encoded key bytes of all requests.
     pub(in crate::locks) fn key_bytes(&self) -> usize {
         self.key_bytes
     }
@@ -110,13 +110,13 @@ impl SetRequests {
         Some(number)
     }
 
-    /// Whether the GrantSet of that number is proposed, and not yet applied on every shard.
+    /// Whether the request's GrantSet is proposed but not yet applied on every shard.
     pub(in crate::locks) fn is_in_log(&self, number: u32) -> bool {
         let request = self.requests.get(&number);
         request.is_some_and(|r| matches!(r.state, State::Granting | State::Applying))
     }
 
-    /// None, and none of their numbers is used again.
+    /// Returns an empty collection that continues this one's numbering.
     pub(in crate::locks) fn renewed(&self) -> Self {
         Self {
             last: self.last,
@@ -124,20 +124,20 @@ impl SetRequests {
         }
     }
 
-    /// The entry is applied here: if nobody waits for the other shards, what they said is of no use.
+    /// Discards other shards' reports about `index` if no request is waiting for them.
     pub(in crate::locks) fn forget_reports(&mut self, index: u64) {
         if self.progress.get(&index).is_some_and(|p| p.what.is_none()) {
             self.progress.remove(&index);
         }
     }
 
-    /// Everything up to `index` is applied on every shard.
+    /// Stops tracking entries up to `index`.
     pub(in crate::locks) fn applied_everywhere(&mut self, index: u64) {
         self.progress.retain(|at, _| *at > index);
     }
 
-    /// The releases that are answered once the removal of the set under that token, which is applied here, is so on
-    /// every shard; `None` if there is no such removal.
+    /// The duplicate releases waiting for other shards to apply the removal of `token`, or `None`
+    /// if no such removal is pending.
     fn behind_removal(&mut self, token: u64) -> Option<&mut Vec<u32>> {
         let mut under_way = self.progress.values_mut();
         under_way.find_map(|progress| match &mut progress.what {
@@ -149,7 +149,7 @@ impl SetRequests {
     }
 
     fn insert(&mut self, request: SetRequest) -> u32 {
-        // Round again after days; one that is still in use then is passed over.
+        // Numbers wrap around, so skip any still in use.
         let mut number = self.last.wrapping_add(1);
         while self.requests.contains_key(&number) {
             number = number.wrapping_add(1);
@@ -170,7 +170,7 @@ impl SetRequests {
         Some(request)
     }
 
-    /// Nobody waits for its answer any more: gives who did.
+    /// Detaches the request from its client and cancels its timer. Returns the client's origin.
     fn let_go(&mut self, number: u32) -> Option<Origin> {
         let request = self.requests.get_mut(&number)?;
         self.times.remove(&(request.deadline_ms, number));
@@ -194,7 +194,7 @@ impl LockTable {
         }
     }
 
-    /// Answers a request, if somebody still waits for that, and forgets it and its places.
+    /// Replies if the client is still waiting, then removes the request and its reservations.
     fn end_set_request(&mut self, number: u32, answer: Answer, out: &mut Outputs) {
         if let Some(origin) = self.set_requests.let_go(number) {
             self.answer(origin, answer, out);
@@ -202,7 +202,8 @@ impl LockTable {
         self.forget_set_request(number, Some(out));
     }
 
-    /// Forgets a request and its places; those of this table's own at once if there are outputs, else as the others.
+    /// Removes a request and cancels its reservations. Without `out`, even local cancellations are
+    /// queued as messages.
     fn forget_set_request(&mut self, number: u32, mut out: Option<&mut Outputs>) {
         let Some(request) = self.set_requests.remove(number) else {
             return;
@@ -259,7 +260,7 @@ impl LockTable {
     pub(in crate::locks) fn part_applied(&mut self, index: u64, all: bool, out: &mut Outputs) {
         let is_known = self.set_requests.progress.contains_key(&index);
         if !is_known && index <= self.applied_index {
-            // Nobody waits for it.
+            // No request is waiting for this entry.
             return;
         }
         let progress = self.set_requests.progress.entry(index).or_default();
@@ -303,7 +304,7 @@ impl LockTable {
 }
 
 impl LockTable {
-    /// The time of a request is up.
+    /// Handles a request's deadline.
     pub(in crate::locks) fn set_time_up(&mut self, number: u32, out: &mut Outputs) {
         let Some(request) = self.set_requests.requests.get(&number) else {
             return;
@@ -324,7 +325,7 @@ impl LockTable {
         }
     }
 
-    /// The requester is gone. What its places leave behind goes out with the next call that has outputs.
+    /// Handles a disconnect. The reservations are canceled by the next call that takes [`Outputs`].
     pub(in crate::locks) fn disconnect_set(&mut self, origin: &Origin) {
         let Some(&number) = self.set_requests.by_origin.get(origin) else {
             return;
@@ -336,14 +337,14 @@ impl LockTable {
         }
     }
 
-    /// A planned stop.
+    /// Fails the acquires that are still reserving keys, for a graceful shutdown.
     pub(in crate::locks) fn stop_sets(&mut self, out: &mut Outputs) {
         for number in self.set_requests.numbers() {
             self.part_refused(number, Answer::NotActive, out);
         }
     }
 
-    /// Leadership is lost.
+    /// Fails pending requests after a loss of leadership.
     pub(in crate::locks) fn step_down_sets(&mut self, out: &mut Outputs) {
         for number in self.set_requests.numbers() {
             let Some(request) = self.set_requests.requests.get(&number) else {
@@ -356,13 +357,13 @@ impl LockTable {
                 State::Releasing | State::Parked => {
                     self.end_set_request(number, Answer::Indeterminate, out);
                 }
-                // They wait for the fate of their GrantSet.
+                // These keep waiting for the outcome of their GrantSet.
                 State::Granting | State::Applying => {}
             }
         }
     }
 
-    /// The table's state is to be another one: nobody can say what became of what waits still.
+    /// Replies Indeterminate to all requests, before a snapshot replaces the table.
     pub(in crate::locks) fn abandon_sets(&mut self, out: &mut Outputs) {
         for number in self.set_requests.numbers() {
             self.end_set_request(number, Answer::Indeterminate, out);

@@ -1,4 +1,4 @@
-//! Releases of sets.
+//! Releasing key sets.
 
 use crate::locks::keyset::KeySet;
 use crate::locks::limits::RELEASE_ANSWER_MS;
@@ -9,9 +9,9 @@ use crate::locks::types::{Answer, Origin, Outputs};
 use super::{SetRequest, State, What};
 
 impl LockTable {
-    /// A release of all of `keys`, of which the first is this table's, that arrived at `arrived_ms`.
+    /// Handles a release of all of `keys`. This table must own the first key.
     ///
-    /// Of a token above [`LockTable::applied_index`] the same holds as for [`LockTable::release`].
+    /// The ReadIndex requirement of [`LockTable::release`] also applies here.
     pub fn release_set(
         &mut self,
         now_ms: u64,
@@ -37,7 +37,7 @@ impl LockTable {
         };
         match self.sets.keys_of(token) {
             Some(of) if of != keys => {
-                // No other grant has that token.
+                // Tokens are unique, so only keys of that set can be held with this one.
                 let shares = of.iter().any(|key| keys.iter().any(|other| other == key));
                 let answer = match shares {
                     true => Answer::GroupMismatch,
@@ -50,12 +50,13 @@ impl LockTable {
                 self.propose_set_release(token, Some(number), out);
                 self.run_parts(out);
             }
-            // Another shard may hold its keys of the set still, and would say that the token is current.
+            // Do not check while the set's removal is partly applied: a lagging shard would report
+            // the token as current.
             None if self.set_requests.behind_removal(token).is_none() => {
                 self.check_token(request, token, out);
             }
             _ if self.stats.parked_releases >= self.limits.parked_releases as u64 => {
-                // Whether the token is still current is not known yet; asking again is harmless.
+                // The outcome of the in-flight removal is unknown, and a retry is harmless.
                 self.answer(origin, Answer::Indeterminate, out);
             }
             _ => {
@@ -70,7 +71,8 @@ impl LockTable {
         }
     }
 
-    /// No set has that token: asks the owners of the keys whether one of them is held under it.
+    /// Checks with each key's owner whether the key is held with `token`, which matches no local
+    /// set.
     fn check_token(&mut self, mut request: SetRequest, token: u64, out: &mut Outputs) {
         let encoded = request.keys.clone();
         let keys = KeySet::known(&encoded);
@@ -87,11 +89,11 @@ impl LockTable {
         self.run_parts(out);
     }
 
-    /// A release of whatever is held under `token`: the lock `key`, or the set of which it is the first. For
-    /// grants that nobody wants, of which only that is known.
+    /// Releases the lock `key`, or the key set that starts with it. Peer and admin releases use
+    /// this because they know only the first key.
     #[expect(
         clippy::too_many_arguments,
-        reason = "one request, field by field, without a copy"
+        reason = "avoids copying the request into a struct"
     )]
     pub fn release_grant(
         &mut self,
@@ -142,7 +144,7 @@ impl LockTable {
         }
     }
 
-    /// This table's own removal of the set is applied at `index`.
+    /// Records that this table has applied its own removal of a key set.
     pub(in crate::locks) fn set_removed(
         &mut self,
         index: u64,
@@ -160,7 +162,7 @@ impl LockTable {
         self.applied_here(index, keys, what, true, out);
     }
 
-    /// The fate of a release is not known here.
+    /// Replies Indeterminate to a release.
     pub(in crate::locks) fn release_unknown(&mut self, number: u32, out: &mut Outputs) {
         self.end_set_request(number, Answer::Indeterminate, out);
     }

@@ -1,4 +1,4 @@
-//! The wheel against a sorted list.
+//! Tests the timer wheel against a sorted list.
 
 use proptest::prelude::*;
 
@@ -34,7 +34,7 @@ enum Step {
     AdvanceToNext,
 }
 
-/// Times close by and far away, with many equal ones.
+/// Short and long delays, biased towards collisions and bitmap boundaries.
 fn span_ms() -> impl Strategy<Value = u64> {
     prop_oneof![
         0..4_u64,
@@ -66,7 +66,7 @@ proptest! {
     ) {
         let mut nodes = Nodes::new(TIMERS as usize);
         let mut wheel = TimerWheel::new(start_ms);
-        // (deadline, insertion, id): what is set, in the order in which it has to fire.
+        // The armed timers as (deadline, insertion order, id), sorted in firing order.
         let mut model: Vec<(u64, usize, u32)> = Vec::new();
         let mut now_ms = start_ms;
         for (insertion, step) in steps.into_iter().enumerate() {
@@ -127,7 +127,7 @@ fn due_timers_can_be_cancelled_and_set_again() {
 }
 
 #[test]
-fn the_last_millisecond_of_all_fires() {
+fn fires_at_u64_max() {
     let (mut nodes, mut wheel) = (Nodes::new(1), TimerWheel::new(u64::MAX - 9));
     wheel.arm(&mut nodes, 0, u64::MAX);
     assert_eq!(

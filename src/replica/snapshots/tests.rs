@@ -1,4 +1,4 @@
-//! What a failure says of the reserve, and how much log stays for nodes that lag.
+//! Tests for the disk reserve and for log retention.
 
 use std::future::ready;
 use std::task::Waker;
@@ -11,7 +11,7 @@ use crate::channels::{Doorbell, lane};
 
 /// A log of several segments, and the last index of each of its batches.
 fn log() -> (tempfile::TempDir, DataDir, Log, Vec<LogIndex>) {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("temp dir");
     let options = OpenOptions {
         now_unix_s: 1_790_000_000,
         segment_bytes: ticketing_raftlog::limits::MIN_SEGMENT_BYTES,
@@ -21,10 +21,10 @@ fn log() -> (tempfile::TempDir, DataDir, Log, Vec<LogIndex>) {
     let mut log = opened.log;
     let mut batches = Vec::new();
     for _ in 0..12 {
-        blocking::ensure_spare(&mut log).expect("room");
+        blocking::ensure_spare(&mut log).expect("within capacity");
         let mut batch = log.begin(Vec::new());
         let pushed = batch.push(EntryKind::Command, Term(1), &[1; 12_000]);
-        batches.push(pushed.expect("an empty batch has room"));
+        batches.push(pushed.expect("fits an empty batch"));
         let write = log.finish(batch).expect("there is a spare");
         blocking::append(&mut log, write).expect("appended");
     }
@@ -42,7 +42,8 @@ fn snapshots(log: &Log) -> Snapshots {
     Snapshots::new(POLICY, from_shards, 1, log)
 }
 
-/// One is begun, the disk is found full while it is taken if `is_pressed`, and it finds no room.
+/// Starts a snapshot and fails it with a full disk. With `is_pressed`, segment allocation also
+/// fails while it runs.
 fn fails(snapshots: &mut Snapshots, log: &Log, index: LogIndex, is_pressed: bool) {
     let config = ConfigEntry {
         index: LogIndex(0),
@@ -65,18 +66,24 @@ fn fails(snapshots: &mut Snapshots, log: &Log, index: LogIndex, is_pressed: bool
 const NOW_MS: u64 = 10_000;
 
 #[test]
-fn only_a_snapshot_that_had_the_reserve_shows_that_none_can_help() {
+fn gives_up_only_after_failing_with_the_reserve() {
     let (_dir, _folder, log, batches) = log();
     let last = batches[batches.len() - 1];
     for pressed_while_taken in [false, true] {
         let mut snapshots = snapshots(&log);
         fails(&mut snapshots, &log, last, pressed_while_taken);
-        assert!(!snapshots.are_no_help(&log), "the reserve is there");
+        assert!(
+            !snapshots.are_no_help(&log),
+            "the reserve has not been tried"
+        );
         if !pressed_while_taken {
-            assert!(!snapshots.is_waiting(NOW_MS, &log), "not at once");
+            assert!(!snapshots.is_waiting(NOW_MS, &log), "the retry is delayed");
             snapshots.press();
         }
-        assert!(snapshots.is_waiting(NOW_MS, &log), "at once, with it");
+        assert!(
+            snapshots.is_waiting(NOW_MS, &log),
+            "a full disk retries immediately with the reserve"
+        );
         fails(&mut snapshots, &log, last, false);
         assert!(snapshots.are_no_help(&log));
         snapshots.press();
@@ -86,7 +93,7 @@ fn only_a_snapshot_that_had_the_reserve_shows_that_none_can_help() {
 }
 
 #[test]
-fn a_node_that_lags_keeps_so_much_log_and_none_of_what_another_needs() {
+fn retention_limit_applies_per_peer() {
     let (_dir, _folder, log, batches) = log();
     let last = batches[batches.len() - 1];
     let (far, near) = (batches[1], batches[8]);
@@ -99,11 +106,11 @@ fn a_node_that_lags_keeps_so_much_log_and_none_of_what_another_needs() {
 }
 
 #[test]
-fn the_log_kept_for_nodes_that_lag_is_bounded_by_what_a_snapshot_costs() {
+fn retention_scales_with_snapshot_size() {
     let (_dir, _folder, log, _) = log();
     let kept = |bytes, needs_segments| log_for_peers(&POLICY, bytes, &log, needs_segments);
     assert_eq!(kept(10, false), POLICY.log_bytes * LOG_KEPT_FOR_PEERS);
     assert_eq!(kept(5_000, false), 5_000 * LOG_KEPT_FOR_PEERS);
-    let newest = log.segments().last().expect("there is one");
+    let newest = log.segments().last().expect("the log has a segment");
     assert_eq!(kept(5_000, true), u64::from(newest.written_bytes()));
 }

@@ -1,11 +1,11 @@
-//! What is read of a log whose end is still on its way to the disk.
+//! Tests for reading a log that has unwritten changes.
 
 use super::*;
 use ticketing_raftlog::{DataDir, OpenOptions, PendingWrite, blocking};
 
 /// A log with five entries of term 1, and the index of the first.
 fn log() -> (tempfile::TempDir, DataDir, Log, LogIndex) {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("temp dir");
     let options = OpenOptions {
         now_unix_s: 1_790_000_000,
         segment_bytes: ticketing_raftlog::limits::MIN_SEGMENT_BYTES,
@@ -17,7 +17,7 @@ fn log() -> (tempfile::TempDir, DataDir, Log, LogIndex) {
     let first = batch.first_index();
     for entry in 0..5 {
         let pushed = batch.push(EntryKind::Command, Term(1), &[entry]);
-        assert!(pushed.is_ok(), "there is room");
+        assert!(pushed.is_ok(), "the entry fits");
     }
     let write = sealed(&mut log, batch);
     blocking::append(&mut log, write).expect("appended");
@@ -27,7 +27,7 @@ fn log() -> (tempfile::TempDir, DataDir, Log, LogIndex) {
 fn sealed(log: &mut Log, batch: BatchBuilder) -> PendingWrite {
     match log.finish(batch) {
         Ok(write) => write,
-        Err(_) => panic!("the segment has room"),
+        Err(_) => panic!("the segment is full"),
     }
 }
 
@@ -52,7 +52,7 @@ fn terms(tail: &Tail, log: &Log, first: LogIndex, count: u64) -> Option<Vec<u64>
 }
 
 #[test]
-fn what_a_truncation_drops_is_gone_before_the_file_knows_it() {
+fn truncation_is_visible_before_it_is_written() {
     let (_dir, _folder, mut log, first) = log();
     let mut tail = Tail::new(true);
     assert_eq!(terms(&tail, &log, first, 5), Some(vec![1; 5]));
@@ -73,7 +73,7 @@ fn what_a_truncation_drops_is_gone_before_the_file_knows_it() {
     assert_eq!(terms(&tail, &log, first, 4), Some(vec![1, 1, 2, 2]));
     assert_eq!(terms(&tail, &log, first, 5), None, "the fifth is dropped");
 
-    // What is held is as it was, and nothing of the file.
+    // Only the new entries are in memory; the older ones are only in the file.
     let held = |tail: &Tail, first: LogIndex, last: LogIndex| {
         let bytes = tail.held(first, last)?;
         let record = |bytes| RecordRef::read(bytes).map(|(record, _)| record.term.0);
@@ -87,7 +87,7 @@ fn what_a_truncation_drops_is_gone_before_the_file_knows_it() {
     assert_eq!(held(&tail, from, from.plus(9)), Some((2, 2 * one_long)));
     assert_eq!(held(&tail, from.plus(2), from.plus(9)), None);
 
-    // While the batch is on its way to the file, nothing is different.
+    // Reads give the same results while the batch is being written.
     let batch = tail.next_batch(&log, &mut Vec::new()).expect("a batch");
     assert!(tail.is_empty());
     assert_eq!(tail.stale_from(), from);
@@ -103,13 +103,13 @@ fn what_a_truncation_drops_is_gone_before_the_file_knows_it() {
 }
 
 #[test]
-fn what_follows_a_batch_that_is_left_out_is_left_out_too() {
+fn discarding_a_batch_discards_its_successors() {
     let (_dir, _folder, log, first) = log();
     let mut tail = Tail::new(true);
     tail.push(Op::Entries(entries(first.plus(5), 1, 2)), Epoch(0));
     let left_out = tail.next_batch(&log, &mut Vec::new()).expect("a batch");
     assert_eq!(left_out.first_index(), first.plus(5));
-    // Arrived while that one waited for a segment.
+    // This entry arrives while the batch is waiting for a segment.
     tail.push(Op::Entries(entries(first.plus(7), 1, 1)), Epoch(0));
     drop(left_out);
     tail.leave_out();
@@ -120,7 +120,7 @@ fn what_follows_a_batch_that_is_left_out_is_left_out_too() {
 
 #[test]
 #[should_panic(expected = "at their own indexes")]
-fn entries_never_take_the_place_of_others() {
+fn panics_on_an_index_gap() {
     let (_dir, _folder, log, first) = log();
     let mut tail = Tail::new(true);
     tail.push(Op::Entries(entries(first.plus(7), 1, 1)), Epoch(0));
@@ -128,7 +128,7 @@ fn entries_never_take_the_place_of_others() {
 }
 
 #[test]
-fn behind_a_snapshot_nothing_of_the_file_counts() {
+fn pending_reset_hides_the_file() {
     let (_dir, _folder, log, first) = log();
     let mut tail = Tail::new(true);
     let control = Control::Reset {
@@ -143,13 +143,13 @@ fn behind_a_snapshot_nothing_of_the_file_counts() {
 }
 
 #[test]
-fn a_snapshot_comes_before_all_that_waits_and_by_itself() {
+fn reset_is_written_first_and_alone() {
     for is_written in [false, true] {
         let (_dir, _folder, mut log, first) = log();
         let mut tail = Tail::new(true);
         let behind = first.plus(5);
         tail.push(Op::Entries(entries(behind, 1, 2)), Epoch(0));
-        // On its way to the file, or without room there.
+        // This batch is being written if `is_written`, and otherwise blocked by a full disk.
         let batch = tail.next_batch(&log, &mut Vec::new()).expect("a batch");
         tail.push(Op::Entries(entries(behind.plus(2), 1, 2)), Epoch(0));
         let index = first.plus(90);
@@ -163,7 +163,11 @@ fn a_snapshot_comes_before_all_that_waits_and_by_itself() {
         }
         let reset = tail.next_batch(&log, &mut Vec::new()).expect("a batch");
         assert_eq!((reset.entries(), reset.next_index()), (0, index.next()));
-        assert_eq!(tail.anew_behind(), Some(index), "until it is in the file");
+        assert_eq!(
+            tail.anew_behind(),
+            Some(index),
+            "the reset is pending until written"
+        );
         let write = sealed(&mut log, reset);
         blocking::append(&mut log, write).expect("appended");
         assert_eq!(tail.written(), Epoch(1));
@@ -175,9 +179,10 @@ fn a_snapshot_comes_before_all_that_waits_and_by_itself() {
     }
 }
 
-/// What is handed out ahead of the file must get there on a full disk: else no snapshot could be taken of it.
+/// Entries applied before they are persisted must fit even on a full disk, or no snapshot could be
+/// taken.
 #[test]
-fn what_has_room_finds_it_whatever_comes_behind_it() {
+fn entries_that_fit_still_fit_after_more_are_queued() {
     const PAYLOAD: [u8; 100] = [7; 100];
     let run = |first: LogIndex, count: u64| {
         let mut records = Vec::new();
@@ -202,7 +207,7 @@ fn what_has_room_finds_it_whatever_comes_behind_it() {
                     write_next(&mut tail, &mut log);
                 }
                 if has_spare {
-                    blocking::ensure_spare(&mut log).expect("room");
+                    blocking::ensure_spare(&mut log).expect("within capacity");
                 }
                 let mut tail = Tail::new(false);
                 let waits = log.next_index();
@@ -223,7 +228,7 @@ fn what_has_room_finds_it_whatever_comes_behind_it() {
 }
 
 #[test]
-fn entries_that_are_truncated_before_they_were_written_are_gone() {
+fn truncates_unwritten_entries() {
     let (_dir, _folder, log, first) = log();
     let mut tail = Tail::new(true);
     tail.push(Op::Entries(entries(first.plus(5), 1, 3)), Epoch(0));
@@ -252,7 +257,7 @@ fn write_next(tail: &mut Tail, log: &mut Log) {
 }
 
 #[test]
-fn what_was_appended_last_is_held_until_it_is_truncated() {
+fn caches_recent_entries_until_truncated() {
     let (_dir, _folder, mut log, first) = log();
     let mut tail = Tail::new(true);
     let behind = first.plus(5);
@@ -268,7 +273,11 @@ fn what_was_appended_last_is_held_until_it_is_truncated() {
         }
         Some(found)
     };
-    assert_eq!(held(&tail, first, behind), None, "it was there before");
+    assert_eq!(
+        held(&tail, first, behind),
+        None,
+        "written before the cache existed"
+    );
     assert_eq!(
         held(&tail, behind, behind.plus(9)),
         Some(vec![(5, 2), (6, 2), (7, 2)])
@@ -283,7 +292,7 @@ fn what_was_appended_last_is_held_until_it_is_truncated() {
     );
     assert_eq!(held(&tail, behind.plus(5), behind.plus(9)), None);
 
-    // In the midst of what one batch held, before and after the file knows of it.
+    // Truncate in the middle of a cached batch, and check before and after the write.
     let from = behind.plus(1);
     let control = Control::Truncate {
         from,
@@ -305,7 +314,7 @@ fn what_was_appended_last_is_held_until_it_is_truncated() {
         assert_eq!(terms(&tail, &log, first, 8), None);
     }
 
-    // A snapshot takes the place of all of it, also where its index is one that is held.
+    // A reset clears the whole cache, even if the snapshot's index is within it.
     let control = Control::Reset {
         index: behind.plus(1),
         term: Term(3),
@@ -322,7 +331,7 @@ fn what_was_appended_last_is_held_until_it_is_truncated() {
 }
 
 #[test]
-fn no_more_is_kept_than_the_bound_says() {
+fn cache_respects_its_limit() {
     let (_dir, _folder, mut log, first) = log();
     let mut keeps_none = Tail::new(false);
     append(&mut keeps_none, &mut log, first.plus(5), 2, 1);
@@ -339,7 +348,7 @@ fn no_more_is_kept_than_the_bound_says() {
         tail.written();
         (tail.recent.len(), tail.recent_bytes)
     };
-    // At the bound it stays, with a byte more the oldest goes.
+    // Exactly at the limit nothing is evicted; above it the oldest run is.
     let half = RECENT_BYTES / 2 - RECENT_OVERHEAD_BYTES;
     assert_eq!(write(1, half), (1, RECENT_BYTES / 2));
     assert_eq!(write(2, half), (2, RECENT_BYTES));
