@@ -191,7 +191,7 @@ powercut-nosync:
 		$(NO_SYNC)/build/debug/ticketing > $(NO_SYNC)/log 2>&1; \
 	then cat $(NO_SYNC)/log; echo 'powercut-nosync: FAILED: the cuts were survived without syncs'; exit 1; fi
 	@cat $(NO_SYNC)/log
-	@grep -qE ': at cut ([2-9]|[1-9][0-9]+): ' $(NO_SYNC)/log \
+	@grep -qE ': in round ([2-9]|[1-9][0-9]+): ' $(NO_SYNC)/log \
 		|| { echo 'powercut-nosync: FAILED: it failed, but at no cut'; exit 1; }
 	@echo 'powercut-nosync: without syncs the test fails, as it should'
 

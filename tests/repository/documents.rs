@@ -1,5 +1,4 @@
-//! The documents are true: what the README prints is what happens, and what the
-//! guides list is what there is.
+//! Checks that the documentation matches the code and that its links resolve.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -11,92 +10,92 @@ fn document(name: &str) -> String {
     fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// The rows of the first table in a chapter that begin with a number: the number, and the last column.
-fn numbered_rows(guide: &str, chapter: &str) -> Vec<(i32, String)> {
+/// The first and last column of each table row in a section that starts with a number.
+fn numbered_rows(guide: &str, section: &str) -> Vec<(i32, String)> {
     let text = document(guide);
-    let chapter = text.split(chapter).nth(1).expect("the chapter");
-    let chapter = chapter.split("\n## ").next().expect("its text");
+    let section = text.split(section).nth(1).expect("section exists");
+    let section = section.split("\n## ").next().expect("section body");
     let row = |line: &str| {
         let columns = line.strip_prefix("| ")?.strip_suffix(" |")?;
         let number = columns.split(' ').next()?.parse().ok()?;
         Some((number, columns.rsplit("| ").next()?.to_owned()))
     };
-    chapter.lines().filter_map(row).collect()
+    section.lines().filter_map(row).collect()
 }
 
 #[test]
-fn every_exit_code_is_in_the_guides_and_no_other() {
+fn guides_list_exactly_the_exit_codes() {
     let mut expected = vec![0, 1, 2];
     expected.extend(Fatal::ALL.iter().map(|fatal| fatal.code()));
-    for (guide, chapter) in [
+    for (guide, section) in [
         ("docs/guide/operations.md", "\n## Exit codes"),
         ("docs/guide/runbook.md", "\n## A node has ended"),
     ] {
-        let listed = numbered_rows(guide, chapter);
+        let listed = numbered_rows(guide, section);
         let listed: Vec<i32> = listed.into_iter().map(|(code, _)| code).collect();
         assert_eq!(listed, expected, "{guide}");
     }
 }
 
 #[test]
-fn the_service_starts_a_node_again_after_the_codes_that_the_runbook_says() {
+fn systemd_restart_policy_matches_the_runbook() {
     let rows = numbered_rows("docs/guide/runbook.md", "\n## A node has ended");
-    let ends = rows.iter().filter(|(_, again)| again == "no");
-    // Stopped in order, it is not started again either; that is `on-failure`.
-    let ends = ends.filter(|(code, _)| *code != 0);
-    let ends: Vec<String> = ends.map(|(code, _)| code.to_string()).collect();
+    let no_restart = rows.iter().filter(|(_, restarts)| restarts == "no");
+    // `Restart=on-failure` already excludes exit code 0.
+    let no_restart = no_restart.filter(|(code, _)| *code != 0);
+    let no_restart: Vec<String> = no_restart.map(|(code, _)| code.to_string()).collect();
     let unit = document("deploy/ticketing.service");
     assert!(unit.contains("\nRestart=on-failure\n"));
-    let line = format!("\nRestartPreventExitStatus={}\n", ends.join(" "));
-    assert!(unit.contains(&line), "not{line}");
-    let told = format!("would help nobody ({}:", ends.join(", "));
+    let line = format!("\nRestartPreventExitStatus={}\n", no_restart.join(" "));
+    assert!(unit.contains(&line), "the unit file lacks:{line}");
+    let phrase = format!("would help nobody ({}:", no_restart.join(", "));
     assert!(
-        document("docs/guide/deploying.md").contains(&told),
-        "not {told}"
+        document("docs/guide/deploying.md").contains(&phrase),
+        "the guide lacks `{phrase}`"
     );
 }
 
 #[test]
-fn the_reference_of_the_configuration_is_the_one_that_the_program_prints() {
+fn config_reference_is_up_to_date() {
     let page = document("docs/reference/configuration.md");
     let shown = page.split("```toml\n").nth(1);
     let shown = shown.and_then(|rest| rest.split("```").next());
     assert_eq!(
-        shown.expect("the file"),
+        shown.expect("TOML block"),
         ticketing::config::reference(),
-        "`make reference` writes it anew"
+        "regenerate it with `ticketing check-config --reference`"
     );
 }
 
 #[test]
-fn the_configuration_in_the_operations_guide_is_valid_and_its_values_the_defaults() {
+fn example_config_is_valid_and_shows_the_defaults() {
     let guide = document("docs/guide/operations.md");
-    let chapter = guide.split("## The configuration file").nth(1);
-    let example = chapter
-        .expect("the chapter")
+    let section = guide.split("## The configuration file").nth(1);
+    let example = section
+        .expect("section exists")
         .split("```toml\n")
         .nth(1)
         .and_then(|rest| rest.split("```").next())
-        .expect("the example");
-    let folder = tempfile::tempdir().expect("a folder");
-    let with = |text: &str| {
-        let path = folder.path().join("ticketing.toml");
-        fs::write(&path, text).expect("written");
-        ticketing::config::Config::from_file(&path).expect("a valid configuration")
+        .expect("TOML block");
+    let dir = tempfile::tempdir().expect("create directory");
+    let load = |text: &str| {
+        let path = dir.path().join("ticketing.toml");
+        fs::write(&path, text).expect("write file");
+        ticketing::config::Config::from_file(&path).expect("valid config")
     };
-    let plain = with(example);
-    // The commented lines show the defaults, except where a token would be read.
+    let plain = load(example);
+    // Commented-out settings show their defaults, so uncommenting them must change nothing.
     let uncommented: Vec<String> = example
         .lines()
         .filter(|line| {
-            // What names files of its own, or another number than this machine's.
+            // Skip settings that need other files or depend on the machine.
             !["_file", "[tls]", "shards = 7"]
                 .iter()
-                .any(|left_out| line.contains(left_out))
+                .any(|excluded| line.contains(excluded))
         })
         .map(|line| line.trim_start_matches("# ").to_owned())
         .collect();
-    let full = with(&uncommented.join("\n"));
+    let full = load(&uncommented.join("\n"));
     assert_eq!(plain.durability, full.durability);
     assert_eq!(plain.consensus_shared, full.consensus_shared);
     assert_eq!(plain.log, full.log);
@@ -113,7 +112,7 @@ fn the_configuration_in_the_operations_guide_is_valid_and_its_values_the_default
     );
 }
 
-/// What links to a chapter's heading name it by.
+/// The link anchor of a Markdown heading.
 fn anchor(line: &str) -> Option<String> {
     let heading = line.strip_prefix('#')?.trim_start_matches('#');
     let heading = heading.strip_prefix(' ')?.to_lowercase();
@@ -128,14 +127,20 @@ fn anchor(line: &str) -> Option<String> {
 }
 
 #[test]
-fn every_document_that_is_linked_exists() {
+fn links_resolve() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut names = ["README.md", "CHANGELOG.md", "SECURITY.md"]
         .map(PathBuf::from)
         .to_vec();
-    for folder in ["docs", "docs/adr"] {
-        for entry in fs::read_dir(root.join(folder)).expect("a folder of documents") {
-            let path = entry.expect("an entry").path();
+    for dir in [
+        "docs",
+        "docs/adr",
+        "docs/guide",
+        "docs/internals",
+        "docs/reference",
+    ] {
+        for entry in fs::read_dir(root.join(dir)).expect("list directory") {
+            let path = entry.expect("directory entry").path();
             if path.extension().is_some_and(|extension| extension == "md") {
                 names.push(
                     path.strip_prefix(root)
@@ -157,85 +162,94 @@ fn every_document_that_is_linked_exists() {
             if target.contains("://") {
                 continue;
             }
-            let beside = match target {
+            let linked = match target {
                 "" => root.join(&name),
-                _ => root.join(&name).parent().expect("in a folder").join(target),
+                _ => root
+                    .join(&name)
+                    .parent()
+                    .expect("parent directory")
+                    .join(target),
             };
-            assert!(beside.exists(), "{} links to {target}", name.display());
-            if let (Some((_, chapter)), true) = (
+            assert!(linked.exists(), "{} links to {target}", name.display());
+            if let (Some((_, section)), true) = (
                 link.split_once('#'),
-                beside.extension() == Some("md".as_ref()),
+                linked.extension() == Some("md".as_ref()),
             ) {
-                let there = fs::read_to_string(&beside).expect("text");
-                let found = there
+                let contents = fs::read_to_string(&linked).expect("valid string");
+                let found = contents
                     .lines()
-                    .any(|line| anchor(line).as_deref() == Some(chapter));
+                    .any(|line| anchor(line).as_deref() == Some(section));
                 assert!(found, "{} links to {link}", name.display());
             }
         }
     }
 }
 
-/// Every file of Rust below a folder.
-fn sources(folder: &Path, found: &mut Vec<(PathBuf, String)>) {
-    for entry in fs::read_dir(folder).expect("a folder of sources") {
-        let path = entry.expect("an entry").path();
+/// Collects all Rust files under `dir`.
+fn sources(dir: &Path, found: &mut Vec<(PathBuf, String)>) {
+    for entry in fs::read_dir(dir).expect("list directory") {
+        let path = entry.expect("directory entry").path();
         if path.is_dir() {
             sources(&path, found);
         } else if path.extension().is_some_and(|extension| extension == "rs") {
-            let text = fs::read_to_string(&path).expect("text");
+            let text = fs::read_to_string(&path).expect("valid string");
             found.push((path, text));
         }
     }
 }
 
 #[test]
-fn what_the_tables_about_the_raft_core_name_exists() {
+fn raft_page_names_existing_code() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
     let mut files = Vec::new();
-    for folder in ["raftlog/src", "raftlog/tests", "tests/sim/src"] {
-        sources(&root.join(folder), &mut files);
+    for dir in ["raftlog/src", "raftlog/tests", "tests/sim/src"] {
+        sources(&root.join(dir), &mut files);
     }
-    let is_part = |c: char| c.is_alphanumeric() || c == '_';
-    let is_there = |word: &str| {
+    let is_word_char = |c: char| c.is_alphanumeric() || c == '_';
+    let exists = |word: &str| {
         let script = root.join(format!("raftlog/tests/raft/{word}.txt"));
         script.exists()
             || files.iter().any(|(_, text)| {
                 text.match_indices(word).any(|(at, _)| {
-                    !text[..at].ends_with(is_part) && !text[at + word.len()..].starts_with(is_part)
+                    !text[..at].ends_with(is_word_char)
+                        && !text[at + word.len()..].starts_with(is_word_char)
                 })
             })
     };
     let page = document("docs/internals/raft.md");
     let (mut names, mut tests) = (0, 0);
     for row in page.lines().filter(|line| line.starts_with("| ")) {
-        // "`file.rs`: `test`" is a test of that file; "`test...`" begins like that.
+        // A test name belongs to the preceding file name. A trailing `...` marks a name prefix.
         let mut file: Option<&str> = None;
-        // The first column has the paper's words.
+        // Skip the first column, which uses the Raft paper's terms.
         let (_, row) = row.split_once(" | ").expect("columns");
         for name in row.split('`').skip(1).step_by(2) {
             names += 1;
-            let begin = name.strip_suffix("...").map(|begin| format!("fn {begin}"));
+            let prefix = name
+                .strip_suffix("...")
+                .map(|prefix| format!("fn {prefix}"));
             if name.ends_with(".rs") {
                 assert!(files.iter().any(|(path, _)| path.ends_with(name)), "{name}");
                 file = Some(name);
             } else if let (Some(file), true) = (file, name.matches('_').count() > 3) {
-                let begin = begin.unwrap_or_else(|| format!("fn {name}("));
+                let prefix = prefix.unwrap_or_else(|| format!("fn {name}("));
                 let known = files
                     .iter()
-                    .any(|(path, text)| path.ends_with(file) && text.contains(&begin));
-                assert!(known, "{name} of {file}");
+                    .any(|(path, text)| path.ends_with(file) && text.contains(&prefix));
+                assert!(known, "{file} has no test {name}");
                 tests += 1;
-            } else if let Some(begin) = begin {
+            } else if let Some(prefix) = prefix {
                 assert!(
-                    files.iter().any(|(_, text)| text.contains(&begin)),
+                    files.iter().any(|(_, text)| text.contains(&prefix)),
                     "{name}"
                 );
                 tests += 1;
             } else {
-                let words = name.split(|c| !is_part(c)).filter(|word| !word.is_empty());
+                let words = name
+                    .split(|c| !is_word_char(c))
+                    .filter(|word| !word.is_empty());
                 for word in words {
-                    assert!(is_there(word), "{word}, in {row}");
+                    assert!(exists(word), "unknown name {word} in: {row}");
                 }
             }
         }

@@ -1,14 +1,14 @@
-//! The README's quick start works as printed, with its real output.
+//! Runs the README's quick start and compares the output.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use ticketing_harness::process::clean_command;
 
-/// The commands of the README's quick start, each with the output under it.
+/// Parses the quick start into commands and their expected output lines.
 fn quick_start() -> Vec<(String, Vec<String>)> {
     let readme = Path::new(env!("CARGO_MANIFEST_DIR")).join("README.md");
-    let readme = fs::read_to_string(readme).expect("the README");
+    let readme = fs::read_to_string(readme).expect("read README");
     let block = readme
         .split("```console\n")
         .nth(1)
@@ -25,9 +25,8 @@ fn quick_start() -> Vec<(String, Vec<String>)> {
     steps
 }
 
-/// What differs from run to run (identities, tokens, shards of this machine),
-/// made the same.
-fn normal(line: &str) -> String {
+/// Masks values that vary between runs: node IDs, tokens, timestamps and the shard count.
+fn normalize(line: &str) -> String {
     let words = line.split(' ').map(|word| {
         let varies = word.len() >= 12 && word.chars().all(|c| c.is_ascii_hexdigit() || c == ',');
         if varies {
@@ -51,33 +50,33 @@ fn normal(line: &str) -> String {
 }
 
 #[test]
-fn the_quick_start_works_as_printed() {
+fn quick_start_output_matches() {
     let steps = quick_start();
     assert_eq!(steps[0].0, "cargo install --path . --locked");
-    let folder = tempfile::tempdir().expect("a folder");
-    // Installing is CI's part; here the binary that was just built is on the
-    // path, and cargo finds the example in the project.
+    let dir = tempfile::tempdir().expect("create directory");
+    // Skip `cargo install` and put the binary under test on the path instead.
     let binary = PathBuf::from(env!("CARGO_BIN_EXE_ticketing"));
-    let folder_of_binary = binary.parent().expect("in a folder");
+    let bin_dir = binary.parent().expect("parent directory");
     let path = format!(
         "{}:{}",
-        folder_of_binary.display(),
+        bin_dir.display(),
         std::env::var("PATH").unwrap_or_default()
     );
     let mut script = String::from("set -u\n");
     for (command, _) in &steps[1..] {
-        // As cargo runs it, but built with the features that the tests were: by itself it takes minutes.
+        // `--workspace` reuses the test build. A plain `cargo run` selects other features and would
+        // recompile for minutes.
         let command = match command.strip_prefix("cargo run --quiet --example ") {
             Some(example) => format!(
                 "cargo build --quiet --workspace --locked --manifest-path '{}/Cargo.toml' --example {example} && '{}'",
                 env!("CARGO_MANIFEST_DIR"),
-                folder_of_binary.join("examples").join(example).display()
+                bin_dir.join("examples").join(example).display()
             ),
             None => command.clone(),
         };
         script.push_str("echo '@@@'\n");
         if command.ends_with('&') {
-            // A person sees the ready line before typing on.
+            // Wait for the ready line, as a user would.
             script.push_str(&command.replace('&', "> served 2> log &\n"));
             script.push_str(
                 "for i in $(seq 1 300); do grep -q ready served && break; sleep 0.1; done; cat served\n",
@@ -91,7 +90,7 @@ fn the_quick_start_works_as_printed() {
     let script = format!("set -m\n{script}");
     let output = clean_command("timeout")
         .args(["300", "bash", "-c", &script])
-        .current_dir(folder.path())
+        .current_dir(dir.path())
         .env("PATH", path)
         .output()
         .expect("bash runs");
@@ -102,8 +101,8 @@ fn the_quick_start_works_as_printed() {
     let printed: Vec<&str> = stdout.split("@@@\n").skip(1).collect();
     assert_eq!(printed.len(), steps.len() - 1, "{stdout}\n{stderr}");
     for ((command, expected), printed) in steps[1..].iter().zip(printed) {
-        let printed: Vec<String> = printed.lines().map(normal).collect();
-        let expected: Vec<String> = expected.iter().map(|line| normal(line)).collect();
+        let printed: Vec<String> = printed.lines().map(normalize).collect();
+        let expected: Vec<String> = expected.iter().map(|line| normalize(line)).collect();
         assert_eq!(printed, expected, "after `{command}`\n{stderr}");
     }
 }

@@ -38,7 +38,7 @@ const FAULTS: [Fault; 4] = [
 impl Fault {
     /// An output with this fault, and the read end that keeps a full pipe open.
     fn open(self) -> (OwnedFd, Option<PipeReader>) {
-        let (reader, mut writer) = io::pipe().expect("a pipe");
+        let (reader, mut writer) = io::pipe().expect("create pipe");
         match self {
             Self::ClosedPipe => (writer.into(), None),
             Self::FullDisk => (File::create("/dev/full").expect("/dev/full").into(), None),
@@ -55,15 +55,12 @@ impl Fault {
     fn exit_code(self, command: &mut Command) -> Option<i32> {
         let (stderr, _reader) = self.open();
         let child = command.stdout(Stdio::null()).stderr(stderr).spawn();
-        Process(child.expect("it starts"))
-            .wait()
-            .expect("exit")
-            .code()
+        Process(child.expect("spawn")).wait().expect("exit").code()
     }
 }
 
 fn child(name: &str) -> Command {
-    let mut command = Command::new(std::env::current_exe().expect("this test"));
+    let mut command = Command::new(std::env::current_exe().expect("test executable"));
     command
         .args(["--exact", &format!("diagnostics::{name}"), "--nocapture"])
         .env(CHILD, "1");
@@ -73,7 +70,7 @@ fn child(name: &str) -> Command {
 /// Waits until the cluster grants `key`, and returns the leader's slot.
 fn wait_for_grant(cluster: &Cluster, key: &str) -> usize {
     let config = cluster.node_dir(0).with_file_name("client.toml");
-    let config = config.to_str().expect("text");
+    let config = config.to_str().expect("valid string");
     let lock = [
         "lock", key, "--config", config, "--wait", "1", "--lease", "4", "--", "true",
     ];
@@ -85,11 +82,11 @@ fn wait_for_grant(cluster: &Cluster, key: &str) -> usize {
         });
         leader.is_some() && run(&lock).status.success()
     });
-    leader.expect("waited for it")
+    leader.expect("set by the loop above")
 }
 
 #[test]
-fn a_cluster_with_broken_outputs_reloads_fails_over_and_stops() -> Result {
+fn cluster_works_with_broken_outputs() -> Result {
     for fault in FAULTS {
         println!("{fault:?}");
         let (output, _reader) = fault.open();
@@ -111,7 +108,7 @@ fn a_cluster_with_broken_outputs_reloads_fails_over_and_stops() -> Result {
         }
         let other = (0..3)
             .find(|&slot| slot != leader && http_get(cluster.admin(slot), "/healthz").is_ok());
-        let other = other.expect("a healthy follower");
+        let other = other.expect("healthy follower");
         cluster.signal(other, Signal::TERM)?;
         assert_eq!(cluster.wait_exit(other)?.code(), Some(0));
     }
@@ -119,7 +116,7 @@ fn a_cluster_with_broken_outputs_reloads_fails_over_and_stops() -> Result {
 }
 
 #[test]
-fn commands_keep_their_exit_codes_when_stderr_is_broken() {
+fn exit_codes_survive_broken_stderr() {
     let server = Server::start(Options::shards(1));
     let cases = [
         ("--no-such-flag".to_owned(), 2),
@@ -143,33 +140,33 @@ fn commands_keep_their_exit_codes_when_stderr_is_broken() {
 }
 
 #[test]
-fn a_log_file_at_the_file_size_limit_does_not_kill_the_process() {
+fn file_size_limit_on_stderr_is_not_fatal() {
     let status = Command::new("sh")
         .args(["-c", "ulimit -f 0; exec \"$0\" --no-such-flag"])
         .arg(binary())
-        .stderr(tempfile::tempfile().expect("a file"))
+        .stderr(tempfile::tempfile().expect("file"))
         .status();
-    assert_eq!(status.expect("it runs").code(), Some(2));
+    assert_eq!(status.expect("run command").code(), Some(2));
 }
 
 #[test]
-fn junk_connections_are_rate_limited_without_hiding_other_lines() -> Result {
-    let began = Instant::now();
+fn rate_limit_does_not_hide_other_log_lines() -> Result {
+    let started = Instant::now();
     let mut cluster = Cluster::create()?;
     cluster.start_node(0)?;
     for _ in 0..1_000 {
-        let mut stream = TcpStream::connect(cluster.peer(0)).expect("connected");
-        stream.write_all(&[b'x'; 512]).expect("sent");
+        let mut stream = TcpStream::connect(cluster.peer(0)).expect("connect");
+        stream.write_all(&[b'x'; 512]).expect("send");
         let _ = stream.read_to_end(&mut Vec::new());
     }
     cluster.signal(0, Signal::HUP)?;
-    wait_until("the reload and the loss are logged", || {
+    wait_until("the reload and the suppressed lines are logged", || {
         let log = cluster.log(0);
         log.contains("are read again") && log.contains("log lines lost")
     });
     let logged = cluster.log(0).matches("on the peer port").count() as u64;
     let burst = u64::from(LOG_BURST_LINES.get());
-    let sustained = u64::from(LOG_LINES_PER_SECOND.get()) * (began.elapsed().as_secs() + 1);
+    let sustained = u64::from(LOG_LINES_PER_SECOND.get()) * (started.elapsed().as_secs() + 1);
     assert!(
         (burst..=burst + sustained).contains(&logged),
         "{logged} lines"
@@ -189,25 +186,24 @@ fn child_overflows_the_queue() {
 }
 
 #[test]
-fn a_full_queue_counts_dropped_lines_and_does_not_drop_the_fatal_one() {
+fn full_queue_counts_drops_and_keeps_the_fatal_line() {
     let (stderr, reader) = Fault::FullPipe.open();
     let spawned = child("child_overflows_the_queue")
         .stdout(Stdio::piped())
         .stderr(stderr)
         .spawn();
-    let mut child = Process(spawned.expect("it starts"));
+    let mut child = Process(spawned.expect("spawn"));
     let stdout = BufReader::new(child.0.stdout.as_mut().expect("piped"));
     let dropped = stdout
         .lines()
         .find_map(|line| line.ok()?.split_once("dropped ")?.1.parse().ok());
     // The writer thread may have taken one line off the queue.
-    assert!((QUEUE_LINES_MAX - 1..=QUEUE_LINES_MAX).contains(&dropped.expect("a count")));
+    assert!((QUEUE_LINES_MAX - 1..=QUEUE_LINES_MAX).contains(&dropped.expect("count")));
     let mut stderr = BufReader::new(reader.expect("open")).lines();
-    assert!(stderr.any(|line| line.expect("text") == "the fatal line"));
+    assert!(stderr.any(|line| line.expect("valid string") == "the fatal line"));
 }
 
-/// In a child process of its own: an executor one of whose tasks panics, while
-/// its main task would go on for ever.
+/// Subprocess: one task panics while the executor's main task keeps running.
 #[test]
 fn child_panics_in_a_task() {
     if std::env::var_os(CHILD).is_none() {
@@ -220,12 +216,12 @@ fn child_panics_in_a_task() {
             runtime::sleep(std::time::Duration::from_secs(1)).await;
         }
     })
-    .expect("an executor");
+    .expect("executor");
     executor.join().expect("never reached");
 }
 
 #[test]
-fn a_panic_in_any_task_ends_the_whole_process_with_its_code() {
+fn panic_in_any_task_exits_the_process() {
     let mut command = child("child_panics_in_a_task");
     let child = command.output().expect("the child ran");
     for fault in FAULTS {
@@ -235,21 +231,21 @@ fn a_panic_in_any_task_ends_the_whole_process_with_its_code() {
             "{fault:?}"
         );
     }
-    let said = String::from_utf8_lossy(&child.stderr);
-    assert_eq!(child.status.code(), Some(Fatal::Panic.code()), "{said}");
-    assert!(said.contains("a fault in one task"), "{said}");
+    let stderr = String::from_utf8_lossy(&child.stderr);
+    assert_eq!(child.status.code(), Some(Fatal::Panic.code()), "{stderr}");
+    assert!(stderr.contains("a fault in one task"), "{stderr}");
 }
 
 #[test]
-fn who_stops_reading_ends_the_program_without_a_panic() {
-    let (reader, writer) = std::io::pipe().expect("a pipe");
+fn closed_stdout_exits_without_a_panic() {
+    let (reader, writer) = std::io::pipe().expect("create pipe");
     drop(reader);
     let output = ticketing()
         .args(["check-config", "--reference"])
         .stdout(writer)
         .stderr(std::process::Stdio::piped())
         .output()
-        .expect("it runs");
+        .expect("run command");
     assert_eq!(output.status.code(), Some(128 + 13), "{output:?}");
     assert!(output.stderr.is_empty(), "{output:?}");
 }

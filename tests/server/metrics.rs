@@ -1,4 +1,5 @@
-//! What the alert rules, the dashboard and the documents name is there: every metric is exported, every alert explained.
+//! Checks the exported metrics against the alert rules, the Grafana dashboard and the
+//! documentation.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -14,21 +15,21 @@ fn file(name: &str) -> String {
     fs::read_to_string(&path).unwrap_or_else(|error| panic!("{name}: {error}"))
 }
 
-/// The names of metrics that a text mentions.
+/// The metric names that appear in `text`.
 fn mentioned(text: &str) -> BTreeSet<String> {
-    let is_part = |c: char| c.is_ascii_alphanumeric() || c == '_';
-    text.split(|c| !is_part(c))
+    let is_word_char = |c: char| c.is_ascii_alphanumeric() || c == '_';
+    text.split(|c| !is_word_char(c))
         .filter(|word| word.starts_with("ticketing_"))
         .map(str::to_owned)
         .collect()
 }
 
-/// Each metric by the name that one asks for, with the further names that a histogram has.
+/// Each exported metric's name, plus the names of its series if it is a histogram.
 fn exported(text: &str) -> Vec<(String, Vec<String>)> {
     let types = text.lines().filter_map(|line| line.strip_prefix("# TYPE "));
     types
         .map(|line| {
-            let (name, kind) = line.split_once(' ').expect("a name and a type");
+            let (name, kind) = line.split_once(' ').expect("name and a type");
             let named = |suffix: &str| format!("{name}{suffix}");
             match kind {
                 "counter" => (named("_total"), Vec::new()),
@@ -42,12 +43,12 @@ fn exported(text: &str) -> Vec<(String, Vec<String>)> {
 }
 
 #[test]
-fn every_metric_that_is_named_anywhere_is_exported_and_explained() {
+fn referenced_metrics_are_exported_and_documented() {
     let server = Server::start(Options::shards(2));
     let exported = exported(&server.metrics());
     let all: BTreeSet<&String> = exported
         .iter()
-        .flat_map(|(name, more)| more.iter().chain([name]))
+        .flat_map(|(name, series)| series.iter().chain([name]))
         .collect();
     for name in [
         ALERTS,
@@ -57,7 +58,7 @@ fn every_metric_that_is_named_anywhere_is_exported_and_explained() {
         "docs/guide/operations.md",
     ] {
         let mentioned = mentioned(&file(name));
-        assert!(!mentioned.is_empty(), "{name} names metrics");
+        assert!(!mentioned.is_empty(), "{name} mentions no metrics");
         for metric in mentioned {
             assert!(
                 all.contains(&metric),
@@ -72,7 +73,7 @@ fn every_metric_that_is_named_anywhere_is_exported_and_explained() {
 }
 
 #[test]
-fn every_alert_has_its_lines_in_the_guide() {
+fn every_alert_is_documented() {
     let (rules, guide) = (file(ALERTS), file(GUIDE));
     let all_after = |text: &str, start: &str| -> Vec<String> {
         let lines = text
@@ -84,7 +85,11 @@ fn every_alert_has_its_lines_in_the_guide() {
     };
     let alerts = all_after(&rules, "- alert: ");
     assert!(!alerts.is_empty());
-    assert_eq!(all_after(&guide, "### "), alerts, "in the same order");
+    assert_eq!(
+        all_after(&guide, "### "),
+        alerts,
+        "the guide must list the alerts in the same order"
+    );
     let links: Vec<String> = alerts
         .iter()
         .map(|alert| format!("{GUIDE}#{}", alert.to_lowercase()))
@@ -93,7 +98,7 @@ fn every_alert_has_its_lines_in_the_guide() {
 }
 
 #[test]
-fn histograms_count_what_was_answered_and_how_long_it_took() {
+fn histograms_record_request_latency() {
     const HELD_MS: u64 = 300;
     let server = Server::start(Options::shards(2));
     let mut client = RawClient::connect(server.address);
@@ -106,8 +111,8 @@ fn histograms_count_what_was_answered_and_how_long_it_took() {
     assert!(replies.iter().any(|r| r.request_id() == Some(second)));
 
     let stages = ["parse", "queue", "commit", "apply", "reply"];
-    // Some are noted only behind the answer.
-    wait_until("two of each stage", || {
+    // Some stages are recorded only after the reply is sent.
+    wait_until("every stage has two samples", || {
         let counted = |stage| server.metric(&format!("{stage}_seconds_count")) >= 2;
         stages.into_iter().all(counted)
     });
@@ -115,7 +120,7 @@ fn histograms_count_what_was_answered_and_how_long_it_took() {
     let value = |name: &str| -> f64 {
         let line = text.lines().find_map(|line| line.strip_prefix(name));
         let value = line.unwrap_or_else(|| panic!("no {name} in:\n{text}"));
-        value.trim().parse().expect("a number")
+        value.trim().parse().expect("number")
     };
     assert_eq!(value("ticketing_acquire_seconds_count "), 2.0);
     assert_eq!(value("ticketing_release_seconds_count "), 1.0);
@@ -123,13 +128,17 @@ fn histograms_count_what_was_answered_and_how_long_it_took() {
     assert!(waited >= HELD_MS as f64 / 1e3 && waited < 60.0, "{waited}");
     let all = value("ticketing_acquire_seconds_bucket{le=\"+Inf\"} ");
     let short = value("ticketing_acquire_seconds_bucket{le=\"0.262144\"} ");
-    assert_eq!((all, short), (2.0, 1.0), "one waited, one did not");
+    assert_eq!(
+        (all, short),
+        (2.0, 1.0),
+        "expected one slow and one fast acquire"
+    );
     for name in ["commit", "log_append"] {
         assert!(value(&format!("ticketing_{name}_seconds_count ")) >= 2.0);
         assert!(value(&format!("ticketing_{name}_seconds_sum ")) > 0.0);
     }
     for stage in stages {
-        // Each request by itself, one after the other, and none took longer than all of this.
+        // A sanity check on the unit: no stage can take longer than the test.
         let sum = value(&format!("ticketing_{stage}_seconds_sum "));
         assert!((0.0..60.0).contains(&sum), "{stage}: {sum}");
     }

@@ -7,18 +7,18 @@ use ticketing_raftlog::{BootId, DataDir, Durability, HardState, OpenOptions, Ope
 
 /// Opens the data directory and starts a new term.
 pub fn open(data: &Path) -> Opened {
-    let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").expect("readable");
+    let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").expect("read");
     let options = OpenOptions {
         durability: Durability::Sync,
-        boot_id: BootId::parse(&boot_id).expect("a boot id"),
+        boot_id: BootId::parse(&boot_id).expect("boot id"),
         ..OpenOptions::default()
     };
-    let mut opened = DataDir::open_single(data, &options).expect("it opens");
+    let mut opened = DataDir::open_single(data, &options).expect("open data directory");
     let hard = HardState {
         term: Term(opened.hard_state.term.0 + 1),
         voted_for: Some(opened.identity.node_id),
     };
-    opened.store.write(&hard).expect("written");
+    opened.store.write(&hard).expect("write file");
     opened.hard_state = hard;
     opened
 }

@@ -15,7 +15,7 @@ pub fn denying<T: Send>(syscall: i64, errno: i32, start: impl FnOnce() -> T + Se
 pub fn inspectable<T: Send>(start: impl FnOnce() -> T + Send) -> T {
     let option = libc::PR_SET_DUMPABLE as u64;
     let condition = SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, option);
-    let rule = SeccompRule::new(vec![condition.expect("a condition")]).expect("a rule");
+    let rule = SeccompRule::new(vec![condition.expect("condition")]).expect("rule");
     // With errno 0 the call is skipped and reports success.
     filtered(libc::SYS_prctl, vec![rule], 0, start)
 }
@@ -30,9 +30,9 @@ fn filtered<T: Send>(
         [(syscall, rules)].into(),
         SeccompAction::Allow,
         SeccompAction::Errno(errno.cast_unsigned()),
-        std::env::consts::ARCH.try_into().expect("a supported CPU"),
+        std::env::consts::ARCH.try_into().expect("supported CPU"),
     );
-    let program = BpfProgram::try_from(filter.expect("a filter")).expect("it compiles");
+    let program = BpfProgram::try_from(filter.expect("filter")).expect("compile filter");
     on_own_thread(|| {
         seccompiler::apply_filter(&program).expect("seccomp is available");
         start()

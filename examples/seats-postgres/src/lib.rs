@@ -1,5 +1,6 @@
-//! Sells the seats of a hall in PostgreSQL, one buyer at a time by a lock of Ticketing: with fenced
-//! writes, and in the ways that look right and are not. `docs/guide/fencing.md` says why of each.
+//! Sells the seats of a hall in PostgreSQL, using a Ticketing lock to admit one buyer at a time.
+//! Implements fenced writes and four plausible but unsafe alternatives; `docs/guide/fencing.md`
+//! explains each.
 
 use std::fmt;
 use std::str::FromStr;
@@ -7,8 +8,8 @@ use std::str::FromStr;
 use ticketing_client::Domain;
 use tokio_postgres::{Client, Error};
 
-/// The tables. A real one would also have `UNIQUE (hall, seat)` as a second line of defence; here it
-/// would hide what a stale write does.
+/// The tables. A production schema would add `UNIQUE (hall, seat)` as a second defense; here it
+/// would hide the effect of stale writes.
 pub const SCHEMA: &str = "
 CREATE TABLE IF NOT EXISTS halls (
     hall     text   PRIMARY KEY,
@@ -25,14 +26,15 @@ CREATE TABLE IF NOT EXISTS sales (
     token bigint NOT NULL
 );";
 
-/// Raises the mark and reads what the sale is decided on, in one statement: from here on nobody with
-/// an older token writes.
+/// Raises the hall's fence to the caller's token and reads the seat count in one statement. After
+/// this, writes with an older token fail.
 pub const OPEN: &str = "
 UPDATE halls SET fence = $3
  WHERE hall = $1 AND domain = $2 AND fence < $3
 RETURNING sold, capacity";
 
-/// Compares the mark again in the statement that writes: no row if somebody has opened it since.
+/// Sells a seat, rechecking the fence in the same statement. Writes no row if a newer holder has
+/// raised the fence.
 pub const SELL: &str = "
 WITH mine AS (
     UPDATE halls SET sold = $4
@@ -44,29 +46,30 @@ SELECT hall, $4, $5, $3 FROM mine";
 
 const READ: &str = "SELECT sold, capacity, fence FROM halls WHERE hall = $1";
 
-/// The same write without the comparison.
+/// [`SELL`] without the fence check.
 const SELL_UNFENCED: &str = "
 WITH mine AS (UPDATE halls SET sold = $3 WHERE hall = $1 RETURNING hall)
 INSERT INTO sales (hall, seat, buyer, token)
 SELECT hall, $3, $4, $2 FROM mine";
 
-/// How the database is protected from a holder that outslept its lease. All but the first fail.
+/// How the database is protected against a holder that is paused past its lease. Only `Fenced` is
+/// safe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
-    /// The mark is compared in the statement that writes.
+pub enum Strategy {
+    /// Check the fence in the statement that writes.
     Fenced,
-    /// By the lock alone.
+    /// Rely on the lock alone.
     Unfenced,
-    /// The mark is compared, then the write made.
+    /// Check the fence, then write in a separate statement.
     CheckFirst,
-    /// The mark is compared and raised, then the write made.
+    /// Check and raise the fence, then write in a separate statement.
     MarkFirst,
-    /// The holder looks at its own clock, then writes.
+    /// Check the lease against the holder's clock, then write.
     ClientClock,
 }
 
-impl Way {
-    /// Those that fail.
+impl Strategy {
+    /// The strategies that can sell a seat twice.
     pub const UNSAFE: [Self; 4] = [
         Self::Unfenced,
         Self::CheckFirst,
@@ -75,7 +78,7 @@ impl Way {
     ];
 }
 
-impl fmt::Display for Way {
+impl fmt::Display for Strategy {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.pad(match self {
             Self::Fenced => "fenced",
@@ -87,60 +90,60 @@ impl fmt::Display for Way {
     }
 }
 
-impl FromStr for Way {
+impl FromStr for Strategy {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
         [Self::Fenced]
             .into_iter()
             .chain(Self::UNSAFE)
-            .find(|way| way.to_string() == text)
-            .ok_or_else(|| format!("no way is called {text:?}"))
+            .find(|strategy| strategy.to_string() == text)
+            .ok_or_else(|| format!("unknown strategy `{text}`"))
     }
 }
 
-/// What a buyer finds.
+/// The result of [`Purchase::open`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Opened {
-    /// This seat is next.
+    /// The next available seat.
     Seat(i64),
-    /// All are sold.
+    /// No seats are left.
     SoldOut,
-    /// Somebody with a newer token was here, or the hall's mark belongs to another domain.
+    /// The hall's fence holds a newer token or belongs to another token domain.
     Refused,
 }
 
-/// One buyer's turn: the hall, and the ticket that lets it in.
-pub struct Turn<'a> {
+/// One buyer's purchase, made while holding the hall's lock.
+pub struct Purchase<'a> {
     /// The connection to the database.
     pub database: &'a Client,
     /// The hall, which is also the key of the lock.
     pub hall: &'a str,
-    /// The domain of the ticket.
+    /// The server or cluster that issued the token. Tokens are comparable only within one domain.
     pub domain: &'a str,
     /// The fencing token of the ticket. Tokens stay below 2^53, so they fit the database's type.
     pub token: i64,
     /// How the write is protected.
-    pub way: Way,
+    pub strategy: Strategy,
 }
 
-impl Turn<'_> {
-    /// Reads which seat is next, and does what its way does before the work.
+impl Purchase<'_> {
+    /// Reads the next available seat, checking or raising the fence as the strategy requires.
     ///
     /// # Errors
-    /// What the database says.
+    /// Any database error.
     pub async fn open(&self) -> Result<Opened, Error> {
-        let row = match self.way {
-            Way::Fenced | Way::MarkFirst => {
+        let row = match self.strategy {
+            Strategy::Fenced | Strategy::MarkFirst => {
                 let (hall, domain, token) = (&self.hall, &self.domain, &self.token);
                 self.database
                     .query_opt(OPEN, &[hall, domain, token])
                     .await?
             }
-            Way::Unfenced | Way::ClientClock => {
+            Strategy::Unfenced | Strategy::ClientClock => {
                 self.database.query_opt(READ, &[&self.hall]).await?
             }
-            Way::CheckFirst => {
+            Strategy::CheckFirst => {
                 let row = self.database.query_opt(READ, &[&self.hall]).await?;
                 row.filter(|row| row.get::<_, i64>("fence") <= self.token)
             }
@@ -155,29 +158,29 @@ impl Turn<'_> {
         Ok(Opened::Seat(sold + 1))
     }
 
-    /// Sells the seat; false if the database refused the write.
+    /// Sells the seat. Returns false if the fence rejected the write.
     ///
     /// # Errors
-    /// What the database says. If the connection broke, the sale may have been made.
+    /// Any database error. After a connection error the sale may still have been committed.
     pub async fn sell(&self, seat: i64, buyer: &str) -> Result<bool, Error> {
         let database = self.database;
         let (hall, token) = (&self.hall, &self.token);
-        let written = match self.way {
-            Way::Fenced => {
+        let written = match self.strategy {
+            Strategy::Fenced => {
                 let domain = &self.domain;
                 database
                     .execute(SELL, &[hall, domain, token, &seat, &buyer])
                     .await?
             }
-            Way::CheckFirst => {
-                // The mark is raised with the write, which does not look at it.
+            Strategy::CheckFirst => {
+                // Unsafe: the fence is overwritten without being checked again.
                 let raise = "UPDATE halls SET fence = $2 WHERE hall = $1";
                 database.execute(raise, &[hall, token]).await?;
                 database
                     .execute(SELL_UNFENCED, &[hall, token, &seat, &buyer])
                     .await?
             }
-            Way::Unfenced | Way::MarkFirst | Way::ClientClock => {
+            Strategy::Unfenced | Strategy::MarkFirst | Strategy::ClientClock => {
                 database
                     .execute(SELL_UNFENCED, &[hall, token, &seat, &buyer])
                     .await?
@@ -187,11 +190,11 @@ impl Turn<'_> {
     }
 }
 
-/// Puts up a hall whose mark belongs to this domain.
+/// Creates a hall whose fence accepts tokens from `domain`.
 ///
 /// # Errors
-/// What the database says.
-pub async fn put_up(
+/// Any database error.
+pub async fn create_hall(
     database: &Client,
     hall: &str,
     capacity: i64,

@@ -1,18 +1,20 @@
-//! Buys the next seat of a hall: takes the hall's turn in line, shows which seat is next, and buys it
-//! when Enter is pressed, however long that takes.
+//! Locks a hall, shows its next seat, and buys the seat when Enter is pressed, even if the lease
+//! has expired by then.
 //!
-//! `seats-postgres init SERVER DATABASE HALL CAPACITY` puts a hall up,
-//! `seats-postgres buy SERVER DATABASE HALL BUYER [WAY]` buys. SERVER is `host:port` of a single
-//! server, DATABASE what `libpq` takes, such as `host=/var/run/postgresql user=me dbname=me`.
+//! - `seats-postgres init SERVER DATABASE HALL CAPACITY` creates a hall.
+//! - `seats-postgres buy SERVER DATABASE HALL BUYER [STRATEGY]` buys a seat.
+//!
+//! SERVER is the `host:port` of a single-mode server. DATABASE is a `libpq` connection string, such
+//! as `host=/var/run/postgresql user=me dbname=me`.
 
 use std::time::Duration;
 
-use seats_postgres::{Opened, Turn, Way, put_up};
+use seats_postgres::{Opened, Purchase, Strategy, create_hall};
 use ticketing_client::{AcquireError, Client};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio_postgres::NoTls;
 
-/// At least the time in line and the work together.
+/// Must be at least `WAIT` plus `WORK`.
 const LEASE: Duration = Duration::from_secs(2);
 const WAIT: Duration = Duration::from_secs(1);
 const WORK: Duration = Duration::from_secs(1);
@@ -27,17 +29,18 @@ async fn main() -> Result<(), Failure> {
         ["init", server, database, hall, capacity] => {
             let database = connect(database).await?;
             let domain = Client::single(server).connect()?.domain();
-            put_up(&database, hall, capacity.parse()?, &domain).await?;
+            create_hall(&database, hall, capacity.parse()?, &domain).await?;
             Ok(())
         }
         ["buy", server, database, hall, buyer] => {
-            buy(server, database, hall, buyer, Way::Fenced).await
+            buy(server, database, hall, buyer, Strategy::Fenced).await
         }
-        ["buy", server, database, hall, buyer, way] => {
-            buy(server, database, hall, buyer, way.parse()?).await
+        ["buy", server, database, hall, buyer, strategy] => {
+            buy(server, database, hall, buyer, strategy.parse()?).await
         }
         _ => Err(
-            "init SERVER DATABASE HALL CAPACITY, or buy SERVER DATABASE HALL BUYER [WAY]".into(),
+            "usage: init SERVER DATABASE HALL CAPACITY | buy SERVER DATABASE HALL BUYER [STRATEGY]"
+                .into(),
         ),
     }
 }
@@ -46,7 +49,7 @@ async fn connect(database: &str) -> Result<tokio_postgres::Client, Failure> {
     let (client, connection) = tokio_postgres::connect(database, NoTls).await?;
     tokio::spawn(async move {
         if let Err(error) = connection.await {
-            eprintln!("the database: {error}");
+            eprintln!("database connection failed: {error}");
         }
     });
     Ok(client)
@@ -57,46 +60,47 @@ async fn buy(
     database: &str,
     hall: &str,
     buyer: &str,
-    way: Way,
+    strategy: Strategy,
 ) -> Result<(), Failure> {
     let database = &connect(database).await?;
     let client = Client::single(server).connect()?;
     let ticket = match client.acquire(hall, WAIT, LEASE, WORK).await {
         Ok(ticket) => ticket,
-        Err(AcquireError::Mistake(why)) => return Err(why.into()),
-        Err(why) => {
-            println!("no turn: {why}");
+        Err(AcquireError::Mistake(error)) => return Err(error.into()),
+        Err(error) => {
+            println!("not acquired: {error}");
             return Ok(());
         }
     };
-    let turn = Turn {
+    let purchase = Purchase {
         database,
         hall,
         domain: &ticket.domain().to_string(),
         token: i64::try_from(ticket.token())?,
-        way,
+        strategy,
     };
-    match turn.open().await? {
-        Opened::Refused => println!("refused at the door"),
+    match purchase.open().await? {
+        Opened::Refused => println!("rejected: stale token or wrong domain"),
         Opened::SoldOut => println!("sold out"),
-        Opened::Seat(seat) if way == Way::ClientClock && ticket.time_left().is_zero() => {
-            println!("refused by the clock: seat {seat}");
+        Opened::Seat(seat) if strategy == Strategy::ClientClock && ticket.time_left().is_zero() => {
+            println!("rejected: lease expired before seat {seat}");
         }
         Opened::Seat(seat) => {
-            println!("seat {seat} under token {}: Enter buys it", ticket.token());
+            println!("seat {seat}, token {}: press Enter to buy", ticket.token());
             BufReader::new(tokio::io::stdin())
                 .read_line(&mut String::new())
                 .await?;
-            // The lease may have ended meanwhile. Looking at it here would only narrow the gap.
-            if turn.sell(seat, buyer).await? {
+            // The lease may have expired by now. Checking it here would narrow the race but not
+            // close it.
+            if purchase.sell(seat, buyer).await? {
                 println!("sold seat {seat}");
             } else {
-                println!("refused: too late for seat {seat}");
+                println!("rejected: stale token for seat {seat}");
             }
         }
     }
-    if let Err(why) = ticket.release().await {
-        eprintln!("the lease will end it: {why}");
+    if let Err(error) = ticket.release().await {
+        eprintln!("release failed, so the lease will expire instead: {error}");
     }
     Ok(())
 }

@@ -130,8 +130,8 @@ impl FakeServer {
         handshake: Handshake,
         script: impl Fn(&Received) -> Action + Send + Sync + 'static,
     ) -> Self {
-        let listener = TcpListener::bind(address).await.expect("a port");
-        let address = listener.local_addr().expect("bound");
+        let listener = TcpListener::bind(address).await.expect("bind");
+        let address = listener.local_addr().expect("local address");
         let state = Arc::new(Mutex::new(State::default()));
         let handshake = Arc::new(Mutex::new(handshake));
         let (shared_state, shared_handshake) = (Arc::clone(&state), Arc::clone(&handshake));
@@ -143,24 +143,20 @@ impl FakeServer {
                     continue;
                 };
                 // Disable Nagle's algorithm, as the real server does.
-                stream.set_nodelay(true).expect("set");
+                stream.set_nodelay(true).expect("set socket option");
                 let (sender, outbox) = mpsc::unbounded_channel();
                 let index = {
-                    let mut state = shared_state.lock().expect("not poisoned");
+                    let mut state = shared_state.lock().expect("lock mutex");
                     state.accepted.push(Instant::now());
                     let index = state.accepted.len() - 1;
                     state.open.insert(index, sender);
                     index
                 };
-                let handshake = shared_handshake.lock().expect("not poisoned").clone();
+                let handshake = shared_handshake.lock().expect("lock mutex").clone();
                 let (shared_state, script) = (Arc::clone(&shared_state), Arc::clone(&script));
                 connections.spawn(async move {
                     serve(stream, index, &handshake, &*script, &shared_state, outbox).await;
-                    shared_state
-                        .lock()
-                        .expect("not poisoned")
-                        .open
-                        .remove(&index);
+                    shared_state.lock().expect("lock mutex").open.remove(&index);
                 });
             }
         });
@@ -174,12 +170,12 @@ impl FakeServer {
 
     /// Changes the handshake for future connections.
     pub fn set_handshake(&self, handshake: Handshake) {
-        *self.handshake.lock().expect("not poisoned") = handshake;
+        *self.handshake.lock().expect("lock mutex") = handshake;
     }
 
     /// All requests received so far.
     pub fn received(&self) -> Vec<Received> {
-        self.state.lock().expect("not poisoned").received.clone()
+        self.state.lock().expect("lock mutex").received.clone()
     }
 
     /// The requests of one kind received so far.
@@ -197,12 +193,12 @@ impl FakeServer {
 
     /// When each connection was accepted.
     pub fn accepted(&self) -> Vec<Instant> {
-        self.state.lock().expect("not poisoned").accepted.clone()
+        self.state.lock().expect("lock mutex").accepted.clone()
     }
 
     /// How many connections are open.
     pub fn open(&self) -> usize {
-        self.state.lock().expect("not poisoned").open.len()
+        self.state.lock().expect("lock mutex").open.len()
     }
 
     /// Sends raw bytes on one connection.
@@ -221,7 +217,7 @@ impl FakeServer {
     }
 
     fn enqueue(&self, connection: usize, outgoing: Option<Vec<u8>>) {
-        let state = self.state.lock().expect("not poisoned");
+        let state = self.state.lock().expect("lock mutex");
         if let Some(open) = state.open.get(&connection) {
             let _ = open.send(outgoing);
         }
@@ -282,7 +278,7 @@ async fn serve(
             buffer.drain(..consumed);
             state
                 .lock()
-                .expect("not poisoned")
+                .expect("lock mutex")
                 .received
                 .push(received.clone());
             let bytes = match script(&received) {

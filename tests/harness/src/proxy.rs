@@ -44,8 +44,8 @@ pub struct FaultProxy {
 impl FaultProxy {
     /// Starts a proxy on a free port.
     pub async fn to(server: SocketAddr) -> Self {
-        let listener = TcpListener::bind("127.0.0.1:0").await.expect("a port");
-        let address = listener.local_addr().expect("bound");
+        let listener = TcpListener::bind("127.0.0.1:0").await.expect("bind");
+        let address = listener.local_addr().expect("local address");
         let (fault, faults) = watch::channel(NetworkFault::None);
         let (resets, reset) = watch::channel(0);
         let accepting = tokio::spawn(async move {

@@ -68,7 +68,7 @@ impl RawClient {
 
     /// Sends arbitrary bytes.
     pub fn send_bytes(&mut self, bytes: &[u8]) {
-        self.stream.write_all(bytes).expect("sent");
+        self.stream.write_all(bytes).expect("send");
     }
 
     /// Sends arbitrary bytes, returning any socket error.
@@ -104,7 +104,7 @@ impl RawClient {
 
     /// Waits for the next reply.
     pub fn reply(&mut self) -> Reply {
-        self.try_reply(TIMEOUT).expect("a reply")
+        self.try_reply(TIMEOUT).expect("reply")
     }
 
     /// Waits for the next reply, skipping a cluster's leader notifications. Fails with `TimedOut`
@@ -228,7 +228,7 @@ impl RawClient {
 
     /// Asserts that the server still replies on this connection.
     pub fn assert_usable(&mut self) {
-        let reply = self.release("nobody-holds-this", 1);
+        let reply = self.release("never-locked", 1);
         assert!(matches!(reply, Reply::NotFound { .. }), "{reply:?}");
     }
 
@@ -258,7 +258,7 @@ impl RawClient {
         let socket = socket2::Socket::from(self.stream);
         socket
             .set_linger(Some(Duration::ZERO))
-            .expect("the option is set");
+            .expect("set socket option");
     }
 }
 
@@ -283,7 +283,7 @@ pub fn open(address: SocketAddr) -> io::Result<TcpStream> {
 pub fn read_hello(stream: &mut impl Read) -> io::Result<ServerHello> {
     let mut bytes = [0; HELLO_LEN];
     stream.read_exact(&mut bytes)?;
-    Ok(ServerHello::parse(&bytes).expect("a hello"))
+    Ok(ServerHello::parse(&bytes).expect("server hello"))
 }
 
 /// Reads until the peer closes the connection. Panics if it stays open for [`TIMEOUT`].
@@ -347,12 +347,12 @@ pub fn release_set(request_id: u64, keys: &[&str], token: u64) -> Vec<u8> {
 }
 
 fn set_of(keys: &[&str]) -> KeySetBuf {
-    KeySetBuf::from_unsorted(keys).expect("a set")
+    KeySetBuf::from_unsorted(keys).expect("set")
 }
 
 /// Encodes a frame with an arbitrary opcode and body.
 pub fn frame(opcode: u8, body: &[u8]) -> Vec<u8> {
-    let length = u16::try_from(body.len()).expect("a body of at most 64 KiB");
+    let length = u16::try_from(body.len()).expect("body of at most 64 KiB");
     let mut frame = vec![opcode];
     frame.extend(length.to_be_bytes());
     frame.extend(body);

@@ -1,50 +1,46 @@
-//! A disk that promises only what was synced: what it holds now, what is durable, and what a cut
-//! leaves of the difference. No I/O, no clock; chance comes from a seed.
+//! An in-memory disk model that tracks current and durable state. On power loss, a seeded RNG
+//! decides which unsynced changes survive.
 //!
-//! It is harsher than ext4: syncing a file makes its content and size durable and never its name;
-//! syncing a folder makes the names in that folder durable.
+//! The model is stricter than ext4: syncing a file persists its contents and size, but its
+//! directory entry is durable only after the directory is synced.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 
 use fastrand::Rng;
 
-/// What is written as one piece at best.
+/// Unsynced data is tracked in blocks of this size.
 const BLOCK_BYTES: usize = 4096;
-/// What a real disk writes as one piece: a torn block breaks between two of them.
+/// The unit of atomic writes: a block tears at a sector boundary.
 const SECTOR_BYTES: usize = 512;
-/// The folder that everything is in.
+/// The root directory's inode number.
 pub const ROOT: u64 = 1;
 
-/// Everything on the disk.
 #[derive(Debug)]
 pub struct Disk {
     nodes: BTreeMap<u64, Node>,
     next_ino: u64,
 }
 
-/// A file or a folder.
 #[derive(Debug)]
 pub enum Node {
     File(File),
-    Folder(Folder),
+    Directory(Directory),
 }
 
-/// The content of a file, now and durably.
 #[derive(Debug, Default)]
 pub struct File {
-    now: Vec<u8>,
+    current: Vec<u8>,
     durable: Vec<u8>,
-    /// Numbers of the blocks in which the two may differ.
+    /// Blocks in which `current` and `durable` may differ.
     unsynced: BTreeSet<usize>,
 }
 
-/// The names in a folder.
 #[derive(Clone, Debug, Default)]
-pub struct Folder {
-    now: BTreeMap<OsString, u64>,
+pub struct Directory {
+    current: BTreeMap<OsString, u64>,
     durable: BTreeMap<OsString, u64>,
-    /// What leads from the durable names to those of now, in order.
+    /// The changes that turn `durable` into `current`, in order.
     unsynced: Vec<Change>,
 }
 
@@ -55,34 +51,31 @@ enum Change {
     Rename(OsString, OsString),
 }
 
-/// What cuts did so far.
+/// Cumulative effects of all power losses.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Damage {
-    /// Unsynced blocks that were on the disk all the same.
+    /// Unsynced blocks that survived intact.
     pub kept: u64,
-    /// Unsynced blocks that never reached it.
+    /// Unsynced blocks that were lost.
     pub lost: u64,
-    /// Unsynced blocks of which a part did.
+    /// Unsynced blocks that were partly written.
     pub torn: u64,
-    /// Changes of names that were undone.
+    /// Unsynced directory changes that were lost.
     pub names_lost: u64,
 }
 
 impl Disk {
-    /// An empty one.
     pub fn new() -> Self {
         Self {
-            nodes: BTreeMap::from([(ROOT, Node::Folder(Folder::default()))]),
+            nodes: BTreeMap::from([(ROOT, Node::Directory(Directory::default()))]),
             next_ino: ROOT + 1,
         }
     }
 
-    /// The file or folder with that number.
     pub fn node(&self, ino: u64) -> Option<&Node> {
         self.nodes.get(&ino)
     }
 
-    /// The file with that number.
     pub fn file(&mut self, ino: u64) -> Option<&mut File> {
         match self.nodes.get_mut(&ino) {
             Some(Node::File(file)) => Some(file),
@@ -90,15 +83,15 @@ impl Disk {
         }
     }
 
-    /// What a name in a folder stands for.
-    pub fn lookup(&self, folder: u64, name: &OsStr) -> Option<u64> {
-        match self.nodes.get(&folder) {
-            Some(Node::Folder(folder)) => folder.now.get(name).copied(),
+    pub fn lookup(&self, dir: u64, name: &OsStr) -> Option<u64> {
+        match self.nodes.get(&dir) {
+            Some(Node::Directory(dir)) => dir.current.get(name).copied(),
             _ => None,
         }
     }
 
-    /// A new, empty file or folder under a name; `None` when there is no such parent.
+    /// Adds `node` to a directory and returns its inode number, or `None` if `parent` does not
+    /// exist.
     pub fn create(&mut self, parent: u64, name: &OsStr, node: Node) -> Option<u64> {
         let ino = self.next_ino;
         self.change(parent, Change::Add(name.to_owned(), ino))?;
@@ -107,112 +100,110 @@ impl Disk {
         Some(ino)
     }
 
-    /// Takes a name away.
     pub fn remove(&mut self, parent: u64, name: &OsStr) -> Option<()> {
         self.change(parent, Change::Remove(name.to_owned()))
     }
 
-    /// Gives a file another name in the same folder.
+    /// Renames an entry within one directory.
     pub fn rename(&mut self, parent: u64, from: &OsStr, to: &OsStr) -> Option<()> {
         self.change(parent, Change::Rename(from.to_owned(), to.to_owned()))
     }
 
-    /// Makes the content of a file, or the names in a folder, durable.
+    /// Makes a file's contents or a directory's entries durable.
     pub fn sync(&mut self, ino: u64) -> Option<()> {
         match self.nodes.get_mut(&ino)? {
             Node::File(file) => file.sync(),
-            Node::Folder(folder) => {
-                folder.durable.clone_from(&folder.now);
-                folder.unsynced.clear();
+            Node::Directory(dir) => {
+                dir.durable.clone_from(&dir.current);
+                dir.unsynced.clear();
             }
         }
         Some(())
     }
 
-    /// The power goes: of what was not synced, chance decides what is there afterwards.
-    pub fn cut(&mut self, rng: &mut Rng, damage: &mut Damage) {
+    /// Randomly keeps, drops or tears unsynced changes, then frees unreachable inodes.
+    pub fn lose_power(&mut self, rng: &mut Rng, damage: &mut Damage) {
         for node in self.nodes.values_mut() {
             match node {
-                Node::File(file) => file.cut(rng, damage),
-                Node::Folder(folder) => folder.cut(rng, damage),
+                Node::File(file) => file.lose_power(rng, damage),
+                Node::Directory(dir) => dir.lose_power(rng, damage),
             }
         }
         let mut reached = BTreeSet::new();
         let mut next = vec![ROOT];
         while let Some(ino) = next.pop() {
             if reached.insert(ino)
-                && let Some(Node::Folder(folder)) = self.nodes.get(&ino)
+                && let Some(Node::Directory(dir)) = self.nodes.get(&ino)
             {
-                next.extend(folder.now.values());
+                next.extend(dir.current.values());
             }
         }
         self.nodes.retain(|ino, _| reached.contains(ino));
     }
 
     fn change(&mut self, parent: u64, change: Change) -> Option<()> {
-        let Some(Node::Folder(folder)) = self.nodes.get_mut(&parent) else {
+        let Some(Node::Directory(dir)) = self.nodes.get_mut(&parent) else {
             return None;
         };
-        change.apply(&mut folder.now)?;
-        folder.unsynced.push(change);
+        change.apply(&mut dir.current)?;
+        dir.unsynced.push(change);
         Some(())
     }
 }
 
 impl File {
-    /// Its size in bytes.
     pub fn size(&self) -> usize {
-        self.now.len()
+        self.current.len()
     }
 
-    /// What is there of a range.
+    /// Returns fewer bytes than requested at the end of the file.
     pub fn read(&self, offset: usize, bytes: usize) -> &[u8] {
-        let end = self.now.len().min(offset.saturating_add(bytes));
-        &self.now[offset.min(end)..end]
+        let end = self.current.len().min(offset.saturating_add(bytes));
+        &self.current[offset.min(end)..end]
     }
 
-    /// Writes, and grows as far as it must.
+    /// Writes at `offset`, extending the file if necessary.
     pub fn write(&mut self, offset: usize, bytes: &[u8]) {
         let end = offset + bytes.len();
-        if end > self.now.len() {
+        if end > self.current.len() {
             self.resize(end);
         }
-        self.now[offset..end].copy_from_slice(bytes);
+        self.current[offset..end].copy_from_slice(bytes);
         self.unsynced
             .extend(offset / BLOCK_BYTES..end.div_ceil(BLOCK_BYTES));
     }
 
-    /// Cuts off, or adds zeros.
+    /// Truncates the file or extends it with zeros.
     pub fn resize(&mut self, size: usize) {
-        let (least, most) = (self.now.len().min(size), self.now.len().max(size));
-        self.now.resize(size, 0);
+        let (smaller, larger) = (self.current.len().min(size), self.current.len().max(size));
+        self.current.resize(size, 0);
         self.unsynced
-            .extend(least / BLOCK_BYTES..most.div_ceil(BLOCK_BYTES));
+            .extend(smaller / BLOCK_BYTES..larger.div_ceil(BLOCK_BYTES));
     }
 
     fn sync(&mut self) {
-        self.durable.resize(self.now.len(), 0);
+        self.durable.resize(self.current.len(), 0);
         for block in std::mem::take(&mut self.unsynced) {
-            let range = range_of(block, self.now.len());
-            self.durable[range.clone()].copy_from_slice(&self.now[range]);
+            let range = range_of(block, self.current.len());
+            self.durable[range.clone()].copy_from_slice(&self.current[range]);
         }
     }
 
-    fn cut(&mut self, rng: &mut Rng, damage: &mut Damage) {
-        let grown = self.now.len() != self.durable.len();
-        let size = if grown && rng.bool() {
+    fn lose_power(&mut self, rng: &mut Rng, damage: &mut Damage) {
+        let resized = self.current.len() != self.durable.len();
+        let size = if resized && rng.bool() {
             self.durable.len()
         } else {
-            self.now.len()
+            self.current.len()
         };
-        self.now.resize(size, 0);
+        self.current.resize(size, 0);
         self.durable.resize(size, 0);
-        // Each block on its own, or all of a file alike: both happen.
-        let alike = (rng.u64(..4) == 0).then(|| rng.u64(..2));
+        // Sometimes keep or lose all of the file's blocks together, instead of deciding per block.
+        let shared_outcome = (rng.u64(..4) == 0).then(|| rng.u64(..2));
         for block in std::mem::take(&mut self.unsynced) {
             let range = range_of(block, size);
             let sectors = range.len().div_ceil(SECTOR_BYTES) as u64;
-            let arrived = match alike.unwrap_or_else(|| rng.u64(..3)) {
+            let persisted = match shared_outcome.unwrap_or_else(|| rng.u64(..3)) {
                 0 => {
                     damage.lost += 1;
                     continue;
@@ -231,28 +222,27 @@ impl File {
                     range
                 }
             };
-            self.durable[arrived.clone()].copy_from_slice(&self.now[arrived]);
+            self.durable[persisted.clone()].copy_from_slice(&self.current[persisted]);
         }
-        self.now.clone_from(&self.durable);
+        self.current.clone_from(&self.durable);
     }
 }
 
-impl Folder {
-    /// Its names, with what they stand for.
+impl Directory {
     pub fn names(&self) -> &BTreeMap<OsString, u64> {
-        &self.now
+        &self.current
     }
 
-    fn cut(&mut self, rng: &mut Rng, damage: &mut Damage) {
+    fn lose_power(&mut self, rng: &mut Rng, damage: &mut Damage) {
         let changes = std::mem::take(&mut self.unsynced);
-        let arrived = rng.u64(..changes.len() as u64 + 1) as usize;
-        damage.names_lost += (changes.len() - arrived) as u64;
-        for change in &changes[..arrived] {
+        let persisted = rng.u64(..changes.len() as u64 + 1) as usize;
+        damage.names_lost += (changes.len() - persisted) as u64;
+        for change in &changes[..persisted] {
             change
                 .apply(&mut self.durable)
-                .expect("a prefix of what led from the durable names on");
+                .expect("prefix of the changes applies cleanly");
         }
-        self.now.clone_from(&self.durable);
+        self.current.clone_from(&self.durable);
     }
 }
 
@@ -283,14 +273,14 @@ fn range_of(block: usize, size: usize) -> std::ops::Range<usize> {
 mod tests {
     use super::*;
 
-    fn cut(disk: &mut Disk, seed: u64) -> Damage {
+    fn lose_power(disk: &mut Disk, seed: u64) -> Damage {
         let mut damage = Damage::default();
-        disk.cut(&mut Rng::with_seed(seed), &mut damage);
+        disk.lose_power(&mut Rng::with_seed(seed), &mut damage);
         damage
     }
 
     #[test]
-    fn what_is_synced_survives_and_what_is_not_is_kept_lost_or_torn() {
+    fn unsynced_blocks_are_kept_lost_or_torn() {
         let mut all = Damage::default();
         for seed in 0..50 {
             let mut disk = Disk::new();
@@ -299,17 +289,17 @@ mod tests {
                 .create(ROOT, name, Node::File(File::default()))
                 .expect("created");
             disk.file(ino)
-                .expect("a file")
+                .expect("file")
                 .write(0, &[1; 3 * BLOCK_BYTES]);
             disk.sync(ino).expect("synced");
             disk.sync(ROOT).expect("synced");
             disk.file(ino)
-                .expect("a file")
+                .expect("file")
                 .write(BLOCK_BYTES, &[2; BLOCK_BYTES]);
-            let damage = cut(&mut disk, seed);
+            let damage = lose_power(&mut disk, seed);
             assert_eq!(damage.kept + damage.lost + damage.torn, 1);
             assert_eq!(disk.lookup(ROOT, name), Some(ino));
-            let file = disk.file(ino).expect("a file");
+            let file = disk.file(ino).expect("file");
             assert_eq!(file.read(0, BLOCK_BYTES), [1; BLOCK_BYTES]);
             assert_eq!(file.read(2 * BLOCK_BYTES, BLOCK_BYTES), [1; BLOCK_BYTES]);
             let twos = file.read(BLOCK_BYTES, BLOCK_BYTES);
@@ -324,7 +314,7 @@ mod tests {
     }
 
     #[test]
-    fn names_come_back_as_they_were_when_the_folder_is_not_synced() {
+    fn unsynced_rename_can_be_lost() {
         let (old, new) = (OsStr::new("old"), OsStr::new("new"));
         let mut seen = BTreeSet::new();
         for seed in 0..20 {
@@ -335,7 +325,7 @@ mod tests {
             disk.sync(ROOT).expect("synced");
             disk.rename(ROOT, old, new).expect("renamed");
             disk.sync(ino).expect("synced");
-            let damage = cut(&mut disk, seed);
+            let damage = lose_power(&mut disk, seed);
             let name = if damage.names_lost == 1 { old } else { new };
             assert_eq!(disk.lookup(ROOT, name), Some(ino));
             seen.insert(name);

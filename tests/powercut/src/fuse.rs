@@ -1,4 +1,4 @@
-//! The disk as a file system that the kernel mounts.
+//! Exposes the disk model as a FUSE file system.
 
 use std::ffi::OsStr;
 use std::path::Path;
@@ -12,109 +12,103 @@ use fuser::{
     TimeOrNow, WriteFlags,
 };
 
-use crate::disk::{Disk, File, Folder, Node};
+use crate::disk::{Directory, Disk, File, Node};
 
-/// Every change goes through the kernel, so what it remembers stays true.
+/// All changes pass through the kernel, so its attribute cache never goes stale.
 const TTL: Duration = Duration::from_secs(3600);
-/// How long a sync takes, so that cuts meet writes that are not durable yet.
-const SYNC_TAKES: Duration = Duration::from_millis(1);
-/// Requests that are served at once: a sync that takes its time must not stop reads.
+/// Slows down syncs so that power losses often catch unsynced writes.
+const SYNC_LATENCY: Duration = Duration::from_millis(1);
+/// Several threads, so that a slow sync does not block reads.
 const THREADS: usize = 4;
 const BLOCK_BYTES: u32 = 4096;
 const FREE_BLOCKS: u64 = 1 << 20;
 
-/// A disk that several mounts, one after the other, show.
-pub type SharedDisk = Arc<Mutex<Powered>>;
+/// A device that outlives individual mounts.
+pub type SharedDisk = Arc<Mutex<Device>>;
 
-/// A disk, and whether it still has power: without, every request fails.
+/// A disk and its fault state. Requests fail with EIO while it is powered off.
 #[derive(Debug)]
-pub struct Powered {
+pub struct Device {
     pub disk: Disk,
     pub is_on: bool,
-    pub syncs: Syncs,
-    /// Syncs that were asked for since they stopped working.
-    pub syncs_met: usize,
+    pub sync_mode: SyncMode,
+    /// The number of syncs that have hung or failed.
+    pub faulted_syncs: usize,
 }
 
-/// What becomes of a sync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Syncs {
+pub enum SyncMode {
     Work,
-    /// It is not answered before that changes.
+    /// Block until the mode changes or the power is lost.
     Hang,
-    /// EIO, and nothing has become durable.
+    /// Return EIO without persisting anything.
     Fail,
 }
 
-impl Powered {
-    /// An empty disk that works.
+impl Device {
     pub fn new() -> Self {
         Self {
             disk: Disk::new(),
             is_on: true,
-            syncs: Syncs::Work,
-            syncs_met: 0,
+            sync_mode: SyncMode::Work,
+            faulted_syncs: 0,
         }
     }
 }
 
-/// Mounts the disk on a folder; unmounted with `umount_and_join`.
-///
-/// # Errors
-/// The kernel's, when it does not let us.
+/// Mounts the disk. Unmount it with `umount_and_join`.
 pub fn mount(disk: &SharedDisk, at: &Path) -> std::io::Result<BackgroundSession> {
     let mut config = fuser::Config::default();
     config.mount_options = vec![MountOption::FSName("powercut".to_owned())];
     config.n_threads = Some(THREADS);
-    let served = Served {
+    let filesystem = FuseDisk {
         disk: Arc::clone(disk),
     };
-    fuser::spawn_mount(served, at, &config)
+    fuser::spawn_mount(filesystem, at, &config)
 }
 
-/// Locks a disk.
-pub fn locked(disk: &SharedDisk) -> MutexGuard<'_, Powered> {
-    disk.lock().expect("nobody panics holding it")
+pub fn locked(disk: &SharedDisk) -> MutexGuard<'_, Device> {
+    disk.lock().expect("lock mutex")
 }
 
-struct Served {
+struct FuseDisk {
     disk: SharedDisk,
 }
 
-impl Served {
-    /// Runs `f` on the disk if it has power; what `f` does not find is ENOENT.
+impl FuseDisk {
+    /// Runs `f` on the disk. Fails with EIO if the power is off, or ENOENT if `f` returns `None`.
     fn with<T>(&self, f: impl FnOnce(&mut Disk) -> Option<T>) -> Result<T, Errno> {
-        let mut powered = locked(&self.disk);
-        if !powered.is_on {
+        let mut device = locked(&self.disk);
+        if !device.is_on {
             return Err(Errno::EIO);
         }
-        f(&mut powered.disk).ok_or(Errno::ENOENT)
+        f(&mut device.disk).ok_or(Errno::ENOENT)
     }
 
     fn sync(&self, ino: INodeNo, reply: ReplyEmpty) {
-        std::thread::sleep(SYNC_TAKES);
+        std::thread::sleep(SYNC_LATENCY);
         if self.may_sync() {
-            answer(self.with(|disk| disk.sync(ino.0)), reply);
+            reply_empty(self.with(|disk| disk.sync(ino.0)), reply);
         } else {
             reply.error(Errno::EIO);
         }
     }
 
-    /// Waits for as long as syncs hang; false when they fail.
+    /// Blocks while syncs hang. Returns false if the sync must fail.
     fn may_sync(&self) -> bool {
-        let mut is_met = false;
+        let mut is_counted = false;
         loop {
-            let mut powered = locked(&self.disk);
-            if powered.syncs != Syncs::Work && !is_met {
-                is_met = true;
-                powered.syncs_met += 1;
+            let mut device = locked(&self.disk);
+            if device.sync_mode != SyncMode::Work && !is_counted {
+                is_counted = true;
+                device.faulted_syncs += 1;
             }
-            match powered.syncs {
-                Syncs::Hang if powered.is_on => {}
-                syncs => return syncs == Syncs::Work,
+            match device.sync_mode {
+                SyncMode::Hang if device.is_on => {}
+                sync_mode => return sync_mode == SyncMode::Work,
             }
-            drop(powered);
-            std::thread::sleep(SYNC_TAKES);
+            drop(device);
+            std::thread::sleep(SYNC_LATENCY);
         }
     }
 
@@ -126,14 +120,14 @@ impl Served {
     }
 }
 
-impl Filesystem for Served {
+impl Filesystem for FuseDisk {
     fn lookup(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEntry) {
         let attr = self.with(|disk| attr_of(disk, disk.lookup(parent.0, name)?));
         self.entry(attr, reply);
     }
 
     fn getattr(&self, _: &Request, ino: INodeNo, _: Option<FileHandle>, reply: ReplyAttr) {
-        answer_attr(self.with(|disk| attr_of(disk, ino.0)), reply);
+        reply_attr(self.with(|disk| attr_of(disk, ino.0)), reply);
     }
 
     fn setattr(
@@ -160,7 +154,7 @@ impl Filesystem for Served {
             }
             attr_of(disk, ino.0)
         });
-        answer_attr(attr, reply);
+        reply_attr(attr, reply);
     }
 
     fn mkdir(
@@ -173,7 +167,7 @@ impl Filesystem for Served {
         reply: ReplyEntry,
     ) {
         let attr = self.with(|disk| {
-            let ino = disk.create(parent.0, name, Node::Folder(Folder::default()))?;
+            let ino = disk.create(parent.0, name, Node::Directory(Directory::default()))?;
             attr_of(disk, ino)
         });
         self.entry(attr, reply);
@@ -206,7 +200,7 @@ impl Filesystem for Served {
     }
 
     fn unlink(&self, _: &Request, parent: INodeNo, name: &OsStr, reply: ReplyEmpty) {
-        answer(self.with(|disk| disk.remove(parent.0, name)), reply);
+        reply_empty(self.with(|disk| disk.remove(parent.0, name)), reply);
     }
 
     fn rename(
@@ -223,7 +217,7 @@ impl Filesystem for Served {
             reply.error(Errno::EXDEV);
             return;
         }
-        answer(
+        reply_empty(
             self.with(|disk| disk.rename(parent.0, name, newname)),
             reply,
         );
@@ -304,7 +298,7 @@ impl Filesystem for Served {
         mut reply: ReplyDirectory,
     ) {
         let names = self.with(|disk| match disk.node(ino.0)? {
-            Node::Folder(folder) => folder
+            Node::Directory(dir) => dir
                 .names()
                 .iter()
                 .map(|(name, ino)| Some((name.clone(), attr_of(disk, *ino)?)))
@@ -340,14 +334,14 @@ impl Filesystem for Served {
     }
 }
 
-fn answer(result: Result<(), Errno>, reply: ReplyEmpty) {
+fn reply_empty(result: Result<(), Errno>, reply: ReplyEmpty) {
     match result {
         Ok(()) => reply.ok(),
         Err(error) => reply.error(error),
     }
 }
 
-fn answer_attr(attr: Result<FileAttr, Errno>, reply: ReplyAttr) {
+fn reply_attr(attr: Result<FileAttr, Errno>, reply: ReplyAttr) {
     match attr {
         Ok(attr) => reply.attr(&TTL, &attr),
         Err(error) => reply.error(error),
@@ -357,7 +351,7 @@ fn answer_attr(attr: Result<FileAttr, Errno>, reply: ReplyAttr) {
 fn attr_of(disk: &Disk, ino: u64) -> Option<FileAttr> {
     let (kind, perm, size) = match disk.node(ino)? {
         Node::File(file) => (FileType::RegularFile, 0o600, file.size() as u64),
-        Node::Folder(_) => (FileType::Directory, 0o700, 0),
+        Node::Directory(_) => (FileType::Directory, 0o700, 0),
     };
     Some(FileAttr {
         ino: INodeNo(ino),

@@ -9,7 +9,7 @@ use tempfile::TempDir;
 use ticketing_harness::{Options, Result, Server};
 
 use crate::disk::Damage;
-use crate::fuse::{Powered, SharedDisk, Syncs, locked, mount};
+use crate::fuse::{Device, SharedDisk, SyncMode, locked, mount};
 
 /// Mounts the file `$1` over the kernel's boot ID and runs the remaining arguments.
 const WITH_BOOT_ID: &str =
@@ -30,7 +30,7 @@ impl Machine {
         Self {
             binary: binary.to_owned(),
             dir,
-            disk: Arc::new(Mutex::new(Powered::new())),
+            disk: Arc::new(Mutex::new(Device::new())),
             rng,
             damage: Damage::default(),
         }
@@ -70,10 +70,10 @@ impl Machine {
         unmounted.map_err(|error| format!("unmount: {error}"))?;
 
         let mut device = locked(&self.disk);
-        device.disk.cut(&mut self.rng, &mut self.damage);
+        device.disk.lose_power(&mut self.rng, &mut self.damage);
         device.is_on = true;
-        device.syncs = Syncs::Work;
-        device.syncs_met = 0;
+        device.sync_mode = SyncMode::Work;
+        device.faulted_syncs = 0;
         Ok(value)
     }
 }

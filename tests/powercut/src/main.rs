@@ -1,12 +1,9 @@
-//! Cuts the power under the real server, again and again, at random instants under load. Its data
-//! folder is on a disk of ours that keeps, loses or tears what was not synced. Nothing that was
-//! acknowledged may be lost, nothing that was released may come back, and no token may come twice.
+//! Simulates repeated power loss under load. The server's data directory is on a FUSE disk that
+//! keeps, loses or tears unsynced writes. Acknowledged grants and releases must survive, and
+//! fencing tokens must never repeat. A second phase checks that a failed fsync stops the server.
 //!
-//! After that a sync fails: the server must end at once with the exit code for it, and answer
-//! nothing more.
-//!
-//! `ticketing-powercut SERVER`, with `SEED` and `CUTS` in the environment. Needs root, `/dev/fuse`
-//! and `unshare`.
+//! Usage: `[SEED=n] [CUTS=n] ticketing-powercut SERVER-BINARY`. Requires root, `/dev/fuse` and
+//! `unshare`.
 
 mod disk;
 mod failed_sync;
@@ -18,14 +15,14 @@ mod workload;
 use std::path::PathBuf;
 use std::process::ExitCode;
 
-const CUTS_DEFAULT: u64 = 50;
+const ROUNDS_DEFAULT: u64 = 50;
 const SEED_DEFAULT: u64 = 7;
 
 fn main() -> ExitCode {
     match run() {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => {
-            eprintln!("powercut: {why}");
+        Err(error) => {
+            eprintln!("powercut: {error}");
             ExitCode::FAILURE
         }
     }
@@ -38,24 +35,26 @@ fn run() -> Result<(), String> {
         .canonicalize()
         .map_err(|error| format!("{}: {error}", binary.display()))?;
     if !rustix::process::geteuid().is_root() {
-        return Err("needs root: it mounts a file system and hides the boot id".to_owned());
+        return Err("must run as root to mount a file system and override the boot ID".to_owned());
     }
     if !std::path::Path::new("/dev/fuse").exists() {
         return Err("needs /dev/fuse: load the kernel module `fuse`".to_owned());
     }
-    let seed = number("SEED")?.unwrap_or(SEED_DEFAULT);
-    let cuts = number("CUTS")?.unwrap_or(CUTS_DEFAULT);
-    println!("powercut: SEED={seed} CUTS={cuts}");
-    trial::run(&binary, seed, cuts).map_err(|why| format!("SEED={seed} CUTS={cuts}: {why}"))?;
-    failed_sync::run(&binary, seed).map_err(|why| format!("SEED={seed}: a failed sync: {why}"))
+    let seed = env_number("SEED")?.unwrap_or(SEED_DEFAULT);
+    let rounds = env_number("CUTS")?.unwrap_or(ROUNDS_DEFAULT);
+    println!("powercut: SEED={seed} CUTS={rounds}");
+    trial::run(&binary, seed, rounds)
+        .map_err(|error| format!("SEED={seed} CUTS={rounds}: {error}"))?;
+    failed_sync::run(&binary, seed)
+        .map_err(|error| format!("SEED={seed}: fsync failure test: {error}"))
 }
 
-fn number(name: &str) -> Result<Option<u64>, String> {
+fn env_number(name: &str) -> Result<Option<u64>, String> {
     match std::env::var(name) {
         Ok(text) if !text.is_empty() => text
             .parse()
             .map(Some)
-            .map_err(|_| format!("{name}={text} is no whole number")),
+            .map_err(|_| format!("{name}={text} is not an integer")),
         _ => Ok(None),
     }
 }

@@ -1,4 +1,4 @@
-//! The cuts, and what must hold after each.
+//! The power loss loop and the invariants checked after each recovery.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -14,22 +14,21 @@ use crate::machine::Machine;
 use crate::workload::{OWN_KEYS, work};
 
 const WORKERS: u64 = 4;
-/// One run in so many is in `memory` durability, and which of them. Counted, not drawn, so that
-/// the shortest run has one.
+/// Rounds 3, 9, 15, ... use `memory` durability. The schedule is fixed so that short runs include
+/// one.
 const MEMORY_EVERY: u64 = 6;
 const MEMORY_AT: u64 = 3;
-/// Before one run in so many the start is cut as well, and before which of them; now and then the
-/// one behind a run in memory.
-const START_CUT_EVERY: u64 = 4;
-const START_CUT_AT: u64 = 2;
-const LOAD_AT_LEAST_MS: u64 = 30;
+/// Rounds 2, 6, 10, ... also lose power during startup. Some of them follow a `memory` round.
+const STARTUP_LOSS_EVERY: u64 = 4;
+const STARTUP_LOSS_AT: u64 = 2;
+const LOAD_MIN_MS: u64 = 30;
 const LOAD_SPREAD_MS: u64 = 400;
-const START_CUT_WITHIN_MS: u64 = 120;
-/// Segments that are soon full, and snapshots every few hundred entries: both are cut.
+const STARTUP_LOSS_MAX_MS: u64 = 120;
+/// Small segments and frequent snapshots, so that power losses hit rotation and compaction.
 const LOG_SMALL: &str =
     "segment_bytes = 65536\nsnapshot_log_bytes = 131072\nsnapshot_log_entries = 300\n";
 const LOG_LARGE: &str = "segment_bytes = 1048576\n";
-const LOST_LOUDLY: &str = "every lock is lost";
+const LOCKS_LOST_WARNING: &str = "every lock is lost";
 
 struct Trial {
     rng: Rng,
@@ -40,9 +39,9 @@ struct Trial {
 
 #[derive(Debug, Default)]
 struct Totals {
-    cuts_sync: u64,
-    cuts_memory: u64,
-    cuts_at_start: u64,
+    sync_rounds: u64,
+    memory_rounds: u64,
+    startup_losses: u64,
     grants: usize,
     releases: usize,
     in_flight: usize,
@@ -51,7 +50,7 @@ struct Totals {
     with_snapshot: usize,
 }
 
-/// What the log says after a cut.
+/// The lock state reconstructed from the log after a power loss.
 #[derive(Default)]
 struct Log {
     snapshot: u64,
@@ -60,8 +59,8 @@ struct Log {
     held: BTreeMap<String, u64>,
 }
 
-/// Cuts the power so many times; the reason when something does not hold.
-pub fn run(binary: &Path, seed: u64, cuts: u64) -> Result<(), String> {
+/// Runs `rounds` rounds and returns the first invariant violation.
+pub fn run(binary: &Path, seed: u64, rounds: u64) -> Result<(), String> {
     let mut rng = Rng::with_seed(seed);
     let mut machine = Machine::new(binary, rng.fork());
     let mut trial = Trial {
@@ -70,13 +69,13 @@ pub fn run(binary: &Path, seed: u64, cuts: u64) -> Result<(), String> {
         is_memory: false,
         totals: Totals::default(),
     };
-    let began = Instant::now();
+    let started = Instant::now();
     let mut before = None;
-    for cut in 1..=cuts {
+    for round in 1..=rounds {
         before = Some(
             trial
-                .round(&mut machine, cut, before)
-                .map_err(|why| format!("at cut {cut}: {why}"))?,
+                .round(&mut machine, round, before)
+                .map_err(|error| format!("in round {round}: {error}"))?,
         );
     }
     machine
@@ -86,77 +85,77 @@ pub fn run(binary: &Path, seed: u64, cuts: u64) -> Result<(), String> {
         .map_err(|error| format!("after the last power loss: {error}"))?;
     println!("{:?}\n{:?}", trial.totals, machine.damage);
     if trial.totals.grants == 0 || machine.damage.lost + machine.damage.torn == 0 {
-        return Err("no cut met a write that was not synced".to_owned());
+        return Err("no power loss hit an unsynced write, so the run proves nothing".to_owned());
     }
     println!(
-        "powercut: {cuts} of {cuts} cuts survived, nothing acknowledged was lost, in {:.0} s",
-        began.elapsed().as_secs_f64()
+        "powercut: no acknowledged write was lost in {rounds} power losses ({:.0} s)",
+        started.elapsed().as_secs_f64()
     );
     Ok(())
 }
 
 impl Trial {
-    /// Starts the server on what the last cut left, checks it, loads it, and cuts the power.
+    /// Recovers from the previous power loss, applies load, and loses power again.
     fn round(
         &mut self,
         machine: &mut Machine,
-        cut: u64,
+        round: u64,
         before: Option<Vec<History>>,
     ) -> Result<Vec<History>> {
         let durability = |is_memory| if is_memory { "memory" } else { "sync" };
-        let is_memory = cut % MEMORY_EVERY == MEMORY_AT;
+        let is_memory = round % MEMORY_EVERY == MEMORY_AT;
         let log = if self.rng.u64(..3) == 0 {
             LOG_LARGE
         } else {
             LOG_SMALL
         };
-        if before.is_some() && cut % START_CUT_EVERY == START_CUT_AT {
+        if before.is_some() && round % STARTUP_LOSS_EVERY == STARTUP_LOSS_AT {
             machine.power_cycle(durability(self.is_memory), log, |disk, mut server| {
                 server.spawn();
-                std::thread::sleep(Duration::from_millis(self.rng.u64(..START_CUT_WITHIN_MS)));
+                std::thread::sleep(Duration::from_millis(self.rng.u64(..STARTUP_LOSS_MAX_MS)));
                 locked(disk).is_on = false;
                 Ok(())
             })?;
-            self.totals.cuts_at_start += 1;
+            self.totals.startup_losses += 1;
         }
-        let known = machine.power_cycle(durability(is_memory), log, |disk, mut server| {
+        let histories = machine.power_cycle(durability(is_memory), log, |disk, mut server| {
             self.recover(&mut server, before)?;
-            Ok(self.load_and_cut(disk, server))
+            Ok(self.load_until_power_loss(disk, server))
         })?;
-        for known in &known {
-            self.totals.grants += known.granted.len();
-            self.totals.releases += known.released.len();
-            self.totals.in_flight += known.in_flight.len();
+        for history in &histories {
+            self.totals.grants += history.granted.len();
+            self.totals.releases += history.released.len();
+            self.totals.in_flight += history.in_flight.len();
         }
         match is_memory {
-            true => self.totals.cuts_memory += 1,
-            false => self.totals.cuts_sync += 1,
+            true => self.totals.memory_rounds += 1,
+            false => self.totals.sync_rounds += 1,
         }
         self.is_memory = is_memory;
-        Ok(known)
+        Ok(histories)
     }
 
     /// Starts the server and checks its state against the previous round's histories.
     fn recover(&mut self, server: &mut Server, before: Option<Vec<History>>) -> Result {
-        let Some(known) = before else {
+        let Some(histories) = before else {
             return server.try_start();
         };
         let log = if self.is_memory {
             Log::default()
         } else {
-            self.check_log(server, &known)?
+            self.check_log(server, &histories)?
         };
         server.try_start()?;
         if self.is_memory {
             try_wait_for("the server warns that all locks were lost", || {
-                server.stderr().contains(LOST_LOUDLY).then_some(())
+                server.stderr().contains(LOCKS_LOST_WARNING).then_some(())
             })?;
         }
-        self.check_server(server, &known, &log)
+        self.check_server(server, &histories, &log)
     }
 
-    fn load_and_cut(&mut self, disk: &SharedDisk, server: Server) -> Vec<History> {
-        let load = Duration::from_millis(LOAD_AT_LEAST_MS + self.rng.u64(..LOAD_SPREAD_MS));
+    fn load_until_power_loss(&mut self, disk: &SharedDisk, server: Server) -> Vec<History> {
+        let load = Duration::from_millis(LOAD_MIN_MS + self.rng.u64(..LOAD_SPREAD_MS));
         let address = server.address;
 
         std::thread::scope(|scope| {
@@ -171,26 +170,26 @@ impl Trial {
             drop(server);
             workers
                 .into_iter()
-                .map(|worker| worker.join().expect("a worker's checks hold"))
+                .map(|worker| worker.join().expect("join worker"))
                 .collect()
         })
     }
 
-    /// The log is not corrupt, and has everything that was acknowledged.
-    fn check_log(&mut self, server: &Server, known: &[History]) -> Result<Log, String> {
+    /// Checks that the log is not corrupt and contains every acknowledged operation.
+    fn check_log(&mut self, server: &Server, histories: &[History]) -> Result<Log, String> {
         let report: serde_json::Value = server
             .log_command(&["verify", "--json"])?
             .parse()
-            .expect("JSON");
+            .expect("valid JSON");
         let is_torn = report["verdict"] == "torn tail";
         if !is_torn && report["verdict"] != "clean" {
-            return Err(format!("the log is damaged: {report}"));
+            return Err(format!("the log is corrupt: {report}"));
         }
         self.totals.torn_tails += usize::from(is_torn);
         let log = read_log(server)?;
         self.totals.with_snapshot += usize::from(log.snapshot > 0);
-        for known in known {
-            for (token, key) in &known.granted {
+        for history in histories {
+            for (token, key) in &history.granted {
                 if *token > log.snapshot && log.grants.get(token) != Some(key) {
                     return Err(format!(
                         "the acknowledged grant {token} of {key} is lost; the log ends at {}; \
@@ -199,12 +198,12 @@ impl Trial {
                     ));
                 }
             }
-            for (token, key) in &known.released {
+            for (token, key) in &history.released {
                 if log.held.get(key) == Some(token) {
                     return Err(format!("the release of {key} by {token} is lost; {report}"));
                 }
             }
-            for (key, token) in &known.holds {
+            for (key, token) in &history.holds {
                 if log.held.get(key) != Some(token) {
                     return Err(format!("{key} is not held by {token} any more; {report}"));
                 }
@@ -213,14 +212,14 @@ impl Trial {
         Ok(log)
     }
 
-    /// The server knows what its log says. Leaves every key free.
+    /// Checks that the server's locks match its log, and releases them all.
     fn check_server(
         &mut self,
         server: &Server,
-        known: &[History],
+        histories: &[History],
         log: &Log,
     ) -> Result<(), String> {
-        let tokens = known.iter().flat_map(|known| &known.granted);
+        let tokens = histories.iter().flat_map(|history| &history.granted);
         self.highest_token = tokens
             .map(|&(token, _)| token)
             .chain([log.last, self.highest_token])
@@ -230,7 +229,7 @@ impl Trial {
         let mut highest_new = 0;
         for worker in 0..WORKERS {
             for key in (0..OWN_KEYS).map(|number| own_key(worker, number)) {
-                let holder = known.iter().find_map(|known| known.holds.get(&key));
+                let holder = histories.iter().find_map(|history| history.holds.get(&key));
                 let token = match (client.acquire(&key, 0, LEASE_S), log.held.get(&key)) {
                     (Reply::Acquired { token, .. }, None) => {
                         if token <= self.highest_token.max(highest_new) {
@@ -242,23 +241,31 @@ impl Trial {
                     }
                     (Reply::Busy { .. }, Some(&token)) => {
                         let is_explained = holder == Some(&token)
-                            || known
+                            || histories
                                 .iter()
-                                .flat_map(|known| &known.in_flight)
+                                .flat_map(|history| &history.in_flight)
                                 .any(|op| op.explains_held(&key, token));
                         if !is_explained {
-                            return Err(format!("{key} is held by {token}, for nobody"));
+                            return Err(format!(
+                                "{key} is held with token {token}, which no request explains"
+                            ));
                         }
                         self.totals.still_held += usize::from(holder.is_some());
                         token
                     }
                     (reply, held) => {
-                        return Err(format!("{key}: {reply:?}, and the log says {held:?}"));
+                        return Err(format!(
+                            "{key}: got {reply:?}, but the holder in the log is {held:?}"
+                        ));
                     }
                 };
                 match client.release(&key, token) {
                     Reply::Released { .. } => {}
-                    reply => return Err(format!("{key} by {token}: {reply:?}")),
+                    reply => {
+                        return Err(format!(
+                            "release of {key} with token {token} failed: {reply:?}"
+                        ));
+                    }
                 }
             }
         }
@@ -287,10 +294,10 @@ fn read_log(server: &Server) -> Result<Log, String> {
             (Some("release"), Some(token)) => {
                 let holder = log.held.remove(&key);
                 if holder != Some(token) {
-                    return Err(format!("not the holder's: {line}"));
+                    return Err(format!("release by a non-holder: {line}"));
                 }
             }
-            (Some("expire"), _) => return Err(format!("nothing expires here: {line}")),
+            (Some("expire"), _) => return Err(format!("unexpected lease expiry: {line}")),
             _ => {}
         }
     }

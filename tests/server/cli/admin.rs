@@ -1,4 +1,4 @@
-//! What operators see of the locks, and taking one back: the real program with a real server.
+//! Admin commands: listing locks, force-releasing them and transferring leadership.
 
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::net::TcpListener;
@@ -20,20 +20,20 @@ fn run(server: &Server, args: &[&str]) -> Output {
         .args(["--admin", &server.admin.to_string()])
         .env("TICKETING_ADMIN_TOKEN", TOKEN)
         .output()
-        .expect("it runs")
+        .expect("run command")
 }
 
 fn locks(server: &Server, args: &[&str]) -> Vec<serde_json::Value> {
     let output = run(server, &[&["locks", "--json"], args].concat());
     assert!(output.status.success(), "{output:?}");
-    serde_json::from_slice(&output.stdout).expect("JSON")
+    serde_json::from_slice(&output.stdout).expect("valid JSON")
 }
 
 #[test]
-fn the_hottest_locks_come_first_and_one_can_be_asked_for() {
+fn lists_locks_by_waiter_count_or_key() {
     let server = Server::start(Options::shards(3));
     let mut client = RawClient::connect(server.address);
-    // More than one look takes: some are found in a later round.
+    // Enough locks that each shard needs several steps to scan its table.
     for number in 0..2_500 {
         client.send_acquire(&format!("cold-{number}"), 0, 100);
     }
@@ -48,17 +48,17 @@ fn the_hottest_locks_come_first_and_one_can_be_asked_for() {
     }
     server.wait_metric("waiting", 7);
     let top = locks(&server, &["--top", "3"]);
-    let shown: Vec<(&str, u64)> = top
+    let listed: Vec<(&str, u64)> = top
         .iter()
         .map(|lock| {
             (
-                lock["key"].as_str().expect("a key"),
-                lock["waiting"].as_u64().expect("a count"),
+                lock["key"].as_str().expect("key"),
+                lock["waiting"].as_u64().expect("count"),
             )
         })
         .collect();
-    assert_eq!(shown[..2], [("hot", 5), ("warm", 2)]);
-    assert!(shown[2].0.starts_with("cold-") && shown[2].1 == 0 && shown.len() == 3);
+    assert_eq!(listed[..2], [("hot", 5), ("warm", 2)]);
+    assert!(listed[2].0.starts_with("cold-") && listed[2].1 == 0 && listed.len() == 3);
     assert_eq!(locks(&server, &["--top", "10000"]).len(), 2_502);
 
     let one = locks(&server, &["--key", "warm"]);
@@ -67,20 +67,21 @@ fn the_hottest_locks_come_first_and_one_can_be_asked_for() {
         (1, &"held".into(), &100_000.into())
     );
     assert!(one[0]["lease_left_ms"].as_u64() <= Some(100_000));
-    assert!(locks(&server, &["--key", "nobodys"]).is_empty());
+    assert!(locks(&server, &["--key", "unlocked"]).is_empty());
     let output = run(&server, &["locks", "--key", "hot"]);
-    let table = String::from_utf8(output.stdout).expect("text");
+    let table = String::from_utf8(output.stdout).expect("valid string");
     assert_eq!(table.lines().count(), 2, "{table}");
 }
 
 #[test]
-fn leases_that_ran_out_since_the_start_are_remembered() {
+fn events_list_expiries_since_startup() {
     let mut server = Server::start(Options::shards(2));
     let expiries = |server: &Server| {
         let text = http_get(server.admin, "/events");
-        let events: serde_json::Value = serde_json::from_str(&text.expect("text")).expect("JSON");
+        let events: serde_json::Value =
+            serde_json::from_str(&text.expect("valid string")).expect("valid JSON");
         assert_eq!(events["leader_changes"], serde_json::json!([]));
-        events["expiries"].as_array().expect("a list").clone()
+        events["expiries"].as_array().expect("list").clone()
     };
     let mut client = RawClient::connect(server.address);
     client.hold("kept", 200);
@@ -89,7 +90,7 @@ fn leases_that_ran_out_since_the_start_are_remembered() {
     let Reply::SetAcquired { token: set, .. } = set else {
         panic!("{set:?}");
     };
-    wait_until("both ran out", || expiries(&server).len() == 2);
+    wait_until("both leases have expired", || expiries(&server).len() == 2);
     let mut found: Vec<_> = expiries(&server)
         .iter()
         .map(|expiry| (expiry["token"].clone(), expiry["key"].clone()))
@@ -99,41 +100,41 @@ fn leases_that_ran_out_since_the_start_are_remembered() {
         found,
         [(token.into(), "seat".into()), (set.into(), "a".into())]
     );
-    // What is read again at a start did not happen now.
+    // Expiries replayed from the log at startup are not reported as events.
     server.kill();
     server.restart();
     assert!(expiries(&server).is_empty());
 }
 
 #[test]
-fn a_lock_is_taken_back_from_exactly_that_holder_and_written_down() {
+fn force_release_checks_the_token_and_is_audited() {
     let server = Server::start(Options::shards(2).admin_token(TOKEN));
     let mut client = RawClient::connect(server.address);
     let token = client.hold("seat", 200);
     let next = client.send_acquire("seat", 60, 100);
     server.wait_metric("waiting", 1);
-    let take_back = |key: &str, token: u64| {
+    let force_release = |key: &str, token: u64| {
         let token = token.to_string();
-        let reason = ["--reason", "its server burnt"];
+        let reason = ["--reason", "holder crashed"];
         run(
             &server,
             &[&["force-release", key, "--token", &token], &reason[..]].concat(),
         )
     };
 
-    let wrong = take_back("seat", token + 1);
+    let wrong = force_release("seat", token + 1);
     assert_eq!(wrong.status.code(), Some(1), "{wrong:?}");
     assert!(String::from_utf8_lossy(&wrong.stderr).contains("nobody holds that key"));
     client.assert_silent(std::time::Duration::from_millis(100));
 
-    let done = take_back("seat", token);
+    let done = force_release("seat", token);
     assert!(done.status.success(), "{done:?}");
     let Reply::Acquired {
         request_id,
         token: second,
     } = client.reply()
     else {
-        panic!("the next in line has it");
+        panic!("the next waiter was not granted the lock");
     };
     assert!(request_id == next && second > token);
     assert!(matches!(
@@ -142,31 +143,35 @@ fn a_lock_is_taken_back_from_exactly_that_holder_and_written_down() {
     ));
     assert_eq!(server.metric("taken_back"), 1);
 
-    // A set ends by its first key.
+    // A force-release identifies a key set by its first key.
     let set = client.acquire_set(&["a", "b", "c"], 0, 100);
     let Reply::SetAcquired { token: set, .. } = set else {
         panic!("{set:?}");
     };
-    let part = take_back("b", set);
+    let part = force_release("b", set);
     assert!(String::from_utf8_lossy(&part.stderr).contains("one of a set"));
-    assert!(take_back("a", set).status.success());
+    assert!(force_release("a", set).status.success());
     assert!(locks(&server, &["--key", "b"]).is_empty());
 
-    let record = std::fs::read_to_string(server.data_dir().join("orders.jsonl"));
-    let record = record.expect("a record");
-    let lines: Vec<serde_json::Value> = record
+    let audit_log = std::fs::read_to_string(server.data_dir().join("orders.jsonl"));
+    let audit_log = audit_log.expect("read audit log");
+    let lines: Vec<serde_json::Value> = audit_log
         .lines()
-        .map(|line| serde_json::from_str(line).expect("JSON"))
+        .map(|line| serde_json::from_str(line).expect("valid JSON"))
         .collect();
-    let of_seat: Vec<_> = lines.iter().filter(|line| line["token"] == token).collect();
-    assert_eq!(of_seat.len(), 2, "begun and done: {record}");
-    assert_eq!(of_seat[1]["done"]["result"], "accepted");
-    assert_eq!(of_seat[0]["reason"], "its server burnt");
-    assert!(!record.contains(TOKEN));
+    let seat_entries: Vec<_> = lines.iter().filter(|line| line["token"] == token).collect();
+    assert_eq!(
+        seat_entries.len(),
+        2,
+        "expected a start and a completion entry: {audit_log}"
+    );
+    assert_eq!(seat_entries[1]["done"]["result"], "accepted");
+    assert_eq!(seat_entries[0]["reason"], "holder crashed");
+    assert!(!audit_log.contains(TOKEN));
 }
 
 #[test]
-fn without_the_token_nothing_is_taken_back() {
+fn force_release_requires_the_admin_token() {
     let server = Server::start(Options::shards(1).admin_token(TOKEN));
     let mut client = RawClient::connect(server.address);
     let token = client.hold("seat", 100).to_string();
@@ -176,7 +181,7 @@ fn without_the_token_nothing_is_taken_back() {
             .args(["--admin", &server.admin.to_string()])
             .env("TICKETING_ADMIN_TOKEN", wrong)
             .output()
-            .expect("it runs");
+            .expect("run command");
         assert!(!output.status.success(), "{output:?}");
         assert!(String::from_utf8_lossy(&output.stderr).contains("admin token"));
     }
@@ -185,47 +190,47 @@ fn without_the_token_nothing_is_taken_back() {
 }
 
 #[test]
-fn a_node_without_an_admin_token_says_so_and_takes_orders_once_it_has_one() {
+fn config_reload_can_add_an_admin_token() {
     let server = Server::start(Options::shards(1).settings("cores = \"any\""));
     let mut client = RawClient::connect(server.address);
     let token = client.hold("seat", 100).to_string();
-    let order = ["force-release", "seat", "--reason", "x", "--token", &token];
-    let refused = run(&server, &order);
-    let said = String::from_utf8_lossy(&refused.stderr);
-    assert_eq!(refused.status.code(), Some(1), "{said}");
-    assert!(said.contains("has no admin token"), "{said}");
+    let args = ["force-release", "seat", "--reason", "x", "--token", &token];
+    let refused = run(&server, &args);
+    let stderr = String::from_utf8_lossy(&refused.stderr);
+    assert_eq!(refused.status.code(), Some(1), "{stderr}");
+    assert!(stderr.contains("has no admin token"), "{stderr}");
 
     let data = server.data_dir();
-    let folder = data.parent().expect("the server's own");
-    let (file, secret) = (folder.join("ticketing.toml"), folder.join("admin.token"));
-    std::fs::write(&secret, TOKEN).expect("written");
-    std::fs::set_permissions(&secret, std::fs::Permissions::from_mode(0o600)).expect("mode set");
-    let config = std::fs::read_to_string(&file).expect("its configuration");
+    let dir = data.parent().expect("parent directory");
+    let (file, secret) = (dir.join("ticketing.toml"), dir.join("admin.token"));
+    std::fs::write(&secret, TOKEN).expect("write file");
+    std::fs::set_permissions(&secret, std::fs::Permissions::from_mode(0o600)).expect("chmod");
+    let config = std::fs::read_to_string(&file).expect("read config");
     let config = format!("admin_token_file = \"admin.token\"\n{config}");
-    std::fs::write(&file, config).expect("written");
+    std::fs::write(&file, config).expect("write file");
     server.signal(Signal::HUP);
-    wait_until("the order is taken", || {
-        run(&server, &order).status.success()
+    wait_until("the force-release succeeds", || {
+        run(&server, &args).status.success()
     });
     assert_eq!(server.metric("locks_held"), 0);
 }
 
-/// A node whose hand-over ends with a third one's election: it takes the first order, and hears of the wanted slot's
-/// leadership only behind the second one, which it cannot take any more. Gives how many orders it got, once it has said
-/// who leads.
-fn loses_the_first_order(listener: TcpListener) -> usize {
-    let mut orders = 0;
+/// A fake admin endpoint that accepts the first leadership transfer but reports that the wrong slot
+/// won. It reports the requested leader only after a second command. Returns the number of commands
+/// received.
+fn serve_failed_transfer(listener: TcpListener) -> usize {
+    let mut commands = 0;
     loop {
-        let (mut stream, _) = listener.accept().expect("a connection");
-        let mut lines = BufReader::new(stream.try_clone().expect("a handle"));
+        let (mut stream, _) = listener.accept().expect("connection");
+        let mut lines = BufReader::new(stream.try_clone().expect("clone socket"));
         let (mut first, mut length) = (String::new(), 0);
-        lines.read_line(&mut first).expect("a request");
+        lines.read_line(&mut first).expect("request");
         loop {
             let mut line = String::new();
-            lines.read_line(&mut line).expect("a header");
+            lines.read_line(&mut line).expect("header");
             let line = line.trim().to_ascii_lowercase();
             if let Some(bytes) = line.strip_prefix("content-length:") {
-                length = bytes.trim().parse().expect("a length");
+                length = bytes.trim().parse().expect("length");
             } else if line.is_empty() {
                 break;
             }
@@ -233,13 +238,13 @@ fn loses_the_first_order(listener: TcpListener) -> usize {
         lines
             .take(length)
             .read_to_end(&mut Vec::new())
-            .expect("a body");
-        let is_order = first.starts_with("POST /orders");
-        orders += usize::from(is_order);
-        let leader = if orders < 2 { 2 } else { 1 };
-        let answer = if is_order && orders == 1 {
+            .expect("body");
+        let is_command = first.starts_with("POST /orders");
+        commands += usize::from(is_command);
+        let leader = if commands < 2 { 2 } else { 1 };
+        let response = if is_command && commands == 1 {
             serde_json::json!({ "result": "accepted" })
-        } else if is_order {
+        } else if is_command {
             serde_json::json!({ "result": "not-leader", "leader_slot": leader })
         } else {
             serde_json::json!({
@@ -251,29 +256,29 @@ fn loses_the_first_order(listener: TcpListener) -> usize {
                 },
             })
         };
-        let body = answer.to_string();
+        let body = response.to_string();
         let head = format!(
             "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: {}\r\n\r\n",
             body.len()
         );
-        stream.write_all((head + &body).as_bytes()).expect("sent");
-        if !is_order && leader == 1 {
-            return orders;
+        stream.write_all((head + &body).as_bytes()).expect("send");
+        if !is_command && leader == 1 {
+            return commands;
         }
     }
 }
 
 #[test]
-fn an_order_that_was_accepted_and_lost_is_given_again() {
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let admin = listener.local_addr().expect("an address").to_string();
-    let node = thread::spawn(move || loses_the_first_order(listener));
+fn retries_a_transfer_that_elected_another_node() {
+    let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
+    let admin = listener.local_addr().expect("socket address").to_string();
+    let node = thread::spawn(move || serve_failed_transfer(listener));
     let output = ticketing()
         .args(["transfer-leader", "--to", "1", "--admin", &admin])
         .env("TICKETING_ADMIN_TOKEN", TOKEN)
         .output()
-        .expect("it runs");
+        .expect("run command");
     assert!(output.status.success(), "{output:?}");
     assert_eq!(String::from_utf8_lossy(&output.stdout), "slot 1 leads\n");
-    assert!(node.join().expect("it has answered") >= 2);
+    assert!(node.join().expect("join thread") >= 2);
 }

@@ -1,4 +1,4 @@
-//! `ticketing lock`, the real program with a real server.
+//! `ticketing lock`, which runs a command while holding a lock.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -29,7 +29,7 @@ fn code(output: &Output) -> i32 {
 }
 
 fn text(bytes: &[u8]) -> &str {
-    std::str::from_utf8(bytes).expect("text")
+    std::str::from_utf8(bytes).expect("valid string")
 }
 
 fn start(mut command: Command) -> Child {
@@ -37,39 +37,42 @@ fn start(mut command: Command) -> Child {
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .expect("it starts")
+        .expect("spawn")
 }
 
 fn signal(child: &Child, signal: Signal) {
-    let pid = Pid::from_raw(child.id() as i32).expect("a pid");
-    rustix::process::kill_process(pid, signal).expect("it runs");
+    let pid = Pid::from_raw(child.id() as i32).expect("pid");
+    rustix::process::kill_process(pid, signal).expect("run command");
 }
 
 #[test]
-fn the_commands_code_and_output_are_its_own_and_its_token_grows() {
+fn passes_on_exit_code_output_and_token() {
     let server = Server::start(Options::shards(1));
     let mut last = 0;
     for expected in [0, 7, 122] {
         let script = format!("echo $TICKETING_TOKEN; exit {expected}");
         let output = lock(server.address, "k", &["--", "sh", "-c", &script]).output();
-        let output = output.expect("it runs");
+        let output = output.expect("run command");
         assert_eq!(code(&output), expected, "{output:?}");
-        let token: u64 = text(&output.stdout).trim().parse().expect("a token alone");
+        let token: u64 = text(&output.stdout)
+            .trim()
+            .parse()
+            .expect("stdout is a token");
         assert!(token > last);
         last = token;
         assert!(output.stderr.is_empty(), "{output:?}");
     }
     let output = lock(server.address, "k", &["--", "sh", "-c", "kill -9 $$"]).output();
-    assert_eq!(code(&output.expect("it runs")), 128 + 9);
+    assert_eq!(code(&output.expect("run command")), 128 + 9);
     assert_eq!(server.metric("locks_held"), 0);
 }
 
 #[test]
-fn commands_with_the_same_key_run_one_after_the_other() {
+fn serializes_commands_with_the_same_key() {
     let server = Server::start(Options::shards(1));
-    let folder = tempfile::tempdir().expect("a folder");
-    let count = folder.path().join("count");
-    fs::write(&count, "0\n").expect("written");
+    let dir = tempfile::tempdir().expect("create directory");
+    let count = dir.path().join("count");
+    fs::write(&count, "0\n").expect("write file");
     let script = format!(
         "n=$(cat {0}); sleep 0.02; echo $((n + 1)) > {0}",
         count.display()
@@ -78,20 +81,20 @@ fn commands_with_the_same_key_run_one_after_the_other() {
         .map(|_| start(lock(server.address, "count", &["--", "sh", "-c", &script])))
         .collect();
     for child in running {
-        let output = child.wait_with_output().expect("it ends");
+        let output = child.wait_with_output().expect("wait for exit");
         assert_eq!(code(&output), 0, "{output:?}");
     }
-    assert_eq!(fs::read_to_string(&count).expect("a number").trim(), "12");
+    assert_eq!(fs::read_to_string(&count).expect("number").trim(), "12");
 }
 
 #[test]
-fn busy_and_timed_out_have_codes_of_their_own_and_run_nothing() {
+fn busy_and_timeout_have_distinct_exit_codes() {
     let server = Server::start(Options::shards(1));
     let mut holder = RawClient::connect(server.address);
     let token = holder.hold("k", 60);
     for (wait, expected) in [("0", 120), ("1", 121)] {
         let output = lock(server.address, "k", &["--wait", wait, "--", "echo", "ran"]).output();
-        let output = output.expect("it runs");
+        let output = output.expect("run command");
         assert_eq!(code(&output), expected, "{output:?}");
         assert!(output.stdout.is_empty(), "{output:?}");
         assert_eq!(text(&output.stderr).lines().count(), 1, "{output:?}");
@@ -100,9 +103,9 @@ fn busy_and_timed_out_have_codes_of_their_own_and_run_nothing() {
 }
 
 #[test]
-fn a_grant_that_is_lost_on_the_way_is_unknown_and_runs_nothing() {
+fn lost_grant_does_not_run_the_command() {
     let server = Server::start(Options::shards(1));
-    let runtime = tokio::runtime::Runtime::new().expect("runtime");
+    let runtime = tokio::runtime::Runtime::new().expect("start runtime");
     let proxy = runtime.block_on(FaultProxy::to(server.address));
     let mut holder = RawClient::connect(server.address);
     let token = holder.hold("k", 60);
@@ -110,35 +113,35 @@ fn a_grant_that_is_lost_on_the_way_is_unknown_and_runs_nothing() {
     server.wait_metric("waiting", 1);
     proxy.set(NetworkFault::TruncateReplies(0));
     holder.release_held("k", token);
-    let output = child.wait_with_output().expect("it ends");
+    let output = child.wait_with_output().expect("wait for exit");
     assert_eq!(code(&output), 122, "{output:?}");
     assert!(output.stdout.is_empty(), "{output:?}");
 }
 
 #[test]
-fn a_command_that_does_not_end_is_stopped_with_all_that_it_started_before_the_lease_ends() {
+fn kills_the_process_group_before_lease_expiry() {
     let server = Server::start(Options::shards(1));
-    let folder = tempfile::tempdir().expect("a folder");
-    let pids = folder.path().join("pids");
-    // Deaf, and with a deaf child.
+    let dir = tempfile::tempdir().expect("create directory");
+    let pids = dir.path().join("pids");
+    // Both the command and its child ignore SIGTERM.
     let script = format!(
         "trap '' TERM; (trap '' TERM; while :; do sleep 0.05; done) & echo $$ $! > {}; while :; do sleep 0.05; done",
         pids.display()
     );
-    let began = Instant::now();
+    let started = Instant::now();
     let args = ["--wait", "0", "--lease", "2", "--", "sh", "-c", &script];
     let child = start(lock(server.address, "k", &args));
-    // The key is given back by its holder: nobody waits for the end of the lease.
+    // `ticketing lock` releases the key itself, before the lease expires.
     let mut waiter = RawClient::connect(server.address);
     server.wait_metric("locks_held", 1);
     let reply = waiter.acquire("k", 10, 30);
     assert!(matches!(reply, Reply::Acquired { .. }), "{reply:?}");
     assert!(
-        began.elapsed() < Duration::from_secs(2),
+        started.elapsed() < Duration::from_secs(2),
         "{:?}",
-        began.elapsed()
+        started.elapsed()
     );
-    let output = child.wait_with_output().expect("it ends");
+    let output = child.wait_with_output().expect("wait for exit");
     assert_eq!(code(&output), 123, "{output:?}");
     assert_eq!(server.metric("expired"), 0);
     for pid in fs::read_to_string(&pids).expect("pids").split_whitespace() {
@@ -148,20 +151,22 @@ fn a_command_that_does_not_end_is_stopped_with_all_that_it_started_before_the_le
 }
 
 #[test]
-fn a_command_that_listens_to_sigterm_has_time_to_end() {
+fn sends_sigterm_before_sigkill() {
     let server = Server::start(Options::shards(1));
     let script = "trap 'echo stopped; exit 5' TERM; while :; do sleep 0.05; done";
     let args = ["--wait", "0", "--lease", "2", "--", "sh", "-c", script];
-    let output = lock(server.address, "k", &args).output().expect("it runs");
+    let output = lock(server.address, "k", &args)
+        .output()
+        .expect("run command");
     assert_eq!(code(&output), 123, "{output:?}");
     assert_eq!(text(&output.stdout), "stopped\n");
 }
 
 #[test]
-fn signals_are_passed_on_to_the_command() {
+fn forwards_signals_to_the_command() {
     let server = Server::start(Options::shards(1));
-    let folder = tempfile::tempdir().expect("a folder");
-    let ready = folder.path().join("ready");
+    let dir = tempfile::tempdir().expect("create directory");
+    let ready = dir.path().join("ready");
     for (sent, name) in [
         (Signal::TERM, "TERM"),
         (Signal::INT, "INT"),
@@ -174,7 +179,7 @@ fn signals_are_passed_on_to_the_command() {
         let child = start(lock(server.address, "k", &["--", "sh", "-c", &script]));
         wait_until("the command runs", || ready.exists());
         signal(&child, sent);
-        let output = child.wait_with_output().expect("it ends");
+        let output = child.wait_with_output().expect("wait for exit");
         assert_eq!(code(&output), 9, "{name}: {output:?}");
         fs::remove_file(&ready).expect("removed");
     }
@@ -182,39 +187,39 @@ fn signals_are_passed_on_to_the_command() {
 }
 
 #[test]
-fn a_signal_ends_the_wait_and_leaves_nothing_in_line() {
+fn signal_cancels_the_wait() {
     let server = Server::start(Options::shards(1));
     let mut holder = RawClient::connect(server.address);
     holder.hold("k", 60);
     let child = start(lock(server.address, "k", &["--", "echo", "ran"]));
     server.wait_metric("waiting", 1);
     signal(&child, Signal::TERM);
-    let output = child.wait_with_output().expect("it ends");
+    let output = child.wait_with_output().expect("wait for exit");
     assert_eq!(code(&output), 128 + 15, "{output:?}");
     assert!(output.stdout.is_empty(), "{output:?}");
     server.wait_metric("waiting", 0);
 }
 
 #[test]
-fn a_command_that_cannot_be_run_gives_the_key_back() {
+fn releases_the_lock_if_the_command_cannot_start() {
     let server = Server::start(Options::shards(1));
-    let folder = tempfile::tempdir().expect("a folder");
-    let file = folder.path().join("not-a-program");
-    fs::write(&file, "text\n").expect("written");
-    for (program, expected) in [("/no/such/program", 127), (shown(&file), 126)] {
+    let dir = tempfile::tempdir().expect("create directory");
+    let file = dir.path().join("not-a-program");
+    fs::write(&file, "text\n").expect("write file");
+    for (program, expected) in [("/no/such/program", 127), (path_str(&file), 126)] {
         let output = lock(server.address, "k", &["--", program]).output();
-        let output = output.expect("it runs");
+        let output = output.expect("run command");
         assert_eq!(code(&output), expected, "{output:?}");
         assert_eq!(server.metric("locks_held"), 0);
     }
 }
 
-fn shown(path: &Path) -> &str {
-    path.to_str().expect("text")
+fn path_str(path: &Path) -> &str {
+    path.to_str().expect("valid string")
 }
 
 #[test]
-fn wrong_usage_and_servers_that_are_not_there_are_told_apart() {
+fn distinguishes_usage_and_connection_errors() {
     let token = "a-client-token-of-enough-bytes";
     let server = Server::start(Options::shards(1).token(token));
     let cases: [(&str, &[&str], i32, &str); 7] = [
@@ -234,24 +239,26 @@ fn wrong_usage_and_servers_that_are_not_there_are_told_apart() {
             2,
             "/no/such/file",
         ),
-        // Without the token the server lets nobody in.
+        // The server requires a token, and none is given.
         ("k", &["--wait", "2", "--", "true"], 1, "token"),
     ];
-    for (key, args, expected, says) in cases {
-        let output = lock(server.address, key, args).output().expect("it runs");
+    for (key, args, expected, message) in cases {
+        let output = lock(server.address, key, args)
+            .output()
+            .expect("run command");
         assert_eq!(code(&output), expected, "{key} {args:?}: {output:?}");
         assert!(
-            text(&output.stderr).contains(says),
+            text(&output.stderr).contains(message),
             "{key} {args:?}: {output:?}"
         );
     }
     let mut right = lock(server.address, "k", &["--", "true"]);
     let output = right.env("TICKETING_CLIENT_TOKEN", token).output();
-    assert_eq!(code(&output.expect("it runs")), 0);
+    assert_eq!(code(&output.expect("run command")), 0);
 
     let nowhere = SocketAddr::from(([127, 0, 0, 1], 1));
     let output = lock(nowhere, "k", &["--wait", "1", "--", "true"]).output();
-    let output = output.expect("it runs");
+    let output = output.expect("run command");
     assert_eq!(code(&output), 1, "{output:?}");
     assert!(text(&output.stderr).contains("127.0.0.1:1"), "{output:?}");
 
@@ -264,13 +271,13 @@ fn wrong_usage_and_servers_that_are_not_there_are_told_apart() {
         ])
         .args(["--", "true"])
         .output()
-        .expect("it runs");
+        .expect("run command");
     assert_eq!(code(&several), 2, "{several:?}");
     assert!(text(&several.stderr).contains("fingerprint"), "{several:?}");
 }
 
 #[test]
-fn a_cluster_is_reached_by_the_file_that_its_making_leaves() -> Result {
+fn connects_to_a_cluster_by_config_or_flags() -> Result {
     let mut cluster = Cluster::start()?;
     let dir = cluster.root();
     let config = dir.join("client.toml");
@@ -278,35 +285,35 @@ fn a_cluster_is_reached_by_the_file_that_its_making_leaves() -> Result {
         let mut command = ticketing();
         command.arg("lock").arg("k").args(args);
         command.stdin(Stdio::null());
-        command.output().expect("it runs")
+        command.output().expect("run command")
     };
     let script = "echo $TICKETING_TOKEN";
-    let output = run(&["--config", shown(&config), "--", "sh", "-c", script]);
+    let output = run(&["--config", path_str(&config), "--", "sh", "-c", script]);
     assert_eq!(code(&output), 0, "{output:?}");
-    let token: u64 = text(&output.stdout).trim().parse().expect("a token");
+    let token: u64 = text(&output.stdout).trim().parse().expect("token");
     assert!(token > 0);
 
-    let said = ticketing()
-        .args(["cluster", "fingerprint", "--dir", shown(&dir)])
+    let fingerprint = ticketing()
+        .args(["cluster", "fingerprint", "--dir", path_str(&dir)])
         .output()
-        .expect("it runs");
+        .expect("run command");
     let addresses = &cluster.client_addresses().join(",");
     let token_file = dir.join("slot-1/client.token");
     let output = run(&[
         "--connect",
         addresses,
         "--identity",
-        text(&said.stdout).trim(),
+        text(&fingerprint.stdout).trim(),
         "--token-file",
-        shown(&token_file),
+        path_str(&token_file),
         "--",
         "true",
     ]);
     assert_eq!(code(&output), 0, "{output:?}");
 
-    // A node's file is no client's, and says so.
+    // A node's config is rejected as a client config.
     let node_file = dir.join("slot-0/ticketing.toml");
-    let output = run(&["--config", shown(&node_file), "--", "true"]);
+    let output = run(&["--config", path_str(&node_file), "--", "true"]);
     assert_eq!(code(&output), 2, "{output:?}");
     assert!(
         text(&output.stderr).contains("a client's configuration"),

@@ -1,4 +1,4 @@
-//! `ticketing log dump --holds`: who held what, as the log of a real server has it.
+//! `ticketing log dump --holds`, which reconstructs lock ownership from the log.
 
 use std::collections::BTreeMap;
 
@@ -7,8 +7,8 @@ use ticketing_harness::process::ticketing;
 use ticketing_harness::{Options, RawClient, Server, wait_until};
 use ticketing_protocol::Reply;
 
-const ADMIN: &str = "operators-know-this-one";
-/// Each holds one of its keys for all of the time.
+const ADMIN_TOKEN: &str = "operators-know-this-one";
+/// Enough acquire/release pairs to trigger several compactions.
 const ROUNDS: u64 = 1_500;
 
 fn holds(server: &Server, args: &[&str]) -> Vec<Value> {
@@ -17,74 +17,76 @@ fn holds(server: &Server, args: &[&str]) -> Vec<Value> {
 
 fn by_token(holds: Vec<Value>) -> BTreeMap<u64, Value> {
     let count = holds.len();
-    let token = |line: &Value| line["token"].as_u64().expect("a token");
+    let token = |line: &Value| line["token"].as_u64().expect("token");
     let all: BTreeMap<u64, Value> = holds.into_iter().map(|line| (token(&line), line)).collect();
-    assert_eq!(all.len(), count, "each holding has one line");
+    assert_eq!(all.len(), count, "a token is listed twice");
     all
 }
 
 #[test]
-fn each_way_to_end_is_told_with_its_times() {
-    let server = Server::start(Options::shards(2).admin_token(ADMIN));
+fn reports_how_and_when_each_hold_ended() {
+    let server = Server::start(Options::shards(2).admin_token(ADMIN_TOKEN));
     let mut client = RawClient::connect(server.address);
     let released = client.hold("released", 100);
     client.release_held("released", released);
-    let taken = client.hold("taken", 100);
-    let order = |reason: &str| {
+    let forced = client.hold("taken", 100);
+    let force_release = |reason: &str| {
         ticketing()
-            .args(["force-release", "taken", "--token", &taken.to_string()])
+            .args(["force-release", "taken", "--token", &forced.to_string()])
             .args(["--reason", reason, "--admin", &server.admin.to_string()])
-            .env("TICKETING_ADMIN_TOKEN", ADMIN)
+            .env("TICKETING_ADMIN_TOKEN", ADMIN_TOKEN)
             .output()
-            .expect("it runs")
+            .expect("run command")
     };
-    assert!(order("its \"server\" burnt").status.success());
-    assert!(!order("again").status.success());
+    assert!(force_release("the \"server\" crashed").status.success());
+    assert!(!force_release("again").status.success());
     let Reply::SetAcquired { token: set, .. } = client.acquire_set(&["a", "b"], 0, 100) else {
-        panic!("the keys are free");
+        panic!("the free key set was not granted");
     };
     let held = client.hold("held", 100);
-    // Behind the others, so that it outlasts them however slow this machine is.
+    // Acquired last, so that its expiry comes after all other entries.
     let expired = client.hold("expired", 1);
     server.wait_metric("expired", 1);
 
-    // While it runs, and then as text.
+    // The log can be dumped while the server is running.
     let all = by_token(holds(&server, &[]));
     assert_eq!(all.len(), 5, "{all:?}");
     for (token, key, ended) in [
         (expired, "expired", "lease-ran-out"),
         (released, "released", "released"),
-        (taken, "taken", "taken-back"),
+        (forced, "taken", "taken-back"),
         (held, "held", "held"),
     ] {
         let line = &all[&token];
         assert_eq!((&line["key"], &line["ended"]), (&key.into(), &ended.into()));
         assert_eq!(line["before_log"], false);
         let (from, to) = (line["from"].as_str(), line["to"].as_str());
-        assert!(from.expect("a time") <= to.unwrap_or("9"), "{line}");
+        assert!(from.expect("time") <= to.unwrap_or("9"), "{line}");
         assert_eq!(to.is_none(), ended == "held", "{line}");
     }
     assert_eq!(all[&expired]["lease_ms"], 1_000);
-    assert_eq!(all[&taken]["reason"], "its \"server\" burnt");
+    assert_eq!(all[&forced]["reason"], "the \"server\" crashed");
     assert_eq!(all[&set]["keys"], serde_json::json!(["a", "b"]));
     let only = |key| holds(&server, &["--key", key]);
     assert_eq!(only("b"), [all[&set].clone()]);
     assert_eq!(only("released"), [all[&released].clone()]);
-    // That of the set, which is held, and those that came later.
+    // `--from` also lists earlier grants that are still held at that index, such as the key set.
     let later = by_token(holds(&server, &["--from", &held.to_string()]));
     assert!(later.keys().eq([&set, &held, &expired]), "{later:?}");
-    let text = server.log_command(&["dump", "--holds"]).expect("text");
-    let taken_back = format!("taken token={taken} lease_ms=100000 from=");
-    let line = text.lines().find(|line| line.starts_with(&taken_back));
-    let line = line.expect("the same as text");
+    let text = server
+        .log_command(&["dump", "--holds"])
+        .expect("valid string");
+    let prefix = format!("taken token={forced} lease_ms=100000 from=");
+    let line = text.lines().find(|line| line.starts_with(&prefix));
+    let line = line.expect("line for the force-released lock");
     assert!(
-        line.contains(" taken-back by=\"") && line.ends_with(r#" reason="its \"server\" burnt""#),
+        line.contains(" taken-back by=\"") && line.ends_with(r#" reason="the \"server\" crashed""#),
         "{line}"
     );
 }
 
 #[test]
-fn a_log_that_begins_in_the_middle_tells_all_that_ended_in_it() {
+fn reports_holds_from_a_compacted_log() {
     let small = "[log]\nsegment_bytes = 65536\nsnapshot_log_entries = 300\n";
     let mut server = Server::start(Options::shards(1).sections(small));
     let mut client = RawClient::connect(server.address);
@@ -106,14 +108,14 @@ fn a_log_that_begins_in_the_middle_tells_all_that_ended_in_it() {
     }
     let first_index = || server.verify_log()["first_index"].as_u64();
     let (mut first, mut live) = (None, BTreeMap::new());
-    // An idle node still writes marks, and may let go of its oldest entries for one.
-    wait_until("its log stands still", || {
+    // Even an idle node may still compact its log, so retry until the first index is stable.
+    wait_until("the first log index is stable", || {
         first = first_index();
         live = by_token(holds(&server, &[]));
         first_index() == first
     });
-    let first = first.expect("an index");
-    assert!(long < first, "the log begins behind that grant");
+    let first = first.expect("index");
+    assert!(long < first, "the first grant was not compacted");
     for (token, key) in released.iter().filter(|(token, _)| *token >= first) {
         let line = &live[token];
         assert_eq!(line["key"], key.as_str());
@@ -122,16 +124,22 @@ fn a_log_that_begins_in_the_middle_tells_all_that_ended_in_it() {
             (&"released".into(), &false.into())
         );
     }
-    let of = |token: u64| {
+    let summary = |token: u64| {
         (
             &live[&token]["ended"],
             &live[&token]["before_log"],
             &live[&token]["from"],
         )
     };
-    assert_eq!(of(long), (&"released".into(), &true.into(), &Value::Null));
-    assert_eq!(of(lasting), (&"held".into(), &true.into(), &Value::Null));
-    // And nobody else: one more may have been cut in two by the log's beginning.
+    assert_eq!(
+        summary(long),
+        (&"released".into(), &true.into(), &Value::Null)
+    );
+    assert_eq!(
+        summary(lasting),
+        (&"held".into(), &true.into(), &Value::Null)
+    );
+    // There may be one extra hold, whose grant was compacted but whose release was not.
     let expected = released.iter().filter(|(token, _)| *token >= first).count() + 2;
     assert!(
         [expected, expected + 1].contains(&live.len()),
@@ -139,7 +147,7 @@ fn a_log_that_begins_in_the_middle_tells_all_that_ended_in_it() {
         live.len()
     );
 
-    // After a stop it is the same, but for what the node may have let go of meanwhile.
+    // The dump is the same after shutdown, apart from any further compaction.
     server.terminate();
     server.wait_exit();
     let stopped = by_token(holds(&server, &[]));

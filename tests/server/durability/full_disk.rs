@@ -1,5 +1,5 @@
-//! A full disk, a small ext4 of its own: acquires are answered Busy, releases and expiries go on,
-//! nothing crashes, and the service resumes when there is room.
+//! On a full disk, acquires get `Busy` while releases and expiries continue, and service resumes
+//! once space is freed. These tests mount a small ext4 image and are skipped without root.
 
 use std::fs::{self, File};
 use std::io::{ErrorKind, Write};
@@ -11,59 +11,60 @@ use ticketing_harness::process::stdout_of;
 use ticketing_harness::{Options, RawClient, Server, wait_until};
 use ticketing_protocol::Reply;
 
-/// Requests sent before their answers are read.
-const AT_ONCE: usize = 500;
+const BATCH_LEN: usize = 500;
 
-/// A disk of its own at a server's data folder, until it is dropped.
+/// A small file system that is unmounted on drop.
 pub struct SmallDisk {
-    at: PathBuf,
+    mount_point: PathBuf,
 }
 
 impl SmallDisk {
-    /// `None` where this process may not mount one.
-    fn ext4(at: &Path, mib: u64) -> Option<Self> {
-        let image = at.with_extension("ext4");
+    /// Returns `None` if mounting is not permitted.
+    fn ext4(mount_point: &Path, mib: u64) -> Option<Self> {
+        let image = mount_point.with_extension("ext4");
         File::create(&image)
             .and_then(|file| file.set_len(mib << 20))
-            .expect("an image");
-        // Without blocks that only root may use: the server may be root or not.
-        let done = |program: &str, args: &[&str]| {
+            .expect("image");
+        // `-m 0` below reserves no blocks for root, so the disk is equally full for every user.
+        let succeeds = |program: &str, args: &[&str]| {
             Command::new(program)
                 .args(args)
                 .arg(&image)
-                .args((program == "mount").then_some(at))
+                .args((program == "mount").then_some(mount_point))
                 .output()
                 .is_ok_and(|output| output.status.success())
         };
-        let made = done("mkfs.ext4", &["-q", "-m", "0"]);
-        (made && done("mount", &["-o", "loop"])).then(|| Self {
-            at: at.to_path_buf(),
+        let formatted = succeeds("mkfs.ext4", &["-q", "-m", "0"]);
+        (formatted && succeeds("mount", &["-o", "loop"])).then(|| Self {
+            mount_point: mount_point.to_path_buf(),
         })
     }
 
-    pub fn tmpfs(at: &Path, size: &str) -> Option<Self> {
+    pub fn tmpfs(mount_point: &Path, size: &str) -> Option<Self> {
         let args = ["-t", "tmpfs", "-o", &format!("size={size}"), "tmpfs"];
-        stdout_of(Command::new("mount").args(args).arg(at)).ok()?;
-        Some(Self { at: at.to_owned() })
+        stdout_of(Command::new("mount").args(args).arg(mount_point)).ok()?;
+        Some(Self {
+            mount_point: mount_point.to_owned(),
+        })
     }
 
     fn filler(&self) -> PathBuf {
-        self.at.join("filler")
+        self.mount_point.join("filler")
     }
 
-    /// Takes every block there is.
+    /// Uses up all free space.
     fn fill(&self) {
         let mut file = File::options()
             .create(true)
             .append(true)
             .open(self.filler())
-            .expect("a file");
-        let mut part = vec![1; 1 << 20];
-        while part.len() >= 512 {
-            match file.write(&part) {
+            .expect("file");
+        let mut chunk = vec![1; 1 << 20];
+        while chunk.len() >= 512 {
+            match file.write(&chunk) {
                 Ok(_) => {}
                 Err(error) if error.kind() == ErrorKind::StorageFull => {
-                    part.truncate(part.len() / 2);
+                    chunk.truncate(chunk.len() / 2);
                 }
                 Err(error) => panic!("{error}"),
             }
@@ -71,19 +72,20 @@ impl SmallDisk {
         file.sync_all().expect("synced");
     }
 
-    /// Gives them back.
-    fn make_room(&self) {
-        fs::remove_file(self.filler()).expect("it was filled");
+    fn free_space(&self) {
+        fs::remove_file(self.filler()).expect("remove filler");
     }
 }
 
 impl Drop for SmallDisk {
     fn drop(&mut self) {
-        let _ = Command::new("umount").arg("-l").arg(&self.at).status();
+        let _ = Command::new("umount")
+            .arg("-l")
+            .arg(&self.mount_point)
+            .status();
     }
 }
 
-/// A server on a small disk of its own.
 fn server_on_small_disk(mib: u64, log: &'static str) -> Option<(Server, SmallDisk)> {
     let mut server = Server::start(Options::shards(2).sections(log));
     server.kill();
@@ -96,15 +98,15 @@ fn server_on_small_disk(mib: u64, log: &'static str) -> Option<(Server, SmallDis
     disk.map(|disk| (server, disk))
 }
 
-/// A key as long as keys may be.
+/// A key of the maximum length.
 fn long_key(number: usize) -> String {
     format!("{number:0>128}")
 }
 
-/// Takes that many keys, so many that a snapshot of them fits no reserve; their tokens.
+/// Locks `count` long keys, making the snapshot too large for the disk reserve. Returns the tokens.
 fn hold_many(client: &mut RawClient, count: usize) -> Vec<u64> {
     let keys: Vec<String> = (0..count).map(long_key).collect();
-    keys.chunks(AT_ONCE)
+    keys.chunks(BATCH_LEN)
         .flat_map(|keys| client.hold_all(keys, 250))
         .collect()
 }
@@ -114,9 +116,9 @@ fn release_all(client: &mut RawClient, numbers: std::ops::Range<usize>, tokens: 
     client.release_all(&keys, &tokens[numbers]);
 }
 
-/// Takes and gives back one key until an acquire is answered Busy for want of room.
+/// Acquires and releases one key until the log is full.
 fn churn_until_full(server: &Server, client: &mut RawClient) {
-    wait_until("an acquire is answered Busy", || {
+    wait_until("an acquire gets Busy", || {
         match client.acquire("churn", 0, 250) {
             Reply::Acquired { token, .. } => {
                 client.release_held("churn", token);
@@ -130,25 +132,29 @@ fn churn_until_full(server: &Server, client: &mut RawClient) {
 }
 
 #[test]
-fn segments_that_are_not_needed_yet_leave_room_for_others() {
+fn preallocation_leaves_free_space() {
     let log = "\n[log]\nsegment_bytes = 1048576\n";
     let Some((server, _disk)) = server_on_small_disk(40, log) else {
         return;
     };
     let free_mib = || {
-        let disk = rustix::fs::statvfs(server.data_dir()).expect("a disk");
+        let disk = rustix::fs::statvfs(server.data_dir()).expect("statvfs");
         (disk.f_bavail * disk.f_frsize) >> 20
     };
-    assert!(free_mib() > 20, "room for some more");
-    wait_until("an idle server makes more segments", || free_mib() < 16);
+    assert!(free_mib() > 20, "too little free space to begin with");
+    wait_until("the idle server preallocates segments", || free_mib() < 16);
     std::thread::sleep(Duration::from_secs(1));
-    assert_eq!(free_mib(), 15, "the last one was begun with room for 16");
+    assert_eq!(
+        free_mib(),
+        15,
+        "preallocation must stop below 16 MiB of free space"
+    );
     assert_eq!(server.metric("log_full"), 0);
 }
 
 #[test]
-fn acquires_are_busy_releases_and_expiries_go_on_and_the_service_resumes() {
-    // A segment holds some 250 batches, and the reserve as much as a segment.
+fn rejects_acquires_until_space_is_freed() {
+    // A segment holds about 250 batches, and the disk reserve is the size of one segment.
     let log = "\n[log]\nsegment_bytes = 1048576\nsnapshot_log_bytes = 1000000000\n\
                snapshot_log_entries = 1000000000\n";
     let Some((mut server, disk)) = server_on_small_disk(48, log) else {
@@ -162,7 +168,7 @@ fn acquires_are_busy_releases_and_expiries_go_on_and_the_service_resumes() {
     disk.fill();
     churn_until_full(&server, &mut client);
 
-    // Whether they would have to wait or not, and for as long as there is no room.
+    // Every acquire is rejected while the disk is full, whether or not it would have to wait.
     for number in 0..20 {
         for (key, wait_s) in [("free", 0), ("free", 5), ("expires", 5)] {
             let reply = client.acquire(key, wait_s, 10);
@@ -171,25 +177,29 @@ fn acquires_are_busy_releases_and_expiries_go_on_and_the_service_resumes() {
         release_all(&mut client, number * 100..(number + 1) * 100, &tokens);
         std::thread::sleep(Duration::from_millis(30));
     }
-    // Whoever stands in line already is served when the lease before it ends.
+    // A waiter that was queued earlier is still granted when the lease expires.
     let granted = waiter.reply();
     assert!(
         matches!(granted, Reply::Acquired { request_id, .. } if request_id == waiting),
         "{granted:?}"
     );
     assert_eq!(server.metric("log_full"), 1);
-    assert_eq!(server.metric("snapshots"), 0, "there was no room for one");
+    assert_eq!(
+        server.metric("snapshots"),
+        0,
+        "a snapshot should not have fit"
+    );
     wait_until("the full disk is logged", || {
         server.stderr().contains("the next log segment")
     });
-    let said = server.stderr();
+    let stderr = server.stderr();
     assert_eq!(
-        said.matches("no room for the next log segment").count(),
+        stderr.matches("no room for the next log segment").count(),
         1,
-        "{said}"
+        "{stderr}"
     );
 
-    // It comes back on a full disk too, with everything.
+    // The server can restart on a full disk without losing locks.
     server.kill();
     server.restart();
     let mut client = RawClient::connect(server.address);
@@ -199,15 +209,18 @@ fn acquires_are_busy_releases_and_expiries_go_on_and_the_service_resumes() {
     assert!(matches!(reply, Reply::Busy { .. }), "{reply:?}");
     release_all(&mut client, 2_100..2_200, &tokens);
 
-    disk.make_room();
+    disk.free_space();
     server.wait_metric("log_full", 0);
     client.hold("free", 10);
     for number in [0, 1_999, 2_199] {
         client.hold(&long_key(number), 10);
     }
     let reply = client.acquire(&long_key(2_200), 0, 10);
-    assert!(matches!(reply, Reply::Busy { .. }), "it is held: {reply:?}");
-    wait_until("the snapshot that a full disk asked for", || {
+    assert!(
+        matches!(reply, Reply::Busy { .. }),
+        "the key should still be held: {reply:?}"
+    );
+    wait_until("the pending snapshot is written", || {
         server.metric("snapshots") > 0
     });
     drop(client);
@@ -218,7 +231,7 @@ fn acquires_are_busy_releases_and_expiries_go_on_and_the_service_resumes() {
 }
 
 #[test]
-fn the_reserve_lets_a_snapshot_make_room_for_ever() {
+fn disk_reserve_allows_repeated_compaction() {
     let log = "\n[log]\nsegment_bytes = 65536\nsnapshot_log_bytes = 1000000000\n\
                snapshot_log_entries = 1000000000\n";
     let Some((mut server, disk)) = server_on_small_disk(24, log) else {
@@ -228,7 +241,7 @@ fn the_reserve_lets_a_snapshot_make_room_for_ever() {
     let held = client.hold("held", 250);
     disk.fill();
     let mut granted = 0;
-    wait_until("the log goes round and round", || {
+    wait_until("the log has been compacted five times", || {
         match client.acquire("churn", 0, 250) {
             Reply::Acquired { token, .. } => {
                 granted += 1;
@@ -239,7 +252,7 @@ fn the_reserve_lets_a_snapshot_make_room_for_ever() {
         }
         server.metric("snapshots") >= 5
     });
-    assert!(granted >= 5, "each time there was room for some: {granted}");
+    assert!(granted >= 5, "only {granted} grants in five compactions");
     drop(client);
     server.kill();
     server.restart();
@@ -248,7 +261,7 @@ fn the_reserve_lets_a_snapshot_make_room_for_ever() {
 }
 
 #[test]
-fn a_node_started_on_a_used_up_log_serves_from_the_reserve() {
+fn restart_with_a_full_log_uses_the_reserve() {
     let log = "\n[log]\nsegment_bytes = 65536\nsnapshot_log_bytes = 1000000000\n\
                snapshot_log_entries = 1000000000\n";
     let Some((mut server, disk)) = server_on_small_disk(24, log) else {
@@ -259,12 +272,12 @@ fn a_node_started_on_a_used_up_log_serves_from_the_reserve() {
     disk.fill();
     churn_until_full(&server, &mut client);
     let log = server.data_dir().join("log");
-    let segments = || fs::read_dir(&log).expect("a folder").count();
+    let segments = || fs::read_dir(&log).expect("list directory").count();
     let before = segments();
 
-    // Each start appends a block or two of its own, and each release one.
+    // Each restart appends one or two blocks, and each release appends one.
     let mut released = 0;
-    wait_until("the last segment is used up, and there is one more", || {
+    wait_until("a new segment is allocated", || {
         server.kill();
         server.restart();
         let mut client = RawClient::connect(server.address);
@@ -272,21 +285,21 @@ fn a_node_started_on_a_used_up_log_serves_from_the_reserve() {
         released += 1;
         segments() > before
     });
-    assert!(released > 1, "there was some of the last segment left");
+    assert!(released > 1, "the last segment was already full");
     let mut client = RawClient::connect(server.address);
     release_all(&mut client, released..released + 1, &tokens);
     let reply = client.acquire("free", 0, 10);
     assert!(matches!(reply, Reply::Busy { .. }), "{reply:?}");
 
-    disk.make_room();
+    disk.free_space();
     server.wait_metric("log_full", 0);
     client.hold(&long_key(0), 10);
     let reserve = server.data_dir().join("snapshots/reserve");
-    wait_until("the reserve is kept again", || reserve.exists());
+    wait_until("the disk reserve is recreated", || reserve.exists());
 }
 
 #[test]
-fn a_stop_does_not_wait_for_room() {
+fn shutdown_does_not_wait_for_free_space() {
     let log = "\n[log]\nsegment_bytes = 65536\nsnapshot_log_bytes = 1000000000\n\
                snapshot_log_entries = 1000000000\n";
     let Some((mut server, disk)) = server_on_small_disk(24, log) else {
@@ -296,9 +309,9 @@ fn a_stop_does_not_wait_for_room() {
     let tokens = hold_many(&mut client, 4_000);
     disk.fill();
     churn_until_full(&server, &mut client);
-    // One at a time, so that each takes a block, until the last segment is used up too.
+    // Release one key at a time, using a block each, until the last segment is full.
     let mut released = 0;
-    wait_until("a release cannot be told any more", || {
+    wait_until("a release is indeterminate", || {
         match client.release(&long_key(released), tokens[released]) {
             Reply::Released { .. } => {
                 released += 1;
@@ -314,7 +327,7 @@ fn a_stop_does_not_wait_for_room() {
     assert!(stderr.contains("no room"), "{stderr}");
 
     server.log_command(&["verify"]).expect("verify log");
-    disk.make_room();
+    disk.free_space();
     server.restart();
     let mut client = RawClient::connect(server.address);
     if released > 0 {

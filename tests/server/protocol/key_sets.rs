@@ -1,4 +1,4 @@
-//! Sets of keys, on the wire and across shards.
+//! Key sets that span several shards.
 
 use std::time::Duration;
 
@@ -19,7 +19,7 @@ fn hold(client: &mut RawClient, keys: &[&str], lease_s: u8) -> u64 {
     }
 }
 
-/// The reply to a release, as a letter; an error as its number.
+/// Releases a key or key set and returns the reply's opcode, followed by the code for errors.
 fn release(client: &mut RawClient, keys: &[&str], token: u64) -> String {
     let reply = match keys {
         [key] => client.release(key, token),
@@ -35,7 +35,7 @@ fn release(client: &mut RawClient, keys: &[&str], token: u64) -> String {
 }
 
 #[test]
-fn a_set_is_all_its_keys_and_they_are_the_set() {
+fn release_must_name_the_exact_set() {
     let server = Server::start(Options::shards(3));
     let mut client = RawClient::connect(server.address);
     let keys: Vec<String> = (10..26).map(|number| format!("seat-{number}")).collect();
@@ -63,7 +63,7 @@ fn a_set_is_all_its_keys_and_they_are_the_set() {
 }
 
 #[test]
-fn a_set_is_busy_times_out_and_is_granted_in_its_turn() {
+fn contended_set_gives_busy_timeout_or_fifo_grant() {
     let server = Server::start(Options::shards(3));
     let mut holder = RawClient::connect(server.address);
     let mut client = RawClient::connect(server.address);
@@ -74,13 +74,13 @@ fn a_set_is_busy_times_out_and_is_granted_in_its_turn() {
     assert!(matches!(client.reply(), Reply::TimedOut { .. }));
     send_acquire(&mut client, &["a", "b", "c"], 30, 30);
     server.wait_metric("waiting", 1);
-    // Whoever goes leaves no key behind that is kept.
+    // A set whose client disconnects leaves the wait queue.
     let mut gone = RawClient::connect(server.address);
     send_acquire(&mut gone, &["b", "x"], 30, 30);
     server.wait_metric("waiting", 2);
     drop(gone);
     server.wait_metric("waiting", 1);
-    let behind = holder.send_acquire("b", 30, 30);
+    let next_waiter = holder.send_acquire("b", 30, 30);
     server.wait_metric("waiting", 2);
     let release_id = holder.send_release("b", token);
     let released = holder.reply();
@@ -91,18 +91,18 @@ fn a_set_is_busy_times_out_and_is_granted_in_its_turn() {
         }
     );
     let Reply::SetAcquired { token, .. } = client.reply() else {
-        panic!("the set was first in line");
+        panic!("the set was first in the wait queue but was not granted");
     };
     holder.assert_silent(Duration::from_millis(100));
     assert_eq!(release(&mut client, &["a", "b", "c"], token), "G");
     match holder.reply() {
-        Reply::Acquired { request_id, .. } => assert_eq!(request_id, behind),
+        Reply::Acquired { request_id, .. } => assert_eq!(request_id, next_waiter),
         other => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn the_lease_of_a_set_ends_and_a_connection_that_ends_does_not_end_it() {
+fn set_survives_disconnect_until_lease_expiry() {
     let server = Server::start(Options::shards(3));
     let mut client = RawClient::connect(server.address);
     let token = hold(&mut client, &["a", "b", "c"], 1);
@@ -117,7 +117,7 @@ fn the_lease_of_a_set_ends_and_a_connection_that_ends_does_not_end_it() {
 }
 
 #[test]
-fn a_set_is_held_over_a_kill_and_other_numbers_of_shards() {
+fn set_survives_restart_with_another_shard_count() {
     let mut server = Server::start(Options::shards(3));
     let mut client = RawClient::connect(server.address);
     let keys = ["a", "b", "c", "d", "e"];
@@ -141,7 +141,7 @@ fn a_set_is_held_over_a_kill_and_other_numbers_of_shards() {
 }
 
 #[test]
-fn a_wrong_lease_or_key_of_a_set_has_its_own_error() {
+fn rejects_invalid_lease_key_and_token() {
     let server = Server::start(Options::shards(2));
     let mut client = RawClient::connect(server.address);
     for (lease_s, set, code) in [

@@ -1,5 +1,4 @@
-//! Bounds of a connection and of the table, at the bound and one past it; and the times by
-//! which a wait is answered.
+//! Per-connection and per-shard limits, and the timing of wait timeouts.
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +7,7 @@ use ticketing_harness::{Options, RawClient, Server};
 use ticketing_protocol::Reply;
 
 #[test]
-fn requests_in_flight_past_their_bound_are_busy_and_releases_are_not() {
+fn in_flight_limit_rejects_acquires_but_not_releases() {
     let server = Server::start(Options::shards(2).limits("requests_in_flight = 3"));
     let mut holder = RawClient::connect(server.address);
     let token = holder.hold("held", 60);
@@ -17,10 +16,10 @@ fn requests_in_flight_past_their_bound_are_busy_and_releases_are_not() {
         .map(|_| client.send_acquire("held", 60, 60))
         .collect();
     server.wait_metric("waiting", 3);
-    // The fourth, even of a key that is free.
+    // A fourth acquire is rejected even though its key is free.
     let reply = client.acquire("free", 60, 60);
     assert!(matches!(reply, Reply::Busy { .. }), "{reply:?}");
-    // A release is never refused for lack of room, and another connection has its own.
+    // The limit applies neither to releases nor to other connections.
     client.assert_usable();
     RawClient::connect(server.address).hold("free", 60);
 
@@ -29,7 +28,7 @@ fn requests_in_flight_past_their_bound_are_busy_and_releases_are_not() {
         Reply::Acquired { request_id, .. } => assert_eq!(request_id, waiters[0]),
         other => panic!("{other:?}"),
     }
-    // Two are in flight: there is room for one again, and not for two.
+    // Two requests remain in flight, so exactly one more fits.
     client.send_acquire("held", 60, 60);
     server.wait_metric("waiting", 3);
     let reply = client.acquire("free", 0, 60);
@@ -37,7 +36,7 @@ fn requests_in_flight_past_their_bound_are_busy_and_releases_are_not() {
 }
 
 #[test]
-fn waiters_of_one_key_past_their_bound_are_busy() {
+fn enforces_waiters_per_key() {
     let server = Server::start(Options::shards(2).limits("waiters_per_key = 2"));
     let mut client = RawClient::connect(server.address);
     let token = client.hold("key", 60);
@@ -47,7 +46,7 @@ fn waiters_of_one_key_past_their_bound_are_busy() {
     server.wait_metric("waiting", 2);
     let reply = client.acquire("key", 60, 60);
     assert!(matches!(reply, Reply::Busy { .. }), "{reply:?}");
-    // Another key has a line of its own.
+    // Each key has its own wait queue.
     client.send_acquire("other", 60, 60);
     server.wait_metric("waiting", 3);
     client.send_release("key", token);
@@ -57,7 +56,7 @@ fn waiters_of_one_key_past_their_bound_are_busy() {
         _ => None,
     });
     assert_eq!(next, Some(first), "{replies:?}");
-    // One place is free again.
+    // The handoff freed one entry in the queue.
     client.send_acquire("key", 60, 60);
     server.wait_metric("waiting", 3);
     let reply = client.acquire("key", 60, 60);
@@ -66,7 +65,7 @@ fn waiters_of_one_key_past_their_bound_are_busy() {
 }
 
 #[test]
-fn waiters_and_locks_in_all_past_their_bounds_are_busy() {
+fn enforces_waiters_and_locks_per_shard() {
     let limits = "waiters_per_shard = 2\nlocks_per_shard = 3";
     let server = Server::start(Options::shards(1).limits(limits));
     let mut client = RawClient::connect(server.address);
@@ -89,7 +88,7 @@ fn waiters_and_locks_in_all_past_their_bounds_are_busy() {
 }
 
 #[test]
-fn wait_0_on_a_held_key_is_busy_at_once() {
+fn zero_wait_on_a_held_key_is_busy_immediately() {
     let server = Server::start(Options::shards(3));
     RawClient::connect(server.address).hold("key", 60);
     let mut client = RawClient::connect(server.address);
@@ -98,41 +97,42 @@ fn wait_0_on_a_held_key_is_busy_at_once() {
         let reply = client.acquire("key", 0, 60);
         assert!(matches!(reply, Reply::Busy { .. }), "{reply:?}");
     }
-    let took = started.elapsed();
-    // One try, a hundred times, in less than the shortest wait there is.
-    assert!(took < Duration::from_millis(900), "{took:?}");
-    println!("100 tries in {took:?}");
+    let elapsed = started.elapsed();
+    // All 100 attempts together take less than the shortest nonzero wait.
+    assert!(elapsed < Duration::from_millis(900), "{elapsed:?}");
+    println!("100 tries in {elapsed:?}");
 }
 
-/// How long before its end a wait is answered, and what must be left of that when the answer is
-/// here, or the margin would be none.
+/// The server sends a timeout this long before the wait ends, so that it reaches the client in
+/// time.
 const MARGIN: Duration = Duration::from_millis(50);
-const LEFT: Duration = Duration::from_millis(15);
-/// Clocks of whole milliseconds on the server's side.
+const MARGIN_LEFT_MIN: Duration = Duration::from_millis(15);
+/// The server's clock has millisecond resolution.
 const ROUNDING: Duration = Duration::from_millis(2);
-/// On a loaded machine an answer may be late; a server that is always late is at fault itself.
+/// One late reply may be noise; consistently late replies are a bug.
 const ATTEMPTS: u32 = 8;
 
 #[test]
-fn a_wait_is_answered_a_margin_before_it_ends_and_a_second_earlier_under_a_fresh_leader() {
+fn timeout_arrives_just_before_the_wait_ends() {
     let second = Duration::from_secs(1);
-    // Within 5 s of ready: a wait of 1 s in full, longer ones a second shorter.
+    // During its first 5 s, a new leader shortens waits longer than 1 s by one second.
     let in_time = (0..ATTEMPTS).find_map(|_| {
         let server = Server::start(Options::shards(2));
         RawClient::connect(server.address).hold("key", 250);
         let expected = [(1, second), (2, second), (3, 2 * second)];
-        waits_end(&server, &expected).then_some(server)
+        timeouts_are_punctual(&server, &expected).then_some(server)
     });
-    let server = in_time.unwrap_or_else(|| panic!("late {ATTEMPTS} times"));
-    // Every one in full, once it has been ready for long.
+    let server = in_time.unwrap_or_else(|| panic!("timeouts were late in all {ATTEMPTS} attempts"));
+    // After that, waits are no longer shortened.
     std::thread::sleep(Duration::from_millis(5_100));
-    let in_time = (0..ATTEMPTS).any(|_| waits_end(&server, &[(1, second), (2, 2 * second)]));
-    assert!(in_time, "late {ATTEMPTS} times");
+    let in_time =
+        (0..ATTEMPTS).any(|_| timeouts_are_punctual(&server, &[(1, second), (2, 2 * second)]));
+    assert!(in_time, "timeouts were late in all {ATTEMPTS} attempts");
 }
 
-/// Stands in the line of `key` with each wait, and measures when T comes: never earlier than
-/// the margin before `ends`. True if each came while something was left of the margin.
-fn waits_end(server: &Server, expected: &[(u8, Duration)]) -> bool {
+/// Sends an acquire for each (wait, expected deadline) pair. Panics if a timeout arrives early, and
+/// returns false if one arrives late.
+fn timeouts_are_punctual(server: &Server, expected: &[(u8, Duration)]) -> bool {
     let mut client = RawClient::connect(server.address);
     let started = Instant::now();
     let mut bytes = Vec::new();
@@ -143,20 +143,20 @@ fn waits_end(server: &Server, expected: &[(u8, Duration)]) -> bool {
     let mut all_in_time = true;
     for _ in expected {
         let reply = client.reply();
-        let took = started.elapsed();
+        let elapsed = started.elapsed();
         let Reply::TimedOut { request_id } = reply else {
             panic!("{reply:?}");
         };
-        let of_this = expected
+        let case = expected
             .iter()
             .find(|&&(wait_s, _)| u64::from(wait_s) == request_id);
-        let &(wait_s, ends) = of_this.expect("a request of this test");
+        let &(wait_s, deadline) = case.expect("known request ID");
         assert!(
-            took + ROUNDING >= ends - MARGIN,
-            "wait {wait_s}: T after {took:?}"
+            elapsed + ROUNDING >= deadline - MARGIN,
+            "wait {wait_s} s: timed out too early, after {elapsed:?}"
         );
-        println!("wait {wait_s} s: T after {took:?}");
-        all_in_time &= took + LEFT < ends;
+        println!("wait {wait_s} s: timed out after {elapsed:?}");
+        all_in_time &= elapsed + MARGIN_LEFT_MIN < deadline;
     }
     all_in_time
 }

@@ -1,4 +1,4 @@
-//! Frames cut anywhere, packed together, answered out of order; and clients that stop sending.
+//! Fragmented frames, pipelined frames, out-of-order replies and half-closed connections.
 
 use std::collections::HashSet;
 use std::time::Duration;
@@ -7,12 +7,12 @@ use ticketing_harness::raw::{acquire, release};
 use ticketing_harness::{Options, RawClient, Server, TIMEOUT, wait_until};
 use ticketing_protocol::Reply;
 
-/// Long enough for the server to read what was sent so far, on a machine that is not loaded; on
-/// one that is, two parts may be read as one, and the test is weaker but not wrong.
-const READ_APART: Duration = Duration::from_millis(2);
+/// Usually enough for the server to read each fragment separately. If fragments coalesce, the test
+/// covers less but still passes.
+const FRAGMENT_DELAY: Duration = Duration::from_millis(2);
 
 #[test]
-fn frames_may_be_cut_at_every_byte() {
+fn frames_can_be_split_at_any_byte() {
     let server = Server::start(Options::shards(3));
     RawClient::connect(server.address).hold("held", 250);
     let mut client = RawClient::connect(server.address);
@@ -24,7 +24,7 @@ fn frames_may_be_cut_at_every_byte() {
     let length = frames(1).len();
     let mut first = 1;
     let expect = |client: &mut RawClient, first: u64| {
-        // Each may belong to another shard than the one that the connection is on.
+        // The replies may arrive in either order.
         let replies = HashSet::from([
             format!("{:?}", client.reply()),
             format!("{:?}", client.reply()),
@@ -38,25 +38,25 @@ fn frames_may_be_cut_at_every_byte() {
             HashSet::from([format!("{busy:?}"), format!("{not_found:?}")])
         );
     };
-    for cut in 1..length {
+    for split in 1..length {
         let bytes = frames(first);
-        client.send_bytes(&bytes[..cut]);
-        std::thread::sleep(READ_APART);
-        client.send_bytes(&bytes[cut..]);
+        client.send_bytes(&bytes[..split]);
+        std::thread::sleep(FRAGMENT_DELAY);
+        client.send_bytes(&bytes[split..]);
         expect(&mut client, first);
         first += 2;
     }
     for byte in frames(first) {
         client.send_bytes(&[byte]);
-        std::thread::sleep(READ_APART / 4);
+        std::thread::sleep(FRAGMENT_DELAY / 4);
     }
     expect(&mut client, first);
     assert_eq!(server.metric("connections_malformed"), 0);
-    println!("frames cut at {} places, and at all at once", length - 1);
+    println!("tested {} split points", length - 1);
 }
 
 #[test]
-fn a_thousand_frames_in_one_write_get_a_thousand_answers() {
+fn replies_to_1000_pipelined_frames() {
     const FRAMES: u64 = 1_000;
     for shards in [1, 2, 3] {
         let server = Server::start(Options::shards(shards));
@@ -67,16 +67,16 @@ fn a_thousand_frames_in_one_write_get_a_thousand_answers() {
             .collect();
         client.send_bytes(&all);
         let mut tokens = vec![0; FRAMES as usize + 1];
-        let mut different = HashSet::new();
+        let mut unique = HashSet::new();
         for _ in 0..FRAMES {
             match client.reply() {
                 Reply::Acquired { request_id, token } => {
                     assert_eq!(
                         tokens[request_id as usize], 0,
-                        "{request_id} answered twice"
+                        "duplicate reply to {request_id}"
                     );
                     tokens[request_id as usize] = token;
-                    assert!(different.insert(token), "token {token} issued twice");
+                    assert!(unique.insert(token), "token {token} issued twice");
                 }
                 other => panic!("{other:?}"),
             }
@@ -99,7 +99,7 @@ fn a_thousand_frames_in_one_write_get_a_thousand_answers() {
 }
 
 #[test]
-fn an_answer_overtakes_one_that_has_to_wait() {
+fn waiting_request_does_not_block_later_replies() {
     let server = Server::start(Options::shards(2));
     let mut holder = RawClient::connect(server.address);
     let token = holder.hold("slow", 60);
@@ -111,7 +111,7 @@ fn an_answer_overtakes_one_that_has_to_wait() {
         matches!(reply, Reply::Acquired { request_id, .. } if request_id == quick),
         "{reply:?}"
     );
-    // The waiter's own connection may release what another holds.
+    // Any connection that knows the token can release the lock, including the waiter's.
     let release = client.send_release("slow", token);
     let replies = [client.reply(), client.reply()];
     assert!(
@@ -130,7 +130,7 @@ fn an_answer_overtakes_one_that_has_to_wait() {
 }
 
 #[test]
-fn a_client_that_sends_no_more_is_not_served_any_more() {
+fn half_close_cancels_pending_requests() {
     let server = Server::start(Options::shards(2));
     let mut holder = RawClient::connect(server.address);
     let token = holder.hold("key", 60);
@@ -138,13 +138,13 @@ fn a_client_that_sends_no_more_is_not_served_any_more() {
     waiter.send_acquire("key", 60, 60);
     server.wait_metric("waiting", 1);
     waiter.half_close();
-    waiter.assert_closed("half closed in line");
+    waiter.assert_closed("half-closed waiter");
     server.wait_metric("waiting", 0);
     holder.release_held("key", token);
     holder.hold("key", 60);
 
-    // Its last request and its end together: answered in time, or not granted at all.
-    let mut answered = 0;
+    // Half-close right after an acquire: either the grant is delivered or the key ends up free.
+    let mut delivered = 0;
     for round in 0..50 {
         let key = format!("last-{round}");
         let mut client = RawClient::connect(server.address);
@@ -152,11 +152,11 @@ fn a_client_that_sends_no_more_is_not_served_any_more() {
         client.half_close();
         match client.try_reply(TIMEOUT) {
             Ok(Reply::Acquired { token, .. }) => {
-                answered += 1;
+                delivered += 1;
                 holder.release_held(&key, token);
             }
             Ok(other) => panic!("{other:?}"),
-            Err(_) => wait_until("a key that nobody was granted is free", || {
+            Err(_) => wait_until("the undelivered grant is released", || {
                 match holder.acquire(&key, 0, 250) {
                     Reply::Acquired { token, .. } => {
                         holder.release_held(&key, token);
@@ -167,5 +167,5 @@ fn a_client_that_sends_no_more_is_not_served_any_more() {
             }),
         }
     }
-    println!("50 half-closed with an acquire in flight: {answered} answered before");
+    println!("{delivered} of 50 grants were delivered before the half-close");
 }

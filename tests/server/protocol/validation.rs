@@ -1,4 +1,4 @@
-//! Well-formed frames with a bad value: each gets its error, and the connection stays usable.
+//! A well-formed frame with an invalid value gets an error reply, and the connection stays open.
 
 use ticketing_harness::raw::{body, frame};
 use ticketing_harness::{Options, RawClient, Server};
@@ -6,7 +6,7 @@ use ticketing_protocol::limits::KEY_MAX_BYTES;
 use ticketing_protocol::{ErrorCode, Reply};
 
 #[test]
-fn leases_of_1_and_250_are_granted_and_one_past_is_bad_lease() {
+fn lease_must_be_1_to_250_seconds() {
     let server = Server::start(Options::shards(2));
     let mut client = RawClient::connect(server.address);
     for lease_s in [0, 251, 255] {
@@ -24,7 +24,7 @@ fn leases_of_1_and_250_are_granted_and_one_past_is_bad_lease() {
 }
 
 #[test]
-fn what_is_no_key_is_bad_key_to_an_acquire_and_to_a_release() {
+fn rejects_invalid_keys() {
     let server = Server::start(Options::shards(3));
     let mut client = RawClient::connect(server.address);
     let bad: [&[u8]; 9] = [
@@ -39,11 +39,11 @@ fn what_is_no_key_is_bad_key_to_an_acquire_and_to_a_release() {
         assert_eq!(client.reply(), error(id, ErrorCode::BadKey), "{key:?}");
     }
     client.assert_usable();
-    println!("keys: {} refused twice", bad.len());
+    println!("{} invalid keys rejected", bad.len());
 }
 
 #[test]
-fn keys_of_1_and_of_128_bytes_are_granted_and_kept_apart() {
+fn accepts_keys_of_1_to_128_bytes() {
     let server = Server::start(Options::shards(3));
     let mut client = RawClient::connect(server.address);
     let longest = "k".repeat(KEY_MAX_BYTES);
@@ -60,7 +60,7 @@ fn keys_of_1_and_of_128_bytes_are_granted_and_kept_apart() {
 }
 
 #[test]
-fn token_0_is_bad_token_and_any_other_that_is_not_current_is_not_found() {
+fn release_requires_the_current_token() {
     let server = Server::start(Options::shards(2));
     let mut client = RawClient::connect(server.address);
     let id = client.new_id();
@@ -83,10 +83,10 @@ fn token_0_is_bad_token_and_any_other_that_is_not_current_is_not_found() {
 }
 
 #[test]
-fn the_token_alone_is_the_authority_on_any_connection() {
+fn any_connection_can_release_with_the_token() {
     let server = Server::start(Options::shards(2));
     let token = RawClient::connect(server.address).hold("key", 30);
-    // That connection is closed by now, and the lock lives on.
+    // The acquiring connection is closed, but the lock is still held.
     let mut other = RawClient::connect(server.address);
     let reply = other.acquire("key", 0, 30);
     assert!(matches!(reply, Reply::Busy { .. }), "{reply:?}");
@@ -95,20 +95,20 @@ fn the_token_alone_is_the_authority_on_any_connection() {
 }
 
 #[test]
-fn a_set_that_is_none_is_a_bad_set() {
+fn rejects_invalid_key_sets() {
     let server = Server::start(Options::shards(1));
     let mut client = RawClient::connect(server.address);
     let sets: [(&str, &[u8]); 5] = [
         ("one key", b"\x01\x01a"),
         ("17 keys", b"\x11\x01a"),
         ("not ascending", b"\x02\x01b\x01a"),
-        ("twice the same", b"\x02\x01a\x01a"),
-        ("bytes left over", b"\x02\x01a\x01b\x01c"),
+        ("duplicate key", b"\x02\x01a\x01a"),
+        ("trailing bytes", b"\x02\x01a\x01b\x01c"),
     ];
-    for (what, set) in sets {
+    for (label, set) in sets {
         let id = client.new_id();
         client.send_bytes(&frame(b'S', &body(&[&id.to_be_bytes(), &[0, 10], set])));
-        assert_eq!(client.reply(), error(id, ErrorCode::BadKeySet), "{what}");
+        assert_eq!(client.reply(), error(id, ErrorCode::BadKeySet), "{label}");
     }
     client.assert_usable();
 }

@@ -1,4 +1,4 @@
-//! Clients that do not read, or send without end; peers that vanish; the other internet protocol.
+//! Slow readers, request floods, TCP keepalive and IPv6.
 
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -8,48 +8,48 @@ use ticketing_harness::raw::{acquire, is_closed, release};
 use ticketing_harness::{Options, RawClient, SLACK, Server, wait_until};
 use ticketing_protocol::Reply;
 
-/// After this without taking a byte a client is closed.
+/// The server closes a connection whose writes make no progress for this long.
 const STALLED_WRITE: Duration = Duration::from_secs(10);
-/// Releases taken beyond the requests in flight.
+/// The number of releases accepted beyond the in-flight limit.
 const RELEASE_RESERVE: u64 = 4_096;
 
 #[test]
-fn a_client_that_never_reads_is_closed_after_ten_seconds_and_its_grants_go_back() {
+fn stalled_reader_is_closed_and_its_unsent_grants_released() {
     let server = Server::start(
         Options::shards(2)
             .durability("memory")
             .limits("output_bytes = 4096"),
     );
-    let mut deaf = RawClient::connect(server.address);
+    let mut stalled = RawClient::connect(server.address);
     let mut sent = 0_u64;
     let started = Instant::now();
-    // Answers to all of it fill its socket; then nobody reads its requests either.
+    // Unread replies fill the socket, after which the server stops reading requests.
     loop {
         let mut bytes = Vec::new();
         for _ in 0..256 {
             sent += 1;
             bytes.extend(acquire(sent, &format!("deaf-{sent}"), 0, 250));
         }
-        if let Err(error) = deaf.try_send_bytes(&bytes) {
+        if let Err(error) = stalled.try_send_bytes(&bytes) {
             assert!(is_closed(&error), "{error}");
             break;
         }
-        assert!(sent < 20_000_000, "the server takes everything");
+        assert!(sent < 20_000_000, "the server applies no backpressure");
     }
-    let took = started.elapsed();
-    println!("closed after {took:?}, {sent} requests");
-    assert!(took >= STALLED_WRITE - SLACK, "{took:?}");
+    let elapsed = started.elapsed();
+    println!("closed after {elapsed:?}, {sent} requests");
+    assert!(elapsed >= STALLED_WRITE - SLACK, "{elapsed:?}");
     server.wait_metric("connections_stalled", 1);
     server.wait_metric("connections", 0);
-    // What the kernel took counts as delivered; everything else is free again.
+    // Grants written to the socket count as delivered; all others must be released.
     let granted = || server.metric("answers{kind=\"acquired\"}");
-    wait_until("its unsent grants are released", || {
+    wait_until("the unsent grants are released", || {
         let released = server.metric("ghosts");
         let held = server.metric("locks_held");
         held < granted() && held + released >= granted()
     });
     println!(
-        "{} granted, {} released unsent, {} handed to the kernel",
+        "{} granted, {} released unsent, {} written to the socket",
         granted(),
         server.metric("ghosts"),
         server.metric("locks_held")
@@ -57,7 +57,7 @@ fn a_client_that_never_reads_is_closed_after_ten_seconds_and_its_grants_go_back(
 }
 
 #[test]
-fn releases_past_the_reserve_wait_unread_and_are_all_answered() {
+fn releases_beyond_the_reserve_are_delayed_not_rejected() {
     const IN_FLIGHT: u64 = 64;
     let server = Server::start(
         Options::shards(1)
@@ -67,12 +67,11 @@ fn releases_past_the_reserve_wait_unread_and_are_all_answered() {
     let mut holder = RawClient::connect(server.address);
     holder.hold("held", 250);
     let mut client = RawClient::connect(server.address);
-    // The bound is used up by acquires that stay, so only the reserve is left.
+    // Fill the in-flight limit with waiters, so that only the release reserve is left.
     for id in 1..=IN_FLIGHT {
         client.send_bytes(&acquire(id, "held", 255, 250));
     }
     server.wait_metric("waiting", IN_FLIGHT);
-    // At the bound, one past it, and far past it.
     let mut next_id = IN_FLIGHT + 1;
     for releases in [RELEASE_RESERVE, RELEASE_RESERVE + 1, 5 * RELEASE_RESERVE] {
         let mut bytes = Vec::new();
@@ -93,7 +92,7 @@ fn releases_past_the_reserve_wait_unread_and_are_all_answered() {
 }
 
 #[test]
-fn a_peer_that_vanished_is_looked_for() {
+fn enables_tcp_keepalive() {
     let server = Server::start(Options::shards(1));
     let client = RawClient::connect(server.address);
     let timers = || {
@@ -103,11 +102,11 @@ fn a_peer_that_vanished_is_looked_for() {
             .output()
             .map(|output| String::from_utf8_lossy(&output.stdout).into_owned())
     };
-    // Not every machine has the tool.
+    // Skip the test if `ss` is not installed.
     if timers().is_err() {
         return;
     }
-    // Until the last byte is acknowledged its own timer shows instead.
+    // `ss` shows the retransmission timer instead until all data is acknowledged.
     wait_until("the kernel's keep-alive timer runs", || {
         timers().is_ok_and(|text| text.contains("timer:(keepalive,"))
     });
@@ -115,19 +114,19 @@ fn a_peer_that_vanished_is_looked_for() {
 }
 
 #[test]
-fn it_listens_on_ipv6_as_well() {
+fn listens_on_ipv6() {
     let server = Server::start(Options::shards(2).listen("[::1]:0"));
     assert!(server.address.is_ipv6());
     let mut client = RawClient::connect(server.address);
     let token = client.hold("six", 5);
     client.release_held("six", token);
-    let folder = server.data_dir().with_file_name("another");
+    let dir = server.data_dir().with_file_name("another");
     let second = run(&[
         "serve",
         "--listen",
         &server.address.to_string(),
         "--data-dir",
-        folder.to_str().expect("a path of text"),
+        dir.to_str().expect("UTF-8 path"),
     ]);
     assert_eq!(second.status.code(), Some(EXIT_LISTEN), "{second:?}");
 }

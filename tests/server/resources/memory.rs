@@ -1,56 +1,55 @@
-//! Memory for connections, locks, waiters; none for keys of the past. Time for none of them.
+//! Memory used by connections, locks and waiters, and CPU used while idle.
 
 use std::time::{Duration, Instant};
 
 use ticketing_harness::usage::{anonymous_kib, cpu_time, raise_open_files};
 use ticketing_harness::{Options, RawClient, Server};
 
-/// Anonymous memory that growth by a part of a full load may take besides its share: tables grow
-/// by doubling.
+/// Allowance for hash tables, which grow by doubling.
 const SLACK_KIB: u64 = 8 * 1024;
 
-/// What an idle server may use of one core, in thousandths.
+/// The CPU budget of an idle server, in thousandths of a core.
 const IDLE_PER_MILLE: u128 = 10;
 
 const BATCH: usize = 8_192;
-const IDLE_WATCHED: Duration = Duration::from_secs(3);
+const IDLE_WINDOW: Duration = Duration::from_secs(3);
 
-/// As many as it has use for between two snapshots, by the defaults.
+/// The number of segments that the server preallocates with the default config.
 const SEGMENTS: u64 = 6;
 
-/// How long a server may go on preparing its next log segments after it serves.
-const PREPARED_WITHIN: Duration = Duration::from_secs(60);
+const PREALLOCATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn server() -> Server {
     let limits = "connections = 19000";
     let server = Server::start(Options::shards(2).durability("memory").limits(limits));
-    let mut load = RawClient::connect(server.address);
+    let mut client = RawClient::connect(server.address);
     let keys = numbered("warm", 0, BATCH);
-    let tokens = load.hold_all(&keys, 250);
-    load.release_all(&keys, &tokens);
-    drop(load);
+    let tokens = client.hold_all(&keys, 250);
+    client.release_all(&keys, &tokens);
+    drop(client);
     server.wait_metric("connections", 0);
     server
 }
 
-fn numbered(prefix: &str, from: usize, number: usize) -> Vec<String> {
-    (from..from + number)
+fn numbered(prefix: &str, from: usize, count: usize) -> Vec<String> {
+    (from..from + count)
         .map(|n| format!("{prefix}-{n}"))
         .collect()
 }
 
 /// Fails if the server's memory grew by more than `bound_kib` since `before_kib`.
-fn assert_grown(server: &Server, what: &str, before_kib: u64, bound_kib: u64) {
+fn assert_growth_within(server: &Server, label: &str, before_kib: u64, bound_kib: u64) {
     let now_kib = anonymous_kib(server.pid());
     let grown = now_kib.saturating_sub(before_kib);
-    println!("{what}: {grown} KiB over {before_kib} KiB (at most {bound_kib} KiB)");
-    assert!(grown <= bound_kib, "{what} take too much memory");
+    println!("{label}: grew by {grown} KiB from {before_kib} KiB (limit {bound_kib} KiB)");
+    assert!(grown <= bound_kib, "{label} take too much memory");
 }
 
-/// Waits until what a start leaves to do behind its first answers is done.
-fn wait_prepared(server: &Server) {
-    let deadline = Instant::now() + PREPARED_WITHIN;
-    // Made one by one, with pauses in which it is idle, and only where there is a GiB of room.
+/// Waits until the server has finished preallocating segments and is idle.
+fn wait_idle(server: &Server) {
+    let deadline = Instant::now() + PREALLOCATION_TIMEOUT;
+    // Preallocation pauses between segments, so low CPU use does not prove that it is done. It
+    // requires 1 GiB of free space.
     while server.metric("log_segments") < SEGMENTS {
         assert!(Instant::now() < deadline, "too few log segments");
         std::thread::sleep(Duration::from_millis(100));
@@ -66,123 +65,130 @@ fn wait_prepared(server: &Server) {
     }
 }
 
-fn assert_idle(server: &Server, what: &str) {
-    wait_prepared(server);
+fn assert_idle(server: &Server, label: &str) {
+    wait_idle(server);
     let before = cpu_time(server.pid());
-    std::thread::sleep(IDLE_WATCHED);
+    std::thread::sleep(IDLE_WINDOW);
     let used = cpu_time(server.pid()).saturating_sub(before);
-    println!("{what}: {used:?} of CPU in {IDLE_WATCHED:?}");
+    println!("{label}: {used:?} of CPU in {IDLE_WINDOW:?}");
     assert!(
-        used.as_micros() * 1_000 <= IDLE_WATCHED.as_micros() * IDLE_PER_MILLE,
-        "{what}: too much"
+        used.as_micros() * 1_000 <= IDLE_WINDOW.as_micros() * IDLE_PER_MILLE,
+        "{label}: too much CPU time"
     );
 }
 
 #[test]
-fn an_idle_server_uses_no_core() {
+fn idle_server_uses_almost_no_cpu() {
     assert_idle(&server(), "idle");
 }
 
-fn idle_connections(number: usize, bound_kib: u64) {
-    assert!(raise_open_files() >= number as u64 + 256, "ulimit -n");
+fn idle_connections(count: usize, bound_kib: u64) {
+    assert!(
+        raise_open_files() >= count as u64 + 256,
+        "the open file limit is too low; raise `ulimit -n`"
+    );
     let server = server();
     let before = anonymous_kib(server.pid());
-    let clients: Vec<RawClient> = (0..number)
+    let clients: Vec<RawClient> = (0..count)
         .map(|_| RawClient::connect(server.address))
         .collect();
-    server.wait_metric("connections", number as u64);
-    assert_grown(&server, &format!("{number} connections"), before, bound_kib);
-    assert_idle(&server, &format!("{number} idle connections"));
+    server.wait_metric("connections", count as u64);
+    assert_growth_within(&server, &format!("{count} connections"), before, bound_kib);
+    assert_idle(&server, &format!("{count} idle connections"));
     drop(clients);
 }
 
 #[test]
-fn two_thousand_idle_connections() {
+fn idle_connections_2k() {
     idle_connections(2_000, 64 * 1024 / 5);
 }
 
 #[test]
-#[ignore = "make bounds"]
-fn ten_thousand_idle_connections() {
+#[ignore = "slow: make system-test SUITE=bounds"]
+fn idle_connections_10k() {
     idle_connections(10_000, 64 * 1024);
 }
 
-fn held_keys(number: usize, bound_kib: u64) {
+fn held_keys(count: usize, bound_kib: u64) {
     let server = server();
     let before = anonymous_kib(server.pid());
-    let mut load = RawClient::connect(server.address);
-    for from in (0..number).step_by(BATCH) {
-        load.hold_all(&numbered("held", from, BATCH.min(number - from)), 250);
+    let mut client = RawClient::connect(server.address);
+    for from in (0..count).step_by(BATCH) {
+        client.hold_all(&numbered("held", from, BATCH.min(count - from)), 250);
     }
-    server.wait_metric("locks_held", number as u64);
-    assert_grown(&server, &format!("{number} held keys"), before, bound_kib);
+    server.wait_metric("locks_held", count as u64);
+    assert_growth_within(&server, &format!("{count} held keys"), before, bound_kib);
 }
 
 #[test]
-fn a_hundred_thousand_held_keys() {
+fn held_keys_100k() {
     held_keys(100_000, 300 * 1024 / 10 + SLACK_KIB);
 }
 
 #[test]
-#[ignore = "make bounds"]
-fn a_million_held_keys() {
+#[ignore = "slow: make system-test SUITE=bounds"]
+fn held_keys_1m() {
     held_keys(1_000_000, 300 * 1024);
 }
 
 #[test]
-fn a_hundred_thousand_waiters() {
+fn waiters_100k() {
     const WAITERS: usize = 100_000;
     const PER_CONNECTION: usize = 25_000;
-    const IN_LINE_BATCH: usize = 5_000;
+    const WAITER_BATCH: usize = 5_000;
     let server = server();
     let before = anonymous_kib(server.pid());
     let mut holder = RawClient::connect(server.address);
     holder.hold("wanted", 250);
-    let mut loads: Vec<RawClient> = (0..WAITERS / PER_CONNECTION)
+    let mut clients: Vec<RawClient> = (0..WAITERS / PER_CONNECTION)
         .map(|_| RawClient::connect(server.address))
         .collect();
-    // A burst that one shard has for another has a bound of its own, so batch by batch.
+    // Send in batches to stay within the capacity of the channels between shards.
     let mut waiting = 0;
     while waiting < WAITERS {
-        let batch = IN_LINE_BATCH.min(WAITERS - waiting);
-        loads[waiting / PER_CONNECTION].send_acquires(&vec!["wanted".to_owned(); batch], 255, 250);
+        let batch = WAITER_BATCH.min(WAITERS - waiting);
+        clients[waiting / PER_CONNECTION].send_acquires(
+            &vec!["wanted".to_owned(); batch],
+            255,
+            250,
+        );
         waiting += batch;
         server.wait_metric("waiting", waiting as u64);
     }
-    assert_grown(&server, "100000 waiters", before, 64 * 1024);
-    drop(loads);
+    assert_growth_within(&server, "100000 waiters", before, 64 * 1024);
+    drop(clients);
     server.wait_metric("waiting", 0);
 }
 
-fn churn(number: usize) {
+fn churn(count: usize) {
     let server = server();
-    let mut load = RawClient::connect(server.address);
+    let mut client = RawClient::connect(server.address);
     let mut before = 0;
-    for from in (0..number).step_by(BATCH) {
-        let keys = numbered("past", from, BATCH.min(number - from));
-        let tokens = load.hold_all(&keys, 250);
-        load.release_all(&keys, &tokens);
-        // What is made once is there after a tenth.
-        if from <= number / 10 {
+    for from in (0..count).step_by(BATCH) {
+        let keys = numbered("past", from, BATCH.min(count - from));
+        let tokens = client.hold_all(&keys, 250);
+        client.release_all(&keys, &tokens);
+        // Take the baseline after the first 10%, when one-time allocations are done.
+        if from <= count / 10 {
             before = anonymous_kib(server.pid());
         }
     }
     server.wait_metric("locks_held", 0);
-    assert_grown(
+    assert_growth_within(
         &server,
-        &format!("{number} keys of the past"),
+        &format!("{count} released keys"),
         before,
         SLACK_KIB,
     );
 }
 
 #[test]
-fn keys_of_the_past_take_no_memory() {
+fn released_keys_use_no_memory_1m() {
     churn(1_000_000);
 }
 
 #[test]
-#[ignore = "make bounds"]
-fn ten_million_keys_of_the_past_take_no_memory() {
+#[ignore = "slow: make system-test SUITE=bounds"]
+fn released_keys_use_no_memory_10m() {
     churn(10_000_000);
 }

@@ -1,5 +1,4 @@
-//! The shape of the running process: rings, mappings, threads, what an idle
-//! server costs.
+//! The server's threads, io_uring instances, memory mappings and descriptors.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -19,7 +18,7 @@ fn rings(pid: u32) -> usize {
         .count()
 }
 
-/// The executors' names: their helper threads carry the same ones.
+/// Counts distinct thread names, because helper threads inherit their executor's name.
 fn executors(pid: u32) -> usize {
     threads(pid)
         .into_iter()
@@ -30,7 +29,7 @@ fn executors(pid: u32) -> usize {
 }
 
 #[test]
-fn each_executor_has_its_own_rings_and_the_segment_is_mapped() {
+fn executors_have_own_rings_and_segments_are_mapped() {
     for shards in [1_u16, 2, 3] {
         let server = inspectable(|| Server::start(Options::shards(shards)));
         let mut client = RawClient::connect(server.address);
@@ -41,7 +40,7 @@ fn each_executor_has_its_own_rings_and_the_segment_is_mapped() {
         assert!(executors >= usize::from(shards), "{executors}");
         assert_eq!(rings, 3 * executors, "glommio has three rings per executor");
 
-        let maps = inspect(pid).maps().expect("the process lives");
+        let maps = inspect(pid).maps().expect("read /proc");
         let log = server.data_dir().join("log");
         let mapped: Vec<_> = maps
             .into_iter()
@@ -60,27 +59,27 @@ fn each_executor_has_its_own_rings_and_the_segment_is_mapped() {
 }
 
 #[test]
-fn the_consensus_role_has_an_executor_of_its_own_or_shares_the_first_shards() {
-    for (top, executors_expected) in [
+fn replica_executor_is_dedicated_or_shared() {
+    for (settings, executors_expected) in [
         ("consensus_core = \"own\"", 3),
         ("consensus_core = \"shared\"", 2),
     ] {
-        let server = Server::start(Options::shards(2).settings(top));
+        let server = Server::start(Options::shards(2).settings(settings));
         let mut client = RawClient::connect(server.address);
         for key in ["a", "b", "c", "d"] {
             let token = client.hold(key, 5);
             client.release_held(key, token);
         }
-        assert_eq!(executors(server.pid()), executors_expected, "{top}");
+        assert_eq!(executors(server.pid()), executors_expected, "{settings}");
     }
 }
 
 #[test]
-fn closed_connections_leave_no_descriptor_and_an_idle_server_costs_nothing() {
+fn closed_connections_leak_no_descriptors_or_cpu() {
     let log = "\n[log]\nsegment_bytes = 1048576\nsnapshot_log_bytes = 2097152\n";
     let server = inspectable(|| Server::start(Options::shards(2).sections(log)));
     let pid = server.pid();
-    // Each segment has a descriptor, and filling them is no idling.
+    // Wait for segment preallocation, which opens descriptors and uses CPU.
     server.wait_metric("log_segments", 4);
     std::thread::sleep(Duration::from_millis(500));
     let before = descriptors(pid).len();
@@ -89,24 +88,24 @@ fn closed_connections_leave_no_descriptor_and_an_idle_server_costs_nothing() {
         .collect();
     assert!(descriptors(pid).len() >= before + 200);
     drop(clients);
-    wait_until("all descriptors are given back", || {
+    wait_until("the descriptors are closed", || {
         descriptors(pid).len() <= before
     });
 
     let ticks = || {
-        let stat = inspect(pid).stat().expect("the process lives");
+        let stat = inspect(pid).stat().expect("read /proc");
         stat.utime + stat.stime
     };
-    // A tick is 10 ms, so this is at most 2 % of a core; it is far less.
-    let (start, watched) = (ticks(), Duration::from_secs(3));
-    std::thread::sleep(watched);
+    // A tick is 10 ms, so the limit below is 2% of a core.
+    let (start, window) = (ticks(), Duration::from_secs(3));
+    std::thread::sleep(window);
     let used = ticks() - start;
-    println!("idle: {} ms of CPU in {watched:?}", used * 10);
-    assert!(used <= 6, "an idle server used {used} ticks in {watched:?}");
+    println!("idle: {} ms of CPU in {window:?}", used * 10);
+    assert!(used <= 6, "an idle server used {used} ticks in {window:?}");
 }
 
 #[test]
-fn a_mapping_that_cannot_be_read_ends_the_process_with_a_code_of_its_own() {
+fn sigbus_has_its_own_exit_code() {
     let mut server = Server::start(Options::shards(1));
     server.signal(Signal::BUS);
     let (status, _) = server.wait_exit();
@@ -118,8 +117,8 @@ fn a_mapping_that_cannot_be_read_ends_the_process_with_a_code_of_its_own() {
 
 #[test]
 fn only_executors_are_pinned_and_only_if_configured() {
-    let everywhere = threads(std::process::id()).remove(0).cpus_allowed_list;
-    let &(_, last) = everywhere
+    let all_cores = threads(std::process::id()).remove(0).cpus_allowed_list;
+    let &(_, last) = all_cores
         .iter()
         .flatten()
         .last()
@@ -128,21 +127,21 @@ fn only_executors_are_pinned_and_only_if_configured() {
     for (cores, expected) in [
         (format!("cores = [{last}]"), &pinned),
         ("cores = \"pinned\"".to_owned(), &pinned),
-        (String::new(), &everywhere),
+        (String::new(), &all_cores),
     ] {
-        let top = format!("consensus_core = \"shared\"\n{cores}");
-        let server = Server::start(Options::shards(1).settings(&top));
+        let settings = format!("consensus_core = \"shared\"\n{cores}");
+        let server = Server::start(Options::shards(1).settings(&settings));
         let mut client = RawClient::connect(server.address);
         let token = client.hold("a", 5);
         client.release_held("a", token);
         let is_expected = |Status {
                                name,
-                               cpus_allowed_list: on,
+                               cpus_allowed_list: allowed,
                                ..
                            }: &Status| match name.as_str() {
-            "shard-0" => on == expected,
-            // The kernel's own, for what a ring cannot do without waiting.
-            name => name.starts_with("iou-") || *on == everywhere,
+            "shard-0" => allowed == expected,
+            // `iou-` threads are the kernel's io_uring workers.
+            name => name.starts_with("iou-") || *allowed == all_cores,
         };
 
         // One that was started for work on the disk is where its executor is until it has some, or ends.
@@ -179,7 +178,7 @@ fn probes_fail_while_an_executor_is_stalled() {
         wait_until("both probes pass", || probes() == [true; 2]);
     }
     // The cluster scenarios search the logs for this text.
-    wait_until("it is logged", || {
+    wait_until("the stall is logged", || {
         server.stderr().contains("executor stalled")
     });
     assert!(server.metric("executor_stalls") >= 2);

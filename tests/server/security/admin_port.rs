@@ -1,5 +1,5 @@
-//! Orders without the token, with another one, and an order that somebody has overheard. What may be read without a
-//! token, and where, is in the tests of `src/admin`.
+//! Admin commands with a missing or wrong token, and replayed ones. The unit tests in `src/admin`
+//! cover read access.
 
 use std::net::SocketAddr;
 
@@ -7,55 +7,61 @@ use ticketing_harness::{Options, RawClient, Server};
 
 use super::wire::replay;
 
-const ADMIN: &str = "operators-know-this-one";
+const ADMIN_TOKEN: &str = "operators-know-this-one";
 
-/// The bytes of an order to take a key back.
-fn order(admin: SocketAddr, token: u64, shown: &str) -> Vec<u8> {
+/// A raw HTTP request that force-releases a lock.
+fn force_release(admin: SocketAddr, token: u64, auth_header: &str) -> Vec<u8> {
     let body = format!(
         r#"{{"order":"force-release","key":"seat","token":{token},"reason":"a test","by":"nobody"}}"#
     );
     let length = body.len();
     format!(
-        "POST /orders HTTP/1.1\r\nHost: {admin}\r\n{shown}Content-Type: application/json\r\n\
+        "POST /orders HTTP/1.1\r\nHost: {admin}\r\n{auth_header}Content-Type: application/json\r\n\
          Content-Length: {length}\r\nConnection: close\r\n\r\n{body}"
     )
     .into_bytes()
 }
 
-fn said(address: SocketAddr, bytes: &[u8]) -> String {
-    String::from_utf8(replay(address, bytes)).expect("text")
+fn send(address: SocketAddr, bytes: &[u8]) -> String {
+    String::from_utf8(replay(address, bytes)).expect("valid string")
 }
 
 #[test]
-fn orders_need_the_token_and_an_overheard_one_takes_no_other_grant_back() {
-    let mut server = Server::start(Options::shards(1).admin_token(ADMIN));
+fn commands_need_the_token_and_replays_are_harmless() {
+    let mut server = Server::start(Options::shards(1).admin_token(ADMIN_TOKEN));
     let other = Server::start(Options::shards(1).admin_token("another-node's-own-token"));
     let mut client = RawClient::connect(server.address);
     let token = client.hold("seat", 100);
-    for shown in [
+    for auth_header in [
         "",
         "Authorization: Bearer \r\n",
         "Authorization: Bearer operators-know-this-onE\r\n",
         "Authorization: Basic operators-know-this-one\r\n",
         "Authorization: Bearer operators-know-this-one \u{a0}\r\n",
     ] {
-        let answer = said(server.admin, &order(server.admin, token, shown));
-        assert!(answer.starts_with("HTTP/1.1 401 "), "{shown:?}: {answer}");
+        let response = send(
+            server.admin,
+            &force_release(server.admin, token, auth_header),
+        );
+        assert!(
+            response.starts_with("HTTP/1.1 401 "),
+            "{auth_header:?}: {response}"
+        );
     }
     assert_eq!(server.metric("locks_held"), 1);
 
-    let good = format!("Authorization: Bearer {ADMIN}\r\n");
-    let overheard = order(server.admin, token, &good);
-    let answer = said(server.admin, &overheard);
-    assert!(answer.contains(r#""result":"accepted""#), "{answer}");
+    let good = format!("Authorization: Bearer {ADMIN_TOKEN}\r\n");
+    let recorded = force_release(server.admin, token, &good);
+    let response = send(server.admin, &recorded);
+    assert!(response.contains(r#""result":"accepted""#), "{response}");
     let next = client.hold("seat", 100);
-    // The token is in it, so it is heard. It names a grant, and that one is over for good.
-    let answer = said(server.admin, &overheard);
-    assert!(answer.contains(r#""result":"refused""#), "{answer}");
-    assert!(said(other.admin, &overheard).starts_with("HTTP/1.1 401 "));
+    // The replay is authenticated, but its fencing token is no longer current.
+    let response = send(server.admin, &recorded);
+    assert!(response.contains(r#""result":"refused""#), "{response}");
+    assert!(send(other.admin, &recorded).starts_with("HTTP/1.1 401 "));
     server.kill();
     server.restart();
-    let answer = said(server.admin, &overheard);
-    assert!(answer.contains(r#""result":"refused""#), "{answer}");
+    let response = send(server.admin, &recorded);
+    assert!(response.contains(r#""result":"refused""#), "{response}");
     RawClient::connect(server.address).release_held("seat", next);
 }

@@ -1,4 +1,5 @@
-//! A client's handshake that somebody has overheard. Answers that are wrong from the start are in `tests/frames`.
+//! Replay attacks and TLS edge cases on the client port. `protocol::handshake` covers invalid
+//! proofs.
 
 use std::io::{Read, Write};
 use std::net::TcpStream;
@@ -12,77 +13,79 @@ use ticketing_protocol::handshake::{
 };
 use ticketing_protocol::{ParsedReply, Reply, parse_reply};
 
-use super::wire::{connect, replay, trusting};
+use super::wire::{client_config, connect, replay};
 
 const TOKEN: &str = "clients-know-this-one";
 const KEY: &str = "seat";
 
-/// A good client takes the key, and gives it back: what it has put on the wire.
-fn overheard(server: &Server, tls: Option<&Arc<ClientConfig>>) -> Vec<u8> {
+/// Acquires and releases a key as a legitimate client and returns the bytes sent.
+fn record_session(server: &Server, tls: Option<&Arc<ClientConfig>>) -> Vec<u8> {
     let mut sent = Vec::new();
     let mut wire = connect(server.address, tls, &mut sent);
     let mut hello = [0; HELLO_LEN];
-    wire.read_exact(&mut hello).expect("a hello");
-    let hello = ServerHello::parse(&hello).expect("a hello");
-    let answer = client_auth(TOKEN.as_bytes(), &single_fingerprint(), &hello);
-    wire.write_all(&answer).expect("sent");
+    wire.read_exact(&mut hello).expect("server hello");
+    let hello = ServerHello::parse(&hello).expect("server hello");
+    let proof = client_auth(TOKEN.as_bytes(), &single_fingerprint(), &hello);
+    wire.write_all(&proof).expect("send");
     let mut verdict = [0];
-    wire.read_exact(&mut verdict).expect("a verdict");
+    wire.read_exact(&mut verdict).expect("read verdict");
     assert_eq!(verdict, [ACCEPTED]);
-    wire.write_all(&acquire(1, KEY, 0, 100)).expect("sent");
+    wire.write_all(&acquire(1, KEY, 0, 100)).expect("send");
     let mut reply = [0; 19];
-    wire.read_exact(&mut reply).expect("a reply");
+    wire.read_exact(&mut reply).expect("reply");
     let ParsedReply::Frame { reply, .. } = parse_reply(&reply) else {
         panic!("no reply: {reply:?}");
     };
     let Reply::Acquired { token, .. } = reply else {
         panic!("not granted: {reply:?}");
     };
-    wire.write_all(&release(2, KEY, token)).expect("sent");
-    wire.read_exact(&mut [0; 11]).expect("a reply");
+    wire.write_all(&release(2, KEY, token)).expect("send");
+    wire.read_exact(&mut [0; 11]).expect("reply");
     drop(wire);
     sent
 }
 
-/// Says again what a good client has said, and has to get nothing for it.
-fn gets_nothing(server: &Server, sent: &[u8], is_tls: bool, when: &str) {
+fn assert_replay_fails(server: &Server, sent: &[u8], is_tls: bool, context: &str) {
     let granted = || server.metric("answers_total{kind=\"acquired\"}");
     let before = granted();
-    let came = replay(server.address, sent);
+    let received = replay(server.address, sent);
     if is_tls {
-        // All that the server can say is under a key that only the good client could make.
-        assert!(!came.windows(7).any(|bytes| bytes == b"TCKCLI3"), "{when}");
+        // The replayed TLS session has different keys, so no hello may appear in plaintext.
+        assert!(
+            !received.windows(7).any(|bytes| bytes == b"TCKCLI3"),
+            "{context}"
+        );
     } else {
-        assert_eq!(came[HELLO_LEN..], [REFUSED], "{when}");
+        assert_eq!(received[HELLO_LEN..], [REFUSED], "{context}");
     }
-    assert_eq!(granted(), before, "{when}");
-    assert_eq!(server.metric("locks_held"), 0, "{when}");
+    assert_eq!(granted(), before, "{context}");
+    assert_eq!(server.metric("locks_held"), 0, "{context}");
 }
 
-fn replays(tables: &str, tls: Option<&Arc<ClientConfig>>) {
-    let start = || Server::start(Options::shards(1).token(TOKEN).sections(tables));
+fn check_replays(sections: &str, tls: Option<&Arc<ClientConfig>>) {
+    let start = || Server::start(Options::shards(1).token(TOKEN).sections(sections));
     let (mut server, other) = (start(), start());
-    let sent = overheard(&server, tls);
+    let sent = record_session(&server, tls);
     assert_eq!(server.metric("answers_total{kind=\"acquired\"}"), 1);
-    gets_nothing(&server, &sent, tls.is_some(), "on the same node");
-    gets_nothing(&other, &sent, tls.is_some(), "on another node");
+    assert_replay_fails(&server, &sent, tls.is_some(), "on the same node");
+    assert_replay_fails(&other, &sent, tls.is_some(), "on another node");
     server.kill();
     server.restart();
-    gets_nothing(&server, &sent, tls.is_some(), "after a restart");
-    overheard(&server, tls);
+    assert_replay_fails(&server, &sent, tls.is_some(), "after a restart");
+    record_session(&server, tls);
 }
 
 #[test]
-fn an_overheard_handshake_opens_nothing() {
-    replays("", None);
+fn rejects_replayed_session() {
+    check_replays("", None);
 }
 
 #[test]
-fn an_overheard_handshake_under_tls_opens_nothing() {
+fn rejects_replayed_tls_session() {
     let certificate = Certificate::loopback();
-    replays(
+    check_replays(
         &certificate.client_section(),
-        Some(&trusting(&certificate, None)),
+        Some(&client_config(&certificate, None)),
     );
 }
 
@@ -96,14 +99,21 @@ fn tls_connection() -> (Server, TlsStream, ServerHello) {
             .token(TOKEN)
             .sections(&certificate.client_section()),
     );
-    let session = ClientConnection::new(trusting(&certificate, None), server.address.ip().into());
+    let session = ClientConnection::new(
+        client_config(&certificate, None),
+        server.address.ip().into(),
+    );
     let mut tls = StreamOwned::new(
-        session.expect("a session"),
-        open(server.address).expect("connected"),
+        session.expect("TLS session"),
+        open(server.address).expect("connect"),
     );
     let mut hello = [0; HELLO_LEN];
-    tls.read_exact(&mut hello).expect("a hello");
-    (server, tls, ServerHello::parse(&hello).expect("a hello"))
+    tls.read_exact(&mut hello).expect("server hello");
+    (
+        server,
+        tls,
+        ServerHello::parse(&hello).expect("server hello"),
+    )
 }
 
 /// Sends the pending records and `trailer` in one write.
@@ -111,7 +121,7 @@ fn send_records(tls: &mut TlsStream, trailer: &[u8]) {
     let mut bytes = Vec::new();
     while tls.conn.write_tls(&mut bytes).expect("encoded") > 0 {}
     bytes.extend(trailer);
-    tls.sock.write_all(&bytes).expect("sent");
+    tls.sock.write_all(&bytes).expect("send");
 }
 
 #[test]
@@ -131,8 +141,8 @@ fn small_tls_records_after_a_full_one_are_all_read() {
         &single_fingerprint(),
         &hello,
     ))
-    .expect("sent");
-    tls.read_exact(&mut [0]).expect("a verdict");
+    .expect("send");
+    tls.read_exact(&mut [0]).expect("read verdict");
     let requests: Vec<u8> = (1..=1_600)
         .flat_map(|id| acquire(id, KEY, 0, 100))
         .collect();

@@ -1,4 +1,4 @@
-//! Where a node listens that was told nothing about it, by what the kernel says.
+//! By default, nodes listen only on loopback.
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
@@ -13,8 +13,8 @@ use ticketing_harness::{Cluster, Process, Result, TIMEOUT, wait_until};
 
 use crate::sandbox::inspectable;
 
-/// Every internet address on which a process listens or takes datagrams.
-fn listened_on(pid: u32) -> BTreeSet<SocketAddr> {
+/// The addresses of a process's listening TCP sockets and all its UDP sockets.
+fn listen_addresses(pid: u32) -> BTreeSet<SocketAddr> {
     let process = inspect(pid);
     let descriptors: Vec<_> = process.fd().into_iter().flatten().flatten().collect();
     let is_own = |inode| {
@@ -38,10 +38,10 @@ fn listened_on(pid: u32) -> BTreeSet<SocketAddr> {
 }
 
 #[test]
-fn a_single_node_without_flags_listens_on_one_loopback_port() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let data = folder.path().join("data");
-    let began = Instant::now();
+fn single_server_defaults_to_one_loopback_port() {
+    let dir = tempfile::tempdir().expect("create directory");
+    let data = dir.path().join("data");
+    let started = Instant::now();
     let found = loop {
         let mut command = ticketing();
         command
@@ -49,27 +49,27 @@ fn a_single_node_without_flags_listens_on_one_loopback_port() {
             .arg(&data)
             .stdout(Stdio::null())
             .stderr(Stdio::null());
-        let mut child = Process(inspectable(|| command.spawn()).expect("it starts"));
-        let (mut ended, mut found) = (None, BTreeSet::new());
-        wait_until("it listens", || {
-            ended = child.0.try_wait().expect("its status");
-            if ended.is_none() {
-                found = listened_on(child.0.id());
+        let mut child = Process(inspectable(|| command.spawn()).expect("spawn"));
+        let (mut exited, mut found) = (None, BTreeSet::new());
+        wait_until("the server listens or exits", || {
+            exited = child.0.try_wait().expect("poll child process");
+            if exited.is_none() {
+                found = listen_addresses(child.0.id());
             }
-            ended.is_some() || !found.is_empty()
+            exited.is_some() || !found.is_empty()
         });
-        let Some(ended) = ended else {
+        let Some(exited) = exited else {
             break found;
         };
-        // Somebody else uses the default port for a moment, as other tests do.
-        assert_eq!(ended.code(), Some(EXIT_LISTEN));
-        assert!(began.elapsed() < TIMEOUT, "port 5225 is taken");
+        // Another test may be using the default port; retry.
+        assert_eq!(exited.code(), Some(EXIT_LISTEN));
+        assert!(started.elapsed() < TIMEOUT, "port 5225 is taken");
     };
     assert_eq!(found, BTreeSet::from([([127, 0, 0, 1], 5225).into()]));
 }
 
 #[test]
-fn a_cluster_made_without_hosts_listens_on_loopback_alone() -> Result {
+fn cluster_defaults_to_loopback() -> Result {
     let mut cluster = Cluster::create()?;
     inspectable(|| cluster.start_all())?;
     for slot in 0..3 {
@@ -79,8 +79,8 @@ fn a_cluster_made_without_hosts_listens_on_loopback_alone() -> Result {
             cluster.admin(slot),
         ]);
         let mut found = BTreeSet::new();
-        wait_until("it listens on all three ports", || {
-            found = listened_on(cluster.pid(slot));
+        wait_until("the node listens on all three ports", || {
+            found = listen_addresses(cluster.pid(slot));
             found.len() >= all.len()
         });
         assert_eq!(found, all);

@@ -1,4 +1,5 @@
-//! Somebody between the two: he answers in the server's place, without TLS or with a certificate of his own.
+//! A man in the middle who strips TLS or presents an untrusted certificate must not obtain an
+//! authentication proof.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
@@ -12,66 +13,66 @@ use ticketing_harness::{Certificate, Cluster, Result, TIMEOUT, wait_until};
 use ticketing_protocol::handshake::ServerHello;
 
 use super::peer_port::hello;
-use super::wire::showing;
+use super::wire::server_config;
 
-/// The first byte of a TLS handshake's record.
+/// The TLS record type for handshake messages.
 const HANDSHAKE: u8 = 22;
-/// More than any handshake has.
-const HEARD_AT_MOST: u64 = 4096;
+/// Larger than any handshake.
+const READ_MAX: u64 = 4096;
 
-/// Takes one connection, says `first` as if there had never been any TLS, and hears what comes.
+/// Accepts a connection, sends `first` in plaintext and returns the bytes received.
 fn without_tls(listener: &TcpListener, first: &[u8]) -> Vec<u8> {
     let mut stream = accept(listener);
-    stream.write_all(first).expect("sent");
-    let mut heard = Vec::new();
-    // It closes.
-    let _ = stream.take(HEARD_AT_MOST).read_to_end(&mut heard);
-    heard
+    stream.write_all(first).expect("send");
+    let mut received = Vec::new();
+    // The victim may reset the connection.
+    let _ = stream.take(READ_MAX).read_to_end(&mut received);
+    received
 }
 
-/// Takes one connection and shows a certificate of his own: what comes under that TLS.
+/// Accepts a connection with an untrusted certificate and returns the decrypted bytes received.
 fn with_another_certificate(
     listener: &TcpListener,
-    own: &Arc<ServerConfig>,
+    impostor: &Arc<ServerConfig>,
     first: &[u8],
 ) -> Vec<u8> {
-    let session = ServerConnection::new(Arc::clone(own)).expect("a session");
+    let session = ServerConnection::new(Arc::clone(impostor)).expect("TLS session");
     let mut stream = StreamOwned::new(session, accept(listener));
-    let mut heard = Vec::new();
-    let ended = stream
+    let mut received = Vec::new();
+    let result = stream
         .write_all(first)
-        .and_then(|()| stream.take(HEARD_AT_MOST).read_to_end(&mut heard));
-    let refused = ended.expect_err("it refuses the certificate");
-    // Who says nothing at all has not looked at it.
+        .and_then(|()| stream.take(READ_MAX).read_to_end(&mut received));
+    let refused = result.expect_err("the certificate is rejected");
+    // A timeout would not prove that the victim rejected the certificate.
     let is_silent = matches!(refused.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut);
     assert!(!is_silent, "{refused}");
-    heard
+    received
 }
 
-/// Somebody who comes and begins with TLS.
+/// Accepts a connection and asserts that it starts with a TLS handshake.
 fn accept(listener: &TcpListener) -> TcpStream {
-    listener.set_nonblocking(true).expect("the option");
+    listener.set_nonblocking(true).expect("set socket option");
     let mut stream = None;
-    wait_until("somebody comes", || {
+    wait_until("the victim connects", || {
         stream = listener.accept().ok();
         stream.is_some()
     });
-    let (stream, _) = stream.expect("somebody came");
-    stream.set_nonblocking(false).expect("the option");
+    let (stream, _) = stream.expect("accepted connection");
+    stream.set_nonblocking(false).expect("set socket option");
     for set in [TcpStream::set_read_timeout, TcpStream::set_write_timeout] {
-        set(&stream, Some(TIMEOUT)).expect("the option");
+        set(&stream, Some(TIMEOUT)).expect("set socket option");
     }
     let mut first = [0];
-    stream.peek(&mut first).expect("it speaks first");
+    stream.peek(&mut first).expect("peek at the ClientHello");
     assert_eq!(first, [HANDSHAKE]);
     stream
 }
 
-fn assert_only_tls(heard: &[u8]) {
-    assert_eq!(heard.first(), Some(&HANDSHAKE), "{heard:?}");
-    // A record of its first message, and perhaps an alert; a proof would be 32 bytes more.
-    let length = usize::from(u16::from_be_bytes([heard[3], heard[4]]));
-    let rest = &heard[5 + length..];
+fn assert_only_tls(received: &[u8]) {
+    assert_eq!(received.first(), Some(&HANDSHAKE), "{received:?}");
+    // Expect only the ClientHello and an optional alert, with no 32-byte proof after them.
+    let length = usize::from(u16::from_be_bytes([received[3], received[4]]));
+    let rest = &received[5 + length..];
     assert!(
         rest.is_empty() || (rest[0] == 21 && rest.len() == 7),
         "{rest:?}"
@@ -79,22 +80,22 @@ fn assert_only_tls(heard: &[u8]) {
 }
 
 #[test]
-fn a_client_proves_nothing_to_who_takes_tls_away_or_shows_another_certificate() {
+fn client_sends_no_proof_to_an_impostor() {
     let (certificate, other) = (Certificate::loopback(), Certificate::loopback());
-    let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = listener.local_addr().expect("bound");
-    let authority = certificate.file.clone();
-    let client = std::thread::spawn(move || lock(address, &authority));
+    let listener = TcpListener::bind("127.0.0.1:0").expect("bind");
+    let address = listener.local_addr().expect("local address");
+    let ca_file = certificate.file.clone();
+    let client = std::thread::spawn(move || lock(address, &ca_file));
     let first = ServerHello::single([3; 16]).encode();
     assert_only_tls(&without_tls(&listener, &first));
-    let own = showing(&other);
-    assert_eq!(with_another_certificate(&listener, &own, &first), b"");
+    let impostor = server_config(&other);
+    assert_eq!(with_another_certificate(&listener, &impostor, &first), b"");
     drop(listener);
-    let code = client.join().expect("it ended");
+    let code = client.join().expect("join thread");
     assert_ne!(code, Some(0), "the command was run");
 }
 
-fn lock(address: SocketAddr, authority: &Path) -> Option<i32> {
+fn lock(address: SocketAddr, ca_file: &Path) -> Option<i32> {
     let mut command = ticketing();
     command
         .args([
@@ -106,24 +107,24 @@ fn lock(address: SocketAddr, authority: &Path) -> Option<i32> {
             &address.to_string(),
         ])
         .arg("--tls-ca")
-        .arg(authority)
+        .arg(ca_file)
         .args(["--", "true"])
         .env("TICKETING_CLIENT_TOKEN", "clients-know-this-one");
     run_to_exit(&mut command).status.code()
 }
 
 #[test]
-fn a_node_proves_nothing_to_who_takes_tls_away_or_shows_another_certificate() -> Result {
+fn node_sends_no_proof_to_an_impostor() -> Result {
     let (certificate, other) = (Certificate::loopback(), Certificate::loopback());
     let mut cluster = Cluster::create()?;
     extend_config(&cluster.node_dir(0), &certificate.peer_section(false))?;
-    // In the place of slot 1's node, which slot 0's dials.
-    let listener = TcpListener::bind(cluster.peer(1)).expect("its port is free");
+    // Impersonate slot 1, which slot 0 dials.
+    let listener = TcpListener::bind(cluster.peer(1)).expect("bind peer port");
     let first = hello(&cluster).encode();
     cluster.start_node(0)?;
     assert_only_tls(&without_tls(&listener, &first));
-    let own = showing(&other);
-    assert_eq!(with_another_certificate(&listener, &own, &first), b"");
+    let impostor = server_config(&other);
+    assert_eq!(with_another_certificate(&listener, &impostor, &first), b"");
     assert!(!cluster.is_connected(0, 1));
     Ok(())
 }

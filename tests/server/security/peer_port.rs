@@ -1,4 +1,4 @@
-//! Who is not let in at the port between nodes: whoever cannot prove there and then that he knows the token.
+//! The peer port admits only connections with a fresh proof of the peer token.
 
 use std::sync::Arc;
 
@@ -11,25 +11,25 @@ use ticketing_protocol::peer::hello::{
     HELLO_LEN, Hello, SUPPORTED_VERSIONS, VERDICT_LEN, Verdict, dialer_proof, parse_verdict,
 };
 
-use super::wire::{Wire, connect, replay, trusting};
+use super::wire::{Wire, client_config, connect, replay};
 
-/// The slot whose node these tests play.
-const PLAYED: usize = 1;
+/// The slot that these tests impersonate.
+const FAKE_SLOT: usize = 1;
 
-/// 16 bytes as `cluster.json` has them.
+/// Decodes a hex ID from `cluster.json`.
 fn id(hex: &serde_json::Value) -> [u8; 16] {
-    let hex = hex.as_str().expect("an id");
+    let hex = hex.as_str().expect("id");
     hex::FromHex::from_hex(hex).expect("hex")
 }
 
-/// What the node of slot 1 says of itself at its first start.
+/// The hello that slot 1 would send on its first start.
 pub fn hello(cluster: &Cluster) -> Hello {
     let identity = &cluster.identity;
     Hello {
         versions: SUPPORTED_VERSIONS,
-        slot: PLAYED as u8,
+        slot: FAKE_SLOT as u8,
         cluster_id: id(&identity["cluster_id"]),
-        node_id: id(&identity["node_ids"][PLAYED]),
+        node_id: id(&identity["node_ids"][FAKE_SLOT]),
         incarnation: [7; 16],
         start_counter: 1,
         process: [9; 16],
@@ -39,107 +39,114 @@ pub fn hello(cluster: &Cluster) -> Hello {
     }
 }
 
-/// Dials as that node with a token; what the other side thinks of it, or nothing if it closes.
-pub fn greet(wire: &mut dyn Wire, own: &Hello, token: &[u8]) -> Option<Verdict> {
+/// Performs the dialing side of the handshake. Returns `None` if the node closes the connection.
+pub fn handshake(wire: &mut dyn Wire, local: &Hello, token: &[u8]) -> Option<Verdict> {
     let mut bytes = [0; HELLO_LEN];
     wire.read_exact(&mut bytes).ok()?;
-    let theirs = Hello::parse(&bytes).expect("a hello");
-    let mut answer = own.encode().to_vec();
-    answer.extend_from_slice(&dialer_proof(token, &theirs, own));
-    wire.write_all(&answer).ok()?;
+    let remote = Hello::parse(&bytes).expect("server hello");
+    let mut response = local.encode().to_vec();
+    response.extend_from_slice(&dialer_proof(token, &remote, local));
+    wire.write_all(&response).ok()?;
     let mut verdict = [0; VERDICT_LEN];
     wire.read_exact(&mut verdict).ok()?;
-    let verdict = parse_verdict(token, &theirs, own, &verdict);
-    Some(verdict.expect("it proves that it knows the token"))
+    let verdict = parse_verdict(token, &remote, local, &verdict);
+    Some(verdict.expect("the verdict is authenticated"))
 }
 
-/// A node's good greeting, overheard and said again by somebody else.
-fn replays(mut cluster: Cluster, tls: Option<&Arc<ClientConfig>>) -> Result {
+/// Records a valid handshake and checks that replaying it fails.
+fn check_replays(mut cluster: Cluster, tls: Option<&Arc<ClientConfig>>) -> Result {
     let token = cluster.token("peer");
-    let own = hello(&cluster);
+    let local = hello(&cluster);
     cluster.start_node(0)?;
     let mut sent = Vec::new();
     {
         let mut wire = connect(cluster.peer(0), tls, &mut sent);
-        let verdict = greet(&mut *wire, &own, token.as_bytes());
+        let verdict = handshake(&mut *wire, &local, token.as_bytes());
         assert_eq!(
             verdict,
             Some(Verdict::Accepted),
-            "what is played back was good"
+            "the recorded handshake must be valid"
         );
-        wait_until("it counts as connected", || cluster.is_connected(0, PLAYED));
+        wait_until("the peer is reported as connected", || {
+            cluster.is_connected(0, FAKE_SLOT)
+        });
     }
-    wait_until("it is gone", || !cluster.is_connected(0, PLAYED));
-    let gets_nothing = |cluster: &Cluster, slot: usize, when: &str| {
-        let came = replay(cluster.peer(slot), &sent);
+    wait_until("the peer is reported as disconnected", || {
+        !cluster.is_connected(0, FAKE_SLOT)
+    });
+    let assert_replay_fails = |cluster: &Cluster, slot: usize, context: &str| {
+        let received = replay(cluster.peer(slot), &sent);
         match tls {
-            // Its hello, and the end: not even a refusal.
-            None => assert_eq!(came.len(), HELLO_LEN, "{when}"),
-            Some(_) => assert!(!came.windows(8).any(|bytes| bytes == b"TCKPEER1"), "{when}"),
+            // The node sends its hello and closes, without a verdict.
+            None => assert_eq!(received.len(), HELLO_LEN, "{context}"),
+            Some(_) => assert!(
+                !received.windows(8).any(|bytes| bytes == b"TCKPEER1"),
+                "{context}"
+            ),
         }
-        assert!(!cluster.is_connected(slot, PLAYED), "{when}");
+        assert!(!cluster.is_connected(slot, FAKE_SLOT), "{context}");
     };
-    gets_nothing(&cluster, 0, "on the same node");
+    assert_replay_fails(&cluster, 0, "on the same node");
     cluster.start_node(2)?;
-    gets_nothing(&cluster, 2, "on another node");
+    assert_replay_fails(&cluster, 2, "on another node");
     cluster.kill(0)?;
     cluster.start_node(0)?;
-    gets_nothing(&cluster, 0, "after a restart");
+    assert_replay_fails(&cluster, 0, "after a restart");
 
-    // With another token, and with what the node itself has just said.
+    // Also try a wrong token, and reflecting the node's own hello.
     let mut rest = Vec::new();
     let mut wire = connect(cluster.peer(0), tls, &mut rest);
-    assert_eq!(greet(&mut *wire, &own, b"not-the-nodes'-token"), None);
+    assert_eq!(handshake(&mut *wire, &local, b"not-the-nodes'-token"), None);
     drop(wire);
     let mut wire = connect(cluster.peer(0), tls, &mut rest);
-    let mut theirs = [0; HELLO_LEN];
-    wire.read_exact(&mut theirs).expect("a hello");
-    wire.write_all(&[&theirs[..], &[0; 32]].concat())
-        .expect("sent");
+    let mut remote = [0; HELLO_LEN];
+    wire.read_exact(&mut remote).expect("server hello");
+    wire.write_all(&[&remote[..], &[0; 32]].concat())
+        .expect("send");
     assert_eq!(read_until_closed(&mut wire), b"");
     Ok(())
 }
 
 #[test]
-fn an_overheard_greeting_opens_nothing() -> Result {
-    replays(Cluster::create()?, None)?;
+fn rejects_replayed_handshake() -> Result {
+    check_replays(Cluster::create()?, None)?;
     Ok(())
 }
 
 #[test]
-fn an_overheard_greeting_under_tls_opens_nothing() -> Result {
+fn rejects_replayed_tls_handshake() -> Result {
     let certificate = Certificate::loopback();
     let cluster = Cluster::create()?;
     for slot in 0..3 {
         extend_config(&cluster.node_dir(slot), &certificate.peer_section(false))?;
     }
-    replays(cluster, Some(&trusting(&certificate, None)))?;
+    check_replays(cluster, Some(&client_config(&certificate, None)))?;
     Ok(())
 }
 
-/// Even who knows the token needs a certificate of the right authority, where that is asked for.
+/// With mutual TLS, the peer token alone is not enough.
 #[test]
-fn a_certificate_of_another_authority_or_none_is_refused() -> Result {
+fn mutual_tls_requires_a_trusted_certificate() -> Result {
     let (certificate, other) = (Certificate::loopback(), Certificate::loopback());
     let mut cluster = Cluster::create()?;
     extend_config(&cluster.node_dir(0), &certificate.peer_section(true))?;
     cluster.start_node(0)?;
-    let (own, token) = (hello(&cluster), cluster.token("peer"));
-    let verdict = |shown: Option<&Certificate>| {
+    let (local, token) = (hello(&cluster), cluster.token("peer"));
+    let verdict = |presented: Option<&Certificate>| {
         let mut sent = Vec::new();
-        let tls = trusting(&certificate, shown);
+        let tls = client_config(&certificate, presented);
         let mut wire = connect(cluster.peer(0), Some(&tls), &mut sent);
-        greet(&mut *wire, &own, token.as_bytes())
+        handshake(&mut *wire, &local, token.as_bytes())
     };
     assert_eq!(verdict(None), None);
     assert_eq!(verdict(Some(&other)), None);
     assert_eq!(verdict(Some(&certificate)), Some(Verdict::Accepted));
-    // Plain text is no way in either, and is told nothing.
-    let plain = [&own.encode()[..], &[0; 32]].concat();
-    let came = replay(cluster.peer(0), &plain);
+    // A plaintext connection does not even receive the hello.
+    let plain = [&local.encode()[..], &[0; 32]].concat();
+    let received = replay(cluster.peer(0), &plain);
     assert!(
-        !came.windows(8).any(|bytes| bytes == b"TCKPEER1"),
-        "{came:?}"
+        !received.windows(8).any(|bytes| bytes == b"TCKPEER1"),
+        "{received:?}"
     );
     Ok(())
 }

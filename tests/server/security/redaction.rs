@@ -1,4 +1,4 @@
-//! Everything that a cluster's node says, however much it is asked to log, and its secrets in none of it.
+//! A cluster's tokens and private keys must not appear in any output, even at trace level.
 
 use std::fs;
 
@@ -10,10 +10,10 @@ use ticketing_harness::usage::inspect;
 use ticketing_harness::{Certificate, Cluster, Result, wait_until};
 use ticketing_protocol::peer::hello::Verdict;
 
-use super::peer_port::{greet, hello};
-use super::wire::{connect, trusting};
+use super::peer_port::{handshake, hello};
+use super::wire::{client_config, connect};
 
-/// A secret as it may be printed: as text, as hex, and as a list of numbers.
+/// The ways a secret could be printed: as text, as hex and as a list of bytes.
 fn forms(secret: &str) -> [String; 3] {
     let bytes = secret.as_bytes();
     let numbers: Vec<String> = bytes.iter().map(u8::to_string).collect();
@@ -22,7 +22,7 @@ fn forms(secret: &str) -> [String; 3] {
 }
 
 #[test]
-fn a_node_that_logs_everything_tells_no_secret() -> Result {
+fn trace_output_contains_no_secrets() -> Result {
     let certificate = Certificate::loopback();
     let mut cluster = Cluster::create()?;
     cluster.env.push(("RUST_LOG".into(), "trace".into()));
@@ -32,11 +32,11 @@ fn a_node_that_logs_everything_tells_no_secret() -> Result {
             &(certificate.peer_section(true) + &certificate.client_section()),
         )?;
     }
-    let key = fs::read_to_string(&certificate.key_file).expect("the key");
+    let key = fs::read_to_string(&certificate.key_file).expect("read key");
     let mut secrets: Vec<String> = ["client", "peer", "admin"]
         .map(|kind| cluster.token(kind))
         .into();
-    // Any line of the key.
+    // Each line of the private key counts as a secret.
     secrets.extend(
         key.lines()
             .filter(|line| !line.starts_with("--"))
@@ -45,40 +45,40 @@ fn a_node_that_logs_everything_tells_no_secret() -> Result {
     assert!(secrets.len() >= 5, "{} secrets", secrets.len());
     cluster.start_all()?;
     let config = cluster.node_dir(0).join("ticketing.toml");
-    let config = config.to_str().expect("text");
+    let config = config.to_str().expect("valid string");
     let admin = cluster.admin(0).to_string();
-    let tool = |args: &[&str]| {
+    let cli = |args: &[&str]| {
         let mut command = ticketing();
         let output = run_to_exit(command.args(args).env("RUST_LOG", "trace"));
         String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
     };
-    wait_until("somebody leads", || {
-        tool(&["status", "--admin", &admin]).contains("leader slot")
+    wait_until("a leader is elected", || {
+        cli(&["status", "--admin", &admin]).contains("leader slot")
     });
 
-    // A client, a stranger who knows the peer token, an operator; then all is read again, right and wrong.
+    // Exercise every use of a secret: a client, a rejected peer, admin commands and config reloads.
     let client = cluster.node_dir(0).join("../client.toml");
-    let authority = certificate.file.clone();
-    let mut said = tool(&[
+    let ca_file = certificate.file.clone();
+    let mut captured = cli(&[
         "lock",
         "seat",
         "--config",
-        client.to_str().expect("text"),
+        client.to_str().expect("valid string"),
         "--tls-ca",
-        authority.to_str().expect("text"),
+        ca_file.to_str().expect("valid string"),
         "--",
         "true",
     ]);
-    let own = hello(&cluster);
-    let tls = trusting(&certificate, Some(&certificate));
+    let local = hello(&cluster);
+    let tls = client_config(&certificate, Some(&certificate));
     let mut sent = Vec::new();
-    let verdict = greet(
+    let verdict = handshake(
         &mut *connect(cluster.peer(0), Some(&tls), &mut sent),
-        &own,
+        &local,
         secrets[1].as_bytes(),
     );
     assert!(matches!(verdict, Some(Verdict::Refused(_))), "{verdict:?}");
-    said += &tool(&[
+    captured += &cli(&[
         "force-release",
         "seat",
         "--token",
@@ -88,83 +88,83 @@ fn a_node_that_logs_everything_tells_no_secret() -> Result {
         "--config",
         config,
     ]);
-    said += &tool(&["status", "--config", config, "--json"]);
-    said += &tool(&["locks", "--config", config, "--json"]);
-    said += &tool(&["member", "list", "--config", config]);
+    captured += &cli(&["status", "--config", config, "--json"]);
+    captured += &cli(&["locks", "--config", config, "--json"]);
+    captured += &cli(&["member", "list", "--config", config]);
     for path in [
         "/", "/status", "/metrics", "/locks", "/events", "/orders", "/readyz",
     ] {
-        said += &http_get(cluster.admin(0), path).unwrap_or_else(|error| error.to_string());
+        captured += &http_get(cluster.admin(0), path).unwrap_or_else(|error| error.to_string());
     }
 
     for wrong in [false, true] {
         if wrong {
-            // The same token for two purposes.
-            fs::write(cluster.node_dir(0).join("admin.token"), &secrets[0]).expect("written");
-            said += &tool(&["check-config", config]);
+            // Reusing the client token as the admin token makes the config invalid.
+            fs::write(cluster.node_dir(0).join("admin.token"), &secrets[0]).expect("write file");
+            captured += &cli(&["check-config", config]);
         }
         let before = cluster.log(0).len();
         cluster.signal(0, Signal::HUP)?;
-        let answer = match wrong {
+        let expected = match wrong {
             true => "nothing is changed",
             false => "are read again",
         };
-        wait_until("it has read its files again", || {
-            cluster.log(0)[before..].contains(answer)
+        wait_until("the config reload is logged", || {
+            cluster.log(0)[before..].contains(expected)
         });
     }
-    said += &inspect(cluster.pid(0))
+    captured += &inspect(cluster.pid(0))
         .cmdline()
-        .expect("its flags")
+        .expect("read command line")
         .join(" ");
     for slot in 0..3 {
-        said += &cluster.log(slot);
+        captured += &cluster.log(slot);
     }
     assert!(
-        said.contains("DEBUG") && said.contains("seat"),
-        "it tells everything else"
+        captured.contains("DEBUG") && captured.contains("seat"),
+        "verbose output was not captured"
     );
     for secret in secrets {
         for form in forms(&secret) {
-            let at = said.find(&form);
-            let line = at.and_then(|at| said[..at].lines().next_back());
-            assert_eq!(line, None, "a secret was told behind this");
+            let at = captured.find(&form);
+            let line = at.and_then(|at| captured[..at].lines().next_back());
+            assert_eq!(line, None, "a secret leaked after this text");
         }
     }
     Ok(())
 }
 
 #[test]
-fn a_token_in_a_configuration_where_none_belongs_is_not_repeated() {
-    let folder = tempfile::tempdir().expect("a folder");
+fn config_errors_do_not_echo_tokens() {
+    let dir = tempfile::tempdir().expect("create directory");
     let secret = "a-token-in-the-wrong-place";
-    let path = folder.path().join("wrong.toml");
-    let shown = path.to_str().expect("text");
+    let path = dir.path().join("wrong.toml");
+    let path_text = path.to_str().expect("valid string");
     for (text, args) in [
         (
             "mode = \"single\"\nclient_token = \"SECRET\"\n",
-            &["check-config", shown][..],
+            &["check-config", path_text][..],
         ),
         (
             "mode = \"single\"\nclient_token = SECRET\n",
-            &["check-config", shown],
+            &["check-config", path_text],
         ),
         (
             "token = \"SECRET\"\n",
-            &["lock", "k", "--config", shown, "--", "true"],
+            &["lock", "k", "--config", path_text, "--", "true"],
         ),
         (
             "token = SECRET\n",
-            &["lock", "k", "--config", shown, "--", "true"],
+            &["lock", "k", "--config", path_text, "--", "true"],
         ),
     ] {
-        fs::write(&path, text.replace("SECRET", secret)).expect("written");
+        fs::write(&path, text.replace("SECRET", secret)).expect("write file");
         let output = run_to_exit(ticketing().args(args));
-        let said = String::from_utf8_lossy(&output.stderr).into_owned();
-        assert_eq!(output.status.code(), Some(2), "{said}");
+        let captured = String::from_utf8_lossy(&output.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(2), "{captured}");
         assert!(
-            said.contains("wrong.toml") && !said.contains(secret),
-            "{said}"
+            captured.contains("wrong.toml") && !captured.contains(secret),
+            "{captured}"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! A client that has nothing newer than TLS 1.1.
+//! Obsolete TLS versions, plaintext clients and unusable certificate files.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
@@ -14,15 +14,15 @@ const HANDSHAKE: u8 = 22;
 const ALERT: u8 = 21;
 const PROTOCOL_VERSION: u8 = 70;
 
-fn sized(bytes: &[u8]) -> Vec<u8> {
+fn length_prefixed(bytes: &[u8]) -> Vec<u8> {
     [&(bytes.len() as u16).to_be_bytes(), bytes].concat()
 }
 
 fn extension(kind: u16, body: &[u8]) -> Vec<u8> {
-    [&kind.to_be_bytes()[..], &sized(body)].concat()
+    [&kind.to_be_bytes()[..], &length_prefixed(body)].concat()
 }
 
-/// The first message of a client whose newest version that is (RFC 5246, 7.4.1.2).
+/// A ClientHello whose highest supported version is `newest` (RFC 5246, 7.4.1.2).
 fn client_hello(newest: u16) -> Vec<u8> {
     let suites = [0xc02b_u16, 0xc02c, 0xc02f, 0xc030, 0xc009, 0xc013, 0x002f];
     let suites: Vec<u8> = suites
@@ -30,26 +30,26 @@ fn client_hello(newest: u16) -> Vec<u8> {
         .flat_map(|suite| suite.to_be_bytes())
         .collect();
     let extensions = [
-        // Curves, their points' form, signatures.
-        extension(10, &sized(&[0, 0x1d, 0, 0x17])),
+        // supported_groups, ec_point_formats and signature_algorithms.
+        extension(10, &length_prefixed(&[0, 0x1d, 0, 0x17])),
         extension(11, &[1, 0]),
-        extension(13, &sized(&[4, 3, 8, 4, 4, 1])),
+        extension(13, &length_prefixed(&[4, 3, 8, 4, 4, 1])),
     ];
     let body = [
         &newest.to_be_bytes()[..],
         &[7; 32],
         &[0],
-        &sized(&suites),
+        &length_prefixed(&suites),
         &[1, 0],
-        &sized(&extensions.concat()),
+        &length_prefixed(&extensions.concat()),
     ]
     .concat();
-    let message = [&[1, 0][..], &sized(&body)].concat();
-    [&[HANDSHAKE, 3, 1][..], &sized(&message)].concat()
+    let message = [&[1, 0][..], &length_prefixed(&body)].concat();
+    [&[HANDSHAKE, 3, 1][..], &length_prefixed(&message)].concat()
 }
 
 #[test]
-fn versions_before_1_2_are_refused_on_both_ports() -> Result {
+fn rejects_versions_below_1_2() -> Result {
     let certificate = Certificate::loopback();
     let server = Server::start(Options::shards(1).sections(&certificate.client_section()));
     let mut cluster = Cluster::create()?;
@@ -57,15 +57,16 @@ fn versions_before_1_2_are_refused_on_both_ports() -> Result {
     cluster.start_node(0)?;
     for address in [server.address, cluster.peer(0)] {
         for old in [0x0300, 0x0301, 0x0302] {
-            let came = replay(address, &client_hello(old));
-            let refusal = (came[0], came.last());
+            let received = replay(address, &client_hello(old));
+            let refusal = (received[0], received.last());
             assert_eq!(
                 refusal,
                 (ALERT, Some(&PROTOCOL_VERSION)),
-                "{old:#x}: {came:?}"
+                "{old:#x}: {received:?}"
             );
         }
-        // Nothing else was wrong with it. A second hello ends that handshake.
+        // Control: the same hello is accepted for TLS 1.2. Sending it twice makes the server close
+        // the connection.
         let twice = [client_hello(TLS_1_2), client_hello(TLS_1_2)].concat();
         assert_eq!(replay(address, &twice)[0], HANDSHAKE);
     }

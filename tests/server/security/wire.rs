@@ -1,4 +1,4 @@
-//! A connection, plain or under TLS, that keeps what it has put on the wire.
+//! Records and replays the raw bytes of plaintext and TLS connections.
 
 use std::io::{self, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
@@ -10,11 +10,10 @@ use rustls::{ClientConfig, ClientConnection, RootCertStore, ServerConfig, Stream
 use ticketing_harness::Certificate;
 use ticketing_harness::raw::{open, read_until_closed};
 
-/// Both directions of a connection.
 pub trait Wire: Read + Write {}
 impl<T: Read + Write> Wire for T {}
 
-/// A socket that remembers every byte that went out.
+/// A socket that records all bytes written to it.
 pub struct Recorded<'a> {
     stream: TcpStream,
     sent: &'a mut Vec<u8>,
@@ -38,26 +37,26 @@ impl Write for Recorded<'_> {
     }
 }
 
-/// A connection whose bytes on the wire end up in `sent`; under TLS if there is a configuration.
+/// Connects, optionally with TLS, and records the outgoing TCP bytes in `sent`.
 pub fn connect<'a>(
     address: SocketAddr,
     tls: Option<&Arc<ClientConfig>>,
     sent: &'a mut Vec<u8>,
 ) -> Box<dyn Wire + 'a> {
-    let stream = open(address).expect("connected");
+    let stream = open(address).expect("connect");
     let recorded = Recorded { stream, sent };
     let Some(tls) = tls else {
         return Box::new(recorded);
     };
     let name = ServerName::IpAddress(IpAddr::V4(Ipv4Addr::LOCALHOST).into());
-    let session = ClientConnection::new(Arc::clone(tls), name).expect("a session");
+    let session = ClientConnection::new(Arc::clone(tls), name).expect("TLS session");
     Box::new(StreamOwned::new(session, recorded))
 }
 
-/// Puts on the wire what was there before; all that comes back until the other side closes.
+/// Sends `sent` on a new connection and returns everything received until the server closes it.
 pub fn replay(address: SocketAddr, sent: &[u8]) -> Vec<u8> {
-    let mut stream = open(address).expect("connected");
-    // It may close before it has heard all of it.
+    let mut stream = open(address).expect("connect");
+    // The server may close before reading everything.
     let _ = stream.write_all(sent);
     read_until_closed(&mut stream)
 }
@@ -70,8 +69,11 @@ fn key(certificate: &Certificate) -> PrivateKeyDer<'static> {
     PrivateKeyDer::from_pem_file(&certificate.key_file).expect("PEM")
 }
 
-/// Trusts the certificate in that folder; shows the one in `own`, if given.
-pub fn trusting(certificate: &Certificate, own: Option<&Certificate>) -> Arc<ClientConfig> {
+/// A client config that trusts `certificate` and optionally presents `identity`.
+pub fn client_config(
+    certificate: &Certificate,
+    identity: Option<&Certificate>,
+) -> Arc<ClientConfig> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(certificates(certificate));
     let provider = Arc::new(rustls::crypto::ring::default_provider());
@@ -79,21 +81,20 @@ pub fn trusting(certificate: &Certificate, own: Option<&Certificate>) -> Arc<Cli
         .with_safe_default_protocol_versions()
         .expect("versions")
         .with_root_certificates(roots);
-    Arc::new(match own {
+    Arc::new(match identity {
         None => config.with_no_client_auth(),
-        Some(own) => config
-            .with_client_auth_cert(certificates(own), key(own))
-            .expect("a certificate with its key"),
+        Some(identity) => config
+            .with_client_auth_cert(certificates(identity), key(identity))
+            .expect("certificate with its key"),
     })
 }
 
-/// Shows the certificate in that folder to whoever comes.
-pub fn showing(certificate: &Certificate) -> Arc<ServerConfig> {
+pub fn server_config(certificate: &Certificate) -> Arc<ServerConfig> {
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ServerConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()
         .expect("versions")
         .with_no_client_auth()
         .with_single_cert(certificates(certificate), key(certificate));
-    Arc::new(config.expect("a certificate with its key"))
+    Arc::new(config.expect("certificate with its key"))
 }

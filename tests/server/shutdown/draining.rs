@@ -1,4 +1,4 @@
-//! A planned stop: nothing that is in the log is lost, and everybody hears about it.
+//! How a server drains client connections during shutdown.
 
 use std::time::{Duration, Instant};
 
@@ -6,12 +6,12 @@ use ticketing_harness::raw::release;
 use ticketing_harness::{Options, RawClient, SLACK, Server, TIMEOUT};
 use ticketing_protocol::{ErrorCode, Reply};
 
-/// How long a connection must be silent before a stop closes it, and how long a stop lasts.
-const SILENCE: Duration = Duration::from_millis(250);
-const AT_MOST: Duration = Duration::from_secs(5);
+/// During shutdown, a connection is closed once it has been idle for this long.
+const IDLE_TIMEOUT: Duration = Duration::from_millis(250);
+const DRAIN_MAX: Duration = Duration::from_secs(5);
 
 #[test]
-fn a_stop_finishes_releases_and_answers_the_rest_with_not_active() {
+fn accepts_releases_and_rejects_acquires() {
     let mut server = Server::start(Options::shards(3));
     let mut holder = RawClient::connect(server.address);
     let released = holder.hold("released", 250);
@@ -22,22 +22,22 @@ fn a_stop_finishes_releases_and_answers_the_rest_with_not_active() {
     let mut idle = RawClient::connect(server.address);
 
     server.terminate();
-    // Who stands in line gets told.
+    // Waiters are rejected.
     assert_eq!(waiter.reply(), not_active(waiting));
-    // From then on there are no acquires, and releases still work.
-    assert_eq!(id_less(holder.acquire("free", 0, 60)), not_active(0));
-    assert_eq!(id_less(holder.acquire("free", 60, 60)), not_active(0));
+    // New acquires are rejected too, but releases still work.
+    assert_eq!(without_id(holder.acquire("free", 0, 60)), not_active(0));
+    assert_eq!(without_id(holder.acquire("free", 60, 60)), not_active(0));
     holder.release_held("released", released);
     idle.assert_closed("an idle connection");
-    waiter.assert_closed("a connection whose waiter was told");
-    holder.assert_closed("a connection that went silent");
+    waiter.assert_closed("the rejected waiter");
+    holder.assert_closed("the idle holder");
     let (status, stderr) = server.wait_exit();
     assert_eq!(status.code(), Some(0), "{stderr}");
     let report = server.verify_log();
     assert_eq!(report["verdict"], "clean", "{report}");
     assert_eq!(report["clean_stop"], true, "{report}");
 
-    // What was released is free, what was held is held, and its token still works.
+    // Both the release and the remaining lock survive the restart.
     server.restart();
     let mut client = RawClient::connect(server.address);
     let next = client.hold("released", 250);
@@ -48,7 +48,7 @@ fn a_stop_finishes_releases_and_answers_the_rest_with_not_active() {
 }
 
 #[test]
-fn an_idle_server_stops_in_about_the_time_of_one_silence() {
+fn idle_server_exits_promptly() {
     let mut server = Server::start(Options::shards(2));
     let mut clients = [(); 5].map(|()| RawClient::connect(server.address));
     let started = Instant::now();
@@ -57,14 +57,14 @@ fn an_idle_server_stops_in_about_the_time_of_one_silence() {
         client.assert_closed("an idle connection");
     }
     let (status, stderr) = server.wait_exit();
-    let took = started.elapsed();
+    let elapsed = started.elapsed();
     assert_eq!(status.code(), Some(0), "{stderr}");
-    assert!(took < SILENCE + SLACK, "stopped only after {took:?}");
-    println!("stopped after {took:?}");
+    assert!(elapsed < IDLE_TIMEOUT + SLACK, "shutdown took {elapsed:?}");
+    println!("stopped after {elapsed:?}");
 }
 
 #[test]
-fn a_client_that_never_falls_silent_hears_not_active_until_the_stop_ends() {
+fn active_client_is_rejected_until_the_drain_deadline() {
     let mut server = Server::start(Options::shards(2));
     let mut client = RawClient::connect(server.address);
     client.assert_usable();
@@ -83,16 +83,16 @@ fn a_client_that_never_falls_silent_hears_not_active_until_the_stop_ends() {
         }
         std::thread::sleep(Duration::from_millis(10));
     }
-    let took = started.elapsed();
+    let elapsed = started.elapsed();
     assert!(
-        took + Duration::from_millis(50) >= AT_MOST,
-        "closed after {took:?}"
+        elapsed + Duration::from_millis(50) >= DRAIN_MAX,
+        "closed after {elapsed:?}"
     );
-    assert!(took < AT_MOST + SLACK, "closed only after {took:?}");
-    assert!(refused > 0, "never refused");
+    assert!(elapsed < DRAIN_MAX + SLACK, "closed only after {elapsed:?}");
+    assert!(refused > 0, "no acquire was rejected");
     let (status, stderr) = server.wait_exit();
     assert_eq!(status.code(), Some(0), "{stderr}");
-    println!("{refused} acquires refused during a stop of {took:?}");
+    println!("{refused} acquires rejected during a shutdown of {elapsed:?}");
 }
 
 fn not_active(request_id: u64) -> Reply {
@@ -102,8 +102,8 @@ fn not_active(request_id: u64) -> Reply {
     }
 }
 
-/// An error reply as if it named request 0, to compare what it says.
-fn id_less(reply: Reply) -> Reply {
+/// Zeroes an error reply's request ID for comparison.
+fn without_id(reply: Reply) -> Reply {
     match reply {
         Reply::Error { code, .. } => Reply::Error {
             request_id: 0,
@@ -114,7 +114,7 @@ fn id_less(reply: Reply) -> Reply {
 }
 
 #[test]
-fn releases_forwarded_by_a_connection_that_closes_do_not_break_a_stop() {
+fn forwarded_releases_from_a_closing_connection_are_safe() {
     const KEYS: usize = 40;
     for durability in ["memory", "sync"] {
         let mut server = Server::start(Options::shards(3).durability(durability));
@@ -126,9 +126,9 @@ fn releases_forwarded_by_a_connection_that_closes_do_not_break_a_stop() {
             releases.extend(release(client.new_id(), &key, token));
         }
         server.terminate();
-        std::thread::sleep(SILENCE / 4);
-        // The shards that own the keys have nothing left to wait for, and this
-        // one hears of the releases and of the end at once.
+        std::thread::sleep(IDLE_TIMEOUT / 4);
+        // The shards that own the keys have already drained when the connection's shard receives
+        // the releases together with the disconnect.
         client.send_bytes(&releases);
         drop(client);
         let (status, stderr) = server.wait_exit();

@@ -1,4 +1,4 @@
-//! A planned stop, whenever it comes: in order, within its time, with nothing acknowledged lost.
+//! Shutdown during log replay or with requests in flight, including a leader's leadership transfer.
 
 use std::os::unix::process::ExitStatusExt;
 use std::path::Path;
@@ -11,10 +11,10 @@ use ticketing_harness::{Cluster, Options, RawClient, Result, Server, wait_for};
 use ticketing_protocol::Reply;
 use ticketing_raftlog::{EntryKind, blocking};
 
-/// Many times what fits the lanes to the shards.
+/// Many times the capacity of the channels to the shards.
 const BATCHES: u32 = 6_000;
 
-/// Appends grants of as many keys, each in a batch of its own, as a leader would.
+/// Appends `count` grants of distinct keys, one per batch.
 fn append_grants(data: &Path, count: u32) {
     let mut opened = crate::offline_log::open(data);
     let (mut payload, mut buffer) = (Vec::new(), Vec::new());
@@ -28,45 +28,45 @@ fn append_grants(data: &Path, count: u32) {
         .encode(&mut payload);
         let mut batch = opened.log.begin(std::mem::take(&mut buffer));
         let pushed = batch.push(EntryKind::Command, opened.hard_state.term, &payload);
-        pushed.expect("there is room");
-        blocking::ensure_spare(&mut opened.log).expect("room on the disk");
-        let write = opened.log.finish(batch).expect("a spare");
+        pushed.expect("batch has capacity");
+        blocking::ensure_spare(&mut opened.log).expect("allocate spare segment");
+        let write = opened.log.finish(batch).expect("finish batch");
         if number + 1 < count {
-            blocking::write_only(&mut opened.log, &write).expect("written");
+            blocking::write_only(&mut opened.log, &write).expect("write file");
             buffer = write.bytes;
         } else {
-            blocking::append(&mut opened.log, write).expect("written");
+            blocking::append(&mut opened.log, write).expect("write file");
         }
     }
 }
 
 #[test]
-fn a_stop_while_a_long_log_is_replayed_waits_for_none_of_it() {
+fn sigterm_during_replay_exits_cleanly() {
     for shards in [1, 4] {
         let mut server = Server::start(Options::shards(shards));
         server.kill();
         append_grants(&server.data_dir(), BATCHES);
-        let begin = Instant::now();
+        let started = Instant::now();
         server.restart();
-        let whole = begin.elapsed();
+        let startup_time = started.elapsed();
         server.kill();
 
-        let mut stopped_early = 0;
+        let mut clean_exits = 0;
         for step in 1..=12 {
             server.spawn();
-            std::thread::sleep(whole * step / 12);
+            std::thread::sleep(startup_time * step / 12);
             server.terminate();
             let (status, _) = server.wait_exit();
-            // Before it opens the folder there is nothing to put in order.
+            // Death by SIGTERM is fine this early, before the data directory is opened.
             assert!(
                 status.success() || status.signal() == Some(Signal::TERM.as_raw()),
-                "after {step}/12 of {whole:?}: {status}"
+                "after {step}/12 of {startup_time:?}: {status}"
             );
-            stopped_early += u32::from(status.success());
+            clean_exits += u32::from(status.success());
         }
         assert!(
-            stopped_early > 0,
-            "each one came before the folder was open"
+            clean_exits > 0,
+            "every signal arrived before the data directory was opened"
         );
         server.restart();
         assert_eq!(server.metric("locks_held"), u64::from(BATCHES));
@@ -77,7 +77,7 @@ fn a_stop_while_a_long_log_is_replayed_waits_for_none_of_it() {
 }
 
 #[test]
-fn what_arrives_during_a_stop_is_answered_and_stays_so() {
+fn releases_during_shutdown_are_durable() {
     const KEYS: usize = 400;
     let key = |number: usize| format!("row-{number}");
     for round in 0..5_u32 {
@@ -86,7 +86,7 @@ fn what_arrives_during_a_stop_is_answered_and_stays_so() {
         let mut idle = RawClient::connect(server.address);
         idle.assert_usable();
         let tokens: Vec<u64> = (0..KEYS).map(|n| client.hold(&key(n), 250)).collect();
-        // Releases on their way to every shard while the stop begins.
+        // Have releases in flight to every shard when the shutdown begins.
         let mut bytes = Vec::new();
 
         for (number, token) in tokens.iter().enumerate() {
@@ -104,18 +104,18 @@ fn what_arrives_during_a_stop_is_answered_and_stays_so() {
                 other => panic!("{other:?}"),
             }
         }
-        idle.assert_closed("a stop closes whoever is silent");
+        idle.assert_closed("an idle connection");
         let (status, stderr) = server.wait_exit();
         assert!(status.success(), "{stderr}");
         server.restart();
         assert_eq!(server.metric("locks_held"), 0, "round {round}");
         let mut client = RawClient::connect(server.address);
-        assert!(client.hold(&key(0), 1) > *tokens.iter().max().expect("some"));
+        assert!(client.hold(&key(0), 1) > *tokens.iter().max().expect("not empty"));
     }
 }
 
 #[test]
-fn acquires_in_a_stop_are_refused_and_those_before_it_hold() {
+fn rejects_new_acquires_and_keeps_held_locks() {
     let mut server = Server::start(Options::shards(2));
     let mut client = RawClient::connect(server.address);
     let held = client.hold("held", 250);
@@ -125,7 +125,7 @@ fn acquires_in_a_stop_are_refused_and_those_before_it_hold() {
     let refused = client.reply();
     assert!(
         matches!(refused, Reply::Error { request_id, .. } if request_id == waiting),
-        "whoever stands in line is told: {refused:?}"
+        "the waiter was not rejected: {refused:?}"
     );
     let id = client.new_id();
     client.send_bytes(&acquire(id, "another", 0, 1));
@@ -134,16 +134,16 @@ fn acquires_in_a_stop_are_refused_and_those_before_it_hold() {
         matches!(refused, Reply::Error { request_id, .. } if request_id == id),
         "{refused:?}"
     );
-    client.assert_closed("it was silent");
+    client.assert_closed("an idle connection");
     let (status, stderr) = server.wait_exit();
     assert!(status.success(), "{stderr}");
     server.restart();
     RawClient::connect(server.address).release_held("held", held);
 }
 
-/// The slot that grants that key now, and the client that has it.
+/// Waits until one of `slots` grants `key`. Returns that slot and the connection.
 fn granted_by(cluster: &Cluster, key: &str, slots: &[usize]) -> (usize, RawClient) {
-    wait_for("somebody leads", || {
+    wait_for("a leader grants the key", || {
         slots.iter().find_map(|&slot| {
             let mut client = cluster.connect(slot).ok()?;
             client.send_acquire(key, 0, 100);
@@ -153,21 +153,22 @@ fn granted_by(cluster: &Cluster, key: &str, slots: &[usize]) -> (usize, RawClien
 }
 
 #[test]
-fn a_leader_that_stops_before_anybody_is_fit_to_follow_it_hands_over_all_the_same() -> Result {
+fn leader_transfers_even_to_newly_started_followers() -> Result {
     const KEYS: usize = 100;
     let key = |number: usize| format!("row-{number}");
     let mut cluster = Cluster::start()?;
     let (leader, mut client) = granted_by(&cluster, "first", &[0, 1, 2]);
     let others: Vec<usize> = (0..3).filter(|slot| *slot != leader).collect();
-    // All at once: the others are not to become fit meanwhile.
+    // Pipeline the acquires, so that shutdown begins before the followers qualify as preferred
+    // transfer targets.
     let tokens = client.hold_all(&(0..KEYS).map(key).collect::<Vec<_>>(), 250);
 
-    let begin = Instant::now();
+    let started = Instant::now();
     cluster.signal(leader, Signal::TERM)?;
-    // Some come before it stops, some while it hands over, and some when another leads.
+    // Spread the releases over the time before, during and after the leadership transfer.
     for (number, token) in tokens.iter().enumerate() {
         client.send_release(&key(number), *token);
-        // Longer than a commit takes, now and then: only then does it hand over.
+        // Some pauses exceed the commit latency, which gives the transfer a chance to start.
         std::thread::sleep(Duration::from_millis(number as u64 % 8));
     }
     for _ in 0..KEYS {
@@ -177,11 +178,11 @@ fn a_leader_that_stops_before_anybody_is_fit_to_follow_it_hands_over_all_the_sam
                 reply,
                 Reply::Released { .. } | Reply::Moved { .. } | Reply::Error { .. }
             ),
-            "it is known what became of it: {reply:?}"
+            "expected a definite outcome, got {reply:?}"
         );
     }
-    // Nor does it keep the others from serving for as long as it has clients that ask.
-    let asking = std::thread::spawn(move || {
+    // A client that keeps the old leader draining must not delay the new leader.
+    let active_client = std::thread::spawn(move || {
         loop {
             let id = client.new_id();
             let sent = client.try_send_bytes(&acquire(id, "asked-for", 0, 1));
@@ -192,18 +193,21 @@ fn a_leader_that_stops_before_anybody_is_fit_to_follow_it_hands_over_all_the_sam
         }
     });
     granted_by(&cluster, "second", &others);
-    let took = begin.elapsed();
-    assert!(took < Duration::from_secs(2), "nobody led for {took:?}");
+    let elapsed = started.elapsed();
+    assert!(
+        elapsed < Duration::from_secs(2),
+        "no leader for {elapsed:?}"
+    );
     cluster.kill(leader)?;
-    asking.join().expect("it has ended");
+    active_client.join().expect("join thread");
     Ok(())
 }
 
 #[test]
-fn a_leader_that_stops_hands_over_while_releases_keep_coming() -> Result {
+fn leader_transfers_under_continuous_releases() -> Result {
     const KEYS: usize = 3_000;
-    /// Less than a commit takes: there is always one in the log.
-    const EVERY: Duration = Duration::from_micros(300);
+    /// Shorter than the commit latency, so that a release is always uncommitted.
+    const RELEASE_INTERVAL: Duration = Duration::from_micros(300);
     let key = |number: usize| format!("row-{number}");
     let mut cluster = Cluster::create()?;
     cluster.add_settings("shards = 2")?;
@@ -215,22 +219,25 @@ fn a_leader_that_stops_hands_over_while_releases_keep_coming() -> Result {
     let mut last = 0;
     for (number, token) in tokens.iter().enumerate() {
         last = client.send_release(&key(number), *token);
-        std::thread::sleep(EVERY);
+        std::thread::sleep(RELEASE_INTERVAL);
     }
     let (mut released, mut last_moved) = (0, false);
     for _ in 0..KEYS {
         match client.reply() {
             Reply::Released { .. } => released += 1,
             Reply::Moved { request_id, .. } => last_moved |= request_id == last,
-            other => panic!("{released} were released, and then: {other:?}"),
+            other => panic!("unexpected reply after {released} releases: {other:?}"),
         }
     }
-    assert!(last_moved, "{released} were released, and nobody took over");
+    assert!(
+        last_moved,
+        "no leadership transfer after {released} releases"
+    );
     Ok(())
 }
 
 #[test]
-fn a_leader_that_stops_takes_releases_when_its_successor_hangs() -> Result {
+fn leader_accepts_releases_when_the_transfer_target_hangs() -> Result {
     const KEYS: usize = 60;
     let key = |number: usize| format!("row-{number}");
     let cluster = Cluster::start()?;
@@ -238,14 +245,14 @@ fn a_leader_that_stops_takes_releases_when_its_successor_hangs() -> Result {
     let tokens: Vec<u64> = (0..KEYS)
         .map(|number| client.hold(&key(number), 250))
         .collect();
-    // Until both others have all of it: then the first of them is to take over.
+    // Let both followers catch up, so that the lower slot is chosen as the transfer target.
     std::thread::sleep(Duration::from_millis(100));
-    let successor = (0..3).find(|slot| *slot != leader).expect("there are two");
+    let successor = (0..3).find(|slot| *slot != leader).expect("follower");
     cluster.signal(successor, Signal::STOP)?;
     cluster.signal(leader, Signal::TERM)?;
     let mut last = 0;
     for (number, token) in tokens.iter().enumerate() {
-        // Behind the beginning of the first try, which takes 300 ms.
+        // Spread the releases beyond the first transfer attempt, which times out after 300 ms.
         std::thread::sleep(Duration::from_millis(12));
         last = client.send_release(&key(number), *token);
     }
@@ -254,12 +261,15 @@ fn a_leader_that_stops_takes_releases_when_its_successor_hangs() -> Result {
         match client.reply() {
             Reply::Released { .. } => released += 1,
             Reply::Moved { request_id, .. } => last_moved |= request_id == last,
-            // On a busy machine the first may have waited for too long.
+            // On a busy machine the first releases may time out while parked.
             Reply::Error { .. } if released == 0 => {}
-            other => panic!("{released} were released, and then: {other:?}"),
+            other => panic!("unexpected reply after {released} releases: {other:?}"),
         }
     }
-    assert!(released > 0, "nothing was taken between two tries");
-    assert!(last_moved, "the other one has not taken over");
+    assert!(
+        released > 0,
+        "no release was accepted between transfer attempts"
+    );
+    assert!(last_moved, "leadership did not move to the other follower");
     Ok(())
 }

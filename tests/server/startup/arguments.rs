@@ -1,4 +1,4 @@
-//! What a start refuses: with which exit code, and whether it says what to do.
+//! Invalid arguments, and ports or data directories that are already in use.
 
 use std::ffi::OsStr;
 use std::fs;
@@ -13,35 +13,35 @@ use ticketing_harness::process::{
 use ticketing_harness::{Options, RawClient, Server, wait_until};
 
 #[test]
-fn a_port_that_is_taken_is_refused_and_the_first_server_serves_on() {
+fn rejects_client_port_in_use() {
     let first = Server::start(Options::shards(2));
     let address = first.address.to_string();
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("create directory");
     assert_refused(&address, dir.path(), EXIT_LISTEN, "another process listens");
     RawClient::connect(first.address).assert_usable();
 
-    let foreign = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = foreign.local_addr().expect("its address").to_string();
+    let foreign = TcpListener::bind("127.0.0.1:0").expect("bind");
+    let address = foreign.local_addr().expect("local address").to_string();
     assert_refused(&address, dir.path(), EXIT_LISTEN, "another process listens");
 
-    // One that would share its port with anybody who asks for that.
-    let sharing = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
-    sharing.set_reuse_port(true).expect("the option is set");
+    // A foreign listener with SO_REUSEPORT, which the kernel would let the server share.
+    let sharing = Socket::new(Domain::IPV4, Type::STREAM, None).expect("socket");
+    sharing.set_reuse_port(true).expect("set socket option");
     let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
-    sharing.bind(&any_port.into()).expect("a port");
+    sharing.bind(&any_port.into()).expect("bind");
     sharing.listen(1).expect("listening");
-    let address = sharing.local_addr().expect("its address").as_socket();
-    let address = address.expect("an internet address").to_string();
+    let address = sharing.local_addr().expect("local address").as_socket();
+    let address = address.expect("internet address").to_string();
     assert_refused(&address, dir.path(), EXIT_LISTEN, "another process listens");
 }
 
 #[test]
-fn an_admin_port_that_is_taken_is_refused() {
-    let foreign = TcpListener::bind("127.0.0.1:0").expect("a port");
-    let admin = foreign.local_addr().expect("its address").to_string();
-    let dir = tempfile::tempdir().expect("a folder");
+fn rejects_admin_port_in_use() {
+    let foreign = TcpListener::bind("127.0.0.1:0").expect("bind");
+    let admin = foreign.local_addr().expect("local address").to_string();
+    let dir = tempfile::tempdir().expect("create directory");
     let data = dir.path().join("data");
-    let data = data.to_str().expect("text");
+    let data = data.to_str().expect("valid string");
     let output = run(&[
         "serve",
         "--listen",
@@ -60,7 +60,7 @@ fn an_admin_port_that_is_taken_is_refused() {
 }
 
 #[test]
-fn a_folder_in_use_is_refused_and_the_first_server_serves_on() {
+fn rejects_data_dir_in_use() {
     let first = Server::start(Options::shards(2));
     let mut client = RawClient::connect(first.address);
     let token = client.hold("key", 60);
@@ -73,29 +73,29 @@ fn a_folder_in_use_is_refused_and_the_first_server_serves_on() {
 }
 
 #[test]
-fn a_folder_of_something_else_is_refused_and_left_alone() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn rejects_directory_with_foreign_files() {
+    let dir = tempfile::tempdir().expect("create directory");
     let file = dir.path().join("precious.txt");
-    fs::write(&file, "not ours").expect("written");
+    fs::write(&file, "not ours").expect("write file");
     assert_refused("127.0.0.1:0", dir.path(), EXIT_DATA_DIR, "folder");
-    assert_eq!(fs::read_to_string(&file).expect("still there"), "not ours");
-    let entries: Vec<_> = fs::read_dir(dir.path()).expect("readable").collect();
+    assert_eq!(fs::read_to_string(&file).expect("read file"), "not ours");
+    let entries: Vec<_> = fs::read_dir(dir.path()).expect("read").collect();
     assert_eq!(entries.len(), 1, "{entries:?}");
 }
 
 #[test]
-fn bad_usage_and_bad_configuration_exit_with_2_and_touch_nothing() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn usage_errors_exit_with_code_2() {
+    let dir = tempfile::tempdir().expect("create directory");
     let data = dir.path().join("data");
-    let data = data.to_str().expect("text");
+    let data = data.to_str().expect("valid string");
     let config = dir.path().join("bad.toml");
     fs::write(
         &config,
         "mode = \"single\"\nlisten = \"127.0.0.1:0\"\ndata_dir = \"data\"\nshards = 0\n\
          [limits]\nhandshake_ms = 99\n",
     )
-    .expect("written");
-    let config = config.to_str().expect("text");
+    .expect("write file");
+    let config = config.to_str().expect("valid string");
     let cases: [(&[&str], &str); 13] = [
         (&[], "Usage"),
         (&["serv"], "serv"),
@@ -136,13 +136,16 @@ fn bad_usage_and_bad_configuration_exit_with_2_and_touch_nothing() {
         assert!(stderr.contains(expected), "{args:?}: {stderr}");
         assert!(output.stdout.is_empty(), "{args:?}: {output:?}");
     }
-    assert!(!Path::new(data).exists(), "a refused start made a folder");
+    assert!(
+        !Path::new(data).exists(),
+        "a failed start created the data directory"
+    );
     println!("{} kinds of bad usage", cases.len());
 }
 
 #[test]
-fn an_address_that_others_can_reach_needs_a_token_of_16_bytes() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn public_address_requires_a_16_byte_token() {
+    let dir = tempfile::tempdir().expect("create directory");
     let data = dir.path().join("data");
     let serve = |token: Option<&str>| {
         let mut command = ticketing();
@@ -167,10 +170,10 @@ fn an_address_that_others_can_reach_needs_a_token_of_16_bytes() {
     serve(None);
     serve(Some(""));
     serve(Some("15-bytes-is-bad"));
-    assert!(!data.exists(), "a refused start made a folder");
+    assert!(!data.exists(), "a failed start created the data directory");
 
-    // Bytes that are no text are a token too, not none at all: on loopback that
-    // would let everybody in.
+    // A non-UTF-8 token must not be treated as absent, which would disable authentication on
+    // loopback.
     let mut command = ticketing();
     command
         .args([
@@ -192,8 +195,8 @@ fn an_address_that_others_can_reach_needs_a_token_of_16_bytes() {
     let server = Server::start(Options::shards(1).listen("0.0.0.0:0").token(token));
     let address = ([127, 0, 0, 1], server.address.port()).into();
     RawClient::connect_with(address, token.as_bytes()).assert_usable();
-    // Authenticated is not encrypted, and that is said loudly; on loopback there is no need.
-    wait_until("a warning that clients are not encrypted", || {
+    // A public address without TLS logs a warning; a loopback address does not.
+    wait_until("the missing TLS is logged", || {
         let stderr = server.stderr();
         stderr.contains("WARN") && stderr.contains("not encrypted")
     });
@@ -202,10 +205,10 @@ fn an_address_that_others_can_reach_needs_a_token_of_16_bytes() {
 }
 
 #[test]
-fn check_config_and_status_say_what_a_running_server_is() {
+fn check_config_and_status_describe_a_running_server() {
     let server = Server::start(Options::shards(3).limits("waiters_per_key = 9"));
     let config = server.data_dir().with_file_name("ticketing.toml");
-    let output = run(&["check-config", config.to_str().expect("text")]);
+    let output = run(&["check-config", config.to_str().expect("valid string")]);
     assert_eq!(output.stdout, b"ok\n", "{output:?}");
     RawClient::connect(server.address).hold("key", 60);
     server.wait_metric("locks_held", 1);
@@ -214,7 +217,7 @@ fn check_config_and_status_say_what_a_running_server_is() {
     let admin = server.admin.to_string();
     let output = run(&["status", "--admin", &admin, "--json"]);
     assert!(output.status.success(), "{output:?}");
-    let status: serde_json::Value = serde_json::from_slice(&output.stdout).expect("JSON");
+    let status: serde_json::Value = serde_json::from_slice(&output.stdout).expect("valid JSON");
     for (field, expected) in [
         ("mode", serde_json::json!("single")),
         ("durability", serde_json::json!("sync")),
@@ -228,26 +231,26 @@ fn check_config_and_status_say_what_a_running_server_is() {
     let output = run(&["status", "--admin", &admin]);
     assert!(output.status.success(), "{output:?}");
 
-    // Of several nodes, one that is away is named once, and counted.
-    let away = "127.0.0.1:1";
-    let output = run(&["status", "--admin", &format!("{away},{admin}")]);
+    // An unreachable node is reported once and counted in the summary.
+    let unreachable = "127.0.0.1:1";
+    let output = run(&["status", "--admin", &format!("{unreachable},{admin}")]);
     assert_eq!(output.status.code(), Some(1), "{output:?}");
-    let shown = String::from_utf8_lossy(&output.stdout);
-    assert!(shown.contains("locks held 1"), "{shown}");
-    let told = String::from_utf8_lossy(&output.stderr);
-    let told: Vec<&str> = told.lines().collect();
-    assert_eq!(told.len(), 2, "{told:?}");
-    assert!(told[0].contains("no status from http://127.0.0.1:1/status"));
-    assert_eq!(told[1], "ticketing: 1 of 2 nodes gave no status");
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    assert!(stdout.contains("locks held 1"), "{stdout}");
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    let stderr: Vec<&str> = stderr.lines().collect();
+    assert_eq!(stderr.len(), 2, "{stderr:?}");
+    assert!(stderr[0].contains("no status from http://127.0.0.1:1/status"));
+    assert_eq!(stderr[1], "ticketing: 1 of 2 nodes gave no status");
 
     drop(server);
     let output = run(&["status", "--admin", &admin]);
     assert_eq!(output.status.code(), Some(1), "{output:?}");
 }
 
-/// Starts a second server, which must refuse with that code and name a remedy.
+/// Asserts that `serve` exits with `code` and mentions `remedy`. Returns its stderr.
 fn assert_refused(listen: &str, data_dir: &Path, code: i32, remedy: &str) -> String {
-    let data_dir = data_dir.to_str().expect("text");
+    let data_dir = data_dir.to_str().expect("valid string");
     let output = run(&["serve", "--listen", listen, "--data-dir", data_dir]);
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(code), "{stderr}");

@@ -1,5 +1,5 @@
-//! A start that cannot be: each says in one line what is wrong and what to do, with its exit code,
-//! and leaves what it found as it was.
+//! Unusable config files and data directories. Each failure must print a one-line error with a
+//! remedy, exit with the right code and modify nothing.
 
 use std::fs;
 use std::os::unix::fs::{FileTypeExt, OpenOptionsExt, PermissionsExt, symlink};
@@ -16,9 +16,9 @@ use ticketing_harness::process::{
 use ticketing_harness::{Certificate, Options, Process, RawClient, Server, wait_until};
 use ticketing_raftlog::format::{IDENTITY, IdentityLayout, open_block, seal_block};
 
-/// A user and a group without any rights, by convention.
+/// The conventional UID and GID of the unprivileged user `nobody`.
 const NOBODY: u32 = 65_534;
-/// Shows a folder read-only to what runs behind it.
+/// Remounts the directory `$1` read-only and runs the remaining arguments.
 const READ_ONLY: &str =
     "mount --bind \"$1\" \"$1\" && mount -o remount,bind,ro \"$1\" && shift && exec \"$@\"";
 
@@ -35,22 +35,22 @@ fn add_serve(command: &mut Command, data_dir: &Path) {
         .arg(data_dir);
 }
 
-/// Runs what must be refused with that code, in one line that has all these parts.
+/// Asserts that `command` exits with `code` and an error line that contains all of `parts`.
 fn assert_refused(command: &mut Command, code: i32, parts: &[&str]) {
     let output = run_to_exit(command);
     let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
     assert_eq!(output.status.code(), Some(code), "{command:?}: {stderr}");
     assert!(output.stdout.is_empty(), "{output:?}");
-    let said = |line: &&str| line.starts_with("ticketing: ") || line.starts_with("error: ");
-    let line = stderr.lines().find(said).unwrap_or_default();
+    let is_error = |line: &&str| line.starts_with("ticketing: ") || line.starts_with("error: ");
+    let line = stderr.lines().find(is_error).unwrap_or_default();
     for part in parts {
         assert!(line.contains(part), "no {part:?} in: {stderr}");
     }
 }
 
-fn entries(folder: &Path) -> Vec<String> {
-    let entries = fs::read_dir(folder).expect("readable");
-    let name = |entry: std::io::Result<fs::DirEntry>| entry.expect("an entry").file_name();
+fn entries(dir: &Path) -> Vec<String> {
+    let entries = fs::read_dir(dir).expect("read");
+    let name = |entry: std::io::Result<fs::DirEntry>| entry.expect("directory entry").file_name();
     let mut names: Vec<String> = entries
         .map(|entry| name(entry).to_string_lossy().into_owned())
         .collect();
@@ -58,17 +58,20 @@ fn entries(folder: &Path) -> Vec<String> {
     names
 }
 
-/// A folder that everybody can get into, with the binary: its own may be out of reach.
-struct Reachable {
-    folder: TempDir,
+/// A world-readable directory with a copy of the binary, since `nobody` may be unable to read
+/// `target/`.
+struct PublicDir {
+    dir: TempDir,
     binary: PathBuf,
 }
 
-impl Reachable {
+impl PublicDir {
     fn new() -> Self {
-        let folder = tempfile::tempdir().expect("a folder");
-        set_mode(folder.path(), 0o755);
-        let binary = folder.path().join("ticketing");
+        let dir = tempfile::tempdir().expect("create directory");
+        set_mode(dir.path(), 0o755);
+        let binary = dir.path().join("ticketing");
+        // Copy in a subprocess. A concurrent fork could inherit our write descriptor, and running
+        // the copy would then fail with ETXTBSY.
         stdout_of(
             Command::new("cp")
                 .arg(ticketing_harness::process::binary())
@@ -76,14 +79,14 @@ impl Reachable {
         )
         .expect("copied");
         set_mode(&binary, 0o755);
-        Self { folder, binary }
+        Self { dir, binary }
     }
 
     fn join(&self, name: &str) -> PathBuf {
-        self.folder.path().join(name)
+        self.dir.path().join(name)
     }
 
-    /// The binary, run by somebody who is not root: who runs the test, or nobody.
+    /// Runs the copy as the current user, or as `nobody` if the test runs as root.
     fn command(&self) -> Command {
         let mut command = clean_command(&self.binary);
         if geteuid().is_root() {
@@ -94,12 +97,12 @@ impl Reachable {
 }
 
 fn set_mode(path: &Path, mode: u32) {
-    fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("the mode is set");
+    fs::set_permissions(path, fs::Permissions::from_mode(mode)).expect("chmod");
 }
 
 #[test]
-fn names_instead_of_numbers_are_refused_in_flags_and_in_files() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn rejects_host_names_in_addresses() {
+    let dir = tempfile::tempdir().expect("create directory");
     let data = dir.path().join("data");
     let remedy = ["\"localhost:5225\"", "127.0.0.1:5225", "not looked up"];
     for flag in ["--listen", "--admin"] {
@@ -118,7 +121,7 @@ fn names_instead_of_numbers_are_refused_in_flags_and_in_files() {
             "mode = \"single\"\nlisten = \"127.0.0.1:0\"\nadmin = \"localhost:5225\"\n",
         ),
     ] {
-        fs::write(&config, format!("{text}data_dir = \"data\"\n")).expect("written");
+        fs::write(&config, format!("{text}data_dir = \"data\"\n")).expect("write file");
         let parts = [&remedy[..], &[line]].concat();
         let mut command = ticketing();
         command.arg("serve").arg("--config").arg(&config);
@@ -127,19 +130,19 @@ fn names_instead_of_numbers_are_refused_in_flags_and_in_files() {
         command.arg("check-config").arg(&config);
         assert_refused(&mut command, EXIT_USAGE, &parts);
     }
-    assert!(!data.exists(), "a refused start made a folder");
+    assert!(!data.exists(), "a failed start created the data directory");
 }
 
 #[test]
-fn files_of_the_configuration_that_are_missing_or_unreadable_are_named() {
-    let place = Reachable::new();
-    let config = place.join("ticketing.toml");
+fn names_missing_or_unreadable_config_files() {
+    let public = PublicDir::new();
+    let config = public.join("ticketing.toml");
     let check = |command: &mut Command, parts: &[&str]| {
         command.arg("check-config").arg(&config);
         assert_refused(command, EXIT_USAGE, parts);
     };
     check(
-        &mut place.command(),
+        &mut public.command(),
         &["configuration file", "correct the path"],
     );
     let with_token = "client_token_file = \"client.token\"\n";
@@ -147,86 +150,93 @@ fn files_of_the_configuration_that_are_missing_or_unreadable_are_named() {
     let write = |rest: &str| {
         let text =
             format!("mode = \"single\"\nlisten = \"127.0.0.1:0\"\ndata_dir = \"data\"\n{rest}");
-        fs::write(&config, text).expect("written");
+        fs::write(&config, text).expect("write file");
         set_mode(&config, 0o644);
     };
     let pem = fs::read(&Certificate::loopback().file).expect("read certificate");
-    for (rest, what, file) in [
+    for (rest, label, file) in [
         (with_token, "token file", "client.token"),
         (with_tls, "certificate file", "server.pem"),
         (with_tls, "key file", "server.key"),
     ] {
         write(rest);
-        let file = place.join(file);
-        let shown = file.display().to_string();
-        check(&mut place.command(), &[what, &shown, "correct the path"]);
-        fs::create_dir(&file).expect("made");
-        check(&mut place.command(), &[what, &shown, "name a file"]);
+        let file = public.join(file);
+        let path_text = file.display().to_string();
+        check(
+            &mut public.command(),
+            &[label, &path_text, "correct the path"],
+        );
+        fs::create_dir(&file).expect("create directory");
+        check(&mut public.command(), &[label, &path_text, "name a file"]);
         fs::remove_dir(&file).expect("removed");
-        fs::write(&file, &pem).expect("written");
+        fs::write(&file, &pem).expect("write file");
         set_mode(&file, 0o000);
         check(
-            &mut place.command(),
-            &[what, &shown, "property of the user"],
+            &mut public.command(),
+            &[label, &path_text, "property of the user"],
         );
-        // So that the next one is what is wrong.
+        // Make this file readable, so that the next case fails on the next file.
         set_mode(&file, 0o644);
     }
     set_mode(&config, 0o000);
     check(
-        &mut place.command(),
+        &mut public.command(),
         &["configuration file", "property of the user"],
     );
 }
 
 #[test]
-fn what_is_no_folder_and_what_has_nothing_to_be_made_in_is_refused() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn rejects_non_directory_or_missing_parent() {
+    let dir = tempfile::tempdir().expect("create directory");
     let file = dir.path().join("file");
-    fs::write(&file, "not ours").expect("written");
+    fs::write(&file, "not ours").expect("write file");
     let dangling = dir.path().join("dangling");
     symlink("nowhere", &dangling).expect("linked");
     for path in [file.clone(), file.join("below"), dangling] {
-        let shown = path.display().to_string();
-        assert_refused(&mut serve(&path), EXIT_DATA_DIR, &[&shown, "name a folder"]);
+        let path_text = path.display().to_string();
+        assert_refused(
+            &mut serve(&path),
+            EXIT_DATA_DIR,
+            &[&path_text, "name a folder"],
+        );
     }
     let orphan = dir.path().join("absent/data");
-    let shown = orphan.display().to_string();
+    let path_text = orphan.display().to_string();
     assert_refused(
         &mut serve(&orphan),
         EXIT_DATA_DIR,
-        &[&shown, "make that one first"],
+        &[&path_text, "make that one first"],
     );
     assert_eq!(entries(dir.path()), ["dangling", "file"]);
-    assert_eq!(fs::read_to_string(&file).expect("still there"), "not ours");
+    assert_eq!(fs::read_to_string(&file).expect("read file"), "not ours");
 }
 
 #[test]
-fn a_folder_without_the_rights_is_refused() {
-    let place = Reachable::new();
+fn rejects_inaccessible_data_dir() {
+    let public = PublicDir::new();
     let remedy = ["read and write access"];
-    // Nobody may make a folder in this one, and nobody may do anything in that one.
-    let parent = place.join("parent");
-    let closed = place.join("closed");
-    for (folder, mode) in [(&parent, 0o555), (&closed, 0o000)] {
-        fs::create_dir(folder).expect("made");
-        set_mode(folder, mode);
+    // `parent` is read-only, and `closed` allows no access at all.
+    let parent = public.join("parent");
+    let closed = public.join("closed");
+    for (dir, mode) in [(&parent, 0o555), (&closed, 0o000)] {
+        fs::create_dir(dir).expect("create directory");
+        set_mode(dir, mode);
     }
     for path in [parent.join("data"), closed.clone()] {
-        let mut command = place.command();
+        let mut command = public.command();
         add_serve(&mut command, &path);
-        let shown = path.display().to_string();
-        assert_refused(&mut command, EXIT_DATA_DIR, &[&shown, remedy[0]]);
+        let path_text = path.display().to_string();
+        assert_refused(&mut command, EXIT_DATA_DIR, &[&path_text, remedy[0]]);
     }
-    // So that it can be looked into, and removed.
-    for folder in [&parent, &closed] {
-        set_mode(folder, 0o755);
-        assert!(entries(folder).is_empty());
+    // Restore access for the check and for cleanup.
+    for dir in [&parent, &closed] {
+        set_mode(dir, 0o755);
+        assert!(entries(dir).is_empty());
     }
 }
 
 #[test]
-fn a_folder_that_is_mounted_read_only_is_refused_and_intact() {
+fn rejects_read_only_mount() {
     let unshare = || {
         let mut command = clean_command("unshare");
         if !geteuid().is_root() {
@@ -240,7 +250,7 @@ fn a_folder_that_is_mounted_read_only_is_refused_and_intact() {
         .status()
         .is_ok_and(|status| status.success())
     {
-        println!("skipped: this process may not mount anything, even for itself");
+        println!("skipped: cannot create a mount namespace");
         return;
     }
     let mut server = Server::start(Options::shards(1));
@@ -249,100 +259,104 @@ fn a_folder_that_is_mounted_read_only_is_refused_and_intact() {
     server.wait_exit();
     let data = server.data_dir();
     let empty = data.with_file_name("empty");
-    fs::create_dir(&empty).expect("made");
-    for folder in [&data, &empty] {
-        let before = entries(folder);
+    fs::create_dir(&empty).expect("create directory");
+    for dir in [&data, &empty] {
+        let before = entries(dir);
         let mut command = unshare();
         command
             .args(["sh", "-c", READ_ONLY, "sh"])
-            .arg(folder)
+            .arg(dir)
             .arg(binary());
-        add_serve(&mut command, folder);
-        let shown = folder.display().to_string();
-        assert_refused(&mut command, EXIT_DATA_DIR, &[&shown, "mounted read-write"]);
-        assert_eq!(entries(folder), before);
+        add_serve(&mut command, dir);
+        let path_text = dir.display().to_string();
+        assert_refused(
+            &mut command,
+            EXIT_DATA_DIR,
+            &[&path_text, "mounted read-write"],
+        );
+        assert_eq!(entries(dir), before);
     }
     server.restart();
     RawClient::connect(server.address).assert_usable();
 }
 
 #[test]
-fn a_folder_of_a_newer_format_is_refused_and_left_alone() {
+fn rejects_newer_format_version() {
     let mut server = Server::start(Options::shards(1));
     server.terminate();
     server.wait_exit();
     let file = server.data_dir().join("identity");
-    let original = fs::read(&file).expect("readable");
-    let mut layout: IdentityLayout = open_block(&original, &IDENTITY).expect("an identity");
+    let original = fs::read(&file).expect("read");
+    let mut layout: IdentityLayout = open_block(&original, &IDENTITY).expect("identity");
     layout.version = IDENTITY.version + 1;
     let newer = seal_block(&layout);
-    fs::write(&file, &newer).expect("written");
+    fs::write(&file, &newer).expect("write file");
     let version = format!("format version {}", IDENTITY.version + 1);
-    let shown = file.display().to_string();
+    let path_text = file.display().to_string();
     assert_refused(
         &mut serve(&server.data_dir()),
         EXIT_DATA_DIR,
-        &[&shown, &version, "start the release that wrote it"],
+        &[&path_text, &version, "start the release that wrote it"],
     );
-    assert_eq!(fs::read(&file).expect("readable"), newer);
-    fs::write(&file, original).expect("written");
+    assert_eq!(fs::read(&file).expect("read"), newer);
+    fs::write(&file, original).expect("write file");
     server.restart();
 }
 
 #[test]
-fn of_two_that_start_at_once_on_one_folder_one_serves_and_the_other_names_it() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn only_one_concurrent_start_gets_the_data_dir() {
+    let dir = tempfile::tempdir().expect("create directory");
     let data = dir.path().join("data");
     for _ in 0..5 {
         let mut running: Vec<Process> = (0..2)
             .map(|_| {
                 let mut command = serve(&data);
                 command.stdin(Stdio::null()).stdout(Stdio::null());
-                Process(command.stderr(Stdio::piped()).spawn().expect("it starts"))
+                Process(command.stderr(Stdio::piped()).spawn().expect("spawn"))
             })
             .collect();
         let mut refused = None;
-        wait_until("one of them has ended", || {
+        wait_until("one server has exited", || {
             refused = running
                 .iter_mut()
                 .position(|started| started.exit_status().is_some());
             refused.is_some()
         });
-        let refused = refused.expect("waited for it");
+        let refused = refused.expect("set by the loop above");
         let other = running[1 - refused].exit_status();
-        assert_eq!(other, None, "neither serves");
+        assert_eq!(other, None, "both servers exited");
         let Process(child) = &mut running[refused];
         let mut stderr = String::new();
         let mut pipe = child.stderr.take().expect("piped");
-        std::io::Read::read_to_string(&mut pipe, &mut stderr).expect("text");
-        let status = child.wait().expect("ended");
+        std::io::Read::read_to_string(&mut pipe, &mut stderr).expect("valid string");
+        let status = child.wait().expect("wait for exit");
         assert_eq!(status.code(), Some(EXIT_DATA_DIR), "{stderr}");
         assert!(stderr.contains("stop that one first"), "{stderr}");
     }
 }
 
 #[test]
-fn a_signal_while_the_folder_is_read_ends_it_at_once_and_in_peace() {
+fn signal_during_recovery_exits_cleanly() {
     let mut server = Server::start(Options::shards(2));
     let mut client = RawClient::connect(server.address);
     let token = client.hold("key", 250);
     server.kill();
-    // A start that reads its identity from a pipe which nobody fills stays right there.
+    // Replace the identity file with a FIFO, so that startup blocks while reading it.
     let file = server.data_dir().join("identity");
-    let aside = file.with_file_name("../identity");
-    fs::rename(&file, &aside).expect("put aside");
-    mknodat(CWD, &file, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).expect("a pipe");
+    let backup = file.with_file_name("../identity");
+    fs::rename(&file, &backup).expect("move file");
+    mknodat(CWD, &file, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).expect("create pipe");
     for signal in [rustix::process::Signal::TERM, rustix::process::Signal::INT] {
         let mut started = Process(
             serve(&server.data_dir())
                 .stdin(Stdio::null())
                 .stdout(Stdio::piped())
                 .spawn()
-                .expect("it starts"),
+                .expect("spawn"),
         );
         let mut writer = None;
-        wait_until("it reads its identity", || {
-            let nonblocking = i32::try_from(OFlags::NONBLOCK.bits()).expect("a flag");
+        wait_until("the server opens the identity file", || {
+            let nonblocking = i32::try_from(OFlags::NONBLOCK.bits()).expect("flag");
             let opened = fs::File::options()
                 .write(true)
                 .custom_flags(nonblocking)
@@ -354,8 +368,8 @@ fn a_signal_while_the_folder_is_read_ends_it_at_once_and_in_peace() {
         assert_eq!(started.wait().map(|status| status.code()), Ok(Some(0)));
         drop(writer);
     }
-    assert!(fs::metadata(&file).expect("there").file_type().is_fifo());
-    fs::rename(&aside, &file).expect("put back");
+    assert!(fs::metadata(&file).expect("stat").file_type().is_fifo());
+    fs::rename(&backup, &file).expect("restore file");
     server.restart();
     RawClient::connect(server.address).release_held("key", token);
 }

@@ -1,4 +1,4 @@
-//! A client address is one server's alone, with all that overlaps it.
+//! Two servers must never listen on overlapping client addresses.
 
 use std::io::{BufRead, BufReader};
 use std::net::SocketAddr;
@@ -23,7 +23,7 @@ fn serve(listen: &str, port: u16, data_dir: &Path) -> Command {
 }
 
 fn assert_refused(listen: &str, port: u16) {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().expect("create directory");
     let data = dir.path().join("data");
     let output = run_to_exit(&mut serve(listen, port, &data));
     let stderr = String::from_utf8_lossy(&output.stderr);
@@ -37,11 +37,11 @@ fn assert_refused(listen: &str, port: u16) {
             && stderr.contains("choose another address or port"),
         "{stderr}"
     );
-    assert!(!data.exists(), "a refused start made a folder");
+    assert!(!data.exists(), "a failed start created the data directory");
 }
 
 #[test]
-fn overlapping_addresses_of_one_port_are_refused_while_a_server_runs() {
+fn rejects_overlap_with_a_running_server() {
     for (first, others) in [
         ("127.0.0.1", &["0.0.0.0", "[::]"]),
         ("0.0.0.0", &["127.0.0.1", "[::]"]),
@@ -58,39 +58,39 @@ fn overlapping_addresses_of_one_port_are_refused_while_a_server_runs() {
     }
 }
 
-/// As between a start and its first connection, while the log is read.
+/// A server claims its address before replaying the log, but listens only afterward.
 #[test]
-fn overlapping_addresses_of_one_port_are_refused_before_the_first_server_listens() {
+fn rejects_overlap_with_a_starting_server() {
     for (first, other) in [
         ("127.0.0.1", "0.0.0.0"),
         ("0.0.0.0", "127.0.0.1"),
         ("127.0.0.1", "[::]"),
         ("[::]", "[::1]"),
     ] {
-        let address: SocketAddr = format!("{first}:0").parse().expect("an address");
-        let first = claim(address).expect("a free port");
+        let address: SocketAddr = format!("{first}:0").parse().expect("socket address");
+        let first = claim(address).expect("free port");
         assert_refused(other, first.address().port());
     }
 }
 
 #[test]
-fn addresses_of_one_port_that_do_not_overlap_serve_side_by_side() {
+fn allows_same_port_on_distinct_addresses() {
     let one = Server::start(Options::shards(2));
     let port = one.address.port();
     let other = Server::start(Options::shards(2).listen(&format!("127.0.0.2:{port}")));
     assert_eq!(other.address.port(), port);
     let mut clients = [one.address, other.address].map(RawClient::connect);
-    // One key, held on both: two servers.
+    // Holding the same key on both proves that they are separate servers.
     for client in &mut clients {
         client.hold("key", 60);
     }
 }
 
 #[test]
-fn of_servers_that_start_at_once_on_one_port_one_serves() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn only_one_concurrent_start_gets_the_port() {
+    let dir = tempfile::tempdir().expect("create directory");
     let port = claim(SocketAddr::from(([0, 0, 0, 0], 0)))
-        .expect("a free port")
+        .expect("free port")
         .address()
         .port();
     let mut running: Vec<Process> = ["0.0.0.0", "127.0.0.1", "[::]", "0.0.0.0"]
@@ -102,10 +102,10 @@ fn of_servers_that_start_at_once_on_one_port_one_serves() {
                 .stdout(Stdio::piped())
                 .stderr(Stdio::null())
                 .spawn();
-            Process(child.expect("it starts"))
+            Process(child.expect("spawn"))
         })
         .collect();
-    wait_until("all but one have ended", || {
+    wait_until("all but one server have exited", || {
         running.retain_mut(|started| match started.exit_status() {
             Some(status) => {
                 assert_eq!(status.code(), Some(EXIT_LISTEN));
@@ -115,12 +115,12 @@ fn of_servers_that_start_at_once_on_one_port_one_serves() {
         });
         running.len() <= 1
     });
-    let mut serving = running.pop().expect("one is left");
+    let mut serving = running.pop().expect("one server survives");
     let mut line = String::new();
     let stdout = serving.0.stdout.take().expect("piped");
     BufReader::new(stdout)
         .read_line(&mut line)
-        .expect("its ready line");
+        .expect("read ready line");
     assert!(line.contains("ready"), "{line:?}");
     let address = SocketAddr::from(([127, 0, 0, 1], port));
     RawClient::connect_with(address, TOKEN.as_bytes()).assert_usable();

@@ -10,7 +10,7 @@ use crate::sandbox::denying;
 
 /// Runs `serve` after the shell command `setup`; it is expected to exit.
 fn serve(setup: &str) -> Output {
-    let dir = tempfile::tempdir().expect("a directory");
+    let dir = tempfile::tempdir().expect("create directory");
     let script =
         format!("{setup}; exec \"$0\" serve --listen 127.0.0.1:0 --shards 1 --data-dir \"$1\"");
     run_to_exit(
@@ -36,7 +36,7 @@ fn assert_refused(output: &Output, remedy: &str) {
 }
 
 #[test]
-fn a_denied_io_uring_system_call_exits_with_the_remedy() {
+fn reports_denied_io_uring() {
     for syscall in [
         libc::SYS_io_uring_setup,
         libc::SYS_io_uring_enter,
@@ -52,21 +52,21 @@ fn a_denied_io_uring_system_call_exits_with_the_remedy() {
 }
 
 #[test]
-fn a_low_memlock_limit_exits_with_the_remedy() {
+fn reports_low_memlock_limit() {
     for kib in [0, 64, 511] {
         assert_refused(&serve(&format!("ulimit -l {kib}")), "LimitMEMLOCK");
     }
 }
 
 #[test]
-fn memlock_used_up_by_another_process_exits_with_the_remedy() {
+fn reports_exhausted_memlock() {
     // Only some kernels charge rings to the limit, so the error is injected.
     let injected = denying(libc::SYS_io_uring_setup, libc::ENOMEM, || serve(":"));
     assert_refused(&injected, "LimitMEMLOCK");
 }
 
 #[test]
-fn too_few_threads_exit_with_the_remedy() {
+fn reports_thread_limit() {
     // `ulimit -u` does not apply to root, so limit the address space for 256 MiB stacks instead.
     for mib in [512, 4_096] {
         let setup = format!(
@@ -79,9 +79,9 @@ fn too_few_threads_exit_with_the_remedy() {
 }
 
 #[test]
-fn a_glommio_panic_while_opening_a_segment_becomes_an_error() {
+fn glommio_panic_on_open_becomes_an_error() {
     let reopen = || async {
-        let file = tempfile::NamedTempFile::new().expect("a file");
+        let file = tempfile::NamedTempFile::new().expect("file");
         let error = DirectFile::reopen(file.as_file())
             .await
             .expect_err("no statfs");
@@ -90,5 +90,5 @@ fn a_glommio_panic_while_opening_a_segment_becomes_an_error() {
     let executor = denying(libc::SYS_statfs, libc::EACCES, || {
         Executor::spawn("test", None, reopen)
     });
-    executor.expect("it starts").join().expect("no panic");
+    executor.expect("spawn").join().expect("join task");
 }

@@ -1,5 +1,5 @@
-//! Calls that end before their answer comes: the request id is given up, never the connection,
-//! and a grant that comes after all goes straight back.
+//! Calls that time out or are canceled before their reply. The connection stays open, and a late
+//! grant is released immediately.
 
 use std::time::Instant;
 
@@ -10,41 +10,41 @@ use ticketing_harness::{eventually, millis, secs};
 use ticketing_protocol::{Reply, RequestKind};
 use tokio::task::JoinSet;
 
-use crate::support::{acquire, all_up, client_of};
+use crate::support::{acquire, connect, wait_connected};
 
-const A: RequestKind = RequestKind::Acquire;
-const R: RequestKind = RequestKind::Release;
+const ACQUIRE: RequestKind = RequestKind::Acquire;
+const RELEASE: RequestKind = RequestKind::Release;
 
 #[tokio::test]
-async fn a_local_deadline_abandons_its_request_and_nothing_else() {
+async fn local_timeout_affects_only_its_own_request() {
     let fake = FakeServer::single(|received| match (received.kind, &*received.keys[0]) {
-        (A, "ignored" | "late") => Action::Ignore,
+        (ACQUIRE, "ignored" | "late") => Action::Ignore,
         _ => grant_all()(received),
     })
     .await;
-    let client = client_of(fake.address).await;
-    all_up(&client, 2).await;
+    let client = connect(fake.address).await;
+    wait_connected(&client, 2).await;
     let other = {
         let client = client.clone();
         tokio::spawn(async move { client.acquire("late", secs(10), secs(30), secs(1)).await })
     };
-    fake.wait_received(A, 1).await;
+    fake.wait_received(ACQUIRE, 1).await;
     let started = Instant::now();
     let result = client.acquire("ignored", secs(1), secs(30), secs(1)).await;
     assert_eq!(
         result.err(),
         Some(AcquireError::Indeterminate(Unknown::NoAnswer))
     );
-    let took = started.elapsed();
-    assert!(took >= secs(1) && took < millis(1_500), "{took:?}");
+    let elapsed = started.elapsed();
+    assert!(elapsed >= secs(1) && elapsed < millis(1_500), "{elapsed:?}");
     assert_eq!(client.stats().in_flight_abandoned, 1);
-    // Both connections live on, and the other request gets its answer on the one it is on.
+    // Both connections stay open, so the other request still gets its reply.
     assert_eq!((client.stats().disconnected, fake.open()), (0, 2));
-    let received = fake.received_of(A);
+    let received = fake.received_of(ACQUIRE);
     let late = received
         .iter()
         .find(|received| received.keys[0] == "late")
-        .expect("it was sent");
+        .expect("request was sent");
     fake.send_reply(
         late.connection,
         Reply::Acquired {
@@ -52,13 +52,13 @@ async fn a_local_deadline_abandons_its_request_and_nothing_else() {
             token: 5,
         },
     );
-    let ticket = other.await.expect("no panic").expect("acquired");
+    let ticket = other.await.expect("join task").expect("acquired");
     std::mem::forget(ticket);
-    // A grant that comes after all goes straight back.
+    // A late grant for the abandoned request is released.
     let ignored = received
         .iter()
         .find(|received| received.keys[0] == "ignored")
-        .expect("it was sent");
+        .expect("request was sent");
     fake.send_reply(
         ignored.connection,
         Reply::Acquired {
@@ -66,26 +66,26 @@ async fn a_local_deadline_abandons_its_request_and_nothing_else() {
             token: 66,
         },
     );
-    let released = fake.wait_received(R, 1).await;
+    let released = fake.wait_received(RELEASE, 1).await;
     assert_eq!((released[0].token, &*released[0].keys[0]), (66, "ignored"));
     assert_eq!(client.stats().unwanted_grants, 1);
 }
 
 #[tokio::test]
-async fn a_connection_that_is_full_of_cancelled_requests_is_left_for_the_other_one() {
+async fn avoids_connection_full_of_abandoned_requests() {
     let fake = FakeServer::single(|received| match &*received.keys[0] {
         "held" => Action::Ignore,
         _ => grant_all()(received),
     })
     .await;
-    let client = client_of(fake.address).await;
-    all_up(&client, 2).await;
+    let client = connect(fake.address).await;
+    wait_connected(&client, 2).await;
     let mut calls = JoinSet::new();
     for _ in 0..ABANDONED_MAX {
         let client = client.clone();
         calls.spawn(async move { client.acquire("held", secs(100), secs(130), secs(1)).await });
     }
-    fake.wait_received(A, ABANDONED_MAX).await;
+    fake.wait_received(ACQUIRE, ABANDONED_MAX).await;
     calls.shutdown().await;
     assert_eq!(client.stats().in_flight_abandoned, ABANDONED_MAX);
     let ticket = acquire(&client, "free").await;
@@ -93,20 +93,20 @@ async fn a_connection_that_is_full_of_cancelled_requests_is_left_for_the_other_o
 }
 
 #[tokio::test]
-async fn a_cancelled_request_keeps_its_id_until_the_answer_and_a_grant_goes_back() {
+async fn releases_late_grant_of_canceled_request() {
     let fake = FakeServer::single(|received| match received.kind {
-        A => Action::Ignore,
+        ACQUIRE => Action::Ignore,
         _ => Action::reply(Reply::Released {
             request_id: received.id,
         }),
     })
     .await;
-    let client = client_of(fake.address).await;
+    let client = connect(fake.address).await;
     let call = {
         let client = client.clone();
         tokio::spawn(async move { acquire(&client, "k").await })
     };
-    let received = fake.wait_received(A, 1).await;
+    let received = fake.wait_received(ACQUIRE, 1).await;
     call.abort();
     assert!(call.await.is_err_and(|error| error.is_cancelled()));
     let stats = client.stats();
@@ -118,16 +118,16 @@ async fn a_cancelled_request_keeps_its_id_until_the_answer_and_a_grant_goes_back
             token: 9,
         },
     );
-    assert_eq!(fake.wait_received(R, 1).await[0].token, 9);
-    eventually("nothing is in flight", || client.stats().in_flight == 0).await;
+    assert_eq!(fake.wait_received(RELEASE, 1).await[0].token, 9);
+    eventually("no request is in flight", || client.stats().in_flight == 0).await;
 }
 
 #[tokio::test]
-async fn a_request_that_is_cancelled_before_it_is_sent_is_never_sent() {
+async fn request_canceled_while_queued_is_never_sent() {
     let fake = FakeServer::single(grant_all()).await;
-    let client = client_of(fake.address).await;
+    let client = connect(fake.address).await;
     {
-        // Polled once, the request is queued; the connection's task has not run yet.
+        // One poll queues the request. The connection task has not run yet, so it is not sent.
         let mut call = std::pin::pin!(acquire(&client, "never"));
         let polled = std::future::poll_fn(|cx| std::task::Poll::Ready(call.as_mut().poll(cx)));
         assert!(polled.await.is_pending());
@@ -135,7 +135,7 @@ async fn a_request_that_is_cancelled_before_it_is_sent_is_never_sent() {
     drop(acquire(&client, "after").await.expect("acquired"));
     drop(acquire(&client, "again").await.expect("acquired"));
     assert!(
-        fake.received_of(A)
+        fake.received_of(ACQUIRE)
             .iter()
             .all(|received| received.keys[0] != "never")
     );

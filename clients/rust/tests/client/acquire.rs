@@ -1,5 +1,4 @@
-//! Acquires: sent at most once, to the right server, with what is left of the wait; the lease is
-//! counted conservatively. Against servers that follow a script.
+//! Routing, retries and lease accounting of acquires, against fake servers.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
@@ -9,38 +8,40 @@ use ticketing_harness::fake::{Action, FakeServer, Received, grant_all};
 use ticketing_harness::{eventually, millis, secs};
 use ticketing_protocol::{Reply, RequestKind};
 
-use crate::support::{acquire, all_up, assert_indeterminate, client_of, cluster_of, not_acquired};
+use crate::support::{
+    acquire, assert_indeterminate, connect, fake_cluster, not_acquired, wait_connected,
+};
 
-const A: RequestKind = RequestKind::Acquire;
-const R: RequestKind = RequestKind::Release;
+const ACQUIRE: RequestKind = RequestKind::Acquire;
+const RELEASE: RequestKind = RequestKind::Release;
 
-/// An answer, and what the caller is told.
+/// A server reply and the error that the caller should see.
 type Case = (fn(u64) -> Reply, NotAcquired);
 
-/// Answers the first acquires with these, one each, and is generous after that.
-fn first(replies: Vec<fn(u64) -> Reply>) -> impl Fn(&Received) -> Action + Send + Sync {
-    let (turn, then) = (AtomicUsize::new(0), grant_all());
+/// A script that sends `replies` to the first acquires, one each, and then grants everything.
+fn reply_first(replies: Vec<fn(u64) -> Reply>) -> impl Fn(&Received) -> Action + Send + Sync {
+    let (number, fallback) = (AtomicUsize::new(0), grant_all());
     move |received| {
-        if received.kind == A
-            && let Some(reply) = replies.get(turn.fetch_add(1, Ordering::Relaxed))
+        if received.kind == ACQUIRE
+            && let Some(reply) = replies.get(number.fetch_add(1, Ordering::Relaxed))
         {
             return Action::reply(reply(received.id));
         }
-        then(received)
+        fallback(received)
     }
 }
 
 #[tokio::test]
-async fn of_two_connections_to_a_single_server_one_is_used_and_the_other_takes_over() {
+async fn uses_one_connection_and_fails_over_to_the_spare() {
     let fake = FakeServer::single(grant_all()).await;
-    let client = client_of(fake.address).await;
-    all_up(&client, 2).await;
-    let used = async |since: usize| {
-        for turn in 0..4 {
-            let ticket = acquire(&client, &format!("k{turn}")).await;
+    let client = connect(fake.address).await;
+    wait_connected(&client, 2).await;
+    let used = async |skip: usize| {
+        for number in 0..4 {
+            let ticket = acquire(&client, &format!("k{number}")).await;
             ticket.expect("acquired").release().await.expect("released");
         }
-        let received = fake.received().split_off(since);
+        let received = fake.received().split_off(skip);
         let first = received[0].connection;
         assert!(
             received.iter().all(|received| received.connection == first),
@@ -50,30 +51,36 @@ async fn of_two_connections_to_a_single_server_one_is_used_and_the_other_takes_o
     };
     let first = used(0).await;
     fake.close(first);
-    eventually("the loss is noticed", || client.stats().disconnected == 1).await;
+    eventually("the client notices the disconnect", || {
+        client.stats().disconnected == 1
+    })
+    .await;
     let started = Instant::now();
     let second = used(fake.received().len()).await;
-    assert!(started.elapsed() < millis(90), "no wait for a reconnect");
+    assert!(
+        started.elapsed() < millis(90),
+        "failover waited for a reconnect"
+    );
     assert_ne!(second, first);
-    // Whoever is in line on it stays in front of those who come later.
-    all_up(&client, 2).await;
+    // The client does not switch back, so later requests cannot overtake queued ones.
+    wait_connected(&client, 2).await;
     assert_eq!(used(fake.received().len()).await, second);
 }
 
 #[tokio::test]
-async fn answers_are_matched_by_their_ids_in_any_order() {
+async fn matches_out_of_order_replies_by_id() {
     let fake = FakeServer::single(|_| Action::Ignore).await;
-    let client = client_of(fake.address).await;
+    let client = connect(fake.address).await;
     let calls: Vec<_> = (0..20)
-        .map(|turn| {
+        .map(|number| {
             let client = client.clone();
-            tokio::spawn(async move { acquire(&client, &format!("k{turn}")).await })
+            tokio::spawn(async move { acquire(&client, &format!("k{number}")).await })
         })
         .collect();
-    let mut received = fake.wait_received(A, 20).await;
+    let mut received = fake.wait_received(ACQUIRE, 20).await;
     received.sort_by_key(|received| std::cmp::Reverse(received.id));
     for received in &received {
-        let token: u64 = received.keys[0][1..].parse().expect("a number");
+        let token: u64 = received.keys[0][1..].parse().expect("number");
         let request_id = received.id;
         fake.send_reply(
             received.connection,
@@ -83,18 +90,18 @@ async fn answers_are_matched_by_their_ids_in_any_order() {
             },
         );
     }
-    for (turn, call) in calls.into_iter().enumerate() {
-        let ticket = call.await.expect("no panic").expect("acquired");
+    for (number, call) in calls.into_iter().enumerate() {
+        let ticket = call.await.expect("join task").expect("acquired");
         assert_eq!(
             (ticket.key(), ticket.token()),
-            (&*format!("k{turn}"), turn as u64 + 100)
+            (&*format!("k{number}"), number as u64 + 100)
         );
         std::mem::forget(ticket);
     }
 }
 
 #[tokio::test]
-async fn busy_and_timed_out_are_final_and_come_at_once() {
+async fn busy_and_timeout_are_not_retried() {
     let cases: [Case; 2] = [
         (|request_id| Reply::Busy { request_id }, NotAcquired::Busy),
         (
@@ -103,20 +110,20 @@ async fn busy_and_timed_out_are_final_and_come_at_once() {
         ),
     ];
     for (reply, expected) in cases {
-        let fake = FakeServer::single(first(vec![reply])).await;
-        let client = client_of(fake.address).await;
+        let fake = FakeServer::single(reply_first(vec![reply])).await;
+        let client = connect(fake.address).await;
         let started = Instant::now();
         assert_eq!(not_acquired(acquire(&client, "k").await), expected);
         assert!(started.elapsed() < secs(1));
-        assert_eq!(fake.received().len(), 1, "not asked again");
+        assert_eq!(fake.received().len(), 1, "the request was retried");
     }
 }
 
 #[tokio::test]
-async fn a_server_that_cannot_tell_leaves_it_unknown_and_is_not_asked_again() {
+async fn indeterminate_reply_is_not_retried() {
     let indeterminate = |request_id| Reply::Indeterminate { request_id };
-    let fake = FakeServer::single(first(vec![indeterminate])).await;
-    let client = client_of(fake.address).await;
+    let fake = FakeServer::single(reply_first(vec![indeterminate])).await;
+    let client = connect(fake.address).await;
     let result = acquire(&client, "k").await;
     assert_eq!(
         result.err(),
@@ -126,7 +133,7 @@ async fn a_server_that_cannot_tell_leaves_it_unknown_and_is_not_asked_again() {
 }
 
 #[tokio::test]
-async fn what_proves_that_it_was_not_granted_is_asked_again_after_10_20_40_80_and_100_ms() {
+async fn retries_definite_failures_with_backoff() {
     let replies: Vec<fn(u64) -> Reply> = vec![
         |request_id| Reply::Moved {
             request_id,
@@ -153,10 +160,10 @@ async fn what_proves_that_it_was_not_granted_is_asked_again_after_10_20_40_80_an
             code: ErrorCode::NoLeader,
         },
     ];
-    let fake = FakeServer::single(first(replies)).await;
-    let client = client_of(fake.address).await;
-    drop(acquire(&client, "k").await.expect("acquired in the end"));
-    let received = fake.received_of(A);
+    let fake = FakeServer::single(reply_first(replies)).await;
+    let client = connect(fake.address).await;
+    drop(acquire(&client, "k").await.expect("acquired after retries"));
+    let received = fake.received_of(ACQUIRE);
     assert_eq!(received.len(), 7);
     for (pair, pause) in received.windows(2).zip([10, 20, 40, 80, 100, 100]) {
         let paused = pair[1].at - pair[0].at;
@@ -165,13 +172,13 @@ async fn what_proves_that_it_was_not_granted_is_asked_again_after_10_20_40_80_an
             "{paused:?}"
         );
     }
-    // The first time all of the wait, then what is left, rounded down.
+    // Retries carry the remaining wait, rounded down.
     let waits: Vec<u8> = received.iter().map(|received| received.wait_s).collect();
     assert_eq!(waits, [10, 9, 9, 9, 9, 9, 9]);
 }
 
 #[tokio::test]
-async fn a_wait_that_runs_out_between_tries_ends_as_not_acquired() {
+async fn wait_expiring_between_retries_is_not_acquired() {
     let fake = FakeServer::single(|received| {
         Action::reply(Reply::Error {
             request_id: received.id,
@@ -179,7 +186,7 @@ async fn a_wait_that_runs_out_between_tries_ends_as_not_acquired() {
         })
     })
     .await;
-    let client = client_of(fake.address).await;
+    let client = connect(fake.address).await;
     let started = Instant::now();
     let result = client.acquire("k", secs(1), secs(30), secs(0)).await;
     assert_eq!(not_acquired(result), NotAcquired::NoLeader);
@@ -197,7 +204,7 @@ async fn a_wait_that_runs_out_between_tries_ends_as_not_acquired() {
 }
 
 #[tokio::test]
-async fn every_other_error_of_the_server_is_a_mistake_and_final() {
+async fn invalid_argument_replies_are_not_retried() {
     for code in [ErrorCode::BadKey, ErrorCode::BadLease] {
         let fake = FakeServer::single(move |received| {
             Action::reply(Reply::Error {
@@ -206,7 +213,7 @@ async fn every_other_error_of_the_server_is_a_mistake_and_final() {
             })
         })
         .await;
-        let client = client_of(fake.address).await;
+        let client = connect(fake.address).await;
         let result = acquire(&client, "k").await;
         assert_eq!(
             result.err(),
@@ -217,53 +224,56 @@ async fn every_other_error_of_the_server_is_a_mistake_and_final() {
 }
 
 #[tokio::test]
-async fn a_request_that_was_sent_and_lost_is_unknown_and_never_sent_again() {
+async fn lost_request_is_indeterminate_and_not_resent() {
     let fake = FakeServer::single(|_| Action::Close).await;
-    let client = client_of(fake.address).await;
-    all_up(&client, 2).await;
+    let client = connect(fake.address).await;
+    wait_connected(&client, 2).await;
     let result = acquire(&client, "k").await;
     assert!(matches!(
         result,
         Err(AcquireError::Indeterminate(Unknown::ConnectionLost(_)))
     ));
-    all_up(&client, 2).await;
-    assert_eq!(fake.received_of(A).len(), 1);
+    wait_connected(&client, 2).await;
+    assert_eq!(fake.received_of(ACQUIRE).len(), 1);
 }
 
 #[tokio::test]
-async fn without_a_connection_the_wait_is_waited_and_nothing_was_acquired() {
-    let nobody = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
-    let address = nobody.local_addr().expect("bound");
-    drop(nobody);
+async fn waits_for_a_connection_then_fails_as_not_acquired() {
+    let listener = std::net::TcpListener::bind("127.0.0.1:0").expect("bind");
+    let address = listener.local_addr().expect("local address");
+    drop(listener);
     let client = ticketing_client::Client::single(address.to_string());
-    let client = client.connect().expect("a valid configuration");
+    let client = client.connect().expect("valid config");
     let started = Instant::now();
-    let why = not_acquired(client.acquire("k", secs(1), secs(30), secs(1)).await);
-    assert!(matches!(why, NotAcquired::NotConnected { .. }), "{why}");
-    assert!(why.to_string().contains(&address.to_string()), "{why}");
+    let error = not_acquired(client.acquire("k", secs(1), secs(30), secs(1)).await);
+    assert!(matches!(error, NotAcquired::NotConnected { .. }), "{error}");
+    assert!(error.to_string().contains(&address.to_string()), "{error}");
     assert!(started.elapsed() >= secs(1) && started.elapsed() < millis(1_500));
 }
 
 #[tokio::test]
-async fn an_acquire_that_waits_for_a_connection_goes_out_as_soon_as_there_is_one() {
+async fn queued_acquire_is_sent_on_reconnect() {
     let fake = FakeServer::single(grant_all()).await;
-    let client = client_of(fake.address).await;
-    all_up(&client, 2).await;
+    let client = connect(fake.address).await;
+    wait_connected(&client, 2).await;
     fake.close(0);
     fake.close(1);
-    eventually("both are lost", || client.stats().disconnected == 2).await;
+    eventually("both connections are lost", || {
+        client.stats().disconnected == 2
+    })
+    .await;
     let ticket = client.acquire("k", secs(3), secs(30), secs(1)).await;
     drop(ticket.expect("acquired after the reconnect"));
-    let received = fake.received_of(A);
+    let received = fake.received_of(ACQUIRE);
     assert_eq!(received.len(), 1);
-    // It was held up for longer than a moment, so its wait is rounded down.
+    // The reconnect used part of the wait, and the remainder is rounded down.
     assert_eq!(received[0].wait_s, 2);
 }
 
 #[tokio::test]
-async fn the_leader_is_asked_first_once_it_is_known_and_the_others_in_turn_before() {
-    // Slot 2 leads; slots 0 and 1 say so.
-    let (fakes, client) = cluster_of(|slot, received| match (slot, received.kind) {
+async fn follows_redirect_and_remembers_the_leader() {
+    // Slot 2 is the leader; slots 0 and 1 redirect to it.
+    let (fakes, client) = fake_cluster(|slot, received| match (slot, received.kind) {
         (2, _) => grant_all()(received),
         _ => Action::reply(Reply::Moved {
             request_id: received.id,
@@ -281,49 +291,59 @@ async fn the_leader_is_asked_first_once_it_is_known_and_the_others_in_turn_befor
     }
     let followers = fakes[0].received().len() + fakes[1].received().len();
     assert!(followers <= 1, "{followers} requests went to followers");
-    assert!(fakes[2].received_of(A).len() == 6 && client.links()[2].is_leader);
+    assert!(fakes[2].received_of(ACQUIRE).len() == 6 && client.links()[2].is_leader);
 }
 
 #[tokio::test]
-async fn a_pushed_leader_is_remembered_and_an_unknown_one_forgotten() {
-    let (fakes, client) = cluster_of(|_, received| grant_all()(received)).await;
+async fn tracks_leader_notifications() {
+    let (fakes, client) = fake_cluster(|_, received| grant_all()(received)).await;
     for slot in [1, 0, 2] {
         fakes[0].send_reply(0, Reply::Leader { slot });
-        eventually("it is remembered", || {
+        eventually("the client records the leader", || {
             client.links()[usize::from(slot)].is_leader
         })
         .await;
-        let before: Vec<_> = fakes.iter().map(|fake| fake.received_of(A).len()).collect();
+        let before: Vec<_> = fakes
+            .iter()
+            .map(|fake| fake.received_of(ACQUIRE).len())
+            .collect();
         for _ in 0..4 {
             std::mem::forget(acquire(&client, "k").await.expect("acquired"));
         }
         let leader = usize::from(slot);
-        assert_eq!(fakes[leader].received_of(A).len(), before[leader] + 4);
+        assert_eq!(fakes[leader].received_of(ACQUIRE).len(), before[leader] + 4);
     }
     fakes[0].send_reply(0, Reply::Leader { slot: 255 });
-    eventually("it is forgotten", || {
+    eventually("the client forgets the leader", || {
         client.links().iter().all(|link| !link.is_leader)
     })
     .await;
-    let before: Vec<_> = fakes.iter().map(|fake| fake.received_of(A).len()).collect();
+    let before: Vec<_> = fakes
+        .iter()
+        .map(|fake| fake.received_of(ACQUIRE).len())
+        .collect();
     for _ in 0..6 {
         std::mem::forget(acquire(&client, "k").await.expect("acquired"));
     }
     for (fake, before) in fakes.iter().zip(before) {
-        assert_eq!(fake.received_of(A).len(), before + 2, "each had its turns");
+        assert_eq!(
+            fake.received_of(ACQUIRE).len(),
+            before + 2,
+            "expected round-robin"
+        );
     }
 }
 
 #[tokio::test]
-async fn the_lease_is_counted_from_just_before_the_request_was_sent() {
+async fn lease_is_counted_from_send_time() {
     let fake = FakeServer::single(|_| Action::Ignore).await;
-    let client = client_of(fake.address).await;
+    let client = connect(fake.address).await;
     let before = Instant::now();
     let call = {
         let client = client.clone();
         tokio::spawn(async move { client.acquire("k", secs(10), secs(5), secs(1)).await })
     };
-    let received = fake.wait_received(A, 1).await;
+    let received = fake.wait_received(ACQUIRE, 1).await;
     tokio::time::sleep(millis(700)).await;
     fake.send_reply(
         received[0].connection,
@@ -332,34 +352,34 @@ async fn the_lease_is_counted_from_just_before_the_request_was_sent() {
             token: 7,
         },
     );
-    let ticket = call.await.expect("no panic").expect("acquired");
+    let ticket = call.await.expect("join task").expect("acquired");
     assert!(
         ticket.valid_until() >= before + secs(5),
-        "not counted from before the call"
+        "the lease started before the call"
     );
     assert!(
         ticket.valid_until() <= received[0].at + secs(5),
-        "not counted from the answer"
+        "the lease started after the request was sent"
     );
     assert!(ticket.time_left() <= millis(4_300));
     std::mem::forget(ticket);
 }
 
 #[tokio::test]
-async fn a_grant_with_too_little_lease_left_is_given_back_and_reported() {
+async fn releases_grant_with_too_little_lease_left() {
     let fake = FakeServer::single(|received| match received.kind {
-        A => Action::Ignore,
+        ACQUIRE => Action::Ignore,
         _ => Action::reply(Reply::Released {
             request_id: received.id,
         }),
     })
     .await;
-    let client = client_of(fake.address).await;
+    let client = connect(fake.address).await;
     let call = {
         let client = client.clone();
         tokio::spawn(async move { client.acquire("k", secs(10), secs(2), millis(1_500)).await })
     };
-    let received = fake.wait_received(A, 1).await;
+    let received = fake.wait_received(ACQUIRE, 1).await;
     tokio::time::sleep(millis(600)).await;
     fake.send_reply(
         received[0].connection,
@@ -368,30 +388,30 @@ async fn a_grant_with_too_little_lease_left_is_given_back_and_reported() {
             token: 77,
         },
     );
-    let why = not_acquired(call.await.expect("no panic"));
-    let NotAcquired::LeaseTooShort { left, needed } = why else {
-        panic!("{why}");
+    let error = not_acquired(call.await.expect("join task"));
+    let NotAcquired::LeaseTooShort { left, needed } = error else {
+        panic!("{error}");
     };
     assert!(left < needed && needed == millis(1_500));
-    let released = fake.wait_received(R, 1).await;
+    let released = fake.wait_received(RELEASE, 1).await;
     assert_eq!((released[0].token, &*released[0].keys[0]), (77, "k"));
 }
 
 #[tokio::test]
-async fn a_try_without_wait_is_given_five_seconds_and_then_unknown() {
+async fn zero_wait_is_indeterminate_after_five_seconds() {
     let fake = FakeServer::single(|_| Action::Ignore).await;
-    let client = client_of(fake.address).await;
+    let client = connect(fake.address).await;
     let started = Instant::now();
     assert_indeterminate(client.acquire("k", secs(0), secs(30), secs(1)).await);
-    let took = started.elapsed();
-    assert!(took >= secs(5) && took < millis(5_500), "{took:?}");
-    assert_eq!(fake.received_of(A)[0].wait_s, 0);
+    let elapsed = started.elapsed();
+    assert!(elapsed >= secs(5) && elapsed < millis(5_500), "{elapsed:?}");
+    assert_eq!(fake.received_of(ACQUIRE)[0].wait_s, 0);
 }
 
 #[tokio::test]
-async fn times_are_rounded_up_and_refused_out_of_bounds() {
+async fn rounds_durations_up_and_rejects_invalid_arguments() {
     let fake = FakeServer::single(grant_all()).await;
-    let client = client_of(fake.address).await;
+    let client = connect(fake.address).await;
     let attempt = async |wait, lease, work| client.acquire("k", wait, lease, work).await.map(drop);
     for (wait, lease) in [
         (millis(1), millis(1)),
@@ -401,7 +421,7 @@ async fn times_are_rounded_up_and_refused_out_of_bounds() {
         assert_eq!(attempt(wait, lease, secs(0)).await, Ok(()));
     }
     let sent: Vec<_> = fake
-        .received_of(A)
+        .received_of(ACQUIRE)
         .iter()
         .map(|received| (received.wait_s, received.lease_s))
         .collect();
@@ -423,22 +443,26 @@ async fn times_are_rounded_up_and_refused_out_of_bounds() {
         client.acquire("no key", secs(1), secs(1), secs(0)).await,
         Err(AcquireError::Mistake(Mistake::Key(_)))
     ));
-    assert_eq!(fake.received_of(A).len(), 3, "nothing of it was sent");
+    assert_eq!(
+        fake.received_of(ACQUIRE).len(),
+        3,
+        "an invalid request was sent"
+    );
 }
 
 #[tokio::test]
-async fn no_more_acquires_than_configured_are_sent_and_the_next_waits_its_turn() {
+async fn max_pending_applies_backpressure() {
     let fake = FakeServer::single(|_| Action::Ignore).await;
     let client = ticketing_client::Client::single(fake.address.to_string()).max_pending(2);
-    let client = client.connect().expect("a valid configuration");
+    let client = client.connect().expect("valid config");
     let call = |key: &'static str, wait| {
         let client = client.clone();
         tokio::spawn(async move { client.acquire(key, wait, secs(30), secs(1)).await })
     };
     let (_a, _b) = (call("a", secs(10)), call("b", secs(10)));
-    let received = fake.wait_received(A, 2).await;
-    let why = not_acquired(call("full", secs(1)).await.expect("no panic"));
-    assert_eq!(why, NotAcquired::ClientFull);
+    let received = fake.wait_received(ACQUIRE, 2).await;
+    let error = not_acquired(call("full", secs(1)).await.expect("join task"));
+    assert_eq!(error, NotAcquired::ClientFull);
     let c = call("c", secs(10));
     fake.send_reply(
         received[0].connection,
@@ -446,7 +470,7 @@ async fn no_more_acquires_than_configured_are_sent_and_the_next_waits_its_turn()
             request_id: received[0].id,
         },
     );
-    let received = fake.wait_received(A, 3).await;
+    let received = fake.wait_received(ACQUIRE, 3).await;
     assert_eq!(received[2].keys[0], "c");
     c.abort();
 }

@@ -1,5 +1,5 @@
-//! A server that stops reading: what fits the sockets is unknown, the rest was never sent; deadlines
-//! hold, bounds hold, and the client is usable after it.
+//! A server that stops reading. Requests that reached the socket become indeterminate, the rest
+//! count as never sent, and the client's deadlines and limits still hold.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -11,65 +11,69 @@ use ticketing_harness::{FaultProxy, NetworkFault, eventually, millis, secs};
 use ticketing_protocol::{Reply, RequestKind};
 use tokio::task::JoinSet;
 
-use crate::support::{all_up, client_of_cluster, not_acquired, stats_until};
+use crate::support::{connect_cluster, not_acquired, wait_connected, wait_stats};
 
-/// More than the sockets of a connection take.
+/// More requests than fit in a connection's socket buffers.
 const PENDING: usize = 8_192;
-const S: RequestKind = RequestKind::AcquireSet;
+const ACQUIRE_SET: RequestKind = RequestKind::AcquireSet;
 
-/// 16 keys of 120 bytes: some thousand such requests are more than the kernel takes for a socket.
-fn keys(turn: usize) -> Vec<String> {
+/// 16 keys of 120 bytes, so that a few thousand requests fill the socket buffers.
+fn keys(number: usize) -> Vec<String> {
     (0..16)
-        .map(|key| format!("{turn:05}-{key:0>114}"))
+        .map(|key| format!("{number:05}-{key:0>114}"))
         .collect()
 }
 
-/// Says nothing to those, and is generous otherwise: an answer would meet a client that has gone.
+/// A script that ignores key set acquires, since a reply to a closed connection would reset it.
 fn silent() -> impl Fn(&Received) -> Action + Send + Sync + 'static {
-    let then = grant_all();
+    let fallback = grant_all();
     move |received| match received.kind {
-        S => Action::Ignore,
-        _ => then(received),
+        ACQUIRE_SET => Action::Ignore,
+        _ => fallback(received),
     }
 }
 
 type Outcome = Result<TicketSet, AcquireError>;
 
-/// Asks for those sets at once; what each ended with, and when the last did.
-async fn ask(client: &Client, turns: Range<usize>, wait_s: u64) -> HashMap<usize, Outcome> {
+/// Acquires the numbered key sets concurrently and returns each outcome.
+async fn acquire_all(
+    client: &Client,
+    numbers: Range<usize>,
+    wait_s: u64,
+) -> HashMap<usize, Outcome> {
     let mut calls = JoinSet::new();
-    for turn in turns {
+    for number in numbers {
         let client = client.clone();
         calls.spawn(async move {
             let lease = secs(wait_s + 30);
-            let keys = keys(turn);
+            let keys = keys(number);
             let result = client.acquire_set(&keys, secs(wait_s), lease, secs(1));
-            (turn, result.await)
+            (number, result.await)
         });
     }
     let mut outcomes = HashMap::new();
     while let Some(done) = calls.join_next().await {
-        let (turn, outcome) = done.expect("no panic");
-        outcomes.insert(turn, outcome);
+        let (number, outcome) = done.expect("join task");
+        outcomes.insert(number, outcome);
     }
     outcomes
 }
 
-/// The requests that have come, each of them once.
+/// The numbers of the key sets that reached the server. Panics on duplicates.
 fn arrived(fake: &FakeServer) -> HashSet<usize> {
-    let received = fake.received_of(S);
-    let turn = |received: &Received| received.keys[0][..5].parse().expect("a number");
-    let turns: HashSet<usize> = received.iter().map(turn).collect();
-    assert_eq!(turns.len(), received.len(), "one was sent twice");
-    turns
+    let received = fake.received_of(ACQUIRE_SET);
+    let number = |received: &Received| received.keys[0][..5].parse().expect("number");
+    let numbers: HashSet<usize> = received.iter().map(number).collect();
+    assert_eq!(numbers.len(), received.len(), "a request was sent twice");
+    numbers
 }
 
-/// Waits until the proxy has passed on all that the kernel had taken before the connections ended.
-async fn settled(fake: &FakeServer) -> HashSet<usize> {
+/// Like `arrived`, after waiting for the socket buffers to drain.
+async fn arrived_after_drain(fake: &FakeServer) -> HashSet<usize> {
     let mut before = 0;
     loop {
         tokio::time::sleep(millis(300)).await;
-        let now = fake.received_of(S).len();
+        let now = fake.received_of(ACQUIRE_SET).len();
         if now == before {
             return arrived(fake);
         }
@@ -78,46 +82,49 @@ async fn settled(fake: &FakeServer) -> HashSet<usize> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn deadlines_and_bounds_hold_while_nothing_is_read() {
+async fn deadlines_and_limits_hold_while_stalled() {
     let fake = FakeServer::single(silent()).await;
     let proxy = FaultProxy::to(fake.address).await;
     let client = Client::single(proxy.address.to_string()).max_pending(PENDING);
-    let client = client.connect().expect("a valid configuration");
-    all_up(&client, 2).await;
+    let client = client.connect().expect("valid config");
+    wait_connected(&client, 2).await;
     proxy.set(NetworkFault::Stall);
     let started = Instant::now();
-    let asked = {
+    let calls = {
         let client = client.clone();
-        tokio::spawn(async move { ask(&client, 0..PENDING, 2).await })
+        tokio::spawn(async move { acquire_all(&client, 0..PENDING, 2).await })
     };
-    stats_until(&client, "as many as there may be", |stats| {
+    wait_stats(&client, "the pending limit is reached", |stats| {
         stats.in_flight == PENDING
     })
     .await;
-    // Beyond the bound they wait for room, and are refused.
-    for (_, outcome) in ask(&client, PENDING..PENDING + 500, 1).await {
+    // Further calls wait for capacity and then fail.
+    for (_, outcome) in acquire_all(&client, PENDING..PENDING + 500, 1).await {
         assert_eq!(not_acquired(outcome), NotAcquired::ClientFull);
         assert_eq!(client.stats().in_flight, PENDING);
     }
-    let outcomes = asked.await.expect("no panic");
-    let took = started.elapsed();
-    assert!(took >= secs(2) && took < millis(2_900), "{took:?}");
+    let outcomes = calls.await.expect("join task");
+    let elapsed = started.elapsed();
+    assert!(elapsed >= secs(2) && elapsed < millis(2_900), "{elapsed:?}");
     let (mut unknown, mut unsent) = (HashSet::new(), HashSet::new());
-    for (turn, outcome) in outcomes {
+    for (number, outcome) in outcomes {
         match outcome {
             Err(AcquireError::Indeterminate(Unknown::NoAnswer)) => {
-                unknown.insert(turn);
+                unknown.insert(number);
             }
             Err(AcquireError::NotAcquired(NotAcquired::NotConnected { last })) => {
                 assert!(matches!(last, LinkError::Stalled { .. }), "{last}");
-                unsent.insert(turn);
+                unsent.insert(number);
             }
             other => panic!("{other:?}"),
         }
     }
     assert!(unknown.len() > 100 && unsent.len() > 100);
-    // The connection ends for it, and what nobody wants any more is forgotten with it.
-    let stats = stats_until(&client, "its end", |stats| stats.disconnected == 1).await;
+    // The stalled connection is closed, which discards its abandoned requests.
+    let stats = wait_stats(&client, "the stalled connection is closed", |stats| {
+        stats.disconnected == 1
+    })
+    .await;
     assert!(
         started.elapsed() >= millis(2_900),
         "{:?}",
@@ -125,55 +132,61 @@ async fn deadlines_and_bounds_hold_while_nothing_is_read() {
     );
     assert_eq!((stats.in_flight, stats.releases_pending), (0, 0));
     proxy.set(NetworkFault::None);
-    // What the kernel had taken arrives after all; what was called unsent never does.
-    let came = settled(&fake).await;
-    assert!(came.len() > 100 && came.is_disjoint(&unsent));
-    assert!(came.is_subset(&unknown));
-    // What was put together for a write and not taken is called unknown too.
-    let more = unknown.len() - came.len();
-    assert!(more <= limits::WRITE_CHUNK / 1_900 + 2, "{more}");
-    all_up(&client, 2).await;
+    // Requests in the socket buffer still arrive; those reported as unsent never do.
+    let delivered = arrived_after_drain(&fake).await;
+    assert!(delivered.len() > 100 && delivered.is_disjoint(&unsent));
+    assert!(delivered.is_subset(&unknown));
+    // Requests in the last, partly written chunk are also reported as indeterminate.
+    let undelivered = unknown.len() - delivered.len();
+    assert!(
+        undelivered <= limits::WRITE_CHUNK / 1_900 + 2,
+        "{undelivered}"
+    );
+    wait_connected(&client, 2).await;
     let next = client.acquire("k", secs(5), secs(30), secs(1)).await;
     next.expect("acquired").release().await.expect("released");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn what_the_socket_did_not_take_goes_to_another_server_after_three_seconds() {
+async fn unsent_requests_fail_over_after_three_seconds() {
     let mut fakes = vec![FakeServer::start(Handshake::slot(0), silent()).await];
     for slot in 1..3 {
         fakes.push(FakeServer::start(Handshake::slot(slot), grant_all()).await);
     }
     let proxy = FaultProxy::to(fakes[0].address).await;
-    let client = client_of_cluster(vec![proxy.address, fakes[1].address, fakes[2].address]);
-    all_up(&client, 3).await;
+    let client = connect_cluster(vec![proxy.address, fakes[1].address, fakes[2].address]);
+    wait_connected(&client, 3).await;
     fakes[0].send_reply(0, Reply::Leader { slot: 0 });
     eventually("it leads", || client.links()[0].is_leader).await;
     proxy.set(NetworkFault::Stall);
     let started = Instant::now();
-    let outcomes = ask(&client, 0..4_000, 10).await;
-    let took = started.elapsed();
-    assert!(took >= millis(2_900) && took < secs(6), "{took:?}");
+    let outcomes = acquire_all(&client, 0..4_000, 10).await;
+    let elapsed = started.elapsed();
+    assert!(elapsed >= millis(2_900) && elapsed < secs(6), "{elapsed:?}");
     let (mut unknown, mut granted) = (HashSet::new(), HashSet::new());
-    for (turn, outcome) in &outcomes {
+    for (number, outcome) in &outcomes {
         match outcome {
-            Ok(_) => granted.insert(*turn),
+            Ok(_) => granted.insert(*number),
             Err(AcquireError::Indeterminate(Unknown::ConnectionLost(LinkError::Stalled {
                 ..
-            }))) => unknown.insert(*turn),
+            }))) => unknown.insert(*number),
             other => panic!("{other:?}"),
         };
     }
     assert!(unknown.len() > 100 && granted.len() > 100);
     proxy.set(NetworkFault::None);
-    let came = settled(&fakes[0]).await;
-    // Exactly what the socket had taken is unknown: whole frames, and at most the beginning of one.
-    assert!(came.is_disjoint(&granted) && came.is_subset(&unknown));
+    let delivered = arrived_after_drain(&fakes[0]).await;
+    // Only requests that reached the socket are indeterminate, including at most one partial frame.
+    assert!(delivered.is_disjoint(&granted) && delivered.is_subset(&unknown));
     assert!(
-        unknown.len() - came.len() <= 1,
+        unknown.len() - delivered.len() <= 1,
         "{} of {}",
-        came.len(),
+        delivered.len(),
         unknown.len()
     );
     let elsewhere: HashSet<_> = &arrived(&fakes[1]) | &arrived(&fakes[2]);
-    assert_eq!(elsewhere, granted, "asked there, and only these");
+    assert_eq!(
+        elsewhere, granted,
+        "the other nodes must receive exactly the granted requests"
+    );
 }

@@ -1,5 +1,4 @@
-//! Connections: retried for ever, inside the published back-off; dropped when the server breaks
-//! the protocol, stalls or falls silent; refusals are told apart and surfaced.
+//! Reconnect backoff, handshake failures and protocol violations.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -11,16 +10,18 @@ use ticketing_harness::fake::{Action, FINGERPRINT, FakeServer, Handshake, encode
 use ticketing_harness::{eventually, millis, secs};
 use ticketing_protocol::{Reply, RequestKind};
 
-use crate::support::{acquire, all_up, assert_indeterminate, client_of, cluster_of, stats_until};
+use crate::support::{
+    acquire, assert_indeterminate, connect, fake_cluster, wait_connected, wait_stats,
+};
 
-const A: RequestKind = RequestKind::Acquire;
+const ACQUIRE: RequestKind = RequestKind::Acquire;
 
-fn unready(address: SocketAddr) -> Client {
+fn connect_without_waiting(address: SocketAddr) -> Client {
     let client = Client::single(address.to_string()).connect();
-    client.expect("a valid configuration")
+    client.expect("valid config")
 }
 
-/// What every connection of a client that got no further failed for.
+/// Waits until every connection has failed and returns the first connection's error.
 async fn problem(client: &Client) -> LinkError {
     let settled = |client: &Client| {
         client.links().iter().all(|link| {
@@ -30,29 +31,29 @@ async fn problem(client: &Client) -> LinkError {
         })
     };
     eventually("every connection has failed", || settled(client)).await;
-    client.links()[0].problem.clone().expect("it failed")
+    client.links()[0].problem.clone().expect("connection error")
 }
 
 #[tokio::test]
-async fn reconnects_double_from_100_ms_with_jitter_in_the_upper_half() {
+async fn reconnect_backoff_doubles_with_jitter() {
     let mut handshake = Handshake::single();
     handshake.closes = true;
     let fake = FakeServer::start(handshake, grant_all()).await;
-    let client = unready(fake.address);
-    eventually("two connections try six times", || {
+    let client = connect_without_waiting(fake.address);
+    eventually("both connections have made six attempts", || {
         fake.accepted().len() >= 12
     })
     .await;
-    // Two connections start together; the n-th attempts of both lie in one window.
+    // Both connections start together, so their nth attempts fall in the same window.
     let accepted = fake.accepted();
     let mut earliest = Duration::ZERO;
     let mut latest = millis(60);
-    for (turn, pause) in [100_u64, 200, 400, 800, 1_600].into_iter().enumerate() {
+    for (number, pause) in [100_u64, 200, 400, 800, 1_600].into_iter().enumerate() {
         earliest += millis(pause / 2);
         latest += millis(pause + 40);
-        for attempt in &accepted[2 * turn + 2..2 * turn + 4] {
+        for attempt in &accepted[2 * number + 2..2 * number + 4] {
             let at = *attempt - accepted[0];
-            assert!(at >= earliest && at <= latest, "attempt {turn}: {at:?}");
+            assert!(at >= earliest && at <= latest, "attempt {number}: {at:?}");
         }
     }
     assert!(matches!(
@@ -60,12 +61,15 @@ async fn reconnects_double_from_100_ms_with_jitter_in_the_upper_half() {
         LinkError::ClosedByServer { .. }
     ));
     fake.set_handshake(Handshake::single());
-    client.ready(secs(10)).await.expect("it is never given up");
+    client
+        .ready(secs(10))
+        .await
+        .expect("the client keeps reconnecting");
     drop(acquire(&client, "k").await.expect("acquired"));
 }
 
 #[tokio::test]
-async fn a_single_server_gets_two_connections_or_the_one_that_was_asked_for() {
+async fn opens_two_connections_unless_limited_to_one() {
     for count in [1, 2] {
         let fake = FakeServer::single(grant_all()).await;
         let builder = Client::single(fake.address.to_string());
@@ -73,8 +77,8 @@ async fn a_single_server_gets_two_connections_or_the_one_that_was_asked_for() {
             1 => builder.one_connection(),
             _ => builder,
         };
-        let client = builder.connect().expect("a valid configuration");
-        all_up(&client, count).await;
+        let client = builder.connect().expect("valid config");
+        wait_connected(&client, count).await;
         drop(acquire(&client, "k").await.expect("acquired"));
         assert_eq!(
             (client.links().len(), fake.accepted().len()),
@@ -84,37 +88,42 @@ async fn a_single_server_gets_two_connections_or_the_one_that_was_asked_for() {
 }
 
 #[tokio::test]
-async fn after_a_common_loss_no_two_clients_come_back_together() {
+async fn reconnects_are_jittered_after_a_shared_disconnect() {
     let fake = FakeServer::single(grant_all()).await;
     let mut clients = Vec::new();
     for _ in 0..20 {
-        clients.push(client_of(fake.address).await);
+        clients.push(connect(fake.address).await);
     }
-    eventually("all are connected", || fake.open() == 40).await;
+    eventually("all clients are connected", || fake.open() == 40).await;
     let lost = Instant::now();
     (0..40).for_each(|connection| fake.close(connection));
-    eventually("all are back", || fake.accepted().len() >= 80).await;
+    eventually("all clients have reconnected", || {
+        fake.accepted().len() >= 80
+    })
+    .await;
     assert_spread(lost, &fake.accepted()[40..80]);
 }
 
 #[tokio::test]
-async fn attempts_that_fail_together_are_not_repeated_together() {
+async fn retries_are_jittered_after_a_shared_failure() {
     let mut handshake = Handshake::single();
     handshake.closes = true;
     let fake = FakeServer::start(handshake, grant_all()).await;
     let started = Instant::now();
-    let _clients: Vec<_> = (0..20).map(|_| unready(fake.address)).collect();
-    eventually("all try again", || fake.accepted().len() >= 80).await;
+    let _clients: Vec<_> = (0..20)
+        .map(|_| connect_without_waiting(fake.address))
+        .collect();
+    eventually("all clients have retried", || fake.accepted().len() >= 80).await;
     assert_spread(started, &fake.accepted()[40..80]);
 }
 
-/// Forty connections that come back after a common loss: none at once, and no crowd of them.
+/// Asserts that 40 reconnects all waited for the backoff and did not form a thundering herd.
 fn assert_spread(lost: Instant, accepted: &[Instant]) {
     let mut pauses: Vec<_> = accepted.iter().map(|at| *at - lost).collect();
     pauses.sort();
     assert!(
         pauses[0] >= millis(45),
-        "{:?} is before the back-off",
+        "reconnected after only {:?}",
         pauses[0]
     );
     let in_one_window = |pause: &Duration| {
@@ -123,42 +132,43 @@ fn assert_spread(lost: Instant, accepted: &[Instant]) {
             .filter(|other| **other >= *pause && **other < *pause + millis(5))
             .count()
     };
-    let crowd = pauses.iter().map(in_one_window).max().expect("some");
-    assert!(crowd < 20, "{crowd} of 40 came back within 5 ms");
+    let peak = pauses.iter().map(in_one_window).max().expect("not empty");
+    assert!(peak < 20, "{peak} of 40 reconnects fell within 5 ms");
 }
 
 #[tokio::test]
-async fn a_refused_token_is_a_mistake_and_tried_again_slowly() {
+async fn rejected_token_fails_fast_and_retries_slowly() {
     let mut handshake = Handshake::single();
     handshake.token = b"the-servers-own-token".to_vec();
     let fake = FakeServer::start(handshake, grant_all()).await;
     let client = Client::single(fake.address.to_string()).token("another-token-of-20b");
-    let client = client.connect().expect("a valid configuration");
+    let client = client.connect().expect("valid config");
     assert!(matches!(problem(&client).await, LinkError::Refused { .. }));
     let started = Instant::now();
     let result = acquire(&client, "k").await;
-    let Err(AcquireError::Mistake(Mistake::Refused(why))) = result else {
+    let Err(AcquireError::Mistake(Mistake::Refused(error))) = result else {
         panic!("{result:?}");
     };
-    assert!(why.to_string().contains("client token"), "{why}");
-    assert!(!format!("{why:?}{why}{client:?}").contains("another-token"));
+    assert!(error.to_string().contains("client token"), "{error}");
+    assert!(!format!("{error:?}{error}{client:?}").contains("another-token"));
     assert!(client.ready(secs(9)).await.is_err());
-    assert!(
-        started.elapsed() < secs(1),
-        "nobody waits for what cannot come"
-    );
+    assert!(started.elapsed() < secs(1), "calls did not fail fast");
     tokio::time::sleep(millis(500)).await;
-    assert_eq!(fake.accepted().len(), 2, "each connection asked once");
+    assert_eq!(
+        fake.accepted().len(),
+        2,
+        "expected one attempt per connection"
+    );
 }
 
 #[tokio::test]
-async fn another_server_than_expected_is_refused_with_what_was_found() {
+async fn unexpected_hello_is_reported_in_detail() {
     let hello = |at: usize, byte: u8| {
         let mut hello = ticketing_protocol::handshake::ServerHello::single([1; 16]).encode();
         hello[at] = byte;
         hello.to_vec()
     };
-    for (at, byte, says) in [
+    for (at, byte, message) in [
         (0, b'X', "does not speak"),
         (9, 4, "wire version 4"),
         (10, 1, "slot 255"),
@@ -168,13 +178,16 @@ async fn another_server_than_expected_is_refused_with_what_was_found() {
         let mut handshake = Handshake::single();
         handshake.hello = Some(hello(at, byte));
         let fake = FakeServer::start(handshake, grant_all()).await;
-        let why = problem(&unready(fake.address)).await;
-        assert!(why.is_refusal() && why.to_string().contains(says), "{why}");
+        let error = problem(&connect_without_waiting(fake.address)).await;
+        assert!(
+            error.is_refusal() && error.to_string().contains(message),
+            "{error}"
+        );
     }
-    // A node of a cluster where a single server is expected, and a slot in another's place.
+    // First a cluster node in place of a single server, then a cluster with two slots swapped.
     let fake = FakeServer::start(Handshake::slot(0), grant_all()).await;
-    let why = problem(&unready(fake.address)).await;
-    assert!(matches!(why, LinkError::OtherServer { .. }), "{why}");
+    let error = problem(&connect_without_waiting(fake.address)).await;
+    assert!(matches!(error, LinkError::OtherServer { .. }), "{error}");
     let swapped = [1, 0, 2].map(|slot| FakeServer::start(Handshake::slot(slot), grant_all()));
     let mut fakes = Vec::new();
     for fake in swapped {
@@ -182,60 +195,64 @@ async fn another_server_than_expected_is_refused_with_what_was_found() {
     }
     let addresses = fakes.iter().map(|fake| fake.address.to_string());
     let client = Client::cluster(addresses, Fingerprint::from(FINGERPRINT).to_string());
-    let client = client.connect().expect("a valid configuration");
-    stats_until(&client, "one of three", |stats| {
+    let client = client.connect().expect("valid config");
+    wait_stats(&client, "only the correct slot is connected", |stats| {
         stats.links_up == 1 && stats.refused == 2
     })
     .await;
-    // Service goes on where it can.
+    // The remaining node is still usable.
     drop(acquire(&client, "k").await.expect("acquired"));
-    let why = client.links()[0].problem.clone().expect("it is refused");
+    let error = client.links()[0].problem.clone().expect("connection error");
     assert!(
-        why.to_string()
+        error
+            .to_string()
             .contains("expected slot 0 of a cluster, found slot 1"),
-        "{why}"
+        "{error}"
     );
 }
 
 #[tokio::test]
-async fn a_verdict_that_is_neither_yes_nor_no_is_a_broken_protocol() {
+async fn invalid_handshake_verdict_is_a_protocol_error() {
     let mut handshake = Handshake::single();
     handshake.verdict = Some(7);
     let fake = FakeServer::start(handshake, grant_all()).await;
-    let why = problem(&unready(fake.address)).await;
+    let error = problem(&connect_without_waiting(fake.address)).await;
     assert!(
         matches!(
-            why,
+            error,
             LinkError::Protocol {
                 fault: Fault::Verdict(7),
                 ..
             }
         ),
-        "{why}"
+        "{error}"
     );
 }
 
 #[tokio::test]
-async fn a_server_that_says_nothing_is_given_ten_seconds() {
+async fn handshake_times_out_after_ten_seconds() {
     let mut handshake = Handshake::single();
     handshake.is_silent = true;
     let fake = FakeServer::start(handshake, grant_all()).await;
-    let client = unready(fake.address);
+    let client = connect_without_waiting(fake.address);
     let started = Instant::now();
-    let why = problem(&client).await;
-    assert!(matches!(why, LinkError::HandshakeTimeout { .. }), "{why}");
+    let error = problem(&client).await;
+    assert!(
+        matches!(error, LinkError::HandshakeTimeout { .. }),
+        "{error}"
+    );
     assert!(started.elapsed() >= millis(9_900) && started.elapsed() < secs(11));
 }
 
-/// What the connection ends for if the server answers an acquire with these bytes.
-async fn ended_by(answer: impl Fn(u64) -> Vec<u8> + Send + Sync + 'static) -> Fault {
+/// Replies to an acquire with the given bytes and returns the resulting protocol error.
+async fn protocol_error_for(respond: impl Fn(u64) -> Vec<u8> + Send + Sync + 'static) -> Fault {
     let fake = FakeServer::single(move |received| match &*received.keys[0] {
-        "k" => Action::Bytes(answer(received.id)),
+        "k" => Action::Bytes(respond(received.id)),
         _ => grant_all()(received),
     })
     .await;
-    let client = client_of(fake.address).await;
-    all_up(&client, 2).await;
+    let client = connect(fake.address).await;
+    wait_connected(&client, 2).await;
     let result = acquire(&client, "k").await;
     let Err(AcquireError::Indeterminate(Unknown::ConnectionLost(LinkError::Protocol {
         fault,
@@ -245,10 +262,10 @@ async fn ended_by(answer: impl Fn(u64) -> Vec<u8> + Send + Sync + 'static) -> Fa
         panic!("{result:?}");
     };
     assert_eq!(client.stats().protocol_errors, 1);
-    // The client is none the worse for it.
-    all_up(&client, 2).await;
+    // The client reconnects and keeps working.
+    wait_connected(&client, 2).await;
     drop(acquire(&client, "next").await.expect("acquired"));
-    assert_eq!(fake.received_of(A).len(), 2, "it was asked once");
+    assert_eq!(fake.received_of(ACQUIRE).len(), 2, "the request was resent");
     fault
 }
 
@@ -257,20 +274,26 @@ fn bytes(reply: Reply) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn a_reply_that_cannot_be_drops_the_connection() {
+async fn invalid_reply_closes_the_connection() {
     let unknown = |id: u64| {
         bytes(Reply::Busy {
             request_id: id + (1 << 32),
         })
     };
-    assert!(matches!(ended_by(unknown).await, Fault::UnknownRequest(_)));
+    assert!(matches!(
+        protocol_error_for(unknown).await,
+        Fault::UnknownRequest(_)
+    ));
     let unknown = |id: u64| {
         bytes(Reply::Moved {
             request_id: id + 1,
             slot: 255,
         })
     };
-    assert!(matches!(ended_by(unknown).await, Fault::UnknownRequest(_)));
+    assert!(matches!(
+        protocol_error_for(unknown).await,
+        Fault::UnknownRequest(_)
+    ));
     let kinds: [fn(u64) -> Reply; 5] = [
         |request_id| Reply::Released { request_id },
         |request_id| Reply::SetAcquired {
@@ -289,7 +312,7 @@ async fn a_reply_that_cannot_be_drops_the_connection() {
     ];
     for reply in kinds {
         assert!(matches!(
-            ended_by(move |id| bytes(reply(id))).await,
+            protocol_error_for(move |id| bytes(reply(id))).await,
             Fault::WrongKind(_)
         ));
     }
@@ -301,7 +324,10 @@ async fn a_reply_that_cannot_be_drops_the_connection() {
         |_| Reply::Leader { slot: 255 },
     ];
     for reply in slots {
-        assert_eq!(ended_by(move |id| bytes(reply(id))).await, Fault::Slot);
+        assert_eq!(
+            protocol_error_for(move |id| bytes(reply(id))).await,
+            Fault::Slot
+        );
     }
     let mut zero_token = bytes(Reply::Acquired {
         request_id: 1,
@@ -314,25 +340,28 @@ async fn a_reply_that_cannot_be_drops_the_connection() {
         b"A\0\x0f".to_vec(),
         zero_token,
     ] {
-        let fault = ended_by(move |_| frame.clone()).await;
+        let fault = protocol_error_for(move |_| frame.clone()).await;
         assert!(matches!(fault, Fault::Frame(_)), "{fault}");
     }
 }
 
 #[tokio::test]
-async fn a_leader_at_a_slot_that_no_address_has_drops_the_connection() {
+async fn out_of_range_leader_slot_closes_the_connection() {
     for slot in [3, 4, 5, 254] {
-        let (fakes, client) = cluster_of(|_, received| grant_all()(received)).await;
+        let (fakes, client) = fake_cluster(|_, received| grant_all()(received)).await;
         fakes[1].send_reply(0, Reply::Leader { slot });
-        stats_until(&client, "the drop", |stats| stats.protocol_errors == 1).await;
+        wait_stats(&client, "a protocol error is counted", |stats| {
+            stats.protocol_errors == 1
+        })
+        .await;
         assert!(client.links().iter().all(|link| !link.is_leader));
     }
 }
 
 #[tokio::test]
-async fn a_second_answer_to_one_request_drops_the_connection_and_grants_nothing() {
+async fn duplicate_reply_closes_the_connection() {
     let fake = FakeServer::single(|received| match received.kind {
-        A => Action::Reply(vec![
+        ACQUIRE => Action::Reply(vec![
             Reply::Acquired {
                 request_id: received.id,
                 token: 8
@@ -342,20 +371,23 @@ async fn a_second_answer_to_one_request_drops_the_connection_and_grants_nothing(
         _ => grant_all()(received),
     })
     .await;
-    let client = client_of(fake.address).await;
+    let client = connect(fake.address).await;
     let ticket = acquire(&client, "k").await;
-    stats_until(&client, "the drop", |stats| stats.protocol_errors == 1).await;
-    // The first answer counts, whichever way: a ticket that can be released.
+    wait_stats(&client, "a protocol error is counted", |stats| {
+        stats.protocol_errors == 1
+    })
+    .await;
+    // The first reply is still a valid grant.
     ticket.expect("acquired").release().await.expect("released");
     assert_eq!(client.stats().granted, 1);
 }
 
 #[tokio::test]
-async fn a_reply_that_stops_halfway_ends_the_connection_after_three_seconds() {
+async fn partial_reply_times_out_after_three_seconds() {
     let half = bytes(Reply::Busy { request_id: 1 })[..5].to_vec();
     let fake = FakeServer::single(move |_| Action::Bytes(half.clone())).await;
-    let client = client_of(fake.address).await;
-    all_up(&client, 2).await;
+    let client = connect(fake.address).await;
+    wait_connected(&client, 2).await;
     let started = Instant::now();
     let result = acquire(&client, "k").await;
     assert!(matches!(
@@ -364,19 +396,22 @@ async fn a_reply_that_stops_halfway_ends_the_connection_after_three_seconds() {
             LinkError::Stalled { .. }
         )))
     ));
-    let took = started.elapsed();
-    assert!(took >= millis(2_950) && took < millis(3_500), "{took:?}");
+    let elapsed = started.elapsed();
+    assert!(
+        elapsed >= millis(2_950) && elapsed < millis(3_500),
+        "{elapsed:?}"
+    );
 }
 
 #[tokio::test]
-async fn a_reply_in_small_pieces_is_read() {
+async fn reads_a_reply_sent_byte_by_byte() {
     let fake = FakeServer::single(|_| Action::Ignore).await;
-    let client = client_of(fake.address).await;
+    let client = connect(fake.address).await;
     let call = {
         let client = client.clone();
         tokio::spawn(async move { acquire(&client, "k").await })
     };
-    let received = fake.wait_received(A, 1).await;
+    let received = fake.wait_received(ACQUIRE, 1).await;
     for byte in bytes(Reply::Acquired {
         request_id: received[0].id,
         token: 5,
@@ -384,14 +419,14 @@ async fn a_reply_in_small_pieces_is_read() {
         fake.send(received[0].connection, vec![byte]);
         tokio::time::sleep(millis(20)).await;
     }
-    assert_eq!(call.await.expect("no panic").expect("acquired").token(), 5);
+    assert_eq!(call.await.expect("join task").expect("acquired").token(), 5);
 }
 
 #[tokio::test]
-async fn outside_a_runtime_nothing_connects() {
+async fn connect_fails_outside_a_runtime() {
     let refused = std::thread::spawn(|| Client::single("127.0.0.1:1").connect().map(drop))
         .join()
-        .expect("no panic");
+        .expect("join task");
     assert!(matches!(
         refused,
         Err(ticketing_client::ConfigError::NoRuntime)
@@ -399,17 +434,17 @@ async fn outside_a_runtime_nothing_connects() {
 }
 
 #[test]
-fn a_runtime_that_ends_leaves_nobody_waiting() {
-    let one = tokio::runtime::Runtime::new().expect("a runtime");
-    let other = tokio::runtime::Runtime::new().expect("a runtime");
+fn runtime_shutdown_wakes_pending_calls() {
+    let client_runtime = tokio::runtime::Runtime::new().expect("start runtime");
+    let other = tokio::runtime::Runtime::new().expect("start runtime");
     let fake = other.block_on(FakeServer::single(|_| Action::Ignore));
-    let client = one.block_on(client_of(fake.address));
+    let client = client_runtime.block_on(connect(fake.address));
     let call = {
         let client = client.clone();
         other.spawn(async move { client.acquire("k", secs(200), secs(250), secs(1)).await })
     };
-    other.block_on(fake.wait_received(A, 1));
-    one.shutdown_background();
+    other.block_on(fake.wait_received(ACQUIRE, 1));
+    client_runtime.shutdown_background();
     let result = other.block_on(async { tokio::time::timeout(secs(10), call).await });
-    assert_indeterminate(result.expect("nobody waits").expect("no panic"));
+    assert_indeterminate(result.expect("the call returns").expect("join task"));
 }

@@ -1,4 +1,4 @@
-//! What a client tells those who watch it: durations, and the warning about leases that are too short.
+//! The timing hook and the warning about short leases.
 
 use std::io::Write;
 use std::sync::{Arc, Mutex};
@@ -9,24 +9,21 @@ use ticketing_harness::fake::{Action, FakeServer, grant_all};
 use ticketing_harness::{TIMEOUT, millis, secs};
 use ticketing_protocol::{Reply, RequestKind};
 
-use crate::support::{acquire, client_of};
+use crate::support::{acquire, connect};
 
-/// What was logged.
+/// Captures log output.
 #[derive(Clone, Default)]
 struct Log(Arc<Mutex<Vec<u8>>>);
 
 impl Log {
     fn text(&self) -> String {
-        String::from_utf8(self.0.lock().expect("not poisoned").clone()).expect("text")
+        String::from_utf8(self.0.lock().expect("lock mutex").clone()).expect("valid string")
     }
 }
 
 impl Write for Log {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        self.0
-            .lock()
-            .expect("not poisoned")
-            .extend_from_slice(bytes);
+        self.0.lock().expect("lock mutex").extend_from_slice(bytes);
         Ok(bytes.len())
     }
 
@@ -36,7 +33,7 @@ impl Write for Log {
 }
 
 #[tokio::test]
-async fn a_lease_shorter_than_wait_and_work_is_warned_of_once() {
+async fn warns_once_about_a_short_lease() {
     let log = Log::default();
     let writer = log.clone();
     let subscriber = tracing_subscriber::fmt()
@@ -44,22 +41,22 @@ async fn a_lease_shorter_than_wait_and_work_is_warned_of_once() {
         .with_ansi(false)
         .with_max_level(tracing::Level::WARN)
         .finish();
-    let _logged = tracing::subscriber::set_default(subscriber);
+    let _guard = tracing::subscriber::set_default(subscriber);
     let fake = FakeServer::single(grant_all()).await;
-    let client = client_of(fake.address).await;
+    let client = connect(fake.address).await;
     let warnings = || log.text().matches("shorter than wait + work").count();
-    let ask = async |wait, lease, work| client.acquire("k", wait, lease, work).await.map(drop);
+    let attempt = async |wait, lease, work| client.acquire("k", wait, lease, work).await.map(drop);
     for (wait, lease, work) in [
         (secs(2), secs(3), secs(1)),
         (secs(0), secs(2), secs(1)),
         (secs(2), secs(30), millis(10)),
     ] {
-        ask(wait, lease, work).await.expect("acquired");
+        attempt(wait, lease, work).await.expect("acquired");
         assert_eq!(warnings(), 0, "{wait:?} {lease:?} {work:?}");
     }
-    // A millisecond too short; and not said again and again.
+    // The lease is now 1 ms too short. Only the first call warns.
     for _ in 0..3 {
-        ask(secs(2), secs(3), millis(1_001))
+        attempt(secs(2), secs(3), millis(1_001))
             .await
             .expect("acquired");
         assert_eq!(warnings(), 1, "{}", log.text());
@@ -69,15 +66,15 @@ async fn a_lease_shorter_than_wait_and_work_is_warned_of_once() {
         text.contains("wait_s=2") && text.contains("lease_s=3"),
         "{text}"
     );
-    // Another client's misuse is its own.
-    let other = client_of(fake.address).await;
+    // Each client warns once.
+    let other = connect(fake.address).await;
     let held = other.acquire("k", secs(9), secs(3), secs(1)).await;
     drop(held.expect("acquired"));
     assert_eq!(warnings(), 2);
 }
 
 #[tokio::test]
-async fn the_hook_is_told_how_each_call_ended_and_how_long_it_took() {
+async fn timing_hook_reports_outcome_and_duration() {
     let pause = millis(120);
     let fake = FakeServer::single(move |received| match (received.kind, &*received.keys[0]) {
         (RequestKind::Acquire, "busy") => Action::reply(Reply::Busy {
@@ -93,14 +90,14 @@ async fn the_hook_is_told_how_each_call_ended_and_how_long_it_took() {
         _ => grant_all()(received),
     })
     .await;
-    let told = Arc::new(Mutex::new(Vec::<(Outcome, Duration)>::new()));
-    let hooked = Arc::clone(&told);
+    let timings = Arc::new(Mutex::new(Vec::<(Outcome, Duration)>::new()));
+    let hooked = Arc::clone(&timings);
     let client = Client::single(fake.address.to_string())
-        .on_timing(move |outcome, took| {
-            hooked.lock().expect("not poisoned").push((outcome, took));
+        .on_timing(move |outcome, elapsed| {
+            hooked.lock().expect("lock mutex").push((outcome, elapsed));
         })
         .connect()
-        .expect("a valid configuration");
+        .expect("valid config");
     client.ready(TIMEOUT).await.expect("ready");
     for key in ["k", "past"] {
         let ticket = acquire(&client, key).await.expect("acquired");
@@ -113,11 +110,14 @@ async fn the_hook_is_told_how_each_call_ended_and_how_long_it_took() {
     drop(set.await.expect("acquired"));
     let silent = client.acquire("silent", secs(1), secs(30), secs(1)).await;
     assert!(silent.is_err());
-    // A future that is dropped has no duration.
+    // Canceled calls are not reported.
     let dropped = tokio::time::timeout(pause, acquire(&client, "silent"));
     assert!(dropped.await.is_err());
-    let told = told.lock().expect("not poisoned").clone();
-    let outcomes: Vec<_> = told.iter().map(|(outcome, _)| outcome.as_str()).collect();
+    let timings = timings.lock().expect("lock mutex").clone();
+    let outcomes: Vec<_> = timings
+        .iter()
+        .map(|(outcome, _)| outcome.as_str())
+        .collect();
     assert_eq!(
         outcomes,
         [
@@ -131,7 +131,10 @@ async fn the_hook_is_told_how_each_call_ended_and_how_long_it_took() {
             "indeterminate"
         ]
     );
-    let (last, quick) = told.split_last().expect("some");
+    let (last, quick) = timings.split_last().expect("not empty");
     assert!(last.1 >= secs(1) && last.1 < secs(2), "{last:?}");
-    assert!(quick.iter().all(|(_, took)| *took < secs(1)), "{quick:?}");
+    assert!(
+        quick.iter().all(|(_, elapsed)| *elapsed < secs(1)),
+        "{quick:?}"
+    );
 }

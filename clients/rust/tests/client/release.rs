@@ -1,5 +1,4 @@
-//! Releases: exactly key and token, one bounded queue, tried again for at most five seconds, and
-//! never taken for done without an answer. And what else a ticket does.
+//! Explicit releases, release on drop, their five-second retry window, and other ticket behavior.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
@@ -10,41 +9,42 @@ use ticketing_harness::{eventually, millis, secs};
 use ticketing_protocol::{Reply, RequestKind};
 
 use crate::support::{
-    acquire, all_up, assert_indeterminate, client_of, cluster_of, not_acquired, stats_until,
+    acquire, assert_indeterminate, connect, fake_cluster, not_acquired, wait_connected, wait_stats,
 };
 
-const A: RequestKind = RequestKind::Acquire;
-const R: RequestKind = RequestKind::Release;
+const ACQUIRE: RequestKind = RequestKind::Acquire;
+const RELEASE: RequestKind = RequestKind::Release;
 
 async fn ticket(client: &Client) -> Ticket {
     acquire(client, "k").await.expect("acquired")
 }
 
-/// Grants, and answers releases with these, one each; with the last again and again.
-fn releases(acts: Vec<fn(u64) -> Action>) -> impl Fn(&Received) -> Action + Send + Sync {
-    let (turn, then) = (AtomicUsize::new(0), grant_all());
+/// A script that grants every acquire and handles releases with `actions` in order, repeating the last
+/// one.
+fn releases(actions: Vec<fn(u64) -> Action>) -> impl Fn(&Received) -> Action + Send + Sync {
+    let (number, fallback) = (AtomicUsize::new(0), grant_all());
     move |received| match received.kind {
-        R => {
-            let turn = turn.fetch_add(1, Ordering::Relaxed);
-            acts[turn.min(acts.len() - 1)](received.id)
+        RELEASE => {
+            let number = number.fetch_add(1, Ordering::Relaxed);
+            actions[number.min(actions.len() - 1)](received.id)
         }
-        _ => then(received),
+        _ => fallback(received),
     }
 }
 
-/// An answer, and what the caller is told.
+/// A server reaction and the result that the caller should see.
 type Case = (fn(u64) -> Action, Result<Released, ReleaseError>);
 
 fn released(request_id: u64) -> Action {
     Action::reply(Reply::Released { request_id })
 }
 
-fn nothing(_: u64) -> Action {
+fn ignore(_: u64) -> Action {
     Action::Ignore
 }
 
 #[tokio::test]
-async fn each_answer_has_an_outcome_of_its_own() {
+async fn maps_each_reply_to_an_outcome() {
     let cases: [Case; 4] = [
         (released, Ok(Released::Released)),
         (
@@ -70,20 +70,20 @@ async fn each_answer_has_an_outcome_of_its_own() {
             Err(ReleaseError::Rejected(ErrorCode::GroupMismatch)),
         ),
     ];
-    for (act, expected) in cases {
-        let fake = FakeServer::single(releases(vec![act])).await;
-        let client = client_of(fake.address).await;
+    for (action, expected) in cases {
+        let fake = FakeServer::single(releases(vec![action])).await;
+        let client = connect(fake.address).await;
         let ticket = ticket(&client).await;
         let token = ticket.token();
         assert_eq!(ticket.release().await, expected);
-        let received = fake.received_of(R);
-        assert_eq!(received.len(), 1, "asked once");
+        let received = fake.received_of(RELEASE);
+        assert_eq!(received.len(), 1, "the release was retried");
         assert_eq!((received[0].token, &*received[0].keys[0]), (token, "k"));
     }
 }
 
 #[tokio::test]
-async fn what_does_not_settle_it_is_tried_again_with_the_same_key_and_token() {
+async fn retries_with_the_same_key_and_token() {
     let fake = FakeServer::single(releases(vec![
         |request_id| {
             Action::reply(Reply::Moved {
@@ -108,12 +108,12 @@ async fn what_does_not_settle_it_is_tried_again_with_the_same_key_and_token() {
         released,
     ]))
     .await;
-    let client = client_of(fake.address).await;
-    all_up(&client, 2).await;
+    let client = connect(fake.address).await;
+    wait_connected(&client, 2).await;
     let ticket = ticket(&client).await;
     let token = ticket.token();
     assert_eq!(ticket.release().await, Ok(Released::Released));
-    let received = fake.received_of(R);
+    let received = fake.received_of(RELEASE);
     assert_eq!(received.len(), 6);
     assert!(
         received
@@ -123,9 +123,9 @@ async fn what_does_not_settle_it_is_tried_again_with_the_same_key_and_token() {
 }
 
 #[tokio::test]
-async fn without_a_positive_answer_it_is_unconfirmed_after_five_seconds() {
-    let fake = FakeServer::single(releases(vec![nothing])).await;
-    let client = client_of(fake.address).await;
+async fn unconfirmed_after_five_seconds_without_reply() {
+    let fake = FakeServer::single(releases(vec![ignore])).await;
+    let client = connect(fake.address).await;
     let ticket = ticket(&client).await;
     let started = Instant::now();
     let result = ticket.release().await;
@@ -133,28 +133,35 @@ async fn without_a_positive_answer_it_is_unconfirmed_after_five_seconds() {
         result,
         Err(ReleaseError::Unconfirmed(Unconfirmed::NoAnswer))
     );
-    let took = started.elapsed();
-    assert!(took >= millis(4_500) && took < millis(5_500), "{took:?}");
-    let last = fake.received_of(R).last().expect("it was asked").at;
-    assert!(last - started < secs(5), "asked after its time was over");
+    let elapsed = started.elapsed();
+    assert!(
+        elapsed >= millis(4_500) && elapsed < millis(5_500),
+        "{elapsed:?}"
+    );
+    let last = fake
+        .received_of(RELEASE)
+        .last()
+        .expect("release was sent")
+        .at;
+    assert!(last - started < secs(5), "retried after the deadline");
 }
 
 #[tokio::test]
-async fn a_dropped_ticket_is_given_back_and_tried_again_for_five_seconds_only() {
+async fn release_on_drop_retries_for_five_seconds() {
     let fake = FakeServer::single(releases(vec![
         |request_id| Action::reply(Reply::Indeterminate { request_id }),
         |_| Action::Close,
         released,
     ]))
     .await;
-    let client = client_of(fake.address).await;
-    all_up(&client, 2).await;
+    let client = connect(fake.address).await;
+    wait_connected(&client, 2).await;
     let held = ticket(&client).await;
     let token = held.token();
     drop(held);
-    let received = fake.wait_received(R, 3).await;
+    let received = fake.wait_received(RELEASE, 3).await;
     assert!(received.iter().all(|received| received.token == token));
-    stats_until(&client, "an empty queue", |stats| {
+    wait_stats(&client, "the release queue is empty", |stats| {
         stats.releases_pending == 0
     })
     .await;
@@ -167,61 +174,77 @@ async fn a_dropped_ticket_is_given_back_and_tried_again_for_five_seconds_only() 
         })
     }]))
     .await;
-    let client = client_of(fake.address).await;
+    let client = connect(fake.address).await;
     let held = ticket(&client).await;
     let started = Instant::now();
     drop(held);
-    stats_until(&client, "giving up", |stats| stats.releases_dropped == 1).await;
-    let took = started.elapsed();
-    assert!(took >= millis(4_700) && took < millis(5_700), "{took:?}");
+    wait_stats(&client, "the client gives up on the release", |stats| {
+        stats.releases_dropped == 1
+    })
+    .await;
+    let elapsed = started.elapsed();
+    assert!(
+        elapsed >= millis(4_700) && elapsed < millis(5_700),
+        "{elapsed:?}"
+    );
     assert_eq!(client.stats().releases_pending, 0);
-    let last = fake.received_of(R).last().expect("it was asked").at;
+    let last = fake
+        .received_of(RELEASE)
+        .last()
+        .expect("release was sent")
+        .at;
     assert!(last - started <= secs(5));
 }
 
 #[tokio::test]
-async fn a_release_whose_future_is_dropped_goes_on_in_the_background() {
+async fn canceled_release_continues_in_the_background() {
     let fake = FakeServer::single(releases(vec![
         |request_id| Action::reply(Reply::Indeterminate { request_id }),
-        nothing,
+        ignore,
         released,
     ]))
     .await;
-    let client = client_of(fake.address).await;
-    for seen_before in [0, 1] {
-        // Dropped in the pause after the first try, then with a try in flight.
+    let client = connect(fake.address).await;
+    for earlier_releases in [0, 1] {
+        // Cancel first during the retry backoff, then while an attempt is in flight.
         let held = ticket(&client).await;
         let call = tokio::spawn(held.release());
-        fake.wait_received(R, seen_before + 1).await;
+        fake.wait_received(RELEASE, earlier_releases + 1).await;
         call.abort();
         let _ = call.await;
     }
-    stats_until(&client, "both released", |stats| {
+    wait_stats(&client, "both tickets are released", |stats| {
         stats.releases_pending == 0 && stats.released == 2
     })
     .await;
 }
 
 #[tokio::test]
-async fn a_release_that_gets_no_answer_goes_to_another_server() {
-    let (fakes, client) = cluster_of(|slot, received| match (slot, received.kind) {
-        (1, R) => Action::Ignore,
+async fn retries_on_another_node_after_no_reply() {
+    let (fakes, client) = fake_cluster(|slot, received| match (slot, received.kind) {
+        (1, RELEASE) => Action::Ignore,
         _ => grant_all()(received),
     })
     .await;
     fakes[0].send_reply(0, Reply::Leader { slot: 1 });
-    eventually("it leads", || client.links()[1].is_leader).await;
+    eventually("the client records the leader", || {
+        client.links()[1].is_leader
+    })
+    .await;
     let held = ticket(&client).await;
     let started = Instant::now();
     assert_eq!(held.release().await, Ok(Released::Released));
-    let took = started.elapsed();
-    assert!(took >= millis(1_900) && took < millis(2_600), "{took:?}");
+    let elapsed = started.elapsed();
+    assert!(
+        elapsed >= millis(1_900) && elapsed < millis(2_600),
+        "{elapsed:?}"
+    );
 }
 
 #[tokio::test]
-async fn a_lease_about_to_end_is_noticed_in_time() {
+async fn ending_resolves_before_the_lease_expires() {
     let fake = FakeServer::single(grant_all()).await;
-    let client = client_of(fake.address).await;
+    let client = connect(fake.address).await;
     let held = client
         .acquire("k", secs(1), secs(2), secs(1))
         .await
@@ -229,19 +252,22 @@ async fn a_lease_about_to_end_is_noticed_in_time() {
     let ending = held.ending(millis(1_500));
     let started = Instant::now();
     ending.await;
-    let took = started.elapsed();
-    assert!(took > millis(350) && took < millis(700), "{took:?}");
+    let elapsed = started.elapsed();
+    assert!(
+        elapsed > millis(350) && elapsed < millis(700),
+        "{elapsed:?}"
+    );
     assert!(held.time_left() <= millis(1_500));
-    // What is past is over at once.
+    // A margin longer than the remaining lease resolves immediately.
     held.ending(secs(60)).await;
     held.ending(millis(0)).await;
     assert_eq!(held.time_left(), millis(0));
 }
 
 #[tokio::test]
-async fn a_set_is_acquired_and_released_as_one() {
+async fn key_set_uses_set_requests() {
     let fake = FakeServer::single(grant_all()).await;
-    let client = client_of(fake.address).await;
+    let client = connect(fake.address).await;
     let keys = ["seat/B", "seat/A"];
     let set = client.acquire_set(&keys, secs(2), secs(30), secs(1)).await;
     let set = set.expect("acquired");
@@ -256,13 +282,13 @@ async fn a_set_is_acquired_and_released_as_one() {
     );
     let received = fake.wait_received(RequestKind::ReleaseSet, 2).await;
     assert_eq!((received[0].token, received[0].keys.len()), (token, 2));
-    assert!(fake.received_of(A).is_empty() && fake.received_of(R).is_empty());
+    assert!(fake.received_of(ACQUIRE).is_empty() && fake.received_of(RELEASE).is_empty());
 }
 
 #[tokio::test]
-async fn a_cancelled_sets_grant_goes_back_as_a_set() {
+async fn late_grant_of_canceled_key_set_is_released() {
     let fake = FakeServer::single(|_| Action::Ignore).await;
-    let client = client_of(fake.address).await;
+    let client = connect(fake.address).await;
     let call = {
         let client = client.clone();
         tokio::spawn(async move {
@@ -281,32 +307,32 @@ async fn a_cancelled_sets_grant_goes_back_as_a_set() {
             token: 3,
         },
     );
-    let back = fake.wait_received(RequestKind::ReleaseSet, 1).await;
+    let releases = fake.wait_received(RequestKind::ReleaseSet, 1).await;
     assert_eq!(
-        (back[0].token, back[0].keys.join("+")),
+        (releases[0].token, releases[0].keys.join("+")),
         (3, "a+b".to_owned())
     );
 }
 
 #[tokio::test]
-async fn closing_sees_releases_through_and_ends_every_call_and_connection() {
+async fn close_flushes_releases_and_fails_pending_calls() {
     let fake = FakeServer::single(|received| match (received.kind, &*received.keys[0]) {
-        (A, "waits") => Action::Ignore,
+        (ACQUIRE, "waits") => Action::Ignore,
         _ => grant_all()(received),
     })
     .await;
-    let client = client_of(fake.address).await;
-    all_up(&client, 2).await;
+    let client = connect(fake.address).await;
+    wait_connected(&client, 2).await;
     let held = ticket(&client).await;
     let waiting = {
         let client = client.clone();
         tokio::spawn(async move { acquire(&client, "waits").await })
     };
-    fake.wait_received(A, 2).await;
+    fake.wait_received(ACQUIRE, 2).await;
     drop(held);
     client.close().await;
-    assert_indeterminate(waiting.await.expect("no panic"));
-    assert_eq!(fake.received_of(R).len(), 1);
+    assert_indeterminate(waiting.await.expect("join task"));
+    assert_eq!(fake.received_of(RELEASE).len(), 1);
     assert_eq!(
         not_acquired(acquire(&client, "k").await),
         ticketing_client::NotAcquired::Closed
@@ -315,13 +341,13 @@ async fn closing_sees_releases_through_and_ends_every_call_and_connection() {
 }
 
 #[tokio::test]
-async fn the_last_ticket_keeps_the_connections_and_is_given_back() {
+async fn ticket_outlives_its_client() {
     let fake = FakeServer::single(grant_all()).await;
-    let client = client_of(fake.address).await;
+    let client = connect(fake.address).await;
     let held = ticket(&client).await;
     drop(client);
     assert!(fake.open() > 0);
     drop(held);
-    assert_eq!(fake.wait_received(R, 1).await.len(), 1);
+    assert_eq!(fake.wait_received(RELEASE, 1).await.len(), 1);
     eventually("every connection is closed", || fake.open() == 0).await;
 }

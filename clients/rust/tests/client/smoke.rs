@@ -1,15 +1,15 @@
-//! Against the real server: the way from the builder to a release.
+//! The basic acquire and release flow against a real server.
 
 use ticketing_client::{Client, Released};
 use ticketing_harness::{Options, Server, millis, secs};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_key_is_acquired_and_given_back() {
+async fn acquires_and_releases_a_key() {
     let mut server = Server::start(Options::in_memory().token("a-client-token-of-20"));
     let client = Client::single(server.address.to_string())
         .token("a-client-token-of-20")
         .connect()
-        .expect("a valid configuration");
+        .expect("valid config");
     client.ready(secs(10)).await.expect("ready");
     let ticket = client
         .acquire("k", secs(2), secs(30), secs(1))
@@ -24,7 +24,11 @@ async fn a_key_is_acquired_and_given_back() {
             .expect("acquired"),
     );
     let held = client.acquire("k", secs(2), secs(30), secs(1)).await;
-    assert!(held.expect("a dropped ticket is given back").time_left() > millis(1));
+    assert!(
+        held.expect("dropping the ticket released the key")
+            .time_left()
+            > millis(1)
+    );
     client.close().await;
     let log = server.kill_and_dump_log();
     assert_eq!(log.matches(" grant k ").count(), 3, "{log}");

@@ -5,50 +5,59 @@ use std::time::Instant;
 use ticketing_client::{AcquireError, Client, NotAcquired, Stats};
 use ticketing_harness::{TIMEOUT, fake, millis, secs};
 
-/// Waits until the client's counters are so.
-pub async fn stats_until(client: &Client, what: &str, holds: impl Fn(&Stats) -> bool) -> Stats {
+/// Waits until the client's statistics satisfy `predicate` and returns them.
+pub async fn wait_stats(
+    client: &Client,
+    condition: &str,
+    predicate: impl Fn(&Stats) -> bool,
+) -> Stats {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let stats = client.stats();
-        if holds(&stats) {
+        if predicate(&stats) {
             return stats;
         }
-        assert!(Instant::now() < deadline, "{what} never came: {stats:?}");
+        assert!(
+            Instant::now() < deadline,
+            "timed out waiting until {condition}: {stats:?}"
+        );
         tokio::time::sleep(millis(2)).await;
     }
 }
 
-/// What a call ended with, if it was "not acquired".
+/// Unwraps a `NotAcquired` error.
 pub fn not_acquired<T: std::fmt::Debug>(result: Result<T, AcquireError>) -> NotAcquired {
     match result {
-        Err(AcquireError::NotAcquired(why)) => why,
-        other => panic!("not a definite refusal: {other:?}"),
+        Err(AcquireError::NotAcquired(error)) => error,
+        other => panic!("expected NotAcquired, got {other:?}"),
     }
 }
 
-/// Asserts that nobody can tell.
 pub fn assert_indeterminate<T: std::fmt::Debug>(result: Result<T, AcquireError>) {
     match result {
         Err(AcquireError::Indeterminate(_)) => {}
-        other => panic!("not indeterminate: {other:?}"),
+        other => panic!("expected Indeterminate, got {other:?}"),
     }
 }
 
-/// A client of one fake or proxy, ready.
-pub async fn client_of(address: std::net::SocketAddr) -> Client {
+/// Connects to a single-mode server and waits until the client is ready.
+pub async fn connect(address: std::net::SocketAddr) -> Client {
     let client = Client::single(address.to_string()).connect();
-    let client = client.expect("a valid configuration");
+    let client = client.expect("valid config");
     client.ready(TIMEOUT).await.expect("ready");
     client
 }
 
-/// Waits until all its connections are ready.
-pub async fn all_up(client: &Client, count: usize) {
-    stats_until(client, "every connection", |stats| stats.links_up == count).await;
+/// Waits until `count` connections are up.
+pub async fn wait_connected(client: &Client, count: usize) {
+    wait_stats(client, "all connections are up", |stats| {
+        stats.links_up == count
+    })
+    .await;
 }
 
-/// A cluster of fakes, all following the script, which is told the slot; and its client.
-pub async fn cluster_of<S>(script: S) -> (Vec<fake::FakeServer>, Client)
+/// Starts three fake nodes and a connected client. `script` also receives the node's slot.
+pub async fn fake_cluster<S>(script: S) -> (Vec<fake::FakeServer>, Client)
 where
     S: Fn(usize, &fake::Received) -> fake::Action + Clone + Send + Sync + 'static,
 {
@@ -61,20 +70,20 @@ where
         });
         fakes.push(fake.await);
     }
-    let client = client_of_cluster(fakes.iter().map(|fake| fake.address).collect());
-    all_up(&client, 3).await;
+    let client = connect_cluster(fakes.iter().map(|fake| fake.address).collect());
+    wait_connected(&client, 3).await;
     (fakes, client)
 }
 
-/// A client of a cluster of fakes at these addresses.
-pub fn client_of_cluster(addresses: Vec<std::net::SocketAddr>) -> Client {
+/// Creates a client for a cluster of fake nodes, without waiting for it to connect.
+pub fn connect_cluster(addresses: Vec<std::net::SocketAddr>) -> Client {
     let addresses = addresses.iter().map(ToString::to_string);
     let fingerprint = ticketing_client::Fingerprint::from(fake::FINGERPRINT);
     let client = Client::cluster(addresses, fingerprint.to_string()).connect();
-    client.expect("a valid configuration")
+    client.expect("valid config")
 }
 
-/// Ten seconds of wait, thirty of lease, one of work.
+/// Acquires with a 10 s wait, a 30 s lease and 1 s of work.
 pub async fn acquire(client: &Client, key: &str) -> Result<ticketing_client::Ticket, AcquireError> {
     client.acquire(key, secs(10), secs(30), secs(1)).await
 }

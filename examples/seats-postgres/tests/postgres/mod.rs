@@ -1,4 +1,4 @@
-//! A PostgreSQL of the test's own, on a Unix socket in a temporary folder.
+//! A private PostgreSQL instance on a Unix socket in a temporary directory.
 
 use std::os::unix::fs::chown;
 use std::os::unix::process::CommandExt;
@@ -11,82 +11,79 @@ use tempfile::TempDir;
 use ticketing_harness::TIMEOUT;
 use tokio_postgres::{Client, Error, NoTls};
 
-/// Dropped, it is stopped and its data removed.
+/// The server is stopped and its data removed on drop.
 pub struct Postgres {
-    folder: TempDir,
+    dir: TempDir,
     server: Option<Child>,
     runtime: tokio::runtime::Runtime,
 }
 
 impl Postgres {
     pub fn start() -> Self {
-        // Under the system's own folder: a user of the database must get there, and a socket's path
-        // has at most 107 bytes.
-        let folder = TempDir::with_prefix("fencing-").expect("a folder");
+        // Not under `target/`: the postgres user needs access, and socket paths are limited to 107
+        // bytes.
+        let dir = TempDir::with_prefix("fencing-").expect("create directory");
         let user = unprivileged();
         if let Some((uid, gid)) = user {
-            chown(folder.path(), Some(uid), Some(gid)).expect("root may");
+            chown(dir.path(), Some(uid), Some(gid)).expect("change owner");
         }
         let command = |program: &str| {
-            let mut command = Command::new(program_of(program));
-            command.current_dir(folder.path()).stdin(Stdio::null());
+            let mut command = Command::new(find_binary(program));
+            command.current_dir(dir.path()).stdin(Stdio::null());
             command.stdout(Stdio::null());
             if let Some((uid, gid)) = user {
                 command.uid(uid).gid(gid);
             }
             command
         };
-        let data = folder.path().join("data");
-        let made = command("initdb")
+        let data = dir.path().join("data");
+        let output = command("initdb")
             .args(["--auth=trust", "--username=seats", "--no-locale"])
             .args(["--encoding=UTF8", "--no-sync", "--pgdata"])
             .arg(&data)
             .stderr(Stdio::piped())
             .output()
             .expect("initdb runs");
-        assert!(made.status.success(), "{made:?}");
+        assert!(output.status.success(), "{output:?}");
         let server = command("postgres")
             .arg("-D")
             .arg(&data)
             .args(["-c", "listen_addresses=", "-c", "fsync=off"])
             .arg("-c")
-            .arg(format!(
-                "unix_socket_directories={}",
-                folder.path().display()
-            ))
+            .arg(format!("unix_socket_directories={}", dir.path().display()))
             .stderr(Stdio::null())
             .spawn()
             .expect("postgres runs");
         let this = Self {
-            folder,
+            dir,
             server: Some(server),
-            runtime: tokio::runtime::Runtime::new().expect("a runtime"),
+            runtime: tokio::runtime::Runtime::new().expect("start runtime"),
         };
         this.wait_until_ready();
         this
     }
 
-    /// Where it is, as its clients are told.
+    /// The connection string.
     pub fn address(&self) -> String {
-        let folder = self.folder.path().display();
-        format!("host={folder} user=seats dbname=postgres")
+        let dir = self.dir.path().display();
+        format!("host={dir} user=seats dbname=postgres")
     }
 
-    /// Does this on a connection of its own.
+    /// Runs `work` on a new connection.
     pub fn with<T>(&self, work: impl AsyncFnOnce(&Client) -> Result<T, Error>) -> T {
         self.runtime.block_on(async {
             let (client, connection) = tokio_postgres::connect(&self.address(), NoTls)
                 .await
-                .expect("it serves");
+                .expect("connect to PostgreSQL");
             let connection = tokio::spawn(connection);
-            let result = work(&client).await.expect("a valid statement");
+            let result = work(&client).await.expect("valid statement");
             drop(client);
             let _ = connection.await;
             result
         })
     }
 
-    /// The rows of a query for two numbers.
+    /// Runs a query that returns two `bigint` columns.
     pub fn pairs(&self, query: &str) -> Vec<(i64, i64)> {
         let rows = self.with(async |client| client.query(query, &[]).await);
         rows.iter().map(|row| (row.get(0), row.get(1))).collect()
@@ -99,7 +96,7 @@ impl Postgres {
                 .await
                 .is_err()
             {
-                assert!(Instant::now() < deadline, "postgres does not serve");
+                assert!(Instant::now() < deadline, "PostgreSQL did not start");
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         });
@@ -109,17 +106,17 @@ impl Postgres {
 impl Drop for Postgres {
     fn drop(&mut self) {
         if let Some(mut server) = self.server.take() {
-            // Killed, it would leave its shared memory behind; INT has it stop at once.
+            // SIGINT requests a fast shutdown. SIGKILL would leak shared memory.
             let _ = kill_process(Pid::from_child(&server), Signal::INT);
             let _ = server.wait();
         }
     }
 }
 
-/// In the path, or where Debian has it.
-fn program_of(name: &str) -> PathBuf {
+/// Searches `PATH`, then Debian's versioned PostgreSQL directories.
+fn find_binary(name: &str) -> PathBuf {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let in_path = std::env::split_paths(&path).map(|folder| folder.join(name));
+    let in_path = std::env::split_paths(&path).map(|dir| dir.join(name));
     let versions = std::fs::read_dir("/usr/lib/postgresql")
         .into_iter()
         .flatten();
@@ -129,10 +126,10 @@ fn program_of(name: &str) -> PathBuf {
     in_path
         .chain(debian)
         .find(|program| program.exists())
-        .unwrap_or_else(|| panic!("no {name}: Debian package postgresql"))
+        .unwrap_or_else(|| panic!("{name} not found; install the postgresql package"))
 }
 
-/// PostgreSQL refuses to run as root: then its package's user, or else nobody.
+/// PostgreSQL refuses to run as root, so root uses the UID and GID of `postgres` or `nobody`.
 fn unprivileged() -> Option<(u32, u32)> {
     if !geteuid().is_root() {
         return None;

@@ -1,5 +1,4 @@
-//! This library and the published one on the same keys, one by one and in sets: exclusion and order hold between
-//! them.
+//! Mutual exclusion and FIFO order between our client and the published one, on keys and key sets.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -10,7 +9,7 @@ use ticketing_client::{Client, Released};
 use ticketing_harness::{Options, Server, TIMEOUT, millis, secs};
 use tokio::task::JoinSet;
 
-/// Of no use to a server on loopback that asks for none, but the published client wants one.
+/// The published client's builder requires a token.
 const TOKEN: &str = "a-client-token-for-both";
 const KEYS: [&str; 8] = ["k0", "k1", "k2", "k3", "k4", "k5", "k6", "k7"];
 const WORKERS: usize = 12;
@@ -33,24 +32,24 @@ impl Key {
     }
 }
 
-async fn both(server: &Server) -> (Client, TicketBroker) {
-    let ours = Client::single(server.address.to_string())
+async fn connect_both(server: &Server) -> (Client, TicketBroker) {
+    let client = Client::single(server.address.to_string())
         .token(TOKEN)
         .connect()
-        .expect("valid");
-    ours.ready(TIMEOUT).await.expect("ready");
-    let theirs = TicketBroker::builder()
+        .expect("valid config");
+    client.ready(TIMEOUT).await.expect("ready");
+    let broker = TicketBroker::builder()
         .addrs(vec![server.address.to_string()])
         .token(TOKEN.to_owned())
         .mode(BrokerMode::Single)
         .tls(TlsMode::Off)
         .connect()
-        .expect("valid");
-    assert!(theirs.wait_ready(TIMEOUT).await);
-    (ours, theirs)
+        .expect("valid config");
+    assert!(broker.wait_ready(TIMEOUT).await);
+    (client, broker)
 }
 
-/// The keys of a worker's turn: one to four of them.
+/// Picks one to four keys for a worker's round.
 fn keys_of(worker: usize, round: usize) -> Vec<&'static str> {
     let step = 1 + (worker + round) % 3;
     let count = 1 + (worker * 7 + round * 3) % 4;
@@ -60,27 +59,32 @@ fn keys_of(worker: usize, round: usize) -> Vec<&'static str> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn nobody_holds_what_another_library_holds() {
+async fn both_clients_exclude_each_other() {
     let server = Server::start(Options::in_memory().token(TOKEN));
-    let (ours, theirs) = both(&server).await;
+    let (client, broker) = connect_both(&server).await;
     let keys: Arc<[Key; 8]> = Arc::default();
     let mut workers = JoinSet::new();
     for worker in 0..WORKERS {
-        let (ours, theirs, keys) = (ours.clone(), theirs.clone(), Arc::clone(&keys));
+        let (client, broker, keys) = (client.clone(), broker.clone(), Arc::clone(&keys));
         workers.spawn(async move {
             let mut sets = 0;
             for round in 0..ROUNDS {
                 let names = keys_of(worker, round);
                 let held: Vec<&Key> = names
                     .iter()
-                    .map(|name| &keys[KEYS.iter().position(|key| key == name).expect("known")])
+                    .map(|name| {
+                        &keys[KEYS
+                            .iter()
+                            .position(|key| key == name)
+                            .expect("known key or slot")]
+                    })
                     .collect();
                 let enter = |token: u64| held.iter().for_each(|key| key.enter(token));
                 let leave = || held.iter().for_each(|key| key.leave());
                 let (wait, lease, work) = (secs(60), secs(30), secs(1));
                 match (worker % 2, &names[..]) {
                     (0, [name]) => {
-                        let ticket = ours.acquire(*name, wait, lease, work).await;
+                        let ticket = client.acquire(*name, wait, lease, work).await;
                         let ticket = ticket.expect("acquired");
                         enter(ticket.token());
                         tokio::time::sleep(millis(1)).await;
@@ -88,7 +92,7 @@ async fn nobody_holds_what_another_library_holds() {
                         assert_eq!(ticket.release().await, Ok(Released::Released));
                     }
                     (0, names) => {
-                        let set = ours.acquire_set(names, wait, lease, work).await;
+                        let set = client.acquire_set(names, wait, lease, work).await;
                         let set = set.expect("acquired");
                         enter(set.token());
                         tokio::time::sleep(millis(1)).await;
@@ -97,7 +101,7 @@ async fn nobody_holds_what_another_library_holds() {
                         sets += 1;
                     }
                     (_, [name]) => {
-                        let ticket = theirs.acquire(name, wait, lease, work).await;
+                        let ticket = broker.acquire(name, wait, lease, work).await;
                         let ticket = ticket.expect("acquired");
                         enter(ticket.token());
                         tokio::time::sleep(millis(1)).await;
@@ -106,7 +110,7 @@ async fn nobody_holds_what_another_library_holds() {
                         assert!(matches!(outcome, ReleaseOutcome::Released), "{outcome:?}");
                     }
                     (_, names) => {
-                        let set = theirs.acquire_set(names, wait, lease, work).await;
+                        let set = broker.acquire_set(names, wait, lease, work).await;
                         let set = set.expect("acquired");
                         enter(set.token());
                         tokio::time::sleep(millis(1)).await;
@@ -129,48 +133,51 @@ async fn nobody_holds_what_another_library_holds() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn they_are_served_in_the_order_in_which_they_came() {
+async fn both_clients_share_one_fifo_queue() {
     let server = Server::start(Options::in_memory().token(TOKEN));
-    let (ours, theirs) = both(&server).await;
+    let (client, broker) = connect_both(&server).await;
     let holder = client_with_token(&server).await;
     let held = holder.acquire("k1", secs(5), secs(60), secs(1)).await;
     let held = held.expect("acquired");
     let order: Arc<std::sync::Mutex<Vec<usize>>> = Arc::default();
     let mut waiters = JoinSet::new();
     for number in 0..24 {
-        let (ours, theirs, order) = (ours.clone(), theirs.clone(), Arc::clone(&order));
+        let (client, broker, order) = (client.clone(), broker.clone(), Arc::clone(&order));
         waiters.spawn(async move {
             let (wait, lease, work) = (secs(60), secs(30), secs(1));
-            let note = || order.lock().expect("not poisoned").push(number);
-            // The sets want a key above `k1` too, which nobody else does.
-            let mine = format!("z{number}");
-            let set = ["k1", mine.as_str()];
+            let record = || order.lock().expect("lock mutex").push(number);
+            // The set's second key is uncontended and sorts after `k1`.
+            let private_key = format!("z{number}");
+            let set = ["k1", private_key.as_str()];
             match number % 4 {
                 0 => {
-                    let ticket = ours.acquire("k1", wait, lease, work).await;
-                    note();
+                    let ticket = client.acquire("k1", wait, lease, work).await;
+                    record();
                     ticket.expect("acquired").release().await.expect("released");
                 }
                 1 => {
-                    let ticket = theirs.acquire("k1", wait, lease, work).await;
-                    note();
+                    let ticket = broker.acquire("k1", wait, lease, work).await;
+                    record();
                     ticket.expect("acquired").release().await.expect("released");
                 }
                 2 => {
-                    let ticket = ours.acquire_set(&set, wait, lease, work).await;
-                    note();
+                    let ticket = client.acquire_set(&set, wait, lease, work).await;
+                    record();
                     ticket.expect("acquired").release().await.expect("released");
                 }
                 _ => {
-                    let ticket = theirs.acquire_set(&set, wait, lease, work).await;
-                    note();
+                    let ticket = broker.acquire_set(&set, wait, lease, work).await;
+                    record();
                     ticket.expect("acquired").release().await.expect("released");
                 }
             }
         });
         let deadline = Instant::now() + TIMEOUT;
         while server.metric("waiting") != number as u64 + 1 {
-            assert!(Instant::now() < deadline, "{number} does not stand in line");
+            assert!(
+                Instant::now() < deadline,
+                "waiter {number} was never queued"
+            );
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
     }
@@ -178,13 +185,13 @@ async fn they_are_served_in_the_order_in_which_they_came() {
     while let Some(done) = waiters.join_next().await {
         done.expect("no waiter failed");
     }
-    let order = order.lock().expect("not poisoned");
+    let order = order.lock().expect("lock mutex");
     assert!(order.iter().copied().eq(0..24), "{order:?}");
 }
 
 async fn client_with_token(server: &Server) -> Client {
     let client = Client::single(server.address.to_string()).token(TOKEN);
-    let client = client.connect().expect("valid");
+    let client = client.connect().expect("valid config");
     client.ready(TIMEOUT).await.expect("ready");
     client
 }

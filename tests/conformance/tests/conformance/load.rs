@@ -1,4 +1,4 @@
-//! Many at once: nobody overlaps, nothing is lost, tokens only grow.
+//! Mutual exclusion and increasing tokens under contention.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
@@ -15,7 +15,7 @@ const WAIT: Duration = Duration::from_secs(30);
 const LEASE: Duration = Duration::from_secs(30);
 const WORK: Duration = Duration::from_secs(1);
 
-/// What a lock protects: only whoever holds it may come in, and only with a new token.
+/// A lock-protected value that detects overlapping holders and stale tokens.
 struct Row {
     key: String,
     is_inside: AtomicBool,
@@ -33,14 +33,14 @@ impl Row {
         }
     }
 
-    /// Reads, lets others spoil it, and writes: exact only while nobody else is inside.
+    /// A deliberately racy read-modify-write, which is correct only under mutual exclusion.
     async fn add(&self, ticket: &Ticket, amount: i64) {
         let inside = self.is_inside.swap(true, Ordering::AcqRel);
         assert!(!inside, "{}: two critical sections overlap", self.key);
-        let mark = self.high_water.swap(ticket.token(), Ordering::AcqRel);
+        let previous = self.high_water.swap(ticket.token(), Ordering::AcqRel);
         assert!(
-            ticket.token() > mark,
-            "{}: token {} after {mark}",
+            ticket.token() > previous,
+            "{}: token {} after {previous}",
             self.key,
             ticket.token()
         );
@@ -81,7 +81,7 @@ async fn concurrent_transfers_balance() {
                     let from = rng.u64(..ACCOUNTS) as usize;
                     let to = (from + 1 + rng.u64(..ACCOUNTS - 1) as usize) % ACCOUNTS as usize;
                     let amount = 1 + rng.u64(..100) as i64;
-                    // Always the lower one first, or two transfers could wait for each other.
+                    // Lock in key order to avoid deadlock.
                     let first = acquire(&broker, &accounts[from.min(to)].key).await;
                     let second = acquire(&broker, &accounts[from.max(to)].key).await;
                     let (debit, credit) = if from < to {
@@ -101,7 +101,7 @@ async fn concurrent_transfers_balance() {
         }
         let mut expected = [START; ACCOUNTS as usize];
         while let Some(net) = tasks.join_next().await {
-            for (balance, net) in expected.iter_mut().zip(net.expect("no panic")) {
+            for (balance, net) in expected.iter_mut().zip(net.expect("join task")) {
                 *balance += net;
             }
         }
@@ -120,24 +120,24 @@ async fn concurrent_transfers_balance() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn forty_thousand_contended_pairs_are_counted_exactly() {
+async fn contended_increments_are_not_lost() {
     const TASKS: usize = 64;
     const KEYS: usize = 32;
     const PAIRS: usize = 40_000;
     let (server, broker) = started(Options::shards(2)).await;
     let rows = rows(KEYS, 0);
-    let mut turns: Vec<usize> = (0..PAIRS).map(|turn| turn % KEYS).collect();
-    Rng::with_seed(1).shuffle(&mut turns);
-    let turns = Arc::new(turns);
+    let mut schedule: Vec<usize> = (0..PAIRS).map(|index| index % KEYS).collect();
+    Rng::with_seed(1).shuffle(&mut schedule);
+    let schedule = Arc::new(schedule);
     let next = Arc::new(AtomicUsize::new(0));
     let started = Instant::now();
     let mut tasks = JoinSet::new();
     for _ in 0..TASKS {
         let (broker, rows) = (broker.clone(), Arc::clone(&rows));
-        let (turns, next) = (Arc::clone(&turns), Arc::clone(&next));
+        let (schedule, next) = (Arc::clone(&schedule), Arc::clone(&next));
         tasks.spawn(async move {
-            while let Some(&turn) = turns.get(next.fetch_add(1, Ordering::Relaxed)) {
-                let row = &rows[turn];
+            while let Some(&index) = schedule.get(next.fetch_add(1, Ordering::Relaxed)) {
+                let row = &rows[index];
                 let ticket = acquire(&broker, &row.key).await;
                 row.add(&ticket, 1).await;
                 release_held(ticket).await;
@@ -147,7 +147,7 @@ async fn forty_thousand_contended_pairs_are_counted_exactly() {
     while let Some(outcome) = tasks.join_next().await {
         outcome.expect("no error in any task");
     }
-    let took = started.elapsed();
+    let elapsed = started.elapsed();
     for row in rows.iter() {
         let counted = row.value.load(Ordering::Acquire);
         assert_eq!(counted, (PAIRS / KEYS) as i64, "{}", row.key);
@@ -165,7 +165,7 @@ async fn forty_thousand_contended_pairs_are_counted_exactly() {
         assert_eq!(server.metric(name), expected, "{name}");
     }
     println!(
-        "{PAIRS} pairs of {TASKS} tasks over {KEYS} keys exact, in {took:.1?}: {:.0} pairs/s",
-        PAIRS as f64 / took.as_secs_f64()
+        "{PAIRS} pairs, {TASKS} tasks, {KEYS} keys in {elapsed:.1?}: {:.0} pairs/s",
+        PAIRS as f64 / elapsed.as_secs_f64()
     );
 }

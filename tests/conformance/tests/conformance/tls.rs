@@ -1,4 +1,4 @@
-//! TLS towards clients, with the published client.
+//! The published client over TLS.
 
 use std::time::Duration;
 
@@ -11,11 +11,11 @@ fn broker(server: &Server, tls: TlsMode) -> TicketBroker {
         .allow_loopback_no_auth()
         .tls(tls)
         .connect()
-        .expect("a valid configuration")
+        .expect("valid config")
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_published_client_works_under_tls_on_several_shards() {
+async fn works_over_tls_with_several_shards() {
     let certificate = Certificate::loopback();
     let server = Server::start(Options::shards(2).sections(&certificate.client_section()));
     let broker = broker(&server, TlsMode::Ca(certificate.file.clone()));
@@ -43,7 +43,7 @@ async fn the_published_client_works_under_tls_on_several_shards() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_certificate_that_the_client_does_not_trust_gets_nowhere() {
+async fn rejects_untrusted_certificate() {
     let (certificate, other) = (Certificate::loopback(), Certificate::loopback());
     let server = Server::start(Options::shards(1).sections(&certificate.client_section()));
 

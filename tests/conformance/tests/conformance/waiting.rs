@@ -1,4 +1,4 @@
-//! Standing in line: its order, and its end.
+//! Wait queue order, timeouts and cancellation.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,13 +11,13 @@ use tokio::task::JoinSet;
 use crate::{LONG_LEASE, LONG_WAIT, WORK, connected, hold, release_held, started, try_once};
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_wait_that_runs_out_is_a_timeout_and_its_connection_lives_on() {
+async fn timeout_keeps_the_connection_open() {
     const PENDING: usize = 8;
     let (server, broker) = started(Options::shards(3)).await;
     server.wait_metric("connections", 2);
     let held = hold(&broker, "held").await;
     let late = hold(&broker, "late").await;
-    // On both of the client's connections requests are pending while others time out.
+    // Keep requests pending on both of the client's connections while others time out.
     let mut pending = JoinSet::new();
     for _ in 0..PENDING {
         let broker = broker.clone();
@@ -32,31 +32,30 @@ async fn a_wait_that_runs_out_is_a_timeout_and_its_connection_lives_on() {
             both.spawn(async move { broker.acquire("held", wait, LONG_LEASE, WORK).await });
         }
         while let Some(outcome) = both.join_next().await {
-            let error = outcome.expect("no panic").expect_err("held");
+            let error = outcome.expect("join task").expect_err("held");
             assert!(matches!(error, TicketError::Timeout), "{wait:?}: {error}");
         }
     }
     server.wait_metric("waiting", PENDING as u64);
     release_held(late).await;
     while let Some(outcome) = pending.join_next().await {
-        outcome.expect("every pending acquire got its answer");
+        outcome.expect("pending acquire succeeds");
     }
-    // Not one connection was opened anew.
+    // The client never reconnected.
     assert_eq!(server.metric("connections_accepted"), 2);
     assert_eq!(server.metric("connections"), 2);
     assert_eq!(server.metric("answers{kind=\"timed_out\"}"), 8);
     release_held(held).await;
-    // Nobody who timed out got the key after all.
-    release_held(try_once(&broker, "held").await.expect("free")).await;
-    println!("8 timeouts, {PENDING} requests pending beside them answered");
+    // The key was not granted to a waiter that had timed out.
+    release_held(try_once(&broker, "held").await.expect("key is free")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn waiters_get_the_key_in_the_order_in_which_they_came() {
+async fn waiters_are_granted_in_fifo_order() {
     const WAITERS: u64 = 40;
     for shards in [1, 3] {
         let (server, broker) = started(Options::shards(shards)).await;
-        // On several connections, so that the line is fed by several shards.
+        // Use several connections, so that the waiters arrive through different shards.
         let mut brokers = vec![broker];
         for _ in 0..2 {
             brokers.push(connected(&server).await);
@@ -64,33 +63,33 @@ async fn waiters_get_the_key_in_the_order_in_which_they_came() {
         let held = hold(&brokers[0], "key").await;
         let order = Arc::new(Mutex::new(Vec::new()));
         let mut waiters = JoinSet::new();
-        for place in 0..WAITERS {
-            let broker: TicketBroker = brokers[place as usize % brokers.len()].clone();
+        for position in 0..WAITERS {
+            let broker: TicketBroker = brokers[position as usize % brokers.len()].clone();
             let order = Arc::clone(&order);
             waiters.spawn(async move {
                 let ticket = broker
                     .acquire("key", LONG_WAIT, LONG_LEASE, WORK)
                     .await
                     .expect("acquired");
-                order.lock().await.push((place, ticket.token()));
+                order.lock().await.push((position, ticket.token()));
                 release_held(ticket).await;
             });
-            server.wait_metric("waiting", place + 1);
+            server.wait_metric("waiting", position + 1);
         }
         release_held(held).await;
         while let Some(outcome) = waiters.join_next().await {
-            outcome.expect("no panic");
+            outcome.expect("join task");
         }
         let order = order.lock().await;
-        let places: Vec<u64> = order.iter().map(|&(place, _)| place).collect();
-        assert_eq!(places, (0..WAITERS).collect::<Vec<_>>());
+        let positions: Vec<u64> = order.iter().map(|&(position, _)| position).collect();
+        assert_eq!(positions, (0..WAITERS).collect::<Vec<_>>());
         assert!(order.is_sorted_by(|a, b| a.1 < b.1), "{order:?}");
     }
     println!("{WAITERS} waiters in order, on 1 and on 3 shards");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_caller_that_gives_up_leaves_the_line() {
+async fn canceled_caller_leaves_the_wait_queue() {
     let (server, broker) = started(Options::shards(2)).await;
     let other = connected(&server).await;
     let held = hold(&broker, "key").await;
@@ -99,5 +98,5 @@ async fn a_caller_that_gives_up_leaves_the_line() {
     waiting.abort();
     server.wait_metric("waiting", 0);
     release_held(held).await;
-    release_held(try_once(&broker, "key").await.expect("free")).await;
+    release_held(try_once(&broker, "key").await.expect("key is free")).await;
 }

@@ -1,4 +1,4 @@
-//! The page on the admin address, in a real browser, with a real cluster behind it. `make page-test` runs it.
+//! The dashboard's content, keyboard controls and login, against a real cluster.
 
 use std::process::Stdio;
 use std::time::{Duration, Instant};
@@ -7,132 +7,141 @@ use ticketing_harness::{Result, wait_until};
 
 use crate::browser::Browser;
 
-/// That a node does not answer any more, or another one leads, is seen within this time.
-const SEEN_WITHIN: Duration = Duration::from_secs(2);
+/// How quickly the dashboard must show that a node is down.
+const DETECTION_MAX: Duration = Duration::from_secs(2);
 
-/// A key that would run if it were ever made into HTML.
-const EVIL: &str = "<img/src=x/onerror=document.title='taken'>";
+/// A key that runs a script if the dashboard fails to escape it.
+const XSS_KEY: &str = "<img/src=x/onerror=document.title='taken'>";
 
-fn wait_for_text(browser: &Browser, what: &str) {
-    wait_until(what, || browser.text().contains(what));
+fn wait_for_text(browser: &Browser, expected: &str) {
+    wait_until(expected, || browser.text().contains(expected));
 }
 
 #[test]
-fn the_page_shows_a_cluster_its_locks_and_the_death_of_its_leader() -> Result {
+fn shows_locks_and_leader_failure() -> Result {
     let (mut cluster, leader) = start_cluster()?;
     let follower = 1 - leader;
     let mut client = cluster.connect(leader)?;
-    let token = client.hold(EVIL, 200);
+    let token = client.hold(XSS_KEY, 200);
     for _ in 0..3 {
-        client.send_acquire(EVIL, 200, 100);
+        client.send_acquire(XSS_KEY, 200, 100);
     }
     client.hold("seat/A-12", 200);
     client.hold("short", 1);
 
-    let here = Browser::start();
-    here.open(&format!("http://{}/", cluster.admin(leader)));
-    for what in [
-        EVIL,
+    let leader_page = Browser::start();
+    leader_page.open(&format!("http://{}/", cluster.admin(leader)));
+    for expected in [
+        XSS_KEY,
         &token.to_string(),
         "seat/A-12",
         &format!("slot {leader} leads, term"),
         "short",
     ] {
-        wait_for_text(&here, what);
+        wait_for_text(&leader_page, expected);
     }
-    assert_eq!(here.run("return document.images.length"), 0);
+    assert_eq!(leader_page.run("return document.images.length"), 0);
     assert_eq!(
-        here.run("return document.title"),
+        leader_page.run("return document.title"),
         format!("Slot {leader} leads · Ticketing")
     );
-    let first = here.run("return document.querySelector('#locks td').textContent");
-    assert_eq!(first, EVIL, "the longest line is first");
+    let first = leader_page.run("return document.querySelector('#locks td').textContent");
+    assert_eq!(
+        first, XSS_KEY,
+        "the key with the most waiters must be first"
+    );
 
-    // By keyboard: one key, and back to all.
-    here.press("/seat/A-12");
-    wait_for_text(&here, "One key");
-    wait_until("the other key is gone", || !here.text().contains(EVIL));
-    here.press("\u{e00c}");
-    wait_for_text(&here, EVIL);
+    // `/` filters by key, and Escape clears the filter.
+    leader_page.press("/seat/A-12");
+    wait_for_text(&leader_page, "One key");
+    wait_until("the other key is gone", || {
+        !leader_page.text().contains(XSS_KEY)
+    });
+    leader_page.press("\u{e00c}");
+    wait_for_text(&leader_page, XSS_KEY);
 
-    let busy = start_load(&cluster);
-    for (id, what) in [
+    let load = start_load(&cluster);
+    for (id, expected) in [
         ("granted", "/^[1-9]/"),
         ("released", "/^[1-9]/"),
         ("acquire", "/[µm]s · .*s$/"),
         ("release", "/[µm]s · .*s$/"),
         ("log_append", "/[µm]s · .*s$/"),
     ] {
-        let shows = format!("return {what}.test(document.getElementById('{id}').textContent)");
-        wait_until(id, || here.run(&shows) == true);
+        let script = format!("return {expected}.test(document.getElementById('{id}').textContent)");
+        wait_until(id, || leader_page.run(&script) == true);
     }
-    // For the pictures: some of the curve.
+    // Let the chart collect some data for the screenshots.
     std::thread::sleep(Duration::from_secs(5));
-    keep_looks(&here);
-    drop(busy);
+    save_screenshots(&leader_page);
+    drop(load);
     assert_eq!(
-        here.console_messages(),
+        leader_page.console_messages(),
         [""; 0],
-        "what the page did was allowed"
+        "unexpected console messages"
     );
 
-    let there = Browser::start();
-    there.open(&format!("http://{}/", cluster.admin(follower)));
-    wait_for_text(&there, &format!("slot {leader} leads"));
+    let follower_page = Browser::start();
+    follower_page.open(&format!("http://{}/", cluster.admin(follower)));
+    wait_for_text(&follower_page, &format!("slot {leader} leads"));
 
     let killed = Instant::now();
     cluster.kill(leader)?;
-    wait_for_text(&here, "not answered since");
-    let here_after = killed.elapsed();
-    wait_for_text(&there, "no connection");
-    let there_after = killed.elapsed();
+    wait_for_text(&leader_page, "not answered since");
+    let leader_delay = killed.elapsed();
+    wait_for_text(&follower_page, "no connection");
+    let follower_delay = killed.elapsed();
     println!(
-        "page: a killed leader is seen on its page after {here_after:?}, elsewhere after {there_after:?}"
+        "leader failure shown after {leader_delay:?} on its own dashboard, {follower_delay:?} on a \
+         follower's"
     );
-    assert!(here_after < SEEN_WITHIN, "{here_after:?}");
-    assert!(there_after < SEEN_WITHIN, "{there_after:?}");
-    wait_until("another one leads", || {
-        let title = there.run("return document.title");
-        let title = title.as_str().expect("text");
+    assert!(leader_delay < DETECTION_MAX, "{leader_delay:?}");
+    assert!(follower_delay < DETECTION_MAX, "{follower_delay:?}");
+    wait_until("a new leader is shown", || {
+        let title = follower_page.run("return document.title");
+        let title = title.as_str().expect("valid string");
         title.ends_with("leads · Ticketing") && !title.contains(&leader.to_string())
     });
     Ok(())
 }
 
 #[test]
-fn where_others_can_reach_it_the_page_asks_for_the_token_and_forgets_it() -> Result {
+fn public_dashboard_requires_token_and_does_not_store_it() -> Result {
     let (cluster, _) = start_cluster()?;
     let browser = Browser::start();
     let url = format!("http://{}/", cluster.admin(2));
     browser.open(&url);
     wait_for_text(&browser, "Admin token");
     assert!(!browser.text().contains("Members"));
-    // The keyboard is in the field already.
+    // The token field has focus; U+E007 is the Enter key.
     browser.press("not-the-admin-token\u{e007}");
     wait_for_text(&browser, "That is not this node's admin token");
     browser.press(&format!("{}\u{e007}", cluster.token("admin")));
     wait_for_text(&browser, "Members");
     wait_for_text(&browser, "this node");
-    let kept = "return localStorage.length + sessionStorage.length + document.cookie.length";
-    assert_eq!(browser.run(kept), 0);
+    let stored = "return localStorage.length + sessionStorage.length + document.cookie.length";
+    assert_eq!(browser.run(stored), 0);
     browser.open(&url);
     wait_for_text(&browser, "Admin token");
     Ok(())
 }
 
-/// Pictures of the page on a desk and on a phone, in both colour schemes; it is never wider than the screen.
-fn keep_looks(browser: &Browser) {
-    let folder = Path::new(env!("CARGO_TARGET_TMPDIR")).join("page");
-    fs::create_dir_all(&folder).expect("a folder for the pictures");
+/// Saves desktop and phone screenshots in both color schemes, and checks for horizontal overflow.
+fn save_screenshots(browser: &Browser) {
+    let dir = Path::new(env!("CARGO_TARGET_TMPDIR")).join("dashboard");
+    fs::create_dir_all(&dir).expect("create directory");
     for (name, width, height) in [("desktop", 1280, 900), ("phone", 360, 740)] {
         for scheme in ["light", "dark"] {
             browser.emulate(width, height, scheme);
-            browser.screenshot(&folder.join(format!("{name}-{scheme}.png")));
-            let wide = browser.run("return document.documentElement.scrollWidth");
-            assert!(wide.as_u64() <= Some(width.into()), "{name}: {wide} wide");
+            browser.screenshot(&dir.join(format!("{name}-{scheme}.png")));
+            let page_width = browser.run("return document.documentElement.scrollWidth");
+            assert!(
+                page_width.as_u64() <= Some(width.into()),
+                "{name}: the page is {page_width} px wide"
+            );
         }
     }
-    println!("page: pictures in {}", folder.display());
+    println!("screenshots saved in {}", dir.display());
 }
 
 /// Starts a cluster in which slot 2 has a public admin address, so that its dashboard requires

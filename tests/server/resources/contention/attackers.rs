@@ -1,4 +1,4 @@
-//! Those who connect and do not behave: each comes again when it is thrown out.
+//! Misbehaving connections that reconnect whenever the server closes them.
 
 use std::io;
 use std::net::SocketAddr;
@@ -14,123 +14,121 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 
-use super::clients::enter;
+use super::clients::connect;
 
-/// Between being thrown out and coming again, at least and at most: not all at one instant, as
-/// it would be if they came from one machine.
+/// The reconnect delay is random, so that attackers do not act in lockstep.
 const PAUSE_MS: std::ops::Range<u64> = 500..1_500;
 
-/// Strangers come from other machines: here they must not take the cores from the server and the
-/// crowd.
+/// Real attackers run on other machines, so these must not take CPU from the server and clients.
 const NICENESS: i32 = 19;
 
 #[derive(Clone, Copy)]
-enum Manner {
+enum Behavior {
     /// Never sends a byte.
     Silent,
     /// Sends half of the handshake, and then nothing.
     HalfOpen,
     /// Sends a byte a second.
     ByteASecond,
-    /// Passes the handshake and sends the head of a frame that is too large.
+    /// Completes the handshake and sends an oversized frame.
     Oversize,
-    /// Sends random bytes, past the handshake and instead of it by turns.
+    /// Sends random bytes, either after the handshake or in place of it.
     Random,
 }
 
-const MANNERS: [Manner; 5] = [
-    Manner::Silent,
-    Manner::HalfOpen,
-    Manner::ByteASecond,
-    Manner::Oversize,
-    Manner::Random,
+const BEHAVIORS: [Behavior; 5] = [
+    Behavior::Silent,
+    Behavior::HalfOpen,
+    Behavior::ByteASecond,
+    Behavior::Oversize,
+    Behavior::Random,
 ];
 
-/// Strangers on a thread of their own.
-pub struct Strangers {
-    came: Arc<AtomicU64>,
-    leave: oneshot::Sender<()>,
+pub struct Attackers {
+    attempts: Arc<AtomicU64>,
+    stop: oneshot::Sender<()>,
     thread: JoinHandle<()>,
 }
 
-impl Strangers {
-    /// Has that many come, in equal parts of each kind; returns once each has tried.
-    pub fn let_loose(address: SocketAddr, number: usize) -> Self {
-        let (leave, left) = oneshot::channel();
-        let came = Arc::new(AtomicU64::new(0));
-        let counter = Arc::clone(&came);
-        let (there, wait) = std::sync::mpsc::channel();
+impl Attackers {
+    /// Starts `count` attackers, split evenly between the behaviors, and waits for them to
+    /// connect.
+    pub fn start(address: SocketAddr, count: usize) -> Self {
+        let (stop, stopped) = oneshot::channel();
+        let attempts = Arc::new(AtomicU64::new(0));
+        let counter = Arc::clone(&attempts);
+        let (ready, wait) = std::sync::mpsc::channel();
         let thread = std::thread::spawn(move || {
-            // On Linux this is about the calling thread alone.
-            rustix::process::setpriority_process(None, NICENESS).expect("it may be nicer");
+            // On Linux this affects only the calling thread.
+            rustix::process::setpriority_process(None, NICENESS).expect("lower thread priority");
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
-                .expect("a runtime");
+                .expect("start runtime");
             runtime.block_on(async move {
-                let (first, mut arrived) = mpsc::unbounded_channel();
-                for (seed, manner) in (0..).zip(MANNERS.iter().copied().cycle().take(number)) {
-                    let (counter, first) = (Arc::clone(&counter), first.clone());
+                let (connected, mut arrived) = mpsc::unbounded_channel();
+                for (seed, behavior) in (0..).zip(BEHAVIORS.iter().copied().cycle().take(count)) {
+                    let (counter, connected) = (Arc::clone(&counter), connected.clone());
                     tokio::spawn(async move {
                         let mut rng = Rng::with_seed(seed);
                         loop {
                             counter.fetch_add(1, Ordering::Relaxed);
                             if let Ok(stream) = TcpStream::connect(address).await {
-                                let _ = first.send(());
-                                // It is thrown out; that is what it comes for.
-                                let _ = misbehave(manner, stream, address, &mut rng).await;
+                                let _ = connected.send(());
+                                // Errors are expected, because the server closes these connections.
+                                let _ = misbehave(behavior, stream, address, &mut rng).await;
                             }
                             let pause_ms = rng.u64(PAUSE_MS);
                             tokio::time::sleep(Duration::from_millis(pause_ms)).await;
                         }
                     });
                 }
-                for _ in 0..number {
+                for _ in 0..count {
                     let _ = arrived.recv().await;
                 }
-                let _ = there.send(());
-                let _ = left.await;
+                let _ = ready.send(());
+                let _ = stopped.await;
             });
         });
-        wait.recv_timeout(TIMEOUT).expect("every stranger connects");
+        wait.recv_timeout(TIMEOUT).expect("all attackers connect");
         Self {
-            came,
-            leave,
+            attempts,
+            stop,
             thread,
         }
     }
 
-    /// Has them all go; how often they came.
-    pub fn send_away(self) -> u64 {
-        let _ = self.leave.send(());
+    /// Stops the attackers and returns the total number of connection attempts.
+    pub fn stop(self) -> u64 {
+        let _ = self.stop.send(());
         let _ = self.thread.join();
-        self.came.load(Ordering::Relaxed)
+        self.attempts.load(Ordering::Relaxed)
     }
 }
 
-/// Until the server has had enough of it.
+/// Returns when the server closes the connection.
 async fn misbehave(
-    manner: Manner,
+    behavior: Behavior,
     mut stream: TcpStream,
     address: SocketAddr,
     rng: &mut Rng,
 ) -> io::Result<()> {
-    match manner {
-        Manner::Silent => {}
-        Manner::HalfOpen => stream.write_all(&[7; 16]).await?,
-        Manner::ByteASecond => loop {
+    match behavior {
+        Behavior::Silent => {}
+        Behavior::HalfOpen => stream.write_all(&[7; 16]).await?,
+        Behavior::ByteASecond => loop {
             stream.write_all(&[7]).await?;
             tokio::time::sleep(Duration::from_secs(1)).await;
         },
-        Manner::Oversize => {
+        Behavior::Oversize => {
             drop(stream);
-            stream = enter(address).await?;
+            stream = connect(address).await?;
             stream.write_all(&frame(b'A', &[0; 4_000])).await?;
         }
-        Manner::Random => {
+        Behavior::Random => {
             if rng.bool() {
                 drop(stream);
-                stream = enter(address).await?;
+                stream = connect(address).await?;
             }
             let bytes: Vec<u8> = (0..256).map(|_| rng.u8(..)).collect();
             stream.write_all(&bytes).await?;

@@ -1,4 +1,4 @@
-//! The clients of a crowd: each connects, asks for the key, and releases at once.
+//! Many concurrent clients that each connect, acquire the same key and release it immediately.
 
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -15,89 +15,86 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 
-/// How long all of a crowd may take: the longest wait there is.
-const CROWD_AT_MOST: Duration = Duration::from_secs(240);
+/// Close to the longest wait that the protocol allows.
+const BURST_TIMEOUT: Duration = Duration::from_secs(240);
 
-/// How long a handshake may take. When a burst overflows the listener's queue, the kernel can forget
-/// a connection that its client holds for made, and the server, which speaks first, never hears of it.
-const ENTER_WITHIN: Duration = Duration::from_secs(20);
+/// If the accept queue overflows, the kernel can drop a connection that the client considers
+/// established. The server speaks first, so only a timeout detects this.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long a client that was turned away lets things be.
-const TRY_AGAIN_AFTER: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// One client's turn.
+/// One client's measurements.
 #[derive(Clone, Copy, Debug)]
-pub struct Visit {
-    /// Its fencing token.
+pub struct Sample {
     pub token: u64,
-    /// When it read its grant.
+    /// When the client read its grant.
     pub granted: Instant,
-    /// Just before it sent its release.
+    /// Just before the client sent its release.
     pub released: Instant,
-    /// Connections that it needed to get in.
+    /// The number of connection attempts.
     pub tries: u32,
-    /// From the crowd's start to its handshake done.
+    /// Time from the start of the burst to the completed handshake.
     pub connected_after: Duration,
 }
 
-/// A crowd that has been served, and still has its connections.
-pub struct Crowd {
-    /// What its clients saw.
-    pub visits: Vec<Visit>,
-    leave: Option<oneshot::Sender<()>>,
+/// A completed burst of clients. Their connections stay open until it is dropped.
+pub struct Burst {
+    pub samples: Vec<Sample>,
+    stop: Option<oneshot::Sender<()>>,
     thread: Option<JoinHandle<()>>,
 }
 
-impl Crowd {
-    /// Has that many clients come at once and ask for `key`; returns when all have had it.
-    pub fn gather(address: SocketAddr, key: &'static str, clients: usize) -> Self {
-        let (leave, left) = oneshot::channel();
-        let visits = Arc::new(Mutex::new(Vec::new()));
+impl Burst {
+    /// Starts all clients at once and returns when each has held `key`.
+    pub fn run(address: SocketAddr, key: &'static str, clients: usize) -> Self {
+        let (stop, stopped) = oneshot::channel();
+        let samples = Arc::new(Mutex::new(Vec::new()));
         let (done, wait) = std::sync::mpsc::channel();
-        let seen = Arc::clone(&visits);
+        let collected = Arc::clone(&samples);
         let thread = std::thread::spawn(move || {
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()
                 .build()
-                .expect("a runtime");
+                .expect("start runtime");
             runtime.block_on(async move {
                 let start = Instant::now();
                 let all: Vec<_> = (0..clients)
-                    .map(|_| tokio::spawn(visit(address, key, start)))
+                    .map(|_| tokio::spawn(run_client(address, key, start)))
                     .collect();
                 let mut open = Vec::new();
                 for client in all {
                     match client.await.expect("no client panics") {
-                        Ok((visit, stream)) => {
-                            seen.lock().expect("nobody panics holding it").push(visit);
+                        Ok((sample, stream)) => {
+                            collected.lock().expect("lock mutex").push(sample);
                             open.push(stream);
                         }
-                        Err(error) => eprintln!("a client was lost: {error}"),
+                        Err(error) => eprintln!("client failed: {error}"),
                     }
                 }
                 let _ = done.send(());
-                let _ = left.await;
+                let _ = stopped.await;
                 for stream in &open {
-                    // With a reset, which leaves no port behind that is still closing.
+                    // Close with a reset to avoid leaving ports in TIME_WAIT.
                     let _ = socket2::SockRef::from(stream).set_linger(Some(Duration::ZERO));
                 }
             });
         });
-        wait.recv_timeout(CROWD_AT_MOST)
-            .expect("everybody is served in time");
-        let visits = std::mem::take(&mut *visits.lock().expect("nobody panics holding it"));
+        wait.recv_timeout(BURST_TIMEOUT)
+            .expect("all clients finish");
+        let samples = std::mem::take(&mut *samples.lock().expect("lock mutex"));
         Self {
-            visits,
-            leave: Some(leave),
+            samples,
+            stop: Some(stop),
             thread: Some(thread),
         }
     }
 }
 
-impl Drop for Crowd {
+impl Drop for Burst {
     fn drop(&mut self) {
-        if let Some(leave) = self.leave.take() {
-            let _ = leave.send(());
+        if let Some(stop) = self.stop.take() {
+            let _ = stop.send(());
         }
         if let Some(thread) = self.thread.take() {
             let _ = thread.join();
@@ -105,19 +102,19 @@ impl Drop for Crowd {
     }
 }
 
-async fn visit(
+async fn run_client(
     address: SocketAddr,
     key: &'static str,
     start: Instant,
-) -> io::Result<(Visit, TcpStream)> {
+) -> io::Result<(Sample, TcpStream)> {
     let mut tries = 0;
     let mut stream = loop {
         tries += 1;
-        let entered = tokio::time::timeout(ENTER_WITHIN, enter(address)).await;
-        match entered.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
+        let connected = tokio::time::timeout(HANDSHAKE_TIMEOUT, connect(address)).await;
+        match connected.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())) {
             Ok(stream) => break stream,
             Err(error) if error.kind() == ErrorKind::PermissionDenied => return Err(error),
-            Err(_) => tokio::time::sleep(TRY_AGAIN_AFTER).await,
+            Err(_) => tokio::time::sleep(RETRY_DELAY).await,
         }
     };
     let connected_after = start.elapsed();
@@ -133,37 +130,37 @@ async fn visit(
     let frame = release(2, key, token);
     let released = Instant::now();
     stream.write_all(&frame).await?;
-    // Anything else, a second grant above all, would come before or instead.
+    // A duplicate grant would show up here in place of the release reply.
     match reply(&mut stream).await? {
         Reply::Released { request_id: 2 } => {}
         other => return Err(io::Error::other(format!("{other:?}"))),
     }
-    let visit = Visit {
+    let sample = Sample {
         token,
         granted,
         released,
         tries,
         connected_after,
     };
-    Ok((visit, stream))
+    Ok((sample, stream))
 }
 
-/// Connects and passes the handshake.
-pub async fn enter(address: SocketAddr) -> io::Result<TcpStream> {
+/// Connects and completes the handshake.
+pub async fn connect(address: SocketAddr) -> io::Result<TcpStream> {
     let mut stream = TcpStream::connect(address).await?;
     stream.set_nodelay(true)?;
     let mut hello = [0; HELLO_LEN];
     stream.read_exact(&mut hello).await?;
-    let hello = ServerHello::parse(&hello).expect("a hello");
-    let answer = client_auth(b"", &single_fingerprint(), &hello);
-    stream.write_all(&answer).await?;
+    let hello = ServerHello::parse(&hello).expect("server hello");
+    let proof = client_auth(b"", &single_fingerprint(), &hello);
+    stream.write_all(&proof).await?;
     if stream.read_u8().await? != ACCEPTED {
         return Err(ErrorKind::PermissionDenied.into());
     }
     Ok(stream)
 }
 
-/// The next reply, which must be all that has come.
+/// Reads one reply. Fails if more data follows it.
 async fn reply(stream: &mut TcpStream) -> io::Result<Reply> {
     let mut received = Vec::with_capacity(32);
     loop {
@@ -174,8 +171,8 @@ async fn reply(stream: &mut TcpStream) -> io::Result<Reply> {
             ParsedReply::Frame { reply, consumed } if consumed == received.len() => {
                 return Ok(reply);
             }
-            ParsedReply::Frame { .. } => return Err(io::Error::other("one answer too many")),
-            ParsedReply::Malformed(why) => return Err(io::Error::other(why.to_string())),
+            ParsedReply::Frame { .. } => return Err(io::Error::other("unexpected extra reply")),
+            ParsedReply::Malformed(error) => return Err(io::Error::other(error.to_string())),
             ParsedReply::Incomplete { .. } => {}
         }
     }
