@@ -1,13 +1,11 @@
-//! The consensus role by itself: the server's own, on its executor, with the real log in `memory` durability, fed
-//! over the real lanes by one driver in place of the shards. No sockets, no lock table.
+//! Measures the replica alone, with its real executor, channels and log (`memory` durability).
 //!
-//! Every command is one log entry. The driver holds a number of keys and hands each one over as soon as the log has
-//! granted it: a Release and a Grant, neighbours in one message, as a shard proposes them. What comes back is
-//! checked: each command once, in the order proposed, each under the next index. At the end the log is opened anew, and
-//! must end with the last of them.
+//! A driver replaces the shards. Whenever a key is granted, it proposes a lock handoff: a Release
+//! followed by a Grant. It checks that commands commit exactly once, in order and at consecutive
+//! indexes, and that the reopened log ends at the last one.
 
 use std::error::Error;
-use std::fs;
+
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::Arc;
@@ -25,40 +23,37 @@ use ticketing::locks::{Command, HeldLock, Proposals, Shape};
 use ticketing::metrics::counters::ConsensusCounters;
 use ticketing::replica::{self, SnapshotPolicy};
 use ticketing::runtime::{Clock, Executor, allowed_cores};
-use ticketing_bench::machine::{Awake, Machine};
-use ticketing_bench::report::median;
+use ticketing_bench::machine::{Awake, describe};
+use ticketing_bench::median;
 use ticketing_raftlog::{DataDir, Durability, LogIndex, OpenOptions, Opened, Term};
 
-/// What the role has to reach.
-const LEAST_COMMANDS_PER_S: f64 = 1_000_000.0;
+const COMMANDS_PER_S_MIN: f64 = 1_000_000.0;
 const LEASE_MS: u32 = 30_000;
-/// Messages taken in before what they led to is sent, as a shard does.
+/// Messages handled before proposals are flushed, as in a shard.
 const MESSAGES_PER_ROUND: usize = 256;
-/// A lane that stays full for that long is taken for stuck.
-const ROOM_WITHIN: Duration = Duration::from_secs(10);
-/// The role's thread.
-const ROLE: &str = "consensus";
+const SEND_TIMEOUT: Duration = Duration::from_secs(10);
+const THREAD_NAME: &str = "consensus";
 
-/// Measures the consensus role alone, and fails below 1,000,000 commands a second.
+/// Measure the replica alone, and fail below 1,000,000 commands/s.
 #[derive(Parser)]
 struct Args {
-    /// Keys that are handed over at the same time, by turns; each has two commands on their way. The figure of the
-    /// first is judged.
+    /// Numbers of keys to test, each key with two commands in flight. The floor applies to the
+    /// first.
     #[arg(long, value_delimiter = ',', default_value = "512,64,4096", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     keys: Vec<u32>,
-    /// Measured parts of each; the median counts.
+    /// Samples per key count; the median is reported.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1_000))]
     parts: u32,
-    /// Milliseconds of each part.
+    /// Milliseconds per sample.
     #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(1..=60_000))]
     part_ms: u64,
-    /// Where the temporary data folder goes.
+    /// Parent of the temporary data directory.
     #[arg(long, default_value_os_t = std::env::temp_dir())]
     data_root: std::path::PathBuf,
-    /// Prints the figure and does not judge it.
+    /// Do not enforce the floor.
     #[arg(long)]
     no_bound: bool,
-    /// `cargo bench` says so.
+    /// Passed by `cargo bench`.
     #[arg(long, hide = true)]
     bench: bool,
 }
@@ -75,99 +70,105 @@ fn main() -> ExitCode {
 
 fn run(args: &Args) -> Result<(), Box<dyn Error>> {
     let awake = Awake::keep(true);
-    let machine = Machine::look(&args.data_root, &awake)?;
-    println!("the consensus role alone, memory durability; {machine}");
+    let machine = describe(&args.data_root, &awake)?;
+    println!("replica only, memory durability; {machine}");
     println!(
         "{:>12} {:>12} {:>8} {:>14} {:>6} {:>10}",
-        "keys at once", "commands/s", "a batch", "ns a command", "busy", "snapshots"
+        "keys", "commands/s", "batch", "CPU ns/command", "busy", "snapshots"
     );
-    let mut judged = None;
+    let mut first_rate = None;
     for &keys in &args.keys {
         let median = measure(args, keys)?;
-        judged.get_or_insert(median);
+        first_rate.get_or_insert(median);
     }
-    println!("medians; ns and busy: CPU time of the role's thread, a command and of the time");
-    match judged {
-        Some(rate) if rate < LEAST_COMMANDS_PER_S && !args.no_bound => Err(format!(
-            "{rate:.0} commands/s in the first line, at least {LEAST_COMMANDS_PER_S:.0} are wanted"
+    println!("medians; CPU time and utilization (busy) are those of the replica's thread");
+    match first_rate {
+        Some(rate) if rate < COMMANDS_PER_S_MIN && !args.no_bound => Err(format!(
+            "{rate:.0} commands/s is below the floor of {COMMANDS_PER_S_MIN:.0}"
         )
         .into()),
         _ => Ok(()),
     }
 }
 
-/// One part of a run.
-struct Part {
+struct Sample {
     commands_per_s: f64,
     commands_in_batch: f64,
     ns_per_command: f64,
     busy: f64,
 }
 
-/// A role from start to end; prints a line and gives the median of its commands per second.
+/// Measures a new replica, prints one row and returns the median commands per second.
 fn measure(args: &Args, keys: u32) -> Result<f64, Box<dyn Error>> {
-    let folder = tempfile::Builder::new()
+    let dir = tempfile::Builder::new()
         .prefix("ticketing-consensus-")
         .tempdir_in(&args.data_root)?;
     let counters = Arc::new(ConsensusCounters::new(1));
     let signals = Arc::new(NodeSignals::default());
-    let (role, mut driver) = start(folder.path(), &counters, &signals, keys)?;
+    let (executor, mut driver) = start(dir.path(), &counters, &signals, keys)?;
     driver.until_ready()?;
     let time = Duration::from_millis(args.part_ms);
     driver.run_for(time)?;
     let mut parts = Vec::new();
     for _ in 0..args.parts {
-        let before = (driver.committed, counters.batches.get(), cpu_of(ROLE)?);
-        let took = driver.run_for(time)?.as_secs_f64();
+        let before = (
+            driver.committed,
+            counters.batches.get(),
+            cpu_of(THREAD_NAME)?,
+        );
+        let elapsed = driver.run_for(time)?.as_secs_f64();
         let commands = (driver.committed - before.0) as f64;
-        let cpu = cpu_of(ROLE)?.saturating_sub(before.2).as_secs_f64();
-        parts.push(Part {
-            commands_per_s: commands / took,
+        let cpu = cpu_of(THREAD_NAME)?.saturating_sub(before.2).as_secs_f64();
+        parts.push(Sample {
+            commands_per_s: commands / elapsed,
             commands_in_batch: commands / (counters.batches.get() - before.1).max(1) as f64,
             ns_per_command: cpu * 1e9 / commands,
-            busy: cpu / took,
+            busy: cpu / elapsed,
         });
     }
     driver.stop(&signals)?;
-    role.join()?;
-    let recovered = open(folder.path())?.recovery.last_index;
+    executor.join()?;
+    let recovered = open(dir.path())?.recovery.last_index;
     if recovered != driver.last_index {
-        return Err(format!("the log ends at {recovered}, not at {}", driver.last_index).into());
+        return Err(format!(
+            "the recovered log ends at index {recovered}, expected {}",
+            driver.last_index
+        )
+        .into());
     }
-    let median = |of: fn(&Part) -> f64| median(parts.iter().map(of).collect());
+    let median = |field: fn(&Sample) -> f64| median(parts.iter().map(field));
     println!(
         "{keys:>12} {:>12.0} {:>8.0} {:>14.0} {:>4.0} % {:>10}",
-        median(|part| part.commands_per_s),
-        median(|part| part.commands_in_batch),
-        median(|part| part.ns_per_command),
-        100.0 * median(|part| part.busy),
+        median(|sample| sample.commands_per_s),
+        median(|sample| sample.commands_in_batch),
+        median(|sample| sample.ns_per_command),
+        100.0 * median(|sample| sample.busy),
         counters.snapshots.get()
     );
-    Ok(median(|part| part.commands_per_s))
+    Ok(median(|sample| sample.commands_per_s))
 }
 
-/// Opens the log below `folder` as a single node does.
-fn open(folder: &Path) -> Result<Opened, Box<dyn Error>> {
+fn open(dir: &Path) -> Result<Opened, Box<dyn Error>> {
     let options = OpenOptions {
         durability: Durability::Memory,
         now_unix_s: SystemTime::now().duration_since(UNIX_EPOCH)?.as_secs(),
         ..OpenOptions::default()
     };
-    Ok(DataDir::open_single(&folder.join("data"), &options)?)
+    Ok(DataDir::open_single(&dir.join("data"), &options)?)
 }
 
-/// Starts the role with a new log below `folder`, on a core of its own.
+/// Starts the replica with a new log, pinned to a core.
 fn start(
-    folder: &Path,
+    dir: &Path,
     counters: &Arc<ConsensusCounters>,
     signals: &Arc<NodeSignals>,
     keys: u32,
 ) -> Result<(Executor, Driver), Box<dyn Error>> {
-    let opened = open(folder)?;
-    let (role_bell, driver_bell) = (Doorbell::new(), Doorbell::new());
-    let (to_role, from_shards) = lane(PROPOSAL_MESSAGES, &role_bell);
-    let (to_snapshot, snapshot_chunks) = lane(SNAPSHOT_CHUNKS_WAITING, &role_bell);
-    let (to_driver, from_role) = lane(COMMITTED_MESSAGES_WAITING, &driver_bell);
+    let opened = open(dir)?;
+    let (replica_bell, driver_bell) = (Doorbell::new(), Doorbell::new());
+    let (to_replica, from_shards) = lane(PROPOSAL_MESSAGES, &replica_bell);
+    let (to_snapshot, snapshot_chunks) = lane(SNAPSHOT_CHUNKS_WAITING, &replica_bell);
+    let (to_driver, from_replica) = lane(COMMITTED_MESSAGES_WAITING, &driver_bell);
     let setup = replica::Setup {
         clock: Clock::start(),
         key_seed: 0,
@@ -183,7 +184,7 @@ fn start(
             log_entries: SNAPSHOT_LOG_ENTRIES_DEFAULT,
         },
         last: (opened.recovery.last_index, opened.recovery.last_term),
-        doorbell: Arc::clone(&role_bell),
+        doorbell: Arc::clone(&replica_bell),
         from_shards,
         snapshot_chunks,
         to_shards: vec![to_driver],
@@ -192,12 +193,12 @@ fn start(
         cluster: None,
     };
     let core = allowed_cores().pop();
-    let role = Executor::spawn(ROLE, core, move || replica::run(setup))?;
+    let executor = Executor::spawn(THREAD_NAME, core, move || replica::run(setup))?;
     let driver = Driver {
         bell: driver_bell,
-        role_bell,
-        from_role,
-        to_role,
+        replica_bell,
+        from_replica,
+        to_replica,
         to_snapshot,
         term: Term(0),
         keys: (0..keys)
@@ -211,34 +212,31 @@ fn start(
         stopping: false,
         ended: false,
     };
-    Ok((role, driver))
+    Ok((executor, driver))
 }
 
-/// In place of the shards.
+/// Stands in for the shards.
 struct Driver {
     bell: Arc<Doorbell>,
-    role_bell: Arc<Doorbell>,
-    from_role: Receiver<FromConsensus>,
-    to_role: Sender<ToConsensus>,
+    replica_bell: Arc<Doorbell>,
+    from_replica: Receiver<FromConsensus>,
+    to_replica: Sender<ToConsensus>,
     to_snapshot: Sender<SnapshotChunk>,
     term: Term,
     keys: Vec<Vec<u8>>,
-    /// Of each key; 0 before its first grant.
+    /// The current token of each key, or 0.
     tokens: Vec<u64>,
-    /// The next round's.
+    /// Proposals not yet sent.
     proposals: Proposals,
-    /// Commands, since the start.
     proposed: u64,
-    /// Those that came back.
     committed: u64,
     last_index: LogIndex,
-    /// No more is proposed.
     stopping: bool,
     ended: bool,
 }
 
 impl Driver {
-    /// Waits until the role leads, then asks for every key.
+    /// Waits for the replica to become leader, then proposes a grant for every key.
     fn until_ready(&mut self) -> Result<(), Box<dyn Error>> {
         while self.term == Term(0) {
             self.round()?;
@@ -250,7 +248,7 @@ impl Driver {
         self.send_proposals()
     }
 
-    /// Hands keys over for that long; gives how long it was.
+    /// Runs handoffs for at least `time` and returns the elapsed time.
     fn run_for(&mut self, time: Duration) -> Result<Duration, Box<dyn Error>> {
         let begin = Instant::now();
         while begin.elapsed() < time {
@@ -259,63 +257,67 @@ impl Driver {
         Ok(begin.elapsed())
     }
 
-    /// Ends the role in order, once everything on its way has come back.
+    /// Waits for all proposals to commit, then shuts the replica down.
     fn stop(&mut self, signals: &NodeSignals) -> Result<(), Box<dyn Error>> {
         self.stopping = true;
         while self.committed < self.proposed {
             self.round()?;
         }
         signals.ask_to_stop();
-        self.role_bell.ring();
-        self.tell(ToConsensus::Quiet { active: false })?;
+        self.replica_bell.ring();
+        self.send(ToConsensus::Quiet { active: false })?;
         while !self.ended {
             self.round()?;
         }
         Ok(())
     }
 
-    /// Waits for a message, takes in what there is, and sends what it led to as one.
+    /// Handles a batch of messages and sends the resulting proposals together.
     fn round(&mut self) -> Result<(), Box<dyn Error>> {
-        let Some(first) = self.from_role.recv_parked(&self.bell) else {
-            return Err("the consensus role has ended by itself".into());
+        let Some(first) = self.from_replica.recv_parked(&self.bell) else {
+            return Err("the replica exited unexpectedly".into());
         };
-        self.take(first)?;
+        self.handle(first)?;
         for _ in 1..MESSAGES_PER_ROUND {
-            match self.from_role.try_recv() {
-                Some(message) => self.take(message)?,
+            match self.from_replica.try_recv() {
+                Some(message) => self.handle(message)?,
                 None => break,
             }
         }
         self.send_proposals()
     }
 
-    fn take(&mut self, message: FromConsensus) -> Result<(), Box<dyn Error>> {
+    fn handle(&mut self, message: FromConsensus) -> Result<(), Box<dyn Error>> {
         match message {
             FromConsensus::Committed(committed) => self.apply(&committed),
-            FromConsensus::Barrier { index } => self.tell(ToConsensus::Reached { index }),
+            FromConsensus::Barrier { index } => self.send(ToConsensus::Reached { index }),
             FromConsensus::Lead(Lead::Ready(term)) => {
                 self.term = term;
                 Ok(())
             }
-            FromConsensus::Snapshot { index } => self.cut(index),
+            FromConsensus::Snapshot { index } => self.capture_snapshot(index),
             FromConsensus::End => {
                 self.ended = true;
                 Ok(())
             }
-            other => Err(format!("not expected of a single node: {other:?}").into()),
+            other => Err(format!("unexpected message from a single node: {other:?}").into()),
         }
     }
 
-    /// Checks what is committed, and hands each key over that was granted.
+    /// Checks committed entries and proposes a handoff for each grant.
     fn apply(&mut self, committed: &Committed) -> Result<(), Box<dyn Error>> {
         for record in &committed.records {
             let entry = committed.lie_in.record(record.offset);
             if entry.index != self.last_index.next() && self.committed > 0 {
-                return Err(format!("{} right behind {}", entry.index, self.last_index).into());
+                return Err(format!(
+                    "index {} was committed directly after {}",
+                    entry.index, self.last_index
+                )
+                .into());
             }
             self.last_index = entry.index;
-            let (place, is_grant) = self.next_expected();
-            let (key, token) = (&self.keys[place], self.tokens[place]);
+            let (key_index, is_grant) = self.next_expected();
+            let (key, token) = (&self.keys[key_index], self.tokens[key_index]);
             let expected = match is_grant {
                 true => Command::Grant {
                     key,
@@ -324,12 +326,12 @@ impl Driver {
                 false => Command::Release { key, token },
             };
             if Command::decode(entry.payload) != Ok(expected) {
-                return Err(format!("not {expected:?} at {}", entry.index).into());
+                return Err(format!("expected {expected:?} at index {}", entry.index).into());
             }
             self.committed += 1;
             if is_grant {
                 let token = entry.index.0;
-                self.tokens[place] = token;
+                self.tokens[key_index] = token;
                 if !self.stopping {
                     let lease_ms = LEASE_MS;
                     self.proposals.push_pair(
@@ -342,13 +344,13 @@ impl Driver {
         Ok(())
     }
 
-    /// Which key comes back next, and whether granted: first each is granted once, then each is released and
-    /// granted, round and round, as everything comes back in the order in which it was proposed.
+    /// The key of the next commit, and whether it is a grant. Each key is first granted once; after
+    /// that, keys are released and granted round-robin.
     fn next_expected(&self) -> (usize, bool) {
         let keys = self.keys.len() as u64;
         match self.committed.checked_sub(keys) {
             None => (self.committed as usize, true),
-            Some(behind) => ((behind / 2 % keys) as usize, behind % 2 == 1),
+            Some(since_setup) => ((since_setup / 2 % keys) as usize, since_setup % 2 == 1),
         }
     }
 
@@ -358,7 +360,7 @@ impl Driver {
         }
         let proposals = std::mem::take(&mut self.proposals);
         self.proposed += proposals.len() as u64;
-        self.tell(ToConsensus::Proposals {
+        self.send(ToConsensus::Proposals {
             shard: 0,
             term: self.term,
             proposals,
@@ -366,22 +368,23 @@ impl Driver {
         })
     }
 
-    /// The lane has room for a message for each that came: what is on its way is bounded by the keys.
-    fn tell(&self, message: ToConsensus) -> Result<(), Box<dyn Error>> {
+    fn send(&self, message: ToConsensus) -> Result<(), Box<dyn Error>> {
         let mut message = message;
-        let until = Instant::now() + ROOM_WITHIN;
-        while let Err(back) = self.to_role.try_send(message) {
-            if Instant::now() > until {
-                return Err(format!("no room in the lane for {ROOM_WITHIN:?}").into());
+        let deadline = Instant::now() + SEND_TIMEOUT;
+        while let Err(rejected) = self.to_replica.try_send(message) {
+            if Instant::now() > deadline {
+                return Err(
+                    format!("the proposal channel stayed full for {SEND_TIMEOUT:?}").into(),
+                );
             }
-            message = back;
+            message = rejected;
             std::thread::yield_now();
         }
         Ok(())
     }
 
-    /// Gives what is held to a snapshot, as a shard does: all keys that are granted now.
-    fn cut(&self, index: LogIndex) -> Result<(), Box<dyn Error>> {
+    /// Sends the held locks for a snapshot, as a shard would.
+    fn capture_snapshot(&self, index: LogIndex) -> Result<(), Box<dyn Error>> {
         let held: Vec<_> = self.keys.iter().zip(&self.tokens).collect();
         let chunks = held.chunks(SNAPSHOT_LOCKS_PER_CHUNK as usize);
         let last = chunks.len() - 1;
@@ -403,12 +406,14 @@ impl Driver {
                 bytes,
                 more: number < last,
             };
-            let until = Instant::now() + ROOM_WITHIN;
-            while let Err(back) = self.to_snapshot.try_send(chunk) {
-                if Instant::now() > until {
-                    return Err(format!("no room for a snapshot for {ROOM_WITHIN:?}").into());
+            let deadline = Instant::now() + SEND_TIMEOUT;
+            while let Err(rejected) = self.to_snapshot.try_send(chunk) {
+                if Instant::now() > deadline {
+                    return Err(
+                        format!("the snapshot channel stayed full for {SEND_TIMEOUT:?}").into(),
+                    );
                 }
-                chunk = back;
+                chunk = rejected;
                 std::thread::yield_now();
             }
         }
@@ -416,14 +421,12 @@ impl Driver {
     }
 }
 
-/// CPU time so far of the thread of this process that has that name.
+/// The CPU time of this process's thread with the given name.
 fn cpu_of(thread: &str) -> Result<Duration, Box<dyn Error>> {
-    for task in fs::read_dir("/proc/self/task")? {
-        let task = task?.path();
-        if fs::read_to_string(task.join("comm"))?.trim_end() == thread {
-            let times = fs::read_to_string(task.join("schedstat"))?;
-            let on_cpu = times.split_ascii_whitespace().next().unwrap_or_default();
-            return Ok(Duration::from_nanos(on_cpu.parse()?));
+    for task in procfs::process::Process::myself()?.tasks()? {
+        let task = task?;
+        if task.stat()?.comm == thread {
+            return Ok(Duration::from_nanos(task.schedstat()?.sum_exec_runtime));
         }
     }
     Err(format!("there is no thread named {thread}").into())

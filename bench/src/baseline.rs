@@ -1,112 +1,82 @@
-//! Throughput of one server binary relative to another, from interleaved runs of six loads.
+//! Throughput of one server binary relative to another, from interleaved runs of six workloads.
 
-use std::error::Error;
 use std::path::Path;
 use std::process::Command;
 use std::time::Duration;
 
-use crate::cluster::RunningCluster;
-use crate::report::median;
-use crate::servers::{Programs, Running, System};
+use ticketing_loadgen::local::Launcher;
 
-/// Each load's name, the system under test and the client's command line.
-const LOADS: [(&str, System, &str); 6] = [
-    (
-        "contended",
-        System::Sync,
-        "bench load --pairs 80000 --warm-up-pairs 8000",
-    ),
-    ("uncontended", System::Sync, "loadgen uncontended"),
-    ("hot key", System::Sync, "loadgen hot-key"),
+use crate::measure::Workload;
+use crate::throughput::{System, run_published};
+use crate::{Result, median, spread};
+
+const SINGLE: System = System::Single("sync");
+const CLUSTER: System = System::Cluster("sync");
+/// Each workload's name, system and `loadgen` arguments. `None` uses the published client.
+const WORKLOADS: [(&str, System, Option<&str>); 6] = [
+    ("contended", SINGLE, None),
+    ("uncontended", SINGLE, Some("uncontended")),
+    ("hot key", SINGLE, Some("hot-key")),
     (
         "1,000 connections",
-        System::Sync,
-        "loadgen uncontended --tasks 1000 --connections 1000",
+        SINGLE,
+        Some("uncontended --tasks 1000 --connections 1000"),
     ),
-    (
-        "3 nodes, uncontended",
-        System::ClusterSync,
-        "loadgen uncontended",
-    ),
-    ("3 nodes, hot key", System::ClusterSync, "loadgen hot-key"),
+    ("3 nodes, uncontended", CLUSTER, Some("uncontended")),
+    ("3 nodes, hot key", CLUSTER, Some("hot-key")),
 ];
-
 /// Time for a new server to preallocate its first spare segment.
 const SETTLE: Duration = Duration::from_millis(500);
 
-/// Prints a Markdown table of the median ratios and their geometric mean. The clients, `bench` and
-/// `loadgen`, must be in the directory of the running binary.
-///
-/// # Errors
-/// A server does not start, or a client fails or finds a violation.
-pub fn compare(
-    programs: &Programs,
-    baseline: &Path,
-    rounds: u32,
-    data_root: &Path,
-) -> Result<(), Box<dyn Error>> {
-    let baseline = Programs {
-        server: baseline.to_owned(),
-        ..programs.clone()
+/// Prints a Markdown table of the median ratios and their geometric mean. `loadgen` must be in
+/// the same directory as the current binary.
+pub fn run(launcher: &Launcher, baseline: &Path, rounds: usize) -> Result<()> {
+    let baseline = Launcher {
+        binary: baseline.to_owned(),
+        ..launcher.clone()
     };
-    println!(
-        "| load | baseline pairs/s | pairs/s | ratio | lowest, highest |\n|---|--:|--:|--:|--:|"
-    );
+    println!("| workload | baseline pairs/s | pairs/s | ratio | min, max |\n|---|--:|--:|--:|--:|");
     let mut product = 1.0;
-    for (name, system, client) in LOADS {
+    for (name, system, args) in WORKLOADS {
         let (mut old, mut new) = (Vec::new(), Vec::new());
         for round in 0..rounds {
-            let mut order = [(&baseline, &mut old), (programs, &mut new)];
-            order.rotate_left(round as usize % 2);
-            for (programs, rates) in order {
-                rates.push(pairs_per_s(system, programs, client, data_root)?);
+            let mut order = [(&baseline, &mut old), (launcher, &mut new)];
+            order.rotate_left(round % 2);
+            for (launcher, rates) in order {
+                rates.push(pairs_per_s(system, launcher, args)?);
             }
         }
-        let ratios: Vec<f64> = new.iter().zip(&old).map(|(new, old)| new / old).collect();
-        let lowest = ratios.iter().copied().fold(f64::INFINITY, f64::min);
-        let highest = ratios.iter().copied().fold(0.0, f64::max);
-        let [old, new, ratio] = [old, new, ratios].map(median);
-        println!("| {name} | {old:.0} | {new:.0} | {ratio:.2} | {lowest:.2}, {highest:.2} |");
+        let [min, ratio, max] = spread(new.iter().zip(&old).map(|(new, old)| new / old));
+        let [old, new] = [old, new].map(median);
+        println!("| {name} | {old:.0} | {new:.0} | {ratio:.2} | {min:.2}, {max:.2} |");
         product *= ratio;
     }
-    println!(
-        "| geometric mean | | | {:.2} | |",
-        product.powf(1.0 / LOADS.len() as f64)
-    );
+    let mean = product.powf(1.0 / WORKLOADS.len() as f64);
+    println!("| geometric mean | | | {mean:.2} | |");
     Ok(())
 }
 
-fn pairs_per_s(
-    system: System,
-    programs: &Programs,
-    client: &str,
-    data_root: &Path,
-) -> Result<f64, Box<dyn Error>> {
-    let (binary, args) = client.split_once(' ').ok_or("a client needs arguments")?;
-    let mut command = Command::new(std::env::current_exe()?.with_file_name(binary));
-    command.args(args.split(' '));
-    if binary == "loadgen" {
-        command.args(["--warm-up", "1", "--seconds", "2", "--json", "-"]);
-    }
-    let (cluster, single);
-    if system.is_cluster() {
-        cluster = RunningCluster::start(system, programs, data_root)?;
-        command.args([
-            "--connect",
-            &cluster.addresses(),
-            "--identity",
-            &cluster.fingerprint()?,
-        ]);
-        command.env("TICKETING_CLIENT_TOKEN", cluster.token()?);
-    } else {
-        single = Running::start(system, programs, data_root)?;
-        command.args(["--connect", &single.addr().to_string()]);
-    }
+fn pairs_per_s(system: System, launcher: &Launcher, args: Option<&str>) -> Result<f64> {
+    let service = system.start(launcher)?;
+    let target = &service.target;
     std::thread::sleep(SETTLE);
+    let Some(args) = args else {
+        return Ok(run_published(target, Workload::contended(1), 8_000, 80_000, &[])?.pairs_per_s);
+    };
+    let mut command = Command::new(std::env::current_exe()?.with_file_name("loadgen"));
+    command
+        .args(args.split(' '))
+        .args(["--warm-up", "1", "--seconds", "2", "--json", "-"])
+        .args(["--connect", &target.addresses.join(",")])
+        .env_remove("TICKETING_CLIENT_TOKEN");
+    if let (Some(id), Some(file)) = (&target.identity, &target.token_file) {
+        command.args(["--identity", id, "--token-file"]).arg(file);
+    }
     let output = command.output()?;
     if !output.status.success() {
-        return Err(format!("{client}: {}", String::from_utf8_lossy(&output.stderr)).into());
+        let stderr = String::from_utf8_lossy(&output.stderr);
+        return Err(format!("`loadgen {args}` failed: {stderr}").into());
     }
-    let report: serde_json::Value = serde_json::from_slice(&output.stdout)?;
-    Ok(report["pairs_per_s"].as_f64().ok_or("no pairs_per_s")?)
+    let report: ticketing_loadgen::report::Report = serde_json::from_slice(&output.stdout)?;
+    Ok(report.pairs_per_s)
 }

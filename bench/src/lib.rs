@@ -1,20 +1,42 @@
-//! Ticketing's benchmarks.
+//! Ticketing's benchmark suites, built on `ticketing-loadgen`.
 //!
-//! Three programs share this library. `bench` puts the published client's load on a server and on
-//! the *ceiling*, by turns within one run, and compares. `ceiling` is a responder that does the
-//! least a server can do: its figure is the most that client can be shown on a machine, so a
-//! server's figure is told as a part of it and means the same on a fast machine and a slow one.
-//!
-//! `growth` has a load of its own, and finds what becomes of throughput and latency as everything grows.
+//! Absolute numbers depend on the machine, so the suites report ratios between interleaved runs.
+//! `docs/reference/benchmarks.md` has the method and the results.
 
 pub mod baseline;
 pub mod ceiling;
-pub mod cluster;
-pub mod growth;
-pub mod hot_key;
-pub mod load;
+pub mod client_cost;
+pub mod handoff_limit;
 pub mod machine;
-pub mod physical;
+pub mod measure;
+pub mod published_client;
 pub mod raft_step;
-pub mod report;
-pub mod servers;
+pub mod scaling;
+pub mod throughput;
+
+/// The result of a benchmark step. Any error invalidates the run.
+pub type Result<T, E = Box<dyn std::error::Error>> = std::result::Result<T, E>;
+
+/// The minimum, median and maximum of `values`, or zeros if there are none.
+pub fn spread(values: impl IntoIterator<Item = f64>) -> [f64; 3] {
+    let mut values = Vec::from_iter(values);
+    values.sort_by(f64::total_cmp);
+    let Some(last) = values.len().checked_sub(1) else {
+        return [0.0; 3];
+    };
+    let median = values[last / 2].midpoint(values[last.div_ceil(2)]);
+    [values[0], median, values[last]]
+}
+
+/// The median of `values`, or 0 if there are none.
+pub fn median(values: impl IntoIterator<Item = f64>) -> f64 {
+    spread(values)[1]
+}
+
+#[test]
+fn median_handles_odd_even_and_empty_input() {
+    assert_eq!(median([3.0, 1.0, 2.0]), 2.0);
+    assert_eq!(median([4.0, 1.0, 2.0, 3.0]), 2.5);
+    assert_eq!(median([7.0]), 7.0);
+    assert_eq!(median([]), 0.0);
+}

@@ -1,97 +1,99 @@
-//! The command line.
+//! Command-line arguments.
 
 use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 
-/// Load for Ticketing that checks what it is told while it measures.
+/// Generate load for Ticketing and check the replies for correctness.
 ///
-/// Checked is, while it happens, that nobody holds a key at the same time as another, that tokens only grow, that who
-/// comes first is served first where that can be seen, and that every answer comes within its wait. The exit code is 0
-/// if all of that holds, 1 if not or if the run could not be made, 2 for bad usage. Interrupted (SIGINT, SIGTERM) it
-/// reports what was done until then; interrupted again it ends at once.
+/// Checks that a key has one holder at a time, fencing tokens increase, waiters are served in FIFO
+/// order and replies arrive within the wait timeout.
+///
+/// Exit code: 0 on success, 1 on a violation or error, 2 on bad usage. SIGINT or SIGTERM ends the
+/// run with a partial report; a second signal exits immediately.
 #[derive(Debug, Parser)]
 #[command(name = "loadgen", version, disable_help_subcommand = true)]
 pub struct Cli {
-    /// What to do.
+    /// The subcommand.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// What to do.
+/// Subcommands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// A load.
+    /// Run a workload.
     #[command(flatten)]
     Run(Box<Scenario>),
-    /// Adds up the results of several loadgen processes that ran at the same time, and checks them against each other.
+    /// Combine the results of concurrent loadgen processes and cross-check their histories.
     Merge {
-        /// Their results, as `--json` wrote them. With `--history` in each run, what they did is compared as well.
+        /// Files written by `--json`. Histories are cross-checked for runs that used `--history`.
         #[arg(value_name = "RESULT.json", required = true, num_args = 2..)]
         results: Vec<PathBuf>,
-        /// Where to.
+        /// Output options.
         #[command(flatten)]
         output: Output,
     },
 }
 
-/// What to run.
+/// A workload.
 #[derive(Debug, Subcommand)]
 pub enum Scenario {
-    /// A sale opens: a crowd arrives within `--seconds`, most want the same events and the same seats. Each buyer
-    /// acquires the seat's lock, looks whether it is free, works, and sells it; no seat may be sold twice.
+    /// Simulate a ticket sale in which most buyers want the same seats.
+    ///
+    /// Each buyer locks a seat, checks that it is free and buys it. No seat may be sold twice.
     Sale {
-        /// How many buyers come.
+        /// Number of buyers.
         #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
         buyers: u32,
-        /// How many events there are.
+        /// Number of events.
         #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1_000))]
         events: u32,
-        /// How many seats each has.
+        /// Seats per event.
         #[arg(long, value_name = "N", default_value_t = 500, value_parser = clap::value_parser!(u32).range(1..=100_000))]
         seats: u32,
-        /// How much more the first events and seats are wanted than the last: the exponent of Zipf's law; 0 is even.
+        /// Zipf exponent for the popularity of events and seats; 0 is uniform.
         #[arg(long, value_name = "X", default_value_t = 1.0, value_parser = skew)]
         skew: f64,
-        /// What all scenarios have.
+        /// Common options.
         #[command(flatten)]
         common: Common,
     },
-    /// Acquires at a fixed rate, whether or not the service keeps up: latency counts from when each was due.
+    /// Acquire at a fixed rate (open loop), measuring latency from each request's scheduled time.
     Steady {
-        /// Acquires a second.
+        /// Acquires per second.
         #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
         rate: u64,
-        /// Keys, taken at random.
+        /// Number of keys to choose from at random.
         #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
         keys: u32,
-        /// What all scenarios have.
+        /// Common options.
         #[command(flatten)]
         common: Common,
     },
-    /// Everybody wants one key.
+    /// Make all tasks contend for one key.
     HotKey {
-        /// How many do.
+        /// Number of concurrent tasks.
         #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=100_000))]
         tasks: u32,
-        /// What all scenarios have.
+        /// Common options.
         #[command(flatten)]
         common: Common,
     },
-    /// Everybody has a key of their own.
+    /// Give each task its own key.
     Uncontended {
-        /// How many there are.
+        /// Number of concurrent tasks.
         #[arg(long, value_name = "N", default_value_t = 64, value_parser = clap::value_parser!(u32).range(1..=100_000))]
         tasks: u32,
-        /// What all scenarios have.
+        /// Common options.
         #[command(flatten)]
         common: Common,
     },
 }
 
 impl Scenario {
-    /// What all scenarios have.
+    /// The options common to all scenarios.
     #[must_use]
     pub fn common(&self) -> &Common {
         match self {
@@ -102,9 +104,9 @@ impl Scenario {
         }
     }
 
-    /// What is about to happen, for people.
+    /// A one-line description, printed before the run.
     #[must_use]
-    pub fn story(&self) -> String {
+    pub fn description(&self) -> String {
         let seconds = self.common().seconds;
         match self {
             Self::Sale {
@@ -113,22 +115,22 @@ impl Scenario {
                 seats,
                 ..
             } => format!(
-                "The sale opens: {buyers} buyers come within {seconds} s for {} seats, most of them for the same ones.",
+                "Sale: {buyers} buyers arrive over {seconds} s and compete for {} seats.",
                 u64::from(*events) * u64::from(*seats)
             ),
             Self::Steady { rate, keys, .. } => {
-                format!("{rate} locks are asked for a second, of {keys} keys, for {seconds} s.")
+                format!("Sending {rate} acquires/s across {keys} keys for {seconds} s.")
             }
             Self::HotKey { tasks, .. } => {
-                format!("{tasks} stand in line for one key, again and again, for {seconds} s.")
+                format!("Running {tasks} tasks on one key for {seconds} s.")
             }
             Self::Uncontended { tasks, .. } => {
-                format!("{tasks} take and give back a key of their own each, for {seconds} s.")
+                format!("Running {tasks} tasks, each on its own key, for {seconds} s.")
             }
         }
     }
 
-    /// Its name on the command line.
+    /// The subcommand name.
     #[must_use]
     pub fn name(&self) -> &'static str {
         match self {
@@ -140,21 +142,21 @@ impl Scenario {
     }
 }
 
-/// Where results go.
+/// Output options.
 #[derive(Clone, Debug, Args)]
 pub struct Output {
-    /// Write the result to this file as JSON; `-` is standard output, instead of the table.
+    /// Write the result to this file as JSON; `-` prints JSON instead of the table.
     #[arg(long, value_name = "FILE")]
     pub json: Option<PathBuf>,
-    /// Write a report with plots to this file: one HTML page that needs nothing else.
+    /// Write a self-contained HTML report with plots to this file.
     #[arg(long, value_name = "FILE")]
     pub html: Option<PathBuf>,
 }
 
-/// What all scenarios have.
+/// Options common to all scenarios.
 #[derive(Clone, Debug, Args)]
 pub struct Common {
-    /// The server, or the cluster's addresses in the order of the slots.
+    /// Server address, or the cluster's addresses in slot order.
     #[arg(
         long,
         value_name = "HOST:PORT",
@@ -163,46 +165,45 @@ pub struct Common {
         conflicts_with = "local_cluster"
     )]
     pub connect: Vec<String>,
-    /// The cluster's identity fingerprint (`ticketing cluster fingerprint`); a single server has none.
+    /// Cluster fingerprint, from `ticketing cluster fingerprint`. Omit for a single node.
     #[arg(long, value_name = "HEX", conflicts_with = "local_cluster")]
     pub identity: Option<String>,
-    /// TLS, trusting the certificates in this PEM file.
+    /// Use TLS, trusting the CA certificates in this PEM file.
     #[arg(long, value_name = "FILE", conflicts_with = "local_cluster")]
     pub tls_ca: Option<PathBuf>,
-    /// The file with the client token; TICKETING_CLIENT_TOKEN wins. On loopback a single server needs none.
+    /// File containing the client token. TICKETING_CLIENT_TOKEN takes precedence.
     #[arg(long, value_name = "FILE", conflicts_with = "local_cluster")]
     pub token_file: Option<PathBuf>,
-    /// Starts a cluster of three on this machine with that `ticketing` program, on free ports and in a temporary folder,
-    /// and ends it with the run.
-    #[arg(long, value_name = "PROGRAM")]
+    /// Run against a temporary local 3-node cluster, started from this `ticketing` binary.
+    #[arg(long, value_name = "BINARY")]
     pub local_cluster: Option<PathBuf>,
-    /// Connections in all. Each client in this program has one to each node of a cluster, so it is rounded down to a
-    /// multiple of the nodes, and two to a single server. By default one client's.
-    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(CONNECTIONS_MOST)))]
+    /// Total connections; for a cluster, rounded down to a multiple of the node count. Defaults to
+    /// one per node, or two for a single node.
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(CONNECTIONS_MAX)))]
     pub connections: Option<u32>,
-    /// How long to measure, in seconds; in a sale, within how long the buyers come.
+    /// Seconds to measure; for `sale`, the period over which buyers arrive.
     #[arg(long, value_name = "S", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub seconds: u64,
-    /// How long before that, in seconds; checked as well, and not measured. A sale has none.
+    /// Seconds of warm-up, which is checked but not measured. Ignored by `sale`.
     #[arg(long, value_name = "S", default_value_t = 2, value_parser = clap::value_parser!(u64).range(0..=3_600))]
     pub warm_up: u64,
-    /// How long each holds its key, in milliseconds; in a sale, between nothing and twice that.
+    /// Milliseconds to hold each lock; for `sale`, the mean of a uniform distribution.
     #[arg(long, value_name = "MS", default_value_t = 0, value_parser = clap::value_parser!(u64).range(0..=200_000))]
     pub hold: u64,
-    /// How long each stands in line at most, in seconds.
+    /// Wait timeout of each acquire, in seconds.
     #[arg(long, value_name = "S", default_value_t = 60, value_parser = clap::value_parser!(u64).range(0..=255))]
     pub wait: u64,
-    /// The lease, in seconds. It counts from before the wait.
+    /// Lease duration in seconds. Time spent waiting counts against it.
     #[arg(long, value_name = "S", default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=250))]
     pub lease: u64,
-    /// What the keys begin with. Processes that share it share the keys.
+    /// Key prefix. Processes with the same prefix contend for the same keys.
     #[arg(long, value_name = "TEXT", default_value = "load")]
     pub prefix: String,
-    /// Kills the process of the cluster's leader (SIGKILL) half-way, and reports how long nobody was granted anything.
-    /// Needs `--local-cluster` or `--pids`.
+    /// Kill the leader (SIGKILL) halfway through and report the longest gap between grants.
+    /// Requires `--local-cluster` or `--pids`.
     #[arg(long)]
     pub chaos: bool,
-    /// With `--chaos`: the processes of the cluster's nodes, in the order of the slots. Only these are ever killed.
+    /// With `--chaos`: the nodes' process IDs, in slot order.
     #[arg(
         long,
         value_name = "PID",
@@ -211,23 +212,22 @@ pub struct Common {
         conflicts_with = "local_cluster"
     )]
     pub pids: Vec<u32>,
-    /// With `--chaos`: the run has failed if nobody was granted anything for longer than that, in milliseconds.
+    /// With `--chaos`: fail if the gap between grants exceeds this many milliseconds.
     #[arg(long, value_name = "MS", requires = "chaos")]
     pub gap_at_most: Option<u64>,
-    /// Write every grant to this file, some 20 bytes each, so that `loadgen merge` can check several processes against
-    /// each other.
+    /// Record every grant in this file (about 20 bytes each) for `loadgen merge` to cross-check.
     #[arg(long, value_name = "FILE")]
     pub history: Option<PathBuf>,
-    /// Where results go.
+    /// Output options.
     #[command(flatten)]
     pub output: Output,
 }
 
-/// Connections of one process at most.
-pub const CONNECTIONS_MOST: u32 = 20_000;
+/// Maximum connections per process.
+pub const CONNECTIONS_MAX: u32 = 20_000;
 
 impl Common {
-    /// The wait of each acquire.
+    /// The wait timeout of each acquire.
     #[must_use]
     pub fn wait(&self) -> Duration {
         Duration::from_secs(self.wait)
@@ -239,34 +239,33 @@ impl Common {
         Duration::from_secs(self.lease)
     }
 
-    /// How long each holds its key.
+    /// How long each lock is held.
     #[must_use]
     pub fn hold(&self) -> Duration {
         Duration::from_millis(self.hold)
     }
 
-    /// What makes no sense together.
+    /// Validates combinations of options.
     ///
     /// # Errors
-    /// It does not, and why.
+    ///
+    /// Describes the first conflict.
     pub fn check(&self) -> Result<(), String> {
         if self.wait >= self.lease {
             return Err(format!(
-                "--wait {} --lease {}: the lease counts from before the wait and has to be longer than that",
+                "--wait {} must be less than --lease {}, because waiting counts against the lease",
                 self.wait, self.lease
             ));
         }
         if self.chaos && self.local_cluster.is_none() && self.pids.len() != self.connect.len() {
             return Err(format!(
-                "--chaos kills the leader's process: name those of all {} nodes with --pids, in the order of the slots, \
-                 or let --local-cluster start some",
+                "--chaos requires --local-cluster, or --pids with the process IDs of all {} \
+                 nodes in slot order",
                 self.connect.len()
             ));
         }
         if self.chaos && self.local_cluster.is_none() && self.identity.is_none() {
-            return Err(
-                "--chaos: a single server has no leader, and nobody to take its place".to_owned(),
-            );
+            return Err("--chaos requires a cluster; pass --identity".to_owned());
         }
         Ok(())
     }
@@ -276,7 +275,7 @@ fn skew(text: &str) -> Result<f64, String> {
     let skew: f64 = text.parse().map_err(|_| "not a number".to_owned())?;
     match (0.0..=5.0).contains(&skew) {
         true => Ok(skew),
-        false => Err("0 to 5".to_owned()),
+        false => Err("must be between 0 and 5".to_owned()),
     }
 }
 
@@ -286,7 +285,7 @@ mod tests {
     use clap::CommandFactory;
 
     #[test]
-    fn the_command_line_is_sound() {
+    fn cli_definition_is_valid() {
         Cli::command().debug_assert();
     }
 }

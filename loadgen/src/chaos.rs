@@ -1,4 +1,4 @@
-//! Kills the leader's process half-way.
+//! Kills the leader during a run (`--chaos`).
 
 use std::os::fd::OwnedFd;
 use std::time::Duration;
@@ -8,108 +8,110 @@ use ticketing_client::Client;
 use tokio::time::{Instant, sleep};
 
 use crate::clock::{millis, now_ns};
-use crate::live::Live;
-use crate::tally::Tally;
+use crate::progress::Progress;
+use crate::stats::Stats;
 
-/// The clients know who leads within this, or nobody is killed.
-const LEADER_WITHIN: Duration = Duration::from_secs(5);
-/// So long the story of what comes next is waited for; the measurement itself goes on.
-const AGAIN_WITHIN: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
+/// Limits only the wait for the "new leader" progress message, not the measurement.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The processes of a cluster's nodes, by slot. They are held by file descriptors, so that a number which the system has
-/// given to another process meanwhile harms nobody.
-pub struct Victims(Vec<(u32, OwnedFd)>);
+/// The nodes' processes in slot order, held as pidfds so that a reused PID is never killed.
+pub struct NodeProcesses(Vec<(u32, OwnedFd)>);
 
-/// The leader was killed.
+/// A record of killing the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Killed {
-    /// Its slot.
+    /// The leader's slot.
     pub slot: usize,
-    /// When, on the monotonic clock.
+    /// Monotonic time of the kill.
     pub at_ns: u64,
 }
 
-impl Victims {
-    /// These processes.
+impl NodeProcesses {
+    /// Opens a pidfd for each process.
     ///
     /// # Errors
-    /// One does not run.
-    pub fn of(pids: &[u32]) -> Result<Self, String> {
-        let open = |pid: &u32| {
-            let known = i32::try_from(*pid).ok().and_then(Pid::from_raw);
-            let known = known.ok_or_else(|| format!("--pids: {pid} is no process id"))?;
-            match pidfd_open(known, PidfdFlags::empty()) {
+    ///
+    /// Fails if a process does not exist.
+    pub fn open(pids: &[u32]) -> Result<Self, String> {
+        let open_one = |pid: &u32| {
+            let parsed = i32::try_from(*pid).ok().and_then(Pid::from_raw);
+            let parsed =
+                parsed.ok_or_else(|| format!("--pids: {pid} is not a valid process ID"))?;
+            match pidfd_open(parsed, PidfdFlags::empty()) {
                 Ok(process) => Ok((*pid, process)),
-                Err(error) => Err(format!(
-                    "process {pid} of --pids cannot be watched: {error}"
-                )),
+                Err(error) => Err(format!("--pids: cannot open process {pid}: {error}")),
             }
         };
-        pids.iter().map(open).collect::<Result<_, _>>().map(Self)
+        pids.iter()
+            .map(open_one)
+            .collect::<Result<_, _>>()
+            .map(Self)
     }
 
-    /// Kills the leader, and tells that and who follows it.
+    /// Sends SIGKILL to the leader.
     ///
     /// # Errors
-    /// No leader is known, or its process is gone.
-    pub async fn strike(
+    ///
+    /// Fails if no leader is known or its process has exited.
+    pub async fn kill_leader(
         &self,
         clients: &[Client],
-        tally: &Tally,
-        live: &Live,
+        stats: &Stats,
+        progress: &Progress,
     ) -> Result<Killed, String> {
-        let until = Instant::now() + LEADER_WITHIN;
+        let deadline = Instant::now() + LEADER_TIMEOUT;
         let slot = loop {
             match leader(clients) {
                 Some(slot) => break slot,
-                None if Instant::now() > until => {
+                None if Instant::now() > deadline => {
                     return Err(format!(
-                        "no leader was known for {LEADER_WITHIN:?}: nobody was killed"
+                        "--chaos: found no leader to kill within {LEADER_TIMEOUT:?}"
                     ));
                 }
-                None => sleep(LOOK_EVERY).await,
+                None => sleep(POLL_INTERVAL).await,
             }
         };
         let (pid, process) = self.0.get(slot).ok_or("the leader's slot has no process")?;
-        live.say(&format!(
-            "Killing the leader now: slot {slot}, process {pid}."
-        ));
+        progress.print(&format!("Killing the leader: slot {slot}, pid {pid}."));
         let at_ns = now_ns();
-        tally.killed(at_ns);
+        stats.killed(at_ns);
         pidfd_send_signal(process, Signal::KILL)
-            .map_err(|error| format!("process {pid}, the leader, cannot be killed: {error}"))?;
+            .map_err(|error| format!("cannot kill the leader (pid {pid}): {error}"))?;
         Ok(Killed { slot, at_ns })
     }
 }
 
 impl Killed {
-    /// Tells when somebody is served again, and by whom.
-    pub async fn tell_what_follows(&self, clients: &[Client], tally: &Tally, live: &Live) {
-        let until = Instant::now() + AGAIN_WITHIN;
+    /// Prints a message once a new leader grants locks.
+    pub async fn announce_recovery(&self, clients: &[Client], stats: &Stats, progress: &Progress) {
+        let deadline = Instant::now() + RECOVERY_TIMEOUT;
         let mut next = None;
-        while Instant::now() < until {
+        while Instant::now() < deadline {
             if next.is_none() {
                 let leader = leader(clients).filter(|slot| *slot != self.slot);
                 next = leader.map(|slot| (slot, now_ns()));
             }
-            // Not what the old leader had answered before it died.
-            if let (Some((slot, since_ns)), Some(silence)) = (next, tally.silence_since_kill())
-                && silence.last_ns > since_ns
+            // Earlier grants may have come from the old leader.
+            if let (Some((slot, since_ns)), Some(gaps)) = (next, stats.gaps_since_kill())
+                && gaps.last_ns > since_ns
             {
-                let gap_ms = millis(silence.longest_ns.1);
-                live.say(&format!(
-                    "Slot {slot} leads now, and grants locks. For {gap_ms:.0} ms nobody got one."
+                let gap_ms = millis(gaps.longest_ns.1);
+                progress.print(&format!(
+                    "Slot {slot} is the new leader. Grants paused for {gap_ms:.0} ms."
                 ));
                 return;
             }
-            sleep(LOOK_EVERY).await;
+            sleep(POLL_INTERVAL).await;
         }
-        live.say(&format!("Nobody has been served for {AGAIN_WITHIN:?}."));
+        progress.print(&format!(
+            "No new leader granted a lock within {RECOVERY_TIMEOUT:?}."
+        ));
     }
 }
 
-/// The slot of the leader, as the first client that knows one has it.
+/// The leader's slot, according to the first client that knows it.
 #[must_use]
 pub fn leader(clients: &[Client]) -> Option<usize> {
     clients.iter().find_map(|client| {

@@ -1,20 +1,18 @@
-//! Time, as every process of a machine sees it.
+//! Timestamps that are comparable between processes.
 
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use rustix::time::{ClockId, clock_gettime};
 
-/// Nanoseconds of the machine's monotonic clock. All processes read the same one, so that what two of them saw can be
-/// put in order.
+/// `CLOCK_MONOTONIC` in nanoseconds.
 #[must_use]
 pub fn now_ns() -> u64 {
     let now = clock_gettime(ClockId::Monotonic);
-    // Neither is ever negative on this clock.
+    // Neither field is ever negative on this clock.
     now.tv_sec.unsigned_abs() * 1_000_000_000 + now.tv_nsec.unsigned_abs()
 }
 
-/// What to add to [`now_ns`] for nanoseconds since 1970, as the wall clock has it now. Only for putting side by side
-/// what several machines measured.
+/// The offset from [`now_ns`] to Unix time, used to align results from different machines.
 #[must_use]
 pub fn unix_offset_ns() -> u64 {
     let unix = SystemTime::now()

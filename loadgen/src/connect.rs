@@ -1,45 +1,47 @@
-//! The clients of a run, and the open files that they need.
+//! Connects `ticketing-client` to a service and adapts it to the engine.
 
 use std::time::Duration;
 
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use ticketing_client::limits::{MAX_PENDING_MAX, SINGLE_CONNECTIONS};
-use ticketing_client::{Builder, Client};
+use ticketing_client::{
+    AcquireError, Builder, Client, NotAcquired, Released, Ticket, TicketSet, Unknown,
+};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::args::Common;
+use crate::clock::now_ns;
+use crate::engine::{Failure, Grant, LockClient, Outcome, Params};
 
-/// Environment variable that holds the client token, and wins over a file.
 const TOKEN_VARIABLE: &str = "TICKETING_CLIENT_TOKEN";
-/// Open files that the program needs beside its connections.
-pub const FILES_BESIDE: u64 = 64;
-/// How long the first connection of a client may take.
-const READY_WITHIN: Duration = Duration::from_secs(15);
-/// And all of them, unless a node is down.
-const ALL_WITHIN: Duration = Duration::from_secs(10);
-/// Clients that connect at the same time: more than a server's backlog would have to try again a second later.
-const AT_ONCE: usize = 500;
-const LOOK_EVERY: Duration = Duration::from_millis(5);
+/// File descriptors needed in addition to the connections.
+pub const FILES_RESERVED: u64 = 64;
+const FIRST_CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
+/// After this long, proceed with the connections that are up: a node may be down.
+const ALL_CONNECTIONS_TIMEOUT: Duration = Duration::from_secs(10);
+/// Clients connect in batches because overflowing the listen backlog costs a one-second retry.
+const CONNECT_BATCH: usize = 500;
+const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// Where the service is, and with what to ask it.
-#[derive(Clone, Debug)]
+/// The addresses and credentials of a service.
+#[derive(Clone, Debug, Default)]
 pub struct Target {
-    /// The server, or a cluster's nodes by slot.
+    /// The server address, or the cluster's addresses in slot order.
     pub addresses: Vec<String>,
-    /// A cluster's fingerprint.
+    /// The cluster fingerprint in hex; `None` for a single node.
     pub identity: Option<String>,
     /// The file with the client token.
     pub token_file: Option<std::path::PathBuf>,
-    /// The certificates to trust.
+    /// CA certificates; enables TLS.
     pub tls_ca: Option<std::path::PathBuf>,
-    /// Whether the token in the environment is for this service.
+    /// Whether `TICKETING_CLIENT_TOKEN` overrides `token_file`.
     pub reads_environment: bool,
 }
 
 impl Target {
-    /// What the command line names.
+    /// The target given on the command line.
     #[must_use]
-    pub fn of(common: &Common) -> Self {
+    pub fn from_args(common: &Common) -> Self {
         Self {
             addresses: common.connect.clone(),
             identity: common.identity.clone(),
@@ -49,33 +51,34 @@ impl Target {
         }
     }
 
-    /// How many connections each client is to have, by clients; about `connections` in all.
+    /// Splits about `connections` connections among clients and returns each client's share.
     #[must_use]
     pub fn shares(&self, connections: Option<u32>) -> Vec<usize> {
-        let each = match self.identity {
+        let per_client = match self.identity {
             Some(_) => self.addresses.len().max(1),
             None => SINGLE_CONNECTIONS,
         };
-        let all = connections.map_or(each, |count| count as usize);
-        let mut shares = vec![each; all / each];
-        if self.identity.is_none() && !all.is_multiple_of(each) {
-            shares.push(all % each);
+        let all = connections.map_or(per_client, |count| count as usize);
+        let mut shares = vec![per_client; all / per_client];
+        if self.identity.is_none() && !all.is_multiple_of(per_client) {
+            shares.push(all % per_client);
         }
         if shares.is_empty() {
-            shares.push(each);
+            shares.push(per_client);
         }
         shares
     }
 
-    /// Connected clients, inside a runtime.
+    /// Connects one client per share.
     ///
     /// # Errors
-    /// What is wrong with the configuration, or why no server is reached.
+    ///
+    /// Fails if the configuration is invalid or no server is reachable.
     pub async fn connect(&self, shares: &[usize]) -> Result<Vec<Client>, String> {
         let mut clients = Vec::with_capacity(shares.len());
-        for some in shares.chunks(AT_ONCE) {
+        for batch in shares.chunks(CONNECT_BATCH) {
             let from = clients.len();
-            for share in some {
+            for share in batch {
                 let builder = self.builder()?.max_pending(MAX_PENDING_MAX);
                 let builder = match share {
                     1 => builder.one_connection(),
@@ -83,12 +86,12 @@ impl Target {
                 };
                 clients.push(builder.connect().map_err(|error| error.to_string())?);
             }
-            let until = Instant::now() + ALL_WITHIN;
-            for (client, share) in clients[from..].iter().zip(some) {
-                let ready = client.ready(READY_WITHIN).await;
+            let deadline = Instant::now() + ALL_CONNECTIONS_TIMEOUT;
+            for (client, share) in clients[from..].iter().zip(batch) {
+                let ready = client.ready(FIRST_CONNECTION_TIMEOUT).await;
                 ready.map_err(|error| error.to_string())?;
-                while client.stats().links_up < *share && Instant::now() < until {
-                    sleep(LOOK_EVERY).await;
+                while client.stats().links_up < *share && Instant::now() < deadline {
+                    sleep(POLL_INTERVAL).await;
                 }
             }
         }
@@ -101,7 +104,8 @@ impl Target {
             ([address], None) => Client::single(address),
             (addresses, None) => {
                 return Err(format!(
-                    "{} addresses and no --identity: a cluster's is printed by `ticketing cluster fingerprint`",
+                    "connecting to {} addresses requires --identity; get it from `ticketing \
+                     cluster fingerprint`",
                     addresses.len()
                 ));
             }
@@ -120,41 +124,97 @@ impl Target {
     }
 }
 
-/// How many connections these clients have now.
+/// A held key or key set.
+pub enum Held<K, S> {
+    /// A single key.
+    Key(K),
+    /// A key set.
+    Set(S),
+}
+
+impl LockClient for Client {
+    type Lock = Held<Ticket, TicketSet>;
+
+    async fn acquire(&self, keys: &[u32], params: &Params) -> Result<Grant<Self::Lock>, Failure> {
+        let (wait, lease, min_work) = (params.wait, params.lease, params.min_work);
+        let result = if let [key] = keys {
+            let ticket = self.acquire(params.key_name(*key), wait, lease, min_work);
+            ticket.await.map(Held::Key)
+        } else {
+            let names: Vec<_> = keys.iter().map(|key| params.key_name(*key)).collect();
+            let set = self.acquire_set(&names, wait, lease, min_work);
+            set.await.map(Held::Set)
+        };
+        let lock = result.map_err(|error| Failure::new(classify(&error), error))?;
+        // Read the clock first, so that being descheduled here cannot overstate the lease.
+        let now_ns = now_ns();
+        let (token, lease_left) = match &lock {
+            Held::Key(ticket) => (ticket.token(), ticket.time_left()),
+            Held::Set(set) => (set.token(), set.time_left()),
+        };
+        Ok(Grant {
+            lock,
+            token: Some(token),
+            valid_until_ns: Some(now_ns + lease_left.as_nanos() as u64),
+        })
+    }
+
+    async fn release(&self, lock: Self::Lock) -> Result<bool, Failure> {
+        let result = match lock {
+            Held::Key(ticket) => ticket.release().await,
+            Held::Set(set) => set.release().await,
+        };
+        Ok(result.map_err(|error| Failure::new(Outcome::Unknown, error))? == Released::Released)
+    }
+}
+
+fn classify(error: &AcquireError) -> Outcome {
+    match error {
+        AcquireError::NotAcquired(NotAcquired::TimedOut) => Outcome::TimedOut,
+        AcquireError::NotAcquired(NotAcquired::Busy) => Outcome::Busy,
+        AcquireError::NotAcquired(_) => Outcome::Refused,
+        AcquireError::Indeterminate(Unknown::NoAnswer) => Outcome::NoReply,
+        AcquireError::Indeterminate(_) => Outcome::Unknown,
+        AcquireError::Mistake(_) => Outcome::Invalid,
+    }
+}
+
+/// Counts the established connections.
 #[must_use]
-pub fn up(clients: &[Client]) -> usize {
+pub fn count_connections(clients: &[Client]) -> usize {
     clients.iter().map(|client| client.stats().links_up).sum()
 }
 
-/// Ends them, all at once and within that time.
+/// Closes the clients concurrently, giving up after `within`.
 pub async fn close(clients: Vec<Client>, within: Duration) {
     let closing: tokio::task::JoinSet<()> = clients
         .into_iter()
         .map(|client| async move { client.close().await })
         .collect();
-    // What is left is closed with the program.
+    // Remaining connections close when the process exits.
     let _ = timeout(within, closing.join_all()).await;
 }
 
-/// Makes room for so many connections: the soft limit of open files is raised to the hard one.
+/// Raises the soft open-file limit to the hard limit.
 ///
 /// # Errors
-/// The hard limit is too low; the text says what to do.
-pub fn make_room(connections: usize) -> Result<(), String> {
-    let needed = connections as u64 + FILES_BESIDE;
+///
+/// Fails if the limit is still too low for `connections`.
+pub fn raise_file_limit(connections: usize) -> Result<(), String> {
+    let needed = connections as u64 + FILES_RESERVED;
     let limit = getrlimit(Resource::Nofile);
     let all = Rlimit {
         current: limit.maximum,
         maximum: limit.maximum,
     };
-    // Refused, the old limit still holds, and is looked at below.
+    // On failure the old limit remains, and is checked below.
     let _ = setrlimit(Resource::Nofile, all);
     match getrlimit(Resource::Nofile).current {
-        Some(most) if most < needed => Err(format!(
-            "{connections} connections need {needed} open files, and this program may have {most}: raise the hard limit \
-             (as root `ulimit -n {needed}` in this shell, LimitNOFILE={needed} in a systemd unit), ask for {} connections, \
-             or run several programs and put their results together with `loadgen merge`",
-            most.saturating_sub(FILES_BESIDE)
+        Some(max) if max < needed => Err(format!(
+            "{connections} connections need {needed} open files, but the limit is {max}; raise \
+             the hard limit (`ulimit -n {needed}` as root), use --connections {}, or run several \
+             processes and combine the results with `loadgen merge`",
+            max.saturating_sub(FILES_RESERVED)
         )),
         _ => Ok(()),
     }
@@ -165,7 +225,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn connections_are_shared_out_to_clients() {
+    fn splits_connections_among_clients() {
         let target = |addresses: &[&str], identity: Option<&str>| Target {
             addresses: addresses.iter().map(|it| (*it).to_owned()).collect(),
             identity: identity.map(str::to_owned),

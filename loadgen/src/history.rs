@@ -1,4 +1,4 @@
-//! What happened to each acquire, as its caller saw it; and files of it, for checks that go across processes.
+//! History files, which record every grant so that `loadgen merge` can cross-check processes.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, BufWriter, Read, Write};
@@ -10,110 +10,56 @@ use flate2::bufread::GzDecoder;
 use flate2::write::GzEncoder;
 use serde::{Deserialize, Serialize};
 
-/// How an acquire ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Outcome {
-    /// Granted under that token.
-    Granted(u64),
-    /// The wait ran out.
-    TimedOut,
-    /// Busy.
-    Busy,
-    /// Nobody can tell.
-    Unknown,
-    /// Not acquired for another reason: no server, a full client, too little of the lease left.
-    Refused,
-    /// The caller's mistake.
-    Mistake,
-}
+use crate::engine::Op;
 
-/// How its release ended.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Release {
-    /// It was not granted, so there was none.
-    None,
-    /// Released.
-    Released,
-    /// The lease had ended.
-    NotCurrent,
-    /// Not confirmed.
-    Unknown,
-}
-
-/// One acquire, and its release. Times are nanoseconds of [`now_ns`](crate::clock::now_ns).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Op {
-    /// The key, by number.
-    pub key: u32,
-    /// When it was to be asked for, by the plan of an open loop; else when it was.
-    pub intended_ns: u64,
-    /// When it was asked for.
-    pub sent_ns: u64,
-    /// When the answer was there.
-    pub answered_ns: u64,
-    /// Until when the lease was valid for certain; when it was answered, without one.
-    pub valid_until_ns: u64,
-    /// When its release was asked for; when it was answered, without one.
-    pub let_go_ns: u64,
-    /// When the release was answered.
-    pub done_ns: u64,
-    /// How it ended.
-    pub outcome: Outcome,
-    /// How its release ended.
-    pub release: Release,
-}
-
-/// Which run a history is of. One line of JSON at the head of the file, deflated with the rest.
+/// The first line of a history file, as JSON. The whole file is gzipped.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Header {
-    /// Of this format.
+    /// The format version.
     pub version: u32,
-    /// The kernel's boot id: histories with the same one have the same clock.
+    /// The kernel's boot ID. Histories with the same ID share a clock.
     pub boot_id: String,
-    /// What the keys begin with.
+    /// The key prefix.
     pub prefix: String,
 }
 
-/// The version of the format that is written and read.
+/// The supported format version.
 pub const VERSION: u32 = 1;
 
-/// A key that was held, from its holder's sight.
+/// One period for which a client held a key, in monotonic time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Holding {
-    /// The key, by number.
+    /// The key number.
     pub key: u32,
-    /// The token.
+    /// The fencing token.
     pub token: u64,
-    /// When it was asked for.
+    /// When the acquire was sent.
     pub sent_ns: u64,
-    /// When the grant was known.
+    /// When the grant arrived.
     pub from_ns: u64,
-    /// When it was given back, or the lease was over.
+    /// When the release was sent or the lease expired, whichever came first.
     pub until_ns: u64,
 }
 
 const HOLDING_BYTES: usize = 36;
 
 impl Holding {
-    fn of(op: &Op) -> Option<Self> {
-        match op.outcome {
-            Outcome::Granted(token) => Some(Self {
-                key: op.key,
-                token,
-                sent_ns: op.sent_ns,
-                from_ns: op.answered_ns,
-                until_ns: op.let_go_ns.min(op.valid_until_ns),
-            }),
-            _ => None,
-        }
+    fn from_op(op: &Op) -> Option<Self> {
+        Some(Self {
+            key: op.keys[0],
+            token: op.token?,
+            sent_ns: op.sent_ns,
+            from_ns: op.replied_ns,
+            until_ns: op.release_sent_ns.min(op.valid_until_ns),
+        })
     }
 
     fn encode(&self) -> [u8; HOLDING_BYTES] {
         let mut bytes = [0; HOLDING_BYTES];
         bytes[..4].copy_from_slice(&self.key.to_le_bytes());
         let rest = [self.token, self.sent_ns, self.from_ns, self.until_ns];
-        for (place, value) in bytes[4..].chunks_exact_mut(8).zip(rest) {
-            place.copy_from_slice(&value.to_le_bytes());
+        for (field, value) in bytes[4..].chunks_exact_mut(8).zip(rest) {
+            field.copy_from_slice(&value.to_le_bytes());
         }
         bytes
     }
@@ -136,18 +82,19 @@ impl Holding {
     }
 }
 
-/// Writes a history while it happens: every grant, in the order in which they were given back.
+/// Streams grants to a history file, in release order.
 pub struct Writer {
-    // None once writing has failed or ended.
+    // `None` after an error or `finish`.
     file: Mutex<Option<GzEncoder<BufWriter<File>>>>,
     failed: Mutex<Option<io::Error>>,
 }
 
 impl Writer {
-    /// A new file, in place of one that was there.
+    /// Creates or truncates the file.
     ///
     /// # Errors
-    /// It cannot be written.
+    ///
+    /// Returns any I/O error.
     pub fn create(path: &Path, header: &Header) -> io::Result<Self> {
         let mut file = GzEncoder::new(BufWriter::new(File::create(path)?), Compression::fast());
         writeln!(file, "{}", serde_json::to_string(header)?)?;
@@ -157,9 +104,9 @@ impl Writer {
         })
     }
 
-    /// One more, if it was granted.
+    /// Appends `op` if it was granted. Errors are deferred to [`Self::finish`].
     pub fn add(&self, op: &Op) {
-        let Some(holding) = Holding::of(op) else {
+        let Some(holding) = Holding::from_op(op) else {
             return;
         };
         let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
@@ -170,10 +117,11 @@ impl Writer {
         }
     }
 
-    /// Everything is on its way to the disk, and the file is whole.
+    /// Completes and flushes the file.
     ///
     /// # Errors
-    /// Some of it could not be written.
+    ///
+    /// Returns the first write error.
     pub fn finish(&self) -> io::Result<()> {
         if let Some(error) = self
             .failed
@@ -191,31 +139,32 @@ impl Writer {
     }
 }
 
-/// Reads a history of at most `most` grants.
+/// Reads a history file.
 ///
 /// # Errors
-/// It is none, is cut off, or is longer.
-pub fn read(path: &Path, most: usize) -> io::Result<(Header, Vec<Holding>)> {
-    let invalid = |why: String| io::Error::new(io::ErrorKind::InvalidData, why);
+///
+/// Fails if the file is malformed, truncated or has more than `grants_max` grants.
+pub fn read(path: &Path, grants_max: usize) -> io::Result<(Header, Vec<Holding>)> {
+    let invalid = |reason: String| io::Error::new(io::ErrorKind::InvalidData, reason);
     let mut file = BufReader::new(GzDecoder::new(BufReader::new(File::open(path)?)));
     let mut line = String::new();
     file.read_line(&mut line)?;
     let header: Header = serde_json::from_str(&line)
-        .map_err(|error| invalid(format!("no history of loadgen: {error}")))?;
+        .map_err(|error| invalid(format!("not a loadgen history: {error}")))?;
     if header.version != VERSION {
-        let why = format!(
-            "version {}, and this program reads {VERSION}",
+        let reason = format!(
+            "unsupported history version {} (expected {VERSION})",
             header.version
         );
-        return Err(invalid(why));
+        return Err(invalid(reason));
     }
     let mut all = Vec::new();
     let mut bytes = [0; HOLDING_BYTES];
     while !file.fill_buf()?.is_empty() {
         file.read_exact(&mut bytes)?;
-        if all.len() == most {
+        if all.len() == grants_max {
             return Err(invalid(format!(
-                "more than {most} grants: merge shorter runs"
+                "more than {grants_max} grants: merge shorter runs"
             )));
         }
         all.push(Holding::decode(&bytes));
@@ -228,31 +177,31 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_is_written_is_read_and_what_is_cut_off_is_told() {
-        let folder = tempfile::tempdir().expect("a folder");
-        let path = folder.path().join("history");
+    fn round_trips_and_rejects_truncation() {
+        let dir = tempfile::tempdir().expect("create temp dir");
+        let path = dir.path().join("history");
         let header = Header {
             version: VERSION,
             boot_id: "b".to_owned(),
             prefix: "p".to_owned(),
         };
-        let writer = Writer::create(&path, &header).expect("it is made");
-        let op = |key: u32, outcome: Outcome| Op {
-            key,
-            intended_ns: 1,
+        let writer = Writer::create(&path, &header).expect("create history");
+        let op = |key: u32, token| Op {
+            keys: vec![key],
+            scheduled_ns: 1,
             sent_ns: 2,
-            answered_ns: u64::MAX,
+            replied_ns: u64::MAX,
             valid_until_ns: 5,
-            let_go_ns: 4,
+            release_sent_ns: 4,
             done_ns: 6,
-            outcome,
-            release: Release::Released,
+            token,
+            ..Op::default()
         };
-        writer.add(&op(1, Outcome::Granted(u64::MAX)));
-        writer.add(&op(2, Outcome::Busy));
-        writer.add(&op(u32::MAX, Outcome::Granted(7)));
-        writer.finish().expect("it is whole");
-        let (read_header, holdings) = read(&path, 2).expect("it is read");
+        writer.add(&op(1, Some(u64::MAX)));
+        writer.add(&op(2, None));
+        writer.add(&op(u32::MAX, Some(7)));
+        writer.finish().expect("finish history");
+        let (read_header, holdings) = read(&path, 2).expect("read history");
         assert_eq!(read_header, header);
         let expected = Holding {
             key: 1,
@@ -263,11 +212,11 @@ mod tests {
         };
         assert_eq!(holdings[0], expected);
         assert_eq!((holdings[1].key, holdings.len()), (u32::MAX, 2));
-        assert!(read(&path, 1).is_err(), "one past the bound");
-        let bytes = std::fs::read(&path).expect("it is there");
-        std::fs::write(&path, &bytes[..bytes.len() - 9]).expect("it is cut off");
+        assert!(read(&path, 1).is_err(), "the grant limit must be enforced");
+        let bytes = std::fs::read(&path).expect("read file");
+        std::fs::write(&path, &bytes[..bytes.len() - 9]).expect("truncate file");
         assert!(read(&path, 2).is_err());
-        std::fs::write(&path, "something else").expect("it is written");
+        std::fs::write(&path, "something else").expect("overwrite file");
         assert!(read(&path, 2).is_err());
     }
 }

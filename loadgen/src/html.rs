@@ -1,12 +1,12 @@
-//! A result as one HTML page, which needs nothing else: no scripts, no fonts, no connection.
+//! Renders a report as a self-contained HTML page.
 
 use std::fmt::Write;
 
+use crate::latency::Latencies;
 use crate::plot::{Axis, LinePlot, Mark, PlotError, Series};
 use crate::report::Report;
-use crate::times::Times;
 
-/// Plots are there twice, and the page shows those that fit: text in a plot that is made smaller cannot be read.
+/// Each plot is rendered in two sizes, because scaling one down would make its text unreadable.
 const WIDE: (u32, u32) = (860, 300);
 const NARROW: (u32, u32) = (360, 280);
 
@@ -30,10 +30,11 @@ svg{display:block;max-width:100%;height:auto;margin:1rem 0}.narrow{display:none}
 @media(max-width:640px){.wide{display:none}.narrow{display:block}}
 ";
 
-/// The page.
+/// Renders the page.
 ///
 /// # Errors
-/// A plot cannot be drawn.
+///
+/// Fails if a plot cannot be drawn.
 pub fn page(report: &Report) -> Result<String, PlotError> {
     let title = format!("Ticketing under load: {}", report.scenario);
     let mut page = format!(
@@ -55,29 +56,24 @@ pub fn page(report: &Report) -> Result<String, PlotError> {
     Ok(page)
 }
 
-// Writing to a string does not fail, here and below.
-
 fn verdict(report: &Report, page: &mut String) {
-    if report.is_cut_short {
-        let _ = writeln!(
-            page,
-            "<p>The run was ended before its time: this is what was done until then."
-        );
+    if report.interrupted {
+        let _ = writeln!(page, "<p>The run was interrupted; results are partial.");
     }
     if report.violations == 0 {
-        let _ = writeln!(page, "<p class=\"verdict\">Every promise was kept.");
+        let _ = writeln!(page, "<p class=\"verdict\">No violations.");
     } else {
         let count = report.violations;
         let _ = writeln!(
             page,
-            "<p class=\"verdict broken\">Broken promises: {count}\n<ul>"
+            "<p class=\"verdict broken\">Violations: {count}\n<ul>"
         );
-        for violation in &report.violations_told {
+        for violation in &report.violation_examples {
             let _ = writeln!(page, "<li>{}", escaped(violation));
         }
         let _ = writeln!(page, "</ul>");
     }
-    for line in report.story() {
+    for line in report.notes() {
         let mut letters = line.trim_start().chars();
         let first = letters.next().map(|first| first.to_ascii_uppercase());
         let sentence: String = first.into_iter().chain(letters).collect();
@@ -87,34 +83,31 @@ fn verdict(report: &Report, page: &mut String) {
 
 fn figures(report: &Report, page: &mut String) {
     let mut figures = vec![
-        (format!("{:.0}", report.pairs_per_s), "locks a second"),
+        (format!("{:.0}", report.pairs_per_s), "locks per second"),
         (
             format!("{:.1} ms", report.acquire.percentile_ms(50.0)),
-            "half were granted within",
+            "p50 acquire latency",
         ),
         (
             format!("{:.1} ms", report.acquire.percentile_ms(99.0)),
-            "99 of 100 within",
+            "p99 acquire latency",
         ),
     ];
     if let Some(sale) = &report.sale {
         figures.insert(0, (sale.oversold.to_string(), "seats sold twice"));
     }
     if let Some(failover) = &report.failover {
-        figures.push((
-            format!("{:.0} ms", failover.gap_ms),
-            "without a grant when the leader died",
-        ));
+        figures.push((format!("{:.0} ms", failover.gap_ms), "failover gap"));
     }
     let _ = writeln!(page, "<div class=\"figures\">");
-    for (figure, what) in figures {
-        let _ = writeln!(page, "<div><b>{figure}</b><span>{what}</span></div>");
+    for (figure, label) in figures {
+        let _ = writeln!(page, "<div><b>{figure}</b><span>{label}</span></div>");
     }
     let _ = writeln!(page, "</div>");
 }
 
-/// Each step of the timeline: when its middle was, in seconds since measuring began, and what was granted in it.
-fn steps(report: &Report) -> impl Iterator<Item = (f64, Option<&Times>)> {
+/// Yields each timeline bucket's midpoint, in seconds since measurement began, and its latencies.
+fn steps(report: &Report) -> impl Iterator<Item = (f64, Option<&Latencies>)> {
     let timeline = &report.timeline;
     let ends = timeline
         .steps
@@ -135,7 +128,7 @@ fn marks(report: &Report) -> Vec<Mark> {
         let at_s = (failover.at_unix_ms as f64 - report.began_unix_ms as f64) / 1e3;
         Mark::new(
             at_s,
-            format!("leader killed, {:.0} ms without a grant", failover.gap_ms),
+            format!("leader killed, {:.0} ms gap", failover.gap_ms),
         )
     });
     killed.collect()
@@ -143,12 +136,14 @@ fn marks(report: &Report) -> Vec<Mark> {
 
 fn rate(report: &Report) -> LinePlot {
     let step_s = report.timeline.step_ms as f64 / 1e3;
-    let rate = |times: Option<&Times>| times.map_or(0.0, |times| times.count() as f64 / step_s);
-    let granted = steps(report).map(|(at_s, times)| (at_s, rate(times)));
+    let rate = |latencies: Option<&Latencies>| {
+        latencies.map_or(0.0, |latencies| latencies.count() as f64 / step_s)
+    };
+    let granted = steps(report).map(|(at_s, latencies)| (at_s, rate(latencies)));
     LinePlot {
-        title: "Locks granted a second".to_owned(),
+        title: "Throughput".to_owned(),
         x: Axis::linear("seconds"),
-        y: Axis::linear("a second"),
+        y: Axis::linear("grants/s"),
         series: vec![Series::new("granted", granted)],
         marks: marks(report),
     }
@@ -156,11 +151,16 @@ fn rate(report: &Report) -> LinePlot {
 
 fn over_time(report: &Report) -> LinePlot {
     let series = [("p99", 99.0), ("p50", 50.0)].map(|(name, percentile)| {
-        let at = |times: Option<&Times>| times.map_or(f64::NAN, |it| it.percentile_ms(percentile));
-        Series::new(name, steps(report).map(|(at_s, times)| (at_s, at(times))))
+        let at = |latencies: Option<&Latencies>| {
+            latencies.map_or(f64::NAN, |it| it.percentile_ms(percentile))
+        };
+        Series::new(
+            name,
+            steps(report).map(|(at_s, latencies)| (at_s, at(latencies))),
+        )
     });
     LinePlot {
-        title: "How long it took to get a lock, over time".to_owned(),
+        title: "Acquire latency over time".to_owned(),
         x: Axis::linear("seconds"),
         y: Axis::log("ms"),
         series: series.into(),
@@ -169,15 +169,15 @@ fn over_time(report: &Report) -> LinePlot {
 }
 
 fn by_percentile(report: &Report) -> LinePlot {
-    let line = |name: &str, times: &Times| {
-        // Beyond one in as many as there are, percentiles say nothing new.
-        let last = 100.0 - 100.0 / times.count().max(1) as f64;
+    let line = |name: &str, latencies: &Latencies| {
+        // Omit percentiles that the sample is too small to resolve.
+        let last = 100.0 - 100.0 / latencies.count().max(1) as f64;
         let known = PERCENTILES.into_iter().filter(|it| *it <= last);
-        let points = known.map(|percentile| (percentile, times.percentile_ms(percentile)));
+        let points = known.map(|percentile| (percentile, latencies.percentile_ms(percentile)));
         Series::new(name, points)
     };
     LinePlot {
-        title: "How long it took, by percentile".to_owned(),
+        title: "Latency by percentile".to_owned(),
         x: Axis::percentile("percentile"),
         y: Axis::log("ms"),
         series: vec![
@@ -191,31 +191,28 @@ fn by_percentile(report: &Report) -> LinePlot {
 fn table(report: &Report, page: &mut String) {
     let _ = writeln!(
         page,
-        "<div class=\"scrolls\"><table><tr><th>ms<th>count<th>p50<th>p90<th>p99<th>p99.9<th>longest"
+        "<div class=\"scrolls\"><table><tr><th>ms<th>count<th>p50<th>p90<th>p99<th>p99.9<th>max"
     );
-    for (name, times) in [("acquire", &report.acquire), ("release", &report.release)] {
-        let _ = write!(page, "<tr><td>{name}<td>{}", times.count());
+    for (name, latencies) in [("acquire", &report.acquire), ("release", &report.release)] {
+        let _ = write!(page, "<tr><td>{name}<td>{}", latencies.count());
         for percentile in [50.0, 90.0, 99.0, 99.9] {
-            let _ = write!(page, "<td>{:.2}", times.percentile_ms(percentile));
+            let _ = write!(page, "<td>{:.2}", latencies.percentile_ms(percentile));
         }
-        let _ = writeln!(page, "<td>{:.2}", times.max_ms());
+        let _ = writeln!(page, "<td>{:.2}", latencies.max_ms());
     }
     let _ = writeln!(page, "</table></div>");
 }
 
 fn details(report: &Report, page: &mut String) {
     let machines = report.machines.iter().map(ToString::to_string);
-    let connections = format!(
-        "{}, {} of them lost",
-        report.connections, report.disconnected
-    );
+    let connections = format!("{} ({} lost)", report.connections, report.disconnected);
     let mut details = vec![
-        ("Checked while it ran", report.checked.join("; ")),
-        ("Acquires by how they ended", report.outcomes_told()),
+        ("Checks", report.checked.join("; ")),
+        ("Acquire outcomes", report.outcome_summary()),
         ("Connections", connections),
         ("Measured", format!("{:.1} s", report.measured_s)),
         ("Service", report.service.to_string()),
-        ("Load from", machines.collect::<Vec<_>>().join("; ")),
+        ("Client machines", machines.collect::<Vec<_>>().join("; ")),
     ];
     details.extend(
         report
@@ -223,9 +220,9 @@ fn details(report: &Report, page: &mut String) {
             .iter()
             .map(|command| ("Command", command.clone())),
     );
-    let _ = writeln!(page, "<h2>How it was measured</h2>\n<dl>");
-    for (what, text) in details {
-        let _ = writeln!(page, "<dt>{what}<dd>{}", escaped(&text));
+    let _ = writeln!(page, "<h2>Run details</h2>\n<dl>");
+    for (label, text) in details {
+        let _ = writeln!(page, "<dt>{label}<dd>{}", escaped(&text));
     }
     let version = env!("CARGO_PKG_VERSION");
     let _ = writeln!(page, "</dl>\n<small>loadgen {version}</small>");

@@ -1,9 +1,9 @@
-//! Load for Ticketing: a scenario is run, and what is answered is checked against what the service promises while it
-//! happens.
+//! A workload engine and history checker for lock services.
 //!
-//! [`run`] connects, lets one of the loads in [`load`] go on for its time and watches. Each acquire goes to the
-//! [`referee`], who judges at that moment, and to the [`tally`], which counts; neither grows with the run. A [`report`]
-//! is made of both, as JSON, a table and a page ([`html`]). [`merge`] puts those of several processes together.
+//! The [`engine`] runs acquire/release pairs through any lock client and reports each step to an
+//! observer. The benchmarks and cluster tests supply their own clients and observers. The
+//! `loadgen` binary uses [`run`], which feeds the [`checker`] and [`stats`] to produce a
+//! [`report`]. [`local`] starts servers to run against.
 
 // `eprintln!` can block or panic; use `ticketing_diagnostics`.
 #![deny(clippy::print_stderr)]
@@ -13,18 +13,17 @@ pub mod chaos;
 pub mod checker;
 pub mod clock;
 pub mod connect;
+pub mod engine;
 pub mod history;
 pub mod html;
-pub mod live;
-pub mod load;
+pub mod latency;
 pub mod local;
 pub mod merge;
 pub mod plot;
-pub mod referee;
+pub mod progress;
 pub mod report;
 pub mod run;
 pub mod sale;
 pub mod signals;
-pub mod tally;
-pub mod times;
-pub mod violation;
+pub mod stats;
+mod workloads;

@@ -1,246 +1,401 @@
-//! A cluster of three on this machine, as child processes in a temporary folder.
+//! Runs servers as child processes, on loopback and in a temporary directory.
 
+use std::ffi::OsStr;
 use std::fs;
-use std::hash::{BuildHasher, RandomState};
-use std::io;
-use std::net::TcpListener;
+use std::io::{Error, ErrorKind, Result};
+use std::net::{SocketAddr, TcpListener};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::thread;
+use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use serde::Deserialize;
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use tempfile::TempDir;
 
-/// How many nodes it has.
+use crate::connect::Target;
+
+/// The size of a local cluster.
 pub const NODES: u16 = 3;
-const READY_WITHIN: Duration = Duration::from_secs(30);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
-/// Ports are taken from below those that the kernel gives to outgoing connections.
-const PORTS: std::ops::Range<u16> = 10_000..32_000;
-/// So many places are tried for the ports, and so many clusters if another program is faster to take one.
-const TRIES: usize = 100;
-const START_TRIES: usize = 3;
-/// How much of a node's log is shown when it does not start.
-const LOG_LINES_SHOWN: usize = 10;
-/// They would win over the cluster's own.
-const TOKEN_VARIABLES: [&str; 3] = [
-    "TICKETING_CLIENT_TOKEN",
-    "TICKETING_PEER_TOKEN",
-    "TICKETING_ADMIN_TOKEN",
-];
+const READY_TIMEOUT: Duration = Duration::from_secs(60);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Another process can take a port between our probe and the server's bind.
+const START_ATTEMPTS: usize = 3;
+const LOG_TAIL_LINES: usize = 10;
 
-/// Why there is no cluster.
-#[derive(Debug, thiserror::Error)]
-pub enum LocalError {
-    /// A program cannot be run.
-    #[error("cannot run {}: {error} (`make build` builds it)", .program.display())]
-    Program {
-        /// The program.
-        program: PathBuf,
-        /// What the kernel said.
-        error: io::Error,
-    },
-    /// `ticketing cluster init` failed.
-    #[error("ticketing cluster init failed: {0}")]
-    Init(String),
-    /// The nodes do not serve.
-    #[error("no node leads the cluster within {READY_WITHIN:?}; their logs end with:\n{0}")]
-    NotReady(String),
-    /// Nobody waits for it any more.
-    #[error("the start of the cluster was given up")]
-    GivenUp,
-    /// No ports are free.
-    #[error("no free ports were found between {} and {} on 127.0.0.1", PORTS.start, PORTS.end)]
-    Ports,
-    /// Anything else.
-    #[error(transparent)]
-    Io(#[from] io::Error),
+/// Starts Ticketing servers.
+#[derive(Clone, Debug)]
+pub struct Launcher {
+    /// The server binary.
+    pub binary: PathBuf,
+    /// The parent of the temporary directory.
+    pub data_root: PathBuf,
+    /// `sync` or `memory`.
+    pub durability: &'static str,
+    /// Extra `serve` arguments for a single node.
+    pub args: Vec<String>,
+    /// Whether the kernel kills the servers when the launching thread dies. Requires `setpriv`.
+    pub die_with_parent: bool,
+    /// Set from another thread to abandon the start of a cluster.
+    pub canceled: Arc<AtomicBool>,
 }
 
-/// What `cluster.json` says of it.
-#[derive(Clone, Debug, Deserialize)]
-pub struct Addresses {
-    /// What clients are configured with, in hex.
-    pub identity_fingerprint: String,
-    /// Where clients connect, by slot.
-    pub client_addrs: Vec<String>,
-    /// Where operators look, by slot.
-    pub admin_addrs: Vec<String>,
-}
-
-/// A cluster that serves. Dropped, its processes are killed and reaped and its folder is gone.
-pub struct LocalCluster {
-    // In the order of the slots; they end before the folder goes.
-    nodes: Vec<Node>,
-    program: PathBuf,
-    root: PathBuf,
-    addresses: Addresses,
-    _folder: tempfile::TempDir,
-}
-
-struct Node(Child);
-
-impl Drop for Node {
-    fn drop(&mut self) {
-        // Both fail only if the process is gone already, which is what is wanted.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
+impl Launcher {
+    /// A launcher with `sync` durability that uses the system's temporary directory.
+    pub fn new(binary: impl Into<PathBuf>) -> Self {
+        Self {
+            binary: binary.into(),
+            data_root: std::env::temp_dir(),
+            durability: "sync",
+            args: Vec::new(),
+            die_with_parent: false,
+            canceled: Arc::default(),
+        }
     }
-}
 
-impl LocalCluster {
-    /// Makes a new cluster with the `ticketing` program and waits until it serves. Its log files are in memory only if
-    /// the system's temporary folder is. It is given up when it is not wanted any more.
+    /// Starts a single node and waits until it serves.
     ///
     /// # Errors
-    /// It cannot be made, or does not serve in time.
-    pub fn start(program: &Path, is_wanted: &AtomicBool) -> Result<Self, LocalError> {
-        let mut tries = 1;
-        loop {
-            match Self::try_start(program, is_wanted) {
-                Err(LocalError::NotReady(_)) if tries < START_TRIES => tries += 1,
+    ///
+    /// Fails if the node exits or is not ready in time.
+    pub fn single(&self) -> Result<LocalService> {
+        let mut service = LocalService::new(&self.data_root)?;
+        self.restart(&mut service)?;
+        Ok(service)
+    }
+
+    /// Restarts a single node with the same data directory, on a new port.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the node does not stop cleanly or does not start.
+    pub fn restart(&self, service: &mut LocalService) -> Result<()> {
+        service.stop()?;
+        let mut command = self.command();
+        command
+            .args(["serve", "--listen", "127.0.0.1:0"])
+            .args(["--durability", self.durability, "--data-dir"])
+            .arg(service.data_dir())
+            .args(&self.args);
+        service.spawn(command)?;
+        let address = service.wait_for(|service| ready_address(&service.log(0)))?;
+        service.target.addresses = vec![address.to_string()];
+        Ok(())
+    }
+
+    /// Starts a cluster and waits until its leader serves.
+    ///
+    /// # Errors
+    ///
+    /// Fails if `cluster init` fails, a node exits, or no leader is ready in time.
+    pub fn cluster(&self) -> Result<LocalService> {
+        for _ in 1..START_ATTEMPTS {
+            match self.try_cluster() {
+                Err(error) if error.kind() == ErrorKind::NotConnected => {}
                 result => return result,
             }
         }
+        self.try_cluster()
     }
 
-    fn try_start(program: &Path, is_wanted: &AtomicBool) -> Result<Self, LocalError> {
-        let folder = tempfile::Builder::new().prefix("ticketing-").tempdir()?;
-        let root = folder.path().join("cluster");
-        let [client, peer, admin] = free_ports()?.map(|port| port.to_string());
-        let made = command(program)
+    fn try_cluster(&self) -> Result<LocalService> {
+        let mut service = LocalService::new(&self.data_root)?;
+        let root = service.dir().join("cluster");
+        let addresses = free_addresses(3 * NODES)?;
+        let by_purpose: Vec<_> = addresses.chunks(NODES.into()).collect();
+        let port = |purpose: usize| by_purpose[purpose][0].port().to_string();
+        let init = self
+            .command()
             .args(["cluster", "init", "--nodes", &NODES.to_string()])
-            .args(["--client-port", &client, "--peer-port", &peer])
-            .args(["--admin-port", &admin, "--dir"])
+            .args(["--client-port", &port(0), "--peer-port", &port(1)])
+            .args(["--admin-port", &port(2), "--dir"])
             .arg(&root)
             .output()
-            .map_err(|error| LocalError::Program {
-                program: program.to_owned(),
-                error,
+            .map_err(|error| {
+                let binary = self.binary.display();
+                Error::other(format!("cannot run {binary}: {error}; try `make build`"))
             })?;
-        if !made.status.success() {
-            let stderr = String::from_utf8_lossy(&made.stderr);
-            return Err(LocalError::Init(stderr.trim().to_owned()));
+        if !init.status.success() {
+            let stderr = String::from_utf8_lossy(&init.stderr);
+            return Err(Error::other(format!(
+                "`cluster init` failed: {}",
+                stderr.trim()
+            )));
         }
-        let text = fs::read_to_string(root.join("cluster.json"))?;
-        let mut cluster = Self {
-            nodes: Vec::new(),
-            program: program.to_owned(),
-            addresses: serde_json::from_str(&text).map_err(io::Error::from)?,
-            root,
-            _folder: folder,
+        let cluster: Value = serde_json::from_slice(&fs::read(root.join("cluster.json"))?)?;
+        service.admin_addresses = by_purpose[2].to_vec();
+        service.target = Target {
+            addresses: by_purpose[0].iter().map(ToString::to_string).collect(),
+            identity: cluster["identity_fingerprint"].as_str().map(str::to_owned),
+            token_file: Some(root.join("slot-0/client.token")),
+            ..Target::default()
         };
-        for slot in 0..usize::from(NODES) {
-            let log = fs::File::create(cluster.log(slot))?;
-            let node = command(program)
-                .args(["serve", "--config"])
-                .arg(cluster.slot(slot).join("ticketing.toml"))
-                .stdin(Stdio::null())
-                .stdout(Stdio::null())
-                .stderr(log)
-                // Not ended by the terminal's Ctrl-C: the load is over first.
-                .process_group(0)
-                .spawn()?;
-            cluster.nodes.push(Node(node));
+        let durability = format!("durability = \"{}\"", self.durability);
+        for slot in 0..NODES {
+            let config = root.join(format!("slot-{slot}/ticketing.toml"));
+            let text = fs::read_to_string(&config)?;
+            fs::write(&config, text.replace("durability = \"sync\"", &durability))?;
+            let mut command = self.command();
+            command.args(["serve", "--config"]).arg(config);
+            service.spawn(command)?;
         }
-        let until = Instant::now() + READY_WITHIN;
-        while cluster.status().is_none() {
-            if !is_wanted.load(Ordering::Relaxed) {
-                return Err(LocalError::GivenUp);
-            }
-            let has_ended = cluster.nodes.iter_mut().any(|node| {
-                let status = node.0.try_wait();
-                !matches!(status, Ok(None))
-            });
-            if has_ended || Instant::now() > until {
-                return Err(LocalError::NotReady(cluster.log_ends()));
-            }
-            thread::sleep(LOOK_EVERY);
+        service.wait_for(|service| match self.canceled.load(Ordering::Relaxed) {
+            true => Some(Err(ErrorKind::Interrupted)),
+            false => service.leader().map(Ok),
+        })??;
+        Ok(service)
+    }
+
+    fn command(&self) -> Command {
+        let mut command = match self.die_with_parent {
+            true => with_death_signal("KILL", &self.binary),
+            false => Command::new(&self.binary),
+        };
+        // Inherited tokens would override the generated ones.
+        for kind in ["CLIENT", "PEER", "ADMIN"] {
+            command.env_remove(format!("TICKETING_{kind}_TOKEN"));
         }
-        Ok(cluster)
+        command
     }
+}
 
-    /// Where it listens, and what it is called.
-    #[must_use]
-    pub fn addresses(&self) -> &Addresses {
-        &self.addresses
-    }
+/// The processes of a lock service. Dropping it stops them and removes their directory.
+pub struct LocalService {
+    /// How clients connect.
+    pub target: Target,
+    /// The signal sent on drop. SIGKILL follows if a process does not exit.
+    pub drop_signal: Signal,
+    admin_addresses: Vec<SocketAddr>,
+    nodes: Vec<Child>,
+    dir: TempDir,
+}
 
-    /// The file with the client token.
-    #[must_use]
-    pub fn token_file(&self) -> PathBuf {
-        self.slot(0).join("client.token")
-    }
-
-    /// The process of the node in that slot.
-    #[must_use]
-    pub fn pid(&self, slot: usize) -> Option<u32> {
-        self.nodes.get(slot).map(|node| node.0.id())
-    }
-
-    /// What the leader's `ticketing status --json` says, if some node leads and serves.
-    #[must_use]
-    pub fn status(&self) -> Option<serde_json::Value> {
-        self.addresses.admin_addrs.iter().find_map(|admin| {
-            let status = command(&self.program)
-                .args(["status", "--json", "--admin", admin])
-                .stderr(Stdio::null())
-                .output();
-            let json: serde_json::Value = serde_json::from_slice(&status.ok()?.stdout).ok()?;
-            (json["cluster"]["is_ready"] == true).then_some(json)
+impl LocalService {
+    /// Creates a service with no processes yet.
+    ///
+    /// # Errors
+    ///
+    /// Fails if no directory can be created under `data_root`.
+    pub fn new(data_root: &Path) -> Result<Self> {
+        Ok(Self {
+            target: Target::default(),
+            drop_signal: Signal::KILL,
+            admin_addresses: Vec::new(),
+            nodes: Vec::new(),
+            dir: TempDir::with_prefix_in("ticketing-", data_root)?,
         })
     }
 
-    /// The end of each node's log.
-    #[must_use]
-    pub fn log_ends(&self) -> String {
-        let ends = (0..self.nodes.len()).map(|slot| {
-            let text = fs::read_to_string(self.log(slot)).unwrap_or_default();
-            let lines: Vec<&str> = text.lines().collect();
-            let end = lines[lines.len().saturating_sub(LOG_LINES_SHOWN)..].join("\n");
-            format!("slot {slot}:\n{end}")
-        });
-        ends.collect::<Vec<_>>().join("\n")
+    /// Starts the next node, capturing its output.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the command cannot be run.
+    pub fn spawn(&mut self, mut command: Command) -> Result<()> {
+        let log = fs::File::create(self.log_path(self.nodes.len()))?;
+        command.stdout(log.try_clone()?).stderr(log);
+        // A separate process group keeps Ctrl-C from stopping the nodes before the load.
+        let child = command.stdin(Stdio::null()).process_group(0).spawn();
+        let binary = command.get_program().display();
+        let child = child.map_err(|error| Error::other(format!("cannot run {binary}: {error}")))?;
+        self.nodes.push(child);
+        Ok(())
     }
 
-    fn slot(&self, slot: usize) -> PathBuf {
-        self.root.join(format!("slot-{slot}"))
+    /// Polls `probe` during startup until it returns a value.
+    ///
+    /// # Errors
+    ///
+    /// Returns [`ErrorKind::NotConnected`] if a node exits or the wait times out.
+    pub fn wait_for<T>(&mut self, probe: impl Fn(&Self) -> Option<T>) -> Result<T> {
+        let deadline = Instant::now() + READY_TIMEOUT;
+        let problem = loop {
+            if let Some(value) = probe(self) {
+                return Ok(value);
+            }
+            if let Some(status) = self.nodes.iter_mut().find_map(|it| it.try_wait().ok()?) {
+                break format!("a server exited during startup ({status})");
+            }
+            if Instant::now() > deadline {
+                break format!("the service was not ready within {READY_TIMEOUT:?}");
+            }
+            sleep(POLL_INTERVAL);
+        };
+        Err(Error::new(ErrorKind::NotConnected, self.with_logs(problem)))
     }
 
-    fn log(&self, slot: usize) -> PathBuf {
-        self.slot(slot).join("log.txt")
+    /// Shuts all nodes down gracefully.
+    ///
+    /// # Errors
+    ///
+    /// Fails if a node exits with an error or has to be killed.
+    pub fn stop(&mut self) -> Result<()> {
+        self.terminate(Signal::TERM);
+        for slot in 0..self.nodes.len() {
+            let status = self.nodes[slot].wait()?;
+            if !status.success() {
+                let problem = format!("node {slot} did not shut down cleanly ({status})");
+                return Err(Error::other(self.with_logs(problem)));
+            }
+        }
+        self.nodes.clear();
+        Ok(())
+    }
+
+    /// The temporary directory.
+    pub fn dir(&self) -> &Path {
+        self.dir.path()
+    }
+
+    /// The data directory of a single node.
+    pub fn data_dir(&self) -> PathBuf {
+        self.dir().join("data")
+    }
+
+    /// The process IDs, in slot order.
+    pub fn pids(&self) -> Vec<u32> {
+        self.nodes.iter().map(Child::id).collect()
+    }
+
+    /// The slot and `/status` document of the cluster's leader, if one is serving.
+    pub fn leader(&self) -> Option<(usize, Value)> {
+        let mut addresses = self.admin_addresses.iter().enumerate();
+        addresses.find_map(|(slot, address)| {
+            let request = ureq::get(format!("http://{address}/status")).config();
+            let request = request.proxy(None).timeout_global(Some(STATUS_TIMEOUT));
+            let body = request.build().call().ok()?.body_mut().read_to_vec().ok()?;
+            let status: Value = serde_json::from_slice(&body).ok()?;
+            (status["cluster"]["is_ready"] == true).then_some((slot, status))
+        })
+    }
+
+    /// Appends the tail of each node's log to an error message.
+    pub fn with_logs(&self, error: impl ToString) -> String {
+        let mut message = error.to_string();
+        for slot in 0..self.nodes.len() {
+            let log = self.log(slot);
+            let lines: Vec<_> = log.lines().collect();
+            let tail = lines[lines.len().saturating_sub(LOG_TAIL_LINES)..].join("\n");
+            message += &format!("\n--- log of node {slot}\n{tail}");
+        }
+        message
+    }
+
+    fn log(&self, slot: usize) -> String {
+        fs::read_to_string(self.log_path(slot)).unwrap_or_default()
+    }
+
+    fn log_path(&self, slot: usize) -> PathBuf {
+        self.dir().join(format!("node-{slot}.log"))
+    }
+
+    fn terminate(&mut self, signal: Signal) {
+        let is_running = |node: &mut Child| matches!(node.try_wait(), Ok(None));
+        for node in &mut self.nodes {
+            // The PID of a reaped child may already belong to another process.
+            if is_running(node) {
+                let _ = kill_process(Pid::from_child(node), signal);
+            }
+        }
+        let deadline = Instant::now() + STOP_TIMEOUT;
+        for node in &mut self.nodes {
+            while is_running(node) && Instant::now() < deadline {
+                sleep(POLL_INTERVAL);
+            }
+            let _ = node.kill();
+            let _ = node.wait();
+        }
     }
 }
 
-fn command(program: &Path) -> Command {
-    let mut command = Command::new(program);
-    for variable in TOKEN_VARIABLES {
-        command.env_remove(variable);
+impl Drop for LocalService {
+    fn drop(&mut self) {
+        self.terminate(self.drop_signal);
     }
+}
+
+/// A command whose process receives `signal` (such as `"KILL"`) when the spawning thread dies.
+pub fn with_death_signal(signal: &str, binary: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new("setpriv");
+    command.args(["--pdeathsig", signal, "--"]).arg(binary);
     command
 }
 
-/// The first of [`NODES`] free ports, three times.
-fn free_ports() -> Result<[u16; 3], LocalError> {
-    let mut taken = Vec::new();
-    let mut firsts = Vec::new();
-    for _ in 0..TRIES {
-        let at_random = RandomState::new().hash_one(0) % u64::from(PORTS.end - PORTS.start - NODES);
-        // It is below the range's length.
-        let first = PORTS.start + at_random as u16;
-        let listeners: io::Result<Vec<TcpListener>> = (first..first + NODES)
-            .map(|port| TcpListener::bind(("127.0.0.1", port)))
-            .collect();
-        if let Ok(mut listeners) = listeners {
-            // Kept until all are found, so that none is found twice.
-            taken.append(&mut listeners);
-            firsts.push(first);
-        }
-        if let [client, peer, admin] = firsts[..] {
-            return Ok([client, peer, admin]);
-        }
+/// Finds `count` consecutive free loopback ports below the ephemeral range.
+///
+/// # Errors
+///
+/// Fails if 100 random ranges are all in use.
+pub fn free_addresses(count: u16) -> Result<Vec<SocketAddr>> {
+    let probe = |port| {
+        TcpListener::bind(("127.0.0.1", port))
+            .ok()?
+            .local_addr()
+            .ok()
+    };
+    (0..100)
+        .map(|_| fastrand::u16(10_000..32_000 - count))
+        .find_map(|first| (first..first + count).map(probe).collect())
+        .ok_or_else(|| Error::other("no free ports on 127.0.0.1"))
+}
+
+fn ready_address(log: &str) -> Option<SocketAddr> {
+    let (_, rest) = log.split_once(" ready: listening on ")?;
+    rest.split_once(char::is_whitespace)?.0.parse().ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_complete_ready_lines() {
+        let parse = |rest| ready_address(&format!("ticketing ready: listening on {rest}"));
+        let address = "127.0.0.1:4711".parse().ok();
+        assert_eq!(parse("127.0.0.1:4711 (single, sync)\n"), address);
+        assert_eq!(parse("127.0.0.1:4711\n"), address);
+        assert_eq!(parse("127.0.0.1:47"), None);
+        assert_eq!(parse("nothing\n"), None);
+        assert_eq!(ready_address("starting"), None);
     }
-    Err(LocalError::Ports)
+
+    #[test]
+    fn startup_error_includes_stderr() {
+        // The shell complains that there is no script named "serve".
+        let error = Launcher::new("/bin/sh").single().err().unwrap().to_string();
+        let (_, log) = error.split_once("log of node 0").unwrap();
+        assert!(log.contains("serve"), "{error}");
+    }
+
+    #[test]
+    fn free_addresses_are_distinct() {
+        let addresses = std::collections::BTreeSet::from_iter(free_addresses(9).unwrap());
+        assert_eq!(addresses.len(), 9);
+    }
+
+    fn sleeper() -> LocalService {
+        let mut service = LocalService::new(&std::env::temp_dir()).unwrap();
+        let mut command = with_death_signal("KILL", "sh");
+        command.args(["-c", "echo started; exec sleep 60"]);
+        service.spawn(command).unwrap();
+        service.wait_for(|it| it.log(0).find("started")).unwrap();
+        service
+    }
+
+    #[test]
+    fn child_dies_with_parent() {
+        let mut service = std::thread::spawn(sleeper).join().unwrap();
+        assert_eq!(service.nodes[0].wait().unwrap().code(), None);
+    }
+
+    #[test]
+    fn drop_kills_and_reaps_children() {
+        let pid = sleeper().pids()[0];
+        assert!(procfs::process::Process::new(pid as i32).is_err());
+    }
 }

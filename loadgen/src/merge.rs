@@ -1,82 +1,85 @@
-//! Puts the results of several processes together that ran at the same time.
+//! Combines the results of concurrent loadgen processes.
 
 use std::path::{Path, PathBuf};
 
-use crate::checker::{self, Witness};
+use crate::checker::cross_process::{self, ProcessHistory};
 use crate::history;
 use crate::report::{Report, VERSION};
-use crate::sale::Sold;
+use crate::sale::SaleResult;
 
-/// Grants of all histories together that are compared at most: they are held in memory, some 60 bytes each.
-pub const GRANTS_MOST: usize = 50_000_000;
+/// Limit on the total grants in all histories, which take about 60 bytes of memory each.
+pub const GRANTS_MAX: usize = 50_000_000;
 
-/// One result of these.
+/// Combines the JSON reports at `paths` and cross-checks their histories.
 ///
 /// # Errors
-/// One cannot be read, or they did not run at the same time.
+///
+/// Fails if a file is unreadable or the runs did not overlap in time.
 pub fn merge(paths: &[PathBuf]) -> Result<Report, String> {
     let reports: Vec<Report> = paths
         .iter()
         .map(|path| read(path))
         .collect::<Result<_, _>>()?;
-    let mut merged = added(&reports)?;
-    let mut witnesses = Vec::new();
-    let mut left = GRANTS_MOST;
+    let mut merged = combine(&reports)?;
+    let mut histories = Vec::new();
+    let mut left = GRANTS_MAX;
     for (path, report) in paths.iter().zip(&reports) {
         let Some(history) = &report.history else {
             continue;
         };
-        // Moved together with its result; or as it was named from where the run was started.
-        let beside = path.with_file_name(history.file_name().unwrap_or_default());
-        let history = if beside.exists() { &beside } else { history };
-        let told = |error: std::io::Error| format!("{}: {error}", history.display());
-        let (header, holdings) = history::read(history, left).map_err(told)?;
+        // Prefer a history next to the report: both may have been copied from another machine.
+        let sibling = path.with_file_name(history.file_name().unwrap_or_default());
+        let history = if sibling.exists() { &sibling } else { history };
+        let with_path = |error: std::io::Error| format!("{}: {error}", history.display());
+        let (header, holdings) = history::read(history, left).map_err(with_path)?;
         left -= holdings.len();
-        witnesses.push(Witness {
+        histories.push(ProcessHistory {
             boot_id: header.boot_id,
             prefix: header.prefix,
             holdings,
         });
     }
-    merged.checked.push(match (witnesses.len(), merged.machines.len()) {
-        (with, _) if with < reports.len() => format!(
-            "NOT checked between the processes: {} of them ran without --history",
-            reports.len() - with
-        ),
-        (_, 1) => "between the processes: one holder at a time, tokens grow, none comes twice".to_owned(),
-        (_, machines) => format!(
-            "between the processes of one machine: one holder at a time, tokens grow; between all {machines} machines, \
-             whose clocks differ: no token comes twice"
-        ),
-    });
-    let found = checker::check(&witnesses);
+    merged
+        .checked
+        .push(match (histories.len(), merged.machines.len()) {
+            (with, _) if with < reports.len() => format!(
+                "NOT checked across processes: {} ran without --history",
+                reports.len() - with
+            ),
+            (_, 1) => "across processes: mutual exclusion, increasing and unique tokens".to_owned(),
+            (_, machines) => format!(
+                "across processes on each machine: mutual exclusion, increasing tokens; across all \
+             {machines} machines: unique tokens"
+            ),
+        });
+    let found = cross_process::check(&histories);
     merged.violations += found.count();
-    let told = found
-        .told()
+    let examples = found
+        .examples()
         .iter()
-        .map(|it| format!("between processes: {it}"));
-    merged.violations_told.extend(told);
+        .map(|it| format!("across processes: {it}"));
+    merged.violation_examples.extend(examples);
     Ok(merged)
 }
 
 fn read(path: &Path) -> Result<Report, String> {
-    let told = |why: String| format!("{}: {why}", path.display());
-    let text = std::fs::read_to_string(path).map_err(|error| told(error.to_string()))?;
+    let with_path = |reason: String| format!("{}: {reason}", path.display());
+    let text = std::fs::read_to_string(path).map_err(|error| with_path(error.to_string()))?;
     let report: Report = serde_json::from_str(&text)
-        .map_err(|error| told(format!("no result of `loadgen --json`: {error}")))?;
+        .map_err(|error| with_path(format!("not a `loadgen --json` report: {error}")))?;
     match report.version {
-        VERSION if !report.timeline.is_sound() => {
-            Err(told("its timeline has impossible steps".to_owned()))
+        VERSION if !report.timeline.is_valid() => {
+            Err(with_path("invalid timeline step".to_owned()))
         }
         VERSION => Ok(report),
-        other => Err(told(format!(
-            "version {other}, and this program reads {VERSION}"
+        other => Err(with_path(format!(
+            "unsupported report version {other} (expected {VERSION})"
         ))),
     }
 }
 
-/// Counts and histograms add up; rates are those of the time that all had in common.
-fn added(reports: &[Report]) -> Result<Report, String> {
+/// Sums counts and histograms. Throughput covers only the period in which all runs were active.
+fn combine(reports: &[Report]) -> Result<Report, String> {
     let span = |report: &Report| {
         let from_ms = report.began_unix_ms as f64;
         (from_ms, from_ms + report.measured_s * 1e3)
@@ -84,7 +87,7 @@ fn added(reports: &[Report]) -> Result<Report, String> {
     let from_ms = reports.iter().map(|it| span(it).0).fold(f64::MIN, f64::max);
     let until_ms = reports.iter().map(|it| span(it).1).fold(f64::MAX, f64::min);
     let (Some((first, others)), true) = (reports.split_first(), from_ms < until_ms) else {
-        return Err("these runs have no time in common, so their rates do not add up".to_owned());
+        return Err("cannot merge runs that did not overlap in time".to_owned());
     };
     let mut all = first.clone();
     for report in others {
@@ -96,14 +99,14 @@ fn added(reports: &[Report]) -> Result<Report, String> {
         }
         all.connections += report.connections;
         all.disconnected += report.disconnected;
-        all.is_cut_short |= report.is_cut_short;
+        all.interrupted |= report.interrupted;
         all.acquire.merge(&report.acquire);
         all.release.merge(&report.release);
-        for (what, count) in &report.outcomes {
-            *all.outcomes.entry(what.clone()).or_default() += count;
+        for (outcome, count) in &report.outcomes {
+            *all.outcomes.entry(outcome.clone()).or_default() += count;
         }
-        // Somebody else may have been served in that time: it was no longer than the shortest of them.
-        all.longest_silence_ms = all.longest_silence_ms.min(report.longest_silence_ms);
+        // The service-wide gap cannot exceed the gap that any one process saw.
+        all.longest_gap_ms = all.longest_gap_ms.min(report.longest_gap_ms);
         all.unordered_s = all.unordered_s.max(report.unordered_s);
         all.failover = all.failover.or_else(|| report.failover.clone());
         all.sale = match (all.sale.take(), &report.sale) {
@@ -111,20 +114,20 @@ fn added(reports: &[Report]) -> Result<Report, String> {
             (one, other) => one.or_else(|| other.clone()),
         };
         all.violations += report.violations;
-        let told = report.violations_told.iter();
-        all.violations_told.extend(told.cloned());
+        let examples = report.violation_examples.iter();
+        all.violation_examples.extend(examples.cloned());
         all.timeline.merge(report.timeline.clone());
         if all.scenario != report.scenario {
             all.scenario = format!("{} + {}", all.scenario, report.scenario);
         }
     }
     let rates = reports.iter().map(|report| {
-        let all_of_it = report.timeline.rate(span(report).0, span(report).1);
+        let overall = report.timeline.rate(span(report).0, span(report).1);
         let common = report.timeline.rate(from_ms, until_ms);
-        // Pairs as grants: nearly each has its release.
-        match (all_of_it, common) {
+        // Scale the pair rate by the grant rate, since nearly every grant is released.
+        match (overall, common) {
             (Some(whole), Some(common)) if whole > 0.0 => report.pairs_per_s * common / whole,
-            // Shorter than a step of the timeline.
+            // The period is shorter than one timeline bucket.
             _ => report.pairs_per_s,
         }
     });
@@ -135,8 +138,8 @@ fn added(reports: &[Report]) -> Result<Report, String> {
     Ok(all)
 }
 
-impl Sold {
-    /// Both halls together: each process sells seats of its own.
+impl SaleResult {
+    /// Sums two sales. Each process has its own inventory.
     fn with(self, other: &Self) -> Self {
         Self {
             buyers: self.buyers + other.buyers,
@@ -153,44 +156,44 @@ impl Sold {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::latency::Latencies;
     use crate::report::{Machine, Service};
-    use crate::tally::Timeline;
-    use crate::times::Times;
+    use crate::stats::Timeline;
 
-    /// `rates`: how many were granted in each second from `from_s` on.
+    /// `rates` holds the number of grants in each second, starting at `from_s`.
     fn report(from_s: u64, rates: &[u64]) -> Report {
         let mut timeline = Timeline {
             step_ms: 1_000,
             ..Timeline::default()
         };
-        let mut acquire = Times::default();
+        let mut acquire = Latencies::default();
         for (second, granted) in (from_s..).zip(rates) {
-            let mut times = Times::default();
-            (0..*granted).for_each(|_| times.add(1_000_000));
-            acquire.merge(&times);
-            timeline.steps.insert(second, times);
+            let mut latencies = Latencies::default();
+            (0..*granted).for_each(|_| latencies.add(1_000_000));
+            acquire.merge(&latencies);
+            timeline.steps.insert(second, latencies);
         }
         Report {
             version: VERSION,
             scenario: "steady".to_owned(),
             commands: vec!["loadgen".to_owned()],
-            machines: vec![Machine::look()],
+            machines: vec![Machine::detect()],
             service: Service::default(),
             connections: 2,
             began_unix_ms: from_s * 1_000,
             measured_s: rates.len() as f64,
-            is_cut_short: false,
+            interrupted: false,
             pairs_per_s: rates.iter().sum::<u64>() as f64 / rates.len() as f64,
             acquire,
-            release: Times::default(),
+            release: Latencies::default(),
             outcomes: [("granted".to_owned(), rates.iter().sum())].into(),
-            longest_silence_ms: 3.0,
+            longest_gap_ms: 3.0,
             disconnected: 1,
             unordered_s: 0.0,
             failover: None,
             sale: None,
             violations: 0,
-            violations_told: Vec::new(),
+            violation_examples: Vec::new(),
             checked: Vec::new(),
             history: None,
             timeline,
@@ -198,9 +201,9 @@ mod tests {
     }
 
     #[test]
-    fn rates_add_up_over_the_time_in_common_and_histograms_in_all() {
-        let merged = added(&[report(100, &[10, 10, 40]), report(102, &[200, 900])]);
-        let merged = merged.expect("they had a second in common");
+    fn sums_rates_over_common_period() {
+        let merged = combine(&[report(100, &[10, 10, 40]), report(102, &[200, 900])]);
+        let merged = merged.expect("the runs overlap by one second");
         assert_eq!((merged.pairs_per_s, merged.measured_s), (240.0, 1.0));
         assert_eq!(
             (merged.acquire.count(), merged.outcomes["granted"]),
@@ -208,6 +211,6 @@ mod tests {
         );
         assert_eq!((merged.connections, merged.disconnected), (4, 2));
         assert_eq!((merged.machines.len(), merged.commands.len()), (1, 2));
-        assert!(added(&[report(100, &[10]), report(101, &[10])]).is_err());
+        assert!(combine(&[report(100, &[10]), report(101, &[10])]).is_err());
     }
 }

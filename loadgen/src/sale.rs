@@ -1,5 +1,7 @@
-//! A ticket sale: buyers, and the seats they want. What a seat's row would be in a database is here a value that is
-//! read, thought about and written in three steps, so that two holders at once sell it twice; and it carries the fence.
+//! The seat inventory of the `sale` scenario.
+//!
+//! A seat models a database row with a fencing token. Buyers check and update it in separate steps,
+//! so two simultaneous lock holders would sell it twice.
 
 use std::sync::atomic::{AtomicI64, AtomicU64, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -7,13 +9,13 @@ use std::sync::{Mutex, PoisonError};
 use serde::{Deserialize, Serialize};
 
 /// The seats of all events.
-pub struct Hall {
+pub struct Inventory {
     seats: Vec<Mutex<Seat>>,
     per_event: u32,
-    /// Seats of each event that are not sold.
+    /// Unsold seats per event.
     stock: Vec<AtomicI64>,
-    came: AtomicU64,
-    left: AtomicU64,
+    arrived: AtomicU64,
+    unserved: AtomicU64,
     sold: AtomicU64,
     taken: AtomicU64,
     oversold: AtomicU64,
@@ -26,27 +28,27 @@ struct Seat {
     fence: u64,
 }
 
-/// How the sale went.
+/// The result of a sale.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Sold {
-    /// Buyers who came.
+pub struct SaleResult {
+    /// Buyers that arrived.
     pub buyers: u64,
-    /// Seats that there were.
+    /// Total seats.
     pub seats: u64,
-    /// Seats that were sold.
+    /// Seats sold.
     pub sold: u64,
-    /// Buyers who held the lock of a seat that was sold already.
+    /// Buyers that got the lock but found the seat sold.
     pub taken: u64,
-    /// Buyers who went without an answer about their seat: their time in line was up.
+    /// Buyers that never got the lock.
     pub unserved: u64,
-    /// Seats that were sold to two: a broken promise.
+    /// Seats sold twice. Each is a violation.
     pub oversold: u64,
-    /// Writes that the fence refused, of holders that had been overtaken: the lease had ended.
+    /// Writes rejected because of a stale fencing token.
     pub refused_by_fence: u64,
 }
 
-impl Hall {
-    /// A hall in which every seat is free.
+impl Inventory {
+    /// Creates an inventory with all seats free.
     #[must_use]
     pub fn new(events: u32, per_event: u32) -> Self {
         let all = events as usize * per_event as usize;
@@ -56,8 +58,8 @@ impl Hall {
             stock: (0..events)
                 .map(|_| AtomicI64::new(per_event.into()))
                 .collect(),
-            came: AtomicU64::new(0),
-            left: AtomicU64::new(0),
+            arrived: AtomicU64::new(0),
+            unserved: AtomicU64::new(0),
             sold: AtomicU64::new(0),
             taken: AtomicU64::new(0),
             oversold: AtomicU64::new(0),
@@ -65,42 +67,42 @@ impl Hall {
         }
     }
 
-    /// How many events there are.
+    /// The number of events.
     #[must_use]
     pub fn events(&self) -> u32 {
         self.stock.len() as u32
     }
 
-    /// How many seats each event has.
+    /// Seats per event.
     #[must_use]
     pub fn per_event(&self) -> u32 {
         self.per_event
     }
 
-    /// A buyer comes.
-    pub fn come(&self) {
-        self.came.fetch_add(1, Ordering::Relaxed);
+    /// Counts a new buyer.
+    pub fn record_arrival(&self) {
+        self.arrived.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// A buyer goes who never held the lock.
-    pub fn leave(&self) {
-        self.left.fetch_add(1, Ordering::Relaxed);
+    /// Counts a buyer that gave up without getting the lock.
+    pub fn record_unserved(&self) {
+        self.unserved.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// How it goes, for people.
+    /// A status line for the progress display.
     #[must_use]
-    pub fn so_far(&self) -> String {
-        let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+    pub fn status(&self) -> String {
+        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         format!(
-            "{} of {} seats sold to {} buyers, {} twice",
-            of(&self.sold),
+            "{} of {} seats sold, {} buyers, {} oversold",
+            read(&self.sold),
             self.seats.len(),
-            of(&self.came),
-            of(&self.oversold)
+            read(&self.arrived),
+            read(&self.oversold)
         )
     }
 
-    /// The number of a seat, which is its key.
+    /// The key number of a seat.
     #[must_use]
     pub fn seat(&self, event: u32, seat: u32) -> u32 {
         event * self.per_event + seat
@@ -111,7 +113,7 @@ impl Hall {
         row.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Whether the seat is free, as its holder reads it.
+    /// Checks whether the seat is unsold. The caller should hold its lock.
     #[must_use]
     pub fn is_free(&self, seat: u32) -> bool {
         let is_free = self.at(seat).buyer.is_none();
@@ -121,7 +123,7 @@ impl Hall {
         is_free
     }
 
-    /// The holder of `token`, who has read that the seat is free, sells it.
+    /// Sells the seat unless `token` is stale.
     pub fn sell(&self, seat: u32, buyer: u32, token: u64) {
         let mut row = self.at(seat);
         if row.fence >= token {
@@ -139,50 +141,51 @@ impl Hall {
         }
     }
 
-    /// How it went.
+    /// The totals so far.
     #[must_use]
-    pub fn result(&self) -> Sold {
-        let of = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
-        Sold {
-            buyers: of(&self.came),
+    pub fn result(&self) -> SaleResult {
+        let read = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
+        SaleResult {
+            buyers: read(&self.arrived),
             seats: self.seats.len() as u64,
-            sold: of(&self.sold),
-            taken: of(&self.taken),
-            unserved: of(&self.left),
-            oversold: of(&self.oversold),
-            refused_by_fence: of(&self.stale),
+            sold: read(&self.sold),
+            taken: read(&self.taken),
+            unserved: read(&self.unserved),
+            oversold: read(&self.oversold),
+            refused_by_fence: read(&self.stale),
         }
     }
 }
 
-/// Draws from 0 to `count` - 1, small numbers more often: number n has the weight 1 / (n + 1)^skew.
+/// A Zipf distribution over `0..count`: `n` has weight `1 / (n + 1)^skew`.
 pub struct Zipf {
-    // How much of all weight lies at or below each number.
-    up_to: Vec<f64>,
+    cumulative: Vec<f64>,
 }
 
 impl Zipf {
-    /// All the same with `skew` 0.
+    /// Creates the distribution, which is uniform if `skew` is 0.
     #[must_use]
     pub fn new(count: u32, skew: f64) -> Self {
         let mut total = 0.0;
-        let mut up_to: Vec<f64> = (0..count)
+        let mut cumulative: Vec<f64> = (0..count)
             .map(|n| {
                 total += (f64::from(n) + 1.0).powf(-skew);
                 total
             })
             .collect();
-        for weight in &mut up_to {
+        for weight in &mut cumulative {
             *weight /= total;
         }
-        Self { up_to }
+        Self { cumulative }
     }
 
-    /// The number at `point`, which is drawn evenly from 0 to below 1.
+    /// Maps a uniform sample in `[0, 1)` to a value.
     #[must_use]
     pub fn at(&self, point: f64) -> u32 {
-        let n = self.up_to.partition_point(|up_to| *up_to <= point);
-        n.min(self.up_to.len() - 1) as u32
+        let n = self
+            .cumulative
+            .partition_point(|cumulative| *cumulative <= point);
+        n.min(self.cumulative.len() - 1) as u32
     }
 }
 
@@ -191,44 +194,44 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_seat_is_sold_once_and_a_second_time_is_found() {
-        let hall = Hall::new(2, 3);
-        let seat = hall.seat(1, 2);
-        assert!(hall.is_free(seat));
-        hall.sell(seat, 7, 100);
-        assert!(!hall.is_free(seat));
-        let mut expected = Sold {
+    fn detects_double_sale() {
+        let inventory = Inventory::new(2, 3);
+        let seat = inventory.seat(1, 2);
+        assert!(inventory.is_free(seat));
+        inventory.sell(seat, 7, 100);
+        assert!(!inventory.is_free(seat));
+        let mut expected = SaleResult {
             seats: 6,
             sold: 1,
             taken: 1,
-            ..Sold::default()
+            ..SaleResult::default()
         };
-        assert_eq!(hall.result(), expected);
-        // Who was overtaken is refused; who held it at the same time is found.
-        hall.sell(seat, 8, 99);
+        assert_eq!(inventory.result(), expected);
+        // A stale token is fenced off, but a concurrent holder with a newer token oversells.
+        inventory.sell(seat, 8, 99);
         expected.refused_by_fence = 1;
-        assert_eq!(hall.result(), expected);
-        hall.sell(seat, 9, 101);
+        assert_eq!(inventory.result(), expected);
+        inventory.sell(seat, 9, 101);
         expected.oversold = 1;
-        assert_eq!(hall.result(), expected);
+        assert_eq!(inventory.result(), expected);
     }
 
     #[test]
-    fn an_event_that_sells_more_than_it_has_is_found() {
-        let hall = Hall::new(1, 1);
-        hall.sell(0, 1, 1);
-        hall.sell(0, 2, 2);
-        // The seat, and the stock below zero.
-        assert_eq!(hall.result().oversold, 2);
+    fn detects_negative_stock() {
+        let inventory = Inventory::new(1, 1);
+        inventory.sell(0, 1, 1);
+        inventory.sell(0, 2, 2);
+        // Counted once for the seat and once for the negative stock.
+        assert_eq!(inventory.result().oversold, 2);
     }
 
     #[test]
-    fn zipf_prefers_small_numbers_and_reaches_all() {
+    fn zipf_favors_low_values() {
         let even = Zipf::new(4, 0.0);
         let drawn: Vec<u32> = [0.0, 0.25, 0.5, 0.75, 0.999].map(|p| even.at(p)).to_vec();
         assert_eq!(drawn, [0, 1, 2, 3, 3]);
         let skewed = Zipf::new(4, 1.0);
-        // The weights are 12, 6, 4 and 3 of 25.
+        // The weights are 12/25, 6/25, 4/25 and 3/25.
         let drawn: Vec<u32> = [0.0, 0.47, 0.49, 0.73, 0.87, 0.89]
             .map(|p| skewed.at(p))
             .to_vec();

@@ -1,24 +1,25 @@
-//! SIGINT, SIGTERM and SIGHUP: the first ends the run with a result, the second ends the program.
+//! Counts SIGINT, SIGTERM and SIGHUP. The first stops the run; the second exits without a report.
 
 use std::io;
 
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 
-/// How many of them came.
+/// The number of termination signals received.
 #[derive(Clone)]
 pub struct Signals(watch::Receiver<u32>);
 
 impl Signals {
-    /// Counts from now on; inside a runtime.
+    /// Installs the handlers. Requires a Tokio runtime.
     ///
     /// # Errors
-    /// The system refuses.
+    ///
+    /// Fails if a handler cannot be installed.
     pub fn listen() -> io::Result<Self> {
         let (sender, receiver) = watch::channel(0);
         let mut interrupt = signal(SignalKind::interrupt())?;
         let mut terminate = signal(SignalKind::terminate())?;
-        // The terminal is gone: nodes that were started here must not outlive that.
+        // Closing the terminal must also stop a local cluster.
         let mut hang_up = signal(SignalKind::hangup())?;
         tokio::spawn(async move {
             loop {
@@ -33,18 +34,22 @@ impl Signals {
         Ok(Self(receiver))
     }
 
-    /// Waits until so many have come.
-    pub async fn reach(&self, count: u32) {
+    /// Waits until `count` signals have arrived.
+    pub async fn wait_for(&self, count: u32) {
         let mut receiver = self.0.clone();
-        if receiver.wait_for(|came| *came >= count).await.is_err() {
-            // The counting task is gone, and with it the runtime.
+        if receiver
+            .wait_for(|received| *received >= count)
+            .await
+            .is_err()
+        {
+            // The runtime is shutting down.
             std::future::pending::<()>().await;
         }
     }
 
-    /// Whether the run is to end.
+    /// Whether any signal has arrived.
     #[must_use]
-    pub fn came(&self) -> bool {
+    pub fn received(&self) -> bool {
         *self.0.borrow() > 0
     }
 }

@@ -1,27 +1,26 @@
-//! Client frames, written and parsed.
+//! Encoding and parsing of client frames.
 
 use std::hint::black_box;
 
 use criterion::{Criterion, Throughput};
 use ticketing_protocol::{Parsed, ParsedReply, Reply, Request, parse_reply, parse_request};
 
-/// Frames that one read brings.
 const FRAMES: u64 = 256;
 const KEY: &[u8] = b"sale/2026-07/seat-A-0012";
 const TOKEN: u64 = 1_883_323_119_960_065;
 
 pub fn run(criterion: &mut Criterion) {
-    let mut group = criterion.benchmark_group("codec, a frame of 256");
+    let mut group = criterion.benchmark_group("codec, 256 frames");
     group.throughput(Throughput::Elements(FRAMES));
     let mut out = Vec::new();
-    group.bench_function("acquires and releases written", |bencher| {
+    group.bench_function("encode requests", |bencher| {
         bencher.iter(|| {
             out.clear();
             requests(black_box(KEY), &mut out);
             out.len()
         });
     });
-    group.bench_function("acquires and releases parsed", |bencher| {
+    group.bench_function("parse requests", |bencher| {
         bencher.iter(|| {
             let mut rest = black_box(&out[..]);
             let mut ids = 0;
@@ -29,18 +28,18 @@ pub fn run(criterion: &mut Criterion) {
                 ids += request.map_or(0, |request| request.request_id());
                 rest = &rest[consumed..];
             }
-            assert!(rest.is_empty(), "all of them were parsed");
+            assert!(rest.is_empty(), "unparsed requests remain");
             ids
         });
     });
-    group.bench_function("replies written", |bencher| {
+    group.bench_function("encode replies", |bencher| {
         bencher.iter(|| {
             out.clear();
             replies(black_box(TOKEN), &mut out);
             out.len()
         });
     });
-    group.bench_function("replies parsed", |bencher| {
+    group.bench_function("parse replies", |bencher| {
         bencher.iter(|| {
             let mut rest = black_box(&out[..]);
             let mut ids = 0;
@@ -48,7 +47,7 @@ pub fn run(criterion: &mut Criterion) {
                 ids += reply.request_id().unwrap_or_default();
                 rest = &rest[consumed..];
             }
-            assert!(rest.is_empty(), "all of them were parsed");
+            assert!(rest.is_empty(), "unparsed replies remain");
             ids
         });
     });

@@ -1,27 +1,26 @@
-//! The lock table of one shard, with a log that commits at once: whatever the table proposes is applied to it before
-//! the next request, under the next index.
+//! One shard's lock table, with every proposal committed immediately.
 
 use criterion::{Criterion, Throughput};
 use ticketing::locks::{Answer, Command, LockTable, Origin, Outputs, TableLimits, key_hash};
 
 const HELD: usize = 1_000_000;
-const LINES: [usize; 3] = [1, 1_000, 100_000];
-/// Keys that are asked for by turns: more than a cache holds when a million are held.
-const ASKED: usize = 1 << 16;
+const QUEUE_LENGTHS: [usize; 3] = [1, 1_000, 100_000];
+/// Enough distinct keys to cause cache misses in a large table.
+const FREE_KEYS: usize = 1 << 16;
 const WAIT_S: u8 = 255;
 const LEASE_S: u8 = 250;
 
 pub fn run(criterion: &mut Criterion) {
-    let mut group = criterion.benchmark_group("lock table, a pair");
+    let mut group = criterion.benchmark_group("lock table");
     group.throughput(Throughput::Elements(1));
     for held in [0, HELD] {
         let mut shard = Shard::new();
         for number in 0..held {
             shard.acquire(&Key::new("held", number));
         }
-        let free: Vec<Key> = (0..ASKED).map(|n| Key::new("free", n)).collect();
+        let free: Vec<Key> = (0..FREE_KEYS).map(|n| Key::new("free", n)).collect();
         let mut next = free.iter().cycle();
-        let name = format!("a free key taken and given back, {held} held");
+        let name = format!("acquire and release, {held} other keys held");
         group.bench_function(name, |bencher| {
             bencher.iter(|| {
                 if let Some(key) = next.next() {
@@ -32,20 +31,20 @@ pub fn run(criterion: &mut Criterion) {
         });
         assert_eq!(shard.table.stats().locks, held as u64);
     }
-    for in_line in LINES {
+    for waiters in QUEUE_LENGTHS {
         let mut shard = Shard::new();
         let key = Key::new("hot", 0);
         let mut token = shard.acquire(&key);
-        (0..in_line).for_each(|_| shard.stand_in_line(&key));
-        let name = format!("a key handed on, {in_line} in line");
+        (0..waiters).for_each(|_| shard.enqueue(&key));
+        let name = format!("handoff, {waiters} waiters");
         group.bench_function(name, |bencher| {
             bencher.iter(|| {
                 shard.release(&key, token);
                 token = shard.granted;
-                shard.stand_in_line(&key);
+                shard.enqueue(&key);
             });
         });
-        assert_eq!(shard.table.stats().waiting, in_line as u64);
+        assert_eq!(shard.table.stats().waiting, waiters as u64);
     }
     group.finish();
 }
@@ -87,21 +86,20 @@ impl Shard {
         }
     }
 
-    /// Takes a free key; its token.
+    /// Acquires a free key and returns its token.
     fn acquire(&mut self, key: &Key) -> u64 {
-        self.ask(key);
+        self.request(key);
         self.commit(key);
-        assert_eq!(self.granted, self.index, "the key was free");
+        assert_eq!(self.granted, self.index, "the key must be free");
         self.granted
     }
 
-    /// Asks for a key that is held.
-    fn stand_in_line(&mut self, key: &Key) {
-        self.ask(key);
-        assert!(self.out.is_empty(), "the key was held");
+    /// Joins the wait queue of a held key.
+    fn enqueue(&mut self, key: &Key) {
+        self.request(key);
+        assert!(self.out.is_empty(), "the key must be held");
     }
 
-    /// Gives a key back, which hands it on if somebody waits.
     fn release(&mut self, key: &Key, token: u64) {
         let origin = self.origin();
         let (hash, name) = (key.hash, key.name.as_bytes());
@@ -110,7 +108,7 @@ impl Shard {
         self.commit(key);
     }
 
-    fn ask(&mut self, key: &Key) {
+    fn request(&mut self, key: &Key) {
         let origin = self.origin();
         let (hash, name) = (key.hash, key.name.as_bytes());
         let out = &mut self.out;
@@ -128,23 +126,23 @@ impl Shard {
         }
     }
 
-    /// Applies what was proposed, all of it about `key`.
+    /// Applies the pending proposals, which must all concern `key`.
     fn commit(&mut self, key: &Key) {
         for payload in self.out.proposals.payloads() {
             self.index += 1;
-            let command = Command::decode(payload).expect("the table encoded it");
+            let command = Command::decode(payload).expect("valid command");
             let out = &mut self.committed;
             self.table
                 .apply(0, self.index, key.hash, command, true, out);
         }
-        for (_, answer) in self.committed.answers.drain(..) {
-            match answer {
+        for (_, reply) in self.committed.answers.drain(..) {
+            match reply {
                 Answer::Acquired { token, .. } => self.granted = token,
                 Answer::Released => {}
-                other => panic!("a healthy table does not say {other:?}"),
+                other => panic!("unexpected reply: {other:?}"),
             }
         }
-        assert!(self.committed.is_empty(), "nothing else was proposed");
+        assert!(self.committed.is_empty(), "unexpected extra output");
         self.out.clear();
     }
 }

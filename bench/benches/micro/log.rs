@@ -1,4 +1,4 @@
-//! The log: a batch encoded and sealed, and written to a real file.
+//! Encoding log batches and writing them to a file.
 
 use std::time::{Duration, Instant};
 
@@ -11,21 +11,21 @@ use ticketing_raftlog::{
 
 const BATCH: u64 = 64;
 const SEGMENT_BYTES: u32 = 16 << 20;
-/// A log that has as many is thrown away, and a new one begun.
-const SEGMENTS_MOST: usize = 4;
+/// Start a new log at this many segments, to bound disk use.
+const SEGMENTS_MAX: usize = 4;
 const TERM: Term = Term(1);
 
 pub fn run(criterion: &mut Criterion) {
     let commands = commands();
-    let mut group = criterion.benchmark_group("log, a command of 64");
+    let mut group = criterion.benchmark_group("log encoding, 64 commands");
     group.throughput(Throughput::Elements(BATCH));
     let mut plan = Plan::new();
-    group.bench_function("batch encoded", |bencher| {
+    group.bench_function("encode batch", |bencher| {
         bencher.iter(|| plan.batch(&commands));
     });
     group.finish();
 
-    let mut group = criterion.benchmark_group("log, a batch of 64");
+    let mut group = criterion.benchmark_group("log append, 64 commands");
     let mut files = Files::new();
     group.bench_function("written to the page cache", |bencher| {
         bencher.iter_custom(|batches| {
@@ -40,7 +40,7 @@ pub fn run(criterion: &mut Criterion) {
     group.finish();
 }
 
-/// Hand-overs of one key after the other.
+/// One batch of lock handoffs.
 fn commands() -> Vec<Vec<u8>> {
     let command = |number| {
         let key = format!("sale/2026-07/seat-{:07}", number / 2);
@@ -59,7 +59,7 @@ fn commands() -> Vec<Vec<u8>> {
     (0..BATCH).map(command).collect()
 }
 
-/// Batches planned without a file.
+/// Encodes batches without writing them.
 struct Plan {
     planner: Planner,
     buffer: Vec<u8>,
@@ -71,7 +71,7 @@ impl Plan {
         let segment_id = SegmentId(1);
         let start = PlannerStart {
             cluster_id: ClusterId([1; 16]),
-            active: room(segment_id),
+            active: segment(segment_id),
             offset: ticketing_raftlog::limits::SEGMENT_HEADER_BYTES as u32,
             previous_crc: 0,
             next_index: LogIndex(1),
@@ -90,11 +90,11 @@ impl Plan {
         let mut batch = self.planner.begin(std::mem::take(&mut self.buffer), None);
         for command in commands {
             let pushed = batch.push(EntryKind::Command, TERM, command);
-            assert!(pushed.is_ok(), "a segment has room for them");
+            assert!(pushed.is_ok(), "the batch must fit in a segment");
         }
-        let spare = Some(room(self.next_use));
+        let spare = Some(segment(self.next_use));
         let planned = self.planner.plan(batch, spare, false);
-        let planned = planned.expect("the spare is empty");
+        let planned = planned.expect("the spare segment is empty");
         if planned.rolled {
             self.next_use = SegmentId(self.next_use.0 + 1);
         }
@@ -103,59 +103,59 @@ impl Plan {
     }
 }
 
-fn room(segment_id: SegmentId) -> SegmentInfo {
+fn segment(segment_id: SegmentId) -> SegmentInfo {
     SegmentInfo {
         segment_id,
         segment_bytes: SEGMENT_BYTES,
     }
 }
 
-/// A log in a folder that goes when it goes.
+/// A log in a temporary directory.
 struct Files {
     log: Log,
-    // Dropped behind the log.
-    _folder: (DataDir, tempfile::TempDir),
+    // Declared after `log` so that it is dropped last.
+    _dir: (DataDir, tempfile::TempDir),
 }
 
 impl Files {
     fn new() -> Self {
-        let dir = tempfile::tempdir().expect("room for a folder");
+        let dir = tempfile::tempdir().expect("create temp dir");
         let options = OpenOptions {
             segment_bytes: SEGMENT_BYTES,
             now_unix_s: 1,
             ..OpenOptions::default()
         };
-        let opened = DataDir::open_single(&dir.path().join("data"), &options).expect("a new log");
+        let opened = DataDir::open_single(&dir.path().join("data"), &options).expect("create log");
         Self {
             log: opened.log,
-            _folder: (opened.data_dir, dir),
+            _dir: (opened.data_dir, dir),
         }
     }
 
-    /// How long it takes to write so many batches; to encode them, and to make segments, does not count.
+    /// Times the writes only, excluding encoding and segment allocation.
     fn time(
         &mut self,
         batches: u64,
         commands: &[Vec<u8>],
         write: impl Fn(&mut Log, PendingWrite) -> std::io::Result<Vec<u8>>,
     ) -> Duration {
-        let mut took = Duration::ZERO;
+        let mut elapsed = Duration::ZERO;
         let mut buffer = Vec::new();
         for _ in 0..batches {
-            if self.log.segments().count() >= SEGMENTS_MOST {
+            if self.log.segments().count() >= SEGMENTS_MAX {
                 *self = Self::new();
             }
-            blocking::ensure_spare(&mut self.log).expect("room on the disk");
+            blocking::ensure_spare(&mut self.log).expect("allocate a spare segment");
             let mut batch = self.log.begin(buffer);
             for command in commands {
                 let pushed = batch.push(EntryKind::Command, TERM, command);
-                assert!(pushed.is_ok(), "a segment has room for them");
+                assert!(pushed.is_ok(), "the batch must fit in a segment");
             }
-            let sealed = self.log.finish(batch).expect("there is a spare");
+            let sealed = self.log.finish(batch).expect("a spare segment exists");
             let begin = Instant::now();
-            buffer = write(&mut self.log, sealed).expect("the disk works");
-            took += begin.elapsed();
+            buffer = write(&mut self.log, sealed).expect("write batch");
+            elapsed += begin.elapsed();
         }
-        took
+        elapsed
     }
 }

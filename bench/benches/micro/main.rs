@@ -2,8 +2,8 @@
 //!
 //! `make bench SUITE=micro` runs them. Criterion's options and name filters apply.
 
+mod channels;
 mod codec;
-mod lanes;
 mod locks;
 mod log;
 mod raft;
@@ -24,6 +24,6 @@ fn settings() -> Criterion {
 criterion_group! {
     name = parts;
     config = settings();
-    targets = codec::run, locks::run, lanes::run, log::run, raft::run
+    targets = codec::run, locks::run, channels::run, log::run, raft::run
 }
 criterion_main!(parts);

@@ -1,15 +1,11 @@
-//! The same load against Ticketing and against other lock services, by turns in one run.
-//!
-//! `compare` starts each system itself, one at a time, in a temporary folder, and puts the loads on
-//! it from a client process of its own (`compare client`). `compare report` makes one report of
-//! several runs' JSON.
+//! Runs the same workloads against Ticketing and other lock services, interleaved in one run.
 
-mod bounds;
-mod client;
+mod floors;
+
 mod clients;
-mod load;
-mod others;
-mod processes;
+
+mod launch;
+
 mod report;
 mod run;
 mod systems;
@@ -19,26 +15,23 @@ use std::error::Error;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
-use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
-use ticketing_bench::machine::{Awake, Machine};
+use ticketing_bench::machine::{Awake, describe};
 
-use client::{ClientArgs, Tuning};
-use load::Load;
-use others::missing_packages;
+use launch::missing_packages;
 use report::Report;
-use run::Rounds;
-use systems::Family;
+use systems::{Family, Load};
 
-/// The client libraries, as the lock file has them.
+/// Client libraries whose versions are reported.
 const LIBRARIES: [&str; 4] = ["etcd-client", "redis", "tokio-postgres", "zookeeper-client"];
 const LOCK_FILE: &str = include_str!("../Cargo.lock");
 
 const FAILED: u8 = 1;
 const BAD_USAGE: u8 = 2;
 
-/// Compares Ticketing with etcd, ZooKeeper, Redis and PostgreSQL; exit code 1 if it falls short of a bound.
+/// Compare Ticketing with etcd, ZooKeeper, Redis and PostgreSQL. Exits with code 1 if a ratio is
+/// below its floor.
 #[derive(Parser)]
 #[command(
     version,
@@ -54,11 +47,9 @@ struct Cli {
 
 #[derive(Subcommand)]
 enum Sub {
-    /// Puts one load on a system that runs already, and prints JSON.
-    Client(ClientArgs),
-    /// Makes one report of the JSON of several runs.
+    /// Combine several runs into one report.
     Report {
-        /// The runs' JSON.
+        /// Files written by `--json`.
         #[arg(required = true)]
         files: Vec<PathBuf>,
         #[command(flatten)]
@@ -68,56 +59,62 @@ enum Sub {
 
 #[derive(Args)]
 struct Compare {
-    /// The `ticketing` program.
+    /// The `ticketing` binary.
     #[arg(long, default_value = "target/release/ticketing")]
     server: PathBuf,
-    /// One round with short loads.
+    /// Run one short round.
     #[arg(long)]
     quick: bool,
-    /// Which of the others, with commas between.
+    /// Systems to compare with, comma-separated.
     #[arg(
         long,
         value_delimiter = ',',
         default_value = "etcd,zookeeper,redis,postgresql"
     )]
     only: Vec<Family>,
-    /// Which loads, with commas between.
+    /// Workloads to run, comma-separated.
     #[arg(
         long,
         value_delimiter = ',',
-        default_value = "contended,one-key-a-task,hot-key"
+        default_value = "contended,uncontended,hot-key"
     )]
     loads: Vec<Load>,
-    /// Rounds (3; 1 with --quick).
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100))]
-    rounds: Option<u32>,
-    /// Milliseconds that each load is measured (2,000; 1,000 with --quick).
+    /// Number of rounds.
+    #[arg(long, default_value_t = 3, default_value_if("quick", "true", "1"), value_parser = clap::value_parser!(u32).range(1..=100))]
+    rounds: u32,
+    /// Milliseconds to measure each workload.
     #[arg(long, value_parser = clap::value_parser!(u64).range(100..=60_000))]
-    window_ms: Option<u64>,
-    /// Milliseconds that each load runs before (700; 500 with --quick); ZooKeeper's first one longer.
+    #[arg(default_value_t = 2_000, default_value_if("quick", "true", "1000"))]
+    window_ms: u64,
+    /// Milliseconds of warm-up per workload. ZooKeeper's first warm-up is longer.
     #[arg(long, value_parser = clap::value_parser!(u64).range(0..=60_000))]
-    warm_up_ms: Option<u64>,
-    /// Pairs measured at most in each load.
+    #[arg(default_value_t = 700, default_value_if("quick", "true", "500"))]
+    warm_up_ms: u64,
+    /// End a measurement early after this many pairs.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     max_pairs: u64,
-    /// Where the temporary data folders go; a disk, if durability is to mean something.
+    /// Parent of the temporary data directories. Use a real disk.
     #[arg(long, default_value_os_t = std::env::temp_dir())]
     data_root: PathBuf,
-    /// Lets idle cores sleep; otherwise root keeps them awake while it measures.
+    /// Do not keep idle cores awake.
     #[arg(long)]
     let_cores_sleep: bool,
-    #[command(flatten)]
-    tuning: Tuning,
+    /// Connections or sessions shared by the tasks of etcd, ZooKeeper and Redis.
+    #[arg(long)]
+    connections: Option<usize>,
+    /// Run clients on Tokio's multi-thread runtime instead of the current-thread one.
+    #[arg(long)]
+    multi_thread: bool,
     #[command(flatten)]
     output: Output,
 }
 
 #[derive(Args)]
 struct Output {
-    /// Where to write all figures as JSON.
+    /// Write the results to this JSON file.
     #[arg(long)]
     json: Option<PathBuf>,
-    /// Where to write the plot as SVG.
+    /// Write a bar chart to this SVG file.
     #[arg(long)]
     plot: Option<PathBuf>,
 }
@@ -125,7 +122,6 @@ struct Output {
 fn main() -> ExitCode {
     let cli = Cli::parse();
     let done = match &cli.command {
-        Some(Sub::Client(args)) => run_client(args),
         Some(Sub::Report { files, output }) => join(files, output),
         None => compare(&cli.compare),
     };
@@ -138,12 +134,6 @@ fn main() -> ExitCode {
     }
 }
 
-fn run_client(args: &ClientArgs) -> Result<ExitCode, Box<dyn Error>> {
-    let measured = client::run(args).map_err(|error| error as Box<dyn Error>)?;
-    println!("{}", serde_json::to_string(&measured)?);
-    Ok(ExitCode::SUCCESS)
-}
-
 fn join(files: &[PathBuf], output: &Output) -> Result<ExitCode, Box<dyn Error>> {
     let read = |path: &PathBuf| -> Result<Report, Box<dyn Error>> {
         let text = fs::read_to_string(path);
@@ -153,7 +143,7 @@ fn join(files: &[PathBuf], output: &Output) -> Result<ExitCode, Box<dyn Error>> 
         report.map_err(|error: Box<dyn Error>| format!("{}: {error}", path.display()).into())
     };
     let reports = files.iter().map(read).collect::<Result<_, _>>()?;
-    tell(&Report::joined(reports)?, output)
+    write_report(&Report::joined(reports)?, output)
 }
 
 fn compare(args: &Compare) -> Result<ExitCode, Box<dyn Error>> {
@@ -161,40 +151,23 @@ fn compare(args: &Compare) -> Result<ExitCode, Box<dyn Error>> {
     if !missing.is_empty() {
         let missing = missing.join(" ");
         eprintln!(
-            "compare: missing Debian packages: {missing}. Install them (apt-get install \
-             --no-install-recommends {missing}), or leave systems out with --only"
+            "compare: missing packages; run `apt-get install --no-install-recommends {missing}` \
+             or select other systems with --only"
         );
         return Ok(ExitCode::from(BAD_USAGE));
     }
-    let [rounds, window_ms, warm_up_ms] = if args.quick {
-        [1, 1_000, 500]
-    } else {
-        [3, 2_000, 700]
-    };
-    let window = Duration::from_millis(args.window_ms.unwrap_or(window_ms));
-    let rounds = Rounds {
-        server: args.server.clone(),
-        data_root: args.data_root.clone(),
-        rounds: args.rounds.unwrap_or(rounds as u32),
-        families: args.only.clone(),
-        loads: args.loads.clone(),
-        warm_up: Duration::from_millis(args.warm_up_ms.unwrap_or(warm_up_ms)),
-        window,
-        max_pairs: args.max_pairs,
-        tuning: args.tuning,
-    };
     let awake = Awake::keep(!args.let_cores_sleep);
-    let machine = Machine::look(&args.data_root, &awake)?;
+    let machine = describe(&args.data_root, &awake)?;
     let versions = versions(&args.server, &args.only)?;
-    let runs = rounds.run()?;
-    tell(
-        &Report::new(&machine, versions, window.as_secs_f64(), runs),
+    let runs = run::rounds(args)?;
+    write_report(
+        &Report::new(machine, versions, args.window_ms as f64 / 1e3, runs),
         &args.output,
     )
 }
 
-/// Prints and writes it; the exit code says whether every bound holds.
-fn tell(report: &Report, output: &Output) -> Result<ExitCode, Box<dyn Error>> {
+/// Writes the report and returns a failure code if a ratio is below its floor.
+fn write_report(report: &Report, output: &Output) -> Result<ExitCode, Box<dyn Error>> {
     print!("{report}");
     if let Some(path) = &output.json {
         fs::write(path, serde_json::to_string_pretty(report)? + "\n")?;
@@ -208,7 +181,7 @@ fn tell(report: &Report, output: &Output) -> Result<ExitCode, Box<dyn Error>> {
         .filter(|ratio| ratio.is_failed())
         .count();
     if failed > 0 {
-        println!("compare: FAILED: {failed} of the ratios are below their bound");
+        println!("compare: FAILED: {failed} ratios are below their floor");
         return Ok(ExitCode::from(FAILED));
     }
     Ok(ExitCode::SUCCESS)
@@ -223,11 +196,11 @@ fn versions(
     let own = String::from_utf8_lossy(&output.stdout).trim().to_owned();
     let mut versions = BTreeMap::from([("Ticketing".to_owned(), own)]);
     for family in families {
-        versions.insert(format!("{family:?}"), others::version(*family)?);
+        versions.insert(format!("{family:?}"), launch::version(*family)?);
     }
     for library in LIBRARIES {
-        let behind = LOCK_FILE.split_once(&format!("name = \"{library}\"\nversion = \""));
-        if let Some((version, _)) = behind.and_then(|(_, behind)| behind.split_once('"')) {
+        let rest = LOCK_FILE.split_once(&format!("name = \"{library}\"\nversion = \""));
+        if let Some((version, _)) = rest.and_then(|(_, rest)| rest.split_once('"')) {
             versions.insert(format!("client library {library}"), version.to_owned());
         }
     }

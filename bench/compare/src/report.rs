@@ -1,131 +1,83 @@
-//! Runs in; a table, the ratios, a plot and JSON out.
+//! The comparison's table, ratios, plot and JSON.
 
 use std::collections::BTreeMap;
 use std::fmt::{self, Display, Formatter};
 
 use serde::{Deserialize, Serialize};
-use ticketing_bench::machine::Machine;
-use ticketing_bench::report::median;
-use ticketing_loadgen::plot::{Axis, BarChart, PlotError};
+use ticketing_bench::handoff_limit::Limit;
+use ticketing_bench::measure::Measured;
+use ticketing_bench::median;
+use ticketing_loadgen::plot::{Axis, BarChart, PlotError, format_number};
 
-use crate::bounds::{Verdict, judge};
-use crate::load::{Load, Measured};
-use crate::systems::System;
+use crate::floors::{Ratio, evaluate};
+use crate::systems::{Load, System};
 
-/// Up to this share of grants out of turn an order is called nearly FIFO.
-const NEARLY: f64 = 0.01;
+/// Up to this fraction of out-of-order grants is reported as nearly FIFO.
+const NEARLY_FIFO: f64 = 0.01;
 
-/// One system under one load in one round.
+/// One measurement of one system under one workload.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct Run {
-    /// Which round, from 1.
+    /// The round, starting at 1.
     pub round: u32,
-    /// Which two were measured one after the other.
-    pub duel: usize,
-    /// The system.
+    /// The index in [`crate::systems::PAIRINGS`].
+    pub pairing: usize,
     pub system: System,
-    /// The load.
     pub load: Load,
-    /// What was measured.
     #[serde(flatten)]
     pub measured: Measured,
-    /// On the hot key, what the machine itself took right before and after.
+    /// The hardware limit, for Ticketing's durable hot-key runs.
     pub limit: Option<Limit>,
 }
 
-/// The two things that a durable hand-over cannot do without: means, in microseconds.
-#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
-pub struct Limit {
-    /// A block written and synced.
-    pub append_us: f64,
-    /// A frame to another thread and back over loopback.
-    pub round_trip_us: f64,
-}
-
 impl Run {
-    /// Its pairs a second over 1 / (append + round trip).
+    /// Throughput as a fraction of the hardware limit.
     pub fn of_limit(&self) -> Option<f64> {
-        let limit = self.limit?;
-        Some(self.measured.pairs_per_s * (limit.append_us + limit.round_trip_us) / 1e6)
+        Some(self.measured.pairs_per_s / self.limit?.pairs_per_s())
     }
 
-    /// How many of the grants came after that of a request that was clearly made later.
     fn overtaken_share(&self) -> f64 {
-        self.measured.overtaken_clearly as f64 / self.measured.pairs as f64
+        self.measured.overtaken_beyond_margin as f64 / self.measured.pairs as f64
     }
 }
 
-impl Display for Run {
-    fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
-        let Measured {
-            pairs_per_s,
-            p50_us,
-            p99_us,
-            server_cpu_us_per_pair,
-            client_cpu_us_per_pair,
-            overtaken,
-            errors,
-            ..
-        } = &self.measured;
-        let (system, load) = (self.system.name(), self.load.name());
-        let clearly = self.overtaken_share() * 100.0;
-        write!(
-            f,
-            "{system:<28} {load:<14} {pairs_per_s:>8.0} pairs/s, p50 {p50_us} us, p99 {p99_us} us, CPU us/pair: \
-             servers {server_cpu_us_per_pair:.1}, client {client_cpu_us_per_pair:.1}; overtaken {overtaken}, clearly {clearly:.2} %"
-        )?;
-        if *errors > 0 {
-            let first = self.measured.first_error.as_deref().unwrap_or_default();
-            write!(f, "; {errors} errors, the first: {first}")?;
-        }
-        Ok(())
-    }
-}
-
-/// Everything a reader needs to judge the figures.
+/// The results and the environment they were measured in.
 #[derive(Serialize, Deserialize)]
 pub struct Report {
-    /// Where, in one line.
     pub machine: String,
-    /// What the programs and the client libraries say that they are.
+    /// Versions of the servers and client libraries.
     pub versions: BTreeMap<String, String>,
-    /// Seconds of each measured part.
     pub window_s: f64,
-    /// Every run, in the order they were made.
     pub runs: Vec<Run>,
-    /// The ratios; made anew from the runs when a report is read.
+    /// Recomputed from `runs` when reports are combined.
     #[serde(skip_deserializing)]
-    pub ratios: Vec<Verdict>,
+    pub ratios: Vec<Ratio>,
 }
 
-/// One system under one load: medians over all its runs.
-struct Line {
+/// A table row: all runs of one system under one workload.
+struct Row {
     system: System,
     load: Load,
     runs: Vec<Run>,
 }
 
 impl Report {
-    /// The report of `runs`.
     pub fn new(
-        machine: &Machine,
+        machine: String,
         versions: BTreeMap<String, String>,
         window_s: f64,
         runs: Vec<Run>,
     ) -> Report {
         Report {
-            machine: machine.to_string(),
+            machine,
             versions,
             window_s,
-            ratios: judge(&runs),
+            ratios: evaluate(&runs),
             runs,
         }
     }
 
-    /// Several reports of the same versions as one, with the rounds after each other.
-    ///
-    /// # Errors
-    /// Reports of different machines, versions or times.
+    /// Concatenates the rounds of reports from the same machine, versions and window length.
     pub fn joined(reports: Vec<Report>) -> Result<Report, String> {
         let joined = reports
             .into_iter()
@@ -135,9 +87,7 @@ impl Report {
                 };
                 let is_same = all.machine == next.machine && all.window_s == next.window_s;
                 if !is_same || all.versions != next.versions {
-                    return Err(
-                        "these reports are of different machines, versions or times".to_owned()
-                    );
+                    return Err("the reports differ in machine, versions or --window-ms".to_owned());
                 }
                 let rounds = all.runs.iter().map(|run| run.round).max().unwrap_or(0);
                 all.runs.extend(next.runs.into_iter().map(|mut run| {
@@ -147,29 +97,26 @@ impl Report {
                 Ok(Some(all))
             });
         let mut report = joined?.ok_or("no reports")?;
-        report.ratios = judge(&report.runs);
+        report.ratios = evaluate(&report.runs);
         Ok(report)
     }
 
-    /// Pairs a second of every system under every load.
-    ///
-    /// # Errors
-    /// The plotting library's.
+    /// Renders throughput by system and workload as SVG.
     pub fn plot(&self) -> Result<String, PlotError> {
-        let lines = self.lines();
+        let rows = self.rows();
         let loads: Vec<Load> = Load::ALL
             .into_iter()
-            .filter(|l| lines.iter().any(|line| line.load == *l))
+            .filter(|l| rows.iter().any(|row| row.load == *l))
             .collect();
         let systems = System::ALL
             .into_iter()
-            .filter(|s| lines.iter().any(|line| line.system == *s));
+            .filter(|s| rows.iter().any(|row| row.system == *s));
         let groups = systems.map(|system| {
             let value = |&load: &Load| {
-                let line = lines
+                let row = rows
                     .iter()
-                    .find(|line| (line.system, line.load) == (system, load));
-                line.map(|line| line.median(|m| m.pairs_per_s))
+                    .find(|row| (row.system, row.load) == (system, load));
+                row.map(|row| row.median(|m| m.pairs_per_s))
             };
             (
                 system.name().replace('`', ""),
@@ -177,7 +124,7 @@ impl Report {
             )
         });
         let chart = BarChart {
-            title: "Locks acquired and released a second".to_owned(),
+            title: "Acquire/release throughput".to_owned(),
             axis: Axis::log("pairs/s"),
             series: loads.iter().map(|load| load.name().to_owned()).collect(),
             groups: groups.collect(),
@@ -185,38 +132,39 @@ impl Report {
         chart.svg(PLOT_WIDTH)
     }
 
-    fn lines(&self) -> Vec<Line> {
-        let mut lines = Vec::new();
+    fn rows(&self) -> Vec<Row> {
+        let mut rows = Vec::new();
         for load in Load::ALL {
             for system in System::ALL {
-                let own = |run: &&Run| (run.load, run.system) == (load, system);
-                let runs: Vec<Run> = self.runs.iter().filter(own).cloned().collect();
+                let matches = |run: &&Run| (run.load, run.system) == (load, system);
+                let runs: Vec<Run> = self.runs.iter().filter(matches).cloned().collect();
                 if !runs.is_empty() {
-                    lines.push(Line { system, load, runs });
+                    rows.push(Row { system, load, runs });
                 }
             }
         }
-        lines
+        rows
     }
 }
 
 const PLOT_WIDTH: u32 = 860;
 
-impl Line {
-    fn median(&self, figure: impl Fn(&Measured) -> f64) -> f64 {
-        median(self.runs.iter().map(|run| figure(&run.measured)).collect())
+impl Row {
+    fn median(&self, metric: impl Fn(&Measured) -> f64) -> f64 {
+        median(self.runs.iter().map(|run| metric(&run.measured)))
     }
 
     fn fifo(&self) -> String {
-        if self.load == Load::OneKeyATask {
+        if self.load == Load::Uncontended {
             return "-".to_owned();
         }
-        let share = median(self.runs.iter().map(Run::overtaken_share).collect());
-        let none = |of: fn(&Measured) -> u64| self.runs.iter().all(|run| of(&run.measured) == 0);
+        let share = median(self.runs.iter().map(Run::overtaken_share));
+        let none =
+            |count: fn(&Measured) -> u64| self.runs.iter().all(|run| count(&run.measured) == 0);
         match share {
             _ if none(|measured| measured.overtaken) => "exact".to_owned(),
-            _ if none(|measured| measured.overtaken_clearly) => "yes".to_owned(),
-            share if share <= NEARLY => "nearly".to_owned(),
+            _ if none(|measured| measured.overtaken_beyond_margin) => "yes".to_owned(),
+            share if share <= NEARLY_FIFO => "nearly".to_owned(),
             share => format!("no ({:.0} %)", share * 100.0),
         }
     }
@@ -230,10 +178,7 @@ impl Display for Report {
             writeln!(f, "{name}: {version}")?;
         }
         let window = self.window_s;
-        writeln!(
-            f,
-            "{rounds} rounds, {window} s measured for each line and round; medians\n"
-        )?;
+        writeln!(f, "medians of {rounds} rounds of {window} s each\n")?;
         writeln!(
             f,
             "| {:<14} | {:<28} | {:>8} | {:>8} | {:>8} | {:>13} | {:>13} | {:<10} | {:>6} |",
@@ -242,31 +187,28 @@ impl Display for Report {
             "pairs/s",
             "p50 ms",
             "p99 ms",
-            "server us/pr",
-            "client us/pr",
+            "server CPU us",
+            "client CPU us",
             "FIFO",
             "errors"
         )?;
         writeln!(f, "|---|---|--:|--:|--:|--:|--:|---|--:|")?;
-        for line in self.lines() {
-            let errors: u64 = line.runs.iter().map(|run| run.measured.errors).sum();
+        for row in self.rows() {
+            let errors: u64 = row.runs.iter().map(|run| run.measured.errors).sum();
             writeln!(
                 f,
                 "| {:<14} | {:<28} | {:>8} | {:>8.2} | {:>8.2} | {:>13.1} | {:>13.1} | {:<10} | {errors:>6} |",
-                line.load.name(),
-                line.system.name(),
-                with_commas(line.median(|m| m.pairs_per_s)),
-                line.median(|m| m.p50_us as f64) / 1e3,
-                line.median(|m| m.p99_us as f64) / 1e3,
-                line.median(|m| m.server_cpu_us_per_pair),
-                line.median(|m| m.client_cpu_us_per_pair),
-                line.fifo(),
+                row.load.name(),
+                row.system.name(),
+                format_number(row.median(|m| m.pairs_per_s)),
+                row.median(|m| m.p50_ms),
+                row.median(|m| m.p99_ms),
+                row.median(Measured::total_server_cpu_us),
+                row.median(|m| m.client_cpu_us),
+                row.fifo(),
             )?;
         }
-        writeln!(
-            f,
-            "\nratios of neighbours within a round: median, lowest and highest round"
-        )?;
+        writeln!(f, "\nratios of paired runs: median, minimum and maximum")?;
         for ratio in &self.ratios {
             writeln!(f, "{ratio}")?;
         }
@@ -274,41 +216,21 @@ impl Display for Report {
     }
 }
 
-fn with_commas(value: f64) -> String {
-    let digits = format!("{value:.0}");
-    let mut text = String::new();
-    for (at, digit) in digits.chars().enumerate() {
-        if at > 0 && (digits.len() - at) % 3 == 0 {
-            text.push(',');
-        }
-        text.push(digit);
-    }
-    text
-}
-
 #[cfg(test)]
 pub mod tests {
     use super::*;
 
-    pub fn run(round: u32, duel: usize, system: System, load: Load, pairs_per_s: f64) -> Run {
+    pub fn run(round: u32, pairing: usize, system: System, load: Load, pairs_per_s: f64) -> Run {
         Run {
             round,
-            duel,
+            pairing,
             system,
             load,
             measured: Measured {
                 pairs: 1_000,
-                elapsed_s: 1.0,
                 pairs_per_s,
-                p50_us: 700,
-                p99_us: 2_000,
-                max_us: 9_000,
-                server_cpu_us_per_pair: 7.0,
-                client_cpu_us_per_pair: 17.0,
-                overtaken: 0,
-                overtaken_clearly: 0,
-                errors: 0,
-                first_error: None,
+                server_cpu_us: vec![7.0],
+                ..Measured::default()
             },
             limit: None,
         }
@@ -319,13 +241,13 @@ pub mod tests {
             machine: "here".to_owned(),
             versions: BTreeMap::new(),
             window_s: 1.0,
-            ratios: judge(&runs),
+            ratios: evaluate(&runs),
             runs,
         }
     }
 
     #[test]
-    fn a_report_is_read_again_and_joined() {
+    fn combines_serialized_reports() {
         let runs = |rate| {
             vec![
                 run(1, 0, System::TicketingSync, Load::Contended, rate),
@@ -347,8 +269,8 @@ pub mod tests {
     }
 
     #[test]
-    fn order_is_told_in_words() {
-        let mut line = Line {
+    fn labels_fifo_compliance() {
+        let mut row = Row {
             system: System::RedisAlways,
             load: Load::HotKey,
             runs: vec![run(1, 0, System::RedisAlways, Load::HotKey, 1.0)],
@@ -359,15 +281,9 @@ pub mod tests {
             (9, 5, "nearly"),
             (700, 600, "no (60 %)"),
         ] {
-            line.runs[0].measured.overtaken = overtaken;
-            line.runs[0].measured.overtaken_clearly = clearly;
-            assert_eq!(line.fifo(), expected);
+            row.runs[0].measured.overtaken = overtaken;
+            row.runs[0].measured.overtaken_beyond_margin = clearly;
+            assert_eq!(row.fifo(), expected);
         }
-    }
-
-    #[test]
-    fn thousands_have_commas() {
-        let texts = [999.0, 1_000.4, 1_234_567.0].map(with_commas);
-        assert_eq!(texts, ["999", "1,000", "1,234,567"]);
     }
 }

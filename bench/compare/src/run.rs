@@ -1,259 +1,130 @@
-//! The rounds: in each, every other system right after one of ours, each started anew.
+//! Runs the rounds. Each other system is measured right after Ticketing, both freshly started.
 
-use std::error::Error;
-use std::io::Read;
-use std::path::PathBuf;
-use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use clap::ValueEnum;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
-use ticketing_bench::cluster::RunningCluster;
-use ticketing_bench::physical::{Physical, Sample};
-use ticketing_bench::servers::{self, Guarded, Programs, Running, bound_to_us};
+use ticketing_bench::Result;
+use ticketing_bench::handoff_limit::Limit;
+use ticketing_bench::measure::{Length, Measured};
+use ticketing_bench::throughput::System::{Cluster, Single};
+use ticketing_loadgen::local::{Launcher, LocalService};
+use tokio::runtime::Builder;
 
-use crate::client::{TOKEN_VARIABLE, Tuning};
-use crate::load::{Load, Measured, WARM_UP_TIMES};
-use crate::others::Server;
-use crate::report::{Limit, Run};
-use crate::systems::{DUELS, Family, System};
+use crate::report::Run;
+use crate::systems::{Family, Load, PAIRINGS, System};
+use crate::{Compare, clients, launch};
 
-/// What a client process needs besides its times: to connect, and for whoever is in line at the end.
-const CLIENT_EXTRA: Duration = Duration::from_secs(90);
-/// How long each system is left alone once it runs: a lock service is up for a while before it is needed, and ours makes
-/// log segments meanwhile.
-const LEFT_ALONE: Duration = Duration::from_secs(6);
-const LOOK_EVERY: Duration = Duration::from_millis(20);
+/// Idle time after startup, during which Ticketing preallocates log segments.
+const SETTLE: Duration = Duration::from_secs(6);
 
-/// What to run.
-pub struct Rounds {
-    /// The `ticketing` program.
-    pub server: PathBuf,
-    /// Where the temporary data folders go.
-    pub data_root: PathBuf,
-    /// How many rounds.
-    pub rounds: u32,
-    /// The other systems' families.
-    pub families: Vec<Family>,
-    /// The loads.
-    pub loads: Vec<Load>,
-    /// Before each measured part.
-    pub warm_up: Duration,
-    /// Each measured part.
-    pub window: Duration,
-    /// Pairs measured at most in each.
-    pub max_pairs: u64,
-    /// How the clients are built.
-    pub tuning: Tuning,
-}
-
-/// A system that runs, of either kind.
-enum Started {
-    Single(Running),
-    Cluster(RunningCluster),
-    Other(Server),
-}
-
-/// Everything that lasts for all rounds.
-struct Ground<'a> {
-    rounds: &'a Rounds,
-    programs: Programs,
-    physical: Physical,
-    is_interrupted: Arc<AtomicBool>,
-}
-
-impl Rounds {
-    /// Runs them all, and tells each run as soon as it is over.
-    ///
-    /// # Errors
-    /// A system that does not start, a load that fails a check, or a signal.
-    pub fn run(&self) -> Result<Vec<Run>, Box<dyn Error>> {
-        let is_interrupted = Arc::new(AtomicBool::new(false));
-        for signal in [SIGHUP, SIGINT, SIGTERM] {
-            signal_hook::flag::register(signal, Arc::clone(&is_interrupted))?;
+/// Runs all rounds, printing each measurement to stderr.
+pub fn rounds(args: &Compare) -> Result<Vec<Run>> {
+    // Turn signals into errors, so that the data directories are removed.
+    let interrupted = Arc::new(AtomicBool::new(false));
+    for signal in [SIGHUP, SIGINT, SIGTERM] {
+        signal_hook::flag::register(signal, Arc::clone(&interrupted))?;
+    }
+    let mut runs = Vec::new();
+    for round in 1..=args.rounds {
+        for (pairing, (ticketing, other)) in PAIRINGS.into_iter().enumerate() {
+            if args.only.contains(&other.family()) {
+                runs.extend(measure(args, round, pairing, ticketing, &interrupted)?);
+                runs.extend(measure(args, round, pairing, other, &interrupted)?);
+            }
         }
-        let mut ground = Ground {
-            rounds: self,
-            programs: Programs {
-                ceiling: PathBuf::new(),
-                server: self.server.clone(),
-                server_args: Vec::new(),
-            },
-            physical: Physical::new(&self.data_root)?,
-            is_interrupted,
+    }
+    Ok(runs)
+}
+
+fn measure(
+    args: &Compare,
+    round: u32,
+    pairing: usize,
+    system: System,
+    interrupted: &AtomicBool,
+) -> Result<Vec<Run>> {
+    // Flush the previous system's dirty pages, so that they do not slow this one down.
+    rustix::fs::sync();
+    let mut service = start(args, system).map_err(|error| format!("{}: {error}", system.name()))?;
+    std::thread::sleep(SETTLE);
+    let mut extra_warm_up = system.extra_warm_up();
+    let mut runs = Vec::new();
+    for &load in &args.loads {
+        let label = format!("round {round}, {}, {}", system.name(), load.name());
+        let length = Length::Timed {
+            warm_up: Duration::from_millis(args.warm_up_ms) + std::mem::take(&mut extra_warm_up),
+            window: Duration::from_millis(args.window_ms),
+            pairs_max: args.max_pairs,
         };
-        let mut runs = Vec::new();
-        for round in 1..=self.rounds {
-            for (duel, (ours, other)) in DUELS.into_iter().enumerate() {
-                if !self.families.contains(&other.family()) {
-                    continue;
-                }
-                for system in [ours, other] {
-                    let done = ground.measure(round, duel, system);
-                    let place = |error| format!("round {round}, {}: {error}", system.name());
-                    runs.extend(done.map_err(place)?);
-                }
-            }
-        }
-        Ok(runs)
-    }
-}
-
-/// What the command line calls it.
-fn value_of(value: impl ValueEnum) -> String {
-    let value = value.to_possible_value();
-    value.map_or_else(String::new, |value| value.get_name().to_owned())
-}
-
-impl Ground<'_> {
-    /// One system from start to stop, with every load.
-    fn measure(
-        &mut self,
-        round: u32,
-        duel: usize,
-        system: System,
-    ) -> Result<Vec<Run>, Box<dyn Error>> {
-        // What the system before has left for the disk is not to slow this one down.
-        rustix::fs::sync();
-        let mut started = self.start(system)?;
-        std::thread::sleep(LEFT_ALONE);
-        let mut runs = Vec::new();
-        for (number, &load) in self.rounds.loads.iter().enumerate() {
-            let extra = if number == 0 {
-                system.settles_in()
-            } else {
-                Duration::ZERO
-            };
-            let warm_up = self.rounds.warm_up + extra;
-            let mut command = bound_to_us(std::env::current_exe()?);
-            command.arg("client");
-            started.tell(&mut command)?;
-            command.args(["--system", &value_of(system), "--load", &value_of(load)]);
-            command.args(["--seed", &round.to_string()]);
-            // Only of ours is it said how near it comes to what the machine allows.
-            let has_limit = load == Load::HotKey && system == System::TicketingSync;
-            let mut sample = Sample::default();
-            if has_limit {
-                self.physical.measure(true, &mut sample)?;
-            }
-            let measured = self
-                .run_client(command, warm_up)
-                .map_err(|error| format!("{}: {error}\n{}", load.name(), started.log_end()))?;
-            if has_limit {
-                self.physical.measure(true, &mut sample)?;
-            }
-            let run = Run {
-                round,
-                duel,
-                system,
-                load,
-                limit: has_limit.then(|| Limit {
-                    append_us: sample.append_us(),
-                    round_trip_us: sample.round_trip_us(),
-                }),
-                measured,
-            };
-            eprintln!("round {round}: {run}");
-            runs.push(run);
-        }
-        started.stop()?;
-        Ok(runs)
-    }
-
-    fn start(&self, system: System) -> Result<Started, Box<dyn Error>> {
-        let root = &self.rounds.data_root;
-        let single = |ours| Running::start(ours, &self.programs, root).map(Started::Single);
-        Ok(match system {
-            System::TicketingSync => single(servers::System::Sync)?,
-            System::TicketingMemory => single(servers::System::Memory)?,
-            System::TicketingCluster => {
-                let ours = servers::System::ClusterSync;
-                Started::Cluster(RunningCluster::start(ours, &self.programs, root)?)
-            }
-            other => Started::Other(Server::start(other, root)?),
-        })
-    }
-
-    fn run_client(
-        &self,
-        mut command: Command,
-        warm_up: Duration,
-    ) -> Result<Measured, Box<dyn Error>> {
-        let window = self.rounds.window;
-        command.args(["--warm-up-ms", &warm_up.as_millis().to_string()]);
-        command.args(["--window-ms", &window.as_millis().to_string()]);
-        command.args(["--max-pairs", &self.rounds.max_pairs.to_string()]);
-        let Tuning {
-            connections,
-            threads,
-        } = self.rounds.tuning;
-        command.args(["--threads", &value_of(threads)]);
-        if let Some(connections) = connections {
-            command.args(["--connections", &connections.to_string()]);
-        }
-        command.stdin(Stdio::null()).stdout(Stdio::piped());
-        let mut client = Guarded::start(&mut command)?;
-        let limit = warm_up * WARM_UP_TIMES + window + CLIENT_EXTRA;
-        let until = Instant::now() + limit;
-        let status = loop {
-            if self.is_interrupted.load(Ordering::Relaxed) {
-                return Err("interrupted".into());
-            }
-            if let Some(status) = client.wait_at_most(LOOK_EVERY)? {
-                break status;
-            }
-            if Instant::now() > until {
-                return Err(format!("the load was not over within {limit:?}").into());
-            }
+        let run = || {
+            let workload = load.workload(round.into());
+            let run = clients::run(
+                system.family(),
+                &service,
+                args.connections,
+                workload,
+                length,
+            );
+            block_on(args.multi_thread, interrupted, run)
+                .map_err(|error| service.with_logs(format!("{label}: {error}")).into())
         };
-        if !status.success() {
-            return Err(format!("the client ended with {status}").into());
-        }
-        // One short line, which the pipe held until the client was gone.
-        let mut json = String::new();
-        if let Some(stdout) = &mut client.child().stdout {
-            stdout.read_to_string(&mut json)?;
-        }
-        Ok(serde_json::from_str(&json)?)
+        let (measured, limit) = if (system, load) == (System::TicketingSync, Load::HotKey) {
+            Limit::around(&args.data_root, true, run).map(|(run, limit)| (run, Some(limit)))?
+        } else {
+            (run()?, None)
+        };
+        eprintln!("{label:<50} {measured}");
+        runs.push(Run {
+            round,
+            pairing,
+            system,
+            load,
+            measured,
+            limit,
+        });
     }
+    if system.family() == Family::Ticketing {
+        service.stop()?;
+    }
+    Ok(runs)
 }
 
-impl Started {
-    /// Tells a client where the system is, and which processes to look at.
-    fn tell(&mut self, command: &mut Command) -> Result<(), Box<dyn Error>> {
-        let (addrs, pids) = match self {
-            Started::Single(server) => (server.addr().to_string(), vec![server.pid()]),
-            Started::Cluster(cluster) => {
-                command.args(["--identity", &cluster.fingerprint()?]);
-                command.env(TOKEN_VARIABLE, cluster.token()?);
-                (cluster.addresses(), cluster.pids()?)
-            }
-            Started::Other(server) => {
-                let addrs: Vec<String> = server.addrs().iter().map(ToString::to_string).collect();
-                (addrs.join(","), server.pids())
-            }
-        };
-        let pids: Vec<String> = pids.iter().map(ToString::to_string).collect();
-        command.args(["--connect", &addrs, "--server-pid", &pids.join(",")]);
-        Ok(())
-    }
+fn start(args: &Compare, system: System) -> Result<LocalService> {
+    let launcher = Launcher {
+        data_root: args.data_root.clone(),
+        die_with_parent: true,
+        ..Launcher::new(&args.server)
+    };
+    Ok(match system {
+        System::TicketingSync => Single("sync").start(&launcher)?,
+        System::TicketingMemory => Single("memory").start(&launcher)?,
+        System::TicketingCluster => Cluster("sync").start(&launcher)?,
+        other => launch::start(other, &args.data_root)?,
+    })
+}
 
-    fn log_end(&self) -> String {
-        match self {
-            Started::Single(server) => server.stderr_end(),
-            Started::Cluster(cluster) => cluster.stderr_end(),
-            Started::Other(server) => server.log_end(),
+/// Runs a client on a new runtime, so that its connections and background tasks end with it.
+fn block_on(
+    multi_thread: bool,
+    interrupted: &AtomicBool,
+    run: impl Future<Output = Result<Measured>>,
+) -> Result<Measured> {
+    const HANG_TIMEOUT: Duration = Duration::from_secs(450);
+    let mut builder = match multi_thread {
+        true => Builder::new_multi_thread(),
+        false => Builder::new_current_thread(),
+    };
+    let signal = async {
+        while !interrupted.load(Ordering::Relaxed) {
+            tokio::time::sleep(Duration::from_millis(100)).await;
         }
-    }
-
-    fn stop(self) -> Result<(), Box<dyn Error>> {
-        match self {
-            Started::Single(server) => server.stop()?,
-            Started::Cluster(cluster) => cluster.stop()?,
-            Started::Other(server) => drop(server),
+    };
+    builder.enable_all().build()?.block_on(async {
+        tokio::select! {
+            result = tokio::time::timeout(HANG_TIMEOUT, run) => result?,
+            () = signal => Err("interrupted".into()),
         }
-        Ok(())
-    }
+    })
 }

@@ -1,11 +1,49 @@
-//! The systems of the comparison, and who is measured against whom.
+//! The systems and workloads of the comparison.
 
 use std::time::Duration;
 
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
+use ticketing_bench::measure::Workload;
 
-/// Where a system comes from.
+/// A workload.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum Load {
+    /// 64 tasks on 32 keys.
+    Contended,
+    /// 64 tasks, each on its own key.
+    Uncontended,
+    /// 256 waiters on one key.
+    HotKey,
+}
+
+impl Load {
+    pub const ALL: [Load; 3] = [Load::Contended, Load::Uncontended, Load::HotKey];
+
+    pub fn name(self) -> &'static str {
+        match self {
+            Load::Contended => "contended",
+            Load::Uncontended => "uncontended",
+            Load::HotKey => "hot-key",
+        }
+    }
+
+    pub fn workload(self, seed: u64) -> Workload {
+        let workload = match self {
+            Load::Contended => Workload::contended(seed),
+            Load::Uncontended => Workload::uncontended(),
+            Load::HotKey => Workload::hot_key(),
+        };
+        Workload {
+            prefix: self.name(),
+            errors_max: 100,
+            ..workload
+        }
+    }
+}
+
+/// A product.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Family {
     /// This repository.
@@ -21,7 +59,7 @@ pub enum Family {
     Postgresql,
 }
 
-/// A system as it is configured here.
+/// A product in one configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum System {
@@ -41,14 +79,14 @@ pub enum System {
     ZookeeperCluster,
     /// With `appendfsync always`.
     RedisAlways,
-    /// As it comes.
+    /// Default configuration.
     RedisDefault,
-    /// As it comes.
+    /// Default configuration.
     Postgresql,
 }
 
-/// Each other system and the one of ours that it is measured beside, in the order of a round.
-pub const DUELS: [(System, System); 7] = [
+/// Each other system and the Ticketing configuration measured right before it.
+pub const PAIRINGS: [(System, System); 7] = [
     (System::TicketingSync, System::RedisAlways),
     (System::TicketingMemory, System::RedisDefault),
     (System::TicketingCluster, System::EtcdCluster),
@@ -59,7 +97,7 @@ pub const DUELS: [(System, System); 7] = [
 ];
 
 impl System {
-    /// All of them, in the order of the table.
+    /// In table order.
     pub const ALL: [System; 10] = [
         System::TicketingCluster,
         System::EtcdCluster,
@@ -73,7 +111,6 @@ impl System {
         System::Postgresql,
     ];
 
-    /// Its name in tables.
     pub fn name(self) -> &'static str {
         match self {
             System::TicketingSync => "Ticketing, `sync`",
@@ -89,7 +126,6 @@ impl System {
         }
     }
 
-    /// Where it comes from.
     pub fn family(self) -> Family {
         match self {
             System::TicketingSync | System::TicketingMemory | System::TicketingCluster => {
@@ -102,8 +138,8 @@ impl System {
         }
     }
 
-    /// Load that it gets before its first warm-up: a Java program is compiled while it runs.
-    pub fn settles_in(self) -> Duration {
+    /// Additional first warm-up, for the JVM's JIT compiler.
+    pub fn extra_warm_up(self) -> Duration {
         match self {
             System::Zookeeper => Duration::from_secs(8),
             System::ZookeeperCluster => Duration::from_secs(14),
@@ -111,7 +147,6 @@ impl System {
         }
     }
 
-    /// How many processes hold a copy.
     pub fn nodes(self) -> usize {
         match self {
             System::TicketingCluster | System::EtcdCluster | System::ZookeeperCluster => 3,

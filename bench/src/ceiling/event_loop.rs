@@ -1,4 +1,4 @@
-//! Bytes between the kernel and the table: read all there is, answer it, write once.
+//! The ceiling's epoll loop: read all input, apply it to the table, then write once per connection.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr};
@@ -16,43 +16,21 @@ use ticketing_protocol::{Parsed, Refused, Reply, Request, parse_request};
 use super::log::Log;
 use super::table::{ConnId, Table};
 
-/// Most connections at once. Past it, newcomers are closed.
 const CONNECTIONS_MAX: usize = 1_024;
-/// Events taken from the kernel at once.
 const EVENTS_MAX: usize = 256;
-/// One read, at most: thousands of requests.
 const READ_MAX: usize = 256 * 1024;
-/// Output a client may leave unread before it is closed.
+/// A client with more unread output than this is disconnected.
 const UNSENT_MAX: usize = 4 * 1024 * 1024;
-/// A buffer that grew past this is given back once it is empty.
+/// Larger output buffers are freed once they are empty.
 const KEPT_OUT_MAX: usize = 256 * 1024;
 
-/// A started frame waits in front of the next read, and both fit the one buffer.
+/// Holds a partial frame followed by one full read.
 const SCRATCH: usize = REQUEST_FRAME_MAX + READ_MAX;
 const _: () = assert!(AUTH_LEN <= REQUEST_FRAME_MAX);
 
 const LISTENER: Token = Token(usize::MAX);
 
-/// Why the ceiling could not start, or stopped.
-#[derive(Debug, thiserror::Error)]
-pub enum CeilingError {
-    /// The address could not be listened on.
-    #[error("cannot listen on {addr}: {error}")]
-    Listen {
-        /// The address asked for.
-        addr: SocketAddr,
-        /// What the kernel said.
-        error: io::Error,
-    },
-    /// The event loop itself failed.
-    #[error("event loop: {0}")]
-    Poll(#[from] io::Error),
-    /// No random bytes for a nonce.
-    #[error("no random bytes: {0}")]
-    Random(#[from] getrandom::Error),
-}
-
-/// A listening responder.
+/// The ceiling server.
 pub struct Ceiling {
     poll: Poll,
     listener: TcpListener,
@@ -61,39 +39,36 @@ pub struct Ceiling {
     fingerprint: [u8; FINGERPRINT_LEN],
     last_generation: u64,
     scratch: Box<[u8]>,
-    /// Connections with something to write, each once.
+    /// Connections with pending output, without duplicates.
     dirty: Vec<usize>,
-    /// Where each turn's requests go before they are answered, if anywhere.
     log: Option<Log>,
-    /// Requests were decided that the log does not have.
-    has_news: bool,
+    needs_sync: bool,
 }
 
 struct Conn {
     stream: TcpStream,
     generation: u64,
-    /// None once the client has proved itself.
+    /// `None` once the handshake is complete.
     hello: Option<ServerHello>,
-    /// The start of a frame whose rest has not come yet.
+    /// An incomplete frame left over from the previous read.
     partial: Vec<u8>,
     out: Vec<u8>,
     is_dirty: bool,
-    /// To be closed once `out` is written.
-    ends: bool,
+    /// Close after flushing `out`.
+    closing: bool,
 }
 
-/// The connection is over.
-struct Gone;
+struct Closed;
 
 impl Ceiling {
     /// Listens on `addr`.
     ///
     /// # Errors
-    /// The address cannot be bound, or there is no epoll.
-    pub fn bind(addr: SocketAddr) -> Result<Ceiling, CeilingError> {
+    ///
+    /// Fails if the address cannot be bound.
+    pub fn bind(addr: SocketAddr) -> io::Result<Ceiling> {
         let poll = Poll::new()?;
-        let mut listener =
-            TcpListener::bind(addr).map_err(|error| CeilingError::Listen { addr, error })?;
+        let mut listener = TcpListener::bind(addr)?;
         poll.registry()
             .register(&mut listener, LISTENER, Interest::READABLE)?;
         Ok(Ceiling {
@@ -106,32 +81,35 @@ impl Ceiling {
             scratch: vec![0; SCRATCH].into(),
             dirty: Vec::new(),
             log: None,
-            has_news: false,
+            needs_sync: false,
         })
     }
 
-    /// Has it write a block to a file in `folder`, synced, before the answers of each turn.
+    /// Makes each loop iteration sync one block to a file in `dir` before replying.
     ///
     /// # Errors
-    /// There can be no such file: its file system must take direct writes.
-    pub fn with_log(mut self, folder: &Path) -> io::Result<Ceiling> {
-        self.log = Some(Log::new(folder)?);
+    ///
+    /// Fails if the file system does not support direct I/O.
+    pub fn with_log(mut self, dir: &Path) -> io::Result<Ceiling> {
+        self.log = Some(Log::new(dir)?);
         Ok(self)
     }
 
-    /// Where it listens.
+    /// The listening address.
     ///
     /// # Errors
-    /// The kernel does not say.
+    ///
+    /// Returns any socket error.
     pub fn local_addr(&self) -> io::Result<SocketAddr> {
         self.listener.local_addr()
     }
 
-    /// Serves for ever.
+    /// Serves forever.
     ///
     /// # Errors
-    /// The event loop or the random source fails. A client's error closes that client only.
-    pub fn run(mut self) -> Result<(), CeilingError> {
+    ///
+    /// Fails if polling or the log fails. A connection error closes only that connection.
+    pub fn run(mut self) -> io::Result<()> {
         let mut events = Events::with_capacity(EVENTS_MAX);
         loop {
             match self.poll.poll(&mut events, None) {
@@ -145,14 +123,14 @@ impl Ceiling {
                 }
                 let index = event.token().0;
                 if event.is_writable() {
-                    mark(&mut self.conns, &mut self.dirty, index);
+                    mark_dirty(&mut self.conns, &mut self.dirty, index);
                 }
-                let ends = event.is_read_closed() || event.is_error();
-                if event.is_readable() && self.read(index, ends).is_err() {
+                let closing = event.is_read_closed() || event.is_error();
+                if event.is_readable() && self.read(index, closing).is_err() {
                     self.close(index);
                 }
             }
-            if std::mem::take(&mut self.has_news)
+            if std::mem::take(&mut self.needs_sync)
                 && let Some(log) = &mut self.log
             {
                 log.append()?;
@@ -161,12 +139,12 @@ impl Ceiling {
         }
     }
 
-    fn accept_all(&mut self) -> Result<(), CeilingError> {
+    fn accept_all(&mut self) -> io::Result<()> {
         loop {
             let mut stream = match self.listener.accept() {
                 Ok((stream, _)) => stream,
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
-                // A client that left in between, or no descriptor to spare: not the loop's end.
+                // Aborted connections and descriptor exhaustion are not fatal.
                 Err(_) => return Ok(()),
             };
             if self.conns.len() >= CONNECTIONS_MAX || stream.set_nodelay(true).is_err() {
@@ -183,7 +161,7 @@ impl Ceiling {
                 continue;
             }
             let mut nonce = [0; NONCE_LEN];
-            getrandom::fill(&mut nonce)?;
+            nonce.fill_with(|| fastrand::u8(..));
             let hello = ServerHello::single(nonce);
             self.last_generation += 1;
             self.dirty.push(slot.key());
@@ -194,54 +172,55 @@ impl Ceiling {
                 partial: Vec::new(),
                 out: hello.encode().to_vec(),
                 is_dirty: true,
-                ends: false,
+                closing: false,
             });
         }
     }
 
-    /// Reads and answers all there is. `to_end`: the peer has closed, so read until it shows.
-    fn read(&mut self, index: usize, to_end: bool) -> Result<(), Gone> {
+    /// Handles all available input. `until_eof` means that the peer has closed, so read until EOF.
+    fn read(&mut self, index: usize, until_eof: bool) -> Result<(), Closed> {
         loop {
-            let conn = self.conns.get_mut(index).ok_or(Gone)?;
+            let conn = self.conns.get_mut(index).ok_or(Closed)?;
             let kept = conn.partial.len();
             self.scratch[..kept].copy_from_slice(&conn.partial);
-            let room = &mut self.scratch[kept..];
-            let (room_len, got) = match conn.stream.read(room) {
-                Ok(0) => return Err(Gone),
-                Ok(got) => (room.len(), got),
+            let spare = &mut self.scratch[kept..];
+            let (spare_len, received) = match conn.stream.read(spare) {
+                Ok(0) => return Err(Closed),
+                Ok(received) => (spare.len(), received),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(()),
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
-                Err(_) => return Err(Gone),
+                Err(_) => return Err(Closed),
             };
-            let filled = kept + got;
-            let used = self.answer(index, filled)?;
-            let conn = self.conns.get_mut(index).ok_or(Gone)?;
+            let filled = kept + received;
+            let used = self.handle_input(index, filled)?;
+            let conn = self.conns.get_mut(index).ok_or(Closed)?;
             conn.partial.clear();
             conn.partial.extend_from_slice(&self.scratch[used..filled]);
-            // Edge-triggered: a read that left room has taken all there was.
-            if got < room_len && !to_end {
+            // A short read has drained the socket, as edge-triggered polling requires.
+            if received < spare_len && !until_eof {
                 return Ok(());
             }
         }
     }
 
-    /// Answers the whole frames in the first `filled` bytes, and says how many bytes they are.
-    fn answer(&mut self, index: usize, filled: usize) -> Result<usize, Gone> {
+    /// Handles the complete frames in `scratch[..filled]` and returns the bytes consumed.
+    fn handle_input(&mut self, index: usize, filled: usize) -> Result<usize, Closed> {
         let mut used = 0;
-        let conn = self.conns.get_mut(index).ok_or(Gone)?;
+        let conn = self.conns.get_mut(index).ok_or(Closed)?;
         if let Some(hello) = conn.hello {
-            let Some(answer) = self.scratch[..filled].first_chunk::<AUTH_LEN>() else {
+            let Some(auth) = self.scratch[..filled].first_chunk::<AUTH_LEN>() else {
                 return Ok(0);
             };
             used = AUTH_LEN;
-            let known = handshake::verify_client_auth(b"", &self.fingerprint, &hello, answer);
+            let authenticated = handshake::verify_client_auth(b"", &self.fingerprint, &hello, auth);
             conn.hello = None;
-            conn.ends = !known;
-            conn.out.push(if known { ACCEPTED } else { REFUSED });
-            mark(&mut self.conns, &mut self.dirty, index);
+            conn.closing = !authenticated;
+            conn.out
+                .push(if authenticated { ACCEPTED } else { REFUSED });
+            mark_dirty(&mut self.conns, &mut self.dirty, index);
         }
-        let conn = self.conns.get(index).ok_or(Gone)?;
-        if conn.ends {
+        let conn = self.conns.get(index).ok_or(Closed)?;
+        if conn.closing {
             return Ok(filled);
         }
         let id = ConnId {
@@ -251,11 +230,11 @@ impl Ceiling {
         loop {
             match parse_request(&self.scratch[used..filled]) {
                 Parsed::Incomplete { .. } => return Ok(used),
-                Parsed::Malformed(_) => return Err(Gone),
+                Parsed::Malformed(_) => return Err(Closed),
                 Parsed::Frame { request, consumed } => {
                     used += consumed;
-                    self.has_news = true;
-                    decide(
+                    self.needs_sync = true;
+                    apply(
                         &mut self.table,
                         &mut self.conns,
                         &mut self.dirty,
@@ -267,7 +246,6 @@ impl Ceiling {
         }
     }
 
-    /// One write for each connection that has something to say.
     fn write_all(&mut self) {
         for at in 0..self.dirty.len() {
             let index = self.dirty[at];
@@ -284,7 +262,7 @@ impl Ceiling {
 
     fn close(&mut self, index: usize) {
         if let Some(mut conn) = self.conns.try_remove(index) {
-            // The descriptor is closed right after: neither failure changes anything.
+            // Errors are irrelevant, since the socket is about to be closed.
             let _ = self.poll.registry().deregister(&mut conn.stream);
             let _ = conn.stream.shutdown(Shutdown::Both);
         }
@@ -292,32 +270,32 @@ impl Ceiling {
 }
 
 impl Conn {
-    fn flush(&mut self) -> Result<(), Gone> {
+    fn flush(&mut self) -> Result<(), Closed> {
         let mut sent = 0;
         while sent < self.out.len() {
             match self.stream.write(&self.out[sent..]) {
-                Ok(0) => return Err(Gone),
+                Ok(0) => return Err(Closed),
                 Ok(wrote) => sent += wrote,
-                // The kernel says when there is room again.
+                // A writable event resumes the flush.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Err(_) => return Err(Gone),
+                Err(_) => return Err(Closed),
             }
         }
         self.out.drain(..sent);
         if self.out.is_empty() && self.out.capacity() > KEPT_OUT_MAX {
             self.out = Vec::new();
         }
-        if self.out.len() > UNSENT_MAX || (self.ends && self.out.is_empty()) {
-            return Err(Gone);
+        if self.out.len() > UNSENT_MAX || (self.closing && self.out.is_empty()) {
+            return Err(Closed);
         }
         Ok(())
     }
 }
 
-/// Answers one request, and whoever its release lets in.
+/// Applies one request and queues its reply, plus the next waiter's grant after a release.
 #[inline]
-fn decide(
+fn apply(
     table: &mut Table,
     conns: &mut Slab<Conn>,
     dirty: &mut Vec<usize>,
@@ -340,12 +318,12 @@ fn decide(
             token,
             key,
         }) => {
-            let lives = |id: ConnId| {
+            let is_connected = |id: ConnId| {
                 conns
                     .get(id.index)
                     .is_some_and(|conn| conn.generation == id.generation)
             };
-            let (reply, next) = table.release(request_id, token, key, lives);
+            let (reply, next) = table.release(request_id, token, key, is_connected);
             send(conns, dirty, from.index, reply);
             if let Some((to, reply)) = next {
                 send(conns, dirty, to.index, reply);
@@ -369,12 +347,12 @@ fn decide(
 fn send(conns: &mut Slab<Conn>, dirty: &mut Vec<usize>, index: usize, reply: Reply) {
     if let Some(conn) = conns.get_mut(index) {
         reply.encode(&mut conn.out);
-        mark(conns, dirty, index);
+        mark_dirty(conns, dirty, index);
     }
 }
 
 #[inline]
-fn mark(conns: &mut Slab<Conn>, dirty: &mut Vec<usize>, index: usize) {
+fn mark_dirty(conns: &mut Slab<Conn>, dirty: &mut Vec<usize>, index: usize) {
     if let Some(conn) = conns.get_mut(index)
         && !conn.is_dirty
     {

@@ -1,4 +1,4 @@
-//! The least a durable server can do: one block on the disk before anybody is answered.
+//! The minimum cost of durability: one synced block per batch of replies.
 
 use std::fs::File;
 use std::io;
@@ -7,25 +7,23 @@ use std::path::Path;
 
 use rustix::fs::{Mode, OFlags};
 
-/// What an append writes, however much it stands for.
 const BLOCK_BYTES: usize = 4_096;
-/// Blocks of the file, all written beforehand like those of a log's segment.
+/// The file is fully written in advance, like a log segment.
 const BLOCKS: u64 = 2_048;
 
-/// A file without a name, written past the page cache, as Ticketing writes its own log.
+/// An anonymous file written with direct I/O, like Ticketing's log.
 #[derive(Debug)]
 pub(super) struct Log {
     file: File,
-    /// Has a whole block at an address that such writes allow.
+    /// Oversized so that it contains an aligned block.
     buffer: Vec<u8>,
     next_block: u64,
 }
 
 impl Log {
-    /// Makes the file in `folder`.
-    pub(super) fn new(folder: &Path) -> io::Result<Log> {
+    pub(super) fn new(dir: &Path) -> io::Result<Log> {
         let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::DIRECT | OFlags::DSYNC;
-        let file = rustix::fs::open(folder, flags, Mode::RUSR | Mode::WUSR)?;
+        let file = rustix::fs::open(dir, flags, Mode::RUSR | Mode::WUSR)?;
         let mut log = Log {
             file: file.into(),
             buffer: vec![0; 2 * BLOCK_BYTES],
@@ -37,7 +35,7 @@ impl Log {
         Ok(log)
     }
 
-    /// Writes the next block; done when the disk has it.
+    /// Writes the next block and returns once it is durable.
     pub(super) fn append(&mut self) -> io::Result<()> {
         let start = self.buffer.as_ptr().align_offset(BLOCK_BYTES);
         let block = &self.buffer[start..start + BLOCK_BYTES];

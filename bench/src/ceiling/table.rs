@@ -1,16 +1,16 @@
-//! Keys, their holders and their lines. No I/O.
+//! The ceiling's lock table.
 
 use std::collections::VecDeque;
 
 use hashbrown::HashMap;
 use ticketing_protocol::Reply;
 
-/// Most keys remembered. Past it, free ones are forgotten; if none is free, acquires get Busy.
+/// At this limit, free keys are evicted. If none is free, acquires get `Busy`.
 const KEYS_MAX: usize = 65_536;
-/// Most requests in line, over all keys. Past it, acquires get Busy.
+/// Limit on waiters across all keys. Further acquires get `Busy`.
 const WAITERS_MAX: usize = 65_536;
 
-/// One connection, never mistaken for a later one in the same place.
+/// The generation distinguishes connections that reuse a slab index.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ConnId {
     pub(super) index: usize,
@@ -24,12 +24,12 @@ pub(super) struct Table {
     last_token: u64,
 }
 
-/// A key stays in the table when it is free, so that no acquire of a known key allocates.
+/// Free keys stay in the table, so that reacquiring one does not allocate.
 #[derive(Default)]
 struct Key {
     /// The current grant's token, 0 when free.
     token: u64,
-    line: VecDeque<Waiter>,
+    waiters: VecDeque<Waiter>,
 }
 
 struct Waiter {
@@ -38,7 +38,7 @@ struct Waiter {
 }
 
 impl Table {
-    /// The answer to an acquire, or None if it joined the line.
+    /// Returns the reply, or `None` if the request joined the wait queue.
     pub(super) fn acquire(
         &mut self,
         conn: ConnId,
@@ -63,25 +63,25 @@ impl Table {
             return Some(Reply::Busy { request_id });
         }
         self.waiting += 1;
-        key.line.push_back(Waiter { conn, request_id });
+        key.waiters.push_back(Waiter { conn, request_id });
         None
     }
 
-    /// The answer to a release, and to the first in line whose connection still `lives`.
+    /// Returns the reply, and the grant for the first waiter that is still connected.
     pub(super) fn release(
         &mut self,
         request_id: u64,
         token: u64,
         key: &[u8],
-        lives: impl Fn(ConnId) -> bool,
+        is_connected: impl Fn(ConnId) -> bool,
     ) -> (Reply, Option<(ConnId, Reply)>) {
         let Some(key) = self.keys.get_mut(key).filter(|key| key.token == token) else {
             return (Reply::NotFound { request_id }, None);
         };
         let released = Reply::Released { request_id };
-        while let Some(next) = key.line.pop_front() {
+        while let Some(next) = key.waiters.pop_front() {
             self.waiting -= 1;
-            if lives(next.conn) {
+            if is_connected(next.conn) {
                 self.last_token += 1;
                 key.token = self.last_token;
                 let request_id = next.request_id;
@@ -109,7 +109,7 @@ mod tests {
     };
 
     #[test]
-    fn a_key_goes_down_its_line_in_order() {
+    fn grants_in_fifo_order() {
         let mut table = Table::default();
         let granted = |request_id, token| Reply::Acquired { request_id, token };
         assert_eq!(table.acquire(ONE, 1, 9, b"k"), Some(granted(1, 1)));
@@ -123,17 +123,17 @@ mod tests {
 
         let stale = table.release(6, 9, b"k", |_| true);
         assert_eq!(stale, (Reply::NotFound { request_id: 6 }, None));
-        let handed_on = table.release(7, 1, b"k", |_| true);
+        let handoff = table.release(7, 1, b"k", |_| true);
         let released = Reply::Released { request_id: 7 };
-        assert_eq!(handed_on, (released, Some((ONE, granted(2, 3)))));
-        let handed_on = table.release(7, 3, b"k", |_| true);
-        assert_eq!(handed_on, (released, Some((TWO, granted(3, 4)))));
+        assert_eq!(handoff, (released, Some((ONE, granted(2, 3)))));
+        let handoff = table.release(7, 3, b"k", |_| true);
+        assert_eq!(handoff, (released, Some((TWO, granted(3, 4)))));
         assert_eq!(table.release(7, 4, b"k", |_| true), (released, None));
         assert_eq!(table.acquire(ONE, 8, 0, b"k"), Some(granted(8, 5)));
     }
 
     #[test]
-    fn who_left_is_passed_over() {
+    fn skips_disconnected_waiters() {
         let mut table = Table::default();
         table.acquire(ONE, 1, 0, b"k");
         table.acquire(TWO, 2, 9, b"k");
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn keys_are_bounded_and_free_ones_make_room() {
+    fn evicts_free_keys_at_capacity() {
         let mut table = Table::default();
         for number in 0..KEYS_MAX as u64 {
             let reply = table.acquire(ONE, 1, 0, &number.to_be_bytes());

@@ -1,11 +1,13 @@
-//! etcd, by its Lock API: the server itself waits for the key's turn.
+//! etcd's Lock API, which blocks on the server until the lock is free.
 
 use etcd_client::{Client, LockOptions};
+use ticketing_bench::Result;
+use ticketing_loadgen::engine::{Failure, Grant, LockClient, Params};
 use tokio::time::sleep;
 
-use super::{Failure, LEASE, Locks, Name};
+use super::LEASE;
 
-/// A task's share of a connection, with a lease of its own: etcd takes two locks under one lease for one.
+/// One task's client. Each task needs its own lease, which etcd treats as the lock's owner.
 pub struct Etcd {
     client: Client,
     lease: i64,
@@ -13,11 +15,7 @@ pub struct Etcd {
 
 impl Etcd {
     /// Spreads the tasks over `connections`, each of which balances over all nodes.
-    pub async fn connect(
-        addrs: &[String],
-        connections: usize,
-        tasks: usize,
-    ) -> Result<Vec<Self>, Failure> {
+    pub async fn connect(addrs: &[String], connections: usize, tasks: usize) -> Result<Vec<Self>> {
         let mut clients = Vec::new();
         for _ in 0..connections {
             clients.push(Client::connect(addrs, None).await?);
@@ -34,28 +32,32 @@ impl Etcd {
     }
 }
 
-/// Renews a lease each third of its time, as etcd's own sessions do, until the server no longer answers.
+/// Renews a lease at a third of its TTL, as etcd's own sessions do.
 async fn keep_alive(mut client: Client, lease: i64) -> Result<(), etcd_client::Error> {
     sleep(LEASE / 3).await;
-    let (mut keeper, mut answers) = client.lease_keep_alive(lease).await?;
+    let (mut keeper, mut replies) = client.lease_keep_alive(lease).await?;
     loop {
         keeper.keep_alive().await?;
-        answers.message().await?;
+        replies.message().await?;
         sleep(LEASE / 3).await;
     }
 }
 
-impl Locks for Etcd {
-    type Held = Vec<u8>;
+impl LockClient for Etcd {
+    type Lock = Vec<u8>;
 
-    async fn acquire(&mut self, name: &Name) -> Result<Vec<u8>, Failure> {
+    async fn acquire(&self, keys: &[u32], params: &Params) -> Result<Grant<Self::Lock>, Failure> {
         let options = LockOptions::new().with_lease(self.lease);
-        let answer = self.client.lock(name.text.as_str(), Some(options)).await?;
-        Ok(answer.key().to_vec())
+        let reply = self
+            .client
+            .lock_client()
+            .lock(params.key_name(keys[0]), Some(options))
+            .await?;
+        Ok(Grant::unfenced(reply.key().to_vec()))
     }
 
-    async fn release(&mut self, held: Vec<u8>) -> Result<(), Failure> {
-        self.client.unlock(held).await?;
-        Ok(())
+    async fn release(&self, held: Vec<u8>) -> Result<bool, Failure> {
+        self.client.lock_client().unlock(held).await?;
+        Ok(true)
     }
 }

@@ -1,39 +1,57 @@
-//! One client library for each system, behind the two calls that the load makes.
+//! Adapts each system's client library to the workload engine.
 
-pub mod etcd;
-pub mod postgres;
-pub mod redis;
-pub mod ticketing;
-pub mod zookeeper;
+mod etcd;
+mod postgres;
+mod redis;
+mod zookeeper;
 
-use std::error::Error;
+use std::net::SocketAddr;
 use std::time::Duration;
 
-/// How long a lock, or the session that keeps it, outlives a client that died: the same for all.
-pub const LEASE: Duration = Duration::from_secs(30);
-/// A server that is up answers a new client within this.
-pub const READY_WITHIN: Duration = Duration::from_secs(20);
+use ticketing_bench::Result;
+use ticketing_bench::measure::{LEASE, Length, Measured, Workload};
+use ticketing_loadgen::local::LocalService;
 
-/// What a client library had to say.
-pub type Failure = Box<dyn Error + Send + Sync>;
+use crate::systems::Family;
 
-/// A key of the load, with what the systems call it.
-#[derive(Clone, Debug)]
-pub struct Name {
-    /// For all that take text.
-    pub text: String,
-    /// For PostgreSQL, whose advisory locks are numbers.
-    pub number: i64,
-}
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// What one task of the load holds of a system's client.
-pub trait Locks: Send + 'static {
-    /// Proof of a lock that is held.
-    type Held: Send;
-
-    /// Waits in the way that the system advises until `name` is ours.
-    fn acquire(&mut self, name: &Name) -> impl Future<Output = Result<Self::Held, Failure>> + Send;
-
-    /// Gives it back, and hears that it was still ours.
-    fn release(&mut self, held: Self::Held) -> impl Future<Output = Result<(), Failure>> + Send;
+/// Connects to `service` with the client of `family` and runs the workload.
+pub async fn run(
+    family: Family,
+    service: &LocalService,
+    connections: Option<usize>,
+    workload: Workload,
+    length: Length,
+) -> Result<Measured> {
+    let (target, pids) = (&service.target, &service.pids());
+    let (addrs, tasks) = (&target.addresses, workload.tasks);
+    // The default performed best among 1, 2, 3, 8 and 64 connections.
+    let connections = connections.unwrap_or(addrs.len().max(2));
+    match family {
+        Family::Ticketing => {
+            let clients = target.connect(&target.shares(None)).await?;
+            workload.run(clients, length, pids).await
+        }
+        Family::Etcd => {
+            let clients = etcd::Etcd::connect(addrs, connections, tasks).await?;
+            workload.run(clients, length, pids).await
+        }
+        Family::Zookeeper => {
+            let clients = zookeeper::ZooKeeper::connect(addrs, connections, tasks).await?;
+            workload.run(clients, length, pids).await
+        }
+        Family::Redis => {
+            let clients = redis::Redis::connect(&addrs[0], connections, tasks).await?;
+            workload.run(clients, length, pids).await
+        }
+        Family::Postgresql => {
+            let addr: SocketAddr = addrs[0].parse()?;
+            let mut config = tokio_postgres::Config::new();
+            config.host(addr.ip().to_string()).port(addr.port());
+            config.user("postgres").connect_timeout(CONNECT_TIMEOUT);
+            let clients = postgres::Postgres::connect(&config, tasks).await?;
+            workload.run(clients, length, pids).await
+        }
+    }
 }

@@ -1,8 +1,8 @@
-//! PostgreSQL's advisory locks. They belong to a session and block it, so each task has a connection.
+//! PostgreSQL advisory locks. Waiting blocks the session, so each task has its own connection.
 
+use ticketing_bench::Result;
+use ticketing_loadgen::engine::{Failure, Grant, LockClient, Params};
 use tokio_postgres::{Client, Config, NoTls, Statement};
-
-use super::{Failure, Locks, Name};
 
 /// A task's session, with both statements prepared.
 pub struct Postgres {
@@ -12,8 +12,8 @@ pub struct Postgres {
 }
 
 impl Postgres {
-    /// One session a task, as `user`.
-    pub async fn connect(config: &Config, tasks: usize) -> Result<Vec<Self>, Failure> {
+    /// Opens one session per task.
+    pub async fn connect(config: &Config, tasks: usize) -> Result<Vec<Self>> {
         let mut all = Vec::new();
         for _ in 0..tasks {
             let (client, connection) = config.connect(NoTls).await?;
@@ -28,19 +28,17 @@ impl Postgres {
     }
 }
 
-impl Locks for Postgres {
-    type Held = i64;
+impl LockClient for Postgres {
+    type Lock = i64;
 
-    async fn acquire(&mut self, name: &Name) -> Result<i64, Failure> {
-        self.client.query_one(&self.lock, &[&name.number]).await?;
-        Ok(name.number)
+    async fn acquire(&self, keys: &[u32], _: &Params) -> Result<Grant<Self::Lock>, Failure> {
+        let key = i64::from(keys[0]);
+        self.client.query_one(&self.lock, &[&key]).await?;
+        Ok(Grant::unfenced(key))
     }
 
-    async fn release(&mut self, held: i64) -> Result<(), Failure> {
+    async fn release(&self, held: i64) -> Result<bool, Failure> {
         let row = self.client.query_one(&self.unlock, &[&held]).await?;
-        match row.try_get(0)? {
-            true => Ok(()),
-            false => Err("the lock was no longer held".into()),
-        }
+        Ok(row.try_get(0)?)
     }
 }

@@ -1,16 +1,17 @@
-//! Redis, as its documentation has it for a single instance: `SET key secret NX PX ms`, tried again
-//! after a random pause, and a script that deletes the key only if the secret is still there.
+//! The documented single-instance Redis lock: retry `SET key secret NX PX ms` after a random delay,
+//! and release with a compare-and-delete script.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use redis::aio::MultiplexedConnection;
 use redis::{AsyncConnectionConfig, Client, Script};
+use ticketing_bench::Result;
+use ticketing_loadgen::engine::{Failure, Grant, LockClient, Params};
 use tokio::time::sleep;
 
-use super::{Failure, LEASE, Locks, Name, READY_WITHIN};
+use super::{CONNECT_TIMEOUT, LEASE};
 
-/// How long to pause before the next try: drawn evenly from this.
 const RETRY_AFTER_US: std::ops::RangeInclusive<u64> = 1_000..=5_000;
 
 const RELEASE: &str = "if redis.call('get', KEYS[1]) == ARGV[1] then \
@@ -24,14 +25,10 @@ pub struct Redis {
 
 impl Redis {
     /// Spreads the tasks over `connections`.
-    pub async fn connect(
-        addr: &str,
-        connections: usize,
-        tasks: usize,
-    ) -> Result<Vec<Self>, Failure> {
+    pub async fn connect(addr: &str, connections: usize, tasks: usize) -> Result<Vec<Self>> {
         let client = Client::open(format!("redis://{addr}"))?;
         let config = AsyncConnectionConfig::new()
-            .set_connection_timeout(Some(READY_WITHIN))
+            .set_connection_timeout(Some(CONNECT_TIMEOUT))
             .set_response_timeout(Some(LEASE));
         let mut opened = Vec::new();
         for _ in 0..connections {
@@ -47,32 +44,27 @@ impl Redis {
     }
 }
 
-impl Locks for Redis {
-    type Held = (String, u64);
+impl LockClient for Redis {
+    type Lock = (String, u64, MultiplexedConnection);
 
-    async fn acquire(&mut self, name: &Name) -> Result<(String, u64), Failure> {
+    async fn acquire(&self, keys: &[u32], params: &Params) -> Result<Grant<Self::Lock>, Failure> {
+        let (name, mut connection) = (params.key_name(keys[0]), self.connection.clone());
         let secret = fastrand::u64(..);
         let mut set = redis::cmd("SET");
-        set.arg(&name.text).arg(secret).arg("NX");
+        set.arg(&name).arg(secret).arg("NX");
         set.arg("PX").arg(LEASE.as_millis() as u64);
         loop {
-            let answer: Option<String> = set.query_async(&mut self.connection).await?;
-            if answer.is_some() {
-                return Ok((name.text.clone(), secret));
+            let reply: Option<String> = set.query_async(&mut connection).await?;
+            if reply.is_some() {
+                return Ok(Grant::unfenced((name, secret, connection)));
             }
             sleep(Duration::from_micros(fastrand::u64(RETRY_AFTER_US))).await;
         }
     }
 
-    async fn release(&mut self, (key, secret): (String, u64)) -> Result<(), Failure> {
+    async fn release(&self, (key, secret, mut connection): Self::Lock) -> Result<bool, Failure> {
         let mut release = self.release.key(key);
-        let deleted: u64 = release
-            .arg(secret)
-            .invoke_async(&mut self.connection)
-            .await?;
-        match deleted {
-            1 => Ok(()),
-            _ => Err("the lock was no longer held".into()),
-        }
+        let deleted: u64 = release.arg(secret).invoke_async(&mut connection).await?;
+        Ok(deleted == 1)
     }
 }

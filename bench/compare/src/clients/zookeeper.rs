@@ -1,49 +1,48 @@
-//! ZooKeeper, by the lock recipe of its documentation: an ephemeral node with the next number in the
-//! key's folder; whose number is the lowest has the lock, everybody else watches the node before theirs.
+//! ZooKeeper's documented lock recipe: each contender creates an ephemeral sequential znode under
+//! the key. The lowest number holds the lock, and every waiter watches its predecessor.
 
 use std::collections::BTreeSet;
 
+use ticketing_bench::Result;
+use ticketing_loadgen::engine::{Failure, Grant, LockClient, Params};
+use tokio::sync::Mutex;
 use zookeeper_client::{Acls, Client, CreateMode, Error};
 
-use super::{Failure, LEASE, Locks, Name, READY_WITHIN};
+use super::{CONNECT_TIMEOUT, LEASE};
 
 /// A task's share of a session.
 pub struct ZooKeeper {
     client: Client,
-    /// Folders that are known to be there.
-    folders: BTreeSet<String>,
+    /// Parent znodes known to exist.
+    parents: Mutex<BTreeSet<String>>,
 }
 
 impl ZooKeeper {
     /// Spreads the tasks over `sessions`, each with a connection to one of the nodes.
-    pub async fn connect(
-        addrs: &[String],
-        sessions: usize,
-        tasks: usize,
-    ) -> Result<Vec<Self>, Failure> {
+    pub async fn connect(addrs: &[String], sessions: usize, tasks: usize) -> Result<Vec<Self>> {
         let mut clients = Vec::new();
         for session in 0..sessions {
-            // A client starts with the address that it is told first.
+            // A client connects to the first address in its list.
             let mut addrs = addrs.to_vec();
             let first = session % addrs.len();
             addrs.rotate_left(first);
             let connector = Client::connector()
                 .with_session_timeout(LEASE)
-                .with_connection_timeout(READY_WITHIN);
+                .with_connection_timeout(CONNECT_TIMEOUT);
             clients.push(connector.connect(&addrs.join(",")).await?);
         }
         let all = clients.iter().cycle().take(tasks).map(|client| Self {
             client: client.clone(),
-            folders: BTreeSet::new(),
+            parents: Mutex::default(),
         });
         Ok(all.collect())
     }
 
-    async fn make_folder(&mut self, folder: &str) -> Result<(), Error> {
+    async fn create_parent(&self, parent: &str) -> Result<(), Error> {
         let options = CreateMode::Persistent.with_acls(Acls::anyone_all());
-        match self.client.create(folder, b"", &options).await {
+        match self.client.create(parent, b"", &options).await {
             Ok(_) | Err(Error::NodeExists) => {
-                self.folders.insert(folder.to_owned());
+                self.parents.lock().await.insert(parent.to_owned());
                 Ok(())
             }
             Err(error) => Err(error),
@@ -51,33 +50,34 @@ impl ZooKeeper {
     }
 }
 
-impl Locks for ZooKeeper {
-    type Held = String;
+impl LockClient for ZooKeeper {
+    type Lock = String;
 
-    async fn acquire(&mut self, name: &Name) -> Result<String, Failure> {
-        let folder = format!("/{}", name.text);
-        if !self.folders.contains(&folder) {
-            self.make_folder(&folder).await?;
+    async fn acquire(&self, keys: &[u32], params: &Params) -> Result<Grant<Self::Lock>, Failure> {
+        let parent = format!("/{}", params.key_name(keys[0]));
+        if !self.parents.lock().await.contains(&parent) {
+            self.create_parent(&parent).await?;
         }
         let options = CreateMode::EphemeralSequential.with_acls(Acls::anyone_all());
-        let prefix = format!("{folder}/lock-");
+        let prefix = format!("{parent}/lock-");
         let (_, number) = self.client.create(&prefix, b"", &options).await?;
         let own = format!("lock-{number}");
         loop {
-            // Numbers have leading zeros: their order is that of the names.
-            let nodes = self.client.list_children(&folder).await?;
-            let Some(before) = nodes.into_iter().filter(|node| *node < own).max() else {
-                return Ok(format!("{folder}/{own}"));
+            // Sequence numbers are zero-padded, so names sort numerically.
+            let nodes = self.client.list_children(&parent).await?;
+            let Some(predecessor) = nodes.into_iter().filter(|node| *node < own).max() else {
+                return Ok(Grant::unfenced(format!("{parent}/{own}")));
             };
-            let before = format!("{folder}/{before}");
-            let (stat, watcher) = self.client.check_and_watch_stat(&before).await?;
+            let predecessor = format!("{parent}/{predecessor}");
+            let (stat, watcher) = self.client.check_and_watch_stat(&predecessor).await?;
             if stat.is_some() {
                 watcher.changed().await;
             }
         }
     }
 
-    async fn release(&mut self, held: String) -> Result<(), Failure> {
-        Ok(self.client.delete(&held, None).await?)
+    async fn release(&self, held: String) -> Result<bool, Failure> {
+        self.client.delete(&held, None).await?;
+        Ok(true)
     }
 }

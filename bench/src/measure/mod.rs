@@ -1,0 +1,371 @@
+//! Measures throughput, latency, CPU time and fairness of a closed-loop workload.
+
+use std::fmt;
+use std::sync::atomic::Ordering::Relaxed;
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize};
+use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
+use std::time::{Duration, Instant};
+
+use serde::{Deserialize, Serialize};
+use ticketing_loadgen::checker::ExclusionChecker;
+use ticketing_loadgen::engine::{Engine, LockClient, Observer, Op, Outcome, Params, Release};
+use ticketing_loadgen::latency::Latencies;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+
+use crate::Result;
+use crate::machine::{cpu_time, with_descendants};
+
+/// The lease and wait timeout of every acquire.
+pub const LEASE: Duration = Duration::from_secs(30);
+const RUN_TIMEOUT: Duration = Duration::from_secs(450);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(40);
+/// Requests sent this close together on different connections may arrive in either order.
+const REORDER_MARGIN_NS: u64 = 5_000_000;
+/// A timed run cycles through a schedule with this many entries per key.
+const SCHEDULE_PER_KEY: usize = 500;
+
+/// How tasks choose their next key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum KeyOrder {
+    /// All keys equally often, shuffled with this seed.
+    Shuffled(u64),
+    /// All keys in sequence.
+    RoundRobin,
+    /// Each task has its own key.
+    PerTask,
+}
+
+/// When a run ends.
+#[derive(Clone, Copy, Debug)]
+pub enum Length {
+    /// After exactly this many pairs, all of them measured.
+    Pairs(u64),
+    /// After a warm-up and a measurement window.
+    Timed {
+        /// Extended, up to fourfold, until every task has completed a pair.
+        warm_up: Duration,
+        /// The measurement time.
+        window: Duration,
+        /// Ends the window early.
+        pairs_max: u64,
+    },
+}
+
+/// A closed-loop workload with no hold time.
+#[derive(Clone, Copy, Debug)]
+pub struct Workload {
+    /// The key prefix.
+    pub prefix: &'static str,
+    /// Concurrent tasks.
+    pub tasks: usize,
+    /// Distinct keys, or distinct key sets.
+    pub keys: u32,
+    /// Keys per acquire.
+    pub set_size: u32,
+    /// How tasks choose keys.
+    pub order: KeyOrder,
+    /// See [`Params::yields`].
+    pub yields: bool,
+    /// Failed requests tolerated before the run is aborted.
+    pub errors_max: u64,
+}
+
+/// The result of a run.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub struct Measured {
+    /// Acquire/release pairs measured.
+    pub pairs: u64,
+    /// Throughput.
+    pub pairs_per_s: f64,
+    /// The p50 latency of a whole pair.
+    pub p50_ms: f64,
+    /// The p99 latency of a whole pair.
+    pub p99_ms: f64,
+    /// The maximum latency of a whole pair.
+    pub max_ms: f64,
+    /// CPU time of this process per pair.
+    pub client_cpu_us: f64,
+    /// CPU time per pair of each server process, followed by their descendants.
+    pub server_cpu_us: Vec<f64>,
+    /// Acquires granted after a later acquire of the same key.
+    pub overtaken: u64,
+    /// Acquires overtaken by one sent more than 5 ms later.
+    pub overtaken_beyond_margin: u64,
+    /// Failed requests, including those during warm-up.
+    pub errors: u64,
+    /// The first failure.
+    pub first_error: Option<String>,
+}
+
+impl Measured {
+    /// CPU time per pair of all server processes together.
+    pub fn total_server_cpu_us(&self) -> f64 {
+        self.server_cpu_us.iter().sum()
+    }
+}
+
+impl fmt::Display for Measured {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{:>8.0} pairs/s, p50 {:.2} ms, p99 {:.2} ms, CPU us/pair: client {:.2}, servers {:.2}",
+            self.pairs_per_s,
+            self.p50_ms,
+            self.p99_ms,
+            self.client_cpu_us,
+            self.total_server_cpu_us()
+        )?;
+        match &self.first_error {
+            Some(error) => write!(f, "; {} errors, first: {error}", self.errors),
+            None => Ok(()),
+        }
+    }
+}
+
+impl Workload {
+    /// 64 tasks on 32 keys, as in the published client's own benchmark.
+    pub fn contended(seed: u64) -> Self {
+        Self {
+            prefix: "worker",
+            tasks: 64,
+            keys: 32,
+            set_size: 1,
+            order: KeyOrder::Shuffled(seed),
+            yields: true,
+            errors_max: 0,
+        }
+    }
+
+    /// 64 tasks, each on its own key.
+    pub fn uncontended() -> Self {
+        Self {
+            keys: 64,
+            order: KeyOrder::PerTask,
+            ..Self::contended(0)
+        }
+    }
+
+    /// One holder and 256 waiters on one key.
+    pub fn hot_key() -> Self {
+        Self {
+            tasks: 257,
+            keys: 1,
+            ..Self::contended(0)
+        }
+    }
+
+    /// Runs the workload, charging the CPU time of `server_pids` to the server.
+    ///
+    /// # Errors
+    ///
+    /// Fails on a safety violation, too many failed requests, or a hang.
+    pub async fn run(
+        self,
+        clients: Vec<impl LockClient>,
+        length: Length,
+        server_pids: &[u32],
+    ) -> Result<Measured> {
+        let params = Params {
+            prefix: self.prefix.to_owned(),
+            wait: LEASE,
+            lease: LEASE,
+            min_work: Duration::from_secs(1),
+            yields: self.yields,
+            ..Params::default()
+        };
+        let engine = Engine::new(clients, params, Recorder::new(self, length));
+        let recorder = &engine.observer;
+        let next_keys = self.key_source(length);
+        let pids = [vec![std::process::id()], with_descendants(server_pids)?].concat();
+        let cpu_times = || Result::<Vec<_>, _>::from_iter(pids.iter().map(|&pid| cpu_time(pid)));
+
+        let (mut cpu_before, mut start) = (cpu_times()?, Instant::now());
+        let running = engine.closed_loop(self.tasks, next_keys);
+        let mut time_limit = RUN_TIMEOUT;
+        if let Length::Timed {
+            warm_up, window, ..
+        } = length
+        {
+            sleep(warm_up).await;
+            let all_warm = || (0..self.tasks).all(|task| recorder.task(task).is_warm);
+            while !all_warm() && start.elapsed() < 4 * warm_up {
+                sleep(Duration::from_millis(10)).await;
+            }
+            (cpu_before, start, time_limit) = (cpu_times()?, Instant::now(), window);
+            recorder.measuring.store(true, Relaxed);
+        }
+        let timed_out = timeout(time_limit, recorder.done.notified()).await.is_err();
+        recorder.measuring.store(false, Relaxed);
+        engine.stop();
+        let (elapsed, cpu_after) = (start.elapsed(), cpu_times());
+
+        let drained = timeout(DRAIN_TIMEOUT, running.join_all()).await;
+        let mut measured = recorder.summarize(elapsed)?;
+        if drained.is_err() || (timed_out && matches!(length, Length::Pairs(_))) {
+            return Err(format!("the workload timed out after {} pairs", measured.pairs).into());
+        }
+        for (after, before) in cpu_after?.into_iter().zip(cpu_before) {
+            let cpu_us = after.saturating_sub(before).as_secs_f64() * 1e6;
+            measured.server_cpu_us.push(cpu_us / measured.pairs as f64);
+        }
+        measured.client_cpu_us = measured.server_cpu_us.remove(0);
+        Ok(measured)
+    }
+
+    fn key_source(self, length: Length) -> impl Fn(usize, usize) -> Option<Vec<u32>> {
+        let (entries, limit) = match length {
+            Length::Pairs(pairs) => (pairs as usize, pairs as usize),
+            Length::Timed { .. } => (self.keys as usize * SCHEDULE_PER_KEY, usize::MAX),
+        };
+        let mut schedule: Vec<u32> = (0..self.keys).cycle().take(entries).collect();
+        if let KeyOrder::Shuffled(seed) = self.order {
+            fastrand::Rng::with_seed(seed).shuffle(&mut schedule);
+        }
+        let next = AtomicUsize::new(0);
+        move |task, _| {
+            let index = next.fetch_add(1, Relaxed);
+            let key = match self.order {
+                _ if index >= limit => return None,
+                KeyOrder::PerTask => task as u32,
+                _ => schedule[index % entries],
+            };
+            Some((key * self.set_size..(key + 1) * self.set_size).collect())
+        }
+    }
+}
+
+/// Keeps its state per task and per key, so that recording adds no lock contention.
+struct Recorder {
+    checker: ExclusionChecker,
+    tasks: Vec<Mutex<Task>>,
+    /// For each key, the latest send time of any granted acquire.
+    latest_sent_ns: Vec<AtomicU64>,
+    measuring: AtomicBool,
+    pairs_left: AtomicU64,
+    errors: AtomicU64,
+    errors_max: u64,
+    first_error: OnceLock<String>,
+    fatal: OnceLock<String>,
+    done: Notify,
+}
+
+#[derive(Default)]
+struct Task {
+    /// A timed run skips each task's first pair: those start together and have no defined order.
+    is_warm: bool,
+    overtaken_by_ns: u64,
+    /// The latency and `overtaken_by_ns` of each measured pair.
+    samples_ns: Vec<(u64, u64)>,
+}
+
+impl Recorder {
+    fn new(workload: Workload, length: Length) -> Self {
+        let keys = (workload.keys * workload.set_size) as usize;
+        let (is_warm, pairs) = match length {
+            Length::Pairs(pairs) => (true, pairs),
+            Length::Timed { pairs_max, .. } => (false, pairs_max),
+        };
+        let task = |_| Task {
+            is_warm,
+            ..Task::default()
+        };
+        Self {
+            checker: ExclusionChecker::new(keys),
+            tasks: (0..workload.tasks).map(task).map(Mutex::new).collect(),
+            latest_sent_ns: (0..keys).map(|_| 0.into()).collect(),
+            measuring: is_warm.into(),
+            pairs_left: pairs.into(),
+            errors: 0.into(),
+            errors_max: workload.errors_max,
+            first_error: OnceLock::new(),
+            fatal: OnceLock::new(),
+            done: Notify::new(),
+        }
+    }
+
+    fn task(&self, task: usize) -> MutexGuard<'_, Task> {
+        let task = self.tasks[task].lock();
+        task.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn abort(&self, error: String) {
+        self.fatal.get_or_init(|| error);
+        self.done.notify_one();
+    }
+
+    fn summarize(&self, elapsed: Duration) -> Result<Measured> {
+        if let Some(error) = self.fatal.get() {
+            return Err(error.as_str().into());
+        }
+        let (mut latency, mut measured) = (Latencies::default(), Measured::default());
+        for task in 0..self.tasks.len() {
+            for &(latency_ns, overtaken_by_ns) in &self.task(task).samples_ns {
+                latency.add(latency_ns);
+                measured.overtaken += u64::from(overtaken_by_ns > 0);
+                measured.overtaken_beyond_margin += u64::from(overtaken_by_ns > REORDER_MARGIN_NS);
+            }
+        }
+        if latency.count() == 0 {
+            let cause = self.first_error.get().map_or("no errors", String::as_str);
+            return Err(format!("no pair completed in {elapsed:?} ({cause})").into());
+        }
+        Ok(Measured {
+            pairs: latency.count(),
+            pairs_per_s: latency.count() as f64 / elapsed.as_secs_f64(),
+            p50_ms: latency.percentile_ms(50.0),
+            p99_ms: latency.percentile_ms(99.0),
+            max_ms: latency.max_ms(),
+            errors: self.errors.load(Relaxed),
+            first_error: self.first_error.get().cloned(),
+            ..measured
+        })
+    }
+}
+
+impl Observer for Recorder {
+    type Pending = ();
+
+    fn requested(&self, _: &Op) {}
+
+    fn replied(&self, (): (), op: &Op) {
+        if op.outcome == Outcome::Granted {
+            if let Err(violation) = self.checker.granted(&op.keys, op.token) {
+                self.abort(violation.to_string());
+            }
+            let latest_ns = self.latest_sent_ns[op.keys[0] as usize].fetch_max(op.sent_ns, Relaxed);
+            self.task(op.task).overtaken_by_ns = latest_ns.saturating_sub(op.sent_ns);
+        }
+    }
+
+    fn releasing(&self, op: &Op) {
+        self.checker.releasing(&op.keys);
+    }
+
+    fn finished(&self, op: &Op) {
+        let key = op.keys[0];
+        let error = match op.release {
+            Release::None => format!("acquire of key {key} failed: {}", op.error),
+            Release::Failed(_) => format!("release of key {key} failed: {}", op.error),
+            Release::NotCurrent => format!("key {key} was lost before its release"),
+            Release::Released => {
+                let mut task = self.task(op.task);
+                if std::mem::replace(&mut task.is_warm, true) && self.measuring.load(Relaxed) {
+                    let sample = (op.done_ns - op.sent_ns, task.overtaken_by_ns);
+                    task.samples_ns.push(sample);
+                    if self.pairs_left.fetch_sub(1, Relaxed) == 1 {
+                        self.done.notify_one();
+                    }
+                }
+                return;
+            }
+        };
+        self.first_error.get_or_init(|| error.clone());
+        if self.errors.fetch_add(1, Relaxed) >= self.errors_max {
+            self.abort(error);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,71 @@
+use std::sync::Arc;
+
+use ticketing_loadgen::engine::{Failure, Grant};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use super::*;
+
+/// Fair in-process locks, one semaphore per key.
+struct Semaphores(Vec<Arc<Semaphore>>);
+
+impl LockClient for Semaphores {
+    type Lock = OwnedSemaphorePermit;
+
+    async fn acquire(&self, keys: &[u32], _: &Params) -> Result<Grant<Self::Lock>, Failure> {
+        let semaphore = Arc::clone(&self.0[keys[0] as usize]);
+        Ok(Grant::unfenced(semaphore.acquire_owned().await?))
+    }
+
+    async fn release(&self, permit: Self::Lock) -> Result<bool, Failure> {
+        drop(permit);
+        tokio::task::yield_now().await;
+        Ok(true)
+    }
+}
+
+async fn run(workload: Workload, permits: usize) -> Result<Measured> {
+    let client = Semaphores((0..64).map(|_| Semaphore::new(permits).into()).collect());
+    if permits == 0 {
+        client.0.iter().for_each(|semaphore| semaphore.close());
+    }
+    let length = Length::Timed {
+        warm_up: Duration::from_millis(20),
+        window: Duration::from_secs(60),
+        pairs_max: 500,
+    };
+    workload.run(vec![client], length, &[]).await
+}
+
+#[tokio::test]
+async fn fair_locks_run_in_order_until_pair_limit() {
+    for workload in [
+        Workload::contended(1),
+        Workload::uncontended(),
+        Workload::hot_key(),
+    ] {
+        let measured = run(workload, 1).await.unwrap();
+        assert!((500..650).contains(&measured.pairs), "{measured:?}");
+        assert_eq!((measured.overtaken, measured.errors), (0, 0));
+    }
+}
+
+#[tokio::test]
+async fn overlaps_and_errors_abort_the_run() {
+    for (permits, expected) in [(2, "overlap: key 0"), (0, "acquire of key 0 failed")] {
+        let error = run(Workload::hot_key(), permits).await.unwrap_err();
+        assert!(error.to_string().starts_with(expected), "{error}");
+    }
+}
+
+#[test]
+fn schedule_is_even_and_seeded() {
+    let schedule = |seed| -> Vec<u32> {
+        let next_keys = Workload::contended(seed).key_source(Length::Pairs(320));
+        std::iter::from_fn(|| next_keys(0, 0)).flatten().collect()
+    };
+    for key in 0..32 {
+        assert_eq!(schedule(1).iter().filter(|&&it| it == key).count(), 10);
+    }
+    assert_eq!(schedule(1), schedule(1));
+    assert_ne!(schedule(1), schedule(2));
+}

@@ -1,0 +1,156 @@
+//! Invariant violations.
+
+use std::collections::BTreeMap;
+use std::fmt;
+
+/// Messages kept per kind of violation. Further violations are only counted.
+pub const EXAMPLES_MAX: usize = 5;
+
+/// An invariant violation. Keys are numbers: 7 stands for `PREFIX-7`.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Violation {
+    /// Two clients held a key at the same time.
+    Overlap {
+        /// The key.
+        key: u32,
+        /// The existing holder's token.
+        first: u64,
+        /// The new holder's token.
+        second: u64,
+    },
+    /// Two grants had the same token.
+    DuplicateToken {
+        /// The token.
+        token: u64,
+    },
+    /// A token did not exceed that of an earlier grant.
+    TokenRegression {
+        /// The token.
+        token: u64,
+        /// The earlier grant's token.
+        previous: u64,
+    },
+    /// An acquire was granted ahead of an earlier waiter.
+    OutOfOrder {
+        /// The key.
+        key: u32,
+        /// The token granted to the later acquire.
+        token: u64,
+        /// Time between the two acquires.
+        later_ms: u64,
+    },
+    /// A reply was late or missing.
+    LateReply {
+        /// The key.
+        key: u32,
+        /// Time since the acquire was sent.
+        elapsed_ms: u64,
+        /// The requested wait timeout.
+        wait_ms: u64,
+    },
+    /// The server expired a lock while its lease was still valid.
+    EarlyExpiry {
+        /// The key.
+        key: u32,
+        /// The holder's token.
+        token: u64,
+        /// The remaining lease.
+        left_ms: u64,
+    },
+    /// A valid request was rejected as invalid.
+    Rejected {
+        /// The error message.
+        reason: String,
+    },
+}
+
+impl Violation {
+    /// A short name for the kind of violation.
+    #[must_use]
+    pub fn kind(&self) -> &'static str {
+        match self {
+            Self::Overlap { .. } => "overlap",
+            Self::DuplicateToken { .. } => "duplicate token",
+            Self::TokenRegression { .. } => "token regression",
+            Self::OutOfOrder { .. } => "out of order",
+            Self::LateReply { .. } => "late reply",
+            Self::EarlyExpiry { .. } => "early expiry",
+            Self::Rejected { .. } => "rejected",
+        }
+    }
+}
+
+impl std::error::Error for Violation {}
+
+impl fmt::Display for Violation {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: ", self.kind())?;
+        match self {
+            Self::Overlap { key, first, second } => write!(
+                f,
+                "key {key} was granted with token {second} while token {first} still held it"
+            ),
+            Self::DuplicateToken { token } => write!(f, "token {token} was granted twice"),
+            Self::TokenRegression { token, previous } => {
+                write!(f, "token {token} was granted after token {previous}")
+            }
+            Self::OutOfOrder {
+                key,
+                token,
+                later_ms,
+            } => write!(
+                f,
+                "key {key} was granted (token {token}) ahead of a waiter that arrived {later_ms} \
+                 ms earlier"
+            ),
+            Self::LateReply {
+                key,
+                elapsed_ms,
+                wait_ms,
+            } => write!(
+                f,
+                "an acquire of key {key} with a {wait_ms} ms timeout got no reply within \
+                 {elapsed_ms} ms"
+            ),
+            Self::EarlyExpiry {
+                key,
+                token,
+                left_ms,
+            } => write!(
+                f,
+                "key {key} (token {token}) expired with {left_ms} ms of its lease left"
+            ),
+            Self::Rejected { reason } => write!(f, "a valid request failed: {reason}"),
+        }
+    }
+}
+
+/// Counts violations and keeps the first few messages of each kind.
+#[derive(Clone, Debug, Default)]
+pub struct Violations {
+    counts: BTreeMap<&'static str, usize>,
+    examples: Vec<String>,
+}
+
+impl Violations {
+    /// Records a violation.
+    pub fn add(&mut self, violation: &Violation) {
+        let count = self.counts.entry(violation.kind()).or_default();
+        *count += 1;
+        if *count <= EXAMPLES_MAX {
+            self.examples.push(violation.to_string());
+        }
+    }
+
+    /// The total number of violations.
+    #[must_use]
+    pub fn count(&self) -> usize {
+        self.counts.values().sum()
+    }
+
+    /// The first few messages of each kind.
+    #[must_use]
+    pub fn examples(&self) -> &[String] {
+        &self.examples
+    }
+}

@@ -1,0 +1,327 @@
+//! Runs acquire/release pairs through a [`LockClient`] and reports them to an [`Observer`].
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use scopeguard::{ScopeGuard, guard};
+use tokio::sync::watch;
+use tokio::task::{JoinSet, yield_now};
+use tokio::time::{sleep, timeout};
+
+use crate::clock::now_ns;
+
+/// A client of a lock service.
+pub trait LockClient: Send + Sync + 'static {
+    /// The handle needed to release a lock.
+    type Lock: Send;
+
+    /// Acquires one key, or several as a key set.
+    fn acquire(
+        &self,
+        keys: &[u32],
+        params: &Params,
+    ) -> impl Future<Output = Result<Grant<Self::Lock>, Failure>> + Send;
+
+    /// Releases a lock and returns whether it was still held.
+    fn release(&self, lock: Self::Lock) -> impl Future<Output = Result<bool, Failure>> + Send;
+}
+
+/// Receives each step of every operation as it happens.
+pub trait Observer: Send + Sync + 'static {
+    /// State kept while an acquire is in flight.
+    type Pending: Send;
+
+    /// Called before the acquire is sent.
+    fn requested(&self, op: &Op) -> Self::Pending;
+    /// Called instead of `replied` if the task is aborted while it waits.
+    fn canceled(&self, _pending: Self::Pending) {}
+    /// Called when the acquire succeeds or fails.
+    fn replied(&self, pending: Self::Pending, op: &Op);
+    /// Called before the release is sent, even if the task is aborted while it holds the lock.
+    fn releasing(&self, op: &Op);
+    /// Called after the release completes or the acquire fails.
+    fn finished(&self, op: &Op);
+}
+
+/// Settings shared by all operations of a workload.
+#[derive(Clone, Debug, Default)]
+pub struct Params {
+    /// The key prefix.
+    pub prefix: String,
+    /// The wait timeout.
+    pub wait: Duration,
+    /// The lease duration.
+    pub lease: Duration,
+    /// The client rejects a grant with less than this much lease left.
+    pub min_work: Duration,
+    /// How long to hold each lock.
+    pub hold: Duration,
+    /// Whether holders yield to other tasks, which exposes overlaps when `hold` is zero.
+    pub yields: bool,
+    /// The pause after a failed acquire in a closed loop.
+    pub retry_delay: Duration,
+}
+
+impl Params {
+    /// The name of key number `key`.
+    #[must_use]
+    pub fn key_name(&self, key: u32) -> String {
+        format!("{}-{key}", self.prefix)
+    }
+}
+
+/// A successful acquire.
+pub struct Grant<L> {
+    /// The handle to release.
+    pub lock: L,
+    /// The fencing token, if the service issues them.
+    pub token: Option<u64>,
+    /// The earliest monotonic time at which the lease can expire, if known.
+    pub valid_until_ns: Option<u64>,
+}
+
+impl<L> Grant<L> {
+    /// A grant without a fencing token or a known lease.
+    pub fn unfenced(lock: L) -> Self {
+        Self {
+            lock,
+            token: None,
+            valid_until_ns: None,
+        }
+    }
+}
+
+/// A failed request. Any error converts to one with [`Outcome::Refused`].
+#[derive(Debug)]
+pub struct Failure {
+    /// The kind of failure.
+    pub outcome: Outcome,
+    /// The client's error message.
+    pub message: String,
+}
+
+impl Failure {
+    /// Classifies `error` as `outcome`.
+    pub fn new(outcome: Outcome, error: impl ToString) -> Self {
+        Self {
+            outcome,
+            message: error.to_string(),
+        }
+    }
+}
+
+impl<E: std::error::Error> From<E> for Failure {
+    fn from(error: E) -> Self {
+        Self::new(Outcome::Refused, error)
+    }
+}
+
+/// The outcome of a request.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Outcome {
+    /// The lock was granted.
+    Granted,
+    /// The wait timed out.
+    TimedOut,
+    /// The key was held or the service was at capacity.
+    Busy,
+    /// The request may or may not have taken effect.
+    #[default]
+    Unknown,
+    /// Like `Unknown`, but the connection appeared healthy.
+    NoReply,
+    /// The request was rejected as invalid, so a retry cannot succeed.
+    Invalid,
+    /// Any other failure, such as having no connection.
+    Refused,
+}
+
+impl Outcome {
+    /// The name used in reports.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Granted => "granted",
+            Self::TimedOut => "timed out",
+            Self::Busy => "busy",
+            Self::Unknown | Self::NoReply => "unknown",
+            Self::Invalid => "invalid",
+            Self::Refused => "refused",
+        }
+    }
+}
+
+/// The outcome of a release.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Release {
+    /// No release has completed.
+    #[default]
+    None,
+    /// The lock was released.
+    Released,
+    /// The lock was no longer held.
+    NotCurrent,
+    /// The request failed.
+    Failed(Outcome),
+}
+
+/// One acquire and its release. Times come from [`now_ns`], and are 0 for steps not yet reached.
+#[derive(Clone, Debug, Default)]
+pub struct Op {
+    /// The task number. Modulo the number of clients, it selects the client.
+    pub task: usize,
+    /// The key numbers.
+    pub keys: Vec<u32>,
+    /// When an open loop scheduled the acquire; otherwise equal to `sent_ns`.
+    pub scheduled_ns: u64,
+    /// When the acquire was sent.
+    pub sent_ns: u64,
+    /// When the acquire completed.
+    pub replied_ns: u64,
+    /// The earliest time at which the lease can expire.
+    pub valid_until_ns: u64,
+    /// When the release was sent.
+    pub release_sent_ns: u64,
+    /// When the release completed.
+    pub done_ns: u64,
+    /// The outcome of the acquire.
+    pub outcome: Outcome,
+    /// The fencing token, if one was granted.
+    pub token: Option<u64>,
+    /// The outcome of the release.
+    pub release: Release,
+    /// The error message of a failed acquire or release; otherwise empty.
+    pub error: String,
+}
+
+/// The state shared by a workload's tasks.
+pub struct Engine<C, O> {
+    /// The clients, assigned to tasks round-robin.
+    pub clients: Vec<C>,
+    /// The request settings.
+    pub params: Params,
+    /// The observer of all operations.
+    pub observer: O,
+    stopping: watch::Sender<bool>,
+}
+
+impl<C: LockClient, O: Observer> Engine<C, O> {
+    /// Creates an engine. `clients` must not be empty.
+    pub fn new(clients: Vec<C>, params: Params, observer: O) -> Arc<Self> {
+        let stopping = watch::Sender::new(false);
+        Arc::new(Self {
+            clients,
+            params,
+            observer,
+            stopping,
+        })
+    }
+
+    /// Stops starting new operations. Those in flight run to completion.
+    pub fn stop(&self) {
+        self.stopping.send_replace(true);
+    }
+
+    /// Whether [`Self::stop`] was called.
+    pub fn is_stopping(&self) -> bool {
+        *self.stopping.borrow()
+    }
+
+    /// Sleeps until monotonic time `at_ns`, or until the engine is stopped.
+    pub async fn sleep_until(&self, at_ns: u64) {
+        let remaining = Duration::from_nanos(at_ns.saturating_sub(now_ns()));
+        if !remaining.is_zero() {
+            let mut stopping = self.stopping.subscribe();
+            let _ = timeout(remaining, stopping.wait_for(|stopping| *stopping)).await;
+        }
+    }
+
+    /// Spawns `tasks` tasks that run pairs back to back on the keys from
+    /// `next_keys(task, iteration)`, until it returns `None` or the engine is stopped.
+    pub fn closed_loop(
+        self: &Arc<Self>,
+        tasks: usize,
+        next_keys: impl Fn(usize, usize) -> Option<Vec<u32>> + Send + Sync + 'static,
+    ) -> JoinSet<()> {
+        let next_keys = Arc::new(next_keys);
+        let mut running = JoinSet::new();
+        for task in 0..tasks {
+            let (engine, next_keys) = (Arc::clone(self), Arc::clone(&next_keys));
+            running.spawn(async move {
+                let mut iteration = 0;
+                while !engine.is_stopping()
+                    && let Some(keys) = next_keys(task, iteration)
+                {
+                    if engine.pair(task, keys, None).await != Outcome::Granted {
+                        pause(engine.params.retry_delay, true).await;
+                    }
+                    iteration += 1;
+                }
+            });
+        }
+        running
+    }
+
+    /// Acquires `keys`, holds them as configured and releases them.
+    pub async fn pair(&self, task: usize, keys: Vec<u32>, scheduled_ns: Option<u64>) -> Outcome {
+        let work = |_| pause(self.params.hold, self.params.yields);
+        self.pair_with(task, keys, scheduled_ns, work).await
+    }
+
+    /// Acquires `keys`, runs `work` with the fencing token and releases them.
+    pub async fn pair_with<F: Future<Output = ()>>(
+        &self,
+        task: usize,
+        keys: Vec<u32>,
+        scheduled_ns: Option<u64>,
+        work: impl FnOnce(Option<u64>) -> F,
+    ) -> Outcome {
+        let (client, observer) = (&self.clients[task % self.clients.len()], &self.observer);
+        let sent_ns = now_ns();
+        let mut op = Op {
+            task,
+            keys,
+            scheduled_ns: scheduled_ns.unwrap_or(sent_ns),
+            sent_ns,
+            ..Op::default()
+        };
+        let pending = guard(observer.requested(&op), |it| observer.canceled(it));
+        let result = client.acquire(&op.keys, &self.params).await;
+        let pending = ScopeGuard::into_inner(pending);
+        op.replied_ns = now_ns();
+        match result {
+            Ok(grant) => {
+                (op.outcome, op.token) = (Outcome::Granted, grant.token);
+                op.valid_until_ns = grant.valid_until_ns.unwrap_or(u64::MAX);
+                observer.replied(pending, &op);
+                // If the task is aborted, this guard drops before `grant` releases the lock.
+                let holding = guard(&mut op, |op| {
+                    op.release_sent_ns = now_ns();
+                    observer.releasing(op);
+                });
+                work(grant.token).await;
+                drop(holding);
+                match client.release(grant.lock).await {
+                    Ok(true) => op.release = Release::Released,
+                    Ok(false) => op.release = Release::NotCurrent,
+                    Err(it) => (op.release, op.error) = (Release::Failed(it.outcome), it.message),
+                }
+                op.done_ns = now_ns();
+            }
+            Err(failure) => {
+                (op.outcome, op.error) = (failure.outcome, failure.message);
+                observer.replied(pending, &op);
+            }
+        }
+        observer.finished(&op);
+        op.outcome
+    }
+}
+
+async fn pause(duration: Duration, yields: bool) {
+    if !duration.is_zero() {
+        sleep(duration).await;
+    } else if yields {
+        yield_now().await;
+    }
+}

@@ -1,0 +1,163 @@
+//! Scripted servers that each violate one invariant, or stall.
+//!
+//! The tests block while `loadgen` runs, so the servers need a multi-thread runtime.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, OnceLock};
+use std::time::Instant;
+
+use ticketing_harness::fake::{Action, FakeServer, Received, grant_all};
+use ticketing_harness::{Signal, millis, secs, strict_timing, time_limit};
+use ticketing_protocol::{Reply, RequestKind};
+
+use crate::{against, assert_stderr, parse, run, send};
+
+const ONE_QUEUE: &str = "steady --rate 20 --keys 1 --seconds 2 --hold 100 --connections 1";
+const THREE_KEYS: &str = "uncontended --tasks 3 --hold 20 --seconds 1";
+
+/// A server for one key on one connection that serves waiters in FIFO or LIFO order.
+fn queue_server(lifo: bool) -> impl Fn(&Received) -> Action + Send + Sync {
+    // The holder is at the front of the queue.
+    let (queue, next_token) = (Mutex::new(VecDeque::new()), AtomicU64::new(1_000));
+    move |request| {
+        let (mut queue, request_id) = (queue.lock().unwrap(), request.id);
+        let mut replies = Vec::new();
+        if request.kind == RequestKind::Acquire {
+            queue.push_back(request_id);
+            if queue.len() > 1 {
+                return Action::Ignore;
+            }
+        } else {
+            replies.push(Reply::Released { request_id });
+            queue.pop_front();
+            if lifo && !queue.is_empty() {
+                queue.rotate_right(1);
+            }
+        }
+        if let Some(&request_id) = queue.front() {
+            let token = next_token.fetch_add(1, Ordering::Relaxed);
+            replies.push(Reply::Acquired { request_id, token });
+        }
+        Action::Reply(replies)
+    }
+}
+
+fn grant_with(request: &Received, token: u64) -> Action {
+    let request_id = request.id;
+    Action::reply(match request.kind {
+        RequestKind::Acquire => Reply::Acquired { request_id, token },
+        _ => Reply::Released { request_id },
+    })
+}
+
+fn assert_detects(kind: &str, server: &FakeServer, args: &str) {
+    for attempts_left in (0..5).rev() {
+        let output = against(server.address, args).output().unwrap();
+        // On an overloaded machine, the checker rightly blames timing violations on local stalls.
+        let stalled = output.status.success() && parse(&output, 0)["unordered_s"] != 0.0;
+        if !stalled || attempts_left == 0 {
+            let report = parse(&output, 1);
+            assert!(report["violations"].as_u64() > Some(0), "{report}");
+            let examples = report["violation_examples"].to_string();
+            return assert!(examples.contains(&format!("\"{kind}:")), "{examples}");
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn correct_server_passes() {
+    let server = FakeServer::single(queue_server(false)).await;
+    run(against(server.address, ONE_QUEUE), 0);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn detects_overlap() {
+    let server = FakeServer::single(grant_all()).await;
+    let args = "hot-key --tasks 2 --hold 20 --seconds 1";
+    assert_detects("overlap", &server, args);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn detects_duplicate_token() {
+    let server = FakeServer::single(|request| grant_with(request, 7)).await;
+    assert_detects("duplicate token", &server, THREE_KEYS);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn detects_token_regression() {
+    let next = AtomicU64::new(1 << 40);
+    let server = FakeServer::single(move |request| {
+        grant_with(request, next.fetch_sub(1, Ordering::Relaxed))
+    })
+    .await;
+    assert_detects("token regression", &server, THREE_KEYS);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn detects_late_reply() {
+    let server = FakeServer::single(|request| {
+        std::thread::sleep(secs(2));
+        grant_all()(request)
+    })
+    .await;
+    let args = "uncontended --tasks 1 --wait 1 --lease 9 --seconds 1";
+    assert_detects("late reply", &server, args);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn detects_lifo_order() {
+    let server = FakeServer::single(queue_server(true)).await;
+    assert_detects("out of order", &server, ONE_QUEUE);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn detects_early_expiry() {
+    let grant_all = grant_all();
+    let server = FakeServer::single(move |request| match request.kind {
+        RequestKind::Release => Action::reply(Reply::NotFound {
+            request_id: request.id,
+        }),
+        _ => grant_all(request),
+    })
+    .await;
+    let args = "uncontended --tasks 1 --hold 100 --seconds 1";
+    assert_detects("early expiry", &server, args);
+}
+
+/// A one-second stall in a three-second run delays a third of the requests. A closed loop would
+/// record only one slow request (coordinated omission).
+#[tokio::test(flavor = "multi_thread")]
+async fn percentiles_include_server_stall() {
+    let (grant_all, start, stall) = (grant_all(), OnceLock::new(), OnceLock::new());
+    let server = FakeServer::single(move |request| {
+        if start.get_or_init(Instant::now).elapsed() >= secs(1) {
+            stall.get_or_init(|| std::thread::sleep(secs(1)));
+        }
+        grant_all(request)
+    })
+    .await;
+    let args = "steady --rate 200 --keys 1000000 --seconds 3";
+    let output = against(server.address, args).output().unwrap();
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout).unwrap();
+    let [count, p50, p90, max] =
+        ["count", "p50_ms", "p90_ms", "max_ms"].map(|key| report["acquire"][key].as_f64().unwrap());
+    assert!(count > 500.0 && p90 >= 500.0 && max >= 900.0, "{report}");
+    if strict_timing() {
+        assert_eq!(count, 600.0, "every scheduled acquire must count: {report}");
+        assert!(p50 < 300.0 && p90 < 950.0 && max < 2_000.0, "{report}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn second_signal_exits_immediately() {
+    let server = FakeServer::single(|_| Action::Ignore).await;
+    let child = against(server.address, "hot-key").spawn().unwrap();
+    server.wait_received(RequestKind::Acquire, 1).await;
+    let start = Instant::now();
+    // Two pending signals of the same kind would be merged into one.
+    send(&child, Signal::INT);
+    send(&child, Signal::TERM);
+    assert_stderr(&child.wait_with_output().unwrap(), 1, "interrupted twice");
+    assert!(start.elapsed() < time_limit(millis(1_900)));
+}

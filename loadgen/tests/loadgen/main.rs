@@ -1,0 +1,46 @@
+//! End-to-end tests of the `loadgen` binary.
+
+mod faulty_servers;
+mod multi_process;
+mod scenarios;
+
+use std::net::SocketAddr;
+use std::process::{Child, Command, Output, Stdio};
+
+use rustix::process::{Pid, Signal, kill_process};
+use serde_json::Value;
+use ticketing_harness::process::clean_command;
+
+const LOADGEN: &str = env!("CARGO_BIN_EXE_loadgen");
+
+fn loadgen(args: &str) -> Command {
+    let mut command = clean_command(LOADGEN);
+    command.args(args.split(' '));
+    command.stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+}
+
+/// A run against `address` with no warm-up and JSON output.
+fn against(address: SocketAddr, args: &str) -> Command {
+    loadgen(&format!("{args} --connect {address} --warm-up 0 --json -"))
+}
+
+/// Checks the exit code and parses the JSON report.
+fn parse(output: &Output, exit_code: i32) -> Value {
+    assert_eq!(output.status.code(), Some(exit_code), "{output:?}");
+    serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("no JSON in {output:?}"))
+}
+
+fn run(mut command: Command, exit_code: i32) -> Value {
+    parse(&command.output().unwrap(), exit_code)
+}
+
+fn assert_stderr(output: &Output, exit_code: i32, expected: &str) {
+    let stderr = String::from_utf8_lossy(&output.stderr);
+    assert_eq!(output.status.code(), Some(exit_code), "{stderr}");
+    assert!(stderr.contains(expected), "no {expected:?} in {stderr}");
+}
+
+fn send(child: &Child, signal: Signal) {
+    kill_process(Pid::from_child(child), signal).unwrap();
+}

@@ -1,0 +1,108 @@
+//! `--chaos` against real clusters, and `merge` of concurrent runs.
+
+use std::net::SocketAddr;
+
+use serde_json::Value;
+use ticketing_harness::fake::{FakeServer, grant_all};
+use ticketing_harness::process::binary;
+use ticketing_harness::usage::is_alive;
+use ticketing_harness::{Options, Server, secs, time_limit};
+use ticketing_loadgen::local::Launcher;
+
+use crate::{against, assert_stderr, loadgen, parse};
+
+#[test]
+fn sale_survives_failover_and_cleans_up() {
+    let dir = tempfile::tempdir().unwrap();
+    let output = loadgen("sale --buyers 2000 --seconds 4 --hold 5 --wait 3 --lease 4 --chaos")
+        .arg(format!("--gap-at-most={}", time_limit(secs(3)).as_millis()))
+        .args(["--json", "-", "--local-cluster"])
+        .arg(binary())
+        .env("TMPDIR", dir.path())
+        .output()
+        .unwrap();
+    let report = parse(&output, 0);
+    assert_eq!(report["violations"], 0, "{report}");
+    assert_eq!(report["sale"]["buyers"], 2_000, "{report}");
+    assert_eq!(report["service"]["nodes"], 3);
+    assert_eq!(report["service"]["durability"], "sync");
+    assert!(
+        report["failover"]["gap_ms"].as_f64() > Some(1.0),
+        "{report}"
+    );
+    assert_stderr(&output, 0, "Killing the leader: slot");
+    assert_stderr(&output, 0, "is the new leader");
+
+    assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 0);
+    let processes = procfs::process::all_processes().unwrap();
+    for args in processes.flat_map(|process| process?.cmdline()) {
+        let is_node = args.concat().contains(dir.path().to_str().unwrap());
+        assert!(!is_node, "a node is still running: {args:?}");
+    }
+}
+
+#[test]
+fn chaos_kills_only_the_leader() {
+    let cluster = Launcher::new(binary()).cluster().unwrap();
+    let (target, pids) = (&cluster.target, cluster.pids());
+    let run = |extra: &str| {
+        loadgen("steady --rate 200 --warm-up 0 --seconds 2 --wait 3 --lease 5 --json - --chaos")
+            .args(["--connect", &target.addresses.join(","), extra])
+            .arg("--identity")
+            .args(&target.identity)
+            .arg("--token-file")
+            .args(&target.token_file)
+            .args(pids.iter().map(|pid| format!("--pids={pid}")))
+            .output()
+            .unwrap()
+    };
+    let output = run("--gap-at-most=0");
+    assert_stderr(&output, 1, "--gap-at-most is 0");
+    let killed = parse(&output, 1)["failover"]["slot"].as_u64().unwrap();
+    let dead: Vec<_> = (0..3).filter(|&slot| !is_alive(pids[slot])).collect();
+    assert_eq!(dead, [killed as usize]);
+
+    // A fourth PID for three nodes is a usage error.
+    assert_stderr(&run(&format!("--pids={}", u32::MAX)), 2, "--pids");
+}
+
+/// Runs two processes at once, each of which must pass on its own, and merges their reports.
+fn merge_two(address: SocketAddr, args: &str, prefixes: [&str; 2], exit_code: i32) -> Value {
+    let dir = tempfile::tempdir().unwrap();
+    let children = [0, 1].map(|n| {
+        let args = format!("{args} --seconds 2 --prefix {} --history {n}", prefixes[n]);
+        against(address, &args).current_dir(&dir).spawn().unwrap()
+    });
+    let mut acquires = 0;
+    for (n, child) in children.into_iter().enumerate() {
+        let output = child.wait_with_output().unwrap();
+        acquires += parse(&output, 0)["acquire"]["count"].as_u64().unwrap();
+        std::fs::write(dir.path().join(format!("{n}.json")), output.stdout).unwrap();
+    }
+    let mut merge = loadgen("merge 0.json 1.json --json merged.json");
+    let output = merge.current_dir(&dir).output().unwrap();
+    assert_eq!(output.status.code(), Some(exit_code), "{output:?}");
+    let json = std::fs::read(dir.path().join("merged.json")).unwrap();
+    let report: Value = serde_json::from_slice(&json).unwrap();
+    assert_eq!(report["acquire"]["count"], acquires, "{report}");
+    report
+}
+
+#[test]
+fn merge_cross_checks_shared_keys() {
+    let server = Server::start(Options::in_memory());
+    let report = merge_two(server.address, "hot-key --tasks 10", ["k", "k"], 0);
+    assert_eq!(report["violations"], 0, "{report}");
+    let checked = report["checked"].to_string();
+    assert!(checked.contains("across processes: mutual exclusion"));
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn merge_detects_overlap_between_processes() {
+    // Each process has one task, so neither can see the overlap on its own.
+    let server = FakeServer::single(grant_all()).await;
+    let args = "uncontended --tasks 1 --hold 50 --connections 1";
+    let examples = merge_two(server.address, args, ["k", "k"], 1)["violation_examples"].to_string();
+    assert!(examples.contains("across processes: overlap"), "{examples}");
+    merge_two(server.address, args, ["k", "other"], 0);
+}

@@ -1,0 +1,166 @@
+//! One `loadgen` process against a real server.
+
+use std::io::{BufRead, BufReader};
+use std::process::{Child, Stdio};
+
+use ticketing_harness::process::clean_command;
+use ticketing_harness::{Options, Process, Server, Signal, strict_timing, wait_until};
+
+use crate::{LOADGEN, against, assert_stderr, loadgen, parse, run, send};
+
+#[test]
+fn scenarios_run_without_violations() {
+    let server = Server::start(Options::in_memory());
+    let common = format!("--connect {} --seconds 2", server.address);
+    for (name, args, floor) in [
+        ("steady", "--rate 500 --keys 40 --hold 2", 400.0),
+        ("hot-key", "--tasks 40", 100.0),
+        ("uncontended", "--tasks 20", 100.0),
+    ] {
+        let args = format!("{name} {args} {common} --connections 3 --warm-up 1 --json -");
+        let output = loadgen(&args).output().unwrap();
+        let report = parse(&output, 0);
+        assert_eq!(report["scenario"], name);
+        assert_eq!(report["violations"], 0, "{report}");
+        let floor = if strict_timing() { floor } else { 0.0 };
+        assert!(report["pairs_per_s"].as_f64() > Some(floor), "{report}");
+        assert!(report["acquire"]["p99_ms"].as_f64() > Some(0.0), "{report}");
+        assert!(report["outcomes"]["granted"].as_u64() > Some(0), "{report}");
+        assert_stderr(&output, 0, "grants/s");
+    }
+    let args = format!("steady --rate 200 {common} --warm-up 0");
+    let output = loadgen(&args).output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+    let table = String::from_utf8(output.stdout).unwrap();
+    assert!(
+        table.contains("No violations.") && table.contains("p99.9"),
+        "{table}"
+    );
+}
+
+#[test]
+fn survives_full_or_closed_stderr() {
+    let server = Server::start(Options::in_memory());
+    let (reader, full) = std::io::pipe().unwrap();
+    rustix::io::ioctl_fionbio(&full, true).unwrap();
+    while rustix::io::write(&full, &[0; 4_096]).is_ok() {}
+    rustix::io::ioctl_fionbio(&full, false).unwrap();
+    let exit_code = |mut command: std::process::Command| {
+        command
+            .stdout(Stdio::null())
+            .stderr(full.try_clone().unwrap());
+        Process::spawn(&mut command).wait().unwrap().code()
+    };
+    assert_eq!(
+        exit_code(against(server.address, "steady --seconds 1")),
+        Some(0)
+    );
+    drop(reader);
+    assert_eq!(exit_code(loadgen("merge /no/such/a /no/such/b")), Some(1));
+}
+
+#[test]
+fn sale_never_oversells() {
+    let server = Server::start(Options::in_memory());
+    let args = "sale --buyers 3000 --seats 100 --hold 1 --seconds 2";
+    let report = run(against(server.address, args), 0);
+    let count = |key: &str| report["sale"][key].as_u64().unwrap();
+    assert_eq!((count("seats"), count("oversold")), (300, 0), "{report}");
+    assert_eq!(report["outcomes"]["granted"], 3_000, "{report}");
+    assert_eq!(count("sold") + count("taken"), 3_000, "{report}");
+    assert!(count("sold") > 100, "{report}");
+}
+
+fn interrupt(child: Child, signal: Signal) -> serde_json::Value {
+    send(&child, signal);
+    let report = parse(&child.wait_with_output().unwrap(), 0);
+    assert_eq!(report["interrupted"], true);
+    report
+}
+
+#[test]
+fn interrupted_run_writes_partial_reports() {
+    let server = Server::start(Options::in_memory());
+    for signal in [Signal::INT, Signal::TERM] {
+        let dir = tempfile::tempdir().unwrap();
+        let args = "uncontended --tasks 4 --seconds 600 --html report.html";
+        let mut child = against(server.address, args)
+            .current_dir(&dir)
+            .spawn()
+            .unwrap();
+        let mut progress = BufReader::new(child.stderr.take().unwrap()).lines();
+        assert!(progress.any(|line| line.unwrap().contains("grants/s")));
+        let report = interrupt(child, signal);
+        assert!(report["outcomes"]["granted"].as_u64() > Some(0), "{report}");
+        assert!(report["measured_s"].as_f64() < Some(60.0), "{report}");
+
+        let page = std::fs::read_to_string(dir.path().join("report.html")).unwrap();
+        assert!(
+            page.contains("interrupted") && page.contains("</svg>"),
+            "{page}"
+        );
+        // Browsers do not fetch the SVG namespace URL.
+        let page = page.replace("http://www.w3.org/2000/svg", "");
+        for external in ["<script", "http:", "https:", "src=", "@import"] {
+            assert!(!page.contains(external), "{external}");
+        }
+    }
+}
+
+#[test]
+fn history_includes_locks_held_at_interrupt() {
+    let server = Server::start(Options::in_memory());
+    let dir = tempfile::tempdir().unwrap();
+    // The hold outlasts the drain timeout, so the holders are aborted.
+    let args = "uncontended --tasks 4 --hold 60000 --lease 200 --seconds 600 --history history";
+    let child = against(server.address, args)
+        .current_dir(&dir)
+        .spawn()
+        .unwrap();
+    wait_until("all keys are held", || server.metric("locks_held") >= 4);
+    interrupt(child, Signal::INT);
+    let (_, held) = ticketing_loadgen::history::read(&dir.path().join("history"), 100).unwrap();
+    assert_eq!(held.len(), 4, "{held:?}");
+    assert!(held.iter().all(|it| it.until_ns > it.from_ns), "{held:?}");
+}
+
+#[test]
+fn checks_open_file_limit_before_connecting() {
+    let server = Server::start(Options::in_memory());
+    let command = against(server.address, "uncontended --connections 101 --seconds 1");
+    let with_limit = |files: u64| {
+        clean_command("sh")
+            .args([
+                "-c",
+                &format!("ulimit -n {files} && exec \"$@\""),
+                "sh",
+                LOADGEN,
+            ])
+            .args(command.get_args())
+            .output()
+            .unwrap()
+    };
+    let needed = 101 + ticketing_loadgen::connect::FILES_RESERVED;
+    let report = parse(&with_limit(needed), 0);
+    assert_eq!(report["connections"], 101);
+    assert_eq!(report["outcomes"].as_object().unwrap().len(), 1, "{report}");
+    let expected = format!("need {needed} open files, but the limit is {}", needed - 1);
+    assert_stderr(&with_limit(needed - 1), 1, &expected);
+}
+
+#[test]
+fn rejects_invalid_arguments() {
+    for (args, exit_code, expected) in [
+        ("--tasks 1", 2, "--connect"),
+        ("--connect 127.0.0.1:1 --wait 9 --lease 9", 2, "--lease"),
+        ("--connect 127.0.0.1:1,127.0.0.1:2", 1, "--identity"),
+        ("--connect 127.0.0.1:1 --tasks 0", 2, "1..=100000"),
+        ("--connect 127.0.0.1:1 --connections 20001", 2, "1..=20000"),
+        ("--connect 127.0.0.1:1 --chaos", 2, "--pids"),
+        ("--connect 127.0.0.1:1 --gap-at-most 9", 2, "--chaos"),
+        ("--local-cluster /no/such/binary", 1, "make build"),
+    ] {
+        let output = loadgen(&format!("hot-key {args}")).output().unwrap();
+        assert_stderr(&output, exit_code, expected);
+    }
+}
