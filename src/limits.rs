@@ -16,30 +16,30 @@ pub const SHARDS_DEFAULT_MAX: usize = 4;
 
 /// With at most this many cores the replica shares the first shard's executor by default, because
 /// cross-thread wake-ups would cost more than sharing does.
-pub const SHARED_CORES_MOST: usize = 2;
+pub const SHARED_CORES_MAX: usize = 2;
 
 /// Concurrent admin connections. Further ones wait in the listen backlog.
 pub const ADMIN_CONNECTIONS: usize = 64;
 /// Idle timeout of an admin connection. Longer than any response takes.
-pub const ADMIN_SILENCE: Duration = Duration::from_secs(20);
+pub const ADMIN_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Helper threads for the admin server's blocking work.
 pub const ADMIN_HELPERS: usize = 8;
 /// Idle admin helper threads are kept indefinitely, because failing to start one later would panic.
-pub const ADMIN_HELPERS_KEPT: Duration = Duration::from_secs(365 * 24 * 3_600);
+pub const ADMIN_HELPER_KEEP_ALIVE: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 /// Locks that a shard scans per loop iteration for an admin listing: tens of microseconds.
-pub const LOCKS_LOOKED_AT_PER_ROUND: u32 = 1_000;
+pub const LOCKS_SCANNED_PER_ROUND: u32 = 1_000;
 /// Timeout of a lock listing.
-pub const LOCKS_WITHIN: Duration = Duration::from_secs(2);
+pub const LOCK_LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 /// Locks in one listing.
-pub const LOCKS_SHOWN_MOST: usize = 10_000;
+pub const LOCKS_LISTED_MAX: usize = 10_000;
 /// Recent leader changes, and lease expiries per shard, kept for the dashboard.
 pub const EVENTS_KEPT: usize = 32;
 /// Pending admin queries per shard. Further ones fail.
-pub const QUESTIONS_WAITING: usize = 16;
+pub const PENDING_QUERIES_MAX: usize = 16;
 
 /// Size at which the audit log is rotated. One old file is kept.
-pub const ORDERS_RECORD_BYTES: u64 = 16 << 20;
+pub const AUDIT_LOG_BYTES: u64 = 16 << 20;
 /// Length of the reason given for a forced release.
 pub const REASON_BYTES: usize = 1_024;
 
@@ -64,39 +64,39 @@ pub const PEER_EVENTS_PER_TURN: usize = 256;
 pub const FIT_TO_LEAD_AFTER_MS: u64 = 4_000;
 
 /// Unauthenticated connections on the peer port. A further one evicts the oldest.
-pub const PEER_STRANGERS: usize = 64;
+pub const PEER_UNAUTHENTICATED_MAX: usize = 64;
 
 /// Concurrent identity checks per peer: inbound and outbound, for an old and a new process. Each
 /// may write to disk, so a hung disk would let them pile up.
-pub const PEER_GREETINGS_JUDGED: usize = 4;
+pub const PEER_IDENTITY_CHECKS_MAX: usize = 4;
 
 /// Timeout of the peer handshake.
-pub const PEER_GREETING_TIMEOUT: Duration = Duration::from_secs(2);
+pub const PEER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long connecting to a peer may take.
 pub const PEER_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// TCP user timeout for peer connections. Without it, retransmission backoff could hide the end of
 /// a partition for up to two minutes.
-pub const PEER_UNACKNOWLEDGED: Duration = Duration::from_secs(1);
+pub const PEER_TCP_USER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Interval of keepalive frames between peers. After [`ticketing_raftlog::limits::PEER_SILENT_MS`]
 /// of silence, a new process may connect with the same node ID.
 pub const PEER_ALIVE_MS: u64 = 100;
 
 /// Initial delay before redialing a peer. It doubles with each failure.
-pub const PEER_REDIAL_FIRST_MS: u64 = 10;
+pub const PEER_REDIAL_MIN_MS: u64 = 10;
 /// Maximum delay before redialing a peer.
-pub const PEER_REDIAL_MOST_MS: u64 = 500;
+pub const PEER_REDIAL_MAX_MS: u64 = 500;
 /// Entries in the peer address table.
-pub const PEER_ADDRESSES_KEPT: usize = 32;
+pub const PEER_ADDRESSES_MAX: usize = 32;
 
 /// Minimum election timeout; the actual one is randomized up to twice this. A leader steps down
 /// after this long without contact with a majority.
 pub const ELECTION_MS: u64 = 300;
 
 /// Delay before a replaced leader exits, so that its last messages reach its successor.
-pub const LAST_WORDS: Duration = Duration::from_millis(50);
+pub const REMOVED_LEADER_EXIT_DELAY: Duration = Duration::from_millis(50);
 
 /// Interval between the leader's heartbeats.
 pub const HEARTBEAT_MS: u64 = 40;
@@ -112,22 +112,22 @@ pub const STATE_HASH_EVERY: u64 = 65_536;
 pub const PUBLISH_CLUSTER_MS: u64 = 50;
 
 /// Interval between leadership transfer attempts by a drained leader.
-pub const DRAIN_AGAIN_MS: u64 = 2_000;
+pub const DRAIN_RETRY_MS: u64 = 2_000;
 
 /// How long the admin server waits for the replica to accept a command.
-pub const ORDER_WITHIN: Duration = Duration::from_secs(2);
+pub const ADMIN_COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a request is held back while a new leader becomes ready or leadership is transferred.
 pub const PARKED_MS: u64 = 300;
 
 /// Requests held back per shard (see [`PARKED_MS`]). Further ones are rejected immediately.
-pub const PARKED_MOST: usize = 16_384;
+pub const PARKED_MAX: usize = 16_384;
 
 /// Interval between requests to the leader to release an orphaned grant.
 pub const ORPHAN_RETRY_MS: u64 = 150;
 
 /// Orphaned grants tracked per shard. Further ones are left to expire.
-pub const ORPHANS_MOST: usize = 4_096;
+pub const ORPHANS_MAX: usize = 4_096;
 
 /// Submission queue entries in each of an executor's three io_uring instances. Further requests
 /// wait in glommio's own queue.
@@ -181,7 +181,7 @@ pub const CONNECTIONS_DEFAULT: u32 = 20_000;
 
 /// Startup fails if the open-files limit allows fewer connections than this, unless the connection
 /// limit is configured.
-pub const CONNECTIONS_LEAST: u32 = 64;
+pub const CONNECTIONS_MIN: u32 = 64;
 
 /// Locks per shard that are held or have a command in flight. Acquires of further keys get Busy.
 pub const LOCKS_PER_SHARD: RangeInclusive<u32> = 1..=1 << 28;
@@ -215,10 +215,10 @@ pub const HANDSHAKE_MS_DEFAULT: u32 = 10_000;
 
 /// Connections accepted between pauses, so that a burst of new connections cannot starve existing
 /// ones.
-pub const ACCEPTED_IN_A_ROW: u32 = 32;
-/// The pause after [`ACCEPTED_IN_A_ROW`] accepts. A plain yield would reschedule the accept task
+pub const ACCEPT_BURST: u32 = 32;
+/// The pause after [`ACCEPT_BURST`] accepts. A plain yield would reschedule the accept task
 /// immediately.
-pub const ACCEPT_BREATH: Duration = Duration::from_micros(100);
+pub const ACCEPT_BURST_PAUSE: Duration = Duration::from_micros(100);
 
 /// Listen backlog per shard. The kernel caps it at `net.core.somaxconn`.
 pub const LISTEN_BACKLOG: i32 = 16_384;
@@ -250,7 +250,7 @@ pub const STALLED_WRITE: Duration = Duration::from_secs(10);
 pub const READ_BUFFER_BYTES: usize = 64 * 1024;
 
 /// Capacity of the channel from other shards to a shard. Each message is a batch.
-pub const LANE_MESSAGES: usize = 1_024;
+pub const SHARD_CHANNEL_MESSAGES: usize = 1_024;
 
 /// Capacity of the channel to the replica. Each message holds up to about
 /// [`PROPOSAL_BYTES_WAITING`], so the product bounds the backlog when the disk hangs.
@@ -338,19 +338,19 @@ pub const SPARES_AHEAD_RETRY_MS: u64 = 60_000;
 pub const FULL_REMINDER_MS: u64 = 60_000;
 
 /// During graceful shutdown, a connection is closed once it has been idle this long.
-pub const STOP_SILENCE: Duration = Duration::from_millis(250);
+pub const SHUTDOWN_IDLE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Deadline for closing all connections during graceful shutdown.
-pub const STOP_AT_MOST: Duration = Duration::from_secs(5);
+pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Servers that may use the same port on different IP addresses of one host.
 pub const CLAIMS_PER_PORT: usize = 16;
 
 /// How long startup waits for its address to become free. After a process exits, io_uring keeps its
 /// listening sockets open for about 200 ms.
-pub const CLAIM_WITHIN: Duration = Duration::from_secs(2);
+pub const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How often the watchdog wakes each executor and checks its progress.
-pub const WATCHDOG_EVERY: Duration = Duration::from_millis(250);
+pub const WATCHDOG_INTERVAL: Duration = Duration::from_millis(250);
 /// Consecutive checks without progress after which an executor counts as stalled: two seconds.
 pub const WATCHDOG_STALL_CHECKS: u32 = 8;
 
@@ -382,7 +382,7 @@ const _: () = assert!(PROPOSAL_BYTES_WAITING <= CONSENSUS_BYTES_WAITING);
 const _: () = assert!(UNAUTHENTICATED_DEFAULT <= CONNECTIONS_DEFAULT);
 const _: () = assert!(PEER_ALIVE_MS * 4 <= ticketing_raftlog::limits::PEER_SILENT_MS);
 // Connections must be able to go idle before the shutdown deadline.
-const _: () = assert!(STOP_SILENCE.as_millis() < STOP_AT_MOST.as_millis());
+const _: () = assert!(SHUTDOWN_IDLE_TIMEOUT.as_millis() < SHUTDOWN_TIMEOUT.as_millis());
 
 /// Default wait of `ticketing lock`, in seconds.
 pub const LOCK_WAIT_S: u8 = 60;
@@ -391,4 +391,4 @@ pub const LOCK_WAIT_S: u8 = 60;
 pub const LOCK_LEASE_S: u8 = 250;
 /// `ticketing lock` sends SIGTERM this long before the lease expires, or a quarter of the lease if
 /// that is shorter. SIGKILL follows after half of that time.
-pub const LOCK_STOP_AT_MOST: Duration = Duration::from_secs(5);
+pub const LOCK_STOP_MARGIN: Duration = Duration::from_secs(5);

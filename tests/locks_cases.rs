@@ -3,8 +3,8 @@
 mod locks_support;
 
 use locks_support::{START_MS, Stage};
-use ticketing::locks::limits::{FRESH_LEADER_MS, RELEASE_ANSWER_MS, TRY_ANSWER_MS};
-use ticketing::locks::{Answer, Command, LockTable, Origin, Outputs, TableLimits, key_hash};
+use ticketing::locks::limits::{FRESH_LEADER_MS, RELEASE_REPLY_MS, TRY_REPLY_MS};
+use ticketing::locks::{Command, LockReply, LockTable, Origin, Outputs, TableLimits, key_hash};
 
 fn run(script: &[(&str, &str)]) -> Stage {
     let mut stage = Stage::new(TableLimits::default());
@@ -116,8 +116,8 @@ fn a_request_that_arrives_too_late_is_not_proposed() {
     let hash = key_hash(0, b"k");
     let now_ms = 20_000;
     let late_ms = [
-        (0, TRY_ANSWER_MS, Answer::Busy),
-        (3, 3_000 - 50, Answer::TimedOut),
+        (0, TRY_REPLY_MS, LockReply::Busy),
+        (3, 3_000 - 50, LockReply::TimedOut),
     ];
     for (request_id, (wait_s, after_ms, answer)) in (1..).zip(late_ms) {
         let late = now_ms - after_ms;
@@ -131,7 +131,7 @@ fn a_request_that_arrives_too_late_is_not_proposed() {
             9,
             &mut out,
         );
-        assert_eq!(out.answers, [(origin(request_id), answer)]);
+        assert_eq!(out.replies, [(origin(request_id), answer)]);
         assert!(out.proposals.is_empty());
         out.clear();
         // A millisecond less, and it is.
@@ -145,7 +145,7 @@ fn a_request_that_arrives_too_late_is_not_proposed() {
             9,
             &mut out,
         );
-        assert_eq!((out.answers.len(), out.proposals.len()), (0, 1));
+        assert_eq!((out.replies.len(), out.proposals.len()), (0, 1));
         out.clear();
         table.apply(
             now_ms,
@@ -169,7 +169,7 @@ fn a_request_that_arrives_too_late_is_not_proposed() {
 
 #[test]
 fn a_release_is_answered_in_time_and_once() {
-    assert_eq!(RELEASE_ANSWER_MS, 1_500);
+    assert_eq!(RELEASE_REPLY_MS, 1_500);
     let stage = run(&[
         ("acquire h 9", "[G]"),
         ("apply", "h=A1"),
@@ -224,7 +224,7 @@ fn a_grant_that_was_not_delivered_is_released_once() {
         ("apply", "d=A5"),
         ("undelivered b", ""),
     ]);
-    assert_eq!(stage.table.stats().ghosts, 1);
+    assert_eq!(stage.table.stats().grants_abandoned, 1);
 }
 
 #[test]

@@ -239,14 +239,14 @@ fn an_own_removal_of_another_token_does_not_pass_for_the_one_in_flight() {
         Applied::NotFound
     );
     assert_eq!((table.stats().unexpected, table.stats().in_flight), (1, 1));
-    assert!(out.answers.is_empty());
+    assert!(out.replies.is_empty());
     assert_eq!(
         table.apply(0, 7, hash, release(5), true, &mut out),
         Applied::Released
     );
     assert_eq!(
         (
-            out.answers.len(),
+            out.replies.len(),
             table.stats().in_flight,
             table.stats().locks
         ),
@@ -370,7 +370,7 @@ impl Mixed {
             Step::Stop => self.table.stop_acquires(now, out),
             Step::Ready => self.table.set_ready(now),
         }
-        for (origin, _) in self.out.answers.drain(..) {
+        for (origin, _) in self.out.replies.drain(..) {
             assert!(
                 self.owed.remove(&origin),
                 "answered twice, or after it was gone"

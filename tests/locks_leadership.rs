@@ -1,6 +1,8 @@
 //! Losing leadership: who is told what, and what becomes of commands in the log.
 
-use ticketing::locks::{Answer, Command, Fate, LockTable, Origin, Outputs, TableLimits, key_hash};
+use ticketing::locks::{
+    Command, LockReply, LockTable, Origin, Outputs, ProposalOutcome, TableLimits, key_hash,
+};
 
 const KEY: &[u8] = b"gate";
 
@@ -56,7 +58,7 @@ impl Table {
     }
 
     /// What is proposed will not be applied as this table's own.
-    fn drop_all(&mut self, fate: Fate) {
+    fn drop_all(&mut self, fate: ProposalOutcome) {
         let payloads: Vec<Vec<u8>> = self.out.proposals.payloads().map(Vec::from).collect();
         self.out.proposals.clear();
         for payload in payloads {
@@ -66,9 +68,9 @@ impl Table {
         }
     }
 
-    fn answers(&mut self) -> Vec<(u64, Answer)> {
-        let answers = self.out.answers.drain(..);
-        answers
+    fn replies(&mut self) -> Vec<(u64, LockReply)> {
+        let replies = self.out.replies.drain(..);
+        replies
             .map(|(origin, answer)| (origin.request_id, answer))
             .collect()
     }
@@ -91,24 +93,24 @@ fn the_line_is_refused_and_releases_are_indeterminate() {
     table.release(3, 101);
     table.release(4, 101);
     table.acquire(5);
-    table.answers();
+    table.replies();
     table.table.step_down(0, &mut table.out);
     // 2 is next: its Grant is in the log, and its fate is open.
-    let told = table.answers();
+    let told = table.replies();
     assert_eq!(
         told,
         [
-            (5, Answer::NotActive),
-            (3, Answer::Indeterminate),
-            (4, Answer::Indeterminate)
+            (5, LockReply::NotActive),
+            (3, LockReply::Indeterminate),
+            (4, LockReply::Indeterminate)
         ]
     );
     table.acquire(6);
-    assert_eq!(table.answers(), [(6, Answer::NotActive)]);
+    assert_eq!(table.replies(), [(6, LockReply::NotActive)]);
     table.commit(true);
     assert!(matches!(
-        table.answers()[..],
-        [(2, Answer::Acquired { token: 103, .. })]
+        table.replies()[..],
+        [(2, LockReply::Acquired { token: 103, .. })]
     ));
     assert!(table.table.is_quiet());
 }
@@ -116,15 +118,15 @@ fn the_line_is_refused_and_releases_are_indeterminate() {
 #[test]
 fn a_dropped_grant_is_not_granted_and_one_behind_a_snapshot_is_not_known() {
     for (fate, answer) in [
-        (Fate::Dropped, Answer::NotActive),
-        (Fate::Unknown, Answer::Indeterminate),
+        (ProposalOutcome::Dropped, LockReply::NotActive),
+        (ProposalOutcome::Unknown, LockReply::Indeterminate),
     ] {
         let mut table = Table::serving();
         table.acquire(1);
         table.table.step_down(0, &mut table.out);
-        assert!(table.answers().is_empty());
+        assert!(table.replies().is_empty());
         table.drop_all(fate);
-        assert_eq!(table.answers(), [(1, answer)]);
+        assert_eq!(table.replies(), [(1, answer)]);
         assert_eq!(
             (table.table.stats().locks, table.table.is_quiet()),
             (0, true)
@@ -139,15 +141,15 @@ fn nobody_is_left_without_an_answer_by_another_state() {
     table.commit(true);
     table.release(2, 101);
     table.acquire(3);
-    table.answers();
+    table.replies();
     table.table.step_down(0, &mut table.out);
-    table.answers();
+    table.replies();
     // The first in line has its Grant in the log, and waits for its fate.
     table.acquire(4);
-    table.answers();
+    table.replies();
     assert_eq!(table.table.stats().requests, 1);
     table.table.reset(0, &mut table.out);
-    assert_eq!(table.answers(), [(3, Answer::Indeterminate)]);
+    assert_eq!(table.replies(), [(3, LockReply::Indeterminate)]);
     assert_eq!(table.table.stats().requests, 0);
 }
 
@@ -170,7 +172,7 @@ fn what_nobody_wants_any_more_is_an_orphan() {
     table.acquire(1);
     table.table.step_down(0, &mut table.out);
     table.commit(true);
-    let [(1, Answer::Acquired { grant, .. })] = table.answers()[..] else {
+    let [(1, LockReply::Acquired { grant, .. })] = table.replies()[..] else {
         panic!("it was granted");
     };
     table.table.undelivered(2, grant, &mut table.out);
@@ -182,7 +184,7 @@ fn what_nobody_wants_any_more_is_an_orphan() {
     table.commit(true);
     table.release(2, 101);
     table.table.step_down(0, &mut table.out);
-    table.drop_all(Fate::Dropped);
+    table.drop_all(ProposalOutcome::Dropped);
     assert_eq!(table.orphans(), [101]);
 }
 
@@ -194,7 +196,7 @@ fn a_lease_goes_on_where_it_was_when_its_expire_is_dropped() {
     table.table.advance(20_100, &mut table.out);
     assert_eq!(table.out.proposals.len(), 1);
     table.table.step_down(20_100, &mut table.out);
-    table.drop_all(Fate::Dropped);
+    table.drop_all(ProposalOutcome::Dropped);
     assert!(table.orphans().is_empty());
     // Leading again, it expires it at once.
     table.table.set_ready(20_200);

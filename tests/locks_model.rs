@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use model::{Change, Key, Model, Reply};
 use proptest::prelude::*;
 use ticketing::locks::{
-    Answer, Applied, Command, GrantRef, LockState, LockTable, Origin, Outputs, TableLimits,
+    Applied, Command, GrantRef, LockReply, LockState, LockTable, Origin, Outputs, TableLimits,
     held_locks, key_hash,
 };
 
@@ -335,14 +335,14 @@ impl World {
     /// The last call's outputs are the model's; and they break no rule.
     fn compare(&mut self, any_order: bool) {
         let mut replies = Vec::new();
-        for (origin, answer) in std::mem::take(&mut self.out.answers) {
+        for (origin, answer) in std::mem::take(&mut self.out.replies) {
             assert!(
                 self.owed.remove(&origin),
                 "answered twice, or after it was gone"
             );
             let key = self.standing.remove(&origin);
             replies.push((origin, self.reply(answer)));
-            if let (Answer::Acquired { grant, token }, Some(key)) = (answer, key) {
+            if let (LockReply::Acquired { grant, token }, Some(key)) = (answer, key) {
                 self.answered.push((grant, key));
                 assert_eq!(self.held.get(&key), Some(&token));
                 // First come, first served: nobody who came before still stands there.
@@ -406,16 +406,16 @@ impl World {
         assert_eq!(next_ms, earliest_ms);
     }
 
-    fn reply(&self, answer: Answer) -> Reply {
+    fn reply(&self, answer: LockReply) -> Reply {
         match answer {
-            Answer::Acquired { token, .. } => Reply::Acquired(token),
-            Answer::Released => Reply::Released,
-            Answer::NotFound => Reply::NotFound,
-            Answer::TimedOut => Reply::TimedOut,
-            Answer::Busy => Reply::Busy,
-            Answer::Indeterminate => Reply::Indeterminate,
-            Answer::NotActive => Reply::NotActive,
-            Answer::GroupMismatch => panic!("there is no set"),
+            LockReply::Acquired { token, .. } => Reply::Acquired(token),
+            LockReply::Released => Reply::Released,
+            LockReply::NotFound => Reply::NotFound,
+            LockReply::TimedOut => Reply::TimedOut,
+            LockReply::Busy => Reply::Busy,
+            LockReply::Indeterminate => Reply::Indeterminate,
+            LockReply::NotActive => Reply::NotActive,
+            LockReply::GroupMismatch => panic!("there is no set"),
         }
     }
 

@@ -1,7 +1,7 @@
 //! Sets of keys that are in the log: what every node makes of them, however many shards it has.
 
 use ticketing::locks::{
-    Answer, Applied, Command, HeldLock, KeySet, LockTable, Origin, Outputs, Owners, Shape,
+    Applied, Command, HeldLock, KeySet, LockReply, LockTable, Origin, Outputs, Owners, Shape,
     TableLimits, held_locks, key_hash,
 };
 
@@ -222,7 +222,7 @@ fn the_home_of_a_set_alone_has_its_lease_and_a_leader_expires_it_once() {
         }
         let home = usize::from(ticketing::locks::owner_of(key_hash(SEED, b"a"), shards));
         let hash = key_hash(SEED, b"a");
-        let fate = ticketing::locks::Fate::Dropped;
+        let fate = ticketing::locks::ProposalOutcome::Dropped;
         node.tables[home].dropped(LEASE_END_MS, hash, expire, fate, &mut node.out);
         assert!(node.tables.iter().all(LockTable::is_quiet));
         node.serve(LEASE_END_MS);
@@ -265,11 +265,14 @@ fn who_waits_for_a_part_is_granted_behind_the_set() {
     };
     let table = &mut node.tables[owner];
     table.acquire(1, origin(1), 1, hash, b"d", 0, 1, &mut node.out);
-    assert_eq!(node.out.answers, [(origin(1), Answer::Busy)]);
+    assert_eq!(node.out.replies, [(origin(1), LockReply::Busy)]);
     table.acquire(1, origin(2), 1, hash, b"d", 9, 1, &mut node.out);
     // One key of a set is not released alone.
     table.release(1, origin(3), 1, hash, b"d", token, &mut node.out);
-    assert_eq!(node.out.answers[1..], [(origin(3), Answer::GroupMismatch)]);
+    assert_eq!(
+        node.out.replies[1..],
+        [(origin(3), LockReply::GroupMismatch)]
+    );
     assert!(node.out.proposals.is_empty());
     node.apply(2, Command::ReleaseSet { keys, token }, false);
     let proposed = node.proposed();

@@ -3,7 +3,7 @@
 use proptest::prelude::*;
 use ticketing::locks::limits::{KEY_BYTES_MAX, LEASE_MS_MAX};
 use ticketing::locks::{
-    Command, CutChunk, HELD_LOCK_BYTES_MAX, HeldLock, HeldLockError, LockTable, Outputs, Shape,
+    CaptureChunk, Command, HELD_LOCK_BYTES_MAX, HeldLock, HeldLockError, LockTable, Outputs, Shape,
     TableLimits, held_locks, key_hash,
 };
 
@@ -74,7 +74,10 @@ fn every_field_holds_at_its_bound_and_not_one_past() {
     assert_eq!(bytes.len(), HELD_LOCK_BYTES_MAX);
     assert_eq!(HeldLock::decode(&bytes), Ok((lock, &[][..])));
     for size in 0..bytes.len() {
-        assert_eq!(HeldLock::decode(&bytes[..size]), Err(HeldLockError::CutOff));
+        assert_eq!(
+            HeldLock::decode(&bytes[..size]),
+            Err(HeldLockError::Truncated)
+        );
     }
     let change = |at: usize, with: &[u8]| {
         let mut bytes = bytes.clone();
@@ -151,7 +154,7 @@ fn a_chunk_looks_at_as_many_locks_as_it_may_and_the_cut_ends_with_the_last() {
     }
     assert_eq!(chunks, [(4, true), (4, true), (2, false)]);
     assert_eq!(held_locks(&out).count(), 10);
-    let none = CutChunk {
+    let none = CaptureChunk {
         locks: 0,
         more: false,
     };

@@ -12,15 +12,17 @@ use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use clap::Parser;
-use ticketing::channels::flags::NodeSignals;
-use ticketing::channels::messages::{Committed, FromConsensus, Lead, SnapshotChunk, ToConsensus};
-use ticketing::channels::{Doorbell, Receiver, Sender, lane};
+use ticketing::channels::flags::NodeFlags;
+use ticketing::channels::messages::{
+    Committed, FromReplica, LeaderState, SnapshotChunk, ToReplica,
+};
+use ticketing::channels::{Doorbell, Receiver, Sender, channel};
 use ticketing::limits::{
     COMMITTED_MESSAGES_WAITING, PROPOSAL_MESSAGES, SNAPSHOT_CHUNKS_WAITING,
     SNAPSHOT_LOCKS_PER_CHUNK, SNAPSHOT_LOG_BYTES_DEFAULT, SNAPSHOT_LOG_ENTRIES_DEFAULT,
 };
 use ticketing::locks::{Command, HeldLock, Proposals, Shape};
-use ticketing::metrics::counters::ConsensusCounters;
+use ticketing::metrics::counters::ReplicaCounters;
 use ticketing::replica::{self, SnapshotPolicy};
 use ticketing::runtime::{Clock, Executor, allowed_cores};
 use ticketing_bench::machine::{Awake, describe};
@@ -103,8 +105,8 @@ fn measure(args: &Args, keys: u32) -> Result<f64, Box<dyn Error>> {
     let dir = tempfile::Builder::new()
         .prefix("ticketing-consensus-")
         .tempdir_in(&args.data_root)?;
-    let counters = Arc::new(ConsensusCounters::new(1));
-    let signals = Arc::new(NodeSignals::default());
+    let counters = Arc::new(ReplicaCounters::new(1));
+    let signals = Arc::new(NodeFlags::default());
     let (executor, mut driver) = start(dir.path(), &counters, &signals, keys)?;
     driver.until_ready()?;
     let time = Duration::from_millis(args.part_ms);
@@ -160,15 +162,15 @@ fn open(dir: &Path) -> Result<Opened, Box<dyn Error>> {
 /// Starts the replica with a new log, pinned to a core.
 fn start(
     dir: &Path,
-    counters: &Arc<ConsensusCounters>,
-    signals: &Arc<NodeSignals>,
+    counters: &Arc<ReplicaCounters>,
+    signals: &Arc<NodeFlags>,
     keys: u32,
 ) -> Result<(Executor, Driver), Box<dyn Error>> {
     let opened = open(dir)?;
     let (replica_bell, driver_bell) = (Doorbell::new(), Doorbell::new());
-    let (to_replica, from_shards) = lane(PROPOSAL_MESSAGES, &replica_bell);
-    let (to_snapshot, snapshot_chunks) = lane(SNAPSHOT_CHUNKS_WAITING, &replica_bell);
-    let (to_driver, from_replica) = lane(COMMITTED_MESSAGES_WAITING, &driver_bell);
+    let (to_replica, from_shards) = channel(PROPOSAL_MESSAGES, &replica_bell);
+    let (to_snapshot, snapshot_chunks) = channel(SNAPSHOT_CHUNKS_WAITING, &replica_bell);
+    let (to_driver, from_replica) = channel(COMMITTED_MESSAGES_WAITING, &driver_bell);
     let setup = replica::Setup {
         clock: Clock::start(),
         key_seed: 0,
@@ -176,7 +178,7 @@ fn start(
         node_id: opened.identity.node_id,
         hard_state: opened.hard_state,
         hard_state_store: opened.store,
-        folder: opened.data_dir,
+        data_dir: opened.data_dir,
         log: opened.log,
         snapshot: opened.snapshot,
         snapshots: SnapshotPolicy {
@@ -189,7 +191,7 @@ fn start(
         snapshot_chunks,
         to_shards: vec![to_driver],
         counters: Arc::clone(counters),
-        signals: Arc::clone(signals),
+        flags: Arc::clone(signals),
         cluster: None,
     };
     let core = allowed_cores().pop();
@@ -219,8 +221,8 @@ fn start(
 struct Driver {
     bell: Arc<Doorbell>,
     replica_bell: Arc<Doorbell>,
-    from_replica: Receiver<FromConsensus>,
-    to_replica: Sender<ToConsensus>,
+    from_replica: Receiver<FromReplica>,
+    to_replica: Sender<ToReplica>,
     to_snapshot: Sender<SnapshotChunk>,
     term: Term,
     keys: Vec<Vec<u8>>,
@@ -258,14 +260,14 @@ impl Driver {
     }
 
     /// Waits for all proposals to commit, then shuts the replica down.
-    fn stop(&mut self, signals: &NodeSignals) -> Result<(), Box<dyn Error>> {
+    fn stop(&mut self, signals: &NodeFlags) -> Result<(), Box<dyn Error>> {
         self.stopping = true;
         while self.committed < self.proposed {
             self.round()?;
         }
-        signals.ask_to_stop();
+        signals.request_shutdown();
         self.replica_bell.ring();
-        self.send(ToConsensus::Quiet { active: false })?;
+        self.send(ToReplica::Idle { active: false })?;
         while !self.ended {
             self.round()?;
         }
@@ -287,16 +289,16 @@ impl Driver {
         self.send_proposals()
     }
 
-    fn handle(&mut self, message: FromConsensus) -> Result<(), Box<dyn Error>> {
+    fn handle(&mut self, message: FromReplica) -> Result<(), Box<dyn Error>> {
         match message {
-            FromConsensus::Committed(committed) => self.apply(&committed),
-            FromConsensus::Barrier { index } => self.send(ToConsensus::Reached { index }),
-            FromConsensus::Lead(Lead::Ready(term)) => {
+            FromReplica::Committed(committed) => self.apply(&committed),
+            FromReplica::Barrier { index } => self.send(ToReplica::BarrierReached { index }),
+            FromReplica::LeaderState(LeaderState::Ready(term)) => {
                 self.term = term;
                 Ok(())
             }
-            FromConsensus::Snapshot { index } => self.capture_snapshot(index),
-            FromConsensus::End => {
+            FromReplica::Snapshot { index } => self.capture_snapshot(index),
+            FromReplica::End => {
                 self.ended = true;
                 Ok(())
             }
@@ -307,7 +309,7 @@ impl Driver {
     /// Checks committed entries and proposes a handoff for each grant.
     fn apply(&mut self, committed: &Committed) -> Result<(), Box<dyn Error>> {
         for record in &committed.records {
-            let entry = committed.lie_in.record(record.offset);
+            let entry = committed.buffer.record(record.offset);
             if entry.index != self.last_index.next() && self.committed > 0 {
                 return Err(format!(
                     "index {} was committed directly after {}",
@@ -360,7 +362,7 @@ impl Driver {
         }
         let proposals = std::mem::take(&mut self.proposals);
         self.proposed += proposals.len() as u64;
-        self.send(ToConsensus::Proposals {
+        self.send(ToReplica::Proposals {
             shard: 0,
             term: self.term,
             proposals,
@@ -368,7 +370,7 @@ impl Driver {
         })
     }
 
-    fn send(&self, message: ToConsensus) -> Result<(), Box<dyn Error>> {
+    fn send(&self, message: ToReplica) -> Result<(), Box<dyn Error>> {
         let mut message = message;
         let deadline = Instant::now() + SEND_TIMEOUT;
         while let Err(rejected) = self.to_replica.try_send(message) {

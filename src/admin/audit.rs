@@ -9,20 +9,20 @@ use std::sync::{Mutex, PoisonError};
 
 use serde::Serialize;
 
-use super::commands::SignedOrder;
-use crate::channels::admin::Done;
-use crate::limits::ORDERS_RECORD_BYTES;
+use super::commands::Submission;
+use crate::channels::admin::AdminResult;
+use crate::limits::AUDIT_LOG_BYTES;
 
 /// File name of the audit log in the data directory.
-pub const ORDERS_FILE: &str = "orders.jsonl";
+pub const AUDIT_FILE: &str = "orders.jsonl";
 /// File name after rotation.
-const EARLIER_FILE: &str = "orders.1.jsonl";
+const ROTATED_FILE: &str = "orders.1.jsonl";
 /// The audit log's files, oldest first.
-pub const ORDER_FILES: [&str; 2] = [EARLIER_FILE, ORDERS_FILE];
+pub const AUDIT_FILES: [&str; 2] = [ROTATED_FILE, AUDIT_FILE];
 
 /// An append-only file with one JSON object per line.
 #[derive(Debug)]
-pub struct Record {
+pub struct AuditLog {
     path: PathBuf,
     file: Mutex<Option<File>>,
 }
@@ -32,18 +32,18 @@ struct Line<'a> {
     at: String,
     from: SocketAddr,
     #[serde(flatten)]
-    signed: &'a SignedOrder,
+    submission: &'a Submission,
     /// Absent from the line written before the command runs.
     #[serde(skip_serializing_if = "Option::is_none")]
-    done: Option<&'a Done>,
+    done: Option<&'a AdminResult>,
 }
 
-impl Record {
+impl AuditLog {
     /// An audit log in `dir`. The file is opened on the first write.
     #[must_use]
-    pub fn in_folder(dir: &Path) -> Self {
+    pub fn in_dir(dir: &Path) -> Self {
         Self {
-            path: dir.join(ORDERS_FILE),
+            path: dir.join(AUDIT_FILE),
             file: Mutex::new(None),
         }
     }
@@ -54,27 +54,27 @@ impl Record {
     /// Any I/O error.
     pub fn write(
         &self,
-        signed: &SignedOrder,
+        submission: &Submission,
         from: SocketAddr,
-        done: Option<&Done>,
+        done: Option<&AdminResult>,
     ) -> io::Result<()> {
         let at = jiff::Timestamp::now().to_string();
-        let json = serde_json::to_string(&signed.order)?;
+        let json = serde_json::to_string(&submission.command)?;
         let result = done.map(ToString::to_string);
-        tracing::warn!(%from, by = signed.by, result, "admin command {json}");
+        tracing::warn!(%from, by = submission.by, result, "admin command {json}");
         let line = Line {
             at,
             from,
-            signed,
+            submission,
             done,
         };
         let mut text = serde_json::to_string(&line)?;
         text.push('\n');
         let mut file = self.file.lock().unwrap_or_else(PoisonError::into_inner);
         let mut open = match file.take() {
-            Some(open) if open.metadata()?.len() < ORDERS_RECORD_BYTES => open,
+            Some(open) if open.metadata()?.len() < AUDIT_LOG_BYTES => open,
             Some(_) => {
-                fs::rename(&self.path, self.path.with_file_name(EARLIER_FILE))?;
+                fs::rename(&self.path, self.path.with_file_name(ROTATED_FILE))?;
                 self.open()?
             }
             None => self.open()?,
@@ -97,14 +97,14 @@ impl Record {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::admin::OrderBody;
+    use crate::admin::CommandBody;
 
     #[test]
     fn records_command_and_result() {
         let dir = tempfile::tempdir().expect("temp dir");
-        let record = Record::in_folder(dir.path());
-        let signed = SignedOrder {
-            order: OrderBody::ForceRelease {
+        let audit = AuditLog::in_dir(dir.path());
+        let submission = Submission {
+            command: CommandBody::ForceRelease {
                 key: "seat-1".to_owned(),
                 token: 7,
                 reason: "its host crashed".to_owned(),
@@ -112,11 +112,11 @@ mod tests {
             by: "ann".to_owned(),
         };
         let from = ([127, 0, 0, 1], 9).into();
-        record.write(&signed, from, None).expect("written");
-        record
-            .write(&signed, from, Some(&Done::Accepted))
+        audit.write(&submission, from, None).expect("written");
+        audit
+            .write(&submission, from, Some(&AdminResult::Accepted))
             .expect("written");
-        let text = fs::read_to_string(dir.path().join(ORDERS_FILE)).expect("readable");
+        let text = fs::read_to_string(dir.path().join(AUDIT_FILE)).expect("readable");
         let lines: Vec<serde_json::Value> = text
             .lines()
             .map(|line| serde_json::from_str(line).expect("JSON"))
@@ -140,23 +140,23 @@ mod tests {
     #[test]
     fn rotates_when_full() {
         let dir = tempfile::tempdir().expect("temp dir");
-        let record = Record::in_folder(dir.path());
-        let signed = SignedOrder {
-            order: OrderBody::Drain,
+        let audit = AuditLog::in_dir(dir.path());
+        let submission = Submission {
+            command: CommandBody::Drain,
             by: String::new(),
         };
         let from = ([127, 0, 0, 1], 9).into();
-        record.write(&signed, from, None).expect("written");
-        let path = dir.path().join(ORDERS_FILE);
+        audit.write(&submission, from, None).expect("written");
+        let path = dir.path().join(AUDIT_FILE);
         let grow = |bytes| {
             let file = OpenOptions::new().write(true).open(&path).expect("there");
             file.set_len(bytes).expect("grown");
         };
-        grow(ORDERS_RECORD_BYTES - 1);
-        record.write(&signed, from, None).expect("written");
-        assert!(!dir.path().join(EARLIER_FILE).exists());
-        record.write(&signed, from, None).expect("written");
-        assert!(dir.path().join(EARLIER_FILE).exists());
+        grow(AUDIT_LOG_BYTES - 1);
+        audit.write(&submission, from, None).expect("written");
+        assert!(!dir.path().join(ROTATED_FILE).exists());
+        audit.write(&submission, from, None).expect("written");
+        assert!(dir.path().join(ROTATED_FILE).exists());
         assert_eq!(
             fs::read_to_string(&path).expect("readable").lines().count(),
             1

@@ -15,36 +15,36 @@ use ticketing_protocol::validate_key;
 use ticketing_raftlog::NodeId;
 
 use crate::channels::Sender;
-use crate::channels::admin::{Done, Order, Slip};
-use crate::channels::inspect::TakenBack;
-use crate::channels::messages::ToConsensus;
-use crate::limits::{ORDER_WITHIN, REASON_BYTES};
+use crate::channels::admin::{AdminCommand, AdminRequest, AdminResult};
+use crate::channels::inspect::ForceReleaseResult;
+use crate::channels::messages::ToReplica;
+use crate::limits::{ADMIN_COMMAND_TIMEOUT, REASON_BYTES};
 use crate::security::shared::Shared;
 use crate::security::token::Token;
 
-use super::audit::Record;
+use super::audit::AuditLog;
 use super::shards::Shards;
 
 /// Longer than the 1.5 s within which the lock table replies to a release.
-const TAKEN_BACK_WITHIN: Duration = Duration::from_secs(2);
+const FORCE_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// State of the `/commands` route.
 #[derive(Debug)]
-pub struct Desk {
+pub struct CommandHandler {
     /// Channel to the replica.
-    pub to_consensus: Sender<ToConsensus>,
+    pub to_replica: Sender<ToReplica>,
     /// Channels to the shards.
     pub shards: Shards,
     /// The admin token.
     pub token: Shared<Token>,
     /// Records every command.
-    pub record: Record,
+    pub audit: AuditLog,
 }
 
 /// An admin command in its JSON form.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "order")]
-pub enum OrderBody {
+pub enum CommandBody {
     /// Add a non-voting member.
     AddLearner {
         /// The learner's node ID, in hex.
@@ -84,25 +84,25 @@ pub enum OrderBody {
 
 /// The body of a POST to `/commands`.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SignedOrder {
+pub struct Submission {
     /// The command to run.
     #[serde(flatten)]
-    pub order: OrderBody,
+    pub command: CommandBody,
     /// The operator's name for the audit log. It is not verified.
     #[serde(default)]
     pub by: String,
 }
 
 /// A validated command and the component that executes it.
-enum For {
-    Consensus(Order),
+enum Target {
+    Replica(AdminCommand),
     Shards { key: Box<[u8]>, token: u64 },
 }
 
-impl OrderBody {
-    fn parse(&self) -> Result<For, String> {
+impl CommandBody {
+    fn parse(&self) -> Result<Target, String> {
         let node = |text: &String| node_id(text);
-        Ok(For::Consensus(match self {
+        Ok(Target::Replica(match self {
             Self::ForceRelease { key, token, reason } => {
                 validate_key(key.as_bytes())
                     .map_err(|error| format!("invalid key \"{key}\": {error}"))?;
@@ -112,19 +112,19 @@ impl OrderBody {
                     ));
                 }
                 let key = key.as_bytes().into();
-                return Ok(For::Shards { key, token: *token });
+                return Ok(Target::Shards { key, token: *token });
             }
-            Self::AddLearner { node_id, peer_addr } => Order::AddLearner {
+            Self::AddLearner { node_id, peer_addr } => AdminCommand::AddLearner {
                 node: node(node_id)?,
                 address: *peer_addr,
             },
-            Self::RemoveLearner { node_id } => Order::RemoveLearner(node(node_id)?),
-            Self::Replace { slot, node_id } => Order::Replace {
+            Self::RemoveLearner { node_id } => AdminCommand::RemoveLearner(node(node_id)?),
+            Self::Replace { slot, node_id } => AdminCommand::Replace {
                 slot: *slot,
                 new: node(node_id)?,
             },
-            Self::Transfer { slot } => Order::Transfer(Some(*slot)),
-            Self::Drain => Order::Drain,
+            Self::Transfer { slot } => AdminCommand::Transfer(Some(*slot)),
+            Self::Drain => AdminCommand::Drain,
         }))
     }
 }
@@ -143,34 +143,34 @@ pub fn node_id(text: &str) -> Result<NodeId, String> {
 }
 
 /// Handles a POST to `/commands`.
-pub(super) async fn take(
-    State(desk): State<Arc<Desk>>,
+pub(super) async fn handle(
+    State(command_handler): State<Arc<CommandHandler>>,
     ConnectInfo(from): ConnectInfo<SocketAddr>,
     headers: HeaderMap,
-    Json(signed): Json<SignedOrder>,
+    Json(submission): Json<Submission>,
 ) -> Response {
-    if desk.token.get().is_none() {
+    if command_handler.token.get().is_none() {
         let why = "admin commands are disabled because this node has no admin token; set \
              admin_token_file and send SIGHUP, or start it with TICKETING_ADMIN_TOKEN";
         return (StatusCode::UNAUTHORIZED, why).into_response();
     }
-    if !shows(&headers, &desk.token) {
+    if !has_token(&headers, &command_handler.token) {
         let why = "admin commands require the admin token; pass --config FILE or set \
              TICKETING_ADMIN_TOKEN";
         return (StatusCode::UNAUTHORIZED, why).into_response();
     }
-    let order = match signed.order.parse() {
-        Ok(order) => order,
+    let command = match submission.command.parse() {
+        Ok(command) => command,
         Err(why) => return (StatusCode::BAD_REQUEST, why).into_response(),
     };
     let done = tokio::task::spawn_blocking(move || {
         // Never run a command that is missing from the audit log.
-        if let Err(error) = desk.record.write(&signed, from, None) {
+        if let Err(error) = command_handler.audit.write(&submission, from, None) {
             let why = format!("cannot write the audit log ({error}); the command was not run");
-            return Done::Refused { why };
+            return AdminResult::Refused { why };
         }
-        let done = desk.carry_out(order);
-        if let Err(error) = desk.record.write(&signed, from, Some(&done)) {
+        let done = command_handler.execute(command);
+        if let Err(error) = command_handler.audit.write(&submission, from, Some(&done)) {
             tracing::error!("cannot write the command's result to the audit log: {error}");
         }
         done
@@ -182,49 +182,52 @@ pub(super) async fn take(
 }
 
 /// Whether the request carries the admin token.
-pub(super) fn shows(headers: &HeaderMap, token: &Shared<Token>) -> bool {
+pub(super) fn has_token(headers: &HeaderMap, token: &Shared<Token>) -> bool {
     headers
         .get(header::AUTHORIZATION)
         .and_then(|value| value.as_bytes().strip_prefix(b"Bearer "))
-        .is_some_and(|shown| token.get().is(shown))
+        .is_some_and(|presented| token.get().is(presented))
 }
 
-impl Desk {
-    fn carry_out(&self, order: For) -> Done {
-        let done = match order {
-            For::Consensus(order) => {
-                let (answer, answered) = sync_channel(1);
-                let slip = ToConsensus::Operator(Slip { order, answer });
-                match self.to_consensus.try_send(slip) {
-                    Ok(()) => answered.recv_timeout(ORDER_WITHIN).ok(),
+impl CommandHandler {
+    fn execute(&self, command: Target) -> AdminResult {
+        let done = match command {
+            Target::Replica(command) => {
+                let (reply, receiver) = sync_channel(1);
+                let message = ToReplica::Admin(AdminRequest { command, reply });
+                match self.to_replica.try_send(message) {
+                    Ok(()) => receiver.recv_timeout(ADMIN_COMMAND_TIMEOUT).ok(),
                     Err(_) => None,
                 }
             }
-            For::Shards { key, token } => self.take_back(key, token),
+            Target::Shards { key, token } => self.force_release(key, token),
         };
-        done.unwrap_or_else(|| Done::Later {
+        done.unwrap_or_else(|| AdminResult::Later {
             why: "the node did not process the command in time".to_owned(),
         })
     }
 
-    fn take_back(&self, key: Box<[u8]>, token: u64) -> Option<Done> {
-        let refused = |why: &str| Done::Refused {
+    fn force_release(&self, key: Box<[u8]>, token: u64) -> Option<AdminResult> {
+        let refused = |why: &str| AdminResult::Refused {
             why: why.to_owned(),
         };
         Some(
-            match self.shards.take_back(key, token, TAKEN_BACK_WITHIN)? {
-                TakenBack::Released => Done::Accepted,
-                TakenBack::NotCurrent => {
+            match self
+                .shards
+                .force_release(key, token, FORCE_RELEASE_TIMEOUT)?
+            {
+                ForceReleaseResult::Released => AdminResult::Accepted,
+                ForceReleaseResult::NotCurrent => {
                     refused("the key is not held with that token; see `ticketing locks --key KEY`")
                 }
-                TakenBack::PartOfSet => refused(
+                ForceReleaseResult::PartOfSet => refused(
                     "the key is part of a key set; name the set's first key (in byte order) among \
                  those that `ticketing locks` shows with this token",
                 ),
-                TakenBack::NotLeading => Done::NotLeader {
+                ForceReleaseResult::NotLeading => AdminResult::NotLeader {
                     leader_slot: self.shards.leader_slot(),
                 },
-                TakenBack::Unknown => Done::Later {
+                ForceReleaseResult::Unknown => AdminResult::Later {
                     why: "the release was proposed but has not committed yet".to_owned(),
                 },
             },

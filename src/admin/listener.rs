@@ -14,42 +14,42 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, Sleep, sleep};
 
-use crate::limits::{ADMIN_CONNECTIONS, ADMIN_SILENCE};
+use crate::limits::{ADMIN_CONNECTIONS, ADMIN_IDLE_TIMEOUT};
 
 /// Keeps at most [`ADMIN_CONNECTIONS`] open. Further connections wait in the listen backlog.
 pub(super) struct Bounded {
     listener: TcpListener,
-    places: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 impl Bounded {
     pub(super) fn new(listener: TcpListener) -> Self {
         Self {
             listener,
-            places: Arc::new(Semaphore::new(ADMIN_CONNECTIONS)),
+            permits: Arc::new(Semaphore::new(ADMIN_CONNECTIONS)),
         }
     }
 }
 
 impl Listener for Bounded {
-    type Io = Attended;
+    type Io = TimedStream;
     type Addr = SocketAddr;
 
-    async fn accept(&mut self) -> (Attended, SocketAddr) {
-        let place = loop {
+    async fn accept(&mut self) -> (TimedStream, SocketAddr) {
+        let permit = loop {
             // Cannot fail: the semaphore is never closed.
-            if let Ok(place) = Arc::clone(&self.places).acquire_owned().await {
-                break place;
+            if let Ok(permit) = Arc::clone(&self.permits).acquire_owned().await {
+                break permit;
             }
         };
         // axum's accept loop backs off when file descriptors run out.
         let (stream, address) = Listener::accept(&mut self.listener).await;
-        let attended = Attended {
+        let timed = TimedStream {
             stream,
-            silence: Box::pin(sleep(ADMIN_SILENCE)),
-            _place: place,
+            idle_timer: Box::pin(sleep(ADMIN_IDLE_TIMEOUT)),
+            _permit: permit,
         };
-        (attended, address)
+        (timed, address)
     }
 
     fn local_addr(&self) -> io::Result<SocketAddr> {
@@ -57,50 +57,52 @@ impl Listener for Bounded {
     }
 }
 
-/// A connection that times out after [`ADMIN_SILENCE`] without I/O.
-pub(super) struct Attended {
+/// A connection that times out after [`ADMIN_IDLE_TIMEOUT`] without I/O.
+pub(super) struct TimedStream {
     stream: TcpStream,
-    silence: Pin<Box<Sleep>>,
-    _place: OwnedSemaphorePermit,
+    idle_timer: Pin<Box<Sleep>>,
+    _permit: OwnedSemaphorePermit,
 }
 
-impl Attended {
+impl TimedStream {
     /// Passes an I/O result through and restarts the idle timer, or fails if the timer has expired.
-    fn attend<T>(
+    fn check_idle<T>(
         &mut self,
         cx: &mut Context<'_>,
-        moved: Poll<io::Result<T>>,
+        result: Poll<io::Result<T>>,
     ) -> Poll<io::Result<T>> {
-        if moved.is_ready() {
-            self.silence.as_mut().reset(Instant::now() + ADMIN_SILENCE);
-            return moved;
+        if result.is_ready() {
+            self.idle_timer
+                .as_mut()
+                .reset(Instant::now() + ADMIN_IDLE_TIMEOUT);
+            return result;
         }
-        self.silence
+        self.idle_timer
             .as_mut()
             .poll(cx)
             .map(|()| Err(io::ErrorKind::TimedOut.into()))
     }
 }
 
-impl AsyncRead for Attended {
+impl AsyncRead for TimedStream {
     fn poll_read(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         let read = Pin::new(&mut self.stream).poll_read(cx, buffer);
-        self.attend(cx, read)
+        self.check_idle(cx, read)
     }
 }
 
-impl AsyncWrite for Attended {
+impl AsyncWrite for TimedStream {
     fn poll_write(
         mut self: Pin<&mut Self>,
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
         let written = Pin::new(&mut self.stream).poll_write(cx, bytes);
-        self.attend(cx, written)
+        self.check_idle(cx, written)
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
@@ -141,14 +143,14 @@ mod tests {
 
             // An idle connection fails its read, and dropping it frees its permit.
             let mut silent = accepted.swap_remove(0);
-            silent.silence.as_mut().reset(Instant::now());
+            silent.idle_timer.as_mut().reset(Instant::now());
             let mut byte = [0];
             let mut buffer = ReadBuf::new(&mut byte);
             let read = std::future::poll_fn(|cx| Pin::new(&mut silent).poll_read(cx, &mut buffer));
             let ended = read.await.expect_err("idle timeout");
             assert_eq!(ended.kind(), io::ErrorKind::TimedOut);
             drop(silent);
-            let waited = tokio::time::timeout(ADMIN_SILENCE, bounded.accept()).await;
+            let waited = tokio::time::timeout(ADMIN_IDLE_TIMEOUT, bounded.accept()).await;
             drop(waited.expect("a permit is free"));
             assert_eq!(next.read(&mut [0]).expect("closed"), 0);
         });

@@ -9,7 +9,7 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 
-use crate::metrics::counters::{Counter, Histogram, ShardCounters, Times};
+use crate::metrics::counters::{Counter, DurationHistogram, Histogram, ShardCounters};
 
 use super::{NodeStatus, NodeView};
 
@@ -35,7 +35,7 @@ const COUNTERS: &[(&str, &str, OfShard)] = &[
     (
         "connections_turned_away",
         "Connections closed on accept because of a connection limit or shutdown",
-        |s| &s.turned_away,
+        |s| &s.rejected,
     ),
     ("accept_errors", "Failed accept calls", |s| &s.accept_errors),
     (
@@ -74,10 +74,10 @@ const COUNTERS: &[(&str, &str, OfShard)] = &[
     (
         "ghosts",
         "Grants released because the client had disconnected or timed out",
-        |s| &s.ghosts,
+        |s| &s.grants_abandoned,
     ),
     ("taken_back", "Locks released with force-release", |s| {
-        &s.taken_back
+        &s.force_releases
     }),
     (
         "grants_rejected",
@@ -87,15 +87,15 @@ const COUNTERS: &[(&str, &str, OfShard)] = &[
 ];
 
 /// Reply counters by kind, summed over all shards.
-const ANSWERS: &[(&str, OfShard)] = &[
-    ("acquired", |s| &s.answered_acquired),
-    ("released", |s| &s.answered_released),
-    ("not_found", |s| &s.answered_not_found),
-    ("timed_out", |s| &s.answered_timed_out),
-    ("busy", |s| &s.answered_busy),
-    ("indeterminate", |s| &s.answered_indeterminate),
-    ("error", |s| &s.answered_error),
-    ("moved", |s| &s.answered_moved),
+const REPLIES: &[(&str, OfShard)] = &[
+    ("acquired", |s| &s.replies_acquired),
+    ("released", |s| &s.replies_released),
+    ("not_found", |s| &s.replies_not_found),
+    ("timed_out", |s| &s.replies_timed_out),
+    ("busy", |s| &s.replies_busy),
+    ("indeterminate", |s| &s.replies_indeterminate),
+    ("error", |s| &s.replies_error),
+    ("moved", |s| &s.replies_moved),
 ];
 
 /// Gauges, summed over all shards.
@@ -114,10 +114,10 @@ const GAUGES: &[(&str, &str, OfShard)] = &[
 struct Snapshot {
     counters: Vec<(&'static str, &'static str, u64)>,
     gauges: Vec<(&'static str, &'static str, u64)>,
-    answers: Vec<(&'static str, u64)>,
+    replies: Vec<(&'static str, u64)>,
     times: Vec<(&'static str, &'static str, Distribution)>,
     batches: Distribution,
-    lanes: Vec<(&'static str, usize)>,
+    channels: Vec<(&'static str, usize)>,
     status: NodeStatus,
 }
 
@@ -202,7 +202,7 @@ impl Snapshot {
                 "Leader changes seen by this node",
                 view.cluster
                     .as_ref()
-                    .map_or(0, |cluster| cluster.leader_changes_in_all()),
+                    .map_or(0, |cluster| cluster.leader_changes_total()),
             ),
         ]);
         let mut gauges: Vec<_> = GAUGES
@@ -252,13 +252,13 @@ impl Snapshot {
         ]);
         let status = view.status();
         let cluster = status.cluster.as_ref();
-        let leads = cluster.map_or(view.is_serving(), |cluster| cluster.is_ready);
-        let knows_leader = cluster.map_or(leads, |cluster| cluster.leader_slot.is_some());
+        let is_leader = cluster.map_or(view.is_serving(), |cluster| cluster.is_ready);
+        let knows_leader = cluster.map_or(is_leader, |cluster| cluster.leader_slot.is_some());
         gauges.extend([
             (
                 "leading",
                 "1 while this node is the leader and ready to serve",
-                u64::from(leads),
+                u64::from(is_leader),
             ),
             (
                 "leader_known",
@@ -290,7 +290,7 @@ impl Snapshot {
                 ),
             ]);
         }
-        let of_shards = |of: fn(&ShardCounters) -> &Times| {
+        let from_shards = |of: fn(&ShardCounters) -> &DurationHistogram| {
             Distribution::of(view.shards.iter().map(|shard| of(shard)), PER_SECOND)
         };
         let of_log = |times| Distribution::of(std::iter::once(times), PER_SECOND);
@@ -299,17 +299,17 @@ impl Snapshot {
                 (
                     "acquire",
                     "Latency of granted acquires, including time in the wait queue",
-                    of_shards(|shard| &shard.acquire_us),
+                    from_shards(|shard| &shard.acquire_us),
                 ),
                 (
                     "release",
                     "Latency of successful releases",
-                    of_shards(|shard| &shard.release_us),
+                    from_shards(|shard| &shard.release_us),
                 ),
                 (
                     "parse",
                     "Time from reading requests to routing them",
-                    of_shards(|shard| &shard.parse_us),
+                    from_shards(|shard| &shard.parse_us),
                 ),
                 (
                     "queue",
@@ -319,12 +319,12 @@ impl Snapshot {
                 (
                     "apply",
                     "Time from a commit on the leader until a shard starts applying it",
-                    of_shards(|shard| &shard.apply_us),
+                    from_shards(|shard| &shard.apply_us),
                 ),
                 (
                     "reply",
                     "Time to apply entries and write the replies to their sockets",
-                    of_shards(|shard| &shard.reply_us),
+                    from_shards(|shard| &shard.reply_us),
                 ),
                 (
                     "commit",
@@ -338,14 +338,14 @@ impl Snapshot {
                 ),
             ],
             batches: Distribution::of(std::iter::once(&consensus.batch_entries), 1.0),
-            lanes: view
-                .lanes
+            channels: view
+                .channels
                 .as_ref()
-                .map_or_else(Vec::new, |lanes| lanes.depths().to_vec()),
+                .map_or_else(Vec::new, |channels| channels.depths().to_vec()),
             status,
             counters,
             gauges,
-            answers: ANSWERS
+            replies: REPLIES
                 .iter()
                 .map(|&(kind, of)| (kind, view.sum(of)))
                 .collect(),
@@ -366,25 +366,25 @@ impl Collector for Snapshot {
             let metric = encoder.encode_descriptor(name, help, None, gauge.metric_type())?;
             gauge.encode(metric)?;
         }
-        let answers: Family<[(&str, &str); 1], prometheus_client::metrics::counter::Counter> =
+        let replies: Family<[(&str, &str); 1], prometheus_client::metrics::counter::Counter> =
             Family::default();
-        for &(kind, value) in &self.answers {
-            answers.get_or_create(&[("kind", kind)]).inc_by(value);
+        for &(kind, value) in &self.replies {
+            replies.get_or_create(&[("kind", kind)]).inc_by(value);
         }
         let metric =
-            encoder.encode_descriptor("answers", "Replies sent", None, answers.metric_type())?;
-        answers.encode(metric)?;
+            encoder.encode_descriptor("answers", "Replies sent", None, replies.metric_type())?;
+        replies.encode(metric)?;
         for (name, help, times) in &self.times {
             times.encode(&mut encoder, (name, help, Some(&Unit::Seconds)))?;
         }
         let of_batches = ("log_batch_entries", "Entries per log batch", None);
         self.batches.encode(&mut encoder, of_batches)?;
-        let lanes = self
-            .lanes
+        let channels = self
+            .channels
             .iter()
-            .map(|&(lane, depth)| (lane.to_owned(), depth as u64));
+            .map(|&(kind, depth)| (kind.to_owned(), depth as u64));
         let help = "Messages queued in the fullest cross-core channel of each kind";
-        by_label(&mut encoder, ("lane_depth", help), "lane", lanes)?;
+        by_label(&mut encoder, ("lane_depth", help), "lane", channels)?;
         let others = self.status.members.iter().filter(|member| !member.is_self);
         let others = others.filter_map(|member| Some((member.slot?.to_string(), member)));
         let connected = others

@@ -26,17 +26,19 @@ use axum::serve::ListenerExt;
 
 use serde::{Deserialize, Serialize};
 
-use crate::channels::inspect::{Expiry, Wanted};
-use crate::limits::{ADMIN_HELPERS, ADMIN_HELPERS_KEPT, LOCKS_SHOWN_MOST, LOCKS_WITHIN};
+use crate::channels::inspect::{Expiry, LockFilter};
+use crate::limits::{
+    ADMIN_HELPER_KEEP_ALIVE, ADMIN_HELPERS, LOCK_LISTING_TIMEOUT, LOCKS_LISTED_MAX,
+};
 use crate::metrics::cluster_view::LeaderChange;
 use crate::security::shared::Shared;
 use crate::security::token::Token;
 
-pub use audit::{ORDER_FILES, Record};
-pub use commands::{Desk, OrderBody, SignedOrder, node_id};
+pub use audit::{AUDIT_FILES, AuditLog};
+pub use commands::{CommandBody, CommandHandler, Submission, node_id};
 use listener::Bounded;
 pub use shards::Shards;
-pub use view::{ClusterStatus, Lanes, MemberStatus, NodeStatus, NodeView};
+pub use view::{Channels, ClusterStatus, MemberStatus, NodeStatus, NodeView};
 
 /// Starts the admin server and returns its bound address. On a non-loopback address, every route
 /// except the probes and the static dashboard page requires the admin token.
@@ -47,16 +49,16 @@ pub fn start(
     address: SocketAddr,
     view: Arc<NodeView>,
     shards: Shards,
-    desk: Desk,
+    command_handler: CommandHandler,
 ) -> io::Result<SocketAddr> {
     let listener = TcpListener::bind(address)?;
     let bound = listener.local_addr()?;
     listener.set_nonblocking(true)?;
-    let guard = (!bound.ip().is_loopback()).then(|| desk.token.clone());
+    let guard = (!bound.ip().is_loopback()).then(|| command_handler.token.clone());
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .max_blocking_threads(ADMIN_HELPERS)
-        .thread_keep_alive(ADMIN_HELPERS_KEPT)
+        .thread_keep_alive(ADMIN_HELPER_KEEP_ALIVE)
         .build()?;
     // Start one helper thread now, in case the thread limit is reached later.
     drop(runtime.spawn_blocking(|| ()));
@@ -65,7 +67,7 @@ pub fn start(
         .spawn(move || {
             let served = runtime.block_on(async move {
                 let listener = tokio::net::TcpListener::from_std(listener)?;
-                let router = router(view, shards, desk, guard);
+                let router = router(view, shards, command_handler, guard);
                 let service = router.into_make_service_with_connect_info::<SocketAddr>();
                 // axum provides `ConnectInfo` for a custom listener only through `tap_io`.
                 let listener = Bounded::new(listener).tap_io(|_| ());
@@ -78,10 +80,15 @@ pub fn start(
     Ok(bound)
 }
 
-fn router(view: Arc<NodeView>, shards: Shards, desk: Desk, guard: Option<Shared<Token>>) -> Router {
-    let orders = Router::new()
-        .route("/orders", post(commands::take))
-        .with_state(Arc::new(desk));
+fn router(
+    view: Arc<NodeView>,
+    shards: Shards,
+    command_handler: CommandHandler,
+    guard: Option<Shared<Token>>,
+) -> Router {
+    let command_routes = Router::new()
+        .route("/orders", post(commands::handle))
+        .with_state(Arc::new(command_handler));
     let guarded = Router::new()
         .route("/metrics", get(exposition))
         .route("/status", get(status))
@@ -92,11 +99,11 @@ fn router(view: Arc<NodeView>, shards: Shards, desk: Desk, guard: Option<Shared<
                 .route("/events", get(events))
                 .with_state(shards),
         )
-        .merge(orders);
+        .merge(command_routes);
     let is_local = guard.is_none();
     let guarded = match guard {
         None => guarded,
-        Some(token) => guarded.layer(middleware::from_fn_with_state(token, only_operators)),
+        Some(token) => guarded.layer(middleware::from_fn_with_state(token, require_admin_token)),
     };
     let all = Router::new()
         .route("/", get(dashboard::page))
@@ -111,12 +118,12 @@ fn router(view: Arc<NodeView>, shards: Shards, desk: Desk, guard: Option<Shared<
     }
 }
 
-async fn only_operators(
+async fn require_admin_token(
     State(token): State<Shared<Token>>,
     request: Request,
     next: Next,
 ) -> Response {
-    if commands::shows(request.headers(), &token) {
+    if commands::has_token(request.headers(), &token) {
         return next.run(request).await;
     }
     (
@@ -136,15 +143,16 @@ struct LocksQuery {
 
 async fn locks(State(shards): State<Shards>, Query(query): Query<LocksQuery>) -> Response {
     let wanted = match query {
-        LocksQuery { key: Some(key), .. } => Wanted::Key(key.into_bytes().into()),
+        LocksQuery { key: Some(key), .. } => LockFilter::Key(key.into_bytes().into()),
         LocksQuery { top, .. } => {
-            Wanted::Hottest(top.unwrap_or(LOCKS_SHOWN_MOST).min(LOCKS_SHOWN_MOST))
+            LockFilter::Hottest(top.unwrap_or(LOCKS_LISTED_MAX).min(LOCKS_LISTED_MAX))
         }
     };
-    let found = tokio::task::spawn_blocking(move || shards.locks(&wanted, LOCKS_WITHIN)).await;
+    let found =
+        tokio::task::spawn_blocking(move || shards.locks(&wanted, LOCK_LISTING_TIMEOUT)).await;
     match found {
         Ok(Some(locks)) => Json(locks).into_response(),
-        _ => late(),
+        _ => shards_timed_out(),
     }
 }
 
@@ -158,18 +166,18 @@ struct Events {
 async fn events(State(shards): State<Shards>) -> Response {
     let cluster = shards.cluster.clone();
     let leader_changes = cluster.map_or_else(Vec::new, |cluster| cluster.leader_changes());
-    let found = tokio::task::spawn_blocking(move || shards.expiries(LOCKS_WITHIN)).await;
+    let found = tokio::task::spawn_blocking(move || shards.expiries(LOCK_LISTING_TIMEOUT)).await;
     match found {
         Ok(Some(expiries)) => Json(Events {
             leader_changes,
             expiries,
         })
         .into_response(),
-        _ => late(),
+        _ => shards_timed_out(),
     }
 }
 
-fn late() -> Response {
+fn shards_timed_out() -> Response {
     (
         StatusCode::SERVICE_UNAVAILABLE,
         "the shards did not reply in time; try again\n",
@@ -220,14 +228,14 @@ async fn status(State(view): State<Arc<NodeView>>) -> Json<NodeStatus> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::channels::{Doorbell, lane};
-    use crate::metrics::counters::ConsensusCounters;
+    use crate::channels::{Doorbell, channel};
+    use crate::metrics::counters::ReplicaCounters;
     use ticketing_raftlog::{Durability, NodeId};
 
     const TOKEN: &str = "0123456789abcdef";
 
     fn serve(address: [u8; 4], has_token: bool) -> SocketAddr {
-        let counters = Arc::new(ConsensusCounters::new(0));
+        let counters = Arc::new(ReplicaCounters::new(0));
         let id = NodeId([1; 16]);
         let view = NodeView::new(id, Durability::Sync, Vec::new(), counters, None);
         let shards = Shards {
@@ -239,17 +247,18 @@ mod tests {
             true => Token::new(TOKEN.as_bytes(), "a test").expect("long enough"),
             false => Token::none(),
         };
-        let desk = Desk {
-            to_consensus: lane(1, &Doorbell::new()).0,
+        let command_handler = CommandHandler {
+            to_replica: channel(1, &Doorbell::new()).0,
             shards: shards.clone(),
             token: Shared::new(token),
-            record: Record::in_folder(std::path::Path::new("/nonexistent")),
+            audit: AuditLog::in_dir(std::path::Path::new("/nonexistent")),
         };
-        let bound = start((address, 0).into(), Arc::new(view), shards, desk).expect("served");
+        let bound =
+            start((address, 0).into(), Arc::new(view), shards, command_handler).expect("served");
         ([127, 0, 0, 1], bound.port()).into()
     }
 
-    fn ask(
+    fn fetch(
         address: SocketAddr,
         path: &str,
         headers: &[(&str, &str)],
@@ -266,18 +275,18 @@ mod tests {
     }
 
     fn code(address: SocketAddr, path: &str, token: Option<&str>) -> u16 {
-        let shown = token.map(|token| format!("Bearer {token}"));
-        let shown = shown.as_deref().map(|shown| ("Authorization", shown));
-        let answer = ask(address, path, &shown.into_iter().collect::<Vec<_>>());
-        answer.status().as_u16()
+        let bearer = token.map(|token| format!("Bearer {token}"));
+        let bearer = bearer.as_deref().map(|bearer| ("Authorization", bearer));
+        let response = fetch(address, path, &bearer.into_iter().collect::<Vec<_>>());
+        response.status().as_u16()
     }
 
     #[test]
     fn dashboard_is_public_and_has_a_strict_policy() {
         for address in [[127, 0, 0, 1], [0, 0, 0, 0]] {
-            let answer = ask(serve(address, true), "/", &[]);
-            assert_eq!(answer.status().as_u16(), 200);
-            let policy = answer.headers()["content-security-policy"].to_str();
+            let response = fetch(serve(address, true), "/", &[]);
+            assert_eq!(response.status().as_u16(), 200);
+            let policy = response.headers()["content-security-policy"].to_str();
             let policy = policy.expect("text");
             assert!(policy.starts_with("default-src 'none'; script-src 'nonce-"));
             assert!(policy.contains("connect-src 'self'"), "{policy}");
@@ -290,15 +299,15 @@ mod tests {
         for path in [
             "/", "/status", "/metrics", "/locks", "/events", "/orders", "/readyz",
         ] {
-            let answer = ask(here, path, &[("Host", "evil.example:7225")]);
-            assert_eq!(answer.status().as_u16(), 403, "{path}");
+            let response = fetch(here, path, &[("Host", "evil.example:7225")]);
+            assert_eq!(response.status().as_u16(), 403, "{path}");
         }
-        let answer = ask(here, "/status", &[("Host", "localhost:7225")]);
-        assert_eq!(answer.status().as_u16(), 200);
+        let response = fetch(here, "/status", &[("Host", "localhost:7225")]);
+        assert_eq!(response.status().as_u16(), 200);
         // On a public address host names are allowed, because the token protects the data.
         let everywhere = serve([0, 0, 0, 0], true);
-        let answer = ask(everywhere, "/", &[("Host", "node-1.example")]);
-        assert_eq!(answer.status().as_u16(), 200);
+        let response = fetch(everywhere, "/", &[("Host", "node-1.example")]);
+        assert_eq!(response.status().as_u16(), 200);
     }
 
     #[test]

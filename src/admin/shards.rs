@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
-use crate::channels::inspect::{Expiry, LockStatus, Question, TakenBack, Wanted};
+use crate::channels::inspect::{Expiry, ForceReleaseResult, LockFilter, LockStatus, ShardQuery};
 use crate::channels::messages::ToShard;
 use crate::channels::{Sender, owner_of};
 use crate::limits::EVENTS_KEPT;
@@ -27,15 +27,15 @@ pub struct Shards {
 impl Shards {
     /// Returns the selected locks, hottest first, or `None` if a shard does not reply in time.
     #[must_use]
-    pub fn locks(&self, wanted: &Wanted, within: Duration) -> Option<Vec<LockStatus>> {
-        let ask = |answer| Question::Locks {
+    pub fn locks(&self, wanted: &LockFilter, within: Duration) -> Option<Vec<LockStatus>> {
+        let make_query = |reply| ShardQuery::Locks {
             wanted: wanted.clone(),
-            answer,
+            reply,
         };
-        let mut all = self.ask_all(ask, within)?;
+        let mut all = self.query_all(make_query, within)?;
         all.sort_by(|a, b| b.heat().cmp(&a.heat()).then_with(|| a.key.cmp(&b.key)));
-        if let Wanted::Hottest(most) = wanted {
-            all.truncate(*most);
+        if let LockFilter::Hottest(limit) = wanted {
+            all.truncate(*limit);
         }
         Some(all)
     }
@@ -43,7 +43,7 @@ impl Shards {
     /// Returns recent lease expiries, newest first, or `None` if a shard does not reply in time.
     #[must_use]
     pub fn expiries(&self, within: Duration) -> Option<Vec<Expiry>> {
-        let mut all = self.ask_all(|answer| Question::Expiries { answer }, within)?;
+        let mut all = self.query_all(|reply| ShardQuery::Expiries { reply }, within)?;
         all.sort_by_key(|expiry| (Reverse(expiry.at_ms), Reverse(expiry.token)));
         // Every shard that owns a key of a key set reports its expiry, so deduplicate by token.
         let mut seen = HashSet::new();
@@ -53,36 +53,39 @@ impl Shards {
     }
 
     /// Sends a query to every shard and concatenates the replies.
-    fn ask_all<T>(
+    fn query_all<T>(
         &self,
-        question: impl Fn(SyncSender<Vec<T>>) -> Question,
+        query: impl Fn(SyncSender<Vec<T>>) -> ShardQuery,
         within: Duration,
     ) -> Option<Vec<T>> {
         let until = Instant::now() + within;
-        let mut answers = Vec::new();
+        let mut receivers = Vec::new();
         for to_shard in &self.to_shards {
-            let (answer, answered) = sync_channel(1);
-            to_shard
-                .try_send(ToShard::Question(question(answer)))
-                .ok()?;
-            answers.push(answered);
+            let (reply, receiver) = sync_channel(1);
+            to_shard.try_send(ToShard::ShardQuery(query(reply))).ok()?;
+            receivers.push(receiver);
         }
         let mut all = Vec::new();
-        for answered in answers {
+        for receiver in receivers {
             let left = until.saturating_duration_since(Instant::now());
-            all.extend(answered.recv_timeout(left).ok()?);
+            all.extend(receiver.recv_timeout(left).ok()?);
         }
         Some(all)
     }
 
     /// Releases a lock on behalf of its holder. Returns `None` if the outcome is unknown.
     #[must_use]
-    pub fn take_back(&self, key: Box<[u8]>, token: u64, within: Duration) -> Option<TakenBack> {
+    pub fn force_release(
+        &self,
+        key: Box<[u8]>,
+        token: u64,
+        within: Duration,
+    ) -> Option<ForceReleaseResult> {
         let owner = owner_of(key_hash(self.key_seed, &key), self.to_shards.len());
-        let (answer, answered) = sync_channel(1);
-        let question = ToShard::Question(Question::Release { key, token, answer });
-        self.to_shards[usize::from(owner)].try_send(question).ok()?;
-        answered.recv_timeout(within).ok()
+        let (reply, receiver) = sync_channel(1);
+        let query = ToShard::ShardQuery(ShardQuery::Release { key, token, reply });
+        self.to_shards[usize::from(owner)].try_send(query).ok()?;
+        receiver.recv_timeout(within).ok()
     }
 
     /// The leader's slot, if known.

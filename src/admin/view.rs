@@ -8,9 +8,9 @@ use serde::{Deserialize, Serialize};
 use ticketing_raftlog::{Durability, NodeId};
 
 use crate::channels::Sender;
-use crate::channels::messages::{FromConsensus, ToConsensus, ToShard};
+use crate::channels::messages::{FromReplica, ToReplica, ToShard};
 use crate::metrics::cluster_view::ClusterView;
-use crate::metrics::counters::{ConsensusCounters, Counter, ShardCounters, StallCounters};
+use crate::metrics::counters::{Counter, ReplicaCounters, ShardCounters, StallCounters};
 use crate::runtime;
 
 const STARTING: u8 = 0;
@@ -25,25 +25,25 @@ pub struct NodeView {
     phase: AtomicU8,
     pub(crate) stalls: Arc<StallCounters>,
     pub(super) shards: Vec<Arc<ShardCounters>>,
-    pub(super) consensus: Arc<ConsensusCounters>,
+    pub(super) consensus: Arc<ReplicaCounters>,
     pub(super) cluster: Option<Arc<ClusterView>>,
     pub(super) started_ms: u64,
-    pub(super) lanes: Option<Lanes>,
+    pub(super) channels: Option<Channels>,
     pub(super) data_dir: Option<PathBuf>,
 }
 
 /// The cross-core channels, kept only to report their depths.
 #[derive(Debug)]
-pub struct Lanes {
+pub struct Channels {
     /// To each shard, from the others.
     pub to_shards: Vec<Sender<ToShard>>,
     /// From the replica to each shard.
-    pub committed: Vec<Sender<FromConsensus>>,
+    pub committed: Vec<Sender<FromReplica>>,
     /// From the shards to the replica.
-    pub to_consensus: Sender<ToConsensus>,
+    pub to_replica: Sender<ToReplica>,
 }
 
-impl Lanes {
+impl Channels {
     /// The depth of the fullest channel of each kind.
     pub(super) fn depths(&self) -> [(&'static str, usize); 3] {
         let to_shards = self.to_shards.iter().map(Sender::depth).max();
@@ -51,7 +51,7 @@ impl Lanes {
         [
             ("to_shard", to_shards.unwrap_or(0)),
             ("committed", committed.unwrap_or(0)),
-            ("to_consensus", self.to_consensus.depth()),
+            ("to_consensus", self.to_replica.depth()),
         ]
     }
 }
@@ -135,7 +135,7 @@ impl NodeView {
         node_id: NodeId,
         durability: Durability,
         shards: Vec<Arc<ShardCounters>>,
-        consensus: Arc<ConsensusCounters>,
+        consensus: Arc<ReplicaCounters>,
         cluster: Option<Arc<ClusterView>>,
     ) -> Self {
         Self {
@@ -147,16 +147,16 @@ impl NodeView {
             consensus,
             cluster,
             started_ms: runtime::unix_ms(),
-            lanes: None,
+            channels: None,
             data_dir: None,
         }
     }
 
     /// Enables the channel depth and disk space metrics.
     #[must_use]
-    pub fn with(self, lanes: Lanes, data_dir: PathBuf) -> Self {
+    pub fn with(self, channels: Channels, data_dir: PathBuf) -> Self {
         Self {
-            lanes: Some(lanes),
+            channels: Some(channels),
             data_dir: Some(data_dir),
             ..self
         }

@@ -9,7 +9,7 @@ use ticketing_raftlog::NodeId;
 
 /// A membership or leadership command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Order {
+pub enum AdminCommand {
     /// Add a non-voting member.
     AddLearner {
         /// The new learner.
@@ -35,7 +35,7 @@ pub enum Order {
 /// The result of an admin command.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case", tag = "result")]
-pub enum Done {
+pub enum AdminResult {
     /// The command has started or finished. Poll the status to see it complete.
     Accepted,
     /// A temporary failure; retry shortly.
@@ -55,7 +55,7 @@ pub enum Done {
     },
 }
 
-impl fmt::Display for Done {
+impl fmt::Display for AdminResult {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Accepted => "accepted",
@@ -67,16 +67,16 @@ impl fmt::Display for Done {
 
 /// An admin command with its reply channel.
 #[derive(Debug)]
-pub struct Slip {
+pub struct AdminRequest {
     /// The command to run.
-    pub order: Order,
+    pub command: AdminCommand,
     /// Receives the result. Its capacity is 1, so sending never blocks.
-    pub answer: SyncSender<Done>,
+    pub reply: SyncSender<AdminResult>,
 }
 
-impl Slip {
+impl AdminRequest {
     /// Sends the result, ignoring a caller that has stopped waiting.
-    pub fn done(&self, done: Done) {
-        let _ = self.answer.try_send(done);
+    pub fn done(&self, done: AdminResult) {
+        let _ = self.reply.try_send(done);
     }
 }

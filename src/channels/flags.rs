@@ -4,26 +4,26 @@ use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, Ordering};
 
 /// Atomic state shared by all executors.
 #[derive(Debug, Default)]
-pub struct NodeSignals {
+pub struct NodeFlags {
     connections: AtomicU32,
-    strangers: AtomicU32,
+    unauthenticated: AtomicU32,
     stop: AtomicBool,
     log_full: AtomicBool,
     listening: AtomicU16,
     port_wanted: AtomicBool,
     port_open: AtomicBool,
-    shut: AtomicBool,
+    suspended: AtomicBool,
 }
 
-impl NodeSignals {
+impl NodeFlags {
     /// Requests a graceful shutdown. Ring the executors' doorbells afterwards.
-    pub fn ask_to_stop(&self) {
+    pub fn request_shutdown(&self) {
         self.stop.store(true, Ordering::Release);
     }
 
     /// Whether a graceful shutdown was requested.
     #[must_use]
-    pub fn stop_asked(&self) -> bool {
+    pub fn shutdown_requested(&self) -> bool {
         self.stop.load(Ordering::Acquire)
     }
 
@@ -62,15 +62,15 @@ impl NodeSignals {
         self.port_open.load(Ordering::Acquire)
     }
 
-    /// Sets the flag read by [`Self::shut`].
-    pub fn set_shut(&self, shut: bool) {
-        self.shut.store(shut, Ordering::Release);
+    /// Sets the flag read by [`Self::suspended`].
+    pub fn set_suspended(&self, suspended: bool) {
+        self.suspended.store(suspended, Ordering::Release);
     }
 
     /// Whether clients must be disconnected because this node may have been replaced.
     #[must_use]
-    pub fn shut(&self) -> bool {
-        self.shut.load(Ordering::Acquire)
+    pub fn suspended(&self) -> bool {
+        self.suspended.load(Ordering::Acquire)
     }
 
     /// Records that one more shard is listening.
@@ -86,11 +86,11 @@ impl NodeSignals {
 
     /// Counts a new, unauthenticated connection. Returns `false` without counting it if either
     /// limit is reached.
-    pub fn admit(&self, connections: u32, strangers: u32) -> bool {
+    pub fn admit(&self, connections: u32, unauthenticated: u32) -> bool {
         if !increment_below(&self.connections, connections) {
             return false;
         }
-        if !increment_below(&self.strangers, strangers) {
+        if !increment_below(&self.unauthenticated, unauthenticated) {
             self.connections.fetch_sub(1, Ordering::AcqRel);
             return false;
         }
@@ -98,12 +98,12 @@ impl NodeSignals {
     }
 
     /// Records the end of a handshake, successful or not.
-    pub fn stranger_known(&self) {
-        self.strangers.fetch_sub(1, Ordering::AcqRel);
+    pub fn handshake_finished(&self) {
+        self.unauthenticated.fetch_sub(1, Ordering::AcqRel);
     }
 
     /// Records that an admitted connection has closed.
-    pub fn connection_gone(&self) {
+    pub fn connection_closed(&self) {
         self.connections.fetch_sub(1, Ordering::AcqRel);
     }
 }
@@ -122,13 +122,13 @@ mod tests {
 
     #[test]
     fn admits_connections_up_to_both_limits() {
-        let signals = NodeSignals::default();
+        let signals = NodeFlags::default();
         assert!(signals.admit(2, 2));
         assert!(signals.admit(2, 2));
         assert!(!signals.admit(2, 2), "connection limit");
-        signals.connection_gone();
+        signals.connection_closed();
         assert!(!signals.admit(2, 2), "unauthenticated connection limit");
-        signals.stranger_known();
+        signals.handshake_finished();
         assert!(signals.admit(2, 2));
     }
 }

@@ -6,18 +6,18 @@ use serde::{Deserialize, Serialize};
 
 /// An admin request to a shard. Each reply channel has capacity 1, so replying never blocks.
 #[derive(Debug)]
-pub enum Question {
+pub enum ShardQuery {
     /// List locks. The table is scanned incrementally to avoid delaying clients.
     Locks {
         /// Selects the locks.
-        wanted: Wanted,
+        wanted: LockFilter,
         /// Receives the matching locks.
-        answer: SyncSender<Vec<LockStatus>>,
+        reply: SyncSender<Vec<LockStatus>>,
     },
     /// List recent lease expiries.
     Expiries {
         /// Receives the expiries, oldest first.
-        answer: SyncSender<Vec<Expiry>>,
+        reply: SyncSender<Vec<Expiry>>,
     },
     /// Release a lock on behalf of its holder.
     Release {
@@ -26,13 +26,13 @@ pub enum Question {
         /// The fencing token of the grant to release. No other grant is affected.
         token: u64,
         /// Receives the result.
-        answer: SyncSender<TakenBack>,
+        reply: SyncSender<ForceReleaseResult>,
     },
 }
 
 /// Selects locks to list.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Wanted {
+pub enum LockFilter {
     /// The lock with this key.
     Key(Box<[u8]>),
     /// Up to this many locks, longest wait queue first.
@@ -79,7 +79,7 @@ pub struct Expiry {
 
 /// The result of a forced release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TakenBack {
+pub enum ForceReleaseResult {
     /// The lock was released.
     Released,
     /// The key is not held with that token.

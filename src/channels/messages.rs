@@ -5,9 +5,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use ticketing_raftlog::{LogIndex, NodeId, RecordRef, Segment, Term};
 
-use crate::channels::admin::Slip;
-use crate::channels::inspect::Question;
-use crate::locks::{Answer, Fate, GrantRef, Origin, Part, Proposals};
+use crate::channels::admin::AdminRequest;
+use crate::channels::inspect::ShardQuery;
+use crate::locks::{GrantRef, LockReply, Origin, ProposalOutcome, Proposals, SetMessage};
 
 /// From one shard to another.
 #[derive(Debug)]
@@ -15,16 +15,16 @@ pub enum ToShard {
     /// Requests for keys that the receiver owns.
     Forwarded(Forwarded),
     /// Replies to requests that arrived on the receiver's connections.
-    Answers {
+    Replies {
         /// The shard that owns the keys. Undeliverable grants are returned to it.
         owner: u16,
         /// The replies, in the order they were decided.
-        answers: Vec<(Origin, Answer)>,
+        replies: Vec<(Origin, LockReply)>,
     },
     /// Messages that coordinate key sets across shards, in order.
-    Parts(Vec<Part>),
+    SetMessages(Vec<SetMessage>),
     /// A query from the admin server.
-    Question(Question),
+    ShardQuery(ShardQuery),
 }
 
 /// An ordered batch of requests for the shard that owns their keys.
@@ -128,7 +128,7 @@ impl Forwarded {
 
 /// From a shard to the replica.
 #[derive(Debug)]
-pub enum ToConsensus {
+pub enum ToReplica {
     /// Commands to append to the log, in order.
     Proposals {
         /// The proposing shard.
@@ -141,7 +141,7 @@ pub enum ToConsensus {
         since_us: u32,
     },
     /// Start a ReadIndex round (Raft dissertation, section 6.4).
-    Confirm {
+    ReadIndex {
         /// The requesting shard.
         shard: u16,
         /// An ID that the reply echoes.
@@ -169,17 +169,17 @@ pub enum ToConsensus {
         sum: u128,
     },
     /// An admin command.
-    Operator(Slip),
+    Admin(AdminRequest),
     /// Shutdown: the shard has stopped proposing and has no commands in flight, so leadership can
     /// be transferred.
     Drained,
     /// This shard has applied everything up to the barrier.
-    Reached {
+    BarrierReached {
         /// The barrier's log index.
         index: LogIndex,
     },
     /// Shutdown: the shard has closed its connections and is idle.
-    Quiet {
+    Idle {
         /// Whether the shard did any work since its previous report. If so, a message may still be
         /// in flight to another shard.
         active: bool,
@@ -188,10 +188,10 @@ pub enum ToConsensus {
 
 /// From the replica to a shard, in log order.
 #[derive(Debug)]
-pub enum FromConsensus {
+pub enum FromReplica {
     /// Committed commands whose keys this shard owns.
     Committed(Committed),
-    /// Marks a new leader's no-op entry. The shard replies with [`ToConsensus::Reached`] once it
+    /// Marks a new leader's no-op entry. The shard replies with [`ToReplica::BarrierReached`] once it
     /// has applied all earlier entries.
     Barrier {
         /// The no-op's log index.
@@ -210,7 +210,7 @@ pub enum FromConsensus {
         index: LogIndex,
     },
     /// The node's leadership state has changed.
-    Lead(Lead),
+    LeaderState(LeaderState),
     /// Notify clients that the leader in this slot is ready.
     LeaderReady(u8),
     /// Clear the lock table, because a snapshot from the leader follows.
@@ -221,14 +221,14 @@ pub enum FromConsensus {
         /// The encoded commands.
         commands: Vec<Vec<u8>>,
         /// Whether they are known not to have committed.
-        fate: Fate,
+        outcome: ProposalOutcome,
     },
     /// The result of a ReadIndex round. On success it follows all entries up to the read index.
-    Confirmed {
+    ReadIndexResult {
         /// The request's ID.
         request: u64,
         /// Whether a majority acknowledged this node as leader.
-        leads: bool,
+        is_leader: bool,
     },
     /// A former leader requests the release of an orphaned grant.
     PeerRelease {
@@ -247,23 +247,23 @@ pub enum FromConsensus {
         token: u64,
     },
     /// Shutdown: this node is not the leader, so idle connections may be closed.
-    HandedOver,
+    SteppedDown,
     /// Shutdown: the leadership transfer failed. Resume proposing releases.
-    StillLeads,
-    /// Shutdown: the transfer will be retried. Stop proposing and send [`ToConsensus::Drained`]
+    TransferFailed,
+    /// Shutdown: the transfer will be retried. Stop proposing and send [`ToReplica::Drained`]
     /// again.
-    HandsOver,
-    /// Shutdown: some shard was active during the last round. Send [`ToConsensus::Quiet`] again.
-    StillQuiet,
+    RetryTransfer,
+    /// Shutdown: some shard was active during the last round. Send [`ToReplica::Idle`] again.
+    ReportIdle,
     /// Shutdown: the log is closed. Exit.
     End,
 }
 
 /// The node's leadership state, as shards see it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lead {
+pub enum LeaderState {
     /// Not the leader. Holds the leader's slot, if known.
-    Follows(Option<u8>),
+    Follower(Option<u8>),
     /// Elected, but not ready to serve yet.
     Elected,
     /// Leader in this term, with the term's no-op applied on every shard.
@@ -296,7 +296,7 @@ pub struct SnapshotChunk {
 #[derive(Debug)]
 pub struct Committed {
     /// The buffer that `records` point into.
-    pub lie_in: Records,
+    pub buffer: Records,
     /// Whether this process proposed the commands, so that requests may be waiting for them.
     pub own: bool,
     /// Dispatch time on the process clock, in wrapping microseconds.

@@ -122,7 +122,7 @@ impl<T> Receiver<T> {
                 Err(TryRecvError::Empty) => {}
             }
             if doorbell.poll_rung(&mut cx).is_pending() {
-                std::thread::park_timeout(PARKED_AT_MOST);
+                std::thread::park_timeout(PARK_TIMEOUT);
             }
         }
     }
@@ -135,7 +135,7 @@ impl<T> Receiver<T> {
 }
 
 /// Dropping a sender does not ring the doorbell, so a parked receiver checks at this interval.
-const PARKED_AT_MOST: Duration = Duration::from_secs(1);
+const PARK_TIMEOUT: Duration = Duration::from_secs(1);
 
 struct Unpark(Thread);
 
@@ -147,7 +147,7 @@ impl Wake for Unpark {
 
 /// Creates a channel of `capacity` items whose receiver owns `doorbell`.
 #[must_use]
-pub fn lane<T>(capacity: usize, doorbell: &Arc<Doorbell>) -> (Sender<T>, Receiver<T>) {
+pub fn channel<T>(capacity: usize, doorbell: &Arc<Doorbell>) -> (Sender<T>, Receiver<T>) {
     let (sender, receiver) = crossbeam_channel::bounded(capacity);
     (
         Sender {
@@ -174,7 +174,7 @@ mod tests {
 
     #[test]
     fn full_channel_returns_the_item() {
-        let (sender, receiver) = lane(2, &Doorbell::new());
+        let (sender, receiver) = channel(2, &Doorbell::new());
         assert_eq!(sender.try_send(1), Ok(()));
         assert_eq!(sender.try_send(2), Ok(()));
         assert_eq!(sender.try_send(3), Err(3));
@@ -191,7 +191,7 @@ mod tests {
         let waker = Waker::from(Arc::clone(&counter));
         let mut cx = Context::from_waker(&waker);
         let doorbell = Doorbell::new();
-        let (sender, _receiver) = lane(8, &doorbell);
+        let (sender, _receiver) = channel(8, &doorbell);
 
         assert!(sender.try_send(0).is_ok());
         assert_eq!(
@@ -212,7 +212,7 @@ mod tests {
     fn nothing_is_lost_between_threads() {
         const ITEMS: u32 = 200_000;
         let doorbell = Doorbell::new();
-        let (sender, receiver) = lane(64, &doorbell);
+        let (sender, receiver) = channel(64, &doorbell);
         let producer = std::thread::spawn(move || {
             for item in 0..ITEMS {
                 let mut item = item;

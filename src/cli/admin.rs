@@ -7,16 +7,16 @@ use std::time::{Duration, Instant};
 use serde::de::DeserializeOwned;
 
 use super::Failure;
-use crate::admin::{NodeStatus, OrderBody, SignedOrder};
-use crate::channels::admin::Done;
+use crate::admin::{CommandBody, NodeStatus, Submission};
+use crate::channels::admin::AdminResult;
 use crate::channels::inspect::LockStatus;
 use crate::config::{self, Config};
 use crate::security::token::{ADMIN_TOKEN_VARIABLE, Token};
 
-const ANSWER_WITHIN: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 /// Larger than the longest possible lock listing.
-const ANSWER_BYTES: u64 = 64 << 20;
-const AGAIN_AFTER: Duration = Duration::from_millis(200);
+const RESPONSE_BYTES_MAX: u64 = 64 << 20;
+const RETRY_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Flags that select the nodes to contact.
 #[derive(Clone, Debug, clap::Args)]
@@ -29,7 +29,7 @@ pub(super) struct Nodes {
     admin: Vec<SocketAddr>,
 }
 
-pub(super) struct Admins {
+pub(super) struct AdminClient {
     addresses: Vec<SocketAddr>,
     token: Token,
     agent: ureq::Agent,
@@ -37,9 +37,9 @@ pub(super) struct Admins {
 
 impl Nodes {
     /// Resolves the flags to admin addresses and a token.
-    pub(super) fn find(&self) -> Result<Admins, Failure> {
+    pub(super) fn find(&self) -> Result<AdminClient, Failure> {
         let agent = ureq::Agent::config_builder()
-            .timeout_global(Some(ANSWER_WITHIN))
+            .timeout_global(Some(REQUEST_TIMEOUT))
             .http_status_as_error(false)
             .build()
             .into();
@@ -51,7 +51,7 @@ impl Nodes {
                 }
                 _ => Token::none(),
             };
-            return Ok(Admins {
+            return Ok(AdminClient {
                 addresses: self.admin.clone(),
                 token,
                 agent,
@@ -64,7 +64,7 @@ impl Nodes {
                 file.display()
             ))
         })?;
-        Ok(Admins {
+        Ok(AdminClient {
             addresses: vec![admin],
             token: config.admin_token,
             agent,
@@ -72,7 +72,7 @@ impl Nodes {
     }
 }
 
-impl Admins {
+impl AdminClient {
     /// The number of admin addresses.
     pub(super) fn len(&self) -> usize {
         self.addresses.len()
@@ -80,8 +80,8 @@ impl Admins {
 
     /// Fetches every node's status.
     pub(super) fn statuses(&self) -> Vec<(SocketAddr, Result<NodeStatus, Failure>)> {
-        let ask = |&address: &SocketAddr| (address, self.status(address));
-        self.addresses.iter().map(ask).collect()
+        let fetch = |&address: &SocketAddr| (address, self.status(address));
+        self.addresses.iter().map(fetch).collect()
     }
 
     fn status(&self, admin: SocketAddr) -> Result<NodeStatus, Failure> {
@@ -121,12 +121,12 @@ impl Admins {
         {
             request = request.header("Authorization", format!("Bearer {token}"));
         }
-        let mut answer = request.call()?;
-        let status = answer.status();
-        let text = answer
+        let mut response = request.call()?;
+        let status = response.status();
+        let text = response
             .body_mut()
             .with_config()
-            .limit(ANSWER_BYTES)
+            .limit(RESPONSE_BYTES_MAX)
             .read_to_string()?;
         if !status.is_success() {
             return Ok(Err(Failure::failed(format!(
@@ -143,9 +143,9 @@ impl Admins {
 
     /// Sends a command to each node in turn until one accepts it. Calls `progress` with the reason
     /// for each retry.
-    pub(super) fn order(
+    pub(super) fn submit(
         &self,
-        order: &OrderBody,
+        command: &CommandBody,
         within: Duration,
         mut progress: impl FnMut(&str),
     ) -> Result<(), Failure> {
@@ -156,20 +156,20 @@ impl Admins {
         let mut may_be_done = false;
         loop {
             for &address in &self.addresses {
-                match self.send(address, token, order) {
-                    Ok(Done::Accepted) => return Ok(()),
-                    Ok(Done::Refused { why }) if may_be_done => {
+                match self.send(address, token, command) {
+                    Ok(AdminResult::Accepted) => return Ok(()),
+                    Ok(AdminResult::Refused { why }) if may_be_done => {
                         return Err(Failure::failed(format!(
                             "{why}; an earlier attempt may have succeeded"
                         )));
                     }
-                    Ok(Done::Refused { why }) => return Err(Failure::failed(why)),
-                    Ok(Done::Later { why }) => {
+                    Ok(AdminResult::Refused { why }) => return Err(Failure::failed(why)),
+                    Ok(AdminResult::Later { why }) => {
                         may_be_done = true;
                         progress(&why);
                         last = Failure::failed(format!("timed out after {within:?}: {why}"));
                     }
-                    Ok(Done::NotLeader { leader_slot }) => {
+                    Ok(AdminResult::NotLeader { leader_slot }) => {
                         last = Failure::failed(match leader_slot {
                             Some(slot) => format!(
                                 "the node at {address} is not the leader; send the command to \
@@ -186,10 +186,10 @@ impl Admins {
                     }
                 }
             }
-            if Instant::now() + AGAIN_AFTER > deadline {
+            if Instant::now() + RETRY_INTERVAL > deadline {
                 return Err(last);
             }
-            std::thread::sleep(AGAIN_AFTER);
+            std::thread::sleep(RETRY_INTERVAL);
         }
     }
 
@@ -206,31 +206,36 @@ impl Admins {
         Ok(token)
     }
 
-    fn send(&self, admin: SocketAddr, token: &str, order: &OrderBody) -> Result<Done, Failure> {
+    fn send(
+        &self,
+        admin: SocketAddr,
+        token: &str,
+        command: &CommandBody,
+    ) -> Result<AdminResult, Failure> {
         let failed = |error: ureq::Error| {
             Failure::failed(format!("no response from http://{admin}/orders: {error}"))
         };
-        let signed = SignedOrder {
-            order: order.clone(),
+        let submission = Submission {
+            command: command.clone(),
             by: operator(),
         };
-        let body = serde_json::to_string(&signed).map_err(Failure::failed)?;
-        let mut answer = self
+        let body = serde_json::to_string(&submission).map_err(Failure::failed)?;
+        let mut response = self
             .agent
             .post(format!("http://{admin}/orders"))
             .header("Authorization", format!("Bearer {token}"))
             .header("Content-Type", "application/json")
             .send(body)
             .map_err(failed)?;
-        let status = answer.status();
-        let text = answer.body_mut().read_to_string().map_err(failed)?;
+        let status = response.status();
+        let text = response.body_mut().read_to_string().map_err(failed)?;
         if status.is_client_error() {
             // Retrying cannot fix a 4xx error.
             let why = match text.trim() {
                 "" => format!("http://{admin}/orders: {status}: is that a node's admin address?"),
                 why => why.to_owned(),
             };
-            return Ok(Done::Refused { why });
+            return Ok(AdminResult::Refused { why });
         }
         if !status.is_success() {
             return Err(Failure::failed(format!(

@@ -89,7 +89,7 @@ fn host(text: &str) -> Result<IpAddr, String> {
     let ip = text
         .parse()
         .map_err(|_| format!("\"{text}\" is not an IP address (host names are not supported)"))?;
-    config::of_one_host(ip)
+    config::unicast(ip)
 }
 
 pub(super) fn run(command: &Command) -> Result<(), Failure> {
@@ -128,8 +128,8 @@ fn init(args: &Init) -> Result<(), Failure> {
             )));
         }
     }
-    let places = Places::of(args);
-    places.check()?;
+    let addresses = Addresses::of(args);
+    addresses.check()?;
     let now_unix_s = SystemTime::now()
         .duration_since(UNIX_EPOCH)
         .map_or(0, |since| since.as_secs());
@@ -145,9 +145,9 @@ fn init(args: &Init) -> Result<(), Failure> {
     let file = ClusterFile {
         cluster_id: cluster_id.to_string(),
         identity_fingerprint: hex(&cluster_fingerprint(&cluster_id.0)),
-        client_addrs: places.client.clone(),
-        peer_addrs: places.peer.clone(),
-        admin_addrs: places.admin.clone(),
+        client_addrs: addresses.client.clone(),
+        peer_addrs: addresses.peer.clone(),
+        admin_addrs: addresses.admin.clone(),
         node_ids: node_ids.iter().map(ToString::to_string).collect(),
         added: Vec::new(),
     };
@@ -155,13 +155,13 @@ fn init(args: &Init) -> Result<(), Failure> {
     make_empty(dir)?;
     let tokens = [new_token()?, new_token()?, new_token()?];
     for (slot, &node_id) in node_ids.iter().enumerate() {
-        let node = NodeFolder {
+        let node = NodeDir {
             dir: dir.join(format!("slot-{slot}")),
             slot,
-            listen: places.client[slot],
-            peer_listen: places.peer[slot],
-            admin: places.admin[slot],
-            peers: &places.peer,
+            listen: addresses.client[slot],
+            peer_listen: addresses.peer[slot],
+            admin: addresses.admin[slot],
+            peers: &addresses.peer,
             tokens: &tokens,
         };
         let member = NewMember {
@@ -211,9 +211,9 @@ fn client_file(cluster: &ClusterFile) -> String {
 
 fn add_node(args: &AddNode) -> Result<(), Failure> {
     // Serialize concurrent runs, so that they do not pick the same ports.
-    let folder = fs::File::open(&args.dir).and_then(|dir| dir.lock().map(|()| dir));
+    let locked_dir = fs::File::open(&args.dir).and_then(|dir| dir.lock().map(|()| dir));
     let _locked =
-        folder.map_err(|error| Failure::failed(format!("{}: {error}", args.dir.display())))?;
+        locked_dir.map_err(|error| Failure::failed(format!("{}: {error}", args.dir.display())))?;
     let mut cluster = ClusterFile::load(&args.dir)?;
     let slot = usize::from(args.slot);
     let (Some(client), Some(peer), Some(admin)) = (
@@ -236,15 +236,15 @@ fn add_node(args: &AddNode) -> Result<(), Failure> {
             )
         })?,
     };
-    let at = |free: SocketAddr, asked: Option<u16>| {
-        SocketAddr::new(free.ip(), asked.unwrap_or(free.port()))
+    let at = |free: SocketAddr, requested: Option<u16>| {
+        SocketAddr::new(free.ip(), requested.unwrap_or(free.port()))
     };
     let peer_listen = at(free_peer, args.peer_port);
     let admin_listen = at(free_admin, args.admin_port);
     let node_id = NodeId(random_id()?);
     let name = format!("slot-{slot}-{}", &node_id.to_string()[..8]);
     let tokens = read_tokens(&args.dir, cluster.client_addrs.len())?;
-    let node = NodeFolder {
+    let node = NodeDir {
         dir: args.dir.join(name),
         slot,
         listen: SocketAddr::new(host, client.port()),
@@ -288,26 +288,26 @@ fn add_node(args: &AddNode) -> Result<(), Failure> {
 }
 
 /// The listen addresses of a new cluster, indexed by slot.
-struct Places {
+struct Addresses {
     client: Vec<SocketAddr>,
     peer: Vec<SocketAddr>,
     admin: Vec<SocketAddr>,
 }
 
-impl Places {
+impl Addresses {
     fn of(args: &Init) -> Self {
         let local = IpAddr::V4(Ipv4Addr::LOCALHOST);
         let on_one_host = args.hosts.is_empty();
-        let place = |slot: usize, port: u16| {
+        let location = |slot: usize, port: u16| {
             let host = args.hosts.get(slot).copied().unwrap_or(local);
             // `init` has checked that port + slot fits.
             let offset = if on_one_host { slot as u16 } else { 0 };
             SocketAddr::new(host, port + offset)
         };
-        let all = |port| (0..args.nodes).map(|slot| place(slot, port)).collect();
+        let all = |port| (0..args.nodes).map(|slot| location(slot, port)).collect();
         // The admin address stays on loopback whatever the host is.
         let admin = |slot: usize| {
-            let address = place(slot, args.admin_port);
+            let address = location(slot, args.admin_port);
             let host = if address.ip().is_loopback() {
                 address.ip()
             } else {
@@ -327,14 +327,14 @@ impl Places {
         for (slot, peer) in self.peer.iter().enumerate() {
             for address in [self.client[slot], *peer, self.admin[slot]] {
                 // Include the host: the same loopback address on two hosts is no conflict.
-                let place = (file::host_of(*peer), address);
-                if seen.contains(&place) {
+                let location = (file::host_of(*peer), address);
+                if seen.contains(&location) {
                     return Err(Failure::bad_usage(format!(
                         "{address} is used twice, the second time by slot {slot}; choose \
                          different hosts, or ports further apart"
                     )));
                 }
-                seen.push(place);
+                seen.push(location);
             }
         }
         Ok(())
@@ -342,7 +342,7 @@ impl Places {
 }
 
 /// The contents of one node's directory.
-struct NodeFolder<'a> {
+struct NodeDir<'a> {
     dir: PathBuf,
     slot: usize,
     listen: SocketAddr,
@@ -352,7 +352,7 @@ struct NodeFolder<'a> {
     tokens: &'a [Vec<u8>; 3],
 }
 
-impl NodeFolder<'_> {
+impl NodeDir<'_> {
     fn make(&self, member: &NewMember) -> Result<(), Failure> {
         make_empty(&self.dir)?;
         for (name, token) in TOKENS.iter().zip(self.tokens) {
@@ -456,7 +456,7 @@ mod tests {
     #[test]
     fn rejects_address_conflicts_on_one_host() {
         let check = |hosts: &[&str], peer_port, admin_port| {
-            let places = Places::of(&Init {
+            let addresses = Addresses::of(&Init {
                 dir: PathBuf::new(),
                 nodes: 3,
                 hosts: hosts.iter().map(|ip| ip.parse().expect("an IP")).collect(),
@@ -464,7 +464,7 @@ mod tests {
                 peer_port,
                 admin_port,
             });
-            places.check().is_ok()
+            addresses.check().is_ok()
         };
         assert!(check(&[], 6225, 7225));
         // On one host each port range spans three ports, and in these cases two ranges overlap.

@@ -24,13 +24,13 @@ pub(super) struct Man {
     dir: PathBuf,
 }
 
-pub(super) fn completions(args: &Completions, program: &mut clap::Command) -> Result<(), Failure> {
-    clap_complete::generate(args.shell, program, "ticketing", &mut io::stdout());
+pub(super) fn completions(args: &Completions, cli: &mut clap::Command) -> Result<(), Failure> {
+    clap_complete::generate(args.shell, cli, "ticketing", &mut io::stdout());
     Ok(())
 }
 
-pub(super) fn man(args: &Man, program: clap::Command) -> Result<(), Failure> {
+pub(super) fn man(args: &Man, cli: clap::Command) -> Result<(), Failure> {
     fs::create_dir_all(&args.dir)
-        .and_then(|()| clap_mangen::generate_to(program, &args.dir))
+        .and_then(|()| clap_mangen::generate_to(cli, &args.dir))
         .map_err(|error| Failure::failed(format!("{}: {error}", args.dir.display())))
 }

@@ -11,9 +11,9 @@ use ticketing_client::{AcquireError, Client, NotAcquired, Released, Ticket};
 use tokio::runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use self::child::{Child, Ended};
+use self::child::{Child, Exit};
 use super::{BAD_USAGE, FAILED, Failure};
-use crate::limits::{LOCK_LEASE_S, LOCK_STOP_AT_MOST, LOCK_WAIT_S};
+use crate::limits::{LOCK_LEASE_S, LOCK_STOP_MARGIN, LOCK_WAIT_S};
 
 /// The key is held and --wait was 0, or the server is at capacity.
 const BUSY: u8 = 120;
@@ -106,7 +106,7 @@ async fn hold_and_run(args: &Args, client: &Client) -> Result<u8, Failure> {
     let mut child = match Child::start(&args.command, ticket.token()) {
         Ok(child) => child,
         Err(error) => {
-            give_back(&args.key, ticket).await;
+            release(&args.key, ticket).await;
             let code = match error.kind() {
                 std::io::ErrorKind::NotFound => NOT_FOUND,
                 _ => CANNOT_RUN,
@@ -115,7 +115,7 @@ async fn hold_and_run(args: &Args, client: &Client) -> Result<u8, Failure> {
             return Err(Failure::with_code(code, format!("{name}: {error}")));
         }
     };
-    let stop_within = LOCK_STOP_AT_MOST.min(lease / 4);
+    let stop_within = LOCK_STOP_MARGIN.min(lease / 4);
     let ended = supervise(&mut child, &mut signals, ticket.ending(stop_within)).await;
     let ended = match ended {
         Some(ended) => ended.map_err(Failure::failed)?,
@@ -124,7 +124,7 @@ async fn hold_and_run(args: &Args, client: &Client) -> Result<u8, Failure> {
             // effect.
             let stopped = child.stop(ticket.ending(stop_within / 2)).await;
             stopped.map_err(Failure::failed)?;
-            give_back(&args.key, ticket).await;
+            release(&args.key, ticket).await;
             return Err(Failure::with_code(
                 LEASE_ENDS,
                 format!(
@@ -135,10 +135,10 @@ async fn hold_and_run(args: &Args, client: &Client) -> Result<u8, Failure> {
             ));
         }
     };
-    give_back(&args.key, ticket).await;
+    release(&args.key, ticket).await;
     Ok(match ended {
-        Ended::Exited(code) => code,
-        Ended::BySignal(number) => BY_SIGNAL + number,
+        Exit::Exited(code) => code,
+        Exit::BySignal(number) => BY_SIGNAL + number,
     })
 }
 
@@ -147,12 +147,12 @@ async fn supervise(
     child: &mut Child,
     signals: &mut Signals,
     ending: impl Future<Output = ()>,
-) -> Option<std::io::Result<Ended>> {
+) -> Option<std::io::Result<Exit>> {
     tokio::pin!(ending);
     loop {
         tokio::select! {
             ended = child.wait() => return Some(ended),
-            number = signals.next() => child.pass_on(number),
+            number = signals.next() => child.forward_signal(number),
             () = &mut ending => return None,
         }
     }
@@ -160,7 +160,7 @@ async fn supervise(
 
 /// Releases the lock. A failure is reported but does not change the exit code, because the lease
 /// will expire anyway.
-async fn give_back(key: &str, ticket: Ticket) {
+async fn release(key: &str, ticket: Ticket) {
     match ticket.release().await {
         Ok(Released::Released) => {}
         Ok(Released::NotCurrent) => ticketing_diagnostics::report(format_args!(

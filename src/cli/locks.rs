@@ -4,12 +4,12 @@ use std::time::Duration;
 
 use super::Failure;
 use super::admin::Nodes;
-use super::member::{leads, say};
-use crate::admin::OrderBody;
+use super::member::{is_leader, retry_printer};
+use crate::admin::CommandBody;
 use crate::channels::inspect::LockStatus;
 
 /// How long to retry a forced release.
-const WITHIN: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// List held locks with their leases and waiters, longest wait queue first.
 #[derive(Debug, clap::Args)]
@@ -20,7 +20,7 @@ pub(super) struct Args {
     #[arg(long, value_name = "K", conflicts_with = "top")]
     key: Option<String>,
     /// Maximum number of locks to show.
-    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=crate::limits::LOCKS_SHOWN_MOST as i64))]
+    #[arg(long, value_name = "N", default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..=crate::limits::LOCKS_LISTED_MAX as i64))]
     top: u32,
     /// Print JSON.
     #[arg(long)]
@@ -47,21 +47,21 @@ pub(super) struct ForceRelease {
 }
 
 pub(super) fn run(args: &Args) -> Result<(), Failure> {
-    let admins = args.nodes.find()?;
+    let client = args.nodes.find()?;
     let mut failure = None;
-    let mut best = None;
-    for (address, status) in admins.statuses() {
+    let mut leader_or_any = None;
+    for (address, status) in client.statuses() {
         match status {
             Ok(status) => {
-                let leads = leads(&status);
-                if leads || best.is_none() {
-                    best = Some((address, leads));
+                let is_leader = is_leader(&status);
+                if is_leader || leader_or_any.is_none() {
+                    leader_or_any = Some((address, is_leader));
                 }
             }
             Err(error) => failure = Some(error),
         }
     }
-    let Some((address, leads)) = best else {
+    let Some((address, is_leader)) = leader_or_any else {
         return Err(failure.unwrap_or_else(|| Failure::failed("no address was given")));
     };
     let top = args.top.to_string();
@@ -69,8 +69,8 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
         Some(key) => [("key", key.as_str())],
         None => [("top", top.as_str())],
     };
-    let locks = admins.locks(address, &query)?;
-    if !leads {
+    let locks = client.locks(address, &query)?;
+    if !is_leader {
         ticketing_diagnostics::report(format_args!(
             "ticketing: the node at {address} is not the leader; it shows holders, but only the \
              leader has wait queues"
@@ -88,12 +88,14 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
 }
 
 pub(super) fn force_release(args: &ForceRelease) -> Result<(), Failure> {
-    let order = OrderBody::ForceRelease {
+    let command = CommandBody::ForceRelease {
         key: args.key.clone(),
         token: args.token,
         reason: args.reason.clone(),
     };
-    args.nodes.find()?.order(&order, WITHIN, say())?;
+    args.nodes
+        .find()?
+        .submit(&command, TIMEOUT, retry_printer())?;
     println!("released {} (token {})", args.key, args.token);
     Ok(())
 }

@@ -67,16 +67,16 @@ fn verify(args: &VerifyArgs) -> Result<(), Failure> {
         Verdict::TornTail { at, why } => ("torn tail", Some((*at, *why))),
         Verdict::Corrupt { at, why } => ("corrupt", Some((*at, *why))),
     };
-    let place = at.map(|(at, why)| (reader.path_of(at), at.offset(), why));
+    let location = at.map(|(at, why)| (reader.path_of(at), at.offset(), why));
     if args.json {
-        let place = place.as_ref().map(
+        let location = location.as_ref().map(
             |(file, offset, why)| json!({ "file": file.display().to_string(), "offset": offset, "why": why }),
         );
         println!(
             "{}",
             json!({
                 "verdict": verdict,
-                "at": place,
+                "at": location,
                 "segments": report.segments,
                 "batches": report.batches,
                 "entries": report.entries,
@@ -116,7 +116,7 @@ fn verify(args: &VerifyArgs) -> Result<(), Failure> {
         if let Some(damaged) = &report.damaged_snapshot {
             println!("a newer snapshot is damaged but not needed for recovery: {damaged}");
         }
-        if let Some((file, offset, why)) = &place {
+        if let Some((file, offset, why)) = &location {
             println!("{} at offset {offset}: {why}", file.display());
         }
     }
@@ -179,7 +179,7 @@ fn show_snapshot(args: &DumpArgs, reader: &LogReader) -> Result<(), Failure> {
             })?;
             let (what, keys) = match lock.shape {
                 Shape::Set(keys) => ("held-set", names(keys.iter())),
-                Shape::Lock | Shape::Part => ("held", names([lock.key])),
+                Shape::Lock | Shape::SetMember => ("held", names([lock.key])),
             };
             if is_wanted(args, &keys) {
                 let token = Some(("token", lock.token));

@@ -6,16 +6,16 @@ use std::time::{Duration, Instant};
 use ticketing_raftlog::NodeId;
 
 use super::Failure;
-use super::admin::{Admins, Nodes};
-use crate::admin::{MemberStatus, NodeStatus, OrderBody, node_id};
+use super::admin::{AdminClient, Nodes};
+use crate::admin::{CommandBody, MemberStatus, NodeStatus, node_id};
 use crate::config;
 
 /// How long to wait for a change to be accepted and committed.
-const WITHIN: Duration = Duration::from_secs(60);
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// An accepted command with no visible effect is sent again after this long. The leader may have
 /// failed, or a third node may have won the election.
-const ORDER_AGAIN_AFTER: Duration = Duration::from_secs(2);
+const RESEND_INTERVAL: Duration = Duration::from_secs(2);
 
 /// List or change the cluster's members, one change at a time.
 #[derive(Debug, clap::Subcommand)]
@@ -94,18 +94,18 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
         Command::List(args) => list(args),
         Command::AddLearner(args) => {
             let node_id = args.node_id.to_string();
-            let order = OrderBody::AddLearner {
+            let command = CommandBody::AddLearner {
                 node_id: node_id.clone(),
                 peer_addr: args.peer_addr,
             };
             let is_in = |status: &NodeStatus| status.members.iter().any(|m| m.node_id == node_id);
-            change(&args.nodes, &order, is_in)?;
+            change(&args.nodes, &command, is_in)?;
             println!("node {node_id} is a learner at {}", args.peer_addr);
             Ok(())
         }
         Command::Replace(args) => {
             let node_id = args.node_id.to_string();
-            let order = OrderBody::Replace {
+            let command = CommandBody::Replace {
                 slot: args.slot,
                 node_id: node_id.clone(),
             };
@@ -114,20 +114,20 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
                 let mut others = status.members.iter().filter(in_slot);
                 others.all(|m| m.node_id == node_id)
             };
-            change(&args.nodes, &order, has_it)?;
+            change(&args.nodes, &command, has_it)?;
             println!("slot {} is now node {node_id}", args.slot);
             Ok(())
         }
         Command::Remove(args) => {
             let node_id = args.node_id.to_string();
-            let order = OrderBody::RemoveLearner {
+            let command = CommandBody::RemoveLearner {
                 node_id: node_id.clone(),
             };
             let is_out = |status: &NodeStatus| {
                 // Trust only the leader: a lagging follower may never have seen the learner.
-                leads(status) && status.members.iter().all(|m| m.node_id != node_id)
+                is_leader(status) && status.members.iter().all(|m| m.node_id != node_id)
             };
-            change(&args.nodes, &order, is_out)?;
+            change(&args.nodes, &command, is_out)?;
             println!("node {node_id} was removed");
             Ok(())
         }
@@ -135,7 +135,7 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
 }
 
 fn list(args: &List) -> Result<(), Failure> {
-    let status = best(&args.nodes.find()?)?;
+    let status = leader_or_any(&args.nodes.find()?)?;
     if args.json {
         println!(
             "{}",
@@ -155,9 +155,9 @@ fn list(args: &List) -> Result<(), Failure> {
 }
 
 pub(super) fn transfer(args: &TransferLeader) -> Result<(), Failure> {
-    let order = OrderBody::Transfer { slot: args.to };
+    let command = CommandBody::Transfer { slot: args.to };
     let what = format!("slot {} is the leader", args.to);
-    carry_out(&args.nodes.find()?, &order, &what, |status| {
+    submit_and_wait(&args.nodes.find()?, &command, &what, |status| {
         let cluster = status.cluster.as_ref();
         cluster.is_some_and(|cluster| cluster.leader_slot == Some(args.to))
     })?;
@@ -166,15 +166,15 @@ pub(super) fn transfer(args: &TransferLeader) -> Result<(), Failure> {
 }
 
 pub(super) fn drain(args: &Drain) -> Result<(), Failure> {
-    let admins = args.nodes.find()?;
-    if admins.len() != 1 {
+    let client = args.nodes.find()?;
+    if client.len() != 1 {
         return Err(Failure::bad_usage(
             "drain applies to one node; give one address",
         ));
     }
-    carry_out(
-        &admins,
-        &OrderBody::Drain,
+    submit_and_wait(
+        &client,
+        &CommandBody::Drain,
         "another node is the leader",
         |status| {
             let cluster = status.cluster.as_ref();
@@ -189,60 +189,67 @@ pub(super) fn drain(args: &Drain) -> Result<(), Failure> {
 /// leader has accepted the command, which it also does for a repeated one.
 fn change(
     nodes: &Nodes,
-    order: &OrderBody,
+    command: &CommandBody,
     is_done: impl Fn(&NodeStatus) -> bool,
 ) -> Result<(), Failure> {
-    carry_out(&nodes.find()?, order, "the change is committed", |status| {
-        let committed = status.cluster.as_ref().is_some_and(|c| c.config_committed);
-        // A node that has not joined yet has an empty configuration.
-        let knows = status.members.iter().any(|member| member.slot.is_some());
-        committed && knows && is_done(status)
-    })
+    submit_and_wait(
+        &nodes.find()?,
+        command,
+        "the change is committed",
+        |status| {
+            let committed = status.cluster.as_ref().is_some_and(|c| c.config_committed);
+            // A node that has not joined yet has an empty configuration.
+            let knows = status.members.iter().any(|member| member.slot.is_some());
+            committed && knows && is_done(status)
+        },
+    )
 }
 
 /// Sends a command and waits until any node's status satisfies `holds`.
-fn carry_out(
-    admins: &Admins,
-    order: &OrderBody,
+fn submit_and_wait(
+    client: &AdminClient,
+    command: &CommandBody,
     what: &str,
     holds: impl Fn(&NodeStatus) -> bool,
 ) -> Result<(), Failure> {
-    let deadline = Instant::now() + WITHIN;
-    let mut say = say();
-    admins.order(order, WITHIN, &mut say)?;
+    let deadline = Instant::now() + TIMEOUT;
+    let mut retry_printer = retry_printer();
+    client.submit(command, TIMEOUT, &mut retry_printer)?;
     let mut failure = None;
     loop {
-        let again = deadline.min(Instant::now() + ORDER_AGAIN_AFTER);
+        let again = deadline.min(Instant::now() + RESEND_INTERVAL);
         while Instant::now() < again {
-            let statuses = admins.statuses();
-            let mut answers = statuses
+            let statuses = client.statuses();
+            let mut replies = statuses
                 .iter()
                 .filter_map(|(_, status)| status.as_ref().ok());
-            if answers.any(&holds) {
+            if replies.any(&holds) {
                 return Ok(());
             }
-            std::thread::sleep(LOOK_EVERY);
+            std::thread::sleep(POLL_INTERVAL);
         }
         if Instant::now() >= deadline {
             return Err(failure.unwrap_or_else(|| {
                 Failure::failed(format!(
-                    "timed out after {WITHIN:?} waiting until {what}; check `ticketing status`"
+                    "timed out after {TIMEOUT:?} waiting until {what}; check `ticketing status`"
                 ))
             }));
         }
         // Keep waiting on failure: the node may have stepped down while the change still completes.
-        failure = admins.order(order, ORDER_AGAIN_AFTER, &mut say).err();
+        failure = client
+            .submit(command, RESEND_INTERVAL, &mut retry_printer)
+            .err();
     }
 }
 
 /// The leader's status, or else that of any reachable node.
-fn best(admins: &Admins) -> Result<NodeStatus, Failure> {
+fn leader_or_any(client: &AdminClient) -> Result<NodeStatus, Failure> {
     let mut found: Option<NodeStatus> = None;
     let mut failure = Failure::failed("no address was given");
-    for (_, status) in admins.statuses() {
+    for (_, status) in client.statuses() {
         match status {
             Ok(status) => {
-                if leads(&status) || found.is_none() {
+                if is_leader(&status) || found.is_none() {
                     found = Some(status);
                 }
             }
@@ -253,18 +260,18 @@ fn best(admins: &Admins) -> Result<NodeStatus, Failure> {
 }
 
 /// Whether the reporting node believes it is the leader. Always true in single mode.
-pub(super) fn leads(status: &NodeStatus) -> bool {
+pub(super) fn is_leader(status: &NodeStatus) -> bool {
     let cluster = status.cluster.as_ref();
     cluster.is_none_or(|c| c.leader_slot == Some(c.slot))
 }
 
 /// Returns a callback that prints retry reasons, skipping repeats.
-pub(super) fn say() -> impl FnMut(&str) {
-    let mut said = String::new();
+pub(super) fn retry_printer() -> impl FnMut(&str) {
+    let mut last_reason = String::new();
     move |why| {
-        if why != said {
+        if why != last_reason {
             ticketing_diagnostics::report(format_args!("waiting: {why}"));
-            said = why.to_owned();
+            last_reason = why.to_owned();
         }
     }
 }

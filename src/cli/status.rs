@@ -15,19 +15,19 @@ pub(super) struct Args {
 }
 
 pub(super) fn run(args: &Args) -> Result<(), Failure> {
-    let mut answered = Vec::new();
+    let mut reachable = Vec::new();
     let mut failures = Vec::new();
     let statuses = args.nodes.find()?.statuses();
-    let asked = statuses.len();
+    let requested = statuses.len();
     for (address, status) in statuses {
         match status {
-            Ok(status) => answered.push((address, status)),
+            Ok(status) => reachable.push((address, status)),
             Err(error) => failures.push(error),
         }
     }
-    let several = asked > 1;
+    let several = requested > 1;
     if args.json {
-        let list: Vec<&NodeStatus> = answered.iter().map(|(_, status)| status).collect();
+        let list: Vec<&NodeStatus> = reachable.iter().map(|(_, status)| status).collect();
         let text = match (&list[..], several) {
             ([one], false) => serde_json::to_string_pretty(one),
             _ => serde_json::to_string_pretty(&list),
@@ -36,7 +36,7 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
             println!("{}", text.map_err(Failure::failed)?);
         }
     } else {
-        for (at, (address, status)) in answered.iter().enumerate() {
+        for (at, (address, status)) in reachable.iter().enumerate() {
             if at > 0 {
                 println!();
             }
@@ -55,8 +55,8 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
         (None, _) => Ok(()),
         (Some(failure), false) => Err(failure),
         (Some(_), true) => Err(Failure::failed(format!(
-            "{} of {asked} nodes did not report a status",
-            asked - answered.len()
+            "{} of {requested} nodes did not report a status",
+            requested - reachable.len()
         ))),
     }
 }

@@ -82,7 +82,7 @@ impl Default for LogConfig {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ConsensusCore {
-    /// `Shared` on machines with at most [`limits::SHARED_CORES_MOST`] cores, otherwise `Own`.
+    /// `Shared` on machines with at most [`limits::SHARED_CORES_MAX`] cores, otherwise `Own`.
     #[default]
     Auto,
     /// On a dedicated executor.
@@ -96,7 +96,7 @@ impl ConsensusCore {
     #[must_use]
     pub fn is_shared(self, cores: usize) -> bool {
         match self {
-            Self::Auto => cores <= limits::SHARED_CORES_MOST,
+            Self::Auto => cores <= limits::SHARED_CORES_MAX,
             Self::Own => false,
             Self::Shared => true,
         }
@@ -243,14 +243,14 @@ pub fn reachable(text: &str) -> Result<SocketAddr, String> {
     if address.port() == 0 {
         return Err(format!("{address} needs a fixed port, not 0"));
     }
-    of_one_host(address.ip()).map(|_| address)
+    unicast(address.ip()).map(|_| address)
 }
 
 /// Checks that `ip` identifies one host.
 ///
 /// # Errors
 /// It is a wildcard, multicast or broadcast address.
-pub fn of_one_host(ip: IpAddr) -> Result<IpAddr, String> {
+pub fn unicast(ip: IpAddr) -> Result<IpAddr, String> {
     let is_broadcast = ip == IpAddr::V4(Ipv4Addr::BROADCAST);
     if ip.is_unspecified() || ip.is_multicast() || is_broadcast {
         return Err(format!(
@@ -342,7 +342,7 @@ impl Config {
         let text = String::from_utf8(bytes)
             .map_err(|_| Problems::one(format!("{shown}: not valid UTF-8")))?;
         let parsed: FileConfig = toml::from_str(&text).map_err(|error| {
-            Problems::one(format!("{shown}, {}", place_and_reason(&text, &error)))
+            Problems::one(format!("{shown}, {}", describe_toml_error(&text, &error)))
         })?;
         let base = path.parent().unwrap_or(Path::new("."));
         let mut problems = Vec::new();
@@ -609,15 +609,15 @@ impl FileLog {
 
 /// Formats a TOML error without quoting the offending line, which might contain a secret.
 #[must_use]
-pub fn place_and_reason(text: &str, error: &toml::de::Error) -> String {
+pub fn describe_toml_error(text: &str, error: &toml::de::Error) -> String {
     let line = error
         .span()
         .map_or(1, |span| text[..span.start].matches('\n').count() + 1);
     format!("line {line}: {}", error.message())
 }
 
-fn shards(asked: Option<u16>, problems: &mut Vec<String>) -> u16 {
-    let shards = asked.map_or_else(|| default_shards(cores()), usize::from);
+fn shards(configured: Option<u16>, problems: &mut Vec<String>) -> u16 {
+    let shards = configured.map_or_else(|| default_shards(cores()), usize::from);
     if !limits::SHARDS.contains(&shards) {
         problems.push(format!(
             "shards = {shards}: must be {} to {}",

@@ -10,7 +10,7 @@ use crate::security::token::{ADMIN_TOKEN_VARIABLE, CLIENT_TOKEN_VARIABLE, PEER_T
 struct Section {
     /// The TOML table name; `None` for the top level.
     table: Option<&'static str>,
-    meaning: &'static str,
+    description: &'static str,
     optional: bool,
     keys: Vec<Key>,
 }
@@ -20,24 +20,24 @@ struct Key {
     /// The default in TOML syntax, or an example if there is no default.
     value: String,
     optional: bool,
-    meaning: String,
+    description: String,
 }
 
-fn needed(name: &'static str, example: &str, meaning: &str) -> Key {
+fn required(name: &'static str, example: &str, description: &str) -> Key {
     Key {
         name,
         value: example.to_owned(),
         optional: false,
-        meaning: meaning.to_owned(),
+        description: description.to_owned(),
     }
 }
 
-fn optional(name: &'static str, default: impl Display, meaning: impl Into<String>) -> Key {
+fn optional(name: &'static str, default: impl Display, description: impl Into<String>) -> Key {
     Key {
         name,
         value: default.to_string(),
         optional: true,
-        meaning: meaning.into(),
+        description: description.into(),
     }
 }
 
@@ -45,34 +45,38 @@ fn bounded<T: Display>(
     name: &'static str,
     default: impl Display,
     range: &RangeInclusive<T>,
-    meaning: &str,
+    description: &str,
 ) -> Key {
     let (start, end) = (range.start(), range.end());
-    optional(name, default, format!("{meaning} Range: {start} to {end}."))
+    optional(
+        name,
+        default,
+        format!("{description} Range: {start} to {end}."),
+    )
 }
 
 fn top() -> Section {
     Section {
         table: None,
-        meaning: "",
+        description: "",
         optional: false,
         keys: vec![
-            needed(
+            required(
                 "mode",
                 "\"cluster\"",
                 "\"single\" for a standalone node, or \"cluster\" for one of 3 or 5 nodes.",
             ),
-            needed(
+            required(
                 "slot",
                 "0",
                 "Cluster mode only: this node's position in the clients' address list, from 0.",
             ),
-            needed(
+            required(
                 "listen",
                 "\"10.0.0.1:5225\"",
                 "IP address and port for client connections.",
             ),
-            needed(
+            required(
                 "data_dir",
                 "\"data\"",
                 "The data directory. All relative paths are resolved against this file's \
@@ -135,7 +139,7 @@ fn top() -> Section {
                 format!(
                     "Where Raft runs: on its \"own\" executor, on one \"shared\" with the first \
                      shard, or \"auto\", which shares on {} cores or fewer.",
-                    limits::SHARED_CORES_MOST
+                    limits::SHARED_CORES_MAX
                 ),
             ),
         ],
@@ -145,15 +149,15 @@ fn top() -> Section {
 fn tls() -> Section {
     Section {
         table: Some("tls"),
-        meaning: "If present, clients must use TLS.",
+        description: "If present, clients must use TLS.",
         optional: true,
         keys: vec![
-            needed(
+            required(
                 "certificate_file",
                 "\"server.pem\"",
                 "PEM, the server's own certificate first.",
             ),
-            needed("key_file", "\"server.key\"", "PEM, mode 0600."),
+            required("key_file", "\"server.key\"", "PEM, mode 0600."),
         ],
     }
 }
@@ -162,7 +166,7 @@ fn bounds() -> Section {
     let default = Limits::default();
     Section {
         table: Some("limits"),
-        meaning: "Limits are per node unless stated otherwise.",
+        description: "Limits are per node unless stated otherwise.",
         optional: true,
         keys: vec![
             bounded(
@@ -228,7 +232,7 @@ fn log() -> Section {
     let default = LogConfig::default();
     Section {
         table: Some("log"),
-        meaning: "The Raft log.",
+        description: "The Raft log.",
         optional: true,
         keys: vec![
             bounded(
@@ -256,11 +260,11 @@ fn log() -> Section {
 fn peers() -> Section {
     Section {
         table: Some("peers"),
-        meaning: "Cluster mode only: connections between nodes.",
+        description: "Cluster mode only: connections between nodes.",
         optional: false,
         keys: vec![
-            needed("listen", "\"10.0.0.1:6225\"", "This node's peer address."),
-            needed(
+            required("listen", "\"10.0.0.1:6225\"", "This node's peer address."),
+            required(
                 "addresses",
                 "[\"10.0.0.1:6225\", \"10.0.0.2:6225\", \"10.0.0.3:6225\"]",
                 "The peer address of each slot, 3 or 5 in total. Nodes learn changed addresses \
@@ -286,17 +290,17 @@ fn peers() -> Section {
 fn peer_tls() -> Section {
     Section {
         table: Some("peers.tls"),
-        meaning: "If present, peer connections use TLS. Enable it on all nodes or none.",
+        description: "If present, peer connections use TLS. Enable it on all nodes or none.",
         optional: true,
         keys: vec![
-            needed(
+            required(
                 "certificate_file",
                 "\"peer.pem\"",
                 "PEM, the node's own certificate first. It must be valid for the IP address in \
                  peers.listen.",
             ),
-            needed("key_file", "\"peer.key\"", "PEM, mode 0600."),
-            needed(
+            required("key_file", "\"peer.key\"", "PEM, mode 0600."),
+            required(
                 "authority_file",
                 "\"authority.pem\"",
                 "PEM: the CA that signed the peers' certificates.",
@@ -324,22 +328,22 @@ pub fn reference() -> String {
     line("# if there is none. Unknown settings are rejected.");
     for section in [top(), tls(), bounds(), log(), peers(), peer_tls()] {
         line("");
-        for text in wrapped(section.meaning) {
+        for text in wrapped(section.description) {
             line(&format!("# {text}"));
         }
-        let left_out = if section.optional { "# " } else { "" };
+        let prefix = if section.optional { "# " } else { "" };
         if let Some(table) = section.table {
-            line(&format!("{left_out}[{table}]"));
+            line(&format!("{prefix}[{table}]"));
         }
         for key in section.keys {
             if section.table.is_none() {
                 line("");
             }
-            for text in wrapped(&key.meaning) {
+            for text in wrapped(&key.description) {
                 line(&format!("# {text}"));
             }
-            let left_out = if key.optional { "# " } else { left_out };
-            line(&format!("{left_out}{} = {}", key.name, key.value));
+            let prefix = if key.optional { "# " } else { prefix };
+            line(&format!("{prefix}{} = {}", key.name, key.value));
         }
     }
     out
@@ -368,7 +372,7 @@ mod tests {
     use super::*;
 
     /// The template with all optional settings uncommented.
-    fn in_force() -> String {
+    fn uncommented_reference() -> String {
         let uncommented = |line: &str| match line.strip_prefix("# ") {
             Some(rest) if rest.starts_with('[') || is_assignment(rest) => rest.to_owned(),
             _ => line.to_owned(),
@@ -384,7 +388,7 @@ mod tests {
 
     /// The keys that the parser accepts in `table`, taken from its error for an unknown key.
     fn known(table: &str) -> BTreeSet<String> {
-        let whole = in_force();
+        let whole = uncommented_reference();
         let marked = match table {
             "" => format!("no_such_key = 1\n{whole}"),
             table => whole.replace(
@@ -422,7 +426,7 @@ mod tests {
     fn reference_parses_and_shows_the_defaults() {
         let written: FileConfig = toml::from_str(&reference()).expect("it parses");
         let whole: FileConfig =
-            toml::from_str(&in_force()).expect("the uncommented template parses");
+            toml::from_str(&uncommented_reference()).expect("the uncommented template parses");
         let mut problems = Vec::new();
         assert_eq!(
             whole.log.checked(&mut problems),

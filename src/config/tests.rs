@@ -151,14 +151,14 @@ fn parses_and_validates_cores() {
     assert_eq!(cores("cores = \"pinned\"\n"), Ok(CoreChoice::Pinned));
     assert_eq!(cores("cores = \"any\"\n"), Ok(CoreChoice::Any));
     assert_eq!(cores("cores = [0]\n"), Ok(CoreChoice::These(vec![0])));
-    for (written, told) in [
+    for (written, expected) in [
         ("cores = \"all\"\n", "\"any\", \"pinned\", or a list"),
         ("cores = []\n", "needs its own core"),
         ("cores = [0, 0]\n", "twice"),
         ("cores = [100000]\n", "may not run on core"),
     ] {
         let refused = cores(written).expect_err(written).to_string();
-        assert!(refused.contains(told), "{written}: {refused}");
+        assert!(refused.contains(expected), "{written}: {refused}");
     }
 }
 

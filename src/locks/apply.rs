@@ -5,7 +5,7 @@ use super::entry::{PendingGrant, Removal, lease_end_ms, lock_hash};
 use super::limits::{KEY_BYTES_MAX, LEASE_MS_MAX};
 use super::requests::Phase;
 use super::table::{LockTable, Role, grant_command};
-use super::types::{Answer, Applied, GrantRef, Orphan, Outputs};
+use super::types::{Applied, GrantRef, LockReply, Orphan, Outputs};
 use super::wheel::NIL;
 
 impl LockTable {
@@ -58,7 +58,7 @@ impl LockTable {
                 Applied::Expired { existed }
             }
         };
-        self.run_parts(out);
+        self.flush_set_messages(out);
         applied
     }
 
@@ -82,7 +82,7 @@ impl LockTable {
         if let Some(lock) = found.filter(|&lock| self.locks.get(lock).is_held()) {
             self.stats.grants_rejected += 1;
             if let PendingGrant::For(request) = pending {
-                self.line_up_again(lock, request, out);
+                self.requeue(lock, request, out);
             }
             self.settle(lock, out);
             return Applied::GrantRejected;
@@ -95,20 +95,20 @@ impl LockTable {
         let lease_end_ms = lease_end_ms(self.now_ms, lease_ms);
         self.leases.arm(&mut self.locks, lock, lease_end_ms);
         self.stats.grants += 1;
-        self.hand_out(lock, pending, out);
+        self.deliver_grant(lock, pending, out);
         self.settle(lock, out);
         Applied::Granted { token: index }
     }
 
     /// Marks the free `lock` as held with `token`.
-    pub(super) fn take_lock(&mut self, lock: u32, token: u64, lease_ms: u32, is_part: bool) {
+    pub(super) fn take_lock(&mut self, lock: u32, token: u64, lease_ms: u32, is_set_member: bool) {
         self.preserve(lock);
         let granted_ms = self.now_ms;
         let entry = self.locks.get_mut(lock);
         entry.token = token;
         entry.lease_ms = lease_ms;
         entry.granted_ms = granted_ms;
-        entry.is_part = is_part;
+        entry.is_set_member = is_set_member;
         let hash = lock_hash(&entry.key, token, lease_ms);
         self.state_sum = self.state_sum.wrapping_add(hash);
         self.stats.held += 1;
@@ -120,33 +120,37 @@ impl LockTable {
         let entry = self.locks.get_mut(lock);
         let hash = lock_hash(&entry.key, entry.token, entry.lease_ms);
         entry.token = 0;
-        entry.is_part = false;
+        entry.is_set_member = false;
         self.state_sum = self.state_sum.wrapping_sub(hash);
         self.leases.cancel(&mut self.locks, lock);
         self.stats.held -= 1;
     }
 
     /// Sends a new grant to its requester, or releases it if the requester has stopped waiting.
-    fn hand_out(&mut self, lock: u32, pending: PendingGrant, out: &mut Outputs) {
+    fn deliver_grant(&mut self, lock: u32, pending: PendingGrant, out: &mut Outputs) {
         match pending {
             // Proposed by another leader or before a restart. A client may hold it, so its lease
             // runs in full.
-            PendingGrant::None | PendingGrant::Kept(_) => return,
+            PendingGrant::None | PendingGrant::Reserved(_) => return,
             PendingGrant::For(request) => {
                 self.waits.cancel(&mut self.requests, request);
                 if self.now_ms < self.requests.get(request).timer.deadline_ms() {
                     let token = self.locks.get(lock).token;
                     let grant = GrantRef { slot: lock, token };
-                    return self.answer_and_forget(request, Answer::Acquired { token, grant }, out);
+                    return self.reply_and_remove(
+                        request,
+                        LockReply::Acquired { token, grant },
+                        out,
+                    );
                 }
                 // The deadline has passed, although its timer has not fired yet.
-                self.answer_and_forget(request, Answer::Indeterminate, out);
+                self.reply_and_remove(request, LockReply::Indeterminate, out);
             }
-            PendingGrant::Ghost => {}
+            PendingGrant::Abandoned => {}
         }
-        self.stats.ghosts += 1;
+        self.stats.grants_abandoned += 1;
         #[cfg(feature = "bugs")]
-        if self.bug == Some(super::TableBug::KeepsGhosts) {
+        if self.bug == Some(super::TableBug::KeepsAbandonedGrants) {
             return;
         }
         if self.role == Role::Following {
@@ -171,16 +175,16 @@ impl LockTable {
 
     /// Returns a request whose Grant was rejected to the head of the queue, or fails it if it
     /// cannot wait.
-    fn line_up_again(&mut self, lock: u32, request: u32, out: &mut Outputs) {
+    fn requeue(&mut self, lock: u32, request: u32, out: &mut Outputs) {
         self.waits.cancel(&mut self.requests, request);
-        let unknown_ms = self.requests.get(request).timer.deadline_ms();
-        let give_up_ms = unknown_ms - self.unknown_after_give_up_ms();
-        let answer = if self.requests.get(request).once {
-            Answer::Busy
+        let indeterminate_ms = self.requests.get(request).timer.deadline_ms();
+        let timeout_ms = indeterminate_ms - self.indeterminate_delay_ms();
+        let reply = if self.requests.get(request).try_once {
+            LockReply::Busy
         } else if self.role != Role::Serving {
-            Answer::NotActive
-        } else if self.now_ms >= give_up_ms {
-            Answer::TimedOut
+            LockReply::NotActive
+        } else if self.now_ms >= timeout_ms {
+            LockReply::TimedOut
         } else {
             self.requests.get_mut(request).phase = Phase::Queued;
             self.locks
@@ -188,9 +192,9 @@ impl LockTable {
                 .waiters
                 .push_front(&mut self.requests, request);
             self.stats.waiting += 1;
-            return self.waits.arm(&mut self.requests, request, give_up_ms);
+            return self.waits.arm(&mut self.requests, request, timeout_ms);
         };
-        self.answer_and_forget(request, answer, out);
+        self.reply_and_remove(request, reply, out);
     }
 
     /// Applies a Release or Expire. Returns whether it removed a grant.
@@ -219,31 +223,31 @@ impl LockTable {
         }
         if releaser != NIL {
             self.waits.cancel(&mut self.requests, releaser);
-            let answer = if removed {
-                Answer::Released
+            let reply = if removed {
+                LockReply::Released
             } else {
-                Answer::NotFound
+                LockReply::NotFound
             };
-            self.answer_and_forget(releaser, answer, out);
+            self.reply_and_remove(releaser, reply, out);
         }
         if removed {
-            self.answer_parked(lock, out);
+            self.reply_to_parked(lock, out);
         }
         self.settle(lock, out);
         removed
     }
 
     /// Replies NotFound to the duplicate releases of a grant that was just removed.
-    pub(super) fn answer_parked(&mut self, lock: u32, out: &mut Outputs) {
+    pub(super) fn reply_to_parked(&mut self, lock: u32, out: &mut Outputs) {
         while let Some(request) = self.locks.get(lock).parked.head() {
             self.detach(request);
-            self.answer_and_forget(request, Answer::NotFound, out);
+            self.reply_and_remove(request, LockReply::NotFound, out);
         }
     }
 
     /// Clears and returns the lock's in-flight Grant.
     pub(super) fn take_grant(&mut self, lock: u32) -> PendingGrant {
-        if self.kept_for(lock).is_some() {
+        if self.reserved_for(lock).is_some() {
             return PendingGrant::None;
         }
         let grant = std::mem::replace(&mut self.locks.get_mut(lock).grant, PendingGrant::None);
@@ -290,7 +294,7 @@ impl LockTable {
             self.stats.parked_releases -= 1;
             self.requests.get_mut(request).phase = Phase::Releasing;
             self.propose_removal(lock, Removal::Release, request, out);
-        } else if !entry.is_part && !entry.lease_timer.is_armed() {
+        } else if !entry.is_set_member && !entry.lease_timer.is_armed() {
             let lease_end_ms = entry.lease_timer.deadline_ms();
             self.leases.arm(&mut self.locks, lock, lease_end_ms);
         }

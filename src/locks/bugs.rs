@@ -6,22 +6,22 @@ use super::table::LockTable;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TableBug {
     /// The wait queue is LIFO.
-    TakesTheLastFirst,
+    LifoQueue,
     /// A Grant is proposed for a waiter that has timed out.
     GrantsAfterTimedOut,
     /// A grant whose requester is gone is left to expire instead of being released.
-    KeepsGhosts,
+    KeepsAbandonedGrants,
     /// Every second key set reserves its keys in reverse order.
     ReservesOutOfOrder,
     /// A key set is acknowledged before all of its shards have applied it.
-    AnswersBeforeAllApplied,
+    RepliesBeforeAllApplied,
     /// A single key of a key set can be released.
-    ReleasesAPart,
+    ReleasesPartOfSet,
 }
 
 impl LockTable {
     /// Enables `bug`, or restores correct behavior with `None`.
-    pub fn make_mistake(&mut self, bug: Option<TableBug>) {
+    pub fn inject_bug(&mut self, bug: Option<TableBug>) {
         self.bug = bug;
     }
 }

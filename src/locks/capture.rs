@@ -2,7 +2,7 @@
 //!
 //! A cursor scans the locks in chunks. A lock that changes before the cursor reaches it is copied
 //! first (copy-on-write), so even a large table never pauses the shard
-//! (`docs/adr/0003-incremental-cut.md`).
+//! (`docs/adr/0003-incremental-snapshots.md`).
 
 use super::entry::{Lock, lease_end_ms, lock_hash};
 use super::held::{HELD_LOCK_BYTES_MAX, HELD_SET_BYTES_MAX, HeldLock, Shape};
@@ -16,7 +16,7 @@ const _: () = assert!(HELD_SET_BYTES_MAX <= SET_KEYS_MAX * HELD_LOCK_BYTES_MAX);
 
 /// A snapshot capture in progress.
 #[derive(Debug)]
-pub(super) struct Cut {
+pub(super) struct Capture {
     at_ms: u64,
     /// The next slab index to scan.
     next: u32,
@@ -34,7 +34,7 @@ pub(super) struct Cut {
 
 /// The result of [`LockTable::snapshot_chunk`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct CutChunk {
+pub struct CaptureChunk {
     /// The number of locks and key sets written.
     pub locks: u32,
     /// Whether more chunks follow.
@@ -48,15 +48,15 @@ impl LockTable {
     /// If a capture is in progress.
     pub fn begin_snapshot(&mut self, now_ms: u64) {
         assert!(
-            self.cut.is_none(),
+            self.capture.is_none(),
             "a snapshot capture is already in progress"
         );
         let at_ms = self.observe(now_ms);
         self.epoch = self.epoch.wrapping_add(1);
-        self.cut = Some(Cut {
+        self.capture = Some(Capture {
             at_ms,
             next: 0,
-            end: self.locks.places(),
+            end: self.locks.index_bound(),
             changed: Vec::new(),
             taken: 0,
             sets_done: 0,
@@ -70,51 +70,52 @@ impl LockTable {
     ///
     /// # Panics
     /// If `max_locks` is zero.
-    pub fn snapshot_chunk(&mut self, max_locks: u32, out: &mut Vec<u8>) -> CutChunk {
+    pub fn snapshot_chunk(&mut self, max_locks: u32, out: &mut Vec<u8>) -> CaptureChunk {
         assert!(max_locks > 0, "max_locks must be positive");
-        let Some(cut) = &mut self.cut else {
-            return CutChunk {
+        let Some(capture) = &mut self.capture else {
+            return CaptureChunk {
                 locks: 0,
                 more: false,
             };
         };
         let mut locks = 0;
-        let mut looked_at = 0;
-        while looked_at < max_locks
-            && let Some(weight) = cut.take_changed(out)
+        let mut scanned = 0;
+        while scanned < max_locks
+            && let Some(weight) = capture.take_changed(out)
         {
-            looked_at += weight;
+            scanned += weight;
             locks += 1;
         }
-        while looked_at < max_locks && cut.next < cut.end {
-            let lock = self.locks.lookup(cut.next);
+        while scanned < max_locks && capture.next < capture.end {
+            let lock = self.locks.lookup(capture.next);
             if let Some(lock) = lock.filter(|lock| lock.is_held() && lock.epoch != self.epoch) {
-                held(lock, cut.at_ms).encode(out);
+                held(lock, capture.at_ms).encode(out);
                 locks += 1;
             }
-            cut.next += 1;
-            looked_at += 1;
+            capture.next += 1;
+            scanned += 1;
         }
-        while looked_at < max_locks && cut.sets_done < cut.sets_end {
-            let next = self.sets.held_between(cut.sets_done, cut.sets_end);
-            cut.sets_done = next.map_or(cut.sets_end, |set| set.token);
+        while scanned < max_locks && capture.sets_done < capture.sets_end {
+            let next = self.sets.held_between(capture.sets_done, capture.sets_end);
+            capture.sets_done = next.map_or(capture.sets_end, |set| set.token);
             if let Some(set) = next {
-                set.at(cut.at_ms).encode(out);
+                set.at(capture.at_ms).encode(out);
                 locks += 1;
             }
-            looked_at += SET_WEIGHT;
+            scanned += SET_WEIGHT;
         }
-        let more =
-            cut.next < cut.end || cut.taken < cut.changed.len() || cut.sets_done < cut.sets_end;
+        let more = capture.next < capture.end
+            || capture.taken < capture.changed.len()
+            || capture.sets_done < capture.sets_end;
         if !more {
-            self.cut = None;
+            self.capture = None;
         }
-        CutChunk { locks, more }
+        CaptureChunk { locks, more }
     }
 
     /// Cancels the capture in progress, if any.
     pub fn abandon_snapshot(&mut self) {
-        self.cut = None;
+        self.capture = None;
     }
 
     /// Adds a lock from a snapshot and counts its remaining lease from now.
@@ -146,8 +147,8 @@ impl LockTable {
             self.state_sum
                 .wrapping_add(lock_hash(&entry.key, held.token, held.lease_ms));
         entry.granted_ms = now_ms.saturating_sub(whole_ms - end_ms);
-        entry.is_part = held.shape == Shape::Part;
-        if !entry.is_part {
+        entry.is_set_member = held.shape == Shape::SetMember;
+        if !entry.is_set_member {
             self.leases.arm(&mut self.locks, lock, end_ms);
         }
         self.stats.held += 1;
@@ -169,35 +170,35 @@ impl LockTable {
 
     /// Copies a key set into the capture in progress. Call before removing the set.
     pub(super) fn preserve_set(&mut self, token: u64) {
-        let Some(cut) = &mut self.cut else {
+        let Some(capture) = &mut self.capture else {
             return;
         };
         if let Some(set) = self.sets.get(token)
-            && cut.sets_done < token
-            && token <= cut.sets_end
+            && capture.sets_done < token
+            && token <= capture.sets_end
         {
-            set.at(cut.at_ms).encode(&mut cut.changed);
+            set.at(capture.at_ms).encode(&mut capture.changed);
         }
     }
 
     /// Copies a lock into the capture in progress. Call before changing its token, lease or
     /// deadline.
     pub(super) fn preserve(&mut self, lock: u32) {
-        let Some(cut) = &mut self.cut else {
+        let Some(capture) = &mut self.capture else {
             return;
         };
         let entry = self.locks.get_mut(lock);
-        if lock < cut.next || entry.epoch == self.epoch {
+        if lock < capture.next || entry.epoch == self.epoch {
             return;
         }
         entry.epoch = self.epoch;
         if entry.is_held() {
-            held(entry, cut.at_ms).encode(&mut cut.changed);
+            held(entry, capture.at_ms).encode(&mut capture.changed);
         }
     }
 }
 
-impl Cut {
+impl Capture {
     /// Moves the next copied lock to `out` and returns its weight, or `None` if none is left.
     fn take_changed(&mut self, out: &mut Vec<u8>) -> Option<u32> {
         let rest = &self.changed[self.taken..];
@@ -207,12 +208,12 @@ impl Cut {
             return None;
         }
         match HeldLock::decode(rest) {
-            Ok((held, behind)) => {
-                let size = rest.len() - behind.len();
+            Ok((held, after)) => {
+                let size = rest.len() - after.len();
                 out.extend_from_slice(&rest[..size]);
                 self.taken += size;
                 Some(match held.shape {
-                    Shape::Lock | Shape::Part => 1,
+                    Shape::Lock | Shape::SetMember => 1,
                     Shape::Set(_) => SET_WEIGHT,
                 })
             }
@@ -222,9 +223,12 @@ impl Cut {
 }
 
 fn held(lock: &Lock, at_ms: u64) -> HeldLock<'_> {
-    let (shape, end_ms) = match lock.is_part {
+    let (shape, end_ms) = match lock.is_set_member {
         // The key set owns the lease timer. This value is only used for lock listings.
-        true => (Shape::Part, lease_end_ms(lock.granted_ms, lock.lease_ms)),
+        true => (
+            Shape::SetMember,
+            lease_end_ms(lock.granted_ms, lock.lease_ms),
+        ),
         false => (Shape::Lock, lock.lease_timer.deadline_ms()),
     };
     let left_ms = end_ms.saturating_sub(at_ms);

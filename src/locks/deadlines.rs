@@ -4,7 +4,7 @@ use super::entry::Removal;
 use super::limits::ADVANCE_BUDGET;
 use super::requests::Phase;
 use super::table::{LockTable, Role};
-use super::types::{Answer, Outputs};
+use super::types::{LockReply, Outputs};
 use super::wheel::NIL;
 
 impl LockTable {
@@ -18,15 +18,15 @@ impl LockTable {
             let Some(request) = self.waits.pop_due(&mut self.requests) else {
                 break;
             };
-            self.time_up(request, out);
+            self.time_out(request, out);
         }
         for _ in 0..ADVANCE_BUDGET {
             let Some(number) = self.set_requests.pop_due(self.now_ms) else {
                 break;
             };
-            self.set_time_up(number, out);
+            self.time_out_set(number, out);
         }
-        self.run_parts(out);
+        self.flush_set_messages(out);
         // Only the leader expires leases. On other nodes they stay due until the table becomes
         // ready.
         if self.role != Role::Serving {
@@ -36,15 +36,15 @@ impl LockTable {
             let Some(lock) = self.leases.pop_due(&mut self.locks) else {
                 break;
             };
-            self.lease_up(lock, out);
+            self.expire_lease(lock, out);
         }
         for _ in 0..ADVANCE_BUDGET {
             let Some(set) = self.sets.pop_due() else {
                 break;
             };
-            self.set_lease_up(set, out);
+            self.expire_set_lease(set, out);
         }
-        self.run_parts(out);
+        self.flush_set_messages(out);
     }
 
     /// When to call [`LockTable::advance`] next, or `None` if no timer is set.
@@ -57,7 +57,7 @@ impl LockTable {
             .chain(self.sets.next_deadline_ms())
             .filter(|_| self.role == Role::Serving);
         let sets_ms = self.set_requests.next_deadline_ms();
-        let at_once_ms = (!self.parts.is_empty()).then_some(self.now_ms);
+        let at_once_ms = (!self.set_messages.is_empty()).then_some(self.now_ms);
         waits_ms
             .into_iter()
             .chain(leases_ms)
@@ -66,16 +66,16 @@ impl LockTable {
             .min()
     }
 
-    fn time_up(&mut self, request: u32, out: &mut Outputs) {
-        let answer = match self.requests.get(request).phase {
-            Phase::Queued => Answer::TimedOut,
-            Phase::Granting | Phase::Releasing | Phase::Parked => Answer::Indeterminate,
+    fn time_out(&mut self, request: u32, out: &mut Outputs) {
+        let reply = match self.requests.get(request).phase {
+            Phase::Queued => LockReply::TimedOut,
+            Phase::Granting | Phase::Releasing | Phase::Parked => LockReply::Indeterminate,
         };
         self.detach(request);
-        self.answer_and_forget(request, answer, out);
+        self.reply_and_remove(request, reply, out);
     }
 
-    fn lease_up(&mut self, lock: u32, out: &mut Outputs) {
+    fn expire_lease(&mut self, lock: u32, out: &mut Outputs) {
         // A removal can be in flight here only if another leader's Grant overtook it. `settle`
         // re-arms the lease when that removal misses.
         if self.locks.get(lock).removal == Removal::None {

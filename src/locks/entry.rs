@@ -5,8 +5,8 @@ use slab::Slab;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::limits::{KEY_BYTES_MAX, LEASE_GRACE_MS, LEASE_STRETCH_PER_MILLE};
-use super::parts::Place;
-use super::requests::Line;
+use super::requests::RequestQueue;
+use super::reservations::Reservation;
 use super::wheel::{NIL, TimerArena, TimerNode};
 
 /// Shard selection may fix the lowest or highest bits of a key's hash. Rotating lets the hash table
@@ -28,9 +28,9 @@ pub(super) enum PendingGrant {
     /// A Grant is in flight for this request.
     For(u32),
     /// A Grant is in flight, but its requester has disconnected or was sent Indeterminate.
-    Ghost,
+    Abandoned,
     /// The key is reserved for a key set.
-    Kept(Place),
+    Reserved(Reservation),
 }
 
 /// One key's applied state, in-flight commands and wait queue.
@@ -46,7 +46,7 @@ pub(super) struct Lock {
     pub(super) lease_timer: TimerNode,
     pub(super) lease_ms: u32,
     /// Whether the key is held as part of a key set, which then owns the lease timer.
-    pub(super) is_part: bool,
+    pub(super) is_set_member: bool,
     /// If this equals the table's epoch, the current snapshot capture skips the lock: it was
     /// already copied, or was created later.
     pub(super) epoch: u32,
@@ -58,9 +58,9 @@ pub(super) struct Lock {
     pub(super) releaser: u32,
     pub(super) grant: PendingGrant,
     /// The FIFO queue of acquires.
-    pub(super) waiters: Line,
+    pub(super) waiters: RequestQueue,
     /// Duplicate releases that arrived while a removal was in flight.
-    pub(super) parked: Line,
+    pub(super) parked: RequestQueue,
 }
 
 impl Lock {
@@ -72,14 +72,14 @@ impl Lock {
             granted_ms: 0,
             lease_timer: TimerNode::idle(),
             lease_ms: 0,
-            is_part: false,
+            is_set_member: false,
             epoch,
             removal: Removal::None,
             removal_token: 0,
             releaser: NIL,
             grant: PendingGrant::None,
-            waiters: Line::new(),
-            parked: Line::new(),
+            waiters: RequestQueue::new(),
+            parked: RequestQueue::new(),
         }
     }
 
@@ -120,7 +120,7 @@ pub(super) fn lock_hash(key: &[u8], token: u64, lease_ms: u32) -> u128 {
 pub(super) struct Locks {
     slab: Slab<Lock>,
     /// One more than the highest slab index ever used.
-    places: u32,
+    index_bound: u32,
     index: HashTable<u32>,
 }
 
@@ -128,7 +128,7 @@ impl Locks {
     pub(super) fn with_capacity(capacity: usize) -> Self {
         Self {
             slab: Slab::with_capacity(capacity),
-            places: 0,
+            index_bound: 0,
             index: HashTable::with_capacity(capacity),
         }
     }
@@ -142,12 +142,12 @@ impl Locks {
             let lock = &self.slab[id as usize];
             lock.key_hash == key_hash && *lock.key == *key
         };
-        self.index.find(place(key_hash), same).copied()
+        self.index.find(index_hash(key_hash), same).copied()
     }
 
     /// An exclusive upper bound of the slab indexes.
-    pub(super) fn places(&self) -> u32 {
-        self.places
+    pub(super) fn index_bound(&self) -> u32 {
+        self.index_bound
     }
 
     /// Adds a lock for a new key. The snapshot capture numbered `epoch` will skip it.
@@ -155,11 +155,12 @@ impl Locks {
         let id = self.slab.insert(Lock::new(key, key_hash, epoch));
         assert!(id < NIL as usize, "lock index exceeds 32 bits");
         let id = id as u32;
-        self.places = self.places.max(id + 1);
+        self.index_bound = self.index_bound.max(id + 1);
         let slab = &self.slab;
-        self.index.insert_unique(place(key_hash), id, |&other| {
-            place(slab[other as usize].key_hash)
-        });
+        self.index
+            .insert_unique(index_hash(key_hash), id, |&other| {
+                index_hash(slab[other as usize].key_hash)
+            });
         id
     }
 
@@ -175,7 +176,7 @@ impl Locks {
         );
         match self
             .index
-            .find_entry(place(lock.key_hash), |&other| other == id)
+            .find_entry(index_hash(lock.key_hash), |&other| other == id)
         {
             Ok(entry) => drop(entry.remove()),
             Err(_) => unreachable!("every lock is in the index"),
@@ -212,7 +213,7 @@ impl TimerArena for Locks {
     }
 }
 
-fn place(key_hash: u64) -> u64 {
+fn index_hash(key_hash: u64) -> u64 {
     key_hash.rotate_right(INDEX_ROTATION)
 }
 

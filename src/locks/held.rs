@@ -25,7 +25,7 @@ use super::limits::{KEY_BYTES_MAX, LEASE_MS_MAX};
 
 const HEADER_BYTES: usize = 16;
 const SHAPE_LOCK: u8 = 0;
-const SHAPE_PART: u8 = 1;
+const SHAPE_SET_MEMBER: u8 = 1;
 const SHAPE_SET: u8 = 2;
 
 /// Longest encoding of one held lock, in bytes.
@@ -39,7 +39,7 @@ pub enum Shape<'a> {
     /// A single lock.
     Lock,
     /// A lock that was granted as part of a set.
-    Part,
+    SetMember,
     /// A key set. Its members have separate records.
     Set(KeySet<'a>),
 }
@@ -64,7 +64,7 @@ pub struct HeldLock<'a> {
 pub enum HeldLockError {
     /// The input ends within the record.
     #[error("held lock is truncated")]
-    CutOff,
+    Truncated,
     /// The token is zero.
     #[error("token 0 in a held lock")]
     ZeroToken,
@@ -102,7 +102,7 @@ impl<'a> HeldLock<'a> {
         out.extend_from_slice(&self.token.to_le_bytes());
         let shape = match self.shape {
             Shape::Lock => SHAPE_LOCK,
-            Shape::Part => SHAPE_PART,
+            Shape::SetMember => SHAPE_SET_MEMBER,
             Shape::Set(_) => SHAPE_SET,
         };
         // The longest lease fits three bytes.
@@ -111,7 +111,7 @@ impl<'a> HeldLock<'a> {
         out.extend_from_slice(&self.left_ms.to_le_bytes());
         match self.shape {
             Shape::Set(keys) => out.extend_from_slice(keys.as_bytes()),
-            Shape::Lock | Shape::Part => {
+            Shape::Lock | Shape::SetMember => {
                 out.push(self.key.len() as u8);
                 out.extend_from_slice(self.key);
             }
@@ -124,7 +124,7 @@ impl<'a> HeldLock<'a> {
     /// The record is truncated or a field is out of range.
     pub fn decode(bytes: &'a [u8]) -> Result<(Self, &'a [u8]), HeldLockError> {
         let Some((header, rest)) = bytes.split_first_chunk::<HEADER_BYTES>() else {
-            return Err(HeldLockError::CutOff);
+            return Err(HeldLockError::Truncated);
         };
         let [t0, t1, t2, t3, t4, t5, t6, t7, lease @ .., l0, l1, l2, l3] = *header;
         let [e0, e1, e2, shape] = lease;
@@ -133,15 +133,15 @@ impl<'a> HeldLock<'a> {
                 let (keys, rest) = KeySet::split(rest).ok_or(HeldLockError::KeySet)?;
                 (Shape::Set(keys), keys.first(), rest)
             }
-            SHAPE_LOCK | SHAPE_PART => {
+            SHAPE_LOCK | SHAPE_SET_MEMBER => {
                 let Some((key_len, rest)) = rest.split_first() else {
-                    return Err(HeldLockError::CutOff);
+                    return Err(HeldLockError::Truncated);
                 };
                 let Some((key, rest)) = rest.split_at_checked(usize::from(*key_len)) else {
-                    return Err(HeldLockError::CutOff);
+                    return Err(HeldLockError::Truncated);
                 };
                 let shape = match shape {
-                    SHAPE_PART => Shape::Part,
+                    SHAPE_SET_MEMBER => Shape::SetMember,
                     _ => Shape::Lock,
                 };
                 (shape, key, rest)
@@ -187,8 +187,8 @@ pub fn held_locks(chunk: &[u8]) -> impl Iterator<Item = Result<HeldLock<'_>, Hel
             return None;
         }
         match HeldLock::decode(rest) {
-            Ok((lock, behind)) => {
-                rest = behind;
+            Ok((lock, after)) => {
+                rest = after;
                 Some(Ok(lock))
             }
             Err(error) => {

@@ -39,12 +39,12 @@ impl<'a> KeySet<'a> {
         // Starting from the empty slice makes the order check reject an empty first key too.
         let mut previous: &[u8] = &[];
         for _ in 0..count {
-            let (&length, behind) = rest.split_first()?;
-            let (key, behind) = behind.split_at_checked(usize::from(length))?;
+            let (&length, after) = rest.split_first()?;
+            let (key, after) = after.split_at_checked(usize::from(length))?;
             if key.len() > KEY_BYTES_MAX || key <= previous {
                 return None;
             }
-            (previous, rest) = (key, behind);
+            (previous, rest) = (key, after);
         }
         let encoded = &bytes[..bytes.len() - rest.len()];
         Some((Self { encoded }, rest))
@@ -66,9 +66,9 @@ impl<'a> KeySet<'a> {
     pub fn iter(&self) -> impl Iterator<Item = &'a [u8]> + use<'a> {
         let mut rest = &self.encoded[1..];
         std::iter::from_fn(move || {
-            let (&length, behind) = rest.split_first()?;
-            let (key, behind) = behind.split_at(usize::from(length));
-            rest = behind;
+            let (&length, after) = rest.split_first()?;
+            let (key, after) = after.split_at(usize::from(length));
+            rest = after;
             Some(key)
         })
     }

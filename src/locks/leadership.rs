@@ -3,12 +3,12 @@
 use super::command::Command;
 use super::entry::{PendingGrant, Removal};
 use super::table::{LockTable, Role};
-use super::types::{Answer, Outputs};
+use super::types::{LockReply, Outputs};
 use super::wheel::NIL;
 
 /// The outcome of a proposal that this table will never apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Fate {
+pub enum ProposalOutcome {
     /// It did not commit: it was never appended, or another leader's entry replaced it.
     Dropped,
     /// It may have committed: an installed snapshot covers its index.
@@ -31,25 +31,25 @@ impl LockTable {
         let locks: Vec<u32> = self.locks.ids().collect();
         for lock in locks {
             while let Some(waiter) = self.locks.get(lock).waiters.head() {
-                self.leave_line(lock, waiter);
-                match self.requests.get(waiter).is_place() {
-                    true => drop(self.forget(waiter)),
-                    false => self.answer_and_forget(waiter, Answer::NotActive, out),
+                self.dequeue(lock, waiter);
+                match self.requests.get(waiter).is_reservation() {
+                    true => drop(self.remove_request(waiter)),
+                    false => self.reply_and_remove(waiter, LockReply::NotActive, out),
                 }
             }
             let releaser = self.locks.get(lock).releaser;
             if releaser != NIL {
                 self.detach(releaser);
-                self.answer_and_forget(releaser, Answer::Indeterminate, out);
+                self.reply_and_remove(releaser, LockReply::Indeterminate, out);
             }
             while let Some(request) = self.locks.get(lock).parked.head() {
                 self.detach(request);
-                self.answer_and_forget(request, Answer::Indeterminate, out);
+                self.reply_and_remove(request, LockReply::Indeterminate, out);
             }
-            self.give_up_kept(lock, out);
+            self.drop_reservation(lock, out);
         }
         self.step_down_sets(out);
-        self.run_parts(out);
+        self.flush_set_messages(out);
     }
 
     /// Reports that `command`, proposed by this table, will never be applied here.
@@ -61,13 +61,13 @@ impl LockTable {
         now_ms: u64,
         key_hash: u64,
         command: Command<'_>,
-        fate: Fate,
+        outcome: ProposalOutcome,
         out: &mut Outputs,
     ) {
         self.observe(now_ms);
         if command.keys().is_some() {
-            self.dropped_set(command, fate, out);
-            return self.run_parts(out);
+            self.dropped_set(command, outcome, out);
+            return self.flush_set_messages(out);
         }
         let Some(lock) = self.locks.find(key_hash, command.key()) else {
             self.stats.unexpected += 1;
@@ -77,14 +77,14 @@ impl LockTable {
             Command::Grant { .. } => match self.take_grant(lock) {
                 PendingGrant::For(request) => {
                     self.waits.cancel(&mut self.requests, request);
-                    let answer = match fate {
-                        Fate::Dropped => Answer::NotActive,
-                        Fate::Unknown => Answer::Indeterminate,
+                    let reply = match outcome {
+                        ProposalOutcome::Dropped => LockReply::NotActive,
+                        ProposalOutcome::Unknown => LockReply::Indeterminate,
                     };
-                    self.answer_and_forget(request, answer, out);
+                    self.reply_and_remove(request, reply, out);
                 }
-                PendingGrant::Ghost => {}
-                PendingGrant::None | PendingGrant::Kept(_) => self.stats.unexpected += 1,
+                PendingGrant::Abandoned => {}
+                PendingGrant::None | PendingGrant::Reserved(_) => self.stats.unexpected += 1,
             },
             Command::Release { token, .. } => {
                 self.dropped_removal(lock, Removal::Release, token, out)
@@ -97,14 +97,14 @@ impl LockTable {
             }
         }
         self.settle(lock, out);
-        self.run_parts(out);
+        self.flush_set_messages(out);
     }
 
     fn dropped_removal(&mut self, lock: u32, kind: Removal, token: u64, out: &mut Outputs) {
         let releaser = self.take_removal(lock, kind, token);
         if releaser != NIL {
             self.waits.cancel(&mut self.requests, releaser);
-            self.answer_and_forget(releaser, Answer::Indeterminate, out);
+            self.reply_and_remove(releaser, LockReply::Indeterminate, out);
         }
         let entry = self.locks.get(lock);
         if kind == Removal::Release && entry.is_held() && entry.token == token {

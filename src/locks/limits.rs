@@ -21,15 +21,15 @@ pub const LEASE_GRACE_MS: u64 = 20;
 pub const LEASE_STRETCH_PER_MILLE: u64 = 1_001;
 
 /// Reply deadline for an acquire with wait 0.
-pub const TRY_ANSWER_MS: u64 = 4_500;
+pub const TRY_REPLY_MS: u64 = 4_500;
 /// Reply deadline for a release.
-pub const RELEASE_ANSWER_MS: u64 = 1_500;
+pub const RELEASE_REPLY_MS: u64 = 1_500;
 /// For this long after a leader becomes ready, waits are shortened. A client retrying after a
 /// failover rounds its remaining wait up to whole seconds, and would otherwise get the reply too
 /// late.
 pub const FRESH_LEADER_MS: u64 = 5_000;
 /// The amount by which waits are shortened during [`FRESH_LEADER_MS`].
-pub const FRESH_LEADER_HURRY_MS: u64 = 1_000;
+pub const FRESH_LEADER_SHORTEN_MS: u64 = 1_000;
 /// Waits below this many seconds are never shortened.
 pub const FRESH_LEADER_WAIT_S_MIN: u8 = 2;
 
@@ -57,7 +57,7 @@ pub const COUNT_MAX: usize = 1 << 28;
 // The shortest waits must stay positive after the margins are subtracted.
 const _: () = assert!(WAIT_MARGIN_MS_MAX < 1_000);
 const _: () =
-    assert!(FRESH_LEADER_WAIT_S_MIN as u64 * 1_000 > FRESH_LEADER_HURRY_MS + WAIT_MARGIN_MS_MAX);
+    assert!(FRESH_LEADER_WAIT_S_MIN as u64 * 1_000 > FRESH_LEADER_SHORTEN_MS + WAIT_MARGIN_MS_MAX);
 // Waiting, granting, releasing and parked requests together stay below the 32-bit index space.
 const _: () = assert!(4 * COUNT_MAX < u32::MAX as usize);
 const _: () = assert!(KEY_BYTES_MAX <= u8::MAX as usize);

@@ -7,7 +7,7 @@
 //! holder change:
 //!
 //! ```
-//! use ticketing::locks::{Answer, Command, LockTable, Origin, Outputs, TableLimits, key_hash};
+//! use ticketing::locks::{LockReply, Command, LockTable, Origin, Outputs, TableLimits, key_hash};
 //!
 //! let (mut table, mut out) = (LockTable::new(TableLimits::default(), 0), Outputs::default());
 //! table.set_ready(0);
@@ -19,7 +19,7 @@
 //! let payload = out.proposals.payloads().next().unwrap().to_vec();
 //! let command = Command::decode(&payload).unwrap();
 //! table.apply(1, 41, hash, command, true, &mut out);
-//! assert!(matches!(out.answers[0], (_, Answer::Acquired { token: 41, .. })));
+//! assert!(matches!(out.replies[0], (_, LockReply::Acquired { token: 41, .. })));
 //! ```
 
 pub mod command;
@@ -34,9 +34,9 @@ mod entry;
 mod held;
 mod keyset;
 mod leadership;
-mod parts;
 mod proposals;
 mod requests;
+mod reservations;
 mod set_requests;
 mod sets;
 mod stats;
@@ -46,16 +46,18 @@ mod wheel;
 
 #[cfg(feature = "bugs")]
 pub use bugs::TableBug;
-pub use capture::CutChunk;
+pub use capture::CaptureChunk;
 pub use command::{Command, CommandError};
 pub use held::{
     HELD_LOCK_BYTES_MAX, HELD_SET_BYTES_MAX, HeldLock, HeldLockError, Shape, held_locks,
 };
 pub use keyset::{KEY_SET_BYTES_MAX, KeySet};
-pub use leadership::Fate;
+pub use leadership::ProposalOutcome;
 pub use limits::TableLimits;
-pub use parts::{Part, Place};
 pub use proposals::{Proposals, Unit, Units};
+pub use reservations::{Reservation, SetMessage};
 pub use stats::{LockState, LockView, TableStats};
 pub use table::LockTable;
-pub use types::{Answer, Applied, GrantRef, Origin, Orphan, Outputs, Owners, key_hash, owner_of};
+pub use types::{
+    Applied, GrantRef, LockReply, Origin, Orphan, Outputs, Owners, key_hash, owner_of,
+};

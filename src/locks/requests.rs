@@ -4,7 +4,7 @@ use hashbrown::HashTable;
 use slab::Slab;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::parts::Place;
+use super::reservations::Reservation;
 use super::types::Origin;
 use super::wheel::{NIL, TimerArena, TimerNode};
 
@@ -30,7 +30,7 @@ pub(super) struct Request {
     next: u32,
     pub(super) phase: Phase,
     /// Set for wait 0: fail instead of queueing.
-    pub(super) once: bool,
+    pub(super) try_once: bool,
     /// The requested lease; 0 for a release.
     pub(super) lease_s: u8,
 }
@@ -44,26 +44,26 @@ impl Request {
             prev: NIL,
             next: NIL,
             phase,
-            once: false,
+            try_once: false,
             lease_s: 0,
         }
     }
 
     /// Whether this is a key set's reservation instead of a client request.
-    pub(super) fn is_place(&self) -> bool {
-        Place::of(&self.origin).is_some()
+    pub(super) fn is_reservation(&self) -> bool {
+        Reservation::of(&self.origin).is_some()
     }
 }
 
 /// An intrusive doubly linked list of requests.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Line {
+pub(super) struct RequestQueue {
     head: u32,
     tail: u32,
     len: u32,
 }
 
-impl Line {
+impl RequestQueue {
     pub(super) const fn new() -> Self {
         Self {
             head: NIL,
@@ -160,13 +160,13 @@ impl Requests {
     }
 
     pub(super) fn insert(&mut self, request: Request) -> u32 {
-        let place = place(self.seed, &request.origin);
+        let origin_hash = origin_hash(self.seed, &request.origin);
         let id = self.slab.insert(request);
         assert!(id < NIL as usize, "request index exceeds 32 bits");
         let id = id as u32;
         let (slab, seed) = (&self.slab, self.seed);
-        self.index.insert_unique(place, id, |&other| {
-            self::place(seed, &slab[other as usize].origin)
+        self.index.insert_unique(origin_hash, id, |&other| {
+            self::origin_hash(seed, &slab[other as usize].origin)
         });
         id
     }
@@ -180,8 +180,9 @@ impl Requests {
         );
         match self
             .index
-            .find_entry(place(self.seed, &request.origin), |&other| other == id)
-        {
+            .find_entry(origin_hash(self.seed, &request.origin), |&other| {
+                other == id
+            }) {
             Ok(entry) => drop(entry.remove()),
             Err(_) => unreachable!("every request is in the index"),
         }
@@ -190,7 +191,9 @@ impl Requests {
 
     pub(super) fn find(&self, origin: &Origin) -> Option<u32> {
         let same = |&id: &u32| self.slab[id as usize].origin == *origin;
-        self.index.find(place(self.seed, origin), same).copied()
+        self.index
+            .find(origin_hash(self.seed, origin), same)
+            .copied()
     }
 
     pub(super) fn get(&self, id: u32) -> &Request {
@@ -208,7 +211,7 @@ impl TimerArena for Requests {
     }
 }
 
-fn place(seed: u64, origin: &Origin) -> u64 {
+fn origin_hash(seed: u64, origin: &Origin) -> u64 {
     let mut bytes = [0; 18];
     bytes[..8].copy_from_slice(&origin.request_id.to_le_bytes());
     bytes[8..12].copy_from_slice(&origin.connection.to_le_bytes());

@@ -1,5 +1,5 @@
 //! Held key sets and their leases, kept by the shard that owns the first key. Each member lock
-//! lives in its owner's table (`docs/adr/0012-sets-of-keys.md`).
+//! lives in its owner's table (`docs/adr/0012-key-sets.md`).
 
 use std::collections::BTreeMap;
 
@@ -9,11 +9,11 @@ use super::command::Command;
 use super::entry::{Removal, lease_end_ms};
 use super::held::{HeldLock, Shape};
 use super::keyset::KeySet;
-use super::leadership::Fate;
+use super::leadership::ProposalOutcome;
 use super::limits::LEASE_MS_MAX;
-use super::parts::Part;
+use super::reservations::SetMessage;
 use super::table::{LockTable, Role};
-use super::types::{Answer, Applied, Orphan, Outputs};
+use super::types::{Applied, LockReply, Orphan, Outputs};
 use super::wheel::{NIL, TimerArena, TimerNode, TimerWheel};
 
 #[derive(Debug)]
@@ -26,7 +26,7 @@ pub(super) struct HeldSet {
     releaser: Option<u32>,
     parked: Vec<u32>,
     /// The set is no longer held, and is kept only until `removal` resolves.
-    is_over: bool,
+    is_removed: bool,
     lease_timer: TimerNode,
     keys: Box<[u8]>,
 }
@@ -96,7 +96,7 @@ impl HeldSets {
 
     pub(super) fn get(&self, token: u64) -> Option<&HeldSet> {
         let id = *self.by_token.get(&token)?;
-        self.sets.0.get(id as usize).filter(|set| !set.is_over)
+        self.sets.0.get(id as usize).filter(|set| !set.is_removed)
     }
 
     pub(super) fn keys_of(&self, token: u64) -> Option<KeySet<'_>> {
@@ -104,7 +104,7 @@ impl HeldSets {
     }
 
     /// Whether the set is held and has no removal in flight.
-    pub(super) fn is_untouched(&self, token: u64) -> bool {
+    pub(super) fn is_releasable(&self, token: u64) -> bool {
         self.get(token)
             .is_some_and(|set| set.removal == Removal::None)
     }
@@ -139,7 +139,7 @@ impl HeldSets {
             removal: Removal::None,
             releaser: None,
             parked: Vec::new(),
-            is_over: false,
+            is_removed: false,
             lease_timer: TimerNode::idle(),
             keys: keys.as_bytes().into(),
         });
@@ -160,7 +160,7 @@ impl HeldSets {
     /// Deletes the set if it is no longer held and has no removal in flight.
     fn settle(&mut self, id: u32) {
         let set = &self.sets.0[id as usize];
-        if !set.is_over || set.removal != Removal::None {
+        if !set.is_removed || set.removal != Removal::None {
             return;
         }
         self.leases.cancel(&mut self.sets, id);
@@ -193,7 +193,7 @@ impl LockTable {
                 let lease_ms = lease_ms.min(LEASE_MS_MAX);
                 let mut all = true;
                 for (hash, key) in owned {
-                    all &= self.grant_part(index, hash, key, lease_ms, out);
+                    all &= self.grant_member(index, hash, key, lease_ms, out);
                 }
                 if is_home {
                     let end_ms = lease_end_ms(self.now_ms, lease_ms);
@@ -202,7 +202,7 @@ impl LockTable {
                 }
                 match own {
                     true if is_home => self.set_granted(index, keys, all, out),
-                    true => self.tell_home(index, keys, all),
+                    true => self.notify_home(index, keys, all),
                     false => {}
                 }
                 match all {
@@ -211,7 +211,7 @@ impl LockTable {
                 }
             }
             Command::ReleaseSet { token, .. } => {
-                let any = self.remove_parts(owned, token, out);
+                let any = self.remove_members(owned, token, out);
                 let removed = self.remove_set(index, keys, token, Removal::Release, own, out);
                 if removed || any {
                     self.stats.releases += 1;
@@ -222,7 +222,7 @@ impl LockTable {
                 }
             }
             Command::ExpireSet { token, .. } => {
-                let any = self.remove_parts(owned, token, out);
+                let any = self.remove_members(owned, token, out);
                 let existed = self.remove_set(index, keys, token, Removal::Expire, own, out) || any;
                 if existed {
                     self.stats.expires += 1;
@@ -242,7 +242,7 @@ impl LockTable {
     }
 
     /// Grants one key to a set. Returns `false` if it is already held.
-    fn grant_part(
+    fn grant_member(
         &mut self,
         token: u64,
         key_hash: u64,
@@ -264,7 +264,7 @@ impl LockTable {
     }
 
     /// Frees the keys held with `token`. Returns whether there were any.
-    fn remove_parts<'a>(
+    fn remove_members<'a>(
         &mut self,
         owned: impl Iterator<Item = (u64, &'a [u8])>,
         token: u64,
@@ -280,7 +280,7 @@ impl LockTable {
                 any = true;
                 self.locks.get_mut(lock).removal = Removal::None;
                 self.free_lock(lock);
-                self.answer_parked(lock, out);
+                self.reply_to_parked(lock, out);
                 self.settle(lock, out);
             }
         }
@@ -288,9 +288,9 @@ impl LockTable {
     }
 
     /// Notifies the home shard that this table has applied the entry.
-    fn tell_home(&mut self, index: u64, keys: KeySet<'_>, all: bool) {
+    fn notify_home(&mut self, index: u64, keys: KeySet<'_>, all: bool) {
         let home = self.owners.owner(keys.first());
-        self.send_part(home, Part::Applied { index, all });
+        self.send_set_message(home, SetMessage::Applied { index, all });
     }
 
     /// Removes the set and returns whether it was held. Always `false` except on the home shard.
@@ -305,7 +305,7 @@ impl LockTable {
     ) -> bool {
         if self.owners.hash_if_owned(keys.first()).is_none() {
             if own {
-                self.tell_home(index, keys, true);
+                self.notify_home(index, keys, true);
             }
             return false;
         }
@@ -315,7 +315,7 @@ impl LockTable {
             return false;
         };
         let set = self.sets.get_mut(id);
-        let was_held = !std::mem::replace(&mut set.is_over, true);
+        let was_held = !std::mem::replace(&mut set.is_removed, true);
         if own && set.removal == kind {
             set.removal = Removal::None;
             let waiting = (set.releaser.take(), std::mem::take(&mut set.parked));
@@ -340,7 +340,7 @@ impl LockTable {
         if let Some(id) = self
             .sets
             .id(token)
-            .filter(|_| self.sets.is_untouched(token))
+            .filter(|_| self.sets.is_releasable(token))
         {
             self.sets.leases.cancel(&mut self.sets.sets, id);
             let set = self.sets.get_mut(id);
@@ -349,14 +349,14 @@ impl LockTable {
             self.stats.in_flight += 1;
             let keys = set.keys();
             out.proposals.push(Command::ReleaseSet { keys, token });
-            self.hand_on_parts(token, Removal::Release, out);
+            self.hand_off_members(token, Removal::Release, out);
         }
     }
 
     /// Proposes the next grants of a set's local keys directly after its removal. Other shards must
     /// apply the removal first.
-    fn hand_on_parts(&mut self, token: u64, kind: Removal, out: &mut Outputs) {
-        for lock in self.own_parts(token) {
+    fn hand_off_members(&mut self, token: u64, kind: Removal, out: &mut Outputs) {
+        for lock in self.local_members(token) {
             let entry = self.locks.get_mut(lock);
             entry.removal = kind;
             entry.removal_token = token;
@@ -365,7 +365,7 @@ impl LockTable {
     }
 
     /// The local member locks of the set.
-    fn own_parts(&self, token: u64) -> Vec<u32> {
+    fn local_members(&self, token: u64) -> Vec<u32> {
         let keys = self.sets.keys_of(token);
         let own = keys.iter().flat_map(KeySet::iter).filter_map(|key| {
             let lock = self.locks.find(self.owners.hash_if_owned(key)?, key)?;
@@ -386,24 +386,29 @@ impl LockTable {
     }
 
     /// Proposes an ExpireSet for a set whose lease has ended.
-    pub(super) fn set_lease_up(&mut self, token: u64, out: &mut Outputs) {
+    pub(super) fn expire_set_lease(&mut self, token: u64, out: &mut Outputs) {
         debug_assert_eq!(self.role, Role::Serving, "only the leader expires leases");
         let Some(id) = self.sets.id(token) else {
             return;
         };
         let set = self.sets.get_mut(id);
-        if set.is_over || set.removal != Removal::None {
+        if set.is_removed || set.removal != Removal::None {
             return;
         }
         set.removal = Removal::Expire;
         self.stats.in_flight += 1;
         let keys = set.keys();
         out.proposals.push(Command::ExpireSet { keys, token });
-        self.hand_on_parts(token, Removal::Expire, out);
+        self.hand_off_members(token, Removal::Expire, out);
     }
 
     /// [`LockTable::dropped`] for key set commands.
-    pub(super) fn dropped_set(&mut self, command: Command<'_>, fate: Fate, out: &mut Outputs) {
+    pub(super) fn dropped_set(
+        &mut self,
+        command: Command<'_>,
+        outcome: ProposalOutcome,
+        out: &mut Outputs,
+    ) {
         match command {
             Command::ReleaseSet { token, .. } => {
                 self.dropped_set_removal(token, Removal::Release, out);
@@ -412,11 +417,11 @@ impl LockTable {
                 self.dropped_set_removal(token, Removal::Expire, out);
             }
             Command::GrantSet { keys, .. } => {
-                let answer = match fate {
-                    Fate::Dropped => Answer::NotActive,
-                    Fate::Unknown => Answer::Indeterminate,
+                let reply = match outcome {
+                    ProposalOutcome::Dropped => LockReply::NotActive,
+                    ProposalOutcome::Unknown => LockReply::Indeterminate,
                 };
-                self.dropped_grant_set(keys, answer, out);
+                self.dropped_grant_set(keys, reply, out);
             }
             Command::Grant { .. } | Command::Release { .. } | Command::Expire { .. } => {
                 unreachable!("not a key set command")
@@ -434,15 +439,15 @@ impl LockTable {
         let set = self.sets.get_mut(id);
         set.removal = Removal::None;
         let waiting = (set.releaser.take(), std::mem::take(&mut set.parked));
-        let (is_over, end_ms) = (set.is_over, set.lease_timer.deadline_ms());
+        let (is_removed, end_ms) = (set.is_removed, set.lease_timer.deadline_ms());
         for number in waiting.0.into_iter().chain(waiting.1) {
             self.release_unknown(number, out);
         }
-        for lock in self.own_parts(token) {
+        for lock in self.local_members(token) {
             self.locks.get_mut(lock).removal = Removal::None;
             self.settle(lock, out);
         }
-        if !is_over {
+        if !is_removed {
             self.sets.leases.arm(&mut self.sets.sets, id, end_ms);
             if kind == Removal::Release {
                 // The holder is done with the grant, so have the new leader release it.

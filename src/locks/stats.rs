@@ -48,7 +48,7 @@ pub struct TableStats {
     /// Expires whose token was not current.
     pub expires_missed: u64,
     /// Grants released because the client had disconnected or timed out.
-    pub ghosts: u64,
+    pub grants_abandoned: u64,
     /// Commands marked as this table's that match no in-flight proposal. Should stay 0.
     pub unexpected: u64,
 }

@@ -3,20 +3,20 @@
 use std::collections::VecDeque;
 use std::ops::Range;
 
-use super::capture::Cut;
+use super::capture::Capture;
 use super::command::Command;
 use super::entry::{Lock, Locks, PendingGrant, Removal};
 use super::limits::{
-    COUNT_MAX, FRESH_LEADER_HURRY_MS, FRESH_LEADER_MS, FRESH_LEADER_WAIT_S_MIN, KEY_BYTES_MAX,
-    LEASE_S_MAX, LEASE_S_MIN, PREALLOCATED_LOCKS_MAX, PREALLOCATED_REQUESTS_MAX, RELEASE_ANSWER_MS,
-    TRY_ANSWER_MS, TableLimits,
+    COUNT_MAX, FRESH_LEADER_MS, FRESH_LEADER_SHORTEN_MS, FRESH_LEADER_WAIT_S_MIN, KEY_BYTES_MAX,
+    LEASE_S_MAX, LEASE_S_MIN, PREALLOCATED_LOCKS_MAX, PREALLOCATED_REQUESTS_MAX, RELEASE_REPLY_MS,
+    TRY_REPLY_MS, TableLimits,
 };
-use super::parts::{Part, Place};
 use super::requests::{Phase, Request, Requests};
+use super::reservations::{Reservation, SetMessage};
 use super::set_requests::SetRequests;
 use super::sets::HeldSets;
 use super::stats::{LockState, LockView, TableStats};
-use super::types::{Answer, GrantRef, Origin, Outputs, Owners};
+use super::types::{GrantRef, LockReply, Origin, Outputs, Owners};
 use super::wheel::{NIL, TimerWheel};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -50,15 +50,15 @@ pub struct LockTable {
     pub(super) sets: HeldSets,
     pub(super) set_requests: SetRequests,
     /// Queued key set messages with their destination shard, which may be this one.
-    pub(super) parts: VecDeque<(u16, Part)>,
+    pub(super) set_messages: VecDeque<(u16, SetMessage)>,
     /// Key set messages that arrived before this table became ready.
-    pub(super) early: Vec<Part>,
+    pub(super) deferred: Vec<SetMessage>,
     pub(super) owners: Owners,
     /// Some gauges are left at zero here and computed by [`LockTable::stats`].
     pub(super) stats: TableStats,
     /// The number of the latest snapshot capture.
     pub(super) epoch: u32,
-    pub(super) cut: Option<Cut>,
+    pub(super) capture: Option<Capture>,
     #[cfg(feature = "bugs")]
     pub(super) bug: Option<super::TableBug>,
 }
@@ -84,12 +84,12 @@ impl LockTable {
             leases: TimerWheel::new(now_ms),
             sets: HeldSets::new(now_ms),
             set_requests: SetRequests::default(),
-            parts: VecDeque::new(),
-            early: Vec::new(),
+            set_messages: VecDeque::new(),
+            deferred: Vec::new(),
             owners: Owners::ALONE,
             stats: TableStats::default(),
             epoch: 0,
-            cut: None,
+            capture: None,
             #[cfg(feature = "bugs")]
             bug: None,
             limits,
@@ -109,9 +109,9 @@ impl LockTable {
         self.abandon_sets(out);
         for request in self.requests.ids() {
             self.detach(request);
-            match self.requests.get(request).is_place() {
-                true => drop(self.forget(request)),
-                false => self.answer_and_forget(request, Answer::Indeterminate, out),
+            match self.requests.get(request).is_reservation() {
+                true => drop(self.remove_request(request)),
+                false => self.reply_and_remove(request, LockReply::Indeterminate, out),
             }
         }
         let fresh = Self::new(self.limits.clone(), self.now_ms).of(self.owners);
@@ -133,8 +133,8 @@ impl LockTable {
         self.ready_ms = self.observe(now_ms);
         self.role = Role::Serving;
         let shard = self.owners.shard;
-        self.parts
-            .extend(self.early.drain(..).map(|part| (shard, part)));
+        self.set_messages
+            .extend(self.deferred.drain(..).map(|message| (shard, message)));
     }
 
     /// Begins a graceful shutdown. Waiters and new acquires get NotActive, and leases stop
@@ -150,18 +150,18 @@ impl LockTable {
         let locks: Vec<u32> = self.locks.ids().collect();
         for lock in locks {
             while let Some(waiter) = self.locks.get(lock).waiters.head() {
-                self.leave_line(lock, waiter);
-                match Place::of(&self.requests.get(waiter).origin) {
-                    Some(place) => {
-                        self.forget(waiter);
-                        self.refuse_place(place, Answer::NotActive);
+                self.dequeue(lock, waiter);
+                match Reservation::of(&self.requests.get(waiter).origin) {
+                    Some(reservation) => {
+                        self.remove_request(waiter);
+                        self.refuse_reservation(reservation, LockReply::NotActive);
                     }
-                    None => self.answer_and_forget(waiter, Answer::NotActive, out),
+                    None => self.reply_and_remove(waiter, LockReply::NotActive, out),
                 }
             }
         }
         self.stop_sets(out);
-        self.run_parts(out);
+        self.flush_set_messages(out);
     }
 
     /// Handles an acquire of `key`. The wait counts from `arrived_ms`.
@@ -193,42 +193,46 @@ impl LockTable {
         );
         let now_ms = self.observe(now_ms);
         if self.role != Role::Serving {
-            return self.answer(origin, Answer::NotActive, out);
+            return self.reply(origin, LockReply::NotActive, out);
         }
-        let once = wait_s == 0;
+        let try_once = wait_s == 0;
         let deadlines = self.acquire_deadlines(arrived_ms.min(now_ms), wait_s);
-        if now_ms >= deadlines.give_up_ms {
-            let answer = if once { Answer::Busy } else { Answer::TimedOut };
-            return self.answer(origin, answer, out);
+        if now_ms >= deadlines.timeout_ms {
+            let reply = if try_once {
+                LockReply::Busy
+            } else {
+                LockReply::TimedOut
+            };
+            return self.reply(origin, reply, out);
         }
 
         let found = self.locks.find(key_hash, key);
         // A lock being freed can still have waiters: another shard's key set may be waiting for the
         // removal to apply.
-        let at_once = found.is_none_or(|lock| {
+        let immediate = found.is_none_or(|lock| {
             let lock = self.locks.get(lock);
-            !once && lock.awaits_grant() && lock.waiters.is_empty()
+            !try_once && lock.awaits_grant() && lock.waiters.is_empty()
         });
-        let full = if at_once {
+        let full = if immediate {
             // The limit also applies to a key whose removal is in flight, since it would otherwise
             // leave the table.
             self.locks.len() >= self.limits.locks_total
         } else {
-            let in_line = found.map_or(0, |lock| self.locks.get(lock).waiters.len());
-            in_line >= self.limits.waiters_per_key
+            let queued = found.map_or(0, |lock| self.locks.get(lock).waiters.len());
+            queued >= self.limits.waiters_per_key
                 || self.stats.waiting >= self.limits.waiters_total as u64
         };
-        if full || (once && !at_once) {
-            return self.answer(origin, Answer::Busy, out);
+        if full || (try_once && !immediate) {
+            return self.reply(origin, LockReply::Busy, out);
         }
 
         let lock = found.unwrap_or_else(|| self.locks.insert(key_hash, key, self.epoch));
         let mut request = Request::new(origin, lock, Phase::Queued);
-        request.once = once;
+        request.try_once = try_once;
         request.lease_s = lease_s;
         let request = self.requests.insert(request);
-        if at_once {
-            self.enter_log(request, deadlines.unknown_ms);
+        if immediate {
+            self.mark_granting(request, deadlines.indeterminate_ms);
             let command = grant_command(self.locks.get(lock), lease_s);
             out.proposals.push(command);
         } else {
@@ -238,7 +242,7 @@ impl LockTable {
                 .push_back(&mut self.requests, request);
             self.stats.waiting += 1;
             self.waits
-                .arm(&mut self.requests, request, deadlines.give_up_ms);
+                .arm(&mut self.requests, request, deadlines.timeout_ms);
         }
     }
 
@@ -262,7 +266,7 @@ impl LockTable {
     ) {
         let now_ms = self.observe(now_ms);
         if self.role == Role::Following {
-            return self.answer(origin, Answer::NotActive, out);
+            return self.reply(origin, LockReply::NotActive, out);
         }
         let current = self.locks.find(key_hash, key).filter(|&lock| {
             let lock = self.locks.get(lock);
@@ -271,22 +275,22 @@ impl LockTable {
         // NotFound is also correct for a token above `applied_index`: a single node has applied
         // every grant that it acknowledged, and a leader has completed ReadIndex.
         let Some(lock) = current else {
-            return self.answer(origin, Answer::NotFound, out);
+            return self.reply(origin, LockReply::NotFound, out);
         };
-        if self.locks.get(lock).is_part && !self.releases_parts() {
-            return self.answer(origin, Answer::GroupMismatch, out);
+        if self.locks.get(lock).is_set_member && !self.allows_partial_release() {
+            return self.reply(origin, LockReply::GroupMismatch, out);
         }
-        let deadline_ms = arrived_ms.min(now_ms).saturating_add(RELEASE_ANSWER_MS);
+        let deadline_ms = arrived_ms.min(now_ms).saturating_add(RELEASE_REPLY_MS);
         if self.locks.get(lock).removal == Removal::None {
             let request = self
                 .requests
                 .insert(Request::new(origin, lock, Phase::Releasing));
             self.waits.arm(&mut self.requests, request, deadline_ms);
             self.propose_removal(lock, Removal::Release, request, out);
-            self.run_parts(out);
+            self.flush_set_messages(out);
         } else if self.stats.parked_releases >= self.limits.parked_releases as u64 {
             // The outcome of the in-flight removal is unknown, and a retry is harmless.
-            self.answer(origin, Answer::Indeterminate, out);
+            self.reply(origin, LockReply::Indeterminate, out);
         } else {
             let request = self
                 .requests
@@ -306,7 +310,7 @@ impl LockTable {
         self.observe(now_ms);
         while let Some(request) = self.requests.find(&origin) {
             self.detach(request);
-            self.forget(request);
+            self.remove_request(request);
             self.stats.disconnected += 1;
         }
         self.disconnect_set(&origin);
@@ -322,18 +326,18 @@ impl LockTable {
             lock.is_held() && lock.token == grant.token && lock.removal == Removal::None
         });
         if current && self.role == Role::Following {
-            self.stats.ghosts += 1;
+            self.stats.grants_abandoned += 1;
             self.orphan(grant.slot, out);
         } else if current {
-            self.stats.ghosts += 1;
+            self.stats.grants_abandoned += 1;
             self.propose_removal(grant.slot, Removal::Release, NIL, out);
-            self.run_parts(out);
+            self.flush_set_messages(out);
         }
     }
 
     /// Whether no proposals, key set requests or key set messages are pending.
     pub fn is_quiet(&self) -> bool {
-        self.stats.in_flight == 0 && self.set_requests.is_empty() && self.parts.is_empty()
+        self.stats.in_flight == 0 && self.set_requests.is_empty() && self.set_messages.is_empty()
     }
 
     /// Index of the last entry applied here; 0 before the first.
@@ -370,17 +374,16 @@ impl LockTable {
     pub fn locks_at(
         &self,
         now_ms: u64,
-        places: Range<u32>,
+        range: Range<u32>,
     ) -> impl Iterator<Item = (u32, LockView<'_>)> {
         let now_ms = now_ms.max(self.now_ms);
-        let end = places.end.min(self.locks.places());
-        (places.start..end)
-            .filter_map(move |place| Some((place, view(self.locks.lookup(place)?, now_ms))))
+        let end = range.end.min(self.locks.index_bound());
+        (range.start..end).filter_map(move |id| Some((id, view(self.locks.lookup(id)?, now_ms))))
     }
 
     /// An exclusive upper bound of the indexes for [`LockTable::locks_at`].
-    pub fn places(&self) -> u32 {
-        self.locks.places()
+    pub fn index_bound(&self) -> u32 {
+        self.locks.index_bound()
     }
 
     /// Looks up one lock. Returns `None` if the key is unused.
@@ -392,9 +395,9 @@ impl LockTable {
 
 pub(super) struct AcquireDeadlines {
     /// A queued request gets TimedOut at this time, and no Grant is proposed after it.
-    pub(super) give_up_ms: u64,
+    pub(super) timeout_ms: u64,
     /// A request whose Grant is still in flight gets Indeterminate at this time.
-    pub(super) unknown_ms: u64,
+    pub(super) indeterminate_ms: u64,
 }
 
 impl LockTable {
@@ -411,28 +414,28 @@ impl LockTable {
 
     pub(super) fn acquire_deadlines(&self, arrived_ms: u64, wait_s: u8) -> AcquireDeadlines {
         if wait_s == 0 {
-            let unknown_ms = arrived_ms.saturating_add(TRY_ANSWER_MS);
+            let indeterminate_ms = arrived_ms.saturating_add(TRY_REPLY_MS);
             return AcquireDeadlines {
-                give_up_ms: unknown_ms,
-                unknown_ms,
+                timeout_ms: indeterminate_ms,
+                indeterminate_ms,
             };
         }
         let fresh = arrived_ms <= self.ready_ms.saturating_add(FRESH_LEADER_MS);
-        let hurry_ms = if fresh && wait_s >= FRESH_LEADER_WAIT_S_MIN {
-            FRESH_LEADER_HURRY_MS
+        let shorten_ms = if fresh && wait_s >= FRESH_LEADER_WAIT_S_MIN {
+            FRESH_LEADER_SHORTEN_MS
         } else {
             0
         };
-        let end_ms = arrived_ms.saturating_add(u64::from(wait_s) * 1_000 - hurry_ms);
+        let end_ms = arrived_ms.saturating_add(u64::from(wait_s) * 1_000 - shorten_ms);
         let margin_ms = self.limits.wait_margin_ms;
         AcquireDeadlines {
-            give_up_ms: end_ms - margin_ms,
-            unknown_ms: end_ms - margin_ms / 2,
+            timeout_ms: end_ms - margin_ms,
+            indeterminate_ms: end_ms - margin_ms / 2,
         }
     }
 
     /// The gap between the two [`AcquireDeadlines`].
-    pub(super) fn unknown_after_give_up_ms(&self) -> u64 {
+    pub(super) fn indeterminate_delay_ms(&self) -> u64 {
         self.limits.wait_margin_ms - self.limits.wait_margin_ms / 2
     }
 
@@ -479,25 +482,25 @@ impl LockTable {
     /// Overdue waiters ahead of it get TimedOut.
     pub(super) fn choose_next(&mut self, lock: u32, out: &mut Outputs) -> Option<u8> {
         while let Some(waiter) = self.next_waiter(lock) {
-            if let Some(place) = Place::of(&self.requests.get(waiter).origin) {
-                self.keep_if_free(lock, waiter, place);
+            if let Some(reservation) = Reservation::of(&self.requests.get(waiter).origin) {
+                self.reserve_if_free(lock, waiter, reservation);
                 return None;
             }
-            self.leave_line(lock, waiter);
-            let give_up_ms = self.requests.get(waiter).timer.deadline_ms();
-            if self.now_ms < give_up_ms {
-                self.enter_log(waiter, give_up_ms + self.unknown_after_give_up_ms());
+            self.dequeue(lock, waiter);
+            let timeout_ms = self.requests.get(waiter).timer.deadline_ms();
+            if self.now_ms < timeout_ms {
+                self.mark_granting(waiter, timeout_ms + self.indeterminate_delay_ms());
                 return Some(self.requests.get(waiter).lease_s);
             }
             #[cfg(feature = "bugs")]
             if self.bug == Some(super::TableBug::GrantsAfterTimedOut) {
                 let lease_s = self.requests.get(waiter).lease_s;
-                self.answer_and_forget(waiter, Answer::TimedOut, out);
-                self.locks.get_mut(lock).grant = PendingGrant::Ghost;
+                self.reply_and_remove(waiter, LockReply::TimedOut, out);
+                self.locks.get_mut(lock).grant = PendingGrant::Abandoned;
                 self.stats.in_flight += 1;
                 return Some(lease_s);
             }
-            self.answer_and_forget(waiter, Answer::TimedOut, out);
+            self.reply_and_remove(waiter, LockReply::TimedOut, out);
         }
         None
     }
@@ -505,15 +508,16 @@ impl LockTable {
     fn next_waiter(&self, lock: u32) -> Option<u32> {
         let waiters = &self.locks.get(lock).waiters;
         #[cfg(feature = "bugs")]
-        if self.bug == Some(super::TableBug::TakesTheLastFirst) {
+        if self.bug == Some(super::TableBug::LifoQueue) {
             return waiters.tail();
         }
         waiters.head()
     }
 
     /// Marks the request's Grant as in flight. The caller proposes it.
-    fn enter_log(&mut self, request: u32, unknown_ms: u64) {
-        self.waits.arm(&mut self.requests, request, unknown_ms);
+    fn mark_granting(&mut self, request: u32, indeterminate_ms: u64) {
+        self.waits
+            .arm(&mut self.requests, request, indeterminate_ms);
         let entry = self.requests.get_mut(request);
         entry.phase = Phase::Granting;
         let lock = self.locks.get_mut(entry.lock);
@@ -526,7 +530,7 @@ impl LockTable {
     }
 
     /// Removes a waiter from its queue and cancels its timer.
-    pub(super) fn leave_line(&mut self, lock: u32, waiter: u32) {
+    pub(super) fn dequeue(&mut self, lock: u32, waiter: u32) {
         self.locks
             .get_mut(lock)
             .waiters
@@ -540,8 +544,8 @@ impl LockTable {
         self.waits.cancel(&mut self.requests, request);
         let Request { lock, phase, .. } = *self.requests.get(request);
         match phase {
-            Phase::Queued => self.leave_line(lock, request),
-            Phase::Granting => self.locks.get_mut(lock).grant = PendingGrant::Ghost,
+            Phase::Queued => self.dequeue(lock, request),
+            Phase::Granting => self.locks.get_mut(lock).grant = PendingGrant::Abandoned,
             Phase::Releasing => self.locks.get_mut(lock).releaser = NIL,
             Phase::Parked => {
                 self.locks
@@ -554,28 +558,28 @@ impl LockTable {
     }
 
     /// Deletes a detached request and returns its origin.
-    pub(super) fn forget(&mut self, request: u32) -> Origin {
+    pub(super) fn remove_request(&mut self, request: u32) -> Origin {
         self.requests.remove(request).origin
     }
 
-    pub(super) fn answer_and_forget(&mut self, request: u32, answer: Answer, out: &mut Outputs) {
-        let origin = self.forget(request);
-        self.answer(origin, answer, out);
+    pub(super) fn reply_and_remove(&mut self, request: u32, reply: LockReply, out: &mut Outputs) {
+        let origin = self.remove_request(request);
+        self.reply(origin, reply, out);
     }
 
-    pub(super) fn answer(&mut self, origin: Origin, answer: Answer, out: &mut Outputs) {
-        let counter = match answer {
-            Answer::Acquired { .. } => &mut self.stats.acquired,
-            Answer::Released => &mut self.stats.released,
-            Answer::NotFound => &mut self.stats.not_found,
-            Answer::TimedOut => &mut self.stats.timed_out,
-            Answer::Busy => &mut self.stats.busy,
-            Answer::Indeterminate => &mut self.stats.indeterminate,
-            Answer::NotActive => &mut self.stats.not_active,
-            Answer::GroupMismatch => &mut self.stats.group_mismatch,
+    pub(super) fn reply(&mut self, origin: Origin, reply: LockReply, out: &mut Outputs) {
+        let counter = match reply {
+            LockReply::Acquired { .. } => &mut self.stats.acquired,
+            LockReply::Released => &mut self.stats.released,
+            LockReply::NotFound => &mut self.stats.not_found,
+            LockReply::TimedOut => &mut self.stats.timed_out,
+            LockReply::Busy => &mut self.stats.busy,
+            LockReply::Indeterminate => &mut self.stats.indeterminate,
+            LockReply::NotActive => &mut self.stats.not_active,
+            LockReply::GroupMismatch => &mut self.stats.group_mismatch,
         };
         *counter += 1;
-        out.answers.push((origin, answer));
+        out.replies.push((origin, reply));
     }
 }
 

@@ -2,8 +2,8 @@
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
-use super::parts::Part;
 use super::proposals::Proposals;
+use super::reservations::SetMessage;
 use super::wheel::NIL;
 
 /// Hashes a key. Computed once per request and passed along with the key.
@@ -92,7 +92,7 @@ impl GrantRef {
 
 /// The table's reply to a request. Each request gets exactly one, unless its client disconnects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum LockReply {
     /// The lock was granted.
     Acquired {
         /// The fencing token.
@@ -143,13 +143,13 @@ pub enum Applied {
 #[derive(Debug, Default)]
 pub struct Outputs {
     /// Replies, in the order they were decided.
-    pub answers: Vec<(Origin, Answer)>,
+    pub replies: Vec<(Origin, LockReply)>,
     /// Commands to append to the log, in order.
     pub proposals: Proposals,
     /// Grants that the caller must have the leader release, retrying until it replies.
     pub orphans: Vec<Orphan>,
     /// Key set messages with their destination shards, in order.
-    pub parts: Vec<(u16, Part)>,
+    pub set_messages: Vec<(u16, SetMessage)>,
 }
 
 /// An unwanted grant that this node cannot release because it is no longer the leader.
@@ -164,17 +164,17 @@ pub struct Orphan {
 impl Outputs {
     /// Whether all buffers are empty.
     pub fn is_empty(&self) -> bool {
-        self.answers.is_empty()
+        self.replies.is_empty()
             && self.proposals.is_empty()
             && self.orphans.is_empty()
-            && self.parts.is_empty()
+            && self.set_messages.is_empty()
     }
 
     /// Clears the buffers, keeping their capacity.
     pub fn clear(&mut self) {
-        self.answers.clear();
+        self.replies.clear();
         self.proposals.clear();
         self.orphans.clear();
-        self.parts.clear();
+        self.set_messages.clear();
     }
 }

@@ -274,13 +274,13 @@ impl SlotSet {
     }
 }
 
-fn bit(place: usize) -> u64 {
-    1 << (place % 64)
+fn bit(position: usize) -> u64 {
+    1 << (position % 64)
 }
 
 /// A mask of the bits above `place % 64`.
-fn above(place: usize) -> u64 {
-    (u64::MAX << (place % 64)) << 1
+fn above(position: usize) -> u64 {
+    (u64::MAX << (position % 64)) << 1
 }
 
 fn lowest(word: u64) -> Option<usize> {

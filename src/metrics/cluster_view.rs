@@ -71,7 +71,7 @@ struct Published {
     state: ClusterState,
     // Oldest first.
     changes: VecDeque<LeaderChange>,
-    changes_in_all: u64,
+    changes_total: u64,
 }
 
 impl ClusterView {
@@ -94,7 +94,7 @@ impl ClusterView {
                 published
                     .changes
                     .push_back(LeaderChange { at_ms, slot, term });
-                published.changes_in_all += 1;
+                published.changes_total += 1;
             }
         }
         published.state = state;
@@ -108,8 +108,8 @@ impl ClusterView {
 
     /// The number of leader changes since startup.
     #[must_use]
-    pub fn leader_changes_in_all(&self) -> u64 {
-        self.lock().changes_in_all
+    pub fn leader_changes_total(&self) -> u64 {
+        self.lock().changes_total
     }
 
     fn lock(&self) -> MutexGuard<'_, Published> {
@@ -151,6 +151,6 @@ mod tests {
         }
         assert_eq!(view.leader_changes().len(), EVENTS_KEPT);
         assert_eq!(view.leader_changes()[0], change(106, 103));
-        assert_eq!(view.leader_changes_in_all(), 102);
+        assert_eq!(view.leader_changes_total(), 102);
     }
 }

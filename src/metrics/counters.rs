@@ -44,9 +44,9 @@ const fn buckets(bits: &std::ops::Range<u32>) -> usize {
 }
 
 /// A histogram of durations in microseconds.
-pub type Times = Histogram<{ TIME_BITS.start }, { buckets(&TIME_BITS) }>;
+pub type DurationHistogram = Histogram<{ TIME_BITS.start }, { buckets(&TIME_BITS) }>;
 /// A histogram of counts.
-pub type Counts = Histogram<{ COUNT_BITS.start }, { buckets(&COUNT_BITS) }>;
+pub type CountHistogram = Histogram<{ COUNT_BITS.start }, { buckets(&COUNT_BITS) }>;
 
 /// Microseconds between two wrapping timestamps, clamped at zero. Executors cache the time, so a
 /// timestamp from another one can be slightly ahead.
@@ -74,7 +74,7 @@ impl<const FIRST_BIT: u32, const BUCKETS: usize> Default for Histogram<FIRST_BIT
 
 impl<const FIRST_BIT: u32, const BUCKETS: usize> Histogram<FIRST_BIT, BUCKETS> {
     /// Records a sample. Only the owning executor may call this.
-    pub fn note(&self, value: u64) {
+    pub fn record(&self, value: u64) {
         let count = &self.counts[Self::bucket(value)];
         count.set(count.get() + 1);
         self.sum.set(self.sum.get().wrapping_add(value));
@@ -120,7 +120,7 @@ pub struct ShardCounters {
     /// Connections accepted since the start.
     pub accepted: Counter,
     /// Connections closed on accept because of a connection limit or shutdown.
-    pub turned_away: Counter,
+    pub rejected: Counter,
     /// Failed accept calls, usually for lack of file descriptors.
     pub accept_errors: Counter,
     /// Handshakes that failed authentication.
@@ -144,48 +144,48 @@ pub struct ShardCounters {
     /// Requests in wait queues.
     pub waiting: Counter,
     /// Acquired replies sent.
-    pub answered_acquired: Counter,
+    pub replies_acquired: Counter,
     /// Released replies sent.
-    pub answered_released: Counter,
+    pub replies_released: Counter,
     /// NotFound replies sent.
-    pub answered_not_found: Counter,
+    pub replies_not_found: Counter,
     /// TimedOut replies sent.
-    pub answered_timed_out: Counter,
+    pub replies_timed_out: Counter,
     /// Busy replies sent.
-    pub answered_busy: Counter,
+    pub replies_busy: Counter,
     /// Indeterminate replies sent.
-    pub answered_indeterminate: Counter,
+    pub replies_indeterminate: Counter,
     /// Error replies sent.
-    pub answered_error: Counter,
+    pub replies_error: Counter,
     /// Redirects to the leader sent.
-    pub answered_moved: Counter,
+    pub replies_moved: Counter,
     /// Leases that expired.
     pub expired: Counter,
     /// Grants released because the client had disconnected or timed out.
-    pub ghosts: Counter,
+    pub grants_abandoned: Counter,
     /// Locks released with `force-release`.
-    pub taken_back: Counter,
+    pub force_releases: Counter,
     /// Committed grants rejected because the key was held. Should stay 0.
     pub grants_rejected: Counter,
     /// Last applied log index.
     pub applied_index: Counter,
     /// Latency of granted acquires, including time in the wait queue.
-    pub acquire_us: Times,
+    pub acquire_us: DurationHistogram,
     /// Latency of successful releases.
-    pub release_us: Times,
+    pub release_us: DurationHistogram,
     /// Time from reading requests until the shard's main loop routes them.
-    pub parse_us: Times,
+    pub parse_us: DurationHistogram,
     /// Time from the commit of this node's proposals until the shard starts applying them.
-    pub apply_us: Times,
+    pub apply_us: DurationHistogram,
     /// Time to apply entries and write the replies to their sockets.
-    pub reply_us: Times,
+    pub reply_us: DurationHistogram,
     /// Iterations of the main loop, for the watchdog.
     pub rounds: Counter,
 }
 
 /// The replica's metrics.
 #[derive(Debug, Default)]
-pub struct ConsensusCounters {
+pub struct ReplicaCounters {
     /// Current term.
     pub term: Counter,
     /// Last log index appended.
@@ -195,25 +195,25 @@ pub struct ConsensusCounters {
     /// Last log index committed.
     pub commit_index: Counter,
     /// Last log index processed by the dispatcher, including entries that concern no shard.
-    pub handed_index: Counter,
+    pub dispatched_index: Counter,
     /// The last log index dispatched to each shard.
-    pub handed_to: Vec<Counter>,
+    pub dispatched_to: Vec<Counter>,
     /// Log batches written.
     pub batches: Counter,
     /// Log entries written.
     pub commands: Counter,
     /// Entries per non-empty batch.
-    pub batch_entries: Counts,
+    pub batch_entries: CountHistogram,
     /// Bytes appended, padding included.
     pub bytes: Counter,
     /// Log syncs.
     pub syncs: Counter,
     /// Time to write and sync a batch.
-    pub append_us: Times,
+    pub append_us: DurationHistogram,
     /// Time that proposals wait before they are appended.
-    pub queue_us: Times,
+    pub queue_us: DurationHistogram,
     /// Time from appending a batch to its commit.
-    pub commit_us: Times,
+    pub commit_us: DurationHistogram,
     /// Bytes of proposals that wait for the next batch.
     pub waiting_bytes: Counter,
     /// Segment files, including spares.
@@ -230,12 +230,12 @@ pub struct ConsensusCounters {
     pub rounds: Counter,
 }
 
-impl ConsensusCounters {
+impl ReplicaCounters {
     /// Creates zeroed counters for a node with `shards` shards.
     #[must_use]
     pub fn new(shards: usize) -> Self {
         Self {
-            handed_to: (0..shards).map(|_| Counter::default()).collect(),
+            dispatched_to: (0..shards).map(|_| Counter::default()).collect(),
             ..Self::default()
         }
     }
@@ -247,13 +247,13 @@ impl ConsensusCounters {
     #[must_use]
     pub fn applied_index(&self, shards: &[Arc<ShardCounters>]) -> u64 {
         // Read this first, so that a concurrent dispatch can only lower the result.
-        let handed = self.handed_index.get();
+        let dispatched = self.dispatched_index.get();
         let of_shard = |(to, shard): (&Counter, &Arc<ShardCounters>)| {
             let due = to.get();
             let applied = shard.applied_index.get();
-            if applied >= due { handed } else { applied }
+            if applied >= due { dispatched } else { applied }
         };
-        let all = self.handed_to.iter().zip(shards).map(of_shard);
+        let all = self.dispatched_to.iter().zip(shards).map(of_shard);
         all.min().unwrap_or(0)
     }
 }
@@ -273,7 +273,7 @@ mod tests {
 
     #[test]
     fn samples_fall_in_the_first_bucket_that_fits() {
-        let histogram = Times::default();
+        let histogram = DurationHistogram::default();
         let bounds: Vec<Option<u64>> = histogram.buckets().map(|(bound, _)| bound).collect();
         assert_eq!(bounds[..6], [16, 24, 32, 48, 64, 96].map(Some));
         assert_eq!(bounds[bounds.len() - 2..], [Some(1 << 28), None]);
@@ -285,15 +285,15 @@ mod tests {
                 let first = bounds
                     .iter()
                     .position(|bound| bound.is_none_or(|bound| value <= bound));
-                assert_eq!(Some(Times::bucket(value)), first, "{value}");
-                histogram.note(value);
+                assert_eq!(Some(DurationHistogram::bucket(value)), first, "{value}");
+                histogram.record(value);
             }
         }
-        histogram.note(u64::MAX);
+        histogram.record(u64::MAX);
         assert_eq!(histogram.buckets().last(), Some((None, 2)));
         assert_eq!(histogram.sum(), sum.wrapping_add(u64::MAX));
-        assert_eq!(Times::bucket(0), 0);
-        let counts = Counts::default();
+        assert_eq!(DurationHistogram::bucket(0), 0);
+        let counts = CountHistogram::default();
         let bounds: Vec<_> = counts.buckets().map(|(bound, _)| bound).collect();
         assert_eq!(bounds[..5], [2, 3, 4, 6, 8].map(Some));
     }
@@ -308,13 +308,13 @@ mod tests {
 
     #[test]
     fn applied_index_follows_the_slowest_shard() {
-        let counters = ConsensusCounters::new(2);
+        let counters = ReplicaCounters::new(2);
         let shards: Vec<Arc<ShardCounters>> = (0..2).map(|_| Arc::default()).collect();
         assert_eq!(counters.applied_index(&shards), 0);
         // Entry 7 is for shard 0, entry 8 for shard 1, and entry 9 is a no-op.
-        counters.handed_index.set(9);
-        counters.handed_to[0].set(7);
-        counters.handed_to[1].set(8);
+        counters.dispatched_index.set(9);
+        counters.dispatched_to[0].set(7);
+        counters.dispatched_to[1].set(8);
         shards[0].applied_index.set(7);
         shards[1].applied_index.set(5);
         assert_eq!(counters.applied_index(&shards), 5);

@@ -17,7 +17,7 @@ use ticketing_protocol::peer::{Address, Addresses, AddressesBuffer, Body, Frame}
 use ticketing_raftlog::NodeId;
 use ticketing_raftlog::raft::Config;
 
-use crate::limits::{PEER_ADDRESSES_KEPT, PEER_OUTPUT_BYTES};
+use crate::limits::{PEER_ADDRESSES_MAX, PEER_OUTPUT_BYTES};
 use crate::runtime::{self, spawn_local};
 
 use super::connection::Connection;
@@ -27,24 +27,24 @@ use super::{Inner, dialer};
 const FILE: &str = "peer-addresses.json";
 
 #[derive(Debug, Default)]
-pub(super) struct Book {
-    places: BTreeMap<NodeId, SocketAddr>,
+pub(super) struct AddressTable {
+    entries: BTreeMap<NodeId, SocketAddr>,
 }
 
 #[derive(Serialize, Deserialize)]
-struct Kept {
+struct SavedAddress {
     node_id: String,
     address: SocketAddr,
 }
 
-impl Book {
+impl AddressTable {
     /// Loads the saved table. Logs a warning and returns an empty one if it is unreadable.
-    pub(super) fn load(folder: &Path) -> Self {
-        let path = folder.join(FILE);
-        let read =
-            fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice::<Vec<Kept>>(&bytes)?));
-        let kept = match read {
-            Ok(kept) => kept,
+    pub(super) fn load(data_dir: &Path) -> Self {
+        let path = data_dir.join(FILE);
+        let read = fs::read(&path)
+            .and_then(|bytes| Ok(serde_json::from_slice::<Vec<SavedAddress>>(&bytes)?));
+        let to_save = match read {
+            Ok(to_save) => to_save,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(error) => {
                 tracing::warn!(
@@ -54,52 +54,53 @@ impl Book {
                 Vec::new()
             }
         };
-        let place = |kept: Kept| Some((NodeId::parse(&kept.node_id)?, kept.address));
+        let entry =
+            |to_save: SavedAddress| Some((NodeId::parse(&to_save.node_id)?, to_save.address));
         Self {
-            places: kept
+            entries: to_save
                 .into_iter()
-                .filter_map(place)
-                .take(PEER_ADDRESSES_KEPT)
+                .filter_map(entry)
+                .take(PEER_ADDRESSES_MAX)
                 .collect(),
         }
     }
 
     /// Replaces the saved table atomically. Blocks.
-    fn save(folder: &Path, kept: &[Kept]) -> io::Result<()> {
-        let unfinished = folder.join(format!("{FILE}.new"));
+    fn save(data_dir: &Path, to_save: &[SavedAddress]) -> io::Result<()> {
+        let unfinished = data_dir.join(format!("{FILE}.new"));
         let mut file = File::create(&unfinished)?;
-        file.write_all(&serde_json::to_vec_pretty(kept)?)?;
+        file.write_all(&serde_json::to_vec_pretty(to_save)?)?;
         file.sync_all()?;
-        fs::rename(&unfinished, folder.join(FILE))?;
-        File::open(folder)?.sync_all()
+        fs::rename(&unfinished, data_dir.join(FILE))?;
+        File::open(data_dir)?.sync_all()
     }
 
     /// Records an address and returns whether the table changed. A full table first evicts
     /// non-members.
-    pub(super) fn note(&mut self, config: &Config, node: NodeId, address: SocketAddr) -> bool {
-        if self.places.get(&node) == Some(&address) {
+    pub(super) fn insert(&mut self, config: &Config, node: NodeId, address: SocketAddr) -> bool {
+        if self.entries.get(&node) == Some(&address) {
             return false;
         }
-        if self.places.len() >= PEER_ADDRESSES_KEPT && !self.places.contains_key(&node) {
-            self.places.retain(|&known, _| config.is_member(known));
+        if self.entries.len() >= PEER_ADDRESSES_MAX && !self.entries.contains_key(&node) {
+            self.entries.retain(|&known, _| config.is_member(known));
         }
-        if self.places.len() >= PEER_ADDRESSES_KEPT && !self.places.contains_key(&node) {
+        if self.entries.len() >= PEER_ADDRESSES_MAX && !self.entries.contains_key(&node) {
             return false;
         }
-        self.places.insert(node, address);
+        self.entries.insert(node, address);
         true
     }
 
     pub(super) fn of(&self, node: NodeId) -> Option<SocketAddr> {
-        self.places.get(&node).copied()
+        self.entries.get(&node).copied()
     }
 
-    fn kept(&self) -> Vec<Kept> {
-        let kept = |(node, &address): (&NodeId, _)| Kept {
+    fn to_save(&self) -> Vec<SavedAddress> {
+        let to_save = |(node, &address): (&NodeId, _)| SavedAddress {
             node_id: node.to_string(),
             address,
         };
-        self.places.iter().map(kept).collect()
+        self.entries.iter().map(to_save).collect()
     }
 }
 
@@ -109,23 +110,23 @@ impl Inner {
         let own = self.setup.node_id;
         let members = self.known.config.members().filter(|&node| node != own);
         members
-            .filter_map(|node| self.book.of(node))
+            .filter_map(|node| self.addresses.of(node))
             .filter(|address| !self.setup.dial.contains(address))
             .collect()
     }
 
     /// Sends this node's address and those of its connected peers.
-    pub(super) fn tell_addresses(&self, connection: &Connection) {
+    pub(super) fn send_addresses(&self, connection: &Connection) {
         let mut listed = AddressesBuffer::default();
         listed.push(self.setup.node_id.0, on_wire(self.setup.listen));
         for (&node, state) in &self.nodes {
             // Forward only addresses announced by their owner. Second-hand ones could circulate
             // forever.
-            let told = state.connections.iter().any(|c| c.told_address.get());
+            let announced = state.connections.iter().any(|c| c.announced_address.get());
             if let Some(address) = self
-                .book
+                .addresses
                 .of(node)
-                .filter(|_| told && node != connection.node)
+                .filter(|_| announced && node != connection.node)
                 && !listed.push(node.0, on_wire(address))
             {
                 break;
@@ -140,9 +141,13 @@ impl Inner {
 }
 
 /// Handles an Addresses frame.
-pub(super) fn told(inner: &Rc<RefCell<Inner>>, connection: &Connection, addresses: Addresses<'_>) {
+pub(super) fn announced(
+    inner: &Rc<RefCell<Inner>>,
+    connection: &Connection,
+    addresses: Addresses<'_>,
+) {
     let own = inner.borrow().setup.node_id;
-    let mut news = false;
+    let mut updated = false;
     for (node, address) in addresses.iter() {
         let (node, address) = (NodeId(node), from_wire(address));
         let mut inner = inner.borrow_mut();
@@ -156,17 +161,17 @@ pub(super) fn told(inner: &Rc<RefCell<Inner>>, connection: &Connection, addresse
                 false => Some(address),
             };
             if let Some(address) = address {
-                let first = !connection.told_address.replace(true);
-                news |= inner.book.note(&config, node, address) || first;
+                let first = !connection.announced_address.replace(true);
+                updated |= inner.addresses.insert(&config, node, address) || first;
             }
-        } else if node != own && !inner.is_told(node) && !address.ip().is_unspecified() {
-            news |= inner.book.note(&config, node, address);
+        } else if node != own && !inner.has_announced(node) && !address.ip().is_unspecified() {
+            updated |= inner.addresses.insert(&config, node, address);
         }
     }
-    if news {
+    if updated {
         for (node, state) in &inner.borrow().nodes {
             if let Some(sending) = state.sending().filter(|_| *node != connection.node) {
-                inner.borrow().tell_addresses(sending);
+                inner.borrow().send_addresses(sending);
             }
         }
         changed(inner);
@@ -176,16 +181,16 @@ pub(super) fn told(inner: &Rc<RefCell<Inner>>, connection: &Connection, addresse
 /// Dials new addresses and saves the table in the background.
 pub(super) fn changed(inner: &Rc<RefCell<Inner>>) {
     dial_wanted(inner);
-    inner.borrow_mut().book_unsaved = true;
-    if std::mem::replace(&mut inner.borrow_mut().book_saving, true) {
+    inner.borrow_mut().addresses_dirty = true;
+    if std::mem::replace(&mut inner.borrow_mut().addresses_saving, true) {
         return;
     }
     let inner = Rc::clone(inner);
     spawn_local(async move {
-        while std::mem::replace(&mut inner.borrow_mut().book_unsaved, false) {
-            let kept = inner.borrow().book.kept();
-            let folder = inner.borrow().setup.folder.clone();
-            let saved = runtime::blocking(move || Book::save(&folder, &kept)).await;
+        while std::mem::replace(&mut inner.borrow_mut().addresses_dirty, false) {
+            let to_save = inner.borrow().addresses.to_save();
+            let data_dir = inner.borrow().setup.data_dir.clone();
+            let saved = runtime::blocking(move || AddressTable::save(&data_dir, &to_save)).await;
             if let Err(error) = saved {
                 tracing::warn!(
                     "cannot save {FILE}: {error}; after a restart this node may only know the \
@@ -193,7 +198,7 @@ pub(super) fn changed(inner: &Rc<RefCell<Inner>>) {
                 );
             }
         }
-        inner.borrow_mut().book_saving = false;
+        inner.borrow_mut().addresses_saving = false;
     });
 }
 
@@ -201,7 +206,7 @@ pub(super) fn changed(inner: &Rc<RefCell<Inner>>) {
 pub(super) fn dial_wanted(inner: &Rc<RefCell<Inner>>) {
     let wanted = inner.borrow().wanted();
     for address in wanted {
-        if inner.borrow_mut().dialled.insert(address) {
+        if inner.borrow_mut().dialed.insert(address) {
             spawn_local(dialer::dial(Rc::clone(inner), address));
         }
     }
@@ -249,22 +254,25 @@ mod tests {
 
     #[test]
     fn reloads_saved_table_and_ignores_a_damaged_one() {
-        let folder = tempfile::tempdir().expect("temp dir");
-        assert!(Book::load(folder.path()).places.is_empty());
-        let mut book = Book::default();
-        assert!(book.note(&Config::unknown(), node(0), address(0)));
-        assert!(!book.note(&Config::unknown(), node(0), address(0)));
-        assert!(book.note(&Config::unknown(), node(0), address(1)));
-        Book::save(folder.path(), &book.kept()).expect("saved");
-        let read = Book::load(folder.path());
-        assert_eq!(read.places, BTreeMap::from([(node(0), address(1))]));
+        let data_dir = tempfile::tempdir().expect("temp dir");
+        assert!(AddressTable::load(data_dir.path()).entries.is_empty());
+        let mut addresses = AddressTable::default();
+        assert!(addresses.insert(&Config::unknown(), node(0), address(0)));
+        assert!(!addresses.insert(&Config::unknown(), node(0), address(0)));
+        assert!(addresses.insert(&Config::unknown(), node(0), address(1)));
+        AddressTable::save(data_dir.path(), &addresses.to_save()).expect("saved");
+        let read = AddressTable::load(data_dir.path());
+        assert_eq!(read.entries, BTreeMap::from([(node(0), address(1))]));
         for damaged in [
             "",
             "[{]",
             "[{\"node_id\":\"x\",\"address\":\"127.0.0.1:1\"}]",
         ] {
-            fs::write(folder.path().join(FILE), damaged).expect("written");
-            assert!(Book::load(folder.path()).places.is_empty(), "{damaged}");
+            fs::write(data_dir.path().join(FILE), damaged).expect("written");
+            assert!(
+                AddressTable::load(data_dir.path()).entries.is_empty(),
+                "{damaged}"
+            );
         }
     }
 
@@ -272,16 +280,16 @@ mod tests {
     fn full_table_evicts_non_members() {
         let members = [node(0), node(1), node(2)];
         let config = Config::new(&members, &[]).expect("three voters");
-        let mut book = Book::default();
-        for number in 0..PEER_ADDRESSES_KEPT {
-            assert!(book.note(&config, node(number), address(number)));
+        let mut addresses = AddressTable::default();
+        for number in 0..PEER_ADDRESSES_MAX {
+            assert!(addresses.insert(&config, node(number), address(number)));
         }
-        let newcomer = PEER_ADDRESSES_KEPT;
-        assert!(book.note(&config, node(newcomer), address(newcomer)));
-        assert_eq!(book.places.len(), members.len() + 1);
-        assert_eq!(book.of(node(newcomer)), Some(address(newcomer)));
+        let newcomer = PEER_ADDRESSES_MAX;
+        assert!(addresses.insert(&config, node(newcomer), address(newcomer)));
+        assert_eq!(addresses.entries.len(), members.len() + 1);
+        assert_eq!(addresses.of(node(newcomer)), Some(address(newcomer)));
         for (number, &member) in members.iter().enumerate() {
-            assert_eq!(book.of(member), Some(address(number)));
+            assert_eq!(addresses.of(member), Some(address(number)));
         }
     }
 }

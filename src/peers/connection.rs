@@ -25,11 +25,11 @@ pub(super) struct Connection {
     pub(super) id: u64,
     pub(super) node: NodeId,
     pub(super) process: ProcessId,
-    pub(super) dialled: bool,
+    pub(super) dialed: bool,
     pub(super) heard_ms: Cell<u64>,
     pub(super) remote_ip: Option<IpAddr>,
     // Whether the peer has announced its listen address.
-    pub(super) told_address: Cell<bool>,
+    pub(super) announced_address: Cell<bool>,
     stream: ClientStream,
     out: RefCell<Out>,
 }
@@ -47,7 +47,7 @@ impl Connection {
         inner: &mut Inner,
         node: NodeId,
         process: ProcessId,
-        dialled: bool,
+        dialed: bool,
         stream: ClientStream,
     ) -> Rc<Self> {
         inner.next_connection += 1;
@@ -55,10 +55,10 @@ impl Connection {
             id: inner.next_connection,
             node,
             process,
-            dialled,
+            dialed,
             heard_ms: Cell::new(inner.setup.clock.now_ms()),
             remote_ip: stream.peer_ip(),
-            told_address: Cell::new(false),
+            announced_address: Cell::new(false),
             stream,
             out: RefCell::default(),
         })
@@ -93,7 +93,7 @@ impl Connection {
     async fn send_all(&self) -> io::Result<()> {
         let mut sending = Vec::new();
         loop {
-            let over = poll_fn(|cx| {
+            let finished = poll_fn(|cx| {
                 let mut out = self.out.borrow_mut();
                 if !out.bytes.is_empty() {
                     sending.clear();
@@ -107,7 +107,7 @@ impl Connection {
                 Poll::Pending
             })
             .await;
-            if over {
+            if finished {
                 self.stream.finish();
                 return Ok(());
             }
@@ -125,7 +125,7 @@ pub(super) async fn run(inner: &Rc<RefCell<Inner>>, connection: Rc<Connection>) 
             sender.close();
         }
     });
-    spawn_local(say_alive(Rc::clone(inner), Rc::clone(&connection)));
+    spawn_local(send_keepalives(Rc::clone(inner), Rc::clone(&connection)));
     let why = read_frames(inner, &connection).await;
     connection.close();
     // Lets the sender's task end.
@@ -137,7 +137,7 @@ pub(super) async fn run(inner: &Rc<RefCell<Inner>>, connection: Rc<Connection>) 
 }
 
 /// Sends keepalive frames until the connection closes.
-async fn say_alive(inner: Rc<RefCell<Inner>>, connection: Rc<Connection>) {
+async fn send_keepalives(inner: Rc<RefCell<Inner>>, connection: Rc<Connection>) {
     while pause(&inner, PEER_ALIVE_MS).await && !connection.out.borrow().finishing {
         let term = inner.borrow().known.term.0;
         let frame = Frame {
@@ -157,7 +157,7 @@ async fn read_frames(inner: &Rc<RefCell<Inner>>, connection: &Connection) -> Res
             bytes_since_yield = 0;
             runtime::yield_to_reactor().await;
         }
-        has_room(inner).await;
+        wait_for_capacity(inner).await;
         let read = poll_fn(|cx| connection.stream.poll_read(cx, &mut buffer[end..])).await;
         match read {
             Ok(0) => return Ok(()),
@@ -193,7 +193,7 @@ async fn read_frames(inner: &Rc<RefCell<Inner>>, connection: &Connection) -> Res
                             },
                         consumed,
                     } => {
-                        address_table::told(inner, connection, addresses);
+                        address_table::announced(inner, connection, addresses);
                         start += consumed;
                     }
                     Parsed::Frame { frame, consumed } => {
@@ -226,7 +226,7 @@ async fn read_frames(inner: &Rc<RefCell<Inner>>, connection: &Connection) -> Res
 }
 
 /// Backpressure: waits until the replica's unprocessed input is below the limit.
-async fn has_room(inner: &Rc<RefCell<Inner>>) {
+async fn wait_for_capacity(inner: &Rc<RefCell<Inner>>) {
     poll_fn(|cx| {
         let mut inner = inner.borrow_mut();
         if inner.event_bytes < PEER_INPUT_BYTES || inner.ended {

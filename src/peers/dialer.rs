@@ -8,18 +8,18 @@ use std::rc::Rc;
 use ticketing_raftlog::NodeId;
 
 use crate::limits::{
-    PEER_CONNECT_TIMEOUT, PEER_GREETING_TIMEOUT, PEER_REDIAL_FIRST_MS, PEER_REDIAL_MOST_MS,
+    PEER_CONNECT_TIMEOUT, PEER_HANDSHAKE_TIMEOUT, PEER_REDIAL_MAX_MS, PEER_REDIAL_MIN_MS,
 };
 use crate::runtime::fatal::Fatal;
-use crate::runtime::{self, QuietListener, Socket, spawn_local};
+use crate::runtime::{self, Socket, ThreadedListener, spawn_local};
 use crate::security::tls::ClientStream;
 
 use super::connection::{pause, run};
-use super::handshake::Ungreeted;
+use super::handshake::HandshakeError;
 use super::{Event, Inner, handshake};
 
 /// Accepts peer connections until shutdown.
-pub(super) async fn accept(inner: Rc<RefCell<Inner>>, listener: QuietListener) {
+pub(super) async fn accept(inner: Rc<RefCell<Inner>>, listener: ThreadedListener) {
     loop {
         let socket = listener.accept().await;
         if inner.borrow().ended {
@@ -27,10 +27,10 @@ pub(super) async fn accept(inner: Rc<RefCell<Inner>>, listener: QuietListener) {
         }
         let Ok(socket) = socket else {
             // Usually a lack of file descriptors; back off.
-            pause(&inner, PEER_REDIAL_MOST_MS).await;
+            pause(&inner, PEER_REDIAL_MAX_MS).await;
             continue;
         };
-        let stranger = inner.borrow_mut().strangers.come();
+        let pending = inner.borrow_mut().unauthenticated.register();
         let inner = Rc::clone(&inner);
         spawn_local(async move {
             let tls = inner.borrow().setup.tls.clone();
@@ -41,11 +41,11 @@ pub(super) async fn accept(inner: Rc<RefCell<Inner>>, listener: QuietListener) {
             let stream = stream.unwrap_or_else(|error| {
                 Fatal::Panic.exit(format_args!("cannot create a TLS session: {error}"))
             });
-            let greeting = handshake::accepted(&inner, stream, &stranger);
-            let greeting = stranger.while_in(greeting);
-            let greeted = runtime::timeout(PEER_GREETING_TIMEOUT, greeting).await;
-            inner.borrow_mut().strangers.leave(&stranger);
-            match greeted {
+            let handshake = handshake::accepted(&inner, stream, &pending);
+            let handshake = pending.unless_evicted(handshake);
+            let result = runtime::timeout(PEER_HANDSHAKE_TIMEOUT, handshake).await;
+            inner.borrow_mut().unauthenticated.unregister(&pending);
+            match result {
                 Ok(None) => tracing::debug!("evicted an unauthenticated peer connection"),
                 Ok(Some(Ok(connection))) => run(&inner, connection).await,
                 Ok(Some(Err(why))) => {
@@ -61,7 +61,7 @@ pub(super) async fn accept(inner: Rc<RefCell<Inner>>, listener: QuietListener) {
 pub(super) async fn dial(inner: Rc<RefCell<Inner>>, address: SocketAddr) {
     let mut pause_ms = 0;
     let mut last_seen: Option<NodeId> = None;
-    let mut said = String::new();
+    let mut last_error = String::new();
     let mut tries = 0_u32;
     while pause_ms == 0 || pause(&inner, pause_ms).await {
         if inner.borrow().ended {
@@ -70,7 +70,7 @@ pub(super) async fn dial(inner: Rc<RefCell<Inner>>, address: SocketAddr) {
         let wanted = inner.borrow().setup.dial.contains(&address)
             || inner.borrow().wanted().contains(&address);
         if !wanted {
-            inner.borrow_mut().dialled.remove(&address);
+            inner.borrow_mut().dialed.remove(&address);
             return;
         }
         let from = inner.borrow().setup.listen.ip();
@@ -104,34 +104,34 @@ pub(super) async fn dial(inner: Rc<RefCell<Inner>>, address: SocketAddr) {
             _ => tokens.current.clone(),
         };
         tries += 1;
-        let greeted = runtime::timeout(
-            PEER_GREETING_TIMEOUT,
-            handshake::dialled(&inner, stream, token),
+        let result = runtime::timeout(
+            PEER_HANDSHAKE_TIMEOUT,
+            handshake::dialed(&inner, stream, token),
         )
         .await;
-        match greeted {
+        match result {
             Ok(Ok(connection)) => {
                 last_seen = Some(connection.node);
                 tries = 0;
-                said.clear();
+                last_error.clear();
                 run(&inner, connection).await;
                 // Redial immediately: a refused connection shows that the peer's process has died.
                 pause_ms = 0;
             }
-            Ok(Err(Ungreeted::Unwanted(why))) => {
-                if why != said {
+            Ok(Err(HandshakeError::Rejected(why))) => {
+                if why != last_error {
                     tracing::warn!(%address, "outbound peer handshake failed: {why}");
-                    said = why;
+                    last_error = why;
                 }
-                pause_ms = PEER_REDIAL_MOST_MS;
+                pause_ms = PEER_REDIAL_MAX_MS;
             }
-            Ok(Err(Ungreeted::Broken(_))) | Err(_) => pause_ms = next_pause(pause_ms),
+            Ok(Err(HandshakeError::Io(_))) | Err(_) => pause_ms = next_pause(pause_ms),
         }
     }
 }
 
 fn next_pause(pause_ms: u64) -> u64 {
-    (pause_ms * 2).clamp(PEER_REDIAL_FIRST_MS, PEER_REDIAL_MOST_MS)
+    (pause_ms * 2).clamp(PEER_REDIAL_MIN_MS, PEER_REDIAL_MAX_MS)
 }
 
 fn is_connected(inner: &Rc<RefCell<Inner>>, node: NodeId) -> bool {

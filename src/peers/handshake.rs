@@ -18,53 +18,54 @@ use ticketing_raftlog::peers::{self, Claim, Incarnation, PeerHistory, ProcessId,
 use ticketing_raftlog::raft::Config;
 use ticketing_raftlog::{ClusterId, LogIndex, NodeId, PeersFile, Reserve, Term};
 
-use crate::limits::PEER_GREETINGS_JUDGED;
+use crate::limits::PEER_IDENTITY_CHECKS_MAX;
 use crate::runtime;
-use crate::runtime::disk::{fatal_unless, hold_again, is_full, with_reserve};
+use crate::runtime::disk::{exit_on_disk_error, is_full, restore_reserve, with_reserve};
 use crate::security::tls::ClientStream;
 use crate::security::token::Token;
 
 use super::connection::Connection;
-use super::unauthenticated::Stranger;
+use super::unauthenticated::PendingConnection;
 use super::{Event, Inner};
 
 #[derive(Debug)]
-pub(super) enum Ungreeted {
+pub(super) enum HandshakeError {
     /// The connection failed, perhaps because the peer exited. Retried quickly.
-    Broken(io::Error),
+    Io(io::Error),
     /// One side rejected the other.
-    Unwanted(String),
+    Rejected(String),
 }
 
-impl fmt::Display for Ungreeted {
+impl fmt::Display for HandshakeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Broken(error) => write!(f, "connection failed: {error}"),
-            Self::Unwanted(why) => f.write_str(why),
+            Self::Io(error) => write!(f, "connection failed: {error}"),
+            Self::Rejected(why) => f.write_str(why),
         }
     }
 }
 
-impl From<String> for Ungreeted {
+impl From<String> for HandshakeError {
     fn from(why: String) -> Self {
-        Self::Unwanted(why)
+        Self::Rejected(why)
     }
 }
 
-impl From<&str> for Ungreeted {
+impl From<&str> for HandshakeError {
     fn from(why: &str) -> Self {
-        Self::Unwanted(why.to_owned())
+        Self::Rejected(why.to_owned())
     }
 }
 
 /// The node ID of each identity check in progress.
 #[derive(Debug, Default)]
-pub(super) struct Judged(Vec<NodeId>);
+pub(super) struct IdentityChecks(Vec<NodeId>);
 
-impl Judged {
-    /// Registers a check until [`Judged::end`]. Returns `false` if the node has reached its limit.
+impl IdentityChecks {
+    /// Registers a check until [`IdentityChecks::end`]. Returns `false` if the node has reached its limit.
     fn begin(&mut self, node: NodeId) -> bool {
-        let is_free = self.0.iter().filter(|other| **other == node).count() < PEER_GREETINGS_JUDGED;
+        let is_free =
+            self.0.iter().filter(|other| **other == node).count() < PEER_IDENTITY_CHECKS_MAX;
         if is_free {
             self.0.push(node);
         }
@@ -83,89 +84,91 @@ impl Judged {
 pub(super) async fn accepted(
     inner: &Rc<RefCell<Inner>>,
     stream: ClientStream,
-    stranger: &Rc<Stranger>,
-) -> Result<Rc<Connection>, Ungreeted> {
+    pending: &Rc<PendingConnection>,
+) -> Result<Rc<Connection>, HandshakeError> {
     let own = own_hello(inner)?;
     stream
         .write_all(&own.encode())
         .await
-        .map_err(Ungreeted::Broken)?;
-    let mut answer = [0; DIALER_REPLY_LEN];
+        .map_err(HandshakeError::Io)?;
+    let mut reply = [0; DIALER_REPLY_LEN];
     stream
-        .read_exact(&mut answer)
+        .read_exact(&mut reply)
         .await
-        .map_err(Ungreeted::Broken)?;
-    let (theirs, proof) = split(&answer);
-    let theirs = Hello::parse(&theirs).map_err(|error| Ungreeted::Unwanted(error.to_string()))?;
+        .map_err(HandshakeError::Io)?;
+    let (remote, proof) = split(&reply);
+    let remote =
+        Hello::parse(&remote).map_err(|error| HandshakeError::Rejected(error.to_string()))?;
     let tokens = inner.borrow().setup.tokens.get();
-    let proves = |token: &&Token| hello::verify_dialer(token.bytes(), &own, &theirs, &proof);
+    let proves = |token: &&Token| hello::verify_dialer(token.bytes(), &own, &remote, &proof);
     let Some(token) = tokens.iter().find(proves).cloned() else {
         return Err("the peer has the wrong peer token".into());
     };
-    inner.borrow_mut().strangers.leave(stranger);
-    let judged = judge(inner, theirs).await?;
-    let verdict = match &judged {
+    inner.borrow_mut().unauthenticated.unregister(pending);
+    let checks = check_identity(inner, remote).await?;
+    let verdict = match &checks {
         Ok(()) => Verdict::Accepted,
         Err(refusal) => Verdict::Refused(wire_refusal(refusal.reason())),
     };
-    let bytes = hello::encode_verdict(token.bytes(), &own, &theirs, verdict);
-    stream.write_all(&bytes).await.map_err(Ungreeted::Broken)?;
-    judged.map_err(|refusal| {
+    let bytes = hello::encode_verdict(token.bytes(), &own, &remote, verdict);
+    stream.write_all(&bytes).await.map_err(HandshakeError::Io)?;
+    checks.map_err(|refusal| {
         stream.finish();
-        Ungreeted::Unwanted(refusal.to_string())
+        HandshakeError::Rejected(refusal.to_string())
     })?;
     let mut inner = inner.borrow_mut();
-    let (node, process) = (NodeId(theirs.node_id), ProcessId(theirs.process));
+    let (node, process) = (NodeId(remote.node_id), ProcessId(remote.process));
     Ok(Connection::new(&mut inner, node, process, false, stream))
 }
 
 /// Runs the dialing side: reads the peer's hello, sends a hello and proof, and reads the verdict.
-pub(super) async fn dialled(
+pub(super) async fn dialed(
     inner: &Rc<RefCell<Inner>>,
     stream: ClientStream,
     token: Token,
-) -> Result<Rc<Connection>, Ungreeted> {
+) -> Result<Rc<Connection>, HandshakeError> {
     let mut bytes = [0; HELLO_LEN];
     stream
         .read_exact(&mut bytes)
         .await
-        .map_err(Ungreeted::Broken)?;
-    let theirs = Hello::parse(&bytes).map_err(|error| Ungreeted::Unwanted(error.to_string()))?;
+        .map_err(HandshakeError::Io)?;
+    let remote =
+        Hello::parse(&bytes).map_err(|error| HandshakeError::Rejected(error.to_string()))?;
     let own = own_hello(inner)?;
-    let mut answer = own.encode().to_vec();
-    answer.extend_from_slice(&hello::dialer_proof(token.bytes(), &theirs, &own));
-    stream.write_all(&answer).await.map_err(Ungreeted::Broken)?;
+    let mut reply = own.encode().to_vec();
+    reply.extend_from_slice(&hello::dialer_proof(token.bytes(), &remote, &own));
+    stream.write_all(&reply).await.map_err(HandshakeError::Io)?;
     let mut bytes = [0; VERDICT_LEN];
     stream.read_exact(&mut bytes).await.map_err(|_| {
-        Ungreeted::from(
+        HandshakeError::from(
             "the peer closed the connection without a reply; it has a different peer token or is \
              busy",
         )
     })?;
-    let verdict = hello::parse_verdict(token.bytes(), &theirs, &own, &bytes)
+    let verdict = hello::parse_verdict(token.bytes(), &remote, &own, &bytes)
         .ok_or("the peer has the wrong peer token")?;
-    let node = NodeId(theirs.node_id);
+    let node = NodeId(remote.node_id);
     if node == own_id(inner) {
         return Err("this node dialed itself; correct peers.addresses".into());
     }
     match verdict {
         Verdict::Refused(refusal) => {
             let reason = reason(refusal);
-            if theirs.cluster_id == inner.borrow().setup.cluster_id.0 {
-                inner.borrow_mut().push(Event::Unwelcome(node, reason));
+            if remote.cluster_id == inner.borrow().setup.cluster_id.0 {
+                inner.borrow_mut().push(Event::Rejected(node, reason));
             }
             return Err(format!("the peer rejected this node: {reason}").into());
         }
-        Verdict::Accepted => inner.borrow_mut().push(Event::Welcome(node)),
+        Verdict::Accepted => inner.borrow_mut().push(Event::Accepted(node)),
     }
-    judge(inner, theirs)
+    check_identity(inner, remote)
         .await?
-        .map_err(|refusal| Ungreeted::Unwanted(refusal.to_string()))?;
+        .map_err(|refusal| HandshakeError::Rejected(refusal.to_string()))?;
     let mut inner = inner.borrow_mut();
     Ok(Connection::new(
         &mut inner,
         node,
-        ProcessId(theirs.process),
+        ProcessId(remote.process),
         true,
         stream,
     ))
@@ -176,54 +179,55 @@ pub(super) async fn dialled(
 ///
 /// The work runs in its own task: it owns the peers file, so a handshake timeout must not cancel
 /// it.
-async fn judge(
+async fn check_identity(
     inner: &Rc<RefCell<Inner>>,
-    theirs: Hello,
-) -> Result<Result<(), peers::Refusal>, Ungreeted> {
-    let version = theirs.versions.agree(hello::SUPPORTED_VERSIONS);
-    let node = NodeId(theirs.node_id);
+    remote: Hello,
+) -> Result<Result<(), peers::Refusal>, HandshakeError> {
+    let version = remote.versions.agree(hello::SUPPORTED_VERSIONS);
+    let node = NodeId(remote.node_id);
     tracing::debug!(%node, version, "peer authenticated");
-    if !inner.borrow_mut().judged.begin(node) {
+    if !inner.borrow_mut().checks.begin(node) {
         return Err("earlier handshakes with this peer are still waiting for the disk".into());
     }
     let inner = Rc::clone(inner);
     runtime::spawn_local(async move {
-        let judged = judge_and_remember(Rc::clone(&inner), theirs).await;
-        inner.borrow_mut().judged.end(node);
-        judged
+        let checks = check_and_record(Rc::clone(&inner), remote).await;
+        inner.borrow_mut().checks.end(node);
+        checks
     })
     .await
     .unwrap_or_else(|| Err("this node is shutting down".into()))
 }
 
-async fn judge_and_remember(
+async fn check_and_record(
     inner: Rc<RefCell<Inner>>,
-    theirs: Hello,
-) -> Result<Result<(), peers::Refusal>, Ungreeted> {
+    remote: Hello,
+) -> Result<Result<(), peers::Refusal>, HandshakeError> {
     let claim = Claim {
-        cluster_id: ClusterId(theirs.cluster_id),
-        node_id: NodeId(theirs.node_id),
-        incarnation: Incarnation(theirs.incarnation),
-        starts: theirs.start_counter,
-        process: ProcessId(theirs.process),
-        term: Term(theirs.term),
-        last_index: LogIndex(theirs.last.index),
+        cluster_id: ClusterId(remote.cluster_id),
+        node_id: NodeId(remote.node_id),
+        incarnation: Incarnation(remote.incarnation),
+        starts: remote.start_counter,
+        process: ProcessId(remote.process),
+        term: Term(remote.term),
+        last_index: LogIndex(remote.last.index),
     };
     let file = take_file(&inner).await;
     let known = inner.borrow().known;
     let live = inner.borrow().live(claim.node_id, claim.process);
-    let judged = peers::Admission {
+    let checks = peers::Admission {
         cluster_id: inner.borrow().setup.cluster_id,
         config: &known.config,
-        leads: known.leads,
+        leads: known.is_leader,
         registry: file.registry(),
     }
     .check(live.as_ref(), &claim);
-    match judged {
+    match checks {
         Ok(memory) => {
             let reserve = inner.borrow().reserve.clone();
-            let (file, result) = let_in(file, known.config, claim.node_id, memory, reserve).await;
-            give_back(&inner, file);
+            let (file, result) =
+                record_admission(file, known.config, claim.node_id, memory, reserve).await;
+            return_file(&inner, file);
             match result {
                 Err(error) if is_full(&error) => Err(format!(
                     "cannot record the peer's identity ({error}); free some space in the \
@@ -231,19 +235,19 @@ async fn judge_and_remember(
                 )
                 .into()),
                 result => {
-                    fatal_unless(result, "recording a peer's identity");
+                    exit_on_disk_error(result, "recording a peer's identity");
                     Ok(Ok(()))
                 }
             }
         }
         Err(refusal) => {
-            give_back(&inner, file);
+            return_file(&inner, file);
             Ok(Err(refusal))
         }
     }
 }
 
-async fn let_in(
+async fn record_admission(
     mut file: PeersFile,
     config: Config,
     node: NodeId,
@@ -258,7 +262,7 @@ async fn let_in(
         let was_held = reserve.is_held();
         let result = with_reserve(&reserve, || file.record_admission(&config, node, memory));
         if was_held {
-            hold_again(&reserve);
+            restore_reserve(&reserve);
         }
         (file, result)
     })
@@ -267,21 +271,21 @@ async fn let_in(
 
 /// Persists the log indexes that peers have acknowledged.
 pub(super) async fn save(inner: Rc<RefCell<Inner>>) {
-    keep(&inner, "saving peer acknowledgments", PeersFile::save).await;
+    persist(&inner, "saving peer acknowledgments", PeersFile::save).await;
     inner.borrow_mut().save_running = false;
 }
 
 /// Records the members that a committed configuration removed.
 pub(super) async fn committed(inner: Rc<RefCell<Inner>>, before: Config, now: Config) {
     let committed = move |file: &mut PeersFile| file.committed(&before, &now);
-    keep(&inner, "recording removed members", committed).await;
+    persist(&inner, "recording removed members", committed).await;
 }
 
 /// Applies and syncs a change to the peers file, retrying while the disk is full. Meanwhile the
 /// change is in memory, so it is lost only if this node also crashes.
-async fn keep(
+async fn persist(
     inner: &Rc<RefCell<Inner>>,
-    doing: &str,
+    operation: &str,
     change: impl FnOnce(&mut PeersFile) -> io::Result<()> + Send + 'static,
 ) {
     let mut file = take_file(inner).await;
@@ -292,10 +296,10 @@ async fn keep(
     .await;
     while let Err(error) = result {
         if !is_full(&error) {
-            return fatal_unless(Err(error), doing);
+            return exit_on_disk_error(Err(error), operation);
         }
-        tracing::debug!("{doing} failed: {error}; retrying");
-        give_back(inner, file);
+        tracing::debug!("{operation} failed: {error}; retrying");
+        return_file(inner, file);
         runtime::sleep(Duration::from_millis(PEERS_SAVE_MS)).await;
         file = take_file(inner).await;
         (file, result) = runtime::blocking(move || {
@@ -304,7 +308,7 @@ async fn keep(
         })
         .await;
     }
-    give_back(inner, file);
+    return_file(inner, file);
 }
 
 /// Waits for exclusive use of the peers file.
@@ -317,7 +321,7 @@ async fn take_file(inner: &Rc<RefCell<Inner>>) -> PeersFile {
     }
 }
 
-fn give_back(inner: &Rc<RefCell<Inner>>, mut file: PeersFile) {
+fn return_file(inner: &Rc<RefCell<Inner>>, mut file: PeersFile) {
     let mut inner = inner.borrow_mut();
     for one in std::mem::take(&mut inner.acknowledged) {
         file.acknowledged(one.node, one.term, one.up_to, one.commit, one.now_ms);
@@ -351,11 +355,11 @@ fn own_id(inner: &Rc<RefCell<Inner>>) -> NodeId {
     inner.borrow().setup.node_id
 }
 
-fn split(answer: &[u8; DIALER_REPLY_LEN]) -> ([u8; HELLO_LEN], [u8; PROOF_LEN]) {
-    let (mut theirs, mut proof) = ([0; HELLO_LEN], [0; PROOF_LEN]);
-    theirs.copy_from_slice(&answer[..HELLO_LEN]);
-    proof.copy_from_slice(&answer[HELLO_LEN..]);
-    (theirs, proof)
+fn split(reply: &[u8; DIALER_REPLY_LEN]) -> ([u8; HELLO_LEN], [u8; PROOF_LEN]) {
+    let (mut remote, mut proof) = ([0; HELLO_LEN], [0; PROOF_LEN]);
+    remote.copy_from_slice(&reply[..HELLO_LEN]);
+    proof.copy_from_slice(&reply[HELLO_LEN..]);
+    (remote, proof)
 }
 
 fn wire_refusal(reason: Reason) -> WireRefusal {
@@ -389,11 +393,11 @@ mod tests {
     #[test]
     fn limits_concurrent_checks_per_node() {
         let (one, other) = (NodeId([1; 16]), NodeId([2; 16]));
-        let mut judged = Judged::default();
-        assert!((0..PEER_GREETINGS_JUDGED).all(|_| judged.begin(one)));
-        assert!(!judged.begin(one));
-        assert!(judged.begin(other), "the limit is per node");
-        judged.end(one);
-        assert!(judged.begin(one) && !judged.begin(one));
+        let mut checks = IdentityChecks::default();
+        assert!((0..PEER_IDENTITY_CHECKS_MAX).all(|_| checks.begin(one)));
+        assert!(!checks.begin(one));
+        assert!(checks.begin(other), "the limit is per node");
+        checks.end(one);
+        assert!(checks.begin(one) && !checks.begin(one));
     }
 }

@@ -27,16 +27,16 @@ use ticketing_raftlog::{ClusterId, LogIndex, NodeId, PeersFile, Reserve, Term};
 
 use crate::channels::Doorbell;
 use crate::limits::PEER_OUTPUT_BYTES;
-use crate::runtime::{Clock, QuietListener, spawn_local};
+use crate::runtime::{Clock, ThreadedListener, spawn_local};
 use crate::security::shared::Shared;
 use crate::security::tls::PeerTls;
 use crate::security::token::Tokens;
 
-use address_table::Book;
+use address_table::AddressTable;
 use connection::Connection;
 pub use convert::{Received, body};
-use handshake::Judged;
-use unauthenticated::Strangers;
+use handshake::IdentityChecks;
+use unauthenticated::PendingConnections;
 
 /// Parameters of the peer transport.
 #[derive(Debug)]
@@ -58,7 +58,7 @@ pub struct Setup {
     /// The configured addresses of the other slots.
     pub dial: Vec<SocketAddr>,
     /// The data directory, where the address table is saved.
-    pub folder: PathBuf,
+    pub data_dir: PathBuf,
     /// The secrets that authenticate peers.
     pub tokens: Shared<Tokens>,
     /// TLS between the nodes, if they use it.
@@ -85,9 +85,9 @@ pub enum Event {
     /// The peer sent a frame.
     Frame(NodeId, Received),
     /// The peer rejected this node's identity.
-    Unwelcome(NodeId, Reason),
+    Rejected(NodeId, Reason),
     /// The peer accepted this node's identity.
-    Welcome(NodeId),
+    Accepted(NodeId),
 }
 
 /// The replica's handle to the peer transport.
@@ -98,11 +98,11 @@ pub struct Peers {
 
 /// The Raft state that handshakes need.
 #[derive(Clone, Copy, Debug)]
-pub struct Known {
+pub struct RaftState {
     /// The latest configuration in the log.
     pub config: Config,
     /// Whether this node is the leader.
-    pub leads: bool,
+    pub is_leader: bool,
     /// The current term.
     pub term: Term,
     /// The last log entry.
@@ -111,7 +111,7 @@ pub struct Known {
 
 pub(crate) struct Inner {
     setup: Setup,
-    known: Known,
+    known: RaftState,
     // `None` while a helper thread is writing it.
     file: Option<PeersFile>,
     // Reserved disk space, so that a peer can be admitted on a full disk.
@@ -119,19 +119,19 @@ pub(crate) struct Inner {
     // Acknowledgments received while `file` was `None`.
     acknowledged: VecDeque<Acknowledged>,
     save_running: bool,
-    book: Book,
-    book_unsaved: bool,
-    book_saving: bool,
+    addresses: AddressTable,
+    addresses_dirty: bool,
+    addresses_saving: bool,
     // Gossiped addresses that have a dial task.
-    dialled: BTreeSet<SocketAddr>,
+    dialed: BTreeSet<SocketAddr>,
     events: VecDeque<Event>,
     event_bytes: usize,
     // Readers paused by backpressure.
     paused: Vec<Waker>,
     nodes: BTreeMap<NodeId, Node>,
     next_connection: u64,
-    strangers: Strangers,
-    judged: Judged,
+    unauthenticated: PendingConnections,
+    checks: IdentityChecks,
     ended: bool,
 }
 
@@ -158,13 +158,13 @@ impl Peers {
     /// The peer address cannot be bound.
     pub fn start(
         setup: Setup,
-        known: Known,
+        known: RaftState,
         file: PeersFile,
         reserve: Reserve,
     ) -> io::Result<Self> {
-        let listener = QuietListener::bind(setup.listen)?;
+        let listener = ThreadedListener::bind(setup.listen)?;
         let dial = setup.dial.clone();
-        let book = Book::load(&setup.folder);
+        let addresses = AddressTable::load(&setup.data_dir);
         let inner = Rc::new(RefCell::new(Inner {
             setup,
             known,
@@ -172,17 +172,17 @@ impl Peers {
             reserve,
             acknowledged: VecDeque::new(),
             save_running: false,
-            book,
-            book_unsaved: false,
-            book_saving: false,
-            dialled: BTreeSet::new(),
+            addresses,
+            addresses_dirty: false,
+            addresses_saving: false,
+            dialed: BTreeSet::new(),
             events: VecDeque::new(),
             event_bytes: 0,
             paused: Vec::new(),
             nodes: BTreeMap::new(),
             next_connection: 0,
-            strangers: Strangers::default(),
-            judged: Judged::default(),
+            unauthenticated: PendingConnections::default(),
+            checks: IdentityChecks::default(),
             ended: false,
         }));
         spawn_local(dialer::accept(Rc::clone(&inner), listener));
@@ -195,13 +195,13 @@ impl Peers {
 
     /// Records a new learner's address, as given by the operator.
     pub fn note_address(&self, node: NodeId, address: SocketAddr) {
-        let news = {
+        let updated = {
             let mut inner = self.inner.borrow_mut();
             let config = inner.known.config;
             // An address announced by the node itself takes precedence.
-            !inner.is_told(node) && inner.book.note(&config, node, address)
+            !inner.has_announced(node) && inner.addresses.insert(&config, node, address)
         };
-        if news {
+        if updated {
             address_table::changed(&self.inner);
         }
     }
@@ -222,7 +222,7 @@ impl Peers {
     }
 
     /// Updates the Raft state used in handshakes.
-    pub fn know(&self, known: Known) {
+    pub fn set_raft_state(&self, known: RaftState) {
         let before = std::mem::replace(&mut self.inner.borrow_mut().known, known);
         if before.config != known.config {
             address_table::dial_wanted(&self.inner);
@@ -276,7 +276,7 @@ impl Peers {
     }
 
     /// Whether `node` is a former member. `None` while the peers file is being written.
-    pub fn has_left(&self, node: NodeId) -> Option<bool> {
+    pub fn was_removed(&self, node: NodeId) -> Option<bool> {
         let inner = self.inner.borrow();
         let file = inner.file.as_ref()?;
         Some(file.registry().was_removed(node))
@@ -333,9 +333,9 @@ impl Inner {
     }
 
     /// Whether `node` is connected and has announced its address.
-    fn is_told(&self, node: NodeId) -> bool {
+    fn has_announced(&self, node: NodeId) -> bool {
         let node = self.nodes.get(&node);
-        node.is_some_and(|node| node.connections.iter().any(|c| c.told_address.get()))
+        node.is_some_and(|node| node.connections.iter().any(|c| c.announced_address.get()))
     }
 
     /// Registers an authenticated connection, and closes those from the node's earlier processes.
@@ -347,7 +347,7 @@ impl Inner {
             }
         }
         node.connections.push(Rc::clone(connection));
-        self.tell_addresses(connection);
+        self.send_addresses(connection);
         self.choose(connection.node);
     }
 
@@ -370,8 +370,8 @@ impl Inner {
             return;
         }
         let before = node.sending;
-        let dialled = node.connections.iter().find(|c| c.dialled);
-        node.sending = dialled.or(node.connections.last()).map(|c| c.id);
+        let dialed = node.connections.iter().find(|c| c.dialed);
+        node.sending = dialed.or(node.connections.last()).map(|c| c.id);
         match (before, node.sending) {
             (_, Some(_)) => self.push(Event::Connected(id)),
             (Some(_), None) => self.push(Event::Lost(id)),

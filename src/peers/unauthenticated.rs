@@ -8,50 +8,50 @@ use std::pin::pin;
 use std::rc::Rc;
 use std::task::{Poll, Waker};
 
-use crate::limits::PEER_STRANGERS;
+use crate::limits::PEER_UNAUTHENTICATED_MAX;
 
 /// Oldest first.
 #[derive(Default)]
-pub(super) struct Strangers(VecDeque<Rc<Stranger>>);
+pub(super) struct PendingConnections(VecDeque<Rc<PendingConnection>>);
 
 #[derive(Default)]
-pub(super) struct Stranger {
-    is_out: Cell<bool>,
+pub(super) struct PendingConnection {
+    is_evicted: Cell<bool>,
     waker: RefCell<Option<Waker>>,
 }
 
-impl Strangers {
+impl PendingConnections {
     /// Registers a connection, evicting the oldest if the limit is reached.
-    pub(super) fn come(&mut self) -> Rc<Stranger> {
-        if self.0.len() >= PEER_STRANGERS
+    pub(super) fn register(&mut self) -> Rc<PendingConnection> {
+        if self.0.len() >= PEER_UNAUTHENTICATED_MAX
             && let Some(oldest) = self.0.pop_front()
         {
-            oldest.put_out();
+            oldest.evict();
         }
-        let stranger = Rc::new(Stranger::default());
-        self.0.push_back(Rc::clone(&stranger));
-        stranger
+        let pending = Rc::new(PendingConnection::default());
+        self.0.push_back(Rc::clone(&pending));
+        pending
     }
 
     /// Unregisters a connection that has closed or authenticated.
-    pub(super) fn leave(&mut self, stranger: &Rc<Stranger>) {
-        self.0.retain(|other| !Rc::ptr_eq(other, stranger));
+    pub(super) fn unregister(&mut self, pending: &Rc<PendingConnection>) {
+        self.0.retain(|other| !Rc::ptr_eq(other, pending));
     }
 }
 
-impl Stranger {
-    fn put_out(&self) {
-        self.is_out.set(true);
+impl PendingConnection {
+    fn evict(&self) {
+        self.is_evicted.set(true);
         if let Some(waker) = self.waker.take() {
             waker.wake();
         }
     }
 
     /// Runs `future`, or returns `None` if the connection is evicted first.
-    pub(super) async fn while_in<F: Future>(&self, future: F) -> Option<F::Output> {
+    pub(super) async fn unless_evicted<F: Future>(&self, future: F) -> Option<F::Output> {
         let mut future = pin!(future);
         poll_fn(|cx| {
-            if self.is_out.get() {
+            if self.is_evicted.get() {
                 return Poll::Ready(None);
             }
             self.waker.replace(Some(cx.waker().clone()));
@@ -67,24 +67,26 @@ mod tests {
 
     use super::*;
 
-    fn is_in(stranger: &Stranger) -> bool {
-        let mut waits = pin!(stranger.while_in(std::future::pending::<()>()));
+    fn is_registered(pending: &PendingConnection) -> bool {
+        let mut waits = pin!(pending.unless_evicted(std::future::pending::<()>()));
         let mut cx = Context::from_waker(Waker::noop());
         waits.as_mut().poll(&mut cx).is_pending()
     }
 
     #[test]
     fn evicts_the_oldest_at_the_limit() {
-        let mut strangers = Strangers::default();
-        let mut all: Vec<Rc<Stranger>> = (0..PEER_STRANGERS).map(|_| strangers.come()).collect();
-        assert!(all.iter().all(|stranger| is_in(stranger)));
-        all.push(strangers.come());
-        assert!(!is_in(&all[0]) && all[1..].iter().all(|stranger| is_in(stranger)));
+        let mut unauthenticated = PendingConnections::default();
+        let mut all: Vec<Rc<PendingConnection>> = (0..PEER_UNAUTHENTICATED_MAX)
+            .map(|_| unauthenticated.register())
+            .collect();
+        assert!(all.iter().all(|pending| is_registered(pending)));
+        all.push(unauthenticated.register());
+        assert!(!is_registered(&all[0]) && all[1..].iter().all(|pending| is_registered(pending)));
         // An authenticated connection no longer counts and is never evicted.
-        strangers.leave(&all[1]);
-        all.push(strangers.come());
-        assert!(all[1..].iter().all(|stranger| is_in(stranger)));
-        all.push(strangers.come());
-        assert!(is_in(&all[1]) && !is_in(&all[2]) && is_in(&all[3]));
+        unauthenticated.unregister(&all[1]);
+        all.push(unauthenticated.register());
+        assert!(all[1..].iter().all(|pending| is_registered(pending)));
+        all.push(unauthenticated.register());
+        assert!(is_registered(&all[1]) && !is_registered(&all[2]) && is_registered(&all[3]));
     }
 }

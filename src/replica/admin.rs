@@ -6,114 +6,119 @@ use ticketing_raftlog::raft::{
     Change, ChangeRefusal, Config, Input, Role as RaftRole, Slot, TransferResult,
 };
 
-use crate::channels::admin::{Done, Order, Slip};
-use crate::limits::{DRAIN_AGAIN_MS, PUBLISH_CLUSTER_MS};
+use crate::channels::admin::{AdminCommand, AdminRequest, AdminResult};
+use crate::limits::{DRAIN_RETRY_MS, PUBLISH_CLUSTER_MS};
 use crate::metrics::cluster_view::{ClusterState, MemberView};
 use crate::runtime;
 
-use super::state::Role;
+use super::state::Replica;
 
 /// The state of admin commands in progress.
 #[derive(Debug, Default)]
-pub(super) struct Orders {
-    transfer: Option<Slip>,
+pub(super) struct AdminState {
+    transfer: Option<AdminRequest>,
     refused: Option<ChangeRefusal>,
     pub(super) drained: bool,
     // The earliest time for a drained leader's next transfer attempt.
-    drain_again_ms: u64,
+    next_transfer_ms: u64,
 }
 
-impl Orders {
+impl AdminState {
     /// Whether a drained leader should start another transfer now. It may have been re-elected
     /// after the previous one.
-    fn hands_over_again(&mut self, now_ms: u64) -> bool {
-        let is_due = self.drained && self.transfer.is_none() && now_ms >= self.drain_again_ms;
+    fn should_transfer(&mut self, now_ms: u64) -> bool {
+        let is_due = self.drained && self.transfer.is_none() && now_ms >= self.next_transfer_ms;
         if is_due {
-            self.drain_again_ms = now_ms + DRAIN_AGAIN_MS;
+            self.next_transfer_ms = now_ms + DRAIN_RETRY_MS;
         }
         is_due
     }
 }
 
-impl Role {
-    pub(super) fn take_order(&mut self, slip: Slip) {
+impl Replica {
+    pub(super) fn handle_admin(&mut self, request: AdminRequest) {
         if self.cluster.is_none() {
-            return slip.done(Done::Refused {
+            return request.done(AdminResult::Refused {
                 why: "this command requires a cluster, but the node runs in single mode".to_owned(),
             });
         }
         let config = self.core.config().config;
-        if let (Order::AddLearner { node, address }, Some(cluster)) = (slip.order, &self.cluster)
+        if let (AdminCommand::AddLearner { node, address }, Some(cluster)) =
+            (request.command, &self.cluster)
             && config.slot_of(node).is_none()
         {
             // Record the address even on a follower, which may be the leader when the command is
             // retried.
             cluster.peers.note_address(node, address);
         }
-        let leads = self.core.role() == RaftRole::Leader;
-        if !leads && slip.order != Order::Drain {
+        let is_leader = self.core.role() == RaftRole::Leader;
+        if !is_leader && request.command != AdminCommand::Drain {
             let leader_slot = self.leader_slot();
-            return slip.done(Done::NotLeader { leader_slot });
+            return request.done(AdminResult::NotLeader { leader_slot });
         }
-        let has_left = |node| self.cluster.as_ref()?.peers.has_left(node);
-        if let Some(done) = without_a_change(&config, slip.order, has_left) {
-            return slip.done(done);
+        let was_removed = |node| self.cluster.as_ref()?.peers.was_removed(node);
+        if let Some(done) = precheck(&config, request.command, was_removed) {
+            return request.done(done);
         }
-        let no_such_slot = || Done::Refused {
+        let no_such_slot = || AdminResult::Refused {
             why: format!(
                 "no such slot: this cluster has {} slots, numbered from 0",
                 config.voters().len()
             ),
         };
-        match slip.order {
-            Order::AddLearner { node, .. } => self.change(&slip, Change::AddLearner { node }),
-            Order::RemoveLearner(node) => self.change(&slip, Change::RemoveLearner { node }),
-            Order::Replace { slot, new } => {
+        match request.command {
+            AdminCommand::AddLearner { node, .. } => {
+                self.change(&request, Change::AddLearner { node })
+            }
+            AdminCommand::RemoveLearner(node) => {
+                self.change(&request, Change::RemoveLearner { node })
+            }
+            AdminCommand::Replace { slot, new } => {
                 let slot = Slot(slot);
                 let Some(&old) = config.voters().get(usize::from(slot.0)) else {
-                    return slip.done(no_such_slot());
+                    return request.done(no_such_slot());
                 };
                 if old == self.node_id {
                     // The CLI retries the command on the new leader.
                     self.step(Input::Transfer { to: None });
-                    return slip.done(Done::Later {
+                    return request.done(AdminResult::Later {
                         why: "the node being replaced is the leader; transferring leadership first"
                             .to_owned(),
                     });
                 }
-                self.change(&slip, Change::Replace { slot, old, new });
+                self.change(&request, Change::Replace { slot, old, new });
             }
-            Order::Transfer(slot) => {
+            AdminCommand::Transfer(slot) => {
                 let to = slot.map(|slot| config.voters().get(usize::from(slot)).copied());
                 if to == Some(None) {
-                    return slip.done(no_such_slot());
+                    return request.done(no_such_slot());
                 }
                 if to == Some(Some(self.node_id)) {
-                    return slip.done(Done::Accepted);
+                    return request.done(AdminResult::Accepted);
                 }
-                self.transfer(slip, to.flatten());
+                self.transfer(request, to.flatten());
             }
-            Order::Drain => {
+            AdminCommand::Drain => {
                 if let Some(cluster) = &mut self.cluster {
-                    cluster.orders.drained = true;
+                    cluster.admin.drained = true;
                 }
-                if leads {
-                    self.transfer(slip, None);
+                if is_leader {
+                    self.transfer(request, None);
                 } else {
-                    slip.done(Done::Accepted);
+                    request.done(AdminResult::Accepted);
                 }
             }
         }
     }
 
-    fn transfer(&mut self, slip: Slip, to: Option<NodeId>) {
+    fn transfer(&mut self, request: AdminRequest, to: Option<NodeId>) {
         if let Some(cluster) = &mut self.cluster {
-            if cluster.orders.transfer.is_some() {
-                return slip.done(Done::Later {
+            if cluster.admin.transfer.is_some() {
+                return request.done(AdminResult::Later {
                     why: "a leadership transfer is in progress".to_owned(),
                 });
             }
-            cluster.orders.transfer = Some(slip);
+            cluster.admin.transfer = Some(request);
         }
         self.step(Input::Transfer { to });
     }
@@ -122,42 +127,42 @@ impl Role {
     pub(super) fn transfer_ended(&mut self, result: TransferResult) {
         let leader_slot = self.leader_slot();
         let done = match result {
-            TransferResult::SteppedDown => Done::Accepted,
-            TransferResult::NotLeader => Done::NotLeader { leader_slot },
-            TransferResult::TimedOut => Done::Later {
+            TransferResult::SteppedDown => AdminResult::Accepted,
+            TransferResult::NotLeader => AdminResult::NotLeader { leader_slot },
+            TransferResult::TimedOut => AdminResult::Later {
                 why: "the leadership transfer timed out".to_owned(),
             },
-            TransferResult::Busy => Done::Later {
+            TransferResult::Busy => AdminResult::Later {
                 why: "a leadership transfer is in progress".to_owned(),
             },
-            TransferResult::NoTarget => Done::Later {
+            TransferResult::NoTarget => AdminResult::Later {
                 why: "no eligible target: it must be reachable, not drained, have free disk \
                      space, and have accepted clients for 4 s"
                     .to_owned(),
             },
         };
         tracing::info!("leadership transfer: {done}");
-        if let Some(slip) = self.cluster.as_mut().and_then(|c| c.orders.transfer.take()) {
-            slip.done(done);
+        if let Some(request) = self.cluster.as_mut().and_then(|c| c.admin.transfer.take()) {
+            request.done(done);
         }
     }
 
-    fn change(&mut self, slip: &Slip, change: Change) {
+    fn change(&mut self, request: &AdminRequest, change: Change) {
         if let Some(cluster) = &mut self.cluster {
-            cluster.orders.refused = None;
+            cluster.admin.refused = None;
         }
         self.step(Input::Change(change));
-        let refused = self.cluster.as_mut().and_then(|c| c.orders.refused.take());
+        let refused = self.cluster.as_mut().and_then(|c| c.admin.refused.take());
         let leader_slot = self.leader_slot();
-        let later = |why: &str| Done::Later {
+        let later = |why: &str| AdminResult::Later {
             why: why.to_owned(),
         };
-        let refuse = |why: &str| Done::Refused {
+        let refuse = |why: &str| AdminResult::Refused {
             why: why.to_owned(),
         };
-        slip.done(match refused {
-            None => Done::Accepted,
-            Some(ChangeRefusal::NotLeader) => Done::NotLeader { leader_slot },
+        request.done(match refused {
+            None => AdminResult::Accepted,
+            Some(ChangeRefusal::NotLeader) => AdminResult::NotLeader { leader_slot },
             Some(ChangeRefusal::NotReady) => later("the new leader is not ready yet"),
             Some(ChangeRefusal::Busy) => later("another membership change is in progress"),
             Some(ChangeRefusal::Transferring) => later("a leadership transfer is in progress"),
@@ -179,7 +184,7 @@ impl Role {
 
     pub(super) fn change_refused(&mut self, reason: ChangeRefusal) {
         if let Some(cluster) = &mut self.cluster {
-            cluster.orders.refused = Some(reason);
+            cluster.admin.refused = Some(reason);
         }
     }
 
@@ -194,14 +199,14 @@ impl Role {
         let Some(cluster) = &mut self.cluster else {
             return;
         };
-        let is_news = cluster.published.1 != (self.ready, leader_slot);
-        if !is_news && now_ms < cluster.published.0 + PUBLISH_CLUSTER_MS {
+        let changed = cluster.published.1 != (self.ready, leader_slot);
+        if !changed && now_ms < cluster.published.0 + PUBLISH_CLUSTER_MS {
             return;
         }
         cluster.published = (now_ms, (self.ready, leader_slot));
         let entry = self.core.config();
         let config = entry.config;
-        let leads = self.core.role() == RaftRole::Leader;
+        let is_leader = self.core.role() == RaftRole::Leader;
         let member = |node| {
             let is_self = node == self.node_id;
             let progress = self.core.peers().find(|peer| peer.node == node);
@@ -217,7 +222,7 @@ impl Role {
             } else {
                 "follower"
             };
-            let heard = progress.filter(|_| leads && !is_self);
+            let heard = progress.filter(|_| is_leader && !is_self);
             MemberView {
                 slot: config.slot_of(node).map(|slot| slot.0),
                 node_id: node.to_string(),
@@ -252,12 +257,12 @@ impl Role {
             members,
         };
         cluster.view.set(runtime::unix_ms(), state);
-        let hands_over = self.ready && cluster.orders.hands_over_again(now_ms);
-        if is_news {
+        let transfer_due = self.ready && cluster.admin.should_transfer(now_ms);
+        if changed {
             // The state hash verdict depends on which node is the leader.
-            self.judge_hashes();
+            self.compare_hashes();
         }
-        if hands_over {
+        if transfer_due {
             self.step(Input::Transfer { to: None });
         }
     }
@@ -266,22 +271,22 @@ impl Role {
 /// Returns the result of a command that needs no membership change, because it is a retry of a
 /// completed one or is invalid.
 ///
-/// `has_left` reports whether a node is a former member, or `None` if that is temporarily unknown.
-fn without_a_change(
+/// `was_removed` reports whether a node is a former member, or `None` if that is temporarily unknown.
+fn precheck(
     config: &Config,
-    order: Order,
-    has_left: impl Fn(NodeId) -> Option<bool>,
-) -> Option<Done> {
-    let refused = |why: String| Some(Done::Refused { why });
-    match order {
-        Order::AddLearner { node, .. } => {
+    command: AdminCommand,
+    was_removed: impl Fn(NodeId) -> Option<bool>,
+) -> Option<AdminResult> {
+    let refused = |why: String| Some(AdminResult::Refused { why });
+    match command {
+        AdminCommand::AddLearner { node, .. } => {
             if config.learners().contains(&node) {
-                return Some(Done::Accepted);
+                return Some(AdminResult::Accepted);
             }
             let slot = config.slot_of(node)?.0;
             refused(format!("node {node} is already the voter of slot {slot}"))
         }
-        Order::RemoveLearner(node) => {
+        AdminCommand::RemoveLearner(node) => {
             if let Some(Slot(slot)) = config.slot_of(node) {
                 return refused(format!(
                     "node {node} is the voter of slot {slot}; voters can only be replaced \
@@ -291,27 +296,27 @@ fn without_a_change(
             if config.is_member(node) {
                 return None;
             }
-            match has_left(node) {
-                Some(true) => Some(Done::Accepted),
+            match was_removed(node) {
+                Some(true) => Some(AdminResult::Accepted),
                 Some(false) => refused(format!(
                     "node {node} has never been a member; see `ticketing member list`"
                 )),
-                None => Some(Done::Later {
+                None => Some(AdminResult::Later {
                     why: "the list of former members is being updated".to_owned(),
                 }),
             }
         }
-        Order::Replace { slot, new } => {
+        AdminCommand::Replace { slot, new } => {
             let in_slot = config.slot_of(new)?.0;
             if in_slot == slot {
-                return Some(Done::Accepted);
+                return Some(AdminResult::Accepted);
             }
             refused(format!(
                 "node {new} is already the voter of slot {in_slot}; create a new node (ticketing \
                  cluster add-node --slot {slot})"
             ))
         }
-        Order::Transfer(_) | Order::Drain => None,
+        AdminCommand::Transfer(_) | AdminCommand::Drain => None,
     }
 }
 
@@ -321,12 +326,12 @@ mod tests {
 
     #[test]
     fn drained_leader_retries_transfer_periodically() {
-        let mut orders = Orders::default();
-        assert!(!orders.hands_over_again(10), "it is not drained");
-        orders.drained = true;
-        assert!(orders.hands_over_again(10));
-        assert!(!orders.hands_over_again(10 + DRAIN_AGAIN_MS - 1));
-        assert!(orders.hands_over_again(10 + DRAIN_AGAIN_MS));
+        let mut admin = AdminState::default();
+        assert!(!admin.should_transfer(10), "it is not drained");
+        admin.drained = true;
+        assert!(admin.should_transfer(10));
+        assert!(!admin.should_transfer(10 + DRAIN_RETRY_MS - 1));
+        assert!(admin.should_transfer(10 + DRAIN_RETRY_MS));
     }
 
     const LEARNER: NodeId = NodeId([9; 16]);
@@ -336,15 +341,15 @@ mod tests {
         NodeId([slot + 1; 16])
     }
 
-    fn answer(order: Order) -> Option<Done> {
+    fn result_of(command: AdminCommand) -> Option<AdminResult> {
         let voters = [voter(0), voter(1), voter(2)];
         let config = Config::new(&voters, &[LEARNER]).expect("valid");
-        without_a_change(&config, order, |node| Some(node == LEFT))
+        precheck(&config, command, |node| Some(node == LEFT))
     }
 
-    fn refusal(order: Order) -> String {
-        match answer(order) {
-            Some(Done::Refused { why }) => why,
+    fn refusal(command: AdminCommand) -> String {
+        match result_of(command) {
+            Some(AdminResult::Refused { why }) => why,
             other => panic!("{other:?}"),
         }
     }
@@ -354,14 +359,17 @@ mod tests {
         let address = ([127, 0, 0, 1], 6225).into();
         let node = LEARNER;
         assert_eq!(
-            answer(Order::AddLearner { node, address }),
-            Some(Done::Accepted)
+            result_of(AdminCommand::AddLearner { node, address }),
+            Some(AdminResult::Accepted)
         );
-        assert_eq!(answer(Order::RemoveLearner(LEFT)), Some(Done::Accepted));
+        assert_eq!(
+            result_of(AdminCommand::RemoveLearner(LEFT)),
+            Some(AdminResult::Accepted)
+        );
         let new = voter(1);
         assert_eq!(
-            answer(Order::Replace { slot: 1, new }),
-            Some(Done::Accepted)
+            result_of(AdminCommand::Replace { slot: 1, new }),
+            Some(AdminResult::Accepted)
         );
     }
 
@@ -369,10 +377,12 @@ mod tests {
     fn rejects_a_voter_where_a_learner_is_expected() {
         let address = ([127, 0, 0, 1], 6225).into();
         let node = voter(2);
-        assert!(refusal(Order::AddLearner { node, address }).contains("the voter of slot 2"));
-        assert!(refusal(Order::RemoveLearner(node)).contains("member replace --slot 2"));
+        assert!(
+            refusal(AdminCommand::AddLearner { node, address }).contains("the voter of slot 2")
+        );
+        assert!(refusal(AdminCommand::RemoveLearner(node)).contains("member replace --slot 2"));
         for slot in [0, 9] {
-            let why = refusal(Order::Replace { slot, new: node });
+            let why = refusal(AdminCommand::Replace { slot, new: node });
             assert!(why.contains("the voter of slot 2"), "{why}");
         }
     }
@@ -380,17 +390,17 @@ mod tests {
     #[test]
     fn rejects_removal_of_an_unknown_node() {
         let typo = NodeId([0xAB; 16]);
-        assert!(refusal(Order::RemoveLearner(typo)).contains("never been a member"));
+        assert!(refusal(AdminCommand::RemoveLearner(typo)).contains("never been a member"));
     }
 
     #[test]
     fn real_changes_go_to_raft() {
         let address = ([127, 0, 0, 1], 6225).into();
         let node = NodeId([0xAB; 16]);
-        assert_eq!(answer(Order::AddLearner { node, address }), None);
-        assert_eq!(answer(Order::RemoveLearner(LEARNER)), None);
+        assert_eq!(result_of(AdminCommand::AddLearner { node, address }), None);
+        assert_eq!(result_of(AdminCommand::RemoveLearner(LEARNER)), None);
         assert_eq!(
-            answer(Order::Replace {
+            result_of(AdminCommand::Replace {
                 slot: 0,
                 new: LEARNER
             }),

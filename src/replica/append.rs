@@ -9,26 +9,26 @@ use ticketing_raftlog::{
     BatchBuilder, Durability, HardStateStore, LogIndex, NeedSegment, PendingWrite,
 };
 
-use crate::channels::messages::FromConsensus;
+use crate::channels::messages::FromReplica;
 use crate::limits::{
     FULL_REMINDER_MS, IDLE_MARK_MS, PROPOSALS_AHEAD, SPARE_RETRY_MS, SPARES_AHEAD_IDLE_MS,
     SPARES_AHEAD_RETRY_MS,
 };
-use crate::locks::Fate;
+use crate::locks::ProposalOutcome;
 use crate::runtime;
 
 use super::disk::{Append, Appended};
 use super::jobs::{self, Done, Job};
-use super::proposal_batch::{Filled, Gathering};
-use super::shutdown::Stop;
-use super::state::Role;
+use super::proposal_batch::{Filled, ProposalQueue};
+use super::shutdown::ShutdownPhase;
+use super::state::Replica;
 use super::tail::{Entries, Proposing};
-use crate::runtime::disk::{fatal_unless, is_full};
+use crate::runtime::disk::{exit_on_disk_error, is_full};
 
 /// Bounds the appends per loop iteration when they complete synchronously (memory durability).
 const APPENDS_PER_TURN: usize = 8;
 
-impl Role {
+impl Replica {
     /// Starts disk work until the disk is busy or nothing is left.
     pub(super) fn next_work(&mut self, now_ms: u64) {
         let mut appends = 0;
@@ -61,7 +61,7 @@ impl Role {
     fn waits_for_store(&self) -> bool {
         let needed = self.hard_state_due.is_some()
             || self.ceiling_due().is_some()
-            || self.stop != Stop::Serving;
+            || self.stop != ShutdownPhase::Serving;
         self.store.is_none() && needed
     }
 
@@ -69,7 +69,7 @@ impl Role {
     /// next append.
     fn ceiling_due(&self) -> Option<LogIndex> {
         self.log
-            .ceiling_due(self.tail.anew_behind().map(LogIndex::next))
+            .ceiling_due(self.tail.pending_reset().map(LogIndex::next))
     }
 
     fn next_job(&mut self, now_ms: u64) -> Option<Job> {
@@ -84,7 +84,7 @@ impl Role {
             let store = self.take_store();
             return Some(jobs::ceiling(store, ceiling));
         }
-        if self.stop == Stop::Closing && !self.log.has_spare() {
+        if self.stop == ShutdownPhase::Closing && !self.log.has_spare() {
             // Shutdown must not wait for disk space. The blocked batch was never written, and all
             // clients have disconnected.
             if let Some(batch) = self.blocked.take() {
@@ -92,19 +92,19 @@ impl Role {
                     entries = batch.entries(),
                     "shutting down with unwritten entries because the disk is full"
                 );
-                self.proposals = Gathering::default();
+                self.proposals = ProposalQueue::default();
                 // Later entries must be dropped too, or they would be written at the wrong indexes.
-                self.tail.leave_out();
+                self.tail.discard();
                 return self.close();
             }
         }
-        if let Some(mut batch) = self.blocked.take().or_else(|| self.gather()) {
+        if let Some(mut batch) = self.blocked.take().or_else(|| self.build_batch()) {
             batch.set_time(runtime::unix_ms());
             let sealed = self.log.finish(batch);
             self.write(sealed, self.durability);
             return None;
         }
-        if self.stop != Stop::Serving {
+        if self.stop != ShutdownPhase::Serving {
             return self.close();
         }
         if self.log.needs_mark() && !self.starved && now_ms >= self.idle_since_ms + IDLE_MARK_MS {
@@ -116,7 +116,7 @@ impl Role {
 
     /// Builds the next batch from entries that Raft has already appended, or else from new
     /// proposals.
-    fn gather(&mut self) -> Option<BatchBuilder> {
+    fn build_batch(&mut self) -> Option<BatchBuilder> {
         if let Some(batch) = self.tail.next_batch(&self.log, &mut self.buffer) {
             return Some(batch);
         }
@@ -196,17 +196,17 @@ impl Role {
     }
 
     /// Reports queued proposals from an earlier term to their shards as dropped.
-    pub(super) fn hand_back_stale(&mut self) {
+    pub(super) fn drop_stale_proposals(&mut self) {
         if self.proposals.is_empty() {
             return;
         }
         for (shard, stale) in self.proposals.drop_stale(self.leading) {
             let commands = stale.payloads().map(<[u8]>::to_vec).collect();
-            self.fan_out.tell(
+            self.dispatcher.send_to(
                 shard,
-                FromConsensus::Dropped {
+                FromReplica::Dropped {
                     commands,
-                    fate: Fate::Dropped,
+                    outcome: ProposalOutcome::Dropped,
                 },
             );
         }
@@ -234,7 +234,7 @@ impl Role {
             Err(NeedSegment { batch }) => {
                 self.starved = true;
                 self.disk.close_segment();
-                if let Some(index) = self.tail.anew_behind() {
+                if let Some(index) = self.tail.pending_reset() {
                     self.log.discard_if_superseded(index);
                 }
                 // An empty batch is only a sync mark, which is recreated later.
@@ -251,7 +251,7 @@ impl Role {
     }
 
     pub(super) fn appended(&mut self, appended: Appended) {
-        fatal_unless(appended.result, "appending to the log");
+        exit_on_disk_error(appended.result, "appending to the log");
         let Some((write, synced)) = self.writing.take() else {
             unreachable!("an append completed without being started");
         };
@@ -265,10 +265,10 @@ impl Role {
         self.snapshots.appended(bytes, u64::from(write.entries));
         self.counters.batches.add(1);
         self.counters.commands.add(u64::from(write.entries));
-        self.counters.append_us.note(appended.took_us);
+        self.counters.append_us.record(appended.elapsed_us);
         let epoch = self.tail.written();
         if write.entries > 0 {
-            self.counters.batch_entries.note(write.entries.into());
+            self.counters.batch_entries.record(write.entries.into());
             self.idle_since_ms = self.clock.now_ms();
             self.step(Input::Persisted {
                 epoch,
@@ -284,12 +284,12 @@ impl Role {
                 state,
                 result,
             } => {
-                fatal_unless(result, "persisting term and vote");
+                exit_on_disk_error(result, "persisting term and vote");
                 self.second_slot = Some(jobs::second_slot(store));
                 self.step(Input::HardStatePersisted(state));
             }
             Done::SecondSlot { store, result } => {
-                fatal_unless(result, "persisting the second copy of term and vote");
+                exit_on_disk_error(result, "persisting the second copy of term and vote");
                 self.store = Some(store);
             }
             Done::Ceiling {
@@ -297,16 +297,16 @@ impl Role {
                 ceiling,
                 result,
             } => {
-                fatal_unless(result, "persisting the log index ceiling");
+                exit_on_disk_error(result, "persisting the log index ceiling");
                 self.store = Some(store);
                 self.log.ceiling_raised(ceiling);
             }
             Done::AllSynced(result) => {
-                fatal_unless(result, "syncing the log");
+                exit_on_disk_error(result, "syncing the log");
                 self.log.synced(self.log.written_end());
             }
             Done::CleanStop { store, result } => {
-                fatal_unless(result, "recording the clean shutdown");
+                exit_on_disk_error(result, "recording the clean shutdown");
                 self.store = Some(store);
             }
             Done::Spare(Ok(segment)) => {
@@ -314,15 +314,18 @@ impl Role {
                 self.starved = false;
                 if let Some(since_ms) = self.full_since_ms.take() {
                     self.step(Input::DiskSpace { has_space: true });
-                    self.tell_room();
-                    if self.full_told_ms.is_some_and(|told_ms| told_ms >= since_ms) {
+                    self.update_admission();
+                    if self
+                        .full_warned_ms
+                        .is_some_and(|warned_ms| warned_ms >= since_ms)
+                    {
                         tracing::warn!("disk space is available again; accepting acquires");
                     }
                 }
             }
             Done::Spare(Err(error)) if is_full(&error) => {
                 self.log.spare_failed();
-                self.snapshots.press();
+                self.snapshots.on_disk_full();
                 let now_ms = self.clock.now_ms();
                 self.spare_retry_ms = now_ms + SPARE_RETRY_MS;
                 self.disk_full(now_ms, &error);
@@ -333,7 +336,7 @@ impl Role {
                 self.ahead_retry_ms = self.clock.now_ms() + SPARES_AHEAD_RETRY_MS;
             }
             Done::Spare(Err(error)) | Done::SpareAhead(Err(error)) => {
-                fatal_unless(Err(error), "creating a log segment");
+                exit_on_disk_error(Err(error), "creating a log segment");
             }
         }
     }
@@ -343,11 +346,11 @@ impl Role {
     fn disk_full(&mut self, now_ms: u64, error: &io::Error) {
         let since_ms = *self.full_since_ms.get_or_insert(now_ms);
         self.step(Input::DiskSpace { has_space: false });
-        self.tell_room();
+        self.update_admission();
         // Rate-limit across episodes: each snapshot may free space only briefly.
-        let told_ms = self.full_told_ms;
-        if told_ms.is_none_or(|told_ms| now_ms >= told_ms + FULL_REMINDER_MS) {
-            self.full_told_ms = Some(now_ms);
+        let warned_ms = self.full_warned_ms;
+        if warned_ms.is_none_or(|warned_ms| now_ms >= warned_ms + FULL_REMINDER_MS) {
+            self.full_warned_ms = Some(now_ms);
             tracing::warn!(
                 full_ms = now_ms - since_ms,
                 "cannot allocate a log segment ({error}); acquires get Busy while releases and \
@@ -357,11 +360,11 @@ impl Role {
     }
 
     /// Updates the flag that makes the shards reject acquires.
-    pub(super) fn tell_room(&self) {
-        let room = self.full_since_ms.is_none()
+    pub(super) fn update_admission(&self) {
+        let has_space = self.full_since_ms.is_none()
             && (self.cluster.is_none() || self.core.quorum_has_space())
             && !self.diverged;
-        self.signals.set_log_full(!room);
+        self.flags.set_log_full(!has_space);
     }
 
     pub(super) fn want_spare(&mut self, now_ms: u64) {
@@ -369,17 +372,17 @@ impl Role {
             return;
         }
         if now_ms >= self.spare_retry_ms
-            && !self.snapshots.is_making_room()
+            && !self.snapshots.is_freeing_space()
             && let Some(spec) = self.log.wants_spare()
         {
             // The disk reserve is meant for a snapshot. Spend it on a segment only if appends are
             // blocked and no snapshot can free space.
             let no_snapshot = !self.ready && self.cluster.is_none()
-                || self.snapshots.are_no_help(&self.log)
-                || self.tail.begins_anew();
-            let takes_room = spec.reuse.is_none();
+                || self.snapshots.cannot_free_space(&self.log)
+                || self.tail.is_resetting();
+            let needs_space = spec.reuse.is_none();
             let use_reserve =
-                takes_room && self.starved && self.full_since_ms.is_some() && no_snapshot;
+                needs_space && self.starved && self.full_since_ms.is_some() && no_snapshot;
             self.spare_job = Some(jobs::spare(spec, self.log.reserve(), use_reserve));
         } else if self.spare_ahead_ms().is_some_and(|at_ms| now_ms >= at_ms)
             && let Some(spec) = self.log.wants_spare_ahead()
@@ -391,10 +394,10 @@ impl Role {
     /// When to preallocate another segment, or `None` if none is wanted now.
     pub(super) fn spare_ahead_ms(&self) -> Option<u64> {
         let has_time = self.spare_job.is_none()
-            && self.stop == Stop::Serving
+            && self.stop == ShutdownPhase::Serving
             && self.restore.is_none()
             && self.full_since_ms.is_none()
-            && !self.snapshots.is_pressed();
+            && !self.snapshots.is_disk_full();
         let idle_ms = self.idle_since_ms + SPARES_AHEAD_IDLE_MS;
         (has_time && self.log.could_use_spare_ahead()).then(|| idle_ms.max(self.ahead_retry_ms))
     }

@@ -13,21 +13,21 @@ use ticketing_raftlog::{
     ClusterId, Log, LogIndex, NodeId, PeersFile, RecordKind, Reserve, SnapshotReader, Term,
 };
 
-use crate::channels::messages::{FromConsensus, Lead};
-use crate::limits::{FIT_TO_LEAD_AFTER_MS, LAST_WORDS, PEER_EVENTS_PER_TURN};
-use crate::locks::Fate;
+use crate::channels::messages::{FromReplica, LeaderState};
+use crate::limits::{FIT_TO_LEAD_AFTER_MS, PEER_EVENTS_PER_TURN, REMOVED_LEADER_EXIT_DELAY};
+use crate::locks::ProposalOutcome;
 use crate::metrics::cluster_view::ClusterView;
-use crate::peers::{self, Event, Known, Peers, Received};
+use crate::peers::{self, Event, Peers, RaftState, Received};
 use crate::runtime;
 use crate::runtime::fatal::Fatal;
 
 use super::Setup;
-use super::admin::Orders;
+use super::admin::AdminState;
 use super::hashes::Hashes;
 use super::install::{Incoming, Sending, identity_of};
-use super::outcomes::{Fates, Pending};
-use super::shutdown::Stop;
-use super::state::Role;
+use super::outcomes::{Pending, PendingOutcomes};
+use super::shutdown::ShutdownPhase;
+use super::state::Replica;
 
 /// The replica's parameters in cluster mode.
 #[derive(Debug)]
@@ -51,28 +51,28 @@ pub struct ClusterSetup {
 /// Replica state that exists only in cluster mode.
 pub(super) struct Cluster {
     pub(super) peers: Peers,
-    pub(super) fates: Fates,
+    pub(super) outcomes: PendingOutcomes,
     pub(super) sending: Sending,
     pub(super) incoming: Incoming,
     pub(super) slot: u8,
-    pub(super) folder: PathBuf,
+    pub(super) data_dir: PathBuf,
     pub(super) cluster_id: ClusterId,
     pub(super) view: Arc<ClusterView>,
     // The last publication's time and `(ready, leader slot)`. A change of the latter is published
     // immediately.
     pub(super) published: (u64, (bool, Option<u8>)),
-    pub(super) orders: Orders,
+    pub(super) admin: AdminState,
     pub(super) hashes: Hashes,
-    standing: RefusalTracker,
-    confirms: BTreeMap<u64, (u16, u64)>,
-    next_confirm: u64,
+    refusals: RefusalTracker,
+    pending_reads: BTreeMap<u64, (u16, u64)>,
+    last_read_id: u64,
     // Successful ReadIndex requests waiting for dispatch to pass their index, as `(index, shard,
     // request)`.
-    confirmed: VecDeque<(LogIndex, u16, u64)>,
+    read_ready: VecDeque<(LogIndex, u16, u64)>,
     committed: Config,
     listening_since_ms: Option<u64>,
-    is_fit: bool,
-    told_room: bool,
+    is_eligible: bool,
+    quorum_had_space: bool,
     // This leader was removed from the cluster, and exits after stepping down.
     is_leaving: bool,
 }
@@ -139,9 +139,9 @@ fn extents(log: &Log) -> Vec<Extent> {
 }
 
 /// Exits permanently because this node was removed from the cluster.
-fn retire(folder: &Path) -> ! {
+fn retire(data_dir: &Path) -> ! {
     Fatal::Replaced.retire(
-        folder,
+        data_dir,
         "this node was replaced; its data directory can be deleted",
     )
 }
@@ -158,7 +158,7 @@ impl Cluster {
         let node_id = setup.peers.node_id;
         let cluster_id = setup.peers.cluster_id;
         let listen = setup.peers.listen;
-        let folder = setup.peers.folder.clone();
+        let data_dir = setup.peers.data_dir.clone();
         let peers = Peers::start(setup.peers, known, setup.file, reserve).unwrap_or_else(|error| {
             Fatal::Listen.exit(format_args!(
                 "cannot listen for peers on {listen}: {error}; is another process using it?"
@@ -166,36 +166,36 @@ impl Cluster {
         });
         Self {
             peers,
-            fates: Fates::default(),
+            outcomes: PendingOutcomes::default(),
             sending: Sending::new(snapshot),
             incoming: Incoming::default(),
             slot: setup.slot,
-            folder,
+            data_dir,
             cluster_id,
             view: setup.view,
             published: (0, (false, None)),
-            orders: Orders::default(),
+            admin: AdminState::default(),
             hashes: Hashes::default(),
-            standing: RefusalTracker::new(node_id),
-            confirms: BTreeMap::new(),
-            next_confirm: 0,
-            confirmed: VecDeque::new(),
+            refusals: RefusalTracker::new(node_id),
+            pending_reads: BTreeMap::new(),
+            last_read_id: 0,
+            read_ready: VecDeque::new(),
             committed: core
                 .config_at(core.commit())
                 .map_or(Config::unknown(), |entry| entry.config),
             listening_since_ms: None,
-            is_fit: false,
-            told_room: true,
+            is_eligible: false,
+            quorum_had_space: true,
             is_leaving: false,
         }
     }
 }
 
-fn known(core: &Core) -> Known {
+fn known(core: &Core) -> RaftState {
     let last = core.last_index();
-    Known {
+    RaftState {
         config: core.config().config,
-        leads: core.role() == ticketing_raftlog::raft::Role::Leader,
+        is_leader: core.role() == ticketing_raftlog::raft::Role::Leader,
         term: core.term(),
         last: EntryId {
             term: core.term_at(last).unwrap_or_default(),
@@ -204,9 +204,9 @@ fn known(core: &Core) -> Known {
     }
 }
 
-impl Role {
+impl Replica {
     /// Handles queued peer events.
-    pub(super) fn take_events(&mut self, now_ms: u64) {
+    pub(super) fn handle_peer_events(&mut self, now_ms: u64) {
         for _ in 0..PEER_EVENTS_PER_TURN {
             let Some(cluster) = &self.cluster else {
                 return;
@@ -229,20 +229,20 @@ impl Role {
                     self.step(Input::PeerLost { peer });
                 }
                 Event::Refused(peer) => self.step(Input::PeerRefused { peer }),
-                Event::Frame(from, received) => self.take_frame(from, received, now_ms),
-                Event::Welcome(by) => {
+                Event::Frame(from, received) => self.handle_frame(from, received, now_ms),
+                Event::Accepted(by) => {
                     if let Some(cluster) = &mut self.cluster {
-                        cluster.standing.record_admission(by);
+                        cluster.refusals.record_admission(by);
                     }
                 }
-                Event::Unwelcome(by, reason) => self.unwelcome(by, reason, now_ms),
+                Event::Rejected(by, reason) => self.on_rejected(by, reason, now_ms),
             }
         }
         // More events may be queued. Continue in the next iteration.
         self.doorbell.ring();
     }
 
-    fn take_frame(&mut self, from: NodeId, received: Received, now_ms: u64) {
+    fn handle_frame(&mut self, from: NodeId, received: Received, now_ms: u64) {
         match received {
             Received::Raft { message, bytes } => {
                 self.note_acknowledgement(from, &message, now_ms);
@@ -256,13 +256,14 @@ impl Role {
                     && self.core.leader() == Some(from)
                     && let Some(slot) = slot
                 {
-                    self.fan_out.tell_all(|| FromConsensus::LeaderReady(slot.0));
+                    self.dispatcher
+                        .broadcast(|| FromReplica::LeaderReady(slot.0));
                 }
             }
             Received::Release { number, token, key } => {
                 if self.ready {
-                    self.fan_out
-                        .tell_owner(&key, |key| FromConsensus::PeerRelease {
+                    self.dispatcher
+                        .send_to_owner(&key, |key| FromReplica::PeerRelease {
                             peer: from,
                             number,
                             key: key.to_vec(),
@@ -271,10 +272,10 @@ impl Role {
                 }
             }
             Received::ReleaseReply { number } => {
-                self.fan_out
-                    .tell_all(|| FromConsensus::OrphanDone { token: number });
+                self.dispatcher
+                    .broadcast(|| FromReplica::OrphanDone { token: number });
             }
-            Received::StateHash { index, hash } => self.hash_told(from, index, hash),
+            Received::StateHash { index, hash } => self.on_peer_hash(from, index, hash),
         }
     }
 
@@ -291,30 +292,30 @@ impl Role {
         }
     }
 
-    fn unwelcome(&mut self, by: NodeId, reason: Reason, now_ms: u64) {
+    fn on_rejected(&mut self, by: NodeId, reason: Reason, now_ms: u64) {
         let config = self.core.config().config;
         let Some(cluster) = &mut self.cluster else {
             return;
         };
-        cluster.standing.refused(&config, by, reason, now_ms);
-        if let Outcome::Exit(reason) = cluster.standing.outcome(&config) {
+        cluster.refusals.refused(&config, by, reason, now_ms);
+        if let Outcome::Exit(reason) = cluster.refusals.outcome(&config) {
             match reason {
                 // Do not retire the data directory: this process may have the original, and the
                 // other one the copy.
-                Reason::DuplicateProcess => Fatal::Unwelcome.exit(reason),
-                Reason::Replaced => Fatal::Replaced.retire(&cluster.folder, reason),
-                _ => Fatal::Unwelcome.retire(&cluster.folder, reason),
+                Reason::DuplicateProcess => Fatal::Rejected.exit(reason),
+                Reason::Replaced => Fatal::Replaced.retire(&cluster.data_dir, reason),
+                _ => Fatal::Rejected.retire(&cluster.data_dir, reason),
             }
         }
-        if reason == Reason::Replaced && self.core.leader().is_none() && !self.signals.shut() {
+        if reason == Reason::Replaced && self.core.leader().is_none() && !self.flags.suspended() {
             tracing::warn!(
                 %by,
                 "a minority of peers report that this node was replaced; disconnecting clients \
                  until a leader makes contact"
             );
-            self.signals.set_shut(true);
-            self.fan_out
-                .tell_all(|| FromConsensus::Lead(Lead::Follows(None)));
+            self.flags.set_suspended(true);
+            self.dispatcher
+                .broadcast(|| FromReplica::LeaderState(LeaderState::Follower(None)));
         }
     }
 
@@ -340,7 +341,7 @@ impl Role {
     }
 
     /// Announces to peers and local clients that this leader is ready.
-    pub(super) fn tell_ready(&mut self, term: Term) {
+    pub(super) fn announce_ready(&mut self, term: Term) {
         let Some(cluster) = &self.cluster else {
             return;
         };
@@ -348,15 +349,15 @@ impl Role {
         for member in self.core.config().config.members() {
             self.send_wire(member, term, WireBody::Ready);
         }
-        self.fan_out.tell_all(|| FromConsensus::LeaderReady(slot));
+        self.dispatcher.broadcast(|| FromReplica::LeaderReady(slot));
     }
 
     /// At step-down, saves this node's undispatched proposals until their outcome is known.
-    pub(super) fn capture_fates(&mut self) {
+    pub(super) fn track_pending_proposals(&mut self) {
         let (Some(cluster), Some(term)) = (&mut self.cluster, self.leading) else {
             return;
         };
-        let first = self.fan_out.next();
+        let first = self.dispatcher.next();
         // Not `core.last_index()`, which already reflects outputs that are still being handled.
         let last = self.last;
         if first <= last {
@@ -364,7 +365,7 @@ impl Role {
             self.tail
                 .read(&self.log, first, last.0 - first.0 + 1, |record| {
                     if record.term == term && record.kind == RecordKind::Command {
-                        cluster.fates.open(Pending {
+                        cluster.outcomes.open(Pending {
                             index: record.index,
                             term,
                             payload: record.payload.to_vec(),
@@ -376,47 +377,47 @@ impl Role {
     }
 
     /// Reports the outcomes of earlier terms' proposals to their shards.
-    pub(super) fn tell_fates(&mut self, decided: Vec<(Pending, Fate)>) {
-        for (pending, fate) in decided {
+    pub(super) fn report_outcomes(&mut self, decided: Vec<(Pending, ProposalOutcome)>) {
+        for (pending, outcome) in decided {
             let Ok(command) = crate::locks::Command::decode(&pending.payload) else {
                 unreachable!("a locally encoded command failed to decode");
             };
-            self.fan_out
-                .tell_owner(command.key(), |_| FromConsensus::Dropped {
+            self.dispatcher
+                .send_to_owner(command.key(), |_| FromReplica::Dropped {
                     commands: vec![pending.payload.clone()],
-                    fate,
+                    outcome,
                 });
         }
     }
 
-    pub(super) fn confirm(&mut self, shard: u16, request: u64) {
+    pub(super) fn read_index(&mut self, shard: u16, request: u64) {
         let Some(cluster) = &mut self.cluster else {
             unreachable!("a single node does not use ReadIndex");
         };
-        cluster.next_confirm += 1;
-        let name = cluster.next_confirm;
-        cluster.confirms.insert(name, (shard, request));
+        cluster.last_read_id += 1;
+        let name = cluster.last_read_id;
+        cluster.pending_reads.insert(name, (shard, request));
         self.step(Input::ReadIndex { request: name });
     }
 
-    pub(super) fn confirmed(&mut self, name: u64, index: Option<LogIndex>) {
+    pub(super) fn read_ready(&mut self, name: u64, index: Option<LogIndex>) {
         let Some(cluster) = &mut self.cluster else {
             return;
         };
-        let Some((shard, request)) = cluster.confirms.remove(&name) else {
+        let Some((shard, request)) = cluster.pending_reads.remove(&name) else {
             return;
         };
         match index {
-            Some(index) => cluster.confirmed.push_back((index, shard, request)),
+            Some(index) => cluster.read_ready.push_back((index, shard, request)),
             None => {
-                let leads = false;
-                self.fan_out
-                    .tell(shard, FromConsensus::Confirmed { request, leads });
+                let is_leader = false;
+                self.dispatcher
+                    .send_to(shard, FromReplica::ReadIndexResult { request, is_leader });
             }
         }
     }
 
-    pub(super) fn ask_to_release(&mut self, key: &[u8], token: u64) {
+    pub(super) fn request_release(&mut self, key: &[u8], token: u64) {
         if let Some(leader) = self.core.leader() {
             let number = token;
             self.send_wire(
@@ -427,7 +428,7 @@ impl Role {
         }
     }
 
-    pub(super) fn tell_released(&mut self, peer: NodeId, number: u64) {
+    pub(super) fn reply_to_release(&mut self, peer: NodeId, number: u64) {
         self.send_wire(peer, self.core.term(), WireBody::ReleaseReply { number });
     }
 
@@ -442,7 +443,7 @@ impl Role {
         cluster.peers.committed(before, config);
         if before.is_member(self.node_id) && !config.is_member(self.node_id) {
             if self.leading.is_none() {
-                retire(&cluster.folder);
+                retire(&cluster.data_dir);
             }
             // A leader transfers leadership before it exits.
             cluster.is_leaving = true;
@@ -451,44 +452,44 @@ impl Role {
 
     /// Cluster housekeeping, run in every loop iteration.
     pub(super) fn pump_cluster(&mut self, now_ms: u64) {
-        let handed_out = self.fan_out.next();
+        let dispatched = self.dispatcher.next();
         let known = known(&self.core);
-        let room = self.core.quorum_has_space();
+        let has_space = self.core.quorum_has_space();
         let Some(cluster) = &mut self.cluster else {
             return;
         };
-        cluster.peers.know(known);
+        cluster.peers.set_raft_state(known);
         if self.leading.is_none() && std::mem::take(&mut cluster.is_leaving) {
-            let folder = cluster.folder.clone();
+            let data_dir = cluster.data_dir.clone();
             runtime::spawn_local(async move {
-                runtime::sleep(LAST_WORDS).await;
-                retire(&folder);
+                runtime::sleep(REMOVED_LEADER_EXIT_DELAY).await;
+                retire(&data_dir);
             });
         }
-        while let Some(&(index, shard, request)) = cluster.confirmed.front() {
-            if handed_out <= index {
+        while let Some(&(index, shard, request)) = cluster.read_ready.front() {
+            if dispatched <= index {
                 break;
             }
-            cluster.confirmed.pop_front();
-            let leads = true;
-            self.fan_out
-                .tell(shard, FromConsensus::Confirmed { request, leads });
+            cluster.read_ready.pop_front();
+            let is_leader = true;
+            self.dispatcher
+                .send_to(shard, FromReplica::ReadIndexResult { request, is_leader });
         }
         // Listen even without a leader, to redirect clients. A joining node waits until it is a
         // committed voter, because the node it replaces may still serve the slot.
         let is_voter = cluster.committed.voters().contains(&self.node_id);
         if cluster.listening_since_ms.is_none() && is_voter && self.restore.is_none() {
             cluster.listening_since_ms = Some(now_ms);
-            self.signals.want_port();
+            self.flags.want_port();
         }
-        let told_room = std::mem::replace(&mut cluster.told_room, room);
+        let quorum_had_space = std::mem::replace(&mut cluster.quorum_had_space, has_space);
         let since = cluster.listening_since_ms;
-        let fit = !self.signals.stop_asked()
-            && !cluster.orders.drained
+        let fit = !self.flags.shutdown_requested()
+            && !cluster.admin.drained
             && since.is_some_and(|since_ms| now_ms >= since_ms + FIT_TO_LEAD_AFTER_MS);
-        let was_fit = std::mem::replace(&mut cluster.is_fit, fit);
-        if told_room != room {
-            self.tell_room();
+        let was_fit = std::mem::replace(&mut cluster.is_eligible, fit);
+        if quorum_had_space != has_space {
+            self.update_admission();
         }
         if was_fit != fit {
             self.step(Input::FitToLead { fit });
@@ -497,7 +498,7 @@ impl Role {
 
     /// Closes the peer connections before the log is closed.
     pub(super) fn leave_cluster(&mut self) {
-        debug_assert_ne!(self.stop, Stop::Serving);
+        debug_assert_ne!(self.stop, ShutdownPhase::Serving);
         if let Some(cluster) = &self.cluster {
             cluster.peers.end();
         }

@@ -29,7 +29,7 @@ pub(super) struct Appended {
     /// The buffer, returned for reuse.
     pub bytes: Vec<u8>,
     pub result: io::Result<()>,
-    pub took_us: u64,
+    pub elapsed_us: u64,
 }
 
 /// Runs one append at a time. Proposals that arrive meanwhile form the next batch.
@@ -150,7 +150,7 @@ fn ended(append: Append, result: io::Result<()>, began: Instant) -> Appended {
     Appended {
         bytes: append.bytes,
         result,
-        took_us: u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX),
+        elapsed_us: u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX),
     }
 }
 

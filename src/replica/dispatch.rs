@@ -4,27 +4,27 @@ use std::sync::Arc;
 
 use ticketing_raftlog::{Log, LogIndex, RecordKind, RecordRef, Term};
 
-use crate::channels::messages::{Committed, CommittedRecord, FromConsensus, Records, Restored};
+use crate::channels::messages::{Committed, CommittedRecord, FromReplica, Records, Restored};
 use crate::channels::{Sender, owner_of};
 use crate::limits::COMMITTED_RECORDS_PER_MESSAGE;
-use crate::locks::{Command, Fate, HeldLockError, KeySet, held_locks, key_hash};
+use crate::locks::{Command, HeldLockError, KeySet, ProposalOutcome, held_locks, key_hash};
 
-use super::outcomes::Fates;
+use super::outcomes::PendingOutcomes;
 use super::tail::Tail;
 
 /// A cursor over the committed log that pauses while a shard's channel is full.
 #[derive(Debug)]
-pub(super) struct FanOut {
+pub(super) struct Dispatcher {
     key_seed: u64,
     // The timestamp for outgoing messages: the start of this loop iteration.
     pub(super) now_us: u32,
-    to_shards: Vec<Sender<FromConsensus>>,
+    to_shards: Vec<Sender<FromReplica>>,
     // Per shard, messages that did not fit its channel. The cursor waits until all are sent.
-    parked: Vec<Vec<FromConsensus>>,
+    parked: Vec<Vec<FromReplica>>,
     cursor: LogIndex,
-    handed_out: Option<LogIndex>,
+    dispatched: Option<LogIndex>,
     // Per shard, the index of the last entry or snapshot sent to it.
-    handed_to: Vec<LogIndex>,
+    dispatched_to: Vec<LogIndex>,
     barrier: Option<LogIndex>,
     barrier_sent: Option<LogIndex>,
     // Terms in which this process was the leader. It proposed all their entries.
@@ -36,21 +36,21 @@ pub(super) struct FanOut {
     ended: bool,
 }
 
-impl FanOut {
+impl Dispatcher {
     /// Starts with the entry at `cursor`.
     pub(super) fn new(
         key_seed: u64,
-        to_shards: Vec<Sender<FromConsensus>>,
+        to_shards: Vec<Sender<FromReplica>>,
         cursor: LogIndex,
     ) -> Self {
         Self {
             key_seed,
             now_us: 0,
             parked: to_shards.iter().map(|_| Vec::new()).collect(),
-            handed_to: vec![LogIndex(0); to_shards.len()],
+            dispatched_to: vec![LogIndex(0); to_shards.len()],
             to_shards,
             cursor,
-            handed_out: None,
+            dispatched: None,
             barrier: None,
             barrier_sent: None,
             led: Vec::new(),
@@ -74,7 +74,7 @@ impl FanOut {
     }
 
     /// Cancels the barrier at step-down.
-    pub(super) fn lead_no_more(&mut self) {
+    pub(super) fn step_down(&mut self) {
         self.barrier = None;
         self.barrier_sent = None;
     }
@@ -90,9 +90,9 @@ impl FanOut {
     }
 
     /// Moves the cursor past an installed snapshot that ends at `index`.
-    pub(super) fn go_on_behind(&mut self, index: LogIndex) {
+    pub(super) fn resume_after(&mut self, index: LogIndex) {
         self.cursor = index.next();
-        self.handed_out = None;
+        self.dispatched = None;
     }
 
     /// Whether any message is waiting for channel capacity.
@@ -101,12 +101,12 @@ impl FanOut {
     }
 
     /// The last entry dispatched, including parked ones.
-    pub(super) fn handed_out(&self) -> Option<LogIndex> {
-        self.handed_out
+    pub(super) fn dispatched(&self) -> Option<LogIndex> {
+        self.dispatched
     }
 
-    pub(super) fn handed_to(&self) -> &[LogIndex] {
-        &self.handed_to
+    pub(super) fn dispatched_to(&self) -> &[LogIndex] {
+        &self.dispatched_to
     }
 
     /// Routes a snapshot chunk's locks to their shards. Every shard gets a message, so that each
@@ -120,25 +120,25 @@ impl FanOut {
             lock.encode(&mut locks[usize::from(owner)]);
         }
         for (shard, locks) in locks.into_iter().enumerate() {
-            self.handed_to[shard] = index;
-            self.send(shard, FromConsensus::Restore(Restored { index, locks }));
+            self.dispatched_to[shard] = index;
+            self.send(shard, FromReplica::Restore(Restored { index, locks }));
         }
         Ok(())
     }
 
     /// Sends one message to one shard.
-    pub(super) fn tell(&mut self, shard: u16, message: FromConsensus) {
+    pub(super) fn send_to(&mut self, shard: u16, message: FromReplica) {
         self.send(usize::from(shard), message);
     }
 
     /// Sends one message to the shard that owns a key.
-    pub(super) fn tell_owner(&mut self, key: &[u8], message: impl FnOnce(&[u8]) -> FromConsensus) {
+    pub(super) fn send_to_owner(&mut self, key: &[u8], message: impl FnOnce(&[u8]) -> FromReplica) {
         let owner = owner_of(key_hash(self.key_seed, key), self.to_shards.len());
         self.send(usize::from(owner), message(key));
     }
 
     /// Sends one message to every shard.
-    pub(super) fn tell_all(&mut self, message: impl Fn() -> FromConsensus) {
+    pub(super) fn broadcast(&mut self, message: impl Fn() -> FromReplica) {
         for shard in 0..self.to_shards.len() {
             self.send(shard, message());
         }
@@ -149,7 +149,7 @@ impl FanOut {
         for parked in &mut self.parked {
             parked.clear();
         }
-        self.tell_all(|| FromConsensus::End);
+        self.broadcast(|| FromReplica::End);
         self.ended = true;
     }
 
@@ -162,7 +162,7 @@ impl FanOut {
         (log, tail): (&Log, &Tail),
         commit: LogIndex,
         ahead: bool,
-        mut fates: Option<&mut Fates>,
+        mut outcomes: Option<&mut PendingOutcomes>,
     ) -> bool {
         self.unpark();
         let commit = match ahead {
@@ -171,7 +171,7 @@ impl FanOut {
         };
         // The file may still hold entries that a pending truncation replaces. Do not read those.
         let in_file = commit.min(tail.stale_from().previous());
-        let holds_nothing = tail.begins_anew();
+        let holds_nothing = tail.is_resetting();
         while !self.is_parked() && self.cursor <= commit {
             let held = match holds_nothing {
                 true => None,
@@ -186,14 +186,18 @@ impl FanOut {
                     Some((offset as u32, record))
                 });
                 let memory = || Records::Memory(bytes.clone());
-                let taken = self.hand_out(records, commit, memory, fates.as_deref_mut());
+                let taken = self.dispatch(records, commit, memory, outcomes.as_deref_mut());
                 debug_assert!(taken, "cached records must start at the cursor");
             } else if self.cursor <= in_file
                 && let Some(location) = log.locate_at_or_after(self.cursor)
             {
                 let segment = || Records::Segment(Arc::clone(&location.segment));
-                let taken =
-                    self.hand_out(location.entries(), in_file, segment, fates.as_deref_mut());
+                let taken = self.dispatch(
+                    location.entries(),
+                    in_file,
+                    segment,
+                    outcomes.as_deref_mut(),
+                );
                 if !taken {
                     // This batch has no entry at the cursor; continue with the next.
                     self.cursor = location.last_index.next();
@@ -206,26 +210,26 @@ impl FanOut {
     }
 
     /// Notifies the shards of proposals that the committed entry proves to be lost.
-    fn decide(&mut self, fates: &mut Fates, index: LogIndex, term: Term) {
-        for pending in fates.committed(index, term) {
+    fn resolve_outcomes(&mut self, outcomes: &mut PendingOutcomes, index: LogIndex, term: Term) {
+        for pending in outcomes.committed(index, term) {
             let Ok(command) = Command::decode(&pending.payload) else {
                 unreachable!("a locally encoded command failed to decode");
             };
-            self.tell_owner(command.key(), |_| FromConsensus::Dropped {
+            self.send_to_owner(command.key(), |_| FromReplica::Dropped {
                 commands: vec![pending.payload.clone()],
-                fate: Fate::Dropped,
+                outcome: ProposalOutcome::Dropped,
             });
         }
     }
 
-    /// Dispatches a prefix of `all`, whose offsets refer to the buffer from `lie_in`. Returns
+    /// Dispatches a prefix of `all`, whose offsets refer to the buffer from `buffer`. Returns
     /// whether the cursor advanced.
-    fn hand_out<'a>(
+    fn dispatch<'a>(
         &mut self,
         all: impl Iterator<Item = (u32, RecordRef<'a>)>,
         commit: LogIndex,
-        lie_in: impl Fn() -> Records,
-        mut fates: Option<&mut Fates>,
+        buffer: impl Fn() -> Records,
+        mut outcomes: Option<&mut PendingOutcomes>,
     ) -> bool {
         let shards = self.to_shards.len();
         let mut records: Vec<Vec<CommittedRecord>> = vec![Vec::new(); shards];
@@ -249,18 +253,18 @@ impl FanOut {
             if *own.get_or_insert(is_own) != is_own {
                 break;
             }
-            if let Some(fates) = fates.as_deref_mut()
-                && !fates.is_empty()
+            if let Some(outcomes) = outcomes.as_deref_mut()
+                && !outcomes.is_empty()
             {
                 // Shards must apply the earlier entries before they learn of dropped proposals.
-                if taken > 0 && fates.would_drop(record.term) {
+                if taken > 0 && outcomes.would_drop(record.term) {
                     break;
                 }
-                self.decide(fates, record.index, record.term);
+                self.resolve_outcomes(outcomes, record.index, record.term);
             }
             taken += 1;
             self.cursor = record.index.next();
-            self.handed_out = Some(record.index);
+            self.dispatched = Some(record.index);
             match record.kind {
                 RecordKind::Command => {
                     // An undecodable command goes to shard 0, which reports the corruption and
@@ -268,19 +272,19 @@ impl FanOut {
                     let command = Command::decode(record.payload);
                     let hash = command.map_or(0, |command| key_hash(self.key_seed, command.key()));
                     let owner = usize::from(owner_of(hash, shards));
-                    let mut hand_to = |owner: usize| {
+                    let mut route_to = |owner: usize| {
                         // Send a key set only once to a shard that owns several of its keys.
-                        if self.handed_to[owner] != record.index {
+                        if self.dispatched_to[owner] != record.index {
                             let key_hash = hash;
                             records[owner].push(CommittedRecord { offset, key_hash });
-                            self.handed_to[owner] = record.index;
+                            self.dispatched_to[owner] = record.index;
                         }
                     };
-                    hand_to(owner);
+                    route_to(owner);
                     let others = command.ok().and_then(|command| command.keys());
                     for key in others.iter().flat_map(KeySet::iter) {
                         let hash = key_hash(self.key_seed, key);
-                        hand_to(usize::from(owner_of(hash, shards)));
+                        route_to(usize::from(owner_of(hash, shards)));
                     }
                 }
                 _ if self.barrier == Some(record.index) => {
@@ -297,30 +301,30 @@ impl FanOut {
                 break;
             }
         }
-        let lie_in = lie_in();
+        let buffer = buffer();
         for (shard, records) in records.into_iter().enumerate() {
             if !records.is_empty() {
                 let committed = Committed {
-                    lie_in: lie_in.clone(),
+                    buffer: buffer.clone(),
                     own: own.unwrap_or(false),
                     since_us: self.now_us,
                     records,
                 };
-                self.send(shard, FromConsensus::Committed(committed));
+                self.send(shard, FromReplica::Committed(committed));
             }
         }
         if let Some(index) = hashed {
-            self.tell_all(|| FromConsensus::StateSum { index });
+            self.broadcast(|| FromReplica::StateSum { index });
         }
         if let Some(index) = barrier {
             // The loop stopped at the barrier, so it follows exactly the entries before it.
             self.barrier_sent = Some(index);
-            self.tell_all(|| FromConsensus::Barrier { index });
+            self.broadcast(|| FromReplica::Barrier { index });
         }
         taken > 0
     }
 
-    fn send(&mut self, shard: usize, message: FromConsensus) {
+    fn send(&mut self, shard: usize, message: FromReplica) {
         if self.ended {
             return;
         }

@@ -11,19 +11,19 @@ use ticketing_raftlog::{LogIndex, NodeId};
 
 use crate::runtime::fatal::Fatal;
 
-use super::state::Role;
+use super::state::Replica;
 
 /// The hashes reported for one index.
 #[derive(Clone, Debug, Default)]
-struct Told {
+struct Reports {
     by: Vec<(NodeId, u128)>,
-    judged: bool,
+    decided: bool,
 }
 
 /// The state hashes of recent indexes.
 #[derive(Debug, Default)]
 pub(super) struct Hashes {
-    told: BTreeMap<LogIndex, Told>,
+    reports: BTreeMap<LogIndex, Reports>,
     // Incomplete local hashes, as (shards reported, sum).
     own: BTreeMap<LogIndex, (usize, u128)>,
 }
@@ -32,21 +32,21 @@ pub(super) struct Hashes {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     /// The hashes agree, or too few are known.
-    GoOn,
+    Continue,
     /// This node disagrees with a majority that includes the leader.
-    Wrong {
+    Diverged {
         index: LogIndex,
         own: u128,
         others: u128,
     },
     /// This node is the leader and disagrees with a majority.
-    WrongLeader { index: LogIndex },
+    LeaderDiverged { index: LogIndex },
     /// Every voter has reported, and no hash has a majority.
     NoMajority { index: LogIndex },
 }
 
 /// The number of indexes for which hashes are kept.
-const KEPT: usize = 8;
+const INDEXES_MAX: usize = 8;
 
 impl Hashes {
     /// Adds one shard's sum. Returns the node's hash once all `shards` have reported.
@@ -68,26 +68,31 @@ impl Hashes {
     }
 
     /// Records a node's hash. Only its first report for an index counts.
-    pub(super) fn told(&mut self, by: NodeId, index: LogIndex, hash: u128) {
-        let told = self.told.entry(index).or_default();
-        if told.by.iter().all(|(node, _)| *node != by) {
-            told.by.push((by, hash));
+    pub(super) fn record(&mut self, by: NodeId, index: LogIndex, hash: u128) {
+        let reports = self.reports.entry(index).or_default();
+        if reports.by.iter().all(|(node, _)| *node != by) {
+            reports.by.push((by, hash));
         }
-        while self.told.len() > KEPT {
-            self.told.pop_first();
+        while self.reports.len() > INDEXES_MAX {
+            self.reports.pop_first();
         }
     }
 
     /// Compares the hashes of all undecided indexes.
-    pub(super) fn judge(
+    pub(super) fn compare(
         &mut self,
         own: NodeId,
         leader: Option<NodeId>,
         config: &Config,
     ) -> Verdict {
-        for (&index, told) in self.told.iter_mut().filter(|(_, told)| !told.judged) {
+        for (&index, reports) in self
+            .reports
+            .iter_mut()
+            .filter(|(_, reports)| !reports.decided)
+        {
             let of = |node: NodeId| {
-                told.by
+                reports
+                    .by
                     .iter()
                     .find(|(by, _)| *by == node)
                     .map(|(_, hash)| *hash)
@@ -95,16 +100,16 @@ impl Hashes {
             let Some(mine) = of(own) else {
                 continue;
             };
-            let shared = told.by.iter().map(|(_, hash)| *hash);
+            let shared = reports.by.iter().map(|(_, hash)| *hash);
             let majority = shared
                 .clone()
                 .find(|hash| config.has_majority(|node| of(node) == Some(*hash)));
-            let all_said = config.voters().iter().all(|voter| of(*voter).is_some());
+            let all_reported = config.voters().iter().all(|voter| of(*voter).is_some());
             match majority {
-                Some(hash) if hash == mine => told.judged = true,
+                Some(hash) if hash == mine => reports.decided = true,
                 Some(hash) if leader.and_then(of) == Some(hash) => {
-                    told.judged = true;
-                    return Verdict::Wrong {
+                    reports.decided = true;
+                    return Verdict::Diverged {
                         index,
                         own: mine,
                         others: hash,
@@ -112,21 +117,21 @@ impl Hashes {
                 }
                 // The leader transfers leadership first, and exits once a node of the majority has
                 // taken over.
-                Some(_) if leader == Some(own) => return Verdict::WrongLeader { index },
+                Some(_) if leader == Some(own) => return Verdict::LeaderDiverged { index },
                 // Wait until the leader is known to agree with the majority.
                 Some(_) => {}
-                None if all_said => {
-                    told.judged = true;
+                None if all_reported => {
+                    reports.decided = true;
                     return Verdict::NoMajority { index };
                 }
                 None => {}
             }
         }
-        Verdict::GoOn
+        Verdict::Continue
     }
 }
 
-impl Role {
+impl Replica {
     /// Handles a shard's sum, and broadcasts the node's hash when it is complete.
     pub(super) fn state_sum(&mut self, index: LogIndex, sum: u128) {
         let (node_id, shards) = (self.node_id, self.shards);
@@ -136,40 +141,40 @@ impl Role {
         let Some(hash) = cluster.hashes.shard(index, sum, shards) else {
             return;
         };
-        cluster.hashes.told(node_id, index, hash);
+        cluster.hashes.record(node_id, index, hash);
         let term = self.core.term();
         for member in self.core.config().config.members() {
             let index = index.0;
             self.send_wire(member, term, WireBody::StateHash { index, hash });
         }
-        self.judge_hashes();
+        self.compare_hashes();
     }
 
     /// Handles a peer's state hash.
-    pub(super) fn hash_told(&mut self, by: NodeId, index: LogIndex, hash: u128) {
+    pub(super) fn on_peer_hash(&mut self, by: NodeId, index: LogIndex, hash: u128) {
         if let Some(cluster) = &mut self.cluster {
-            cluster.hashes.told(by, index, hash);
+            cluster.hashes.record(by, index, hash);
         }
-        self.judge_hashes();
+        self.compare_hashes();
     }
 
-    pub(super) fn judge_hashes(&mut self) {
+    pub(super) fn compare_hashes(&mut self) {
         let config = self.core.config().config;
         let (node_id, leader) = (self.node_id, self.core.leader());
         let Some(cluster) = &mut self.cluster else {
             return;
         };
-        match cluster.hashes.judge(node_id, leader, &config) {
-            Verdict::GoOn => {}
-            Verdict::Wrong { index, own, others } => Fatal::Diverged.retire(
-                &cluster.folder,
+        match cluster.hashes.compare(node_id, leader, &config) {
+            Verdict::Continue => {}
+            Verdict::Diverged { index, own, others } => Fatal::Diverged.retire(
+                &cluster.data_dir,
                 format_args!(
                     "lock state diverged at index {index}: this node's hash is {own:032x}, the \
                      majority's is {others:032x}; keep the data directory for inspection, report \
                      this bug, and replace the node"
                 ),
             ),
-            Verdict::WrongLeader { index } => {
+            Verdict::LeaderDiverged { index } => {
                 tracing::error!(
                     %index,
                     "this leader's lock state differs from the majority's; transferring leadership"
@@ -183,7 +188,7 @@ impl Role {
                      keep all data directories and report this bug"
                 );
                 self.diverged = true;
-                self.tell_room();
+                self.update_admission();
             }
         }
     }
@@ -203,46 +208,58 @@ mod tests {
         Config::new(&[1, 2, 3].map(node), &[node(4)]).expect("three voters")
     }
 
-    fn judged(own: u8, leader: Option<u8>, said: &[(u8, u128)]) -> Verdict {
+    fn decided(own: u8, leader: Option<u8>, reported: &[(u8, u128)]) -> Verdict {
         let mut hashes = Hashes::default();
-        for &(by, hash) in said {
-            hashes.told(node(by), AT, hash);
+        for &(by, hash) in reported {
+            hashes.record(node(by), AT, hash);
         }
-        hashes.judge(node(own), leader.map(node), &config())
+        hashes.compare(node(own), leader.map(node), &config())
     }
 
     #[test]
     fn diverges_only_from_a_majority_with_the_leader() {
-        let wrong = Verdict::Wrong {
+        let wrong = Verdict::Diverged {
             index: AT,
             own: 8,
             others: 7,
         };
-        assert_eq!(judged(1, Some(2), &[(1, 8), (2, 7), (3, 7)]), wrong);
-        assert_eq!(judged(2, Some(2), &[(1, 8), (2, 7), (3, 7)]), Verdict::GoOn);
+        assert_eq!(decided(1, Some(2), &[(1, 8), (2, 7), (3, 7)]), wrong);
+        assert_eq!(
+            decided(2, Some(2), &[(1, 8), (2, 7), (3, 7)]),
+            Verdict::Continue
+        );
         // One other voter is not a majority, learners do not count, and the leader must be known.
-        assert_eq!(judged(1, Some(2), &[(1, 8), (2, 7)]), Verdict::GoOn);
-        assert_eq!(judged(1, Some(2), &[(1, 8), (2, 7), (4, 7)]), Verdict::GoOn);
-        assert_eq!(judged(1, Some(3), &[(1, 8), (2, 7), (4, 7)]), Verdict::GoOn);
-        assert_eq!(judged(1, None, &[(1, 8), (2, 7), (3, 7)]), Verdict::GoOn);
+        assert_eq!(decided(1, Some(2), &[(1, 8), (2, 7)]), Verdict::Continue);
+        assert_eq!(
+            decided(1, Some(2), &[(1, 8), (2, 7), (4, 7)]),
+            Verdict::Continue
+        );
+        assert_eq!(
+            decided(1, Some(3), &[(1, 8), (2, 7), (4, 7)]),
+            Verdict::Continue
+        );
+        assert_eq!(
+            decided(1, None, &[(1, 8), (2, 7), (3, 7)]),
+            Verdict::Continue
+        );
         // A learner can diverge too.
-        assert_eq!(judged(4, Some(2), &[(4, 8), (2, 7), (3, 7)]), wrong);
+        assert_eq!(decided(4, Some(2), &[(4, 8), (2, 7), (3, 7)]), wrong);
         // There is no verdict before the node has its own hash.
-        assert_eq!(judged(1, Some(2), &[(2, 7), (3, 7)]), Verdict::GoOn);
+        assert_eq!(decided(1, Some(2), &[(2, 7), (3, 7)]), Verdict::Continue);
     }
 
     #[test]
     fn diverged_leader_transfers_before_exiting() {
         let mut hashes = Hashes::default();
         for (by, hash) in [(1, 8), (2, 7), (3, 7)] {
-            hashes.told(node(by), AT, hash);
+            hashes.record(node(by), AT, hash);
         }
-        let mut judge = |leader| hashes.judge(node(1), Some(node(leader)), &config());
-        let wrong_leader = Verdict::WrongLeader { index: AT };
-        assert_eq!([judge(1), judge(1)], [wrong_leader; 2]);
+        let mut compare = |leader| hashes.compare(node(1), Some(node(leader)), &config());
+        let wrong_leader = Verdict::LeaderDiverged { index: AT };
+        assert_eq!([compare(1), compare(1)], [wrong_leader; 2]);
         assert_eq!(
-            judge(2),
-            Verdict::Wrong {
+            compare(2),
+            Verdict::Diverged {
                 index: AT,
                 own: 8,
                 others: 7
@@ -252,22 +269,25 @@ mod tests {
 
     #[test]
     fn three_different_hashes_have_no_majority() {
-        let said = [(1, 6), (2, 7), (3, 8)];
-        assert_eq!(judged(1, Some(2), &said), Verdict::NoMajority { index: AT });
-        assert_eq!(judged(1, Some(2), &said[..2]), Verdict::GoOn);
+        let reported = [(1, 6), (2, 7), (3, 8)];
+        assert_eq!(
+            decided(1, Some(2), &reported),
+            Verdict::NoMajority { index: AT }
+        );
+        assert_eq!(decided(1, Some(2), &reported[..2]), Verdict::Continue);
     }
 
     #[test]
     fn keeps_first_report_and_recent_indexes() {
         let mut hashes = Hashes::default();
-        hashes.told(node(1), AT, 7);
-        hashes.told(node(1), AT, 8);
-        assert_eq!(hashes.told[&AT].by, [(node(1), 7)]);
-        for more in 1..=KEPT as u64 {
-            hashes.told(node(1), AT.plus(more), 7);
+        hashes.record(node(1), AT, 7);
+        hashes.record(node(1), AT, 8);
+        assert_eq!(hashes.reports[&AT].by, [(node(1), 7)]);
+        for more in 1..=INDEXES_MAX as u64 {
+            hashes.record(node(1), AT.plus(more), 7);
         }
-        assert_eq!(hashes.told.len(), KEPT);
-        assert!(!hashes.told.contains_key(&AT));
+        assert_eq!(hashes.reports.len(), INDEXES_MAX);
+        assert!(!hashes.reports.contains_key(&AT));
     }
 
     #[test]

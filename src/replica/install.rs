@@ -13,15 +13,15 @@ use ticketing_raftlog::snapshot::SNAPSHOT_TRAILER_BYTES;
 use ticketing_raftlog::{LogIndex, Position, SnapshotMeta, SnapshotReader};
 use xxhash_rust::xxh3::xxh3_64;
 
-use crate::channels::messages::FromConsensus;
+use crate::channels::messages::FromReplica;
 use crate::limits::{FULL_REMINDER_MS, SNAPSHOT_RETRY_MS};
-use crate::locks::Fate;
+use crate::locks::ProposalOutcome;
 use crate::runtime;
 
 use super::restore::Restore;
-use super::snapshots::{Written, goes_up_to};
-use super::state::Role;
-use crate::runtime::disk::{fatal_unless, hold_again, is_full, with_reserve};
+use super::snapshots::{Written, compaction_index};
+use super::state::Replica;
+use crate::runtime::disk::{exit_on_disk_error, is_full, restore_reserve, with_reserve};
 
 /// Identifies a snapshot file. Hashing its trailer, which covers all chunk checksums, distinguishes
 /// files with the same index.
@@ -29,7 +29,7 @@ pub(super) fn identity_of(reader: &SnapshotReader) -> Snapshot {
     let meta = reader.meta();
     let identity = File::open(reader.path()).and_then(|file| identity_of_file(&file, &meta));
     identity.unwrap_or_else(|error| {
-        fatal_unless(Err(error), "reading a snapshot");
+        exit_on_disk_error(Err(error), "reading a snapshot");
         unreachable!("a disk error exits the process");
     })
 }
@@ -69,7 +69,7 @@ impl Sending {
     fn add(&mut self, snapshot: Snapshot, file: io::Result<File>) {
         match file {
             Ok(file) => self.files.push((snapshot, file)),
-            Err(error) => fatal_unless(Err(error), "opening a snapshot"),
+            Err(error) => exit_on_disk_error(Err(error), "opening a snapshot"),
         }
     }
 }
@@ -80,9 +80,9 @@ pub(super) struct Incoming {
     receiving: Option<(Snapshot, File)>,
     job: Option<Job>,
     // A snapshot that did not fit on the disk, and when to request it again.
-    again: Option<(Snapshot, u64)>,
+    retry: Option<(Snapshot, u64)>,
     // When the last disk-full warning was logged.
-    told_ms: Option<u64>,
+    warned_ms: Option<u64>,
 }
 
 type Job = Pin<Box<dyn Future<Output = Installed>>>;
@@ -94,8 +94,8 @@ struct Installed {
 }
 
 impl Incoming {
-    pub(super) fn again_ms(&self) -> Option<u64> {
-        self.again.map(|(_, at_ms)| at_ms)
+    pub(super) fn retry_ms(&self) -> Option<u64> {
+        self.retry.map(|(_, at_ms)| at_ms)
     }
 
     fn store(
@@ -122,7 +122,7 @@ impl Incoming {
     }
 }
 
-impl Role {
+impl Replica {
     /// Appends a range of a snapshot file to `out`, for sending to a peer.
     pub(super) fn snapshot_bytes(
         &self,
@@ -139,7 +139,7 @@ impl Role {
         let (_, file) = found?;
         let start = out.len();
         out.resize(start + bytes as usize, 0);
-        fatal_unless(
+        exit_on_disk_error(
             file.read_exact_at(&mut out[start..], offset),
             "reading a snapshot",
         );
@@ -159,10 +159,10 @@ impl Role {
         }
         let snapshot = match identity_of_file(&file, &meta) {
             Ok(snapshot) => snapshot,
-            Err(error) => return fatal_unless(Err(error), "reading a snapshot"),
+            Err(error) => return exit_on_disk_error(Err(error), "reading a snapshot"),
         };
         let needed = self.core.needed_from().map(LogIndex::previous);
-        let last = goes_up_to(&self.log, meta.index, needed, log_for_peers);
+        let last = compaction_index(&self.log, meta.index, needed, log_for_peers);
         if let Some(term) = self.log.term_at(last)
             && last > self.log.index().base()
         {
@@ -185,11 +185,11 @@ impl Role {
 
     /// Registers a new snapshot's file, then notifies Raft, which may send a chunk immediately.
     /// Older files stay open while they are being sent.
-    fn keep_for_sending(&mut self, snapshot: Snapshot, file: File, news: Input) {
+    fn keep_for_sending(&mut self, snapshot: Snapshot, file: File, input: Input) {
         if let Some(cluster) = &mut self.cluster {
             cluster.sending.add(snapshot, Ok(file));
         }
-        self.step(news);
+        self.step(input);
         let core = &self.core;
         if let Some(cluster) = &mut self.cluster {
             let files = &mut cluster.sending.files;
@@ -207,7 +207,7 @@ impl Role {
         };
         let incoming = &mut cluster.incoming;
         // The transfer has restarted, so cancel the pending retry.
-        incoming.again = None;
+        incoming.retry = None;
         let chunk = &self.received[..bytes as usize];
         // A received snapshot may use the disk reserve, because installing it frees segments.
         let stored = with_reserve(&self.log.reserve(), || {
@@ -219,7 +219,7 @@ impl Role {
                 next_offset: offset + u64::from(bytes),
             }),
             Err(error) if is_full(&error) => self.abort_on_full_disk(snapshot, &error),
-            Err(error) => fatal_unless(Err(error), "storing a snapshot"),
+            Err(error) => exit_on_disk_error(Err(error), "storing a snapshot"),
         }
     }
 
@@ -233,10 +233,10 @@ impl Role {
         };
         let incoming = &mut cluster.incoming;
         incoming.receiving = None;
-        incoming.again = Some((snapshot, now_ms + SNAPSHOT_RETRY_MS));
-        let told_ms = incoming.told_ms;
-        if told_ms.is_none_or(|told_ms| now_ms >= told_ms + FULL_REMINDER_MS) {
-            incoming.told_ms = Some(now_ms);
+        incoming.retry = Some((snapshot, now_ms + SNAPSHOT_RETRY_MS));
+        let warned_ms = incoming.warned_ms;
+        if warned_ms.is_none_or(|warned_ms| now_ms >= warned_ms + FULL_REMINDER_MS) {
+            incoming.warned_ms = Some(now_ms);
             tracing::warn!(
                 index = %snapshot.last.index,
                 bytes = snapshot.bytes,
@@ -246,26 +246,26 @@ impl Role {
         }
         match std::fs::remove_file(&path) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
-                fatal_unless(Err(error), "deleting a partly received snapshot");
+                exit_on_disk_error(Err(error), "deleting a partly received snapshot");
             }
             _ => {}
         }
         // A local snapshot may be using the reserve's space, and will restore the reserve itself.
-        if !self.snapshots.is_making_room() {
+        if !self.snapshots.is_freeing_space() {
             runtime::spawn_local(async move {
-                runtime::blocking(move || hold_again(&reserve)).await;
+                runtime::blocking(move || restore_reserve(&reserve)).await;
             });
         }
     }
 
     /// Restarts a transfer that failed on a full disk, once its retry is due.
-    pub(super) fn ask_for_snapshot_again(&mut self, now_ms: u64) {
+    pub(super) fn retry_snapshot_transfer(&mut self, now_ms: u64) {
         let Some(cluster) = &mut self.cluster else {
             return;
         };
         let due = cluster
             .incoming
-            .again
+            .retry
             .take_if(|(_, at_ms)| now_ms >= *at_ms);
         if let Some((snapshot, _)) = due {
             self.step(Input::SnapshotInstalled {
@@ -308,7 +308,7 @@ impl Role {
                 if opened.is_ok() {
                     // The temporary file and the older snapshot are deleted, so the reserve should
                     // fit again.
-                    hold_again(&reserve);
+                    restore_reserve(&reserve);
                 }
                 opened
             })
@@ -345,29 +345,29 @@ impl Role {
                 return Poll::Ready(());
             }
             Err(error) => {
-                fatal_unless(Err(error), "installing a snapshot");
+                exit_on_disk_error(Err(error), "installing a snapshot");
                 return Poll::Ready(());
             }
         };
-        cluster.incoming.told_ms = None;
+        cluster.incoming.warned_ms = None;
         let decided = cluster
-            .fates
+            .outcomes
             .covered(snapshot.last.index, snapshot.last.term);
         let decided = decided.into_iter().map(|(pending, dropped)| {
-            let fate = if dropped {
-                Fate::Dropped
+            let outcome = if dropped {
+                ProposalOutcome::Dropped
             } else {
-                Fate::Unknown
+                ProposalOutcome::Unknown
             };
-            (pending, fate)
+            (pending, outcome)
         });
-        self.tell_fates(decided.collect());
+        self.report_outcomes(decided.collect());
         self.snapshots.forget();
         if let Some(cluster) = &mut self.cluster {
             cluster.hashes.forget();
         }
-        self.fan_out.tell_all(|| FromConsensus::Reset);
-        self.fan_out.go_on_behind(snapshot.last.index);
+        self.dispatcher.broadcast(|| FromReplica::Reset);
+        self.dispatcher.resume_after(snapshot.last.index);
         self.restore = Some(Restore::new(reader));
         let valid = true;
         self.keep_for_sending(snapshot, file, Input::SnapshotInstalled { snapshot, valid });

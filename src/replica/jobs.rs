@@ -148,7 +148,7 @@ pub(super) fn spare_ahead(spec: SegmentSpec, reserve: Reserve) -> Job {
         let made = runtime::blocking(move || {
             let disk = rustix::fs::statvfs(&spec.dir)?;
             let free_bytes = disk.f_bavail.saturating_mul(disk.f_frsize);
-            if !has_room_ahead(free_bytes, spec.segment_bytes) {
+            if !can_preallocate(free_bytes, spec.segment_bytes) {
                 return Err(io::ErrorKind::StorageFull.into());
             }
             reserve.hold()?;
@@ -158,7 +158,7 @@ pub(super) fn spare_ahead(spec: SegmentSpec, reserve: Reserve) -> Job {
     })
 }
 
-fn has_room_ahead(free_bytes: u64, segment_bytes: u32) -> bool {
+fn can_preallocate(free_bytes: u64, segment_bytes: u32) -> bool {
     free_bytes >= SPARES_AHEAD_FREE * u64::from(segment_bytes)
 }
 

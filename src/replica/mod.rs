@@ -30,15 +30,15 @@ use ticketing_raftlog::{
     DataDir, Durability, HardState, HardStateStore, Log, LogIndex, NodeId, SnapshotReader, Term,
 };
 
-use crate::channels::flags::NodeSignals;
-use crate::channels::messages::{FromConsensus, SnapshotChunk, ToConsensus};
+use crate::channels::flags::NodeFlags;
+use crate::channels::messages::{FromReplica, SnapshotChunk, ToReplica};
 use crate::channels::{Doorbell, Receiver, Sender};
-use crate::metrics::counters::ConsensusCounters;
+use crate::metrics::counters::ReplicaCounters;
 use crate::runtime::{self, Alarm, Clock};
 
 pub use cluster::ClusterSetup;
 pub use snapshots::SnapshotPolicy;
-use state::Role;
+use state::Replica;
 
 /// The replica's parameters and recovered state.
 #[derive(Debug)]
@@ -56,7 +56,7 @@ pub struct Setup {
     /// Persists term and vote.
     pub hard_state_store: HardStateStore,
     /// Keeps the data directory locked.
-    pub folder: DataDir,
+    pub data_dir: DataDir,
     /// The log, as recovered.
     pub log: Log,
     /// The snapshot that precedes the log.
@@ -68,15 +68,15 @@ pub struct Setup {
     /// Wakes the replica when a message arrives.
     pub doorbell: Arc<Doorbell>,
     /// Proposals and other messages from the shards.
-    pub from_shards: Receiver<ToConsensus>,
+    pub from_shards: Receiver<ToReplica>,
     /// Snapshot chunks from the shards.
     pub snapshot_chunks: Receiver<SnapshotChunk>,
     /// One channel per shard, indexed by shard ID.
-    pub to_shards: Vec<Sender<FromConsensus>>,
+    pub to_shards: Vec<Sender<FromReplica>>,
     /// The replica's metrics.
-    pub counters: Arc<ConsensusCounters>,
+    pub counters: Arc<ReplicaCounters>,
     /// Process-wide flags.
-    pub signals: Arc<NodeSignals>,
+    pub flags: Arc<NodeFlags>,
     /// `None` in single mode.
     pub cluster: Option<ClusterSetup>,
 }
@@ -86,26 +86,26 @@ pub async fn run(setup: Setup) {
     let doorbell = Arc::clone(&setup.doorbell);
     let clock = setup.clock;
     let mut alarm = Alarm::default();
-    let mut role = Role::new(setup);
-    let mut goes_on_at_once = false;
+    let mut replica = Replica::new(setup);
+    let mut is_busy = false;
     loop {
-        if goes_on_at_once {
+        if is_busy {
             // Otherwise a busy loop would never submit its writes or read its sockets.
             runtime::yield_to_reactor().await;
         }
-        if role.turn() {
+        if replica.turn() {
             break;
         }
-        let deadline_ms = role.next_deadline_ms();
-        goes_on_at_once = true;
+        let deadline_ms = replica.next_deadline_ms();
+        is_busy = true;
         poll_fn(|cx| {
             let rung = doorbell.poll_rung(cx).is_ready();
-            let done = role.poll_jobs(cx).is_ready();
+            let done = replica.poll_jobs(cx).is_ready();
             let due = alarm.poll_due(cx, &clock, deadline_ms).is_ready();
             if rung || done || due {
                 Poll::Ready(())
             } else {
-                goes_on_at_once = false;
+                is_busy = false;
                 Poll::Pending
             }
         })

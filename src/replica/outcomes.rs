@@ -18,11 +18,11 @@ pub(super) struct Pending {
 
 /// Unresolved proposals, ordered by term and then index.
 #[derive(Debug, Default)]
-pub(super) struct Fates {
+pub(super) struct PendingOutcomes {
     pending: VecDeque<Pending>,
 }
 
-impl Fates {
+impl PendingOutcomes {
     pub(super) fn is_empty(&self) -> bool {
         self.pending.is_empty()
     }
@@ -72,44 +72,44 @@ impl Fates {
 mod tests {
     use super::*;
 
-    fn fates(of: &[(u64, u64)]) -> Fates {
-        let mut fates = Fates::default();
+    fn outcomes(of: &[(u64, u64)]) -> PendingOutcomes {
+        let mut outcomes = PendingOutcomes::default();
         for &(term, index) in of {
-            fates.open(Pending {
+            outcomes.open(Pending {
                 index: LogIndex(index),
                 term: Term(term),
                 payload: Vec::new(),
             });
         }
-        fates
+        outcomes
     }
 
-    fn commit(fates: &mut Fates, index: u64, term: u64) -> Vec<u64> {
-        let dropped = fates.committed(LogIndex(index), Term(term));
+    fn commit(outcomes: &mut PendingOutcomes, index: u64, term: u64) -> Vec<u64> {
+        let dropped = outcomes.committed(LogIndex(index), Term(term));
         dropped.into_iter().map(|pending| pending.index.0).collect()
     }
 
     #[test]
     fn only_a_later_term_drops_proposals() {
-        let mut fates = fates(&[(3, 10), (3, 11), (3, 12), (5, 11)]);
-        assert_eq!(commit(&mut fates, 9, 2), [0; 0]);
+        let mut outcomes = outcomes(&[(3, 10), (3, 11), (3, 12), (5, 11)]);
+        assert_eq!(commit(&mut outcomes, 9, 2), [0; 0]);
         assert_eq!(
-            commit(&mut fates, 10, 3),
+            commit(&mut outcomes, 10, 3),
             [0; 0],
             "the proposal itself committed"
         );
-        assert!(fates.would_drop(Term(4)) && !fates.would_drop(Term(3)));
-        assert_eq!(commit(&mut fates, 11, 4), [11, 12]);
-        assert_eq!(commit(&mut fates, 12, 6), [11]);
-        assert!(fates.is_empty());
+        assert!(outcomes.would_drop(Term(4)) && !outcomes.would_drop(Term(3)));
+        assert_eq!(commit(&mut outcomes, 11, 4), [11, 12]);
+        assert_eq!(commit(&mut outcomes, 12, 6), [11]);
+        assert!(outcomes.is_empty());
     }
 
     #[test]
     fn snapshot_hides_covered_outcomes_and_drops_older_terms() {
-        let mut fates = fates(&[(3, 10), (3, 20), (4, 21)]);
-        let covered = fates.covered(LogIndex(15), Term(4));
+        let mut outcomes = outcomes(&[(3, 10), (3, 20), (4, 21)]);
+        let covered = outcomes.covered(LogIndex(15), Term(4));
         let seen: Vec<(u64, bool)> = covered.iter().map(|(p, d)| (p.index.0, *d)).collect();
         assert_eq!(seen, [(10, false), (20, true)]);
-        assert!(!fates.is_empty());
+        assert!(!outcomes.is_empty());
     }
 }

@@ -7,7 +7,7 @@ use ticketing_raftlog::{BatchBuilder, EntryKind, LogIndex, RecordKind, RecordRef
 use crate::limits::PROPOSAL_AHEAD_BYTES;
 use crate::locks::Proposals;
 use crate::locks::command::COMMAND_BYTES_MAX;
-use crate::metrics::counters::{Times, between_us};
+use crate::metrics::counters::{DurationHistogram, between_us};
 
 /// One shard's proposals from one term.
 #[derive(Debug)]
@@ -21,7 +21,7 @@ struct Message {
 
 /// Proposals that have not been appended yet.
 #[derive(Debug, Default)]
-pub(super) struct Gathering {
+pub(super) struct ProposalQueue {
     messages: VecDeque<Message>,
     // Units of the first message that are already appended.
     units_done: usize,
@@ -35,7 +35,7 @@ pub(super) struct Filled {
     units: usize,
 }
 
-impl Gathering {
+impl ProposalQueue {
     pub(super) fn is_empty(&self) -> bool {
         self.messages.is_empty()
     }
@@ -53,7 +53,7 @@ impl Gathering {
     }
 
     /// Copies proposals from `term` into `batch` until it is full. They stay queued until
-    /// [`Gathering::taken`].
+    /// [`ProposalQueue::taken`].
     pub(super) fn fill(&self, batch: &mut BatchBuilder, term: Term) -> Filled {
         let mut filled = Filled {
             messages: 0,
@@ -80,7 +80,7 @@ impl Gathering {
     }
 
     /// Encodes about [`PROPOSAL_AHEAD_BYTES`] of proposals from `term` as log records starting at
-    /// `first`. Returns the records, their count, and the position for [`Gathering::taken`].
+    /// `first`. Returns the records, their count, and the position for [`ProposalQueue::taken`].
     pub(super) fn encode(&self, first: LogIndex, term: Term) -> (Vec<u8>, u32, Filled) {
         let mut records = Vec::new();
         let mut count = 0;
@@ -114,10 +114,10 @@ impl Gathering {
     }
 
     /// Removes appended proposals and records their queueing time in `waited_us`.
-    pub(super) fn taken(&mut self, filled: Filled, now_us: u32, waited_us: &Times) {
+    pub(super) fn taken(&mut self, filled: Filled, now_us: u32, waited_us: &DurationHistogram) {
         for message in self.messages.drain(..filled.messages) {
             self.bytes -= message.proposals.byte_len();
-            waited_us.note(between_us(message.since_us, now_us));
+            waited_us.record(between_us(message.since_us, now_us));
         }
         self.units_done = filled.units;
     }
@@ -150,7 +150,7 @@ mod tests {
     const TERM: Term = Term(3);
     const FIRST: LogIndex = LogIndex(70);
 
-    fn hand_overs(count: u64) -> Proposals {
+    fn handoffs(count: u64) -> Proposals {
         let mut proposals = Proposals::new();
         for token in 1..=count {
             let key = b"seat";
@@ -177,71 +177,71 @@ mod tests {
 
     #[test]
     fn encodes_each_proposal_once_in_order() {
-        let mut gathering = Gathering::default();
-        let (one, other) = (hand_overs(2), hand_overs(1));
+        let mut queue = ProposalQueue::default();
+        let (one, other) = (handoffs(2), handoffs(1));
         let expected: Vec<Vec<u8>> = one
             .payloads()
             .chain(other.payloads())
             .map(<[u8]>::to_vec)
             .collect();
-        gathering.add(0, TERM, one, 0);
-        gathering.add(1, TERM, other, 0);
-        let (records, count, filled) = gathering.encode(FIRST, TERM);
+        queue.add(0, TERM, one, 0);
+        queue.add(1, TERM, other, 0);
+        let (records, count, filled) = queue.encode(FIRST, TERM);
         let found = indexes_and_payloads(&records);
         assert_eq!(count as usize, found.len());
         let indexes = (0..6).map(|at| FIRST.plus(at));
         assert!(found.iter().map(|(index, _)| *index).eq(indexes));
         assert!(found.into_iter().map(|(_, payload)| payload).eq(expected));
-        gathering.taken(filled, 0, &Times::default());
-        assert!(gathering.is_empty() && gathering.bytes == 0);
+        queue.taken(filled, 0, &DurationHistogram::default());
+        assert!(queue.is_empty() && queue.bytes == 0);
     }
 
     #[test]
     fn queueing_time_is_never_negative() {
-        let (mut gathering, waited_us) = (Gathering::default(), Times::default());
+        let (mut queue, waited_us) = (ProposalQueue::default(), DurationHistogram::default());
         for (since_us, sum) in [(101, 0), (60, 40)] {
-            gathering.add(0, TERM, hand_overs(1), since_us);
-            let (_, _, filled) = gathering.encode(FIRST, TERM);
-            gathering.taken(filled, 100, &waited_us);
+            queue.add(0, TERM, handoffs(1), since_us);
+            let (_, _, filled) = queue.encode(FIRST, TERM);
+            queue.taken(filled, 100, &waited_us);
             assert_eq!(waited_us.sum(), sum);
         }
     }
 
     #[test]
     fn stale_proposals_are_not_encoded() {
-        let mut gathering = Gathering::default();
-        gathering.add(0, Term(2), hand_overs(1), 0);
-        gathering.add(0, TERM, hand_overs(1), 0);
-        let (records, count, _) = gathering.encode(FIRST, TERM);
+        let mut queue = ProposalQueue::default();
+        queue.add(0, Term(2), handoffs(1), 0);
+        queue.add(0, TERM, handoffs(1), 0);
+        let (records, count, _) = queue.encode(FIRST, TERM);
         assert!(
             records.is_empty() && count == 0,
             "a stale proposal blocks the queue"
         );
-        assert_eq!(gathering.drop_stale(Some(TERM)).len(), 1);
-        assert_eq!(gathering.encode(FIRST, TERM).1, 2);
+        assert_eq!(queue.drop_stale(Some(TERM)).len(), 1);
+        assert_eq!(queue.encode(FIRST, TERM).1, 2);
     }
 
     #[test]
     fn batch_ends_with_the_unit_that_reaches_the_limit() {
         let (records, _, _) = {
-            let mut one = Gathering::default();
-            one.add(0, TERM, hand_overs(1), 0);
+            let mut one = ProposalQueue::default();
+            one.add(0, TERM, handoffs(1), 0);
             one.encode(FIRST, TERM)
         };
         let units = PROPOSAL_AHEAD_BYTES.div_ceil(records.len()) as u64;
         // Exactly at the limit everything fits; one more unit stays queued.
         for more in [0, 1] {
-            let mut gathering = Gathering::default();
-            gathering.add(0, TERM, hand_overs(units + more), 0);
-            let (encoded, count, filled) = gathering.encode(FIRST, TERM);
+            let mut queue = ProposalQueue::default();
+            queue.add(0, TERM, handoffs(units + more), 0);
+            let (encoded, count, filled) = queue.encode(FIRST, TERM);
             assert_eq!(u64::from(count), 2 * units, "pairs are never split");
             assert!(encoded.len() < PROPOSAL_AHEAD_BYTES + records.len());
-            gathering.taken(filled, 0, &Times::default());
-            assert_eq!(gathering.is_empty(), more == 0);
-            let (_, rest, filled) = gathering.encode(FIRST, TERM);
+            queue.taken(filled, 0, &DurationHistogram::default());
+            assert_eq!(queue.is_empty(), more == 0);
+            let (_, rest, filled) = queue.encode(FIRST, TERM);
             assert_eq!(u64::from(rest), 2 * more);
-            gathering.taken(filled, 0, &Times::default());
-            assert!(gathering.is_empty());
+            queue.taken(filled, 0, &DurationHistogram::default());
+            assert!(queue.is_empty());
         }
     }
 }

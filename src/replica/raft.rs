@@ -4,16 +4,16 @@ use bytes::Bytes;
 use ticketing_raftlog::raft::{AppendKind, Body, Input, Message, Output, Role as RaftRole, Source};
 use ticketing_raftlog::{Control, LogIndex, NodeId, RecordKind, RecordRef, Term};
 
-use crate::channels::messages::{FromConsensus, Lead};
+use crate::channels::messages::{FromReplica, LeaderState};
 
-use super::shutdown::Stop;
-use super::state::Role;
+use super::shutdown::ShutdownPhase;
+use super::state::Replica;
 use super::tail::{Entries, Op, Proposing, one};
 
-impl Role {
+impl Replica {
     /// Feeds `input` to the core and handles the outputs in order.
     pub(super) fn step(&mut self, input: Input) {
-        if self.stop != Stop::Serving && self.cluster.is_some() {
+        if self.stop != ShutdownPhase::Serving && self.cluster.is_some() {
             // The log is closing and must not receive more entries.
             return;
         }
@@ -22,13 +22,13 @@ impl Role {
             let mut outputs = std::mem::take(&mut self.outputs);
             self.core.step(input, &mut outputs);
             for output in outputs.drain(..) {
-                self.carry_out(output);
+                self.handle_output(output);
             }
             self.outputs = outputs;
         }
     }
 
-    fn carry_out(&mut self, output: Output) {
+    fn handle_output(&mut self, output: Output) {
         match output {
             Output::PersistHardState(state) => self.hard_state_due = Some(state),
             Output::Truncate {
@@ -36,7 +36,7 @@ impl Role {
                 previous_term,
                 epoch,
             } => {
-                self.capture_fates();
+                self.track_pending_proposals();
                 tracing::info!(%from, "truncating entries that conflict with the leader's log");
                 let control = Control::Truncate {
                     from,
@@ -52,7 +52,7 @@ impl Role {
                     self.starved = false;
                 }
                 let is_written = self.writing.is_some();
-                self.tail.begin_anew(index, term, epoch, is_written);
+                self.tail.reset(index, term, epoch, is_written);
                 self.last = index;
             }
             Output::Append {
@@ -67,8 +67,8 @@ impl Role {
             Output::Commit { .. } => {}
             Output::RoleChanged { role, term, leader } => self.role_changed(role, term, leader),
             Output::ProposalRefused { .. } => self.accepted = false,
-            Output::ReadIndexReady { request, index } => self.confirmed(request, Some(index)),
-            Output::ReadIndexFailed { request } => self.confirmed(request, None),
+            Output::ReadIndexReady { request, index } => self.read_ready(request, Some(index)),
+            Output::ReadIndexFailed { request } => self.read_ready(request, None),
             Output::ConfigChanged {
                 config,
                 index,
@@ -125,7 +125,7 @@ impl Role {
                 }
             }
             (Source::Own, AppendKind::Noop) => {
-                self.fan_out.lead_from(first, term);
+                self.dispatcher.lead_from(first, term);
                 self.reached = 0;
                 one(RecordKind::Noop, term, first, &[])
             }
@@ -154,16 +154,16 @@ impl Role {
             "became {name}"
         );
         if leader.is_some() {
-            self.signals.set_shut(false);
+            self.flags.set_suspended(false);
         }
         let leading = (role == RaftRole::Leader).then_some(term);
         if self.leading.is_some() && leading != self.leading {
-            self.capture_fates();
-            self.fan_out.lead_no_more();
+            self.track_pending_proposals();
+            self.dispatcher.step_down();
         }
-        let is_news = leading.is_none() || leading != self.leading;
+        let changed = leading.is_none() || leading != self.leading;
         self.leading = leading;
-        if !is_news {
+        if !changed {
             return;
         }
         self.ready = false;
@@ -171,19 +171,19 @@ impl Role {
             return;
         }
         let lead = match leading {
-            Some(_) => Lead::Elected,
+            Some(_) => LeaderState::Elected,
             None => {
                 // During a replacement the leader may share this node's slot. Do not redirect
                 // clients to the slot they are already using.
                 let own = self.core.config().config.slot_of(self.node_id);
-                Lead::Follows(
+                LeaderState::Follower(
                     leader_slot
                         .filter(|_| leader_slot != own)
                         .map(|slot| slot.0),
                 )
             }
         };
-        self.fan_out.tell_all(|| FromConsensus::Lead(lead));
+        self.dispatcher.broadcast(|| FromReplica::LeaderState(lead));
     }
 
     /// Appends a message's payload (log records or a snapshot chunk) to `out`. Returns `None` if it

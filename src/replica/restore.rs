@@ -9,7 +9,7 @@ use ticketing_raftlog::{OpenError, SnapshotReader};
 use crate::runtime;
 use crate::runtime::fatal::Fatal;
 
-use super::dispatch::FanOut;
+use super::dispatch::Dispatcher;
 
 pub(super) struct Restore {
     // `None` while a helper thread is reading.
@@ -34,9 +34,9 @@ impl Restore {
     }
 
     /// Starts reading the next chunk, unless a shard's channel is full.
-    pub(super) fn turn(&mut self, fan_out: &mut FanOut) {
-        fan_out.unpark();
-        if !fan_out.is_parked()
+    pub(super) fn turn(&mut self, dispatcher: &mut Dispatcher) {
+        dispatcher.unpark();
+        if !dispatcher.is_parked()
             && let Some(mut reader) = self.reader.take()
         {
             self.job = Some(Box::pin(runtime::blocking(move || {
@@ -52,7 +52,11 @@ impl Restore {
     }
 
     /// Dispatches a chunk once it is read. Returns `Ready(true)` at the end of the snapshot.
-    pub(super) fn poll_job(&mut self, cx: &mut Context<'_>, fan_out: &mut FanOut) -> Poll<bool> {
+    pub(super) fn poll_job(
+        &mut self,
+        cx: &mut Context<'_>,
+        dispatcher: &mut Dispatcher,
+    ) -> Poll<bool> {
         let Some(job) = &mut self.job else {
             return Poll::Pending;
         };
@@ -68,7 +72,7 @@ impl Restore {
         };
         // The final, empty read is dispatched too, so that shards learn the index of an empty
         // snapshot.
-        if let Err(error) = fan_out.restore(index, &read.body) {
+        if let Err(error) = dispatcher.restore(index, &read.body) {
             Fatal::Corrupt.exit(format_args!(
                 "{}: {error}; the snapshot is damaged or from another version; do not restart on \
                  this data directory",

@@ -3,14 +3,14 @@
 use ticketing_raftlog::Durability;
 use ticketing_raftlog::raft::Input;
 
-use crate::channels::messages::FromConsensus;
+use crate::channels::messages::FromReplica;
 use crate::limits::HEARTBEAT_MS;
 
 use super::jobs::{self, Job};
-use super::state::Role;
+use super::state::Replica;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Stop {
+pub(super) enum ShutdownPhase {
     /// Running normally, or waiting for the shards to go idle.
     Serving,
     /// All shards are idle. The remaining proposals are being written.
@@ -26,30 +26,30 @@ pub(super) enum Stop {
 
 /// The state of the leadership transfer during shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum HandOver {
+pub(super) enum TransferState {
     /// Starts once every shard has drained.
     Due,
     Tried,
     /// The attempt failed. Shards process releases until the retry.
-    Again {
+    Retry {
         at_ms: u64,
     },
 }
 
-impl Role {
+impl Replica {
     /// Handles a shard's idle report. Closes the log after a round in which no shard was active.
     pub(super) fn quiet(&mut self, active: bool) {
         self.quiet += 1;
-        self.quiet_anew |= active;
+        self.any_active |= active;
         if self.quiet < self.shards {
             return;
         }
-        if self.quiet_anew {
+        if self.any_active {
             self.quiet = 0;
-            self.quiet_anew = false;
-            self.fan_out.tell_all(|| FromConsensus::StillQuiet);
+            self.any_active = false;
+            self.dispatcher.broadcast(|| FromReplica::ReportIdle);
         } else {
-            self.stop = Stop::Closing;
+            self.stop = ShutdownPhase::Closing;
             self.leave_cluster();
         }
     }
@@ -59,49 +59,51 @@ impl Role {
     ///
     /// Raft refuses proposals during a transfer, so the shards hold releases back and commit them
     /// between attempts.
-    pub(super) fn hand_over(&mut self, now_ms: u64) {
-        if self.cluster.is_none() || self.stop != Stop::Serving {
+    pub(super) fn shutdown_transfer(&mut self, now_ms: u64) {
+        if self.cluster.is_none() || self.stop != ShutdownPhase::Serving {
             return;
         }
-        if let HandOver::Again { at_ms } = self.hand_over
+        if let TransferState::Retry { at_ms } = self.shutdown_transfer
             && now_ms >= at_ms
         {
-            self.hand_over = HandOver::Due;
-            self.fan_out.tell_all(|| FromConsensus::HandsOver);
+            self.shutdown_transfer = TransferState::Due;
+            self.dispatcher.broadcast(|| FromReplica::RetryTransfer);
         }
         if self.drained < self.shards {
             return;
         }
-        if self.leading.is_some() && self.hand_over == HandOver::Due && !self.core.is_transferring()
+        if self.leading.is_some()
+            && self.shutdown_transfer == TransferState::Due
+            && !self.core.is_transferring()
         {
-            self.hand_over = HandOver::Tried;
+            self.shutdown_transfer = TransferState::Tried;
             self.step(Input::TransferForShutdown);
         }
         if self.leading.is_none() {
             // Transfer again if this node is re-elected.
-            self.hand_over = HandOver::Due;
-            if !std::mem::replace(&mut self.handed_over, true) {
-                self.fan_out.tell_all(|| FromConsensus::HandedOver);
+            self.shutdown_transfer = TransferState::Due;
+            if !std::mem::replace(&mut self.stepped_down, true) {
+                self.dispatcher.broadcast(|| FromReplica::SteppedDown);
             }
         } else if !self.core.is_transferring() {
             // There was no eligible target, or the transfer timed out.
             let at_ms = now_ms + HEARTBEAT_MS;
-            self.hand_over = HandOver::Again { at_ms };
+            self.shutdown_transfer = TransferState::Retry { at_ms };
             self.drained = 0;
-            self.fan_out.tell_all(|| FromConsensus::StillLeads);
+            self.dispatcher.broadcast(|| FromReplica::TransferFailed);
         }
     }
 
     /// Advances to the next phase of closing the log, and returns its disk job.
     pub(super) fn close(&mut self) -> Option<Job> {
         match self.stop {
-            Stop::Serving | Stop::Ended => None,
-            Stop::Closing => {
-                self.stop = Stop::Syncing;
+            ShutdownPhase::Serving | ShutdownPhase::Ended => None,
+            ShutdownPhase::Closing => {
+                self.stop = ShutdownPhase::Syncing;
                 Some(jobs::sync_all(self.log.segments().cloned().collect()))
             }
-            Stop::Syncing => {
-                self.stop = Stop::Marking;
+            ShutdownPhase::Syncing => {
+                self.stop = ShutdownPhase::Marking;
                 let mark = self.log.clean_stop_mark(Vec::new());
                 self.write(mark, Durability::Sync);
                 if self.writing.is_none() {
@@ -112,12 +114,12 @@ impl Role {
                 }
                 None
             }
-            Stop::Marking => {
-                self.stop = Stop::Recording;
+            ShutdownPhase::Marking => {
+                self.stop = ShutdownPhase::Recording;
                 let store = self.take_store();
                 Some(jobs::clean_stop(store))
             }
-            Stop::Recording => {
+            ShutdownPhase::Recording => {
                 self.end();
                 None
             }
@@ -125,7 +127,7 @@ impl Role {
     }
 
     pub(super) fn end(&mut self) {
-        self.stop = Stop::Ended;
-        self.fan_out.end();
+        self.stop = ShutdownPhase::Ended;
+        self.dispatcher.end();
     }
 }

@@ -15,15 +15,15 @@ use ticketing_raftlog::{
 };
 
 use crate::channels::Receiver;
-use crate::channels::messages::{FromConsensus, SnapshotChunk};
+use crate::channels::messages::{FromReplica, SnapshotChunk};
 use crate::limits::{
     LOG_KEPT_FOR_PEERS, SNAPSHOT_CHUNKS_WAITING, SNAPSHOT_RETRY_MS, SNAPSHOT_SEGMENT_FILES,
 };
-use crate::metrics::counters::ConsensusCounters;
+use crate::metrics::counters::ReplicaCounters;
 use crate::runtime;
 
-use super::dispatch::FanOut;
-use crate::runtime::disk::{fatal_unless, hold_again, is_full};
+use super::dispatch::Dispatcher;
+use crate::runtime::disk::{exit_on_disk_error, is_full, restore_reserve};
 
 /// Snapshot thresholds. Reaching either one triggers a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,9 +44,9 @@ pub(super) struct Snapshots {
     // Disk space set aside for taking a snapshot on a full disk.
     reserve: Reserve,
     // The next segment could not be allocated.
-    pressed: bool,
+    disk_full: bool,
     // The last snapshot did not fit even with the reserve.
-    no_room: bool,
+    out_of_space: bool,
     retry_ms: u64,
     // A lagging peer needs a snapshot.
     wanted: bool,
@@ -56,12 +56,12 @@ pub(super) struct Snapshots {
 
 enum State {
     Idle,
-    Taking(Taking),
+    InProgress(InProgress),
     /// The snapshot was abandoned, and this many shards are still sending chunks.
     Discarding(usize),
 }
 
-struct Taking {
+struct InProgress {
     meta: SnapshotMeta,
     // `None` while a helper thread is writing.
     writer: Option<SnapshotWriter>,
@@ -71,7 +71,7 @@ struct Taking {
     log_bytes: u64,
     log_entries: u64,
     // A snapshot from the leader has made this one obsolete.
-    is_void: bool,
+    is_obsolete: bool,
 }
 
 type Job = Pin<Box<dyn Future<Output = Done>>>;
@@ -103,8 +103,8 @@ impl Snapshots {
             log_bytes: log.bytes_after(log.index().base()),
             log_entries: log.index().entries(),
             reserve: log.reserve(),
-            pressed: false,
-            no_room: false,
+            disk_full: false,
+            out_of_space: false,
             retry_ms: 0,
             wanted: false,
             state: State::Idle,
@@ -119,17 +119,17 @@ impl Snapshots {
     }
 
     /// Reports a full disk, so that a snapshot is taken to free segments.
-    pub(super) fn press(&mut self) {
-        if !self.pressed && !self.no_room {
+    pub(super) fn on_disk_full(&mut self) {
+        if !self.disk_full && !self.out_of_space {
             // Retry immediately: the last attempt did not use the reserve.
             self.retry_ms = 0;
         }
-        self.pressed = true;
+        self.disk_full = true;
     }
 
     /// Whether the disk filled up and no snapshot has completed since.
-    pub(super) fn is_pressed(&self) -> bool {
-        self.pressed
+    pub(super) fn is_disk_full(&self) -> bool {
+        self.disk_full
     }
 
     /// Requests a snapshot for a lagging peer.
@@ -139,8 +139,8 @@ impl Snapshots {
 
     /// Cancels the snapshot in progress, after one from the leader was installed.
     pub(super) fn forget(&mut self) {
-        if let State::Taking(taking) = &mut self.state {
-            taking.is_void = true;
+        if let State::InProgress(current) = &mut self.state {
+            current.is_obsolete = true;
         }
         self.wanted = false;
         self.log_bytes = 0;
@@ -148,14 +148,14 @@ impl Snapshots {
     }
 
     /// Whether a snapshot is being taken on a full disk. It has priority for any free space.
-    pub(super) fn is_making_room(&self) -> bool {
-        self.pressed && matches!(self.state, State::Taking(_))
+    pub(super) fn is_freeing_space(&self) -> bool {
+        self.disk_full && matches!(self.state, State::InProgress(_))
     }
 
     /// Whether a snapshot cannot relieve a full disk, because it does not fit or would free no
     /// segment.
-    pub(super) fn are_no_help(&self, log: &Log) -> bool {
-        self.no_room || !log.could_recycle()
+    pub(super) fn cannot_free_space(&self, log: &Log) -> bool {
+        self.out_of_space || !log.could_recycle()
     }
 
     /// Whether a helper thread is writing.
@@ -180,7 +180,7 @@ impl Snapshots {
         persisted: LogIndex,
         log: &Log,
         core: &Core,
-        fan_out: &mut FanOut,
+        dispatcher: &mut Dispatcher,
     ) {
         if self.job.is_some() {
             return;
@@ -188,35 +188,35 @@ impl Snapshots {
         match &mut self.state {
             State::Idle => {
                 if self.is_waiting(now_ms, log)
-                    && let Some(index) = fan_out.handed_out()
+                    && let Some(index) = dispatcher.dispatched()
                     && index <= persisted
                     && index > log.index().base()
                     && let Some(config) = core.config_at(index)
                 {
                     let spec = log.snapshot_spec(index, config);
-                    fan_out.tell_all(|| FromConsensus::Snapshot { index });
+                    dispatcher.broadcast(|| FromReplica::Snapshot { index });
                     self.begin(spec);
                 }
             }
-            State::Taking(taking) if taking.is_void => {
-                if let Some(writer) = taking.writer.take() {
-                    fatal_unless(writer.abandon(), "dropping a snapshot");
+            State::InProgress(current) if current.is_obsolete => {
+                if let Some(writer) = current.writer.take() {
+                    exit_on_disk_error(writer.abandon(), "dropping a snapshot");
                 }
-                self.state = State::Discarding(taking.shards_left);
+                self.state = State::Discarding(current.shards_left);
             }
-            State::Taking(taking) => {
-                let chunks = take_in(
+            State::InProgress(current) => {
+                let chunks = receive_chunks(
                     &self.from_shards,
-                    taking.meta.index,
-                    &mut taking.shards_left,
+                    current.meta.index,
+                    &mut current.shards_left,
                 );
-                if let Some(writer) = taking.writer.take() {
+                if let Some(writer) = current.writer.take() {
                     if !chunks.is_empty() {
                         self.job = Some(write(writer, chunks, self.reserve.clone()));
-                    } else if taking.shards_left == 0 {
+                    } else if current.shards_left == 0 {
                         self.job = Some(finish(writer, self.reserve.clone()));
                     } else {
-                        taking.writer = Some(writer);
+                        current.writer = Some(writer);
                     }
                 }
             }
@@ -237,7 +237,7 @@ impl Snapshots {
         cx: &mut Context<'_>,
         now_ms: u64,
         log: &Log,
-        counters: &ConsensusCounters,
+        counters: &ReplicaCounters,
     ) -> Poll<Option<Written>> {
         let Some(job) = &mut self.job else {
             return Poll::Pending;
@@ -246,26 +246,26 @@ impl Snapshots {
             return Poll::Pending;
         };
         self.job = None;
-        let State::Taking(taking) = &mut self.state else {
+        let State::InProgress(current) = &mut self.state else {
             unreachable!("a job completed without a snapshot in progress");
         };
         match done {
-            Done::Written(Ok(writer)) => taking.writer = Some(writer),
+            Done::Written(Ok(writer)) => current.writer = Some(writer),
             Done::Finished(Ok(SnapshotWritten { bytes, file })) => {
-                let meta = taking.meta;
-                if taking.is_void {
+                let meta = current.meta;
+                if current.is_obsolete {
                     self.state = State::Idle;
                     return Poll::Ready(None);
                 }
                 tracing::info!(index = meta.index.0, bytes, "snapshot written");
                 counters.snapshots.add(1);
-                counters.snapshot_index.set(taking.meta.index.0);
+                counters.snapshot_index.set(current.meta.index.0);
                 counters.snapshot_bytes.set(bytes);
-                self.log_bytes = self.log_bytes.saturating_sub(taking.log_bytes);
-                self.log_entries = self.log_entries.saturating_sub(taking.log_entries);
-                let log_for_peers = log_for_peers(&self.policy, bytes, log, self.pressed);
-                self.pressed = false;
-                self.no_room = false;
+                self.log_bytes = self.log_bytes.saturating_sub(current.log_bytes);
+                self.log_entries = self.log_entries.saturating_sub(current.log_entries);
+                let log_for_peers = log_for_peers(&self.policy, bytes, log, self.disk_full);
+                self.disk_full = false;
+                self.out_of_space = false;
                 self.wanted = false;
                 self.state = State::Idle;
                 return Poll::Ready(Some(Written {
@@ -278,14 +278,14 @@ impl Snapshots {
                 tracing::warn!("cannot write a snapshot: {error}; will retry");
                 // Only a failure with the reserve shows that snapshots cannot help, which allows
                 // spending the reserve on a segment.
-                self.no_room = taking.has_reserve;
-                if taking.has_reserve || !self.pressed {
+                self.out_of_space = current.has_reserve;
+                if current.has_reserve || !self.disk_full {
                     self.retry_ms = now_ms + SNAPSHOT_RETRY_MS;
                 }
-                self.state = State::Discarding(taking.shards_left);
+                self.state = State::Discarding(current.shards_left);
             }
             Done::Written(Err(error)) | Done::Finished(Err(error)) => {
-                fatal_unless(Err(error), "writing a snapshot");
+                exit_on_disk_error(Err(error), "writing a snapshot");
             }
         }
         Poll::Ready(None)
@@ -297,28 +297,28 @@ impl Snapshots {
                 || self.log_entries >= self.policy.log_entries
                 || log.segment_files() >= SNAPSHOT_SEGMENT_FILES
                 || self.wanted
-                || self.pressed && log.could_recycle())
+                || self.disk_full && log.could_recycle())
     }
 
     fn begin(&mut self, spec: SnapshotSpec) {
-        self.state = State::Taking(Taking {
+        self.state = State::InProgress(InProgress {
             meta: spec.meta,
             writer: None,
-            has_reserve: self.pressed,
+            has_reserve: self.disk_full,
             shards_left: self.shards,
             log_bytes: self.log_bytes,
             log_entries: self.log_entries,
-            is_void: false,
+            is_obsolete: false,
         });
         let reserve = self.reserve.clone();
-        let release = self.pressed;
+        let release = self.disk_full;
         self.job = Some(Box::pin(async move {
             Done::Written(
                 runtime::blocking(move || {
                     if release {
                         reserve.release()?;
                     }
-                    SnapshotWriter::create(&spec).inspect_err(|_| hold_again(&reserve))
+                    SnapshotWriter::create(&spec).inspect_err(|_| restore_reserve(&reserve))
                 })
                 .await,
             )
@@ -329,15 +329,15 @@ impl Snapshots {
 /// The index up to which the log can be compacted after a snapshot at `index`.
 ///
 /// Each reachable peer needs the entries after its index in `needed`. Peers that need more than
-/// `most_bytes` are ignored, so that one with a hung disk cannot fill this node's disk.
-pub(super) fn goes_up_to(
+/// `max_bytes` are ignored, so that one with a hung disk cannot fill this node's disk.
+pub(super) fn compaction_index(
     log: &Log,
     index: LogIndex,
     needed: impl Iterator<Item = LogIndex>,
-    most_bytes: u64,
+    max_bytes: u64,
 ) -> LogIndex {
     needed
-        .filter(|needed| log.bytes_after(*needed) <= most_bytes)
+        .filter(|needed| log.bytes_after(*needed) <= max_bytes)
         .fold(index, LogIndex::min)
 }
 
@@ -352,7 +352,7 @@ fn log_for_peers(policy: &SnapshotPolicy, bytes: u64, log: &Log, needs_segments:
 }
 
 /// Receives the chunks for one write job.
-fn take_in(
+fn receive_chunks(
     from_shards: &Receiver<SnapshotChunk>,
     index: LogIndex,
     shards_left: &mut usize,
@@ -381,7 +381,7 @@ fn write(mut writer: SnapshotWriter, chunks: Vec<SnapshotChunk>, reserve: Reserv
                     Err(error) => {
                         // Report the original error. A leftover temporary file is deleted later.
                         let _ = writer.abandon();
-                        hold_again(&reserve);
+                        restore_reserve(&reserve);
                         Err(error)
                     }
                 }
@@ -394,7 +394,8 @@ fn write(mut writer: SnapshotWriter, chunks: Vec<SnapshotChunk>, reserve: Reserv
 fn finish(writer: SnapshotWriter, reserve: Reserve) -> Job {
     Box::pin(async move {
         Done::Finished(
-            runtime::blocking(move || writer.finish().inspect_err(|_| hold_again(&reserve))).await,
+            runtime::blocking(move || writer.finish().inspect_err(|_| restore_reserve(&reserve)))
+                .await,
         )
     })
 }

@@ -10,36 +10,36 @@ use ticketing_raftlog::{
     PendingWrite, Term,
 };
 
-use crate::channels::flags::NodeSignals;
-use crate::channels::messages::{FromConsensus, Lead, ToConsensus};
+use crate::channels::flags::NodeFlags;
+use crate::channels::messages::{FromReplica, LeaderState, ToReplica};
 use crate::channels::{Doorbell, Receiver};
 use crate::limits::{CONSENSUS_BYTES_WAITING, IDLE_MARK_MS, STATE_HASH_EVERY};
-use crate::metrics::counters::ConsensusCounters;
+use crate::metrics::counters::ReplicaCounters;
 use crate::runtime::Clock;
 use crate::runtime::fatal::Fatal;
 
 use super::Setup;
 use super::cluster::Cluster;
 use super::disk::Disk;
-use super::dispatch::FanOut;
+use super::dispatch::Dispatcher;
 use super::jobs::Job;
-use super::proposal_batch::Gathering;
+use super::proposal_batch::ProposalQueue;
 use super::restore::Restore;
-use super::shutdown::{HandOver, Stop};
+use super::shutdown::{ShutdownPhase, TransferState};
 use super::snapshots::Snapshots;
 use super::tail::{Proposing, Tail};
 use super::timing::Commits;
 
-pub(super) struct Role {
+pub(super) struct Replica {
     pub(super) clock: Clock,
     // The start of this loop iteration.
     pub(super) now_us: u64,
     pub(super) commits: Commits,
     pub(super) durability: Durability,
-    pub(super) counters: Arc<ConsensusCounters>,
-    pub(super) signals: Arc<NodeSignals>,
+    pub(super) counters: Arc<ReplicaCounters>,
+    pub(super) flags: Arc<NodeFlags>,
     pub(super) doorbell: Arc<Doorbell>,
-    pub(super) from_shards: Receiver<ToConsensus>,
+    pub(super) from_shards: Receiver<ToReplica>,
     pub(super) shards: usize,
     pub(super) node_id: NodeId,
     pub(super) core: Core,
@@ -58,12 +58,12 @@ pub(super) struct Role {
     pub(super) store: Option<HardStateStore>,
     pub(super) second_slot: Option<Job>,
     // Keeps the data directory locked.
-    pub(super) _folder: DataDir,
-    pub(super) fan_out: FanOut,
+    pub(super) _data_dir: DataDir,
+    pub(super) dispatcher: Dispatcher,
     // Set while a snapshot is being loaded into the shards.
     pub(super) restore: Option<Restore>,
     pub(super) snapshots: Snapshots,
-    pub(super) proposals: Gathering,
+    pub(super) proposals: ProposalQueue,
     pub(super) hard_state_due: Option<HardState>,
     // A batch that waits for a segment.
     pub(super) blocked: Option<BatchBuilder>,
@@ -75,7 +75,7 @@ pub(super) struct Role {
     pub(super) ahead_retry_ms: u64,
     // When segment allocation first failed on a full disk.
     pub(super) full_since_ms: Option<u64>,
-    pub(super) full_told_ms: Option<u64>,
+    pub(super) full_warned_ms: Option<u64>,
     pub(super) disk: Disk,
     // The write in progress, and whether it includes a sync.
     pub(super) writing: Option<(PendingWrite, bool)>,
@@ -87,19 +87,19 @@ pub(super) struct Role {
     pub(super) reached: usize,
     // Shards that have reported idle in this round of the shutdown.
     pub(super) quiet: usize,
-    pub(super) quiet_anew: bool,
-    pub(super) stop: Stop,
+    pub(super) any_active: bool,
+    pub(super) stop: ShutdownPhase,
     // Shards that have drained their proposals for the shutdown's leadership transfer.
     pub(super) drained: usize,
-    pub(super) handed_over: bool,
-    pub(super) hand_over: HandOver,
+    pub(super) stepped_down: bool,
+    pub(super) shutdown_transfer: TransferState,
     // No majority agrees on the state hash, so proposals have stopped.
     pub(super) diverged: bool,
     // `None` in single mode.
     pub(super) cluster: Option<Cluster>,
 }
 
-impl Role {
+impl Replica {
     pub(super) fn new(setup: Setup) -> Self {
         // Earlier entries reach the shards through the snapshot.
         let first = setup.log.index().base().next();
@@ -117,9 +117,9 @@ impl Role {
         let cluster = setup
             .cluster
             .map(|cluster| Cluster::start_with(cluster, &core, snapshot, setup.log.reserve()));
-        let mut fan_out = FanOut::new(setup.key_seed, setup.to_shards, first);
+        let mut dispatcher = Dispatcher::new(setup.key_seed, setup.to_shards, first);
         if cluster.is_some() {
-            fan_out.hash_every(STATE_HASH_EVERY);
+            dispatcher.hash_every(STATE_HASH_EVERY);
         }
         Self {
             restore: setup.snapshot.map(Restore::new),
@@ -130,7 +130,7 @@ impl Role {
             commits: Commits::default(),
             durability: setup.durability,
             counters: setup.counters,
-            signals: setup.signals,
+            flags: setup.flags,
             doorbell: setup.doorbell,
             from_shards: setup.from_shards,
             shards,
@@ -147,9 +147,9 @@ impl Role {
             last: setup.last.0,
             store: Some(setup.hard_state_store),
             second_slot: None,
-            _folder: setup.folder,
-            fan_out,
-            proposals: Gathering::default(),
+            _data_dir: setup.data_dir,
+            dispatcher,
+            proposals: ProposalQueue::default(),
             hard_state_due: None,
             blocked: None,
             job: None,
@@ -158,7 +158,7 @@ impl Role {
             spare_retry_ms: 0,
             ahead_retry_ms: 0,
             full_since_ms: None,
-            full_told_ms: None,
+            full_warned_ms: None,
             writing: None,
             buffer: Vec::new(),
             idle_since_ms: setup.clock.now_ms(),
@@ -166,11 +166,11 @@ impl Role {
             ready: false,
             reached: 0,
             quiet: 0,
-            quiet_anew: false,
-            stop: Stop::Serving,
+            any_active: false,
+            stop: ShutdownPhase::Serving,
             drained: 0,
-            handed_over: false,
-            hand_over: HandOver::Due,
+            stepped_down: false,
+            shutdown_transfer: TransferState::Due,
             diverged: false,
             cluster,
         }
@@ -186,11 +186,11 @@ impl Role {
         if let Some(appended) = appended {
             self.appended(appended);
         }
-        self.take_in();
-        self.ask_for_snapshot_again(now_ms);
-        self.take_events(now_ms);
-        self.hand_over(now_ms);
-        self.hand_back_stale();
+        self.drain_channel();
+        self.retry_snapshot_transfer(now_ms);
+        self.handle_peer_events(now_ms);
+        self.shutdown_transfer(now_ms);
+        self.drop_stale_proposals();
         if has_appended && self.cluster.is_none() && !self.proposals.is_empty() {
             // Defer the next append by one iteration, so that replies for the completed one go out
             // first.
@@ -204,57 +204,65 @@ impl Role {
         }
         self.want_spare(now_ms);
         match &mut self.restore {
-            _ if self.stop == Stop::Ended => self.fan_out.unpark(),
-            Some(restore) => restore.turn(&mut self.fan_out),
+            _ if self.stop == ShutdownPhase::Ended => self.dispatcher.unpark(),
+            Some(restore) => restore.turn(&mut self.dispatcher),
             None => {
-                let fates = self.cluster.as_mut().map(|cluster| &mut cluster.fates);
+                let outcomes = self.cluster.as_mut().map(|cluster| &mut cluster.outcomes);
                 // A snapshot can cover only persisted entries. Do not apply unpersisted ones when a
                 // snapshot is due or disk space is low: they would block it.
                 let ahead = !self.snapshots.is_waiting(now_ms, &self.log)
                     && self.blocked.is_none()
-                    && self.tail.has_room(&self.log);
+                    && self.tail.has_space(&self.log);
                 let from = (&self.log, &self.tail);
                 // Truncate to match the shards' wrapping timestamps.
-                self.fan_out.now_us = self.now_us as u32;
-                self.fan_out.run(from, self.core.commit(), ahead, fates);
+                self.dispatcher.now_us = self.now_us as u32;
+                self.dispatcher
+                    .run(from, self.core.commit(), ahead, outcomes);
             }
         }
         let replayed = self.restore.is_none()
             && (self.cluster.is_some() || self.reached == self.shards && self.ready);
         // A concurrent segment allocation would take the reserve space released for the snapshot.
-        let has_room_to_itself = !self.snapshots.is_pressed() || self.spare_job.is_none();
-        if replayed && self.stop == Stop::Serving && has_room_to_itself {
+        let no_allocation_conflict = !self.snapshots.is_disk_full() || self.spare_job.is_none();
+        if replayed && self.stop == ShutdownPhase::Serving && no_allocation_conflict {
             let persisted = self.core.persisted();
-            self.snapshots
-                .turn(now_ms, persisted, &self.log, &self.core, &mut self.fan_out);
+            self.snapshots.turn(
+                now_ms,
+                persisted,
+                &self.log,
+                &self.core,
+                &mut self.dispatcher,
+            );
         }
         self.pump_cluster(now_ms);
         self.publish_cluster(now_ms);
-        let leads = self.leading.is_some();
+        let is_leader = self.leading.is_some();
         self.commits
-            .committed(leads, self.core.commit(), self.now_us, &self.counters);
+            .committed(is_leader, self.core.commit(), self.now_us, &self.counters);
         self.publish();
-        self.stop == Stop::Ended && !self.fan_out.is_parked() && !self.snapshots.is_busy()
+        self.stop == ShutdownPhase::Ended
+            && !self.dispatcher.is_parked()
+            && !self.snapshots.is_busy()
     }
 
     /// When the loop must run again if no event arrives.
     pub(super) fn next_deadline_ms(&self) -> Option<u64> {
         let now_ms = self.clock.now_ms();
         // A full channel does not wake its sender when it drains, so poll.
-        let lane_ms = self.fan_out.is_parked().then_some(now_ms + 1);
+        let channel_ms = self.dispatcher.is_parked().then_some(now_ms + 1);
         let mark_due = self.log.needs_mark() && !self.starved;
         let mark_ms = (self.job.is_none() && !self.disk.is_busy() && mark_due)
             .then_some(self.idle_since_ms + IDLE_MARK_MS);
         let spare_ms = (self.spare_retry_ms > now_ms).then_some(self.spare_retry_ms);
         let ahead_ms = self.spare_ahead_ms();
         let snapshot_ms = self.snapshots.next_deadline_ms(now_ms);
-        let received_ms = self.cluster.as_ref().and_then(|c| c.incoming.again_ms());
+        let received_ms = self.cluster.as_ref().and_then(|c| c.incoming.retry_ms());
         // The core gets no ticks while the log is closing, so its overdue deadlines would cause a
         // busy loop.
-        let is_ticking = self.cluster.is_some() && self.stop == Stop::Serving;
+        let is_ticking = self.cluster.is_some() && self.stop == ShutdownPhase::Serving;
         let cluster_ms = is_ticking.then(|| self.core.next_deadline_ms());
         let disk_ms = [spare_ms, ahead_ms, snapshot_ms, received_ms];
-        [lane_ms, mark_ms, cluster_ms]
+        [channel_ms, mark_ms, cluster_ms]
             .into_iter()
             .chain(disk_ms)
             .flatten()
@@ -265,7 +273,7 @@ impl Role {
     pub(super) fn poll_jobs(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut any = Poll::Pending;
         if let Some(restore) = &mut self.restore
-            && let Poll::Ready(all) = restore.poll_job(cx, &mut self.fan_out)
+            && let Poll::Ready(all) = restore.poll_job(cx, &mut self.dispatcher)
         {
             if all {
                 self.restore = None;
@@ -310,35 +318,35 @@ impl Role {
         any
     }
 
-    fn take_in(&mut self) {
+    fn drain_channel(&mut self) {
         // Leaving messages in the channel applies backpressure. During shutdown on a full disk,
         // drain it anyway to receive the shards' idle reports.
-        let stuck_in_stop = self.blocked.is_some() && self.signals.stop_asked();
+        let stuck_in_stop = self.blocked.is_some() && self.flags.shutdown_requested();
         while stuck_in_stop || self.proposals.bytes < CONSENSUS_BYTES_WAITING {
             match self.from_shards.try_recv() {
                 // This happens only after the shutdown deadline, when no client is left to notify.
-                Some(ToConsensus::Proposals { .. }) if self.stop != Stop::Serving => {}
-                Some(ToConsensus::Proposals {
+                Some(ToReplica::Proposals { .. }) if self.stop != ShutdownPhase::Serving => {}
+                Some(ToReplica::Proposals {
                     shard,
                     term,
                     proposals,
                     since_us,
                 }) => self.proposals.add(shard, term, proposals, since_us),
-                Some(ToConsensus::Reached { index }) => {
+                Some(ToReplica::BarrierReached { index }) => {
                     tracing::debug!(index = index.0, "a shard has reached the barrier");
-                    if self.fan_out.barrier_sent() == Some(index) {
+                    if self.dispatcher.barrier_sent() == Some(index) {
                         self.reached += 1;
                     }
                     self.become_ready();
                 }
-                Some(ToConsensus::Quiet { active }) => self.quiet(active),
-                Some(ToConsensus::Drained) => self.drained += 1,
-                Some(ToConsensus::Confirm { shard, request }) => self.confirm(shard, request),
-                Some(ToConsensus::Orphan { key, token }) => self.ask_to_release(&key, token),
-                Some(ToConsensus::StateSum { index, sum }) => self.state_sum(index, sum),
-                Some(ToConsensus::Operator(slip)) => self.take_order(slip),
-                Some(ToConsensus::PeerReleased { peer, number }) => {
-                    self.tell_released(peer, number);
+                Some(ToReplica::Idle { active }) => self.quiet(active),
+                Some(ToReplica::Drained) => self.drained += 1,
+                Some(ToReplica::ReadIndex { shard, request }) => self.read_index(shard, request),
+                Some(ToReplica::Orphan { key, token }) => self.request_release(&key, token),
+                Some(ToReplica::StateSum { index, sum }) => self.state_sum(index, sum),
+                Some(ToReplica::Admin(request)) => self.handle_admin(request),
+                Some(ToReplica::PeerReleased { peer, number }) => {
+                    self.reply_to_release(peer, number);
                 }
                 None => break,
             }
@@ -354,9 +362,9 @@ impl Role {
             return;
         }
         self.ready = true;
-        self.fan_out
-            .tell_all(|| FromConsensus::Lead(Lead::Ready(term)));
-        self.tell_ready(term);
+        self.dispatcher
+            .broadcast(|| FromReplica::LeaderState(LeaderState::Ready(term)));
+        self.announce_ready(term);
     }
 
     fn publish(&self) {
@@ -365,10 +373,14 @@ impl Role {
         counters.last_index.set(self.core.last_index().0);
         counters.persisted_index.set(self.core.persisted().0);
         counters.commit_index.set(self.core.commit().0);
-        for (counter, index) in counters.handed_to.iter().zip(self.fan_out.handed_to()) {
+        for (counter, index) in counters
+            .dispatched_to
+            .iter()
+            .zip(self.dispatcher.dispatched_to())
+        {
             counter.set(index.0);
         }
-        counters.handed_index.set(self.fan_out.next().0 - 1);
+        counters.dispatched_index.set(self.dispatcher.next().0 - 1);
         counters.waiting_bytes.set(self.proposals.bytes as u64);
         counters.segments.set(self.log.segment_files() as u64);
         counters

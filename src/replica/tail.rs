@@ -126,13 +126,7 @@ impl Tail {
 
     /// Queues a log reset for an installed snapshot and discards the obsolete queued changes. The
     /// current batch is kept only if `is_written`.
-    pub(super) fn begin_anew(
-        &mut self,
-        index: LogIndex,
-        term: Term,
-        epoch: Epoch,
-        is_written: bool,
-    ) {
+    pub(super) fn reset(&mut self, index: LogIndex, term: Term, epoch: Epoch, is_written: bool) {
         self.queue.clear();
         if !is_written {
             self.writing.clear();
@@ -143,7 +137,7 @@ impl Tail {
     }
 
     /// The snapshot index of the log reset that is being written or is next in the queue.
-    pub(super) fn anew_behind(&self) -> Option<LogIndex> {
+    pub(super) fn pending_reset(&self) -> Option<LogIndex> {
         let next = self.queue.front().and_then(|(op, _)| match op {
             Op::Control(control) => Some(*control),
             Op::Entries(_) => None,
@@ -155,7 +149,7 @@ impl Tail {
     }
 
     /// Whether all queued changes are certain to fit in the allocated segments.
-    pub(super) fn has_room(&self, log: &Log) -> bool {
+    pub(super) fn has_space(&self, log: &Log) -> bool {
         if self.queue.is_empty() {
             return true;
         }
@@ -170,7 +164,7 @@ impl Tail {
     }
 
     /// Discards all unwritten changes.
-    pub(super) fn leave_out(&mut self) {
+    pub(super) fn discard(&mut self) {
         self.queue.clear();
         self.writing.clear();
         self.writing_control = None;
@@ -189,9 +183,9 @@ impl Tail {
             Op::Control(control) => {
                 let batch = log.begin_with(buffer, *control);
                 self.writing_control = Some(*control);
-                let is_anew = matches!(control, Control::Reset { .. });
+                let is_reset = matches!(control, Control::Reset { .. });
                 self.queue.pop_front();
-                if is_anew {
+                if is_reset {
                     // Write a reset alone: the smallest batch is the likeliest to fit, and it frees
                     // all older segments.
                     self.writing_epoch = epoch;
@@ -201,8 +195,8 @@ impl Tail {
             }
             Op::Entries(_) => log.begin(buffer),
         };
-        while let Some((Op::Entries(_), asked)) = self.queue.front() {
-            let asked = *asked;
+        while let Some((Op::Entries(_), op_epoch)) = self.queue.front() {
+            let op_epoch = *op_epoch;
             let Some((Op::Entries(entries), _)) = self.queue.pop_front() else {
                 unreachable!("the queue's front was matched above");
             };
@@ -213,11 +207,11 @@ impl Tail {
             );
             let (taken, rest) = fill(&mut batch, entries);
             if taken.count > 0 {
-                epoch = asked;
+                epoch = op_epoch;
                 self.writing.push(taken);
             }
             if let Some(rest) = rest {
-                self.queue.push_front((Op::Entries(rest), asked));
+                self.queue.push_front((Op::Entries(rest), op_epoch));
                 break;
             }
         }
@@ -279,14 +273,14 @@ impl Tail {
             Control::Truncate { from, .. } => from,
             Control::Reset { .. } | Control::Gap { .. } => LogIndex(0),
         };
-        let on_their_way = queued.chain(self.writing_control);
-        let first = on_their_way.map(stale_from).min();
+        let pending = queued.chain(self.writing_control);
+        let first = pending.map(stale_from).min();
         first.unwrap_or(LogIndex(u64::MAX))
     }
 
     /// The in-memory run that contains `index`, and its last index that survives pending
     /// truncations.
-    fn holding(&self, index: LogIndex) -> Option<(&Entries, LogIndex)> {
+    fn find_run(&self, index: LogIndex) -> Option<(&Entries, LogIndex)> {
         let mut last = LogIndex(u64::MAX);
         let holds = |entries: &Entries, last: LogIndex| index >= entries.first && index <= last;
         for (op, _) in self.queue.iter().rev() {
@@ -309,31 +303,31 @@ impl Tail {
         if let Some(control) = self.writing_control {
             last = last.min(control.next_index().previous());
         }
-        if self.begins_anew() {
+        if self.is_resetting() {
             // Cached entries predate the installed snapshot, even if their indexes overlap later
             // ones.
             return None;
         }
-        let behind = self
+        let position = self
             .recent
             .partition_point(|entries| entries.first <= index);
-        let entries = self.recent.get(behind.checked_sub(1)?)?;
+        let entries = self.recent.get(position.checked_sub(1)?)?;
         let last = last.min(entries.last());
         holds(entries, last).then_some((entries, last))
     }
 
     /// Whether a log reset is waiting to be written.
-    pub(super) fn begins_anew(&self) -> bool {
+    pub(super) fn is_resetting(&self) -> bool {
         self.stale_from() == LogIndex(0)
     }
 
     /// Returns up to [`COMMITTED_RECORDS_PER_MESSAGE`] contiguous records of `first..=last`, if
     /// `first` is in memory.
     pub(super) fn held(&self, first: LogIndex, last: LogIndex) -> Option<Bytes> {
-        let (entries, counts) = self.holding(first)?;
-        let last = last.min(counts);
-        let most = first.plus(COMMITTED_RECORDS_PER_MESSAGE as u64);
-        let end = entries.offset_of(last.next().min(most));
+        let (entries, last_valid) = self.find_run(first)?;
+        let last = last.min(last_valid);
+        let limit = first.plus(COMMITTED_RECORDS_PER_MESSAGE as u64);
+        let end = entries.offset_of(last.next().min(limit));
         Some(entries.records.slice(entries.offset_of(first)..end))
     }
 
@@ -351,7 +345,7 @@ impl Tail {
         let mut next = first;
         while next < end {
             let before = next;
-            if let Some((entries, last)) = self.holding(next) {
+            if let Some((entries, last)) = self.find_run(next) {
                 for record in entries.iter() {
                     if record.index == next && next < end && next <= last {
                         each(record);
@@ -363,7 +357,7 @@ impl Tail {
             {
                 for (_, record) in location.entries() {
                     let is_next = record.index == next && next < end && next < stale_from;
-                    if is_next && self.holding(next).is_none() {
+                    if is_next && self.find_run(next).is_none() {
                         each(record);
                         next = next.next();
                     }

@@ -4,10 +4,10 @@ use std::collections::VecDeque;
 
 use ticketing_raftlog::LogIndex;
 
-use crate::metrics::counters::ConsensusCounters;
+use crate::metrics::counters::ReplicaCounters;
 
 /// Uncommitted batches timed at once. Further batches are not sampled.
-const TIMED_MOST: usize = 256;
+const TIMED_BATCHES_MAX: usize = 256;
 
 /// The last index and append time of each uncommitted batch.
 #[derive(Debug, Default)]
@@ -18,7 +18,7 @@ pub(super) struct Commits {
 impl Commits {
     /// Starts timing the batch that ends at `last`.
     pub(super) fn proposed(&mut self, last: LogIndex, now_us: u64) {
-        if self.waiting.len() < TIMED_MOST {
+        if self.waiting.len() < TIMED_BATCHES_MAX {
             self.waiting.push_back((last, now_us));
         }
     }
@@ -27,19 +27,19 @@ impl Commits {
     /// because other entries may commit at those indexes.
     pub(super) fn committed(
         &mut self,
-        leads: bool,
+        is_leader: bool,
         commit: LogIndex,
         now_us: u64,
-        counters: &ConsensusCounters,
+        counters: &ReplicaCounters,
     ) {
-        if !leads {
+        if !is_leader {
             self.waiting.clear();
         }
         while let Some(&(last, since_us)) = self.waiting.front()
             && last <= commit
         {
             self.waiting.pop_front();
-            counters.commit_us.note(now_us - since_us);
+            counters.commit_us.record(now_us - since_us);
         }
     }
 }
@@ -50,9 +50,9 @@ mod tests {
 
     #[test]
     fn times_whole_batches_and_only_while_leader() {
-        let counters = ConsensusCounters::new(1);
+        let counters = ReplicaCounters::new(1);
         let mut commits = Commits::default();
-        let timed = |counters: &ConsensusCounters| {
+        let timed = |counters: &ReplicaCounters| {
             let all = counters.commit_us.buckets().map(|(_, count)| count);
             (all.sum::<u64>(), counters.commit_us.sum())
         };
@@ -72,6 +72,6 @@ mod tests {
         for index in 10..1_000 {
             commits.proposed(LogIndex(index), 500);
         }
-        assert_eq!(commits.waiting.len(), TIMED_MOST);
+        assert_eq!(commits.waiting.len(), TIMED_BATCHES_MAX);
     }
 }

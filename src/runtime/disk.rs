@@ -21,12 +21,12 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
 /// caller restores the reserve.
 pub(crate) fn with_reserve<T>(
     reserve: &Reserve,
-    mut doing: impl FnMut() -> io::Result<T>,
+    mut operation: impl FnMut() -> io::Result<T>,
 ) -> io::Result<T> {
-    match doing() {
+    match operation() {
         Err(error) if is_disk_full(&error) && reserve.is_held() => {
             reserve.release()?;
-            doing()
+            operation()
         }
         done => done,
     }
@@ -34,15 +34,15 @@ pub(crate) fn with_reserve<T>(
 
 /// Tries to reallocate the reserve. Errors are ignored, because the caller reports a full or
 /// failing disk.
-pub(crate) fn hold_again(reserve: &Reserve) {
+pub(crate) fn restore_reserve(reserve: &Reserve) {
     let _ = reserve.hold();
 }
 
 /// Exits if a disk operation failed, because the state on disk is then unknown.
-pub(crate) fn fatal_unless(result: io::Result<()>, doing: &str) {
+pub(crate) fn exit_on_disk_error(result: io::Result<()>, operation: &str) {
     if let Err(error) = result {
         Fatal::Disk.exit(format_args!(
-            "{doing} failed: {error}; exiting because the state on disk is unknown; check the \
+            "{operation} failed: {error}; exiting because the state on disk is unknown; check the \
              disk, then restart"
         ));
     }

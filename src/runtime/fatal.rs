@@ -18,7 +18,7 @@ pub enum Fatal {
     /// An address could not be bound.
     Listen = 11,
     /// The data directory is in use, unreadable, in an unknown format, or belongs to another node.
-    Folder = 12,
+    DataDir = 12,
     /// Acknowledged log data is damaged. Do not restart.
     Corrupt = 13,
     /// A write or sync failed, so the state on disk is unknown.
@@ -33,7 +33,7 @@ pub enum Fatal {
     Replaced = 18,
     /// A majority rejected this node's identity: its data directory is a copy, an old backup, or
     /// has lost data. Do not restart.
-    Unwelcome = 19,
+    Rejected = 19,
     /// This node's lock state differs from the majority's. Do not restart.
     Diverged = 20,
 }
@@ -43,14 +43,14 @@ impl Fatal {
     pub const ALL: [Fatal; 11] = [
         Fatal::Environment,
         Fatal::Listen,
-        Fatal::Folder,
+        Fatal::DataDir,
         Fatal::Corrupt,
         Fatal::Disk,
         Fatal::Panic,
         Fatal::Executor,
         Fatal::MappedRead,
         Fatal::Replaced,
-        Fatal::Unwelcome,
+        Fatal::Rejected,
         Fatal::Diverged,
     ];
 
@@ -74,7 +74,7 @@ impl Fatal {
 
     /// Looks up a variant by exit code.
     #[must_use]
-    pub fn of_code(code: u8) -> Option<Self> {
+    pub fn from_code(code: u8) -> Option<Self> {
         Self::ALL.into_iter().find(|fatal| *fatal as u8 == code)
     }
 

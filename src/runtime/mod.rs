@@ -26,7 +26,7 @@ pub use executor::{
 };
 pub use file::DirectFile;
 pub use glommio::timer::sleep;
-pub use net::{Listener, QuietListener, Socket};
+pub use net::{Listener, Socket, ThreadedListener};
 
 /// The process clock: monotonic time since a start shared by all executors.
 #[derive(Clone, Copy, Debug)]

@@ -16,7 +16,7 @@ use rustix::net::{Shutdown, shutdown};
 use socket2::{Domain, Protocol, Type};
 
 use crate::limits::{
-    KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES, LISTEN_BACKLOG, PEER_UNACKNOWLEDGED,
+    KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES, LISTEN_BACKLOG, PEER_TCP_USER_TIMEOUT,
 };
 
 use super::fd;
@@ -68,11 +68,11 @@ impl Listener {
 /// A listener that accepts on a helper thread, so that it closes as soon as the process dies.
 /// io_uring would keep it open for about 200 ms, which delays the peers' failure detection.
 #[derive(Debug)]
-pub struct QuietListener {
+pub struct ThreadedListener {
     socket: Arc<socket2::Socket>,
 }
 
-impl QuietListener {
+impl ThreadedListener {
     /// Listens exclusively on `address`.
     ///
     /// # Errors
@@ -81,7 +81,7 @@ impl QuietListener {
         let domain = Domain::for_address(address);
         let socket = socket2::Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
         prepare(socket.as_fd())?;
-        give_up_unacknowledged(socket.as_fd())?;
+        set_user_timeout(socket.as_fd())?;
         socket.bind(&address.into())?;
         socket.listen(LISTEN_BACKLOG)?;
         Ok(Self {
@@ -117,7 +117,7 @@ impl Socket {
         let socket = socket2::Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
         socket.set_nonblocking(true)?;
         prepare(socket.as_fd())?;
-        give_up_unacknowledged(socket.as_fd())?;
+        set_user_timeout(socket.as_fd())?;
         if !from.is_unspecified() && from.is_ipv4() == address.is_ipv4() {
             socket.bind(&SocketAddr::new(from, 0).into())?;
         }
@@ -187,9 +187,9 @@ fn prepare(fd: BorrowedFd<'_>) -> io::Result<()> {
     Ok(())
 }
 
-/// For peer connections; see [`PEER_UNACKNOWLEDGED`].
-fn give_up_unacknowledged(fd: BorrowedFd<'_>) -> io::Result<()> {
-    let ms = u32::try_from(PEER_UNACKNOWLEDGED.as_millis()).unwrap_or(u32::MAX);
+/// For peer connections; see [`PEER_TCP_USER_TIMEOUT`].
+fn set_user_timeout(fd: BorrowedFd<'_>) -> io::Result<()> {
+    let ms = u32::try_from(PEER_TCP_USER_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
     rustix::net::sockopt::set_tcp_user_timeout(fd, ms)?;
     Ok(())
 }

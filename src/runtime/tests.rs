@@ -6,7 +6,7 @@ use std::rc::Rc;
 use std::sync::mpsc;
 
 use super::*;
-use crate::channels::{Doorbell, lane};
+use crate::channels::{Doorbell, channel};
 use crate::limits::{MEMLOCK_LARGE_BYTES, RING_DEPTH, RING_DEPTH_LARGE};
 
 fn run<F: Future<Output = ()> + 'static>(main: impl FnOnce() -> F + Send + 'static) {
@@ -29,7 +29,7 @@ async fn read(socket: &Socket, buffer: &mut [u8]) -> usize {
 #[test]
 fn blocking_jobs_run_concurrently_and_tolerate_spurious_polls() {
     run(|| async {
-        let (go_on, wait) = mpsc::channel();
+        let (proceed, wait) = mpsc::channel();
         let mut first = std::pin::pin!(blocking(move || wait.recv()));
         for _ in 0..1_000 {
             poll_fn(|cx| {
@@ -38,7 +38,7 @@ fn blocking_jobs_run_concurrently_and_tolerate_spurious_polls() {
             })
             .await;
         }
-        let second = blocking(move || go_on.send(7)).await;
+        let second = blocking(move || proceed.send(7)).await;
         assert_eq!(second, Ok(()));
         assert_eq!(first.await, Ok(7));
     });
@@ -48,24 +48,24 @@ fn blocking_jobs_run_concurrently_and_tolerate_spurious_polls() {
 fn no_wake_up_from_another_thread_is_lost() {
     run(|| async {
         let (there, back) = (Doorbell::new(), Doorbell::new());
-        let (ask, asked) = lane::<u32>(1, &there);
-        let (answer, answered) = lane::<u32>(1, &back);
+        let (request_tx, request_rx) = channel::<u32>(1, &there);
+        let (reply_tx, reply_rx) = channel::<u32>(1, &back);
         std::thread::spawn(move || {
-            while let Some(number) = asked.recv_parked(&there) {
-                assert_eq!(answer.try_send(number), Ok(()));
+            while let Some(number) = request_rx.recv_parked(&there) {
+                assert_eq!(reply_tx.try_send(number), Ok(()));
             }
         });
         for number in 0..20_000 {
-            assert_eq!(ask.try_send(number), Ok(()));
-            let came = timeout(Duration::from_secs(20), async {
+            assert_eq!(request_tx.try_send(number), Ok(()));
+            let received = timeout(Duration::from_secs(20), async {
                 loop {
                     poll_fn(|cx| back.poll_rung(cx)).await;
-                    if let Some(number) = answered.try_recv() {
+                    if let Some(number) = reply_rx.try_recv() {
                         return number;
                     }
                 }
             });
-            assert_eq!(came.await.expect("it is woken"), number);
+            assert_eq!(received.await.expect("it is woken"), number);
         }
     });
 }
@@ -153,12 +153,12 @@ fn reads_past_urgent_data() {
             assert_eq!(send(&client, b"!", SendFlags::OOB), Ok(1));
             client.write_all(b"two").expect("sent");
             let all = timeout(Duration::from_secs(20), async {
-                let mut came = Vec::new();
-                while !came.ends_with(b"two") {
+                let mut received = Vec::new();
+                while !received.ends_with(b"two") {
                     let count = read(&socket, &mut buffer).await;
-                    came.extend_from_slice(&buffer[..count]);
+                    received.extend_from_slice(&buffer[..count]);
                 }
-                came
+                received
             });
             assert_eq!(all.await.expect("reads do not hang"), b"onetwo");
         }
@@ -170,7 +170,7 @@ fn writer_survives_backpressure() {
     const BYTES: usize = 32 << 20;
     run(|| async {
         let (listener, address) = listen();
-        let (go_on, wait) = mpsc::channel::<()>();
+        let (proceed, wait) = mpsc::channel::<()>();
         let reader = std::thread::spawn(move || {
             let mut client = TcpStream::connect(address).expect("connected");
             let _ = wait.recv();
@@ -198,7 +198,7 @@ fn writer_survives_backpressure() {
                     Poll::Pending => {
                         waited += 1;
                         // Start the reader only once the socket is full.
-                        let _ = go_on.send(());
+                        let _ = proceed.send(());
                         return Poll::Pending;
                     }
                 }
@@ -272,13 +272,13 @@ fn dropping_a_socket_with_a_pending_event_closes_it() {
 fn backlog_holds_a_burst_and_sockets_inherit_options() {
     use crate::limits::{KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES};
     use rustix::net::sockopt;
-    let most = std::fs::read_to_string("/proc/sys/net/core/somaxconn").expect("readable");
-    let most: usize = most.trim().parse().expect("a number");
+    let somaxconn = std::fs::read_to_string("/proc/sys/net/core/somaxconn").expect("readable");
+    let somaxconn: usize = somaxconn.trim().parse().expect("a number");
     let mut files = rustix::process::getrlimit(rustix::process::Resource::Nofile);
     files.current = files.maximum;
     rustix::process::setrlimit(rustix::process::Resource::Nofile, files).expect("raised");
     // Twice the common default backlog of 1,024.
-    let burst = most.min(2_048);
+    let burst = somaxconn.min(2_048);
     run(move || async move {
         let (listener, address) = listen();
         let mut waiting = Vec::new();
@@ -304,16 +304,17 @@ fn backlog_holds_a_burst_and_sockets_inherit_options() {
 fn pinning_applies_to_the_executor_but_not_blocking_jobs() {
     let everywhere = allowed_cores();
     let core = everywhere[everywhere.len() - 1];
-    let (tell, told) = mpsc::channel();
+    let (sender, receiver) = mpsc::channel();
     let executor = Executor::spawn("test", Some(core), move || async move {
         let own = allowed_cores();
         let thread = std::thread::spawn(allowed_cores).join().expect("it ends");
         let job = blocking(allowed_cores).await;
-        tell.send((own, thread, job))
+        sender
+            .send((own, thread, job))
             .expect("the receiver is alive");
     });
     executor.expect("it starts").join().expect("no panic");
-    let (own, thread, job) = told.recv().expect("received");
+    let (own, thread, job) = receiver.recv().expect("received");
     assert_eq!((own, thread), (vec![core], vec![core]));
     assert_eq!(job, everywhere);
     let never = rustix::thread::CpuSet::MAX_CPU - 1;

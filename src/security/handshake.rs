@@ -15,7 +15,7 @@ use crate::security::token::{Token, Tokens};
 
 /// Parameters of the client handshake.
 #[derive(Clone, Debug)]
-pub struct Gate {
+pub struct HandshakeConfig {
     /// The accepted client tokens.
     pub tokens: Shared<Tokens>,
     /// The cluster fingerprint that the client's proof must include.
@@ -30,7 +30,7 @@ pub struct Gate {
     pub tls: Option<Shared<Acceptor>>,
 }
 
-impl Gate {
+impl HandshakeConfig {
     /// Handshake parameters for single mode.
     #[must_use]
     pub fn single(
@@ -62,7 +62,7 @@ pub enum Outcome {
 }
 
 /// Runs the handshake on a fresh connection.
-pub async fn accept(stream: &ClientStream, gate: &Gate) -> Outcome {
+pub async fn accept(stream: &ClientStream, gate: &HandshakeConfig) -> Outcome {
     match runtime::timeout(gate.deadline, challenge(stream, gate)).await {
         Ok(Ok(true)) => Outcome::Accepted,
         Ok(Ok(false)) => Outcome::Refused,
@@ -70,7 +70,7 @@ pub async fn accept(stream: &ClientStream, gate: &Gate) -> Outcome {
     }
 }
 
-async fn challenge(stream: &ClientStream, gate: &Gate) -> io::Result<bool> {
+async fn challenge(stream: &ClientStream, gate: &HandshakeConfig) -> io::Result<bool> {
     let mut nonce = [0; 16];
     getrandom::fill(&mut nonce).map_err(|error| io::Error::other(error.to_string()))?;
     let hello = ServerHello {
@@ -79,18 +79,18 @@ async fn challenge(stream: &ClientStream, gate: &Gate) -> io::Result<bool> {
         nonce,
     };
     stream.write_all(&hello.encode()).await?;
-    let mut answer = [0; AUTH_LEN];
-    stream.read_exact(&mut answer).await?;
+    let mut proof = [0; AUTH_LEN];
+    stream.read_exact(&mut proof).await?;
     // Try every token, so that timing does not reveal which one matched.
     let tokens = gate.tokens.get();
     let proves =
-        |token: &Token| verify_client_auth(token.bytes(), &gate.fingerprint, &hello, &answer);
-    let knows = tokens.iter().filter(|token| proves(token)).count() > 0;
+        |token: &Token| verify_client_auth(token.bytes(), &gate.fingerprint, &hello, &proof);
+    let authenticated = tokens.iter().filter(|token| proves(token)).count() > 0;
     stream
-        .write_all(&[if knows { ACCEPTED } else { REFUSED }])
+        .write_all(&[if authenticated { ACCEPTED } else { REFUSED }])
         .await?;
-    if !knows {
+    if !authenticated {
         stream.finish();
     }
-    Ok(knows)
+    Ok(authenticated)
 }

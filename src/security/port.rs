@@ -34,12 +34,12 @@ impl Claim {
 /// # Errors
 /// As [`claim`].
 pub fn claim_within(address: SocketAddr, limit: Duration) -> io::Result<Claim> {
-    const TRY_EVERY: Duration = Duration::from_millis(10);
+    const RETRY_INTERVAL: Duration = Duration::from_millis(10);
     let began = Instant::now();
     loop {
         match claim(address) {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse && began.elapsed() < limit => {
-                std::thread::sleep(TRY_EVERY);
+                std::thread::sleep(RETRY_INTERVAL);
             }
             result => return result,
         }
@@ -84,10 +84,10 @@ pub fn claim(address: SocketAddr) -> io::Result<Claim> {
 /// specific address takes one of them plus a name for its IP, and a wildcard takes all of them.
 fn hold_names(address: SocketAddr) -> io::Result<Vec<UnixListener>> {
     let port = address.port();
-    let places = (0..CLAIMS_PER_PORT).map(|place| format!("{port}/place-{place}"));
+    let names = (0..CLAIMS_PER_PORT).map(|name| format!("{port}/place-{name}"));
     let ip = address.ip().to_canonical();
     if ip.is_unspecified() {
-        return places.map(|place| hold_name(&place)).collect();
+        return names.map(|name| hold_name(&name)).collect();
     }
     // The same link-local address can exist on several interfaces.
     let interface = match (address, ip) {
@@ -95,8 +95,8 @@ fn hold_names(address: SocketAddr) -> io::Result<Vec<UnixListener>> {
         _ => 0,
     };
     let own = hold_name(&format!("{port}/{ip}/{interface}"))?;
-    for place in places {
-        match hold_name(&place) {
+    for name in names {
+        match hold_name(&name) {
             Err(error) if error.kind() == io::ErrorKind::AddrInUse => {}
             held => return Ok(vec![own, held?]),
         }
@@ -205,22 +205,22 @@ mod tests {
         let address = first.address();
         let taken = claim_within(address, Duration::from_millis(50)).expect_err("still claimed");
         assert_eq!(taken.kind(), io::ErrorKind::AddrInUse);
-        let letting_go = std::thread::spawn(move || {
+        let releaser = std::thread::spawn(move || {
             std::thread::sleep(Duration::from_millis(50));
             drop(first);
         });
         claim_within(address, limit).expect("released in time");
-        letting_go.join().expect("ended");
+        releaser.join().expect("ended");
     }
 
     #[test]
     fn detects_a_foreign_reuseport_listener() {
-        let stranger = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
-        stranger.set_reuse_port(true).expect("the option");
-        stranger.set_reuse_address(true).expect("the option");
-        stranger.bind(&loopback(0).into()).expect("a port");
-        stranger.listen(1).expect("listening");
-        let address = stranger
+        let foreign = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
+        foreign.set_reuse_port(true).expect("the option");
+        foreign.set_reuse_address(true).expect("the option");
+        foreign.bind(&loopback(0).into()).expect("a port");
+        foreign.listen(1).expect("listening");
+        let address = foreign
             .local_addr()
             .expect("its address")
             .as_socket()

@@ -7,15 +7,15 @@ use std::time::Duration;
 
 use ticketing_raftlog::Durability;
 
-use crate::admin::{self, Desk, NodeView, Shards};
+use crate::admin::{self, CommandHandler, NodeView, Shards};
 use crate::channels::Doorbell;
-use crate::channels::flags::NodeSignals;
+use crate::channels::flags::NodeFlags;
 use crate::config::Config;
-use crate::limits::CLAIM_WITHIN;
+use crate::limits::CLAIM_TIMEOUT;
 use crate::runtime;
 use crate::runtime::fatal::{Fatal, exit_on_failed_mapping, exit_on_panic};
 use crate::security::port::{self, Claim};
-use crate::server::signals::{Request, Requests};
+use crate::server::signals::{SignalAction, SignalWatcher};
 
 mod open;
 mod preflight;
@@ -26,10 +26,10 @@ mod watchdog;
 mod wiring;
 
 use secrets::Secrets;
-use wiring::Parts;
+use wiring::Wiring;
 
 /// How often startup checks whether the shards are listening.
-const LOOK_EVERY: Duration = Duration::from_millis(2);
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Runs a node until SIGTERM or SIGINT. A [`Fatal`] error exits the process.
 pub fn serve(config: &Config) {
@@ -37,10 +37,10 @@ pub fn serve(config: &Config) {
     if let Err(error) = exit_on_failed_mapping() {
         Fatal::Environment.exit(format_args!("cannot install a signal handler: {error}"));
     }
-    let stop = Requests::watch().unwrap_or_else(|error| {
+    let stop = SignalWatcher::watch().unwrap_or_else(|error| {
         Fatal::Environment.exit(format_args!("cannot start the signal thread: {error}; check TasksMax (ulimit -u) and LimitNOFILE (ulimit -n)"))
     });
-    let room = preflight::machine(config.executors(), config.limits.connections)
+    let capacity = preflight::machine(config.executors(), config.limits.connections)
         .unwrap_or_else(|missing| Fatal::Environment.exit(missing));
     // A cluster node claims its client port only once it is a voter, because the node it replaces
     // may still be using the port.
@@ -54,40 +54,45 @@ pub fn serve(config: &Config) {
         (true, Some(claim)) => claim.address(),
         _ => config.listen,
     };
-    let found = open::open(config);
+    let recovered = open::open(config);
     stop.opened();
-    let signals = Arc::new(NodeSignals::default());
+    let flags = Arc::new(NodeFlags::default());
 
     let secrets = Secrets::of(config);
-    let parts = Parts::new(config, listen, room.connections, &signals, &secrets);
-    let view = Arc::new(parts.view(config, &found.opened));
-    let admin = config
-        .admin
-        .map(|address| admin_address(address, &view, parts.ask_shards(config), parts.desk(config)));
-    let doorbells = parts.doorbells();
+    let wiring = Wiring::new(config, listen, capacity.connections, &flags, &secrets);
+    let view = Arc::new(wiring.view(config, &recovered.opened));
+    let admin = config.admin.map(|address| {
+        admin_address(
+            address,
+            &view,
+            wiring.shards_handle(config),
+            wiring.command_handler(config),
+        )
+    });
+    let doorbells = wiring.doorbells();
     let cores = cores_of(config);
-    let (running, pulses) = parts.start(config, found, &cores);
+    let (running, pulses) = wiring.start(config, recovered, &cores);
     watchdog::start(pulses, Arc::clone(&view.stalls));
 
-    let mut told = false;
-    while signals.shards_listening() < config.shards {
-        match stop.wait(LOOK_EVERY) {
-            Some(Request::Stop) => {
-                signals.ask_to_stop();
+    let mut warned = false;
+    while flags.shards_listening() < config.shards {
+        match stop.wait(POLL_INTERVAL) {
+            Some(SignalAction::Stop) => {
+                flags.request_shutdown();
                 break;
             }
-            Some(Request::Reload) => secrets.reload(config),
+            Some(SignalAction::Reload) => secrets.reload(config),
             None => {}
         }
-        if !single && signals.port_wanted() && !signals.port_open() {
+        if !single && flags.port_wanted() && !flags.port_open() {
             match port::claim(config.listen) {
                 Ok(claim) => {
                     claims.push(claim);
-                    signals.open_port();
+                    flags.open_port();
                     ring(&doorbells);
                 }
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
-                    if !std::mem::replace(&mut told, true) {
+                    if !std::mem::replace(&mut warned, true) {
                         tracing::warn!(
                             "{} is in use, perhaps by the node being replaced; retrying until it \
                              is free",
@@ -99,19 +104,19 @@ pub fn serve(config: &Config) {
             }
         }
     }
-    if !signals.stop_asked() {
+    if !flags.shutdown_requested() {
         view.set_serving();
         announce(config, listen, admin);
         loop {
             match stop.wait(Duration::from_secs(3600)) {
-                Some(Request::Stop) => break,
-                Some(Request::Reload) => secrets.reload(config),
+                Some(SignalAction::Stop) => break,
+                Some(SignalAction::Reload) => secrets.reload(config),
                 None => {}
             }
         }
         tracing::info!("shutting down; finishing in-flight requests");
         view.set_stopping();
-        signals.ask_to_stop();
+        flags.request_shutdown();
     }
     ring(&doorbells);
     for executor in running {
@@ -142,7 +147,7 @@ fn cores_of(config: &Config) -> Vec<usize> {
 }
 
 fn claim(listen: SocketAddr) -> Claim {
-    port::claim_within(listen, CLAIM_WITHIN).unwrap_or_else(|error| refused(listen, &error))
+    port::claim_within(listen, CLAIM_TIMEOUT).unwrap_or_else(|error| refused(listen, &error))
 }
 
 fn refused(listen: SocketAddr, error: &io::Error) -> ! {
@@ -164,9 +169,9 @@ fn admin_address(
     address: SocketAddr,
     view: &Arc<NodeView>,
     shards: Shards,
-    desk: Desk,
+    command_handler: CommandHandler,
 ) -> SocketAddr {
-    admin::start(address, Arc::clone(view), shards, desk).unwrap_or_else(|error| {
+    admin::start(address, Arc::clone(view), shards, command_handler).unwrap_or_else(|error| {
         Fatal::Listen.exit(format_args!(
             "cannot serve the admin address {address}: {error}; choose another"
         ))

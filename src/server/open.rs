@@ -17,7 +17,7 @@ use crate::runtime::fatal::Fatal;
 use super::random::random_id;
 
 /// The state recovered from the data directory.
-pub(super) struct Found {
+pub(super) struct Recovered {
     pub(super) opened: Opened,
     pub(super) member: Option<Member>,
 }
@@ -30,7 +30,7 @@ pub(super) struct Member {
 }
 
 /// Opens the data directory and recovers the log. Exits on failure.
-pub(super) fn open(config: &Config) -> Found {
+pub(super) fn open(config: &Config) -> Recovered {
     let options = OpenOptions {
         durability: config.durability,
         segment_bytes: config.log.segment_bytes,
@@ -43,34 +43,34 @@ pub(super) fn open(config: &Config) -> Found {
         new_node_id: NodeId(random_id()),
         new_incarnation: Incarnation(random_id()),
     };
-    let found = match config.cluster {
-        None => DataDir::open_single(&config.data_dir, &options).map(|opened| Found {
+    let recovered = match config.cluster {
+        None => DataDir::open_single(&config.data_dir, &options).map(|opened| Recovered {
             opened,
             member: None,
         }),
-        Some(_) => DataDir::open_member(&config.data_dir, &options).map(|found| Found {
-            opened: found.opened,
+        Some(_) => DataDir::open_member(&config.data_dir, &options).map(|recovered| Recovered {
+            opened: recovered.opened,
             member: Some(Member {
-                incarnation: found.incarnation,
-                peers: found.peers,
-                configs: found.configs,
+                incarnation: recovered.incarnation,
+                peers: recovered.peers,
+                configs: recovered.configs,
             }),
         }),
     };
-    let found = found.unwrap_or_else(|error| {
+    let recovered = recovered.unwrap_or_else(|error| {
         let fatal = match &error {
             OpenError::Corrupt { .. } => Fatal::Corrupt,
             OpenError::Retired { code, .. } => {
-                code.and_then(Fatal::of_code).unwrap_or(Fatal::Folder)
+                code.and_then(Fatal::from_code).unwrap_or(Fatal::DataDir)
             }
-            _ => Fatal::Folder,
+            _ => Fatal::DataDir,
         };
         fatal.exit(error)
     });
-    if let (Some(cluster), Some(member)) = (&config.cluster, &found.member) {
-        check_place(cluster, found.opened.identity.node_id, member);
+    if let (Some(cluster), Some(member)) = (&config.cluster, &recovered.member) {
+        check_slot(cluster, recovered.opened.identity.node_id, member);
     }
-    let opened = &found.opened;
+    let opened = &recovered.opened;
     report(&opened.recovery, &config.data_dir);
     let reserve = opened.log.reserve();
     if let Err(error) = reserve.hold() {
@@ -79,17 +79,17 @@ pub(super) fn open(config: &Config) -> Found {
              itself from a full disk; free some space in the data directory's file system"
         );
     }
-    found
+    recovered
 }
 
 /// Exits if the config file contradicts the membership recorded in the log.
-fn check_place(cluster: &ClusterConfig, node_id: NodeId, member: &Member) {
+fn check_slot(cluster: &ClusterConfig, node_id: NodeId, member: &Member) {
     let Some(config) = member.configs.last().map(|entry| entry.config) else {
         return;
     };
     let (voters, addresses) = (config.voters().len(), cluster.addresses.len());
     if voters > 0 && voters != addresses {
-        Fatal::Folder.exit(format_args!(
+        Fatal::DataDir.exit(format_args!(
             "peers.addresses has {addresses} addresses, but this data directory's cluster has \
              {voters} voters; give one address per voter"
         ));
@@ -97,7 +97,7 @@ fn check_place(cluster: &ClusterConfig, node_id: NodeId, member: &Member) {
     if let Some(slot) = config.slot_of(node_id)
         && slot.0 != cluster.slot
     {
-        Fatal::Folder.exit(format_args!(
+        Fatal::DataDir.exit(format_args!(
             "the data directory belongs to slot {}, but the config file says slot {}; correct \
              data_dir or slot",
             slot.0, cluster.slot
@@ -113,9 +113,9 @@ fn retired_segments(log: &LogConfig) -> usize {
     })
 }
 
-fn report(recovery: &RecoveryReport, folder: &Path) {
+fn report(recovery: &RecoveryReport, data_dir: &Path) {
     tracing::info!(
-        folder = %folder.display(),
+        data_dir = %data_dir.display(),
         created = recovery.created,
         entries = recovery.entries,
         last_index = recovery.last_index.0,

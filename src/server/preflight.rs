@@ -5,20 +5,20 @@ use std::{fs, io, thread};
 use rustix::process::{Resource, getrlimit, setrlimit};
 
 use crate::limits::{
-    CONNECTIONS_DEFAULT, CONNECTIONS_LEAST, MEMLOCK_MIN_BYTES, MEMLOCK_PER_EXECUTOR_BYTES,
+    CONNECTIONS_DEFAULT, CONNECTIONS_MIN, MEMLOCK_MIN_BYTES, MEMLOCK_PER_EXECUTOR_BYTES,
     OPEN_FILES_PER_EXECUTOR, OPEN_FILES_RESERVE, THREADS_PER_EXECUTOR, THREADS_RESERVE,
 };
 use crate::runtime;
 
 /// The oldest supported kernel.
-const KERNEL_LEAST: (u32, u32) = (6, 1);
+const KERNEL_MIN: (u32, u32) = (6, 1);
 
 const MEMLOCK_REMEDY: &str =
     "raise LimitMEMLOCK (ulimit -l), which all processes of this user share";
 
 /// The capacity that the machine allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Room {
+pub struct Capacity {
     /// The effective limit on client connections.
     pub connections: u32,
 }
@@ -37,9 +37,9 @@ struct Machine {
 ///
 /// # Errors
 /// A one-line message with the missing requirement and its remedy.
-pub fn machine(executors: usize, connections: Option<u32>) -> Result<Room, String> {
-    let machine = Machine::look();
-    let room = judge(&machine, executors, connections)?;
+pub fn machine(executors: usize, connections: Option<u32>) -> Result<Capacity, String> {
+    let machine = Machine::detect();
+    let capacity = check(&machine, executors, connections)?;
     for (resource, name) in [
         (Resource::Nofile, "open-files"),
         (Resource::Memlock, "memlock"),
@@ -58,7 +58,7 @@ pub fn machine(executors: usize, connections: Option<u32>) -> Result<Room, Strin
         let remedy = io_uring_remedy(error.kind(), sysctl.trim());
         format!("io_uring is unavailable: {error}; {remedy}")
     })?;
-    Ok(room)
+    Ok(capacity)
 }
 
 /// The message, with remedy, for an executor that failed to start although [`machine`] passed.
@@ -96,7 +96,7 @@ fn io_uring_remedy(error: io::ErrorKind, io_uring_disabled: &str) -> &'static st
 }
 
 impl Machine {
-    fn look() -> Self {
+    fn detect() -> Self {
         let uname = rustix::system::uname();
         Self {
             kernel_release: uname.release().to_string_lossy().into_owned(),
@@ -107,13 +107,17 @@ impl Machine {
     }
 }
 
-fn judge(machine: &Machine, executors: usize, connections: Option<u32>) -> Result<Room, String> {
+fn check(
+    machine: &Machine,
+    executors: usize,
+    connections: Option<u32>,
+) -> Result<Capacity, String> {
     if let Some(version) = kernel_version(&machine.kernel_release)
-        && version < KERNEL_LEAST
+        && version < KERNEL_MIN
     {
         return Err(format!(
             "Linux {} is too old; version {}.{} or later is required",
-            machine.kernel_release, KERNEL_LEAST.0, KERNEL_LEAST.1
+            machine.kernel_release, KERNEL_MIN.0, KERNEL_MIN.1
         ));
     }
     // The kernel does not charge root for rings.
@@ -133,14 +137,14 @@ fn judge(machine: &Machine, executors: usize, connections: Option<u32>) -> Resul
     let fit = u32::try_from(open_files.saturating_sub(reserved)).unwrap_or(u32::MAX);
     let wanted = connections.unwrap_or(CONNECTIONS_DEFAULT);
     if fit >= wanted {
-        return Ok(Room {
+        return Ok(Capacity {
             connections: wanted,
         });
     }
-    if connections.is_none() && fit >= CONNECTIONS_LEAST {
-        return Ok(Room { connections: fit });
+    if connections.is_none() && fit >= CONNECTIONS_MIN {
+        return Ok(Capacity { connections: fit });
     }
-    let least = connections.unwrap_or(CONNECTIONS_LEAST);
+    let least = connections.unwrap_or(CONNECTIONS_MIN);
     Err(format!(
         "the open-files limit is {open_files}, but {least} connections need {}; raise \
          LimitNOFILE (ulimit -Hn), or lower limits.connections",
@@ -149,8 +153,8 @@ fn judge(machine: &Machine, executors: usize, connections: Option<u32>) -> Resul
 }
 
 fn kernel_version(release: &str) -> Option<(u32, u32)> {
-    let mut parts = release.split(|c: char| !c.is_ascii_digit());
-    Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
+    let mut wiring = release.split(|c: char| !c.is_ascii_digit());
+    Some((wiring.next()?.parse().ok()?, wiring.next()?.parse().ok()?))
 }
 
 #[cfg(test)]
@@ -168,10 +172,13 @@ mod tests {
 
     #[test]
     fn sufficient_machine_passes() {
-        assert_eq!(judge(&good(), 3, Some(500)), Ok(Room { connections: 500 }));
         assert_eq!(
-            judge(&good(), 3, None),
-            Ok(Room {
+            check(&good(), 3, Some(500)),
+            Ok(Capacity { connections: 500 })
+        );
+        assert_eq!(
+            check(&good(), 3, None),
+            Ok(Capacity {
                 connections: CONNECTIONS_DEFAULT
             })
         );
@@ -181,10 +188,10 @@ mod tests {
     fn an_old_kernel_is_refused() {
         let mut machine = good();
         machine.kernel_release = "6.0.19".into();
-        let refused = judge(&machine, 1, None).expect_err("too old");
+        let refused = check(&machine, 1, None).expect_err("too old");
         assert!(refused.contains("6.1"), "{refused}");
         machine.kernel_release = "6.1.0".into();
-        assert!(judge(&machine, 1, None).is_ok());
+        assert!(check(&machine, 1, None).is_ok());
     }
 
     #[test]
@@ -200,14 +207,14 @@ mod tests {
     fn locked_memory_is_counted_per_executor_and_root_is_exempt() {
         let mut machine = good();
         machine.memlock_bytes = Some(2 * MEMLOCK_PER_EXECUTOR_BYTES);
-        assert!(judge(&machine, 2, None).is_ok());
-        let refused = judge(&machine, 3, None).expect_err("too little");
+        assert!(check(&machine, 2, None).is_ok());
+        let refused = check(&machine, 3, None).expect_err("too little");
         assert!(refused.contains("LimitMEMLOCK"), "{refused}");
         machine.privileged = true;
-        assert!(judge(&machine, 3, None).is_ok());
+        assert!(check(&machine, 3, None).is_ok());
         machine.privileged = false;
         machine.memlock_bytes = None;
-        assert!(judge(&machine, 3, None).is_ok(), "unlimited");
+        assert!(check(&machine, 3, None).is_ok(), "unlimited");
     }
 
     #[test]
@@ -216,14 +223,14 @@ mod tests {
         let mut machine = good();
         machine.open_files_hard = Some(reserved + 1_000);
         assert_eq!(
-            judge(&machine, 1, None),
-            Ok(Room { connections: 1_000 }),
+            check(&machine, 1, None),
+            Ok(Capacity { connections: 1_000 }),
             "the default shrinks to fit"
         );
-        assert!(judge(&machine, 1, Some(1_000)).is_ok());
-        let refused = judge(&machine, 1, Some(1_001)).expect_err("one too many");
+        assert!(check(&machine, 1, Some(1_000)).is_ok());
+        let refused = check(&machine, 1, Some(1_001)).expect_err("one too many");
         assert!(refused.contains("LimitNOFILE"), "{refused}");
-        machine.open_files_hard = Some(reserved + u64::from(CONNECTIONS_LEAST) - 1);
-        assert!(judge(&machine, 1, None).is_err());
+        machine.open_files_hard = Some(reserved + u64::from(CONNECTIONS_MIN) - 1);
+        assert!(check(&machine, 1, None).is_err());
     }
 }

@@ -11,7 +11,7 @@ use signal_hook::iterator::Signals;
 
 /// The action that a signal requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Request {
+pub enum SignalAction {
     /// Shut down gracefully.
     Stop,
     /// Reload tokens and certificates.
@@ -20,19 +20,19 @@ pub enum Request {
 
 /// Receives signals from a dedicated thread.
 #[derive(Debug)]
-pub struct Requests {
-    asked: mpsc::Receiver<Request>,
+pub struct SignalWatcher {
+    receiver: mpsc::Receiver<SignalAction>,
     is_opening: Arc<AtomicBool>,
 }
 
-impl Requests {
-    /// Starts the signal thread. Until [`Requests::opened`], a stop signal exits immediately with
+impl SignalWatcher {
+    /// Starts the signal thread. Until [`SignalWatcher::opened`], a stop signal exits immediately with
     /// code 0, which is safe because recovery tolerates crashes.
     ///
     /// # Errors
     /// The handlers or the thread cannot be created.
     pub fn watch() -> io::Result<Self> {
-        let (tell, asked) = mpsc::channel();
+        let (sender, receiver) = mpsc::channel();
         let is_opening = Arc::new(AtomicBool::new(true));
         let watched = Arc::clone(&is_opening);
         let mut signals = Signals::new([SIGTERM, SIGINT, SIGHUP])?;
@@ -41,20 +41,23 @@ impl Requests {
             .spawn(move || {
                 for signal in signals.forever() {
                     let request = match signal {
-                        SIGHUP => Request::Reload,
-                        _ => Request::Stop,
+                        SIGHUP => SignalAction::Reload,
+                        _ => SignalAction::Stop,
                     };
-                    if request == Request::Stop && watched.load(Ordering::Acquire) {
+                    if request == SignalAction::Stop && watched.load(Ordering::Acquire) {
                         tracing::info!("stopped during startup");
                         ticketing_diagnostics::flush();
                         std::process::exit(0);
                     }
-                    if tell.send(request).is_err() {
+                    if sender.send(request).is_err() {
                         return;
                     }
                 }
             })?;
-        Ok(Self { asked, is_opening })
+        Ok(Self {
+            receiver,
+            is_opening,
+        })
     }
 
     /// From now on, delivers stop signals through [`Self::wait`] instead of exiting.
@@ -64,12 +67,12 @@ impl Requests {
 
     /// Waits up to `limit` for a signal.
     #[must_use]
-    pub fn wait(&self, limit: Duration) -> Option<Request> {
-        match self.asked.recv_timeout(limit) {
+    pub fn wait(&self, limit: Duration) -> Option<SignalAction> {
+        match self.receiver.recv_timeout(limit) {
             Ok(request) => Some(request),
             Err(RecvTimeoutError::Timeout) => None,
             // Without the signal thread the node could never be stopped gracefully.
-            Err(RecvTimeoutError::Disconnected) => Some(Request::Stop),
+            Err(RecvTimeoutError::Disconnected) => Some(SignalAction::Stop),
         }
     }
 }

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::task::Waker;
 
 use crate::channels::Doorbell;
-use crate::limits::{LOG_LOSS_REPORT_CHECKS, WATCHDOG_EVERY, WATCHDOG_STALL_CHECKS};
-use crate::metrics::counters::{ConsensusCounters, ShardCounters, StallCounters};
+use crate::limits::{LOG_LOSS_REPORT_CHECKS, WATCHDOG_INTERVAL, WATCHDOG_STALL_CHECKS};
+use crate::metrics::counters::{ReplicaCounters, ShardCounters, StallCounters};
 use crate::runtime::logging::LossReporter;
 
 /// Something that counts the rounds of an executor's main loop.
@@ -24,7 +24,7 @@ impl Rounds for ShardCounters {
     }
 }
 
-impl Rounds for ConsensusCounters {
+impl Rounds for ReplicaCounters {
     fn rounds(&self) -> u64 {
         self.rounds.get()
     }
@@ -100,7 +100,7 @@ pub fn start(mut pulses: Vec<Pulse>, stalls: Arc<StallCounters>) {
             let mut lost_lines = LossReporter::default();
             loop {
                 for _ in 0..LOG_LOSS_REPORT_CHECKS {
-                    std::thread::sleep(WATCHDOG_EVERY);
+                    std::thread::sleep(WATCHDOG_INTERVAL);
                     pulses.iter_mut().for_each(|pulse| pulse.check(&stalls));
                 }
                 lost_lines.report();

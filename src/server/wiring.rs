@@ -9,70 +9,70 @@ use ticketing_raftlog::Opened;
 use ticketing_raftlog::peers::ProcessId;
 use ticketing_raftlog::raft::Timing;
 
-use crate::admin::{Desk, Lanes, NodeView, Record, Shards};
-use crate::channels::flags::NodeSignals;
-use crate::channels::messages::{FromConsensus, SnapshotChunk, ToConsensus, ToShard};
-use crate::channels::{Doorbell, Receiver, Sender, lane};
+use crate::admin::{AuditLog, Channels, CommandHandler, NodeView, Shards};
+use crate::channels::flags::NodeFlags;
+use crate::channels::messages::{FromReplica, SnapshotChunk, ToReplica, ToShard};
+use crate::channels::{Doorbell, Receiver, Sender, channel};
 use crate::config::Config;
 use crate::limits::{
-    COMMITTED_MESSAGES_WAITING, DISK_HUNG_MS, ELECTION_MS, HEARTBEAT_MS, LANE_MESSAGES,
-    PROPOSAL_MESSAGES, SNAPSHOT_CHUNKS_WAITING,
+    COMMITTED_MESSAGES_WAITING, DISK_HUNG_MS, ELECTION_MS, HEARTBEAT_MS, PROPOSAL_MESSAGES,
+    SHARD_CHANNEL_MESSAGES, SNAPSHOT_CHUNKS_WAITING,
 };
 use crate::locks::TableLimits;
 use crate::metrics::cluster_view::ClusterView;
-use crate::metrics::counters::{ConsensusCounters, ShardCounters};
+use crate::metrics::counters::{ReplicaCounters, ShardCounters};
 use crate::peers;
 use crate::replica::{self, ClusterSetup, SnapshotPolicy};
 use crate::runtime::fatal::Fatal;
 use crate::runtime::{self, Clock, Executor};
-use crate::security::handshake::Gate;
+use crate::security::handshake::HandshakeConfig;
 use crate::server::preflight;
 use crate::server::watchdog::Pulse;
 use crate::shard::{self, ConnectionLimits};
 
-use super::open::{Found, Member};
+use super::open::{Member, Recovered};
 use super::random::{random_id, secret_seed};
 use super::secrets::Secrets;
 
 /// A node's channels and counters, before they move to the executors.
-pub(super) struct Parts {
+pub(super) struct Wiring {
     clock: Clock,
     key_seed: u64,
-    shards: Vec<ShardPart>,
+    shards: Vec<ShardWiring>,
     to_shards: Vec<Sender<ToShard>>,
-    commits: Vec<Sender<FromConsensus>>,
-    consensus_doorbell: Arc<Doorbell>,
-    to_consensus: Sender<ToConsensus>,
-    from_shards: Receiver<ToConsensus>,
+    commits: Vec<Sender<FromReplica>>,
+    replica_doorbell: Arc<Doorbell>,
+    to_replica: Sender<ToReplica>,
+    from_shards: Receiver<ToReplica>,
     to_snapshot: Sender<SnapshotChunk>,
     snapshot_chunks: Receiver<SnapshotChunk>,
-    consensus_counters: Arc<ConsensusCounters>,
+    replica_counters: Arc<ReplicaCounters>,
     cluster_view: Arc<ClusterView>,
     listen: SocketAddr,
     connections: u32,
-    signals: Arc<NodeSignals>,
+    flags: Arc<NodeFlags>,
     secrets: Secrets,
 }
 
-struct ShardPart {
+struct ShardWiring {
     doorbell: Arc<Doorbell>,
     from_shards: Receiver<ToShard>,
-    from_consensus: Receiver<FromConsensus>,
+    from_replica: Receiver<FromReplica>,
     counters: Arc<ShardCounters>,
 }
 
-impl Parts {
+impl Wiring {
     pub(super) fn new(
         config: &Config,
         listen: SocketAddr,
         connections: u32,
-        signals: &Arc<NodeSignals>,
+        flags: &Arc<NodeFlags>,
         secrets: &Secrets,
     ) -> Self {
-        let consensus_doorbell = Doorbell::new();
-        let (to_consensus, from_shards) = lane(PROPOSAL_MESSAGES, &consensus_doorbell);
-        let (to_snapshot, snapshot_chunks) = lane(SNAPSHOT_CHUNKS_WAITING, &consensus_doorbell);
-        let mut parts = Self {
+        let replica_doorbell = Doorbell::new();
+        let (to_replica, from_shards) = channel(PROPOSAL_MESSAGES, &replica_doorbell);
+        let (to_snapshot, snapshot_chunks) = channel(SNAPSHOT_CHUNKS_WAITING, &replica_doorbell);
+        let mut wiring = Self {
             to_snapshot,
             snapshot_chunks,
             clock: Clock::start(),
@@ -80,30 +80,30 @@ impl Parts {
             shards: Vec::new(),
             to_shards: Vec::new(),
             commits: Vec::new(),
-            consensus_doorbell,
-            to_consensus,
+            replica_doorbell,
+            to_replica,
             from_shards,
-            consensus_counters: Arc::new(ConsensusCounters::new(usize::from(config.shards))),
+            replica_counters: Arc::new(ReplicaCounters::new(usize::from(config.shards))),
             cluster_view: Arc::default(),
             listen,
             connections,
-            signals: Arc::clone(signals),
+            flags: Arc::clone(flags),
             secrets: secrets.clone(),
         };
         for _ in 0..config.shards {
             let doorbell = Doorbell::new();
-            let (to_shard, from_shards) = lane(LANE_MESSAGES, &doorbell);
-            let (commits, from_consensus) = lane(COMMITTED_MESSAGES_WAITING, &doorbell);
-            parts.to_shards.push(to_shard);
-            parts.commits.push(commits);
-            parts.shards.push(ShardPart {
+            let (to_shard, from_shards) = channel(SHARD_CHANNEL_MESSAGES, &doorbell);
+            let (commits, from_replica) = channel(COMMITTED_MESSAGES_WAITING, &doorbell);
+            wiring.to_shards.push(to_shard);
+            wiring.commits.push(commits);
+            wiring.shards.push(ShardWiring {
                 doorbell,
                 from_shards,
-                from_consensus,
+                from_replica,
                 counters: Arc::default(),
             });
         }
-        parts
+        wiring
     }
 
     pub(super) fn view(&self, config: &Config, opened: &Opened) -> NodeView {
@@ -114,33 +114,33 @@ impl Parts {
                 .iter()
                 .map(|shard| Arc::clone(&shard.counters))
                 .collect(),
-            Arc::clone(&self.consensus_counters),
+            Arc::clone(&self.replica_counters),
             config
                 .cluster
                 .as_ref()
                 .map(|_| Arc::clone(&self.cluster_view)),
         )
         .with(
-            Lanes {
+            Channels {
                 to_shards: self.to_shards.clone(),
                 committed: self.commits.clone(),
-                to_consensus: self.to_consensus.clone(),
+                to_replica: self.to_replica.clone(),
             },
             config.data_dir.clone(),
         )
     }
 
     /// Created even without an admin token, because a config reload may add one.
-    pub(super) fn desk(&self, config: &Config) -> Desk {
-        Desk {
-            to_consensus: self.to_consensus.clone(),
-            shards: self.ask_shards(config),
+    pub(super) fn command_handler(&self, config: &Config) -> CommandHandler {
+        CommandHandler {
+            to_replica: self.to_replica.clone(),
+            shards: self.shards_handle(config),
             token: self.secrets.admin_token.clone(),
-            record: Record::in_folder(&config.data_dir),
+            audit: AuditLog::in_dir(&config.data_dir),
         }
     }
 
-    pub(super) fn ask_shards(&self, config: &Config) -> Shards {
+    pub(super) fn shards_handle(&self, config: &Config) -> Shards {
         Shards {
             to_shards: self.to_shards.clone(),
             key_seed: self.key_seed,
@@ -155,19 +155,19 @@ impl Parts {
         self.shards
             .iter()
             .map(|shard| Arc::clone(&shard.doorbell))
-            .chain([Arc::clone(&self.consensus_doorbell)])
+            .chain([Arc::clone(&self.replica_doorbell)])
             .collect()
     }
 
     pub(super) fn start(
         self,
         config: &Config,
-        found: Found,
+        recovered: Recovered,
         cores: &[usize],
     ) -> (Vec<Executor>, Vec<Pulse>) {
-        let gate = gate(config, &self.secrets, &found.opened);
-        let cluster = self.cluster_setup(config, &found.opened, found.member);
-        let opened = found.opened;
+        let gate = gate(config, &self.secrets, &recovered.opened);
+        let cluster = self.cluster_setup(config, &recovered.opened, recovered.member);
+        let opened = recovered.opened;
         let mut pulses = Vec::new();
         let consensus = replica::Setup {
             clock: self.clock,
@@ -178,8 +178,8 @@ impl Parts {
             hard_state_store: opened.store,
             last: (opened.recovery.last_index, opened.recovery.last_term),
             log: opened.log,
-            folder: opened.data_dir,
-            doorbell: Arc::clone(&self.consensus_doorbell),
+            data_dir: opened.data_dir,
+            doorbell: Arc::clone(&self.replica_doorbell),
             from_shards: self.from_shards,
             snapshot: opened.snapshot,
             snapshots: SnapshotPolicy {
@@ -188,8 +188,8 @@ impl Parts {
             },
             snapshot_chunks: self.snapshot_chunks,
             to_shards: self.commits,
-            counters: Arc::clone(&self.consensus_counters),
-            signals: Arc::clone(&self.signals),
+            counters: Arc::clone(&self.replica_counters),
+            flags: Arc::clone(&self.flags),
             cluster,
         };
         let mut shared = Some(consensus);
@@ -219,17 +219,17 @@ impl Parts {
                 },
                 doorbell: Arc::clone(&part.doorbell),
                 from_shards: part.from_shards,
-                from_consensus: part.from_consensus,
+                from_replica: part.from_replica,
                 to_shards: self.to_shards.clone(),
-                to_consensus: self.to_consensus.clone(),
+                to_replica: self.to_replica.clone(),
                 to_snapshot: self.to_snapshot.clone(),
                 counters: Arc::clone(&part.counters),
-                signals: Arc::clone(&self.signals),
+                flags: Arc::clone(&self.flags),
             };
-            let beside = shared.take();
+            let colocated = shared.take();
             let core = cores.get(running.len()).copied();
             let shard = executor(&name, core, move || async move {
-                let consensus = beside.map(|setup| runtime::spawn_local(replica::run(setup)));
+                let consensus = colocated.map(|setup| runtime::spawn_local(replica::run(setup)));
                 shard::run(setup).await;
                 if let Some(consensus) = consensus {
                     consensus.await;
@@ -247,8 +247,8 @@ impl Parts {
         pulses.push(Pulse::new(
             "consensus",
             running[0].waker(),
-            self.consensus_doorbell,
-            self.consensus_counters,
+            self.replica_doorbell,
+            self.replica_counters,
         ));
         (running, pulses)
     }
@@ -273,11 +273,11 @@ impl Parts {
                 process: ProcessId(random_id()),
                 listen: cluster.peer_listen,
                 dial: cluster.addresses.iter().filter(own).copied().collect(),
-                folder: config.data_dir.clone(),
+                data_dir: config.data_dir.clone(),
                 tokens: self.secrets.peer_tokens.clone(),
                 tls: self.secrets.peer_tls.clone(),
                 clock: self.clock,
-                doorbell: Arc::clone(&self.consensus_doorbell),
+                doorbell: Arc::clone(&self.replica_doorbell),
             },
             file: member.peers,
             configs: member.configs,
@@ -292,16 +292,16 @@ impl Parts {
     }
 }
 
-fn gate(config: &Config, secrets: &Secrets, opened: &Opened) -> Gate {
+fn gate(config: &Config, secrets: &Secrets, opened: &Opened) -> HandshakeConfig {
     let deadline = Duration::from_millis(u64::from(config.limits.handshake_ms));
-    let single = Gate::single(
+    let single = HandshakeConfig::single(
         secrets.client_tokens.clone(),
         deadline,
         secrets.client_tls.clone(),
     );
     match &config.cluster {
         None => single,
-        Some(cluster) => Gate {
+        Some(cluster) => HandshakeConfig {
             fingerprint: cluster_fingerprint(&opened.identity.cluster_id.0),
             mode: Mode::Cluster,
             slot: cluster.slot,

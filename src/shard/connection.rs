@@ -56,7 +56,7 @@ pub struct Connection {
     waker: Option<Waker>,
     output: Vec<u8>,
     output_start: usize,
-    handed_over: u64,
+    bytes_written: u64,
     unsent: VecDeque<UnsentGrant>,
 }
 
@@ -78,7 +78,7 @@ impl Connection {
             waker: None,
             output: Vec::new(),
             output_start: 0,
-            handed_over: 0,
+            bytes_written: 0,
             unsent: VecDeque::new(),
         }
     }
@@ -96,7 +96,7 @@ impl Connection {
 
     /// Marks the last encoded reply as a grant, which `owner` must release if it is never sent.
     pub fn granted(&mut self, owner: u16, grant: GrantRef) {
-        let ends_at = self.handed_over + self.output_waiting() as u64;
+        let ends_at = self.bytes_written + self.output_waiting() as u64;
         self.unsent.push_back(UnsentGrant {
             ends_at,
             owner,
@@ -146,11 +146,11 @@ impl Connection {
         while self
             .unsent
             .front()
-            .is_some_and(|unsent| unsent.ends_at <= self.handed_over)
+            .is_some_and(|unsent| unsent.ends_at <= self.bytes_written)
         {
             self.unsent.pop_front();
         }
-        self.tidy_output();
+        self.compact_output();
         result
     }
 
@@ -165,7 +165,7 @@ impl Connection {
                 Poll::Ready(Ok(0)) => return Err(io::ErrorKind::WriteZero.into()),
                 Poll::Ready(Ok(taken)) => {
                     self.output_start += taken;
-                    self.handed_over += taken as u64;
+                    self.bytes_written += taken as u64;
                     self.active_ms = now_ms;
                     self.write_stalled_since_ms = None;
                 }
@@ -186,7 +186,7 @@ impl Connection {
         self.wake();
     }
 
-    fn tidy_output(&mut self) {
+    fn compact_output(&mut self) {
         const KEEP_BYTES: usize = 4_096;
         if self.output_start == self.output.len() {
             self.output.clear();

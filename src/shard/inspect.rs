@@ -3,19 +3,19 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::mpsc::SyncSender;
 
-use crate::channels::inspect::{Expiry, LockStatus, Question, TakenBack, Wanted};
-use crate::limits::{EVENTS_KEPT, LOCKS_LOOKED_AT_PER_ROUND, QUESTIONS_WAITING};
-use crate::locks::{Answer, Command, LockState, LockView, Origin, key_hash};
+use crate::channels::inspect::{Expiry, ForceReleaseResult, LockFilter, LockStatus, ShardQuery};
+use crate::limits::{EVENTS_KEPT, LOCKS_SCANNED_PER_ROUND, PENDING_QUERIES_MAX};
+use crate::locks::{Command, LockReply, LockState, LockView, Origin, key_hash};
 
-use super::leadership::{Asked, OPERATOR, foreign};
+use super::leadership::{OPERATOR, Operation, internal_origin};
 use super::state::Shard;
 
 /// Pending admin queries and recent expiries.
 #[derive(Debug, Default)]
 pub(super) struct Inspection {
-    looks: VecDeque<Look>,
+    scans: VecDeque<Scan>,
     // Reply channels, keyed by the `connection` field of the release's origin.
-    taken_back: BTreeMap<u32, SyncSender<TakenBack>>,
+    force_releases: BTreeMap<u32, SyncSender<ForceReleaseResult>>,
     numbers: u32,
     // Oldest first.
     expiries: VecDeque<Expiry>,
@@ -23,65 +23,65 @@ pub(super) struct Inspection {
 
 /// A scan for the hottest locks.
 #[derive(Debug)]
-struct Look {
+struct Scan {
     next: u32,
-    most: usize,
+    limit: usize,
     // Keyed by (waiters, time held, slab index), so the first entry is the one to evict.
     hottest: BTreeMap<(u32, u64, u32), LockStatus>,
-    answer: SyncSender<Vec<LockStatus>>,
+    reply: SyncSender<Vec<LockStatus>>,
 }
 
 impl Shard {
     /// Handles a query. Above the limit it is dropped, which closes its reply channel.
-    pub(super) fn question(&mut self, now_ms: u64, question: Question) {
-        match question {
-            Question::Locks {
-                wanted: Wanted::Key(key),
-                answer,
+    pub(super) fn handle_query(&mut self, now_ms: u64, query: ShardQuery) {
+        match query {
+            ShardQuery::Locks {
+                wanted: LockFilter::Key(key),
+                reply,
             } => {
                 let hash = key_hash(self.setup.key_seed, &key);
                 let found = self.table.lock(now_ms, hash, &key).map(status);
                 // The admin server may have stopped waiting.
-                let _ = answer.try_send(found.into_iter().collect());
+                let _ = reply.try_send(found.into_iter().collect());
             }
-            Question::Locks {
-                wanted: Wanted::Hottest(most),
-                answer,
+            ShardQuery::Locks {
+                wanted: LockFilter::Hottest(limit),
+                reply,
             } => {
-                if self.inspection.looks.len() < QUESTIONS_WAITING {
-                    self.inspection.looks.push_back(Look {
+                if self.inspection.scans.len() < PENDING_QUERIES_MAX {
+                    self.inspection.scans.push_back(Scan {
                         next: 0,
-                        most,
+                        limit,
                         hottest: BTreeMap::new(),
-                        answer,
+                        reply,
                     });
                 }
             }
-            Question::Expiries { answer } => {
-                let _ = answer.try_send(self.inspection.expiries.iter().cloned().collect());
+            ShardQuery::Expiries { reply } => {
+                let _ = reply.try_send(self.inspection.expiries.iter().cloned().collect());
             }
-            Question::Release { key, token, answer } => {
-                if self.inspection.taken_back.len() >= QUESTIONS_WAITING {
+            ShardQuery::Release { key, token, reply } => {
+                if self.inspection.force_releases.len() >= PENDING_QUERIES_MAX {
                     return;
                 }
                 self.inspection.numbers = self.inspection.numbers.wrapping_add(1);
                 let number = self.inspection.numbers;
-                self.inspection.taken_back.insert(number, answer);
-                let origin = foreign(OPERATOR, number, 0, token);
+                self.inspection.force_releases.insert(number, reply);
+                let origin = internal_origin(OPERATOR, number, 0, token);
                 let hash = key_hash(self.setup.key_seed, &key);
-                self.ask(
+                self.submit(
                     now_ms,
                     origin,
                     now_ms,
                     (hash, &key),
-                    Asked::Release { token },
+                    Operation::Release { token },
                 );
             }
         }
     }
 
     /// Records an expiry for the dashboard, unless it is being replayed at startup.
-    pub(super) fn remember_expiry(&mut self, unix_ms: u64, command: Command<'_>) {
+    pub(super) fn record_expiry(&mut self, unix_ms: u64, command: Command<'_>) {
         let (Command::Expire { token, .. } | Command::ExpireSet { token, .. }) = command else {
             return;
         };
@@ -101,48 +101,48 @@ impl Shard {
 
     /// Advances the oldest scan. Returns whether work remains.
     pub(super) fn pump_inspection(&mut self, now_ms: u64) -> bool {
-        let Some(look) = self.inspection.looks.front_mut() else {
+        let Some(scan) = self.inspection.scans.front_mut() else {
             return false;
         };
-        let end = look.next.saturating_add(LOCKS_LOOKED_AT_PER_ROUND);
-        for (place, lock) in self.table.locks_at(now_ms, look.next..end) {
-            let heat = (count(lock.waiters), lock.held_for_ms, place);
-            let is_full = look.hottest.len() >= look.most;
-            let coolest = look.hottest.first_key_value();
+        let end = scan.next.saturating_add(LOCKS_SCANNED_PER_ROUND);
+        for (index, lock) in self.table.locks_at(now_ms, scan.next..end) {
+            let heat = (count(lock.waiters), lock.held_for_ms, index);
+            let is_full = scan.hottest.len() >= scan.limit;
+            let coolest = scan.hottest.first_key_value();
             if is_full && coolest.is_none_or(|(coolest, _)| *coolest >= heat) {
                 continue;
             }
             if is_full {
-                look.hottest.pop_first();
+                scan.hottest.pop_first();
             }
-            look.hottest.insert(heat, status(lock));
+            scan.hottest.insert(heat, status(lock));
         }
-        look.next = end;
-        if end < self.table.places() {
+        scan.next = end;
+        if end < self.table.index_bound() {
             return true;
         }
-        if let Some(look) = self.inspection.looks.pop_front() {
-            let _ = look
-                .answer
-                .try_send(look.hottest.into_values().rev().collect());
+        if let Some(scan) = self.inspection.scans.pop_front() {
+            let _ = scan
+                .reply
+                .try_send(scan.hottest.into_values().rev().collect());
         }
-        !self.inspection.looks.is_empty()
+        !self.inspection.scans.is_empty()
     }
 
     /// Sends the result of a forced release to the admin server.
-    pub(super) fn tell_taken_back(&mut self, origin: Origin, answer: Answer) {
-        let told = match answer {
-            Answer::Released => TakenBack::Released,
-            Answer::NotFound => TakenBack::NotCurrent,
-            Answer::GroupMismatch => TakenBack::PartOfSet,
-            Answer::NotActive => TakenBack::NotLeading,
-            _ => TakenBack::Unknown,
+    pub(super) fn finish_force_release(&mut self, origin: Origin, reply: LockReply) {
+        let result = match reply {
+            LockReply::Released => ForceReleaseResult::Released,
+            LockReply::NotFound => ForceReleaseResult::NotCurrent,
+            LockReply::GroupMismatch => ForceReleaseResult::PartOfSet,
+            LockReply::NotActive => ForceReleaseResult::NotLeading,
+            _ => ForceReleaseResult::Unknown,
         };
-        if told == TakenBack::Released {
-            self.setup.counters.taken_back.add(1);
+        if result == ForceReleaseResult::Released {
+            self.setup.counters.force_releases.add(1);
         }
-        if let Some(asked) = self.inspection.taken_back.remove(&origin.connection) {
-            let _ = asked.try_send(told);
+        if let Some(sender) = self.inspection.force_releases.remove(&origin.connection) {
+            let _ = sender.try_send(result);
         }
     }
 }

@@ -6,10 +6,10 @@ use std::collections::{BTreeMap, VecDeque};
 use ticketing_protocol::reply::{ErrorCode, Reply};
 use ticketing_raftlog::{NodeId, Term};
 
-use crate::channels::messages::{Lead, ToConsensus};
-use crate::limits::{ORPHAN_RETRY_MS, ORPHANS_MOST, PARKED_MOST, PARKED_MS};
-use crate::locks::limits::RELEASE_ANSWER_MS;
-use crate::locks::{Answer, Command, Fate, KeySet, Origin, Orphan};
+use crate::channels::messages::{LeaderState, ToReplica};
+use crate::limits::{ORPHAN_RETRY_MS, ORPHANS_MAX, PARKED_MAX, PARKED_MS};
+use crate::locks::limits::RELEASE_REPLY_MS;
+use crate::locks::{Command, KeySet, LockReply, Origin, Orphan, ProposalOutcome};
 
 use super::state::{ConnectionRef, Shard};
 
@@ -22,20 +22,20 @@ pub(super) const OPERATOR: u16 = u16::MAX - 2;
 
 /// A lock operation without its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Asked {
+pub(super) enum Operation {
     Acquire { wait_s: u8, lease_s: u8 },
     AcquireSet { wait_s: u8, lease_s: u8 },
     Release { token: u64 },
     ReleaseSet { token: u64 },
 }
 
-impl Asked {
+impl Operation {
     fn is_acquire(self) -> bool {
         matches!(self, Self::Acquire { .. } | Self::AcquireSet { .. })
     }
 
     /// If true, the accompanying key bytes are an encoded key set.
-    pub(super) fn is_of_set(self) -> bool {
+    pub(super) fn is_set(self) -> bool {
         matches!(self, Self::AcquireSet { .. } | Self::ReleaseSet { .. })
     }
 }
@@ -47,21 +47,21 @@ struct Request {
     arrived_ms: u64,
     key_hash: u64,
     key: Box<[u8]>,
-    asked: Asked,
+    operation: Operation,
 }
 
 /// A release waiting for ReadIndex.
 #[derive(Debug)]
-struct Confirming {
+struct PendingRead {
     origin: Origin,
     arrived_ms: u64,
     key_hash: u64,
     key: Box<[u8]>,
-    asked: Asked,
+    operation: Operation,
 }
 
 #[derive(Debug)]
-struct Asking {
+struct OrphanRelease {
     orphan: Orphan,
     at_ms: u64,
 }
@@ -69,13 +69,13 @@ struct Asking {
 /// The leadership state, and the requests that depend on it.
 #[derive(Debug)]
 pub(super) struct Leadership {
-    lead: Lead,
+    lead: LeaderState,
     is_cluster: bool,
     // Requests held back until this node is ready or its successor is known.
     parked: VecDeque<Request>,
-    confirming: BTreeMap<u64, Confirming>,
-    confirms: u64,
-    orphans: VecDeque<Asking>,
+    pending_reads: BTreeMap<u64, PendingRead>,
+    last_read_id: u64,
+    orphans: VecDeque<OrphanRelease>,
     // Peers that requested releases, indexed by `Origin::connection`.
     peers: Vec<NodeId>,
 }
@@ -83,11 +83,11 @@ pub(super) struct Leadership {
 impl Leadership {
     pub(super) fn new(is_cluster: bool) -> Self {
         Self {
-            lead: Lead::Follows(None),
+            lead: LeaderState::Follower(None),
             is_cluster,
             parked: VecDeque::new(),
-            confirming: BTreeMap::new(),
-            confirms: 0,
+            pending_reads: BTreeMap::new(),
+            last_read_id: 0,
             orphans: VecDeque::new(),
             peers: Vec::new(),
         }
@@ -96,17 +96,17 @@ impl Leadership {
     /// The current term, if this node is the leader and ready.
     pub(super) fn term(&self) -> Option<Term> {
         match self.lead {
-            Lead::Ready(term) => Some(term),
-            Lead::Follows(_) | Lead::Elected => None,
+            LeaderState::Ready(term) => Some(term),
+            LeaderState::Follower(_) | LeaderState::Elected => None,
         }
     }
 
     /// The redirect or error for a request that this node cannot serve.
     pub(super) fn refusal(&self, request_id: u64, stopping: bool) -> Reply {
         let code = match self.lead {
-            Lead::Follows(Some(slot)) => return Reply::Moved { request_id, slot },
+            LeaderState::Follower(Some(slot)) => return Reply::Moved { request_id, slot },
             _ if !self.is_cluster => ErrorCode::NotActive,
-            Lead::Ready(_) if stopping => ErrorCode::NotActive,
+            LeaderState::Ready(_) if stopping => ErrorCode::NotActive,
             _ => ErrorCode::NoLeader,
         };
         Reply::Error { request_id, code }
@@ -114,51 +114,53 @@ impl Leadership {
 
     pub(super) fn next_deadline_ms(&self) -> Option<u64> {
         let parked = self.parked.front().map(|p| p.arrived_ms + PARKED_MS);
-        let confirming = self.confirming.values().next();
-        let confirming = confirming.map(|c| c.arrived_ms + RELEASE_ANSWER_MS);
-        let orphans = self.orphans.iter().map(|asking| asking.at_ms).min();
-        [parked, confirming, orphans].into_iter().flatten().min()
+        let pending_reads = self.pending_reads.values().next();
+        let pending_reads = pending_reads.map(|c| c.arrived_ms + RELEASE_REPLY_MS);
+        let orphans = self.orphans.iter().map(|release| release.at_ms).min();
+        [parked, pending_reads, orphans].into_iter().flatten().min()
     }
 }
 
 impl Shard {
     /// Handles a request for a key that this shard owns.
-    pub(super) fn ask(
+    pub(super) fn submit(
         &mut self,
         now_ms: u64,
         origin: Origin,
         arrived_ms: u64,
         (key_hash, key): (u64, &[u8]),
-        asked: Asked,
+        operation: Operation,
     ) {
         match self.leadership.lead {
-            Lead::Follows(_) if self.leadership.is_cluster && !self.awaits_next() => {
-                self.outputs.answers.push((origin, Answer::NotActive));
+            LeaderState::Follower(_) if self.leadership.is_cluster && !self.awaits_successor() => {
+                self.outputs.replies.push((origin, LockReply::NotActive));
             }
-            Lead::Ready(_) | Lead::Follows(_) if !self.leaves_to_next(asked) => {
-                self.serve(now_ms, origin, arrived_ms, (key_hash, key), asked);
+            LeaderState::Ready(_) | LeaderState::Follower(_)
+                if !self.defers_to_successor(operation) =>
+            {
+                self.serve(now_ms, origin, arrived_ms, (key_hash, key), operation);
             }
-            _ => self.park(origin, arrived_ms, (key_hash, key), asked),
+            _ => self.park(origin, arrived_ms, (key_hash, key), operation),
         }
     }
 
     /// Whether a leader that is shutting down holds this request back: always for acquires, and
     /// during a transfer for releases. Proposing them could end in Indeterminate instead of a
     /// redirect.
-    fn leaves_to_next(&self, asked: Asked) -> bool {
-        let stops = match asked.is_acquire() {
-            true => self.stop.asked(),
-            false => self.stop.hands_over() || self.awaits_next(),
+    fn defers_to_successor(&self, operation: Operation) -> bool {
+        let stops = match operation.is_acquire() {
+            true => self.shutdown.is_requested(),
+            false => self.shutdown.is_transferring() || self.awaits_successor(),
         };
         self.leadership.is_cluster && stops
     }
 
     /// Whether this node has stepped down for shutdown but cannot redirect clients yet, because the
     /// new leader is unknown.
-    fn awaits_next(&self) -> bool {
+    fn awaits_successor(&self) -> bool {
         self.leadership.is_cluster
-            && self.stop.asked()
-            && self.leadership.lead == Lead::Follows(None)
+            && self.shutdown.is_requested()
+            && self.leadership.lead == LeaderState::Follower(None)
     }
 
     /// Holds a request back until this node is ready or its successor is known.
@@ -167,29 +169,29 @@ impl Shard {
         origin: Origin,
         arrived_ms: u64,
         (key_hash, key): (u64, &[u8]),
-        asked: Asked,
+        operation: Operation,
     ) {
-        if self.leadership.parked.len() >= PARKED_MOST || self.stop.refuses() {
-            return self.outputs.answers.push((origin, Answer::NotActive));
+        if self.leadership.parked.len() >= PARKED_MAX || self.shutdown.refuses() {
+            return self.outputs.replies.push((origin, LockReply::NotActive));
         }
         self.leadership.parked.push_back(Request {
             origin,
             arrived_ms,
             key_hash,
             key: key.into(),
-            asked,
+            operation,
         });
     }
 
-    pub(super) fn ask_parked(&mut self, now_ms: u64) {
+    pub(super) fn retry_parked(&mut self, now_ms: u64) {
         for request in std::mem::take(&mut self.leadership.parked) {
             let key = (request.key_hash, &*request.key);
-            self.ask(
+            self.submit(
                 now_ms,
                 request.origin,
                 request.arrived_ms,
                 key,
-                request.asked,
+                request.operation,
             );
         }
     }
@@ -198,8 +200,8 @@ impl Shard {
     pub(super) fn refuse_parked(&mut self) {
         for request in self.leadership.parked.drain(..) {
             self.outputs
-                .answers
-                .push((request.origin, Answer::NotActive));
+                .replies
+                .push((request.origin, LockReply::NotActive));
         }
     }
 
@@ -209,39 +211,39 @@ impl Shard {
         origin: Origin,
         arrived_ms: u64,
         (key_hash, key): (u64, &[u8]),
-        asked: Asked,
+        operation: Operation,
     ) {
         let out = &mut self.outputs;
-        match asked {
-            Asked::Acquire { wait_s, lease_s } => self.table.acquire(
+        match operation {
+            Operation::Acquire { wait_s, lease_s } => self.table.acquire(
                 now_ms, origin, arrived_ms, key_hash, key, wait_s, lease_s, out,
             ),
-            Asked::AcquireSet { wait_s, lease_s } => {
+            Operation::AcquireSet { wait_s, lease_s } => {
                 let keys = keys_of(key);
                 self.table
                     .acquire_set(now_ms, origin, arrived_ms, keys, wait_s, lease_s, out);
             }
             // A newer leader may have issued this token. Run ReadIndex before declaring it not
             // current.
-            Asked::Release { token } | Asked::ReleaseSet { token }
+            Operation::Release { token } | Operation::ReleaseSet { token }
                 if self.leadership.is_cluster && token > self.table.applied_index() =>
             {
                 let leadership = &mut self.leadership;
-                leadership.confirms += 1;
-                let request = leadership.confirms;
-                let confirming = Confirming {
+                leadership.last_read_id += 1;
+                let request = leadership.last_read_id;
+                let pending_reads = PendingRead {
                     origin,
                     arrived_ms,
                     key_hash,
                     key: key.into(),
-                    asked,
+                    operation,
                 };
-                leadership.confirming.insert(request, confirming);
+                leadership.pending_reads.insert(request, pending_reads);
                 let shard = self.setup.id;
-                self.tell_consensus(ToConsensus::Confirm { shard, request });
+                self.send_to_replica(ToReplica::ReadIndex { shard, request });
             }
-            Asked::Release { .. } | Asked::ReleaseSet { .. } => {
-                self.release(now_ms, origin, arrived_ms, (key_hash, key), asked);
+            Operation::Release { .. } | Operation::ReleaseSet { .. } => {
+                self.release(now_ms, origin, arrived_ms, (key_hash, key), operation);
             }
         }
     }
@@ -252,64 +254,64 @@ impl Shard {
         origin: Origin,
         arrived_ms: u64,
         (key_hash, key): (u64, &[u8]),
-        asked: Asked,
+        operation: Operation,
     ) {
         let out = &mut self.outputs;
         let table = &mut self.table;
-        match asked {
+        match operation {
             // Peer and admin releases identify a key set by its first key.
-            Asked::Release { token } if origin.shard >= OPERATOR => {
+            Operation::Release { token } if origin.shard >= OPERATOR => {
                 table.release_grant(now_ms, origin, arrived_ms, key_hash, key, token, out);
             }
-            Asked::Release { token } => {
+            Operation::Release { token } => {
                 table.release(now_ms, origin, arrived_ms, key_hash, key, token, out);
             }
-            Asked::ReleaseSet { token } => {
+            Operation::ReleaseSet { token } => {
                 table.release_set(now_ms, origin, arrived_ms, keys_of(key), token, out);
             }
-            Asked::Acquire { .. } | Asked::AcquireSet { .. } => {
+            Operation::Acquire { .. } | Operation::AcquireSet { .. } => {
                 unreachable!("only releases wait for ReadIndex")
             }
         }
     }
 
     /// Handles a change of the leadership state.
-    pub(super) fn lead(&mut self, now_ms: u64, lead: Lead) {
+    pub(super) fn lead(&mut self, now_ms: u64, lead: LeaderState) {
         // Proposals not yet sent to the replica belong to the old term and will never be appended.
         let unsent = std::mem::take(&mut self.outputs.proposals);
         self.proposing_since_us = None;
         self.leadership.lead = lead;
-        if let Lead::Ready(_) = lead {
+        if let LeaderState::Ready(_) = lead {
             debug_assert!(unsent.is_empty(), "proposed before the leader was ready");
             self.table.set_ready(now_ms);
-            if self.stop.asked() {
+            if self.shutdown.is_requested() {
                 self.table.stop_acquires(now_ms, &mut self.outputs);
             }
-            self.ask_parked(now_ms);
-            return self.ask_for_orphans(now_ms);
+            self.retry_parked(now_ms);
+            return self.release_orphans(now_ms);
         }
         self.table.step_down(now_ms, &mut self.outputs);
         for unit in unsent.units() {
             for command in unit.payloads() {
-                self.dropped(now_ms, command, Fate::Dropped);
+                self.dropped(now_ms, command, ProposalOutcome::Dropped);
             }
         }
-        for c in std::mem::take(&mut self.leadership.confirming).into_values() {
-            self.park(c.origin, c.arrived_ms, (c.key_hash, &c.key), c.asked);
+        for c in std::mem::take(&mut self.leadership.pending_reads).into_values() {
+            self.park(c.origin, c.arrived_ms, (c.key_hash, &c.key), c.operation);
         }
-        if matches!(lead, Lead::Follows(_)) && !self.awaits_next() {
+        if matches!(lead, LeaderState::Follower(_)) && !self.awaits_successor() {
             self.refuse_parked();
         }
     }
 
     /// Reports to the table that one of its proposals will never be applied here.
-    pub(super) fn dropped(&mut self, now_ms: u64, command: &[u8], fate: Fate) {
+    pub(super) fn dropped(&mut self, now_ms: u64, command: &[u8], outcome: ProposalOutcome) {
         let Ok(command) = Command::decode(command) else {
             unreachable!("a locally encoded command failed to decode");
         };
         let hash = crate::locks::key_hash(self.setup.key_seed, command.key());
         let out = &mut self.outputs;
-        self.table.dropped(now_ms, hash, command, fate, out);
+        self.table.dropped(now_ms, hash, command, outcome, out);
     }
 
     /// Notifies every client of the new leader.
@@ -329,32 +331,32 @@ impl Shard {
 
     pub(super) fn may_listen(&self) -> bool {
         if self.leadership.is_cluster {
-            self.setup.signals.port_open()
+            self.setup.flags.port_open()
         } else {
             self.leadership.term().is_some()
         }
     }
 
     /// Resumes a release after its ReadIndex round.
-    pub(super) fn confirmed(&mut self, now_ms: u64, request: u64, leads: bool) {
-        let Some(c) = self.leadership.confirming.remove(&request) else {
+    pub(super) fn on_read_index(&mut self, now_ms: u64, request: u64, is_leader: bool) {
+        let Some(c) = self.leadership.pending_reads.remove(&request) else {
             return;
         };
-        if leads && self.leadership.term().is_some() {
+        if is_leader && self.leadership.term().is_some() {
             let key = (c.key_hash, &*c.key);
-            match self.leaves_to_next(c.asked) {
-                true => self.park(c.origin, c.arrived_ms, key, c.asked),
-                false => self.release(now_ms, c.origin, c.arrived_ms, key, c.asked),
+            match self.defers_to_successor(c.operation) {
+                true => self.park(c.origin, c.arrived_ms, key, c.operation),
+                false => self.release(now_ms, c.origin, c.arrived_ms, key, c.operation),
             }
         } else {
-            self.outputs.answers.push((c.origin, Answer::NotActive));
+            self.outputs.replies.push((c.origin, LockReply::NotActive));
         }
     }
 
     /// Disconnects all clients while this node may have been replaced, so that they reconnect to
     /// the replacement.
-    fn keep_shut(&mut self) {
-        if self.leadership.is_cluster && self.setup.signals.shut() {
+    fn disconnect_if_suspended(&mut self) {
+        if self.leadership.is_cluster && self.setup.flags.suspended() {
             for (_, connection) in &mut self.connections {
                 if !connection.closing {
                     connection.close();
@@ -365,52 +367,54 @@ impl Shard {
 
     /// Times out parked requests and ReadIndex waits, and retries orphan releases.
     pub(super) fn pump_leadership(&mut self, now_ms: u64) {
-        self.keep_shut();
+        self.disconnect_if_suspended();
         for orphan in self.outputs.orphans.drain(..) {
             // Orphaned grants beyond this limit are left to expire.
-            if self.leadership.orphans.len() < ORPHANS_MOST {
+            if self.leadership.orphans.len() < ORPHANS_MAX {
                 self.leadership
                     .orphans
-                    .push_back(Asking { orphan, at_ms: 0 });
+                    .push_back(OrphanRelease { orphan, at_ms: 0 });
             }
         }
         while let Some(first) = self.leadership.parked.front()
             && first.arrived_ms + PARKED_MS <= now_ms
         {
-            self.outputs.answers.push((first.origin, Answer::NotActive));
+            self.outputs
+                .replies
+                .push((first.origin, LockReply::NotActive));
             self.leadership.parked.pop_front();
         }
-        while let Some(first) = self.leadership.confirming.first_entry()
-            && first.get().arrived_ms + RELEASE_ANSWER_MS <= now_ms
+        while let Some(first) = self.leadership.pending_reads.first_entry()
+            && first.get().arrived_ms + RELEASE_REPLY_MS <= now_ms
         {
             let late = first.remove();
             self.outputs
-                .answers
-                .push((late.origin, Answer::Indeterminate));
+                .replies
+                .push((late.origin, LockReply::Indeterminate));
         }
-        self.ask_for_orphans(now_ms);
+        self.release_orphans(now_ms);
     }
 
     /// Sends due orphan releases to the leader, or executes them locally if this node was
     /// re-elected.
-    fn ask_for_orphans(&mut self, now_ms: u64) {
+    fn release_orphans(&mut self, now_ms: u64) {
         let serves = self.leadership.term().is_some();
         let mut due = Vec::new();
-        for asking in &mut self.leadership.orphans {
-            if asking.at_ms <= now_ms {
-                asking.at_ms = now_ms + ORPHAN_RETRY_MS;
-                due.push(asking.orphan.clone());
+        for release in &mut self.leadership.orphans {
+            if release.at_ms <= now_ms {
+                release.at_ms = now_ms + ORPHAN_RETRY_MS;
+                due.push(release.orphan.clone());
             }
         }
         for Orphan { key, token } in due {
             if !serves {
-                self.tell_consensus(ToConsensus::Orphan { key, token });
+                self.send_to_replica(ToReplica::Orphan { key, token });
                 continue;
             }
             let hash = crate::locks::key_hash(self.setup.key_seed, &key);
-            let origin = foreign(OWN_ORPHAN, 0, now_ms as u32, token);
-            let asked = Asked::Release { token };
-            self.release(now_ms, origin, now_ms, (hash, &key), asked);
+            let origin = internal_origin(OWN_ORPHAN, 0, now_ms as u32, token);
+            let operation = Operation::Release { token };
+            self.release(now_ms, origin, now_ms, (hash, &key), operation);
         }
     }
 
@@ -432,14 +436,14 @@ impl Shard {
             self.leadership.peers.push(peer);
             self.leadership.peers.len() - 1
         });
-        let origin = foreign(PEER, number as u32, 0, token);
+        let origin = internal_origin(PEER, number as u32, 0, token);
         let hash = crate::locks::key_hash(self.setup.key_seed, key);
-        self.ask(
+        self.submit(
             now_ms,
             origin,
             now_ms,
             (hash, key),
-            Asked::Release { token },
+            Operation::Release { token },
         );
     }
 
@@ -450,31 +454,33 @@ impl Shard {
 
     /// Handles the reply to a peer, orphan or admin release. Returns `false` for a client's
     /// request.
-    pub(super) fn answer_is_foreign(&mut self, origin: Origin, answer: Answer) -> bool {
+    pub(super) fn handle_internal_reply(&mut self, origin: Origin, reply: LockReply) -> bool {
         let done = matches!(
-            answer,
-            Answer::Released | Answer::NotFound | Answer::GroupMismatch
+            reply,
+            LockReply::Released | LockReply::NotFound | LockReply::GroupMismatch
         );
         let (token, from) = (origin.request_id, origin.connection as usize);
         match origin.shard {
             PEER if done => {
                 let peer = self.leadership.peers[from];
                 let number = token;
-                self.tell_consensus(ToConsensus::PeerReleased { peer, number });
+                self.send_to_replica(ToReplica::PeerReleased { peer, number });
             }
             OWN_ORPHAN if done => self.orphan_done(token),
             PEER | OWN_ORPHAN => {}
-            OPERATOR => self.tell_taken_back(origin, answer),
+            OPERATOR => self.finish_force_release(origin, reply),
             _ => return false,
         }
         true
     }
 
     /// Cancels a request whose client has disconnected.
-    pub(super) fn forget_request(&mut self, now_ms: u64, origin: Origin) {
+    pub(super) fn cancel_request(&mut self, now_ms: u64, origin: Origin) {
         self.table.disconnect(now_ms, origin);
         self.leadership.parked.retain(|p| p.origin != origin);
-        self.leadership.confirming.retain(|_, c| c.origin != origin);
+        self.leadership
+            .pending_reads
+            .retain(|_, c| c.origin != origin);
     }
 }
 
@@ -485,7 +491,12 @@ fn keys_of(encoded: &[u8]) -> KeySet<'_> {
     }
 }
 
-pub(super) fn foreign(shard: u16, connection: u32, generation: u32, request_id: u64) -> Origin {
+pub(super) fn internal_origin(
+    shard: u16,
+    connection: u32,
+    generation: u32,
+    request_id: u64,
+) -> Origin {
     Origin {
         shard,
         connection,

@@ -22,13 +22,13 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
 
-use crate::channels::flags::NodeSignals;
-use crate::channels::messages::{FromConsensus, SnapshotChunk, ToConsensus, ToShard};
+use crate::channels::flags::NodeFlags;
+use crate::channels::messages::{FromReplica, SnapshotChunk, ToReplica, ToShard};
 use crate::channels::{Doorbell, Receiver, Sender};
 use crate::locks::TableLimits;
 use crate::metrics::counters::ShardCounters;
 use crate::runtime::{self, Alarm, Clock};
-use crate::security::handshake::Gate;
+use crate::security::handshake::HandshakeConfig;
 
 use state::Shard;
 
@@ -46,7 +46,7 @@ pub struct Setup {
     /// The client address, bound once the node is ready.
     pub listen: SocketAddr,
     /// Parameters of the client handshake.
-    pub gate: Gate,
+    pub gate: HandshakeConfig,
     /// Limits of the lock table.
     pub table: TableLimits,
     /// Limits on connections.
@@ -56,17 +56,17 @@ pub struct Setup {
     /// From the other shards.
     pub from_shards: Receiver<ToShard>,
     /// From the replica.
-    pub from_consensus: Receiver<FromConsensus>,
+    pub from_replica: Receiver<FromReplica>,
     /// One channel per shard, indexed by shard ID. This shard's entry is unused.
     pub to_shards: Vec<Sender<ToShard>>,
     /// To the replica.
-    pub to_consensus: Sender<ToConsensus>,
+    pub to_replica: Sender<ToReplica>,
     /// Snapshot chunks to the replica.
     pub to_snapshot: Sender<SnapshotChunk>,
     /// The shard's metrics.
     pub counters: Arc<ShardCounters>,
     /// Process-wide flags.
-    pub signals: Arc<NodeSignals>,
+    pub flags: Arc<NodeFlags>,
 }
 
 /// Limits on connections (see [`crate::limits`]).

@@ -2,15 +2,15 @@
 
 use crate::channels::Sender;
 use crate::channels::messages::{Forwarded, ForwardedRequest, ToShard};
-use crate::locks::{Answer, GrantRef, Origin, Part};
+use crate::locks::{GrantRef, LockReply, Origin, SetMessage};
 
 /// The unsent messages for one other shard.
 #[derive(Debug, Default)]
 pub struct Outbox {
     forwarded: Forwarded,
     acquires: usize,
-    answers: Vec<(Origin, Answer)>,
-    parts: Vec<Part>,
+    replies: Vec<(Origin, LockReply)>,
+    set_messages: Vec<SetMessage>,
 }
 
 impl Outbox {
@@ -22,7 +22,7 @@ impl Outbox {
 
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.answers.is_empty() && self.forwarded.is_empty() && self.parts.is_empty()
+        self.replies.is_empty() && self.forwarded.is_empty() && self.set_messages.is_empty()
     }
 
     /// Adds a request for a key that the other shard owns.
@@ -40,13 +40,13 @@ impl Outbox {
     }
 
     /// Adds the reply to a request that arrived on the other shard.
-    pub fn answer(&mut self, origin: Origin, answer: Answer) {
-        self.answers.push((origin, answer));
+    pub fn reply(&mut self, origin: Origin, reply: LockReply) {
+        self.replies.push((origin, reply));
     }
 
     /// Adds a key set message.
-    pub fn part(&mut self, part: Part) {
-        self.parts.push(part);
+    pub fn set_message(&mut self, set_message: SetMessage) {
+        self.set_messages.push(set_message);
     }
 
     /// Returns an undeliverable grant to the shard that owns its key.
@@ -55,27 +55,27 @@ impl Outbox {
     }
 
     /// Sends as much as the channel accepts. Returns whether the outbox is now empty.
-    pub fn flush(&mut self, own: u16, lane: &Sender<ToShard>) -> bool {
-        if !self.answers.is_empty() {
-            let message = ToShard::Answers {
-                owner: own,
-                answers: std::mem::take(&mut self.answers),
+    pub fn flush(&mut self, own_shard: u16, channel: &Sender<ToShard>) -> bool {
+        if !self.replies.is_empty() {
+            let message = ToShard::Replies {
+                owner: own_shard,
+                replies: std::mem::take(&mut self.replies),
             };
-            if let Err(ToShard::Answers { answers, .. }) = lane.try_send(message) {
-                self.answers = answers;
+            if let Err(ToShard::Replies { replies, .. }) = channel.try_send(message) {
+                self.replies = replies;
                 return false;
             }
         }
-        if !self.parts.is_empty() {
-            let message = ToShard::Parts(std::mem::take(&mut self.parts));
-            if let Err(ToShard::Parts(parts)) = lane.try_send(message) {
-                self.parts = parts;
+        if !self.set_messages.is_empty() {
+            let message = ToShard::SetMessages(std::mem::take(&mut self.set_messages));
+            if let Err(ToShard::SetMessages(set_messages)) = channel.try_send(message) {
+                self.set_messages = set_messages;
                 return false;
             }
         }
         if !self.forwarded.is_empty() {
             let message = ToShard::Forwarded(std::mem::take(&mut self.forwarded));
-            match lane.try_send(message) {
+            match channel.try_send(message) {
                 Ok(()) => self.acquires = 0,
                 Err(ToShard::Forwarded(forwarded)) => {
                     self.forwarded = forwarded;
@@ -93,7 +93,7 @@ impl Outbox {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::channels::{Doorbell, lane};
+    use crate::channels::{Doorbell, channel};
 
     fn origin(request_id: u64) -> Origin {
         Origin {
@@ -106,11 +106,11 @@ mod tests {
 
     #[test]
     fn preserves_order_while_the_channel_is_full() {
-        let (sender, receiver) = lane(1, &Doorbell::new());
+        let (sender, receiver) = channel(1, &Doorbell::new());
         let mut outbox = Outbox::default();
-        outbox.answer(origin(1), Answer::Released);
+        outbox.reply(origin(1), LockReply::Released);
         assert!(outbox.flush(0, &sender));
-        outbox.answer(origin(2), Answer::Busy);
+        outbox.reply(origin(2), LockReply::Busy);
         outbox.forward(
             origin(3),
             5,
@@ -122,15 +122,18 @@ mod tests {
             },
         );
         assert!(!outbox.flush(0, &sender), "the channel is full");
-        outbox.answer(origin(4), Answer::NotFound);
+        outbox.reply(origin(4), LockReply::NotFound);
         assert_eq!(outbox.acquires_waiting(), 1);
 
-        assert!(matches!(receiver.try_recv(), Some(ToShard::Answers { .. })));
+        assert!(matches!(receiver.try_recv(), Some(ToShard::Replies { .. })));
         assert!(!outbox.flush(0, &sender), "only the replies fit");
         match receiver.try_recv() {
-            Some(ToShard::Answers { answers, .. }) => assert_eq!(
-                answers,
-                vec![(origin(2), Answer::Busy), (origin(4), Answer::NotFound)]
+            Some(ToShard::Replies { replies, .. }) => assert_eq!(
+                replies,
+                vec![
+                    (origin(2), LockReply::Busy),
+                    (origin(4), LockReply::NotFound)
+                ]
             ),
             other => panic!("expected replies, got {other:?}"),
         }

@@ -12,14 +12,14 @@ use crate::limits::STALLED_READ;
 use crate::locks::key_hash;
 
 use super::connection::InFlight;
-use super::leadership::Asked;
+use super::leadership::Operation;
 use super::state::{ConnectionRef, Shard, millis};
 
 /// Reads per poll of one connection, so that a flooding client cannot starve the others.
 const READS_PER_POLL: usize = 4;
 
 /// The connection has closed or sent a malformed frame.
-struct Over;
+struct Closed;
 
 impl Shard {
     /// Reads and serves one connection. Returns `Break` once it is closed, or `Continue` after
@@ -29,7 +29,7 @@ impl Shard {
         at: ConnectionRef,
         cx: &mut Context<'_>,
     ) -> Poll<ControlFlow<()>> {
-        let now_ms = self.look_at_clock();
+        let now_ms = self.read_clock();
         match self.connection(at) {
             Some(connection) => connection.keep_waker(cx),
             None => return Poll::Ready(ControlFlow::Break(())),
@@ -49,7 +49,7 @@ impl Shard {
             match read {
                 Poll::Pending => return Poll::Pending,
                 Poll::Ready(Ok(())) => self.setup.doorbell.ring(),
-                Poll::Ready(Err(Over)) => {
+                Poll::Ready(Err(Closed)) => {
                     self.setup.doorbell.ring();
                     return Poll::Ready(ControlFlow::Break(()));
                 }
@@ -66,12 +66,12 @@ impl Shard {
         let Some(connection) = self.connection(at) else {
             return false;
         };
-        let no_room = connection.in_flight.len() >= reserve;
-        if connection.closing || (!no_room && connection.output_waiting() < output_limit) {
+        let at_limit = connection.in_flight.len() >= reserve;
+        if connection.closing || (!at_limit && connection.output_waiting() < output_limit) {
             return !connection.closing;
         }
         connection.paused = true;
-        if no_room && connection.read_stalled_since_ms.is_none() {
+        if at_limit && connection.read_stalled_since_ms.is_none() {
             connection.read_stalled_since_ms = Some(now_ms);
             self.watch(at, now_ms + millis(STALLED_READ));
         }
@@ -84,25 +84,25 @@ impl Shard {
         now_ms: u64,
         at: ConnectionRef,
         cx: &mut Context<'_>,
-    ) -> Poll<Result<(), Over>> {
+    ) -> Poll<Result<(), Closed>> {
         let Some(connection) = self.connection(at) else {
-            return Poll::Ready(Err(Over));
+            return Poll::Ready(Err(Closed));
         };
         let kept = connection.partial.len();
         buffer[..kept].copy_from_slice(&connection.partial);
         match connection.poll_read(cx, &mut buffer[kept..]) {
             Poll::Pending => Poll::Pending,
-            Poll::Ready(Ok(0) | Err(_)) => Poll::Ready(Err(Over)),
+            Poll::Ready(Ok(0) | Err(_)) => Poll::Ready(Err(Closed)),
             Poll::Ready(Ok(read)) => {
                 connection.active_ms = now_ms;
                 connection.partial.clear();
                 self.read_since_us.get_or_insert(self.now_us);
-                Poll::Ready(self.take_bytes(now_ms, at, &buffer[..kept + read]))
+                Poll::Ready(self.parse_frames(now_ms, at, &buffer[..kept + read]))
             }
         }
     }
 
-    fn take_bytes(&mut self, now_ms: u64, at: ConnectionRef, bytes: &[u8]) -> Result<(), Over> {
+    fn parse_frames(&mut self, now_ms: u64, at: ConnectionRef, bytes: &[u8]) -> Result<(), Closed> {
         let mut rest = bytes;
         loop {
             match parse_request(rest) {
@@ -110,7 +110,7 @@ impl Shard {
                 Parsed::Malformed(_) => return self.malformed(),
                 Parsed::Frame { request, consumed } => {
                     match request {
-                        Ok(request) => self.take_request(now_ms, at, &request)?,
+                        Ok(request) => self.handle_request(now_ms, at, &request)?,
                         Err(refused) => {
                             if self.is_in_flight(at, refused.request_id) {
                                 return self.malformed();
@@ -128,12 +128,12 @@ impl Shard {
         Ok(())
     }
 
-    fn take_request(
+    fn handle_request(
         &mut self,
         now_ms: u64,
         at: ConnectionRef,
         request: &Request<'_>,
-    ) -> Result<(), Over> {
+    ) -> Result<(), Closed> {
         if self.is_in_flight(at, request.request_id()) {
             return self.malformed();
         }
@@ -144,16 +144,16 @@ impl Shard {
                 lease_s,
                 key,
             } => {
-                let asked = Asked::Acquire { wait_s, lease_s };
-                self.take_acquire(now_ms, at, request_id, key, key, asked);
+                let operation = Operation::Acquire { wait_s, lease_s };
+                self.handle_acquire(now_ms, at, request_id, key, key, operation);
             }
             Request::Release {
                 request_id,
                 token,
                 key,
             } => {
-                let asked = Asked::Release { token };
-                self.take_release(now_ms, at, request_id, key, key, asked);
+                let operation = Operation::Release { token };
+                self.handle_release(now_ms, at, request_id, key, key, operation);
             }
             Request::AcquireSet {
                 request_id,
@@ -161,14 +161,14 @@ impl Shard {
                 lease_s,
                 keys,
             } => {
-                let asked = Asked::AcquireSet { wait_s, lease_s };
-                self.take_acquire(
+                let operation = Operation::AcquireSet { wait_s, lease_s };
+                self.handle_acquire(
                     now_ms,
                     at,
                     request_id,
                     first_of(keys),
                     keys.as_bytes(),
-                    asked,
+                    operation,
                 );
             }
             Request::ReleaseSet {
@@ -176,14 +176,14 @@ impl Shard {
                 token,
                 keys,
             } => {
-                let asked = Asked::ReleaseSet { token };
-                self.take_release(
+                let operation = Operation::ReleaseSet { token };
+                self.handle_release(
                     now_ms,
                     at,
                     request_id,
                     first_of(keys),
                     keys.as_bytes(),
-                    asked,
+                    operation,
                 );
             }
         }
@@ -191,17 +191,17 @@ impl Shard {
     }
 
     /// `key` is the key or the encoded key set. `first` is the key that selects the shard.
-    fn take_acquire(
+    fn handle_acquire(
         &mut self,
         now_ms: u64,
         at: ConnectionRef,
         request_id: u64,
         first: &[u8],
         key: &[u8],
-        asked: Asked,
+        operation: Operation,
     ) {
         self.setup.counters.acquires.add(1);
-        if self.stop.asked() && !self.setup.is_cluster {
+        if self.shutdown.is_requested() && !self.setup.is_cluster {
             self.refuse(at, request_id, ErrorCode::NotActive);
             return;
         }
@@ -215,7 +215,7 @@ impl Shard {
         };
         if !admits || connection.in_flight.len() >= limit {
             self.setup.counters.admission_refused.add(1);
-            self.setup.counters.answered_busy.add(1);
+            self.setup.counters.replies_busy.add(1);
             self.reply(at, Reply::Busy { request_id });
             return;
         }
@@ -224,21 +224,21 @@ impl Shard {
             InFlight {
                 owner,
                 acquire: true,
-                is_set: asked.is_of_set(),
+                is_set: operation.is_set(),
                 arrived_us,
             },
         );
-        self.pass_on(now_ms, at, request_id, (owner, hash, key), asked);
+        self.route(now_ms, at, request_id, (owner, hash, key), operation);
     }
 
-    fn take_release(
+    fn handle_release(
         &mut self,
         now_ms: u64,
         at: ConnectionRef,
         request_id: u64,
         first: &[u8],
         key: &[u8],
-        asked: Asked,
+        operation: Operation,
     ) {
         self.setup.counters.releases.add(1);
         let hash = key_hash(self.setup.key_seed, first);
@@ -252,41 +252,41 @@ impl Shard {
             InFlight {
                 owner,
                 acquire: false,
-                is_set: asked.is_of_set(),
+                is_set: operation.is_set(),
                 arrived_us,
             },
         );
-        self.pass_on(now_ms, at, request_id, (owner, hash, key), asked);
+        self.route(now_ms, at, request_id, (owner, hash, key), operation);
     }
 
     /// Handles the request locally or forwards it to `owner`.
-    fn pass_on(
+    fn route(
         &mut self,
         now_ms: u64,
         at: ConnectionRef,
         request_id: u64,
         (owner, hash, key): (u16, u64, &[u8]),
-        asked: Asked,
+        operation: Operation,
     ) {
         let origin = self.origin(at, request_id);
         if owner == self.setup.id {
-            return self.ask(now_ms, origin, now_ms, (hash, key), asked);
+            return self.submit(now_ms, origin, now_ms, (hash, key), operation);
         }
         self.setup.counters.forwarded.add(1);
         let arrived_ms = now_ms;
-        let request = match asked {
-            Asked::Acquire { wait_s, lease_s } => ForwardedRequest::Acquire {
+        let request = match operation {
+            Operation::Acquire { wait_s, lease_s } => ForwardedRequest::Acquire {
                 arrived_ms,
                 wait_s,
                 lease_s,
             },
-            Asked::AcquireSet { wait_s, lease_s } => ForwardedRequest::AcquireSet {
+            Operation::AcquireSet { wait_s, lease_s } => ForwardedRequest::AcquireSet {
                 arrived_ms,
                 wait_s,
                 lease_s,
             },
-            Asked::Release { token } => ForwardedRequest::Release { arrived_ms, token },
-            Asked::ReleaseSet { token } => ForwardedRequest::ReleaseSet { arrived_ms, token },
+            Operation::Release { token } => ForwardedRequest::Release { arrived_ms, token },
+            Operation::ReleaseSet { token } => ForwardedRequest::ReleaseSet { arrived_ms, token },
         };
         self.outboxes[usize::from(owner)].forward(origin, hash, key, request);
     }
@@ -297,13 +297,13 @@ impl Shard {
     }
 
     fn refuse(&mut self, at: ConnectionRef, request_id: u64, code: ErrorCode) {
-        self.setup.counters.answered_error.add(1);
+        self.setup.counters.replies_error.add(1);
         self.reply(at, Reply::Error { request_id, code });
     }
 
-    fn malformed(&mut self) -> Result<(), Over> {
+    fn malformed(&mut self) -> Result<(), Closed> {
         self.setup.counters.malformed.add(1);
-        Err(Over)
+        Err(Closed)
     }
 }
 

@@ -5,7 +5,7 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::time::Duration;
 
-use crate::limits::{ACCEPT_BREATH, ACCEPTED_IN_A_ROW};
+use crate::limits::{ACCEPT_BURST, ACCEPT_BURST_PAUSE};
 use crate::runtime::fatal::Fatal;
 use crate::runtime::{self, Listener, Socket};
 use crate::security::handshake::{self, Outcome};
@@ -18,11 +18,11 @@ const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
 
 /// Starts to accept connections.
 pub(super) fn listen(shard: &Rc<RefCell<Shard>>) {
-    let (address, signals) = {
+    let (address, flags) = {
         let shard = shard.borrow();
         (
             shard.setup.listen,
-            std::sync::Arc::clone(&shard.setup.signals),
+            std::sync::Arc::clone(&shard.setup.flags),
         )
     };
     let listener = match Listener::bind(address) {
@@ -31,21 +31,21 @@ pub(super) fn listen(shard: &Rc<RefCell<Shard>>) {
             "cannot listen on {address}: {error}; is another process using it?"
         )),
     };
-    signals.shard_listens();
+    flags.shard_listens();
     runtime::spawn_local(accept(Rc::clone(shard), listener));
 }
 
 async fn accept(shard: Rc<RefCell<Shard>>, listener: Listener) {
-    let mut in_a_row = 0;
+    let mut burst = 0;
     loop {
-        if in_a_row == ACCEPTED_IN_A_ROW {
-            in_a_row = 0;
-            runtime::sleep(ACCEPT_BREATH).await;
+        if burst == ACCEPT_BURST {
+            burst = 0;
+            runtime::sleep(ACCEPT_BURST_PAUSE).await;
         }
         match listener.accept().await {
             Ok(socket) => {
-                in_a_row += 1;
-                if shard.borrow_mut().admit_stranger() {
+                burst += 1;
+                if shard.borrow_mut().admit_connection() {
                     runtime::spawn_local(connection(Rc::clone(&shard), socket));
                 } else {
                     socket.close();
@@ -73,12 +73,12 @@ async fn connection(shard: Rc<RefCell<Shard>>, socket: Socket) {
     let at = {
         let mut shard = shard.borrow_mut();
         shard.handshakes -= 1;
-        shard.setup.signals.stranger_known();
+        shard.setup.flags.handshake_finished();
         match outcome {
             Outcome::Accepted => Some(shard.add_connection(stream)),
             Outcome::Refused | Outcome::Dropped => {
                 stream.close();
-                shard.setup.signals.connection_gone();
+                shard.setup.flags.connection_closed();
                 let counters = &shard.setup.counters;
                 match outcome {
                     Outcome::Refused => counters.handshakes_refused.add(1),
@@ -95,26 +95,26 @@ async fn connection(shard: Rc<RefCell<Shard>>, socket: Socket) {
     }
     let mut shard = shard.borrow_mut();
     shard.remove_connection(at);
-    shard.setup.signals.connection_gone();
+    shard.setup.flags.connection_closed();
 }
 
 impl Shard {
     /// Whether a new connection may start the handshake. Counts it if so.
-    fn admit_stranger(&mut self) -> bool {
+    fn admit_connection(&mut self) -> bool {
         let limits = &self.setup.limits;
         let counters = &self.setup.counters;
         counters.accepted.add(1);
-        let room = !self.stop.asked()
-            && !self.setup.signals.shut()
+        let admitted = !self.shutdown.is_requested()
+            && !self.setup.flags.suspended()
             && self
                 .setup
-                .signals
+                .flags
                 .admit(limits.connections, limits.unauthenticated);
-        if room {
+        if admitted {
             self.handshakes += 1;
             true
         } else {
-            counters.turned_away.add(1);
+            counters.rejected.add(1);
             false
         }
     }

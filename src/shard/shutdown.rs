@@ -4,49 +4,49 @@
 //! An idle shard can still receive a forwarded release or an undeliverable grant. So the replica
 //! polls the shards until all of them have been idle for a whole round.
 
-use crate::channels::messages::ToConsensus;
-use crate::limits::{STOP_AT_MOST, STOP_SILENCE};
+use crate::channels::messages::ToReplica;
+use crate::limits::{SHUTDOWN_IDLE_TIMEOUT, SHUTDOWN_TIMEOUT};
 
 use super::state::{ConnectionRef, Shard, millis};
 
 /// How often to check for idle connections during shutdown.
-const LOOK_EVERY_MS: u64 = 25;
+const CHECK_INTERVAL_MS: u64 = 25;
 
 /// Parked requests are rejected this long before the shutdown deadline, so that the reply can pass
 /// through another shard before it closes the connection.
-const REFUSE_AHEAD_MS: u64 = 4 * LOOK_EVERY_MS;
+const REFUSE_AHEAD_MS: u64 = 4 * CHECK_INTERVAL_MS;
 
 #[derive(Debug, Default)]
-pub(super) struct Stop {
-    asked_at_ms: Option<u64>,
-    look_at_ms: Option<u64>,
-    still_leads: bool,
+pub(super) struct Shutdown {
+    started_ms: Option<u64>,
+    check_at_ms: Option<u64>,
+    transfer_failed: bool,
     drained: bool,
-    handed_over: bool,
+    stepped_down: bool,
     refuses: bool,
-    told: bool,
-    idle_since_told: bool,
+    reported: bool,
+    idle_since_report: bool,
 }
 
-impl Stop {
+impl Shutdown {
     /// Whether shutdown has begun.
-    pub(super) fn asked(&self) -> bool {
-        self.asked_at_ms.is_some()
+    pub(super) fn is_requested(&self) -> bool {
+        self.started_ms.is_some()
     }
 
     /// Whether proposals are suspended for a leadership transfer.
-    pub(super) fn hands_over(&self) -> bool {
-        self.asked() && !self.still_leads
+    pub(super) fn is_transferring(&self) -> bool {
+        self.is_requested() && !self.transfer_failed
     }
 
     /// Resumes proposing releases after a failed transfer.
-    pub(super) fn still_leads(&mut self) {
-        self.still_leads = true;
+    pub(super) fn transfer_failed(&mut self) {
+        self.transfer_failed = true;
     }
 
     /// Starts draining for another transfer attempt.
-    pub(super) fn hands_over_again(&mut self) {
-        self.still_leads = false;
+    pub(super) fn retry_transfer(&mut self) {
+        self.transfer_failed = false;
         self.drained = false;
     }
 
@@ -57,54 +57,54 @@ impl Stop {
 
     /// Records activity that may have sent a message to another shard.
     pub(super) fn had_work(&mut self) {
-        self.idle_since_told = false;
+        self.idle_since_report = false;
     }
 
     /// Records that this node is no longer the leader.
-    pub(super) fn handed_over(&mut self) {
-        self.handed_over = true;
+    pub(super) fn stepped_down(&mut self) {
+        self.stepped_down = true;
     }
 
     /// Starts another round of idle reports.
-    pub(super) fn ask_again(&mut self) {
-        self.told = false;
+    pub(super) fn request_report(&mut self) {
+        self.reported = false;
     }
 
     pub(super) fn next_deadline_ms(&self) -> Option<u64> {
-        self.look_at_ms
+        self.check_at_ms
     }
 }
 
 impl Shard {
     /// Advances the shutdown, if one was requested.
-    pub(super) fn pump_stop(&mut self, now_ms: u64) {
-        if !self.setup.signals.stop_asked() {
+    pub(super) fn pump_shutdown(&mut self, now_ms: u64) {
+        if !self.setup.flags.shutdown_requested() {
             return;
         }
-        let asked_at_ms = match self.stop.asked_at_ms {
+        let started_ms = match self.shutdown.started_ms {
             Some(at_ms) => at_ms,
             None => {
-                self.stop.asked_at_ms = Some(now_ms);
+                self.shutdown.started_ms = Some(now_ms);
                 self.table.stop_acquires(now_ms, &mut self.outputs);
                 now_ms
             }
         };
-        let ends_at_ms = asked_at_ms + millis(STOP_AT_MOST);
+        let ends_at_ms = started_ms + millis(SHUTDOWN_TIMEOUT);
         let refuses_at_ms = ends_at_ms - REFUSE_AHEAD_MS;
         // Requests still in transit from other shards do not matter: they are parked on arrival.
-        let drained = self.stop.hands_over() && self.table.is_quiet();
-        if self.setup.is_cluster && drained && !self.stop.drained {
-            self.stop.drained = true;
-            self.tell_consensus(ToConsensus::Drained);
+        let drained = self.shutdown.is_transferring() && self.table.is_quiet();
+        if self.setup.is_cluster && drained && !self.shutdown.drained {
+            self.shutdown.drained = true;
+            self.send_to_replica(ToReplica::Drained);
         }
-        if now_ms >= refuses_at_ms && !self.stop.refuses {
+        if now_ms >= refuses_at_ms && !self.shutdown.refuses {
             // Give parked requests a definite error before their connections close.
-            self.stop.refuses = true;
+            self.shutdown.refuses = true;
             self.refuse_parked();
         }
-        if self.stop.told {
+        if self.shutdown.reported {
             // Keep the timer: requests from other shards' clients may be parked here.
-            self.stop.look_at_ms = (!self.stop.refuses).then_some(refuses_at_ms);
+            self.shutdown.check_at_ms = (!self.shutdown.refuses).then_some(refuses_at_ms);
             return;
         }
         let late = now_ms >= ends_at_ms;
@@ -112,30 +112,30 @@ impl Shard {
             // Flush pending replies before closing the connections.
             self.send_out(now_ms);
         }
-        if late || self.stop.handed_over || !self.setup.is_cluster {
-            self.close_silent(now_ms, late);
+        if late || self.shutdown.stepped_down || !self.setup.is_cluster {
+            self.close_idle(now_ms, late);
         }
         let quiet = self.connections.is_empty() && self.table.is_quiet() && self.is_idle();
         if quiet || late {
-            let active = !self.stop.idle_since_told && !late;
-            self.stop.told = true;
-            self.stop.idle_since_told = true;
-            self.stop.look_at_ms = (!self.stop.refuses).then_some(refuses_at_ms);
-            self.tell_consensus(ToConsensus::Quiet { active });
+            let active = !self.shutdown.idle_since_report && !late;
+            self.shutdown.reported = true;
+            self.shutdown.idle_since_report = true;
+            self.shutdown.check_at_ms = (!self.shutdown.refuses).then_some(refuses_at_ms);
+            self.send_to_replica(ToReplica::Idle { active });
         } else {
-            self.stop.look_at_ms = Some(now_ms + LOOK_EVERY_MS);
+            self.shutdown.check_at_ms = Some(now_ms + CHECK_INTERVAL_MS);
         }
     }
 
-    fn close_silent(&mut self, now_ms: u64, late: bool) {
-        let silence_ms = millis(STOP_SILENCE);
-        let over: Vec<ConnectionRef> = self
+    fn close_idle(&mut self, now_ms: u64, late: bool) {
+        let idle_ms = millis(SHUTDOWN_IDLE_TIMEOUT);
+        let closable: Vec<ConnectionRef> = self
             .connections
             .iter()
             .filter(|(_, connection)| {
                 let silent = connection.in_flight.is_empty()
                     && connection.output_waiting() == 0
-                    && now_ms >= connection.active_ms + silence_ms;
+                    && now_ms >= connection.active_ms + idle_ms;
                 !connection.closing && (silent || late)
             })
             .map(|(index, connection)| ConnectionRef {
@@ -143,7 +143,7 @@ impl Shard {
                 generation: connection.generation,
             })
             .collect();
-        for at in over {
+        for at in closable {
             if let Some(connection) = self.connection(at) {
                 connection.close();
             }

@@ -11,13 +11,13 @@ use super::state::Shard;
 
 /// The snapshot capture in progress.
 #[derive(Debug, Default)]
-pub(super) struct Cutting {
+pub(super) struct CaptureState {
     index: Option<LogIndex>,
     // A chunk that did not fit the channel.
     parked: Option<SnapshotChunk>,
 }
 
-impl Cutting {
+impl CaptureState {
     pub(super) fn is_parked(&self) -> bool {
         self.parked.is_some()
     }
@@ -25,42 +25,42 @@ impl Cutting {
 
 impl Shard {
     /// Starts a capture. All entries up to `index` must have been applied.
-    pub(super) fn begin_cut(&mut self, now_ms: u64, index: LogIndex) {
+    pub(super) fn begin_capture(&mut self, now_ms: u64, index: LogIndex) {
         assert!(
-            self.cutting.index.is_none() && !self.cutting.is_parked(),
+            self.capture.index.is_none() && !self.capture.is_parked(),
             "one snapshot at a time"
         );
         self.table.begin_snapshot(now_ms);
-        self.cutting.index = Some(index);
+        self.capture.index = Some(index);
     }
 
     /// Sends one chunk. Returns whether the next one can be tried immediately.
-    pub(super) fn pump_cut(&mut self) -> bool {
-        let chunk = match self.cutting.parked.take() {
+    pub(super) fn pump_capture(&mut self) -> bool {
+        let chunk = match self.capture.parked.take() {
             Some(chunk) => chunk,
             None => {
-                let Some(index) = self.cutting.index else {
+                let Some(index) = self.capture.index else {
                     return false;
                 };
                 let mut bytes = Vec::new();
-                let cut = self
+                let captured = self
                     .table
                     .snapshot_chunk(SNAPSHOT_LOCKS_PER_CHUNK, &mut bytes);
-                if !cut.more {
-                    self.cutting.index = None;
+                if !captured.more {
+                    self.capture.index = None;
                 }
                 SnapshotChunk {
                     index,
-                    locks: cut.locks,
+                    locks: captured.locks,
                     bytes,
-                    more: cut.more,
+                    more: captured.more,
                 }
             }
         };
         match self.setup.to_snapshot.try_send(chunk) {
-            Ok(()) => self.cutting.index.is_some(),
+            Ok(()) => self.capture.index.is_some(),
             Err(chunk) => {
-                self.cutting.parked = Some(chunk);
+                self.capture.parked = Some(chunk);
                 false
             }
         }
@@ -69,12 +69,12 @@ impl Shard {
     /// Clears the table for a snapshot from the leader, and ends any capture with a final chunk.
     pub(super) fn reset(&mut self, now_ms: u64) {
         self.table.reset(now_ms, &mut self.outputs);
-        let waiting = self.cutting.parked.as_mut().filter(|chunk| chunk.more);
-        if let Some(index) = self.cutting.index.take() {
+        let waiting = self.capture.parked.as_mut().filter(|chunk| chunk.more);
+        if let Some(index) = self.capture.index.take() {
             match waiting {
                 Some(chunk) => chunk.more = false,
                 None => {
-                    self.cutting.parked = Some(SnapshotChunk {
+                    self.capture.parked = Some(SnapshotChunk {
                         index,
                         locks: 0,
                         bytes: Vec::new(),

@@ -8,13 +8,13 @@ use ticketing_protocol::reply::{ErrorCode, Reply};
 
 use crate::channels::{
     self,
-    messages::{Committed, Forwarded, ForwardedRequest, FromConsensus, ToConsensus, ToShard},
+    messages::{Committed, Forwarded, ForwardedRequest, FromReplica, ToReplica, ToShard},
 };
 use crate::limits::{
     FORWARD_WAITING_ACQUIRES, PROPOSAL_BYTES_WAITING, READ_BUFFER_BYTES, STALLED_READ,
     STALLED_WRITE,
 };
-use crate::locks::{Answer, Applied, Command, GrantRef, LockTable, Origin, Outputs, Owners};
+use crate::locks::{Applied, Command, GrantRef, LockReply, LockTable, Origin, Outputs, Owners};
 use crate::metrics::counters::between_us;
 use crate::security::tls::ClientStream;
 use ticketing_raftlog::Term;
@@ -22,17 +22,17 @@ use ticketing_raftlog::Term;
 use super::Setup;
 use super::connection::{Connection, InFlight};
 use super::inspect::Inspection;
-use super::leadership::{Asked, Leadership};
+use super::leadership::{Leadership, Operation};
 use super::outbox::Outbox;
-use super::shutdown::Stop;
-use super::snapshot::Cutting;
+use super::shutdown::Shutdown;
+use super::snapshot::CaptureState;
 
 /// Messages per channel and loop iteration, so that one busy channel cannot starve other work.
 const MESSAGES_PER_ROUND: usize = 256;
 
 /// The result of one loop iteration.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Pumped {
+pub(super) struct PumpResult {
     /// Clients may be served.
     pub ready: bool,
     /// The node has stopped.
@@ -56,8 +56,8 @@ pub(super) struct Shard {
     pub(super) table: LockTable,
     pub(super) outputs: Outputs,
     pub(super) outboxes: Vec<Outbox>,
-    pub(super) stop: Stop,
-    pub(super) cutting: Cutting,
+    pub(super) shutdown: Shutdown,
+    pub(super) capture: CaptureState,
     pub(super) leadership: Leadership,
     pub(super) inspection: Inspection,
     // The last clock reading, in wrapping microseconds.
@@ -69,9 +69,9 @@ pub(super) struct Shard {
     next_generation: u32,
     dirty: Vec<ConnectionRef>,
     stalled: VecDeque<(u64, ConnectionRef)>,
-    outbox_waits: bool,
-    consensus_waits: bool,
-    to_tell: VecDeque<ToConsensus>,
+    outbox_blocked: bool,
+    replica_blocked: bool,
+    replica_outbox: VecDeque<ToReplica>,
     ended: bool,
 }
 
@@ -88,8 +88,8 @@ impl Shard {
             handshakes: 0,
             read_buffer: vec![0; READ_BUFFER_BYTES],
             outputs: Outputs::default(),
-            stop: Stop::default(),
-            cutting: Cutting::default(),
+            shutdown: Shutdown::default(),
+            capture: CaptureState::default(),
             inspection: Inspection::default(),
             now_us: 0,
             read_since_us: None,
@@ -97,9 +97,9 @@ impl Shard {
             next_generation: 0,
             dirty: Vec::new(),
             stalled: VecDeque::new(),
-            outbox_waits: false,
-            consensus_waits: false,
-            to_tell: VecDeque::new(),
+            outbox_blocked: false,
+            replica_blocked: false,
+            replica_outbox: VecDeque::new(),
             ended: false,
         }
     }
@@ -111,7 +111,7 @@ impl Shard {
 
     /// Admission control: whether to accept an acquire for a key of shard `owner`.
     pub(super) fn admits(&self, owner: u16) -> bool {
-        if self.setup.signals.log_full() && self.leadership.term().is_some() {
+        if self.setup.flags.log_full() && self.leadership.term().is_some() {
             false
         } else if owner == self.setup.id {
             self.outputs.proposals.byte_len() < PROPOSAL_BYTES_WAITING
@@ -123,12 +123,12 @@ impl Shard {
     /// When the loop must run again if no event arrives.
     pub(super) fn next_deadline_ms(&self) -> Option<u64> {
         // A full channel does not wake its sender when it drains, so poll.
-        let retry_ms = (self.outbox_waits || self.consensus_waits || self.cutting.is_parked())
+        let retry_ms = (self.outbox_blocked || self.replica_blocked || self.capture.is_parked())
             .then(|| self.setup.clock.now_ms() + 1);
         [
             self.table.next_deadline_ms(),
             self.stalled.front().map(|&(at_ms, _)| at_ms),
-            self.stop.next_deadline_ms(),
+            self.shutdown.next_deadline_ms(),
             self.leadership.next_deadline_ms(),
             retry_ms,
         ]
@@ -138,34 +138,34 @@ impl Shard {
     }
 
     /// Runs one loop iteration: drains the channels, fires timers, and sends the outputs.
-    pub(super) fn pump(&mut self) -> Pumped {
-        let began_ms = self.look_at_clock();
+    pub(super) fn pump(&mut self) -> PumpResult {
+        let began_ms = self.read_clock();
         if let Some(since_us) = self.read_since_us.take() {
             let counters = &self.setup.counters;
-            counters.parse_us.note(self.since(since_us));
+            counters.parse_us.record(self.since(since_us));
         }
-        let (now_ms, more) = self.take_in(began_ms);
+        let (now_ms, more) = self.drain_channels(began_ms);
         if self.table.next_deadline_ms().is_some_and(|at| at <= now_ms) {
             self.table.advance(now_ms, &mut self.outputs);
         }
         self.pump_leadership(now_ms);
         self.close_stalled(now_ms);
-        self.pump_stop(now_ms);
+        self.pump_shutdown(now_ms);
         self.send_out(now_ms);
-        let cut_goes_on = self.pump_cut();
-        let look_goes_on = self.pump_inspection(now_ms);
+        let capture_pending = self.pump_capture();
+        let scan_pending = self.pump_inspection(now_ms);
         self.setup.counters.rounds.add(1);
         // Sending may have closed connections.
         self.publish();
-        Pumped {
+        PumpResult {
             ready: self.may_listen(),
             ended: self.ended,
-            more: more || cut_goes_on || look_goes_on,
+            more: more || capture_pending || scan_pending,
         }
     }
 
     /// Reads the clock, caches it in `now_us`, and returns it in milliseconds.
-    pub(super) fn look_at_clock(&mut self) -> u64 {
+    pub(super) fn read_clock(&mut self) -> u64 {
         let now_us = self.setup.clock.now_us();
         // Truncation is intended: these timestamps wrap.
         self.now_us = now_us as u32;
@@ -206,7 +206,7 @@ impl Shard {
         for (request_id, in_flight) in waiting {
             let origin = self.origin(at, request_id);
             if in_flight.owner == self.setup.id {
-                self.forget_request(now_ms, origin);
+                self.cancel_request(now_ms, origin);
             } else {
                 self.outboxes[usize::from(in_flight.owner)].forward(
                     origin,
@@ -283,10 +283,10 @@ impl Shard {
 
     /// Schedules a stall check for the connection at `at_ms`.
     pub(super) fn watch(&mut self, at: ConnectionRef, at_ms: u64) {
-        let place = self
+        let position = self
             .stalled
             .partition_point(|&(earlier_ms, _)| earlier_ms <= at_ms);
-        self.stalled.insert(place, (at_ms, at));
+        self.stalled.insert(position, (at_ms, at));
     }
 
     /// The number of in-flight requests at which reading from a connection pauses.
@@ -298,84 +298,85 @@ impl Shard {
     ///
     /// The clock is read after receiving each message. This executor may stall while others
     /// continue, and a lease counted from before its grant would expire early.
-    fn take_in(&mut self, mut now_ms: u64) -> (u64, bool) {
+    fn drain_channels(&mut self, mut now_ms: u64) -> (u64, bool) {
         for _ in 0..MESSAGES_PER_ROUND {
-            let Some(message) = self.setup.from_consensus.try_recv() else {
+            let Some(message) = self.setup.from_replica.try_recv() else {
                 break;
             };
-            now_ms = self.look_at_clock();
+            now_ms = self.read_clock();
             match message {
-                FromConsensus::Committed(committed) => {
+                FromReplica::Committed(committed) => {
                     if committed.own {
-                        self.stop.had_work();
-                        let took_us = self.since(committed.since_us);
-                        self.setup.counters.apply_us.note(took_us);
+                        self.shutdown.had_work();
+                        let elapsed_us = self.since(committed.since_us);
+                        self.setup.counters.apply_us.record(elapsed_us);
                     }
                     self.apply(now_ms, &committed);
                 }
-                FromConsensus::Restore(restored) => self.restore(now_ms, &restored),
-                FromConsensus::Snapshot { index } => self.begin_cut(now_ms, index),
-                FromConsensus::Barrier { index } => {
-                    self.tell_consensus(ToConsensus::Reached { index });
+                FromReplica::Restore(restored) => self.restore(now_ms, &restored),
+                FromReplica::Snapshot { index } => self.begin_capture(now_ms, index),
+                FromReplica::Barrier { index } => {
+                    self.send_to_replica(ToReplica::BarrierReached { index });
                 }
-                FromConsensus::StateSum { index } => {
+                FromReplica::StateSum { index } => {
                     let sum = self.table.state_sum();
-                    self.tell_consensus(ToConsensus::StateSum { index, sum });
+                    self.send_to_replica(ToReplica::StateSum { index, sum });
                 }
-                FromConsensus::Lead(lead) => self.lead(now_ms, lead),
-                FromConsensus::LeaderReady(slot) => self.push_leader(slot),
-                FromConsensus::Reset => self.reset(now_ms),
-                FromConsensus::Dropped { commands, fate } => {
+                FromReplica::LeaderState(lead) => self.lead(now_ms, lead),
+                FromReplica::LeaderReady(slot) => self.push_leader(slot),
+                FromReplica::Reset => self.reset(now_ms),
+                FromReplica::Dropped { commands, outcome } => {
                     for command in &commands {
-                        self.dropped(now_ms, command, fate);
+                        self.dropped(now_ms, command, outcome);
                     }
                 }
-                FromConsensus::Confirmed { request, leads } => {
-                    self.confirmed(now_ms, request, leads);
+                FromReplica::ReadIndexResult { request, is_leader } => {
+                    self.on_read_index(now_ms, request, is_leader);
                 }
-                FromConsensus::PeerRelease {
+                FromReplica::PeerRelease {
                     peer,
                     number,
                     key,
                     token,
                 } => self.peer_release(now_ms, peer, number, &key, token),
-                FromConsensus::OrphanDone { token } => self.orphan_done(token),
-                FromConsensus::HandedOver => self.stop.handed_over(),
-                FromConsensus::StillLeads => {
-                    self.stop.still_leads();
-                    self.ask_parked(now_ms);
+                FromReplica::OrphanDone { token } => self.orphan_done(token),
+                FromReplica::SteppedDown => self.shutdown.stepped_down(),
+                FromReplica::TransferFailed => {
+                    self.shutdown.transfer_failed();
+                    self.retry_parked(now_ms);
                 }
-                FromConsensus::HandsOver => self.stop.hands_over_again(),
-                FromConsensus::StillQuiet => self.stop.ask_again(),
-                FromConsensus::End => self.ended = true,
+                FromReplica::RetryTransfer => self.shutdown.retry_transfer(),
+                FromReplica::ReportIdle => self.shutdown.request_report(),
+                FromReplica::End => self.ended = true,
             }
         }
         for _ in 0..MESSAGES_PER_ROUND {
             let Some(message) = self.setup.from_shards.try_recv() else {
                 break;
             };
-            now_ms = self.look_at_clock();
+            now_ms = self.read_clock();
             match message {
                 ToShard::Forwarded(forwarded) => {
-                    self.stop.had_work();
-                    self.take_forwarded(now_ms, &forwarded);
+                    self.shutdown.had_work();
+                    self.handle_forwarded(now_ms, &forwarded);
                 }
-                ToShard::Answers { owner, answers } => {
-                    self.stop.had_work();
-                    for (origin, answer) in answers {
-                        self.deliver(now_ms, origin, owner, answer);
+                ToShard::Replies { owner, replies } => {
+                    self.shutdown.had_work();
+                    for (origin, reply) in replies {
+                        self.deliver(now_ms, origin, owner, reply);
                     }
                 }
-                ToShard::Parts(parts) => {
-                    self.stop.had_work();
-                    for part in parts {
-                        self.table.part(now_ms, part, &mut self.outputs);
+                ToShard::SetMessages(set_messages) => {
+                    self.shutdown.had_work();
+                    for set_message in set_messages {
+                        self.table
+                            .handle_set_message(now_ms, set_message, &mut self.outputs);
                     }
                 }
-                ToShard::Question(question) => self.question(now_ms, question),
+                ToShard::ShardQuery(query) => self.handle_query(now_ms, query),
             }
         }
-        let more = self.setup.from_consensus.depth() > 0 || self.setup.from_shards.depth() > 0;
+        let more = self.setup.from_replica.depth() > 0 || self.setup.from_shards.depth() > 0;
         (now_ms, more)
     }
 
@@ -383,7 +384,7 @@ impl Shard {
         // Read at most once per batch, which can hold thousands of expiries.
         let unix_ms = LazyCell::new(crate::runtime::unix_ms);
         for record in &committed.records {
-            let entry = committed.lie_in.record(record.offset);
+            let entry = committed.buffer.record(record.offset);
             let command = match Command::decode(entry.payload) {
                 Ok(command) => command,
                 Err(error) => crate::runtime::fatal::Fatal::Corrupt.exit(format_args!(
@@ -401,12 +402,12 @@ impl Shard {
                 &mut self.outputs,
             );
             if applied == (Applied::Expired { existed: true }) {
-                self.remember_expiry(*unix_ms, command);
+                self.record_expiry(*unix_ms, command);
             }
         }
     }
 
-    fn take_forwarded(&mut self, now_ms: u64, forwarded: &Forwarded) {
+    fn handle_forwarded(&mut self, now_ms: u64, forwarded: &Forwarded) {
         for (origin, key_hash, key, request) in forwarded.iter() {
             match request {
                 ForwardedRequest::Acquire {
@@ -416,10 +417,10 @@ impl Shard {
                 } => {
                     if self.outputs.proposals.byte_len() >= PROPOSAL_BYTES_WAITING {
                         self.setup.counters.admission_refused.add(1);
-                        self.outputs.answers.push((origin, Answer::Busy));
+                        self.outputs.replies.push((origin, LockReply::Busy));
                     } else {
-                        let asked = Asked::Acquire { wait_s, lease_s };
-                        self.ask(now_ms, origin, arrived_ms, (key_hash, key), asked);
+                        let operation = Operation::Acquire { wait_s, lease_s };
+                        self.submit(now_ms, origin, arrived_ms, (key_hash, key), operation);
                     }
                 }
                 ForwardedRequest::AcquireSet {
@@ -429,21 +430,21 @@ impl Shard {
                 } => {
                     if self.outputs.proposals.byte_len() >= PROPOSAL_BYTES_WAITING {
                         self.setup.counters.admission_refused.add(1);
-                        self.outputs.answers.push((origin, Answer::Busy));
+                        self.outputs.replies.push((origin, LockReply::Busy));
                     } else {
-                        let asked = Asked::AcquireSet { wait_s, lease_s };
-                        self.ask(now_ms, origin, arrived_ms, (key_hash, key), asked);
+                        let operation = Operation::AcquireSet { wait_s, lease_s };
+                        self.submit(now_ms, origin, arrived_ms, (key_hash, key), operation);
                     }
                 }
                 ForwardedRequest::Release { arrived_ms, token } => {
-                    let asked = Asked::Release { token };
-                    self.ask(now_ms, origin, arrived_ms, (key_hash, key), asked);
+                    let operation = Operation::Release { token };
+                    self.submit(now_ms, origin, arrived_ms, (key_hash, key), operation);
                 }
                 ForwardedRequest::ReleaseSet { arrived_ms, token } => {
-                    let asked = Asked::ReleaseSet { token };
-                    self.ask(now_ms, origin, arrived_ms, (key_hash, key), asked);
+                    let operation = Operation::ReleaseSet { token };
+                    self.submit(now_ms, origin, arrived_ms, (key_hash, key), operation);
                 }
-                ForwardedRequest::Disconnect => self.forget_request(now_ms, origin),
+                ForwardedRequest::Disconnect => self.cancel_request(now_ms, origin),
                 ForwardedRequest::Undelivered(grant) => {
                     self.table.undelivered(now_ms, grant, &mut self.outputs);
                 }
@@ -459,7 +460,7 @@ impl Shard {
         }
     }
 
-    fn deliver(&mut self, now_ms: u64, origin: Origin, owner: u16, answer: Answer) {
+    fn deliver(&mut self, now_ms: u64, origin: Origin, owner: u16, reply: LockReply) {
         let at = ConnectionRef {
             index: origin.connection as usize,
             generation: origin.generation,
@@ -467,9 +468,11 @@ impl Shard {
         let counters = std::sync::Arc::clone(&self.setup.counters);
         let request_id = origin.request_id;
         let now_us = self.now_us;
-        let not_active = self.leadership.refusal(request_id, self.stop.asked());
+        let not_active = self
+            .leadership
+            .refusal(request_id, self.shutdown.is_requested());
         let Some(connection) = self.connection(at) else {
-            if let Answer::Acquired { grant, .. } = answer {
+            if let LockReply::Acquired { grant, .. } = reply {
                 self.undelivered(now_ms, origin, owner, grant);
             }
             return;
@@ -478,97 +481,97 @@ impl Shard {
             panic!("each request gets exactly one reply");
         };
         let is_set = in_flight.is_set;
-        let took_us = between_us(in_flight.arrived_us, now_us);
-        match answer {
-            Answer::Acquired { .. } => counters.acquire_us.note(took_us),
-            Answer::Released => counters.release_us.note(took_us),
+        let elapsed_us = between_us(in_flight.arrived_us, now_us);
+        match reply {
+            LockReply::Acquired { .. } => counters.acquire_us.record(elapsed_us),
+            LockReply::Released => counters.release_us.record(elapsed_us),
             _ => {}
         }
-        let (reply, counter) = match answer {
-            Answer::Acquired { token, .. } if is_set => (
+        let (frame, counter) = match reply {
+            LockReply::Acquired { token, .. } if is_set => (
                 Reply::SetAcquired { request_id, token },
-                &counters.answered_acquired,
+                &counters.replies_acquired,
             ),
-            Answer::Released if is_set => (
+            LockReply::Released if is_set => (
                 Reply::SetReleased { request_id },
-                &counters.answered_released,
+                &counters.replies_released,
             ),
-            Answer::Acquired { token, .. } => (
+            LockReply::Acquired { token, .. } => (
                 Reply::Acquired { request_id, token },
-                &counters.answered_acquired,
+                &counters.replies_acquired,
             ),
-            Answer::Released => (Reply::Released { request_id }, &counters.answered_released),
-            Answer::NotFound => (Reply::NotFound { request_id }, &counters.answered_not_found),
-            Answer::TimedOut => (Reply::TimedOut { request_id }, &counters.answered_timed_out),
-            Answer::Busy => (Reply::Busy { request_id }, &counters.answered_busy),
-            Answer::Indeterminate => (
+            LockReply::Released => (Reply::Released { request_id }, &counters.replies_released),
+            LockReply::NotFound => (Reply::NotFound { request_id }, &counters.replies_not_found),
+            LockReply::TimedOut => (Reply::TimedOut { request_id }, &counters.replies_timed_out),
+            LockReply::Busy => (Reply::Busy { request_id }, &counters.replies_busy),
+            LockReply::Indeterminate => (
                 Reply::Indeterminate { request_id },
-                &counters.answered_indeterminate,
+                &counters.replies_indeterminate,
             ),
-            Answer::NotActive if matches!(not_active, Reply::Moved { .. }) => {
-                (not_active, &counters.answered_moved)
+            LockReply::NotActive if matches!(not_active, Reply::Moved { .. }) => {
+                (not_active, &counters.replies_moved)
             }
-            Answer::NotActive => (not_active, &counters.answered_error),
-            Answer::GroupMismatch => {
+            LockReply::NotActive => (not_active, &counters.replies_error),
+            LockReply::GroupMismatch => {
                 let code = ErrorCode::GroupMismatch;
-                (Reply::Error { request_id, code }, &counters.answered_error)
+                (Reply::Error { request_id, code }, &counters.replies_error)
             }
         };
         counter.add(1);
-        reply.encode(connection.output());
-        if let Answer::Acquired { grant, .. } = answer {
+        frame.encode(connection.output());
+        if let LockReply::Acquired { grant, .. } = reply {
             connection.granted(owner, grant);
         }
         self.mark_dirty(at);
     }
 
     pub(super) fn send_out(&mut self, now_ms: u64) {
-        let mut answers = Vec::new();
+        let mut replies = Vec::new();
         // Releasing an undeliverable grant can produce further replies.
-        while !self.outputs.answers.is_empty() {
-            std::mem::swap(&mut answers, &mut self.outputs.answers);
+        while !self.outputs.replies.is_empty() {
+            std::mem::swap(&mut replies, &mut self.outputs.replies);
             // Send grants first, because the whole wait queue is blocked until the new holder acts.
             for grants in [true, false] {
-                for &(origin, answer) in &answers {
-                    if matches!(answer, Answer::Acquired { .. }) != grants {
+                for &(origin, reply) in &replies {
+                    if matches!(reply, LockReply::Acquired { .. }) != grants {
                         continue;
                     }
-                    if self.answer_is_foreign(origin, answer) {
+                    if self.handle_internal_reply(origin, reply) {
                         continue;
                     }
                     if origin.shard == self.setup.id {
-                        self.deliver(now_ms, origin, self.setup.id, answer);
+                        self.deliver(now_ms, origin, self.setup.id, reply);
                     } else {
-                        self.outboxes[usize::from(origin.shard)].answer(origin, answer);
+                        self.outboxes[usize::from(origin.shard)].reply(origin, reply);
                     }
                 }
             }
-            answers.clear();
+            replies.clear();
         }
-        if answers.capacity() > self.outputs.answers.capacity() {
-            self.outputs.answers = answers;
+        if replies.capacity() > self.outputs.replies.capacity() {
+            self.outputs.replies = replies;
         }
-        for (to, part) in self.outputs.parts.drain(..) {
-            self.outboxes[usize::from(to)].part(part);
+        for (to, set_message) in self.outputs.set_messages.drain(..) {
+            self.outboxes[usize::from(to)].set_message(set_message);
         }
         // Publish metrics before replying, so they include this request.
         self.publish();
-        self.consensus_waits = !self.send_to_consensus();
-        self.outbox_waits = false;
+        self.replica_blocked = !self.flush_to_replica();
+        self.outbox_blocked = false;
         for (other, outbox) in self.outboxes.iter_mut().enumerate() {
             if !outbox.flush(self.setup.id, &self.setup.to_shards[other]) {
-                self.outbox_waits = true;
+                self.outbox_blocked = true;
             }
         }
         let mut dirty = std::mem::take(&mut self.dirty);
-        let answers = !dirty.is_empty();
+        let has_output = !dirty.is_empty();
         for at in dirty.drain(..) {
             self.flush_connection(at, now_ms);
         }
-        if answers {
+        if has_output {
             let began_us = self.now_us;
-            self.look_at_clock();
-            self.setup.counters.reply_us.note(self.since(began_us));
+            self.read_clock();
+            self.setup.counters.reply_us.record(self.since(began_us));
         }
         // Nothing became dirty meanwhile, so this keeps the allocation.
         self.dirty = dirty;
@@ -577,38 +580,38 @@ impl Shard {
     /// Whether no output is pending and no message from another shard is queued.
     pub(super) fn is_idle(&self) -> bool {
         self.outputs.proposals.is_empty()
-            && self.outputs.answers.is_empty()
-            && self.outputs.parts.is_empty()
-            && self.to_tell.is_empty()
+            && self.outputs.replies.is_empty()
+            && self.outputs.set_messages.is_empty()
+            && self.replica_outbox.is_empty()
             && self.outboxes.iter().all(Outbox::is_empty)
             && self.setup.from_shards.depth() == 0
     }
 
     /// Queues a message for the replica. It is never dropped, and follows all earlier proposals.
-    pub(super) fn tell_consensus(&mut self, message: ToConsensus) {
-        self.to_tell.push_back(message);
+    pub(super) fn send_to_replica(&mut self, message: ToReplica) {
+        self.replica_outbox.push_back(message);
     }
 
-    fn send_to_consensus(&mut self) -> bool {
+    fn flush_to_replica(&mut self) -> bool {
         if !self.outputs.proposals.is_empty() {
             let since_us = *self.proposing_since_us.get_or_insert(self.now_us);
-            let message = ToConsensus::Proposals {
+            let message = ToReplica::Proposals {
                 shard: self.setup.id,
                 term: self.proposing_term(),
                 proposals: std::mem::take(&mut self.outputs.proposals),
                 since_us,
             };
-            if let Err(ToConsensus::Proposals { proposals, .. }) =
-                self.setup.to_consensus.try_send(message)
+            if let Err(ToReplica::Proposals { proposals, .. }) =
+                self.setup.to_replica.try_send(message)
             {
                 self.outputs.proposals = proposals;
                 return false;
             }
             self.proposing_since_us = None;
         }
-        while let Some(message) = self.to_tell.pop_front() {
-            if let Err(back) = self.setup.to_consensus.try_send(message) {
-                self.to_tell.push_front(back);
+        while let Some(message) = self.replica_outbox.pop_front() {
+            if let Err(back) = self.setup.to_replica.try_send(message) {
+                self.replica_outbox.push_front(back);
                 return false;
             }
         }
@@ -657,7 +660,7 @@ impl Shard {
         counters.locks_held.set(stats.held);
         counters.waiting.set(stats.waiting);
         counters.expired.set(stats.expires);
-        counters.ghosts.set(stats.ghosts);
+        counters.grants_abandoned.set(stats.grants_abandoned);
         counters.grants_rejected.set(stats.grants_rejected);
         counters.applied_index.set(self.table.applied_index());
     }

@@ -8,41 +8,41 @@ use ticketing_raftlog::{LogIndex, RecordKind, RecordRef, Term};
 
 use super::state::Shard;
 use super::{ConnectionLimits, Setup};
-use crate::channels::flags::NodeSignals;
+use crate::channels::flags::NodeFlags;
 use crate::channels::messages::{
-    Committed, CommittedRecord, Forwarded, ForwardedRequest, FromConsensus, Lead, Records,
-    Restored, SnapshotChunk, ToConsensus, ToShard,
+    Committed, CommittedRecord, Forwarded, ForwardedRequest, FromReplica, LeaderState, Records,
+    Restored, SnapshotChunk, ToReplica, ToShard,
 };
-use crate::channels::{Doorbell, Receiver, Sender, lane};
-use crate::limits::STOP_AT_MOST;
-use crate::locks::{Answer, Command, HeldLock, LockView, Origin, Shape, TableLimits, key_hash};
+use crate::channels::{Doorbell, Receiver, Sender, channel};
+use crate::limits::SHUTDOWN_TIMEOUT;
+use crate::locks::{Command, HeldLock, LockReply, LockView, Origin, Shape, TableLimits, key_hash};
 use crate::runtime::Clock;
-use crate::security::handshake::Gate;
+use crate::security::handshake::HandshakeConfig;
 use crate::security::shared::Shared;
 use crate::security::token::{Token, Tokens};
 
 const LEASE_MS: u32 = 10_000;
 
 /// Shard 0 of a two-shard cluster node, with the other ends of its channels.
-struct Bench {
+struct Fixture {
     shard: Shard,
     clock: Clock,
-    commits: Sender<FromConsensus>,
-    heard: Receiver<ToConsensus>,
-    asks: Sender<ToShard>,
-    answers: Receiver<ToShard>,
+    commits: Sender<FromReplica>,
+    replica_inbox: Receiver<ToReplica>,
+    requests: Sender<ToShard>,
+    replies: Receiver<ToShard>,
     // Keeps the channel open.
     _chunks: Receiver<SnapshotChunk>,
 }
 
-impl Bench {
+impl Fixture {
     fn new() -> Self {
         let (clock, doorbell) = (Clock::start(), Doorbell::new());
-        let (to_shard, from_shards) = lane(16, &doorbell);
-        let (to_other, answers) = lane(16, &Doorbell::new());
-        let (commits, from_consensus) = lane(16, &doorbell);
-        let (to_consensus, heard) = lane(16, &Doorbell::new());
-        let (to_snapshot, chunks) = lane(16, &Doorbell::new());
+        let (to_shard, from_shards) = channel(16, &doorbell);
+        let (to_other, replies) = channel(16, &Doorbell::new());
+        let (commits, from_replica) = channel(16, &doorbell);
+        let (to_replica, replica_inbox) = channel(16, &Doorbell::new());
+        let (to_snapshot, chunks) = channel(16, &Doorbell::new());
         let tokens = Shared::new(Tokens::one(Token::none()));
         let shard = Shard::new(Setup {
             id: 0,
@@ -50,7 +50,7 @@ impl Bench {
             key_seed: 0,
             is_cluster: true,
             listen: ([127, 0, 0, 1], 0).into(),
-            gate: Gate::single(tokens, Duration::from_secs(1), None),
+            gate: HandshakeConfig::single(tokens, Duration::from_secs(1), None),
             table: TableLimits::default(),
             limits: ConnectionLimits {
                 connections: 1,
@@ -60,25 +60,25 @@ impl Bench {
             },
             doorbell,
             from_shards,
-            from_consensus,
+            from_replica,
             to_shards: vec![to_shard.clone(), to_other],
-            to_consensus,
+            to_replica,
             to_snapshot,
             counters: Arc::default(),
-            signals: Arc::new(NodeSignals::default()),
+            flags: Arc::new(NodeFlags::default()),
         });
         Self {
             shard,
             clock,
             commits,
-            heard,
-            asks: to_shard,
-            answers,
+            replica_inbox,
+            requests: to_shard,
+            replies,
             _chunks: chunks,
         }
     }
 
-    fn tell(&self, message: FromConsensus) {
+    fn send(&self, message: FromReplica) {
         assert!(
             self.commits.try_send(message).is_ok(),
             "the channel is full"
@@ -86,7 +86,7 @@ impl Bench {
     }
 
     /// Forwards a request as if from shard 1.
-    fn ask(&self, request_id: u64, key: &[u8], request: ForwardedRequest) {
+    fn forward(&self, request_id: u64, key: &[u8], request: ForwardedRequest) {
         let mut forwarded = Forwarded::default();
         let origin = Origin {
             shard: 1,
@@ -95,31 +95,31 @@ impl Bench {
             request_id,
         };
         forwarded.push(origin, key_hash(0, key), key, request);
-        let sent = self.asks.try_send(ToShard::Forwarded(forwarded));
+        let sent = self.requests.try_send(ToShard::Forwarded(forwarded));
         assert!(sent.is_ok(), "the channel is full");
     }
 
     /// Drains the replies sent to shard 1.
-    fn answered(&self) -> Vec<(u64, Answer)> {
-        let mut answered = Vec::new();
-        while let Some(message) = self.answers.try_recv() {
-            let ToShard::Answers { answers, .. } = message else {
+    fn take_replies(&self) -> Vec<(u64, LockReply)> {
+        let mut take_replies = Vec::new();
+        while let Some(message) = self.replies.try_recv() {
+            let ToShard::Replies { replies, .. } = message else {
                 panic!("{message:?}");
             };
-            answered.extend(answers.iter().map(|(origin, of)| (origin.request_id, *of)));
+            take_replies.extend(replies.iter().map(|(origin, of)| (origin.request_id, *of)));
         }
-        answered
+        take_replies
     }
 
     /// Drains the messages sent to the replica.
-    fn told(&self) -> Vec<ToConsensus> {
-        std::iter::from_fn(|| self.heard.try_recv()).collect()
+    fn messages(&self) -> Vec<ToReplica> {
+        std::iter::from_fn(|| self.replica_inbox.try_recv()).collect()
     }
 
     /// Forwards a release as if from shard 1.
     fn release(&self, request_id: u64, key: &[u8], token: u64) {
         let arrived_ms = self.clock.now_ms();
-        self.ask(
+        self.forward(
             request_id,
             key,
             ForwardedRequest::Release { arrived_ms, token },
@@ -137,26 +137,26 @@ impl Bench {
 }
 
 /// A buffer that sleeps when dropped, to stall the shard between two messages.
-struct Slow(Vec<u8>, Duration);
+struct SlowDrop(Vec<u8>, Duration);
 
-impl AsRef<[u8]> for Slow {
+impl AsRef<[u8]> for SlowDrop {
     fn as_ref(&self) -> &[u8] {
         &self.0
     }
 }
 
-impl Drop for Slow {
+impl Drop for SlowDrop {
     fn drop(&mut self) {
         std::thread::sleep(self.1);
     }
 }
 
-fn granted(index: u64, key: &[u8], stands_still: Duration) -> FromConsensus {
+fn granted(index: u64, key: &[u8], stall: Duration) -> FromReplica {
     let lease_ms = LEASE_MS;
-    committed(index, Command::Grant { key, lease_ms }, false, stands_still)
+    committed(index, Command::Grant { key, lease_ms }, false, stall)
 }
 
-fn committed(index: u64, command: Command<'_>, own: bool, stands_still: Duration) -> FromConsensus {
+fn committed(index: u64, command: Command<'_>, own: bool, stall: Duration) -> FromReplica {
     let key_hash = key_hash(0, command.key());
     let mut payload = Vec::new();
     command.encode(&mut payload);
@@ -168,8 +168,8 @@ fn committed(index: u64, command: Command<'_>, own: bool, stands_still: Duration
         payload: &payload,
     }
     .encode(&mut record);
-    FromConsensus::Committed(Committed {
-        lie_in: Records::Memory(Bytes::from_owner(Slow(record, stands_still))),
+    FromReplica::Committed(Committed {
+        buffer: Records::Memory(Bytes::from_owner(SlowDrop(record, stall))),
         own,
         since_us: 0,
         records: vec![CommittedRecord {
@@ -181,9 +181,9 @@ fn committed(index: u64, command: Command<'_>, own: bool, stands_still: Duration
 
 #[test]
 fn lease_starts_when_its_message_is_received() {
-    const STANDS_STILL: Duration = Duration::from_millis(40);
-    let stood_still_ms = STANDS_STILL.as_millis() as u64;
-    let mut bench = Bench::new();
+    const STALL: Duration = Duration::from_millis(40);
+    let stall_ms = STALL.as_millis() as u64;
+    let mut fixture = Fixture::new();
     let mut locks = Vec::new();
     let restored = HeldLock {
         key: b"restored",
@@ -193,32 +193,35 @@ fn lease_starts_when_its_message_is_received() {
         left_ms: LEASE_MS,
     };
     restored.encode(&mut locks);
-    bench.tell(granted(1, b"first", STANDS_STILL));
-    bench.tell(FromConsensus::Restore(Restored {
+    fixture.send(granted(1, b"first", STALL));
+    fixture.send(FromReplica::Restore(Restored {
         index: LogIndex(2),
         locks,
     }));
-    bench.tell(granted(3, b"second", STANDS_STILL));
-    bench.tell(granted(4, b"third", Duration::ZERO));
-    bench.shard.pump();
+    fixture.send(granted(3, b"second", STALL));
+    fixture.send(granted(4, b"third", Duration::ZERO));
+    fixture.shard.pump();
     let [third, second, restored, first] =
-        [&b"third"[..], b"second", b"restored", b"first"].map(|key| bench.held_for_ms(key));
+        [&b"third"[..], b"second", b"restored", b"first"].map(|key| fixture.held_for_ms(key));
     // Leases received after a stall must not include it: they may have been granted during the
     // stall.
-    assert!(restored + stood_still_ms <= first, "{restored} {first}");
-    assert!(second + stood_still_ms <= first, "{second} {first}");
-    assert!(third + stood_still_ms <= second, "{third} {second}");
+    assert!(restored + stall_ms <= first, "{restored} {first}");
+    assert!(second + stall_ms <= first, "{second} {first}");
+    assert!(third + stall_ms <= second, "{third} {second}");
 }
 
 #[test]
 fn proposes_nothing_during_the_shutdown_transfer() {
-    let mut bench = Bench::new();
-    bench.tell(granted(1, b"seat", Duration::ZERO));
-    bench.tell(FromConsensus::Lead(Lead::Ready(Term(2))));
-    bench.shard.setup.signals.ask_to_stop();
-    bench.shard.pump();
-    assert!(matches!(bench.heard.try_recv(), Some(ToConsensus::Drained)));
-    let arrived_ms = bench.clock.now_ms();
+    let mut fixture = Fixture::new();
+    fixture.send(granted(1, b"seat", Duration::ZERO));
+    fixture.send(FromReplica::LeaderState(LeaderState::Ready(Term(2))));
+    fixture.shard.setup.flags.request_shutdown();
+    fixture.shard.pump();
+    assert!(matches!(
+        fixture.replica_inbox.try_recv(),
+        Some(ToReplica::Drained)
+    ));
+    let arrived_ms = fixture.clock.now_ms();
     let (token, wait_s, lease_s) = (1, 9, 9);
     let release = ForwardedRequest::Release { arrived_ms, token };
     let acquire = ForwardedRequest::Acquire {
@@ -226,122 +229,130 @@ fn proposes_nothing_during_the_shutdown_transfer() {
         wait_s,
         lease_s,
     };
-    bench.ask(7, b"seat", release);
-    bench.ask(8, b"seat", acquire);
-    bench.shard.pump();
-    while let Some(message) = bench.heard.try_recv() {
+    fixture.forward(7, b"seat", release);
+    fixture.forward(8, b"seat", acquire);
+    fixture.shard.pump();
+    while let Some(message) = fixture.replica_inbox.try_recv() {
         // No proposal may be sent, because Raft refuses proposals during a transfer.
-        assert!(matches!(message, ToConsensus::Quiet { .. }), "{message:?}");
+        assert!(matches!(message, ToReplica::Idle { .. }), "{message:?}");
     }
     assert_eq!(
-        bench.answered(),
+        fixture.take_replies(),
         [],
         "requests stay parked until the new leader is known"
     );
-    bench.tell(FromConsensus::Lead(Lead::Follows(Some(1))));
-    bench.shard.pump();
+    fixture.send(FromReplica::LeaderState(LeaderState::Follower(Some(1))));
+    fixture.shard.pump();
     // NotActive reaches the client as a redirect to the new leader.
-    let told = [(7, Answer::NotActive), (8, Answer::NotActive)];
-    assert_eq!(bench.answered(), told);
+    let messages = [(7, LockReply::NotActive), (8, LockReply::NotActive)];
+    assert_eq!(fixture.take_replies(), messages);
 }
 
 /// A committed Release that this node proposed.
-fn released(index: u64, key: &[u8], token: u64) -> FromConsensus {
+fn released(index: u64, key: &[u8], token: u64) -> FromReplica {
     committed(index, Command::Release { key, token }, true, Duration::ZERO)
 }
 
-fn proposes(told: &[ToConsensus]) -> bool {
-    told.iter()
-        .any(|message| matches!(message, ToConsensus::Proposals { .. }))
+fn proposes(messages: &[ToReplica]) -> bool {
+    messages
+        .iter()
+        .any(|message| matches!(message, ToReplica::Proposals { .. }))
 }
 
-fn has_drained(told: &[ToConsensus]) -> bool {
-    told.iter()
-        .any(|message| matches!(message, ToConsensus::Drained))
+fn has_drained(messages: &[ToReplica]) -> bool {
+    messages
+        .iter()
+        .any(|message| matches!(message, ToReplica::Drained))
 }
 
 #[test]
 fn new_releases_do_not_delay_draining() {
-    let mut bench = Bench::new();
-    bench.tell(granted(1, b"first", Duration::ZERO));
-    bench.tell(granted(2, b"second", Duration::ZERO));
-    bench.tell(FromConsensus::Lead(Lead::Ready(Term(1))));
-    bench.release(7, b"first", 1);
-    bench.shard.pump();
-    assert!(proposes(&bench.told()));
-    bench.shard.setup.signals.ask_to_stop();
-    bench.shard.pump();
+    let mut fixture = Fixture::new();
+    fixture.send(granted(1, b"first", Duration::ZERO));
+    fixture.send(granted(2, b"second", Duration::ZERO));
+    fixture.send(FromReplica::LeaderState(LeaderState::Ready(Term(1))));
+    fixture.release(7, b"first", 1);
+    fixture.shard.pump();
+    assert!(proposes(&fixture.messages()));
+    fixture.shard.setup.flags.request_shutdown();
+    fixture.shard.pump();
     assert!(
-        !has_drained(&bench.told()),
+        !has_drained(&fixture.messages()),
         "the first release is in flight"
     );
-    bench.release(8, b"second", 2);
-    bench.tell(released(3, b"first", 1));
-    bench.shard.pump();
-    let told = bench.told();
-    assert!(has_drained(&told) && !proposes(&told), "{told:?}");
-    assert_eq!(bench.answered(), [(7, Answer::Released)]);
+    fixture.release(8, b"second", 2);
+    fixture.send(released(3, b"first", 1));
+    fixture.shard.pump();
+    let messages = fixture.messages();
+    assert!(
+        has_drained(&messages) && !proposes(&messages),
+        "{messages:?}"
+    );
+    assert_eq!(fixture.take_replies(), [(7, LockReply::Released)]);
 }
 
 #[test]
 fn commits_releases_between_transfer_attempts() {
-    let mut bench = Bench::new();
+    let mut fixture = Fixture::new();
     for (index, key) in [(1, &b"first"[..]), (2, b"second")] {
-        bench.tell(granted(index, key, Duration::ZERO));
+        fixture.send(granted(index, key, Duration::ZERO));
     }
-    bench.tell(FromConsensus::Lead(Lead::Ready(Term(1))));
-    bench.shard.setup.signals.ask_to_stop();
-    bench.shard.pump();
-    assert!(has_drained(&bench.told()));
-    bench.release(7, b"first", 1);
-    bench.shard.pump();
+    fixture.send(FromReplica::LeaderState(LeaderState::Ready(Term(1))));
+    fixture.shard.setup.flags.request_shutdown();
+    fixture.shard.pump();
+    assert!(has_drained(&fixture.messages()));
+    fixture.release(7, b"first", 1);
+    fixture.shard.pump();
     assert!(
-        !proposes(&bench.told()),
+        !proposes(&fixture.messages()),
         "releases are parked during the transfer"
     );
-    bench.tell(FromConsensus::StillLeads);
-    bench.shard.pump();
-    assert!(proposes(&bench.told()));
-    bench.tell(FromConsensus::HandsOver);
-    bench.release(8, b"second", 2);
-    bench.shard.pump();
-    let told = bench.told();
-    assert!(!has_drained(&told) && !proposes(&told), "{told:?}");
-    bench.tell(released(3, b"first", 1));
-    bench.shard.pump();
-    assert!(has_drained(&bench.told()));
-    assert_eq!(bench.answered(), [(7, Answer::Released)]);
+    fixture.send(FromReplica::TransferFailed);
+    fixture.shard.pump();
+    assert!(proposes(&fixture.messages()));
+    fixture.send(FromReplica::RetryTransfer);
+    fixture.release(8, b"second", 2);
+    fixture.shard.pump();
+    let messages = fixture.messages();
+    assert!(
+        !has_drained(&messages) && !proposes(&messages),
+        "{messages:?}"
+    );
+    fixture.send(released(3, b"first", 1));
+    fixture.shard.pump();
+    assert!(has_drained(&fixture.messages()));
+    assert_eq!(fixture.take_replies(), [(7, LockReply::Released)]);
     // The successor has started its election but has not won yet.
-    bench.tell(FromConsensus::Lead(Lead::Follows(None)));
-    bench.shard.pump();
+    fixture.send(FromReplica::LeaderState(LeaderState::Follower(None)));
+    fixture.shard.pump();
     assert_eq!(
-        bench.answered(),
+        fixture.take_replies(),
         [],
         "the request stays parked until the new leader is known"
     );
-    bench.tell(FromConsensus::Lead(Lead::Follows(Some(1))));
-    bench.shard.pump();
-    assert_eq!(bench.answered(), [(8, Answer::NotActive)]);
+    fixture.send(FromReplica::LeaderState(LeaderState::Follower(Some(1))));
+    fixture.shard.pump();
+    assert_eq!(fixture.take_replies(), [(8, LockReply::NotActive)]);
 }
 
 #[test]
 fn rejects_parked_requests_before_the_shutdown_deadline() {
-    let mut bench = Bench::new();
-    bench.tell(granted(1, b"seat", Duration::ZERO));
-    bench.tell(FromConsensus::Lead(Lead::Ready(Term(1))));
-    bench.shard.setup.signals.ask_to_stop();
-    let asked_at_ms = bench.clock.now_ms();
-    bench.shard.pump();
-    bench.release(7, b"seat", 1);
-    bench.shard.pump();
-    assert_eq!(bench.answered(), []);
-    let ends_at_ms = asked_at_ms + STOP_AT_MOST.as_millis() as u64;
-    let looks_at_ms = bench.shard.stop.next_deadline_ms();
-    assert!(looks_at_ms.is_some_and(|at_ms| at_ms < ends_at_ms));
-    bench.shard.pump_stop(ends_at_ms - 50);
+    let mut fixture = Fixture::new();
+    fixture.send(granted(1, b"seat", Duration::ZERO));
+    fixture.send(FromReplica::LeaderState(LeaderState::Ready(Term(1))));
+    fixture.shard.setup.flags.request_shutdown();
+    let started_ms = fixture.clock.now_ms();
+    fixture.shard.pump();
+    fixture.release(7, b"seat", 1);
+    fixture.shard.pump();
+    assert_eq!(fixture.take_replies(), []);
+    let ends_at_ms = started_ms + SHUTDOWN_TIMEOUT.as_millis() as u64;
+    let check_at_ms = fixture.shard.shutdown.next_deadline_ms();
+    assert!(check_at_ms.is_some_and(|at_ms| at_ms < ends_at_ms));
+    fixture.shard.pump_shutdown(ends_at_ms - 50);
     // A request that arrives after the cutoff is rejected too.
-    bench.release(8, b"seat", 1);
-    bench.shard.pump();
-    let told = [(7, Answer::NotActive), (8, Answer::NotActive)];
-    assert_eq!(bench.answered(), told);
+    fixture.release(8, b"seat", 1);
+    fixture.shard.pump();
+    let messages = [(7, LockReply::NotActive), (8, LockReply::NotActive)];
+    assert_eq!(fixture.take_replies(), messages);
 }

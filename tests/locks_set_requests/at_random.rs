@@ -1,6 +1,6 @@
 //! Sets and single keys at random: lanes, commits, clocks and leaderships in any order.
 
-use ticketing::locks::{Answer, Fate, TableLimits};
+use ticketing::locks::{LockReply, ProposalOutcome, TableLimits};
 
 use crate::node::Node;
 
@@ -93,7 +93,7 @@ fn run(seed: u64, leaderships_end: bool) -> usize {
                 let mut is_cut = false;
                 for _ in 0..rng.below(8) {
                     is_cut |= rng.below(3) == 0;
-                    node.decide(is_cut.then_some(Fate::Dropped));
+                    node.decide(is_cut.then_some(ProposalOutcome::Dropped));
                 }
                 node.lead();
             }
@@ -116,7 +116,7 @@ fn run(seed: u64, leaderships_end: bool) -> usize {
         assert_eq!(node.rejected, 0, "{case}");
     }
     let is_granted = |asked: &&crate::node::Asked| {
-        asked.is_set() && matches!(asked.answer, Some(Answer::Acquired { .. }))
+        asked.is_set() && matches!(asked.answer, Some(LockReply::Acquired { .. }))
     };
     node.asked.values().filter(is_granted).count()
 }

@@ -4,8 +4,8 @@ mod at_random;
 mod node;
 
 use node::Node;
-use ticketing::locks::limits::RELEASE_ANSWER_MS;
-use ticketing::locks::{Fate, TableLimits};
+use ticketing::locks::limits::RELEASE_REPLY_MS;
+use ticketing::locks::{ProposalOutcome, TableLimits};
 
 /// A node of three shards, and a key of each.
 fn three() -> (Node, [String; 3]) {
@@ -292,17 +292,17 @@ fn a_second_release_waits_for_the_first() {
     node.settle();
     let token = node.token(set);
     let releases: Vec<u64> = (0..3).map(|_| node.release(&keys, token)).collect();
-    let answers = |node: &Node| -> Vec<_> { releases.iter().map(|&id| node.answer(id)).collect() };
-    assert_eq!(answers(&node), ["-", "-", "I"], "one may wait");
+    let replies = |node: &Node| -> Vec<_> { releases.iter().map(|&id| node.answer(id)).collect() };
+    assert_eq!(replies(&node), ["-", "-", "I"], "one may wait");
     node.settle();
-    assert_eq!(answers(&node), ["R", "N", "I"]);
+    assert_eq!(replies(&node), ["R", "N", "I"]);
     node.assert_empty("released once");
 
     // Nobody commits anything.
     let set = node.acquire(&keys, 5, 50);
     node.settle();
     let releases = [(); 2].map(|()| node.release(&keys, node.token(set)));
-    node.pass(RELEASE_ANSWER_MS);
+    node.pass(RELEASE_REPLY_MS);
     assert_eq!(releases.map(|id| node.answer(id)), ["I", "I"]);
     node.settle();
     node.assert_empty("released without an answer");
@@ -396,8 +396,8 @@ fn a_planned_stop_ends_the_lines_and_not_what_is_in_the_log() {
 fn a_leadership_that_ends_takes_the_lines_along_and_leaves_what_is_in_the_log_to_its_fate() {
     let fates = [
         (None, "A", 1),
-        (Some(Fate::Dropped), "E4", 0),
-        (Some(Fate::Unknown), "I", 0),
+        (Some(ProposalOutcome::Dropped), "E4", 0),
+        (Some(ProposalOutcome::Unknown), "I", 0),
     ];
     for (fate, answer, held) in fates {
         let (mut node, keys) = three();
@@ -454,7 +454,7 @@ fn a_grant_of_a_leadership_that_is_over_and_that_nobody_wants_is_an_orphan() {
     node.step_down();
     node.settle();
     assert_eq!(node.answer(release), "I");
-    assert!(node.decide(Some(Fate::Dropped)));
+    assert!(node.decide(Some(ProposalOutcome::Dropped)));
     node.settle();
     assert_eq!(node.orphans.len(), 1);
     node.lead();
@@ -524,8 +524,8 @@ fn what_is_waited_for_is_bounded() {
         node.acquire(&["x", "y"], 30, 50),
     ];
     node.settle();
-    let answers = sets.map(|id| node.answer(id));
-    assert_eq!(answers, ["-", "-", "B"], "two sets may wait");
+    let replies = sets.map(|id| node.answer(id));
+    assert_eq!(replies, ["-", "-", "B"], "two sets may wait");
     node.gone(sets[1]);
     node.settle();
     let full_line = node.acquire(&["b", "c"], 30, 50);

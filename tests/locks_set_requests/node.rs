@@ -4,8 +4,8 @@ use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 
 use ticketing::locks::{
-    Answer, Command, Fate, GrantRef, KeySet, LockTable, Origin, Orphan, Outputs, Owners, Part,
-    TableLimits, key_hash, owner_of,
+    Command, GrantRef, KeySet, LockReply, LockTable, Origin, Orphan, Outputs, Owners,
+    ProposalOutcome, SetMessage, TableLimits, key_hash, owner_of,
 };
 
 const SEED: u64 = 9;
@@ -14,7 +14,7 @@ const SEED: u64 = 9;
 #[derive(Debug)]
 enum FromRole {
     Apply(u64, Vec<u8>),
-    Dropped(Vec<u8>, Fate),
+    Dropped(Vec<u8>, ProposalOutcome),
     Ready,
     SteppedDown,
 }
@@ -24,7 +24,7 @@ enum FromRole {
 pub struct Asked {
     pub keys: Vec<String>,
     pub is_acquire: bool,
-    pub answer: Option<Answer>,
+    pub answer: Option<LockReply>,
     pub is_gone: bool,
 }
 
@@ -45,7 +45,7 @@ pub struct Node {
     pub rejected: usize,
     pub orphans: Vec<Orphan>,
     pub grants: BTreeMap<u64, (u16, GrantRef)>,
-    lanes: BTreeMap<(u16, u16), VecDeque<Part>>,
+    lanes: BTreeMap<(u16, u16), VecDeque<SetMessage>>,
     from_role: Vec<VecDeque<FromRole>>,
     /// Proposed in this leadership and not committed.
     proposed: VecDeque<Vec<u8>>,
@@ -224,20 +224,20 @@ impl Node {
     pub fn answer(&self, id: u64) -> &'static str {
         match self.asked[&id].answer {
             None => "-",
-            Some(Answer::Acquired { .. }) => "A",
-            Some(Answer::Released) => "R",
-            Some(Answer::NotFound) => "N",
-            Some(Answer::TimedOut) => "T",
-            Some(Answer::Busy) => "B",
-            Some(Answer::Indeterminate) => "I",
-            Some(Answer::NotActive) => "E4",
-            Some(Answer::GroupMismatch) => "E6",
+            Some(LockReply::Acquired { .. }) => "A",
+            Some(LockReply::Released) => "R",
+            Some(LockReply::NotFound) => "N",
+            Some(LockReply::TimedOut) => "T",
+            Some(LockReply::Busy) => "B",
+            Some(LockReply::Indeterminate) => "I",
+            Some(LockReply::NotActive) => "E4",
+            Some(LockReply::GroupMismatch) => "E6",
         }
     }
 
     pub fn token(&self, id: u64) -> u64 {
         match self.asked[&id].answer {
-            Some(Answer::Acquired { token, .. }) => token,
+            Some(LockReply::Acquired { token, .. }) => token,
             other => panic!("request {id} was told {other:?}"),
         }
     }
@@ -248,7 +248,7 @@ impl Node {
         let Some(part) = lane.and_then(VecDeque::pop_front) else {
             return false;
         };
-        self.tables[usize::from(to)].part(self.now_ms, part, &mut self.out);
+        self.tables[usize::from(to)].handle_set_message(self.now_ms, part, &mut self.out);
         self.drain(to);
         true
     }
@@ -333,7 +333,7 @@ impl Node {
         true
     }
 
-    fn tell_proposer(&mut self, payload: Vec<u8>, fate: Fate) {
+    fn tell_proposer(&mut self, payload: Vec<u8>, fate: ProposalOutcome) {
         let command = Command::decode(&payload).expect("a proposal decodes");
         let owner = owner_of(key_hash(SEED, command.key()), self.tables.len());
         self.from_role[usize::from(owner)].push_back(FromRole::Dropped(payload, fate));
@@ -354,7 +354,7 @@ impl Node {
     }
 
     /// The oldest command of a leadership that is over turns out committed, or not.
-    pub fn decide(&mut self, fate: Option<Fate>) -> bool {
+    pub fn decide(&mut self, fate: Option<ProposalOutcome>) -> bool {
         let Some(payload) = self.open.pop_front() else {
             return false;
         };
@@ -369,7 +369,7 @@ impl Node {
     /// command of a term can be committed.
     pub fn lead(&mut self) {
         assert!(!self.leads());
-        while self.decide(Some(Fate::Dropped)) {}
+        while self.decide(Some(ProposalOutcome::Dropped)) {}
         self.term += 1;
         for lane in &mut self.from_role {
             lane.push_back(FromRole::Ready);
@@ -422,7 +422,7 @@ impl Node {
 
     fn drain(&mut self, shard: u16) {
         let mut out = std::mem::take(&mut self.out);
-        for (origin, answer) in out.answers.drain(..) {
+        for (origin, answer) in out.replies.drain(..) {
             let id = origin.request_id;
             let asked = self.asked.get_mut(&id).expect("it asked");
             assert!(!asked.is_gone, "request {id} is gone, and told {answer:?}");
@@ -431,7 +431,7 @@ impl Node {
                 "request {id} is told {answer:?} as well"
             );
             asked.answer = Some(answer);
-            if let Answer::Acquired { token, grant } = answer {
+            if let LockReply::Acquired { token, grant } = answer {
                 self.grants.insert(id, (shard, grant));
                 for key in self.asked[&id].keys.clone() {
                     let here = self.token_of(&key);
@@ -439,7 +439,7 @@ impl Node {
                 }
             }
         }
-        for (to, part) in out.parts.drain(..) {
+        for (to, part) in out.set_messages.drain(..) {
             assert_ne!(to, shard, "a table sends itself nothing");
             self.lanes.entry((shard, to)).or_default().push_back(part);
         }
@@ -447,7 +447,7 @@ impl Node {
         for payload in out.proposals.payloads() {
             match is_current {
                 true => self.proposed.push_back(payload.to_vec()),
-                false => self.tell_proposer(payload.to_vec(), Fate::Dropped),
+                false => self.tell_proposer(payload.to_vec(), ProposalOutcome::Dropped),
             }
         }
         self.orphans.append(&mut out.orphans);

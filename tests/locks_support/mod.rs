@@ -16,7 +16,7 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use ticketing::locks::{
-    Answer, Applied, Command, GrantRef, LockState, LockTable, Origin, Outputs, TableLimits,
+    Applied, Command, GrantRef, LockReply, LockState, LockTable, Origin, Outputs, TableLimits,
     key_hash,
 };
 
@@ -195,21 +195,21 @@ impl Stage {
         if !applied.is_empty() {
             words.push(applied);
         }
-        for (origin, answer) in self.out.answers.drain(..) {
+        for (origin, answer) in self.out.replies.drain(..) {
             let name = &self.names[origin.request_id as usize - 1];
             let answer = match answer {
-                Answer::Acquired { token, grant } => {
+                LockReply::Acquired { token, grant } => {
                     assert_eq!(grant.token(), token);
                     self.grants.insert(name.clone(), grant);
                     format!("A{token}")
                 }
-                Answer::Released => "R".into(),
-                Answer::NotFound => "N".into(),
-                Answer::TimedOut => "T".into(),
-                Answer::Busy => "B".into(),
-                Answer::Indeterminate => "I".into(),
-                Answer::NotActive => "X".into(),
-                Answer::GroupMismatch => "M".into(),
+                LockReply::Released => "R".into(),
+                LockReply::NotFound => "N".into(),
+                LockReply::TimedOut => "T".into(),
+                LockReply::Busy => "B".into(),
+                LockReply::Indeterminate => "I".into(),
+                LockReply::NotActive => "X".into(),
+                LockReply::GroupMismatch => "M".into(),
             };
             words.push(format!("{name}={answer}"));
         }

@@ -128,7 +128,7 @@ fn exit_codes_survive_broken_stderr() {
         ),
         (
             "serve --listen 127.0.0.1:0 --data-dir /dev/null/x".to_owned(),
-            Fatal::Folder.code(),
+            Fatal::DataDir.code(),
         ),
     ];
     for fault in FAULTS {

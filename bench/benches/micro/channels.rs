@@ -4,13 +4,13 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use criterion::{Criterion, Throughput};
-use ticketing::channels::{Doorbell, lane};
-use ticketing::limits::LANE_MESSAGES;
+use ticketing::channels::{Doorbell, channel};
+use ticketing::limits::SHARD_CHANNEL_MESSAGES;
 
 pub fn run(criterion: &mut Criterion) {
     let mut group = criterion.benchmark_group("channel, one message");
     group.throughput(Throughput::Elements(1));
-    let (sender, receiver) = lane(LANE_MESSAGES, &Doorbell::new());
+    let (sender, receiver) = channel(SHARD_CHANNEL_MESSAGES, &Doorbell::new());
     group.bench_function("same thread", |bencher| {
         bencher.iter(|| {
             let sent = sender.try_send(7_u64);
@@ -27,7 +27,7 @@ pub fn run(criterion: &mut Criterion) {
 /// Times sending `messages` to a thread that parks whenever the channel is empty.
 fn between_threads(messages: u64) -> Duration {
     let doorbell = Doorbell::new();
-    let (sender, receiver) = lane(LANE_MESSAGES, &doorbell);
+    let (sender, receiver) = channel(SHARD_CHANNEL_MESSAGES, &doorbell);
     let producer = thread::spawn(move || {
         let begin = Instant::now();
         for number in 0..messages {

@@ -1,7 +1,7 @@
 //! One shard's lock table, with every proposal committed immediately.
 
 use criterion::{Criterion, Throughput};
-use ticketing::locks::{Answer, Command, LockTable, Origin, Outputs, TableLimits, key_hash};
+use ticketing::locks::{Command, LockReply, LockTable, Origin, Outputs, TableLimits, key_hash};
 
 const HELD: usize = 1_000_000;
 const QUEUE_LENGTHS: [usize; 3] = [1, 1_000, 100_000];
@@ -135,10 +135,10 @@ impl Shard {
             self.table
                 .apply(0, self.index, key.hash, command, true, out);
         }
-        for (_, reply) in self.committed.answers.drain(..) {
+        for (_, reply) in self.committed.replies.drain(..) {
             match reply {
-                Answer::Acquired { token, .. } => self.granted = token,
-                Answer::Released => {}
+                LockReply::Acquired { token, .. } => self.granted = token,
+                LockReply::Released => {}
                 other => panic!("unexpected reply: {other:?}"),
             }
         }

@@ -13,15 +13,15 @@ use tokio::process;
 /// The environment variable that carries the fencing token.
 const TOKEN_VARIABLE: &str = "TICKETING_TOKEN";
 /// How often to check whether the command has exited after SIGTERM.
-const LOOK_EVERY: Duration = Duration::from_millis(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Ended {
+pub(super) enum Exit {
     Exited(u8),
     BySignal(u8),
 }
 
-impl From<ExitStatus> for Ended {
+impl From<ExitStatus> for Exit {
     fn from(status: ExitStatus) -> Self {
         // Exit codes have 8 bits, signals have numbers up to 64.
         match (status.code(), status.signal()) {
@@ -63,12 +63,12 @@ impl Child {
         })
     }
 
-    pub(super) async fn wait(&mut self) -> io::Result<Ended> {
-        self.process.wait().await.map(Ended::from)
+    pub(super) async fn wait(&mut self) -> io::Result<Exit> {
+        self.process.wait().await.map(Exit::from)
     }
 
     /// Forwards a signal, unless the terminal has already delivered it to the command.
-    pub(super) fn pass_on(&self, number: u8) {
+    pub(super) fn forward_signal(&self, number: u8) {
         let Some(signal) = Signal::from_named_raw(number.into()) else {
             return;
         };
@@ -79,11 +79,11 @@ impl Child {
 
     /// Sends SIGTERM, waits until the command exits or `until` resolves, then sends SIGKILL to the
     /// remaining processes.
-    pub(super) async fn stop(&mut self, until: impl Future<Output = ()>) -> io::Result<Ended> {
+    pub(super) async fn stop(&mut self, until: impl Future<Output = ()>) -> io::Result<Exit> {
         self.send(Signal::TERM);
         let ended = async {
             while !self.has_ended() {
-                tokio::time::sleep(LOOK_EVERY).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
             }
         };
         tokio::select! {

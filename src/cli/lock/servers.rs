@@ -99,7 +99,7 @@ fn read(path: &Path) -> Result<ClientFile, Failure> {
         Failure::bad_usage(format!(
             "{shown}, {}; expected a client config with connect, identity, tls_ca and \
              token_file, not a node config",
-            config::place_and_reason(&text, &error)
+            config::describe_toml_error(&text, &error)
         ))
     })?;
     let base = path.parent().unwrap_or(Path::new(""));

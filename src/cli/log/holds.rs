@@ -11,10 +11,10 @@ use ticketing_raftlog::{
     LogReader, LogReport, OpenError, Position, RecordKind, RecordRef, SnapshotReader,
 };
 
-use super::ledger::{End, Holding, Ledger, Since, UnixMs};
+use super::ledger::{End, Hold, Ledger, Since, UnixMs};
 use super::{DumpArgs, Failure, is_wanted, names, open, time};
-use crate::admin::{ORDER_FILES, OrderBody, SignedOrder};
-use crate::channels::admin::Done;
+use crate::admin::{AUDIT_FILES, CommandBody, Submission};
+use crate::channels::admin::AdminResult;
 use crate::locks::{Command, Shape, held_locks};
 
 /// A running node may replace its snapshot while the directory is being read.
@@ -22,12 +22,12 @@ const MAX_ATTEMPTS: u32 = 5;
 
 /// Prints finished holds in the order they ended, then the current ones.
 pub(super) fn dump(args: &DumpArgs) -> Result<(), Failure> {
-    let (reader, report, snapshot) = steady(&args.dir)?;
+    let (reader, report, snapshot) = open_consistent(&args.dir)?;
     let report = &report;
     let truncations = Truncations::find(&reader, report).map_err(Failure::failed)?;
     let mut replay = Replay {
         args,
-        orders: Orders::read(&args.dir)?,
+        forced: ForcedReleases::read(&args.dir)?,
         ledger: Ledger::new(snapshot.is_some()),
         snapshot,
     };
@@ -50,7 +50,7 @@ pub(super) fn dump(args: &DumpArgs) -> Result<(), Failure> {
 }
 
 /// Opens the log and its snapshot, retrying until the two are consistent.
-fn steady(dir: &Path) -> Result<(LogReader, LogReport, Option<SnapshotReader>), Failure> {
+fn open_consistent(dir: &Path) -> Result<(LogReader, LogReport, Option<SnapshotReader>), Failure> {
     for _ in 0..MAX_ATTEMPTS {
         let (reader, report) = open(dir)?;
         let snapshot = reader.snapshot().map_err(Failure::failed)?;
@@ -66,7 +66,7 @@ fn steady(dir: &Path) -> Result<(LogReader, LogReport, Option<SnapshotReader>), 
 /// Replays log records into a [`Ledger`].
 struct Replay<'a> {
     args: &'a DumpArgs,
-    orders: Orders,
+    forced: ForcedReleases,
     ledger: Ledger,
     /// Kept until the replay passes the snapshot's index.
     snapshot: Option<SnapshotReader>,
@@ -77,13 +77,13 @@ impl Replay<'_> {
         let index = record.index.0;
         match record.kind {
             RecordKind::Reset => {
-                let over = self.ledger.begin_anew();
-                self.print(index, &over);
+                let finished = self.ledger.reset();
+                self.print(index, &finished);
             }
             RecordKind::Command => {
-                let behind = |snapshot: &SnapshotReader| index > snapshot.meta().index.0;
-                if self.snapshot.as_ref().is_some_and(behind) {
-                    self.take_snapshot()?;
+                let is_past = |snapshot: &SnapshotReader| index > snapshot.meta().index.0;
+                if self.snapshot.as_ref().is_some_and(is_past) {
+                    self.apply_snapshot()?;
                 }
                 let command = Command::decode(record.payload)
                     .map_err(|error| Failure::failed(format!("entry {index}: {error}")))?;
@@ -93,8 +93,8 @@ impl Replay<'_> {
                     None => is_wanted(self.args, &names([command.key()])),
                 };
                 if is_wanted {
-                    let over = self.ledger.apply(index, command);
-                    self.print(index, &over);
+                    let finished = self.ledger.apply(index, command);
+                    self.print(index, &finished);
                 }
             }
             _ => {}
@@ -103,7 +103,7 @@ impl Replay<'_> {
     }
 
     /// Reconciles the ledger with the locks in the snapshot.
-    fn take_snapshot(&mut self) -> Result<(), Failure> {
+    fn apply_snapshot(&mut self) -> Result<(), Failure> {
         let Some(mut snapshot) = self.snapshot.take() else {
             return Ok(());
         };
@@ -116,37 +116,37 @@ impl Replay<'_> {
                 })?;
                 let keys: Vec<&[u8]> = match lock.shape {
                     Shape::Set(keys) => keys.iter().collect(),
-                    Shape::Lock | Shape::Part => vec![lock.key],
+                    Shape::Lock | Shape::SetMember => vec![lock.key],
                 };
                 if is_wanted(self.args, &names(keys.iter().copied())) {
                     for key in keys {
-                        let over = self.ledger.snapshot(key, lock.token, lock.lease_ms);
-                        self.print(index, &over);
+                        let finished = self.ledger.snapshot(key, lock.token, lock.lease_ms);
+                        self.print(index, &finished);
                     }
                 }
             }
         }
-        let over = self.ledger.snapshot_ends();
-        self.print(index, &over);
+        let finished = self.ledger.snapshot_ends();
+        self.print(index, &finished);
         Ok(())
     }
 
     fn finish(mut self) -> Result<(), Failure> {
-        self.take_snapshot()?;
-        for holding in std::mem::take(&mut self.ledger).finish() {
-            println!("{}", line(self.args.json, &holding, None));
+        self.apply_snapshot()?;
+        for hold in std::mem::take(&mut self.ledger).finish() {
+            println!("{}", line(self.args.json, &hold, None));
         }
         Ok(())
     }
 
     /// Prints the holds ended by the entry at `index`.
-    fn print(&self, index: u64, over: &[Holding]) {
+    fn print(&self, index: u64, finished: &[Hold]) {
         if self.args.from.is_some_and(|from| index < from) {
             return;
         }
-        for holding in over {
-            let order = self.orders.0.get(&holding.token);
-            println!("{}", line(self.args.json, holding, order));
+        for hold in finished {
+            let command = self.forced.0.get(&hold.token);
+            println!("{}", line(self.args.json, hold, command));
         }
     }
 }
@@ -187,69 +187,73 @@ impl Truncations {
 
 /// A forced release from the audit log.
 #[derive(Debug, PartialEq, Eq)]
-struct TakenBack {
+struct ForcedRelease {
     by: String,
     reason: String,
     /// Whether the audit log also has the command's result.
-    is_done: bool,
+    has_result: bool,
 }
 
 /// Forced releases by fencing token.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Orders(HashMap<u64, TakenBack>);
+struct ForcedReleases(HashMap<u64, ForcedRelease>);
 
 #[derive(Deserialize)]
-struct OrderLine {
+struct AuditLine {
     #[serde(flatten)]
-    signed: SignedOrder,
-    done: Option<Done>,
+    submission: Submission,
+    done: Option<AdminResult>,
 }
 
-impl Orders {
+impl ForcedReleases {
     fn read(dir: &Path) -> Result<Self, Failure> {
-        let mut orders = Self::default();
-        for name in ORDER_FILES {
+        let mut forced = Self::default();
+        for name in AUDIT_FILES {
             let path = dir.join(name);
             let unreadable = |error| Failure::failed(format!("{}: {error}", path.display()));
             match File::open(&path) {
                 Ok(file) => {
                     for line in BufReader::new(file).split(b'\n') {
-                        orders.take(&line.map_err(unreadable)?);
+                        forced.take(&line.map_err(unreadable)?);
                     }
                 }
                 Err(error) if error.kind() == ErrorKind::NotFound => {}
                 Err(error) => return Err(unreadable(error)),
             }
         }
-        Ok(orders)
+        Ok(forced)
     }
 
     /// Processes one audit line. A command has one line before it runs and, unless the node
     /// crashed, one with its result.
     fn take(&mut self, line: &[u8]) {
         // Skip a partially written last line, and commands added by later versions.
-        let Ok(line) = serde_json::from_slice::<OrderLine>(line) else {
+        let Ok(line) = serde_json::from_slice::<AuditLine>(line) else {
             return;
         };
-        let OrderBody::ForceRelease { token, reason, .. } = line.signed.order else {
+        let CommandBody::ForceRelease { token, reason, .. } = line.submission.command else {
             return;
         };
-        let is_done = line.done.is_some();
-        let taken_back = TakenBack {
-            by: line.signed.by,
+        let has_result = line.done.is_some();
+        let release = ForcedRelease {
+            by: line.submission.by,
             reason,
-            is_done,
+            has_result,
         };
         match line.done {
             None => {
-                self.0.entry(token).or_insert(taken_back);
+                self.0.entry(token).or_insert(release);
             }
-            Some(Done::Accepted | Done::Later { .. }) => {
-                self.0.insert(token, taken_back);
+            Some(AdminResult::Accepted | AdminResult::Later { .. }) => {
+                self.0.insert(token, release);
             }
             // Keep the record of an earlier attempt that succeeded.
-            Some(Done::Refused { .. } | Done::NotLeader { .. }) => {
-                if self.0.get(&token).is_some_and(|order| !order.is_done) {
+            Some(AdminResult::Refused { .. } | AdminResult::NotLeader { .. }) => {
+                if self
+                    .0
+                    .get(&token)
+                    .is_some_and(|command| !command.has_result)
+                {
                     self.0.remove(&token);
                 }
             }
@@ -257,17 +261,17 @@ impl Orders {
     }
 }
 
-/// Formats a hold as text or JSON. `order` is ignored unless the hold ended with a release.
-fn line(as_json: bool, holding: &Holding, order: Option<&TakenBack>) -> String {
-    let keys = names(holding.keys.iter().map(AsRef::as_ref));
+/// Formats a hold as text or JSON. `command` is ignored unless the hold ended with a release.
+fn line(as_json: bool, hold: &Hold, command: Option<&ForcedRelease>) -> String {
+    let keys = names(hold.keys.iter().map(AsRef::as_ref));
     let at = |unix_ms: UnixMs| unix_ms.and_then(time);
-    let from = match holding.since {
+    let from = match hold.since {
         Since::BeforeLog => None,
         Since::Granted(unix_ms) => at(unix_ms),
     };
-    let order = order.filter(|_| matches!(holding.end, End::Released(_)));
-    let (to, ended) = match holding.end {
-        End::Released(unix_ms) if order.is_some() => (at(unix_ms), "taken-back"),
+    let command = command.filter(|_| matches!(hold.end, End::Released(_)));
+    let (to, ended) = match hold.end {
+        End::Released(unix_ms) if command.is_some() => (at(unix_ms), "taken-back"),
         End::Released(unix_ms) => (at(unix_ms), "released"),
         End::Expired(unix_ms) => (at(unix_ms), "lease-ran-out"),
         End::NotInLog => (None, "not-in-log"),
@@ -275,10 +279,10 @@ fn line(as_json: bool, holding: &Holding, order: Option<&TakenBack>) -> String {
     };
     if as_json {
         let mut line = json!({
-            "token": holding.token,
-            "lease_ms": holding.lease_ms,
+            "token": hold.token,
+            "lease_ms": hold.lease_ms,
             "from": from,
-            "before_log": holding.since == Since::BeforeLog,
+            "before_log": hold.since == Since::BeforeLog,
             "to": to,
             "ended": ended,
         });
@@ -286,32 +290,32 @@ fn line(as_json: bool, holding: &Holding, order: Option<&TakenBack>) -> String {
             [key] => line["key"] = json!(key),
             keys => line["keys"] = json!(keys),
         }
-        if let Some(order) = order {
-            line["by"] = json!(order.by);
-            line["reason"] = json!(order.reason);
+        if let Some(command) = command {
+            line["by"] = json!(command.by);
+            line["reason"] = json!(command.reason);
         }
-        if holding.set_back_ms > 0 {
-            line["clock_set_back_ms"] = json!(holding.set_back_ms);
+        if hold.set_back_ms > 0 {
+            line["clock_set_back_ms"] = json!(hold.set_back_ms);
         }
         return line.to_string();
     }
-    let mut line = format!("{} token={}", keys.join(" "), holding.token);
-    if let Some(lease_ms) = holding.lease_ms {
+    let mut line = format!("{} token={}", keys.join(" "), hold.token);
+    if let Some(lease_ms) = hold.lease_ms {
         line += &format!(" lease_ms={lease_ms}");
     }
-    line += &match (holding.since, from) {
+    line += &match (hold.since, from) {
         (Since::BeforeLog, _) => " from=before-the-log".to_owned(),
         (Since::Granted(_), from) => format!(" from={}", from.as_deref().unwrap_or("unknown")),
     };
-    if let End::Released(_) | End::Expired(_) = holding.end {
+    if let End::Released(_) | End::Expired(_) = hold.end {
         line += &format!(" to={}", to.as_deref().unwrap_or("unknown"));
     }
     line += &format!(" {ended}");
-    if let Some(order) = order {
-        line += &format!(" by={:?} reason={:?}", order.by, order.reason);
+    if let Some(command) = command {
+        line += &format!(" by={:?} reason={:?}", command.by, command.reason);
     }
-    if holding.set_back_ms > 0 {
-        line += &format!(" clock_set_back_ms={}", holding.set_back_ms);
+    if hold.set_back_ms > 0 {
+        line += &format!(" clock_set_back_ms={}", hold.set_back_ms);
     }
     line
 }
@@ -344,7 +348,7 @@ mod tests {
 
     #[test]
     fn ignores_refused_force_releases() {
-        let mut orders = Orders::default();
+        let mut forced = ForcedReleases::default();
         let line = |token: u64, reason: &str, done: &str| {
             format!(
                 r#"{{"at":"x","from":"127.0.0.1:1","order":"force-release","key":"k","token":{token},"reason":"{reason}","by":"ann"{done}}}"#
@@ -365,9 +369,9 @@ mod tests {
             r#"{"at":"x","from":"127.0.0.1:1","order":"drain","by":"ann"}"#.to_owned(),
             r#"{"at":"x","fr"#.to_owned(),
         ] {
-            orders.take(line.as_bytes());
+            forced.take(line.as_bytes());
         }
-        let reason = |token| orders.0.get(&token).map(|order| order.reason.as_str());
+        let reason = |token| forced.0.get(&token).map(|command| command.reason.as_str());
         let reasons = [reason(1), reason(2), reason(3)];
         assert_eq!(reasons, [Some("done"), None, Some("node crashed")]);
     }

@@ -35,7 +35,7 @@ pub(super) enum End {
 
 /// One grant, from its beginning to its end.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Holding {
+pub(super) struct Hold {
     /// One key, or all keys of a key set.
     pub(super) keys: Vec<Box<[u8]>>,
     pub(super) token: u64,
@@ -55,7 +55,7 @@ struct Held {
     set_back_ms: u64,
     in_snapshot: bool,
     /// The log was reset after this grant, so a skipped entry may have ended it.
-    is_doubtful: bool,
+    is_uncertain: bool,
 }
 
 /// The held locks and their start times at the current replay position.
@@ -96,7 +96,7 @@ impl Ledger {
     }
 
     /// Applies a committed entry and returns the holds that it ended.
-    pub(super) fn apply(&mut self, index: u64, command: Command<'_>) -> Vec<Holding> {
+    pub(super) fn apply(&mut self, index: u64, command: Command<'_>) -> Vec<Hold> {
         let keys: Vec<&[u8]> = match command.keys() {
             Some(keys) => keys.iter().collect(),
             None => vec![command.key()],
@@ -115,16 +115,16 @@ impl Ledger {
         }
     }
 
-    fn grant(&mut self, token: u64, keys: &[&[u8]], lease_ms: u32) -> Vec<Holding> {
-        let mut over = Vec::new();
+    fn grant(&mut self, token: u64, keys: &[&[u8]], lease_ms: u32) -> Vec<Hold> {
+        let mut finished = Vec::new();
         for &key in keys {
             self.touch(key);
             if let Some(held) = self.held.get(key) {
-                if !held.is_doubtful {
+                if !held.is_uncertain {
                     // The grant of a held key is rejected.
                     continue;
                 }
-                over.push((Box::from(key), *held));
+                finished.push((Box::from(key), *held));
             }
             let held = Held {
                 token,
@@ -132,20 +132,20 @@ impl Ledger {
                 since: Since::Granted(self.clock.now_ms),
                 set_back_ms: self.clock.set_back_ms,
                 in_snapshot: false,
-                is_doubtful: false,
+                is_uncertain: false,
             };
             self.held.insert(key.into(), held);
         }
-        self.holdings(over, End::NotInLog)
+        self.holds(finished, End::NotInLog)
     }
 
-    fn end(&mut self, keys: &[&[u8]], token: u64, end: End) -> Vec<Holding> {
+    fn end(&mut self, keys: &[&[u8]], token: u64, end: End) -> Vec<Hold> {
         let (mut ended, mut unseen) = (Vec::new(), Vec::new());
         for &key in keys {
             let is_new = self.touch(key);
             match self.held.get(key) {
                 Some(held) if held.token == token => ended.extend(self.held.remove_entry(key)),
-                Some(held) if !held.is_doubtful => {}
+                Some(held) if !held.is_uncertain => {}
                 None if !is_new => {}
                 // The key's state is unknown, so the grant must predate the available log.
                 _ => {
@@ -156,15 +156,15 @@ impl Ledger {
                         since: Since::BeforeLog,
                         set_back_ms: self.clock.set_back_ms,
                         in_snapshot: false,
-                        is_doubtful: false,
+                        is_uncertain: false,
                     };
                     ended.push((key.into(), held));
                 }
             }
         }
-        let mut over = self.holdings(unseen, End::NotInLog);
-        over.extend(self.holdings(ended, end));
-        over
+        let mut finished = self.holds(unseen, End::NotInLog);
+        finished.extend(self.holds(ended, end));
+        finished
     }
 
     /// Marks `key` as seen. Returns whether its state was unknown until now.
@@ -173,24 +173,24 @@ impl Ledger {
     }
 
     /// Handles a log reset after the installation of a leader's snapshot.
-    pub(super) fn begin_anew(&mut self) -> Vec<Holding> {
+    pub(super) fn reset(&mut self) -> Vec<Hold> {
         if self.is_partial {
             for held in self.held.values_mut() {
-                held.is_doubtful = true;
+                held.is_uncertain = true;
             }
             self.touched.clear();
             return Vec::new();
         }
-        let over = self.held.drain().collect();
-        self.holdings(over, End::NotInLog)
+        let finished = self.held.drain().collect();
+        self.holds(finished, End::NotInLog)
     }
 
     /// Records one lock of the snapshot. Call [`Ledger::snapshot_ends`] after the last one.
-    pub(super) fn snapshot(&mut self, key: &[u8], token: u64, lease_ms: u32) -> Vec<Holding> {
+    pub(super) fn snapshot(&mut self, key: &[u8], token: u64, lease_ms: u32) -> Vec<Hold> {
         let known = self.held.get_mut(key);
         if let Some(held) = known.filter(|held| held.token == token) {
             held.in_snapshot = true;
-            held.is_doubtful = false;
+            held.is_uncertain = false;
             return Vec::new();
         }
         let held = Held {
@@ -199,32 +199,32 @@ impl Ledger {
             since: Since::BeforeLog,
             set_back_ms: self.clock.set_back_ms,
             in_snapshot: true,
-            is_doubtful: false,
+            is_uncertain: false,
         };
         let before = self.held.insert(key.into(), held);
-        let over = before.map(|held| (key.into(), held)).into_iter().collect();
-        self.holdings(over, End::NotInLog)
+        let finished = before.map(|held| (key.into(), held)).into_iter().collect();
+        self.holds(finished, End::NotInLog)
     }
 
     /// Ends the holds that the snapshot lacks. From here on every held lock is known.
-    pub(super) fn snapshot_ends(&mut self) -> Vec<Holding> {
+    pub(super) fn snapshot_ends(&mut self) -> Vec<Hold> {
         self.is_partial = false;
         self.touched = HashSet::new();
-        let over = self.held.extract_if(|_, held| !held.in_snapshot).collect();
-        self.holdings(over, End::NotInLog)
+        let finished = self.held.extract_if(|_, held| !held.in_snapshot).collect();
+        self.holds(finished, End::NotInLog)
     }
 
     /// Returns the holds still open at the end of the log.
-    pub(super) fn finish(mut self) -> Vec<Holding> {
+    pub(super) fn finish(mut self) -> Vec<Hold> {
         let held = self.held.drain().collect();
-        self.holdings(held, End::Held)
+        self.holds(held, End::Held)
     }
 
     /// Groups keys into one hold per grant, sorted by token.
-    fn holdings(&self, over: Vec<(Box<[u8]>, Held)>, end: End) -> Vec<Holding> {
+    fn holds(&self, finished: Vec<(Box<[u8]>, Held)>, end: End) -> Vec<Hold> {
         let mut by_token = BTreeMap::new();
-        for (key, held) in over {
-            let holding = by_token.entry(held.token).or_insert_with(|| Holding {
+        for (key, held) in finished {
+            let hold = by_token.entry(held.token).or_insert_with(|| Hold {
                 keys: Vec::new(),
                 token: held.token,
                 lease_ms: held.lease_ms,
@@ -237,13 +237,13 @@ impl Ledger {
                     _ => 0,
                 },
             });
-            holding.keys.push(key);
+            hold.keys.push(key);
         }
-        let mut holdings: Vec<Holding> = by_token.into_values().collect();
-        for holding in &mut holdings {
-            holding.keys.sort_unstable();
+        let mut holds: Vec<Hold> = by_token.into_values().collect();
+        for hold in &mut holds {
+            hold.keys.sort_unstable();
         }
-        holdings
+        holds
     }
 }
 
@@ -262,9 +262,9 @@ mod tests {
         Command::Release { key, token }
     }
 
-    fn seen(holdings: &[Holding]) -> Vec<(u64, Since, End)> {
-        let seen = |holding: &Holding| (holding.token, holding.since, holding.end);
-        holdings.iter().map(seen).collect()
+    fn seen(holds: &[Hold]) -> Vec<(u64, Since, End)> {
+        let seen = |hold: &Hold| (hold.token, hold.since, hold.end);
+        holds.iter().map(seen).collect()
     }
 
     #[test]
@@ -277,7 +277,7 @@ mod tests {
         assert_eq!(ledger.apply(8, grant(KEY)), []);
         assert_eq!(ledger.apply(9, release(KEY, 8)), []);
         assert_eq!(ledger.apply(10, release(b"other", 7)), []);
-        let holding = Holding {
+        let hold = Hold {
             keys: vec![KEY.into()],
             token: 7,
             lease_ms: Some(9),
@@ -285,10 +285,10 @@ mod tests {
             end: End::Released(Some(4_000)),
             set_back_ms: 0,
         };
-        assert_eq!(ledger.apply(11, release(KEY, 7)), [holding]);
+        assert_eq!(ledger.apply(11, release(KEY, 7)), [hold]);
         assert_eq!(ledger.apply(12, release(KEY, 7)), []);
         ledger.apply(13, grant(KEY));
-        let over = ledger.apply(
+        let finished = ledger.apply(
             14,
             Command::Expire {
                 key: KEY,
@@ -296,7 +296,7 @@ mod tests {
             },
         );
         let (since, end) = (Since::Granted(Some(4_000)), End::Expired(Some(4_000)));
-        assert_eq!(seen(&over), [(13, since, end)]);
+        assert_eq!(seen(&finished), [(13, since, end)]);
         ledger.apply(15, grant(KEY));
         assert_eq!(seen(&ledger.finish()), [(15, since, End::Held)]);
     }
@@ -307,9 +307,9 @@ mod tests {
         let keys = KeySet::parse(b"\x02\x01a\x01b").expect("a set");
         ledger.apply(1, Command::GrantSet { keys, lease_ms: 9 });
         assert_eq!(ledger.apply(2, grant(b"b")), []);
-        let over = ledger.apply(3, Command::ReleaseSet { keys, token: 1 });
-        assert_eq!(over.len(), 1);
-        assert_eq!(over[0].keys, [Box::from(*b"a"), Box::from(*b"b")]);
+        let finished = ledger.apply(3, Command::ReleaseSet { keys, token: 1 });
+        assert_eq!(finished.len(), 1);
+        assert_eq!(finished[0].keys, [Box::from(*b"a"), Box::from(*b"b")]);
         ledger.apply(4, Command::GrantSet { keys, lease_ms: 9 });
         assert_eq!(ledger.finish()[0].keys.len(), 2);
     }
@@ -317,8 +317,11 @@ mod tests {
     #[test]
     fn infers_compacted_grants_from_release_or_snapshot() {
         let mut ledger = Ledger::new(true);
-        let over = ledger.apply(100, release(KEY, 50));
-        assert_eq!(seen(&over), [(50, Since::BeforeLog, End::Released(None))]);
+        let finished = ledger.apply(100, release(KEY, 50));
+        assert_eq!(
+            seen(&finished),
+            [(50, Since::BeforeLog, End::Released(None))]
+        );
         // Once a key has been seen, an unknown token no longer implies a compacted grant.
         assert_eq!(ledger.apply(101, release(KEY, 50)), []);
         ledger.apply(102, grant(b"other"));
@@ -328,8 +331,11 @@ mod tests {
         assert_eq!(ledger.snapshot_ends(), []);
         // After the snapshot, releases of unknown grants are ignored.
         assert_eq!(ledger.apply(104, release(b"never", 53)), []);
-        let over = ledger.apply(105, release(b"long", 52));
-        assert_eq!(seen(&over), [(52, Since::BeforeLog, End::Released(None))]);
+        let finished = ledger.apply(105, release(b"long", 52));
+        assert_eq!(
+            seen(&finished),
+            [(52, Since::BeforeLog, End::Released(None))]
+        );
         assert_eq!(
             seen(&ledger.finish()),
             [(102, Since::Granted(None), End::Held)]
@@ -342,7 +348,7 @@ mod tests {
         for (index, key) in [(1, b"a"), (2, b"b"), (3, b"c"), (4, b"d")] {
             ledger.apply(index, grant(key));
         }
-        assert_eq!(ledger.begin_anew(), []);
+        assert_eq!(ledger.reset(), []);
         let begun = Since::Granted(None);
         // A new grant, or the release of a newer token, shows that the old hold has ended.
         assert_eq!(
@@ -365,16 +371,16 @@ mod tests {
     fn rejects_grant_of_held_key_after_reset() {
         let mut ledger = Ledger::new(true);
         // A new log also starts with a reset record.
-        assert_eq!(ledger.begin_anew(), []);
+        assert_eq!(ledger.reset(), []);
         assert_eq!(ledger.apply(1, grant(KEY)), []);
         assert_eq!(ledger.apply(2, grant(KEY)), []);
         // A later reset makes earlier grants uncertain until the snapshot lists them.
-        assert_eq!(ledger.begin_anew(), []);
+        assert_eq!(ledger.reset(), []);
         let begun = Since::Granted(None);
-        let over = ledger.apply(10, grant(KEY));
-        assert_eq!(seen(&over), [(1, begun, End::NotInLog)]);
+        let finished = ledger.apply(10, grant(KEY));
+        assert_eq!(seen(&finished), [(1, begun, End::NotInLog)]);
         assert_eq!(ledger.apply(11, grant(KEY)), []);
-        assert_eq!(ledger.begin_anew(), []);
+        assert_eq!(ledger.reset(), []);
         assert_eq!(ledger.snapshot(KEY, 10, 9), []);
         assert_eq!(ledger.snapshot_ends(), []);
         assert_eq!(ledger.apply(20, grant(KEY)), []);
@@ -389,9 +395,9 @@ mod tests {
         ledger.at(Some(4_000));
         ledger.at(None);
         ledger.at(Some(12_000));
-        let over = ledger.apply(2, release(KEY, 1));
-        assert_eq!(over[0].end, End::Released(Some(12_000)));
-        assert_eq!(over[0].set_back_ms, 6_000);
+        let finished = ledger.apply(2, release(KEY, 1));
+        assert_eq!(finished[0].end, End::Released(Some(12_000)));
+        assert_eq!(finished[0].set_back_ms, 6_000);
         ledger.apply(3, grant(KEY));
         assert_eq!(ledger.apply(4, release(KEY, 3))[0].set_back_ms, 0);
     }

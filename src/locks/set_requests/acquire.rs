@@ -3,11 +3,11 @@
 use crate::locks::command::Command;
 use crate::locks::keyset::KeySet;
 use crate::locks::limits::{LEASE_S_MAX, LEASE_S_MIN};
-use crate::locks::parts::{Asked, Part};
+use crate::locks::reservations::{ReserveResult, SetMessage};
 use crate::locks::table::{LockTable, Role};
-use crate::locks::types::{Answer, GrantRef, Origin, Outputs};
+use crate::locks::types::{GrantRef, LockReply, Origin, Outputs};
 
-use super::{SetRequest, State, What};
+use super::{Completion, SetRequest, State};
 
 impl LockTable {
     /// Handles an acquire of all of `keys`. This table must own the first key.
@@ -34,74 +34,86 @@ impl LockTable {
         );
         let now_ms = self.observe(now_ms);
         if self.role != Role::Serving {
-            return self.answer(origin, Answer::NotActive, out);
+            return self.reply(origin, LockReply::NotActive, out);
         }
-        let once = wait_s == 0;
+        let try_once = wait_s == 0;
         let deadlines = self.acquire_deadlines(arrived_ms.min(now_ms), wait_s);
-        if now_ms >= deadlines.give_up_ms {
-            let answer = if once { Answer::Busy } else { Answer::TimedOut };
-            return self.answer(origin, answer, out);
+        if now_ms >= deadlines.timeout_ms {
+            let reply = if try_once {
+                LockReply::Busy
+            } else {
+                LockReply::TimedOut
+            };
+            return self.reply(origin, reply, out);
         }
         let bytes = self.set_requests.key_bytes() + keys.as_bytes().len();
         if self.set_requests.len() >= self.limits.waiters_total
             || bytes > self.limits.set_bytes_total
         {
-            return self.answer(origin, Answer::Busy, out);
+            return self.reply(origin, LockReply::Busy, out);
         }
         let number = self.set_requests.insert(SetRequest {
             origin: Some(origin),
-            state: State::Reserving { asked: 0 },
-            deadline_ms: deadlines.give_up_ms,
-            unknown_ms: deadlines.unknown_ms,
-            once,
+            state: State::Reserving { requested: 0 },
+            deadline_ms: deadlines.timeout_ms,
+            indeterminate_ms: deadlines.indeterminate_ms,
+            try_once,
             lease_s,
             keys: keys.as_bytes().into(),
         });
-        self.ask_for_rest(number, out);
-        self.run_parts(out);
+        self.reserve_remaining(number, out);
+        self.flush_set_messages(out);
     }
 
-    pub(in crate::locks) fn part_reserved(&mut self, number: u32, out: &mut Outputs) {
-        self.ask_for_rest(number, out);
+    pub(in crate::locks) fn on_reserved(&mut self, number: u32, out: &mut Outputs) {
+        self.reserve_remaining(number, out);
     }
 
     /// Reserves the remaining keys one at a time, then proposes the GrantSet. Reserving in
     /// ascending key order prevents deadlock between sets.
-    fn ask_for_rest(&mut self, number: u32, out: &mut Outputs) {
+    fn reserve_remaining(&mut self, number: u32, out: &mut Outputs) {
         let Some(request) = self.set_requests.requests.get_mut(&number) else {
             return;
         };
-        let State::Reserving { mut asked } = request.state else {
+        let State::Reserving { mut requested } = request.state else {
             return;
         };
-        let once = request.once;
+        let try_once = request.try_once;
         // Move the keys out temporarily, so that `self` can be borrowed mutably.
         let encoded = std::mem::take(&mut request.keys);
         let keys = KeySet::known(&encoded);
-        let mut last = Asked::Kept;
-        let mut rest = self.in_order(number, keys).skip(asked);
-        while last == Asked::Kept
-            && let Some((part, key)) = rest.next()
+        let mut last = ReserveResult::Reserved;
+        let mut rest = self.in_order(number, keys).skip(requested);
+        while last == ReserveResult::Reserved
+            && let Some((key_index, key)) = rest.next()
         {
-            asked += 1;
-            let (place, owner) = (self.place(number, part), self.owners.owner(key));
+            requested += 1;
+            let (reservation, owner) =
+                (self.reservation(number, key_index), self.owners.owner(key));
             last = if owner == self.owners.shard {
-                self.ask_for(place, key, once)
+                self.reserve(reservation, key, try_once)
             } else {
                 let key = key.into();
-                self.send_part(owner, Part::Reserve { place, key, once });
-                Asked::InLine
+                self.send_set_message(
+                    owner,
+                    SetMessage::Reserve {
+                        reservation,
+                        key,
+                        try_once,
+                    },
+                );
+                ReserveResult::Queued
             };
         }
         drop(rest);
         if let Some(request) = self.set_requests.requests.get_mut(&number) {
             request.keys = encoded;
-            request.state = State::Reserving { asked };
+            request.state = State::Reserving { requested };
         }
         match last {
-            Asked::Kept => self.propose_set(number, out),
-            Asked::InLine => {}
-            Asked::Refused => self.end_set_request(number, Answer::Busy, out),
+            ReserveResult::Reserved => self.propose_set(number, out),
+            ReserveResult::Queued => {}
+            ReserveResult::Refused => self.end_set_request(number, LockReply::Busy, out),
         }
     }
 
@@ -140,24 +152,24 @@ impl LockTable {
             return;
         }
         request.state = State::Granting;
-        let times = &mut self.set_requests.times;
-        times.remove(&(request.deadline_ms, number));
-        request.deadline_ms = request.unknown_ms;
-        times.insert((request.deadline_ms, number));
+        let deadlines = &mut self.set_requests.deadlines;
+        deadlines.remove(&(request.deadline_ms, number));
+        request.deadline_ms = request.indeterminate_ms;
+        deadlines.insert((request.deadline_ms, number));
         self.stats.in_flight += 1;
         let (keys, lease_ms) = (request.keys(), u32::from(request.lease_s) * 1_000);
         out.proposals.push(Command::GrantSet { keys, lease_ms });
     }
 
-    pub(in crate::locks) fn part_refused(
+    pub(in crate::locks) fn on_refused(
         &mut self,
         number: u32,
-        answer: Answer,
+        reply: LockReply,
         out: &mut Outputs,
     ) {
         let request = self.set_requests.requests.get(&number);
         if request.is_some_and(|r| matches!(r.state, State::Reserving { .. })) {
-            self.end_set_request(number, answer, out);
+            self.end_set_request(number, reply, out);
         }
     }
 
@@ -178,51 +190,51 @@ impl LockTable {
         if let Some(request) = self.set_requests.requests.get_mut(&number) {
             request.state = State::Applying;
         }
-        self.applied_here(index, keys, What::Granted(number), all, out);
+        self.applied_here(index, keys, Completion::Granted(number), all, out);
     }
 
     /// Finds the request whose GrantSet for `keys` is in flight, through its reservation of the
     /// first key.
     fn granting(&self, keys: KeySet<'_>) -> Option<u32> {
         let hash = self.owners.hash_if_owned(keys.first())?;
-        let place = self.kept_for(self.locks.find(hash, keys.first())?)?;
-        let request = self.set_requests.requests.get(&place.set)?;
-        let is_its = place.home == self.owners.shard
+        let reservation = self.reserved_for(self.locks.find(hash, keys.first())?)?;
+        let request = self.set_requests.requests.get(&reservation.set)?;
+        let matches = reservation.home == self.owners.shard
             && request.state == State::Granting
             && *request.keys == *keys.as_bytes();
-        is_its.then_some(place.set)
+        matches.then_some(reservation.set)
     }
 
     /// Replies once every shard has applied the GrantSet. Releases the set if the requester is gone
     /// or a key was not granted.
-    pub(super) fn hand_out_set(&mut self, number: u32, token: u64, all: bool, out: &mut Outputs) {
+    pub(super) fn deliver_set(&mut self, number: u32, token: u64, all: bool, out: &mut Outputs) {
         let Some(request) = self.set_requests.requests.get(&number) else {
             return;
         };
         let in_time = self.now_ms < request.deadline_ms;
         let is_wanted = request.origin.is_some() && in_time && all;
-        let answer = if is_wanted {
+        let reply = if is_wanted {
             let grant = GrantRef::of_set(token);
-            Answer::Acquired { token, grant }
+            LockReply::Acquired { token, grant }
         } else if all {
-            Answer::Indeterminate
-        } else if request.once {
-            Answer::Busy
+            LockReply::Indeterminate
+        } else if request.try_once {
+            LockReply::Busy
         } else {
             // A key was already held, which should not happen. NotActive lets the client retry.
-            Answer::NotActive
+            LockReply::NotActive
         };
-        self.end_set_request(number, answer, out);
+        self.end_set_request(number, reply, out);
         if !is_wanted {
-            self.give_back(token, out);
+            self.release_abandoned_set(token, out);
         }
     }
 
     /// Releases a key set that no client received.
-    fn give_back(&mut self, token: u64, out: &mut Outputs) {
-        self.stats.ghosts += 1;
+    fn release_abandoned_set(&mut self, token: u64, out: &mut Outputs) {
+        self.stats.grants_abandoned += 1;
         #[cfg(feature = "bugs")]
-        if self.bug == Some(crate::locks::TableBug::KeepsGhosts) {
+        if self.bug == Some(crate::locks::TableBug::KeepsAbandonedGrants) {
             return;
         }
         if self.role == Role::Following {
@@ -233,9 +245,9 @@ impl LockTable {
 
     /// Releases a key set whose reply could not be written to the socket.
     pub(in crate::locks) fn undelivered_set(&mut self, token: u64, out: &mut Outputs) {
-        if self.sets.is_untouched(token) {
-            self.give_back(token, out);
-            self.run_parts(out);
+        if self.sets.is_releasable(token) {
+            self.release_abandoned_set(token, out);
+            self.flush_set_messages(out);
         }
     }
 
@@ -243,7 +255,7 @@ impl LockTable {
     pub(in crate::locks) fn dropped_grant_set(
         &mut self,
         keys: KeySet<'_>,
-        answer: Answer,
+        reply: LockReply,
         out: &mut Outputs,
     ) {
         let Some(number) = self.granting(keys) else {
@@ -251,6 +263,6 @@ impl LockTable {
             return;
         };
         self.stats.in_flight -= 1;
-        self.end_set_request(number, answer, out);
+        self.end_set_request(number, reply, out);
     }
 }

@@ -1,5 +1,5 @@
 //! Key set requests on their home shard, the owner of the first key
-//! (`docs/adr/0012-sets-of-keys.md`).
+//! (`docs/adr/0012-key-sets.md`).
 
 mod acquire;
 mod release;
@@ -7,14 +7,14 @@ mod release;
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::locks::keyset::KeySet;
-use crate::locks::parts::{Part, Place};
+use crate::locks::reservations::{Reservation, SetMessage};
 use crate::locks::table::LockTable;
-use crate::locks::types::{Answer, Origin, Outputs};
+use crate::locks::types::{LockReply, Origin, Outputs};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// An acquire that has requested its first `asked` keys and is waiting for the last of them.
-    Reserving { asked: usize },
+    /// An acquire that has requested its first `requested` keys and is waiting for the last of them.
+    Reserving { requested: usize },
     /// An acquire whose GrantSet is in flight.
     Granting,
     /// An acquire whose GrantSet is applied here, and not yet on every shard.
@@ -34,10 +34,10 @@ struct SetRequest {
     /// `None` after the reply or a disconnect.
     origin: Option<Origin>,
     state: State,
-    /// When the request times out. Moved to `unknown_ms` once its GrantSet is proposed.
+    /// When the request times out. Moved to `indeterminate_ms` once its GrantSet is proposed.
     deadline_ms: u64,
-    unknown_ms: u64,
-    once: bool,
+    indeterminate_ms: u64,
+    try_once: bool,
     lease_s: u8,
     keys: Box<[u8]>,
 }
@@ -52,7 +52,7 @@ impl SetRequest {
 #[derive(Debug, Default)]
 struct Progress {
     /// The action once all shards have applied it; `None` until this shard has.
-    what: Option<What>,
+    completion: Option<Completion>,
     /// The number of other shards involved. `seen` counts those that have reported.
     needed: usize,
     seen: usize,
@@ -61,7 +61,7 @@ struct Progress {
 }
 
 #[derive(Debug)]
-enum What {
+enum Completion {
     Granted(u32),
     Removed {
         token: u64,
@@ -77,7 +77,7 @@ pub(in crate::locks) struct SetRequests {
     last: u32,
     requests: BTreeMap<u32, SetRequest>,
     by_origin: BTreeMap<Origin, u32>,
-    times: BTreeSet<(u64, u32)>,
+    deadlines: BTreeSet<(u64, u32)>,
     progress: BTreeMap<u64, Progress>,
     key_bytes: usize,
 }
@@ -97,21 +97,24 @@ impl SetRequests {
     }
 
     pub(in crate::locks) fn timers(&self) -> usize {
-        self.times.len()
+        self.deadlines.len()
     }
 
     pub(in crate::locks) fn next_deadline_ms(&self) -> Option<u64> {
-        self.times.first().map(|&(at_ms, _)| at_ms)
+        self.deadlines.first().map(|&(at_ms, _)| at_ms)
     }
 
     pub(in crate::locks) fn pop_due(&mut self, now_ms: u64) -> Option<u32> {
-        let (_, number) = *self.times.first().filter(|&&(at_ms, _)| at_ms <= now_ms)?;
-        self.times.pop_first();
+        let (_, number) = *self
+            .deadlines
+            .first()
+            .filter(|&&(at_ms, _)| at_ms <= now_ms)?;
+        self.deadlines.pop_first();
         Some(number)
     }
 
     /// Whether the request's GrantSet is proposed but not yet applied on every shard.
-    pub(in crate::locks) fn is_in_log(&self, number: u32) -> bool {
+    pub(in crate::locks) fn is_in_flight(&self, number: u32) -> bool {
         let request = self.requests.get(&number);
         request.is_some_and(|r| matches!(r.state, State::Granting | State::Applying))
     }
@@ -126,7 +129,11 @@ impl SetRequests {
 
     /// Discards other shards' reports about `index` if no request is waiting for them.
     pub(in crate::locks) fn forget_reports(&mut self, index: u64) {
-        if self.progress.get(&index).is_some_and(|p| p.what.is_none()) {
+        if self
+            .progress
+            .get(&index)
+            .is_some_and(|p| p.completion.is_none())
+        {
             self.progress.remove(&index);
         }
     }
@@ -138,10 +145,10 @@ impl SetRequests {
 
     /// The duplicate releases waiting for other shards to apply the removal of `token`, or `None`
     /// if no such removal is pending.
-    fn behind_removal(&mut self, token: u64) -> Option<&mut Vec<u32>> {
-        let mut under_way = self.progress.values_mut();
-        under_way.find_map(|progress| match &mut progress.what {
-            Some(What::Removed {
+    fn parked_on_removal(&mut self, token: u64) -> Option<&mut Vec<u32>> {
+        let mut pending = self.progress.values_mut();
+        pending.find_map(|progress| match &mut progress.completion {
+            Some(Completion::Removed {
                 token: of, parked, ..
             }) if *of == token => Some(parked),
             _ => None,
@@ -155,7 +162,7 @@ impl SetRequests {
             number = number.wrapping_add(1);
         }
         self.last = number;
-        self.times.insert((request.deadline_ms, number));
+        self.deadlines.insert((request.deadline_ms, number));
         if let Some(origin) = request.origin {
             self.by_origin.insert(origin, number);
         }
@@ -171,9 +178,9 @@ impl SetRequests {
     }
 
     /// Detaches the request from its client and cancels its timer. Returns the client's origin.
-    fn let_go(&mut self, number: u32) -> Option<Origin> {
+    fn detach(&mut self, number: u32) -> Option<Origin> {
         let request = self.requests.get_mut(&number)?;
-        self.times.remove(&(request.deadline_ms, number));
+        self.deadlines.remove(&(request.deadline_ms, number));
         let origin = request.origin.take()?;
         self.by_origin.remove(&origin);
         Some(origin)
@@ -185,31 +192,31 @@ impl SetRequests {
 }
 
 impl LockTable {
-    fn place(&self, number: u32, part: usize) -> Place {
-        Place {
+    fn reservation(&self, number: u32, key_index: usize) -> Reservation {
+        Reservation {
             home: self.owners.shard,
             set: number,
             // A set has at most 16 keys.
-            part: part as u8,
+            key_index: key_index as u8,
         }
     }
 
     /// Replies if the client is still waiting, then removes the request and its reservations.
-    fn end_set_request(&mut self, number: u32, answer: Answer, out: &mut Outputs) {
-        if let Some(origin) = self.set_requests.let_go(number) {
-            self.answer(origin, answer, out);
+    fn end_set_request(&mut self, number: u32, reply: LockReply, out: &mut Outputs) {
+        if let Some(origin) = self.set_requests.detach(number) {
+            self.reply(origin, reply, out);
         }
-        self.forget_set_request(number, Some(out));
+        self.remove_set_request(number, Some(out));
     }
 
     /// Removes a request and cancels its reservations. Without `out`, even local cancellations are
     /// queued as messages.
-    fn forget_set_request(&mut self, number: u32, mut out: Option<&mut Outputs>) {
+    fn remove_set_request(&mut self, number: u32, mut out: Option<&mut Outputs>) {
         let Some(request) = self.set_requests.remove(number) else {
             return;
         };
-        let asked = match request.state {
-            State::Reserving { asked } => asked,
+        let requested = match request.state {
+            State::Reserving { requested } => requested,
             State::Granting | State::Applying => request.keys().len(),
             State::Parked => {
                 self.stats.parked_releases -= 1;
@@ -218,17 +225,18 @@ impl LockTable {
             State::Releasing | State::Checking { .. } => 0,
         };
         #[cfg(feature = "bugs")]
-        let asked = match self.bug {
+        let requested = match self.bug {
             Some(crate::locks::TableBug::ReservesOutOfOrder) => usize::MAX,
-            _ => asked,
+            _ => requested,
         };
-        for (part, key) in request.keys().iter().enumerate().take(asked) {
-            let (place, owner) = (self.place(number, part), self.owners.owner(key));
+        for (key_index, key) in request.keys().iter().enumerate().take(requested) {
+            let (reservation, owner) =
+                (self.reservation(number, key_index), self.owners.owner(key));
             match &mut out {
-                Some(out) if owner == self.owners.shard => self.withdraw(place, key, out),
+                Some(out) if owner == self.owners.shard => self.withdraw(reservation, key, out),
                 _ => {
                     let key = key.into();
-                    self.send_part(owner, Part::Withdraw { place, key });
+                    self.send_set_message(owner, SetMessage::Withdraw { reservation, key });
                 }
             }
         }
@@ -238,7 +246,7 @@ impl LockTable {
         &mut self,
         index: u64,
         keys: KeySet<'_>,
-        what: What,
+        completion: Completion,
         all: bool,
         out: &mut Outputs,
     ) {
@@ -247,55 +255,58 @@ impl LockTable {
         others.sort_unstable();
         others.dedup();
         #[cfg(feature = "bugs")]
-        if self.bug == Some(crate::locks::TableBug::AnswersBeforeAllApplied) {
+        if self.bug == Some(crate::locks::TableBug::RepliesBeforeAllApplied) {
             others.clear();
         }
         let progress = self.set_requests.progress.entry(index).or_default();
         progress.all = all && (progress.seen == 0 || progress.all);
-        progress.what = Some(what);
+        progress.completion = Some(completion);
         progress.needed = others.len();
         self.finish_if_applied(index, out);
     }
 
-    pub(in crate::locks) fn part_applied(&mut self, index: u64, all: bool, out: &mut Outputs) {
+    pub(in crate::locks) fn on_applied(&mut self, index: u64, all: bool, out: &mut Outputs) {
         let is_known = self.set_requests.progress.contains_key(&index);
         if !is_known && index <= self.applied_index {
             // No request is waiting for this entry.
             return;
         }
         let progress = self.set_requests.progress.entry(index).or_default();
-        let is_first = progress.seen == 0 && progress.what.is_none();
+        let is_first = progress.seen == 0 && progress.completion.is_none();
         progress.all = all && (is_first || progress.all);
         progress.seen += 1;
         self.finish_if_applied(index, out);
     }
 
     fn finish_if_applied(&mut self, index: u64, out: &mut Outputs) {
-        let is_done = |p: &Progress| p.what.is_some() && p.seen >= p.needed;
+        let is_done = |p: &Progress| p.completion.is_some() && p.seen >= p.needed;
         if !self.set_requests.progress.get(&index).is_some_and(is_done) {
             return;
         }
-        let Some(Progress { what, all, .. }) = self.set_requests.progress.remove(&index) else {
+        let Some(Progress {
+            completion, all, ..
+        }) = self.set_requests.progress.remove(&index)
+        else {
             return;
         };
-        match what {
-            Some(What::Granted(number)) => self.hand_out_set(number, index, all, out),
-            Some(What::Removed {
+        match completion {
+            Some(Completion::Granted(number)) => self.deliver_set(number, index, all, out),
+            Some(Completion::Removed {
                 releaser,
                 parked,
                 was_held,
                 ..
             }) => {
-                let answer = if was_held {
-                    Answer::Released
+                let reply = if was_held {
+                    LockReply::Released
                 } else {
-                    Answer::NotFound
+                    LockReply::NotFound
                 };
                 if let Some(releaser) = releaser {
-                    self.end_set_request(releaser, answer, out);
+                    self.end_set_request(releaser, reply, out);
                 }
                 for number in parked {
-                    self.end_set_request(number, Answer::NotFound, out);
+                    self.end_set_request(number, LockReply::NotFound, out);
                 }
             }
             None => {}
@@ -305,22 +316,22 @@ impl LockTable {
 
 impl LockTable {
     /// Handles a request's deadline.
-    pub(in crate::locks) fn set_time_up(&mut self, number: u32, out: &mut Outputs) {
+    pub(in crate::locks) fn time_out_set(&mut self, number: u32, out: &mut Outputs) {
         let Some(request) = self.set_requests.requests.get(&number) else {
             return;
         };
         match request.state {
-            State::Reserving { .. } if request.once => {
-                self.end_set_request(number, Answer::Busy, out);
+            State::Reserving { .. } if request.try_once => {
+                self.end_set_request(number, LockReply::Busy, out);
             }
-            State::Reserving { .. } => self.end_set_request(number, Answer::TimedOut, out),
+            State::Reserving { .. } => self.end_set_request(number, LockReply::TimedOut, out),
             State::Granting | State::Applying => {
-                if let Some(origin) = self.set_requests.let_go(number) {
-                    self.answer(origin, Answer::Indeterminate, out);
+                if let Some(origin) = self.set_requests.detach(number) {
+                    self.reply(origin, LockReply::Indeterminate, out);
                 }
             }
             State::Releasing | State::Parked | State::Checking { .. } => {
-                self.end_set_request(number, Answer::Indeterminate, out);
+                self.end_set_request(number, LockReply::Indeterminate, out);
             }
         }
     }
@@ -331,16 +342,16 @@ impl LockTable {
             return;
         };
         self.stats.disconnected += 1;
-        self.set_requests.let_go(number);
-        if !self.set_requests.is_in_log(number) {
-            self.forget_set_request(number, None);
+        self.set_requests.detach(number);
+        if !self.set_requests.is_in_flight(number) {
+            self.remove_set_request(number, None);
         }
     }
 
     /// Fails the acquires that are still reserving keys, for a graceful shutdown.
     pub(in crate::locks) fn stop_sets(&mut self, out: &mut Outputs) {
         for number in self.set_requests.numbers() {
-            self.part_refused(number, Answer::NotActive, out);
+            self.on_refused(number, LockReply::NotActive, out);
         }
     }
 
@@ -352,10 +363,10 @@ impl LockTable {
             };
             match request.state {
                 State::Reserving { .. } | State::Checking { .. } => {
-                    self.end_set_request(number, Answer::NotActive, out);
+                    self.end_set_request(number, LockReply::NotActive, out);
                 }
                 State::Releasing | State::Parked => {
-                    self.end_set_request(number, Answer::Indeterminate, out);
+                    self.end_set_request(number, LockReply::Indeterminate, out);
                 }
                 // These keep waiting for the outcome of their GrantSet.
                 State::Granting | State::Applying => {}
@@ -366,14 +377,14 @@ impl LockTable {
     /// Replies Indeterminate to all requests, before a snapshot replaces the table.
     pub(in crate::locks) fn abandon_sets(&mut self, out: &mut Outputs) {
         for number in self.set_requests.numbers() {
-            self.end_set_request(number, Answer::Indeterminate, out);
+            self.end_set_request(number, LockReply::Indeterminate, out);
         }
-        self.parts.clear();
+        self.set_messages.clear();
     }
 
-    pub(in crate::locks) fn releases_parts(&self) -> bool {
+    pub(in crate::locks) fn allows_partial_release(&self) -> bool {
         #[cfg(feature = "bugs")]
-        if self.bug == Some(crate::locks::TableBug::ReleasesAPart) {
+        if self.bug == Some(crate::locks::TableBug::ReleasesPartOfSet) {
             return true;
         }
         false

@@ -1,12 +1,12 @@
 //! Releasing key sets.
 
 use crate::locks::keyset::KeySet;
-use crate::locks::limits::RELEASE_ANSWER_MS;
-use crate::locks::parts::Part;
+use crate::locks::limits::RELEASE_REPLY_MS;
+use crate::locks::reservations::SetMessage;
 use crate::locks::table::{LockTable, Role};
-use crate::locks::types::{Answer, Origin, Outputs};
+use crate::locks::types::{LockReply, Origin, Outputs};
 
-use super::{SetRequest, State, What};
+use super::{Completion, SetRequest, State};
 
 impl LockTable {
     /// Handles a release of all of `keys`. This table must own the first key.
@@ -23,15 +23,15 @@ impl LockTable {
     ) {
         let now_ms = self.observe(now_ms);
         if self.role == Role::Following {
-            return self.answer(origin, Answer::NotActive, out);
+            return self.reply(origin, LockReply::NotActive, out);
         }
-        let deadline_ms = arrived_ms.min(now_ms).saturating_add(RELEASE_ANSWER_MS);
+        let deadline_ms = arrived_ms.min(now_ms).saturating_add(RELEASE_REPLY_MS);
         let mut request = SetRequest {
             origin: Some(origin),
             state: State::Releasing,
             deadline_ms,
-            unknown_ms: deadline_ms,
-            once: false,
+            indeterminate_ms: deadline_ms,
+            try_once: false,
             lease_s: 0,
             keys: keys.as_bytes().into(),
         };
@@ -39,31 +39,31 @@ impl LockTable {
             Some(of) if of != keys => {
                 // Tokens are unique, so only keys of that set can be held with this one.
                 let shares = of.iter().any(|key| keys.iter().any(|other| other == key));
-                let answer = match shares {
-                    true => Answer::GroupMismatch,
-                    false => Answer::NotFound,
+                let reply = match shares {
+                    true => LockReply::GroupMismatch,
+                    false => LockReply::NotFound,
                 };
-                self.answer(origin, answer, out);
+                self.reply(origin, reply, out);
             }
-            Some(_) if self.sets.is_untouched(token) => {
+            Some(_) if self.sets.is_releasable(token) => {
                 let number = self.set_requests.insert(request);
                 self.propose_set_release(token, Some(number), out);
-                self.run_parts(out);
+                self.flush_set_messages(out);
             }
             // Do not check while the set's removal is partly applied: a lagging shard would report
             // the token as current.
-            None if self.set_requests.behind_removal(token).is_none() => {
+            None if self.set_requests.parked_on_removal(token).is_none() => {
                 self.check_token(request, token, out);
             }
             _ if self.stats.parked_releases >= self.limits.parked_releases as u64 => {
                 // The outcome of the in-flight removal is unknown, and a retry is harmless.
-                self.answer(origin, Answer::Indeterminate, out);
+                self.reply(origin, LockReply::Indeterminate, out);
             }
             _ => {
                 request.state = State::Parked;
                 self.stats.parked_releases += 1;
                 let number = self.set_requests.insert(request);
-                match self.set_requests.behind_removal(token) {
+                match self.set_requests.parked_on_removal(token) {
                     Some(parked) => parked.push(number),
                     None => self.sets.park(token, number),
                 }
@@ -81,12 +81,20 @@ impl LockTable {
             is_current: false,
         };
         let number = self.set_requests.insert(request);
-        for (part, key) in keys.iter().enumerate() {
-            let (place, owner) = (self.place(number, part), self.owners.owner(key));
+        for (key_index, key) in keys.iter().enumerate() {
+            let (reservation, owner) =
+                (self.reservation(number, key_index), self.owners.owner(key));
             let key = key.into();
-            self.send_part(owner, Part::Check { place, key, token });
+            self.send_set_message(
+                owner,
+                SetMessage::Check {
+                    reservation,
+                    key,
+                    token,
+                },
+            );
         }
-        self.run_parts(out);
+        self.flush_set_messages(out);
     }
 
     /// Releases the lock `key`, or the key set that starts with it. Peer and admin releases use
@@ -116,7 +124,7 @@ impl LockTable {
         }
     }
 
-    pub(in crate::locks) fn part_checked(
+    pub(in crate::locks) fn on_checked(
         &mut self,
         number: u32,
         is_current: bool,
@@ -135,12 +143,12 @@ impl LockTable {
         *left -= 1;
         *any |= is_current;
         if *left == 0 {
-            let answer = if *any {
-                Answer::GroupMismatch
+            let reply = if *any {
+                LockReply::GroupMismatch
             } else {
-                Answer::NotFound
+                LockReply::NotFound
             };
-            self.end_set_request(number, answer, out);
+            self.end_set_request(number, reply, out);
         }
     }
 
@@ -153,17 +161,17 @@ impl LockTable {
         was_held: bool,
         out: &mut Outputs,
     ) {
-        let what = What::Removed {
+        let completion = Completion::Removed {
             token,
             releaser,
             parked,
             was_held,
         };
-        self.applied_here(index, keys, what, true, out);
+        self.applied_here(index, keys, completion, true, out);
     }
 
     /// Replies Indeterminate to a release.
     pub(in crate::locks) fn release_unknown(&mut self, number: u32, out: &mut Outputs) {
-        self.end_set_request(number, Answer::Indeterminate, out);
+        self.end_set_request(number, LockReply::Indeterminate, out);
     }
 }

@@ -7,7 +7,7 @@ use ticketing_raftlog::raft::{Config, ConfigEntry};
 use ticketing_raftlog::{DataDir, EntryKind, NodeId, OpenOptions, Term, blocking};
 
 use super::*;
-use crate::channels::{Doorbell, lane};
+use crate::channels::{Doorbell, channel};
 
 /// A log of several segments, and the last index of each of its batches.
 fn log() -> (tempfile::TempDir, DataDir, Log, Vec<LogIndex>) {
@@ -38,25 +38,25 @@ const POLICY: SnapshotPolicy = SnapshotPolicy {
 };
 
 fn snapshots(log: &Log) -> Snapshots {
-    let (_, from_shards) = lane(1, &Doorbell::new());
+    let (_, from_shards) = channel(1, &Doorbell::new());
     Snapshots::new(POLICY, from_shards, 1, log)
 }
 
-/// Starts a snapshot and fails it with a full disk. With `is_pressed`, segment allocation also
+/// Starts a snapshot and fails it with a full disk. With `is_disk_full`, segment allocation also
 /// fails while it runs.
-fn fails(snapshots: &mut Snapshots, log: &Log, index: LogIndex, is_pressed: bool) {
+fn fails(snapshots: &mut Snapshots, log: &Log, index: LogIndex, is_disk_full: bool) {
     let config = ConfigEntry {
         index: LogIndex(0),
         config: Config::new(&[NodeId([1; 16])], &[]).expect("one voter"),
     };
     snapshots.begin(log.snapshot_spec(index, config));
-    if is_pressed {
-        snapshots.press();
+    if is_disk_full {
+        snapshots.on_disk_full();
     }
     let full = io::Error::from(io::ErrorKind::StorageFull);
     snapshots.job = Some(Box::pin(ready(Done::Written(Err(full)))));
     let mut cx = Context::from_waker(Waker::noop());
-    let counters = ConsensusCounters::default();
+    let counters = ReplicaCounters::default();
     let failed = snapshots.poll_job(&mut cx, NOW_MS, log, &counters);
     assert!(matches!(failed, Poll::Ready(None)));
     assert!(matches!(snapshots.state, State::Discarding(1)));
@@ -67,26 +67,26 @@ const NOW_MS: u64 = 10_000;
 
 #[test]
 fn gives_up_only_after_failing_with_the_reserve() {
-    let (_dir, _folder, log, batches) = log();
+    let (_dir, _data_dir, log, batches) = log();
     let last = batches[batches.len() - 1];
-    for pressed_while_taken in [false, true] {
+    for fills_meanwhile in [false, true] {
         let mut snapshots = snapshots(&log);
-        fails(&mut snapshots, &log, last, pressed_while_taken);
+        fails(&mut snapshots, &log, last, fills_meanwhile);
         assert!(
-            !snapshots.are_no_help(&log),
+            !snapshots.cannot_free_space(&log),
             "the reserve has not been tried"
         );
-        if !pressed_while_taken {
+        if !fills_meanwhile {
             assert!(!snapshots.is_waiting(NOW_MS, &log), "the retry is delayed");
-            snapshots.press();
+            snapshots.on_disk_full();
         }
         assert!(
             snapshots.is_waiting(NOW_MS, &log),
             "a full disk retries immediately with the reserve"
         );
         fails(&mut snapshots, &log, last, false);
-        assert!(snapshots.are_no_help(&log));
-        snapshots.press();
+        assert!(snapshots.cannot_free_space(&log));
+        snapshots.on_disk_full();
         assert!(!snapshots.is_waiting(NOW_MS, &log));
         assert!(snapshots.is_waiting(NOW_MS + SNAPSHOT_RETRY_MS, &log));
     }
@@ -94,10 +94,11 @@ fn gives_up_only_after_failing_with_the_reserve() {
 
 #[test]
 fn retention_limit_applies_per_peer() {
-    let (_dir, _folder, log, batches) = log();
+    let (_dir, _data_dir, log, batches) = log();
     let last = batches[batches.len() - 1];
     let (far, near) = (batches[1], batches[8]);
-    let up_to = |needed: &[LogIndex], most| goes_up_to(&log, last, needed.iter().copied(), most);
+    let up_to =
+        |needed: &[LogIndex], max| compaction_index(&log, last, needed.iter().copied(), max);
     let far_bytes = log.bytes_after(far);
     assert_eq!(up_to(&[], u64::MAX), last);
     assert_eq!(up_to(&[near, far], far_bytes), far);
@@ -107,7 +108,7 @@ fn retention_limit_applies_per_peer() {
 
 #[test]
 fn retention_scales_with_snapshot_size() {
-    let (_dir, _folder, log, _) = log();
+    let (_dir, _data_dir, log, _) = log();
     let kept = |bytes, needs_segments| log_for_peers(&POLICY, bytes, &log, needs_segments);
     assert_eq!(kept(10, false), POLICY.log_bytes * LOG_KEPT_FOR_PEERS);
     assert_eq!(kept(5_000, false), 5_000 * LOG_KEPT_FOR_PEERS);

@@ -53,7 +53,7 @@ fn terms(tail: &Tail, log: &Log, first: LogIndex, count: u64) -> Option<Vec<u64>
 
 #[test]
 fn truncation_is_visible_before_it_is_written() {
-    let (_dir, _folder, mut log, first) = log();
+    let (_dir, _data_dir, mut log, first) = log();
     let mut tail = Tail::new(true);
     assert_eq!(terms(&tail, &log, first, 5), Some(vec![1; 5]));
     assert_eq!(tail.stale_from(), LogIndex(u64::MAX));
@@ -104,15 +104,15 @@ fn truncation_is_visible_before_it_is_written() {
 
 #[test]
 fn discarding_a_batch_discards_its_successors() {
-    let (_dir, _folder, log, first) = log();
+    let (_dir, _data_dir, log, first) = log();
     let mut tail = Tail::new(true);
     tail.push(Op::Entries(entries(first.plus(5), 1, 2)), Epoch(0));
-    let left_out = tail.next_batch(&log, &mut Vec::new()).expect("a batch");
-    assert_eq!(left_out.first_index(), first.plus(5));
+    let discarded = tail.next_batch(&log, &mut Vec::new()).expect("a batch");
+    assert_eq!(discarded.first_index(), first.plus(5));
     // This entry arrives while the batch is waiting for a segment.
     tail.push(Op::Entries(entries(first.plus(7), 1, 1)), Epoch(0));
-    drop(left_out);
-    tail.leave_out();
+    drop(discarded);
+    tail.discard();
     assert!(tail.next_batch(&log, &mut Vec::new()).is_none());
     assert_eq!(terms(&tail, &log, first, 5), Some(vec![1; 5]));
     assert_eq!(terms(&tail, &log, first.plus(5), 1), None);
@@ -121,7 +121,7 @@ fn discarding_a_batch_discards_its_successors() {
 #[test]
 #[should_panic(expected = "at their own indexes")]
 fn panics_on_an_index_gap() {
-    let (_dir, _folder, log, first) = log();
+    let (_dir, _data_dir, log, first) = log();
     let mut tail = Tail::new(true);
     tail.push(Op::Entries(entries(first.plus(7), 1, 1)), Epoch(0));
     tail.next_batch(&log, &mut Vec::new());
@@ -129,7 +129,7 @@ fn panics_on_an_index_gap() {
 
 #[test]
 fn pending_reset_hides_the_file() {
-    let (_dir, _folder, log, first) = log();
+    let (_dir, _data_dir, log, first) = log();
     let mut tail = Tail::new(true);
     let control = Control::Reset {
         index: first.plus(1),
@@ -145,17 +145,17 @@ fn pending_reset_hides_the_file() {
 #[test]
 fn reset_is_written_first_and_alone() {
     for is_written in [false, true] {
-        let (_dir, _folder, mut log, first) = log();
+        let (_dir, _data_dir, mut log, first) = log();
         let mut tail = Tail::new(true);
-        let behind = first.plus(5);
-        tail.push(Op::Entries(entries(behind, 1, 2)), Epoch(0));
+        let next = first.plus(5);
+        tail.push(Op::Entries(entries(next, 1, 2)), Epoch(0));
         // This batch is being written if `is_written`, and otherwise blocked by a full disk.
         let batch = tail.next_batch(&log, &mut Vec::new()).expect("a batch");
-        tail.push(Op::Entries(entries(behind.plus(2), 1, 2)), Epoch(0));
+        tail.push(Op::Entries(entries(next.plus(2), 1, 2)), Epoch(0));
         let index = first.plus(90);
-        tail.begin_anew(index, Term(3), Epoch(1), is_written);
+        tail.reset(index, Term(3), Epoch(1), is_written);
         tail.push(Op::Entries(entries(index.next(), 3, 2)), Epoch(1));
-        assert_eq!(tail.anew_behind(), Some(index));
+        assert_eq!(tail.pending_reset(), Some(index));
         if is_written {
             let write = sealed(&mut log, batch);
             blocking::append(&mut log, write).expect("appended");
@@ -164,14 +164,14 @@ fn reset_is_written_first_and_alone() {
         let reset = tail.next_batch(&log, &mut Vec::new()).expect("a batch");
         assert_eq!((reset.entries(), reset.next_index()), (0, index.next()));
         assert_eq!(
-            tail.anew_behind(),
+            tail.pending_reset(),
             Some(index),
             "the reset is pending until written"
         );
         let write = sealed(&mut log, reset);
         blocking::append(&mut log, write).expect("appended");
         assert_eq!(tail.written(), Epoch(1));
-        assert_eq!(tail.anew_behind(), None);
+        assert_eq!(tail.pending_reset(), None);
         write_next(&mut tail, &mut log);
         assert_eq!(log.index().base(), index);
         assert_eq!(terms(&tail, &log, index.next(), 2), Some(vec![3; 2]));
@@ -196,11 +196,11 @@ fn entries_that_fit_still_fit_after_more_are_queued() {
             records: records.into(),
         }
     };
-    let (mut had_room, mut had_none) = (0, 0);
+    let (mut fitted, mut did_not_fit) = (0, 0);
     for has_spare in [false, true] {
         for blocks_used in 0..14 {
             for count in [1, 30, 100, 200] {
-                let (_dir, _folder, mut log, first) = log();
+                let (_dir, _data_dir, mut log, first) = log();
                 for at in 0..blocks_used {
                     let mut tail = Tail::new(false);
                     tail.push(Op::Entries(run(first.plus(5 + at), 1)), Epoch(0));
@@ -212,11 +212,11 @@ fn entries_that_fit_still_fit_after_more_are_queued() {
                 let mut tail = Tail::new(false);
                 let waits = log.next_index();
                 tail.push(Op::Entries(run(waits, count)), Epoch(0));
-                if !tail.has_room(&log) {
-                    had_none += 1;
+                if !tail.has_space(&log) {
+                    did_not_fit += 1;
                     continue;
                 }
-                had_room += 1;
+                fitted += 1;
                 tail.push(Op::Entries(run(waits.plus(count), 2_000)), Epoch(0));
                 while log.next_index() < waits.plus(count) {
                     write_next(&mut tail, &mut log);
@@ -224,12 +224,12 @@ fn entries_that_fit_still_fit_after_more_are_queued() {
             }
         }
     }
-    assert!(had_room > 20 && had_none > 20, "{had_room}, {had_none}");
+    assert!(fitted > 20 && did_not_fit > 20, "{fitted}, {did_not_fit}");
 }
 
 #[test]
 fn truncates_unwritten_entries() {
-    let (_dir, _folder, log, first) = log();
+    let (_dir, _data_dir, log, first) = log();
     let mut tail = Tail::new(true);
     tail.push(Op::Entries(entries(first.plus(5), 1, 3)), Epoch(0));
     let control = Control::Truncate {
@@ -258,11 +258,11 @@ fn write_next(tail: &mut Tail, log: &mut Log) {
 
 #[test]
 fn caches_recent_entries_until_truncated() {
-    let (_dir, _folder, mut log, first) = log();
+    let (_dir, _data_dir, mut log, first) = log();
     let mut tail = Tail::new(true);
-    let behind = first.plus(5);
-    append(&mut tail, &mut log, behind, 2, 3);
-    append(&mut tail, &mut log, behind.plus(3), 2, 2);
+    let next = first.plus(5);
+    append(&mut tail, &mut log, next, 2, 3);
+    append(&mut tail, &mut log, next.plus(3), 2, 2);
     let held = |tail: &Tail, at: LogIndex, last: LogIndex| {
         let bytes = tail.held(at, last)?;
         let mut found = Vec::new();
@@ -274,26 +274,20 @@ fn caches_recent_entries_until_truncated() {
         Some(found)
     };
     assert_eq!(
-        held(&tail, first, behind),
+        held(&tail, first, next),
         None,
         "written before the cache existed"
     );
     assert_eq!(
-        held(&tail, behind, behind.plus(9)),
+        held(&tail, next, next.plus(9)),
         Some(vec![(5, 2), (6, 2), (7, 2)])
     );
-    assert_eq!(
-        held(&tail, behind.plus(1), behind.plus(1)),
-        Some(vec![(6, 2)])
-    );
-    assert_eq!(
-        held(&tail, behind.plus(4), behind.plus(9)),
-        Some(vec![(9, 2)])
-    );
-    assert_eq!(held(&tail, behind.plus(5), behind.plus(9)), None);
+    assert_eq!(held(&tail, next.plus(1), next.plus(1)), Some(vec![(6, 2)]));
+    assert_eq!(held(&tail, next.plus(4), next.plus(9)), Some(vec![(9, 2)]));
+    assert_eq!(held(&tail, next.plus(5), next.plus(9)), None);
 
     // Truncate in the middle of a cached batch, and check before and after the write.
-    let from = behind.plus(1);
+    let from = next.plus(1);
     let control = Control::Truncate {
         from,
         previous_term: Term(2),
@@ -304,9 +298,9 @@ fn caches_recent_entries_until_truncated() {
         if written {
             write_next(&mut tail, &mut log);
         }
-        assert_eq!(held(&tail, behind, behind.plus(9)), Some(vec![(5, 2)]));
-        assert_eq!(held(&tail, from, behind.plus(9)), Some(vec![(6, 3)]));
-        assert_eq!(held(&tail, behind.plus(2), behind.plus(9)), None);
+        assert_eq!(held(&tail, next, next.plus(9)), Some(vec![(5, 2)]));
+        assert_eq!(held(&tail, from, next.plus(9)), Some(vec![(6, 3)]));
+        assert_eq!(held(&tail, next.plus(2), next.plus(9)), None);
         assert_eq!(
             terms(&tail, &log, first, 7),
             Some(vec![1, 1, 1, 1, 1, 2, 3])
@@ -316,23 +310,20 @@ fn caches_recent_entries_until_truncated() {
 
     // A reset clears the whole cache, even if the snapshot's index is within it.
     let control = Control::Reset {
-        index: behind.plus(1),
+        index: next.plus(1),
         term: Term(3),
     };
     tail.push(Op::Control(control), Epoch(3));
-    assert_eq!(held(&tail, behind, behind.plus(9)), None);
+    assert_eq!(held(&tail, next, next.plus(9)), None);
     write_next(&mut tail, &mut log);
-    assert_eq!(held(&tail, behind, behind.plus(9)), None);
-    append(&mut tail, &mut log, behind.plus(2), 4, 1);
-    assert_eq!(
-        held(&tail, behind.plus(2), behind.plus(9)),
-        Some(vec![(7, 4)])
-    );
+    assert_eq!(held(&tail, next, next.plus(9)), None);
+    append(&mut tail, &mut log, next.plus(2), 4, 1);
+    assert_eq!(held(&tail, next.plus(2), next.plus(9)), Some(vec![(7, 4)]));
 }
 
 #[test]
 fn cache_respects_its_limit() {
-    let (_dir, _folder, mut log, first) = log();
+    let (_dir, _data_dir, mut log, first) = log();
     let mut keeps_none = Tail::new(false);
     append(&mut keeps_none, &mut log, first.plus(5), 2, 1);
     assert_eq!(keeps_none.held(first.plus(5), first.plus(5)), None);

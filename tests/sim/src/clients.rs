@@ -332,7 +332,7 @@ impl Client {
                 self.links[node] = (Link::Open(connection), BACKOFF_US.0)
             }
             Heard::Reply(_, Reply::Leader(slot)) => self.leader = Some(usize::from(slot)),
-            Heard::Reply(_, Reply::Answer(id, verdict)) => {
+            Heard::Reply(_, Reply::LockReply(id, verdict)) => {
                 if let Some((task, _)) = self.requests.remove(&id) {
                     self.answered(now_us, task, id, verdict, wants);
                 }

@@ -35,12 +35,12 @@ impl Mutant {
         (Self::Core(Bug::JointCountsOneMajority), 100),
         (Self::Core(Bug::LearnersVote), 100),
         (Self::Core(Bug::CommitsEarlierTermByCounting), 50),
-        (Self::Table(TableBug::TakesTheLastFirst), 50),
+        (Self::Table(TableBug::LifoQueue), 50),
         (Self::Table(TableBug::GrantsAfterTimedOut), 400),
-        (Self::Table(TableBug::KeepsGhosts), 200),
+        (Self::Table(TableBug::KeepsAbandonedGrants), 200),
         (Self::Table(TableBug::ReservesOutOfOrder), 50),
-        (Self::Table(TableBug::AnswersBeforeAllApplied), 100),
-        (Self::Table(TableBug::ReleasesAPart), 50),
+        (Self::Table(TableBug::RepliesBeforeAllApplied), 100),
+        (Self::Table(TableBug::ReleasesPartOfSet), 50),
         (Self::Shell(ShellBug::ServesBeforeApplied), 1_000),
         (Self::Shell(ShellBug::AcquiredFromSnapshot), 1_000),
         (Self::Shell(ShellBug::MovedAtTruncation), 50),
@@ -112,8 +112,8 @@ impl Mutant {
             #[cfg(feature = "bugs")]
             Self::Table(
                 TableBug::ReservesOutOfOrder
-                | TableBug::AnswersBeforeAllApplied
-                | TableBug::ReleasesAPart,
+                | TableBug::RepliesBeforeAllApplied
+                | TableBug::ReleasesPartOfSet,
             ) => {
                 plan.sets_per_mille = 600;
                 plan.keys = plan.keys.max(4);

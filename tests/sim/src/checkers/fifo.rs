@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use ticketing::locks::Place;
+use ticketing::locks::Reservation;
 
 use super::Check;
 
@@ -63,14 +63,14 @@ impl Fifo {
     }
 
     /// A set asks for a place in the line of a key (ADR 0012).
-    pub fn set_came(&mut self, of: (usize, Place), life: u64, term: u64, key: &Rc<[u8]>) {
+    pub fn set_came(&mut self, of: (usize, Reservation), life: u64, term: u64, key: &Rc<[u8]>) {
         self.came += 1;
         let line = (of.0, life, term, key.clone());
         self.sets.insert(id_of(of), (line, self.came));
     }
 
     /// The key is kept for it, which everything up to the index `applied` came before, and nothing else.
-    pub fn set_is_first(&mut self, of: (usize, Place), applied: u64) -> Check {
+    pub fn set_is_first(&mut self, of: (usize, Reservation), applied: u64) -> Check {
         let Some((line, place)) = self.sets.remove(&id_of(of)) else {
             return Ok(());
         };
@@ -96,6 +96,6 @@ impl Fifo {
     }
 }
 
-fn id_of((node, place): (usize, Place)) -> (usize, u16, u32, u8) {
-    (node, place.home, place.set, place.part)
+fn id_of((node, place): (usize, Reservation)) -> (usize, u16, u32, u8) {
+    (node, place.home, place.set, place.key_index)
 }

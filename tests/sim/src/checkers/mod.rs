@@ -172,7 +172,7 @@ impl Checks {
     /// What there was, in one line.
     #[must_use]
     pub fn summary(&self) -> String {
-        let answers: Vec<String> = self
+        let replies: Vec<String> = self
             .told
             .iter()
             .map(|(what, count)| format!("{what} {count}"))
@@ -189,7 +189,7 @@ impl Checks {
             self.history.configs().len(),
             self.history.last() - crate::cluster::host::GENESIS.index.0,
             self.history.grants().len(),
-            answers.join(", ")
+            replies.join(", ")
         )
     }
 

@@ -1,10 +1,10 @@
-//! Sets of keys (docs/adr/0012-sets-of-keys.md): a set asks for its keys in their order, one behind the other; it is
+//! Sets of keys (docs/adr/0012-key-sets.md): a set asks for its keys in their order, one behind the other; it is
 //! handed out when every key of it is its own on every shard of that node; and one that did not get all is given back.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
-use ticketing::locks::Place;
+use ticketing::locks::Reservation;
 
 use super::Check;
 use super::history::History;
@@ -35,13 +35,13 @@ impl Sets {
     }
 
     /// A set of `node` asks for a place: while it keeps a key, it waits for no lower one.
-    pub fn asks(&mut self, node: usize, place: Place) -> Check {
-        if place.part == 0 {
+    pub fn asks(&mut self, node: usize, place: Reservation) -> Check {
+        if place.key_index == 0 {
             return Err(format!("{place:?}: the first key of a set is its home's"));
         }
         let set = (node, place.home, place.set);
-        match self.asked.insert(set, place.part) {
-            Some(before) if before >= place.part => Err(format!(
+        match self.asked.insert(set, place.key_index) {
+            Some(before) if before >= place.key_index => Err(format!(
                 "{place:?} of node {node} asks for a key below one that it asked for before"
             )),
             _ => Ok(()),

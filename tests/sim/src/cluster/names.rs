@@ -292,7 +292,7 @@ impl Sim {
             {
                 return None;
             }
-            let answers = self.hosts[other].is_up()
+            let replies = self.hosts[other].is_up()
                 && self.hosts[other].life == of_other
                 && !self.hosts[other].frozen
                 && self.net.reaches(judge, other)
@@ -300,7 +300,7 @@ impl Sim {
             let silent_us = now_us - link.heard_us[1 - at];
             Some(LiveConnection {
                 process: process_id(other, of_other),
-                silent_ms: if answers { 0 } else { silent_us / MS },
+                silent_ms: if replies { 0 } else { silent_us / MS },
             })
         };
         (0..self.hosts.len()).find_map(open)

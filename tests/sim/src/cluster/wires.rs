@@ -179,7 +179,7 @@ impl Sim {
         let heard = match says {
             NodeSays::Opened => Heard::Opened(slot, connection),
             NodeSays::Reply(reply) => {
-                if let Reply::Answer(id, verdict) = reply {
+                if let Reply::LockReply(id, verdict) = reply {
                     self.checks.answered(now_us, connection, id, verdict);
                 }
                 Heard::Reply(connection, reply)

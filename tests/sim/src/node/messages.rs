@@ -3,7 +3,9 @@
 use std::fmt;
 use std::rc::Rc;
 
-use ticketing::locks::{Applied, Fate, GrantRef, KeySet, Origin, Part, Place};
+use ticketing::locks::{
+    Applied, GrantRef, KeySet, Origin, ProposalOutcome, Reservation, SetMessage,
+};
 use ticketing_raftlog::raft::{
     Change, ChangeRefusal, ConfigEntry, EntryId, Message, Role, Snapshot,
 };
@@ -150,7 +152,7 @@ impl fmt::Display for Request {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reply {
     /// The answer to a request.
-    Answer(u64, Verdict),
+    LockReply(u64, Verdict),
     /// L: this slot leads and is ready.
     Leader(u8),
 }
@@ -301,7 +303,7 @@ pub enum ToShard {
         verdict: Verdict,
     },
     /// From another shard's table, about a set.
-    Part(Part),
+    SetMessage(SetMessage),
     /// Where this node stands has changed.
     Lead(Lead),
     /// The leader is ready: tell the clients.
@@ -320,7 +322,7 @@ pub enum ToShard {
     /// Report what is held here.
     Cut(LogIndex),
     /// A command that this shard proposed will not be applied as its own.
-    Dropped(Payload, Fate),
+    Dropped(Payload, ProposalOutcome),
     /// As the mistake [`super::bugs::ShellBug::AcquiredFromSnapshot`] has it.
     TakenAsGranted(LogIndex, Payload),
     /// The state is that of a snapshot from now on.
@@ -350,7 +352,7 @@ pub enum ToRole {
     /// A barrier is reached; the sum over what is held.
     Reached(u16, LogIndex, u128),
     /// What is held at a cut.
-    Part(u16, LogIndex, Vec<u8>),
+    SetMessage(u16, LogIndex, Vec<u8>),
     /// Confirm that this node leads.
     Confirm(u16, u64),
     /// Ask the leader to release.
@@ -461,7 +463,7 @@ pub enum Seen {
     /// A set asks for a place in the line of a key of another shard than its home, in that term.
     AsksForPlace {
         /// Which.
-        place: Place,
+        place: Reservation,
         /// The key.
         key: Rc<[u8]>,
         /// In which term the key's shard is ready.
@@ -472,7 +474,7 @@ pub enum Seen {
     /// Its turn has come, when the key's shard had applied up to that index.
     Keeps {
         /// Which.
-        place: Place,
+        place: Reservation,
         /// Up to where.
         applied: u64,
     },

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use ticketing::channels::owner_of;
-use ticketing::locks::{Fate, key_hash};
+use ticketing::locks::{ProposalOutcome, key_hash};
 use ticketing_raftlog::raft::{
     ConfigEntry, Core, EntryId, Input, Output, Role, Slot, Snapshot, Start, StartError,
 };
@@ -322,7 +322,7 @@ impl Consensus {
                 self.pump(journal, effects);
             }
             ToRole::Reached(shard, index, sum) => self.reached(shard, index, sum, effects),
-            ToRole::Part(shard, index, bytes) => self.part(shard, index, bytes, effects),
+            ToRole::SetMessage(shard, index, bytes) => self.part(shard, index, bytes, effects),
             ToRole::Confirm(shard, request) => {
                 self.confirmed += 1;
                 let request_of_core = self.confirmed;
@@ -405,8 +405,8 @@ impl Consensus {
                     (false, Some(ShellBug::AcquiredFromSnapshot)) => {
                         ToShard::TakenAsGranted(pending.index, pending.payload)
                     }
-                    (true, _) => ToShard::Dropped(pending.payload, Fate::Dropped),
-                    (false, _) => ToShard::Dropped(pending.payload, Fate::Unknown),
+                    (true, _) => ToShard::Dropped(pending.payload, ProposalOutcome::Dropped),
+                    (false, _) => ToShard::Dropped(pending.payload, ProposalOutcome::Unknown),
                 };
                 effects.push(Effect::ToShard(pending.shard, to));
             }
@@ -472,7 +472,7 @@ impl Consensus {
                     continue;
                 }
                 for payload in stale.unit {
-                    let dropped = ToShard::Dropped(payload, Fate::Dropped);
+                    let dropped = ToShard::Dropped(payload, ProposalOutcome::Dropped);
                     effects.push(Effect::ToShard(stale.shard, dropped));
                 }
             }

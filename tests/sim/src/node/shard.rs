@@ -7,8 +7,8 @@ use std::collections::{BTreeMap, VecDeque};
 use std::rc::Rc;
 
 use ticketing::locks::{
-    Answer, Command, KeySet, LockTable, Origin, Orphan, Outputs, Owners, Part, TableLimits,
-    key_hash,
+    Command, KeySet, LockReply, LockTable, Origin, Orphan, Outputs, Owners, SetMessage,
+    TableLimits, key_hash,
 };
 use ticketing_raftlog::LogIndex;
 
@@ -54,7 +54,7 @@ impl ShardSetup {
         #[cfg(feature = "bugs")]
         {
             let mut table = self.new_table(now_ms);
-            table.make_mistake(self.table_bug);
+            table.inject_bug(self.table_bug);
             table
         }
         #[cfg(not(feature = "bugs"))]
@@ -201,7 +201,7 @@ impl Shard {
                 origin,
                 verdict,
             } => self.answered(now_ms, owner, origin, verdict, effects),
-            ToShard::Part(part) => self.part(now_ms, part, effects),
+            ToShard::SetMessage(part) => self.handle_set_message(now_ms, part, effects),
             ToShard::Lead(lead) => self.lead(now_ms, lead, effects),
             ToShard::Room(has_room) => self.has_room = has_room,
             ToShard::LeaderReady(slot) => {
@@ -432,8 +432,16 @@ impl Shard {
     }
 
     /// A message from another shard's table.
-    fn part(&mut self, now_ms: u64, part: Part, effects: &mut Vec<Effect>) {
-        if let (Part::Reserve { place, key, once }, Lead::Ready(term)) = (&part, self.lead) {
+    fn handle_set_message(&mut self, now_ms: u64, part: SetMessage, effects: &mut Vec<Effect>) {
+        if let (
+            SetMessage::Reserve {
+                reservation: place,
+                key,
+                try_once: once,
+            },
+            Lead::Ready(term),
+        ) = (&part, self.lead)
+        {
             effects.push(Effect::Seen(Seen::AsksForPlace {
                 place: *place,
                 key: Rc::from(&**key),
@@ -441,7 +449,7 @@ impl Shard {
                 waits: !once,
             }));
         }
-        self.table.part(now_ms, part, &mut self.out);
+        self.table.handle_set_message(now_ms, part, &mut self.out);
         self.flush(effects);
     }
 
@@ -536,26 +544,26 @@ impl Shard {
     /// Passes on what the table decided.
     fn flush(&mut self, effects: &mut Vec<Effect>) {
         let mut out = std::mem::take(&mut self.out);
-        for (to, part) in out.parts.drain(..) {
-            if let Part::Reserved { place } = part {
+        for (to, part) in out.set_messages.drain(..) {
+            if let SetMessage::Reserved { reservation: place } = part {
                 let applied = self.table.applied_index();
                 effects.push(Effect::Seen(Seen::Keeps { place, applied }));
             }
-            effects.push(Effect::ToShard(to, ToShard::Part(part)));
+            effects.push(Effect::ToShard(to, ToShard::SetMessage(part)));
         }
-        for (origin, answer) in out.answers.drain(..) {
-            if let Answer::Acquired { token, .. } = answer {
+        for (origin, answer) in out.replies.drain(..) {
+            if let LockReply::Acquired { token, .. } = answer {
                 effects.push(Effect::Seen(Seen::HandsOut(token)));
             }
             let verdict = match answer {
-                Answer::Acquired { token, grant } => Verdict::Acquired { token, grant },
-                Answer::Released => Verdict::Released,
-                Answer::NotFound => Verdict::NotFound,
-                Answer::TimedOut => Verdict::TimedOut,
-                Answer::Busy => Verdict::Busy,
-                Answer::Indeterminate => Verdict::Indeterminate,
-                Answer::GroupMismatch => Verdict::GroupMismatch,
-                Answer::NotActive => match self.refusal() {
+                LockReply::Acquired { token, grant } => Verdict::Acquired { token, grant },
+                LockReply::Released => Verdict::Released,
+                LockReply::NotFound => Verdict::NotFound,
+                LockReply::TimedOut => Verdict::TimedOut,
+                LockReply::Busy => Verdict::Busy,
+                LockReply::Indeterminate => Verdict::Indeterminate,
+                LockReply::GroupMismatch => Verdict::GroupMismatch,
+                LockReply::NotActive => match self.refusal() {
                     Verdict::NoLeader => Verdict::Moved(None),
                     refusal => refusal,
                 },

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use ticketing::channels::owner_of;
-use ticketing::locks::{Command, Fate, key_hash};
+use ticketing::locks::{Command, ProposalOutcome, key_hash};
 use ticketing_raftlog::raft::{AppendKind, EntryId, Snapshot};
 use ticketing_raftlog::{LogIndex, Position};
 use xxhash_rust::xxh3::xxh3_64;
@@ -37,7 +37,7 @@ impl Consensus {
             for pending in dropped {
                 // Behind what is committed before, and before what comes after.
                 self.hand(&mut records, index.previous(), effects);
-                let to = ToShard::Dropped(pending.payload, Fate::Dropped);
+                let to = ToShard::Dropped(pending.payload, ProposalOutcome::Dropped);
                 effects.push(Effect::ToShard(pending.shard, to));
             }
             if entry.kind == AppendKind::Commands {

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::rc::Rc;
 
-use ticketing::locks::Fate;
+use ticketing::locks::ProposalOutcome;
 use ticketing_raftlog::raft::{
     AppendKind, Body, ConfigEntry, EntryId, Input, Output, Role, Slot, Source,
 };
@@ -36,7 +36,7 @@ impl Consensus {
                 effects.push(Effect::Seen(Seen::Truncated(from)));
                 if self.bug == Some(ShellBug::MovedAtTruncation) {
                     self.fates.truncated(from, |pending| {
-                        let dropped = ToShard::Dropped(pending.payload, Fate::Dropped);
+                        let dropped = ToShard::Dropped(pending.payload, ProposalOutcome::Dropped);
                         effects.push(Effect::ToShard(pending.shard, dropped));
                     });
                 }

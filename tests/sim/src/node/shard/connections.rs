@@ -76,7 +76,7 @@ impl Shard {
         let in_flight = self.connections.get_mut(&origin.connection);
         if in_flight.is_some_and(|in_flight| in_flight.remove(&origin.request_id).is_some()) {
             effects.push(Effect::Seen(Seen::Told { origin, verdict }));
-            let reply = Reply::Answer(origin.request_id, verdict);
+            let reply = Reply::LockReply(origin.request_id, verdict);
             effects.push(Effect::Reply(origin.connection, reply));
         } else if let Verdict::Acquired { grant, .. } = verdict {
             self.ask(now_ms, owner, origin, Asked::Undelivered(grant), effects);

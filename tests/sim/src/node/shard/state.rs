@@ -33,7 +33,7 @@ impl Shard {
         self.table.begin_snapshot(now_ms);
         let mut locks = Vec::new();
         while self.table.snapshot_chunk(64, &mut locks).more {}
-        let part = ToRole::Part(self.setup.id, index, locks);
+        let part = ToRole::SetMessage(self.setup.id, index, locks);
         effects.push(Effect::ToRole(part));
     }
 

@@ -1,0 +1,290 @@
+//! Key reservations for key sets, and the messages that coordinate them across shards.
+//!
+//! The *home shard*, which owns a set's first key, reserves the keys in order and then proposes one
+//! GrantSet (`docs/adr/0012-key-sets.md`).
+
+use super::entry::{PendingGrant, Removal};
+use super::requests::{Phase, Request};
+use super::table::{LockTable, Role};
+use super::types::{LockReply, Origin, Outputs, key_hash};
+
+/// The connection index that marks an [`Origin`] as a reservation instead of a client request.
+const RESERVATION_CONNECTION: u32 = u32::MAX;
+
+/// Identifies a key set's queued or granted reservation of one key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Reservation {
+    /// The shard that coordinates the set.
+    pub home: u16,
+    /// The request's number on its home shard. Numbers wrap far more slowly than requests complete.
+    pub set: u32,
+    /// The key's index within the set.
+    pub key_index: u8,
+}
+
+impl Reservation {
+    /// Decodes the reservation from `origin`, or returns `None` for a client request.
+    pub(super) fn of(origin: &Origin) -> Option<Self> {
+        if origin.connection != RESERVATION_CONNECTION {
+            return None;
+        }
+        Some(Self {
+            home: origin.shard,
+            set: u32::try_from(origin.request_id).ok()?,
+            key_index: u8::try_from(origin.generation).ok()?,
+        })
+    }
+
+    fn origin(self) -> Origin {
+        Origin {
+            shard: self.home,
+            connection: RESERVATION_CONNECTION,
+            generation: u32::from(self.key_index),
+            request_id: self.set.into(),
+        }
+    }
+}
+
+/// The result of trying to reserve a key.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ReserveResult {
+    Reserved,
+    Queued,
+    /// The key is busy and the request does not wait, or a limit was reached.
+    Refused,
+}
+
+/// A message about a key set between two lock tables of one node.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum SetMessage {
+    /// To a key's owner: queue for the key, and reserve it on reaching the head.
+    Reserve {
+        /// Identifies the key set and the key's index in it.
+        reservation: Reservation,
+        /// The lock's name.
+        key: Box<[u8]>,
+        /// Fail instead of queueing if the key is busy.
+        try_once: bool,
+    },
+    /// To a key's owner: cancel a reservation.
+    Withdraw {
+        /// The reservation to cancel.
+        reservation: Reservation,
+        /// The lock's name.
+        key: Box<[u8]>,
+    },
+    /// To a key's owner: check whether the key is held with `token`.
+    Check {
+        /// Identifies the key set and the key's index in it.
+        reservation: Reservation,
+        /// The lock's name.
+        key: Box<[u8]>,
+        /// The fencing token to check.
+        token: u64,
+    },
+    /// To the home shard: the key is reserved.
+    Reserved {
+        /// The reservation that succeeded.
+        reservation: Reservation,
+    },
+    /// To the home shard: the key cannot be reserved.
+    Refused {
+        /// The reservation that failed.
+        reservation: Reservation,
+        /// The reply for the client.
+        reply: LockReply,
+    },
+    /// To the home shard: the result of a `Check`.
+    Checked {
+        /// Identifies the key that was checked.
+        reservation: Reservation,
+        /// Whether the key is held with the token.
+        is_current: bool,
+    },
+    /// To the home shard: the sender has applied a key set command that this node proposed.
+    Applied {
+        /// The command's log index.
+        index: u64,
+        /// For a GrantSet, whether all of the sender's keys were granted.
+        all: bool,
+    },
+}
+
+impl LockTable {
+    /// Handles a message from another shard's table.
+    pub fn handle_set_message(&mut self, now_ms: u64, message: SetMessage, out: &mut Outputs) {
+        self.observe(now_ms);
+        self.process_set_message(message, out);
+        self.flush_set_messages(out);
+    }
+
+    /// Queues a message for [`LockTable::flush_set_messages`].
+    pub(super) fn send_set_message(&mut self, to: u16, message: SetMessage) {
+        self.set_messages.push_back((to, message));
+    }
+
+    /// Handles queued messages addressed to this table, and outputs the others.
+    pub(super) fn flush_set_messages(&mut self, out: &mut Outputs) {
+        while let Some((to, message)) = self.set_messages.pop_front() {
+            if to == self.owners.shard {
+                self.process_set_message(message, out);
+            } else {
+                out.set_messages.push((to, message));
+            }
+        }
+    }
+
+    fn process_set_message(&mut self, message: SetMessage, out: &mut Outputs) {
+        match message {
+            // The sender learned before this shard that the node is the leader. Defer until ready.
+            SetMessage::Reserve { .. } | SetMessage::Check { .. }
+                if self.role == Role::Following =>
+            {
+                self.deferred.push(message);
+            }
+            SetMessage::Reserve { reservation, .. } if self.role == Role::Stopping => {
+                self.refuse_reservation(reservation, LockReply::NotActive);
+            }
+            SetMessage::Reserve {
+                reservation,
+                key,
+                try_once,
+            } => match self.reserve(reservation, &key, try_once) {
+                ReserveResult::Reserved => {
+                    self.send_set_message(reservation.home, SetMessage::Reserved { reservation })
+                }
+                ReserveResult::Queued => {}
+                ReserveResult::Refused => self.refuse_reservation(reservation, LockReply::Busy),
+            },
+            SetMessage::Withdraw { reservation, key } => self.withdraw(reservation, &key, out),
+            SetMessage::Check {
+                reservation,
+                key,
+                token,
+            } => {
+                let hash = key_hash(self.owners.key_seed, &key);
+                let is_current = self.locks.find(hash, &key).is_some_and(|lock| {
+                    let lock = self.locks.get(lock);
+                    lock.is_held() && lock.token == token
+                });
+                self.send_set_message(
+                    reservation.home,
+                    SetMessage::Checked {
+                        reservation,
+                        is_current,
+                    },
+                );
+            }
+            SetMessage::Reserved { reservation } => self.on_reserved(reservation.set, out),
+            SetMessage::Refused { reservation, reply } => {
+                self.on_refused(reservation.set, reply, out)
+            }
+            SetMessage::Checked {
+                reservation,
+                is_current,
+            } => self.on_checked(reservation.set, is_current, out),
+            SetMessage::Applied { index, all } => self.on_applied(index, all, out),
+        }
+    }
+
+    pub(super) fn refuse_reservation(&mut self, reservation: Reservation, reply: LockReply) {
+        self.send_set_message(reservation.home, SetMessage::Refused { reservation, reply });
+    }
+
+    /// Reserves a local key for a key set. If the key is busy, queues for it unless `try_once` is set.
+    pub(super) fn reserve(
+        &mut self,
+        reservation: Reservation,
+        key: &[u8],
+        try_once: bool,
+    ) -> ReserveResult {
+        let hash = key_hash(self.owners.key_seed, key);
+        let Some(lock) = self.locks.find(hash, key) else {
+            if self.locks.len() >= self.limits.locks_total {
+                return ReserveResult::Refused;
+            }
+            let lock = self.locks.insert(hash, key, self.epoch);
+            self.locks.get_mut(lock).grant = PendingGrant::Reserved(reservation);
+            return ReserveResult::Reserved;
+        };
+        if try_once {
+            return ReserveResult::Refused;
+        }
+        let entry = self.locks.get(lock);
+        if entry.waiters.is_empty() && self.can_reserve(lock, reservation) {
+            self.locks.get_mut(lock).grant = PendingGrant::Reserved(reservation);
+            return ReserveResult::Reserved;
+        }
+        if entry.waiters.len() >= self.limits.waiters_per_key
+            || self.stats.waiting >= self.limits.waiters_total as u64
+        {
+            return ReserveResult::Refused;
+        }
+        let request = Request::new(reservation.origin(), lock, Phase::Queued);
+        let request = self.requests.insert(request);
+        let entry = self.locks.get_mut(lock);
+        entry.waiters.push_back(&mut self.requests, request);
+        self.stats.waiting += 1;
+        ReserveResult::Queued
+    }
+
+    /// Whether the key can be reserved now. While a removal is in flight only a local set may
+    /// reserve it, because another shard's GrantSet could overtake the removal in the log.
+    fn can_reserve(&self, lock: u32, reservation: Reservation) -> bool {
+        let entry = self.locks.get(lock);
+        let is_own = reservation.home == self.owners.shard;
+        entry.awaits_grant() && (entry.removal == Removal::None || is_own)
+    }
+
+    /// Grants the reservation at the head of the wait queue, if the key is available.
+    pub(super) fn reserve_if_free(&mut self, lock: u32, waiter: u32, reservation: Reservation) {
+        if self.can_reserve(lock, reservation) {
+            self.dequeue(lock, waiter);
+            self.remove_request(waiter);
+            self.locks.get_mut(lock).grant = PendingGrant::Reserved(reservation);
+            self.send_set_message(reservation.home, SetMessage::Reserved { reservation });
+        }
+    }
+
+    /// Cancels a reservation, whether deferred, queued or granted.
+    pub(super) fn withdraw(&mut self, reservation: Reservation, key: &[u8], out: &mut Outputs) {
+        if !self.deferred.is_empty() {
+            let of = |message: &SetMessage| matches!(message, SetMessage::Reserve { reservation: of, .. } if *of == reservation);
+            self.deferred.retain(|message| !of(message));
+        }
+        let hash = key_hash(self.owners.key_seed, key);
+        let Some(lock) = self.locks.find(hash, key) else {
+            return;
+        };
+        if self.reserved_for(lock) == Some(reservation) {
+            self.locks.get_mut(lock).grant = PendingGrant::None;
+        } else if let Some(request) = self.requests.find(&reservation.origin()) {
+            self.detach(request);
+            self.remove_request(request);
+        } else {
+            return;
+        }
+        self.settle(lock, out);
+    }
+
+    /// The reservation that currently has `lock`, if any.
+    pub(super) fn reserved_for(&self, lock: u32) -> Option<Reservation> {
+        match self.locks.get(lock).grant {
+            PendingGrant::Reserved(reservation) => Some(reservation),
+            PendingGrant::None | PendingGrant::For(_) | PendingGrant::Abandoned => None,
+        }
+    }
+
+    /// Drops the lock's reservation at step-down. The first key of an in-flight GrantSet stays
+    /// reserved, because the request is looked up through it.
+    pub(super) fn drop_reservation(&mut self, lock: u32, out: &mut Outputs) {
+        let Some(reservation) = self.reserved_for(lock) else {
+            return;
+        };
+        let is_first = reservation.home == self.owners.shard && reservation.key_index == 0;
+        if !(is_first && self.set_requests.is_in_flight(reservation.set)) {
+            self.locks.get_mut(lock).grant = PendingGrant::None;
+            self.settle(lock, out);
+        }
+    }
+}
