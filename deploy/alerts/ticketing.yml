@@ -97,7 +97,7 @@ groups:
           runbook: "docs/reference/metrics.md#ticketingoverloaded"
 
       - alert: TicketingConnectionsTurnedAway
-        expr: rate(ticketing_connections_turned_away_total[1m]) > 0 or rate(ticketing_accept_errors_total[1m]) > 0
+        expr: rate(ticketing_connections_rejected_total[1m]) > 0 or rate(ticketing_accept_errors_total[1m]) > 0
         for: 1m
         labels: { severity: ticket }
         annotations:
@@ -105,7 +105,7 @@ groups:
           runbook: "docs/reference/metrics.md#ticketingconnectionsturnedaway"
 
       - alert: TicketingLeasesRunOut
-        expr: max by (job) (rate(ticketing_expired_total[5m])) > 0.01 * sum by (job) (rate(ticketing_answers_total{kind="acquired"}[5m]))
+        expr: max by (job) (rate(ticketing_expired_total[5m])) > 0.01 * sum by (job) (rate(ticketing_replies_total{kind="acquired"}[5m]))
         for: 10m
         labels: { severity: ticket }
         annotations:

@@ -13,7 +13,7 @@ tests:
       - { series: 'ticketing_member_connected{job="ticketing", instance="a", slot="1"}', values: "1x240" }
       - { series: 'ticketing_grants_rejected_total{job="ticketing", instance="a"}', values: "0x240" }
       - { series: 'ticketing_expired_total{job="ticketing", instance="a"}', values: "0+1x240" }
-      - { series: 'ticketing_answers_total{job="ticketing", instance="a", kind="acquired"}', values: "0+5000x240" }
+      - { series: 'ticketing_replies_total{job="ticketing", instance="a", kind="acquired"}', values: "0+5000x240" }
       - { series: 'ticketing_release_seconds_bucket{job="ticketing", instance="a", le="0.001024"}', values: "0+5000x240" }
       - { series: 'ticketing_release_seconds_bucket{job="ticketing", instance="a", le="+Inf"}', values: "0+5000x240" }
     alert_rule_test:

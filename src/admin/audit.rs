@@ -14,9 +14,9 @@ use crate::channels::admin::AdminResult;
 use crate::limits::AUDIT_LOG_BYTES;
 
 /// File name of the audit log in the data directory.
-pub const AUDIT_FILE: &str = "orders.jsonl";
+pub const AUDIT_FILE: &str = "audit.jsonl";
 /// File name after rotation.
-const ROTATED_FILE: &str = "orders.1.jsonl";
+const ROTATED_FILE: &str = "audit.1.jsonl";
 /// The audit log's files, oldest first.
 pub const AUDIT_FILES: [&str; 2] = [ROTATED_FILE, AUDIT_FILE];
 
@@ -124,7 +124,7 @@ mod tests {
         assert_eq!(lines.len(), 2);
         for line in &lines {
             assert_eq!(
-                (&line["order"], &line["key"]),
+                (&line["command"], &line["key"]),
                 (&"force-release".into(), &"seat-1".into())
             );
             assert_eq!(

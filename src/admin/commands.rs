@@ -43,7 +43,7 @@ pub struct CommandHandler {
 
 /// An admin command in its JSON form.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "kebab-case", tag = "order")]
+#[serde(rename_all = "kebab-case", tag = "command")]
 pub enum CommandBody {
     /// Add a non-voting member.
     AddLearner {

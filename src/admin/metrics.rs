@@ -33,7 +33,7 @@ const COUNTERS: &[(&str, &str, OfShard)] = &[
         &s.accepted
     }),
     (
-        "connections_turned_away",
+        "connections_rejected",
         "Connections closed on accept because of a connection limit or shutdown",
         |s| &s.rejected,
     ),
@@ -72,11 +72,11 @@ const COUNTERS: &[(&str, &str, OfShard)] = &[
     ),
     ("expired", "Leases that expired", |s| &s.expired),
     (
-        "ghosts",
+        "grants_abandoned",
         "Grants released because the client had disconnected or timed out",
         |s| &s.grants_abandoned,
     ),
-    ("taken_back", "Locks released with force-release", |s| {
+    ("force_releases", "Locks released with force-release", |s| {
         &s.force_releases
     }),
     (
@@ -372,7 +372,7 @@ impl Collector for Snapshot {
             replies.get_or_create(&[("kind", kind)]).inc_by(value);
         }
         let metric =
-            encoder.encode_descriptor("answers", "Replies sent", None, replies.metric_type())?;
+            encoder.encode_descriptor("replies", "Replies sent", None, replies.metric_type())?;
         replies.encode(metric)?;
         for (name, help, times) in &self.times {
             times.encode(&mut encoder, (name, help, Some(&Unit::Seconds)))?;
@@ -384,7 +384,7 @@ impl Collector for Snapshot {
             .iter()
             .map(|&(kind, depth)| (kind.to_owned(), depth as u64));
         let help = "Messages queued in the fullest cross-core channel of each kind";
-        by_label(&mut encoder, ("lane_depth", help), "lane", channels)?;
+        by_label(&mut encoder, ("channel_depth", help), "channel", channels)?;
         let others = self.status.members.iter().filter(|member| !member.is_self);
         let others = others.filter_map(|member| Some((member.slot?.to_string(), member)));
         let connected = others

@@ -87,7 +87,7 @@ fn router(
     guard: Option<Shared<Token>>,
 ) -> Router {
     let command_routes = Router::new()
-        .route("/orders", post(commands::handle))
+        .route("/commands", post(commands::handle))
         .with_state(Arc::new(command_handler));
     let guarded = Router::new()
         .route("/metrics", get(exposition))
@@ -297,7 +297,13 @@ mod tests {
     fn loopback_rejects_other_host_names() {
         let here = serve([127, 0, 0, 1], true);
         for path in [
-            "/", "/status", "/metrics", "/locks", "/events", "/orders", "/readyz",
+            "/",
+            "/status",
+            "/metrics",
+            "/locks",
+            "/events",
+            "/commands",
+            "/readyz",
         ] {
             let response = fetch(here, path, &[("Host", "evil.example:7225")]);
             assert_eq!(response.status().as_u16(), 403, "{path}");

@@ -51,7 +51,7 @@ impl Channels {
         [
             ("to_shard", to_shards.unwrap_or(0)),
             ("committed", committed.unwrap_or(0)),
-            ("to_consensus", self.to_replica.depth()),
+            ("to_replica", self.to_replica.depth()),
         ]
     }
 }

@@ -213,7 +213,7 @@ impl AdminClient {
         command: &CommandBody,
     ) -> Result<AdminResult, Failure> {
         let failed = |error: ureq::Error| {
-            Failure::failed(format!("no response from http://{admin}/orders: {error}"))
+            Failure::failed(format!("no response from http://{admin}/commands: {error}"))
         };
         let submission = Submission {
             command: command.clone(),
@@ -222,7 +222,7 @@ impl AdminClient {
         let body = serde_json::to_string(&submission).map_err(Failure::failed)?;
         let mut response = self
             .agent
-            .post(format!("http://{admin}/orders"))
+            .post(format!("http://{admin}/commands"))
             .header("Authorization", format!("Bearer {token}"))
             .header("Content-Type", "application/json")
             .send(body)
@@ -232,18 +232,18 @@ impl AdminClient {
         if status.is_client_error() {
             // Retrying cannot fix a 4xx error.
             let why = match text.trim() {
-                "" => format!("http://{admin}/orders: {status}: is that a node's admin address?"),
+                "" => format!("http://{admin}/commands: {status}: is that a node's admin address?"),
                 why => why.to_owned(),
             };
             return Ok(AdminResult::Refused { why });
         }
         if !status.is_success() {
             return Err(Failure::failed(format!(
-                "http://{admin}/orders: {status}: {text}"
+                "http://{admin}/commands: {status}: {text}"
             )));
         }
         serde_json::from_str(&text)
-            .map_err(|error| Failure::failed(format!("http://{admin}/orders: {error}")))
+            .map_err(|error| Failure::failed(format!("http://{admin}/commands: {error}")))
     }
 }
 

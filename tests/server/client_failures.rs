@@ -108,7 +108,7 @@ fn dead_waiter_is_skipped() {
         }
     }
     assert_eq!(
-        server.metric("ghosts"),
+        server.metric("grants_abandoned"),
         0,
         "a dead waiter was granted the lock"
     );
@@ -169,7 +169,7 @@ fn disconnect_racing_a_grant_leaks_no_lock() {
          before; {} orphaned grants, {} expired",
         race.keys.len(),
         race.latency_us,
-        race.server.metric("ghosts"),
+        race.server.metric("grants_abandoned"),
         race.server.metric("expired"),
     );
 }

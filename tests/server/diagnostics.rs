@@ -162,9 +162,9 @@ fn rate_limit_does_not_hide_other_log_lines() -> Result {
     cluster.signal(0, Signal::HUP)?;
     wait_until("the reload and the suppressed lines are logged", || {
         let log = cluster.log(0);
-        log.contains("are read again") && log.contains("log lines lost")
+        log.contains("reloaded tokens") && log.contains("log lines lost")
     });
-    let logged = cluster.log(0).matches("on the peer port").count() as u64;
+    let logged = cluster.log(0).matches("inbound peer handshake").count() as u64;
     let burst = u64::from(LOG_BURST_LINES.get());
     let sustained = u64::from(LOG_LINES_PER_SECOND.get()) * (started.elapsed().as_secs() + 1);
     assert!(

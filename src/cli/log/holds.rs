@@ -271,9 +271,9 @@ fn line(as_json: bool, hold: &Hold, command: Option<&ForcedRelease>) -> String {
     };
     let command = command.filter(|_| matches!(hold.end, End::Released(_)));
     let (to, ended) = match hold.end {
-        End::Released(unix_ms) if command.is_some() => (at(unix_ms), "taken-back"),
+        End::Released(unix_ms) if command.is_some() => (at(unix_ms), "force-released"),
         End::Released(unix_ms) => (at(unix_ms), "released"),
-        End::Expired(unix_ms) => (at(unix_ms), "lease-ran-out"),
+        End::Expired(unix_ms) => (at(unix_ms), "expired"),
         End::NotInLog => (None, "not-in-log"),
         End::Held => (None, "held"),
     };
@@ -304,7 +304,7 @@ fn line(as_json: bool, hold: &Hold, command: Option<&ForcedRelease>) -> String {
         line += &format!(" lease_ms={lease_ms}");
     }
     line += &match (hold.since, from) {
-        (Since::BeforeLog, _) => " from=before-the-log".to_owned(),
+        (Since::BeforeLog, _) => " from=before-log".to_owned(),
         (Since::Granted(_), from) => format!(" from={}", from.as_deref().unwrap_or("unknown")),
     };
     if let End::Released(_) | End::Expired(_) = hold.end {
@@ -351,7 +351,7 @@ mod tests {
         let mut forced = ForcedReleases::default();
         let line = |token: u64, reason: &str, done: &str| {
             format!(
-                r#"{{"at":"x","from":"127.0.0.1:1","order":"force-release","key":"k","token":{token},"reason":"{reason}","by":"ann"{done}}}"#
+                r#"{{"at":"x","from":"127.0.0.1:1","command":"force-release","key":"k","token":{token},"reason":"{reason}","by":"ann"{done}}}"#
             )
         };
         let (accepted, refused) = (
@@ -366,7 +366,7 @@ mod tests {
             line(2, "refused", ""),
             line(2, "refused", refused),
             line(3, "node crashed", ""),
-            r#"{"at":"x","from":"127.0.0.1:1","order":"drain","by":"ann"}"#.to_owned(),
+            r#"{"at":"x","from":"127.0.0.1:1","command":"drain","by":"ann"}"#.to_owned(),
             r#"{"at":"x","fr"#.to_owned(),
         ] {
             forced.take(line.as_bytes());

@@ -28,7 +28,7 @@ const STARTUP_LOSS_MAX_MS: u64 = 120;
 const LOG_SMALL: &str =
     "segment_bytes = 65536\nsnapshot_log_bytes = 131072\nsnapshot_log_entries = 300\n";
 const LOG_LARGE: &str = "segment_bytes = 1048576\n";
-const LOCKS_LOST_WARNING: &str = "every lock is lost";
+const LOCKS_LOST_WARNING: &str = "all locks were lost";
 
 struct Trial {
     rng: Rng,

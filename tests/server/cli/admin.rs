@@ -124,7 +124,7 @@ fn force_release_checks_the_token_and_is_audited() {
 
     let wrong = force_release("seat", token + 1);
     assert_eq!(wrong.status.code(), Some(1), "{wrong:?}");
-    assert!(String::from_utf8_lossy(&wrong.stderr).contains("nobody holds that key"));
+    assert!(String::from_utf8_lossy(&wrong.stderr).contains("not held with that token"));
     client.assert_silent(std::time::Duration::from_millis(100));
 
     let done = force_release("seat", token);
@@ -141,7 +141,7 @@ fn force_release_checks_the_token_and_is_audited() {
         client.release("seat", token),
         Reply::NotFound { .. }
     ));
-    assert_eq!(server.metric("taken_back"), 1);
+    assert_eq!(server.metric("force_releases"), 1);
 
     // A force-release identifies a key set by its first key.
     let set = client.acquire_set(&["a", "b", "c"], 0, 100);
@@ -149,11 +149,11 @@ fn force_release_checks_the_token_and_is_audited() {
         panic!("{set:?}");
     };
     let part = force_release("b", set);
-    assert!(String::from_utf8_lossy(&part.stderr).contains("one of a set"));
+    assert!(String::from_utf8_lossy(&part.stderr).contains("part of a key set"));
     assert!(force_release("a", set).status.success());
     assert!(locks(&server, &["--key", "b"]).is_empty());
 
-    let audit_log = std::fs::read_to_string(server.data_dir().join("orders.jsonl"));
+    let audit_log = std::fs::read_to_string(server.data_dir().join("audit.jsonl"));
     let audit_log = audit_log.expect("read audit log");
     let lines: Vec<serde_json::Value> = audit_log
         .lines()
@@ -186,7 +186,7 @@ fn force_release_requires_the_admin_token() {
         assert!(String::from_utf8_lossy(&output.stderr).contains("admin token"));
     }
     assert_eq!(server.metric("locks_held"), 1);
-    assert!(!server.data_dir().join("orders.jsonl").exists());
+    assert!(!server.data_dir().join("audit.jsonl").exists());
 }
 
 #[test]
@@ -239,7 +239,7 @@ fn serve_failed_transfer(listener: TcpListener) -> usize {
             .take(length)
             .read_to_end(&mut Vec::new())
             .expect("body");
-        let is_command = first.starts_with("POST /orders");
+        let is_command = first.starts_with("POST /commands");
         commands += usize::from(is_command);
         let leader = if commands < 2 { 2 } else { 1 };
         let response = if is_command && commands == 1 {

@@ -228,7 +228,7 @@ fn distinguishes_usage_and_connection_errors() {
             "k",
             &["--wait", "9", "--lease", "9", "--", "true"],
             2,
-            "longer than that",
+            "must be longer",
         ),
         ("k", &["--lease", "251", "--", "true"], 2, "1 to 250"),
         ("a b", &["--", "true"], 2, "key"),
@@ -316,7 +316,7 @@ fn connects_to_a_cluster_by_config_or_flags() -> Result {
     let output = run(&["--config", path_str(&node_file), "--", "true"]);
     assert_eq!(code(&output), 2, "{output:?}");
     assert!(
-        text(&output.stderr).contains("a client's configuration"),
+        text(&output.stderr).contains("expected a client config"),
         "{output:?}"
     );
     assert!((0..3).all(|slot| cluster.is_running(slot)));

@@ -52,9 +52,9 @@ fn reports_how_and_when_each_hold_ended() {
     let all = by_token(holds(&server, &[]));
     assert_eq!(all.len(), 5, "{all:?}");
     for (token, key, ended) in [
-        (expired, "expired", "lease-ran-out"),
+        (expired, "expired", "expired"),
         (released, "released", "released"),
-        (forced, "taken", "taken-back"),
+        (forced, "taken", "force-released"),
         (held, "held", "held"),
     ] {
         let line = &all[&token];
@@ -80,7 +80,8 @@ fn reports_how_and_when_each_hold_ended() {
     let line = text.lines().find(|line| line.starts_with(&prefix));
     let line = line.expect("line for the force-released lock");
     assert!(
-        line.contains(" taken-back by=\"") && line.ends_with(r#" reason="the \"server\" crashed""#),
+        line.contains(" force-released by=\"")
+            && line.ends_with(r#" reason="the \"server\" crashed""#),
         "{line}"
     );
 }

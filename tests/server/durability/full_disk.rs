@@ -190,11 +190,11 @@ fn rejects_acquires_until_space_is_freed() {
         "a snapshot should not have fit"
     );
     wait_until("the full disk is logged", || {
-        server.stderr().contains("the next log segment")
+        server.stderr().contains("cannot allocate a log segment")
     });
     let stderr = server.stderr();
     assert_eq!(
-        stderr.matches("no room for the next log segment").count(),
+        stderr.matches("cannot allocate a log segment").count(),
         1,
         "{stderr}"
     );

@@ -363,7 +363,7 @@ fn full_disk_triggers_compaction() {
         model.apply_replies(&mut client, sent);
     }
     wait_until("the full disk is logged", || {
-        server.stderr().contains("no room for the next log segment")
+        server.stderr().contains("cannot allocate a log segment")
     });
     drop(client);
     server.kill();

@@ -154,5 +154,5 @@ fn enforces_connection_limits() {
     server.wait_metric("connections", 3);
     let fourth = open(server.address).expect("connect");
     assert_eq!(read_until_closed(fourth), b"", "a fourth connection");
-    assert_eq!(server.metric("connections_turned_away"), 3);
+    assert_eq!(server.metric("connections_rejected"), 3);
 }

@@ -168,6 +168,6 @@ fn acquire_before_a_malformed_frame_leaks_no_lock() {
     }
     // The grants could not be delivered, so the server releases them immediately.
     fixture.server.wait_metric("locks_held", 0);
-    fixture.server.wait_metric("ghosts", 20);
+    fixture.server.wait_metric("grants_abandoned", 20);
     fixture.finish("after a valid frame");
 }

@@ -44,14 +44,14 @@ fn stalled_reader_is_closed_and_its_unsent_grants_released() {
     // Grants written to the socket count as delivered; all others must be released.
     let granted = || server.metric("answers{kind=\"acquired\"}");
     wait_until("the unsent grants are released", || {
-        let released = server.metric("ghosts");
+        let released = server.metric("grants_abandoned");
         let held = server.metric("locks_held");
         held < granted() && held + released >= granted()
     });
     println!(
         "{} granted, {} released unsent, {} written to the socket",
         granted(),
-        server.metric("ghosts"),
+        server.metric("grants_abandoned"),
         server.metric("locks_held")
     );
 }

@@ -12,11 +12,11 @@ const ADMIN_TOKEN: &str = "operators-know-this-one";
 /// A raw HTTP request that force-releases a lock.
 fn force_release(admin: SocketAddr, token: u64, auth_header: &str) -> Vec<u8> {
     let body = format!(
-        r#"{{"order":"force-release","key":"seat","token":{token},"reason":"a test","by":"nobody"}}"#
+        r#"{{"command":"force-release","key":"seat","token":{token},"reason":"a test","by":"nobody"}}"#
     );
     let length = body.len();
     format!(
-        "POST /orders HTTP/1.1\r\nHost: {admin}\r\n{auth_header}Content-Type: application/json\r\n\
+        "POST /commands HTTP/1.1\r\nHost: {admin}\r\n{auth_header}Content-Type: application/json\r\n\
          Content-Length: {length}\r\nConnection: close\r\n\r\n{body}"
     )
     .into_bytes()

@@ -46,7 +46,7 @@ fn record_session(server: &Server, tls: Option<&Arc<ClientConfig>>) -> Vec<u8> {
 }
 
 fn assert_replay_fails(server: &Server, sent: &[u8], is_tls: bool, context: &str) {
-    let granted = || server.metric("answers_total{kind=\"acquired\"}");
+    let granted = || server.metric("replies_total{kind=\"acquired\"}");
     let before = granted();
     let received = replay(server.address, sent);
     if is_tls {
@@ -66,7 +66,7 @@ fn check_replays(sections: &str, tls: Option<&Arc<ClientConfig>>) {
     let start = || Server::start(Options::shards(1).token(TOKEN).sections(sections));
     let (mut server, other) = (start(), start());
     let sent = record_session(&server, tls);
-    assert_eq!(server.metric("answers_total{kind=\"acquired\"}"), 1);
+    assert_eq!(server.metric("replies_total{kind=\"acquired\"}"), 1);
     assert_replay_fails(&server, &sent, tls.is_some(), "on the same node");
     assert_replay_fails(&other, &sent, tls.is_some(), "on another node");
     server.kill();

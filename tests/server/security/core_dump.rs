@@ -44,7 +44,7 @@ fn tokens_are_not_in_output_or_core_dumps() {
     let token = client.hold("seat", 100).to_string();
     assert!(RawClient::try_connect(server.address, b"clients-know-this-onE").is_err());
     let mut captured = String::new();
-    for path in ["/status", "/metrics", "/locks", "/orders", "/"] {
+    for path in ["/status", "/metrics", "/locks", "/commands", "/"] {
         captured += &http_get(server.admin, path).unwrap_or_default();
     }
     assert!(captured.contains("seat"), "the lock list was not captured");
@@ -66,7 +66,7 @@ fn tokens_are_not_in_output_or_core_dumps() {
         .expect("run command");
     assert_eq!(output.status.code(), Some(2), "{output:?}");
     captured += &String::from_utf8_lossy(&output.stderr);
-    let audit_log = std::fs::read_to_string(server.data_dir().join("orders.jsonl"));
+    let audit_log = std::fs::read_to_string(server.data_dir().join("audit.jsonl"));
     captured += &audit_log.expect("read audit log");
 
     abort(server.pid());

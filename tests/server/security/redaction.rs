@@ -92,7 +92,13 @@ fn trace_output_contains_no_secrets() -> Result {
     captured += &cli(&["locks", "--config", config, "--json"]);
     captured += &cli(&["member", "list", "--config", config]);
     for path in [
-        "/", "/status", "/metrics", "/locks", "/events", "/orders", "/readyz",
+        "/",
+        "/status",
+        "/metrics",
+        "/locks",
+        "/events",
+        "/commands",
+        "/readyz",
     ] {
         captured += &http_get(cluster.admin(0), path).unwrap_or_else(|error| error.to_string());
     }
@@ -106,8 +112,8 @@ fn trace_output_contains_no_secrets() -> Result {
         let before = cluster.log(0).len();
         cluster.signal(0, Signal::HUP)?;
         let expected = match wrong {
-            true => "nothing is changed",
-            false => "are read again",
+            true => "config reload failed",
+            false => "reloaded tokens",
         };
         wait_until("the config reload is logged", || {
             cluster.log(0)[before..].contains(expected)

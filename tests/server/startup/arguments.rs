@@ -17,12 +17,22 @@ fn rejects_client_port_in_use() {
     let first = Server::start(Options::shards(2));
     let address = first.address.to_string();
     let dir = tempfile::tempdir().expect("create directory");
-    assert_refused(&address, dir.path(), EXIT_LISTEN, "another process listens");
+    assert_refused(
+        &address,
+        dir.path(),
+        EXIT_LISTEN,
+        "another process is listening",
+    );
     RawClient::connect(first.address).assert_usable();
 
     let foreign = TcpListener::bind("127.0.0.1:0").expect("bind");
     let address = foreign.local_addr().expect("local address").to_string();
-    assert_refused(&address, dir.path(), EXIT_LISTEN, "another process listens");
+    assert_refused(
+        &address,
+        dir.path(),
+        EXIT_LISTEN,
+        "another process is listening",
+    );
 
     // A foreign listener with SO_REUSEPORT, which the kernel would let the server share.
     let sharing = Socket::new(Domain::IPV4, Type::STREAM, None).expect("socket");
@@ -32,7 +42,12 @@ fn rejects_client_port_in_use() {
     sharing.listen(1).expect("listening");
     let address = sharing.local_addr().expect("local address").as_socket();
     let address = address.expect("internet address").to_string();
-    assert_refused(&address, dir.path(), EXIT_LISTEN, "another process listens");
+    assert_refused(
+        &address,
+        dir.path(),
+        EXIT_LISTEN,
+        "another process is listening",
+    );
 }
 
 #[test]
@@ -240,8 +255,8 @@ fn check_config_and_status_describe_a_running_server() {
     let stderr = String::from_utf8_lossy(&output.stderr);
     let stderr: Vec<&str> = stderr.lines().collect();
     assert_eq!(stderr.len(), 2, "{stderr:?}");
-    assert!(stderr[0].contains("no status from http://127.0.0.1:1/status"));
-    assert_eq!(stderr[1], "ticketing: 1 of 2 nodes gave no status");
+    assert!(stderr[0].contains("cannot fetch http://127.0.0.1:1/status"));
+    assert_eq!(stderr[1], "ticketing: 1 of 2 nodes did not report a status");
 
     drop(server);
     let output = run(&["status", "--admin", &admin]);

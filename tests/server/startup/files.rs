@@ -104,7 +104,11 @@ fn set_mode(path: &Path, mode: u32) {
 fn rejects_host_names_in_addresses() {
     let dir = tempfile::tempdir().expect("create directory");
     let data = dir.path().join("data");
-    let remedy = ["\"localhost:5225\"", "127.0.0.1:5225", "not looked up"];
+    let remedy = [
+        "\"localhost:5225\"",
+        "127.0.0.1:5225",
+        "host names are not supported",
+    ];
     for flag in ["--listen", "--admin"] {
         let mut command = ticketing();
         command.args(["serve", flag, "localhost:5225", "--data-dir"]);
@@ -171,17 +175,14 @@ fn names_missing_or_unreadable_config_files() {
         fs::remove_dir(&file).expect("removed");
         fs::write(&file, &pem).expect("write file");
         set_mode(&file, 0o000);
-        check(
-            &mut public.command(),
-            &[label, &path_text, "property of the user"],
-        );
+        check(&mut public.command(), &[label, &path_text, "give the user"]);
         // Make this file readable, so that the next case fails on the next file.
         set_mode(&file, 0o644);
     }
     set_mode(&config, 0o000);
     check(
         &mut public.command(),
-        &["configuration file", "property of the user"],
+        &["configuration file", "give the user"],
     );
 }
 
@@ -197,7 +198,7 @@ fn rejects_non_directory_or_missing_parent() {
         assert_refused(
             &mut serve(&path),
             EXIT_DATA_DIR,
-            &[&path_text, "name a folder"],
+            &[&path_text, "specify a directory"],
         );
     }
     let orphan = dir.path().join("absent/data");
@@ -205,7 +206,7 @@ fn rejects_non_directory_or_missing_parent() {
     assert_refused(
         &mut serve(&orphan),
         EXIT_DATA_DIR,
-        &[&path_text, "make that one first"],
+        &[&path_text, "create it or correct the path"],
     );
     assert_eq!(entries(dir.path()), ["dangling", "file"]);
     assert_eq!(fs::read_to_string(&file).expect("read file"), "not ours");
@@ -331,7 +332,7 @@ fn only_one_concurrent_start_gets_the_data_dir() {
         std::io::Read::read_to_string(&mut pipe, &mut stderr).expect("valid string");
         let status = child.wait().expect("wait for exit");
         assert_eq!(status.code(), Some(EXIT_DATA_DIR), "{stderr}");
-        assert!(stderr.contains("stop that one first"), "{stderr}");
+        assert!(stderr.contains("stop that process"), "{stderr}");
     }
 }
 

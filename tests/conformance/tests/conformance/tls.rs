@@ -39,7 +39,7 @@ async fn works_over_tls_with_several_shards() {
         done.expect("no task failed");
     }
     server.wait_metric("locks_held", 0);
-    assert_eq!(server.metric("answers_total{kind=\"acquired\"}"), 1_600);
+    assert_eq!(server.metric("replies_total{kind=\"acquired\"}"), 1_600);
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -142,15 +142,15 @@ fn check(samples: &[Sample], clients: usize) -> Duration {
 fn check_fifo_order(server: &Server) {
     let started = Instant::now();
     let mut holder = RawClient::connect(server.address);
-    let first = holder.hold("order", 250);
+    let first = holder.hold("command", 250);
     let mut waiters: Vec<RawClient> = (0..FIFO_WAITERS)
         .map(|_| RawClient::connect(server.address))
         .collect();
     for (position, client) in waiters.iter_mut().enumerate() {
-        client.send_acquire("order", 255, 250);
+        client.send_acquire("command", 255, 250);
         server.wait_metric("waiting", position as u64 + 1);
     }
-    holder.release_held("order", first);
+    holder.release_held("command", first);
     let mut last = first;
     for (position, client) in waiters.iter_mut().enumerate() {
         // If a different waiter was granted the lock, this read times out.
@@ -158,7 +158,7 @@ fn check_fifo_order(server: &Server) {
             ticketing_protocol::Reply::Acquired { token, .. } => {
                 assert!(token > last, "waiter {position}");
                 last = token;
-                client.release_held("order", token);
+                client.release_held("command", token);
             }
             other => panic!("waiter {position}: {other:?}"),
         }
