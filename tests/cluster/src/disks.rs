@@ -1,4 +1,4 @@
-//! File systems of the nodes' own, which can be made slow and hung.
+//! Per-node loop-mounted file systems that can be filled, slowed or frozen.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -8,30 +8,30 @@ use std::time::{Duration, Instant};
 use rustix::fs::{FallocateFlags, fallocate};
 use rustix::io::Errno;
 use ticketing_harness::cluster::edit_config;
+use ticketing_harness::process::stdout_of;
 
-use crate::nodes::{Cluster, copy_folder};
+use crate::nodes::{Cluster, copy_dir};
 
-/// A slow disk stands still for so long...
+/// A slow disk alternates between this long frozen and [`SLOW_THAWED`] working.
 pub const SLOW_FROZEN: Duration = Duration::from_millis(150);
-/// ...and works for so long, by turns.
 pub const SLOW_THAWED: Duration = Duration::from_millis(50);
 
-/// The log's segments of a full load, with room.
+/// Large enough for the log under full load.
 const IMAGE_BYTES: u64 = 1 << 30;
 const BLOCK_BYTES: u64 = 4096;
 
-/// A file system in a file, mounted for this process and its children only.
+/// An ext4 image mounted in this process's mount namespace.
 pub struct Disk {
     mount: PathBuf,
 }
 
-/// A file system that stands still, until the process that thaws it has done so.
+/// The process that will thaw a frozen file system.
 pub struct Frozen(Child);
 
 impl Disk {
-    /// Gives each node of a cluster that is not started yet one for its data folder.
+    /// Moves each node's data directory to its own disk. The nodes must not be running.
     pub fn for_each(cluster: &Cluster) -> Result<Vec<Self>, String> {
-        let give = |slot| {
+        let attach = |slot| {
             let disk = Self::mount(&cluster.root(), slot)?;
             let data = disk.move_here(&cluster.node_dir(slot).join("data"))?;
             let changed = format!("data_dir = \"{}\"", data.display());
@@ -41,10 +41,9 @@ impl Disk {
             )?;
             Ok(disk)
         };
-        (0..cluster.slots()).map(give).collect()
+        (0..cluster.slots()).map(attach).collect()
     }
 
-    /// Makes a file system beside a cluster's folders and mounts it.
     fn mount(root: &Path, slot: usize) -> Result<Self, String> {
         let image = root.join(format!("disk-{slot}.img"));
         let mount = root.join(format!("disk-{slot}"));
@@ -52,12 +51,12 @@ impl Disk {
         let file = fs::File::create(&image).map_err(failed)?;
         file.set_len(IMAGE_BYTES).map_err(failed)?;
         fs::create_dir(&mount).map_err(failed)?;
-        done(
+        stdout_of(
             Command::new("mkfs.ext4")
                 .args(["-q", "-m", "0"])
                 .arg(&image),
         )?;
-        done(
+        stdout_of(
             Command::new("mount")
                 .args(["-o", "loop"])
                 .args([&image, &mount]),
@@ -65,15 +64,15 @@ impl Disk {
         Ok(Self { mount })
     }
 
-    /// Moves a data folder here; gives its new place.
+    /// Moves a data directory onto this disk and returns its new path.
     fn move_here(&self, data: &Path) -> Result<PathBuf, String> {
-        let here = self.mount.join("data");
-        copy_folder(data, &here)?;
+        let target = self.mount.join("data");
+        copy_dir(data, &target)?;
         fs::remove_dir_all(data).map_err(|error| error.to_string())?;
-        Ok(here)
+        Ok(target)
     }
 
-    /// Takes every block that is free, until [`Disk::make_room`].
+    /// Allocates all free space until [`Disk::free_space`] is called.
     pub fn fill(&self) -> Result<(), String> {
         let file = fs::File::create(self.filler()).map_err(|error| error.to_string())?;
         let (mut end, mut step) = (0, IMAGE_BYTES);
@@ -81,14 +80,13 @@ impl Disk {
             match fallocate(&file, FallocateFlags::empty(), end, step) {
                 Ok(()) => end += step,
                 Err(Errno::NOSPC) => step /= 2,
-                Err(error) => return Err(format!("filling a disk: {error}")),
+                Err(error) => return Err(format!("cannot fill the disk: {error}")),
             }
         }
         Ok(())
     }
 
-    /// Gives them back.
-    pub fn make_room(&self) -> Result<(), String> {
+    pub fn free_space(&self) -> Result<(), String> {
         fs::remove_file(self.filler()).map_err(|error| error.to_string())
     }
 
@@ -96,45 +94,45 @@ impl Disk {
         self.mount.join("filler")
     }
 
-    /// How many segments the log has that is on it.
+    /// The number of log segments on this disk.
     pub fn segments(&self) -> Result<usize, String> {
         let log = self.mount.join("data/log");
         let names = fs::read_dir(&log).map_err(|error| format!("{}: {error}", log.display()))?;
         Ok(names.count())
     }
 
-    /// Whether the node on it holds the room that it keeps for a snapshot.
+    /// Whether the node's disk reserve for snapshots exists.
     pub fn has_reserve(&self) -> bool {
         self.mount.join("data/snapshots/reserve").exists()
     }
 
-    /// Stands still from now on. A process of its own ends that, whatever becomes of this one.
-    pub fn freeze_for(&self, how_long: Duration) -> Result<Frozen, String> {
-        done(Command::new("fsfreeze").arg("-f").arg(&self.mount))?;
+    /// Freezes the file system. A separate process thaws it, even if this one dies.
+    pub fn freeze_for(&self, duration: Duration) -> Result<Frozen, String> {
+        stdout_of(Command::new("fsfreeze").arg("-f").arg(&self.mount))?;
         let thaw = Command::new("sh")
             .args(["-c", "sleep \"$0\"; exec fsfreeze -u \"$1\""])
-            .arg(how_long.as_secs_f64().to_string())
+            .arg(duration.as_secs_f64().to_string())
             .arg(&self.mount)
             .stdin(Stdio::null())
             .spawn();
         match thaw {
             Ok(child) => Ok(Frozen(child)),
             Err(error) => {
-                done(Command::new("fsfreeze").arg("-u").arg(&self.mount))?;
+                stdout_of(Command::new("fsfreeze").arg("-u").arg(&self.mount))?;
                 Err(error.to_string())
             }
         }
     }
 
-    /// Stands still and works, by turns.
-    pub fn bad_for(
+    /// Alternately freezes and thaws the file system for `duration`.
+    pub fn throttle(
         &self,
-        how_long: Duration,
+        duration: Duration,
         frozen: Duration,
         thawed: Duration,
     ) -> Result<(), String> {
         let began = Instant::now();
-        while began.elapsed() < how_long {
+        while began.elapsed() < duration {
             self.freeze_for(frozen)?.wait()?;
             std::thread::sleep(thawed);
         }
@@ -144,33 +142,18 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // Nobody uses it any more, or the namespace's end unmounts it.
-        let _ = done(Command::new("umount").arg("--lazy").arg(&self.mount));
+        // On failure, the mount disappears with the namespace.
+        let _ = stdout_of(Command::new("umount").arg("--lazy").arg(&self.mount));
     }
 }
 
 impl Frozen {
-    /// Until it works again.
+    /// Waits until the file system is thawed.
     pub fn wait(mut self) -> Result<(), String> {
         let status = self.0.wait().map_err(|error| error.to_string())?;
         match status.success() {
             true => Ok(()),
             false => Err(format!("fsfreeze -u: {status}")),
         }
-    }
-}
-
-fn done(command: &mut Command) -> Result<(), String> {
-    let output = command
-        .stdin(Stdio::null())
-        .output()
-        .map_err(|error| format!("{:?}: {error}", command.get_program()))?;
-    match output.status.success() {
-        true => Ok(()),
-        false => Err(format!(
-            "{:?}: {}",
-            command.get_program(),
-            String::from_utf8_lossy(&output.stderr)
-        )),
     }
 }

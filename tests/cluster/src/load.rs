@@ -1,475 +1,285 @@
-//! The published client's chaos load: workers that take turns through a few keys, hold each for a moment, and
-//! check that nobody else holds it and that its token has grown.
+//! Background load from the published client, checked for mutual exclusion and token order.
 
-use std::collections::VecDeque;
-use std::path::PathBuf;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use published::{
-    BrokerMode, ReleaseOutcome, Ticket, TicketBroker, TicketError, TicketSet, TlsMode,
-};
+use ticketing_bench::published_client::PublishedClient;
+use ticketing_harness::{Result, millis, secs};
+use ticketing_loadgen::checker::ExclusionChecker;
+use ticketing_loadgen::clock::{self, now_ns};
+use ticketing_loadgen::connect::{Held, Target};
+use ticketing_loadgen::engine::{Engine, LockClient, Observer, Op, Outcome, Params, Release};
 use tokio::runtime::Runtime;
 
-const WAIT: Duration = Duration::from_secs(4);
-/// For how long every key is asked for.
 pub const LEASE: Duration = Duration::from_secs(10);
-const WORK: Duration = Duration::from_secs(1);
-/// What is remembered of each key, for telling what led to a violation.
-const STORY: usize = 48;
+const WAIT: Duration = Duration::from_secs(4);
+const MIN_WORK: Duration = Duration::from_secs(1);
+/// Completed operations kept to help diagnose a failure.
+const RECENT_OPS: usize = 128;
 
-/// What to connect to, and how much of it.
 #[derive(Clone, Debug)]
-pub struct Shape {
-    /// The clients' address list.
-    pub addresses: Vec<String>,
-    /// What clients of the cluster are configured with.
-    pub fingerprint: [u8; 32],
-    /// The client token.
-    pub token: String,
-    /// Tasks at work at once.
+pub struct Workload {
+    pub target: Target,
     pub workers: usize,
-    /// Keys they contend for.
     pub keys: usize,
-    /// Whether each stays with one key, or goes round them all.
-    pub stay: bool,
-    /// Whether they ask for sets of them as well.
+    /// Whether each worker keeps one key instead of rotating through all of them.
+    pub pinned: bool,
+    /// Whether workers also acquire sets of adjacent keys.
     pub sets: bool,
-    /// How long each holds a key.
     pub hold: Duration,
-    /// Who signs the nodes' certificates, if clients are to use TLS.
-    pub authority: Option<PathBuf>,
 }
 
-/// What has happened so far.
-#[derive(Debug, Default)]
-pub struct Counts {
-    /// Pairs of acquire and release that both succeeded.
-    pub pairs: AtomicU64,
-    /// Two holders of one key at once.
-    pub overlaps: AtomicU64,
-    /// A token that is not above the last one of its key.
-    pub regressions: AtomicU64,
-    /// Errors that a client can do nothing about.
-    pub fatal: AtomicU64,
-    /// Waits that ran out.
-    pub timed_out: AtomicU64,
-    /// Busy.
-    pub busy: AtomicU64,
-    /// Nobody can tell.
-    pub indeterminate: AtomicU64,
-    /// Anything else.
-    pub other: AtomicU64,
-    // When, and how long it was waited for.
-    grants: Mutex<Vec<(Instant, Duration)>>,
-    last_error: Mutex<String>,
-    violations: Mutex<Vec<String>>,
-}
-
-impl Counts {
-    /// When keys were granted, in order, from `since` on.
-    pub fn grants_since(&self, since: Instant) -> Vec<Instant> {
-        let grants = self.grants.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut recent: Vec<Instant> = grants
-            .iter()
-            .rev()
-            .map(|(at, _)| *at)
-            .take_while(|at| *at >= since)
-            .collect();
-        recent.sort_unstable();
-        recent
-    }
-
-    /// What 99 of 100 grants between two instants took at most, from the acquire on, and how many there were.
-    pub fn p99(&self, since: Instant, until: Instant) -> (Duration, usize) {
-        let grants = self.grants.lock().unwrap_or_else(PoisonError::into_inner);
-        let mut waits: Vec<Duration> = grants
-            .iter()
-            .filter(|(at, _)| (since..until).contains(at))
-            .map(|(_, waited)| *waited)
-            .collect();
-        waits.sort_unstable();
-        let p99 = waits.get(waits.len() * 99 / 100).copied();
-        (p99.unwrap_or(Duration::MAX), waits.len())
-    }
-
-    /// Requests that were answered with anything but what was asked for, and those that nobody can tell of.
-    pub fn failures(&self) -> u64 {
-        let all = [
-            &self.fatal,
-            &self.timed_out,
-            &self.busy,
-            &self.indeterminate,
-            &self.other,
-        ];
-        all.iter().map(|count| count.load(Ordering::Relaxed)).sum()
-    }
-
-    /// The first thing that must never happen, if it did.
-    pub fn violation(&self) -> Option<String> {
-        let count = |of: &AtomicU64| of.load(Ordering::Relaxed);
-        let (overlaps, regressions, fatal) = (
-            count(&self.overlaps),
-            count(&self.regressions),
-            count(&self.fatal),
-        );
-        (overlaps + regressions + fatal > 0).then(|| {
-            let error = self.last_error.lock().unwrap_or_else(PoisonError::into_inner);
-            format!(
-                "{overlaps} overlapping holders, {regressions} token regressions, {fatal} fatal errors \
-                 (last: {error})\n{}",
-                self.violations.lock().unwrap_or_else(PoisonError::into_inner).join("\n")
-            )
-        })
-    }
-
-    /// One line.
-    pub fn summary(&self) -> String {
-        let count = |of: &AtomicU64| of.load(Ordering::Relaxed);
-        format!(
-            "{} pairs, {} overlapping holders, {} token regressions, {} fatal errors; {} timed out, {} busy, \
-             {} indeterminate, {} other",
-            count(&self.pairs),
-            count(&self.overlaps),
-            count(&self.regressions),
-            count(&self.fatal),
-            count(&self.timed_out),
-            count(&self.busy),
-            count(&self.indeterminate),
-            count(&self.other),
-        )
-    }
-
-    fn granted(&self, waited: Duration) {
-        let mut grants = self.grants.lock().unwrap_or_else(PoisonError::into_inner);
-        grants.push((Instant::now(), waited));
-    }
-
-    fn violated(&self, story: String) {
-        let mut violations = self
-            .violations
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        violations.push(story);
-    }
-
-    fn failed(&self, error: &TicketError) -> bool {
-        let counter = match error {
-            TicketError::Timeout => &self.timed_out,
-            TicketError::Busy | TicketError::ClientCapacity => &self.busy,
-            TicketError::Indeterminate => &self.indeterminate,
-            TicketError::Auth
-            | TicketError::InsufficientLease
-            | TicketError::UnsupportedDuration { .. }
-            | TicketError::InvalidInput(_)
-            | TicketError::Protocol(_) => &self.fatal,
-            _ => &self.other,
-        };
-        counter.fetch_add(1, Ordering::Relaxed);
-        let is_fatal = std::ptr::eq(counter, &self.fatal);
-        let mut last = self
-            .last_error
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner);
-        *last = error.to_string();
-        is_fatal
-    }
-}
-
-/// A load that runs until it is dropped.
+/// A workload that runs until it is dropped.
 pub struct Load {
-    runtime: Option<Runtime>,
-    stopping: Arc<AtomicBool>,
-    broker: TicketBroker,
-    keys: Arc<Vec<Key>>,
-    /// What has happened so far.
-    pub counts: Arc<Counts>,
-}
-
-#[derive(Default)]
-struct Key {
-    is_held: AtomicBool,
-    last_token: AtomicU64,
-    last_grant: Mutex<Option<Instant>>,
-    story: Mutex<VecDeque<(Instant, String)>>,
-}
-
-impl Key {
-    /// Remembers what happened to the key lately, and tells it.
-    fn tell(&self, what: String) -> Vec<String> {
-        let mut story = self.story.lock().unwrap_or_else(PoisonError::into_inner);
-        if story.len() == STORY {
-            story.pop_front();
-        }
-        story.push_back((Instant::now(), what));
-        let told = story
-            .iter()
-            .map(|(at, what)| format!("{:.1} ms ago {what}", at.elapsed().as_secs_f64() * 1e3));
-        told.collect()
-    }
+    engine: Arc<Engine<PublishedClient, Recorder>>,
+    runtime: Runtime,
 }
 
 impl Load {
-    /// Connects and starts the workers.
-    pub fn start(shape: &Shape) -> Result<Self, String> {
-        let runtime = Runtime::new().map_err(|error| error.to_string())?;
-        let counts = Arc::new(Counts::default());
-        let stopping = Arc::new(AtomicBool::new(false));
-        let broker = runtime.block_on(connect(shape))?;
-        let keys: Arc<Vec<Key>> = Arc::new((0..shape.keys).map(|_| Key::default()).collect());
-        for worker in 0..shape.workers {
-            runtime.spawn(work(
-                broker.clone(),
-                worker,
-                Arc::clone(&keys),
-                (shape.stay, shape.sets, shape.hold),
-                Arc::clone(&counts),
-                Arc::clone(&stopping),
-            ));
-        }
-        Ok(Self {
-            runtime: Some(runtime),
-            broker,
+    /// Connects, checks that one acquire and release succeed, and starts the workers.
+    pub fn start(workload: &Workload) -> Result<Self> {
+        let &Workload {
             keys,
-            stopping,
-            counts,
-        })
-    }
-
-    /// Prints what happened to every key lately.
-    pub fn print_stories(&self) {
-        for (number, key) in self.keys.iter().enumerate() {
-            println!(
-                "key {number}: {}",
-                key.tell("is looked at".to_owned()).join("\n  ")
-            );
-        }
-    }
-
-    /// Tries once to get a key, for at most so long, waiting for a second; gives why not if it is refused.
-    pub fn try_once(&self, key: &str, within: Duration) -> Result<Option<String>, String> {
-        let runtime = self.runtime.as_ref().ok_or("it has ended")?;
-        let wait = Duration::from_secs(1);
-        let acquire = self.broker.acquire(key, wait, LEASE, WORK);
-        match runtime.block_on(async { tokio::time::timeout(within, acquire).await }) {
-            Err(_) => Err(format!("no answer within {within:?}")),
-            Ok(Ok(_)) => Ok(None),
-            Ok(Err(error)) => Ok(Some(error.to_string())),
-        }
-    }
-
-    /// Asks for a key until it is granted; gives how long that took.
-    pub fn serves(&self, key: &str, within: Duration) -> Result<Duration, String> {
-        let began = Instant::now();
-        let mut last = "no answer".to_owned();
-        while began.elapsed() < within {
-            match self.try_once(key, within.saturating_sub(began.elapsed())) {
-                Ok(None) => return Ok(began.elapsed()),
-                Ok(Some(why)) | Err(why) => last = why,
-            }
-        }
-        Err(format!(
-            "{key} was not granted for {within:?}, last: {last}; {}",
-            self.counts.summary()
-        ))
-    }
-
-    /// How many keys nobody was granted since an instant.
-    pub fn keys_not_granted(&self, since: Instant) -> usize {
-        let is_idle = |key: &&Key| {
-            let last = *key
-                .last_grant
-                .lock()
-                .unwrap_or_else(PoisonError::into_inner);
-            last.is_none_or(|at| at < since)
+            pinned,
+            sets,
+            hold,
+            ..
+        } = workload;
+        let runtime = Runtime::new().map_err(|error| error.to_string())?;
+        let client = runtime.block_on(connect(&workload.target));
+        let client = client.map_err(|error| format!("cannot start the load: {error}"))?;
+        let params = Params {
+            prefix: "chaos".to_owned(),
+            wait: WAIT,
+            lease: LEASE,
+            min_work: hold + MIN_WORK,
+            hold,
+            yields: false,
+            retry_delay: millis(5),
         };
-        self.keys.iter().filter(is_idle).count()
+        let recorder = Recorder {
+            checker: ExclusionChecker::new(keys),
+            state: Mutex::default(),
+        };
+        recorder.state().last_grant = vec![None; keys];
+        let engine = Engine::new(vec![client], params, recorder);
+        let next_keys = move |worker: usize, iteration: usize| {
+            let step = worker + iteration + 1;
+            let first = if pinned { worker } else { step };
+            let last = first + if sets { step % keys } else { 0 };
+            Some((first..=last).map(|key| (key % keys) as u32).collect())
+        };
+        runtime.block_on(async { engine.closed_loop(workload.workers, next_keys).detach_all() });
+        Ok(Self { engine, runtime })
     }
 
-    /// The longest time without a grant between two instants.
-    pub fn longest_silence(&self, since: Instant, until: Instant) -> Duration {
-        let mut last = since;
-        let mut longest = Duration::ZERO;
-        for grant in self.counts.grants_since(since) {
-            let grant = grant.min(until);
-            longest = longest.max(grant - last);
-            last = grant;
+    /// Fails if there has been a safety violation or a non-retryable error.
+    pub fn check(&self) -> Result {
+        self.state().violation.clone().map_or(Ok(()), Err)
+    }
+
+    /// Like [`Self::check`], but also fails on any failed request.
+    pub fn check_no_failures(&self) -> Result {
+        self.check()?;
+        match self.failures() {
+            0 => Ok(()),
+            failed => Err(format!("{failed} requests failed: {}", self.summary())),
         }
-        longest.max(until - last)
     }
 
-    /// Waits until a key is granted, after now.
-    pub fn wait_for_grant(&self, within: Duration) -> Result<Duration, String> {
-        let began = Instant::now();
+    /// The number of failed acquires and releases.
+    pub fn failures(&self) -> u64 {
+        self.state().failures.values().sum()
+    }
+
+    /// The number of acquires and releases that failed with `outcome`.
+    pub fn failed(&self, outcome: Outcome) -> u64 {
+        *self.state().failures.get(outcome.name()).unwrap_or(&0)
+    }
+
+    pub fn summary(&self) -> String {
+        let state = self.state();
+        let mut text = format!("{} pairs", state.pairs);
+        for (outcome, count) in &state.failures {
+            text += &format!(", {count} {outcome}");
+        }
+        text
+    }
+
+    pub fn recent_ops(&self) -> String {
+        self.state().recent_ops()
+    }
+
+    /// The time and acquire latency of each grant since `since`, in time order.
+    pub fn grants_since(&self, since: Instant) -> Vec<(Instant, Duration)> {
+        let grants = &self.state().grants;
+        grants[grants.partition_point(|(at, _)| *at < since)..].to_vec()
+    }
+
+    /// The p99 acquire latency and the number of grants since `since`.
+    pub fn p99(&self, since: Instant) -> (Duration, usize) {
+        let mut grants = self.grants_since(since);
+        grants.sort_unstable_by_key(|(_, latency)| *latency);
+        let p99 = grants.get(grants.len() * 99 / 100);
+        (p99.map_or(Duration::MAX, |grant| grant.1), grants.len())
+    }
+
+    /// The longest period without a grant between `since` and now.
+    pub fn longest_gap(&self, since: Instant) -> Duration {
+        let (now, mut last) = (Instant::now(), since);
+        let times = self.grants_since(since).into_iter().map(|(at, _)| at);
+        let gaps = times
+            .chain([now])
+            .map(|at| at - std::mem::replace(&mut last, at));
+        gaps.max().unwrap_or_default()
+    }
+
+    /// The number of keys with no grant since `since`.
+    pub fn keys_not_granted(&self, since: Instant) -> usize {
+        let last_grant = &self.state().last_grant;
+        last_grant.iter().filter(|at| **at < Some(since)).count()
+    }
+
+    /// Waits for the next grant and returns how long it took. Fails on any violation so far.
+    pub fn wait_for_grant(&self, timeout: Duration) -> Result<Duration> {
+        let start = Instant::now();
         loop {
-            if let Some(violation) = self.counts.violation() {
-                return Err(violation);
+            self.check()?;
+            if let Some((at, _)) = self.grants_since(start).first() {
+                return Ok(*at - start);
             }
-            if let Some(first) = self.counts.grants_since(began).first() {
-                return Ok(*first - began);
+            if start.elapsed() > timeout {
+                return Err(format!("no grant for {timeout:?}; {}", self.summary()));
             }
-            if began.elapsed() > within {
-                return Err(format!(
-                    "no key was granted for {within:?}; {}",
-                    self.counts.summary()
-                ));
-            }
-            std::thread::sleep(Duration::from_millis(2));
+            std::thread::sleep(millis(2));
         }
     }
-}
 
-impl Drop for Load {
-    fn drop(&mut self) {
-        self.stopping.store(true, Ordering::Release);
-        if let Some(runtime) = self.runtime.take() {
-            runtime.shutdown_timeout(Duration::from_secs(1));
-        }
-    }
-}
-
-/// A client that has reached the leader.
-pub async fn connect(shape: &Shape) -> Result<TicketBroker, String> {
-    let broker = TicketBroker::builder()
-        .addrs(shape.addresses.clone())
-        .token(shape.token.clone())
-        .mode(BrokerMode::Cluster {
-            identity_fingerprint: shape.fingerprint,
+    /// Sends one acquire and returns the client's error, or `None` if the key was granted.
+    pub fn try_once(&self, key: &str, timeout: Duration) -> Result<Option<String>> {
+        let PublishedClient(client) = &self.engine.clients[0];
+        self.runtime.block_on(async {
+            let acquire = client.acquire(key, secs(1), LEASE, MIN_WORK);
+            match tokio::time::timeout(timeout, acquire).await {
+                Ok(result) => Ok(result.err().map(|error| error.to_string())),
+                Err(_) => Err(format!("no reply within {timeout:?}")),
+            }
         })
-        .tls(match &shape.authority {
-            Some(file) => TlsMode::Ca(file.clone()),
-            None => TlsMode::Off,
-        })
-        .connect()
-        .map_err(|error| error.to_string())?;
-    if !broker.wait_ready(Duration::from_secs(15)).await {
-        return Err("no node is ready for clients".to_owned());
-    }
-    let smoke = broker
-        .acquire("smoke", Duration::from_secs(15), LEASE, WORK)
-        .await;
-    let ticket = smoke.map_err(|error| format!("the first acquire: {error}"))?;
-    match ticket.release().await {
-        Ok(ReleaseOutcome::Released) => Ok(broker),
-        Ok(outcome) => Err(format!("the first release: {outcome:?}")),
-        Err(error) => Err(format!("the first release: {error}")),
-    }
-}
-
-/// What a worker holds.
-enum Held {
-    One(Ticket),
-    Set(TicketSet),
-}
-
-impl Held {
-    fn token(&self) -> u64 {
-        match self {
-            Self::One(ticket) => ticket.token(),
-            Self::Set(set) => set.token(),
-        }
     }
 
-    async fn release(self) -> Result<ReleaseOutcome, TicketError> {
-        match self {
-            Self::One(ticket) => ticket.release().await,
-            Self::Set(set) => set.release().await,
-        }
-    }
-}
-
-fn name(number: usize) -> String {
-    format!("chaos-{number}")
-}
-
-async fn acquire(
-    broker: &TicketBroker,
-    numbers: &[usize],
-    hold: Duration,
-) -> Result<Held, TicketError> {
-    let work = hold + WORK;
-    if let [number] = numbers {
-        let ticket = broker.acquire(&name(*number), WAIT, LEASE, work).await;
-        return ticket.map(Held::One);
-    }
-    let names: Vec<String> = numbers.iter().map(|number| name(*number)).collect();
-    let names: Vec<&str> = names.iter().map(String::as_str).collect();
-    let set = broker.acquire_set(&names, WAIT, LEASE, work).await;
-    set.map(Held::Set)
-}
-
-async fn work(
-    broker: TicketBroker,
-    worker: usize,
-    keys: Arc<Vec<Key>>,
-    shape: (bool, bool, Duration),
-    counts: Arc<Counts>,
-    stopping: Arc<AtomicBool>,
-) {
-    let (stay, sets, hold) = shape;
-    let (mut number, mut turn) = (worker % keys.len(), worker);
-    while !stopping.load(Ordering::Acquire) {
-        if !stay {
-            number = (number + 1) % keys.len();
-        }
-        turn += 1;
-        // One key, or that and some of those behind it, all round.
-        let most = if sets { turn % keys.len() } else { 0 };
-        let numbers: Vec<usize> = (0..=most).map(|by| (number + by) % keys.len()).collect();
-        let all = || numbers.iter().map(|number| &keys[*number]);
-        let tell = |what: String| all().for_each(|key| drop(key.tell(what.clone())));
-        let began = Instant::now();
-        match acquire(&broker, &numbers, hold).await {
-            Ok(held) => {
-                let waited = began.elapsed();
-                counts.granted(waited);
-                let (token, waited_ms) = (held.token(), waited.as_millis());
-                for key in all() {
-                    *key.last_grant
-                        .lock()
-                        .unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
-                    let story = key.tell(format!(
-                        "worker {worker} granted {token} for {numbers:?} after {waited_ms} ms"
-                    ));
-                    let overlaps = key.is_held.swap(true, Ordering::SeqCst);
-                    let regresses = key.last_token.fetch_max(token, Ordering::SeqCst) >= token;
-                    counts
-                        .overlaps
-                        .fetch_add(u64::from(overlaps), Ordering::Relaxed);
-                    counts
-                        .regressions
-                        .fetch_add(u64::from(regresses), Ordering::Relaxed);
-                    if overlaps || regresses {
-                        counts.violated(format!("{numbers:?}: {}", story.join(", ")));
-                    }
-                }
-                if !hold.is_zero() {
-                    tokio::time::sleep(hold).await;
-                }
-                for key in all() {
-                    key.is_held.store(false, Ordering::SeqCst);
-                }
-                tell(format!("worker {worker} gives {token} back"));
-                match held.release().await {
-                    Ok(outcome) => {
-                        tell(format!("{token} is given back: {outcome:?}"));
-                        counts.pairs.fetch_add(1, Ordering::Relaxed);
-                    }
-                    Err(error) => {
-                        tell(format!("{token} is perhaps given back: {error}"));
-                        counts.failed(&error);
-                    }
-                }
-            }
-            Err(error) => {
-                let waited_ms = began.elapsed().as_millis();
-                tell(format!(
-                    "worker {worker} not granted {numbers:?} after {waited_ms} ms: {error}"
-                ));
-                let pause_ms = if counts.failed(&error) { 200 } else { 5 };
-                tokio::time::sleep(Duration::from_millis(pause_ms)).await;
+    /// Retries an acquire until it is granted, and returns how long that took.
+    pub fn acquire_within(&self, key: &str, timeout: Duration) -> Result<Duration> {
+        let (start, mut last) = (Instant::now(), String::new());
+        while let Some(remaining) = timeout.checked_sub(start.elapsed()) {
+            match self.try_once(key, remaining) {
+                Ok(None) => return Ok(start.elapsed()),
+                Ok(Some(error)) | Err(error) => last = error,
             }
         }
+        Err(format!("{key} was not granted within {timeout:?}: {last}"))
+    }
+
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.engine.observer.state()
+    }
+}
+
+async fn connect(target: &Target) -> ticketing_bench::Result<PublishedClient> {
+    let client = PublishedClient::connect(target).await?;
+    let ticket = client.0.acquire("smoke", secs(15), LEASE, MIN_WORK).await?;
+    match client.release(Held::Key(ticket)).await {
+        Ok(true) => Ok(client),
+        Ok(false) => Err("the first lock was lost before its release".into()),
+        Err(failure) => Err(failure.message.into()),
+    }
+}
+
+struct Recorder {
+    checker: ExclusionChecker,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    pairs: u64,
+    failures: BTreeMap<&'static str, u64>,
+    grants: Vec<(Instant, Duration)>,
+    /// Indexed by key.
+    last_grant: Vec<Option<Instant>>,
+    recent: VecDeque<Op>,
+    violation: Option<String>,
+}
+
+impl Recorder {
+    fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Observer for Recorder {
+    type Pending = ();
+
+    fn requested(&self, _: &Op) {}
+
+    fn replied(&self, (): (), op: &Op) {
+        if op.outcome != Outcome::Granted {
+            return;
+        }
+        let checked = self.checker.granted(&op.keys, op.token);
+        // Reading the clock under the mutex keeps `grants` sorted.
+        let (mut state, now) = (self.state(), Instant::now());
+        let latency = Duration::from_nanos(op.replied_ns - op.sent_ns);
+        state.grants.push((now, latency));
+        for &key in &op.keys {
+            state.last_grant[key as usize] = Some(now);
+        }
+        if let Err(violation) = checked {
+            state.violated(&violation.to_string());
+        }
+    }
+
+    fn releasing(&self, op: &Op) {
+        self.checker.releasing(&op.keys);
+    }
+
+    fn finished(&self, op: &Op) {
+        let mut state = self.state();
+        state.recent.truncate(RECENT_OPS - 1);
+        state.recent.push_front(op.clone());
+        match (op.outcome, op.release) {
+            // A release that is retried after a failover finds the lock already released.
+            (_, Release::Released | Release::NotCurrent) => state.pairs += 1,
+            (failure, Release::None) | (_, Release::Failed(failure)) => {
+                *state.failures.entry(failure.name()).or_default() += 1;
+                if failure == Outcome::Invalid {
+                    state.violated(&op.error);
+                }
+            }
+        }
+    }
+}
+
+impl State {
+    fn violated(&mut self, message: &str) {
+        if self.violation.is_none() {
+            self.violation = Some(format!("{message}\n{}", self.recent_ops()));
+        }
+    }
+
+    fn recent_ops(&self) -> String {
+        let describe = |op: &Op| {
+            format!(
+                "{:.1} ms ago: worker {}, keys {:?}: {} after {:.1} ms, token {} {}\n",
+                clock::millis(now_ns() - op.replied_ns),
+                op.task,
+                op.keys,
+                op.outcome.name(),
+                clock::millis(op.replied_ns - op.sent_ns),
+                op.token.unwrap_or(0),
+                op.error
+            )
+        };
+        self.recent.iter().rev().map(describe).collect()
     }
 }

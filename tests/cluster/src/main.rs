@@ -1,54 +1,59 @@
-//! Real clusters under the published client's load, while nodes are killed, frozen, cut off and replaced.
+//! Fault-injection scenarios for real clusters under load.
 //!
-//! `cluster-tests --server BINARY failover` and so on; each prints its figures and fails when one falls
-//! short. Needs root: everything happens in a network namespace that it makes.
+//! Requires root: each scenario runs in its own network and mount namespaces.
 
-mod alerts;
-mod chaos;
-mod clients;
-mod dashboard;
 mod disks;
-mod diverged;
-mod failover;
-mod full;
-mod full_load;
-mod held;
-mod identity;
-mod leases;
-mod line;
 mod load;
+mod locks;
 mod network;
 mod nodes;
-mod peer_port;
-mod prometheus;
-mod rotation;
-mod upgrade;
+mod scenarios;
 
-use std::path::PathBuf;
-use std::process::ExitCode;
+use std::path::{Path, PathBuf};
+use std::process::{Command, ExitCode};
 
 use clap::{Parser, Subcommand};
 
-// What the client of raw frames waits for at most.
+use scenarios::{
+    alerts, chaos, disk_full, divergence, failover, identity, large_snapshot, latency,
+    lease_expiry, peer_port, rotation, upgrade, wait_queue,
+};
+
+const QUICK: [&str; 10] = [
+    "identity",
+    "rotation",
+    "wait-queue",
+    "divergence",
+    "peer-port",
+    "chaos --seconds 30 --seed 1",
+    "chaos --seconds 30 --seed 2 --sets --shards 4",
+    "large-snapshot",
+    "upgrade",
+    "failover --rounds 3 --slack 5",
+];
+
+// Run a fault-injection scenario against a real cluster. Requires root.
 #[derive(Parser)]
-#[command(version)]
+#[command(version, args_override_self = true)]
 struct Cli {
-    /// The `ticketing` program.
-    #[arg(long)]
-    server: PathBuf,
-    /// Nodes of the cluster.
-    #[arg(long, default_value_t = 3)]
+    /// The `ticketing` binary. Defaults to the one next to this binary.
+    #[arg(long, global = true)]
+    server: Option<PathBuf>,
+    /// Cluster size, for scenarios that support more than 3 nodes.
+    #[arg(long, global = true, default_value_t = 3)]
     nodes: usize,
     /// Run each node with this many shards and a dedicated consensus executor.
-    #[arg(long)]
+    #[arg(long, global = true)]
     shards: Option<u16>,
     #[command(subcommand)]
-    command: Command,
+    scenario: Scenario,
 }
 
 #[derive(Subcommand)]
-enum Command {
-    /// How long nobody is granted anything when the leader goes.
+enum Scenario {
+    /// Run the short scenarios, as CI does.
+    Quick,
+    /// Measure the gap in grants when the leader is killed, partitioned or shut down.
     Failover {
         /// Rounds of each event.
         #[arg(long, default_value_t = 20)]
@@ -57,79 +62,79 @@ enum Command {
         #[arg(long, default_value_t = 1)]
         slack: u32,
     },
-    /// The throughput figures' load, in which nobody is to be elected.
-    Calm {
-        /// For how long.
+    /// Check that full load causes no election.
+    StableLeader {
+        /// Duration of the load.
         #[arg(long, default_value_t = 600)]
         seconds: u64,
     },
-    /// A follower and the leader are replaced under the throughput figures' load.
-    Replace {
-        /// Rounds of each.
+    /// Replace a follower and the leader under full load.
+    ReplaceNode {
+        /// Number of rounds.
         #[arg(long, default_value_t = 5)]
         rounds: usize,
     },
-    /// A follower's and the leader's disk hang and are slow.
-    Disks {
-        /// Rounds of each.
+    /// Slow down and hang disks under full load.
+    SlowDisk {
+        /// Number of rounds.
         #[arg(long, default_value_t = 3)]
         rounds: usize,
     },
-    /// Full and hung disks, while nodes need snapshots.
-    Full,
-    /// Many leases that end in the same second, clocks that jump, elections more frequent than a lease.
-    Leases {
-        /// Leases that end in the same second.
+    /// Fill and hang disks while nodes need snapshots.
+    DiskFull,
+    /// Expire leases in bulk, with clock jumps and leader changes. Requires libfaketime.
+    LeaseExpiry {
+        /// Leases that expire in the same second.
         #[arg(long, default_value_t = 100_000)]
         count: usize,
     },
-    /// The leader dies with a long line of waiters.
-    Line {
-        /// Connections of waiters.
+    /// Kill the leader while many requests wait for one key.
+    WaitQueue {
+        /// Number of connections.
         #[arg(long, default_value_t = 100)]
         connections: usize,
-        /// Waiters on each.
+        /// Waiters per connection.
         #[arg(long, default_value_t = 100)]
         waiters: usize,
     },
-    /// Very many held locks go to other nodes in snapshots of many parts, and none is lost.
-    Held {
-        /// Locks.
+    /// Transfer multi-chunk snapshots and check that no lock is lost.
+    LargeSnapshot {
+        /// Number of held locks.
         #[arg(long, default_value_t = 100_000)]
         count: usize,
     },
-    /// A node that holds other locks than the others.
-    Diverged,
-    /// Strangers on the peer ports, and a greeting while a disk hangs.
+    /// Check that a node with a diverged lock table exits.
+    Divergence,
+    /// Flood the peer ports, and reconnect a peer while a disk hangs.
     PeerPort,
-    /// Copies, old backups, lost folders, wrong places, lost majorities.
+    /// Check cloned nodes, stale backups, lost data directories and quorum loss.
     Identity,
-    /// Tokens and certificates that are changed under load.
+    /// Rotate tokens and certificates under load.
     Rotation,
-    /// Every node is upgraded, rolled back, and upgraded again.
+    /// Upgrade, roll back and upgrade again under load.
     Upgrade {
-        /// An older program to begin with and to go back to; otherwise `--server`.
+        /// The binary to start from and roll back to. Defaults to `--server`.
         #[arg(long)]
         older: Option<PathBuf>,
     },
-    /// Every alert rule fires in a real Prometheus when what it is for happens; the dashboard's queries are answered.
+    /// Trigger every alert rule and run the Grafana queries. Requires Prometheus.
     Alerts {
-        /// The rules.
+        /// The alert rules file.
         #[arg(long, default_value = "deploy/alerts/ticketing.yml")]
         rules: PathBuf,
-        /// The dashboard.
+        /// The Grafana dashboard file.
         #[arg(long, default_value = "deploy/grafana/ticketing.json")]
         dashboard: PathBuf,
     },
-    /// The load under one fault after another.
+    /// Inject random faults under load.
     Chaos {
-        /// For how long.
+        /// Duration of the run.
         #[arg(long, default_value_t = 60)]
         seconds: u64,
-        /// Draws the faults.
+        /// Seed for the fault sequence.
         #[arg(long, default_value_t = 1)]
         seed: u64,
-        /// Ask for sets of keys as well.
+        /// Also acquire key sets.
         #[arg(long)]
         sets: bool,
     },
@@ -138,8 +143,8 @@ enum Command {
 fn main() -> ExitCode {
     match run().and_then(|()| nodes::check_no_stalls()) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => {
-            eprintln!("cluster-tests: FAILED: {why}");
+        Err(error) => {
+            eprintln!("cluster-tests: FAILED: {error}");
             ExitCode::FAILURE
         }
     }
@@ -147,40 +152,61 @@ fn main() -> ExitCode {
 
 fn run() -> Result<(), String> {
     let cli = Cli::parse();
-    network::enter()?;
+    if !matches!(cli.scenario, Scenario::Quick) {
+        network::enter()?;
+    }
     if let Some(shards) = cli.shards {
         nodes::SHARDS.get_or_init(|| shards);
     }
-    let server = cli.server.canonicalize();
-    let server = server.map_err(|error| format!("{}: {error}", cli.server.display()))?;
-    match cli.command {
-        Command::Failover { rounds, slack } => failover::run(&server, cli.nodes, rounds, slack),
-        Command::Calm { seconds } => full_load::calm(&server, cli.nodes, seconds),
-        Command::Replace { rounds } => full_load::replace(&server, cli.nodes, rounds),
-        Command::Disks { rounds } => full_load::disks(&server, rounds),
-        Command::Full => full::run(&server),
-        Command::Leases { count } => leases::run(&server, count),
-        Command::Line {
+    let this = std::env::current_exe().map_err(|error| error.to_string())?;
+    let server = absolute(cli.server.unwrap_or(this.with_file_name("ticketing")))?;
+    match cli.scenario {
+        Scenario::Quick => quick(&this, &server, cli.nodes, cli.shards),
+        Scenario::Failover { rounds, slack } => failover::run(&server, cli.nodes, rounds, slack),
+        Scenario::StableLeader { seconds } => latency::stable_leader(&server, cli.nodes, seconds),
+        Scenario::ReplaceNode { rounds } => latency::replace_node(&server, cli.nodes, rounds),
+        Scenario::SlowDisk { rounds } => latency::slow_disk(&server, rounds),
+        Scenario::DiskFull => disk_full::run(&server),
+        Scenario::LeaseExpiry { count } => lease_expiry::run(&server, count),
+        Scenario::WaitQueue {
             connections,
             waiters,
-        } => line::run(&server, cli.nodes, connections, waiters),
-        Command::Held { count } => held::run(&server, count),
-        Command::Diverged => diverged::run(&server),
-        Command::PeerPort => peer_port::run(&server),
-        Command::Identity => identity::run(&server),
-        Command::Rotation => rotation::run(&server),
-        Command::Upgrade { older } => {
-            let named = |path: PathBuf| {
-                let found = path.canonicalize();
-                found.map_err(|error| format!("{}: {error}", path.display()))
-            };
-            upgrade::run(&server, older.map(named).transpose()?.as_deref())
+        } => wait_queue::run(&server, cli.nodes, connections, waiters),
+        Scenario::LargeSnapshot { count } => large_snapshot::run(&server, count),
+        Scenario::Divergence => divergence::run(&server),
+        Scenario::PeerPort => peer_port::run(&server),
+        Scenario::Identity => identity::run(&server),
+        Scenario::Rotation => rotation::run(&server),
+        Scenario::Upgrade { older } => {
+            upgrade::run(&server, older.map(absolute).transpose()?.as_deref())
         }
-        Command::Alerts { rules, dashboard } => alerts::run(&server, &rules, &dashboard),
-        Command::Chaos {
+        Scenario::Alerts { rules, dashboard } => alerts::run(&server, &rules, &dashboard),
+        Scenario::Chaos {
             seconds,
             seed,
             sets,
         } => chaos::run(&server, cli.nodes, seconds, seed, sets),
     }
+}
+
+/// Runs each scenario in a child process, so that it gets fresh namespaces.
+fn quick(this: &Path, server: &Path, nodes: usize, shards: Option<u16>) -> Result<(), String> {
+    for scenario in QUICK {
+        println!("== {scenario}");
+        let status = Command::new(this)
+            .args(scenario.split(' '))
+            .args(shards.map(|shards| format!("--shards={shards}")))
+            .args([&format!("--nodes={nodes}"), "--server"])
+            .arg(server)
+            .status();
+        if !status.map_err(|error| error.to_string())?.success() {
+            return Err(format!("scenario `{scenario}`"));
+        }
+    }
+    Ok(())
+}
+
+fn absolute(path: PathBuf) -> Result<PathBuf, String> {
+    path.canonicalize()
+        .map_err(|error| format!("{}: {error}", path.display()))
 }

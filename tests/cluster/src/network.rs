@@ -1,24 +1,23 @@
-//! A network of this process's own, in which packets between nodes can be dropped, and mounts of its own.
+//! A private network namespace, and partitions within it.
 
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::Command;
 
 use crate::nodes::host;
 
 const INSIDE: &str = "TICKETING_TEST_NETWORK";
 
-/// Runs this program again in a network namespace of its own, with nothing in it but loopback, and in a mount
-/// namespace of its own; returns when it is there.
+/// Re-executes this binary in new network and mount namespaces, and returns only there.
 pub fn enter() -> Result<(), String> {
     if std::env::var_os(INSIDE).is_none() {
         if !rustix::process::geteuid().is_root() {
-            return Err("needs root: it makes a network namespace".to_owned());
+            return Err("run as root: the scenarios create a network namespace".to_owned());
         }
-        for program in ["unshare", "ip", "nft"] {
-            if !in_path(program) {
+        for tool in ["unshare", "ip", "nft"] {
+            if !in_path(tool) {
                 return Err(format!(
-                    "needs the program {program} (Debian packages util-linux, iproute2, nftables)"
+                    "{tool} is not installed (Debian packages util-linux, iproute2, nftables)"
                 ));
             }
         }
@@ -32,56 +31,57 @@ pub fn enter() -> Result<(), String> {
         return Err(format!("unshare: {error}"));
     }
     run("ip", &["link", "set", "lo", "up"])?;
-    run("nft", &["add", "table", "inet", "cuts"])?;
+    run("nft", &["add", "table", "inet", "partitions"])?;
     let chain = "{ type filter hook input priority 0; policy accept; }";
-    run("nft", &["add", "chain", "inet", "cuts", "input", chain])
+    run(
+        "nft",
+        &["add", "chain", "inet", "partitions", "input", chain],
+    )
 }
 
 /// Drops every packet from one slot's node to another's.
-pub fn cut(from: usize, to: usize) -> Result<(), String> {
+pub fn drop_packets(from: usize, to: usize) -> Result<(), String> {
     let (from, to) = (host(from), host(to));
     run(
         "nft",
         &[
-            "add", "rule", "inet", "cuts", "input", "ip", "saddr", &from, "ip", "daddr", &to,
+            "add",
+            "rule",
+            "inet",
+            "partitions",
+            "input",
+            "ip",
+            "saddr",
+            &from,
+            "ip",
+            "daddr",
+            &to,
             "drop",
         ],
     )
 }
 
-/// Drops every packet between one slot's node and all others; clients still reach it.
-pub fn cut_off(slot: usize, slots: usize) -> Result<(), String> {
+/// Partitions a node from all its peers. Clients can still reach it.
+pub fn isolate(slot: usize, slots: usize) -> Result<(), String> {
     for other in (0..slots).filter(|&other| other != slot) {
-        cut(slot, other)?;
-        cut(other, slot)?;
+        drop_packets(slot, other)?;
+        drop_packets(other, slot)?;
     }
     Ok(())
 }
 
-/// Lets every packet through again.
+/// Removes all partitions.
 pub fn heal() -> Result<(), String> {
-    run("nft", &["flush", "chain", "inet", "cuts", "input"])
+    run("nft", &["flush", "chain", "inet", "partitions", "input"])
 }
 
-fn in_path(program: &str) -> bool {
+fn in_path(tool: &str) -> bool {
     let path = std::env::var_os("PATH").unwrap_or_default();
     std::env::split_paths(&path)
         .chain([Path::new("/usr/sbin").into(), Path::new("/sbin").into()])
-        .any(|folder| folder.join(program).exists())
+        .any(|dir| dir.join(tool).exists())
 }
 
-fn run(program: &str, arguments: &[&str]) -> Result<(), String> {
-    let output = Command::new(program)
-        .args(arguments)
-        .stdin(Stdio::null())
-        .output()
-        .map_err(|error| format!("{program}: {error}"))?;
-    if output.status.success() {
-        return Ok(());
-    }
-    Err(format!(
-        "{program} {}: {}",
-        arguments.join(" "),
-        String::from_utf8_lossy(&output.stderr)
-    ))
+fn run(tool: &str, arguments: &[&str]) -> Result<(), String> {
+    ticketing_harness::process::stdout_of(Command::new(tool).args(arguments)).map(drop)
 }

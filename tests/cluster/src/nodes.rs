@@ -8,7 +8,10 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use crate::load::Shape;
+use ticketing_harness::{RawClient, Signal};
+use ticketing_loadgen::connect::Target;
+
+use crate::load::Workload;
 
 /// If set, every node runs this many shards and a dedicated consensus executor.
 pub static SHARDS: OnceLock<u16> = OnceLock::new();
@@ -44,28 +47,51 @@ impl Cluster {
         Ok(Self(cluster))
     }
 
+    pub fn connect_leader(&self) -> Result<RawClient, String> {
+        self.connect(self.leader()?)
+    }
+
+    /// Transfers leadership, retrying because a recently started node is rejected as the target.
+    pub fn make_leader(&self, slot: usize) -> Result<(), String> {
+        self.wait_until(&format!("slot {slot} is the leader"), || {
+            self.transfer(slot);
+            self.is_leader(slot)
+        })
+    }
+
+    /// Sends SIGTERM and checks that the node exits successfully.
+    pub fn shut_down(&mut self, slot: usize) -> Result<(), String> {
+        self.signal(slot, Signal::TERM)?;
+        match self.wait_exit(slot)? {
+            status if status.success() => Ok(()),
+            status => Err(format!("slot {slot} did not shut down cleanly ({status})")),
+        }
+    }
+
     /// The workload of the published client's own tests.
-    pub fn shape(&self) -> Shape {
-        Shape {
-            addresses: self.client_addresses(),
-            fingerprint: self.fingerprint(),
-            token: self.token("client"),
+    pub fn workload(&self) -> Workload {
+        Workload {
+            target: Target {
+                addresses: self.client_addresses(),
+                identity: Some(self.fingerprint_hex().to_owned()),
+                token_file: Some(self.node_dir(0).join("client.token")),
+                ..Target::default()
+            },
             workers: 32,
             keys: 4,
-            stay: false,
+            pinned: false,
             sets: false,
             hold: Duration::from_millis(5),
-            authority: None,
         }
     }
 
     /// The workload of the throughput benchmarks.
-    pub fn full_load(&self) -> Shape {
-        Shape {
+    pub fn full_load(&self) -> Workload {
+        Workload {
             workers: 64,
             keys: 32,
             hold: Duration::ZERO,
-            ..self.shape()
+            ..self.workload()
         }
     }
 }
@@ -95,15 +121,15 @@ impl Drop for Cluster {
     }
 }
 
-/// Copies a folder with all that is in it.
-pub fn copy_folder(from: &Path, to: &Path) -> Result<(), String> {
+/// Copies a directory recursively.
+pub fn copy_dir(from: &Path, to: &Path) -> Result<(), String> {
     let failed = |error: std::io::Error| format!("{}: {error}", from.display());
     fs::create_dir(to).map_err(failed)?;
     for entry in fs::read_dir(from).map_err(failed)? {
         let entry = entry.map_err(failed)?;
         let target = to.join(entry.file_name());
         if entry.file_type().map_err(failed)?.is_dir() {
-            copy_folder(&entry.path(), &target)?;
+            copy_dir(&entry.path(), &target)?;
         } else {
             fs::copy(entry.path(), target).map_err(failed)?;
         }

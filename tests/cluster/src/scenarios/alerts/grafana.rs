@@ -1,4 +1,4 @@
-//! What the dashboard asks, asked as Grafana would.
+//! Runs the Grafana dashboard's queries against Prometheus.
 
 use std::fs;
 use std::path::Path;
@@ -6,25 +6,24 @@ use std::time::Instant;
 
 use serde_json::Value;
 
-use crate::prometheus::{JOB, Prometheus};
+use super::prometheus::{JOB, Prometheus};
 
-/// What Grafana takes for `$__rate_interval` at least: four scrapes.
+/// Grafana's minimum for `$__rate_interval`: four scrapes.
 const RATE_INTERVAL: &str = "4s";
 
-/// Asks every query of every panel for the time since `began`; gives how many panels and queries there were.
-/// Fails at the first that gives no number.
-pub fn asks(
+/// Checks that every query returns data since `began`. Returns the panel and query counts.
+pub fn check_queries(
     prometheus: &Prometheus,
     file: &Path,
     began: Instant,
 ) -> Result<(usize, usize), String> {
-    let failed = |why: String| format!("{}: {why}", file.display());
+    let failed = |error: String| format!("{}: {error}", file.display());
     let text = fs::read_to_string(file).map_err(|error| failed(error.to_string()))?;
     let dashboard: Value =
         serde_json::from_str(&text).map_err(|error| failed(error.to_string()))?;
     let (mut panels, mut queries) = (0, 0);
     let all = dashboard["panels"].as_array().into_iter().flatten();
-    // A row that is folded up has its panels in it.
+    // A collapsed row nests its panels.
     let all = all.flat_map(|panel| {
         [panel]
             .into_iter()
@@ -38,28 +37,28 @@ pub fn asks(
         panels += 1;
         let targets = panel["targets"].as_array().cloned().unwrap_or_default();
         if targets.is_empty() {
-            return Err(failed(format!("the panel {title:?} asks nothing")));
+            return Err(failed(format!("panel {title:?} has no query")));
         }
         for target in targets {
-            let asked = target["expr"].as_str().unwrap_or_default();
-            let query = asked
+            let expr = target["expr"].as_str().unwrap_or_default();
+            let query = expr
                 .replace("$__rate_interval", RATE_INTERVAL)
                 .replace("$job", JOB);
             if query.contains('$') {
-                return Err(failed(format!("nothing is known to stand for in {query}")));
+                return Err(failed(format!("unknown variable in {query}")));
             }
-            let numbers = prometheus
-                .numbers(&query, began)
-                .map_err(|why| failed(format!("the panel {title:?} asks {query}: {why}")))?;
-            if numbers == 0 {
-                let why = format!("the panel {title:?} shows nothing: {query}");
-                return Err(failed(why));
+            let samples = prometheus.samples(&query, began).map_err(|error| {
+                failed(format!("panel {title:?}: query {query} failed: {error}"))
+            })?;
+            if samples == 0 {
+                let error = format!("panel {title:?}: query {query} returned no data");
+                return Err(failed(error));
             }
             queries += 1;
         }
     }
     match panels {
-        0 => Err(failed("it has no panels".to_owned())),
+        0 => Err(failed("the dashboard has no panels".to_owned())),
         _ => Ok((panels, queries)),
     }
 }

@@ -1,4 +1,4 @@
-//! A node that holds other locks than the others: it says so and stops, and nobody else minds.
+//! A node whose lock table differs from the majority's must exit without affecting the others.
 
 use std::path::Path;
 
@@ -11,75 +11,67 @@ use ticketing_raftlog::{DataDir, OpenOptions, SnapshotSpec, SnapshotWriter};
 use crate::load::Load;
 use crate::nodes::Cluster;
 
-/// The node that has it.
+/// The node that diverges.
 pub const SLOT: usize = 2;
-/// A key that it holds for nobody.
-pub const KEY: &str = "granted-to-nobody";
-/// For longer than anything here takes.
+/// The key that only the diverged node considers held.
+pub const KEY: &str = "injected-lock";
+/// Outlasts the scenario.
 const LEASE_MS: u32 = 250_000;
 
-/// Gives a follower, and then the leader, a lock that nobody else has.
+/// Runs with the diverged node as a follower, then as the leader.
 pub fn run(binary: &Path) -> Result<(), String> {
-    for leads in [false, true] {
+    for as_leader in [false, true] {
         let mut cluster = Cluster::create(binary, 3)?;
-        add_a_lock(&cluster, LEASE_MS)?;
-        for slot in 0..3 {
-            cluster.spawn(slot)?;
-        }
-        for slot in 0..3 {
-            cluster.wait_listening(slot)?;
-        }
+        inject_lock(&cluster, LEASE_MS)?;
+        cluster.start_all()?;
         let leader = cluster.leader()?;
-        let wanted = match leads {
+        let target = match as_leader {
             true => SLOT,
             false => (SLOT + 1) % 3,
         };
-        if (leader == SLOT) != leads {
-            // Refused as long as that node has not served for a while.
-            cluster.wait_until("the wanted node leads", || {
-                cluster.transfer(wanted);
-                cluster.is_leader(wanted)
-            })?;
+        if (leader == SLOT) != as_leader {
+            cluster.make_leader(target)?;
         }
         let load = Load::start(&cluster.full_load())?;
-        let done = stops(&mut cluster, &load, leads);
-        done.inspect_err(|_| cluster.print_logs())?;
+        let result = expect_exit(&mut cluster, &load, as_leader);
+        result.inspect_err(|_| cluster.print_logs())?;
     }
     Ok(())
 }
 
-fn stops(cluster: &mut Cluster, load: &Load, leads: bool) -> Result<(), String> {
-    // At the next index at which hashes are compared.
+fn expect_exit(cluster: &mut Cluster, load: &Load, as_leader: bool) -> Result<(), String> {
+    // The node exits at the next state-hash comparison.
     let status = cluster.wait_exit(SLOT)?;
     if status.code() != Some(Fatal::Diverged.code()) {
-        return Err(format!("the node that is wrong ended with {status}"));
+        return Err(format!("unexpected exit of the diverged node ({status})"));
     }
     let log = cluster.log(SLOT);
     if !log.contains("this node is wrong") {
-        return Err("the node that is wrong does not say so".to_owned());
+        return Err("the diverged node did not log the reason for its exit".to_owned());
     }
     for slot in (0..3).filter(|&slot| slot != SLOT) {
         if !cluster.is_running(slot) {
-            return Err(format!("slot {slot} was right and has stopped too"));
+            return Err(format!("healthy slot {slot} exited too"));
         }
     }
     load.wait_for_grant(TIMEOUT)?;
-    // Its slot can be filled again, and what the others hold is what the new node holds.
+    // A replacement node must be able to join.
     cluster.replace(SLOT)?;
     load.wait_for_grant(TIMEOUT)?;
-    let whose = if leads { "the leader" } else { "a follower" };
+    let role = if as_leader {
+        "the leader"
+    } else {
+        "a follower"
+    };
     println!(
-        "diverged: {whose} with one lock more than the others stops; {}",
-        load.counts.summary()
+        "divergence: {role} with an extra lock exited; {}",
+        load.summary()
     );
-    match load.counts.violation() {
-        Some(violation) => Err(violation),
-        None => Ok(()),
-    }
+    load.check()
 }
 
-/// Puts a lock that nobody was granted into the snapshot that a node begins with. Its lease runs while that node leads.
-pub fn add_a_lock(cluster: &Cluster, lease_ms: u32) -> Result<(), String> {
+/// Adds a lock to the initial snapshot of one node. It can expire only while that node is leader.
+pub fn inject_lock(cluster: &Cluster, lease_ms: u32) -> Result<(), String> {
     let data = cluster.node_dir(SLOT).join("data");
     let opened = DataDir::open_member(&data, &OpenOptions::default());
     let opened = opened.map_err(|error| error.to_string())?.opened;

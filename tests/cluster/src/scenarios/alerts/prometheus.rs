@@ -1,56 +1,53 @@
-//! A real Prometheus, which scrapes a cluster and judges it by the alert rules.
+//! A Prometheus process that scrapes a cluster and evaluates the alert rules.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::net::TcpListener;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tempfile::TempDir;
+use ticketing_harness::Process;
 
-/// What the cluster is called there: the rules look for "ticketing" in it.
+/// The rules match job names that contain "ticketing".
 pub const JOB: &str = "ticketing";
-/// How often it scrapes the nodes and judges them.
-pub const SCRAPES_EVERY: Duration = Duration::from_secs(1);
+pub const SCRAPE_INTERVAL: Duration = Duration::from_secs(1);
 
-const ANSWERS_WITHIN: Duration = Duration::from_secs(5);
-const STARTS_WITHIN: Duration = Duration::from_secs(20);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(5);
+const START_TIMEOUT: Duration = Duration::from_secs(20);
 const LOG: &str = "log.txt";
 
-/// One that runs. Dropped, it is killed, and its folder is gone.
+/// A running Prometheus, killed on drop.
 pub struct Prometheus {
-    process: Child,
+    _process: Process,
     address: String,
     agent: ureq::Agent,
-    folder: TempDir,
+    dir: TempDir,
 }
 
-/// What a rule says now.
+/// The state of an alert.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum State {
-    /// Its condition does not hold.
-    Quiet,
-    /// It holds, but not for long enough.
+    Inactive,
     Pending,
-    /// It fires.
     Firing,
 }
 
 impl Prometheus {
-    /// Has one scrape these addresses and judge them by these rules.
+    /// Starts Prometheus and waits until its API responds.
     pub fn start(targets: &[String], rules: &str) -> Result<Self, String> {
-        let folder = tempfile::tempdir().map_err(text)?;
-        // A port that nobody has in this network namespace, in which nobody else looks for one.
+        let dir = tempfile::tempdir().map_err(text)?;
+        // No other process in this network namespace can take the port in the meantime.
         let address = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr());
         let address = address.map_err(text)?.to_string();
-        let every = SCRAPES_EVERY.as_secs();
+        let interval = SCRAPE_INTERVAL.as_secs();
         let config = format!(
-            "global: {{ scrape_interval: {every}s, scrape_timeout: {every}s, evaluation_interval: {every}s }}\n\
+            "global: {{ scrape_interval: {interval}s, scrape_timeout: {interval}s, evaluation_interval: {interval}s }}\n\
              rule_files: [rules.yml]\n\
              scrape_configs:\n  - job_name: {JOB}\n    static_configs:\n      - targets: {targets:?}\n"
         );
-        let file = |name: &str| folder.path().join(name);
+        let file = |name: &str| dir.path().join(name);
         fs::write(file("prometheus.yml"), config).map_err(text)?;
         fs::write(file("rules.yml"), rules).map_err(text)?;
         let log = fs::File::create(file(LOG)).map_err(text)?;
@@ -68,37 +65,35 @@ impl Prometheus {
             .spawn()
             .map_err(|error| format!("prometheus (Debian package prometheus): {error}"))?;
         let agent = ureq::Agent::config_builder()
-            .timeout_global(Some(ANSWERS_WITHIN))
-            // What is wrong with a query is in the answer.
+            .timeout_global(Some(QUERY_TIMEOUT))
+            // The response body explains why a query failed.
             .http_status_as_error(false)
             .build();
         let prometheus = Self {
-            process,
+            _process: Process(process),
             address,
             agent: agent.into(),
-            folder,
+            dir,
         };
         prometheus.wait_ready()?;
         Ok(prometheus)
     }
 
     fn wait_ready(&self) -> Result<(), String> {
-        let until = Instant::now() + STARTS_WITHIN;
-        while let Err(why) = self.states() {
-            if Instant::now() > until {
-                let log = fs::read_to_string(self.folder.path().join(LOG)).unwrap_or_default();
-                return Err(format!(
-                    "prometheus does not answer: {why}; it says:\n{log}"
-                ));
+        let deadline = Instant::now() + START_TIMEOUT;
+        while let Err(error) = self.states() {
+            if Instant::now() > deadline {
+                let log = fs::read_to_string(self.dir.path().join(LOG)).unwrap_or_default();
+                return Err(format!("Prometheus did not start: {error}\n{log}"));
             }
             std::thread::sleep(Duration::from_millis(50));
         }
         Ok(())
     }
 
-    /// What each alert's rule says now, by the alert's name.
+    /// The current state of each alert, by name.
     pub fn states(&self) -> Result<BTreeMap<String, State>, String> {
-        let data = self.ask("rules", &[("type", "alert")])?;
+        let data = self.get("rules", &[("type", "alert")])?;
         let groups = data["groups"].as_array().into_iter().flatten();
         let rules = groups.flat_map(|group| group["rules"].as_array().into_iter().flatten());
         rules
@@ -106,79 +101,70 @@ impl Prometheus {
                 let name = rule["name"].as_str().unwrap_or_default().to_owned();
                 let state = match rule["state"].as_str() {
                     _ if rule["health"] == "err" => {
-                        return Err(format!("{name} cannot be judged: {}", rule["lastError"]));
+                        return Err(format!("cannot evaluate {name}: {}", rule["lastError"]));
                     }
-                    Some("inactive") => State::Quiet,
+                    Some("inactive") => State::Inactive,
                     Some("pending") => State::Pending,
                     Some("firing") => State::Firing,
-                    _ => return Err(format!("{name} is in no state: {rule}")),
+                    _ => return Err(format!("{name} has an unknown state: {rule}")),
                 };
                 Ok((name, state))
             })
             .collect()
     }
 
-    /// How many numbers a query gives for the time since `began`; NaN is none.
-    pub fn numbers(&self, query: &str, began: Instant) -> Result<usize, String> {
+    /// Counts the non-NaN samples that `query` returns since `began`.
+    pub fn samples(&self, query: &str, began: Instant) -> Result<usize, String> {
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
         let now = now.map_err(text)?.as_secs_f64();
         let start = (now - began.elapsed().as_secs_f64()).to_string();
-        let step = SCRAPES_EVERY.as_secs().to_string();
-        let asked = [
+        let step = SCRAPE_INTERVAL.as_secs().to_string();
+        let params = [
             ("query", query),
             ("start", &start),
             ("end", &now.to_string()),
             ("step", &step),
         ];
-        let data = self.ask("query_range", &asked)?;
+        let data = self.get("query_range", &params)?;
         let series = data["result"].as_array().into_iter().flatten();
         let values = series.flat_map(|series| series["values"].as_array().into_iter().flatten());
         Ok(values.filter(|value| value[1] != "NaN").count())
     }
 
-    fn ask(&self, what: &str, with: &[(&str, &str)]) -> Result<Value, String> {
+    fn get(&self, endpoint: &str, params: &[(&str, &str)]) -> Result<Value, String> {
         let mut request = self
             .agent
-            .get(format!("http://{}/api/v1/{what}", self.address));
-        for (name, value) in with {
+            .get(format!("http://{}/api/v1/{endpoint}", self.address));
+        for (name, value) in params {
             request = request.query(*name, *value);
         }
-        let mut answer = request.call().map_err(text)?;
-        let answer = answer.body_mut().read_to_string().map_err(text)?;
-        let mut answer: Value = serde_json::from_str(&answer).map_err(text)?;
-        match answer["status"] == "success" {
-            true => Ok(answer["data"].take()),
-            false => Err(answer.to_string()),
+        let mut response = request.call().map_err(text)?;
+        let response = response.body_mut().read_to_string().map_err(text)?;
+        let mut response: Value = serde_json::from_str(&response).map_err(text)?;
+        match response["status"] == "success" {
+            true => Ok(response["data"].take()),
+            false => Err(response.to_string()),
         }
     }
 }
 
-impl Drop for Prometheus {
-    fn drop(&mut self) {
-        // Gone already is as good.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
-    }
-}
-
-/// The same rules with every duration divided: how long a condition must hold, and the windows of rates. The
-/// conditions stay as they are.
+/// Divides every `for` duration and range selector in `rules` by `divisor`.
 pub fn shorten(rules: &str, divisor: u32) -> Result<String, String> {
     let mut short = String::new();
     for line in rules.lines() {
         let mut rest = line;
         while let Some(start) = rest.find(['[', ':']) {
-            let (before, behind) = rest.split_at(start + 1);
+            let (before, after) = rest.split_at(start + 1);
             short += before;
-            rest = behind;
-            let held = line.trim_start().starts_with("for:") && before.ends_with(':');
-            let window = before.ends_with('[') && line.trim_start().starts_with("expr:");
-            if held || window {
-                let end = behind.find(']').filter(|_| window).unwrap_or(behind.len());
-                let millis = milliseconds(behind[..end].trim())
-                    .ok_or_else(|| format!("no duration is shortened in: {line}"))?;
-                short += &format!("{}{}ms", if held { " " } else { "" }, millis / divisor);
-                rest = &behind[end..];
+            rest = after;
+            let is_for = line.trim_start().starts_with("for:") && before.ends_with(':');
+            let is_range = before.ends_with('[') && line.trim_start().starts_with("expr:");
+            if is_for || is_range {
+                let end = after.find(']').filter(|_| is_range).unwrap_or(after.len());
+                let millis = milliseconds(after[..end].trim())
+                    .ok_or_else(|| format!("cannot parse the duration in: {line}"))?;
+                short += &format!("{}{}ms", if is_for { " " } else { "" }, millis / divisor);
+                rest = &after[end..];
             }
         }
         short += rest;

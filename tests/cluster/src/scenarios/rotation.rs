@@ -1,27 +1,26 @@
-//! Tokens and certificates that are changed under load, with TLS to clients and between nodes: nothing closes,
-//! nobody else is elected, no lock is lost.
+//! Rotates tokens and TLS certificates under load, with no disconnect, election or lost request.
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
-use std::sync::atomic::Ordering;
+
 use std::time::Duration;
 
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair};
 use rustix::process::Signal;
 use ticketing_harness::TIMEOUT;
-use ticketing_harness::cluster::edit_config;
+use ticketing_harness::cluster::{edit_config, extend_config};
+use ticketing_loadgen::engine::Outcome;
 
-use crate::load::{Load, Shape};
+use crate::load::{Load, Workload};
 use crate::nodes::{Cluster, host};
 
 /// Signs the nodes' certificates.
 type Authority = CertifiedIssuer<'static, KeyPair>;
 
-/// A wait for what a node does at once.
-const MOMENT: Duration = Duration::from_millis(300);
+/// Time allowed for a config reload.
+const RELOAD_DELAY: Duration = Duration::from_millis(300);
 
-/// Runs it.
 pub fn run(binary: &Path) -> Result<(), String> {
     let mut cluster = Cluster::create(binary, 3)?;
     let authority = authority()?;
@@ -29,57 +28,52 @@ pub fn run(binary: &Path) -> Result<(), String> {
     write(&roots, authority.pem().as_bytes())?;
     for slot in 0..3 {
         certify(&cluster, &authority, slot)?;
-        let folder = cluster.node_dir(slot);
+        let dir = cluster.node_dir(slot);
         let tls = "\n[tls]\ncertificate_file = \"node.pem\"\nkey_file = \"node.key\"\n\
                    \n[peers.tls]\ncertificate_file = \"node.pem\"\nkey_file = \"node.key\"\n\
                    authority_file = \"../authority.pem\"\nmutual = true\n";
-        append(&folder.join("ticketing.toml"), tls)?;
-        cluster.spawn(slot)?;
+        extend_config(&dir, tls)?;
     }
-    for slot in 0..3 {
-        cluster.wait_listening(slot)?;
-    }
-    let shape = Shape {
-        authority: Some(roots),
-        ..cluster.shape()
+    cluster.start_all()?;
+    let (old, new) = (cluster.token("client"), "a-new-client-token-for-the-test");
+    let with_token = |name: &str, token: &str| -> Result<Workload, String> {
+        let (mut workload, file) = (cluster.workload(), cluster.root().join(name));
+        write_secret(&file, token.as_bytes())?;
+        (workload.target.token_file, workload.target.tls_ca) = (Some(file), Some(roots.clone()));
+        Ok(workload)
     };
-    let load = Load::start(&shape)?;
+    let (workload, renewed) = (with_token("old", &old)?, with_token("new", new)?);
+    let load = Load::start(&workload)?;
     load.wait_for_grant(TIMEOUT)?;
-    let before = seen(&cluster)?;
+    let before = stability(&cluster)?;
 
-    let old = shape.token.clone();
-    let new = "a-new-client-token-for-the-test".to_owned();
-    let renewed = Shape {
-        token: new.clone(),
-        ..shape.clone()
-    };
-    // Something is wrong: nothing is changed.
+    // A reload with an invalid token must keep the current config.
     for slot in 0..3 {
         write_secret(&cluster.node_dir(slot).join("client.token"), b"short\n")?;
     }
     reload(&cluster, &load)?;
-    drop(Load::start(&shape)?);
+    drop(Load::start(&workload)?);
 
-    // Both tokens let in, then only the new one.
+    // Accept both tokens at first, then only the new one.
     for slot in 0..3 {
-        let folder = cluster.node_dir(slot);
-        write_secret(&folder.join("client.token"), new.as_bytes())?;
-        write_secret(&folder.join("client-previous.token"), old.as_bytes())?;
+        let dir = cluster.node_dir(slot);
+        write_secret(&dir.join("client.token"), new.as_bytes())?;
+        write_secret(&dir.join("client-previous.token"), old.as_bytes())?;
         write_secret(
-            &folder.join("peer-previous.token"),
-            &read(&folder.join("peer.token"))?,
+            &dir.join("peer-previous.token"),
+            &read(&dir.join("peer.token"))?,
         )?;
-        write_secret(&folder.join("peer.token"), b"a-new-peer-token-for-the-test")?;
+        write_secret(&dir.join("peer.token"), b"a-new-peer-token-for-the-test")?;
         certify(&cluster, &authority, slot)?;
         edit_config(
-            &folder,
+            &dir,
             &[(
                 "client_token_file = \"client.token\"",
                 "client_token_file = \"client.token\"\nprevious_client_token_file = \"client-previous.token\"",
             )],
         )?;
         edit_config(
-            &folder,
+            &dir,
             &[(
                 "token_file = \"peer.token\"",
                 "token_file = \"peer.token\"\nprevious_token_file = \"peer-previous.token\"",
@@ -87,62 +81,58 @@ pub fn run(binary: &Path) -> Result<(), String> {
         )?;
         reload(&cluster, &load)?;
     }
-    drop(Load::start(&shape)?);
+    drop(Load::start(&workload)?);
     let new_load = Load::start(&renewed)?;
     new_load.wait_for_grant(TIMEOUT)?;
     for slot in 0..3 {
-        let folder = cluster.node_dir(slot);
+        let dir = cluster.node_dir(slot);
         edit_config(
-            &folder,
+            &dir,
             &[(
                 "\nprevious_client_token_file = \"client-previous.token\"",
                 "",
             )],
         )?;
         edit_config(
-            &folder,
+            &dir,
             &[("\nprevious_token_file = \"peer-previous.token\"", "")],
         )?;
         reload(&cluster, &load)?;
     }
-    if Load::start(&shape).is_ok() {
-        return Err("the old client token still lets in".to_owned());
+    if Load::start(&workload).is_ok() {
+        return Err("the old client token is still accepted".to_owned());
     }
     drop(Load::start(&renewed)?);
 
-    // Who came with the old token is still there, and so is the leader.
+    // Connections made with the old token must survive, and so must the leader.
     load.wait_for_grant(TIMEOUT)?;
-    let after = seen(&cluster)?;
+    let after = stability(&cluster)?;
     if after != before {
         return Err(format!(
-            "terms and lost peers were {before:?}, and are {after:?}"
+            "terms and peer disconnect counts changed from {before:?} to {after:?}"
         ));
     }
-    let lost = load.counts.other.load(Ordering::Relaxed)
-        + load.counts.indeterminate.load(Ordering::Relaxed);
+    let lost = load.failed(Outcome::Refused) + load.failed(Outcome::Unknown);
     if lost > 0 {
-        return Err(format!("requests were lost: {}", load.counts.summary()));
+        return Err(format!("requests were lost: {}", load.summary()));
     }
-    // A node that starts now is let in by the others with what is new.
+    // A restarted node must be able to rejoin with the new credentials.
     let follower = (cluster.leader()? + 1) % 3;
     cluster.signal(follower, Signal::TERM)?;
     cluster.wait_exit(follower)?;
     cluster.spawn(follower)?;
     cluster.wait_listening(follower)?;
     new_load.wait_for_grant(TIMEOUT)?;
-    println!(
-        "tokens and certificates changed under load: {}",
-        load.counts.summary()
-    );
+    println!("rotation: {}", load.summary());
     Ok(())
 }
 
-/// Each node's term, and how often it has lost a peer.
-fn seen(cluster: &Cluster) -> Result<Vec<(u64, usize)>, String> {
+/// Each node's term and number of peer disconnects.
+fn stability(cluster: &Cluster) -> Result<Vec<(u64, usize)>, String> {
     let node = |slot: usize| {
         let term = cluster
             .status_field(slot, "term")
-            .ok_or("a node does not tell its term")?;
+            .ok_or("a node did not report its term")?;
         Ok((term, cluster.log(slot).matches("connection lost").count()))
     };
     (0..cluster.slots()).map(node).collect()
@@ -152,7 +142,7 @@ fn reload(cluster: &Cluster, load: &Load) -> Result<(), String> {
     for slot in 0..cluster.slots() {
         cluster.signal(slot, Signal::HUP)?;
     }
-    std::thread::sleep(MOMENT);
+    std::thread::sleep(RELOAD_DELAY);
     load.wait_for_grant(TIMEOUT).map(drop)
 }
 
@@ -163,16 +153,16 @@ fn authority() -> Result<Authority, String> {
     CertifiedIssuer::self_signed(params, key).map_err(|error| error.to_string())
 }
 
-/// A new certificate and key for a slot's node.
+/// Issues a new certificate and key for a node.
 fn certify(cluster: &Cluster, authority: &Authority, slot: usize) -> Result<(), String> {
     let params = CertificateParams::new(vec![host(slot)]).map_err(|error| error.to_string())?;
     let key = KeyPair::generate().map_err(|error| error.to_string())?;
-    let made = params
+    let certificate = params
         .signed_by(&key, authority)
         .map_err(|error| error.to_string())?;
-    let folder = cluster.node_dir(slot);
-    write(&folder.join("node.pem"), made.pem().as_bytes())?;
-    write_secret(&folder.join("node.key"), key.serialize_pem().as_bytes())
+    let dir = cluster.node_dir(slot);
+    write(&dir.join("node.pem"), certificate.pem().as_bytes())?;
+    write_secret(&dir.join("node.key"), key.serialize_pem().as_bytes())
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, String> {
@@ -187,10 +177,4 @@ fn write_secret(path: &Path, bytes: &[u8]) -> Result<(), String> {
     write(path, bytes)?;
     fs::set_permissions(path, fs::Permissions::from_mode(0o600))
         .map_err(|error| format!("{}: {error}", path.display()))
-}
-
-fn append(path: &Path, text: &str) -> Result<(), String> {
-    let mut all = read(path)?;
-    all.extend_from_slice(text.as_bytes());
-    write(path, &all)
 }

@@ -1,5 +1,5 @@
-//! Leases through the worst: very many that end in the same second, wall clocks that jump by an hour, and
-//! elections more frequent than a lease.
+//! Leases must expire on time and never early, despite mass expiry, wall-clock jumps and frequent
+//! leader changes.
 
 use std::collections::VecDeque;
 use std::fs;
@@ -11,104 +11,88 @@ use std::time::{Duration, Instant};
 use ticketing_harness::{RawClient, TIMEOUT};
 use ticketing_protocol::Reply;
 
-use crate::clients::{Clients, hold};
 use crate::load::Load;
+use crate::locks::hold;
 use crate::nodes::Cluster;
 
-/// Connections that acquire.
 const CONNECTIONS: usize = 4;
-/// Requests on their way on each.
+/// Pipelined requests per connection.
 const WINDOW: usize = 256;
-/// The leases end so many seconds after the first acquire.
+/// All leases expire this many seconds after the first acquire.
 const END_S: u8 = 30;
-/// Acquiring them all has to be done by then.
-const ACQUIRED_BY: Duration = Duration::from_secs(24);
-/// Keys of which somebody waits for the end of the lease.
+const SETUP_TIME_MAX: Duration = Duration::from_secs(24);
+/// The number of keys that get a waiter to observe their expiry.
 const SAMPLE: usize = 200;
-/// When the last lease has ended, the last lock goes by then.
-const GONE_WITHIN: Duration = Duration::from_secs(5);
-/// Others are granted keys meanwhile: never longer than that without a grant.
-const SILENCE_AT_MOST: Duration = Duration::from_millis(500);
-/// A holder's lease in the storm of elections, and the time between those.
-const STORM_LEASE_S: u8 = 5;
-const STORM_EVERY: Duration = Duration::from_millis(700);
-const STORM_KEYS: usize = 40;
-/// How long after the lease's end and the last election the key can be had at the latest.
-const STORM_FREE_WITHIN: Duration = Duration::from_secs(3);
+/// All locks must be gone this soon after the last lease ends.
+const EXPIRY_DELAY_MAX: Duration = Duration::from_secs(5);
+/// Limit on the gap in grants of other keys during the mass expiry.
+const GAP_MAX: Duration = Duration::from_millis(500);
+/// The lease spans several leader changes.
+const CHURN_LEASE_S: u8 = 5;
+const CHURN_INTERVAL: Duration = Duration::from_millis(700);
+const CHURN_KEYS: usize = 40;
+/// All keys must be free this soon after the lease and the last leader change.
+const CHURN_DELAY_MAX: Duration = Duration::from_secs(3);
 
-/// Runs both; every node's wall clock jumps all the while.
+/// Runs both phases while the nodes' wall clocks keep jumping.
 pub fn run(binary: &Path, count: usize) -> Result<(), String> {
     let mut cluster = Cluster::create(binary, 3)?;
     let clock = cluster.root().join("wall-clock");
     set_clock(&clock, "+0")?;
     cluster.env = fake_clock(&clock)?;
-    for slot in 0..cluster.slots() {
-        cluster.spawn(slot)?;
-    }
-    for slot in 0..cluster.slots() {
-        cluster.wait_listening(slot)?;
-    }
-    let load = Load::start(&cluster.shape())?;
+    cluster.start_all()?;
+    let load = Load::start(&cluster.workload())?;
     let jumping = Arc::new(AtomicBool::new(true));
     let jumper = std::thread::spawn({
         let jumping = Arc::clone(&jumping);
         move || jump(&clock, &jumping)
     });
-    let done = same_second(&cluster, &load, count).and_then(|()| elections(&cluster, &load));
+    let result = mass_expiry(&cluster, &load, count).and_then(|()| elections(&cluster, &load));
     jumping.store(false, Ordering::Release);
-    let jumps = jumper
-        .join()
-        .map_err(|_| "the clocks' thread has panicked")??;
-    done.inspect_err(|_| cluster.print_logs())?;
+    let jumps = jumper.join().map_err(|_| "the clock thread panicked")??;
+    result.inspect_err(|_| cluster.print_logs())?;
     let seen = jumps_seen(&cluster);
     println!(
-        "leases: wall clocks jumped {jumps} times, the logs show {seen} jumps; {}",
-        load.counts.summary()
+        "lease-expiry: {jumps} wall-clock jumps, {seen} visible in the logs; {}",
+        load.summary()
     );
     if seen == 0 {
-        return Err("the wall clocks did not jump: nothing was shown".to_owned());
+        return Err("inconclusive: the logs show no wall-clock jump".to_owned());
     }
-    match load.counts.violation() {
-        Some(violation) => Err(violation),
-        None => Ok(()),
-    }
+    load.check()
 }
 
-/// A held key: when it was asked for, and so cannot have been granted before.
+/// A held lock. Its lease cannot have started before `sent_at`.
 struct Held {
     key: String,
     token: u64,
-    asked: Instant,
+    sent_at: Instant,
     lease_s: u8,
 }
 
-fn same_second(cluster: &Cluster, load: &Load, count: usize) -> Result<(), String> {
-    let clients = Clients::of(cluster)?;
+fn mass_expiry(cluster: &Cluster, load: &Load, count: usize) -> Result<(), String> {
     let began = Instant::now();
     let threads: Vec<_> = (0..CONNECTIONS)
         .map(|at| {
-            let clients = clients.clone();
+            let client = cluster.connect_leader();
             std::thread::spawn(move || {
-                acquire_all(&clients, at, count / CONNECTIONS, began, count / SAMPLE)
+                acquire_all(client?, at, count / CONNECTIONS, began, count / SAMPLE)
             })
         })
         .collect();
     let mut sample = Vec::new();
     for thread in threads {
-        sample.extend(thread.join().map_err(|_| "a client has panicked")??);
+        sample.extend(thread.join().map_err(|_| "a client thread panicked")??);
     }
-    let took = began.elapsed();
-    if took > ACQUIRED_BY {
-        return Err(format!(
-            "{count} acquires took {took:?}: too long for this test"
-        ));
+    let elapsed = began.elapsed();
+    if elapsed > SETUP_TIME_MAX {
+        return Err(format!("inconclusive: {count} acquires took {elapsed:?}"));
     }
     println!(
-        "  {count} leases that end in the same second, acquired in {:.1} s",
-        took.as_secs_f64()
+        "  acquired {count} leases that expire in the same second in {:.1} s",
+        elapsed.as_secs_f64()
     );
-    // Somebody waits for each of the sample.
-    let mut waiter = clients.connect()?;
+    let mut waiter = cluster.connect_leader()?;
     for held in &sample {
         waiter.send_acquire(&held.key, 60, 1);
     }
@@ -121,10 +105,14 @@ fn same_second(cluster: &Cluster, load: &Load, count: usize) -> Result<(), Strin
     for _ in 0..sample.len() {
         let (request_id, token) = match waiter.try_reply(TIMEOUT) {
             Ok(Reply::Acquired { request_id, token }) => (request_id, token),
-            other => return Err(format!("somebody who waits is not served: {other:?}")),
+            other => {
+                return Err(format!(
+                    "a waiter was not granted an expired key: {other:?}"
+                ));
+            }
         };
         let held = &sample[request_id as usize - 1];
-        let age = held.asked.elapsed();
+        let age = held.sent_at.elapsed();
         let lease = Duration::from_secs(held.lease_s.into());
         if age < lease || token <= held.token {
             return Err(format!(
@@ -134,7 +122,7 @@ fn same_second(cluster: &Cluster, load: &Load, count: usize) -> Result<(), Strin
         }
         worst = worst.max(age - lease);
     }
-    // The load's own keys, and what the waiters hold for a second.
+    // Allow for locks held by the background load.
     let others = 8;
     let slot = cluster.leader()?;
     let last_end = end + Duration::from_secs(1);
@@ -145,75 +133,74 @@ fn same_second(cluster: &Cluster, load: &Load, count: usize) -> Result<(), Strin
         if left.is_some_and(|left| left <= others) {
             break Instant::now();
         }
-        if last_end.elapsed() > GONE_WITHIN + TIMEOUT {
+        if last_end.elapsed() > EXPIRY_DELAY_MAX + TIMEOUT {
             return Err(format!(
-                "{left:?} locks are left {:?} after the last lease's end",
+                "{left:?} locks remain {:?} after the last lease ended",
                 last_end.elapsed()
             ));
         }
         std::thread::sleep(Duration::from_millis(5));
     };
-    let silence = load.longest_silence(watched, Instant::now());
+    let gap = load.longest_gap(watched);
     println!(
-        "  none early; those who waited got it at most {:.0} ms late, all were gone {:.1} s after the last one's end; \
-         others were never longer than {:.0} ms without a grant",
+        "  no early expiry; waiters were granted at most {:.0} ms late; all locks were gone \
+         {:.1} s after the last lease ended; longest gap on other keys {:.0} ms",
         worst.as_secs_f64() * 1e3,
         gone.saturating_duration_since(last_end).as_secs_f64(),
-        silence.as_secs_f64() * 1e3
+        gap.as_secs_f64() * 1e3
     );
-    if gone.saturating_duration_since(last_end) > GONE_WITHIN {
+    if gone.saturating_duration_since(last_end) > EXPIRY_DELAY_MAX {
         return Err(format!(
-            "locks outlive their leases by more than {GONE_WITHIN:?}"
+            "locks outlived their leases by more than {EXPIRY_DELAY_MAX:?}"
         ));
     }
-    if silence > SILENCE_AT_MOST {
-        return Err(format!("nobody else was served for {silence:?}"));
+    if gap > GAP_MAX {
+        return Err(format!("no other key was granted for {gap:?}"));
     }
     Ok(())
 }
 
-/// Acquires keys with whatever lease ends in that second; gives every `one_in`th.
+/// Acquires `count` keys whose leases end [`END_S`] after `began`, and returns a sample of them.
 fn acquire_all(
-    clients: &Clients,
+    mut client: RawClient,
     number: usize,
     count: usize,
     began: Instant,
-    one_in: usize,
+    sample_stride: usize,
 ) -> Result<Vec<Held>, String> {
-    let mut client = clients.connect()?;
     let mut sample = Vec::new();
-    let mut asked: VecDeque<Held> = VecDeque::new();
+    let mut in_flight: VecDeque<Held> = VecDeque::new();
     let mut sent = 0;
     let mut granted = 0;
     while granted < count {
-        while sent < count && asked.len() < WINDOW {
+        while sent < count && in_flight.len() < WINDOW {
             let elapsed_s = began.elapsed().as_secs();
             let lease_s = u64::from(END_S).saturating_sub(elapsed_s).max(1) as u8;
             let key = format!("seat-{number}-{sent}");
             let at = Instant::now();
             client.send_acquire(&key, 0, lease_s);
-            asked.push_back(Held {
+            in_flight.push_back(Held {
                 key,
                 token: 0,
-                asked: at,
+                sent_at: at,
                 lease_s,
             });
             sent += 1;
         }
-        // Answers of different shards overtake each other.
+        // Replies from different shards can arrive out of order.
         match client.try_reply(TIMEOUT) {
             Ok(Reply::Acquired { request_id, token }) => {
-                let oldest = sent - asked.len() + 1;
+                let oldest = sent - in_flight.len() + 1;
                 let at = request_id as usize - oldest;
-                asked[at].token = token;
+                in_flight[at].token = token;
             }
-            other => return Err(format!("an acquire of a free key: {other:?}")),
+            other => return Err(format!("a free key was not granted: {other:?}")),
         }
         granted += 1;
-        while asked.front().is_some_and(|held| held.token != 0) {
-            let number = sent - asked.len();
-            if let Some(held) = asked.pop_front()
-                && number.is_multiple_of(one_in)
+        while in_flight.front().is_some_and(|held| held.token != 0) {
+            let number = sent - in_flight.len();
+            if let Some(held) = in_flight.pop_front()
+                && number.is_multiple_of(sample_stride)
             {
                 sample.push(held);
             }
@@ -222,84 +209,85 @@ fn acquire_all(
     Ok(sample)
 }
 
-/// Hands leadership over again and again, more often than a lease is long.
+/// Transfers leadership several times within one lease.
 fn elections(cluster: &Cluster, load: &Load) -> Result<(), String> {
-    let mut client = Clients::of(cluster)?.connect()?;
+    let mut client = cluster.connect_leader()?;
     let mut held = Vec::new();
-    for number in 0..STORM_KEYS {
+    for number in 0..CHURN_KEYS {
         let key = format!("storm-{number}");
-        let asked = Instant::now();
-        let token = hold(&mut client, &key, STORM_LEASE_S)?;
+        let sent_at = Instant::now();
+        let token = hold(&mut client, &key, CHURN_LEASE_S)?;
         held.push(Held {
             key,
             token,
-            asked,
-            lease_s: STORM_LEASE_S,
+            sent_at,
+            lease_s: CHURN_LEASE_S,
         });
     }
-    let lease = Duration::from_secs(STORM_LEASE_S.into());
+    let lease = Duration::from_secs(CHURN_LEASE_S.into());
     let began = Instant::now();
     let mut elections = 0;
-    let mut asked_at = Instant::now();
+    let mut last_transfer = Instant::now();
     while !held.is_empty() {
         if began.elapsed() > lease + TIMEOUT {
-            return Err(format!("{} keys are never free", held.len()));
+            return Err(format!("{} leases never expired", held.len()));
         }
-        // Until the leases' end and a little longer.
-        if asked_at.elapsed() > STORM_EVERY && began.elapsed() < lease + STORM_EVERY {
+        // Keep transferring until just after the leases end.
+        if last_transfer.elapsed() > CHURN_INTERVAL && began.elapsed() < lease + CHURN_INTERVAL {
             let before = cluster.leader()?;
             cluster.transfer((before + 1) % cluster.slots());
             if cluster.leader()? != before {
                 elections += 1;
             }
-            asked_at = Instant::now();
+            last_transfer = Instant::now();
         }
-        let Ok(mut prober) = Clients::of(cluster)?.connect() else {
+        let Ok(mut prober) = cluster.connect(cluster.leader()?) else {
             continue;
         };
         try_all(&mut prober, &mut held, began)?;
         std::thread::sleep(Duration::from_millis(50));
     }
     println!(
-        "  {STORM_KEYS} leases of {STORM_LEASE_S} s through {elections} elections, one each {} ms: none ended early, \
-         all had ended {:.1} s after the first",
-        STORM_EVERY.as_millis(),
+        "  {CHURN_KEYS} leases of {CHURN_LEASE_S} s across {elections} leader changes {} ms \
+         apart: none expired early, all had expired after {:.1} s",
+        CHURN_INTERVAL.as_millis(),
         began.elapsed().as_secs_f64()
     );
     if elections < 4 {
-        return Err(format!("{elections} elections are no storm"));
+        return Err(format!("inconclusive: only {elections} leader changes"));
     }
-    if began.elapsed() > lease + STORM_EVERY + STORM_FREE_WITHIN {
+    if began.elapsed() > lease + CHURN_INTERVAL + CHURN_DELAY_MAX {
         return Err(format!(
-            "the last key was free only after {:?}",
+            "the last lease took {:?} to expire",
             began.elapsed()
         ));
     }
     load.wait_for_grant(TIMEOUT).map(drop)
 }
 
-/// Tries to get every key at once; whoever gets one must not have got it early.
+/// Tries each key without waiting and removes the expired ones. Fails on an early expiry.
 fn try_all(prober: &mut RawClient, held: &mut Vec<Held>, began: Instant) -> Result<(), String> {
     let mut at = 0;
-    while let Some(one) = held.get(at) {
-        let sent = prober.send_acquire_unless_closed(&one.key, 0, 1);
+    while let Some(lock) = held.get(at) {
+        let sent = prober.send_acquire_unless_closed(&lock.key, 0, 1);
         if sent.is_none() {
             return Ok(());
         }
         match prober.try_reply(TIMEOUT) {
             Ok(Reply::Acquired { token, .. }) => {
-                let age = one.asked.elapsed();
-                if age < Duration::from_secs(one.lease_s.into()) || token <= one.token {
+                let age = lock.sent_at.elapsed();
+                if age < Duration::from_secs(lock.lease_s.into()) || token <= lock.token {
                     return Err(format!(
-                        "{} was granted again after {age:?}, {:?} into the storm, token {token} after {}",
-                        one.key,
+                        "{} was granted again after {age:?} ({:?} into the leader changes), \
+                         token {token} after {}",
+                        lock.key,
                         began.elapsed(),
-                        one.token
+                        lock.token
                     ));
                 }
                 held.swap_remove(at);
             }
-            // Refused, moved, or nobody can tell: it is tried again.
+            // Still held, or the leader changed. The next pass retries.
             Ok(_) => at += 1,
             Err(_) => return Ok(()),
         }
@@ -307,7 +295,7 @@ fn try_all(prober: &mut RawClient, held: &mut Vec<Held>, began: Instant) -> Resu
     Ok(())
 }
 
-/// Processes with these see the wall clock that the file tells; all other clocks are as they are.
+/// Environment variables that offset a process's wall clock by the contents of `file`.
 fn fake_clock(file: &Path) -> Result<Vec<(String, String)>, String> {
     let library = library().ok_or("needs libfaketime (Debian package libfaketime)")?;
     let pairs = [
@@ -321,9 +309,8 @@ fn fake_clock(file: &Path) -> Result<Vec<(String, String)>, String> {
 }
 
 fn library() -> Option<PathBuf> {
-    let folders = fs::read_dir("/usr/lib").ok()?.flatten();
-    folders
-        .map(|folder| folder.path().join("faketime/libfaketimeMT.so.1"))
+    let dirs = fs::read_dir("/usr/lib").ok()?.flatten();
+    dirs.map(|dir| dir.path().join("faketime/libfaketimeMT.so.1"))
         .chain([PathBuf::from("/usr/lib/faketime/libfaketimeMT.so.1")])
         .find(|path| path.exists())
 }
@@ -345,12 +332,12 @@ fn jump(clock: &Path, jumping: &AtomicBool) -> Result<usize, String> {
     Ok(jumps)
 }
 
-/// How often a log's time stamps go back by more than half an hour.
+/// Counts jumps of more than half an hour between consecutive log timestamps.
 fn jumps_seen(cluster: &Cluster) -> usize {
     let mut seen = 0;
     for slot in 0..cluster.slots() {
         let log = cluster.log(slot);
-        // `2026-12-07T08:00:00.000000Z`: hours and minutes tell enough.
+        // Parse the hour and minute of a timestamp such as `2026-12-07T08:00:00.000000Z`.
         let minutes: Vec<i64> = log
             .lines()
             .filter_map(|line| {

@@ -1,0 +1,511 @@
+//! Each alert rule is inactive on a healthy cluster and fires when its fault is injected.
+//!
+//! Prometheus runs the shipped rules with all durations divided by [`DIVISOR`], because some take
+//! ten minutes to fire.
+
+mod grafana;
+mod prometheus;
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::thread::JoinHandle;
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+
+use ticketing_harness::cluster::extend_config;
+use ticketing_harness::{RawClient, TIMEOUT, raw};
+use ticketing_protocol::Reply;
+
+use self::prometheus::{Prometheus, State, shorten};
+use super::divergence;
+use crate::disks::{Disk, SLOW_FROZEN, SLOW_THAWED};
+use crate::load::{Load, Workload};
+use crate::locks;
+use crate::nodes::Cluster;
+
+const NODES: usize = 3;
+/// Leaves four scrapes in the shortest window, which is one minute.
+const DIVISOR: u32 = 15;
+/// How long a healthy cluster is watched for false alerts.
+const QUIET: Duration = Duration::from_secs(6);
+/// Exceeds the longest shortened window plus its `for` duration.
+const ALERT_TIMEOUT: Duration = Duration::from_secs(80);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+
+/// The nodes' connection limit.
+const CONNECTIONS: usize = 64;
+/// The nodes' per-connection request limit.
+const IN_FLIGHT: usize = 640;
+/// Small segments reach a full disk sooner. The first segment still has the default size.
+const SEGMENT_BYTES: usize = 1 << 20;
+
+/// Locks held while the disk is full. A snapshot smaller than a segment would succeed and free
+/// space before the alert fires.
+const KEPT_LOCKS: usize = 20_000;
+const EXTRA_LOCK_LEASE_MS: u32 = 1_000;
+/// The rule's threshold is three.
+const LEADER_CHANGES: usize = 5;
+/// The rule's threshold.
+const RESTARTS: usize = 3;
+/// Long enough for two scrapes to see each restart.
+const BETWEEN_RESTARTS: Duration = Duration::from_millis(2_200);
+/// Two entries per lock exceed the rule's threshold of 100,000 entries.
+const MISSED_LOCKS: usize = 60_000;
+
+pub fn run(binary: &Path, rules: &Path, dashboard: &Path) -> Result<(), String> {
+    let text = std::fs::read_to_string(rules);
+    let text = text.map_err(|error| format!("{}: {error}", rules.display()))?;
+    let rules = shorten(&text, DIVISOR)?;
+    let mut cluster = Cluster::create(binary, NODES)?;
+    divergence::inject_lock(&cluster, EXTRA_LOCK_LEASE_MS)?;
+    let disks = Disk::for_each(&cluster)?;
+    let config = format!(
+        "\n[limits]\nconnections = {CONNECTIONS}\nrequests_in_flight = {IN_FLIGHT}\n\n\
+         [log]\nsegment_bytes = {SEGMENT_BYTES}\n"
+    );
+    for slot in 0..NODES {
+        extend_config(&cluster.node_dir(slot), &config)?;
+    }
+    // Start the diverged node last, so that it is a follower.
+    for slot in (0..NODES).filter(|&slot| slot != divergence::SLOT) {
+        cluster.spawn(slot)?;
+    }
+    cluster.leader()?;
+    cluster.spawn(divergence::SLOT)?;
+    cluster.wait_listening(divergence::SLOT)?;
+    let result = trigger_all(&mut cluster, &disks, &rules, dashboard);
+    result.inspect_err(|_| cluster.print_logs())
+}
+
+fn trigger_all(
+    cluster: &mut Cluster,
+    disks: &[Disk],
+    rules: &str,
+    dashboard: &Path,
+) -> Result<(), String> {
+    let began = Instant::now();
+    let targets: Vec<String> = cluster.admins().split(',').map(str::to_owned).collect();
+    let prometheus = Arc::new(Prometheus::start(&targets, rules)?);
+    let mut watch = Watch::start(&prometheus)?;
+    watch.stays_quiet()?;
+
+    // This must come first: a diverged node exits at the state-hash check, every 65,536 entries.
+    reject_grant(cluster, &mut watch)?;
+    change_leaders(cluster, &mut watch)?;
+    let load = Load::start(&Workload {
+        workers: 8,
+        ..cluster.workload()
+    })?;
+    watch.stays_quiet()?;
+    restart_often(cluster, &mut watch)?;
+    client_and_disk_faults(cluster, disks, &mut watch)?;
+    lose_a_follower(cluster, &mut watch)?;
+    let (panels, queries) = grafana::check_queries(&prometheus, dashboard, began)?;
+    println!("alerts: all {queries} queries of the {panels} Grafana panels return data");
+    lose_the_majority(cluster, &mut watch)?;
+
+    load.wait_for_grant(TIMEOUT)?;
+    let healed = Instant::now();
+    watch.all_fired()?;
+    watch.wait_quiet(&watch.names())?;
+    println!(
+        "alerts: all {} fired and resolved within {:.0} s of the last fault; total {:.0} s",
+        watch.names().len(),
+        healed.elapsed().as_secs_f64(),
+        began.elapsed().as_secs_f64()
+    );
+    load.check()
+}
+
+/// A correct log never grants a held key, so grant the key that only the diverged node holds.
+fn reject_grant(cluster: &Cluster, watch: &mut Watch) -> Result<(), String> {
+    let description = "granted a key that one node already held";
+    let fault = watch.expect_alerts(&["TicketingGrantRejected"], description)?;
+    let mut client = cluster.connect_leader()?;
+    acquire_and_release(&mut client, 0)?;
+    watch.wait_firing(fault)
+}
+
+/// Transfers leadership back and forth between the diverged node and another.
+fn change_leaders(cluster: &Cluster, watch: &mut Watch) -> Result<(), String> {
+    let description = format!("transferred leadership {LEADER_CHANGES} times");
+    let fault = watch.expect_alerts(&["TicketingLeaderChangesOften"], &description)?;
+    for change in 0..LEADER_CHANGES {
+        let to = match change % 2 {
+            0 => divergence::SLOT,
+            _ => (divergence::SLOT + 1) % NODES,
+        };
+        cluster.make_leader(to)?;
+        if change == 0 {
+            // The diverged node, now leader, expires its extra lock, so the nodes converge.
+            acquire_and_release(&mut cluster.connect_leader()?, 10)?;
+        }
+    }
+    watch.wait_firing(fault)
+}
+
+fn acquire_and_release(client: &mut RawClient, wait_s: u8) -> Result<(), String> {
+    client.send_acquire(divergence::KEY, wait_s, 10);
+    let reply = client.try_reply(TIMEOUT);
+    let Ok(Reply::Acquired { token, .. }) = reply else {
+        return Err(format!("{} was not granted: {reply:?}", divergence::KEY));
+    };
+    client.send_release(divergence::KEY, token);
+    match client.try_reply(TIMEOUT) {
+        Ok(Reply::Released { .. }) => Ok(()),
+        other => Err(format!("{} was not released: {other:?}", divergence::KEY)),
+    }
+}
+
+fn restart_often(cluster: &mut Cluster, watch: &mut Watch) -> Result<(), String> {
+    let description = format!("restarted a follower {RESTARTS} times");
+    let fault = watch.expect_alerts(&["TicketingRestartsOften"], &description)?;
+    let slot = follower(cluster)?;
+    for _ in 0..RESTARTS {
+        cluster.kill(slot)?;
+        cluster.spawn(slot)?;
+        cluster.wait_listening(slot)?;
+        std::thread::sleep(BETWEEN_RESTARTS);
+    }
+    watch.wait_firing(fault)
+}
+
+/// Injects these faults concurrently, because their alerts are slow to fire.
+fn client_and_disk_faults(
+    cluster: &Cluster,
+    disks: &[Disk],
+    watch: &mut Watch,
+) -> Result<(), String> {
+    let slot = follower(cluster)?;
+    let (address, fingerprint) = (cluster.client_address(slot), cluster.fingerprint());
+    let mut faults = Vec::new();
+
+    let description = "connected repeatedly with a wrong token";
+    faults.push(watch.expect_alerts(&["TicketingWrongTokens"], description)?);
+    let bad_tokens =
+        Repeated::start(
+            Duration::from_millis(250),
+            move || match RawClient::try_connect_to(address, b"not-the-token", &fingerprint) {
+                Ok(_) => Err("a wrong token was accepted".to_owned()),
+                Err(_) => Ok(()),
+            },
+        );
+
+    let description = format!(
+        "opened {} connections (limit {CONNECTIONS})",
+        2 * CONNECTIONS
+    );
+    faults.push(watch.expect_alerts(&["TicketingConnectionsTurnedAway"], &description)?);
+    let connection_flood = Repeated::start(Duration::from_millis(500), move || {
+        let all: Result<Vec<_>, _> = (0..2 * CONNECTIONS).map(|_| raw::open(address)).collect();
+        all.map(drop).map_err(|error| error.to_string())
+    });
+
+    let description = format!(
+        "pipelined {} acquires (limit {IN_FLIGHT}) and released none",
+        2 * IN_FLIGHT
+    );
+    faults.push(watch.expect_alerts(
+        &["TicketingOverloaded", "TicketingLeasesRunOut"],
+        &description,
+    )?);
+    let mut client = cluster.connect_leader()?;
+    let mut number = 0;
+    let request_flood = Repeated::start(Duration::from_millis(500), move || {
+        let mut bytes = Vec::new();
+        for _ in 0..2 * IN_FLIGHT {
+            number += 1;
+            bytes.extend(raw::acquire(number, &format!("lost-{number}"), 0, 1));
+        }
+        client.send_bytes(&bytes);
+        for _ in 0..2 * IN_FLIGHT {
+            client
+                .try_reply(TIMEOUT)
+                .map_err(|error| format!("no reply: {error}"))?;
+        }
+        Ok(())
+    });
+
+    locks::fill_first_segment(cluster)?;
+    let kept = locks::acquire(cluster, "kept", KEPT_LOCKS)?;
+    let description = "filled a follower's disk";
+    faults.push(watch.expect_alerts(&["TicketingDiskFilling"], description)?);
+    let full = watch.expect_alerts(&["TicketingLogFull"], description)?;
+    disks[slot].fill()?;
+    // Wait before slowing the disks: it takes hundreds of writes to need a new segment.
+    watch.wait_firing(full)?;
+
+    let description = format!(
+        "froze all disks for {SLOW_FROZEN:?} of every {:?}",
+        SLOW_FROZEN + SLOW_THAWED
+    );
+    faults.push(watch.expect_alerts(
+        &["TicketingSlowDisk", "TicketingSlowReleases"],
+        &description,
+    )?);
+    let slow = AtomicBool::new(true);
+    std::thread::scope(|scope| {
+        let all: Vec<_> = disks
+            .iter()
+            .map(|disk| {
+                scope.spawn(|| {
+                    while slow.load(Ordering::Relaxed) {
+                        disk.throttle(SLOW_FROZEN, SLOW_FROZEN, SLOW_THAWED)?;
+                    }
+                    Ok::<(), String>(())
+                })
+            })
+            .collect();
+        let fired = faults
+            .into_iter()
+            .try_for_each(|fault| watch.wait_firing(fault));
+        slow.store(false, Ordering::Relaxed);
+        for disk in all {
+            disk.join()
+                .map_err(|_| "a disk-freezing thread panicked")??;
+        }
+        fired
+    })?;
+    disks[slot].free_space()?;
+    locks::release_all(cluster, &kept)?;
+    bad_tokens.stop()?;
+    connection_flood.stop()?;
+    request_flood.stop()
+}
+
+fn lose_a_follower(cluster: &mut Cluster, watch: &mut Watch) -> Result<(), String> {
+    let slot = follower(cluster)?;
+    cluster.wait_caught_up(slot)?;
+    let down = watch.expect_alerts(
+        &["TicketingNodeDown", "TicketingMemberAway"],
+        "killed a follower",
+    )?;
+    let description =
+        format!("acquired and released {MISSED_LOCKS} locks while a follower was down");
+    let lagging = watch.expect_alerts(&["TicketingMemberBehind"], &description)?;
+    cluster.kill(slot)?;
+    let held = locks::acquire(cluster, "missed", MISSED_LOCKS)?;
+    locks::release_all(cluster, &held)?;
+    watch.wait_firing(down)?;
+    watch.wait_firing(lagging)?;
+    cluster.spawn(slot)?;
+    cluster.wait_listening(slot)?;
+    cluster.wait_caught_up(slot)
+}
+
+fn lose_the_majority(cluster: &Cluster, watch: &mut Watch) -> Result<(), String> {
+    let fault = watch.expect_alerts(&["TicketingNobodyLeads"], "paused both followers")?;
+    let leader = cluster.leader()?;
+    let others: Vec<usize> = (0..NODES).filter(|&slot| slot != leader).collect();
+    for &slot in &others {
+        cluster.signal(slot, Signal::STOP)?;
+    }
+    let fired = watch.wait_firing(fault);
+    for &slot in &others {
+        cluster.signal(slot, Signal::CONT)?;
+    }
+    fired
+}
+
+fn follower(cluster: &Cluster) -> Result<usize, String> {
+    cluster.leader().map(|leader| (leader + 1) % NODES)
+}
+
+/// Repeats an action on a background thread until it is stopped.
+struct Repeated {
+    running: Arc<AtomicBool>,
+    thread: JoinHandle<Result<(), String>>,
+}
+
+impl Repeated {
+    fn start(
+        interval: Duration,
+        mut action: impl FnMut() -> Result<(), String> + Send + 'static,
+    ) -> Self {
+        let running = Arc::new(AtomicBool::new(true));
+        let keep_running = Arc::clone(&running);
+        let thread = std::thread::spawn(move || {
+            while keep_running.load(Ordering::Relaxed) {
+                action()?;
+                std::thread::sleep(interval);
+            }
+            Ok(())
+        });
+        Self { running, thread }
+    }
+
+    fn stop(self) -> Result<(), String> {
+        self.running.store(false, Ordering::Relaxed);
+        let ended = self.thread.join();
+        ended.map_err(|_| "a client thread panicked")?
+    }
+}
+
+/// A fault about to be injected, and the alerts it should trigger.
+struct Fault {
+    description: String,
+    alerts: Vec<String>,
+    began: Instant,
+}
+
+/// Polls Prometheus in the background and records when each alert started firing.
+struct Watch {
+    observed: Arc<Mutex<Observed>>,
+    running: Arc<AtomicBool>,
+    /// Joined on drop, because its reference keeps Prometheus running.
+    thread: Option<JoinHandle<()>>,
+    fired: BTreeSet<String>,
+}
+
+#[derive(Default)]
+struct Observed {
+    states: BTreeMap<String, State>,
+    firing_since: BTreeMap<String, Instant>,
+    failed: Option<String>,
+}
+
+impl Watch {
+    fn start(prometheus: &Arc<Prometheus>) -> Result<Self, String> {
+        let mut watch = Self {
+            observed: Arc::default(),
+            running: Arc::new(AtomicBool::new(true)),
+            thread: None,
+            fired: BTreeSet::new(),
+        };
+        watch.observed().states = prometheus.states()?;
+        let (observed, running) = (Arc::clone(&watch.observed), Arc::clone(&watch.running));
+        let prometheus = Arc::clone(prometheus);
+        watch.thread = Some(std::thread::spawn(move || {
+            while running.load(Ordering::Relaxed) {
+                let states = prometheus.states();
+                let mut observed = observed.lock().unwrap_or_else(PoisonError::into_inner);
+                match states {
+                    Ok(states) => observed.update(states),
+                    Err(error) => observed.failed = Some(error),
+                }
+                drop(observed);
+                std::thread::sleep(POLL_INTERVAL);
+            }
+        }));
+        Ok(watch)
+    }
+
+    fn observed(&self) -> std::sync::MutexGuard<'_, Observed> {
+        self.observed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn names(&self) -> Vec<String> {
+        self.observed().states.keys().cloned().collect()
+    }
+
+    /// Fails if an alert fires whose fault has not been injected.
+    fn stays_quiet(&self) -> Result<(), String> {
+        std::thread::sleep(QUIET);
+        let observed = self.observed();
+        let mut firing = observed.firing_since.keys();
+        match firing.find(|alert| !self.fired.contains(*alert)) {
+            Some(alert) => Err(format!("{alert} fires on a healthy cluster")),
+            None => observed.failed.clone().map_or(Ok(()), Err),
+        }
+    }
+
+    /// Waits until `alerts` are inactive. Call this before injecting their fault.
+    fn expect_alerts(&self, alerts: &[&str], description: &str) -> Result<Fault, String> {
+        let alerts: Vec<String> = alerts.iter().map(|&alert| alert.to_owned()).collect();
+        self.wait_quiet(&alerts)?;
+        Ok(Fault {
+            description: description.to_owned(),
+            alerts,
+            began: Instant::now(),
+        })
+    }
+
+    /// Waits until the fault's alerts fire, and prints how long each took.
+    fn wait_firing(&mut self, fault: Fault) -> Result<(), String> {
+        for alert in &fault.alerts {
+            let mut since = None;
+            self.wait(|observed| {
+                since = observed.firing_since.get(alert).copied();
+                since.is_some()
+            })
+            .map_err(|error| {
+                format!(
+                    "{alert} did not fire (fault: {}): {error}",
+                    fault.description
+                )
+            })?;
+            let after = since.map(|since| since.saturating_duration_since(fault.began));
+            println!(
+                "alerts: {alert:30} fired after {:4.1} s: {}",
+                after.unwrap_or_default().as_secs_f64(),
+                fault.description
+            );
+            self.fired.insert(alert.clone());
+        }
+        Ok(())
+    }
+
+    /// Fails if the scenario did not cover every alert.
+    fn all_fired(&self) -> Result<(), String> {
+        let names = self.names();
+        match names.iter().find(|name| !self.fired.contains(*name)) {
+            Some(name) => Err(format!("no fault in this scenario triggers {name}")),
+            None => Ok(()),
+        }
+    }
+
+    fn wait_quiet(&self, alerts: &[String]) -> Result<(), String> {
+        self.wait(|observed| {
+            alerts
+                .iter()
+                .all(|alert| observed.states.get(alert) == Some(&State::Inactive))
+        })
+        .map_err(|error| format!("alerts {alerts:?} did not all resolve: {error}"))
+    }
+
+    fn wait(&self, mut condition: impl FnMut(&Observed) -> bool) -> Result<(), String> {
+        let deadline = Instant::now() + ALERT_TIMEOUT;
+        loop {
+            let observed = self.observed();
+            if condition(&observed) {
+                return Ok(());
+            }
+            if Instant::now() > deadline {
+                return Err(format!(
+                    "timed out after {ALERT_TIMEOUT:?}; alert states: {:?}; last query error: \
+                     {:?}",
+                    observed.states, observed.failed
+                ));
+            }
+            drop(observed);
+            std::thread::sleep(POLL_INTERVAL);
+        }
+    }
+}
+
+impl Drop for Watch {
+    fn drop(&mut self) {
+        self.running.store(false, Ordering::Relaxed);
+        if let Some(thread) = self.thread.take() {
+            // A panic in the thread has already been printed.
+            let _ = thread.join();
+        }
+    }
+}
+
+impl Observed {
+    fn update(&mut self, states: BTreeMap<String, State>) {
+        let now = Instant::now();
+        self.firing_since
+            .retain(|alert, _| states.get(alert) == Some(&State::Firing));
+        for (alert, state) in &states {
+            if *state == State::Firing {
+                self.firing_since.entry(alert.clone()).or_insert(now);
+            }
+        }
+        self.states = states;
+    }
+}

@@ -1,0 +1,184 @@
+//! Injects random faults under load, checking safety throughout and liveness after each fault.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use fastrand::Rng;
+use rustix::process::Signal;
+use ticketing_harness::TIMEOUT;
+
+use crate::load::{LEASE, Load, Workload};
+use crate::network;
+use crate::nodes::Cluster;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Fault {
+    /// SIGKILL, then restart.
+    Kill,
+    /// SIGSTOP for longer than an election timeout, then SIGCONT.
+    Freeze,
+    /// Graceful shutdown, then restart.
+    Restart,
+    /// Partition the node from all peers. Clients can still reach it.
+    Partition,
+    /// Drop the node's packets to its peers.
+    DropOutbound,
+    /// Drop the peers' packets to the node.
+    DropInbound,
+    /// Partition two nodes from each other only.
+    PartialPartition,
+    /// Replace the node with a new one.
+    Replace,
+    /// Transfer leadership.
+    Transfer,
+}
+
+const FAULTS: [Fault; 9] = [
+    Fault::Kill,
+    Fault::Freeze,
+    Fault::Restart,
+    Fault::Partition,
+    Fault::DropOutbound,
+    Fault::DropInbound,
+    Fault::PartialPartition,
+    Fault::Replace,
+    Fault::Transfer,
+];
+
+/// An unused key must be granted this soon after each fault ends.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// Runs every kind of fault in random order, repeatedly, for `seconds`.
+pub fn run(binary: &Path, nodes: usize, seconds: u64, seed: u64, sets: bool) -> Result<(), String> {
+    let mut cluster = Cluster::start(binary, nodes)?;
+    let load = Load::start(&Workload {
+        sets,
+        ..cluster.workload()
+    })?;
+    let mut rng = Rng::with_seed(seed);
+    let result = inject_faults(&mut cluster, &load, &mut rng, Duration::from_secs(seconds));
+    let result = result.and_then(|faults| {
+        load.wait_for_grant(TIMEOUT)?;
+        Ok(faults)
+    });
+    if result.is_err() {
+        cluster.print_logs();
+    }
+    let faults = result?;
+    println!(
+        "chaos: {nodes} nodes, {seconds} s, seed {seed}, {faults} faults: {}",
+        load.summary()
+    );
+    Ok(())
+}
+
+fn inject_faults(
+    cluster: &mut Cluster,
+    load: &Load,
+    rng: &mut Rng,
+    length: Duration,
+) -> Result<usize, String> {
+    let end = Instant::now() + length;
+    let mut faults = 0;
+    let mut round: Vec<Fault> = Vec::new();
+    while Instant::now() < end {
+        if round.is_empty() {
+            round = FAULTS.to_vec();
+            rng.shuffle(&mut round);
+        }
+        let Some(fault) = round.pop() else {
+            continue;
+        };
+        // Target the leader at least half of the time.
+        let leader = cluster.leader()?;
+        let slot = if rng.bool() {
+            leader
+        } else {
+            rng.usize(..cluster.slots())
+        };
+        let is_leader = if slot == leader { " (the leader)" } else { "" };
+        println!("{fault:?} slot {slot}{is_leader}");
+        inject(cluster, rng, fault, slot)?;
+        faults += 1;
+        let context = |error| format!("after {fault:?} of slot {slot}: {error}");
+        let recovery = load.acquire_within(&format!("fresh-{faults}"), RECOVERY_TIMEOUT);
+        let recovery = recovery.map_err(context)?;
+        // A grant that committed but was never delivered blocks its key until the lease expires,
+        // and all workers may end up waiting for that key.
+        let after = load
+            .wait_for_grant(LEASE + RECOVERY_TIMEOUT)
+            .map_err(context)?;
+        println!(
+            "  recovered: a new key was granted after {:.0} ms, a contended key {:.0} ms later",
+            recovery.as_secs_f64() * 1e3,
+            after.as_secs_f64() * 1e3
+        );
+        random_sleep(rng, 200, 1_500);
+    }
+    Ok(faults)
+}
+
+fn inject(cluster: &mut Cluster, rng: &mut Rng, fault: Fault, slot: usize) -> Result<(), String> {
+    let slots = cluster.slots();
+    let other = (slot + rng.usize(1..slots)) % slots;
+    match fault {
+        Fault::Kill => {
+            cluster.kill(slot)?;
+            random_sleep(rng, 50, 2_500);
+            cluster.spawn(slot)?;
+            cluster.wait_listening(slot)?;
+        }
+        Fault::Freeze => {
+            cluster.signal(slot, Signal::STOP)?;
+            random_sleep(rng, 1_000, 3_000);
+            cluster.signal(slot, Signal::CONT)?;
+        }
+        Fault::Restart => {
+            cluster.shut_down(slot)?;
+            random_sleep(rng, 0, 1_000);
+            cluster.spawn(slot)?;
+            cluster.wait_listening(slot)?;
+        }
+        Fault::Partition => {
+            network::isolate(slot, slots)?;
+            random_sleep(rng, 500, 3_000);
+            network::heal()?;
+        }
+        Fault::DropOutbound => {
+            for other in (0..slots).filter(|&other| other != slot) {
+                network::drop_packets(slot, other)?;
+            }
+            random_sleep(rng, 500, 3_000);
+            network::heal()?;
+        }
+        Fault::DropInbound => {
+            for other in (0..slots).filter(|&other| other != slot) {
+                network::drop_packets(other, slot)?;
+            }
+            random_sleep(rng, 500, 3_000);
+            network::heal()?;
+        }
+        Fault::PartialPartition => {
+            network::drop_packets(slot, other)?;
+            network::drop_packets(other, slot)?;
+            random_sleep(rng, 500, 3_000);
+            network::heal()?;
+        }
+        Fault::Replace => {
+            if rng.bool() {
+                cluster.kill(slot)?;
+            }
+            cluster.replace(slot)?;
+        }
+        Fault::Transfer => {
+            // The transfer may be rejected if the target has just restarted.
+            cluster.transfer(other);
+        }
+    }
+    Ok(())
+}
+
+fn random_sleep(rng: &mut Rng, min_ms: u64, max_ms: u64) {
+    let ms = rng.u64(min_ms..=max_ms);
+    std::thread::sleep(Duration::from_millis(ms));
+}

@@ -1,0 +1,208 @@
+//! Full or hung disks during snapshots must not crash a node or make another node's log grow
+//! without bound.
+
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+use ticketing_harness::cluster::extend_config;
+
+use super::large_snapshot::LOG_RETENTION;
+use crate::disks::Disk;
+use crate::locks::{acquire, fill_first_segment, hold, release_all};
+use crate::nodes::Cluster;
+
+const NODES: usize = 3;
+/// Small, so that a few thousand commands span many segments.
+const SEGMENT_BYTES: usize = 512 << 10;
+const SNAPSHOT_LOG_BYTES: usize = 1 << 20;
+/// With keys of about 100 bytes, a snapshot of this many locks fills half of the disk reserve.
+const LOCKS_AT_ONCE: usize = 1_500;
+/// Enough for one round to trigger a snapshot.
+const TIMES_PER_ROUND: usize = 4;
+/// Writes more log than the leader retains for a lagging follower.
+const ROUNDS_MISSED: usize = 4;
+
+const HANG_DURATION: Duration = Duration::from_secs(8);
+/// No round starts this close to the end of the hang.
+const THAW_MARGIN: Duration = Duration::from_secs(1);
+/// The minimum number of rounds during the hang for the test to be meaningful.
+const ROUNDS_HUNG: usize = 7;
+/// Three snapshot intervals of retained log, plus the entries appended during a snapshot.
+const SEGMENTS_MAX: usize = 6 * SNAPSHOT_LOG_BYTES / SEGMENT_BYTES;
+
+// Otherwise a leader that never compacts could pass.
+const _: () = assert!(ROUNDS_HUNG * SNAPSHOT_LOG_BYTES / SEGMENT_BYTES > SEGMENTS_MAX);
+
+/// A snapshot of this many locks exceeds the disk reserve, which is one segment.
+const MANY_LOCKS: usize = 2 * SEGMENT_BYTES / 100;
+/// Spans several of the once-per-second writes of peer state.
+const FULL_FOR: Duration = Duration::from_secs(3);
+
+pub fn run(binary: &Path) -> Result<(), String> {
+    let mut cluster = Cluster::create(binary, NODES)?;
+    let disks = Disk::for_each(&cluster)?;
+    let log = format!(
+        "\n[log]\nsegment_bytes = {SEGMENT_BYTES}\nsnapshot_log_bytes = {SNAPSHOT_LOG_BYTES}\n"
+    );
+    for slot in 0..NODES {
+        extend_config(&cluster.node_dir(slot), &log)?;
+    }
+    cluster.start_all()?;
+    let result = fill_first_segment(&cluster)
+        .and_then(|()| follower_hangs(&cluster, &disks))
+        .and_then(|()| follower_is_full(&mut cluster, &disks))
+        .and_then(|()| all_are_full(&mut cluster, &disks))
+        .and_then(|()| check_all_running(&mut cluster));
+    result.inspect_err(|_| cluster.print_logs())
+}
+
+/// Writes enough log entries to trigger a snapshot.
+fn round(cluster: &Cluster) -> Result<(), String> {
+    (0..TIMES_PER_ROUND).try_for_each(|_| {
+        let held = acquire(cluster, "round", LOCKS_AT_ONCE)?;
+        release_all(cluster, &held)
+    })
+}
+
+fn check_all_running(cluster: &mut Cluster) -> Result<(), String> {
+    match (0..NODES).find(|&slot| !cluster.is_running(slot)) {
+        Some(slot) => Err(format!("slot {slot} exited")),
+        None => Ok(()),
+    }
+}
+
+/// A follower that stays connected but cannot write must not block the leader's compaction.
+fn follower_hangs(cluster: &Cluster, disks: &[Disk]) -> Result<(), String> {
+    let leader = cluster.leader()?;
+    let follower = (leader + 1) % NODES;
+    let began = Instant::now();
+    let frozen = disks[follower].freeze_for(HANG_DURATION)?;
+    let (mut rounds, mut peak) = (0, 0);
+    while began.elapsed() + THAW_MARGIN < HANG_DURATION {
+        round(cluster)?;
+        rounds += 1;
+        peak = peak.max(disks[leader].segments()?);
+    }
+    frozen.wait()?;
+    println!(
+        "follower disk hung for {rounds} snapshot intervals: the leader kept at most {peak} \
+         segments (limit {SEGMENTS_MAX})"
+    );
+    wait_synced(cluster, follower)?;
+    if rounds < ROUNDS_HUNG {
+        return Err(format!(
+            "inconclusive: only {rounds} rounds completed during the hang"
+        ));
+    }
+    match peak <= SEGMENTS_MAX {
+        true => Ok(()),
+        false => Err(format!(
+            "the leader kept {peak} segments for a hung follower"
+        )),
+    }
+}
+
+/// How the follower misses entries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Outage {
+    /// SIGSTOP. On resuming, it receives megabytes of buffered entries at once.
+    Stopped,
+    /// SIGKILL. After the restart, it needs a snapshot.
+    Killed,
+}
+
+/// A follower returns with a full disk. If a snapshot fits in the disk reserve, the follower must
+/// catch up by itself. Otherwise it must log the problem and catch up once space is freed.
+fn follower_is_full(cluster: &mut Cluster, disks: &[Disk]) -> Result<(), String> {
+    for (outage, locks) in [
+        (Outage::Stopped, 0),
+        (Outage::Killed, 0),
+        (Outage::Killed, MANY_LOCKS),
+    ] {
+        let follower = (cluster.leader()? + 1) % NODES;
+        // If the previous case used the reserve, it is recreated with the next segment.
+        while !disks[follower].has_reserve() {
+            round(cluster)?;
+        }
+        match outage {
+            Outage::Stopped => cluster.signal(follower, Signal::STOP)?,
+            Outage::Killed => cluster.kill(follower)?,
+        }
+        std::thread::sleep(LOG_RETENTION);
+        let held = acquire(cluster, "held", locks)?;
+        for _ in 0..ROUNDS_MISSED {
+            round(cluster)?;
+        }
+        disks[follower].fill()?;
+        match outage {
+            Outage::Stopped => cluster.signal(follower, Signal::CONT)?,
+            Outage::Killed => cluster.spawn(follower)?,
+        }
+        if locks > 0 {
+            cluster.wait_until("the follower reports a full disk", || {
+                let log = cluster.log(follower);
+                log.contains("no room for the leader's snapshot")
+            })?;
+            std::thread::sleep(FULL_FOR);
+            check_all_running(cluster)?;
+            disks[follower].free_space()?;
+            wait_synced(cluster, follower)?;
+        } else {
+            wait_synced(cluster, follower)?;
+            disks[follower].free_space()?;
+        }
+        check_all_running(cluster)?;
+        release_all(cluster, &held)?;
+        println!(
+            "follower ({outage:?}) caught up from a full disk with {locks} locks held{}",
+            if locks > 0 {
+                ", after space was freed"
+            } else {
+                ""
+            }
+        );
+    }
+    Ok(())
+}
+
+/// Waits until a node has synced all entries committed so far. Applying them is not enough.
+fn wait_synced(cluster: &Cluster, slot: usize) -> Result<(), String> {
+    let committed = (0..NODES).filter_map(|slot| cluster.status_field(slot, "commit_index"));
+    let committed = committed.max().ok_or("no node reports a commit index")?;
+    cluster.wait_until(
+        &format!("slot {slot} has synced the committed entries"),
+        || {
+            let synced = cluster.status_field(slot, "synced_index");
+            synced.is_some_and(|synced| synced >= committed)
+        },
+    )
+}
+
+/// With every disk full, releases must still work and a restarted node must be able to rejoin.
+fn all_are_full(cluster: &mut Cluster, disks: &[Disk]) -> Result<(), String> {
+    const PARTS: usize = 30;
+    let held = acquire(cluster, "kept", 10 * PARTS)?;
+    for disk in disks {
+        disk.fill()?;
+    }
+    for part in held.chunks(held.len() / PARTS) {
+        release_all(cluster, part)?;
+        std::thread::sleep(FULL_FOR / PARTS as u32);
+    }
+    check_all_running(cluster)?;
+    let follower = (cluster.leader()? + 1) % NODES;
+    disks[follower].free_space()?;
+    cluster.kill(follower)?;
+    cluster.spawn(follower)?;
+    wait_synced(cluster, follower)?;
+    for slot in (0..NODES).filter(|&slot| slot != follower) {
+        disks[slot].free_space()?;
+    }
+    cluster.wait_until("acquires are served again", || {
+        let client = cluster.connect_leader();
+        client.is_ok_and(|mut client| hold(&mut client, "first", 1).is_ok())
+    })?;
+    println!("all disks were full for {FULL_FOR:?}: no node exited, and a restarted node rejoined");
+    Ok(())
+}

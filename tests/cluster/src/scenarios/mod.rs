@@ -1,0 +1,15 @@
+//! Each scenario prints its measurements and fails on a violation or an exceeded bound.
+
+pub mod alerts;
+pub mod chaos;
+pub mod disk_full;
+pub mod divergence;
+pub mod failover;
+pub mod identity;
+pub mod large_snapshot;
+pub mod latency;
+pub mod lease_expiry;
+pub mod peer_port;
+pub mod rotation;
+pub mod upgrade;
+pub mod wait_queue;

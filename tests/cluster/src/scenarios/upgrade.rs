@@ -1,0 +1,158 @@
+//! Rolling upgrade, rollback and second upgrade under load, leader last. No request may fail.
+
+use std::fs;
+use std::io::{Read, Write};
+use std::net::TcpStream;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use rustix::process::Signal;
+use serde_json::Value;
+use ticketing_harness::TIMEOUT;
+use ticketing_protocol::peer::hello::{
+    HELLO_LEN, SUPPORTED_VERSIONS, VERDICT_LEN, dialer_proof, parse_verdict,
+};
+use ticketing_protocol::peer::{EntryId, Hello, Refusal, Verdict, Versions};
+
+use crate::load::Load;
+use crate::nodes::{Cluster, host};
+
+/// Allows for a leadership transfer and the client's redirect.
+const GAP_MAX: Duration = Duration::from_secs(1);
+
+/// Runs the scenario. `older` is the binary to start from and roll back to; it defaults to `binary`.
+pub fn run(binary: &Path, older: Option<&Path>) -> Result<(), String> {
+    let older = older.unwrap_or(binary);
+    let mut cluster = Cluster::create(older, 3)?;
+    cluster.start_all()?;
+    let load = Load::start(&cluster.workload())?;
+    let result = upgrade_and_roll_back(&mut cluster, &load, older, binary);
+    result.inspect_err(|_| cluster.print_logs())
+}
+
+fn upgrade_and_roll_back(
+    cluster: &mut Cluster,
+    load: &Load,
+    older: &Path,
+    newest: &Path,
+) -> Result<(), String> {
+    let began = Instant::now();
+    roll(cluster, load, newest)?;
+    check_version_negotiation(cluster)?;
+    roll(cluster, load, older)?;
+    roll(cluster, load, newest)?;
+
+    let gap = load.longest_gap(began);
+    let elapsed = began.elapsed();
+    println!(
+        "upgraded, rolled back and upgraded again in {:.1} s; longest gap {:.0} ms; {}",
+        elapsed.as_secs_f64(),
+        gap.as_secs_f64() * 1e3,
+        load.summary()
+    );
+    load.check()?;
+    if load.failures() > 0 || gap > GAP_MAX {
+        return Err("a request failed, or the gap in grants exceeded its bound".to_owned());
+    }
+    verify_logs(cluster)
+}
+
+/// Restarts every node with the binary `to`. The leader goes last, after a leadership transfer.
+fn roll(cluster: &mut Cluster, load: &Load, to: &Path) -> Result<(), String> {
+    let leader = cluster.leader()?;
+    let slots = cluster.slots();
+    for slot in (1..=slots).map(|by| (leader + by) % slots) {
+        if slot == leader {
+            let next = (leader + 1) % slots;
+            cluster.make_leader(next)?;
+        }
+        cluster.shut_down(slot)?;
+        cluster.binary = to.to_owned();
+        cluster.spawn(slot)?;
+        cluster.wait_listening(slot)?;
+        cluster.wait_caught_up(slot)?;
+        load.wait_for_grant(TIMEOUT)?;
+    }
+    println!("every node runs {}; {}", to.display(), load.summary());
+    Ok(())
+}
+
+/// A node must reply to a newer peer that shares a protocol version, and disconnect one that does
+/// not.
+fn check_version_negotiation(cluster: &Cluster) -> Result<(), String> {
+    let newest = SUPPORTED_VERSIONS.newest();
+    let overlapping = Versions {
+        oldest: newest,
+        more: 2,
+    };
+    let disjoint = Versions {
+        oldest: newest + 1,
+        more: 0,
+    };
+    let verdict = handshake(cluster, overlapping)?;
+    if verdict != Some(Verdict::Refused(Refusal::OtherCluster)) {
+        return Err(format!(
+            "unexpected reply to a peer supporting {overlapping}: {verdict:?}"
+        ));
+    }
+    match handshake(cluster, disjoint)? {
+        None => Ok(()),
+        verdict => Err(format!(
+            "unexpected reply to a peer supporting {disjoint}: {verdict:?}"
+        )),
+    }
+}
+
+/// Handshakes with slot 0 using the right token but another cluster ID. Returns `None` if the node
+/// closes the connection without a verdict.
+fn handshake(cluster: &Cluster, versions: Versions) -> Result<Option<Verdict>, String> {
+    let failed = |error: std::io::Error| format!("the peer port of slot 0: {error}");
+    let token = fs::read(cluster.node_dir(0).join("peer.token")).map_err(failed)?;
+    let token = token.trim_ascii_end();
+    let mut stream = TcpStream::connect(format!("{}:6225", host(0))).map_err(failed)?;
+    stream.set_read_timeout(Some(TIMEOUT)).map_err(failed)?;
+    let mut bytes = [0; HELLO_LEN];
+    stream.read_exact(&mut bytes).map_err(failed)?;
+    let remote = Hello::parse(&bytes).map_err(|error| error.to_string())?;
+    let local = Hello {
+        versions,
+        slot: 0,
+        cluster_id: [0xee; 16],
+        node_id: [0xee; 16],
+        incarnation: [0xee; 16],
+        start_counter: 1,
+        process: [0xee; 16],
+        term: 0,
+        last: EntryId { term: 0, index: 0 },
+        nonce: [0xee; 32],
+    };
+    let mut reply = local.encode().to_vec();
+    reply.extend(dialer_proof(token, &remote, &local));
+    stream.write_all(&reply).map_err(failed)?;
+    let mut verdict = [0; VERDICT_LEN];
+    Ok(match stream.read_exact(&mut verdict) {
+        Ok(()) => parse_verdict(token, &remote, &local, &verdict),
+        Err(_) => None,
+    })
+}
+
+/// Stops every node and runs `log verify` on its data directory.
+fn verify_logs(cluster: &mut Cluster) -> Result<(), String> {
+    for slot in 0..cluster.slots() {
+        cluster.signal(slot, Signal::TERM)?;
+    }
+    for slot in 0..cluster.slots() {
+        cluster.wait_exit(slot)?;
+        let data = cluster.node_dir(slot).join("data");
+        let output = cluster.command(&["log", "verify", "--json", &data.to_string_lossy()])?;
+        let report: Value = serde_json::from_str(&output).map_err(|error| error.to_string())?;
+        if report["verdict"] != "clean" {
+            return Err(format!("`log verify` failed for slot {slot}: {output}"));
+        }
+        println!(
+            "slot {slot}: {} entries in {} segments, clean",
+            report["entries"], report["segments"]
+        );
+    }
+    Ok(())
+}
