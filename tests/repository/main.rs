@@ -1,4 +1,5 @@
 //! Checks on the repository itself, such as that the documentation matches the code.
 
+mod architecture;
 mod documents;
 mod quick_start;

@@ -1,5 +1,6 @@
-//! The replicated commands' encoding, and the buffer that carries them.
+//! Tests for the command encoding and the proposal buffer.
 
+use crate::key_set;
 use proptest::prelude::*;
 use ticketing::locks::command::COMMAND_BYTES_MAX;
 use ticketing::locks::limits::{KEY_BYTES_MAX, LEASE_MS_MAX};
@@ -19,19 +20,9 @@ fn command<'a>(kind: u8, key: &'a [u8], lease_ms: u32, token: u64) -> Command<'a
     }
 }
 
-/// The keys of a set, in the order given.
-fn key_set(keys: &[&[u8]]) -> Vec<u8> {
-    let mut bytes = vec![keys.len() as u8];
-    for key in keys {
-        bytes.push(key.len() as u8);
-        bytes.extend_from_slice(key);
-    }
-    bytes
-}
-
 #[test]
 fn the_layout_of_sets_is_fixed() {
-    let bytes = key_set(&[b"a", b"bc"]);
+    let bytes = key_set(["a", "bc"]);
     let keys = KeySet::parse(&bytes).expect("a set");
     let grant = encoded(Command::GrantSet {
         keys,
@@ -57,16 +48,16 @@ fn the_largest_set_is_the_longest_command() {
         .map(|number| format!("{number:0128}").into_bytes())
         .collect();
     let keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
-    let bytes = key_set(&keys);
+    let bytes = key_set(keys);
     let keys = KeySet::parse(&bytes).expect("a set");
-    let most = encoded(Command::ReleaseSet { keys, token: 1 });
-    assert_eq!(most.len(), COMMAND_BYTES_MAX);
-    assert!(Command::decode(&most).is_ok());
+    let largest = encoded(Command::ReleaseSet { keys, token: 1 });
+    assert_eq!(largest.len(), COMMAND_BYTES_MAX);
+    assert!(Command::decode(&largest).is_ok());
 }
 
 #[test]
-fn what_is_wrong_with_a_set_is_said() {
-    let bytes = key_set(&[b"a", b"bc"]);
+fn reports_malformed_key_set_commands() {
+    let bytes = key_set(["a", "bc"]);
     let keys = KeySet::parse(&bytes).expect("a set");
     let grant = encoded(Command::GrantSet { keys, lease_ms: 1 });
     let changed = |at: usize, byte: u8| {
@@ -125,14 +116,14 @@ fn the_layout_is_fixed() {
 }
 
 #[test]
-fn bounds_hold_at_the_bound_and_one_past_it() {
+fn validates_field_ranges() {
     let longest = [b'x'; KEY_BYTES_MAX];
-    let most = encoded(Command::Release {
+    let largest = encoded(Command::Release {
         key: &longest,
         token: u64::MAX,
     });
-    assert_eq!(most.len(), 16 + KEY_BYTES_MAX);
-    assert!(Command::decode(&most).is_ok());
+    assert_eq!(largest.len(), 16 + KEY_BYTES_MAX);
+    assert!(Command::decode(&largest).is_ok());
 
     let grant = encoded(Command::Grant {
         key: b"k",
@@ -194,7 +185,7 @@ fn bounds_hold_at_the_bound_and_one_past_it() {
 
 #[test]
 #[should_panic(expected = "key length")]
-fn a_key_past_the_bound_is_not_encoded() {
+fn encode_rejects_long_key() {
     encoded(Command::Grant {
         key: &[b'x'; KEY_BYTES_MAX + 1],
         lease_ms: 1,
@@ -203,7 +194,7 @@ fn a_key_past_the_bound_is_not_encoded() {
 
 #[test]
 #[should_panic(expected = "lease")]
-fn a_lease_past_the_bound_is_not_encoded() {
+fn encode_rejects_long_lease() {
     encoded(Command::Grant {
         key: b"k",
         lease_ms: LEASE_MS_MAX + 1,
@@ -212,7 +203,7 @@ fn a_lease_past_the_bound_is_not_encoded() {
 
 proptest! {
     #[test]
-    fn what_is_encoded_decodes_to_the_same(
+    fn commands_round_trip(
         kind in 0..3_u8,
         key in prop::collection::vec(any::<u8>(), 1..=KEY_BYTES_MAX),
         lease_ms in 1..=LEASE_MS_MAX,
@@ -225,7 +216,7 @@ proptest! {
         prop_assert_eq!(Command::decode(&payload), Ok(command));
     }
 
-    /// Bytes near a real header, cut anywhere, decode or fail; what decodes is canonical.
+    /// Decoding arbitrary bytes never panics, and accepts only canonical encodings.
     #[test]
     fn any_bytes_decode_or_fail(
         kind in 0..5_u8,
@@ -243,7 +234,7 @@ proptest! {
     }
 
     #[test]
-    fn proposals_give_back_their_units(
+    fn proposals_preserve_units(
         units in prop::collection::vec((0..3_u8, any::<bool>(), 1..40_usize), 0..20),
     ) {
         let key = [b'k'; 40];

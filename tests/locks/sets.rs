@@ -1,5 +1,6 @@
-//! Sets of keys that are in the log: what every node makes of them, however many shards it has.
+//! Tests that committed key set commands have the same effect with any number of shards.
 
+use crate::key_set;
 use ticketing::locks::{
     Applied, Command, HeldLock, KeySet, LockReply, LockTable, Origin, Outputs, Owners, Shape,
     TableLimits, held_locks, key_hash,
@@ -7,7 +8,7 @@ use ticketing::locks::{
 
 const SEED: u64 = 9;
 const LEASE_MS: u32 = 2_000;
-/// When the Expire of that lease may be proposed.
+/// `LEASE_MS` plus the drift allowance and grace period.
 const LEASE_END_MS: u64 = 2_022;
 
 /// The tables of one node.
@@ -15,15 +16,6 @@ struct Node {
     tables: Vec<LockTable>,
     out: Outputs,
     next_index: u64,
-}
-
-fn key_set(keys: &[&str]) -> Vec<u8> {
-    let mut bytes = vec![keys.len() as u8];
-    for key in keys {
-        bytes.push(key.len() as u8);
-        bytes.extend_from_slice(key.as_bytes());
-    }
-    bytes
 }
 
 impl Node {
@@ -48,7 +40,7 @@ impl Node {
         }
     }
 
-    /// Applies the next entry on every shard that has a key of it.
+    /// Applies the next entry on every shard that owns one of its keys.
     fn apply(&mut self, now_ms: u64, command: Command<'_>, own: bool) -> (u64, Vec<Applied>) {
         let index = self.next_index;
         self.next_index += 1;
@@ -88,7 +80,7 @@ impl Node {
         payloads
     }
 
-    fn cut(&mut self, now_ms: u64) -> Vec<u8> {
+    fn capture(&mut self, now_ms: u64) -> Vec<u8> {
         let mut bytes = Vec::new();
         for table in &mut self.tables {
             table.begin_snapshot(now_ms);
@@ -97,7 +89,7 @@ impl Node {
         bytes
     }
 
-    /// A node with that many shards that starts from a snapshot.
+    /// Restores a snapshot into a new node.
     fn restored(shards: usize, now_ms: u64, snapshot: &[u8], index: u64) -> Self {
         let mut node = Self::new(shards);
         node.next_index = index + 1;
@@ -121,8 +113,8 @@ impl Node {
 const KEYS: [&str; 5] = ["a", "b", "c", "d", "e"];
 
 #[test]
-fn a_set_is_granted_and_released_as_one_whatever_the_number_of_shards() {
-    let bytes = key_set(&KEYS);
+fn grants_and_releases_all_keys() {
+    let bytes = key_set(KEYS);
     let keys = KeySet::parse(&bytes).expect("a set");
     let mut sums = Vec::new();
     for shards in [1, 2, 3, 7] {
@@ -162,8 +154,8 @@ fn a_set_is_granted_and_released_as_one_whatever_the_number_of_shards() {
 }
 
 #[test]
-fn a_key_that_is_held_rejects_its_part_and_keeps_its_holder() {
-    let bytes = key_set(&KEYS);
+fn held_key_keeps_its_holder() {
+    let bytes = key_set(KEYS);
     let keys = KeySet::parse(&bytes).expect("a set");
     for shards in [1, 3] {
         let mut node = Node::new(shards);
@@ -188,8 +180,8 @@ fn a_key_that_is_held_rejects_its_part_and_keeps_its_holder() {
 }
 
 #[test]
-fn the_home_of_a_set_alone_has_its_lease_and_a_leader_expires_it_once() {
-    let bytes = key_set(&KEYS);
+fn home_shard_expires_the_set_once() {
+    let bytes = key_set(KEYS);
     let keys = KeySet::parse(&bytes).expect("a set");
     for shards in [1, 4] {
         let mut node = Node::new(shards);
@@ -203,7 +195,7 @@ fn the_home_of_a_set_alone_has_its_lease_and_a_leader_expires_it_once() {
         for table in &mut node.tables {
             table.advance(LEASE_END_MS, &mut node.out);
         }
-        assert!(node.out.is_empty(), "only a leader expires");
+        assert!(node.out.is_empty(), "only the leader expires leases");
         node.serve(LEASE_END_MS);
         for _ in 0..2 {
             for table in &mut node.tables {
@@ -216,14 +208,14 @@ fn the_home_of_a_set_alone_has_its_lease_and_a_leader_expires_it_once() {
         assert_eq!(Command::decode(&proposed[0]), Ok(expire));
         assert!(node.tables.iter().any(|table| !table.is_quiet()));
 
-        // It is dropped with the leadership; the next one of this node's proposes it again.
+        // The ExpireSet is dropped at step-down and proposed again after re-election.
         for table in &mut node.tables {
             table.step_down(LEASE_END_MS, &mut node.out);
         }
         let home = usize::from(ticketing::locks::owner_of(key_hash(SEED, b"a"), shards));
         let hash = key_hash(SEED, b"a");
-        let fate = ticketing::locks::ProposalOutcome::Dropped;
-        node.tables[home].dropped(LEASE_END_MS, hash, expire, fate, &mut node.out);
+        let outcome = ticketing::locks::ProposalOutcome::Dropped;
+        node.tables[home].dropped(LEASE_END_MS, hash, expire, outcome, &mut node.out);
         assert!(node.tables.iter().all(LockTable::is_quiet));
         node.serve(LEASE_END_MS);
         for table in &mut node.tables {
@@ -245,8 +237,8 @@ fn the_home_of_a_set_alone_has_its_lease_and_a_leader_expires_it_once() {
 }
 
 #[test]
-fn who_waits_for_a_part_is_granted_behind_the_set() {
-    let bytes = key_set(&KEYS);
+fn waiter_for_a_member_is_granted_after_the_set() {
+    let bytes = key_set(KEYS);
     let keys = KeySet::parse(&bytes).expect("a set");
     let mut node = Node::new(3);
     let grant = Command::GrantSet {
@@ -285,8 +277,8 @@ fn who_waits_for_a_part_is_granted_behind_the_set() {
 }
 
 #[test]
-fn a_snapshot_has_a_set_as_it_was_at_the_cut() {
-    let bytes = key_set(&KEYS);
+fn snapshot_keeps_a_set_released_during_capture() {
+    let bytes = key_set(KEYS);
     let keys = KeySet::parse(&bytes).expect("a set");
     for (shards, more_shards) in [(1, 3), (3, 1), (2, 5)] {
         let mut node = Node::new(shards);
@@ -299,7 +291,7 @@ fn a_snapshot_has_a_set_as_it_was_at_the_cut() {
         for table in &mut node.tables {
             table.begin_snapshot(500);
         }
-        // It goes before its turn, and another one comes: the cut has the first.
+        // Replace the set before the capture reaches it. The snapshot must contain the old one.
         node.apply(600, Command::ReleaseSet { keys, token }, false);
         node.apply(700, grant, false);
         let mut written = Vec::new();
@@ -314,7 +306,7 @@ fn a_snapshot_has_a_set_as_it_was_at_the_cut() {
             .filter(|held| held.shape == Shape::Set(keys))
             .collect();
         let [set] = sets[..] else {
-            panic!("one set, {sets:?}");
+            panic!("expected one set, got {sets:?}");
         };
         assert_eq!((set.key, set.lease_ms), (&b"a"[..], LEASE_MS));
         assert_eq!(u64::from(set.left_ms), LEASE_END_MS - 500);
@@ -322,14 +314,14 @@ fn a_snapshot_has_a_set_as_it_was_at_the_cut() {
         let mut restored = Node::restored(more_shards, 10_000, &written, token);
         assert_eq!(restored.sum(), sum);
         assert!(KEYS.iter().all(|key| restored.token_of(key) == Some(token)));
-        assert_eq!(restored.cut(10_000).len(), written.len());
+        assert_eq!(restored.capture(10_000).len(), written.len());
         restored.serve(10_000);
         let due = restored
             .tables
             .iter()
             .filter_map(LockTable::next_deadline_ms);
         let due: Vec<u64> = due.collect();
-        // What is left is counted down on another clock, so it may take its stretch again.
+        // Restoring may add the clock drift allowance again.
         let left_ms = LEASE_END_MS - 500;
         assert!(
             matches!(due[..], [at] if (10_000 + left_ms..=10_000 + LEASE_END_MS).contains(&at)),

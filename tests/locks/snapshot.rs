@@ -1,4 +1,4 @@
-//! Held locks in a snapshot: their bytes, cuts of many locks, and leases that go on.
+//! Tests for snapshot encoding, incremental capture and restored leases.
 
 use proptest::prelude::*;
 use ticketing::locks::limits::{KEY_BYTES_MAX, LEASE_MS_MAX};
@@ -7,7 +7,7 @@ use ticketing::locks::{
     TableLimits, held_locks, key_hash,
 };
 
-/// What is left of the longest lease when it has just begun.
+/// The longest lease plus its drift allowance and grace period.
 const LONGEST_LEFT_MS: u32 = 250_250 + 20;
 
 fn encode(lock: &HeldLock<'_>) -> Vec<u8> {
@@ -20,7 +20,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 256, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_goes_in_comes_out(
+    fn locks_round_trip(
         locks in prop::collection::vec(
             (prop::collection::vec(any::<u8>(), 1..=KEY_BYTES_MAX), 1..=u64::MAX, 0..=LEASE_MS_MAX, 0..=1_000_u32),
             0..20,
@@ -42,7 +42,7 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_give_locks_or_an_error_and_locks_encode_to_the_same(
+    fn decoding_is_total_and_canonical(
         bytes in prop::collection::vec(any::<u8>(), 0..100),
     ) {
         let mut again = Vec::new();
@@ -61,7 +61,7 @@ proptest! {
 }
 
 #[test]
-fn every_field_holds_at_its_bound_and_not_one_past() {
+fn validates_field_ranges() {
     let (longest, longer) = ([b'k'; KEY_BYTES_MAX], [b'k'; KEY_BYTES_MAX + 1]);
     let lock = HeldLock {
         key: &longest,
@@ -84,7 +84,7 @@ fn every_field_holds_at_its_bound_and_not_one_past() {
         bytes[at..at + with.len()].copy_from_slice(with);
         HeldLock::decode(&bytes)
             .map(|_| ())
-            .expect_err("one past its bound")
+            .expect_err("out of range")
     };
     assert_eq!(change(0, &[0; 8]), HeldLockError::ZeroToken);
     assert_eq!(
@@ -100,7 +100,7 @@ fn every_field_holds_at_its_bound_and_not_one_past() {
         }
     );
     assert_eq!(change(11, &[3]), HeldLockError::Shape(3));
-    assert_eq!(change(11, &[2]), HeldLockError::KeySet, "no count");
+    assert_eq!(change(11, &[2]), HeldLockError::KeySet, "invalid key count");
     assert_eq!(change(16, &[0]), HeldLockError::KeyLength(0));
     let mut too_long = bytes.clone();
     too_long[16] = longer.len() as u8;
@@ -124,7 +124,7 @@ fn name(key: u32) -> (Vec<u8>, u64) {
     (name, hash)
 }
 
-/// A table in which keys 0 to `count` are held, each under its number plus one.
+/// A table that holds the keys `0..count`; key `n` has token `n + 1`.
 fn table_of(count: u32) -> LockTable {
     let mut table = LockTable::new(TableLimits::default(), 0);
     let mut out = Outputs::default();
@@ -140,7 +140,7 @@ fn table_of(count: u32) -> LockTable {
 }
 
 #[test]
-fn a_chunk_looks_at_as_many_locks_as_it_may_and_the_cut_ends_with_the_last() {
+fn chunks_respect_their_size() {
     let mut table = table_of(10);
     table.begin_snapshot(7);
     let mut out = Vec::new();
@@ -158,7 +158,11 @@ fn a_chunk_looks_at_as_many_locks_as_it_may_and_the_cut_ends_with_the_last() {
         locks: 0,
         more: false,
     };
-    assert_eq!(table.snapshot_chunk(4, &mut out), none, "the cut is over");
+    assert_eq!(
+        table.snapshot_chunk(4, &mut out),
+        none,
+        "the capture has finished"
+    );
     assert!(
         std::panic::catch_unwind(move || {
             table.begin_snapshot(8);
@@ -169,7 +173,7 @@ fn a_chunk_looks_at_as_many_locks_as_it_may_and_the_cut_ends_with_the_last() {
 }
 
 #[test]
-fn everything_released_and_granted_anew_while_it_is_written_is_written_as_it_was() {
+fn capture_ignores_concurrent_changes() {
     const KEYS: u32 = 1_000;
     let mut table = table_of(KEYS);
     table.begin_snapshot(7);
@@ -210,7 +214,7 @@ fn everything_released_and_granted_anew_while_it_is_written_is_written_as_it_was
 }
 
 #[test]
-fn a_restored_lease_goes_on_where_it_was_never_earlier_and_never_beyond_its_whole() {
+fn restored_lease_resumes_its_remaining_time() {
     let expire_at = |lease_ms, left_ms| {
         let mut table = LockTable::new(TableLimits::default(), 0);
         let (name, hash) = name(1);
@@ -238,7 +242,7 @@ fn a_restored_lease_goes_on_where_it_was_never_earlier_and_never_beyond_its_whol
                 token: 9
             })
         );
-        // What is in the log up to there was applied already.
+        // An entry that the snapshot covers is ignored.
         let release = Command::Release {
             key: &name,
             token: 9,
@@ -247,7 +251,7 @@ fn a_restored_lease_goes_on_where_it_was_never_earlier_and_never_beyond_its_whol
         assert_eq!(table.stats().held, 1);
         due_ms - 1_000
     };
-    // Stretched for the other clock, and graced again.
+    // The drift allowance and grace period are added again, up to the full lease.
     assert_eq!(expire_at(30_000, 10_000), 10_010 + 20);
     assert_eq!(expire_at(30_000, 0), 20);
     assert_eq!(expire_at(30_000, 30_050), 30_030 + 20);

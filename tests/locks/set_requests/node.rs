@@ -1,8 +1,10 @@
-//! The tables of one node with everything between them in the test's hands: lanes, log, clock and leadership.
+//! One node's lock tables, with message delivery, commits, time and leadership under the test's
+//! control.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 
+use crate::key_set;
 use ticketing::locks::{
     Command, GrantRef, KeySet, LockReply, LockTable, Origin, Orphan, Outputs, Owners,
     ProposalOutcome, SetMessage, TableLimits, key_hash, owner_of,
@@ -10,65 +12,55 @@ use ticketing::locks::{
 
 const SEED: u64 = 9;
 
-/// What the consensus role has sent a shard.
+/// A message from the replica to a shard.
 #[derive(Debug)]
-enum FromRole {
+enum FromReplica {
     Apply(u64, Vec<u8>),
     Dropped(Vec<u8>, ProposalOutcome),
     Ready,
     SteppedDown,
 }
 
-/// Who asked for what.
+/// A client request and its reply.
 #[derive(Clone, Debug)]
-pub struct Asked {
+pub struct Request {
     pub keys: Vec<String>,
     pub is_acquire: bool,
-    pub answer: Option<LockReply>,
+    pub reply: Option<LockReply>,
     pub is_gone: bool,
 }
 
-impl Asked {
+impl Request {
     pub fn is_set(&self) -> bool {
         self.keys.len() > 1
     }
 }
 
-/// The node.
 pub struct Node {
     pub tables: Vec<LockTable>,
     pub now_ms: u64,
-    pub asked: BTreeMap<u64, Asked>,
-    /// What each key is held under, by the log.
+    pub requests: BTreeMap<u64, Request>,
+    /// The token of each held key according to the committed log.
     pub held: BTreeMap<String, u64>,
     /// Keys that a GrantSet did not find free.
     pub rejected: usize,
     pub orphans: Vec<Orphan>,
     pub grants: BTreeMap<u64, (u16, GrantRef)>,
-    lanes: BTreeMap<(u16, u16), VecDeque<SetMessage>>,
-    from_role: Vec<VecDeque<FromRole>>,
-    /// Proposed in this leadership and not committed.
+    channels: BTreeMap<(u16, u16), VecDeque<SetMessage>>,
+    from_replica: Vec<VecDeque<FromReplica>>,
+    /// Uncommitted proposals of the current term.
     proposed: VecDeque<Vec<u8>>,
-    /// Of an earlier leadership: their fate is open.
+    /// Proposals of an earlier term whose outcome is undecided.
     open: VecDeque<Vec<u8>>,
-    /// The leadership that the role is in, and that each shard knows of; even ones are none.
+    /// Odd while the node is the leader. `terms` has each shard's view of it.
     term: u64,
     terms: Vec<u64>,
     out: Outputs,
     next_index: u64,
 }
 
-pub fn key_set<S: AsRef<str>>(keys: &[S]) -> Vec<u8> {
-    let mut bytes = vec![keys.len() as u8];
-    for key in keys {
-        bytes.push(key.as_ref().len() as u8);
-        bytes.extend_from_slice(key.as_ref().as_bytes());
-    }
-    bytes
-}
-
 impl Node {
-    /// A node whose shards all serve.
+    /// A leader with all shards ready.
     pub fn serving(shards: usize, limits: &TableLimits) -> Self {
         let table = |shard| {
             LockTable::new(limits.clone(), 0).of(Owners {
@@ -80,13 +72,13 @@ impl Node {
         let mut node = Self {
             tables: (0..shards as u16).map(table).collect(),
             now_ms: 0,
-            asked: BTreeMap::new(),
+            requests: BTreeMap::new(),
             held: BTreeMap::new(),
             rejected: 0,
             orphans: Vec::new(),
             grants: BTreeMap::new(),
-            lanes: BTreeMap::new(),
-            from_role: (0..shards).map(|_| VecDeque::new()).collect(),
+            channels: BTreeMap::new(),
+            from_replica: (0..shards).map(|_| VecDeque::new()).collect(),
             proposed: VecDeque::new(),
             open: VecDeque::new(),
             term: 0,
@@ -96,7 +88,7 @@ impl Node {
         };
         node.lead();
         node.settle();
-        // Later than a fresh leader hurries its waiters.
+        // Skip the period in which a new leader shortens waits.
         node.now_ms = 100_000;
         node
     }
@@ -105,11 +97,11 @@ impl Node {
         owner_of(key_hash(SEED, key.as_bytes()), self.tables.len())
     }
 
-    /// A key that starts with those letters and that shard owns.
+    /// Finds a key with the given prefix that `shard` owns.
     pub fn key_of(&self, letters: &str, shard: u16) -> String {
         let mut keys = (0..).map(|number| format!("{letters}{number}"));
         keys.find(|key| self.owner(key) == shard)
-            .expect("one of them")
+            .expect("some suffix matches")
     }
 
     pub fn token_of(&self, key: &str) -> Option<u64> {
@@ -118,7 +110,7 @@ impl Node {
         table.lock(self.now_ms, hash, key.as_bytes())?.token
     }
 
-    pub fn line_of(&self, key: &str) -> Option<usize> {
+    pub fn waiters_of(&self, key: &str) -> Option<usize> {
         let table = &self.tables[usize::from(self.owner(key))];
         let hash = key_hash(SEED, key.as_bytes());
         Some(table.lock(self.now_ms, hash, key.as_bytes())?.waiters)
@@ -133,9 +125,9 @@ impl Node {
         }
     }
 
-    /// An acquire of one key or of a set; gives its number.
+    /// Acquires a key or key set, and returns the request ID.
     pub fn acquire<S: AsRef<str>>(&mut self, keys: &[S], wait_s: u8, lease_s: u8) -> u64 {
-        let id = self.note(keys, true);
+        let id = self.register(keys, true);
         let owner = self.owner(keys[0].as_ref());
         let (now_ms, origin) = (self.now_ms, Self::origin(id));
         let table = &mut self.tables[usize::from(owner)];
@@ -145,7 +137,7 @@ impl Node {
             let out = &mut self.out;
             table.acquire(now_ms, origin, now_ms, hash, key, wait_s, lease_s, out);
         } else {
-            let bytes = key_set(keys);
+            let bytes = key_set(keys.iter().map(AsRef::as_ref));
             let keys = KeySet::parse(&bytes).expect("a set");
             table.acquire_set(now_ms, origin, now_ms, keys, wait_s, lease_s, &mut self.out);
         }
@@ -153,9 +145,9 @@ impl Node {
         id
     }
 
-    /// A release of one key or of a set; gives its number.
+    /// Releases a key or key set, and returns the request ID.
     pub fn release<S: AsRef<str>>(&mut self, keys: &[S], token: u64) -> u64 {
-        let id = self.note(keys, false);
+        let id = self.register(keys, false);
         let owner = self.owner(keys[0].as_ref());
         let (now_ms, origin) = (self.now_ms, Self::origin(id));
         let table = &mut self.tables[usize::from(owner)];
@@ -164,7 +156,7 @@ impl Node {
             let hash = key_hash(SEED, key);
             table.release(now_ms, origin, now_ms, hash, key, token, &mut self.out);
         } else {
-            let bytes = key_set(keys);
+            let bytes = key_set(keys.iter().map(AsRef::as_ref));
             let keys = KeySet::parse(&bytes).expect("a set");
             table.release_set(now_ms, origin, now_ms, keys, token, &mut self.out);
         }
@@ -172,39 +164,42 @@ impl Node {
         id
     }
 
-    fn note<S: AsRef<str>>(&mut self, keys: &[S], is_acquire: bool) -> u64 {
-        let id = self.asked.len() as u64 + 1;
-        let asked = Asked {
+    fn register<S: AsRef<str>>(&mut self, keys: &[S], is_acquire: bool) -> u64 {
+        let id = self.requests.len() as u64 + 1;
+        let request = Request {
             keys: keys.iter().map(|key| key.as_ref().to_owned()).collect(),
             is_acquire,
-            answer: None,
+            reply: None,
             is_gone: false,
         };
-        self.asked.insert(id, asked);
+        self.requests.insert(id, request);
         id
     }
 
-    /// The requester is gone.
+    /// Disconnects the request's client.
     pub fn gone(&mut self, id: u64) {
-        let asked = self.asked.get_mut(&id).expect("it asked");
-        asked.is_gone = true;
-        let owner = owner_of(key_hash(SEED, asked.keys[0].as_bytes()), self.tables.len());
+        let request = self.requests.get_mut(&id).expect("a known request");
+        request.is_gone = true;
+        let owner = owner_of(
+            key_hash(SEED, request.keys[0].as_bytes()),
+            self.tables.len(),
+        );
         self.tables[usize::from(owner)].disconnect(self.now_ms, Self::origin(id));
         self.advance(owner);
     }
 
-    /// The grant could not be handed to the kernel.
+    /// Reports that the request's grant could not be delivered.
     pub fn undelivered(&mut self, id: u64) {
         let (owner, grant) = self.grants[&id];
         self.tables[usize::from(owner)].undelivered(self.now_ms, grant, &mut self.out);
         self.drain(owner);
     }
 
-    /// Has every orphan released by this node, which leads again.
+    /// Releases all orphaned grants locally, as after a re-election.
     pub fn release_orphans(&mut self) {
         for orphan in std::mem::take(&mut self.orphans) {
             let key = String::from_utf8(orphan.key.to_vec()).expect("text");
-            let id = self.note(&[&key], false);
+            let id = self.register(&[&key], false);
             let owner = self.owner(&key);
             let (now_ms, key, hash) = (self.now_ms, key.as_bytes(), key_hash(SEED, key.as_bytes()));
             self.tables[usize::from(owner)].release_grant(
@@ -220,9 +215,9 @@ impl Node {
         }
     }
 
-    /// The answer to a request, as the wire has it; `-` without one.
-    pub fn answer(&self, id: u64) -> &'static str {
-        match self.asked[&id].answer {
+    /// The request's reply in wire notation, or `-` if it is pending.
+    pub fn reply(&self, id: u64) -> &'static str {
+        match self.requests[&id].reply {
             None => "-",
             Some(LockReply::Acquired { .. }) => "A",
             Some(LockReply::Released) => "R",
@@ -236,16 +231,16 @@ impl Node {
     }
 
     pub fn token(&self, id: u64) -> u64 {
-        match self.asked[&id].answer {
+        match self.requests[&id].reply {
             Some(LockReply::Acquired { token, .. }) => token,
-            other => panic!("request {id} was told {other:?}"),
+            other => panic!("request {id} got {other:?}"),
         }
     }
 
-    /// Whether a message waits between two shards, and takes it.
+    /// Delivers one message between two shards. Returns `false` if none is queued.
     pub fn deliver(&mut self, from: u16, to: u16) -> bool {
-        let lane = self.lanes.get_mut(&(from, to));
-        let Some(part) = lane.and_then(VecDeque::pop_front) else {
+        let channel = self.channels.get_mut(&(from, to));
+        let Some(part) = channel.and_then(VecDeque::pop_front) else {
             return false;
         };
         self.tables[usize::from(to)].handle_set_message(self.now_ms, part, &mut self.out);
@@ -297,33 +292,34 @@ impl Node {
         owners.sort_unstable();
         owners.dedup();
         for owner in owners {
-            self.from_role[usize::from(owner)].push_back(FromRole::Apply(index, payload.to_vec()));
+            self.from_replica[usize::from(owner)]
+                .push_back(FromReplica::Apply(index, payload.to_vec()));
         }
     }
 
-    /// Takes the next message of the consensus role's to a shard.
-    pub fn hear(&mut self, shard: u16) -> bool {
+    /// Delivers one message from the replica to `shard`. Returns `false` if none is queued.
+    pub fn receive(&mut self, shard: u16) -> bool {
         let at = usize::from(shard);
-        let Some(message) = self.from_role[at].pop_front() else {
+        let Some(message) = self.from_replica[at].pop_front() else {
             return false;
         };
         let table = &mut self.tables[at];
         match message {
-            FromRole::Apply(index, payload) => {
+            FromReplica::Apply(index, payload) => {
                 let command = Command::decode(&payload).expect("it decoded before");
                 let hash = key_hash(SEED, command.key());
                 table.apply(self.now_ms, index, hash, command, true, &mut self.out);
             }
-            FromRole::Dropped(payload, fate) => {
+            FromReplica::Dropped(payload, outcome) => {
                 let command = Command::decode(&payload).expect("it decoded before");
                 let hash = key_hash(SEED, command.key());
-                table.dropped(self.now_ms, hash, command, fate, &mut self.out);
+                table.dropped(self.now_ms, hash, command, outcome, &mut self.out);
             }
-            FromRole::Ready => {
+            FromReplica::Ready => {
                 self.terms[at] += 1;
                 table.set_ready(self.now_ms);
             }
-            FromRole::SteppedDown => {
+            FromReplica::SteppedDown => {
                 self.terms[at] += 1;
                 table.step_down(self.now_ms, &mut self.out);
             }
@@ -333,19 +329,19 @@ impl Node {
         true
     }
 
-    fn tell_proposer(&mut self, payload: Vec<u8>, fate: ProposalOutcome) {
+    fn report_dropped(&mut self, payload: Vec<u8>, outcome: ProposalOutcome) {
         let command = Command::decode(&payload).expect("a proposal decodes");
         let owner = owner_of(key_hash(SEED, command.key()), self.tables.len());
-        self.from_role[usize::from(owner)].push_back(FromRole::Dropped(payload, fate));
+        self.from_replica[usize::from(owner)].push_back(FromReplica::Dropped(payload, outcome));
     }
 
-    /// The role steps down; the shards hear of it when they come to it.
+    /// Steps down. Each shard learns of it when its message is delivered.
     pub fn step_down(&mut self) {
         assert!(self.leads());
         self.term += 1;
         self.open.append(&mut self.proposed);
-        for lane in &mut self.from_role {
-            lane.push_back(FromRole::SteppedDown);
+        for channel in &mut self.from_replica {
+            channel.push_back(FromReplica::SteppedDown);
         }
     }
 
@@ -353,36 +349,35 @@ impl Node {
         self.term % 2 == 1
     }
 
-    /// The oldest command of a leadership that is over turns out committed, or not.
-    pub fn decide(&mut self, fate: Option<ProposalOutcome>) -> bool {
+    /// Resolves the oldest undecided proposal. `None` commits it.
+    pub fn decide(&mut self, outcome: Option<ProposalOutcome>) -> bool {
         let Some(payload) = self.open.pop_front() else {
             return false;
         };
-        match fate {
+        match outcome {
             None => self.committed(&payload),
-            Some(fate) => self.tell_proposer(payload, fate),
+            Some(outcome) => self.report_dropped(payload, outcome),
         }
         true
     }
 
-    /// The role leads again; what was open is decided before. A log is cut at its end: nothing behind a dropped
-    /// command of a term can be committed.
+    /// Becomes the leader again, after dropping all undecided proposals.
     pub fn lead(&mut self) {
         assert!(!self.leads());
         while self.decide(Some(ProposalOutcome::Dropped)) {}
         self.term += 1;
-        for lane in &mut self.from_role {
-            lane.push_back(FromRole::Ready);
+        for channel in &mut self.from_replica {
+            channel.push_back(FromReplica::Ready);
         }
     }
 
-    /// A planned stop, as one shard hears of it.
+    /// Starts a graceful shutdown on one shard.
     pub fn stop(&mut self, shard: u16) {
         self.tables[usize::from(shard)].stop_acquires(self.now_ms, &mut self.out);
         self.drain(shard);
     }
 
-    /// Moves the clock of one shard on.
+    /// Fires one shard's due timers.
     pub fn advance(&mut self, shard: u16) {
         let table = &mut self.tables[usize::from(shard)];
         table.advance(self.now_ms, &mut self.out);
@@ -396,19 +391,19 @@ impl Node {
         }
     }
 
-    /// Takes everything that is on its way, until nothing is; commits included.
+    /// Delivers messages and commits proposals until none are left.
     pub fn settle(&mut self) {
-        while self.settle_lanes() || self.commit() {}
+        while self.deliver_all() || self.commit() {}
     }
 
-    /// Everything that is on its way but commits: true if there was anything.
-    pub fn settle_lanes(&mut self) -> bool {
+    /// Delivers all messages without committing. Returns whether there were any.
+    pub fn deliver_all(&mut self) -> bool {
         let shards = self.tables.len() as u16;
         let mut any = false;
         loop {
             let mut moved = false;
             for shard in 0..shards {
-                moved |= self.hear(shard);
+                moved |= self.receive(shard);
                 for from in 0..shards {
                     moved |= self.deliver(from, shard);
                 }
@@ -422,32 +417,38 @@ impl Node {
 
     fn drain(&mut self, shard: u16) {
         let mut out = std::mem::take(&mut self.out);
-        for (origin, answer) in out.replies.drain(..) {
+        for (origin, reply) in out.replies.drain(..) {
             let id = origin.request_id;
-            let asked = self.asked.get_mut(&id).expect("it asked");
-            assert!(!asked.is_gone, "request {id} is gone, and told {answer:?}");
-            assert_eq!(
-                asked.answer, None,
-                "request {id} is told {answer:?} as well"
+            let request = self.requests.get_mut(&id).expect("a known request");
+            assert!(
+                !request.is_gone,
+                "request {id} got {reply:?} after its disconnect"
             );
-            asked.answer = Some(answer);
-            if let LockReply::Acquired { token, grant } = answer {
+            assert_eq!(
+                request.reply, None,
+                "request {id} got a second reply: {reply:?}"
+            );
+            request.reply = Some(reply);
+            if let LockReply::Acquired { token, grant } = reply {
                 self.grants.insert(id, (shard, grant));
-                for key in self.asked[&id].keys.clone() {
+                for key in self.requests[&id].keys.clone() {
                     let here = self.token_of(&key);
                     assert_eq!(here, Some(token), "request {id}: {key} is not applied");
                 }
             }
         }
         for (to, part) in out.set_messages.drain(..) {
-            assert_ne!(to, shard, "a table sends itself nothing");
-            self.lanes.entry((shard, to)).or_default().push_back(part);
+            assert_ne!(to, shard, "a table output a message to itself");
+            self.channels
+                .entry((shard, to))
+                .or_default()
+                .push_back(part);
         }
         let is_current = self.terms[usize::from(shard)] == self.term && self.leads();
         for payload in out.proposals.payloads() {
             match is_current {
                 true => self.proposed.push_back(payload.to_vec()),
-                false => self.tell_proposer(payload.to_vec(), ProposalOutcome::Dropped),
+                false => self.report_dropped(payload.to_vec(), ProposalOutcome::Dropped),
             }
         }
         self.orphans.append(&mut out.orphans);
@@ -455,7 +456,7 @@ impl Node {
         self.out = out;
     }
 
-    /// Nothing is left of anything.
+    /// Asserts that no locks, requests or timers remain.
     pub fn assert_empty(&self, case: &str) {
         for (shard, table) in self.tables.iter().enumerate() {
             let stats = table.stats();
@@ -467,9 +468,9 @@ impl Node {
             assert_eq!(stats.unexpected, 0, "{case}: shard {shard}");
             assert!(table.is_quiet(), "{case}: shard {shard}");
         }
-        for (id, asked) in &self.asked {
-            let is_over = asked.is_gone || asked.answer.is_some();
-            assert!(is_over, "{case}: request {id} has no answer: {asked:?}");
+        for (id, request) in &self.requests {
+            let is_over = request.is_gone || request.reply.is_some();
+            assert!(is_over, "{case}: request {id} has no reply: {request:?}");
         }
         assert!(self.held.is_empty(), "{case}: {:?}", self.held);
     }

@@ -1,16 +1,16 @@
-//! Requests for sets of keys: how the shards of a leader bring them from the request to the answer.
+//! Tests for key set requests that span a leader's shards.
 
-mod at_random;
 mod node;
+mod random;
 
 use node::Node;
 use ticketing::locks::limits::RELEASE_REPLY_MS;
 use ticketing::locks::{ProposalOutcome, TableLimits};
 
-/// A node of three shards, and a key of each.
+/// A node with three shards, and one key owned by each.
 fn three() -> (Node, [String; 3]) {
     let node = Node::serving(3, &TableLimits::default());
-    // The order of the shards is not that of the keys.
+    // Key order deliberately differs from shard order.
     let keys = [
         node.key_of("a", 1),
         node.key_of("b", 0),
@@ -20,46 +20,46 @@ fn three() -> (Node, [String; 3]) {
 }
 
 #[test]
-fn a_set_is_answered_when_every_shard_has_applied_it() {
+fn replies_after_all_shards_have_applied() {
     let (mut node, keys) = three();
     let set = node.acquire(&keys, 5, 10);
-    while node.settle_lanes() {}
+    while node.deliver_all() {}
     assert!(node.commit(), "its keys are reserved");
-    assert_eq!(node.answer(set), "-");
+    assert_eq!(node.reply(set), "-");
     for shard in [1, 0] {
-        assert!(node.hear(shard));
+        assert!(node.receive(shard));
     }
     while node.deliver(0, 1) {}
-    assert_eq!(node.answer(set), "-", "shard 2 has not applied it");
-    assert!(node.hear(2) && node.deliver(2, 1));
-    assert_eq!(node.answer(set), "A");
+    assert_eq!(node.reply(set), "-", "shard 2 has not applied it");
+    assert!(node.receive(2) && node.deliver(2, 1));
+    assert_eq!(node.reply(set), "A");
     let token = node.token(set);
     node.settle();
 
-    // Nobody gets a key of it, and no key of it is given back alone.
+    // A member key can be neither acquired nor released alone.
     for key in &keys {
         let (once, part) = (node.acquire(&[key], 0, 5), node.release(&[key], token));
         node.settle();
-        assert_eq!((node.answer(once), node.answer(part)), ("B", "E6"));
+        assert_eq!((node.reply(once), node.reply(part)), ("B", "E6"));
     }
     let two = node.release(&keys[..2], token);
     let others = node.release(&keys[1..], token);
     node.settle();
-    assert_eq!((node.answer(two), node.answer(others)), ("E6", "E6"));
+    assert_eq!((node.reply(two), node.reply(others)), ("E6", "E6"));
 
     let release = node.release(&keys, token);
-    node.settle_lanes();
-    assert!(node.commit() && node.hear(1));
+    node.deliver_all();
+    assert!(node.commit() && node.receive(1));
     assert_eq!(
-        node.answer(release),
+        node.reply(release),
         "-",
-        "two shards hold their keys still"
+        "two shards have not applied the release"
     );
     node.settle();
-    assert_eq!(node.answer(release), "R");
+    assert_eq!(node.reply(release), "R");
     let again = node.release(&keys, token);
     node.settle();
-    assert_eq!(node.answer(again), "N");
+    assert_eq!(node.reply(again), "N");
     node.assert_empty("released");
 }
 
@@ -70,57 +70,54 @@ fn one_try_takes_all_or_nothing() {
     node.settle();
     let set = node.acquire(&keys, 0, 5);
     node.settle();
-    assert_eq!((node.answer(last), node.answer(set)), ("A", "B"));
+    assert_eq!((node.reply(last), node.reply(set)), ("A", "B"));
     let first = node.acquire(&keys[..1], 0, 5);
     node.settle();
-    assert_eq!(node.answer(first), "A", "nothing stays reserved");
+    assert_eq!(node.reply(first), "A", "nothing stays reserved");
     for (id, key) in [(last, &keys[2..]), (first, &keys[..1])] {
         node.release(key, node.token(id));
     }
     node.settle();
     let set = node.acquire(&keys, 0, 5);
     node.settle();
-    assert_eq!(node.answer(set), "A");
+    assert_eq!(node.reply(set), "A");
     node.release(&keys, node.token(set));
     node.settle();
     node.assert_empty("released");
 }
 
 #[test]
-fn a_set_stands_in_one_line_at_a_time_and_in_its_turn() {
+fn waits_in_one_queue_at_a_time() {
     let (mut node, keys) = three();
     let holder = node.acquire(&keys[1..2], 5, 50);
     node.settle();
     let set = node.acquire(&keys, 30, 50);
     node.settle();
-    let behind = node.acquire(&keys[1..2], 30, 50);
+    let later = node.acquire(&keys[1..2], 30, 50);
     let (kept, free) = (
         node.acquire(&keys[..1], 0, 5),
         node.acquire(&keys[2..], 0, 5),
     );
     node.settle();
-    assert_eq!(
-        node.answer(kept),
-        "B",
-        "the key below the one it waits for is kept"
-    );
-    assert_eq!(node.answer(free), "A", "the key above is not");
+    assert_eq!(node.reply(kept), "B", "earlier keys are reserved");
+    assert_eq!(node.reply(free), "A", "later keys are not reserved yet");
     node.release(&keys[2..], node.token(free));
     node.release(&keys[1..2], node.token(holder));
     node.settle();
-    assert_eq!((node.answer(set), node.answer(behind)), ("A", "-"));
+    assert_eq!((node.reply(set), node.reply(later)), ("A", "-"));
     node.release(&keys, node.token(set));
     node.settle();
-    assert_eq!(node.answer(behind), "A");
-    node.release(&keys[1..2], node.token(behind));
+    assert_eq!(node.reply(later), "A");
+    node.release(&keys[1..2], node.token(later));
     node.settle();
     node.assert_empty("all are served");
 }
 
 #[test]
-fn who_comes_while_the_holders_release_is_in_the_log_does_not_pass_the_set() {
-    // The first key is the home's own, and kept behind the removal; the last is another shard's, and waited for.
-    for (at, in_line) in [(0, 1), (2, 2)] {
+fn acquire_during_a_release_does_not_overtake_the_set() {
+    // The home shard reserves key 0 while the release is in flight. For key 2, on another shard,
+    // the set stays queued.
+    for (at, queued) in [(0, 1), (2, 2)] {
         let (mut node, keys) = three();
         let key = &keys[at..=at];
         let holder = node.acquire(key, 5, 50);
@@ -129,12 +126,12 @@ fn who_comes_while_the_holders_release_is_in_the_log_does_not_pass_the_set() {
         node.settle();
         let release = node.release(key, node.token(holder));
         let late = node.acquire(key, 30, 50);
-        node.settle_lanes();
-        assert_eq!(node.line_of(&key[0]), Some(in_line));
+        node.deliver_all();
+        assert_eq!(node.waiters_of(&key[0]), Some(queued));
         assert!(node.commit());
         node.settle();
-        assert_eq!((node.answer(release), node.answer(set)), ("R", "A"));
-        assert_eq!(node.answer(late), "-");
+        assert_eq!((node.reply(release), node.reply(set)), ("R", "A"));
+        assert_eq!(node.reply(late), "-");
         node.release(&keys, node.token(set));
         node.settle();
         node.release(key, node.token(late));
@@ -145,7 +142,7 @@ fn who_comes_while_the_holders_release_is_in_the_log_does_not_pass_the_set() {
 }
 
 #[test]
-fn on_one_shard_a_hand_over_between_sets_and_keys_goes_into_the_log_at_once() {
+fn handoff_on_one_shard_takes_one_commit() {
     let mut node = Node::serving(1, &TableLimits::default());
     let all = ["a", "b", "c"];
     let first = node.acquire(&all, 30, 50);
@@ -159,7 +156,7 @@ fn on_one_shard_a_hand_over_between_sets_and_keys_goes_into_the_log_at_once() {
         "the release and the next grant"
     );
     node.settle();
-    assert_eq!((node.answer(second), node.answer(single)), ("A", "-"));
+    assert_eq!((node.reply(second), node.reply(single)), ("A", "-"));
     node.release(&all, node.token(second));
     assert_eq!(node.waiting_to_commit(), 2);
     node.settle();
@@ -170,11 +167,11 @@ fn on_one_shard_a_hand_over_between_sets_and_keys_goes_into_the_log_at_once() {
     node.settle();
     let fourth = node.acquire(&all, 30, 50);
     node.settle();
-    assert_eq!((node.answer(third), node.answer(fourth)), ("A", "-"));
+    assert_eq!((node.reply(third), node.reply(fourth)), ("A", "-"));
     node.pass(1_021);
     assert_eq!(node.waiting_to_commit(), 2, "its lease ended");
     node.settle();
-    assert_eq!(node.answer(fourth), "A");
+    assert_eq!(node.reply(fourth), "A");
     node.release(&all, node.token(fourth));
     node.settle();
     node.assert_empty("all are served");
@@ -182,12 +179,12 @@ fn on_one_shard_a_hand_over_between_sets_and_keys_goes_into_the_log_at_once() {
 }
 
 #[test]
-fn two_sets_with_the_same_keys_do_not_wait_for_each_other() {
+fn identical_sets_do_not_deadlock() {
     let (mut node, keys) = three();
     let sets: Vec<u64> = (0..6).map(|_| node.acquire(&keys, 60, 50)).collect();
     for &set in &sets {
         node.settle();
-        assert_eq!(node.answer(set), "A", "in the order in which they came");
+        assert_eq!(node.reply(set), "A", "FIFO order");
         node.release(&keys, node.token(set));
     }
     node.settle();
@@ -196,35 +193,35 @@ fn two_sets_with_the_same_keys_do_not_wait_for_each_other() {
 }
 
 #[test]
-fn what_nobody_wants_any_more_is_given_back() {
-    // In line, in the log, applied on some shards, and with its answer lost.
+fn releases_abandoned_sets() {
+    // Abandon a set at each stage: queued, in flight, partly applied, and undeliverable.
     let (mut node, keys) = three();
     let holder = node.acquire(&keys[1..2], 5, 50);
     node.settle();
-    let in_line = node.acquire(&keys, 30, 50);
+    let queued = node.acquire(&keys, 30, 50);
     node.settle();
-    node.gone(in_line);
+    node.gone(queued);
     node.settle();
     node.release(&keys[1..2], node.token(holder));
     node.settle();
-    node.assert_empty("gone in line");
+    node.assert_empty("disconnected while queued");
 
     let in_log = node.acquire(&keys, 30, 50);
-    node.settle_lanes();
+    node.deliver_all();
     node.gone(in_log);
     node.settle();
-    node.assert_empty("gone with its GrantSet in the log");
+    node.assert_empty("disconnected with the GrantSet in flight");
 
     let half = node.acquire(&keys, 30, 50);
-    node.settle_lanes();
-    assert!(node.commit() && node.hear(1));
+    node.deliver_all();
+    assert!(node.commit() && node.receive(1));
     node.gone(half);
     node.settle();
-    node.assert_empty("gone when it is applied at its home");
+    node.assert_empty("disconnected after the home shard applied it");
 
     let lost = node.acquire(&keys, 30, 50);
     node.settle();
-    assert_eq!(node.answer(lost), "A");
+    assert_eq!(node.reply(lost), "A");
     node.undelivered(lost);
     node.settle();
     node.assert_empty("undelivered");
@@ -234,33 +231,33 @@ fn what_nobody_wants_any_more_is_given_back() {
 }
 
 #[test]
-fn times_out_in_line_and_is_unknown_in_the_log() {
+fn deadline_reply_depends_on_stage() {
     let (mut node, keys) = three();
     let holder = node.acquire(&keys[1..2], 5, 250);
     node.settle();
     let set = node.acquire(&keys, 2, 50);
     node.settle();
     node.pass(1_949);
-    assert_eq!(node.answer(set), "-");
+    assert_eq!(node.reply(set), "-");
     node.pass(1);
-    assert_eq!(node.answer(set), "T");
+    assert_eq!(node.reply(set), "T");
     node.settle();
     node.release(&keys[1..2], node.token(holder));
     node.settle();
     node.assert_empty("timed out");
 
     let set = node.acquire(&keys, 2, 50);
-    node.settle_lanes();
+    node.deliver_all();
     node.pass(1_974);
-    assert_eq!(node.answer(set), "-");
+    assert_eq!(node.reply(set), "-");
     node.pass(1);
-    assert_eq!(node.answer(set), "I");
+    assert_eq!(node.reply(set), "I");
     node.settle();
     node.assert_empty("granted too late");
 }
 
 #[test]
-fn the_lease_ends_all_keys_at_once() {
+fn expiry_frees_all_keys() {
     let (mut node, keys) = three();
     let set = node.acquire(&keys, 5, 1);
     node.settle();
@@ -269,12 +266,12 @@ fn the_lease_ends_all_keys_at_once() {
     node.settle();
     node.pass(1_020);
     node.settle();
-    assert_eq!(node.answer(waiter), "-");
+    assert_eq!(node.reply(waiter), "-");
     node.pass(1);
     let late = node.release(&keys, token);
-    assert_eq!(node.answer(late), "-", "its Expire is in the log");
+    assert_eq!(node.reply(late), "-", "its Expire is in the log");
     node.settle();
-    assert_eq!((node.answer(waiter), node.answer(late)), ("A", "N"));
+    assert_eq!((node.reply(waiter), node.reply(late)), ("A", "N"));
     node.release(&keys[2..], node.token(waiter));
     node.settle();
     node.assert_empty("the lease ended");
@@ -292,24 +289,28 @@ fn a_second_release_waits_for_the_first() {
     node.settle();
     let token = node.token(set);
     let releases: Vec<u64> = (0..3).map(|_| node.release(&keys, token)).collect();
-    let replies = |node: &Node| -> Vec<_> { releases.iter().map(|&id| node.answer(id)).collect() };
-    assert_eq!(replies(&node), ["-", "-", "I"], "one may wait");
+    let replies = |node: &Node| -> Vec<_> { releases.iter().map(|&id| node.reply(id)).collect() };
+    assert_eq!(
+        replies(&node),
+        ["-", "-", "I"],
+        "only one duplicate may be parked"
+    );
     node.settle();
     assert_eq!(replies(&node), ["R", "N", "I"]);
     node.assert_empty("released once");
 
-    // Nobody commits anything.
+    // Without a commit, both releases time out.
     let set = node.acquire(&keys, 5, 50);
     node.settle();
     let releases = [(); 2].map(|()| node.release(&keys, node.token(set)));
     node.pass(RELEASE_REPLY_MS);
-    assert_eq!(releases.map(|id| node.answer(id)), ["I", "I"]);
+    assert_eq!(releases.map(|id| node.reply(id)), ["I", "I"]);
     node.settle();
-    node.assert_empty("released without an answer");
+    node.assert_empty("released after the deadline");
 }
 
 #[test]
-fn a_release_behind_a_removal_that_some_shards_have_applied_finds_the_token_gone() {
+fn release_during_partly_applied_removal_is_not_found() {
     for expires in [false, true] {
         let (mut node, keys) = three();
         let set = node.acquire(&keys, 5, 1);
@@ -320,34 +321,37 @@ fn a_release_behind_a_removal_that_some_shards_have_applied_finds_the_token_gone
         } else {
             node.release(&keys, token);
         }
-        while node.settle_lanes() {}
-        assert!(node.commit() && node.hear(1), "its home has applied it");
-        // The other two hold their keys still, and would say that the token is current.
+        while node.deliver_all() {}
+        assert!(
+            node.commit() && node.receive(1),
+            "applied on the home shard"
+        );
+        // The other two shards still hold their keys, and would report the token as current.
         let late = [node.release(&keys, token), node.release(&keys[..2], token)];
-        while (0..9).any(|lane| node.deliver(lane / 3, lane % 3)) {}
-        assert_eq!(late.map(|id| node.answer(id)), ["-", "-"]);
+        while (0..9).any(|channel| node.deliver(channel / 3, channel % 3)) {}
+        assert_eq!(late.map(|id| node.reply(id)), ["-", "-"]);
         node.settle();
-        assert_eq!(late.map(|id| node.answer(id)), ["N", "N"]);
+        assert_eq!(late.map(|id| node.reply(id)), ["N", "N"]);
         node.assert_empty("removed");
     }
 }
 
 #[test]
-fn a_release_of_the_wrong_shape_is_told_so_while_the_token_is_current() {
+fn wrong_keys_with_current_token_are_a_mismatch() {
     let (mut node, keys) = three();
     let single = node.acquire(&keys[2..], 5, 50);
     node.settle();
     let token = node.token(single);
     let (as_set, unknown) = (node.release(&keys, token), node.release(&keys, token + 7));
     node.settle();
-    assert_eq!((node.answer(as_set), node.answer(unknown)), ("E6", "N"));
+    assert_eq!((node.reply(as_set), node.reply(unknown)), ("E6", "N"));
     node.release(&keys[2..], token);
     node.settle();
     let as_set = node.release(&keys, token);
     node.settle();
-    assert_eq!(node.answer(as_set), "N");
+    assert_eq!(node.reply(as_set), "N");
 
-    // Of a set that has no key in common with it the token says nothing, wherever that is at home.
+    // Disjoint keys get NotFound and overlapping keys GroupMismatch, on any home shard.
     let set = node.acquire(&keys, 5, 50);
     node.settle();
     let token = node.token(set);
@@ -359,7 +363,7 @@ fn a_release_of_the_wrong_shape_is_told_so_while_the_token_is_current() {
             node.release(&overlapping, token),
         );
         node.settle();
-        assert_eq!((node.answer(none), node.answer(some)), ("N", "E6"));
+        assert_eq!((node.reply(none), node.reply(some)), ("N", "E6"));
     }
     node.release(&keys, token);
     node.settle();
@@ -367,7 +371,7 @@ fn a_release_of_the_wrong_shape_is_told_so_while_the_token_is_current() {
 }
 
 #[test]
-fn a_planned_stop_ends_the_lines_and_not_what_is_in_the_log() {
+fn shutdown_fails_queued_sets_and_finishes_proposed_ones() {
     let (mut node, keys) = three();
     let holder = node.acquire(&keys[2..], 5, 50);
     node.settle();
@@ -375,31 +379,31 @@ fn a_planned_stop_ends_the_lines_and_not_what_is_in_the_log() {
     node.settle();
     let pair = [node.key_of("p", 0), node.key_of("q", 2)];
     let in_log = node.acquire(&pair, 30, 50);
-    node.settle_lanes();
-    // The owner of the key that the first waits for stops before its home.
+    node.deliver_all();
+    // Stop the shard where the first set is queued before that set's home shard.
     for shard in [2, 1, 0] {
         node.stop(shard);
     }
     node.settle();
-    assert_eq!((node.answer(waits), node.answer(in_log)), ("E4", "A"));
+    assert_eq!((node.reply(waits), node.reply(in_log)), ("E4", "A"));
     let (new, release) = (
         node.acquire(&pair, 30, 50),
         node.release(&pair, node.token(in_log)),
     );
     node.release(&keys[2..], node.token(holder));
     node.settle();
-    assert_eq!((node.answer(new), node.answer(release)), ("E4", "R"));
+    assert_eq!((node.reply(new), node.reply(release)), ("E4", "R"));
     node.assert_empty("stopped");
 }
 
 #[test]
-fn a_leadership_that_ends_takes_the_lines_along_and_leaves_what_is_in_the_log_to_its_fate() {
-    let fates = [
+fn step_down_fails_queued_sets_and_awaits_proposed_ones() {
+    let outcomes = [
         (None, "A", 1),
         (Some(ProposalOutcome::Dropped), "E4", 0),
         (Some(ProposalOutcome::Unknown), "I", 0),
     ];
-    for (fate, answer, held) in fates {
+    for (outcome, reply, held) in outcomes {
         let (mut node, keys) = three();
         let holder = node.acquire(&keys[2..], 5, 50);
         node.settle();
@@ -407,16 +411,16 @@ fn a_leadership_that_ends_takes_the_lines_along_and_leaves_what_is_in_the_log_to
         node.settle();
         let pair = [node.key_of("p", 0), node.key_of("q", 2)];
         let in_log = node.acquire(&pair, 30, 50);
-        node.settle_lanes();
+        node.deliver_all();
         node.step_down();
         node.settle();
-        assert_eq!((node.answer(waits), node.answer(in_log)), ("E4", "-"));
-        assert!(node.decide(fate));
+        assert_eq!((node.reply(waits), node.reply(in_log)), ("E4", "-"));
+        assert!(node.decide(outcome));
         node.settle();
-        assert_eq!(node.answer(in_log), answer);
+        assert_eq!(node.reply(in_log), reply);
         assert_eq!(node.held.len(), held * 2 + 1);
         let refused = [node.acquire(&keys, 5, 50), node.release(&pair, 4)];
-        assert_eq!(refused.map(|id| node.answer(id)), ["E4", "E4"]);
+        assert_eq!(refused.map(|id| node.reply(id)), ["E4", "E4"]);
         node.lead();
         node.settle();
         if held > 0 {
@@ -424,15 +428,15 @@ fn a_leadership_that_ends_takes_the_lines_along_and_leaves_what_is_in_the_log_to
         }
         node.release(&keys[2..], node.token(holder));
         node.settle();
-        node.assert_empty("after the leadership");
+        node.assert_empty("after re-election");
     }
 }
 
 #[test]
-fn a_grant_of_a_leadership_that_is_over_and_that_nobody_wants_is_an_orphan() {
+fn unwanted_set_becomes_an_orphan_after_step_down() {
     let (mut node, keys) = three();
     let set = node.acquire(&keys, 5, 50);
-    node.settle_lanes();
+    node.deliver_all();
     node.gone(set);
     node.step_down();
     node.settle();
@@ -446,14 +450,14 @@ fn a_grant_of_a_leadership_that_is_over_and_that_nobody_wants_is_an_orphan() {
     node.settle();
     node.assert_empty("the orphan is released");
 
-    // A release that is dropped leaves one as well.
+    // A dropped release also leaves an orphan.
     let set = node.acquire(&keys, 5, 50);
     node.settle();
     let release = node.release(&keys, node.token(set));
-    node.settle_lanes();
+    node.deliver_all();
     node.step_down();
     node.settle();
-    assert_eq!(node.answer(release), "I");
+    assert_eq!(node.reply(release), "I");
     assert!(node.decide(Some(ProposalOutcome::Dropped)));
     node.settle();
     assert_eq!(node.orphans.len(), 1);
@@ -465,27 +469,27 @@ fn a_grant_of_a_leadership_that_is_over_and_that_nobody_wants_is_an_orphan() {
 }
 
 #[test]
-fn a_shard_that_hears_of_the_leadership_late_is_waited_for() {
+fn waits_for_a_shard_that_becomes_ready_late() {
     let (mut node, keys) = three();
     node.step_down();
     node.settle();
     node.lead();
-    assert!(node.hear(1));
+    assert!(node.receive(1));
     let (set, withdrawn) = (node.acquire(&keys, 5, 50), node.acquire(&keys[..2], 5, 50));
     node.gone(withdrawn);
     while node.deliver(1, 0) {}
-    assert_eq!(node.answer(set), "-");
+    assert_eq!(node.reply(set), "-");
     node.settle();
-    assert_eq!(node.answer(set), "A");
+    assert_eq!(node.reply(set), "A");
     node.release(&keys, node.token(set));
     node.settle();
     node.assert_empty("served");
 }
 
 #[test]
-fn the_keys_of_sets_that_are_waited_for_are_bounded_in_bytes() {
+fn limits_pending_key_bytes() {
     let limits = TableLimits {
-        // Two sets of two keys of one letter: the count, and each key behind its length.
+        // Exactly two encoded sets of two one-byte keys.
         set_bytes_total: 2 * (1 + 2 * 2),
         ..TableLimits::default()
     };
@@ -494,12 +498,12 @@ fn the_keys_of_sets_that_are_waited_for_are_bounded_in_bytes() {
     node.settle();
     let sets = [(); 3].map(|()| node.acquire(&["a", "b"], 30, 50));
     node.settle();
-    assert_eq!(sets.map(|id| node.answer(id)), ["-", "-", "B"]);
+    assert_eq!(sets.map(|id| node.reply(id)), ["-", "-", "B"]);
     node.gone(sets[0]);
     let longer = node.acquire(&["a", "bc"], 30, 50);
     let as_long = node.acquire(&["a", "c"], 30, 50);
     node.settle();
-    assert_eq!((node.answer(longer), node.answer(as_long)), ("B", "-"));
+    assert_eq!((node.reply(longer), node.reply(as_long)), ("B", "-"));
     node.gone(sets[1]);
     node.gone(as_long);
     node.release(&["a"], node.token(holder));
@@ -508,7 +512,7 @@ fn the_keys_of_sets_that_are_waited_for_are_bounded_in_bytes() {
 }
 
 #[test]
-fn what_is_waited_for_is_bounded() {
+fn limits_waiters_and_locks() {
     let limits = TableLimits {
         waiters_total: 2,
         waiters_per_key: 1,
@@ -524,22 +528,22 @@ fn what_is_waited_for_is_bounded() {
         node.acquire(&["x", "y"], 30, 50),
     ];
     node.settle();
-    let replies = sets.map(|id| node.answer(id));
+    let replies = sets.map(|id| node.reply(id));
     assert_eq!(replies, ["-", "-", "B"], "two sets may wait");
     node.gone(sets[1]);
     node.settle();
-    let full_line = node.acquire(&["b", "c"], 30, 50);
+    let full_queue = node.acquire(&["b", "c"], 30, 50);
     node.settle();
-    assert_eq!(node.answer(full_line), "B", "one may stand in a key's line");
-    // `a` is kept and `b` is held: one key more is room for, two are not.
+    assert_eq!(node.reply(full_queue), "B", "the key's queue is full");
+    // `a` is reserved and `b` is held, so only one more key fits in `locks_total`.
     let two = node.acquire(&["c", "d"], 30, 50);
     node.settle();
-    assert_eq!(node.answer(two), "B");
+    assert_eq!(node.reply(two), "B");
     node.gone(sets[0]);
     node.settle();
     let two = node.acquire(&["c", "d"], 30, 50);
     node.settle();
-    assert_eq!(node.answer(two), "A");
+    assert_eq!(node.reply(two), "A");
     node.release(&["c", "d"], node.token(two));
     node.release(&["b"], node.token(holder));
     node.settle();

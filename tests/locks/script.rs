@@ -1,17 +1,20 @@
-//! Scripts for the lock table: each step is a line of text with the outputs it must have.
+//! Scripts for the lock table. Each step is a command with its expected output.
 //!
-//! | step | does |
+//! | step | effect |
 //! |---|---|
-//! | `acquire NAME[@KEY] WAIT_S [LEASE_S]` | an acquire by NAME; lease 100 s unless told |
-//! | `release NAME[@KEY] TOKEN` | a release by NAME |
-//! | `apply` | applies the oldest command in the log that is not applied yet, as the table's own |
-//! | `foreign grant`, `foreign release T`, `foreign expire T` | applies another leadership's command |
-//! | `gone NAME`, `undelivered NAME` | NAME disconnects; NAME's Acquired could not be delivered |
-//! | `now MS`, `at MS` | sets the clock; and advances the table |
-//! | `ready`, `stop` | begins to serve; stops to |
+//! | `acquire NAME[@KEY] WAIT_S [LEASE_S]` | client NAME acquires; the default lease is 100 s |
+//! | `release NAME[@KEY] TOKEN` | client NAME releases |
+//! | `apply` | commits and applies the table's oldest proposal |
+//! | `foreign grant`, `foreign release T`, `foreign expire T` | applies another leader's command |
+//! | `gone NAME` | NAME disconnects |
+//! | `undelivered NAME` | NAME's grant cannot be delivered |
+//! | `now MS`, `at MS` | sets the clock; `at` also fires timers |
+//! | `ready`, `stop` | starts serving; starts a graceful shutdown |
 //!
-//! Outputs: `a=A5` (Acquired, token 5), `a=R`, `a=N`, `a=T`, `a=B`, `a=I`, `a=X` (NotActive), then
-//! the units proposed: `[G]`, `[R5 G]`, `[E5]`. The log gives its entries indexes from 1.
+//! The output lists replies, then proposals. `a=A5` means that client `a` got Acquired with token
+//! 5; the other letters are Released, NotFound, TimedOut, Busy, Indeterminate, and X for NotActive.
+//! `[R5 G]` is a Release of token 5 paired with a Grant, and `[E5]` an Expire. Log indexes start at
+//! 1.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -20,13 +23,13 @@ use ticketing::locks::{
     key_hash,
 };
 
-/// When a script begins; the table became ready long before, at 0.
+/// The clock value of script time 0, long after the table became ready.
 pub const START_MS: u64 = 1_000_000;
 
 const SEED: u64 = 7;
 
 /// A table, its log and its clock.
-pub struct Stage {
+pub struct Runner {
     pub table: LockTable,
     now_ms: u64,
     next_index: u64,
@@ -36,12 +39,12 @@ pub struct Stage {
     out: Outputs,
 }
 
-impl Stage {
-    /// A table that has been ready for long.
+impl Runner {
+    /// A table that is ready and past its new-leader period.
     pub fn new(limits: TableLimits) -> Self {
-        let mut stage = Self::not_ready(limits);
-        stage.table.set_ready(0);
-        stage
+        let mut runner = Self::not_ready(limits);
+        runner.table.set_ready(0);
+        runner
     }
 
     /// A table that is not ready.
@@ -65,15 +68,15 @@ impl Stage {
         }
     }
 
-    /// Runs one step and gives its outputs.
+    /// Runs one step and returns its output.
     pub fn step(&mut self, step: &str) -> String {
         let words: Vec<&str> = step.split_whitespace().collect();
         let mut applied = String::new();
         match words[..] {
-            ["acquire", who, wait_s] => self.acquire(who, wait_s, "100"),
-            ["acquire", who, wait_s, lease_s] => self.acquire(who, wait_s, lease_s),
-            ["release", who, token] => {
-                let (origin, key) = self.who(who);
+            ["acquire", client, wait_s] => self.acquire(client, wait_s, "100"),
+            ["acquire", client, wait_s, lease_s] => self.acquire(client, wait_s, lease_s),
+            ["release", client, token] => {
+                let (origin, key) = self.client(client);
                 let (now_ms, token, hash) = (self.now_ms, number(token), hash(&key));
                 self.table
                     .release(now_ms, origin, now_ms, hash, &key, token, &mut self.out);
@@ -101,12 +104,12 @@ impl Stage {
                     token: number(token),
                 });
             }
-            ["gone", who] => {
-                let (origin, _) = self.who(who);
+            ["gone", client] => {
+                let (origin, _) = self.client(client);
                 self.table.disconnect(self.now_ms, origin);
             }
-            ["undelivered", who] => {
-                let grant = self.grants[who];
+            ["undelivered", client] => {
+                let grant = self.grants[client];
                 self.table.undelivered(self.now_ms, grant, &mut self.out);
             }
             ["now", ms] => self.now_ms = START_MS + number(ms),
@@ -121,7 +124,7 @@ impl Stage {
         self.drain(applied)
     }
 
-    /// The key `k`, in words.
+    /// Describes the state of the key `k`.
     pub fn state(&self) -> String {
         let Some(lock) = self.table.lock(self.now_ms, hash(b"k"), b"k") else {
             return "free".into();
@@ -134,15 +137,15 @@ impl Stage {
             LockState::Granting => "granting",
             LockState::Held => "held",
             LockState::Releasing { next: true } => "releasing to next",
-            LockState::Releasing { next: false } => "releasing to nobody",
+            LockState::Releasing { next: false } => "releasing",
             LockState::Expiring { next: true } => "expiring to next",
-            LockState::Expiring { next: false } => "expiring to nobody",
+            LockState::Expiring { next: false } => "expiring",
         };
-        format!("{state}{token}, line {}", lock.waiters)
+        format!("{state}{token}, waiters {}", lock.waiters)
     }
 
-    fn acquire(&mut self, who: &str, wait_s: &str, lease_s: &str) {
-        let (origin, key) = self.who(who);
+    fn acquire(&mut self, client: &str, wait_s: &str, lease_s: &str) {
+        let (origin, key) = self.client(client);
         let (wait_s, lease_s) = (number(wait_s) as u8, number(lease_s) as u8);
         let now_ms = self.now_ms;
         let out = &mut self.out;
@@ -170,10 +173,10 @@ impl Stage {
         format!("{:?}", self.apply(command, false))
     }
 
-    /// The origin of a name, and the key that goes with it.
-    fn who(&mut self, who: &str) -> (Origin, Vec<u8>) {
-        let (name, key) = who.split_once('@').unwrap_or((who, "k"));
-        let place = self
+    /// Parses `NAME[@KEY]` into an origin and a key.
+    fn client(&mut self, client: &str) -> (Origin, Vec<u8>) {
+        let (name, key) = client.split_once('@').unwrap_or((client, "k"));
+        let index = self
             .names
             .iter()
             .position(|known| known == name)
@@ -185,7 +188,7 @@ impl Stage {
             shard: 0,
             connection: 1,
             generation: 0,
-            request_id: place as u64 + 1,
+            request_id: index as u64 + 1,
         };
         (origin, key.as_bytes().to_vec())
     }
@@ -195,9 +198,9 @@ impl Stage {
         if !applied.is_empty() {
             words.push(applied);
         }
-        for (origin, answer) in self.out.replies.drain(..) {
+        for (origin, reply) in self.out.replies.drain(..) {
             let name = &self.names[origin.request_id as usize - 1];
-            let answer = match answer {
+            let reply = match reply {
                 LockReply::Acquired { token, grant } => {
                     assert_eq!(grant.token(), token);
                     self.grants.insert(name.clone(), grant);
@@ -211,7 +214,7 @@ impl Stage {
                 LockReply::NotActive => "X".into(),
                 LockReply::GroupMismatch => "M".into(),
             };
-            words.push(format!("{name}={answer}"));
+            words.push(format!("{name}={reply}"));
         }
         for unit in self.out.proposals.units() {
             let commands: Vec<String> = unit
@@ -222,7 +225,7 @@ impl Stage {
                         Command::Grant { .. } => "G".into(),
                         Command::Release { token, .. } => format!("R{token}"),
                         Command::Expire { token, .. } => format!("E{token}"),
-                        set => panic!("nobody asked for a set: {set:?}"),
+                        set => panic!("unexpected key set command: {set:?}"),
                     }
                 })
                 .collect();
@@ -239,4 +242,11 @@ fn hash(key: &[u8]) -> u64 {
 
 fn number(word: &str) -> u64 {
     word.parse().expect("a number")
+}
+
+/// Runs a script on a new table with default limits.
+pub fn run(script: &[(&str, &str)]) -> Runner {
+    let mut runner = Runner::new(TableLimits::default());
+    runner.run("script", script);
+    runner
 }

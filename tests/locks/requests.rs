@@ -1,30 +1,14 @@
-//! What the matrix does not show: roles, deadlines, planned stops, deliveries that fail.
+//! Cases outside the state matrix: readiness, deadlines, shutdown and undeliverable grants.
 
-mod locks_support;
-
-use locks_support::{START_MS, Stage};
+use crate::origin;
+use crate::script::{Runner, START_MS, run};
 use ticketing::locks::limits::{FRESH_LEADER_MS, RELEASE_REPLY_MS, TRY_REPLY_MS};
-use ticketing::locks::{Command, LockReply, LockTable, Origin, Outputs, TableLimits, key_hash};
-
-fn run(script: &[(&str, &str)]) -> Stage {
-    let mut stage = Stage::new(TableLimits::default());
-    stage.run("script", script);
-    stage
-}
-
-fn origin(request_id: u64) -> Origin {
-    Origin {
-        shard: 3,
-        connection: 4,
-        generation: 5,
-        request_id,
-    }
-}
+use ticketing::locks::{Command, LockReply, LockTable, Outputs, TableLimits, key_hash};
 
 #[test]
-fn a_table_that_is_not_ready_answers_not_active_and_expires_nothing() {
-    let mut stage = Stage::not_ready(TableLimits::default());
-    stage.run(
+fn follower_rejects_requests_and_expires_nothing() {
+    let mut runner = Runner::not_ready(TableLimits::default());
+    runner.run(
         "not ready",
         &[
             ("acquire a 0", "a=X"),
@@ -37,18 +21,18 @@ fn a_table_that_is_not_ready_answers_not_active_and_expires_nothing() {
             ("at 200000", ""),
         ],
     );
-    assert_eq!(stage.table.next_deadline_ms(), None);
-    // The lease went on counting while another node led: no second full lease.
-    stage.run("ready", &[("ready", ""), ("acquire d 5", "")]);
-    assert_eq!(stage.table.next_deadline_ms(), Some(START_MS + 200_000));
-    stage.run(
+    assert_eq!(runner.table.next_deadline_ms(), None);
+    // The lease kept running on the follower, so it does not restart after the election.
+    runner.run("ready", &[("ready", ""), ("acquire d 5", "")]);
+    assert_eq!(runner.table.next_deadline_ms(), Some(START_MS + 200_000));
+    runner.run(
         "ready",
         &[("at 200000", "[E1 G]"), ("apply", ""), ("apply", "d=A3")],
     );
 }
 
 #[test]
-fn recovered_locks_have_a_full_lease_and_can_be_released() {
+fn recovered_lock_gets_a_full_lease() {
     run(&[
         ("foreign grant", "Granted { token: 1 }"),
         ("acquire a 250", ""),
@@ -62,9 +46,9 @@ fn recovered_locks_have_a_full_lease_and_can_be_released() {
 }
 
 #[test]
-fn under_a_fresh_leader_answers_come_a_second_earlier() {
-    let mut stage = Stage::not_ready(TableLimits::default());
-    stage.run(
+fn new_leader_shortens_waits() {
+    let mut runner = Runner::not_ready(TableLimits::default());
+    runner.run(
         "fresh",
         &[
             ("ready", ""),
@@ -81,7 +65,7 @@ fn under_a_fresh_leader_answers_come_a_second_earlier() {
         ],
     );
     assert_eq!(FRESH_LEADER_MS, 5_000);
-    stage.run(
+    runner.run(
         "past",
         &[
             ("now 10000", ""),
@@ -93,9 +77,9 @@ fn under_a_fresh_leader_answers_come_a_second_earlier() {
 }
 
 #[test]
-fn one_past_the_fresh_leader_time_answers_come_as_usual() {
-    let mut stage = Stage::not_ready(TableLimits::default());
-    stage.run(
+fn waits_are_normal_after_the_new_leader_period() {
+    let mut runner = Runner::not_ready(TableLimits::default());
+    runner.run(
         "fresh",
         &[
             ("ready", ""),
@@ -109,7 +93,7 @@ fn one_past_the_fresh_leader_time_answers_come_as_usual() {
 }
 
 #[test]
-fn a_request_that_arrives_too_late_is_not_proposed() {
+fn overdue_request_is_not_proposed() {
     let mut table = LockTable::new(TableLimits::default(), 0);
     let mut out = Outputs::default();
     table.set_ready(0);
@@ -119,7 +103,7 @@ fn a_request_that_arrives_too_late_is_not_proposed() {
         (0, TRY_REPLY_MS, LockReply::Busy),
         (3, 3_000 - 50, LockReply::TimedOut),
     ];
-    for (request_id, (wait_s, after_ms, answer)) in (1..).zip(late_ms) {
+    for (request_id, (wait_s, after_ms, reply)) in (1..).zip(late_ms) {
         let late = now_ms - after_ms;
         table.acquire(
             now_ms,
@@ -131,10 +115,10 @@ fn a_request_that_arrives_too_late_is_not_proposed() {
             9,
             &mut out,
         );
-        assert_eq!(out.replies, [(origin(request_id), answer)]);
+        assert_eq!(out.replies, [(origin(request_id), reply)]);
         assert!(out.proposals.is_empty());
         out.clear();
-        // A millisecond less, and it is.
+        // One millisecond before its deadline, the request is still proposed.
         table.acquire(
             now_ms,
             origin(request_id),
@@ -168,9 +152,9 @@ fn a_request_that_arrives_too_late_is_not_proposed() {
 }
 
 #[test]
-fn a_release_is_answered_in_time_and_once() {
+fn release_gets_one_reply_by_its_deadline() {
     assert_eq!(RELEASE_REPLY_MS, 1_500);
-    let stage = run(&[
+    let runner = run(&[
         ("acquire h 9", "[G]"),
         ("apply", "h=A1"),
         ("release a 1", "[R1]"),
@@ -182,12 +166,12 @@ fn a_release_is_answered_in_time_and_once() {
         ("apply", "c=N"),
         ("at 1600", ""),
     ]);
-    assert_eq!(stage.table.stats().timers, 0);
+    assert_eq!(runner.table.stats().timers, 0);
 }
 
 #[test]
-fn a_release_whose_requester_is_gone_completes() {
-    let stage = run(&[
+fn release_completes_after_disconnect() {
+    let runner = run(&[
         ("acquire h 9", "[G]"),
         ("apply", "h=A1"),
         ("acquire x 9", ""),
@@ -199,12 +183,12 @@ fn a_release_whose_requester_is_gone_completes() {
         ("apply", "x=A3"),
         ("at 1500", ""),
     ]);
-    assert_eq!(stage.state(), "held 3, line 0");
+    assert_eq!(runner.state(), "held 3, waiters 0");
 }
 
 #[test]
-fn a_grant_that_was_not_delivered_is_released_once() {
-    let stage = run(&[
+fn undelivered_grant_is_released_once() {
+    let runner = run(&[
         ("acquire a 9", "[G]"),
         ("acquire b 9", ""),
         ("apply", "a=A1"),
@@ -219,17 +203,17 @@ fn a_grant_that_was_not_delivered_is_released_once() {
         ("undelivered b", ""),
         ("apply", "c=R"),
         ("undelivered b", ""),
-        // The lock's place is used again, by another key.
+        // Another key reuses the slab index; the stale reference must not release it.
         ("acquire d@other 9", "[G]"),
         ("apply", "d=A5"),
         ("undelivered b", ""),
     ]);
-    assert_eq!(stage.table.stats().grants_abandoned, 1);
+    assert_eq!(runner.table.stats().grants_abandoned, 1);
 }
 
 #[test]
-fn a_planned_stop_finishes_what_is_in_the_log() {
-    let mut stage = run(&[
+fn shutdown_finishes_commands_in_flight() {
+    let mut runner = run(&[
         ("acquire h 9 1", "[G]"),
         ("apply", "h=A1"),
         ("acquire x 9", ""),
@@ -240,21 +224,21 @@ fn a_planned_stop_finishes_what_is_in_the_log() {
         ("acquire v 0", "v=X"),
         ("release r 1", "[R1]"),
     ]);
-    assert!(!stage.table.is_quiet());
-    stage.run("finish", &[("apply", "z=A2"), ("apply", "r=R")]);
-    assert!(stage.table.is_quiet());
-    // Nothing is expired any more, but resuming makes up for it.
-    stage.run("idle", &[("at 500000", "")]);
-    assert_eq!(stage.table.next_deadline_ms(), None);
-    stage.run(
+    assert!(!runner.table.is_quiet());
+    runner.run("finish", &[("apply", "z=A2"), ("apply", "r=R")]);
+    assert!(runner.table.is_quiet());
+    // Leases do not expire during shutdown, but overdue ones do if the table resumes.
+    runner.run("idle", &[("at 500000", "")]);
+    assert_eq!(runner.table.next_deadline_ms(), None);
+    runner.run(
         "resume",
         &[("ready", ""), ("at 500000", "[E2]"), ("apply", "")],
     );
-    assert_eq!(stage.table.stats().locks, 0);
+    assert_eq!(runner.table.stats().locks, 0);
 }
 
 #[test]
-fn a_ghost_is_released_during_a_planned_stop() {
+fn abandoned_grant_is_released_during_shutdown() {
     run(&[
         ("acquire h 9", "[G]"),
         ("stop", ""),
@@ -265,13 +249,13 @@ fn a_ghost_is_released_during_a_planned_stop() {
 }
 
 #[test]
-fn time_that_goes_back_counts_as_standing_still() {
+fn ignores_time_going_backwards() {
     run(&[
         ("acquire h 9", "[G]"),
         ("acquire x 1", ""),
         ("at 950", "x=T"),
         ("now 0", ""),
-        // Arrived at 0, as far as its caller can tell: the end of its wait counts from there.
+        // The wait still counts from the arrival time that the caller passes, here 0.
         ("acquire y 2", ""),
         ("at 10", ""),
         ("at 1949", ""),
@@ -280,14 +264,14 @@ fn time_that_goes_back_counts_as_standing_still() {
 }
 
 #[test]
-fn status_shows_token_lease_and_line() {
-    let mut stage = run(&[
+fn view_shows_token_lease_and_waiters() {
+    let mut runner = run(&[
         ("acquire h 9 2", "[G]"),
         ("apply", "h=A1"),
         ("acquire x 9", ""),
     ]);
-    stage.run("other", &[("acquire o@other 9", "[G]"), ("at 500", "")]);
-    let views: Vec<_> = stage.table.locks(START_MS + 500).collect();
+    runner.run("other", &[("acquire o@other 9", "[G]"), ("at 500", "")]);
+    let views: Vec<_> = runner.table.locks(START_MS + 500).collect();
     assert_eq!(views.len(), 2);
     assert_eq!(
         (views[0].key, views[0].token, views[0].waiters),
@@ -305,7 +289,7 @@ fn status_shows_token_lease_and_line() {
         (views[1].key, views[1].token, views[1].lease_ms),
         (&b"other"[..], None, 0)
     );
-    let stats = stage.table.stats();
+    let stats = runner.table.stats();
     assert_eq!(
         (stats.held, stats.locks, stats.waiting, stats.requests),
         (1, 2, 1, 2)

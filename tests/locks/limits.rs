@@ -1,18 +1,16 @@
-//! Every bound of the table, at the bound and one past it.
+//! Tests each table limit at its value and one above.
 
-mod locks_support;
-
-use locks_support::Stage;
+use crate::script::Runner;
 use ticketing::locks::limits::{ADVANCE_BUDGET, COUNT_MAX, LEASE_MS_MAX, WAIT_MARGIN_MS_MAX};
 use ticketing::locks::{Command, LockTable, Outputs, TableLimits, key_hash};
 
 #[test]
-fn the_margin_is_taken_from_the_limits() {
+fn wait_margin_is_configurable() {
     let limits = TableLimits {
         wait_margin_ms: 0,
         ..TableLimits::default()
     };
-    Stage::new(limits).run(
+    Runner::new(limits).run(
         "no margin",
         &[
             ("acquire a 1", "[G]"),
@@ -26,7 +24,7 @@ fn the_margin_is_taken_from_the_limits() {
         wait_margin_ms: WAIT_MARGIN_MS_MAX,
         ..TableLimits::default()
     };
-    Stage::new(limits).run(
+    Runner::new(limits).run(
         "largest margin",
         &[
             ("acquire a 1", "[G]"),
@@ -39,7 +37,7 @@ fn the_margin_is_taken_from_the_limits() {
 }
 
 #[test]
-fn each_bound_holds_at_the_bound_and_one_past_it() {
+fn enforces_each_limit() {
     let small = TableLimits {
         waiters_per_key: 2,
         waiters_total: 3,
@@ -47,30 +45,30 @@ fn each_bound_holds_at_the_bound_and_one_past_it() {
         parked_releases: 1,
         ..TableLimits::default()
     };
-    let mut stage = Stage::new(small);
-    stage.run(
+    let mut runner = Runner::new(small);
+    runner.run(
         "bounds",
         &[
             ("acquire a@k 9", "[G]"),
             ("acquire b@l 9", "[G]"),
-            // Two locks in flight: no third.
+            // Grants in flight count towards `locks_total`.
             ("acquire c@m 9", "c=B"),
             ("acquire c@m 0", "c=B"),
             ("apply", "a=A1"),
             ("apply", "b=A2"),
             ("acquire c@m 9", "c=B"),
-            // Two in one line: no third.
+            // `waiters_per_key` is 2.
             ("acquire k1@k 9", ""),
             ("acquire k2@k 9", ""),
             ("acquire k3@k 9", "k3=B"),
-            // Three in all: no fourth.
+            // `waiters_total` is 3.
             ("acquire l1@l 9", ""),
             ("acquire l2@l 9", "l2=B"),
-            // A release goes through, and makes room at once.
+            // A release dequeues the next waiter immediately, which frees capacity.
             ("release r@k 1", "[R1 G]"),
             ("acquire l2@l 9", ""),
             ("acquire k3@k 9", "k3=B"),
-            // One release is parked: not a second.
+            // `parked_releases` is 1.
             ("release s@k 1", ""),
             ("release t@k 1", "t=I"),
             ("apply", "r=R s=N"),
@@ -80,12 +78,12 @@ fn each_bound_holds_at_the_bound_and_one_past_it() {
             ("release t@l 2", "t=I"),
         ],
     );
-    assert_eq!(stage.state(), "held 4, line 1");
+    assert_eq!(runner.state(), "held 4, waiters 1");
 }
 
 #[test]
-fn limits_at_their_own_bound_are_accepted() {
-    let most = TableLimits {
+fn accepts_maximum_limits() {
+    let largest = TableLimits {
         waiters_per_key: COUNT_MAX,
         waiters_total: COUNT_MAX,
         locks_total: COUNT_MAX,
@@ -94,12 +92,12 @@ fn limits_at_their_own_bound_are_accepted() {
         wait_margin_ms: WAIT_MARGIN_MS_MAX,
         origin_seed: u64::MAX,
     };
-    LockTable::new(most, 0);
+    LockTable::new(largest, 0);
 }
 
 #[test]
 #[should_panic(expected = "WAIT_MARGIN_MS_MAX")]
-fn a_margin_past_its_bound_is_refused() {
+fn rejects_excessive_margin() {
     let limits = TableLimits {
         wait_margin_ms: WAIT_MARGIN_MS_MAX + 1,
         ..TableLimits::default()
@@ -109,7 +107,7 @@ fn a_margin_past_its_bound_is_refused() {
 
 #[test]
 #[should_panic(expected = "COUNT_MAX")]
-fn a_count_past_its_bound_is_refused() {
+fn rejects_excessive_count() {
     LockTable::new(
         TableLimits {
             locks_total: COUNT_MAX + 1,
@@ -120,7 +118,7 @@ fn a_count_past_its_bound_is_refused() {
 }
 
 #[test]
-fn a_burst_of_deadlines_is_worked_off_in_bounded_steps() {
+fn expires_a_burst_in_bounded_steps() {
     let mut table = LockTable::new(TableLimits::default(), 0);
     let mut out = Outputs::default();
     table.set_ready(0);
@@ -146,7 +144,7 @@ fn a_burst_of_deadlines_is_worked_off_in_bounded_steps() {
     assert_eq!(out.proposals.len(), ADVANCE_BUDGET);
     assert_eq!(table.next_deadline_ms(), Some(1_021));
     table.advance(1_021, &mut out);
-    // In the order in which the leases began.
+    // Leases expire in the order they were granted.
     let tokens: Vec<u64> = out
         .proposals
         .payloads()
@@ -160,7 +158,7 @@ fn a_burst_of_deadlines_is_worked_off_in_bounded_steps() {
 }
 
 #[test]
-fn a_lease_past_its_bound_is_cut_when_it_is_applied() {
+fn clamps_excessive_lease_on_apply() {
     let mut table = LockTable::new(TableLimits::default(), 0);
     let mut out = Outputs::default();
     table.set_ready(0);

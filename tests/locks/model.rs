@@ -1,4 +1,4 @@
-//! The lock table again, as plainly as it can be written: lists, searched from the front.
+//! A reference model of the lock table, built from plain lists and linear searches.
 
 use std::collections::VecDeque;
 
@@ -7,7 +7,7 @@ use ticketing::locks::{Origin, TableLimits};
 /// A key, by number.
 pub type Key = usize;
 
-/// An answer, without what only the real table knows.
+/// A reply without the table's internal grant reference.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reply {
     Acquired(u64),
@@ -19,7 +19,7 @@ pub enum Reply {
     NotActive,
 }
 
-/// A command; its key stands beside it.
+/// A command without its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
     Grant { lease_ms: u64 },
@@ -28,23 +28,23 @@ pub enum Change {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Doing {
-    InLine,
+enum Phase {
+    Queued,
     GrantInLog,
     ReleaseInLog,
     Parked,
 }
 
-/// A request that is owed an answer.
+/// A request awaiting its reply.
 #[derive(Clone, Debug)]
-struct Owed {
+struct Pending {
     origin: Origin,
     key: Key,
-    doing: Doing,
-    /// When it is answered at the latest, and which came first among equals.
+    phase: Phase,
+    /// The deadline in milliseconds, and a sequence number that breaks ties.
     deadline: (u64, u64),
     /// When Indeterminate is due, for an acquire.
-    unknown_ms: u64,
+    indeterminate_ms: u64,
     lease_ms: u64,
 }
 
@@ -59,24 +59,24 @@ struct Holder {
 struct InLog {
     key: Key,
     change: Change,
-    asked_by: Option<Origin>,
+    requester: Option<Origin>,
 }
 
-/// What a key looks like from outside: token, length of the line, Grant in log, removal in log.
-pub type Look = (Option<u64>, usize, bool, bool);
+/// A key's observable state: (token, waiters, Grant in flight, removal in flight).
+pub type View = (Option<u64>, usize, bool, bool);
 
 pub struct Model {
     limits: TableLimits,
     holders: Vec<Option<Holder>>,
     /// In order of arrival.
-    owed: Vec<Owed>,
+    pending: Vec<Pending>,
     log: VecDeque<InLog>,
     ready_ms: u64,
     serving: bool,
     timers_set: u64,
-    /// What the last call said.
+    /// The last call's replies.
     pub replies: Vec<(Origin, Reply)>,
-    /// What the last call proposed, unit by unit.
+    /// The last call's proposals, grouped into units.
     pub units: Vec<Vec<(Key, Change)>>,
 }
 
@@ -85,7 +85,7 @@ impl Model {
         Self {
             limits,
             holders: vec![None; keys],
-            owed: Vec::new(),
+            pending: Vec::new(),
             log: VecDeque::new(),
             ready_ms,
             serving: true,
@@ -107,20 +107,20 @@ impl Model {
         if !self.serving {
             return self.reply(origin, Reply::NotActive);
         }
-        let hurry = if wait_s >= 2 && arrived <= self.ready_ms + 5_000 {
+        let shorten_ms = if wait_s >= 2 && arrived <= self.ready_ms + 5_000 {
             1_000
         } else {
             0
         };
         let margin = self.limits.wait_margin_ms;
-        let (give_up_ms, unknown_ms) = match wait_s {
+        let (timeout_ms, indeterminate_ms) = match wait_s {
             0 => (arrived + 4_500, arrived + 4_500),
             _ => (
-                arrived + wait_s * 1_000 - hurry - margin,
-                arrived + wait_s * 1_000 - hurry - margin / 2,
+                arrived + wait_s * 1_000 - shorten_ms - margin,
+                arrived + wait_s * 1_000 - shorten_ms - margin / 2,
             ),
         };
-        if now >= give_up_ms {
+        if now >= timeout_ms {
             return self.reply(
                 origin,
                 if wait_s == 0 {
@@ -133,37 +133,37 @@ impl Model {
         let held = self.holders[key].is_some();
         let (granting, removing) = (self.grant_in_log(key), self.removal_in_log(key));
         let free = !held && !granting && !removing;
-        let nobody_chosen = removing && !granting;
-        let mut owed = Owed {
+        let no_next = removing && !granting;
+        let mut pending = Pending {
             origin,
             key,
-            doing: Doing::GrantInLog,
+            phase: Phase::GrantInLog,
             deadline: (0, 0),
-            unknown_ms,
+            indeterminate_ms,
             lease_ms: lease_s * 1_000,
         };
-        if free || (nobody_chosen && wait_s > 0) {
+        if free || (no_next && wait_s > 0) {
             if self.locks() >= self.limits.locks_total {
                 return self.reply(origin, Reply::Busy);
             }
-            owed.deadline = self.timer(unknown_ms);
-            let grant = self.grant(&owed);
-            self.owed.push(owed);
+            pending.deadline = self.timer(indeterminate_ms);
+            let grant = self.grant(&pending);
+            self.pending.push(pending);
             self.propose(vec![grant]);
         } else if wait_s == 0
-            || self.line(key).len() >= self.limits.waiters_per_key
+            || self.queue(key).len() >= self.limits.waiters_per_key
             || self
-                .owed
+                .pending
                 .iter()
-                .filter(|owed| owed.doing == Doing::InLine)
+                .filter(|pending| pending.phase == Phase::Queued)
                 .count()
                 >= self.limits.waiters_total
         {
             self.reply(origin, Reply::Busy);
         } else {
-            owed.doing = Doing::InLine;
-            owed.deadline = self.timer(give_up_ms);
-            self.owed.push(owed);
+            pending.phase = Phase::Queued;
+            pending.deadline = self.timer(timeout_ms);
+            self.pending.push(pending);
         }
     }
 
@@ -172,26 +172,26 @@ impl Model {
             return self.reply(origin, Reply::NotFound);
         }
         let parked = self
-            .owed
+            .pending
             .iter()
-            .filter(|owed| owed.doing == Doing::Parked)
+            .filter(|pending| pending.phase == Phase::Parked)
             .count();
         let first = !self.removal_in_log(key);
         if !first && parked >= self.limits.parked_releases {
             return self.reply(origin, Reply::Indeterminate);
         }
-        let doing = if first {
-            Doing::ReleaseInLog
+        let phase = if first {
+            Phase::ReleaseInLog
         } else {
-            Doing::Parked
+            Phase::Parked
         };
         let deadline = self.timer(arrived + 1_500);
-        self.owed.push(Owed {
+        self.pending.push(Pending {
             origin,
             key,
-            doing,
+            phase,
             deadline,
-            unknown_ms: 0,
+            indeterminate_ms: 0,
             lease_ms: 0,
         });
         if first {
@@ -200,8 +200,8 @@ impl Model {
     }
 
     pub fn disconnect(&mut self, origin: Origin) {
-        self.owed.retain(|owed| owed.origin != origin);
-        self.nobody_asks(origin);
+        self.pending.retain(|pending| pending.origin != origin);
+        self.detach(origin);
     }
 
     pub fn undelivered(&mut self, now: u64, key: Key, token: u64) {
@@ -216,7 +216,7 @@ impl Model {
         let Some(InLog {
             key,
             change,
-            asked_by,
+            requester,
         }) = self.log.pop_front()
         else {
             return;
@@ -229,9 +229,9 @@ impl Model {
                     token: index,
                     lease_end_ms,
                 });
-                let in_time = asked_by.map(|origin| (origin, self.take(origin)));
-                if let Some((origin, owed)) = in_time {
-                    if now < owed.deadline.0 {
+                let in_time = requester.map(|origin| (origin, self.take(origin)));
+                if let Some((origin, pending)) = in_time {
+                    if now < pending.deadline.0 {
                         return self.reply(origin, Reply::Acquired(index));
                     }
                     self.reply(origin, Reply::Indeterminate);
@@ -243,43 +243,43 @@ impl Model {
                 assert_eq!(
                     gone.map(|holder| holder.token),
                     Some(token),
-                    "removed what was not held"
+                    "removed a grant that was not held"
                 );
-                if let Some(origin) = asked_by {
+                if let Some(origin) = requester {
                     self.take(origin);
                     self.reply(origin, Reply::Released);
                 }
                 while let Some(at) = self
-                    .owed
+                    .pending
                     .iter()
-                    .position(|owed| owed.key == key && owed.doing == Doing::Parked)
+                    .position(|pending| pending.key == key && pending.phase == Phase::Parked)
                 {
-                    let owed = self.owed.remove(at);
-                    self.reply(owed.origin, Reply::NotFound);
+                    let pending = self.pending.remove(at);
+                    self.reply(pending.origin, Reply::NotFound);
                 }
                 assert!(
-                    self.grant_in_log(key) || self.line(key).is_empty(),
-                    "a line with nobody chosen"
+                    self.grant_in_log(key) || self.queue(key).is_empty(),
+                    "a free key has waiters"
                 );
             }
         }
     }
 
     pub fn advance(&mut self, now: u64) {
-        let mut late: Vec<Owed> = self
-            .owed
+        let mut late: Vec<Pending> = self
+            .pending
             .iter()
-            .filter(|owed| owed.deadline.0 <= now)
+            .filter(|pending| pending.deadline.0 <= now)
             .cloned()
             .collect();
-        late.sort_by_key(|owed| owed.deadline);
-        for owed in late {
-            self.take(owed.origin);
-            self.nobody_asks(owed.origin);
-            let in_line = owed.doing == Doing::InLine;
+        late.sort_by_key(|pending| pending.deadline);
+        for pending in late {
+            self.take(pending.origin);
+            self.detach(pending.origin);
+            let queued = pending.phase == Phase::Queued;
             self.reply(
-                owed.origin,
-                if in_line {
+                pending.origin,
+                if queued {
                     Reply::TimedOut
                 } else {
                     Reply::Indeterminate
@@ -301,13 +301,13 @@ impl Model {
 
     pub fn stop(&mut self) {
         self.serving = false;
-        let (in_line, rest) = std::mem::take(&mut self.owed)
+        let (queued, rest) = std::mem::take(&mut self.pending)
             .into_iter()
-            .partition(|owed| owed.doing == Doing::InLine);
-        self.owed = rest;
-        let in_line: Vec<Owed> = in_line;
-        for owed in in_line {
-            self.reply(owed.origin, Reply::NotActive);
+            .partition(|pending| pending.phase == Phase::Queued);
+        self.pending = rest;
+        let queued: Vec<Pending> = queued;
+        for pending in queued {
+            self.reply(pending.origin, Reply::NotActive);
         }
     }
 
@@ -317,7 +317,7 @@ impl Model {
     }
 
     pub fn earliest_ms(&self) -> Option<u64> {
-        let waits = self.owed.iter().map(|owed| owed.deadline.0);
+        let waits = self.pending.iter().map(|pending| pending.deadline.0);
         let leases = self
             .running_leases()
             .map(|lease| lease.0)
@@ -325,11 +325,11 @@ impl Model {
         waits.chain(leases).min()
     }
 
-    /// Origins that are owed an answer, and the keys they asked for, in order of arrival.
-    pub fn owed(&self) -> Vec<(Origin, Key)> {
-        self.owed
+    /// The pending requests and their keys, in arrival order.
+    pub fn pending(&self) -> Vec<(Origin, Key)> {
+        self.pending
             .iter()
-            .map(|owed| (owed.origin, owed.key))
+            .map(|pending| (pending.origin, pending.key))
             .collect()
     }
 
@@ -338,55 +338,55 @@ impl Model {
     }
 
     /// `None` for a free key.
-    pub fn look(&self, key: Key) -> Option<Look> {
-        let look = (
+    pub fn view(&self, key: Key) -> Option<View> {
+        let view = (
             self.holder(key),
-            self.line(key).len(),
+            self.queue(key).len(),
             self.grant_in_log(key),
             self.removal_in_log(key),
         );
-        (look != (None, 0, false, false)).then_some(look)
+        (view != (None, 0, false, false)).then_some(view)
     }
 
     pub fn log_len(&self) -> usize {
         self.log.len()
     }
 
-    fn remove(&mut self, now: u64, key: Key, change: Change, asked_by: Option<Origin>) {
+    fn remove(&mut self, now: u64, key: Key, change: Change, requester: Option<Origin>) {
         let mut unit = vec![InLog {
             key,
             change,
-            asked_by,
+            requester,
         }];
         while !self.grant_in_log(key) && unit.len() == 1 {
-            let Some(&origin) = self.line(key).first() else {
+            let Some(&origin) = self.queue(key).first() else {
                 break;
             };
             let at = self
-                .owed
+                .pending
                 .iter()
-                .position(|owed| owed.origin == origin)
+                .position(|pending| pending.origin == origin)
                 .unwrap_or_default();
-            if now >= self.owed[at].deadline.0 {
-                self.owed.remove(at);
+            if now >= self.pending[at].deadline.0 {
+                self.pending.remove(at);
                 self.reply(origin, Reply::TimedOut);
             } else {
-                self.owed[at].doing = Doing::GrantInLog;
-                self.owed[at].deadline = self.timer(self.owed[at].unknown_ms);
-                unit.push(self.grant(&self.owed[at]));
+                self.pending[at].phase = Phase::GrantInLog;
+                self.pending[at].deadline = self.timer(self.pending[at].indeterminate_ms);
+                unit.push(self.grant(&self.pending[at]));
             }
         }
         self.propose(unit);
     }
 
-    fn grant(&self, owed: &Owed) -> InLog {
+    fn grant(&self, pending: &Pending) -> InLog {
         let change = Change::Grant {
-            lease_ms: owed.lease_ms,
+            lease_ms: pending.lease_ms,
         };
         InLog {
-            key: owed.key,
+            key: pending.key,
             change,
-            asked_by: Some(owed.origin),
+            requester: Some(pending.origin),
         }
     }
 
@@ -403,31 +403,31 @@ impl Model {
         self.replies.push((origin, reply));
     }
 
-    fn take(&mut self, origin: Origin) -> Owed {
+    fn take(&mut self, origin: Origin) -> Pending {
         let at = self
-            .owed
+            .pending
             .iter()
-            .position(|owed| owed.origin == origin)
-            .expect("is owed an answer");
-        self.owed.remove(at)
+            .position(|pending| pending.origin == origin)
+            .expect("a pending request");
+        self.pending.remove(at)
     }
 
-    fn nobody_asks(&mut self, origin: Origin) {
+    fn detach(&mut self, origin: Origin) {
         for in_log in self
             .log
             .iter_mut()
-            .filter(|in_log| in_log.asked_by == Some(origin))
+            .filter(|in_log| in_log.requester == Some(origin))
         {
-            in_log.asked_by = None;
+            in_log.requester = None;
         }
     }
 
-    fn line(&self, key: Key) -> Vec<Origin> {
-        let in_line = self
-            .owed
+    fn queue(&self, key: Key) -> Vec<Origin> {
+        let queued = self
+            .pending
             .iter()
-            .filter(|owed| owed.key == key && owed.doing == Doing::InLine);
-        in_line.map(|owed| owed.origin).collect()
+            .filter(|pending| pending.key == key && pending.phase == Phase::Queued);
+        queued.map(|pending| pending.origin).collect()
     }
 
     fn grant_in_log(&self, key: Key) -> bool {
@@ -444,11 +444,11 @@ impl Model {
 
     fn locks(&self) -> usize {
         (0..self.holders.len())
-            .filter(|&key| self.look(key).is_some())
+            .filter(|&key| self.view(key).is_some())
             .count()
     }
 
-    /// End, token and key of each lease that is counted down.
+    /// The expiry time, token and key of each running lease.
     fn running_leases(&self) -> impl Iterator<Item = (u64, u64, Key)> + '_ {
         self.holders.iter().enumerate().filter_map(|(key, holder)| {
             let holder = holder.filter(|_| !self.removal_in_log(key))?;

@@ -1,18 +1,16 @@
-//! The shape of the code, held by a test: who may know whom, and what the pure
-//! parts may not touch.
+//! Enforces the import rules, and that the pure modules use no I/O, clocks or randomness.
 
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Every Rust file below `path` (or the file itself), with its text without
-/// comments and without its own tests.
+/// Returns each Rust file under `path` with its source, minus comments and tests.
 fn code_of(path: &str) -> Vec<(PathBuf, String)> {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join(path);
     let mut files = Vec::new();
     collect(&root, &mut files);
     assert!(
         !files.is_empty(),
-        "{path} has moved: this test looks for it"
+        "{path} has no Rust files; update this test"
     );
     files
         .into_iter()
@@ -35,7 +33,7 @@ fn collect(path: &Path, files: &mut Vec<PathBuf>) {
         return;
     }
     let mut entries: Vec<PathBuf> = fs::read_dir(path)
-        .expect("a folder of the project")
+        .expect("a source directory")
         .map(|entry| entry.expect("an entry").path())
         .collect();
     entries.sort();
@@ -48,7 +46,7 @@ fn collect(path: &Path, files: &mut Vec<PathBuf>) {
     }
 }
 
-/// True when `word` stands in `code` as a word of its own.
+/// Whether `code` contains `word` as a whole identifier.
 fn mentions(code: &str, word: &str) -> bool {
     let is_part = |c: char| c.is_alphanumeric() || c == '_';
     code.match_indices(word).any(|(at, _)| {
@@ -71,25 +69,25 @@ fn forbid(path: &str, words: &[&str], why: &str) {
 }
 
 #[test]
-fn words_are_found_as_words() {
+fn mentions_matches_whole_identifiers() {
     assert!(mentions("use std::sync::Mutex;", "Mutex"));
     assert!(!mentions("use our::MutexLike;", "Mutex"));
     assert!(!mentions("a_tokio_b", "tokio"));
 }
 
 #[test]
-fn what_a_core_owns_is_never_locked() {
+fn executor_state_uses_no_locks() {
     for path in ["src/locks", "src/shard", "src/replica", "src/channels"] {
         forbid(
             path,
             &["Mutex", "RwLock", "Condvar", "tokio"],
-            "what one core owns needs no lock, and no other runtime",
+            "executor-local state must not use locks or tokio",
         );
     }
 }
 
 #[test]
-fn pure_parts_have_no_clock_no_randomness_no_io_and_no_random_order() {
+fn pure_modules_are_deterministic() {
     const IMPURE: &[&str] = &[
         "Instant",
         "SystemTime",
@@ -121,11 +119,7 @@ fn pure_parts_have_no_clock_no_randomness_no_io_and_no_random_order() {
         "raftlog/src/wal/planner.rs",
         "tests/sim/src/node",
     ] {
-        forbid(
-            path,
-            IMPURE,
-            "it must be a plain function of state and input",
-        );
+        forbid(path, IMPURE, "this module must be deterministic");
     }
     forbid(
         "protocol/src",
@@ -140,7 +134,7 @@ fn pure_parts_have_no_clock_no_randomness_no_io_and_no_random_order() {
             "tokio",
             "unsafe",
         ],
-        "the protocol is bytes in, bytes out",
+        "the protocol crate must not do I/O",
     );
 }
 
@@ -155,17 +149,17 @@ fn imports_go_one_way() {
             "runtime",
             "server",
         ],
-        "the lock table knows nothing of the log, the executors or sockets",
+        "the lock table must not depend on the log, the executors or sockets",
     );
     forbid(
         "raftlog/src",
         &["ticketing_protocol", "glommio"],
-        "the log knows nothing of locks, the protocol or the runtime",
+        "the log must not depend on locks, the protocol or the runtime",
     );
     forbid(
         "protocol/src",
         &["ticketing_raftlog", "glommio"],
-        "the protocol imports nothing of ours",
+        "the protocol must not depend on the log or the runtime",
     );
     for path in ["raftlog/src", "protocol/src"] {
         for (file, code) in code_of(path) {
@@ -176,13 +170,13 @@ fn imports_go_one_way() {
             );
         }
     }
-    // They meet only through the messages of the lanes.
+    // Shards and the replica communicate only through channels.
     for (path, word) in [("src/shard", "replica"), ("src/replica", "shard")] {
         for (file, code) in code_of(path) {
             let import = format!("crate::{word}");
             assert!(
                 !code.contains(&import),
-                "{} imports {import}: they meet only through the lanes",
+                "{} imports {import}: use a channel message instead",
                 file.display()
             );
         }
@@ -190,7 +184,37 @@ fn imports_go_one_way() {
 }
 
 #[test]
-fn only_the_runtime_uses_glommio_and_two_files_may_be_unsafe() {
+fn server_modules_have_no_import_cycles() {
+    // Each module may import only those listed before it.
+    const LAYERS: [&str; 13] = [
+        "locks",
+        "limits.rs",
+        "metrics",
+        "channels",
+        "runtime",
+        "security",
+        "config",
+        "peers",
+        "replica",
+        "shard",
+        "admin",
+        "server",
+        "cli",
+    ];
+    for (index, layer) in LAYERS.iter().enumerate() {
+        for higher in &LAYERS[index + 1..] {
+            let import = format!("crate::{}", higher.trim_end_matches(".rs"));
+            forbid(
+                &format!("src/{layer}"),
+                &[&import],
+                "import only lower layers",
+            );
+        }
+    }
+}
+
+#[test]
+fn glommio_tokio_and_unsafe_are_confined() {
     for (file, code) in code_of("src") {
         let name = file
             .strip_prefix(env!("CARGO_MANIFEST_DIR"))
@@ -240,8 +264,8 @@ fn no_file_has_a_thousand_lines() {
 }
 
 #[test]
-fn no_text_is_cut_by_a_doubled_backslash() {
-    // `\\` at the end of a line in a string is a backslash, the line's end and the next one's indentation.
+fn string_continuations_use_one_backslash() {
+    // `\\` at the end of a line would put a backslash and a newline into the message.
     for part in [
         "src",
         "raftlog/src",
@@ -250,8 +274,8 @@ fn no_text_is_cut_by_a_doubled_backslash() {
         "clients/rust/src",
     ] {
         for (file, code) in code_of(part) {
-            let cut = code.lines().find(|line| line.ends_with(r"\\"));
-            assert_eq!(cut, None, "{}", file.display());
+            let doubled = code.lines().find(|line| line.ends_with(r"\\"));
+            assert_eq!(doubled, None, "{}", file.display());
         }
     }
 }

@@ -1,11 +1,8 @@
-//! Random histories: the table against the model, call by call, and properties checked aside.
-
-#[path = "locks_support/model.rs"]
-mod model;
+//! Compares the table with the reference model on random histories, and checks invariants.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use model::{Change, Key, Model, Reply};
+use crate::model::{Change, Key, Model, Reply};
 use proptest::prelude::*;
 use ticketing::locks::{
     Applied, Command, GrantRef, LockReply, LockState, LockTable, Origin, Outputs, TableLimits,
@@ -23,7 +20,7 @@ enum Step {
         lease_s: u8,
         ago_ms: u64,
     },
-    /// Of the current token, or of one that is some way off.
+    /// Releases the current token plus `off`.
     Release {
         key: Key,
         off: u64,
@@ -48,9 +45,9 @@ enum Step {
     AdvanceToNext,
     Stop,
     Ready,
-    /// Begins a cut, unless one is being written.
-    Cut,
-    /// Takes some of it.
+    /// Starts a snapshot capture, unless one is in progress.
+    Capture,
+    /// Reads one chunk of the capture.
     Chunk {
         max_locks: u32,
     },
@@ -74,7 +71,7 @@ fn step() -> impl Strategy<Value = Step> {
         3 => Just(Step::AdvanceToNext),
         1 => Just(Step::Stop),
         2 => Just(Step::Ready),
-        3 => Just(Step::Cut),
+        3 => Just(Step::Capture),
         4 => (1..3_u32).prop_map(|max_locks| Step::Chunk { max_locks }),
     ]
 }
@@ -102,7 +99,7 @@ fn limits() -> impl Strategy<Value = TableLimits> {
         )
 }
 
-/// Table and model side by side, and what an onlooker can check without knowing either.
+/// The table, the model, and independent state for checking invariants.
 struct World {
     table: LockTable,
     model: Model,
@@ -111,17 +108,17 @@ struct World {
     index: u64,
     requests: u64,
     log: VecDeque<Vec<u8>>,
-    /// Every grant that was answered, by token: reference and key.
-    answered: Vec<(GrantRef, Key)>,
-    owed: BTreeSet<Origin>,
-    /// Acquires with a wait that are owed an answer.
-    standing: BTreeMap<Origin, Key>,
+    /// Delivered grants with their keys, in token order.
+    delivered: Vec<(GrantRef, Key)>,
+    pending: BTreeSet<Origin>,
+    /// Pending acquires with a non-zero wait.
+    waiting: BTreeMap<Origin, Key>,
     held: BTreeMap<Key, u64>,
-    /// By token: when its lease has run out by any clock.
+    /// The earliest allowed expiry of each token.
     lease_over_ms: BTreeMap<u64, u64>,
     lease_ms: BTreeMap<u64, u32>,
-    /// What was held at the cut that is being written: key, token, lease, left.
-    at_cut: Option<Vec<Held>>,
+    /// The expected contents of the capture in progress: (key, token, lease, remaining time).
+    captured: Option<Vec<Held>>,
     written: Vec<u8>,
 }
 
@@ -139,13 +136,13 @@ impl World {
             index: 0,
             requests: 0,
             log: VecDeque::new(),
-            answered: Vec::new(),
-            owed: BTreeSet::new(),
-            standing: BTreeMap::new(),
+            delivered: Vec::new(),
+            pending: BTreeSet::new(),
+            waiting: BTreeMap::new(),
             held: BTreeMap::new(),
             lease_over_ms: BTreeMap::new(),
             lease_ms: BTreeMap::new(),
-            at_cut: None,
+            captured: None,
             written: Vec::new(),
         }
     }
@@ -161,7 +158,7 @@ impl World {
             } => {
                 let (origin, arrived) = (self.origin(), now.saturating_sub(ago_ms));
                 if wait_s > 0 {
-                    self.standing.insert(origin, key);
+                    self.waiting.insert(origin, key);
                 }
                 let (name, hash) = name(key);
                 self.table.acquire(
@@ -186,20 +183,20 @@ impl World {
                 self.model.release(now, origin, arrived, key, token);
             }
             Step::Disconnect { pick } => {
-                let owed = self.model.owed();
-                if !owed.is_empty() {
-                    let origin = owed[pick % owed.len()].0;
+                let pending = self.model.pending();
+                if !pending.is_empty() {
+                    let origin = pending[pick % pending.len()].0;
                     self.table.disconnect(now, origin);
                     self.model.disconnect(origin);
-                    assert!(self.owed.remove(&origin));
-                    self.standing.remove(&origin);
+                    assert!(self.pending.remove(&origin));
+                    self.waiting.remove(&origin);
                 }
             }
             Step::Undelivered { pick } => {
-                if !self.answered.is_empty() {
-                    // One of the last few: an older one is rarely current.
-                    let at = self.answered.len() - 1 - pick % self.answered.len().min(KEYS);
-                    let (grant, key) = self.answered[at];
+                if !self.delivered.is_empty() {
+                    // Pick a recent grant, since older ones are rarely current.
+                    let at = self.delivered.len() - 1 - pick % self.delivered.len().min(KEYS);
+                    let (grant, key) = self.delivered[at];
                     self.table.undelivered(now, grant, &mut self.out);
                     self.model.undelivered(now, key, grant.token());
                 }
@@ -223,21 +220,21 @@ impl World {
                 self.table.set_ready(now);
                 self.model.set_ready(now);
             }
-            Step::Cut => self.cut(),
+            Step::Capture => self.capture(),
             Step::Chunk { max_locks } => self.chunk(max_locks),
         }
         self.compare(matches!(step, Step::Stop));
     }
 
-    fn cut(&mut self) {
-        if self.at_cut.is_some() {
+    fn capture(&mut self) {
+        if self.captured.is_some() {
             return;
         }
         let held = self.held.iter().map(|(&key, &token)| {
             let left_ms = self.lease_over_ms[&token].saturating_sub(self.now_ms);
             (key, token, self.lease_ms[&token], left_ms)
         });
-        self.at_cut = Some(held.collect());
+        self.captured = Some(held.collect());
         self.table.begin_snapshot(self.now_ms);
     }
 
@@ -247,23 +244,26 @@ impl World {
         assert!(chunk.locks <= max_locks);
         let locks = held_locks(&self.written[before..]).count();
         assert_eq!(locks, chunk.locks as usize);
-        if self.at_cut.is_none() {
+        if self.captured.is_none() {
             assert_eq!((chunk.locks, chunk.more), (0, false));
         } else if !chunk.more {
-            self.check_cut();
+            self.check_capture();
         }
     }
 
-    /// What was written is what was held at the cut; and it can be loaded.
-    fn check_cut(&mut self) {
-        let mut expected = self.at_cut.take().expect("a cut");
+    /// Checks that the snapshot matches the state when its capture began, and can be restored.
+    fn check_capture(&mut self) {
+        let mut expected = self.captured.take().expect("a capture is in progress");
         let mut restored = LockTable::new(TableLimits::default(), 0);
         let mut written: Vec<Held> = held_locks(&self.written)
             .map(|lock| {
                 let lock = lock.expect("it decodes");
                 let hash = key_hash(0, lock.key);
                 assert!(restored.restore_lock(5, hash, &lock));
-                assert!(!restored.restore_lock(5, hash, &lock), "not twice");
+                assert!(
+                    !restored.restore_lock(5, hash, &lock),
+                    "restored a duplicate key"
+                );
                 let view = restored.lock(5, hash, lock.key).expect("it is there");
                 assert_eq!(
                     (view.token, view.lease_ms),
@@ -292,7 +292,7 @@ impl World {
             generation: 0,
             request_id: self.requests,
         };
-        self.owed.insert(origin);
+        self.pending.insert(origin);
         origin
     }
 
@@ -314,7 +314,7 @@ impl World {
             .table
             .apply(now, index, name(key).1, command, true, &mut self.out);
         self.model.apply(now, index);
-        // One holder at a time, and only its own token removes it.
+        // Mutual exclusion: a key has one holder, and only that holder's token frees it.
         match (command, applied) {
             (Command::Grant { lease_ms, .. }, Applied::Granted { token }) => {
                 assert_eq!(token, index);
@@ -328,29 +328,29 @@ impl World {
             | (Command::Expire { token, .. }, Applied::Expired { existed: true }) => {
                 assert_eq!(self.held.remove(&key), Some(token));
             }
-            other => panic!("never in normal flow: {other:?}"),
+            other => panic!("unexpected result of applying a command: {other:?}"),
         }
     }
 
-    /// The last call's outputs are the model's; and they break no rule.
+    /// Checks the last call's outputs against the model and the invariants.
     fn compare(&mut self, any_order: bool) {
         let mut replies = Vec::new();
-        for (origin, answer) in std::mem::take(&mut self.out.replies) {
+        for (origin, reply) in std::mem::take(&mut self.out.replies) {
             assert!(
-                self.owed.remove(&origin),
-                "answered twice, or after it was gone"
+                self.pending.remove(&origin),
+                "a duplicate reply, or a reply after a disconnect"
             );
-            let key = self.standing.remove(&origin);
-            replies.push((origin, self.reply(answer)));
-            if let (LockReply::Acquired { grant, token }, Some(key)) = (answer, key) {
-                self.answered.push((grant, key));
+            let key = self.waiting.remove(&origin);
+            replies.push((origin, self.reply(reply)));
+            if let (LockReply::Acquired { grant, token }, Some(key)) = (reply, key) {
+                self.delivered.push((grant, key));
                 assert_eq!(self.held.get(&key), Some(&token));
-                // First come, first served: nobody who came before still stands there.
+                // FIFO: no earlier acquire of this key may still be waiting.
                 let before = self
-                    .standing
+                    .waiting
                     .range(..origin)
                     .find(|(_, other)| **other == key);
-                assert_eq!(before, None, "{origin:?} overtook");
+                assert_eq!(before, None, "{origin:?} overtook an earlier waiter");
             }
         }
         let mut expected = std::mem::take(&mut self.model.replies);
@@ -381,7 +381,7 @@ impl World {
     fn compare_state(&self) {
         for key in 0..KEYS {
             let (name, hash) = name(key);
-            let look = self.table.lock(self.now_ms, hash, &name).map(|lock| {
+            let view = self.table.lock(self.now_ms, hash, &name).map(|lock| {
                 let (granting, removing) = match lock.state {
                     LockState::Granting => (true, false),
                     LockState::Held => (false, false),
@@ -389,12 +389,12 @@ impl World {
                 };
                 (lock.token, lock.waiters, granting, removing)
             });
-            assert_eq!(look, self.model.look(key), "key {key}");
+            assert_eq!(view, self.model.view(key), "key {key}");
         }
         let stats = self.table.stats();
         assert_eq!(stats.in_flight as usize, self.model.log_len());
-        assert_eq!(stats.requests as usize, self.model.owed().len());
-        // Exact, unless it was passed: then at once.
+        assert_eq!(stats.requests as usize, self.model.pending().len());
+        // The deadlines must match exactly, except that overdue ones count as now.
         let next_ms = self
             .table
             .next_deadline_ms()
@@ -406,8 +406,8 @@ impl World {
         assert_eq!(next_ms, earliest_ms);
     }
 
-    fn reply(&self, answer: LockReply) -> Reply {
-        match answer {
+    fn reply(&self, reply: LockReply) -> Reply {
+        match reply {
             LockReply::Acquired { token, .. } => Reply::Acquired(token),
             LockReply::Released => Reply::Released,
             LockReply::NotFound => Reply::NotFound,
@@ -415,14 +415,14 @@ impl World {
             LockReply::Busy => Reply::Busy,
             LockReply::Indeterminate => Reply::Indeterminate,
             LockReply::NotActive => Reply::NotActive,
-            LockReply::GroupMismatch => panic!("there is no set"),
+            LockReply::GroupMismatch => panic!("GroupMismatch without a key set"),
         }
     }
 
-    /// Lets everything come to its end: every request answered, every lease over, nothing left.
-    fn come_to_rest(&mut self) {
+    /// Runs until all requests and leases have ended, and checks that the table is empty.
+    fn drain(&mut self) {
         self.step(&Step::Ready);
-        while self.at_cut.is_some() {
+        while self.captured.is_some() {
             self.step(&Step::Chunk { max_locks: 1 });
         }
         for _ in 0..10_000 {
@@ -432,7 +432,7 @@ impl World {
                 (true, None) => break,
             }
         }
-        assert_eq!(self.owed, BTreeSet::new());
+        assert_eq!(self.pending, BTreeSet::new());
         assert_eq!(self.held, BTreeMap::new());
         let stats = self.table.stats();
         let gauges = [
@@ -471,7 +471,7 @@ fn change(payload: &[u8]) -> (Key, Change) {
         },
         Command::Release { token, .. } => Change::Release { token },
         Command::Expire { token, .. } => Change::Expire { token },
-        set => panic!("nobody asked for a set: {set:?}"),
+        set => panic!("unexpected key set command: {set:?}"),
     };
     (number(command.key()), change)
 }
@@ -480,7 +480,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 1_000, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn the_table_does_what_the_model_does(
+    fn table_matches_model(
         limits in limits(),
         steps in prop::collection::vec(step(), 1..150),
     ) {
@@ -488,6 +488,6 @@ proptest! {
         for step in &steps {
             world.step(step);
         }
-        world.come_to_rest();
+        world.drain();
     }
 }

@@ -1,7 +1,8 @@
-//! Losing leadership: who is told what, and what becomes of commands in the log.
+//! Tests for replies and in-flight commands at step-down.
 
+use crate::origin;
 use ticketing::locks::{
-    Command, LockReply, LockTable, Origin, Outputs, ProposalOutcome, TableLimits, key_hash,
+    Command, LockReply, LockTable, Outputs, ProposalOutcome, TableLimits, key_hash,
 };
 
 const KEY: &[u8] = b"gate";
@@ -10,15 +11,6 @@ struct Table {
     table: LockTable,
     out: Outputs,
     index: u64,
-}
-
-fn origin(request_id: u64) -> Origin {
-    Origin {
-        shard: 0,
-        connection: 1,
-        generation: 0,
-        request_id,
-    }
 }
 
 impl Table {
@@ -44,7 +36,7 @@ impl Table {
             .release(0, origin(id), 0, hash, KEY, token, &mut self.out);
     }
 
-    /// Commits what is proposed, as this table's own or another's.
+    /// Applies all proposals with the given `own` flag.
     fn commit(&mut self, own: bool) {
         let payloads: Vec<Vec<u8>> = self.out.proposals.payloads().map(Vec::from).collect();
         self.out.proposals.clear();
@@ -57,21 +49,21 @@ impl Table {
         }
     }
 
-    /// What is proposed will not be applied as this table's own.
-    fn drop_all(&mut self, fate: ProposalOutcome) {
+    /// Reports all proposals as dropped with the given outcome.
+    fn drop_all(&mut self, outcome: ProposalOutcome) {
         let payloads: Vec<Vec<u8>> = self.out.proposals.payloads().map(Vec::from).collect();
         self.out.proposals.clear();
         for payload in payloads {
             let command = Command::decode(&payload).expect("its own command");
             let hash = key_hash(0, KEY);
-            self.table.dropped(1, hash, command, fate, &mut self.out);
+            self.table.dropped(1, hash, command, outcome, &mut self.out);
         }
     }
 
     fn replies(&mut self) -> Vec<(u64, LockReply)> {
         let replies = self.out.replies.drain(..);
         replies
-            .map(|(origin, answer)| (origin.request_id, answer))
+            .map(|(origin, reply)| (origin.request_id, reply))
             .collect()
     }
 
@@ -85,7 +77,7 @@ impl Table {
 }
 
 #[test]
-fn the_line_is_refused_and_releases_are_indeterminate() {
+fn fails_waiters_and_releases() {
     let mut table = Table::serving();
     table.acquire(1);
     table.commit(true);
@@ -95,10 +87,10 @@ fn the_line_is_refused_and_releases_are_indeterminate() {
     table.acquire(5);
     table.replies();
     table.table.step_down(0, &mut table.out);
-    // 2 is next: its Grant is in the log, and its fate is open.
-    let told = table.replies();
+    // Request 2 gets no reply yet, because its Grant is in flight.
+    let replies = table.replies();
     assert_eq!(
-        told,
+        replies,
         [
             (5, LockReply::NotActive),
             (3, LockReply::Indeterminate),
@@ -116,8 +108,8 @@ fn the_line_is_refused_and_releases_are_indeterminate() {
 }
 
 #[test]
-fn a_dropped_grant_is_not_granted_and_one_behind_a_snapshot_is_not_known() {
-    for (fate, answer) in [
+fn reply_reflects_proposal_outcome() {
+    for (outcome, reply) in [
         (ProposalOutcome::Dropped, LockReply::NotActive),
         (ProposalOutcome::Unknown, LockReply::Indeterminate),
     ] {
@@ -125,8 +117,8 @@ fn a_dropped_grant_is_not_granted_and_one_behind_a_snapshot_is_not_known() {
         table.acquire(1);
         table.table.step_down(0, &mut table.out);
         assert!(table.replies().is_empty());
-        table.drop_all(fate);
-        assert_eq!(table.replies(), [(1, answer)]);
+        table.drop_all(outcome);
+        assert_eq!(table.replies(), [(1, reply)]);
         assert_eq!(
             (table.table.stats().locks, table.table.is_quiet()),
             (0, true)
@@ -135,7 +127,7 @@ fn a_dropped_grant_is_not_granted_and_one_behind_a_snapshot_is_not_known() {
 }
 
 #[test]
-fn nobody_is_left_without_an_answer_by_another_state() {
+fn reset_replies_to_pending_requests() {
     let mut table = Table::serving();
     table.acquire(1);
     table.commit(true);
@@ -144,7 +136,7 @@ fn nobody_is_left_without_an_answer_by_another_state() {
     table.replies();
     table.table.step_down(0, &mut table.out);
     table.replies();
-    // The first in line has its Grant in the log, and waits for its fate.
+    // Only request 3, whose Grant is in flight, is still pending.
     table.acquire(4);
     table.replies();
     assert_eq!(table.table.stats().requests, 1);
@@ -154,8 +146,8 @@ fn nobody_is_left_without_an_answer_by_another_state() {
 }
 
 #[test]
-fn what_nobody_wants_any_more_is_an_orphan() {
-    // Its client went while the Grant was in the log.
+fn unwanted_grants_become_orphans() {
+    // The client disconnects while its Grant is in flight.
     let mut table = Table::serving();
     table.acquire(1);
     table.table.step_down(0, &mut table.out);
@@ -167,18 +159,18 @@ fn what_nobody_wants_any_more_is_an_orphan() {
         "a table that does not serve proposes nothing"
     );
 
-    // The answer could not be delivered.
+    // The reply cannot be delivered.
     let mut table = Table::serving();
     table.acquire(1);
     table.table.step_down(0, &mut table.out);
     table.commit(true);
     let [(1, LockReply::Acquired { grant, .. })] = table.replies()[..] else {
-        panic!("it was granted");
+        panic!("expected a grant");
     };
     table.table.undelivered(2, grant, &mut table.out);
     assert_eq!(table.orphans(), [101]);
 
-    // Its Release was in the log and is dropped.
+    // The holder's Release is dropped.
     let mut table = Table::serving();
     table.acquire(1);
     table.commit(true);
@@ -189,7 +181,7 @@ fn what_nobody_wants_any_more_is_an_orphan() {
 }
 
 #[test]
-fn a_lease_goes_on_where_it_was_when_its_expire_is_dropped() {
+fn dropped_expire_keeps_the_lease_deadline() {
     let mut table = Table::serving();
     table.acquire(1);
     table.commit(true);
@@ -198,7 +190,7 @@ fn a_lease_goes_on_where_it_was_when_its_expire_is_dropped() {
     table.table.step_down(20_100, &mut table.out);
     table.drop_all(ProposalOutcome::Dropped);
     assert!(table.orphans().is_empty());
-    // Leading again, it expires it at once.
+    // After re-election the lease is expired immediately.
     table.table.set_ready(20_200);
     table.table.advance(20_200, &mut table.out);
     assert_eq!(table.out.proposals.len(), 1);

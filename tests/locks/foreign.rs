@@ -1,30 +1,23 @@
-//! Commands that the table did not propose, in between its own: none can make it fail.
-
-mod locks_support;
+//! Interleaves the table's own commands with foreign ones, proposed by another leader.
 
 use std::collections::{BTreeSet, VecDeque};
 
-use locks_support::Stage;
+use crate::origin;
+use crate::script::run;
 use proptest::prelude::*;
 use ticketing::locks::{Applied, Command, LockTable, Origin, Outputs, TableLimits, key_hash};
 
-fn run(script: &[(&str, &str)]) -> Stage {
-    let mut stage = Stage::new(TableLimits::default());
-    stage.run("script", script);
-    stage
-}
-
 #[test]
-fn a_rejected_grant_goes_back_to_the_head_of_the_line() {
-    let mut stage = run(&[
+fn rejected_grant_returns_to_the_queue_head() {
+    let mut runner = run(&[
         ("acquire a 5", "[G]"),
         ("acquire b 5", ""),
         ("foreign grant", "Granted { token: 1 }"),
         ("apply", ""),
     ]);
-    assert_eq!(stage.state(), "held 1, line 2");
-    assert_eq!(stage.table.stats().grants_rejected, 1);
-    stage.run(
+    assert_eq!(runner.state(), "held 1, waiters 2");
+    assert_eq!(runner.table.stats().grants_rejected, 1);
+    runner.run(
         "rest",
         &[
             ("release r 1", "[R1 G]"),
@@ -36,7 +29,7 @@ fn a_rejected_grant_goes_back_to_the_head_of_the_line() {
 }
 
 #[test]
-fn a_rejected_grant_that_cannot_stand_in_line_is_answered() {
+fn rejected_grant_fails_if_it_cannot_wait() {
     let given = |first| [(first, "[G]"), ("foreign grant", "Granted { token: 1 }")];
     run(&given("acquire a 0")).run("one try", &[("apply", "a=B"), ("at 4500", "")]);
     run(&given("acquire a 1")).run("late", &[("now 950", ""), ("apply", "a=T"), ("at 975", "")]);
@@ -46,8 +39,8 @@ fn a_rejected_grant_that_cannot_stand_in_line_is_answered() {
 }
 
 #[test]
-fn a_removal_that_misses_leaves_the_newer_grant_and_its_lease() {
-    let stage = run(&[
+fn stale_removal_keeps_the_newer_grant() {
+    let runner = run(&[
         ("acquire h 9 1", "[G]"),
         ("apply", "h=A1"),
         ("release a 1", "[R1]"),
@@ -59,10 +52,10 @@ fn a_removal_that_misses_leaves_the_newer_grant_and_its_lease() {
         ("apply", "a=N [R3]"),
         ("apply", "c=R d=N"),
     ]);
-    assert_eq!(stage.state(), "free");
-    assert_eq!(stage.table.stats().timers, 0);
+    assert_eq!(runner.state(), "free");
+    assert_eq!(runner.table.stats().timers, 0);
 
-    let mut stage = run(&[
+    let mut runner = run(&[
         ("acquire h 9 1", "[G]"),
         ("apply", "h=A1"),
         ("release a 1", "[R1]"),
@@ -74,8 +67,8 @@ fn a_removal_that_misses_leaves_the_newer_grant_and_its_lease() {
         ("at 100120", "[E3]"),
         ("apply", ""),
     ]);
-    assert_eq!(stage.state(), "free");
-    stage.run(
+    assert_eq!(runner.state(), "free");
+    runner.run(
         "late commands",
         &[
             ("foreign expire 3", "Expired { existed: false }"),
@@ -85,7 +78,7 @@ fn a_removal_that_misses_leaves_the_newer_grant_and_its_lease() {
 }
 
 #[test]
-fn a_removal_by_another_leadership_hands_the_key_on() {
+fn foreign_release_grants_the_next_waiter() {
     run(&[
         ("acquire h 9", "[G]"),
         ("apply", "h=A1"),
@@ -96,8 +89,8 @@ fn a_removal_by_another_leadership_hands_the_key_on() {
 }
 
 #[test]
-fn a_ghost_behind_a_foreign_grant_is_ended_by_its_lease() {
-    let mut stage = run(&[
+fn abandoned_grant_with_stale_removal_in_flight_expires() {
+    let mut runner = run(&[
         ("acquire h 9 1", "[G]"),
         ("foreign grant", "Granted { token: 1 }"),
         ("release a 1", "[R1]"),
@@ -105,8 +98,8 @@ fn a_ghost_behind_a_foreign_grant_is_ended_by_its_lease() {
         ("foreign expire 1", "Expired { existed: true }"),
         ("apply", ""),
     ]);
-    assert_eq!(stage.state(), "releasing to nobody 3, line 0");
-    stage.run(
+    assert_eq!(runner.state(), "releasing 3, waiters 0");
+    runner.run(
         "rest",
         &[
             ("apply", "a=N"),
@@ -115,11 +108,11 @@ fn a_ghost_behind_a_foreign_grant_is_ended_by_its_lease() {
             ("apply", ""),
         ],
     );
-    assert_eq!(stage.state(), "free");
+    assert_eq!(runner.state(), "free");
 }
 
 #[test]
-fn entries_that_were_applied_already_change_nothing() {
+fn ignores_replayed_and_invalid_entries() {
     let mut table = LockTable::new(TableLimits::default(), 0);
     let mut out = Outputs::default();
     let hash = key_hash(0, b"k");
@@ -175,7 +168,7 @@ fn entries_that_were_applied_already_change_nothing() {
 }
 
 #[test]
-fn own_commands_that_the_table_does_not_know_are_applied_and_counted() {
+fn counts_unexpected_own_commands() {
     let mut table = LockTable::new(TableLimits::default(), 0);
     let mut out = Outputs::default();
     table.set_ready(0);
@@ -216,7 +209,7 @@ fn own_commands_that_the_table_does_not_know_are_applied_and_counted() {
 }
 
 #[test]
-fn an_own_removal_of_another_token_does_not_pass_for_the_one_in_flight() {
+fn matches_own_removals_by_token() {
     let mut table = LockTable::new(TableLimits::default(), 0);
     let mut out = Outputs::default();
     table.set_ready(0);
@@ -254,15 +247,6 @@ fn an_own_removal_of_another_token_does_not_pass_for_the_one_in_flight() {
     );
 }
 
-fn origin(request_id: u64) -> Origin {
-    Origin {
-        shard: 0,
-        connection: 0,
-        generation: 0,
-        request_id,
-    }
-}
-
 #[derive(Clone, Debug)]
 enum Step {
     Acquire {
@@ -277,8 +261,8 @@ enum Step {
         back: u64,
     },
     ApplyOwn,
-    /// A command that is not the next of the table's own; `own` passes it off as such.
-    Strange {
+    /// A command that the table did not propose. `own` falsely marks it as the table's.
+    Foreign {
         kind: u8,
         key: u8,
         back: u64,
@@ -299,14 +283,14 @@ fn step() -> impl Strategy<Value = Step> {
         2 => (0..4_u64).prop_map(|back| Step::Disconnect { back }),
         8 => Just(Step::ApplyOwn),
         6 => (0..3_u8, key(), 0..4_u64, prop::bool::weighted(0.2))
-            .prop_map(|(kind, key, back, own)| Step::Strange { kind, key, back, own }),
+            .prop_map(|(kind, key, back, own)| Step::Foreign { kind, key, back, own }),
         3 => (0..1_500_u64).prop_map(|ms| Step::Advance { ms }),
         1 => Just(Step::Stop),
         2 => Just(Step::Ready),
     ]
 }
 
-/// A table whose log other leaderships write to as well.
+/// A table whose log also contains other leaders' commands.
 struct Mixed {
     table: LockTable,
     out: Outputs,
@@ -314,7 +298,7 @@ struct Mixed {
     index: u64,
     log: VecDeque<Vec<u8>>,
     requests: u64,
-    owed: BTreeSet<Origin>,
+    pending: BTreeSet<Origin>,
 }
 
 impl Mixed {
@@ -323,14 +307,14 @@ impl Mixed {
         match *step {
             Step::Acquire { key, wait_s } => {
                 self.requests += 1;
-                self.owed.insert(origin(self.requests));
+                self.pending.insert(origin(self.requests));
                 let (key, hash) = ([key], key_hash(0, &[key]));
                 self.table
                     .acquire(now, origin(self.requests), now, hash, &key, wait_s, 1, out);
             }
             Step::Release { key, back } => {
                 self.requests += 1;
-                self.owed.insert(origin(self.requests));
+                self.pending.insert(origin(self.requests));
                 let token = self.index.saturating_sub(back).max(1);
                 let (key, hash) = ([key], key_hash(0, &[key]));
                 self.table
@@ -339,14 +323,14 @@ impl Mixed {
             Step::Disconnect { back } => {
                 let origin = origin(self.requests.saturating_sub(back));
                 self.table.disconnect(now, origin);
-                self.owed.remove(&origin);
+                self.pending.remove(&origin);
             }
             Step::ApplyOwn => {
                 if let Some(payload) = self.log.pop_front() {
                     self.apply(Command::decode(&payload).expect("a proposal decodes"), true);
                 }
             }
-            Step::Strange {
+            Step::Foreign {
                 kind,
                 key,
                 back,
@@ -372,8 +356,8 @@ impl Mixed {
         }
         for (origin, _) in self.out.replies.drain(..) {
             assert!(
-                self.owed.remove(&origin),
-                "answered twice, or after it was gone"
+                self.pending.remove(&origin),
+                "a duplicate reply, or a reply after a disconnect"
             );
         }
         self.log
@@ -392,10 +376,9 @@ impl Mixed {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 1_000, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Whatever is committed in between, nothing fails, nobody is answered twice or never, and
-    /// everything comes to rest.
+    /// With any interleaving, each request gets exactly one reply and the table ends up empty.
     #[test]
-    fn any_mixture_of_commands_is_survived(steps in prop::collection::vec(step(), 1..120)) {
+    fn survives_any_interleaving(steps in prop::collection::vec(step(), 1..120)) {
         let mut mixed = Mixed {
             table: LockTable::new(TableLimits { locks_total: 8, ..TableLimits::default() }, 0),
             out: Outputs::default(),
@@ -403,7 +386,7 @@ proptest! {
             index: 0,
             log: VecDeque::new(),
             requests: 0,
-            owed: BTreeSet::new(),
+            pending: BTreeSet::new(),
         };
         mixed.step(&Step::Ready);
         for step in &steps {
@@ -416,7 +399,7 @@ proptest! {
             }
             mixed.step(&Step::ApplyOwn);
         }
-        prop_assert_eq!(&mixed.owed, &BTreeSet::new());
+        prop_assert_eq!(&mixed.pending, &BTreeSet::new());
         let stats = mixed.table.stats();
         let gauges = [
             stats.held, stats.locks, stats.waiting, stats.requests, stats.parked_releases,

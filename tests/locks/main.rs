@@ -1,0 +1,36 @@
+//! Tests of the lock table through its public API. They use no I/O or real time.
+
+mod encoding;
+mod foreign;
+mod limits;
+mod matrix;
+mod model;
+mod random;
+mod requests;
+mod script;
+mod set_requests;
+mod sets;
+mod snapshot;
+mod step_down;
+
+use ticketing::locks::Origin;
+
+fn origin(request_id: u64) -> Origin {
+    Origin {
+        shard: 3,
+        connection: 4,
+        generation: 5,
+        request_id,
+    }
+}
+
+/// Encodes a key set without sorting or validating it.
+fn key_set(keys: impl IntoIterator<Item = impl AsRef<[u8]>>) -> Vec<u8> {
+    let mut bytes = vec![0];
+    for key in keys {
+        bytes[0] += 1;
+        bytes.push(key.as_ref().len() as u8);
+        bytes.extend_from_slice(key.as_ref());
+    }
+    bytes
+}
