@@ -1,0 +1,26 @@
+# shellcheck shell=bash disable=SC2034
+# Shared by the scripts that the Makefile calls. They run from the repository root.
+set -euo pipefail
+
+target=${TARGET_DIR:?run this script through make}
+debug=$target/debug
+release=$target/release
+
+fail() {
+	echo "error: $*" >&2
+	exit 1
+}
+
+# require COMMAND PACKAGE
+require() {
+	command -v "$1" >/dev/null || fail "$1 is missing; install $2"
+}
+
+# Selecting a test gives the dependencies the same features as `make test`, so its build is reused.
+build_debug() {
+	cargo build --workspace --locked --test repository --bin ticketing "$@"
+}
+
+build_release() {
+	cargo build --release --workspace --locked --bin ticketing "$@"
+}

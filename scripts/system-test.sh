@@ -1,0 +1,87 @@
+#!/usr/bin/env bash
+# Runs one test suite that is slow, or needs root or extra packages. It installs nothing.
+. scripts/common.sh
+
+export RUST_TEST_THREADS=1 RUST_TEST_NOCAPTURE=1
+
+run_tests() {
+	build_debug --bin loadgen
+	cargo test --workspace --locked "$@"
+}
+
+powercut() {
+	SEED=${SEED:-7} CUTS=${CUTS:-50} timeout 900 "$debug/ticketing-powercut" "$1"
+}
+
+case ${1:-} in
+bounds) # Memory, connection and timing bounds at full size; needs an idle machine and 16,000 open files
+	STRICT_TIMING=1 run_tests --test server --test client --test conformance -- --include-ignored --skip 100k_cancel
+	;;
+client-cancel) # Cancels 100,000 acquires of the Rust client at random moments
+	run_tests --test client cancel:: -- --include-ignored
+	;;
+fencing) # A seat sale with paused holders and server crashes; needs postgresql
+	compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || require initdb "Debian's postgresql"
+	run_tests --test fencing -- --ignored
+	;;
+dashboard) # The dashboard in a real browser; needs chromium-driver
+	require chromedriver "Debian's chromium-driver"
+	run_tests --features ticketing-dashboard-tests/browser --test dashboard
+	;;
+dashboard-cost) # The effect of the dashboard and of scrapes on clients; needs chromium-driver
+	require chromedriver "Debian's chromium-driver"
+	build_release --bin loadgen
+	cargo test --release --workspace --locked --features ticketing-dashboard-tests/browser --test dashboard -- --ignored
+	;;
+alert-rules) # Unit tests of the alert rules; needs prometheus
+	require promtool "Debian's prometheus"
+	promtool check rules deploy/alerts/ticketing.yml
+	promtool test rules deploy/alerts/ticketing_test.yml
+	;;
+deploy-unit) # Lints all shell scripts and tests the deployment logic; needs shellcheck
+	require shellcheck "Debian's shellcheck"
+	shellcheck .ci/run scripts/*.sh deploy/*.sh deploy/*/*.sh
+	deploy/test/decisions.sh
+	;;
+deploy) # Deploys to simulated hosts; needs root, systemd and openssh-server
+	[[ ${BINARY:-} && ${LOADGEN:-} ]] || build_release --bin loadgen
+	deploy/test/run.sh "${BINARY:-$release/ticketing}" "${LOADGEN:-$release/loadgen}"
+	;;
+powercut)
+	build_debug --bin ticketing-powercut
+	powercut "$debug/ticketing"
+	;;
+powercut-nosync) # Checks that make powercut fails if the server does not sync; needs root
+	dir=$target/no-sync
+	rm -rf "$dir/source"
+	mkdir -p "$dir/source"
+	git ls-files -z | xargs -0 cp --parents -t "$dir/source"
+	patch --batch --forward --directory "$dir/source" --strip 1 <tests/powercut/no-sync.patch
+	cargo build --locked --manifest-path "$dir/source/Cargo.toml" --target-dir "$dir"
+	build_debug --bin ticketing-powercut
+	if powercut "$dir/debug/ticketing" 2>&1 | tee "$dir/log"; then
+		fail 'the test passed although the server does not sync'
+	fi
+	grep -qE ': in round ([2-9]|[1-9][0-9]+): ' "$dir/log" || fail 'the test failed before the first power loss'
+	echo 'powercut-nosync: the test failed as expected'
+	;;
+sim)
+	build_debug --bin sim
+	[ -z "${SEED:-}" ] || exec "$debug/sim" --seed "$SEED"
+	"$debug/sim" --seeds tests/sim/seeds.txt --count "${COUNT:-200}" --from "${FROM:-$(date +%s)}"
+	;;
+sim-determinism) # Checks that seeds replay identically in debug and release builds
+	build_debug --bin sim
+	build_release --bin sim
+	for profile in debug release; do
+		"$target/$profile/sim" --hashes --seeds tests/sim/seeds.txt --count 60 --from 1 >"$target/sim-$profile.txt"
+	done
+	cmp "$target"/sim-{debug,release}.txt
+	echo "$(wc -l <"$target/sim-debug.txt") seeds have the same event-log hash in both builds"
+	;;
+*)
+	echo 'usage: make system-test SUITE=name'
+	awk -F '[)] # ' '/^[a-z-]+[)] # / { printf "  %-16s %s\n", $1, $2 }' "$0"
+	[ $# -eq 0 ] || fail "unknown suite $1"
+	;;
+esac
