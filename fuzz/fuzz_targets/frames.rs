@@ -1,5 +1,5 @@
-//! The frame parsers, both ways: never a panic, never a read past the end, and
-//! what is accepted encodes to the bytes it came from.
+//! Fuzzes the request and reply parsers. They must not panic or over-read, and accepted frames must
+//! re-encode to the same bytes.
 
 #![no_main]
 
@@ -23,9 +23,9 @@ fn requests(bytes: &[u8]) {
             Parsed::Frame { request, consumed } => {
                 assert!(consumed > 0 && consumed <= rest.len());
                 if let Ok(request) = request {
-                    let mut again = Vec::new();
-                    request.encode(&mut again);
-                    assert_eq!(again, &rest[..consumed]);
+                    let mut round_tripped = Vec::new();
+                    request.encode(&mut round_tripped);
+                    assert_eq!(round_tripped, &rest[..consumed]);
                 }
                 rest = &rest[consumed..];
             }
@@ -44,9 +44,9 @@ fn replies(bytes: &[u8]) {
             ParsedReply::Malformed(_) => return,
             ParsedReply::Frame { reply, consumed } => {
                 assert!(consumed > 0 && consumed <= rest.len());
-                let mut again = Vec::new();
-                reply.encode(&mut again);
-                assert_eq!(again, &rest[..consumed]);
+                let mut round_tripped = Vec::new();
+                reply.encode(&mut round_tripped);
+                assert_eq!(round_tripped, &rest[..consumed]);
                 rest = &rest[consumed..];
             }
         }

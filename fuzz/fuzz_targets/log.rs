@@ -1,9 +1,8 @@
-//! Recovery's verdict over a real log that was edited: never a panic, never
-//! entries from nowhere, and the same verdict every time.
+//! Fuzzes the recovery scan with mutations of a valid log. The scan must be deterministic and must
+//! not panic or invent entries.
 //!
-//! The input is a list of edits of five bytes each: where (u24), what, and how.
-//! An edit may seal its batch again, so that what lies behind the checksum is
-//! reached too.
+//! The input is a list of 5-byte edits: offset (u24), value and operation. An edit may recompute
+//! the batch checksum to reach the validation that follows it.
 
 #![no_main]
 
@@ -14,7 +13,7 @@ use ticketing_raftlog::format::{batch_crc, crc_seed};
 use ticketing_raftlog::limits::BLOCK_BYTES;
 use ticketing_raftlog::raft::Config;
 use ticketing_raftlog::{
-    ClusterId, EntryKind, DataDir, NodeId, OpenOptions, Scan, SegmentBytes, Term, SegmentId,
+    ClusterId, DataDir, EntryKind, NodeId, OpenOptions, Scan, SegmentBytes, SegmentId, Term,
     blocking,
 };
 
@@ -24,36 +23,32 @@ const EDIT_BYTES: usize = 5;
 
 /// The bytes of a log's first segment, with a few batches in it.
 static IMAGE: LazyLock<Vec<u8>> = LazyLock::new(|| {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     let options = OpenOptions {
         segment_bytes: 64 << 10,
         now_unix_s: 1_700_000_000,
         new_cluster_id: CLUSTER,
         ..OpenOptions::default()
     };
-    let mut opened = DataDir::open_single(dir.path(), &options).expect("opened");
+    let mut opened = DataDir::open_single(dir.path(), &options).unwrap();
     for batch in 0..BATCHES {
         let mut builder = opened.log.begin(Vec::new());
         for entry in 0..=batch {
             let payload = vec![entry as u8; 16 * entry];
-            builder
-                .push(EntryKind::Command, Term(1), &payload)
-                .expect("there is room");
+            builder.push(EntryKind::Command, Term(1), &payload).unwrap();
         }
         if batch % 2 == 1 {
             let voters = [1, 2, 3].map(|n| NodeId([n; 16]));
-            let config = Config::new(&voters, &[NodeId([9; 16])]).expect("valid");
+            let config = Config::new(&voters, &[NodeId([9; 16])]).unwrap();
             let mut payload = Vec::new();
             config.encode(&mut payload);
-            builder
-                .push(EntryKind::Config, Term(1), &payload)
-                .expect("there is room");
+            builder.push(EntryKind::Config, Term(1), &payload).unwrap();
         }
-        let write = opened.log.finish(builder).expect("there is room");
-        blocking::append(&mut opened.log, write).expect("written");
+        let write = opened.log.finish(builder).unwrap();
+        blocking::append(&mut opened.log, write).unwrap();
     }
-    let segment = opened.log.segments().next().expect("a segment");
-    std::fs::read(segment.path()).expect("read")
+    let segment = opened.log.segments().next().unwrap();
+    std::fs::read(segment.path()).unwrap()
 });
 
 fuzz_target!(|input: &[u8]| {
@@ -61,7 +56,7 @@ fuzz_target!(|input: &[u8]| {
     for edit in input.chunks_exact(EDIT_BYTES) {
         apply(edit, &mut bytes);
     }
-    let judge = |same_boot| {
+    let run_scan = |same_boot| {
         let segment = SegmentBytes {
             segment_id: SegmentId(1),
             recycled_from: SegmentId(0),
@@ -73,12 +68,15 @@ fuzz_target!(|input: &[u8]| {
         let configs = scan.configs().to_vec();
         let entries = scan.index();
         for config in &configs {
-            assert!(entries.locate(config.index).is_some(), "one from nowhere");
+            assert!(
+                entries.locate(config.index).is_some(),
+                "recovered configuration has no log entry"
+            );
         }
         (format!("{:?}", scan.verdict(same_boot)), records, configs)
     };
     for same_boot in [false, true] {
-        assert_eq!(judge(same_boot), judge(same_boot));
+        assert_eq!(run_scan(same_boot), run_scan(same_boot));
     }
 });
 
@@ -92,7 +90,7 @@ fn apply(edit: &[u8], bytes: &mut Vec<u8>) {
             bytes[at] = edit[3];
             seal(bytes, at);
         }
-        // What stood elsewhere: stale blocks, swapped batches.
+        // Copy a block from elsewhere, to model stale or misplaced writes.
         _ => {
             let from = usize::from(edit[3]) * BLOCK_BYTES % bytes.len();
             let to = at / BLOCK_BYTES * BLOCK_BYTES;
@@ -102,7 +100,7 @@ fn apply(edit: &[u8], bytes: &mut Vec<u8>) {
     }
 }
 
-/// Makes the checksum of the one-block batch around `at` right again.
+/// Recomputes the checksum of the one-block batch that contains `at`.
 fn seal(bytes: &mut [u8], at: usize) {
     let start = at / BLOCK_BYTES * BLOCK_BYTES;
     let Some(batch) = bytes.get_mut(start..start + BLOCK_BYTES) else {

@@ -1,5 +1,5 @@
-//! The parser of frames between nodes: never a panic, never a read past the
-//! end, and what is accepted encodes to the bytes it came from.
+//! Fuzzes the peer frame parser. It must not panic or over-read, and accepted frames must re-encode
+//! to the same bytes.
 
 #![no_main]
 
@@ -19,14 +19,14 @@ fn check(bytes: &[u8]) {
         Parsed::Incomplete { need } => assert!(need > bytes.len()),
         Parsed::Malformed(_) => {}
         Parsed::Frame { frame, consumed } => {
-            let mut again = Vec::new();
-            frame.encode(&mut again);
-            assert_eq!(again, &bytes[..consumed]);
+            let mut round_tripped = Vec::new();
+            frame.encode(&mut round_tripped);
+            assert_eq!(round_tripped, &bytes[..consumed]);
         }
     }
 }
 
-/// With length and checksum made right: by chance nothing gets past them.
+/// Fixes the length and checksum, which random input would almost never get right.
 fn sealed(bytes: &[u8]) -> Option<Vec<u8>> {
     let body = bytes.len().checked_sub(PEER_HEADER_BYTES)?;
     let mut frame = bytes.to_vec();

@@ -1,5 +1,4 @@
-//! The snapshot reader over edited and over arbitrary bytes: never a panic, and
-//! only a file that is whole is ever read to its end.
+//! Fuzzes the snapshot decoder. It must not panic, and must reject every modified file.
 
 #![no_main]
 
@@ -25,7 +24,7 @@ static IMAGE: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let voters = [1, 2, 3].map(|n| NodeId([n; 16]));
     let config = ConfigEntry {
         index: LogIndex(1 << 39),
-        config: Config::new(&voters, &[]).expect("valid"),
+        config: Config::new(&voters, &[]).unwrap(),
     };
     let mut encoder = SnapshotEncoder::begin(CLUSTER, &meta, &config, &mut bytes);
     for chunk in 1..5_u32 {
@@ -36,11 +35,11 @@ static IMAGE: LazyLock<Vec<u8>> = LazyLock::new(|| {
 });
 
 fuzz_target!(|input: &[u8]| {
-    // The first byte chooses: arbitrary bytes, or edits and a cut of a real file.
-    let Some((&how, rest)) = input.split_first() else {
+    // The first byte selects arbitrary input or mutations of a valid file.
+    let Some((&mode, rest)) = input.split_first() else {
         return;
     };
-    if how == 0 {
+    if mode == 0 {
         read(rest);
         return;
     }
@@ -53,11 +52,15 @@ fuzz_target!(|input: &[u8]| {
             _ => bytes.truncate(at.max(1)),
         }
     }
-    let whole = read(&bytes);
-    assert_eq!(whole, bytes == *IMAGE, "only the file as written is whole");
+    let valid = read(&bytes);
+    assert_eq!(
+        valid,
+        bytes == *IMAGE,
+        "only the unmodified file may decode"
+    );
 });
 
-/// Whether the file was read to its end without a fault.
+/// Whether the entire file decodes successfully.
 fn read(bytes: &[u8]) -> bool {
     let file_bytes = bytes.len() as u64;
     let Ok(mut decoder) = SnapshotDecoder::begin(bytes, file_bytes, CLUSTER) else {

@@ -1,37 +1,37 @@
-//! What requests and replies share: the header, and what makes framing malformed.
+//! The frame header and framing errors, shared by requests and replies.
 
 use crate::limits::HEADER_BYTES;
 
-/// The connection's framing cannot be trusted any more: close it.
+/// A framing error. The connection must be closed.
 ///
-/// Never returned for a bad *value* in a request; that is [`crate::Refused`].
+/// An invalid value in a well-formed request is reported as [`crate::Refused`] instead.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
-    /// The first byte names no frame of this direction.
+    /// The opcode is not valid in this direction.
     #[error("unknown opcode 0x{0:02x}")]
     UnknownOpcode(u8),
     /// The body is shorter than the frame's fixed part.
-    #[error("body of frame '{}' announced with {body} bytes, at least {min} are needed", char::from(*.opcode))]
+    #[error("frame '{}' declares a body of {body} bytes; the minimum is {min}", char::from(*.opcode))]
     BodyTooShort {
         /// The frame's opcode.
         opcode: u8,
-        /// The announced body length in bytes.
+        /// The declared body length in bytes.
         body: usize,
-        /// The least it can be.
+        /// The minimum body length.
         min: usize,
     },
-    /// The body is longer than the frame can ever be.
-    #[error("body of frame '{}' announced with {body} bytes, at most {max} are possible", char::from(*.opcode))]
+    /// The body exceeds the maximum for its opcode.
+    #[error("frame '{}' declares a body of {body} bytes; the maximum is {max}", char::from(*.opcode))]
     BodyTooLong {
         /// The frame's opcode.
         opcode: u8,
-        /// The announced body length in bytes.
+        /// The declared body length in bytes.
         body: usize,
-        /// The most it can be.
+        /// The maximum body length.
         max: usize,
     },
     /// Request id 0 is never used.
-    #[error("request id 0")]
+    #[error("request id must not be 0")]
     ZeroRequestId,
     /// A reply granted token 0, which is never issued.
     #[error("reply with token 0")]
@@ -48,15 +48,15 @@ pub(crate) struct BodyBounds {
     pub(crate) max: usize,
 }
 
-/// The first frame of a buffer, cut out but not looked into.
+/// The first frame in a buffer, with its body unparsed.
 pub(crate) enum Split<'a> {
     Incomplete { need: usize },
     Body { opcode: u8, body: &'a [u8] },
     Malformed(Malformed),
 }
 
-/// Cuts the first frame out of `buf`. `bounds` gives the limits of an opcode, None if there is
-/// no such frame. A length is judged as soon as the header is there, before any body is.
+/// Splits the first frame off `buf`. `bounds` returns an opcode's body limits, or `None` if it is
+/// unknown. The length is validated before the body arrives.
 #[inline]
 pub(crate) fn split(buf: &[u8], bounds: impl Fn(u8) -> Option<BodyBounds>) -> Split<'_> {
     let Some(&opcode) = buf.first() else {
@@ -91,15 +91,15 @@ pub(crate) fn split(buf: &[u8], bounds: impl Fn(u8) -> Option<BodyBounds>) -> Sp
     }
 }
 
-/// Appends a header.
+/// Appends a frame header.
 ///
 /// # Panics
-/// If the body length does not fit two bytes: every caller's body is bounded far below.
+/// If the body length does not fit in a `u16`.
 #[inline]
 pub(crate) fn put_header(out: &mut Vec<u8>, opcode: u8, body_len: usize) {
     assert!(
         body_len <= usize::from(u16::MAX),
-        "body of {body_len} bytes"
+        "body of {body_len} bytes is too long"
     );
     let [high, low] = (body_len as u16).to_be_bytes();
     out.extend_from_slice(&[opcode, high, low]);

@@ -1,8 +1,8 @@
-//! The first 61 bytes of a connection: hello, answer, verdict.
+//! The client handshake: the first 61 bytes of a connection.
 //!
-//! The server sends a [`ServerHello`] with a fresh random nonce. The client answers with
-//! [`client_auth`], an HMAC keyed with the shared token, so the token itself never crosses the
-//! wire and no answer can be used twice. The server then sends [`ACCEPTED`] or [`REFUSED`].
+//! The server sends a [`ServerHello`] with a fresh nonce. The client replies with [`client_auth`],
+//! an HMAC keyed with the shared token, so the token is never sent and the reply cannot be
+//! replayed. The server then sends [`ACCEPTED`] or [`REFUSED`].
 
 use hmac::{Hmac, KeyInit, Mac};
 use sha2::{Digest, Sha256};
@@ -10,23 +10,23 @@ use subtle::ConstantTimeEq;
 
 use crate::limits::{SLOT_MAX, SLOT_UNKNOWN};
 
-/// Bytes of a server hello.
+/// Size of a server hello, in bytes.
 pub const HELLO_LEN: usize = 28;
-/// Bytes of a client's answer.
+/// Size of the client's HMAC, in bytes.
 pub const AUTH_LEN: usize = 32;
-/// Bytes of the nonce inside a hello.
+/// Size of the nonce, in bytes.
 pub const NONCE_LEN: usize = 16;
-/// Bytes of an identity fingerprint.
+/// Size of an identity fingerprint, in bytes.
 pub const FINGERPRINT_LEN: usize = 32;
-/// Bytes of a cluster id.
+/// Size of a cluster id, in bytes.
 pub const CLUSTER_ID_LEN: usize = 16;
 /// The wire version in the hello and in the HMAC.
 pub const WIRE_VERSION: u16 = 3;
 
-/// The server's verdict: go on with frames.
+/// Authentication succeeded; frames follow.
 pub const ACCEPTED: u8 = 1;
-/// The server's verdict: wrong answer. Clients give the address up for good, so a server sends
-/// it for a wrong HMAC and for nothing else.
+/// Authentication failed. Clients stop using the address permanently, so send this only for a wrong
+/// HMAC.
 pub const REFUSED: u8 = 0;
 
 const MAGIC: [u8; 8] = *b"TCKCLI3\0";
@@ -36,17 +36,17 @@ const CLUSTER_IDENTITY: &[u8] = b"ticketing/cluster/v3";
 
 const _: () = assert!(MAGIC.len() + 2 + 1 + 1 + NONCE_LEN == HELLO_LEN);
 
-/// How a server runs.
+/// Whether a server runs alone or in a cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum Mode {
-    /// One node alone.
+    /// A standalone node.
     Single,
     /// A member of a cluster of 3 or 5.
     Cluster,
 }
 
 impl Mode {
-    /// Its byte on the wire.
+    /// The wire encoding.
     pub const fn to_byte(self) -> u8 {
         match self {
             Mode::Single => 0,
@@ -55,33 +55,33 @@ impl Mode {
     }
 }
 
-/// What a server says first.
+/// The server's first message on a connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ServerHello {
     /// Single or cluster.
     pub mode: Mode,
     /// The server's own slot: 0 to [`SLOT_MAX`] in a cluster, [`SLOT_UNKNOWN`] in single mode.
     pub slot: u8,
-    /// 16 bytes that were never sent before.
+    /// A random value, unique to this connection.
     pub nonce: [u8; NONCE_LEN],
 }
 
-/// Why 28 bytes are not a hello of this protocol.
+/// An invalid server hello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HelloError {
     /// Not a Ticketing client port.
     #[error("the peer does not speak Ticketing's client protocol: check address, port and TLS")]
     Magic,
-    /// Another version.
-    #[error("the server speaks wire version {0}, this side {WIRE_VERSION}")]
+    /// An unsupported wire version.
+    #[error("the server uses wire version {0}, but this client requires {WIRE_VERSION}")]
     Version(u16),
-    /// A mode that does not exist.
+    /// An unknown mode.
     #[error("hello with unknown mode {0}")]
     Mode(u8),
-    /// A slot that does not go with the mode.
-    #[error("hello with slot {slot} in {mode:?} mode")]
+    /// The slot is invalid for the mode.
+    #[error("hello with slot {slot}, which is invalid for the server's mode")]
     Slot {
-        /// The mode it came with.
+        /// The mode in the hello.
         mode: Mode,
         /// The slot.
         slot: u8,
@@ -98,14 +98,14 @@ impl ServerHello {
         }
     }
 
-    /// The 28 bytes to send.
+    /// Encodes the hello.
     ///
     /// # Panics
-    /// If the slot does not go with the mode: no client would ever come back.
+    /// If the slot is invalid for the mode.
     pub fn encode(&self) -> [u8; HELLO_LEN] {
         assert!(
-            self.slot_fits(),
-            "slot {} in {:?} mode",
+            self.slot_is_valid(),
+            "invalid slot {} in {:?} mode",
             self.slot,
             self.mode
         );
@@ -118,57 +118,34 @@ impl ServerHello {
         out
     }
 
-    /// Reads a hello, as a client does.
+    /// Parses a server hello.
     ///
     /// # Errors
-    /// The first field that is not as it must be.
+    /// The first invalid field.
     pub fn parse(bytes: &[u8; HELLO_LEN]) -> Result<ServerHello, HelloError> {
-        let [
-            magic @ ..,
-            v1,
-            v0,
-            mode,
-            slot,
-            _,
-            _,
-            _,
-            _,
-            _,
-            _,
-            _,
-            _,
-            _,
-            _,
-            _,
-            _,
-            _,
-            _,
-            _,
-            _,
-        ] = bytes;
+        let (magic, mode, slot) = (&bytes[..8], bytes[10], bytes[11]);
         if *magic != MAGIC {
             return Err(HelloError::Magic);
         }
-        let version = u16::from_be_bytes([*v1, *v0]);
+        let version = u16::from_be_bytes([bytes[8], bytes[9]]);
         if version != WIRE_VERSION {
             return Err(HelloError::Version(version));
         }
-        let mode = match *mode {
+        let mode = match mode {
             0 => Mode::Single,
             1 => Mode::Cluster,
             other => return Err(HelloError::Mode(other)),
         };
         let mut nonce = [0; NONCE_LEN];
         nonce.copy_from_slice(&bytes[HELLO_LEN - NONCE_LEN..]);
-        let slot = *slot;
         let hello = ServerHello { mode, slot, nonce };
-        if !hello.slot_fits() {
+        if !hello.slot_is_valid() {
             return Err(HelloError::Slot { mode, slot });
         }
         Ok(hello)
     }
 
-    fn slot_fits(&self) -> bool {
+    fn slot_is_valid(&self) -> bool {
         match self.mode {
             Mode::Single => self.slot == SLOT_UNKNOWN,
             Mode::Cluster => self.slot <= SLOT_MAX,
@@ -181,7 +158,7 @@ pub fn single_fingerprint() -> [u8; FINGERPRINT_LEN] {
     Sha256::digest(SINGLE_IDENTITY).into()
 }
 
-/// The identity fingerprint of one cluster: what its clients are configured with.
+/// A cluster's identity fingerprint, which clients are configured with.
 pub fn cluster_fingerprint(cluster_id: &[u8; CLUSTER_ID_LEN]) -> [u8; FINGERPRINT_LEN] {
     let mut hash = Sha256::new();
     hash.update(CLUSTER_IDENTITY);
@@ -189,15 +166,14 @@ pub fn cluster_fingerprint(cluster_id: &[u8; CLUSTER_ID_LEN]) -> [u8; FINGERPRIN
     hash.finalize().into()
 }
 
-/// The answer to `hello` by a client that knows `token` and expects `fingerprint`.
+/// Computes the client's HMAC reply to `hello`.
 ///
-/// An empty token is an empty key; servers accept that on loopback only.
+/// Servers accept an empty token only on loopback.
 pub fn client_auth(
     token: &[u8],
     fingerprint: &[u8; FINGERPRINT_LEN],
     hello: &ServerHello,
 ) -> [u8; AUTH_LEN] {
-    // HMAC takes a key of any length, the empty one too: this constructor has no failing path.
     let mut mac = Hmac::<Sha256>::new_from_slice(token).expect("HMAC takes any key length");
     mac.update(&AUTH_DOMAIN);
     mac.update(&WIRE_VERSION.to_be_bytes());
@@ -208,12 +184,12 @@ pub fn client_auth(
     mac.finalize().into_bytes().into()
 }
 
-/// Whether `answer` is the one to `hello`, found out in constant time.
+/// Verifies the client's HMAC in constant time.
 pub fn verify_client_auth(
     token: &[u8],
     fingerprint: &[u8; FINGERPRINT_LEN],
     hello: &ServerHello,
-    answer: &[u8; AUTH_LEN],
+    auth: &[u8; AUTH_LEN],
 ) -> bool {
-    client_auth(token, fingerprint, hello).ct_eq(answer).into()
+    client_auth(token, fingerprint, hello).ct_eq(auth).into()
 }

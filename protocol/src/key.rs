@@ -1,21 +1,21 @@
-//! What a key may be.
+//! Key validation.
 
 use crate::limits::{KEY_MAX_BYTES, KEY_MIN_BYTES};
 
-/// Why some bytes are not a key.
+/// An invalid key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeyError {
-    /// No bytes at all.
-    #[error("the key is empty: give it 1 to {KEY_MAX_BYTES} bytes")]
+    /// The key is empty.
+    #[error("the key is empty: use 1 to {KEY_MAX_BYTES} bytes")]
     Empty,
     /// More than [`KEY_MAX_BYTES`] bytes.
     #[error("the key has {bytes} bytes: shorten it to {KEY_MAX_BYTES} or fewer")]
     TooLong {
-        /// How many bytes it has.
+        /// The key's length.
         bytes: usize,
     },
     /// Not UTF-8.
-    #[error("the key is not UTF-8 from byte {at} on")]
+    #[error("the key has invalid UTF-8 at byte {at}")]
     NotUtf8 {
         /// Offset of the first byte that is not part of a character.
         at: usize,
@@ -23,18 +23,17 @@ pub enum KeyError {
     /// A space, line feed or carriage return.
     #[error("the key has a space, line feed or carriage return at byte {at}: remove it")]
     ForbiddenByte {
-        /// Its offset.
+        /// The byte's offset.
         at: usize,
     },
 }
 
-/// The key as text, if it is 1 to [`KEY_MAX_BYTES`] bytes of UTF-8 without space, LF and CR.
+/// Returns the key as text if it is 1 to [`KEY_MAX_BYTES`] bytes of UTF-8 without space, LF or CR.
 ///
-/// Any other character is allowed, control characters included. Bytes are compared as they
-/// are: there is no normalisation.
+/// Other control characters are allowed. Keys are compared bytewise, without normalization.
 ///
 /// # Errors
-/// The first reason found, in the order of [`KeyError`]'s variants.
+/// The first applicable [`KeyError`], in variant order.
 #[inline]
 pub fn validate_key(bytes: &[u8]) -> Result<&str, KeyError> {
     if bytes.len() < KEY_MIN_BYTES {
@@ -52,8 +51,7 @@ pub fn validate_key(bytes: &[u8]) -> Result<&str, KeyError> {
     Ok(text)
 }
 
-/// Whether [`validate_key`] would take it, at the cost of a few instructions for eight bytes:
-/// a server that reads 100,000 keys a second needs the verdict, not the text.
+/// A faster [`validate_key`] for the request path, which skips UTF-8 validation for ASCII keys.
 #[inline]
 pub(crate) fn is_valid_key(bytes: &[u8]) -> bool {
     if !(KEY_MIN_BYTES..=KEY_MAX_BYTES).contains(&bytes.len()) {
@@ -68,11 +66,11 @@ struct Scan {
     has_non_ascii: bool,
 }
 
-/// One pass, eight bytes at a time.
+/// Scans the key eight bytes at a time.
 #[inline]
 fn scan(bytes: &[u8]) -> Scan {
     let (words, rest) = bytes.as_chunks::<8>();
-    // Filled up with a byte that is allowed.
+    // Pad the last word with an allowed byte.
     let mut last = [b'x'; 8];
     for (to, &from) in last.iter_mut().zip(rest) {
         *to = from;
@@ -96,8 +94,7 @@ const FORBIDDEN: [u8; 3] = *b" \n\r";
 const EACH_BYTE: u64 = 0x0101_0101_0101_0101;
 const HIGH_BITS: u64 = 0x8080_8080_8080_8080;
 
-/// Not 0 exactly if one of the word's bytes is 0: only then does a byte without its high bit
-/// get one by losing 1. (A borrow can mark a byte above a zero byte as well, never without one.)
+/// Nonzero if and only if `word` contains a zero byte (the standard SWAR `haszero` trick).
 #[inline]
 const fn zero_bytes(word: u64) -> u64 {
     word.wrapping_sub(EACH_BYTE) & !word & HIGH_BITS
@@ -117,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn length_is_counted_in_bytes_at_the_bound_and_one_past() {
+    fn length_limit_is_in_bytes() {
         assert_eq!(validate_key(b""), Err(KeyError::Empty));
         assert_eq!(validate_key(b"k"), Ok("k"));
         let longest = "k".repeat(KEY_MAX_BYTES);
@@ -135,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn every_ascii_byte_but_three_is_allowed_anywhere() {
+    fn rejects_only_space_lf_and_cr() {
         for byte in 0..=127_u8 {
             for at in [0, 1, 31, 32, 127] {
                 let mut key = [b'k'; KEY_MAX_BYTES];
@@ -150,7 +147,7 @@ mod tests {
     }
 
     #[test]
-    fn the_quick_verdict_is_that_of_the_full_check() {
+    fn fast_check_matches_full_check() {
         for len in 0..=KEY_MAX_BYTES + 1 {
             let key = vec![b'k'; len];
             assert_eq!(
@@ -159,23 +156,23 @@ mod tests {
                 "{len} bytes"
             );
         }
-        // Every pair of bytes, across the border between two words and inside one.
+        // Try every byte pair, both within a word and across a word boundary.
         for first in 0..=255 {
             for second in 0..=255 {
                 for at in [0, 7, 10] {
                     let mut key = [b'k'; 12];
                     key[at..at + 2].copy_from_slice(&[first, second]);
-                    let plain = std::str::from_utf8(&key)
+                    let expected = std::str::from_utf8(&key)
                         .is_ok_and(|text| !text.contains([' ', '\n', '\r']));
-                    assert_eq!(is_valid_key(&key), plain, "{key:?}");
-                    assert_eq!(validate_key(&key).is_ok(), plain, "{key:?}");
+                    assert_eq!(is_valid_key(&key), expected, "{key:?}");
+                    assert_eq!(validate_key(&key).is_ok(), expected, "{key:?}");
                 }
             }
         }
     }
 
     #[test]
-    fn broken_utf8_is_refused_where_it_breaks() {
+    fn reports_invalid_utf8_offset() {
         for bad in [
             &b"ok\x80"[..],
             b"ok\xc0\xaf",

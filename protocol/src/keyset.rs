@@ -1,55 +1,55 @@
-//! Sets of keys as they lie on the wire: count u8 · count x (length u8, key).
+//! Key sets in wire format: a `u8` count, then a `u8` length and the bytes of each key.
 
 use crate::key::{KeyError, validate_key};
 use crate::limits::{KEY_MAX_BYTES, SET_KEYS_MAX, SET_KEYS_MIN};
 
-/// Why keys are not a set.
+/// An invalid key set.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum KeySetError {
     /// Fewer than [`SET_KEYS_MIN`] or more than [`SET_KEYS_MAX`] keys.
-    #[error("a set has {SET_KEYS_MIN} to {SET_KEYS_MAX} keys, not {0}")]
+    #[error("a key set must have {SET_KEYS_MIN} to {SET_KEYS_MAX} keys, got {0}")]
     Count(usize),
-    /// A key is longer than what is left of the frame's body.
+    /// A key extends past the end of the frame body.
     #[error("key {index} of the set runs past the frame's body")]
     Overrun {
-        /// Which key, from 0.
+        /// The key's zero-based position.
         index: usize,
     },
-    /// One of the keys is no key.
+    /// One of the keys is invalid.
     #[error("key {index} of the set: {error}")]
     Key {
-        /// Which key, from 0.
+        /// The key's zero-based position.
         index: usize,
-        /// What is wrong with it.
+        /// The validation error.
         error: KeyError,
     },
     /// A key is not greater, bytewise, than the one before it.
-    #[error("key {index} of the set is not above the one before it: sort and deduplicate bytewise")]
+    #[error("key {index} of the set is out of order: sort and deduplicate the keys bytewise")]
     Order {
-        /// Which key, from 0.
+        /// The key's zero-based position.
         index: usize,
     },
-    /// Bytes are left in the body behind the last key.
-    #[error("{bytes} bytes behind the last key of the set")]
+    /// The body has trailing bytes after the last key.
+    #[error("{bytes} trailing bytes after the last key of the set")]
     Trailing {
-        /// How many.
+        /// The number of trailing bytes.
         bytes: usize,
     },
 }
 
-/// A valid set of keys, still in the bytes it came in.
+/// A validated key set that borrows its wire encoding.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct KeySetRef<'a> {
-    /// Count and records; only ever made by `parse`, so every invariant holds.
+    /// The count and keys, already validated by `parse`.
     encoded: &'a [u8],
 }
 
 impl<'a> KeySetRef<'a> {
-    /// Reads a set that fills `encoded` exactly: the count byte, then the records.
+    /// Parses a key set that fills `encoded` exactly.
     ///
     /// # Errors
-    /// The first fault of one pass from the first byte to the last: the count, then for each key
-    /// its length, its bytes, its place in the order, and last what is left over.
+    /// The first error in wire order: the count, then each key's length, content and ordering, then
+    /// trailing bytes.
     pub fn parse(encoded: &'a [u8]) -> Result<KeySetRef<'a>, KeySetError> {
         let Some((&count, mut rest)) = encoded.split_first() else {
             return Err(KeySetError::Count(0));
@@ -58,16 +58,16 @@ impl<'a> KeySetRef<'a> {
         if !(SET_KEYS_MIN..=SET_KEYS_MAX).contains(&count) {
             return Err(KeySetError::Count(count));
         }
-        // No key is below the empty slice, and no key is empty: the first always passes.
+        // Keys are non-empty, so the first key always sorts after this.
         let mut previous: &[u8] = &[];
         for index in 0..count {
-            let (key, behind) = split_record(rest).ok_or(KeySetError::Overrun { index })?;
+            let (key, tail) = split_record(rest).ok_or(KeySetError::Overrun { index })?;
             validate_key(key).map_err(|error| KeySetError::Key { index, error })?;
             if key <= previous {
                 return Err(KeySetError::Order { index });
             }
             previous = key;
-            rest = behind;
+            rest = tail;
         }
         if !rest.is_empty() {
             return Err(KeySetError::Trailing { bytes: rest.len() });
@@ -75,7 +75,7 @@ impl<'a> KeySetRef<'a> {
         Ok(KeySetRef { encoded })
     }
 
-    /// How many keys: [`SET_KEYS_MIN`] to [`SET_KEYS_MAX`]. A set is never empty.
+    /// The number of keys, from [`SET_KEYS_MIN`] to [`SET_KEYS_MAX`].
     #[expect(clippy::len_without_is_empty, reason = "a set has at least two keys")]
     pub fn len(&self) -> usize {
         usize::from(self.encoded[0])
@@ -88,7 +88,7 @@ impl<'a> KeySetRef<'a> {
         }
     }
 
-    /// The count byte and the records, as on the wire.
+    /// The wire encoding.
     pub fn as_bytes(&self) -> &'a [u8] {
         self.encoded
     }
@@ -127,18 +127,18 @@ impl<'a> Iterator for Keys<'a> {
     }
 }
 
-/// A set of keys that owns its bytes: what a client keeps between acquire and release.
+/// An owned key set.
 #[derive(Clone, PartialEq, Eq, Hash)]
 pub struct KeySetBuf {
     encoded: Box<[u8]>,
 }
 
 impl KeySetBuf {
-    /// The set of these keys, in whatever order they come.
+    /// Builds a key set from keys in any order.
     ///
     /// # Errors
-    /// A bad count, a bad key, or the same key twice ([`KeySetError::Order`]). Indexes are those
-    /// of the sorted keys.
+    /// If the count or a key is invalid, or a key is repeated ([`KeySetError::Order`]). Positions
+    /// refer to the sorted keys.
     pub fn from_unsorted<K: AsRef<[u8]>>(keys: &[K]) -> Result<KeySetBuf, KeySetError> {
         if !(SET_KEYS_MIN..=SET_KEYS_MAX).contains(&keys.len()) {
             return Err(KeySetError::Count(keys.len()));
@@ -147,7 +147,7 @@ impl KeySetBuf {
         sorted.sort_unstable();
         let mut encoded = vec![keys.len() as u8];
         for (index, key) in sorted.iter().enumerate() {
-            // Checked before the length is squeezed into its byte.
+            // Check before the length is cast to `u8`.
             if key.len() > KEY_MAX_BYTES {
                 let error = KeyError::TooLong { bytes: key.len() };
                 return Err(KeySetError::Key { index, error });
@@ -175,7 +175,7 @@ impl std::fmt::Debug for KeySetBuf {
     }
 }
 
-/// The key in front of `bytes` and what is behind it; None if it runs past the end.
+/// Splits off the first length-prefixed key; `None` if it is truncated.
 fn split_record(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (&len, rest) = bytes.split_first()?;
     rest.split_at_checked(usize::from(len))

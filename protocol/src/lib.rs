@@ -1,12 +1,10 @@
-//! Ticketing's client wire protocol, version 3: every byte of it, and nothing else.
+//! Sans-IO codecs for Ticketing's client protocol (version 3) and [`peer`] protocol.
 //!
-//! Bytes go in, values come out, and the other way round. No sockets, no clock, no randomness:
-//! the caller brings the nonce and moves the bytes. All integers are big-endian.
+//! The caller supplies nonces and moves the bytes. Integers in the client protocol are big-endian.
 //!
-//! A connection starts with the [`handshake`]; then both sides send frames of
-//! *opcode u8 · body length u16 · body*. Servers read with [`parse_request`] and write
-//! [`Reply`]s; clients write [`Request`]s and read with [`parse_reply`]. A reader keeps what has
-//! arrived in one buffer and asks for the first frame until it is told [`Parsed::Incomplete`]:
+//! A connection starts with the [`handshake`]. Both sides then send frames of *opcode u8 · body
+//! length u16 · body*. Servers use [`parse_request`] and [`Reply`]; clients use [`Request`] and
+//! [`parse_reply`]. Buffer the received bytes and parse until the result is [`Parsed::Incomplete`]:
 //!
 //! ```
 //! use ticketing_protocol::handshake::{self, ServerHello};
@@ -19,35 +17,34 @@
 //! // The client reads them, and proves that it knows the token without sending it.
 //! let token = b"a-client-token-of-some-length";
 //! let fingerprint = handshake::single_fingerprint();
-//! let heard = ServerHello::parse(&on_the_wire)?;
-//! let answer = handshake::client_auth(token, &fingerprint, &heard);
-//! assert!(handshake::verify_client_auth(token, &fingerprint, &hello, &answer));
+//! let received = ServerHello::parse(&on_the_wire)?;
+//! let auth = handshake::client_auth(token, &fingerprint, &received);
+//! assert!(handshake::verify_client_auth(token, &fingerprint, &hello, &auth));
 //!
-//! // The client asks for a key: up to 2 s in line, for 30 s.
+//! // The client requests a 30 s lease and will wait up to 2 s.
 //! let mut to_server = Vec::new();
-//! let ask = Request::Acquire { request_id: 1, wait_s: 2, lease_s: 30, key: b"seat:A-12" };
-//! ask.encode(&mut to_server);
+//! let acquire = Request::Acquire { request_id: 1, wait_s: 2, lease_s: 30, key: b"seat:A-12" };
+//! acquire.encode(&mut to_server);
 //!
 //! // The server has received all but the last byte, then all of it.
 //! let partial = &to_server[..to_server.len() - 1];
 //! assert_eq!(parse_request(partial), Parsed::Incomplete { need: to_server.len() });
 //! let Parsed::Frame { request: Ok(request), consumed } = parse_request(&to_server) else {
-//!     panic!("a whole frame");
+//!     panic!("expected a complete frame");
 //! };
-//! assert_eq!((request, consumed), (ask, to_server.len()));
+//! assert_eq!((request, consumed), (acquire, to_server.len()));
 //!
-//! // It grants the key under fencing token 7001, and the client reads that.
+//! // The server grants the lock with fencing token 7001.
 //! let reply = Reply::Acquired { request_id: request.request_id(), token: 7001 };
 //! let mut to_client = Vec::new();
 //! reply.encode(&mut to_client);
 //! assert_eq!(parse_reply(&to_client), ParsedReply::Frame { reply, consumed: 19 });
-//! assert!(reply.allowed_for(ask.kind()));
+//! assert!(reply.allowed_for(acquire.kind()));
 //! # Ok::<(), handshake::HelloError>(())
 //! ```
 //!
-//! [`Parsed::Malformed`] means that the connection must be closed; [`Refused`] is a frame whose
-//! framing is sound and whose value is not, and gets its E reply. The module [`request`] tells
-//! them apart. Every bound is in [`limits`].
+//! [`Parsed::Malformed`] means that the connection must be closed. [`Refused`] is a well-formed
+//! frame with an invalid value and gets an error reply. See [`request`] and [`limits`].
 
 mod frame;
 pub mod handshake;

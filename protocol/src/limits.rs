@@ -1,10 +1,9 @@
-//! Every bound of the client wire, and how the bounds hang together.
+//! Limits of the wire protocols.
 //!
-//! A body maximum is never written down as a number of its own: it is added up from
-//! the parts the frame is made of, and the sums are pinned below at compile time to
-//! the figures the protocol document gives.
+//! Body sizes are derived from their fields and checked against the documented values at compile
+//! time.
 
-/// The client port when nothing else is configured.
+/// The default client port.
 pub const CLIENT_PORT_DEFAULT: u16 = 5225;
 
 /// Shortest key, in bytes.
@@ -12,29 +11,29 @@ pub const KEY_MIN_BYTES: usize = 1;
 /// Longest key, in bytes (not characters).
 pub const KEY_MAX_BYTES: usize = 128;
 
-/// Longest time a request may stand in line, in seconds. Every value of the byte is allowed.
+/// Maximum wait time, in seconds. Every `u8` value is valid.
 pub const WAIT_S_MAX: u8 = u8::MAX;
 /// Shortest lease, in seconds.
 pub const LEASE_S_MIN: u8 = 1;
 /// Longest lease, in seconds.
 pub const LEASE_S_MAX: u8 = 250;
 
-/// Fewest keys in a set: a single key has frames of its own.
+/// Minimum keys in a key set. Single keys use different frames.
 pub const SET_KEYS_MIN: usize = 2;
-/// Most keys in a set.
+/// Maximum keys in a key set.
 pub const SET_KEYS_MAX: usize = 16;
 
-/// Shortest client token that is accepted where a token is needed, in bytes.
+/// Minimum length of a client token, in bytes, when one is required.
 pub const CLIENT_TOKEN_MIN_BYTES: usize = 16;
 
-/// Requests in flight on one connection, unless configured otherwise. Past it, acquires get Busy.
+/// Default limit on in-flight requests per connection. Further acquires get Busy.
 pub const IN_FLIGHT_PER_CONNECTION_DEFAULT: usize = 32_768;
 
-/// Most voters a cluster can have.
+/// Maximum voters in a cluster.
 pub const VOTERS_MAX: u8 = 5;
-/// Highest slot: a place in the clients' address list, counted from 0.
+/// The highest slot. A slot is a zero-based position in the clients' address list.
 pub const SLOT_MAX: u8 = VOTERS_MAX - 1;
-/// "No leader known" in Moved and Leader, and the slot of a server in single mode.
+/// Means "no known leader" in Moved and Leader replies. Also the slot of a single-mode server.
 pub const SLOT_UNKNOWN: u8 = u8::MAX;
 
 /// Opcode (1 byte) and body length (2 bytes) in front of every body.
@@ -42,11 +41,11 @@ pub const HEADER_BYTES: usize = 3;
 
 /// A request id or a token on the wire.
 pub(crate) const U64_BYTES: usize = 8;
-/// wait, lease.
+/// The wait and lease fields.
 const TIMES_BYTES: usize = 2;
-/// The count in front of a set's keys.
+/// A key set's count prefix.
 const COUNT_BYTES: usize = 1;
-/// The length in front of each of a set's keys.
+/// The length prefix of each key in a set.
 const KEY_LEN_BYTES: usize = 1;
 
 /// Fixed part of an Acquire body: request id, wait, lease.
@@ -57,7 +56,7 @@ pub const RELEASE_FIXED_BYTES: usize = U64_BYTES + U64_BYTES;
 pub const ACQUIRE_SET_FIXED_BYTES: usize = ACQUIRE_FIXED_BYTES + COUNT_BYTES;
 /// Fixed part of a ReleaseSet body: request id, token, count.
 pub const RELEASE_SET_FIXED_BYTES: usize = RELEASE_FIXED_BYTES + COUNT_BYTES;
-/// All the keys of the largest set, each with its length.
+/// Maximum size of a set's length-prefixed keys.
 pub const SET_RECORDS_MAX_BYTES: usize = SET_KEYS_MAX * (KEY_LEN_BYTES + KEY_MAX_BYTES);
 
 /// Longest Acquire body.
@@ -69,7 +68,7 @@ pub const ACQUIRE_SET_BODY_MAX: usize = ACQUIRE_SET_FIXED_BYTES + SET_RECORDS_MA
 /// Longest ReleaseSet body.
 pub const RELEASE_SET_BODY_MAX: usize = RELEASE_SET_FIXED_BYTES + SET_RECORDS_MAX_BYTES;
 
-/// Longest request frame, header included: what a reader must be able to hold.
+/// Longest request frame, including the header. Read buffers must hold at least this much.
 pub const REQUEST_FRAME_MAX: usize = HEADER_BYTES + RELEASE_SET_BODY_MAX;
 
 /// Reply body of a request id and a token.
@@ -78,30 +77,29 @@ pub const REPLY_TOKEN_BODY: usize = U64_BYTES + U64_BYTES;
 pub const REPLY_ID_BODY: usize = U64_BYTES;
 /// Reply body of a request id and one byte (slot or error code).
 pub const REPLY_ID_BYTE_BODY: usize = U64_BYTES + 1;
-/// Body of a pushed Leader: one slot.
+/// Body of a Leader notification: one slot.
 pub const REPLY_LEADER_BODY: usize = 1;
 /// Longest reply body.
 pub const REPLY_BODY_MAX: usize = REPLY_TOKEN_BODY;
 /// Longest reply frame, header included.
 pub const REPLY_FRAME_MAX: usize = HEADER_BYTES + REPLY_BODY_MAX;
 
-/// Header of a frame between nodes.
+/// Size of a peer frame header.
 pub const PEER_HEADER_BYTES: usize = 24;
-/// Most entries in one frame between nodes.
+/// Maximum entries per peer frame.
 pub const PEER_ENTRIES_MAX: u32 = 16 << 10;
-/// Most bytes of records in one frame between nodes: what one batch of the log holds.
+/// Maximum record bytes per peer frame, equal to the maximum log batch size.
 pub const PEER_RECORDS_MAX_BYTES: usize = 1 << 20;
-/// Most bytes of a snapshot in one frame.
+/// Maximum snapshot bytes per peer frame.
 pub const PEER_CHUNK_MAX: usize = 256 << 10;
-/// Longest encoding of a cluster's members.
+/// Maximum size of an encoded cluster configuration.
 pub const PEER_CONFIG_MAX_BYTES: usize = 255;
-/// Most nodes in one list of addresses: 5 voters, one that takes a place, and 4 learners.
+/// Maximum nodes in an address list: 5 voters, 1 incoming voter and 4 learners.
 pub const PEER_ADDRESSES_MAX: usize = 10;
-/// Longest body of a frame between nodes, far above the fixed fields of any kind beside its
-/// records or bytes.
+/// Maximum peer frame body: the records plus an allowance for fixed fields.
 pub const PEER_BODY_MAX: usize = PEER_RECORDS_MAX_BYTES + 1024;
 
-// The figures of the protocol document.
+// The sizes given in docs/reference/client-protocol.md.
 const _: () = assert!(ACQUIRE_BODY_MAX == 138);
 const _: () = assert!(RELEASE_BODY_MAX == 144);
 const _: () = assert!(ACQUIRE_SET_BODY_MAX == 11 + 16 + 2048);
@@ -125,9 +123,9 @@ const _: () = assert!(SET_KEYS_MAX <= u8::MAX as usize);
 const _: () = assert!(KEY_MIN_BYTES >= 1 && KEY_MIN_BYTES <= KEY_MAX_BYTES);
 const _: () = assert!(LEASE_S_MIN >= 1 && LEASE_S_MIN <= LEASE_S_MAX);
 const _: () = assert!(SET_KEYS_MIN == 2 && SET_KEYS_MIN <= SET_KEYS_MAX);
-// "Unknown" can never be mistaken for a place in the address list.
+// SLOT_UNKNOWN cannot collide with a real slot.
 const _: () = assert!(SLOT_MAX < SLOT_UNKNOWN);
 
-// A configuration's length fits its byte, and every kind of body its bound.
+// A configuration's length fits in a u8, and a snapshot chunk fits in a frame.
 const _: () = assert!(PEER_CONFIG_MAX_BYTES <= u8::MAX as usize);
 const _: () = assert!(PEER_CHUNK_MAX + PEER_CONFIG_MAX_BYTES + 64 <= PEER_BODY_MAX);

@@ -1,4 +1,4 @@
-//! What servers send: one reply for each request, and Leader, which answers none.
+//! Server messages: one reply per request, plus the unsolicited Leader notification.
 
 use crate::frame::{self, BodyBounds, Malformed, Split};
 use crate::handshake::Mode;
@@ -8,28 +8,28 @@ use crate::limits::{
 };
 use crate::request::RequestKind;
 
-/// Why a request was not carried out (reply E).
+/// The reason in an error reply (`E`).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum ErrorCode {
-    /// 1: not a key. Any request.
+    /// The key is invalid. Applies to any request.
     BadKey = 1,
-    /// 2: lease not within 1 to 250 s. Acquires.
+    /// The lease is outside 1 to 250 s. Applies to acquires.
     BadLease = 2,
-    /// 3: this node does not serve yet, or any more. Any request.
+    /// The node is not serving yet, or no longer. Applies to any request.
     NotActive = 3,
-    /// 4: no leader is known. Any request.
+    /// No leader is known. Applies to any request.
     NoLeader = 4,
-    /// 5: not a set of 2 to 16 strictly ascending keys. Requests about sets.
+    /// The set does not have 2 to 16 strictly ascending keys. Applies to key set requests.
     BadKeySet = 5,
-    /// 6: the token belongs to a grant of another shape. Releases.
+    /// The token belongs to a grant for a different set of keys. Applies to releases.
     GroupMismatch = 6,
-    /// 7: token 0. Releases.
+    /// The token is 0. Applies to releases.
     BadToken = 7,
 }
 
 impl ErrorCode {
-    /// All seven, by number.
+    /// All error codes, in numeric order.
     pub const ALL: [ErrorCode; 7] = [
         ErrorCode::BadKey,
         ErrorCode::BadLease,
@@ -40,12 +40,12 @@ impl ErrorCode {
         ErrorCode::BadToken,
     ];
 
-    /// Its byte on the wire.
+    /// The wire encoding.
     pub const fn to_byte(self) -> u8 {
         self as u8
     }
 
-    /// The code with this byte.
+    /// Decodes an error code; `None` if unknown.
     pub const fn from_byte(byte: u8) -> Option<ErrorCode> {
         match byte {
             1 => Some(ErrorCode::BadKey),
@@ -59,7 +59,7 @@ impl ErrorCode {
         }
     }
 
-    /// Whether a request of this kind may be answered with it.
+    /// Whether this code is valid for the given kind of request.
     pub const fn allowed_for(self, kind: RequestKind) -> bool {
         match self {
             ErrorCode::BadKey | ErrorCode::NotActive | ErrorCode::NoLeader => true,
@@ -72,60 +72,56 @@ impl ErrorCode {
 
 /// One reply. Request ids and tokens are never 0.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[allow(
-    missing_docs,
-    reason = "request_id, token, code and slot: explained on each variant"
-)]
+#[allow(missing_docs, reason = "the fields are documented on each variant")]
 pub enum Reply {
     /// `A`: the key is held under `token`.
     Acquired { request_id: u64, token: u64 },
     /// `S`: all the keys are held under `token`.
     SetAcquired { request_id: u64, token: u64 },
-    /// `R`: the key was given back.
+    /// `R`: the key was released.
     Released { request_id: u64 },
-    /// `G`: all the keys were given back.
+    /// `G`: all the keys were released.
     SetReleased { request_id: u64 },
-    /// `N`: the token is not the current one; there is nothing to give back.
+    /// `N`: the token does not hold the lock, so nothing was released.
     NotFound { request_id: u64 },
-    /// `T`: the wait ran out in line; not granted.
+    /// `T`: the wait time elapsed without a grant.
     TimedOut { request_id: u64 },
-    /// `B`: not granted, because of the key, its line, or the server's capacity.
+    /// `B`: not granted, because the key is held, its wait queue is full, or the server is at
+    /// capacity.
     Busy { request_id: u64 },
-    /// `M`: not carried out here; the leader is at `slot` of the clients' address list,
-    /// [`SLOT_UNKNOWN`] if none is known.
+    /// `M`: not executed. Retry at the leader in `slot`, which is [`SLOT_UNKNOWN`] if none is
+    /// known.
     Moved { request_id: u64, slot: u8 },
-    /// `I`: nobody can tell whether it was carried out.
+    /// `I`: the request may or may not have taken effect.
     Indeterminate { request_id: u64 },
-    /// `E`: not carried out, for the reason `code`.
+    /// `E`: not executed, for the reason in `code`.
     Error { request_id: u64, code: ErrorCode },
     /// `L`, pushed to every client: the leader is at `slot`, [`SLOT_UNKNOWN`] if none is known.
     Leader { slot: u8 },
 }
 
-/// What lies at the start of a buffer of replies.
+/// The result of [`parse_reply`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ParsedReply {
-    /// Not a whole frame yet.
+    /// More bytes are needed.
     Incomplete {
-        /// How many bytes the buffer must hold, counted from its start, before it is worth
-        /// looking again. Never more than [`REPLY_FRAME_MAX`].
+        /// The buffer length required before parsing again. At most [`REPLY_FRAME_MAX`].
         need: usize,
     },
-    /// A whole frame.
+    /// A complete frame.
     Frame {
         /// The reply.
         reply: Reply,
-        /// The frame's length: where the next one starts.
+        /// The frame's length in bytes.
         consumed: usize,
     },
     /// Drop the connection.
     Malformed(Malformed),
 }
 
-/// Reads the reply at the start of `buf`. Total: never panics, whatever the bytes.
+/// Parses the reply at the start of `buf`. Never panics.
 ///
-/// Whether the reply fits the request it names is the caller's to ask
-/// ([`Reply::allowed_for`], [`Reply::allowed_in`]).
+/// The caller should also check [`Reply::allowed_for`] and [`Reply::allowed_in`].
 pub fn parse_reply(buf: &[u8]) -> ParsedReply {
     let (opcode, body) = match frame::split(buf, body_bounds) {
         Split::Body { opcode, body } => (opcode, body),
@@ -142,7 +138,7 @@ pub fn parse_reply(buf: &[u8]) -> ParsedReply {
 }
 
 impl Reply {
-    /// The request it answers; None for Leader.
+    /// The id of the corresponding request; `None` for Leader.
     pub const fn request_id(&self) -> Option<u64> {
         match *self {
             Reply::Acquired { request_id, .. }
@@ -159,8 +155,7 @@ impl Reply {
         }
     }
 
-    /// Whether a request of this kind may be answered with it. A client drops the connection
-    /// over any other answer.
+    /// Whether this is a valid reply to the given kind of request. If not, the client disconnects.
     pub const fn allowed_for(&self, kind: RequestKind) -> bool {
         match *self {
             Reply::Acquired { .. } => matches!(kind, RequestKind::Acquire),
@@ -175,9 +170,9 @@ impl Reply {
         }
     }
 
-    /// Whether a server of this mode, in a cluster of `voters`, may send it: a slot is below the
-    /// number of voters or [`SLOT_UNKNOWN`]; in single mode there is no other slot than that,
-    /// and no Leader at all.
+    /// Whether a server with this mode and voter count may send the reply. A slot must be below
+    /// `voters` or [`SLOT_UNKNOWN`]. Single mode allows only [`SLOT_UNKNOWN`] and never sends
+    /// Leader.
     pub const fn allowed_in(&self, mode: Mode, voters: u8) -> bool {
         match (*self, mode) {
             (Reply::Leader { .. }, Mode::Single) => false,
@@ -189,10 +184,10 @@ impl Reply {
         }
     }
 
-    /// Appends the frame to `out`, and allocates nothing but what `out` needs to grow.
+    /// Appends the frame to `out`. Allocates only if `out` must grow.
     ///
     /// # Panics
-    /// If a request id or a token is 0: a client would drop the connection.
+    /// If the request id or token is 0.
     #[inline]
     pub fn encode(&self, out: &mut Vec<u8>) {
         match *self {
@@ -230,7 +225,7 @@ fn body_bounds(opcode: u8) -> Option<BodyBounds> {
     })
 }
 
-/// A body of exactly the length that `body_bounds` gives for `opcode`.
+/// `body` must have the length that `body_bounds` returns for `opcode`.
 fn parse_body(opcode: u8, body: &[u8]) -> Result<Reply, Malformed> {
     if let (b'L', &[slot]) = (opcode, body) {
         return Ok(Reply::Leader { slot });
@@ -256,7 +251,7 @@ fn parse_body(opcode: u8, body: &[u8]) -> Result<Reply, Malformed> {
             None => Err(Malformed::UnknownErrorCode(byte)),
         },
         (_, tail) => {
-            // 'A' and 'S': the only bodies left, and they are 16 bytes long.
+            // Only 'A' and 'S' remain, and both carry a token.
             let token = tail
                 .first_chunk()
                 .map_or(0, |bytes| u64::from_be_bytes(*bytes));
@@ -270,7 +265,7 @@ fn parse_body(opcode: u8, body: &[u8]) -> Result<Reply, Malformed> {
     }
 }
 
-// Each frame is put together on the stack and appended in one go.
+// Frames are built on the stack and appended with a single copy.
 
 #[inline]
 fn put_token(out: &mut Vec<u8>, opcode: u8, request_id: u64, token: u64) {

@@ -1,21 +1,17 @@
-//! What clients send: acquire and release, of one key or of a set.
+//! Client requests: acquire and release, for one key or a key set.
 //!
-//! # Which fault gets which verdict
+//! # Error handling
 //!
-//! The length of every frame is known from its header, so a fault *inside* a body never costs
-//! the framing. Hence the division:
+//! The header gives each frame's length, so an invalid body does not break framing.
 //!
-//! * [`Parsed::Malformed`], close the connection: an opcode that does not exist, a body shorter
-//!   than its fixed part or longer than the frame's maximum (both judged from the header, before
-//!   any body is buffered), request id 0. An id that is still in flight belongs here too; only
-//!   the connection's owner can know, and it looks before it answers a [`Refused`].
-//! * [`Refused`], answer E and go on: everything else. That includes an empty key, and a set
-//!   whose inner lengths do not add up to its body.
+//! * [`Parsed::Malformed`] closes the connection: an unknown opcode, a body length out of range, or
+//!   request id 0. Reusing an in-flight id does too; the caller must check that before it replies
+//!   to a [`Refused`].
+//! * [`Refused`] gets an error reply: anything else, including an empty key or a key set with
+//!   inconsistent lengths.
 //!
-//! A frame with several bad values is refused for the first one in the order of its bytes:
-//! lease or token, then the key; in a set the count, then key by key its length, its bytes and
-//! its place in the order, and last any bytes left over. A key that is no key is BadKey in a set
-//! as well; everything else about a set is BadKeySet.
+//! The first invalid value in wire order determines the error code. An invalid key inside a set is
+//! BadKey; any other problem with a set is BadKeySet.
 
 use crate::frame::{self, BodyBounds, Malformed, Split};
 use crate::key::is_valid_key;
@@ -27,43 +23,43 @@ use crate::limits::{
 };
 use crate::reply::ErrorCode;
 
-/// A request whose every value is in bounds. Keys point into the buffer it was read from.
+/// A validated request. Keys borrow from the input buffer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Request<'a> {
-    /// `A`: the key, or a place in its line.
+    /// `A`: acquire a key, waiting if necessary.
     Acquire {
-        /// Names the request on its connection; never 0.
+        /// Identifies the request on its connection; never 0.
         request_id: u64,
-        /// The longest to stand in line, in seconds; 0 is one try.
+        /// The maximum wait in seconds; 0 tries once without waiting.
         wait_s: u8,
         /// The lease, in seconds.
         lease_s: u8,
         /// A valid key.
         key: &'a [u8],
     },
-    /// `R`: give the key back.
+    /// `R`: release a key.
     Release {
-        /// Names the request on its connection; never 0.
+        /// Identifies the request on its connection; never 0.
         request_id: u64,
         /// The grant's token; never 0.
         token: u64,
         /// A valid key.
         key: &'a [u8],
     },
-    /// `S`: all the keys at once, or none.
+    /// `S`: acquire all the keys atomically.
     AcquireSet {
-        /// Names the request on its connection; never 0.
+        /// Identifies the request on its connection; never 0.
         request_id: u64,
-        /// The longest to stand in line, in seconds; 0 is one try.
+        /// The maximum wait in seconds; 0 tries once without waiting.
         wait_s: u8,
         /// The lease over all the keys, in seconds.
         lease_s: u8,
         /// The keys.
         keys: KeySetRef<'a>,
     },
-    /// `G`: give all the keys back.
+    /// `G`: release a key set.
     ReleaseSet {
-        /// Names the request on its connection; never 0.
+        /// Identifies the request on its connection; never 0.
         request_id: u64,
         /// The grant's token; never 0.
         token: u64,
@@ -75,18 +71,18 @@ pub enum Request<'a> {
 /// The four kinds of request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum RequestKind {
-    /// `A`
+    /// Opcode `A`.
     Acquire,
-    /// `R`
+    /// Opcode `R`.
     Release,
-    /// `S`
+    /// Opcode `S`.
     AcquireSet,
-    /// `G`
+    /// Opcode `G`.
     ReleaseSet,
 }
 
 impl RequestKind {
-    /// All four.
+    /// All request kinds.
     pub const ALL: [RequestKind; 4] = [
         RequestKind::Acquire,
         RequestKind::Release,
@@ -94,7 +90,7 @@ impl RequestKind {
         RequestKind::ReleaseSet,
     ];
 
-    /// The kind's first byte on the wire.
+    /// The opcode on the wire.
     pub const fn opcode(self) -> u8 {
         match self {
             RequestKind::Acquire => b'A',
@@ -104,7 +100,7 @@ impl RequestKind {
         }
     }
 
-    /// The kind with this first byte.
+    /// Decodes an opcode; `None` if unknown.
     pub const fn from_opcode(opcode: u8) -> Option<RequestKind> {
         match opcode {
             b'A' => Some(RequestKind::Acquire),
@@ -115,51 +111,50 @@ impl RequestKind {
         }
     }
 
-    /// Whether it asks for a lock rather than gives one back.
+    /// Whether this is an acquire, as opposed to a release.
     pub const fn is_acquire(self) -> bool {
         matches!(self, RequestKind::Acquire | RequestKind::AcquireSet)
     }
 
-    /// Whether it is about a set of keys.
+    /// Whether the request operates on a key set.
     pub const fn is_set(self) -> bool {
         matches!(self, RequestKind::AcquireSet | RequestKind::ReleaseSet)
     }
 }
 
-/// A well-formed request with a value out of bounds: its answer is E with `code`, and the
-/// connection stays usable.
+/// A well-formed request with an invalid value. It gets an error reply, and the connection stays
+/// open.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Refused {
-    /// The request to answer; never 0.
+    /// The request's id; never 0.
     pub request_id: u64,
-    /// What it was, for counters.
+    /// The request's kind, for metrics.
     pub kind: RequestKind,
-    /// The answer's code.
+    /// The error code to reply with.
     pub code: ErrorCode,
 }
 
-/// What lies at the start of a buffer.
+/// The result of [`parse_request`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Parsed<'a> {
-    /// Not a whole frame yet.
+    /// More bytes are needed.
     Incomplete {
-        /// How many bytes the buffer must hold, counted from its start, before it is worth
-        /// looking again: the header, or once that is there the whole frame. Always more than it
-        /// holds now, never more than [`crate::limits::REQUEST_FRAME_MAX`].
+        /// The buffer length required before parsing again. More than the current length, and at
+        /// most [`crate::limits::REQUEST_FRAME_MAX`].
         need: usize,
     },
-    /// A whole frame.
+    /// A complete frame.
     Frame {
-        /// The request, or the refusal it earned.
+        /// The request, or the reason it is invalid.
         request: Result<Request<'a>, Refused>,
-        /// The frame's length: where the next one starts.
+        /// The frame's length in bytes.
         consumed: usize,
     },
     /// Close the connection.
     Malformed(Malformed),
 }
 
-/// Reads the request at the start of `buf`. Total: never panics, whatever the bytes.
+/// Parses the request at the start of `buf`. Never panics.
 #[inline]
 pub fn parse_request(buf: &[u8]) -> Parsed<'_> {
     let (opcode, body) = match frame::split(buf, body_bounds) {
@@ -167,8 +162,7 @@ pub fn parse_request(buf: &[u8]) -> Parsed<'_> {
         Split::Incomplete { need } => return Parsed::Incomplete { need },
         Split::Malformed(why) => return Parsed::Malformed(why),
     };
-    // `body_bounds` knows exactly the opcodes that `from_opcode` knows, and its minimum holds
-    // the id, so neither arm of this `else` is reached.
+    // The `else` is unreachable: `body_bounds` already checked the opcode and minimum length.
     let (Some(kind), Some((id, rest))) = (RequestKind::from_opcode(opcode), split_u64(body)) else {
         return Parsed::Malformed(Malformed::UnknownOpcode(opcode));
     };
@@ -187,7 +181,7 @@ pub fn parse_request(buf: &[u8]) -> Parsed<'_> {
 }
 
 impl<'a> Request<'a> {
-    /// Its kind.
+    /// The request's kind.
     pub const fn kind(&self) -> RequestKind {
         match self {
             Request::Acquire { .. } => RequestKind::Acquire,
@@ -197,7 +191,7 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Its id.
+    /// The request's id.
     pub const fn request_id(&self) -> u64 {
         match *self {
             Request::Acquire { request_id, .. }
@@ -207,10 +201,10 @@ impl<'a> Request<'a> {
         }
     }
 
-    /// Whether every value is in bounds (the id apart): what a server would say to it.
+    /// Validates every field except the request id.
     ///
     /// # Errors
-    /// The code a server would answer with.
+    /// The error code that a server would reply with.
     pub fn check(&self) -> Result<(), ErrorCode> {
         match *self {
             Request::Acquire { lease_s, key, .. } => {
@@ -229,10 +223,9 @@ impl<'a> Request<'a> {
     /// Appends the frame to `out`.
     ///
     /// # Panics
-    /// If the request id is 0 or [`check`](Request::check) refuses the request: such a frame is
-    /// never worth sending.
+    /// If the request id is 0 or [`check`](Request::check) fails.
     pub fn encode(&self, out: &mut Vec<u8>) {
-        assert_ne!(self.request_id(), 0, "request id 0");
+        assert_ne!(self.request_id(), 0, "request id must not be 0");
         assert_eq!(self.check(), Ok(()), "a value out of bounds in {self:?}");
         let opcode = self.kind().opcode();
         let id = self.request_id().to_be_bytes();
@@ -274,8 +267,8 @@ fn body_bounds(opcode: u8) -> Option<BodyBounds> {
     Some(BodyBounds { min, max })
 }
 
-/// Everything behind the request id. The body is at least its fixed part, so the `else` branches
-/// on lengths are never taken; they name the code of the field that would be missing.
+/// Parses the fields after the request id. The minimum length was already checked, so the `else`
+/// branches are unreachable.
 #[inline]
 fn parse_values(kind: RequestKind, request_id: u64, rest: &[u8]) -> Result<Request<'_>, ErrorCode> {
     if kind.is_acquire() {

@@ -1,4 +1,4 @@
-//! Why a data folder cannot be opened, each reason with its remedy.
+//! Errors from opening a data directory. Each message includes a remedy.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -6,30 +6,31 @@ use std::path::{Path, PathBuf};
 use crate::format::BlockFault;
 use crate::types::Mode;
 
-/// Why a data folder cannot be opened.
+/// An error opening a data directory.
 #[derive(Debug, thiserror::Error)]
 pub enum OpenError {
-    /// Another process has the folder open.
+    /// Another process holds the directory's lock.
     #[error(
-        "{}: in use by another process{}; stop that one first, or give this one a data folder of its own",
+        "{}: in use by another process{}; stop that process or use a different data directory",
         dir.display(), .holder.map(|pid| format!(" (pid {pid})")).unwrap_or_default()
     )]
     Locked {
-        /// The folder.
+        /// The data directory.
         dir: PathBuf,
-        /// The process that wrote itself into the lock file, if readable.
+        /// The PID in the lock file, if readable.
         holder: Option<u32>,
     },
-    /// A write of a process that is gone has not come to its end.
+    /// A write submitted by a previous process has not completed.
     #[error(
-        "{}: a write of an earlier process has still not come to its end on this disk; what is in the log is known only then: see what keeps the disk, then start again",
+        "{}: a write from a previous process is still in flight, so the log cannot be recovered \
+         yet; check why the disk is stalled, then restart",
         file.display()
     )]
     WriteInFlight {
         /// The segment.
         file: PathBuf,
     },
-    /// A file has a version that this program does not read. Nothing in the folder was changed.
+    /// A file has an unsupported format version. No data was changed.
     #[error(
         "{}: format version {found} is not supported (this binary reads version {supported}); \
          start the release that wrote it",
@@ -38,148 +39,162 @@ pub enum OpenError {
     UnsupportedVersion {
         /// The file.
         file: PathBuf,
-        /// The version it has.
+        /// The file's version.
         found: u32,
-        /// The newest.
+        /// The version that this binary reads.
         supported: u32,
     },
-    /// A file is not what its name says.
+    /// A file has the wrong magic number.
     #[error(
-        "{}: not a Ticketing file (its first bytes are wrong); check that the data folder is the right one, and if it is, replace this node",
+        "{}: not a Ticketing file (wrong magic number); check the data directory path, and if it \
+         is correct, replace this node",
         file.display()
     )]
     WrongMagic {
         /// The file.
         file: PathBuf,
     },
-    /// The folder has something in it, but is no data folder.
+    /// The directory is neither empty nor a data directory.
     #[error(
-        "{}: not a Ticketing data folder ({why}); name an empty or absent folder for a new node, or restore the missing file's folder as a whole",
+        "{}: not a Ticketing data directory ({why}); use an empty or new directory for a new \
+         node, or restore the complete directory",
         dir.display()
     )]
     Foreign {
-        /// The folder.
+        /// The data directory.
         dir: PathBuf,
-        /// What was found or missed.
+        /// The unexpected or missing file.
         why: String,
     },
-    /// The folder belongs to a node of the other mode.
+    /// The directory was created for the other mode (single or cluster).
     #[error(
         "{}: {}", dir.display(), match found {
-            Mode::Cluster => "the folder of a cluster's node, opened as a single node; start it with that node's config file, or name another folder",
-            Mode::Single => "the folder of a single node, opened as a cluster's; start it in single mode, or name the folder that `ticketing cluster init` or `cluster add-node` made",
+            Mode::Cluster => "this data directory belongs to a cluster node, not a single node; start with \
+                 that node's config file, or use another directory",
+            Mode::Single => "this data directory belongs to a single node, not a cluster node; start in \
+                 single mode, or use the directory created by `ticketing cluster init` or \
+                 `cluster add-node`",
         }
     )]
     WrongMode {
-        /// The folder.
+        /// The data directory.
         dir: PathBuf,
-        /// Whose it is.
+        /// The mode that the directory was created for.
         found: Mode,
     },
-    /// There is no data folder of a cluster's node.
+    /// A cluster node's data directory is missing or incomplete.
     #[error(
-        "{}: no data folder of a cluster's node, and a start makes none: a node whose folder is lost must not come back under its id; make a new one with `ticketing cluster add-node` and put it in the lost one's place, or correct data_dir",
+        "{}: data directory is missing or not initialized; correct data_dir or, if the data is \
+         lost, replace this node with `ticketing cluster add-node` (a node that lost its data \
+         must not rejoin under its old id)",
         dir.display()
     )]
     NotInitialized {
-        /// The folder.
+        /// The data directory.
         dir: PathBuf,
     },
-    /// The log was kept in memory only, and the machine went down under it.
+    /// The machine crashed while the node ran with memory durability.
     #[error(
-        "{}: the machine went down while this node kept its log in memory only: what it acknowledged is lost, so it must not come back under its id; make a new node with `ticketing cluster add-node` and put it in this one's place",
+        "{}: the machine went down while this node kept its log in memory only, so acknowledged \
+         entries are lost and it must not rejoin under its old id; replace it with `ticketing \
+         cluster add-node`",
         dir.display()
     )]
     MemoryLogLost {
-        /// The folder.
+        /// The data directory.
         dir: PathBuf,
     },
-    /// The node that the folder is of has ended for good ([`crate::retire`]).
+    /// The node was permanently retired by [`crate::retire`].
     #[error(
-        "{}: this folder is not used any more: {why}; replace this node (`ticketing cluster add-node`), and keep or remove the folder (the file `retired` in it says this; without that file it could be started on, which can break the cluster's promises)",
+        "{}: this data directory is retired: {why}; replace this node (`ticketing cluster \
+         add-node`); do not delete the `retired` file to restart it, as that can violate the \
+         cluster's safety guarantees",
         dir.display()
     )]
     Retired {
-        /// The folder.
+        /// The data directory.
         dir: PathBuf,
-        /// The exit code with which the node ended.
+        /// The node's exit code when it was retired.
         code: Option<u8>,
-        /// Why it ended.
+        /// The reason for retiring the node.
         why: String,
     },
-    /// Data that had been acknowledged is damaged.
+    /// Acknowledged data is corrupt.
     #[error(
-        "{}: corrupt at offset {offset}: {why}; this folder can't be trusted any more: keep it for inspection and replace this node",
+        "{}: corrupt at offset {offset}: {why}; keep the data directory for inspection and \
+         replace this node",
         file.display()
     )]
     Corrupt {
         /// The file.
         file: PathBuf,
-        /// Where in it, in bytes.
+        /// The byte offset in the file.
         offset: u64,
-        /// What is wrong there.
+        /// A description of the corruption.
         why: String,
     },
-    /// What was named is no folder, or what should be above it is none.
+    /// The path or one of its parents is not a directory.
     #[error(
-        "{}: not a folder, or below something that is none; name a folder for the data: a new node makes it",
+        "{}: this path or one of its parents is not a directory; specify a directory for the \
+         data (a new node creates it)",
         path.display()
     )]
     NotADirectory {
-        /// What was named.
+        /// The affected path.
         path: PathBuf,
     },
-    /// The folder that the data folder should be made in does not exist.
+    /// The data directory's parent does not exist.
     #[error(
-        "{}: the folder that it should be made in does not exist; make that one first, or correct the path",
+        "{}: parent directory does not exist; create it or correct the path",
         dir.display()
     )]
     NoParent {
-        /// The data folder.
+        /// The data directory.
         dir: PathBuf,
     },
-    /// The process may not read or write there.
+    /// Permission was denied, or the file system is read-only.
     #[error(
-        "{}: {source}; give the user that runs this program read and write access to the data folder and all in it, on a file system mounted read-write",
+        "{}: {source}; give the server's user read and write access to the data directory and \
+         its contents, on a file system mounted read-write",
         path.display()
     )]
     NoAccess {
-        /// The file or folder.
+        /// The affected path.
         path: PathBuf,
-        /// The system's answer.
+        /// The underlying error.
         source: io::Error,
     },
     /// The disk is full.
     #[error(
-        "{}: {source}; free some space on that file system, at least two segments' worth, and start again",
+        "{}: {source}; free some space on that file system (at least two log segments) and restart",
         path.display()
     )]
     NoSpace {
-        /// The file or folder.
+        /// The affected path.
         path: PathBuf,
-        /// The system's answer.
+        /// The underlying error.
         source: io::Error,
     },
-    /// An option is outside its bounds.
+    /// An option is out of range.
     #[error("invalid log option: {why}; change the configuration")]
     BadOption {
-        /// Which, and its bounds.
+        /// The option and its valid range.
         why: String,
     },
-    /// Anything else the system reported.
-    #[error("{}: cannot {action}: {source}; check the disk and the kernel's log, then start again", path.display())]
+    /// Any other I/O error.
+    #[error("{}: cannot {action}: {source}; check the disk and the kernel log, then restart", path.display())]
     Io {
-        /// The file or folder.
+        /// The affected path.
         path: PathBuf,
-        /// What was being done.
+        /// The operation that failed.
         action: &'static str,
-        /// The system's answer.
+        /// The underlying error.
         source: io::Error,
     },
 }
 
 impl OpenError {
-    /// Sorts an I/O error on `path`, which happened while doing `action`.
+    /// Classifies an I/O error by its remedy.
     pub(crate) fn io(path: &Path, action: &'static str, source: io::Error) -> Self {
         let path = path.to_path_buf();
         match source.kind() {
@@ -206,7 +221,7 @@ impl OpenError {
         }
     }
 
-    /// Says which file a header block's fault is in.
+    /// Attaches the file path to a header error.
     pub(crate) fn block(file: &Path, fault: BlockFault) -> Self {
         let file = file.to_path_buf();
         match fault {
@@ -214,7 +229,7 @@ impl OpenError {
             BlockFault::Damaged => Self::Corrupt {
                 file,
                 offset: 0,
-                why: "its first block's checksum is wrong".into(),
+                why: "header checksum mismatch".into(),
             },
             BlockFault::Version { found, kind } => Self::UnsupportedVersion {
                 file,
@@ -230,22 +245,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_systems_answers_are_sorted_by_their_remedy() {
-        let sorted = |kind| OpenError::io(Path::new("/d/log"), "write", io::Error::from(kind));
+    fn classifies_io_errors() {
+        let classify = |kind| OpenError::io(Path::new("/d/log"), "write", io::Error::from(kind));
         for kind in [
             io::ErrorKind::PermissionDenied,
             io::ErrorKind::ReadOnlyFilesystem,
         ] {
-            assert!(matches!(sorted(kind), OpenError::NoAccess { .. }));
+            assert!(matches!(classify(kind), OpenError::NoAccess { .. }));
         }
         for kind in [io::ErrorKind::StorageFull, io::ErrorKind::QuotaExceeded] {
-            let error = sorted(kind);
+            let error = classify(kind);
             assert!(matches!(error, OpenError::NoSpace { .. }));
             assert!(error.to_string().contains("free some space"));
         }
-        let error = sorted(io::ErrorKind::NotADirectory);
+        let error = classify(io::ErrorKind::NotADirectory);
         assert!(matches!(error, OpenError::NotADirectory { .. }));
-        let error = sorted(io::ErrorKind::TimedOut);
+        let error = classify(io::ErrorKind::TimedOut);
         assert!(matches!(error, OpenError::Io { .. }));
         assert!(error.to_string().starts_with("/d/log: cannot write"));
     }

@@ -1,89 +1,87 @@
-//! The byte layouts of every file: segments with their batches and records, identity,
-//! state, and what is remembered of peers.
+//! On-disk layouts of segments, batches, records and the metadata files. No I/O.
 //!
-//! Pure: no I/O. `docs/reference/log-format.md` describes the same layouts for people. All integers are
-//! little-endian, and structures are read where they lie.
+//! All integers are little-endian. See also `docs/reference/log-format.md`.
 
 use bytemuck::{Pod, Zeroable};
 
 use crate::limits::BLOCK_BYTES;
 use crate::types::{ClusterId, Position, SegmentId};
 
-// Headers are reinterpreted in place, so memory order must be file order.
+// Headers are read in place, so the CPU's byte order must match the file's.
 const _: () = assert!(
     cfg!(target_endian = "little"),
     "the log format needs a little-endian machine"
 );
 
-/// A kind of file that begins with a header block: its first bytes, and its versions.
+/// The magic number and format version of one kind of file.
 ///
-/// Each kind has versions of its own, so that a change of one does not keep an older program from all the others. A
-/// change that an older program would take for damage is a new version.
+/// Each kind is versioned separately. Bump the version for any change that an older binary would
+/// mistake for corruption.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct FileKind {
-    /// First bytes.
+    /// The file's first bytes.
     pub magic: [u8; 8],
-    /// The newest version that is read, and the one that is written unless an older one is asked for.
+    /// The only version that this binary reads and writes.
     pub version: u32,
 }
 
-/// A segment file. Version 2: its batches say when they were written.
+/// A segment file.
 pub const SEGMENT: FileKind = FileKind {
     magic: *b"TCKSEG\xff\0",
     version: 2,
 };
 
 /// The identity file.
-pub const IDENTITY: FileKind = FileKind::first(*b"TCKIDN\xff\0");
+pub const IDENTITY: FileKind = FileKind::v1(*b"TCKIDN\xff\0");
 /// Each slot of the state file.
-pub const STATE: FileKind = FileKind::first(*b"TCKSTA\xff\0");
-/// The file of what is remembered of peers.
-pub const PEERS: FileKind = FileKind::first(*b"TCKPRS\xff\0");
+pub const STATE: FileKind = FileKind::v1(*b"TCKSTA\xff\0");
+/// The peers file.
+pub const PEERS: FileKind = FileKind::v1(*b"TCKPRS\xff\0");
 /// The incarnation file.
-pub const INCARNATION: FileKind = FileKind::first(*b"TCKINC\xff\0");
-/// A snapshot file. Nodes send each other these files as they are: of a new version none may be written before every
-/// node of the cluster reads it.
-pub const SNAPSHOT: FileKind = FileKind::first(*b"TCKSNP\xff\0");
+pub const INCARNATION: FileKind = FileKind::v1(*b"TCKINC\xff\0");
+/// A snapshot file. Nodes exchange these unchanged, so a new version may be written only once every
+/// node can read it.
+pub const SNAPSHOT: FileKind = FileKind::v1(*b"TCKSNP\xff\0");
 
 impl FileKind {
-    /// A kind of which there is one version so far.
-    const fn first(magic: [u8; 8]) -> Self {
+    const fn v1(magic: [u8; 8]) -> Self {
         Self { magic, version: 1 }
     }
 }
 
-/// First bytes of a batch. The 0xff cannot occur in UTF-8, so no key can imitate it.
+/// The magic number of a batch. 0xff cannot occur in UTF-8, so a key cannot imitate it.
 pub const BATCH_MAGIC: [u8; 8] = *b"TCKBAT\xff\0";
 
-/// Bytes of a batch's header.
+/// Size of a batch header.
 pub const BATCH_HEADER_BYTES: usize = size_of::<BatchHeader>();
-/// Bytes of a record's header; its payload follows, padded to 8 bytes.
+/// Size of a record header. The payload follows, padded to 8 bytes.
 pub const RECORD_HEADER_BYTES: usize = size_of::<RecordHeader>();
-/// Bytes of the trailer, which ends a batch's last block.
+/// Size of the trailer at the end of a batch's last block.
 pub const TRAILER_BYTES: usize = 8;
-/// Records and their payloads start on multiples of this.
+/// Alignment of records and payloads, in bytes.
 pub const RECORD_ALIGN: usize = 8;
 
-/// In [`BatchHeader::flags`]: no records, only the synced position.
+/// Flags a sync mark: an empty batch that only records the synced position.
 pub const FLAG_MARK: u32 = 1;
-/// In [`BatchHeader::flags`], with [`FLAG_MARK`]: the writer stopped in good order behind this.
+/// Flags the last sync mark of a graceful shutdown. Set together with [`FLAG_MARK`].
 pub const FLAG_CLEAN_STOP: u32 = 2;
 
-/// The header of a segment file, in its first block; the block's rest is zero.
+/// The header in a segment's first block, zero-padded.
 #[derive(Debug, Clone, Copy, Pod, Zeroable)]
 #[repr(C)]
 pub struct SegmentHeader {
-    /// That of [`SEGMENT`].
+    /// The magic number.
     pub magic: [u8; 8],
-    /// One of those of [`SEGMENT`].
+    /// The format version.
     pub version: u32,
     /// See [`seal_block`].
     pub crc: u32,
-    /// The log's cluster.
+    /// The cluster id.
     pub cluster_id: [u8; 16],
-    /// Which use of the file this is.
+    /// See [`SegmentId`].
     pub segment_id: u32,
-    /// The use whose bytes may still lie in the file; 0 when it was zero-filled.
+    /// The file's previous segment id if it was recycled and may hold stale bytes; 0 if
+    /// zero-filled.
     pub recycled_from: u32,
     /// Size of the whole file.
     pub segment_bytes: u32,
@@ -97,27 +95,25 @@ pub struct SegmentHeader {
 pub struct BatchHeader {
     /// [`BATCH_MAGIC`].
     pub magic: [u8; 8],
-    /// CRC32C of the whole padded batch but this field, seeded by [`crc_seed`].
+    /// CRC32C of the padded batch excluding this field, seeded by [`crc_seed`].
     pub crc: u32,
-    /// The `crc` of the batch before; 0 in a log's first.
+    /// The previous batch's `crc`; 0 in the log's first batch.
     pub previous_crc: u32,
-    /// Where the batch stands: use number and offset.
+    /// The batch's own position: segment id and offset.
     pub position: u64,
-    /// Everything before this position was known synced when the batch was written.
+    /// The log was synced up to this position when the batch was written.
     pub synced: u64,
-    /// Index of the first entry here, or of the next to come when there is none.
+    /// The first entry's index, or the log's next index if there are no entries.
     pub first_index: u64,
-    /// Bytes of the records.
+    /// Total size of the records.
     pub body_bytes: u32,
-    /// How many records.
+    /// The number of records.
     pub records: u32,
-    /// How many of them are entries, which take an index each.
+    /// The number of records that are log entries.
     pub entries: u32,
     /// [`FLAG_MARK`], [`FLAG_CLEAN_STOP`]; other bits are zero.
     pub flags: u32,
-    /// When it was written, in milliseconds since 1970 by the writer's wall clock: for people alone, who may not
-    /// trust it further than that clock. 0 where nobody said, as in every segment of a version before
-    /// [`TIMES_SINCE`].
+    /// Wall-clock write time in Unix milliseconds, or 0 if not set. Informational only.
     pub written_unix_ms: u64,
 }
 
@@ -125,7 +121,7 @@ pub struct BatchHeader {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 #[repr(C)]
 pub struct RecordHeader {
-    /// Bytes of the payload, without padding.
+    /// Payload size without padding.
     pub payload_bytes: u32,
     /// A [`RecordKind`] as a number.
     pub kind: u8,
@@ -137,26 +133,26 @@ pub struct RecordHeader {
     pub index: u64,
 }
 
-/// What a record is.
+/// The type of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u8)]
 pub enum RecordKind {
-    /// Entry: nothing but its term, written by a new leader.
+    /// The empty entry that a new leader appends.
     Noop = 1,
-    /// Entry: the payload is the state machine's.
+    /// An entry holding a state machine command.
     Command = 2,
-    /// Entry: the payload is a configuration of the cluster ([`crate::raft::Config::encode`]).
+    /// An entry holding a cluster configuration ([`crate::raft::Config::encode`]).
     Config = 3,
-    /// Drops the entries from `index` on; `term` is that of the entry before them.
+    /// Drops the entries from `index` on. `term` is the preceding entry's term.
     Truncate = 16,
-    /// Drops everything; the log goes on behind `index`, whose entry had `term`.
+    /// Drops all entries; the log continues after the entry at `index` and `term`.
     Reset = 17,
-    /// No entries from the next index up to, not including, `index`; `term` is the last entry's.
+    /// Skips ahead so that the next entry gets `index`. `term` is the last entry's term.
     Gap = 18,
 }
 
 impl RecordKind {
-    /// The kind with that number, or `None` when this version knows none.
+    /// Decodes a record kind; `None` if unknown.
     #[must_use]
     pub const fn from_u8(kind: u8) -> Option<Self> {
         match kind {
@@ -170,46 +166,46 @@ impl RecordKind {
         }
     }
 
-    /// Whether such a record takes an index of its own.
+    /// Whether the record is a log entry, as opposed to a control record.
     #[must_use]
     pub const fn is_entry(self) -> bool {
         matches!(self, Self::Noop | Self::Command | Self::Config)
     }
 }
 
-/// The incarnation file, one block; what is behind it is zero.
+/// The incarnation file: one zero-padded block.
 #[derive(Debug, Clone, Copy, Pod, Zeroable)]
 #[repr(C)]
 pub struct IncarnationLayout {
-    /// That of [`INCARNATION`].
+    /// The magic number.
     pub magic: [u8; 8],
-    /// One of those of [`INCARNATION`].
+    /// The format version.
     pub version: u32,
     /// See [`seal_block`].
     pub crc: u32,
-    /// Whose it is.
+    /// The id of the node that owns the file.
     pub node_id: [u8; 16],
     /// 128 random bits.
     pub incarnation: [u8; 16],
 }
 
-/// The identity file, one block; what is behind it is zero.
+/// The identity file: one zero-padded block.
 #[derive(Debug, Clone, Copy, Pod, Zeroable)]
 #[repr(C)]
 pub struct IdentityLayout {
-    /// That of [`IDENTITY`].
+    /// The magic number.
     pub magic: [u8; 8],
-    /// One of those of [`IDENTITY`].
+    /// The format version.
     pub version: u32,
     /// See [`seal_block`].
     pub crc: u32,
-    /// The cluster.
+    /// The cluster id.
     pub cluster_id: [u8; 16],
-    /// This member of it.
+    /// The id of the node that owns the file.
     pub node_id: [u8; 16],
-    /// The index of the first entry the log could hold when the folder was created.
+    /// The log's first index when the directory was created.
     pub first_index: u64,
-    /// When the folder was created, by its machine's clock.
+    /// The creation time in Unix seconds.
     pub created_unix_s: u64,
     /// 1 single, 2 cluster.
     pub mode: u32,
@@ -217,141 +213,142 @@ pub struct IdentityLayout {
     pub reserved: u32,
 }
 
-/// One slot of the state file; the block's rest is zero.
+/// One slot of the state file: a zero-padded block.
 #[derive(Debug, Clone, Copy, Pod, Zeroable)]
 #[repr(C)]
 pub struct StateLayout {
-    /// That of [`STATE`].
+    /// The magic number.
     pub magic: [u8; 8],
-    /// One of those of [`STATE`].
+    /// The format version.
     pub version: u32,
     /// See [`seal_block`].
     pub crc: u32,
-    /// Grows with every write; the valid slot with the larger one counts.
+    /// Incremented on every write. The valid slot with the higher value is current.
     pub sequence: u64,
     /// Current term.
     pub term: u64,
-    /// Whom this node voted for, if `has_vote`.
+    /// The candidate this node voted for, if `has_vote` is 1.
     pub voted_for: [u8; 16],
-    /// The kernel's boot id when the log was last known good.
+    /// The kernel's boot id at the last successful recovery.
     pub boot_id: [u8; 16],
-    /// Every index issued under `memory` is below this; 0 before the first such run.
+    /// Exclusive upper bound on indexes issued under memory durability; 0 if never used.
     pub ceiling: u64,
-    /// The log goes on at this index or above.
+    /// Lower bound on the log's next index.
     pub next_index_floor: u64,
-    /// How often the folder was opened for writing.
+    /// The number of times the directory was opened for writing.
     pub starts: u64,
     /// 1 or 0.
     pub has_vote: u8,
-    /// 1 sync, 2 memory: of the run that wrote this.
+    /// The last run's durability: 1 sync, 2 memory.
     pub durability: u8,
-    /// 1 when the run that wrote this stopped in good order.
+    /// 1 if the last run shut down gracefully.
     pub clean_stop: u8,
     /// Zero.
     pub reserved: [u8; 5],
 }
 
-/// The header of the file of what is remembered of peers, in its first block; the block's rest is
-/// zero, and the body follows: the records, then the ids of those that left.
+/// The peers file's zero-padded header block. The body follows: peer records, then the ids of
+/// removed nodes.
 #[derive(Debug, Clone, Copy, Pod, Zeroable)]
 #[repr(C)]
 pub struct PeersLayout {
-    /// That of [`PEERS`].
+    /// The magic number.
     pub magic: [u8; 8],
-    /// One of those of [`PEERS`].
+    /// The format version.
     pub version: u32,
     /// See [`seal_block`].
     pub crc: u32,
-    /// The cluster.
+    /// The cluster id.
     pub cluster_id: [u8; 16],
-    /// Who remembers.
+    /// The id of the node that owns the file.
     pub node_id: [u8; 16],
-    /// How many [`PeerRecord`]s the body has.
+    /// The number of [`PeerRecord`]s in the body.
     pub records: u32,
-    /// How many ids of nodes that left.
-    pub left: u32,
+    /// The number of removed node ids in the body.
+    pub removed: u32,
     /// CRC32C of the body.
     pub body_crc: u32,
     /// Zero.
     pub reserved: u32,
 }
 
-/// What is remembered of one node.
+/// The stored history of one peer.
 #[derive(Debug, Clone, Copy, Pod, Zeroable)]
 #[repr(C)]
 pub struct PeerRecord {
-    /// The node.
+    /// The peer's node id.
     pub node_id: [u8; 16],
-    /// Its folder.
+    /// The incarnation of the peer's data directory.
     pub incarnation: [u8; 16],
-    /// The last process seen.
+    /// The last process id seen.
     pub process: [u8; 16],
     /// The largest start counter seen.
     pub starts: u64,
-    /// The newest term in which it acknowledged entries.
+    /// The latest term in which the peer acknowledged entries.
     pub acknowledged_term: u64,
-    /// The last of them.
+    /// The highest index acknowledged in that term.
     pub acknowledged_index: u64,
-    /// The largest index that it acknowledged and that is known committed.
+    /// The highest acknowledged index known to be committed.
     pub committed: u64,
 }
 
-/// What the checksum of every batch in that use of a segment starts from.
+/// The checksum seed for a segment's batches. Including the segment id invalidates stale batches in
+/// a recycled file.
 #[must_use]
 pub fn crc_seed(cluster_id: ClusterId, segment_id: SegmentId) -> u32 {
     crc32c::crc32c_append(crc32c::crc32c(&cluster_id.0), &segment_id.0.to_le_bytes())
 }
 
-/// The checksum of a whole padded batch, leaving out the field that holds it.
+/// The checksum of a padded batch, excluding its `crc` field.
 ///
 /// # Panics
-/// When `batch` is shorter than a header.
+/// If `batch` is shorter than a header.
 #[must_use]
 pub fn batch_crc(seed: u32, batch: &[u8]) -> u32 {
     let crc = crc32c::crc32c_append(seed, &batch[..8]);
     crc32c::crc32c_append(crc, &batch[12..])
 }
 
-/// What the last 8 bytes of a batch hold: the complement of its position, whose lowest byte
-/// (0xff, as positions of batches are multiples of a block) cannot occur in UTF-8.
+/// A batch's last 8 bytes: the complement of its position. Positions are block-aligned, so the low
+/// byte is 0xff, which cannot occur in a UTF-8 key.
 #[must_use]
 pub const fn trailer(position: Position) -> u64 {
     !position.as_u64()
 }
 
-/// The bytes a batch takes with a body of that many: header, body and trailer, in whole blocks.
+/// A batch's size on disk: header, body and trailer, rounded up to whole blocks.
 #[must_use]
 pub const fn padded_batch_bytes(body_bytes: usize) -> usize {
     (BATCH_HEADER_BYTES + body_bytes + TRAILER_BYTES).next_multiple_of(BLOCK_BYTES)
 }
 
-/// The bytes a record takes with a payload of that many.
+/// A record's size on disk, including header and padding.
 #[must_use]
 pub const fn padded_record_bytes(payload_bytes: usize) -> usize {
     RECORD_HEADER_BYTES + payload_bytes.next_multiple_of(RECORD_ALIGN)
 }
 
-/// Why a header block cannot be used.
+/// An invalid header block.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum BlockFault {
-    /// It does not begin with the magic, or is shorter than a block.
+    /// The block is too short or has the wrong magic number.
     WrongMagic,
-    /// Its checksum is wrong.
+    /// The checksum does not match.
     Damaged,
-    /// It is whole, and of a version that this program does not read.
+    /// The block is intact but has an unsupported version.
     Version {
-        /// The one that it has.
+        /// The version in the block.
         found: u32,
-        /// Whose versions these are.
+        /// The expected file kind and version.
         kind: FileKind,
     },
 }
 
-/// A block that begins with a structure and is zero behind it, with its checksum filled in.
+/// Zero-pads a header to one block and fills in its checksum.
 ///
-/// In every such block, of every version, bytes 0 to 8 are the magic, 8 to 12 the version, and 12
-/// to 16 the CRC32C of the whole block with these four bytes zero; so damage is told from a later
-/// version without knowing that version's layout.
+/// In every version, bytes 0..8 are the magic, 8..12 the version, and 12..16 the CRC32C of the
+/// block with that field zeroed. A reader can therefore distinguish corruption from an unknown
+/// version.
 #[must_use]
 pub fn seal_block<T: Pod>(layout: &T) -> Vec<u8> {
     let bytes = bytemuck::bytes_of(layout);
@@ -362,17 +359,17 @@ pub fn seal_block<T: Pod>(layout: &T) -> Vec<u8> {
     block
 }
 
-/// Checks the block at the start of `bytes` and reads the structure in it.
+/// Validates and decodes the header block at the start of `bytes`.
 ///
 /// # Errors
-/// The [`BlockFault`].
+/// If the magic, checksum or version is wrong.
 pub fn open_block<T: Pod>(bytes: &[u8], kind: &FileKind) -> Result<T, BlockFault> {
-    let block = judge_block(bytes, kind)?;
+    let block = validate_block(bytes, kind)?;
     read(block).ok_or(BlockFault::WrongMagic)
 }
 
-/// Checks the block at the start of `bytes`, and gives it.
-pub(crate) fn judge_block<'a>(bytes: &'a [u8], kind: &FileKind) -> Result<&'a [u8], BlockFault> {
+/// Validates and returns the header block at the start of `bytes`.
+pub(crate) fn validate_block<'a>(bytes: &'a [u8], kind: &FileKind) -> Result<&'a [u8], BlockFault> {
     let block = bytes.get(..BLOCK_BYTES).ok_or(BlockFault::WrongMagic)?;
     if block[..8] != kind.magic {
         return Err(BlockFault::WrongMagic);
@@ -393,7 +390,7 @@ fn block_crc(block: &[u8]) -> u32 {
     crc32c::crc32c_append(crc, &block[16..])
 }
 
-/// Reads a structure from the start of `bytes`, whatever their alignment; `None` when too short.
+/// Reads a possibly unaligned struct from the start of `bytes`; `None` if too short.
 #[must_use]
 pub fn read<T: Pod>(bytes: &[u8]) -> Option<T> {
     bytes

@@ -1,14 +1,12 @@
-//! Ticketing's Raft core and its durable log.
+//! Ticketing's Raft core and write-ahead log. Neither depends on locks, sockets or an executor.
 //!
-//! Two halves that know nothing of each other's inside, nor of locks, sockets or executors.
+//! The **log** ([`DataDir`], [`Log`]) stores opaque entries in preallocated segment files. It
+//! prepares each write; the caller performs and syncs it, or uses [`blocking`]. Entries are read in
+//! place through a memory mapping.
 //!
-//! The **log** ([`DataDir`], [`Log`]) keeps entries with opaque payloads in preallocated segments.
-//! It only plans appends; the caller writes and syncs them (or lets [`blocking`] do so), and reads
-//! entries in place from a mapping.
-//!
-//! The **core** ([`raft::Core`]) decides, and touches nothing: `step(input) -> outputs`. It deals
-//! in indexes, terms and counts, never in payloads. Its caller does what the outputs say, in
-//! order, and reports back what is persisted:
+//! The **core** ([`raft::Core`]) is a pure state machine, `step(input) -> outputs`, that works with
+//! indexes, terms and counts but never payloads. The caller executes the outputs in order and
+//! reports completed writes:
 //!
 //! ```
 //! use ticketing_raftlog::raft::{AppendKind, Core, Epoch, Input, Output, Start};
@@ -32,12 +30,12 @@
 //!     core.step(input, &mut outputs);
 //!     for output in outputs.drain(..) {
 //!         match output {
-//!             // Persist before anything that follows from it.
+//!             // The hard state must be durable before later appends.
 //!             Output::PersistHardState(hard) => {
 //!                 node.store.write(&hard)?;
 //!                 inputs.push(Input::HardStatePersisted(hard));
 //!             }
-//!             // Here the payloads join in: the core only says how many.
+//!             // The core gives only a count; the caller supplies the payloads.
 //!             Output::Append { first, count, term, kind, .. } => {
 //!                 let mut batch = node.log.begin(std::mem::take(&mut buffer));
 //!                 assert_eq!(batch.next_index(), first);
@@ -47,18 +45,18 @@
 //!                         AppendKind::Commands => {
 //!                             batch.push(EntryKind::Command, term, commands.remove(0))
 //!                         }
-//!                         AppendKind::Config(_) => unreachable!("a single node has no members"),
+//!                         AppendKind::Config(_) => unreachable!("no membership changes here"),
 //!                     };
 //!                     pushed.expect("two commands fit a batch");
 //!                 }
-//!                 let write = node.log.finish(batch).expect("a new segment has room");
+//!                 let write = node.log.finish(batch).expect("fits in a new segment");
 //!                 let up_to = write.last_index;
 //!                 buffer = blocking::append(&mut node.log, write)?;
 //!                 inputs.push(Input::Persisted { epoch: Epoch(0), up_to });
 //!             }
-//!             // Apply what is committed, in log order, reading it in place.
+//!             // Apply the committed entries in log order.
 //!             Output::Commit { up_to } => {
-//!                 let location = node.log.locate(up_to).expect("it was written");
+//!                 let location = node.log.locate(up_to).expect("the entry was written");
 //!                 committed.extend(location.entries().map(|(_, entry)| entry.payload.to_vec()));
 //!             }
 //!             Output::RoleChanged { role, .. } => {
@@ -66,7 +64,7 @@
 //!                     inputs.push(Input::Propose { count: 2, bytes: 11 });
 //!                 }
 //!             }
-//!             // In a cluster there is more: messages to send, a log to truncate, snapshots.
+//!             // A cluster also sends messages, truncates the log and installs snapshots.
 //!             other => unreachable!("{other:?} from a single node"),
 //!         }
 //!     }
@@ -75,7 +73,7 @@
 //! # Ok::<(), Box<dyn std::error::Error>>(())
 //! ```
 //!
-//! `docs/reference/log-format.md` has every byte of the files, and recovery's rules.
+//! `docs/reference/log-format.md` specifies the file formats and recovery rules.
 
 pub mod format;
 pub mod limits;

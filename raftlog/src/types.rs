@@ -1,4 +1,4 @@
-//! Newtypes for what must not be mixed up.
+//! Ids, indexes and other basic types.
 
 use std::fmt;
 
@@ -6,7 +6,7 @@ use std::fmt;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Term(pub u64);
 
-/// The place of an entry in the log; an entry's index is its fencing token.
+/// The index of a log entry. A grant's index is its fencing token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct LogIndex(pub u64);
 
@@ -23,68 +23,65 @@ impl LogIndex {
         Self(self.0.saturating_sub(1))
     }
 
-    /// The index `count` places further.
+    /// This index plus `count`.
     ///
     /// # Panics
-    /// When that is beyond [`crate::limits::MAX_INDEX`], two centuries of tokens away.
+    /// If the result exceeds [`crate::limits::MAX_INDEX`], which is about two centuries away.
     #[must_use]
     pub fn plus(self, count: u64) -> Self {
         let index = self.0.saturating_add(count);
         assert!(
             index <= crate::limits::MAX_INDEX,
-            "log indexes are used up at {}",
+            "log indexes exhausted at {}",
             self.0
         );
         Self(index)
     }
 }
 
-/// One incarnation of a cluster's member: 128 random bits, never reused.
+/// A cluster member's id: 128 random bits, never reused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct NodeId(pub [u8; 16]);
 
-/// A cluster's identity, 128 random bits. A single node has one of its own.
+/// A cluster's id: 128 random bits. A single node has its own.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ClusterId(pub [u8; 16]);
 
-/// What the kernel calls this boot of the machine (`/proc/sys/kernel/random/boot_id`), as bytes.
+/// The kernel's boot id (`/proc/sys/kernel/random/boot_id`).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct BootId(pub [u8; 16]);
 
-/// Which use of a segment file: grows by one each time a segment is put to use, for the whole
-/// life of the log, so that bytes left over from an earlier use are told apart.
+/// A segment's sequence number. A recycled file gets a new id, which invalidates its old contents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct SegmentId(pub u32);
 
-/// A byte position in the log: the segment's use number, then the offset in its file.
-///
-/// Positions compare in the order in which the log was written.
+/// A byte position in the log: segment id and file offset. Positions sort in write order.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Position(u64);
 
 impl Position {
-    /// Before everything.
+    /// Sorts before every real position.
     pub const ZERO: Self = Self(0);
 
-    /// The position `offset` bytes into the segment with that use number.
+    /// The position `offset` bytes into a segment.
     #[must_use]
     pub const fn new(segment_id: SegmentId, offset: u32) -> Self {
         Self((segment_id.0 as u64) << 32 | offset as u64)
     }
 
-    /// As stored: the use number in the upper half, the offset in the lower.
+    /// Decodes the on-disk form. See [`Position::as_u64`].
     #[must_use]
     pub const fn from_u64(raw: u64) -> Self {
         Self(raw)
     }
 
-    /// As stored: the use number in the upper half, the offset in the lower.
+    /// The on-disk form: segment id in the high 32 bits, offset in the low 32 bits.
     #[must_use]
     pub const fn as_u64(self) -> u64 {
         self.0
     }
 
-    /// The segment's use number.
+    /// The segment id.
     #[must_use]
     pub const fn segment_id(self) -> SegmentId {
         SegmentId((self.0 >> 32) as u32)
@@ -97,29 +94,29 @@ impl Position {
     }
 }
 
-/// Term and vote: what a node must never forget.
+/// Raft's persistent state: current term and vote.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct HardState {
     /// The latest term this node has seen.
     pub term: Term,
-    /// Whom it voted for in that term.
+    /// The candidate this node voted for in that term.
     pub voted_for: Option<NodeId>,
 }
 
 /// When an appended entry counts as persisted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Durability {
-    /// Once it is synced to the disk.
+    /// After the entry is synced to disk.
     #[default]
     Sync,
-    /// Once it is in the kernel's page cache: it survives the process, not the machine.
+    /// After the entry is in the page cache. It survives a process crash but not a machine crash.
     Memory,
 }
 
-/// How a node takes part.
+/// Whether a node runs alone or in a cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Mode {
-    /// One node alone.
+    /// A standalone node.
     Single,
     /// One of 3 or 5 voters, or a learner.
     Cluster,
@@ -141,7 +138,6 @@ macro_rules! hex_id {
     };
 }
 
-/// 32 lower-case hex digits, as they are printed.
 fn parse_id(text: &str) -> Option<[u8; 16]> {
     let is_digit = |c: char| matches!(c, '0'..='9' | 'a'..='f');
     if text.len() != 32 || !text.chars().all(is_digit) {
@@ -220,8 +216,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn boot_ids_are_read_from_the_kernels_text() {
-        let id = BootId::parse("0f1e2d3c-4b5a-6978-8796-a5b4c3d2e1f0\n").expect("valid");
+    fn parses_boot_id() {
+        let id = BootId::parse("0f1e2d3c-4b5a-6978-8796-a5b4c3d2e1f0\n").unwrap();
         assert_eq!(id.to_string(), "0f1e2d3c4b5a69788796a5b4c3d2e1f0");
         assert_eq!(BootId::parse("0f1e2d3c-4b5a-6978-8796-a5b4c3d2e1f"), None);
         assert_eq!(BootId::parse("0f1e2d3c-4b5a-6978-8796-a5b4c3d2e1f00"), None);
@@ -229,7 +225,7 @@ mod tests {
     }
 
     #[test]
-    fn positions_order_by_use_then_offset() {
+    fn positions_order_by_segment_then_offset() {
         let a = Position::new(SegmentId(1), u32::MAX);
         let b = Position::new(SegmentId(2), 0);
         assert!(Position::ZERO < a && a < b);
@@ -238,7 +234,7 @@ mod tests {
     }
 
     #[test]
-    fn the_last_index_is_reached_and_not_passed() {
+    fn log_index_is_bounded() {
         let last = LogIndex(crate::limits::MAX_INDEX);
         assert_eq!(last.previous().next(), last);
         assert!(std::panic::catch_unwind(|| last.next()).is_err());

@@ -1,4 +1,4 @@
-//! Where nodes listen for each other, as one of them knows it.
+//! The list of peer addresses that nodes exchange.
 
 use super::body::NODE_ID_LEN;
 use super::wire::Reader;
@@ -8,20 +8,20 @@ const IP_LEN: usize = 16;
 /// Bytes of one entry: node id, IPv6 address (an IPv4 one as `::ffff:a.b.c.d`), port u16, 6 zeros.
 pub const ENTRY_LEN: usize = NODE_ID_LEN + IP_LEN + 2 + 6;
 
-/// Where a node listens.
+/// A node's peer address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Address {
-    /// The octets of its IPv6 address, or of its IPv4 address mapped into one; all zero: any of its own.
+    /// An IPv6 or IPv4-mapped address. All zeros means that the node listens on every interface.
     pub ip: [u8; IP_LEN],
     /// The port; not 0.
     pub port: u16,
 }
 
-/// Nodes with the addresses that they listen on, encoded: at most [`PEER_ADDRESSES_MAX`].
+/// An encoded list of up to [`PEER_ADDRESSES_MAX`] node ids and addresses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Addresses<'a>(&'a [u8]);
 
-/// The encoding of a list, to make [`Addresses`] of.
+/// A builder for [`Addresses`].
 #[derive(Clone, Debug, Default)]
 pub struct AddressesBuffer(Vec<u8>);
 
@@ -38,7 +38,7 @@ impl AddressesBuffer {
         true
     }
 
-    /// The list.
+    /// Borrows the encoded list.
     #[must_use]
     pub fn addresses(&self) -> Addresses<'_> {
         Addresses(&self.0)
@@ -51,10 +51,10 @@ impl<'a> Addresses<'a> {
         if !bytes.len().is_multiple_of(ENTRY_LEN) || bytes.len() > PEER_ADDRESSES_MAX * ENTRY_LEN {
             return None;
         }
-        let all_sound = bytes
+        let all_valid = bytes
             .chunks_exact(ENTRY_LEN)
             .all(|entry| read_entry(entry).is_some());
-        all_sound.then_some(Self(bytes))
+        all_valid.then_some(Self(bytes))
     }
 
     pub(super) fn bytes(&self) -> &'a [u8] {

@@ -1,4 +1,4 @@
-//! What a frame says, by its kind. Fields lie one after the other, without padding.
+//! Peer message bodies. Fields are packed without implicit padding.
 
 use super::addresses::Addresses;
 use super::frame::Malformed;
@@ -8,10 +8,10 @@ use crate::limits::{
 };
 use crate::validate_key;
 
-/// Bytes of a NodeId.
+/// Size of a node id, in bytes.
 pub const NODE_ID_LEN: usize = 16;
 
-/// An entry's place: term u64, index u64.
+/// Identifies a log entry. Layout: term u64, index u64.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct EntryId {
     /// The term.
@@ -20,192 +20,191 @@ pub struct EntryId {
     pub index: u64,
 }
 
-/// What entries are: 0 no-op, 1 commands, 2 one configuration.
+/// The type of the entries in a [`Run`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
 pub enum Kind {
     /// The first entry of a leader's term.
     Noop = 0,
-    /// Commands of the lock tables.
+    /// Lock table commands.
     Commands = 1,
     /// A configuration of the cluster.
     Config = 2,
 }
 
-/// Consecutive entries of one term and one kind: term u64, count u32, kind u8, three zeros, then
-/// the records as they lie in the log.
+/// Consecutive entries of one term and kind. Layout: term u64, count u32, kind u8, three zero
+/// bytes, records.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Run<'a> {
-    /// Their term.
+    /// The entries' term.
     pub term: u64,
-    /// How many; none only probes.
+    /// The number of entries; 0 for a probe.
     pub count: u32,
-    /// What they are.
+    /// The type of the entries in a [`Run`].
     pub kind: Kind,
-    /// Their records, one behind the other; judged by whoever knows the log's format.
+    /// The records in log format. The receiver must validate them.
     pub records: &'a [u8],
 }
 
 /// A snapshot's identity: last entry (16 bytes), size u64, checksum u64.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SnapshotId {
-    /// The last entry it stands for.
+    /// The last included entry.
     pub last: EntryId,
     /// The file's size in bytes.
     pub bytes: u64,
-    /// Tells two files of one index apart.
+    /// Distinguishes snapshot files with the same index.
     pub id: u64,
 }
 
-/// What a node tells its leader of itself: one byte, bit 0 room on its disk, bit 1 fit to lead.
+/// A follower's status. Layout: one byte, with `has_space` in bit 0 and `fit_to_lead` in bit 1.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Report {
-    /// Its disk has room.
+    /// Whether the node has free disk space.
     pub has_space: bool,
-    /// Leadership may be handed to it.
+    /// Whether the node can accept a leadership transfer.
     pub fit_to_lead: bool,
 }
 
 macro_rules! kinds {
     ($($name:ident = $value:literal),+ $(,)?) => {
         mod kind { $(pub(super) const $name: u8 = $value;)+ }
-        /// Every kind there is.
+        /// All valid message kinds.
         pub const KINDS: &[u8] = &[$($value),+];
     };
 }
 
 kinds! {
     PRE_VOTE = 1,
-    PRE_VOTE_ANSWER = 2,
+    PRE_VOTE_REPLY = 2,
     VOTE = 3,
-    VOTE_ANSWER = 4,
+    VOTE_REPLY = 4,
     APPEND = 5,
     MATCHED = 6,
     CONFLICT = 7,
     HEARTBEAT = 8,
-    HEARTBEAT_ANSWER = 9,
+    HEARTBEAT_REPLY = 9,
     SNAPSHOT_CHUNK = 10,
-    SNAPSHOT_ANSWER = 11,
+    SNAPSHOT_REPLY = 11,
     TIMEOUT_NOW = 12,
-    DO_YOU_LEAD = 13,
+    LEADER_PROBE = 13,
     NOT_LEADING = 14,
-    TERM_OVER = 15,
+    STALE_TERM = 15,
     NEEDS_SNAPSHOT = 16,
     RELEASE = 32,
-    RELEASE_ANSWER = 33,
+    RELEASE_REPLY = 33,
     STATE_HASH = 34,
     READY = 35,
     ALIVE = 36,
     ADDRESSES = 37,
 }
 
-/// What a frame says.
+/// The body of a peer frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Body<'a> {
-    /// Kind 1. Would you vote for me? `last`: the sender's last entry.
+    /// Kind 1: PreVote request.
     PreVote {
         /// The sender's last entry.
         last: EntryId,
     },
-    /// Kind 2: The answer: one byte, 0 or 1.
+    /// Kind 2: PreVote reply. Layout: one byte, 0 or 1.
     PreVoteReply {
-        /// It would.
+        /// Whether the pre-vote is granted.
         granted: bool,
     },
-    /// Kind 3: RequestVote: last entry, then one byte: the leader asked for this.
+    /// Kind 3: RequestVote. Layout: last entry, transfer flag u8.
     Vote {
         /// The sender's last entry.
         last: EntryId,
-        /// A leadership transfer.
+        /// Whether a leadership transfer triggered the election.
         transfer: bool,
     },
-    /// Kind 4: The answer: one byte, 0 or 1.
+    /// Kind 4: RequestVote reply. Layout: one byte, 0 or 1.
     VoteReply {
-        /// The vote is given.
+        /// Whether the vote is granted.
         granted: bool,
     },
-    /// Kind 5: AppendEntries: previous entry, commit index u64, then the run.
+    /// Kind 5: AppendEntries. Layout: previous entry, commit index u64, run.
     Append {
-        /// The entry before the first.
+        /// The entry preceding `run`.
         previous: EntryId,
         /// The sender's commit index.
         commit: u64,
         /// The entries.
         run: Run<'a>,
     },
-    /// Kind 6: The log is the leader's up to this index (u64), and persisted.
+    /// Kind 6: AppendEntries succeeded. Layout: index u64.
     Matched {
-        /// The index.
+        /// The sender has persisted the leader's log through this index.
         up_to: u64,
     },
-    /// Kind 7: Another entry, or none, at an append's `previous`: its index u64, then the hint.
+    /// Kind 7: AppendEntries failed its consistency check. Layout: index u64, hint.
     Conflict {
-        /// That append's previous index.
+        /// The rejected append's previous index.
         refused: u64,
-        /// The last entry that may be the leader's.
+        /// The sender's last entry that could match the leader's log.
         hint: EntryId,
     },
-    /// Kind 8: Round u64, commit index u64, rank u8.
+    /// Kind 8: heartbeat. Layout: round u64, commit index u64, rank u8.
     Heartbeat {
-        /// Which round.
+        /// The heartbeat round number.
         round: u64,
-        /// What of the receiver's log is committed.
+        /// The commit index, capped at the receiver's match index.
         commit: u64,
-        /// The receiver's place by how much of the log it has.
+        /// The receiver's rank by match index; 0 is the most up to date.
         rank: u8,
     },
-    /// Kind 9: Round u64, received index u64, report u8.
+    /// Kind 9: heartbeat reply. Layout: round u64, received index u64, report u8.
     HeartbeatReply {
         /// The heartbeat's round.
         round: u64,
-        /// How far the sender's log is the leader's.
+        /// The last index known to match the leader's log, persisted or not.
         received: u64,
-        /// About the sender.
+        /// The sender's status.
         report: Report,
     },
-    /// Kind 10: Snapshot, offset u64, the configuration's index u64, its length u8 and three zeros,
-    /// the configuration, then the file's bytes.
+    /// Kind 10: InstallSnapshot. Layout: snapshot, offset u64, config index u64, config length u8,
+    /// three zero bytes, config, file bytes.
     SnapshotChunk {
-        /// Of which snapshot.
+        /// The snapshot being transferred.
         snapshot: SnapshotId,
-        /// Where in the file.
+        /// The chunk's file offset.
         offset: u64,
-        /// Where in the log the configuration is that is in force at its last index.
+        /// The log index of the snapshot's configuration.
         config_index: u64,
-        /// That configuration, as its record in the log has it; judged by
-        /// whoever knows the log's format.
+        /// The configuration in log format. The receiver must validate it.
         config: &'a [u8],
-        /// The bytes; none only asks.
+        /// The chunk's data; empty to query progress.
         bytes: &'a [u8],
     },
-    /// Kind 11: Snapshot, next offset u64.
+    /// Kind 11: InstallSnapshot reply. Layout: snapshot, next offset u64.
     SnapshotReply {
-        /// Of which snapshot.
+        /// The snapshot being transferred.
         snapshot: SnapshotId,
         /// The next byte that the sender needs.
         next_offset: u64,
     },
-    /// Kind 12: Stand for election at once. Empty.
+    /// Kind 12: start an election immediately. No body.
     TimeoutNow,
-    /// Kind 13: Do you still lead? Empty.
+    /// Kind 13: checks whether the receiver is still the leader. No body.
     LeaderProbe,
-    /// Kind 14: The sender does not lead. Empty.
+    /// Kind 14: the sender is not the leader. No body.
     NotLeading,
-    /// Kind 15: What this answers is of a term that is over. Empty.
+    /// Kind 15: rejects a message from an earlier term. No body.
     StaleTerm,
-    /// Kind 16: the sender knows no members, and needs a snapshot to begin with. Empty.
+    /// Kind 16: the sender has no configuration and needs an initial snapshot. No body.
     NeedsSnapshot,
-    /// Kind 32: An ex-leader asks the leader to release a grant that nobody wants: number u64, token
-    /// u64, then the key.
+    /// Kind 32: a former leader requests the release of an orphaned grant. Layout: number u64,
+    /// token u64, key.
     Release {
-        /// The sender's name for the request.
+        /// A request number chosen by the sender.
         number: u64,
         /// The grant's token; not 0.
         token: u64,
-        /// The lock's name.
+        /// The lock's key.
         key: &'a [u8],
     },
-    /// Kind 33: The release is done, or there was nothing to release: number u64.
+    /// Kind 33: the grant was released or no longer existed. Layout: number u64.
     ReleaseReply {
         /// The request's number.
         number: u64,
@@ -217,37 +216,37 @@ pub enum Body<'a> {
         /// The sum of the locks' hashes.
         hash: u128,
     },
-    /// Kind 35: The sender leads in the frame's term, and serves clients. Empty.
+    /// Kind 35: the sender is the leader and is serving clients. No body.
     Ready,
-    /// Kind 36: The sender's process is alive, and has nothing else to say. Empty.
+    /// Kind 36: keepalive. No body.
     Alive,
-    /// Kind 37: Where the sender listens, and where those do that it is connected with: an entry each.
+    /// Kind 37: the addresses of the sender and its connected peers.
     Addresses(Addresses<'a>),
 }
 
 impl<'a> Body<'a> {
-    /// Its kind, as in the frame's header.
+    /// The kind byte for the frame header.
     #[must_use]
     pub fn kind(&self) -> u8 {
         match self {
             Self::PreVote { .. } => kind::PRE_VOTE,
-            Self::PreVoteReply { .. } => kind::PRE_VOTE_ANSWER,
+            Self::PreVoteReply { .. } => kind::PRE_VOTE_REPLY,
             Self::Vote { .. } => kind::VOTE,
-            Self::VoteReply { .. } => kind::VOTE_ANSWER,
+            Self::VoteReply { .. } => kind::VOTE_REPLY,
             Self::Append { .. } => kind::APPEND,
             Self::Matched { .. } => kind::MATCHED,
             Self::Conflict { .. } => kind::CONFLICT,
             Self::Heartbeat { .. } => kind::HEARTBEAT,
-            Self::HeartbeatReply { .. } => kind::HEARTBEAT_ANSWER,
+            Self::HeartbeatReply { .. } => kind::HEARTBEAT_REPLY,
             Self::SnapshotChunk { .. } => kind::SNAPSHOT_CHUNK,
-            Self::SnapshotReply { .. } => kind::SNAPSHOT_ANSWER,
+            Self::SnapshotReply { .. } => kind::SNAPSHOT_REPLY,
             Self::TimeoutNow => kind::TIMEOUT_NOW,
-            Self::LeaderProbe => kind::DO_YOU_LEAD,
+            Self::LeaderProbe => kind::LEADER_PROBE,
             Self::NotLeading => kind::NOT_LEADING,
-            Self::StaleTerm => kind::TERM_OVER,
+            Self::StaleTerm => kind::STALE_TERM,
             Self::NeedsSnapshot => kind::NEEDS_SNAPSHOT,
             Self::Release { .. } => kind::RELEASE,
-            Self::ReleaseReply { .. } => kind::RELEASE_ANSWER,
+            Self::ReleaseReply { .. } => kind::RELEASE_REPLY,
             Self::StateHash { .. } => kind::STATE_HASH,
             Self::Ready => kind::READY,
             Self::Alive => kind::ALIVE,
@@ -344,14 +343,13 @@ impl<'a> Body<'a> {
         }
     }
 
-    /// Reads the body of a frame of that kind.
     pub(super) fn parse(kind: u8, body: &'a [u8]) -> Result<Self, Malformed> {
         if !KINDS.contains(&kind) {
             return Err(Malformed::Kind(kind));
         }
         let mut reader = Reader(body);
         Self::read(kind, &mut reader)
-            // What is left over is of another version, or a lie.
+            // Reject trailing bytes.
             .filter(|_| reader.0.is_empty())
             .ok_or(Malformed::Body {
                 kind,
@@ -364,14 +362,14 @@ impl<'a> Body<'a> {
             kind::PRE_VOTE => Self::PreVote {
                 last: EntryId::read(reader)?,
             },
-            kind::PRE_VOTE_ANSWER => Self::PreVoteReply {
+            kind::PRE_VOTE_REPLY => Self::PreVoteReply {
                 granted: reader.bool()?,
             },
             kind::VOTE => Self::Vote {
                 last: EntryId::read(reader)?,
                 transfer: reader.bool()?,
             },
-            kind::VOTE_ANSWER => Self::VoteReply {
+            kind::VOTE_REPLY => Self::VoteReply {
                 granted: reader.bool()?,
             },
             kind::APPEND => Self::Append {
@@ -391,7 +389,7 @@ impl<'a> Body<'a> {
                 commit: reader.u64()?,
                 rank: reader.u8()?,
             },
-            kind::HEARTBEAT_ANSWER => Self::HeartbeatReply {
+            kind::HEARTBEAT_REPLY => Self::HeartbeatReply {
                 round: reader.u64()?,
                 received: reader.u64()?,
                 report: Report::read(reader)?,
@@ -414,21 +412,21 @@ impl<'a> Body<'a> {
                     bytes: Some(reader.rest()).filter(|bytes| bytes.len() <= PEER_CHUNK_MAX)?,
                 }
             }
-            kind::SNAPSHOT_ANSWER => Self::SnapshotReply {
+            kind::SNAPSHOT_REPLY => Self::SnapshotReply {
                 snapshot: SnapshotId::read(reader)?,
                 next_offset: reader.u64()?,
             },
             kind::TIMEOUT_NOW => Self::TimeoutNow,
-            kind::DO_YOU_LEAD => Self::LeaderProbe,
+            kind::LEADER_PROBE => Self::LeaderProbe,
             kind::NOT_LEADING => Self::NotLeading,
-            kind::TERM_OVER => Self::StaleTerm,
+            kind::STALE_TERM => Self::StaleTerm,
             kind::NEEDS_SNAPSHOT => Self::NeedsSnapshot,
             kind::RELEASE => Self::Release {
                 number: reader.u64()?,
                 token: reader.u64().filter(|token| *token != 0)?,
                 key: Some(reader.rest()).filter(|key| validate_key(key).is_ok())?,
             },
-            kind::RELEASE_ANSWER => Self::ReleaseReply {
+            kind::RELEASE_REPLY => Self::ReleaseReply {
                 number: reader.u64()?,
             },
             kind::STATE_HASH => Self::StateHash {
@@ -469,14 +467,14 @@ impl<'a> Run<'a> {
         };
         reader.zeros::<3>()?;
         let records = reader.rest();
-        let most = match kind {
+        let max_count = match kind {
             Kind::Noop | Kind::Config => 1,
             Kind::Commands => PEER_ENTRIES_MAX,
         };
-        let fits = count <= most
+        let valid = count <= max_count
             && records.len() <= PEER_RECORDS_MAX_BYTES
             && (count == 0) == records.is_empty();
-        fits.then_some(Self {
+        valid.then_some(Self {
             term,
             count,
             kind,

@@ -1,16 +1,7 @@
-//! Frames: a header of 24 bytes, then a body.
+//! Peer frames: a 24-byte header and a body. The layout is in `docs/reference/peer-protocol.md`.
 //!
-//! | offset | bytes | field |
-//! |---|---|---|
-//! | 0 | 4 | length of the body |
-//! | 4 | 1 | kind ([`super::body`]) |
-//! | 5 | 3 | zero |
-//! | 8 | 8 | term |
-//! | 16 | 4 | CRC32C of header and body, these four bytes taken as zero |
-//! | 20 | 4 | zero |
-//!
-//! The checksum is there because what is received goes into a log whose own checksums are made by
-//! the receiver: without it, a byte that went bad on the way would be made to look sound.
+//! Frames carry a CRC32C because the receiver computes its own log checksums. Without it, data
+//! corrupted in transit would be stored as valid.
 
 use super::body::Body;
 use super::wire::put_u64;
@@ -21,34 +12,34 @@ const CRC_AT: usize = 16;
 /// A message from one node to another.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Frame<'a> {
-    /// The sender's term, or the one a pre-vote is about.
+    /// The sender's term, or the proposed term of a pre-vote.
     pub term: u64,
-    /// The rest.
+    /// The message body.
     pub body: Body<'a>,
 }
 
-/// The connection cannot be trusted any more: close it.
+/// A framing error. The connection must be closed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Malformed {
-    /// The body is announced longer than any is.
-    #[error("a body of {0} bytes announced, {PEER_BODY_MAX} are the most")]
+    /// The declared body length exceeds the maximum.
+    #[error("frame declares a body of {0} bytes; the maximum is {PEER_BODY_MAX}")]
     TooLong(u32),
-    /// Bytes of the header that are zero in this version are not.
-    #[error("bytes that must be zero are not: the peer runs another version?")]
+    /// Reserved header bytes are not zero.
+    #[error("reserved header bytes are not zero; the peer may run an incompatible version")]
     Reserved,
-    /// The bytes are not those that were sent.
-    #[error("checksum {found:08x} where the bytes give {computed:08x}: damaged on the way")]
+    /// The checksum does not match.
+    #[error("frame corrupted in transit: checksum is {found:08x}, computed {computed:08x}")]
     Checksum {
-        /// What the header says.
+        /// The checksum in the header.
         found: u32,
-        /// What the bytes give.
+        /// The checksum of the received bytes.
         computed: u32,
     },
-    /// No message of this version.
-    #[error("unknown kind {0}: the peer runs another version?")]
+    /// An unknown message kind.
+    #[error("unknown message kind {0}; the peer may run an incompatible version")]
     Kind(u8),
-    /// A body that its kind cannot have.
-    #[error("a body of kind {kind} that cannot be, of {bytes} bytes")]
+    /// The body is invalid for its kind.
+    #[error("invalid body for message kind {kind} ({bytes} bytes)")]
     Body {
         /// The kind.
         kind: u8,
@@ -57,19 +48,19 @@ pub enum Malformed {
     },
 }
 
-/// What lies at the start of a buffer.
+/// The result of [`parse`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Parsed<'a> {
-    /// Not a whole frame yet.
+    /// More bytes are needed.
     Incomplete {
-        /// How many bytes the buffer must hold before it is worth looking again.
+        /// The buffer length required before parsing again.
         need: usize,
     },
-    /// A whole frame.
+    /// A complete frame.
     Frame {
         /// The message.
         frame: Frame<'a>,
-        /// The frame's length: where the next one starts.
+        /// The frame's length in bytes.
         consumed: usize,
     },
     /// Close the connection.
@@ -77,10 +68,10 @@ pub enum Parsed<'a> {
 }
 
 impl Frame<'_> {
-    /// Appends the whole frame to `out`.
+    /// Appends the encoded frame to `out`.
     ///
     /// # Panics
-    /// When the body is outside its bounds: the peer would close the connection over it.
+    /// If the body exceeds its limits.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let start = out.len();
         out.extend_from_slice(&[0; 4]);
@@ -90,16 +81,18 @@ impl Frame<'_> {
         assert_eq!(out.len() - start, PEER_HEADER_BYTES);
         self.body.encode(out);
         let length = out.len() - start - PEER_HEADER_BYTES;
-        assert!(length <= PEER_BODY_MAX, "a body of {length} bytes");
+        assert!(
+            length <= PEER_BODY_MAX,
+            "body of {length} bytes is too long"
+        );
         out[start..start + 4].copy_from_slice(&(length as u32).to_le_bytes());
         let crc = crc32c::crc32c(&out[start..]);
         out[start + CRC_AT..start + CRC_AT + 4].copy_from_slice(&crc.to_le_bytes());
     }
 }
 
-/// Reads the first frame of `buffer`. Total: any bytes give a verdict.
-///
-/// A length is judged as soon as the header is there, before any body is.
+/// Parses the first frame in `buffer`. Never panics. The length is validated before the body
+/// arrives.
 #[must_use]
 pub fn parse(buffer: &[u8]) -> Parsed<'_> {
     let Some((header, rest)) = buffer.split_first_chunk::<PEER_HEADER_BYTES>() else {

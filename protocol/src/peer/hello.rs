@@ -1,30 +1,15 @@
-//! The first 353 bytes of a connection between two nodes: who they are, and that both know the
-//! peer token.
+//! The peer handshake: 353 bytes that identify both nodes and prove that they know the peer token.
 //!
-//! The side that accepts sends its [`Hello`]. The side that dialled answers with its own and a
-//! proof over both; the other side then sends its [`Verdict`] with a proof of its own over all that
-//! was said. Nonces make every proof good for one connection; each side's proof has a domain of
-//! its own, so that none can be reflected; and a refusal is proven as well, so that no stranger
-//! can tell a node that it was replaced. A wrong proof is answered by closing, without a byte.
+//! 1. The acceptor sends its [`Hello`].
+//! 2. The dialer sends its own hello and a proof (an HMAC) over both.
+//! 3. The acceptor sends its [`Verdict`] and a proof over both hellos and the verdict.
 //!
-//! | offset | bytes | field of a hello |
-//! |---|---|---|
-//! | 0 | 8 | `TCKPEER1` |
-//! | 8 | 2 | the oldest version of the protocol that it speaks, 1 |
-//! | 10 | 1 | slot; 255: a learner |
-//! | 11 | 1 | how many later versions it speaks too, 0 |
-//! | 12 | 4 | zero |
-//! | 16 | 16 | cluster id |
-//! | 32 | 16 | node id |
-//! | 48 | 16 | incarnation |
-//! | 64 | 8 | start counter, from 1 on |
-//! | 72 | 16 | process, drawn at each start |
-//! | 88 | 8 | the current term |
-//! | 96 | 16 | the log's last entry: term, index |
-//! | 112 | 32 | nonce |
+//! Nonces prevent replay, and separate HMAC domains prevent reflection. Refusals are authenticated
+//! too, so an attacker cannot convince a node that it was replaced. An invalid proof closes the
+//! connection without a reply.
 //!
-//! Both sides go on in the newest version that both speak; who speaks none of the other's closes. Magic, versions and
-//! length of a hello are the same in every version.
+//! The layout is in `docs/reference/peer-protocol.md`. A hello's magic, version fields and length
+//! are the same in every protocol version.
 
 use std::fmt;
 
@@ -36,41 +21,40 @@ use super::body::{EntryId, NODE_ID_LEN};
 use super::wire::{Reader, put_u64};
 use crate::limits::{SLOT_MAX, SLOT_UNKNOWN};
 
-/// Bytes of a hello.
+/// Size of a hello, in bytes.
 pub const HELLO_LEN: usize = 144;
-/// Bytes of a proof.
+/// Size of a proof, in bytes.
 pub const PROOF_LEN: usize = 32;
-/// Bytes of the answer of the side that dialled: its hello, then its proof.
+/// Size of the dialer's hello and proof, in bytes.
 pub const DIALER_REPLY_LEN: usize = HELLO_LEN + PROOF_LEN;
-/// Bytes of the answer to that: the verdict, then the proof.
+/// Size of the acceptor's verdict and proof, in bytes.
 pub const VERDICT_LEN: usize = 1 + PROOF_LEN;
-/// Bytes of a nonce.
+/// Size of a nonce, in bytes.
 pub const NONCE_LEN: usize = 32;
-/// The versions of the protocol between nodes that this program speaks.
+/// The peer protocol versions that this binary supports.
 pub const SUPPORTED_VERSIONS: Versions = Versions { oldest: 1, more: 0 };
 
 const MAGIC: [u8; 8] = *b"TCKPEER1";
-const DIALLED_DOMAIN: [u8; 16] = *b"TCK/PEER/DIALED1";
-const ACCEPTED_DOMAIN: [u8; 16] = *b"TCK/PEER/ACCEPT1";
+const DIALER_DOMAIN: [u8; 16] = *b"TCK/PEER/DIALED1";
+const ACCEPTOR_DOMAIN: [u8; 16] = *b"TCK/PEER/ACCEPT1";
 
-/// Versions of the protocol between nodes, one behind the other.
+/// A contiguous range of peer protocol versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Versions {
-    /// The oldest; from 1 on.
+    /// The lowest version; at least 1.
     pub oldest: u16,
-    /// How many later ones there are.
+    /// The number of versions after `oldest`.
     pub more: u8,
 }
 
 impl Versions {
-    /// The newest.
+    /// The highest version.
     #[must_use]
     pub fn newest(self) -> u16 {
         self.oldest.saturating_add(self.more.into())
     }
 
-    /// The version that two nodes talk in, the same on both sides: the newest that both speak. `None` when there is
-    /// none.
+    /// The highest version in both ranges, if any.
     #[must_use]
     pub fn agree(self, other: Self) -> Option<u16> {
         let newest = self.newest().min(other.newest());
@@ -87,74 +71,71 @@ impl fmt::Display for Versions {
     }
 }
 
-/// Who a node says it is.
+/// A node's identity and progress, sent in the handshake.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Hello {
-    /// What it speaks.
+    /// The supported protocol versions.
     pub versions: Versions,
-    /// Its slot; [`SLOT_UNKNOWN`] of a learner.
+    /// The node's slot, or [`SLOT_UNKNOWN`] for a learner.
     pub slot: u8,
-    /// Its cluster.
+    /// The cluster id.
     pub cluster_id: [u8; 16],
-    /// The node.
+    /// The node id.
     pub node_id: [u8; NODE_ID_LEN],
-    /// Drawn at its folder's first start.
+    /// A random id chosen at the data directory's first start.
     pub incarnation: [u8; 16],
-    /// How many times it was started; from 1 on.
+    /// The number of times the node has started; at least 1.
     pub start_counter: u64,
-    /// Drawn at each start: tells a process that connects again from another one.
+    /// A random id chosen at every start. Distinguishes a reconnect from a different process.
     pub process: [u8; 16],
-    /// Its current term, which may be later than that of its last entry.
+    /// The node's current term.
     pub term: u64,
-    /// Its log's last entry.
+    /// The node's last log entry.
     pub last: EntryId,
-    /// Bytes that were never sent before.
+    /// A random value, unique to this connection.
     pub nonce: [u8; NONCE_LEN],
 }
 
-/// Why bytes are no hello of this protocol.
+/// An invalid peer hello.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum HelloError {
     /// Not a peer port.
-    #[error(
-        "the other side does not speak the protocol between nodes: check address, port and TLS"
-    )]
+    #[error("the remote end does not speak the peer protocol: check address, port and TLS")]
     Magic,
-    /// No version that both speak.
+    /// The nodes have no version in common.
     #[error(
-        "the other side speaks {0} of the protocol between nodes, this one {SUPPORTED_VERSIONS}: upgrade the node with \
-         the older program, one release after the other"
+        "the peer supports protocol {0}, but this node supports {SUPPORTED_VERSIONS}: upgrade \
+         the older node one release at a time"
     )]
     Version(Versions),
-    /// A field that cannot be.
-    #[error("a hello with a slot, a counter or reserved bytes that cannot be")]
+    /// A field is invalid.
+    #[error("hello has an invalid slot, start counter or reserved bytes")]
     Field,
 }
 
-/// Why a node is not talked to, though it knows the token. What it does then is in
-/// `docs/reference/peer-protocol.md`.
+/// The reason for refusing an authenticated node. See `docs/reference/peer-protocol.md`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[repr(u8)]
 pub enum Refusal {
-    /// 2: another cluster.
+    /// The node belongs to another cluster.
     OtherCluster = 2,
-    /// 3: no member; only a leader says so, as another node may not have heard of it yet.
+    /// The node is not a member. Only the leader sends this, as followers may have a stale
+    /// configuration.
     NotAMember = 3,
-    /// 4: the same node id with another incarnation: its folder was made anew, or is a copy.
+    /// The node's data directory was recreated.
     IncarnationMismatch = 4,
-    /// 5: a start counter that is not above the last one seen of another process.
+    /// A new process has a start counter that was already seen.
     StaleStartCounter = 5,
-    /// 6: a log that lacks what this node acknowledged.
+    /// The node's log lacks entries that it acknowledged.
     LogLost = 6,
-    /// 7: another process with this node id is connected, and answers: the one before a restart that is
-    /// not gone yet, or a copy.
+    /// Another live process is connected with the same node id.
     DuplicateProcess = 7,
-    /// 8: it was replaced or removed, for good.
+    /// The node was permanently replaced or removed.
     Replaced = 8,
 }
 
 impl Refusal {
-    /// All of them.
+    /// All refusal reasons.
     pub const ALL: [Self; 7] = [
         Self::OtherCluster,
         Self::NotAMember,
@@ -166,27 +147,27 @@ impl Refusal {
     ];
 }
 
-/// What the side that accepts says of the other: 1 welcome, 2 to 8 a [`Refusal`].
+/// The acceptor's decision. Encoded as 1 for accepted, or 2 to 8 for a [`Refusal`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// Go on with frames.
+    /// The dialer is admitted; frames follow.
     Accepted,
     /// The connection is closed after this.
     Refused(Refusal),
 }
 
 impl Verdict {
-    const WELCOME: u8 = 1;
+    const ACCEPTED: u8 = 1;
 
     fn to_byte(self) -> u8 {
         match self {
-            Self::Accepted => Self::WELCOME,
+            Self::Accepted => Self::ACCEPTED,
             Self::Refused(why) => why as u8,
         }
     }
 
     fn from_byte(byte: u8) -> Option<Self> {
-        if byte == Self::WELCOME {
+        if byte == Self::ACCEPTED {
             return Some(Self::Accepted);
         }
         let why = Refusal::ALL.into_iter().find(|why| *why as u8 == byte);
@@ -195,13 +176,17 @@ impl Verdict {
 }
 
 impl Hello {
-    /// The bytes to send.
+    /// Encodes the hello.
     ///
     /// # Panics
-    /// When a field cannot be: no node would ever talk to this one.
+    /// If the slot, start counter or version is invalid.
     #[must_use]
     pub fn encode(&self) -> [u8; HELLO_LEN] {
-        assert!(self.fits(), "slot {} or start 0", self.slot);
+        assert!(
+            self.is_valid(),
+            "invalid slot ({}), start counter or version",
+            self.slot
+        );
         let mut out = Vec::with_capacity(HELLO_LEN);
         out.extend_from_slice(&MAGIC);
         out.extend_from_slice(&self.versions.oldest.to_le_bytes());
@@ -220,16 +205,16 @@ impl Hello {
         bytes
     }
 
-    /// Reads a hello of a node that speaks a version which this program speaks too.
+    /// Parses a hello.
     ///
     /// # Errors
-    /// The first field that is not as it must be.
+    /// The first invalid field, or a version mismatch.
     pub fn parse(bytes: &[u8; HELLO_LEN]) -> Result<Self, HelloError> {
         let mut reader = Reader(bytes);
         if reader.array() != Some(MAGIC) {
             return Err(HelloError::Magic);
         }
-        // Before anything that another version may have otherwise.
+        // Check the version first: other versions may lay out the remaining fields differently.
         let versions = Versions {
             oldest: u16::from_le_bytes([bytes[8], bytes[9]]),
             more: bytes[11],
@@ -238,7 +223,7 @@ impl Hello {
             return Err(HelloError::Version(versions));
         }
         Self::read(&mut reader)
-            .filter(Self::fits)
+            .filter(Self::is_valid)
             .ok_or(HelloError::Field)
     }
 
@@ -264,74 +249,70 @@ impl Hello {
         })
     }
 
-    fn fits(&self) -> bool {
+    fn is_valid(&self) -> bool {
         (self.slot <= SLOT_MAX || self.slot == SLOT_UNKNOWN)
             && self.start_counter > 0
             && self.versions.oldest > 0
     }
 }
 
-/// The proof of the side that dialled: that it knows `token`, over both hellos.
+/// The dialer's HMAC over both hellos, keyed with `token`.
 #[must_use]
-pub fn dialer_proof(token: &[u8], accepting: &Hello, dialling: &Hello) -> [u8; PROOF_LEN] {
-    proof(token, &DIALLED_DOMAIN, accepting, dialling, &[])
+pub fn dialer_proof(token: &[u8], acceptor: &Hello, dialer: &Hello) -> [u8; PROOF_LEN] {
+    proof(token, &DIALER_DOMAIN, acceptor, dialer, &[])
 }
 
-/// Whether that proof is right, found out in constant time.
+/// Verifies the dialer's proof in constant time.
 #[must_use]
 pub fn verify_dialer(
     token: &[u8],
-    accepting: &Hello,
-    dialling: &Hello,
+    acceptor: &Hello,
+    dialer: &Hello,
     claimed: &[u8; PROOF_LEN],
 ) -> bool {
-    dialer_proof(token, accepting, dialling)
-        .ct_eq(claimed)
-        .into()
+    dialer_proof(token, acceptor, dialer).ct_eq(claimed).into()
 }
 
-/// The answer of the side that accepted: its verdict and its proof, to a dialling side whose proof
-/// was right.
+/// Encodes the acceptor's verdict and proof. Send it only after verifying the dialer's proof.
 #[must_use]
 pub fn encode_verdict(
     token: &[u8],
-    accepting: &Hello,
-    dialling: &Hello,
+    acceptor: &Hello,
+    dialer: &Hello,
     verdict: Verdict,
 ) -> [u8; VERDICT_LEN] {
     let byte = [verdict.to_byte()];
     let mut bytes = [0; VERDICT_LEN];
     bytes[..1].copy_from_slice(&byte);
-    bytes[1..].copy_from_slice(&proof(token, &ACCEPTED_DOMAIN, accepting, dialling, &byte));
+    bytes[1..].copy_from_slice(&proof(token, &ACCEPTOR_DOMAIN, acceptor, dialer, &byte));
     bytes
 }
 
-/// Reads the verdict; `None` when the proof is wrong, or there is no such verdict.
+/// Parses the verdict; `None` if the proof or verdict byte is invalid.
 #[must_use]
 pub fn parse_verdict(
     token: &[u8],
-    accepting: &Hello,
-    dialling: &Hello,
+    acceptor: &Hello,
+    dialer: &Hello,
     bytes: &[u8; VERDICT_LEN],
 ) -> Option<Verdict> {
     let (byte, claimed) = bytes.split_first_chunk::<1>()?;
-    let right = proof(token, &ACCEPTED_DOMAIN, accepting, dialling, byte);
-    let is_right: bool = right[..].ct_eq(claimed).into();
-    Verdict::from_byte(byte[0]).filter(|_| is_right)
+    let expected = proof(token, &ACCEPTOR_DOMAIN, acceptor, dialer, byte);
+    let is_authentic: bool = expected[..].ct_eq(claimed).into();
+    Verdict::from_byte(byte[0]).filter(|_| is_authentic)
 }
 
 fn proof(
     token: &[u8],
     domain: &[u8; 16],
-    accepting: &Hello,
-    dialling: &Hello,
+    acceptor: &Hello,
+    dialer: &Hello,
     verdict: &[u8],
 ) -> [u8; PROOF_LEN] {
-    // HMAC takes a key of any length: this constructor has no failing path.
     let mut mac = Hmac::<Sha256>::new_from_slice(token).expect("HMAC takes any key length");
     mac.update(domain);
-    mac.update(&accepting.encode());
-    mac.update(&dialling.encode());
+    mac.update(&acceptor.encode());
+    mac.update(&dialer.encode());
     mac.update(verdict);
     mac.finalize().into_bytes().into()
 }

@@ -1,8 +1,7 @@
-//! The protocol between the nodes of a cluster, version 1: every byte of it, and nothing else.
+//! The peer protocol, version 1.
 //!
-//! All integers are little-endian, as in the log, whose records travel as they lie there. A
-//! connection starts with the [`hello`] of both sides, each of which proves that it knows the peer
-//! token; then both send [`frame`]s.
+//! Integers are little-endian, so log records can be sent in their on-disk format. A connection
+//! starts with a mutually authenticated [`hello`], followed by [`frame`]s.
 
 pub mod addresses;
 pub mod body;

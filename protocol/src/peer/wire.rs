@@ -1,7 +1,6 @@
-//! Little-endian fields, one after the other.
+//! Helpers for packed little-endian fields.
 
-/// What is left of a body to read. Every read that finds too little gives `None`, and so do all
-/// after it.
+/// A cursor over a message body. Reads return `None` if too few bytes remain.
 pub(super) struct Reader<'a>(pub(super) &'a [u8]);
 
 impl<'a> Reader<'a> {
@@ -29,7 +28,7 @@ impl<'a> Reader<'a> {
         self.array().map(u64::from_le_bytes)
     }
 
-    /// 0 or 1, and nothing else.
+    /// Accepts only 0 or 1.
     pub(super) fn bool(&mut self) -> Option<bool> {
         match self.u8()? {
             0 => Some(false),
@@ -38,12 +37,12 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// So many bytes that are all zero.
+    /// Consumes `N` bytes, which must be zero.
     pub(super) fn zeros<const N: usize>(&mut self) -> Option<()> {
         (self.array::<N>()? == [0; N]).then_some(())
     }
 
-    /// Everything that is left.
+    /// Consumes the remaining bytes.
     pub(super) fn rest(&mut self) -> &'a [u8] {
         std::mem::take(&mut self.0)
     }

@@ -1,4 +1,4 @@
-//! Every limit at its bound and one past it, and every fault with the verdict it earns.
+//! Boundary tests for every limit, and the error that each invalid request produces.
 
 use crate::support::{body, encoded, raw, records};
 use ticketing_protocol::limits::{KEY_MAX_BYTES, REQUEST_FRAME_MAX, SET_KEYS_MAX};
@@ -11,19 +11,19 @@ const ID: u64 = 9;
 const TIMES: &[u8] = &[0, 30];
 const TOKEN: &[u8] = &[0, 0, 0, 0, 0, 0, 0, 7];
 
-/// The verdict on one whole frame.
+/// The expected result of parsing a complete frame.
 enum Verdict {
-    Taken,
+    Accepted,
     Refused(ErrorCode),
     Closed(Malformed),
 }
-use Verdict::{Closed, Taken};
+use Verdict::{Accepted, Closed};
 
 fn expect(frame: &[u8], verdict: Verdict) {
     let parsed = parse_request(frame);
     let consumed = frame.len();
     match verdict {
-        Taken => {
+        Accepted => {
             let Parsed::Frame {
                 request: Ok(request),
                 consumed: got,
@@ -36,7 +36,10 @@ fn expect(frame: &[u8], verdict: Verdict) {
         }
         Verdict::Refused(code) => {
             let kind = RequestKind::from_opcode(frame[0]).unwrap();
-            assert!(code.allowed_for(kind), "{code:?} may not answer {kind:?}");
+            assert!(
+                code.allowed_for(kind),
+                "{code:?} is not a valid reply to {kind:?}"
+            );
             let request = Err(Refused {
                 request_id: ID,
                 kind,
@@ -48,7 +51,7 @@ fn expect(frame: &[u8], verdict: Verdict) {
     }
 }
 
-/// The same set in both frames that carry one.
+/// Checks a key set in both AcquireSet and ReleaseSet.
 fn expect_set(encoded_set: &[u8], verdict: impl Fn() -> Verdict) {
     expect(&raw(b'S', &body(ID, TIMES, encoded_set)), verdict());
     expect(&raw(b'G', &body(ID, TOKEN, encoded_set)), verdict());
@@ -71,9 +74,9 @@ fn slices(keys: &[Vec<u8>]) -> Vec<&[u8]> {
 #[test]
 fn single_keys() {
     let longest = [b'k'; KEY_MAX_BYTES];
-    expect(&raw(b'A', &body(ID, TIMES, &longest)), Taken);
-    expect(&raw(b'R', &body(ID, TOKEN, &longest)), Taken);
-    // One byte more is one byte more than the body may have: the header alone condemns it.
+    expect(&raw(b'A', &body(ID, TIMES, &longest)), Accepted);
+    expect(&raw(b'R', &body(ID, TOKEN, &longest)), Accepted);
+    // A longer key exceeds the body limit, so the header alone is rejected.
     let too_long = |opcode, body, max| Closed(Malformed::BodyTooLong { opcode, body, max });
     let over = [b'k'; KEY_MAX_BYTES + 1];
     expect(
@@ -107,7 +110,7 @@ fn fixed_parts() {
         };
         expect(&raw(opcode, &short), Closed(why));
     }
-    // Exactly the fixed part: framing is sound, the key is empty or the set has no keys.
+    // Only the fixed fields: framing is valid, but the key or key set is empty.
     expect(
         &raw(b'A', &body(ID, TIMES, b"")),
         Verdict::Refused(ErrorCode::BadKey),
@@ -123,19 +126,19 @@ fn fixed_parts() {
 fn leases_waits_and_tokens() {
     let set = records(&[b"a", b"b"]);
     for wait in 0..=255 {
-        expect(&raw(b'A', &body(ID, &[wait, 1], b"k")), Taken);
+        expect(&raw(b'A', &body(ID, &[wait, 1], b"k")), Accepted);
     }
     for lease in 0..=255 {
         let verdict = || match lease {
-            1..=250 => Taken,
+            1..=250 => Accepted,
             _ => Verdict::Refused(ErrorCode::BadLease),
         };
         expect(&raw(b'A', &body(ID, &[0, lease], b"k")), verdict());
         expect(&raw(b'S', &body(ID, &[0, lease], &set)), verdict());
     }
-    for (token, taken) in [(0, false), (1, true), (u64::MAX, true)] {
-        let verdict = || match taken {
-            true => Taken,
+    for (token, accepted) in [(0, false), (1, true), (u64::MAX, true)] {
+        let verdict = || match accepted {
+            true => Accepted,
             false => Verdict::Refused(ErrorCode::BadToken),
         };
         expect(
@@ -154,8 +157,8 @@ fn request_ids() {
     for opcode in *b"ARSG" {
         expect(&raw(opcode, &[0; 30]), Closed(Malformed::ZeroRequestId));
     }
-    expect(&raw(b'A', &body(1, TIMES, b"k")), Taken);
-    expect(&raw(b'A', &body(u64::MAX, TIMES, b"k")), Taken);
+    expect(&raw(b'A', &body(1, TIMES, b"k")), Accepted);
+    expect(&raw(b'A', &body(u64::MAX, TIMES, b"k")), Accepted);
 }
 
 #[test]
@@ -164,7 +167,7 @@ fn set_counts() {
         let keys = keys_of_full_length(count);
         expect_set(&records(&slices(&keys)), || match count {
             1 => Verdict::Refused(ErrorCode::BadKeySet),
-            _ => Taken,
+            _ => Accepted,
         });
     }
     // 17 short keys fit the body: a bad set, not bad framing.
@@ -172,7 +175,7 @@ fn set_counts() {
     expect_set(&records(&slices(&keys)), || {
         Verdict::Refused(ErrorCode::BadKeySet)
     });
-    // 17 of full length do not.
+    // 17 full-length keys exceed the body limit.
     let full = records(&slices(&keys_of_full_length(17)));
     let frame = raw(b'S', &body(ID, TIMES, &full));
     let why = Malformed::BodyTooLong {
@@ -191,7 +194,7 @@ fn set_counts() {
 }
 
 #[test]
-fn the_largest_request_is_what_a_reader_must_hold() {
+fn largest_request_matches_frame_max() {
     let set = KeySetBuf::from_unsorted(&keys_of_full_length(SET_KEYS_MAX)).unwrap();
     let largest = Request::ReleaseSet {
         request_id: ID,
@@ -200,7 +203,7 @@ fn the_largest_request_is_what_a_reader_must_hold() {
     };
     assert_eq!(encoded(&largest).len(), REQUEST_FRAME_MAX);
     assert_eq!(REQUEST_FRAME_MAX, 2084);
-    // One byte behind the last key is one byte past the maximum.
+    // One trailing byte exceeds the maximum.
     let mut body = encoded(&largest)[3..].to_vec();
     body.push(b'x');
     let why = Malformed::BodyTooLong {
@@ -212,7 +215,7 @@ fn the_largest_request_is_what_a_reader_must_hold() {
 }
 
 #[test]
-fn set_faults() {
+fn invalid_key_sets() {
     let refuse = |keys: &[&[u8]], code| expect_set(&records(keys), || Verdict::Refused(code));
     refuse(&[b"b", b"a"], ErrorCode::BadKeySet);
     refuse(&[b"a", b"a"], ErrorCode::BadKeySet);
@@ -222,17 +225,17 @@ fn set_faults() {
     refuse(&[b"a", b"b c"], ErrorCode::BadKey);
     refuse(&[b"a", b"b\xff"], ErrorCode::BadKey);
     refuse(&[b"a", &[b'k'; KEY_MAX_BYTES + 1]], ErrorCode::BadKey);
-    expect_set(&records(&[b"a", &[b'k'; KEY_MAX_BYTES]]), || Taken);
-    // Order is that of bytes, not of characters or length.
-    expect_set(&records(&[b"Z", b"a", "é".as_bytes()]), || Taken);
+    expect_set(&records(&[b"a", &[b'k'; KEY_MAX_BYTES]]), || Accepted);
+    // Keys are ordered bytewise.
+    expect_set(&records(&[b"Z", b"a", "é".as_bytes()]), || Accepted);
 
     let broken: [&[u8]; 6] = [
-        b"\x02",             // no record at all
-        b"\x02\x01a",        // second record missing
-        b"\x02\x01a\x01",    // its key missing
-        b"\x02\x01a\x02b",   // its key cut short
-        b"\x02\x01a\xffb",   // its length far past the body
-        b"\x02\x01a\x01bzz", // bytes behind it
+        b"\x02",             // no keys
+        b"\x02\x01a",        // second key missing
+        b"\x02\x01a\x01",    // second key has only a length
+        b"\x02\x01a\x02b",   // second key truncated
+        b"\x02\x01a\xffb",   // second key's length exceeds the body
+        b"\x02\x01a\x01bzz", // trailing bytes
     ];
     for set in broken {
         expect_set(set, || Verdict::Refused(ErrorCode::BadKeySet));
@@ -240,7 +243,7 @@ fn set_faults() {
 }
 
 #[test]
-fn the_first_bad_value_in_byte_order_decides() {
+fn first_invalid_field_determines_error() {
     let refused = Verdict::Refused;
     expect(
         &raw(b'A', &body(ID, &[0, 0], b" ")),
@@ -258,13 +261,13 @@ fn the_first_bad_value_in_byte_order_decides() {
         &raw(b'G', &body(ID, &[0; 8], b"\x00")),
         refused(ErrorCode::BadToken),
     );
-    // A bad key before, and behind, a fault of the set.
+    // An invalid key before, and then after, an error in the set's structure.
     expect_set(b"\x02\x01 \x09x", || Verdict::Refused(ErrorCode::BadKey));
     expect_set(b"\x03\x01b\x01a\x01 ", || {
         Verdict::Refused(ErrorCode::BadKeySet)
     });
     expect_set(b"\x01\x01 ", || Verdict::Refused(ErrorCode::BadKeySet));
-    // Id 0 closes, whatever else is wrong.
+    // Request id 0 takes precedence over other errors.
     expect(
         &raw(b'A', &body(0, &[0, 0], b" ")),
         Closed(Malformed::ZeroRequestId),
@@ -272,7 +275,7 @@ fn the_first_bad_value_in_byte_order_decides() {
 }
 
 #[test]
-fn key_set_errors_say_which_key() {
+fn key_set_errors_identify_the_key() {
     let parse = |bytes| KeySetRef::parse(bytes).map(|set| set.len());
     assert_eq!(parse(b""), Err(KeySetError::Count(0)));
     assert_eq!(parse(b"\x11"), Err(KeySetError::Count(17)));
@@ -297,7 +300,7 @@ fn key_set_errors_say_which_key() {
 }
 
 #[test]
-fn owned_sets_sort_and_refuse() {
+fn key_set_buf_sorts_and_validates() {
     let set = KeySetBuf::from_unsorted(&["c", "a", "b"]).unwrap();
     assert_eq!(set.as_set().iter().collect::<Vec<_>>(), [b"a", b"b", b"c"]);
     assert_eq!(format!("{set:?}"), r#"{"a", "b", "c"}"#);
@@ -318,7 +321,7 @@ fn owned_sets_sort_and_refuse() {
 }
 
 #[test]
-fn replies_with_impossible_values_drop_the_connection() {
+fn rejects_invalid_reply_values() {
     let closes = |frame: &[u8], why| assert_eq!(parse_reply(frame), ParsedReply::Malformed(why));
     for opcode in *b"AS" {
         closes(&raw(opcode, &[0; 16]), Malformed::ZeroRequestId);

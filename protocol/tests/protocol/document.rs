@@ -1,4 +1,4 @@
-//! Blocks of hex digits in a document, by what is written behind their fence.
+//! Extracts named hex blocks from a Markdown document.
 
 /// A document's text.
 #[derive(Debug, Clone, Copy)]
@@ -21,7 +21,7 @@ impl Document {
                 .collect();
             let bytes = (0..digits.len())
                 .step_by(2)
-                .map(|at| u8::from_str_radix(&digits[at..at + 2], 16).expect("hex digits"))
+                .map(|at| u8::from_str_radix(&digits[at..at + 2], 16).unwrap())
                 .collect();
             found.push((name.to_owned(), bytes));
         }
@@ -32,6 +32,6 @@ impl Document {
     pub fn example(self, name: &str) -> Vec<u8> {
         let mut all = self.examples().into_iter();
         let found = all.find(|(other, _)| other == name);
-        found.expect("the document has this example").1
+        found.unwrap().1
     }
 }

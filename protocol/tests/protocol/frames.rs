@@ -1,4 +1,4 @@
-//! One worked example of every frame, byte by byte, read and written.
+//! Encodes and decodes a hand-written example of every frame.
 
 use crate::support::{encoded, encoded_reply, hex};
 use ticketing_protocol::handshake::Mode;
@@ -23,7 +23,7 @@ fn check_request(digits: &str, expected: Request<'_>) {
 }
 
 #[test]
-fn requests_read_and_write_as_worked_out_by_hand() {
+fn requests_match_golden_bytes() {
     let set = KeySetBuf::from_unsorted(&["row-2", "a"]).unwrap();
     let keys = set.as_set();
     // opcode, length | id | wait 10, lease 30 | "seat:7"
@@ -67,7 +67,7 @@ fn requests_read_and_write_as_worked_out_by_hand() {
 }
 
 #[test]
-fn replies_read_and_write_as_worked_out_by_hand() {
+fn replies_match_golden_bytes() {
     let request_id = ID;
     let token = TOKEN;
     let code = ErrorCode::BadKeySet;
@@ -128,8 +128,8 @@ fn replies_read_and_write_as_worked_out_by_hand() {
 }
 
 #[test]
-fn each_reply_is_allowed_for_exactly_its_requests() {
-    // For each kind of request, the opcodes (and error codes) that may answer it.
+fn allowed_replies_per_request() {
+    // The valid reply opcodes and error codes for each kind of request.
     let table = [
         (RequestKind::Acquire, "ATBMI", [1, 2, 3, 4].as_slice()),
         (RequestKind::Release, "RNMI", &[1, 3, 4, 6, 7]),
@@ -148,7 +148,7 @@ fn each_reply_is_allowed_for_exactly_its_requests() {
 }
 
 #[test]
-fn slots_are_held_to_mode_and_voters() {
+fn allowed_slots_depend_on_mode_and_voters() {
     for slot in 0..=255 {
         let moved = Reply::Moved {
             request_id: 1,
@@ -180,7 +180,7 @@ fn error_codes_are_one_to_seven() {
 }
 
 #[test]
-fn encoding_appends_and_leaves_what_is_there() {
+fn encode_appends_to_buffer() {
     let mut out = b"before".to_vec();
     Reply::Busy { request_id: ID }.encode(&mut out);
     Request::Release {

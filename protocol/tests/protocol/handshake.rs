@@ -1,4 +1,4 @@
-//! The handshake against fixed vectors, and against everything that is nearly one.
+//! Checks the handshake against test vectors and mutations of them.
 
 use crate::support::{hex, hex_array};
 use serde::Deserialize;
@@ -43,7 +43,7 @@ impl Case {
         let mode = match self.mode.as_str() {
             "single" => Mode::Single,
             "cluster" => Mode::Cluster,
-            other => panic!("mode {other}"),
+            other => panic!("unknown mode {other}"),
         };
         ServerHello {
             mode,
@@ -54,7 +54,7 @@ impl Case {
 }
 
 #[test]
-fn every_case_matches_byte_for_byte() {
+fn matches_test_vectors() {
     for case in fixture().cases {
         let hello = case.hello();
         let bytes: [u8; HELLO_LEN] = hex_array(&case.hello);
@@ -84,7 +84,7 @@ fn fingerprints_match_the_fixture() {
 }
 
 #[test]
-fn an_answer_holds_for_its_token_identity_and_hello_only() {
+fn hmac_binds_token_identity_and_hello() {
     for case in fixture().cases {
         let (hello, token) = (case.hello(), case.token.as_bytes());
         let fingerprint: [u8; 32] = hex_array(&case.fingerprint);
@@ -96,7 +96,7 @@ fn an_answer_holds_for_its_token_identity_and_hello_only() {
             other[bit / 8] ^= 1 << (bit % 8);
             assert!(
                 !verify_client_auth(token, &fingerprint, &hello, &other),
-                "answer bit {bit}"
+                "HMAC bit {bit}"
             );
             let mut other = fingerprint;
             other[bit / 8] ^= 1 << (bit % 8);
@@ -132,7 +132,7 @@ fn an_answer_holds_for_its_token_identity_and_hello_only() {
 }
 
 #[test]
-fn every_flipped_hello_byte_is_refused_or_read_as_what_it_says() {
+fn parses_or_rejects_every_mutated_hello() {
     for case in fixture().cases {
         let good = case.hello();
         let bytes = good.encode();
@@ -147,7 +147,7 @@ fn every_flipped_hello_byte_is_refused_or_read_as_what_it_says() {
                     0..8 => Err(HelloError::Magic),
                     8..10 => Err(HelloError::Version(version)),
                     10 if value > 1 => Err(HelloError::Mode(value)),
-                    // A slot of the one mode is never right for the other.
+                    // No slot is valid in both modes.
                     10 => Err(HelloError::Slot {
                         mode: other(mode),
                         slot: good.slot,
@@ -178,7 +178,7 @@ fn other(mode: Mode) -> Mode {
 
 #[test]
 #[should_panic(expected = "slot 5")]
-fn a_slot_beyond_five_voters_is_never_sent() {
+fn encode_panics_on_invalid_slot() {
     let hello = ServerHello {
         mode: Mode::Cluster,
         slot: 5,
@@ -188,7 +188,7 @@ fn a_slot_beyond_five_voters_is_never_sent() {
 }
 
 #[test]
-fn lengths_and_verdicts_are_those_of_the_protocol() {
+fn constants_match_the_protocol() {
     assert_eq!((HELLO_LEN, handshake::AUTH_LEN), (28, 32));
     assert_eq!((REFUSED, ACCEPTED), (0, 1));
     assert_eq!(ServerHello::single([7; 16]).slot, 255);

@@ -1,5 +1,5 @@
-//! Frames cut short, lengths changed, bytes made up: the right verdict, never a panic, and never
-//! a look past the frame.
+//! Truncated, mutated and random frames must give the right error without panicking or
+//! over-reading.
 
 use crate::support::{encoded, encoded_reply, sample_replies, sample_requests, small_set};
 use proptest::prelude::*;
@@ -27,7 +27,7 @@ fn is_length_fault(why: Malformed) -> bool {
 }
 
 #[test]
-fn every_truncation_asks_for_the_header_and_then_the_frame() {
+fn truncated_frames_are_incomplete() {
     let set = small_set();
     for request in sample_requests(&set) {
         let frame = encoded(&request);
@@ -54,7 +54,7 @@ fn every_truncation_asks_for_the_header_and_then_the_frame() {
 }
 
 #[test]
-fn what_follows_a_frame_is_not_looked_at() {
+fn ignores_bytes_after_frame() {
     let set = small_set();
     for request in sample_requests(&set) {
         let frame = encoded(&request);
@@ -72,7 +72,7 @@ fn what_follows_a_frame_is_not_looked_at() {
 }
 
 #[test]
-fn every_opcode_is_judged_from_its_first_byte() {
+fn validates_opcode_from_first_byte() {
     for opcode in 0..=255_u8 {
         let known = b"ARSG".contains(&opcode);
         match parse_request(&[opcode]) {
@@ -94,7 +94,7 @@ fn every_opcode_is_judged_from_its_first_byte() {
 }
 
 #[test]
-fn every_announced_length_is_judged_from_the_header_alone() {
+fn validates_length_from_header() {
     for opcode in *b"ARSG" {
         let (min, max) = request_bounds(opcode);
         for len in 0..=u16::MAX {
@@ -118,12 +118,12 @@ fn every_announced_length_is_judged_from_the_header_alone() {
         let frame = encoded_reply(&reply);
         for len in 0..=u16::MAX {
             let [high, low] = len.to_be_bytes();
-            let right = usize::from(len) == frame.len() - 3;
+            let valid = usize::from(len) == frame.len() - 3;
             match parse_reply(&[frame[0], high, low]) {
                 ParsedReply::Incomplete { need } => {
-                    assert!(right && need == frame.len() && need <= REPLY_FRAME_MAX);
+                    assert!(valid && need == frame.len() && need <= REPLY_FRAME_MAX);
                 }
-                ParsedReply::Malformed(why) => assert!(is_length_fault(why) && !right),
+                ParsedReply::Malformed(why) => assert!(is_length_fault(why) && !valid),
                 other => panic!("{other:?}"),
             }
         }
@@ -131,7 +131,7 @@ fn every_announced_length_is_judged_from_the_header_alone() {
 }
 
 #[test]
-fn every_flipped_length_byte_of_a_request_is_handled() {
+fn handles_mutated_request_length() {
     let set = small_set();
     for request in sample_requests(&set) {
         let good = encoded(&request);
@@ -161,9 +161,9 @@ fn every_flipped_length_byte_of_a_request_is_handled() {
     }
 }
 
-/// A frame announced shorter than it is: a key loses its end, a set no longer adds up.
-fn check_shorter(whole: &Request<'_>, shorter: Result<Request<'_>, ErrorCode>, key_len: usize) {
-    let whole_key = match whole {
+/// With a shortened length, a key is truncated and a key set becomes invalid.
+fn check_shorter(original: &Request<'_>, shorter: Result<Request<'_>, ErrorCode>, key_len: usize) {
+    let original_key = match original {
         Request::Acquire { key, .. } | Request::Release { key, .. } => key,
         _ => {
             assert_eq!(shorter, Err(ErrorCode::BadKeySet));
@@ -173,14 +173,14 @@ fn check_shorter(whole: &Request<'_>, shorter: Result<Request<'_>, ErrorCode>, k
     match shorter {
         Err(code) => assert_eq!((code, key_len), (ErrorCode::BadKey, 0)),
         Ok(Request::Acquire { key, .. } | Request::Release { key, .. }) => {
-            assert_eq!(key, &whole_key[..key_len]);
+            assert_eq!(key, &original_key[..key_len]);
         }
         Ok(other) => panic!("{other:?}"),
     }
 }
 
 #[test]
-fn every_flipped_length_byte_of_a_reply_drops_the_connection() {
+fn rejects_mutated_reply_length() {
     for reply in sample_replies() {
         let good = encoded_reply(&reply);
         for at in [1, 2] {
@@ -197,12 +197,12 @@ fn every_flipped_length_byte_of_a_reply_drops_the_connection() {
 }
 
 #[test]
-fn every_flipped_count_and_key_length_of_a_set_is_refused() {
+fn rejects_mutated_key_set_lengths() {
     let set = small_set();
     for (request, count_at) in [(2, 13), (3, 19)].map(|(i, at)| (sample_requests(&set)[i], at)) {
         let good = encoded(&request);
         assert_eq!(good[count_at], 3);
-        // The count, and the lengths of "aa", "bb" and "cc" behind it.
+        // Offsets of the count and of the lengths of "aa", "bb" and "cc".
         for at in [count_at, count_at + 1, count_at + 4, count_at + 7] {
             for value in (0..=255).filter(|&value| value != good[at]) {
                 let mut frame = good.clone();
@@ -216,8 +216,8 @@ fn every_flipped_count_and_key_length_of_a_set_is_refused() {
                 };
                 assert_eq!(consumed, good.len());
                 assert_eq!(refused.request_id, request.request_id());
-                // A key of no bytes is no key; any other length leaves the records not adding
-                // up, because every byte of a key, read as a length, runs past the body.
+                // Length 0 gives an empty key. Any other length misaligns the set, because a key
+                // byte read as a length runs past the body.
                 let expected = match (at == count_at, value) {
                     (false, 0) => ErrorCode::BadKey,
                     _ => ErrorCode::BadKeySet,
@@ -228,7 +228,7 @@ fn every_flipped_count_and_key_length_of_a_set_is_refused() {
     }
 }
 
-/// Bytes that get past the header often enough to reach the inside of bodies.
+/// Random bodies with a valid header, so that body parsing is exercised.
 fn nearly_a_request() -> impl Strategy<Value = Vec<u8>> {
     let body = prop_oneof![
         prop::collection::vec(any::<u8>(), 0..200),
@@ -249,7 +249,7 @@ fn check_any(bytes: &[u8]) -> Result<(), TestCaseError> {
         Parsed::Frame { request, consumed } => {
             prop_assert!(consumed <= bytes.len());
             match request {
-                // What is accepted is exactly what would be sent.
+                // An accepted request must re-encode to the same bytes.
                 Ok(request) => prop_assert_eq!(&encoded(&request)[..], &bytes[..consumed]),
                 Err(refused) => {
                     prop_assert!(refused.request_id != 0);
@@ -280,7 +280,7 @@ proptest! {
     }
 
     #[test]
-    fn nearly_right_bytes_never_panic(bytes in nearly_a_request()) {
+    fn random_bodies_never_panic(bytes in nearly_a_request()) {
         check_any(&bytes)?;
     }
 

@@ -1,5 +1,4 @@
-//! The protocol between nodes: every kind both ways, everything cut or changed, nobody believed
-//! who does not know the token.
+//! Peer protocol tests: round trips, malformed frames and handshake authentication.
 
 use proptest::prelude::*;
 use ticketing_protocol::limits::{
@@ -25,7 +24,7 @@ fn encoded(frame: &Frame<'_>) -> Vec<u8> {
     bytes
 }
 
-/// Puts the right checksum into a frame that was changed.
+/// Recomputes the checksum of a modified frame.
 fn sealed(mut frame: Vec<u8>) -> Vec<u8> {
     frame[16..20].fill(0);
     let crc = crc32c::crc32c(&frame);
@@ -37,18 +36,18 @@ fn node(n: u8) -> [u8; 16] {
     [n; 16]
 }
 
-/// Members, opaque here.
+/// A dummy configuration; this crate treats it as opaque bytes.
 fn members() -> Vec<u8> {
     vec![7; 84]
 }
 
-/// So many nodes with their addresses.
-fn listed(count: usize) -> AddressesBuffer {
-    let mut listed = AddressesBuffer::default();
+/// An address list with `count` nodes.
+fn address_list(count: usize) -> AddressesBuffer {
+    let mut address_list = AddressesBuffer::default();
     for number in 1..=count {
-        assert!(listed.push([number as u8; 16], address(number)));
+        assert!(address_list.push([number as u8; 16], address(number)));
     }
-    listed
+    address_list
 }
 
 fn address(number: usize) -> Address {
@@ -59,7 +58,7 @@ fn address(number: usize) -> Address {
 }
 
 /// One body of each kind.
-fn bodies<'a>(config: &'a [u8], listed: &'a AddressesBuffer) -> Vec<Body<'a>> {
+fn bodies<'a>(config: &'a [u8], address_list: &'a AddressesBuffer) -> Vec<Body<'a>> {
     let last = EntryId { term: 3, index: 70 };
     let snapshot = SnapshotId {
         last,
@@ -130,16 +129,16 @@ fn bodies<'a>(config: &'a [u8], listed: &'a AddressesBuffer) -> Vec<Body<'a>> {
         },
         Body::Ready,
         Body::Alive,
-        Body::Addresses(listed.addresses()),
+        Body::Addresses(address_list.addresses()),
     ]
 }
 
 #[test]
-fn every_kind_is_read_as_it_was_written_and_asks_for_what_is_missing() {
-    let (config, listed) = (members(), listed(2));
-    let bodies = bodies(&config, &listed);
+fn every_kind_round_trips() {
+    let (config, address_list) = (members(), address_list(2));
+    let bodies = bodies(&config, &address_list);
     let kinds: Vec<u8> = bodies.iter().map(Body::kind).collect();
-    assert_eq!(kinds, KINDS, "one of each");
+    assert_eq!(kinds, KINDS, "the samples must cover every kind");
     for body in bodies {
         let frame = Frame { term: 9, body };
         let bytes = encoded(&frame);
@@ -159,14 +158,14 @@ fn every_kind_is_read_as_it_was_written_and_asks_for_what_is_missing() {
 }
 
 #[test]
-fn every_flipped_bit_is_noticed() {
-    let (config, listed) = (members(), listed(2));
-    for body in bodies(&config, &listed) {
+fn detects_every_bit_flip() {
+    let (config, address_list) = (members(), address_list(2));
+    for body in bodies(&config, &address_list) {
         let bytes = encoded(&Frame { term: 9, body });
         for bit in 0..bytes.len() * 8 {
             let mut flipped = bytes.clone();
             flipped[bit / 8] ^= 1 << (bit % 8);
-            // A longer one waits for bytes that then do not fit the checksum.
+            // Pad the buffer so that an inflated length reaches the checksum check.
             flipped.resize(flipped.len().max(PEER_BODY_MAX + PEER_HEADER_BYTES), 0);
             assert!(matches!(parse(&flipped), Parsed::Malformed(_)), "bit {bit}");
         }
@@ -174,15 +173,15 @@ fn every_flipped_bit_is_noticed() {
 }
 
 #[test]
-fn with_the_right_checksum_each_body_is_as_long_as_its_kind_says() {
-    let (config, listed) = (members(), listed(2));
-    for body in bodies(&config, &listed) {
+fn validates_body_length_per_kind() {
+    let (config, address_list) = (members(), address_list(2));
+    for body in bodies(&config, &address_list) {
         let bytes = encoded(&Frame { term: 9, body });
         let open_ended = matches!(
             body,
             Body::Append { .. } | Body::SnapshotChunk { .. } | Body::Release { .. }
         );
-        // One of whole entries.
+        // An address list stays valid when it loses whole entries.
         let is_list = matches!(body, Body::Addresses(_));
         let longer = {
             let mut frame = bytes.clone();
@@ -192,9 +191,9 @@ fn with_the_right_checksum_each_body_is_as_long_as_its_kind_says() {
             sealed(frame)
         };
         let accepted = matches!(parse(&longer), Parsed::Frame { .. });
-        assert_eq!(accepted, open_ended, "{body:?} and one byte more");
-        for cut in 1..=bytes.len() - PEER_HEADER_BYTES {
-            let mut frame = bytes[..bytes.len() - cut].to_vec();
+        assert_eq!(accepted, open_ended, "{body:?} with a trailing byte");
+        for removed in 1..=bytes.len() - PEER_HEADER_BYTES {
+            let mut frame = bytes[..bytes.len() - removed].to_vec();
             let length = (frame.len() - PEER_HEADER_BYTES) as u32;
             frame[..4].copy_from_slice(&length.to_le_bytes());
             match parse(&sealed(frame)) {
@@ -202,14 +201,14 @@ fn with_the_right_checksum_each_body_is_as_long_as_its_kind_says() {
                 Parsed::Frame { frame, .. } if open_ended || is_list => {
                     assert_ne!(frame.body, body);
                 }
-                other => panic!("{body:?} cut by {cut}: {other:?}"),
+                other => panic!("{body:?} truncated by {removed}: {other:?}"),
             }
         }
     }
 }
 
 #[test]
-fn values_that_cannot_be_are_refused() {
+fn rejects_invalid_field_values() {
     let refused = |body: Body<'_>, change: &dyn Fn(&mut [u8])| {
         let mut bytes = encoded(&Frame { term: 9, body });
         change(&mut bytes[PEER_HEADER_BYTES..]);
@@ -224,12 +223,12 @@ fn values_that_cannot_be_are_refused() {
         has_space: true,
         fit_to_lead: true,
     };
-    let answer = Body::HeartbeatReply {
+    let reply = Body::HeartbeatReply {
         round: 1,
         received: 2,
         report,
     };
-    refused(answer, &|body| body[16] = 4);
+    refused(reply, &|body| body[16] = 4);
     let release = Body::Release {
         number: 1,
         token: 7,
@@ -265,8 +264,8 @@ fn values_that_cannot_be_are_refused() {
         config: &config,
         bytes: b"",
     };
-    let listed = listed(PEER_ADDRESSES_MAX);
-    let addresses = Body::Addresses(listed.addresses());
+    let address_list = address_list(PEER_ADDRESSES_MAX);
+    let addresses = Body::Addresses(address_list.addresses());
     refused(addresses, &|body| body[32..34].fill(0));
     refused(addresses, &|body| body[39] = 1);
     refused(chunk, &|body| body[16] = 0);
@@ -296,10 +295,10 @@ fn values_that_cannot_be_are_refused() {
 }
 
 #[test]
-fn a_list_of_addresses_holds_what_was_put_in_and_no_more_than_it_may() {
-    let mut listed = listed(PEER_ADDRESSES_MAX);
-    assert!(!listed.push([99; 16], address(99)));
-    let body = Body::Addresses(listed.addresses());
+fn address_list_round_trips_and_is_bounded() {
+    let mut address_list = address_list(PEER_ADDRESSES_MAX);
+    assert!(!address_list.push([99; 16], address(99)));
+    let body = Body::Addresses(address_list.addresses());
     let mut frame = encoded(&Frame { term: 9, body });
     let Parsed::Frame { frame: parsed, .. } = parse(&frame) else {
         panic!("{:?}", parse(&frame));
@@ -309,8 +308,8 @@ fn a_list_of_addresses_holds_what_was_put_in_and_no_more_than_it_may() {
     };
     let read: Vec<_> = read.iter().collect();
     assert_eq!(read.len(), PEER_ADDRESSES_MAX);
-    for (place, &entry) in read.iter().enumerate() {
-        assert_eq!(entry, ([place as u8 + 1; 16], address(place + 1)));
+    for (i, &entry) in read.iter().enumerate() {
+        assert_eq!(entry, ([i as u8 + 1; 16], address(i + 1)));
     }
     let one = frame[PEER_HEADER_BYTES..][..ENTRY_LEN].to_vec();
     frame.extend_from_slice(&one);
@@ -320,7 +319,7 @@ fn a_list_of_addresses_holds_what_was_put_in_and_no_more_than_it_may() {
 }
 
 #[test]
-fn bounds_hold_and_one_past_them_is_refused() {
+fn enforces_size_limits() {
     let records = vec![7; PEER_RECORDS_MAX_BYTES + 1];
     let append = |count, records| {
         encoded(&Frame {
@@ -337,13 +336,13 @@ fn bounds_hold_and_one_past_them_is_refused() {
             },
         })
     };
-    let most = &records[..PEER_RECORDS_MAX_BYTES];
+    let at_limit = &records[..PEER_RECORDS_MAX_BYTES];
     assert!(matches!(
-        parse(&append(PEER_ENTRIES_MAX, most)),
+        parse(&append(PEER_ENTRIES_MAX, at_limit)),
         Parsed::Frame { .. }
     ));
     for frame in [
-        append(PEER_ENTRIES_MAX + 1, most),
+        append(PEER_ENTRIES_MAX + 1, at_limit),
         append(PEER_ENTRIES_MAX, &records),
     ] {
         assert!(matches!(
@@ -385,7 +384,7 @@ fn bounds_hold_and_one_past_them_is_refused() {
     assert_eq!(
         parse(&header),
         Parsed::Malformed(Malformed::TooLong(beyond)),
-        "before any body is waited for"
+        "the length must be rejected from the header alone"
     );
 }
 
@@ -405,23 +404,23 @@ fn hello(n: u8) -> Hello {
 }
 
 #[test]
-fn a_hello_is_read_as_it_was_written_and_nothing_else_is_one() {
+fn hello_round_trips_and_validates() {
     for slot in [0, 4, 255] {
-        let said = Hello { slot, ..hello(1) };
-        assert_eq!(Hello::parse(&said.encode()), Ok(said));
+        let sent = Hello { slot, ..hello(1) };
+        assert_eq!(Hello::parse(&sent.encode()), Ok(sent));
     }
     let bytes = hello(1).encode();
     for at in 0..HELLO_LEN {
         let mut changed = bytes;
         changed[at] ^= 0x40;
-        let heard = Hello::parse(&changed);
+        let parsed = Hello::parse(&changed);
         match at {
-            0..8 => assert_eq!(heard, Err(HelloError::Magic)),
-            8 | 9 => assert!(matches!(heard, Err(HelloError::Version(_)))),
-            // It speaks later versions too.
-            11 => assert_eq!(heard.map(|hello| hello.encode()), Ok(changed)),
-            10 | 12..16 => assert_eq!(heard, Err(HelloError::Field)),
-            _ => assert_ne!(heard, Ok(hello(1))),
+            0..8 => assert_eq!(parsed, Err(HelloError::Magic)),
+            8 | 9 => assert!(matches!(parsed, Err(HelloError::Version(_)))),
+            // This byte only extends the version range.
+            11 => assert_eq!(parsed.map(|hello| hello.encode()), Ok(changed)),
+            10 | 12..16 => assert_eq!(parsed, Err(HelloError::Field)),
+            _ => assert_ne!(parsed, Ok(hello(1))),
         }
     }
     let mut never_started = bytes;
@@ -430,18 +429,18 @@ fn a_hello_is_read_as_it_was_written_and_nothing_else_is_one() {
 }
 
 #[test]
-fn a_proof_is_good_for_its_token_its_side_and_its_connection_alone() {
-    let (accepting, dialling) = (hello(1), hello(2));
-    let proof = dialer_proof(TOKEN, &accepting, &dialling);
-    assert!(verify_dialer(TOKEN, &accepting, &dialling, &proof));
-    assert!(!verify_dialer(b"another", &accepting, &dialling, &proof));
-    assert!(!verify_dialer(TOKEN, &dialling, &accepting, &proof));
+fn proofs_bind_token_direction_and_hellos() {
+    let (acceptor, dialer) = (hello(1), hello(2));
+    let proof = dialer_proof(TOKEN, &acceptor, &dialer);
+    assert!(verify_dialer(TOKEN, &acceptor, &dialer, &proof));
+    assert!(!verify_dialer(b"another", &acceptor, &dialer, &proof));
+    assert!(!verify_dialer(TOKEN, &dialer, &acceptor, &proof));
     for at in 16..HELLO_LEN {
         for which in 0..2 {
-            let mut hellos = [accepting.encode(), dialling.encode()];
+            let mut hellos = [acceptor.encode(), dialer.encode()];
             hellos[which][at] ^= 1;
             let [Ok(a), Ok(d)] = hellos.map(|bytes| Hello::parse(&bytes)) else {
-                panic!("still a hello");
+                panic!("the mutated hello should still parse");
             };
             assert!(!verify_dialer(TOKEN, &a, &d, &proof), "byte {at}");
         }
@@ -449,39 +448,33 @@ fn a_proof_is_good_for_its_token_its_side_and_its_connection_alone() {
     for at in 0..PROOF_LEN {
         let mut changed = proof;
         changed[at] ^= 1;
-        assert!(!verify_dialer(TOKEN, &accepting, &dialling, &changed));
+        assert!(!verify_dialer(TOKEN, &acceptor, &dialer, &changed));
     }
 
     let refusals = Refusal::ALL.map(Verdict::Refused);
     for verdict in refusals.into_iter().chain([Verdict::Accepted]) {
-        let bytes = encode_verdict(TOKEN, &accepting, &dialling, verdict);
-        let heard = parse_verdict(TOKEN, &accepting, &dialling, &bytes);
-        assert_eq!(heard, Some(verdict));
-        assert_eq!(
-            parse_verdict(b"another", &accepting, &dialling, &bytes),
-            None
-        );
+        let bytes = encode_verdict(TOKEN, &acceptor, &dialer, verdict);
+        let parsed = parse_verdict(TOKEN, &acceptor, &dialer, &bytes);
+        assert_eq!(parsed, Some(verdict));
+        assert_eq!(parse_verdict(b"another", &acceptor, &dialer, &bytes), None);
         for at in 0..VERDICT_LEN {
             let mut changed = bytes;
             changed[at] ^= 1;
             assert_eq!(
-                parse_verdict(TOKEN, &accepting, &dialling, &changed),
+                parse_verdict(TOKEN, &acceptor, &dialer, &changed),
                 None,
-                "nobody is refused, or welcomed, by a stranger"
+                "a tampered verdict must be rejected"
             );
         }
-        // What the dialling side proved is no verdict.
+        // The dialer's proof cannot be reflected as the acceptor's.
         let mut reflected = bytes;
         reflected[1..].copy_from_slice(&proof);
-        assert_eq!(
-            parse_verdict(TOKEN, &accepting, &dialling, &reflected),
-            None
-        );
+        assert_eq!(parse_verdict(TOKEN, &acceptor, &dialer, &reflected), None);
     }
 }
 
 #[test]
-fn two_nodes_talk_in_the_newest_version_that_both_speak() {
+fn negotiates_highest_common_version() {
     let versions = |oldest, newest: u16| Versions {
         oldest,
         more: (newest - oldest) as u8,
@@ -505,7 +498,7 @@ fn two_nodes_talk_in_the_newest_version_that_both_speak() {
 }
 
 #[test]
-fn a_later_program_is_understood_as_long_as_it_speaks_a_version_of_ours() {
+fn requires_overlapping_versions() {
     let newest = hello::SUPPORTED_VERSIONS.newest();
     let of = |oldest, more| Hello {
         versions: Versions { oldest, more },
@@ -513,31 +506,34 @@ fn a_later_program_is_understood_as_long_as_it_speaks_a_version_of_ours() {
     };
     let later = of(newest, 1);
     assert_eq!(Hello::parse(&later.encode()), Ok(later));
-    // Its proof is over what it said, so nobody in between can talk it down to an old version.
+    // The proof covers the version range, which prevents downgrade attacks.
     let proof = dialer_proof(TOKEN, &hello(2), &later);
     assert!(verify_dialer(TOKEN, &hello(2), &later, &proof));
     assert!(!verify_dialer(TOKEN, &hello(2), &of(newest, 0), &proof));
 
-    let strange = of(newest + 1, 3);
-    let refused = Hello::parse(&strange.encode());
-    assert_eq!(refused, Err(HelloError::Version(strange.versions)));
-    let said = refused.expect_err("refused").to_string();
-    assert!(said.contains("speaks versions 2 to 5") && said.contains("this one version 1"));
+    let incompatible = of(newest + 1, 3);
+    let refused = Hello::parse(&incompatible.encode());
+    assert_eq!(refused, Err(HelloError::Version(incompatible.versions)));
+    let message = refused.unwrap_err().to_string();
+    assert!(
+        message.contains("protocol versions 2 to 5")
+            && message.contains("this node supports version 1")
+    );
 }
 
 #[test]
-fn the_first_programs_take_the_hello_of_this_one() {
-    // They knew no range: 1 exactly, and zeros.
+fn hello_announces_version_one() {
+    // Version 1, slot 3, no later versions, reserved zeros.
     let bytes = hello(3).encode();
     assert_eq!(bytes[8..16], [1, 0, 3, 0, 0, 0, 0, 0]);
 }
 
 proptest! {
     #[test]
-    fn any_bytes_give_a_verdict(bytes in prop::collection::vec(any::<u8>(), 0..200), kind in any::<u8>()) {
+    fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), kind in any::<u8>()) {
         let _ = parse(&bytes);
         if bytes.len() >= PEER_HEADER_BYTES {
-            // Past the checksum too.
+            // Fix the header and checksum to exercise body parsing.
             let mut frame = bytes;
             let length = (frame.len() - PEER_HEADER_BYTES) as u32;
             frame[..4].copy_from_slice(&length.to_le_bytes());

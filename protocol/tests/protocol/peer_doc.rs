@@ -1,4 +1,4 @@
-//! The worked examples of `docs/reference/peer-protocol.md`, read and written again.
+//! Round-trips the examples in `docs/reference/peer-protocol.md`.
 
 use crate::document::Document;
 use ticketing_protocol::peer::hello::{HELLO_LEN, dialer_proof, encode_verdict, parse_verdict};
@@ -7,45 +7,45 @@ use ticketing_protocol::peer::{Frame, Hello, Parsed, Verdict, parse};
 const DOCUMENT: Document = Document(include_str!("../../../docs/reference/peer-protocol.md"));
 
 #[test]
-fn every_frame_in_the_document_is_one() {
+fn frame_examples_round_trip() {
     let mut frames = 0;
     for (name, bytes) in DOCUMENT.examples() {
-        let Some(shown) = name.strip_prefix("frame ") else {
+        let Some(label) = name.strip_prefix("frame ") else {
             continue;
         };
         let Parsed::Frame { frame, consumed } = parse(&bytes) else {
-            panic!("{shown}: {:?}", parse(&bytes));
+            panic!("{label}: {:?}", parse(&bytes));
         };
-        assert_eq!(consumed, bytes.len(), "{shown}");
-        let kind: u8 = shown.parse().expect("the kind's number");
+        assert_eq!(consumed, bytes.len(), "{label}");
+        let kind: u8 = label.parse().unwrap();
         assert_eq!(frame.body.kind(), kind);
-        let mut again = Vec::new();
-        Frame::encode(&frame, &mut again);
-        assert_eq!(again, bytes);
+        let mut round_tripped = Vec::new();
+        Frame::encode(&frame, &mut round_tripped);
+        assert_eq!(round_tripped, bytes);
         frames += 1;
     }
     assert!(frames >= 3, "{frames}");
 }
 
 #[test]
-fn the_hellos_and_proofs_in_the_document_fit_together() {
+fn handshake_example_is_valid() {
     let token = DOCUMENT.example("token");
     let read = |bytes: &[u8]| {
-        let bytes: &[u8; HELLO_LEN] = bytes.try_into().expect("a hello's length");
-        Hello::parse(bytes).expect("a hello")
+        let bytes: &[u8; HELLO_LEN] = bytes.try_into().unwrap();
+        Hello::parse(bytes).unwrap()
     };
-    let accepting = read(&DOCUMENT.example("accepting hello"));
-    let dialled = DOCUMENT.example("dialled hello and proof");
-    let dialling = read(&dialled[..HELLO_LEN]);
+    let acceptor = read(&DOCUMENT.example("acceptor hello"));
+    let dialer_reply = DOCUMENT.example("dialer hello and proof");
+    let dialer = read(&dialer_reply[..HELLO_LEN]);
     assert_eq!(
-        dialled[HELLO_LEN..],
-        dialer_proof(&token, &accepting, &dialling)
+        dialer_reply[HELLO_LEN..],
+        dialer_proof(&token, &acceptor, &dialer)
     );
     let verdict = DOCUMENT.example("verdict");
-    let welcome = encode_verdict(&token, &accepting, &dialling, Verdict::Accepted);
-    assert_eq!(verdict, welcome);
+    let accepted = encode_verdict(&token, &acceptor, &dialer, Verdict::Accepted);
+    assert_eq!(verdict, accepted);
     assert_eq!(
-        parse_verdict(&token, &accepting, &dialling, &welcome),
+        parse_verdict(&token, &acceptor, &dialer, &accepted),
         Some(Verdict::Accepted)
     );
 }

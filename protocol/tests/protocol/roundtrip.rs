@@ -1,4 +1,4 @@
-//! What is written is read back the same, for every frame.
+//! Property tests: every frame decodes to the value that was encoded.
 
 use std::collections::BTreeSet;
 
@@ -10,7 +10,7 @@ use ticketing_protocol::{
     validate_key,
 };
 
-/// Any valid key: any characters but three, cut at 128 bytes.
+/// Any valid key, ASCII or Unicode.
 fn any_key() -> impl Strategy<Value = String> {
     let ascii = "[!-~]{1,128}";
     let wide = prop::collection::vec(any::<char>(), 1..128).prop_map(|chars| {

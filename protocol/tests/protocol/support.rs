@@ -1,9 +1,8 @@
-//! What the protocol tests share: hex, sample frames, raw frames.
-#![allow(dead_code, reason = "each test file uses its own part of this module")]
+//! Shared helpers: hex decoding, sample frames and raw frames.
 
 use ticketing_protocol::{ErrorCode, KeySetBuf, Reply, Request};
 
-/// Bytes from hex digits; blanks are for the reader.
+/// Decodes hex digits, ignoring whitespace.
 pub fn hex(digits: &str) -> Vec<u8> {
     let digits: Vec<u8> = digits
         .bytes()
@@ -21,7 +20,7 @@ pub fn hex_array<const N: usize>(digits: &str) -> [u8; N] {
     hex(digits).try_into().unwrap()
 }
 
-/// A frame with any body, sound or not.
+/// Builds a frame without validating its body.
 pub fn raw(opcode: u8, body: &[u8]) -> Vec<u8> {
     let mut frame = vec![opcode];
     frame.extend_from_slice(&u16::try_from(body.len()).unwrap().to_be_bytes());
@@ -34,7 +33,7 @@ pub fn body(id: u64, middle: &[u8], rest: &[u8]) -> Vec<u8> {
     [&id.to_be_bytes(), middle, rest].concat()
 }
 
-/// Count and records of any keys, sorted or not.
+/// Encodes a key set without sorting or validating it.
 pub fn records(keys: &[&[u8]]) -> Vec<u8> {
     let mut out = vec![u8::try_from(keys.len()).unwrap()];
     for key in keys {

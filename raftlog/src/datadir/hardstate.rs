@@ -1,8 +1,8 @@
-//! The state file: what a node must never forget, in two checksummed slots.
+//! The state file: Raft hard state, stored in two checksummed slots.
 //!
-//! A write goes to the one slot, is synced, then goes to the other and is synced again: whichever
-//! slot a crash or a bad block takes, the other one holds everything that was acknowledged. (With
-//! one slot written per change, the loss of the newer one would silently bring an old vote back.)
+//! Every update is written and synced to one slot and then the other, so the state survives a torn
+//! write or a bad block. If updates merely alternated between slots, losing the newer slot would
+//! silently restore an old vote.
 
 use std::fs::File;
 use std::io;
@@ -14,29 +14,28 @@ use crate::fs;
 use crate::limits::BLOCK_BYTES;
 use crate::types::{BootId, Durability, HardState, LogIndex, NodeId, Term};
 
-/// The state file's name in the data folder.
 pub(crate) const STATE_FILE: &str = "state";
 
-/// Everything in the state file.
+/// The contents of the state file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct NodeState {
     /// Term and vote.
     pub hard: HardState,
-    /// The boot under which the log was last known good.
+    /// The kernel's boot id at the last successful recovery.
     pub boot_id: BootId,
-    /// How the last run kept its log.
+    /// The last run's durability mode.
     pub durability: Durability,
-    /// Whether the last run stopped in good order.
+    /// Whether the last run shut down gracefully.
     pub clean_stop: bool,
-    /// No index at or above this was issued under [`Durability::Memory`]; 0 before such a run.
+    /// Exclusive upper bound on indexes issued under [`Durability::Memory`]; 0 if never used.
     pub ceiling: LogIndex,
-    /// The log goes on at this index or above.
+    /// Lower bound on the log's next index.
     pub next_index_floor: LogIndex,
-    /// How often the folder was opened for writing.
+    /// The number of times the directory was opened for writing.
     pub starts: u64,
 }
 
-/// The state file, open for writing. Every write is synced, whatever the log's durability.
+/// The state file, open for writing. Writes are synced in every durability mode.
 #[derive(Debug)]
 pub struct HardStateStore {
     file: File,
@@ -44,72 +43,76 @@ pub struct HardStateStore {
 }
 
 impl HardStateStore {
-    /// Replaces term and vote, synced. Blocks.
+    /// Durably stores term and vote in both slots. Blocks.
     ///
     /// # Errors
-    /// Whatever the system reports. The file must then count as failed: exit.
+    /// Any I/O error. The caller must treat it as fatal.
     ///
     /// # Panics
-    /// When the term goes back, or a vote in the same term changes: the caller is wrong.
+    /// If the term decreases or the vote changes within a term.
     pub fn write(&mut self, hard: &HardState) -> io::Result<()> {
         self.write_first(hard)?;
         self.write_second()
     }
 
-    /// Replaces term and vote in one of the two slots, synced: no crash takes that back, so it counts. Until
-    /// [`HardStateStore::write_second`], which is to follow at once, a bad block could. Blocks.
+    /// Durably stores term and vote in one slot, which is enough to survive a crash. Call
+    /// [`HardStateStore::write_second`] right afterward to also survive a bad block. Blocks.
     ///
     /// # Errors
-    /// As [`HardStateStore::write`].
+    /// See [`HardStateStore::write`].
     ///
     /// # Panics
-    /// As [`HardStateStore::write`].
+    /// See [`HardStateStore::write`].
     pub fn write_first(&mut self, hard: &HardState) -> io::Result<()> {
         let old = self.newest.state.hard;
         assert!(
             hard.term >= old.term,
-            "term {} behind {}",
+            "term {} is below the stored term {}",
             hard.term,
             old.term
         );
         assert!(
             hard.term > old.term || old.voted_for.is_none() || hard.voted_for == old.voted_for,
-            "a second vote in term {}",
+            "voted twice in term {}",
             hard.term
         );
         self.update_first(|state| state.hard = *hard)
     }
 
-    /// Brings the other slot up to what the first one holds, synced. Blocks.
+    /// Copies the current state to the other slot and syncs it. Blocks.
     ///
     /// # Errors
-    /// As [`HardStateStore::write`].
+    /// See [`HardStateStore::write`].
     pub fn write_second(&mut self) -> io::Result<()> {
         let block = encode(&self.newest.state, self.newest.sequence);
-        self.write_slot(other(&self.newest), &block)
+        self.write_slot(other_slot(&self.newest), &block)
     }
 
-    /// Raises the ceiling of a log kept in memory, synced. Blocks.
+    /// Durably raises the index ceiling ([`NodeState::ceiling`]). Blocks.
     ///
     /// # Errors
-    /// As [`HardStateStore::write`].
+    /// See [`HardStateStore::write`].
     ///
     /// # Panics
-    /// When the ceiling does not rise.
+    /// If the ceiling does not increase.
     pub fn raise_ceiling(&mut self, ceiling: LogIndex) -> io::Result<()> {
-        assert!(ceiling > self.newest.state.ceiling, "a ceiling only rises");
+        assert!(
+            ceiling > self.newest.state.ceiling,
+            "the index ceiling must increase"
+        );
         self.update(|state| state.ceiling = ceiling)
     }
 
-    /// Records that this run stops in good order, synced, once the log's last mark is. Blocks.
+    /// Durably records a graceful shutdown. Call it after the log's last sync mark is synced.
+    /// Blocks.
     ///
     /// # Errors
-    /// As [`HardStateStore::write`].
+    /// See [`HardStateStore::write`].
     pub fn record_clean_stop(&mut self) -> io::Result<()> {
         self.update(|state| state.clean_stop = true)
     }
 
-    /// What the file holds.
+    /// The current state.
     #[must_use]
     pub fn state(&self) -> &NodeState {
         &self.newest.state
@@ -120,12 +123,12 @@ impl HardStateStore {
         self.write_second()
     }
 
-    /// The slot that counts stays whole until the other one is, and counts.
+    /// Writes to the other slot, so a torn write cannot damage the current one.
     fn update_first(&mut self, change: impl FnOnce(&mut NodeState)) -> io::Result<()> {
         let mut next = self.newest;
         change(&mut next.state);
         next.sequence += 1;
-        next.slot = other(&self.newest);
+        next.slot = other_slot(&self.newest);
         self.write_slot(next.slot, &encode(&next.state, next.sequence))?;
         self.newest = next;
         Ok(())
@@ -144,19 +147,19 @@ impl HardStateStore {
     pub(crate) fn open(dir: &Path) -> Result<Self, OpenError> {
         let path = dir.join(STATE_FILE);
         let file = fs::open_for_writing(&path).map_err(|e| missing_or(&path, e))?;
-        let newest = judge(&read_whole(&file, &path)?, &path)?;
+        let newest = select_slot(&read_slots(&file, &path)?, &path)?;
         Ok(Self { file, newest })
     }
 }
 
-/// Reads the state file of a folder that may be in use.
+/// Reads the state file without locking the directory.
 pub(crate) fn read_only(dir: &Path) -> Result<NodeState, OpenError> {
     let path = dir.join(STATE_FILE);
     let file = fs::open(&path).map_err(|e| missing_or(&path, e))?;
-    Ok(judge(&read_whole(&file, &path)?, &path)?.state)
+    Ok(select_slot(&read_slots(&file, &path)?, &path)?.state)
 }
 
-/// The slot that counts.
+/// The valid slot with the highest sequence number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Newest {
     pub state: NodeState,
@@ -164,11 +167,11 @@ pub(crate) struct Newest {
     slot: usize,
 }
 
-/// Which slot holds the state that counts, from the file's bytes. Pure.
+/// Picks the current slot from the file's bytes.
 ///
 /// # Errors
-/// When neither slot is valid, or one was written by a later version.
-pub(crate) fn judge(bytes: &[u8], path: &Path) -> Result<Newest, OpenError> {
+/// If neither slot is valid, or either has an unsupported version.
+pub(crate) fn select_slot(bytes: &[u8], path: &Path) -> Result<Newest, OpenError> {
     let mut newest: Option<Newest> = None;
     let mut worst = BlockFault::WrongMagic;
     for (slot, block) in bytes.chunks(BLOCK_BYTES).take(2).enumerate() {
@@ -193,13 +196,12 @@ pub(crate) fn judge(bytes: &[u8], path: &Path) -> Result<Newest, OpenError> {
         }
     }
     newest.ok_or_else(|| match worst {
-        BlockFault::Damaged => OpenError::corrupt(path, 0, "neither of its two slots is whole"),
+        BlockFault::Damaged => OpenError::corrupt(path, 0, "both state slots are invalid"),
         fault => OpenError::block(path, fault),
     })
 }
 
-/// The slot beside the one that counts.
-fn other(newest: &Newest) -> usize {
+fn other_slot(newest: &Newest) -> usize {
     1 - newest.slot
 }
 
@@ -249,14 +251,18 @@ fn decode(layout: &StateLayout) -> Option<NodeState> {
     })
 }
 
-fn read_whole(file: &File, path: &Path) -> Result<Vec<u8>, OpenError> {
+fn read_slots(file: &File, path: &Path) -> Result<Vec<u8>, OpenError> {
     fs::read_at_most(file, 2 * BLOCK_BYTES as u64)
         .map_err(|e| OpenError::io(path, "read the state", e))
 }
 
 fn missing_or(path: &Path, error: io::Error) -> OpenError {
     if error.kind() == io::ErrorKind::NotFound {
-        return OpenError::corrupt(path, 0, "the file is missing beside the identity file");
+        return OpenError::corrupt(
+            path,
+            0,
+            "the file is missing although the identity file exists",
+        );
     }
     OpenError::io(path, "open the state", error)
 }
@@ -277,61 +283,65 @@ mod tests {
         }
     }
 
-    fn judged(bytes: &[u8]) -> Newest {
-        judge(bytes, Path::new("state")).expect("one slot is whole")
+    fn selected(bytes: &[u8]) -> Newest {
+        select_slot(bytes, Path::new("state")).unwrap()
     }
 
     #[test]
-    fn a_write_cut_short_at_any_byte_leaves_the_old_state_or_the_new() {
-        // Also when a slot was damaged before.
+    fn torn_write_leaves_old_or_new_state() {
+        // Also cover a slot that was already corrupt.
         for damaged in [None, Some(0), Some(1)] {
             let mut bytes = [encode(&in_term(1), 4), encode(&in_term(1), 4)].concat();
             if let Some(slot) = damaged {
                 bytes[slot * BLOCK_BYTES + 30] ^= 1;
             }
-            let newest = judged(&bytes);
+            let newest = selected(&bytes);
             let block = encode(&in_term(2), newest.sequence + 1);
-            for (done, slot) in [other(&newest), newest.slot].into_iter().enumerate() {
+            for (done, slot) in [other_slot(&newest), newest.slot].into_iter().enumerate() {
                 let at = slot * BLOCK_BYTES;
                 for written in 0..128 {
-                    let mut cut = bytes.clone();
-                    cut[at..at + written].copy_from_slice(&block[..written]);
-                    let state = judged(&cut).state;
+                    let mut torn = bytes.clone();
+                    torn[at..at + written].copy_from_slice(&block[..written]);
+                    let state = selected(&torn).state;
                     assert!(state == in_term(2) || (done == 0 && state == in_term(1)));
                 }
                 bytes[at..at + BLOCK_BYTES].copy_from_slice(&block);
-                assert_eq!(judged(&bytes).state, in_term(2), "the later state counts");
+                assert_eq!(
+                    selected(&bytes).state,
+                    in_term(2),
+                    "the newer slot must win"
+                );
             }
         }
     }
 
     #[test]
-    fn what_is_in_one_slot_counts_and_what_is_in_both_survives_a_bad_block() {
-        let dir = tempfile::tempdir().expect("a folder");
-        HardStateStore::create(dir.path(), in_term(1)).expect("room");
-        let mut store = HardStateStore::open(dir.path()).expect("whole");
-        let whole = || std::fs::read(dir.path().join(STATE_FILE)).expect("there");
+    fn two_slots_survive_a_bad_block() {
+        let dir = tempfile::tempdir().unwrap();
+        HardStateStore::create(dir.path(), in_term(1)).unwrap();
+        let mut store = HardStateStore::open(dir.path()).unwrap();
+        let file_bytes = || std::fs::read(dir.path().join(STATE_FILE)).unwrap();
         let survivors = |bytes: &[u8]| {
             [0, 1].map(|bad| {
                 let mut bytes = bytes.to_vec();
                 bytes[bad * BLOCK_BYTES + 30] ^= 1;
-                judged(&bytes).state.hard.term.0
+                selected(&bytes).state.hard.term.0
             })
         };
-        // The second slot may also be left behind for good: the next change goes there.
+        // If the second write is skipped, the next update goes to the stale slot.
         for term in [2, 3] {
-            store.write_first(&in_term(term).hard).expect("room");
-            assert_eq!(judged(&whole()).state.hard.term, Term(term));
-            assert!(survivors(&whole()).contains(&(term - 1)));
+            store.write_first(&in_term(term).hard).unwrap();
+            assert_eq!(selected(&file_bytes()).state.hard.term, Term(term));
+            assert!(survivors(&file_bytes()).contains(&(term - 1)));
         }
-        store.write_second().expect("room");
-        assert_eq!(survivors(&whole()), [3, 3]);
-        store.write(&in_term(4).hard).expect("room");
-        assert_eq!(survivors(&whole()), [4, 4]);
+        store.write_second().unwrap();
+        assert_eq!(survivors(&file_bytes()), [3, 3]);
+        store.write(&in_term(4).hard).unwrap();
+        assert_eq!(survivors(&file_bytes()), [4, 4]);
     }
 
     #[test]
-    fn every_field_comes_back() {
+    fn round_trips_every_field() {
         let state = NodeState {
             hard: HardState {
                 term: Term(7),
@@ -345,8 +355,8 @@ mod tests {
             starts: 13,
         };
         let bytes = [encode(&state, 1), vec![0; BLOCK_BYTES]].concat();
-        assert_eq!(judged(&bytes).state, state);
-        // The bytes for durability and vote: a whole slot with what they never are does not count.
+        assert_eq!(selected(&bytes).state, state);
+        // A slot with a valid checksum but an invalid vote or durability byte is ignored.
         for offset in [88, 89] {
             let mut forged = encode(&in_term(8), 2);
             forged[offset] = 3;
@@ -354,12 +364,12 @@ mod tests {
                 bytemuck::pod_read_unaligned(&forged[..size_of::<StateLayout>()]);
             layout.crc = 0;
             let both = [encode(&state, 1), seal_block(&layout)].concat();
-            assert_eq!(judged(&both).state, state, "byte {offset}");
+            assert_eq!(selected(&both).state, state, "byte {offset}");
         }
         assert_eq!(
-            judged(&bytes[..BLOCK_BYTES]).state,
+            selected(&bytes[..BLOCK_BYTES]).state,
             state,
-            "a file cut to one slot"
+            "file truncated to one slot"
         );
     }
 }

@@ -1,4 +1,4 @@
-//! The identity file: whose log this is. Written once, when the folder is created.
+//! The identity file, written once when the data directory is created.
 
 use std::io;
 use std::path::Path;
@@ -8,34 +8,33 @@ use crate::format::{IDENTITY, IdentityLayout, open_block, seal_block};
 use crate::fs;
 use crate::types::{ClusterId, LogIndex, Mode, NodeId};
 
-/// The identity file's name in the data folder.
 pub(crate) const IDENTITY_FILE: &str = "identity";
 
-/// Whose log a folder holds.
+/// The cluster and node that a data directory belongs to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Identity {
     /// Single or cluster.
     pub mode: Mode,
-    /// The cluster; a single node is its own.
+    /// The cluster id. A single node has its own.
     pub cluster_id: ClusterId,
-    /// This member.
+    /// This node's id.
     pub node_id: NodeId,
-    /// The index of the first entry the log could hold when the folder was created.
+    /// The log's first index when the directory was created.
     pub first_index: LogIndex,
-    /// When the folder was created, by its machine's clock, in seconds of Unix time.
+    /// The creation time in Unix seconds.
     pub created_unix_s: u64,
 }
 
-/// Writes the file and syncs it, not yet its name.
+/// Writes and syncs the file. The caller must sync the directory.
 pub(crate) fn create(dir: &Path, identity: &Identity) -> io::Result<()> {
     fs::write_synced(&dir.join(IDENTITY_FILE), &encode(identity))
 }
 
-/// Reads the file; `None` when there is none.
+/// Returns `None` if the file does not exist.
 pub(crate) fn load(dir: &Path) -> Result<Option<Identity>, OpenError> {
     let path = dir.join(IDENTITY_FILE);
     match fs::read(&path) {
-        Ok(bytes) => judge(&bytes, &path).map(Some),
+        Ok(bytes) => decode(&bytes, &path).map(Some),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(OpenError::io(&path, "read the identity", error)),
     }
@@ -58,14 +57,13 @@ pub(crate) fn encode(identity: &Identity) -> Vec<u8> {
     })
 }
 
-/// Reads the file's bytes. Pure.
-pub(crate) fn judge(bytes: &[u8], path: &Path) -> Result<Identity, OpenError> {
+pub(crate) fn decode(bytes: &[u8], path: &Path) -> Result<Identity, OpenError> {
     let layout: IdentityLayout =
         open_block(bytes, &IDENTITY).map_err(|fault| OpenError::block(path, fault))?;
     let mode = match layout.mode {
         1 => Mode::Single,
         2 => Mode::Cluster,
-        _ => return Err(OpenError::corrupt(path, 64, "the mode is unknown")),
+        _ => return Err(OpenError::corrupt(path, 64, "unknown mode")),
     };
     Ok(Identity {
         mode,

@@ -1,4 +1,5 @@
-//! The incarnation file: which making of a node's folder this is. Drawn at the first start.
+//! The incarnation file: a random id, chosen at the first start, that distinguishes data
+//! directories with the same node id.
 
 use std::io;
 use std::path::Path;
@@ -11,11 +12,10 @@ use crate::fs;
 use crate::peers::Incarnation;
 use crate::types::Term;
 
-/// The file's name in the data folder.
 pub(crate) const INCARNATION_FILE: &str = "incarnation";
 
-/// Reads it; at the folder's first start, which has not said it to anybody yet, draws and syncs it.
-pub(crate) fn load_or_draw(
+/// Reads the incarnation, or durably stores a new one at the directory's first start.
+pub(crate) fn load_or_create(
     dir: &Path,
     identity: &Identity,
     last_term: Term,
@@ -27,17 +27,22 @@ pub(crate) fn load_or_draw(
             let layout: IncarnationLayout =
                 open_block(&bytes, &INCARNATION).map_err(|fault| OpenError::block(&path, fault))?;
             if layout.node_id != identity.node_id.0 {
-                return Err(OpenError::corrupt(&path, 16, "it is another node's"));
+                return Err(OpenError::corrupt(
+                    &path,
+                    16,
+                    "the file belongs to another node",
+                ));
             }
             Ok(Incarnation(layout.incarnation))
         }
-        // A start that was cut short before it drew one has counted as well.
+        // Detect the first start by the log's term: the start counter also counts interrupted
+        // starts.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             if last_term.0 > 0 {
                 return Err(OpenError::corrupt(
                     &path,
                     0,
-                    "the file is missing beside a log that others know",
+                    "the file is missing although the log has replicated entries",
                 ));
             }
             let layout = IncarnationLayout {

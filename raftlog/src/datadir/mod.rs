@@ -1,13 +1,14 @@
-//! A node's data folder: its lock, its creation, and opening it for writing.
+//! A node's data directory: locking, creation and the small metadata files.
 //!
 //! ```text
-//! DIR/lock      held (flock) by the one process that has the data_dir open
-//! DIR/identity  whose log this is; written once
-//! DIR/state     term, vote and what else must never be forgotten
-//! DIR/peers     of a cluster's node: what is remembered of the others
-//! DIR/log/      segments, named by use number
-//! DIR/snapshots/  what the state was at one index, named by it
-//! DIR/creating  only while the data_dir is being created
+//! DIR/lock         flocked by the process that has the directory open
+//! DIR/identity     cluster id and node id; written once
+//! DIR/state        term, vote and other hard state
+//! DIR/peers        peer registry (cluster only)
+//! DIR/incarnation  random id chosen at the first start (cluster only)
+//! DIR/log/         segments, named by segment id
+//! DIR/snapshots/   snapshots, named by last index
+//! DIR/creating     present only while the directory is being created
 //! ```
 
 pub(crate) mod hardstate;
@@ -26,7 +27,7 @@ use rustix::fs::{FlockOperation, flock};
 
 use crate::datadir::hardstate::{HardStateStore, NodeState, STATE_FILE};
 use crate::datadir::identity::{IDENTITY_FILE, Identity};
-use crate::datadir::peers_file::{PEERS_FILE, PeersFile, UNFINISHED_FILE};
+use crate::datadir::peers_file::{PEERS_FILE, PEERS_TEMP_FILE, PeersFile};
 use crate::error::OpenError;
 use crate::fs;
 use crate::limits::{
@@ -40,41 +41,40 @@ use crate::types::{
     BootId, ClusterId, Durability, LogIndex, Mode, NodeId, Position, SegmentId, Term,
 };
 use crate::wal::batch::Control;
-use crate::wal::log::room_of;
+use crate::wal::log::segment_info;
 use crate::wal::planner::{Planner, Start};
 use crate::wal::segment::{self, Segment, SegmentSpec};
 
-/// The folder of segments inside the data folder.
 pub(crate) const LOG_DIR: &str = "log";
 const LOCK_FILE: &str = "lock";
 const CREATING_FILE: &str = "creating";
-/// What file systems put into their root by themselves.
+/// Tolerated in an otherwise empty directory, which may be a mount point.
 const LOST_AND_FOUND: &str = "lost+found";
 
-/// How to open a folder. What the world knows comes in as values.
+/// Options for opening a data directory. The caller supplies time and randomness.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenOptions {
-    /// How this run keeps its log.
+    /// The durability mode of this run.
     pub durability: Durability,
-    /// The kernel's boot id now.
+    /// The kernel's current boot id.
     pub boot_id: BootId,
-    /// The wall clock now, in seconds of Unix time; used only when the folder is created.
+    /// The current Unix time in seconds; used only when creating the directory.
     pub now_unix_s: u64,
     /// Size of new segments: a multiple of 4,096 in `MIN_SEGMENT_BYTES..=MAX_SEGMENT_BYTES`.
     pub segment_bytes: u32,
-    /// How many recycled segments to keep for coming spares; at most
+    /// The number of compacted segments to keep for reuse; at most
     /// [`crate::limits::MAX_RETIRED_SEGMENTS`].
     pub retired_segments: usize,
-    /// 128 random bits; used only when the folder is created.
+    /// 128 random bits; used only when creating the directory.
     pub new_cluster_id: ClusterId,
-    /// 128 random bits; used only when the folder is created.
+    /// 128 random bits; used only when creating the directory.
     pub new_node_id: NodeId,
-    /// 128 random bits; used only at the first start of a cluster's node.
+    /// 128 random bits; used only at a cluster node's first start.
     pub new_incarnation: Incarnation,
 }
 
 impl Default for OpenOptions {
-    /// Synced, default segments; everything that the caller must know is zero.
+    /// Sync durability and default segment settings. Ids and time are zero.
     fn default() -> Self {
         Self {
             durability: Durability::Sync,
@@ -89,53 +89,50 @@ impl Default for OpenOptions {
     }
 }
 
-/// What the data folder of a cluster's node is made with.
+/// Parameters for creating a cluster node's data directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct NewMember {
     /// The cluster.
     pub cluster_id: ClusterId,
     /// The node.
     pub node_id: NodeId,
-    /// What the cluster begins with; `None` for a node that joins later, and learns from a snapshot who its
-    /// members are.
+    /// The cluster's initial state. `None` for a node that joins later and learns the membership
+    /// from a snapshot.
     pub genesis: Option<Genesis>,
-    /// The wall clock now, in seconds of Unix time.
+    /// The current Unix time in seconds.
     pub now_unix_s: u64,
     /// As in [`OpenOptions`].
     pub segment_bytes: u32,
 }
 
-/// What a cluster begins with, the same on each of its first nodes.
+/// A cluster's initial state, identical on all founding members.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Genesis {
-    /// The first index of its log.
+    /// The first log index.
     pub first_index: LogIndex,
-    /// Its first members.
+    /// The initial membership.
     pub config: Config,
 }
 
 impl NewMember {
-    /// The first index of the log of a cluster that is made at that time, in seconds of Unix time: above
-    /// every token that a cluster made before has issued, as far as the clock can be trusted.
+    /// The first log index for a cluster created at the given Unix time. If the clock is correct,
+    /// it exceeds every fencing token issued by an earlier cluster.
     #[must_use]
     pub fn first_index_at(now_unix_s: u64) -> LogIndex {
         LogIndex((now_unix_s * INDEXES_PER_SECOND).max(1))
     }
 }
 
-/// A data folder that this process has to itself until this is dropped.
+/// An exclusive lock on a data directory, released on drop.
 #[derive(Debug)]
 pub struct DataDir {
     dir: PathBuf,
-    // Held for its lock.
+    // Closing this file releases the lock.
     _lock: File,
 }
 
 impl DataDir {
-    /// Opens a single node's folder, creating it where there is none, and recovers its log.
-    ///
-    /// # Errors
-    /// Every [`OpenError`]; each names its remedy.
+    /// Locks a single node's directory, creating it if needed. The flag is true if it was created.
     pub(crate) fn lock_single(
         dir: &Path,
         options: &OpenOptions,
@@ -145,22 +142,22 @@ impl DataDir {
             io::ErrorKind::NotFound => OpenError::NoParent {
                 dir: dir.to_path_buf(),
             },
-            _ => OpenError::io(dir, "create the folder", error),
+            _ => OpenError::io(dir, "create the directory", error),
         })?;
-        // Before anything is put into it.
+        // Check first, so that no lock file is left in an unrelated directory.
         refuse_foreign(dir)?;
         let data_dir = Self::lock(dir)?;
         let new = Identity {
             mode: Mode::Single,
             cluster_id: options.new_cluster_id,
             node_id: options.new_node_id,
-            // Never 0, which is no token.
+            // Never 0, which is not a valid fencing token.
             first_index: NewMember::first_index_at(options.now_unix_s),
             created_unix_s: options.now_unix_s,
         };
-        let created = data_dir.create_unless_there(&new, None, options)?;
+        let created = data_dir.create_if_missing(&new, None, options)?;
         let Some(identity) = identity::load(dir)? else {
-            return Err(foreign(dir, "its identity file has just vanished"));
+            return Err(foreign(dir, "the identity file disappeared during startup"));
         };
         if identity.mode != Mode::Single {
             return Err(OpenError::WrongMode {
@@ -173,7 +170,7 @@ impl DataDir {
 
     fn lock(dir: &Path) -> Result<Self, OpenError> {
         let path = dir.join(LOCK_FILE);
-        // Not emptied before it is ours: it names its holder.
+        // Do not truncate before locking: the file contains the current holder's PID.
         let mut file =
             fs::open_or_create(&path).map_err(|e| OpenError::io(&path, "open the lock file", e))?;
         match flock(&file, FlockOperation::NonBlockingLockExclusive) {
@@ -183,7 +180,7 @@ impl DataDir {
             }
             Err(rustix::io::Errno::WOULDBLOCK) => {
                 let mut text = String::new();
-                // Only for the message; an unreadable holder is left out.
+                // Best effort: the PID is only used in the error message.
                 let _ = file.read_to_string(&mut text);
                 let holder = text.trim().parse().ok();
                 return Err(OpenError::Locked {
@@ -191,10 +188,10 @@ impl DataDir {
                     holder,
                 });
             }
-            Err(error) => return Err(OpenError::io(&path, "lock the folder", error.into())),
+            Err(error) => return Err(OpenError::io(&path, "lock the directory", error.into())),
         }
         let holder = format!("{}\n", std::process::id());
-        // In its old place first: emptied, it might find no room again on a full disk.
+        // Overwrite before truncating: on a full disk, a freed block might not be available again.
         fs::write_at(&file, holder.as_bytes(), 0)
             .and_then(|()| file.set_len(holder.len() as u64))
             .map_err(|e| OpenError::io(&path, "write the lock file", e))?;
@@ -204,10 +201,10 @@ impl DataDir {
         })
     }
 
-    /// Makes the data folder of a cluster's node. Blocks.
+    /// Creates a cluster node's data directory. Blocks.
     ///
     /// # Errors
-    /// Every [`OpenError`]; a folder that has anything in it is refused.
+    /// An [`OpenError`], for example if the directory is not empty.
     pub fn create_member(dir: &Path, member: &NewMember) -> Result<(), OpenError> {
         let options = OpenOptions {
             segment_bytes: member.segment_bytes,
@@ -215,31 +212,28 @@ impl DataDir {
             ..OpenOptions::default()
         };
         options.check()?;
-        make_dir(dir).map_err(|error| OpenError::io(dir, "create the folder", error))?;
+        make_dir(dir).map_err(|error| OpenError::io(dir, "create the directory", error))?;
         refuse_foreign(dir)?;
         let data_dir = Self::lock(dir)?;
         let identity = Identity {
             mode: Mode::Cluster,
             cluster_id: member.cluster_id,
             node_id: member.node_id,
-            // Below every cluster's log, so that whatever snapshot comes is news.
+            // A joining node starts at index 1, so any snapshot is ahead of its log.
             first_index: member
                 .genesis
                 .map_or(LogIndex(1), |genesis| genesis.first_index),
             created_unix_s: member.now_unix_s,
         };
         let config = member.genesis.map(|genesis| genesis.config);
-        let made = data_dir.create_unless_there(&identity, config, &options)?;
-        match made {
+        let created = data_dir.create_if_missing(&identity, config, &options)?;
+        match created {
             true => Ok(()),
-            false => Err(foreign(dir, "it is a node's data folder already")),
+            false => Err(foreign(dir, "it is already initialized for a node")),
         }
     }
 
-    /// Opens the folder of a cluster's node, which [`DataDir::create_member`] made, and recovers its log.
-    ///
-    /// # Errors
-    /// Every [`OpenError`]; each names its remedy.
+    /// Locks a cluster node's directory and checks that it is initialized and not retired.
     pub(crate) fn lock_member(
         dir: &Path,
         options: &OpenOptions,
@@ -253,7 +247,7 @@ impl DataDir {
         }
         let data_dir = Self::lock(dir)?;
         let unfinished = fs::exists(&dir.join(CREATING_FILE))
-            .map_err(|e| OpenError::io(dir, "look into the folder", e))?;
+            .map_err(|e| OpenError::io(dir, "read the directory", e))?;
         if unfinished {
             return Err(absent(dir));
         }
@@ -270,18 +264,18 @@ impl DataDir {
         Ok((data_dir, identity))
     }
 
-    /// Creates what belongs into a new folder; `false` when it is there already.
+    /// Initializes a new directory. Returns `false` if it is already initialized.
     ///
-    /// The marker file tells a creation that was cut short, and served nobody, from a folder that
-    /// has lost its identity.
-    fn create_unless_there(
+    /// The marker file distinguishes an interrupted creation, which is safe to wipe, from a
+    /// directory that lost its identity file.
+    fn create_if_missing(
         &self,
         identity: &Identity,
         config: Option<Config>,
         options: &OpenOptions,
     ) -> Result<bool, OpenError> {
         let dir = &self.dir;
-        let io_error = |e| OpenError::io(dir, "create the data folder", e);
+        let io_error = |e| OpenError::io(dir, "create the data directory", e);
         let marker = dir.join(CREATING_FILE);
         if fs::exists(&marker).map_err(io_error)? {
             self.wipe().map_err(io_error)?;
@@ -306,7 +300,7 @@ impl DataDir {
         };
         begin_log(&spec, identity.first_index, Term(0)).map_err(io_error)?;
         if let Some(config) = config {
-            begin_cluster(&snapshot_dir, identity, config).map_err(io_error)?;
+            write_genesis_snapshot(&snapshot_dir, identity, config).map_err(io_error)?;
         }
         if identity.mode == Mode::Cluster {
             PeersFile::create(dir, identity.cluster_id, identity.node_id).map_err(io_error)?;
@@ -319,30 +313,29 @@ impl DataDir {
         Ok(true)
     }
 
-    /// Removes what a creation that was cut short has left.
+    /// Removes the files left by an interrupted creation.
     fn wipe(&self) -> io::Result<()> {
-        for file in [IDENTITY_FILE, STATE_FILE, PEERS_FILE, UNFINISHED_FILE] {
+        for file in [IDENTITY_FILE, STATE_FILE, PEERS_FILE, PEERS_TEMP_FILE] {
             fs::remove_if_present(&self.dir.join(file))?;
         }
         let log_dir = self.dir.join(LOG_DIR);
         if fs::exists(&log_dir)? {
-            sweep_unfinished(&log_dir)?;
+            remove_temp_files(&log_dir)?;
             for segment_id in segment::list(&log_dir)? {
                 fs::remove_if_present(&log_dir.join(segment::file_name(segment_id)))?;
             }
         }
         let snapshot_dir = self.dir.join(SNAPSHOT_DIR);
         if fs::exists(&snapshot_dir)? {
-            snapshot::sweep_unfinished(&snapshot_dir)?;
+            snapshot::remove_temp_files(&snapshot_dir)?;
             snapshot::remove_all(&snapshot_dir)?;
         }
         Ok(())
     }
 }
 
-/// What a cluster begins with, as a snapshot in front of its log: nobody holds anything, and these are
-/// its members.
-fn begin_cluster(dir: &Path, identity: &Identity, config: Config) -> io::Result<()> {
+/// Writes the cluster's initial snapshot: the founding members and no locks.
+fn write_genesis_snapshot(dir: &Path, identity: &Identity, config: Config) -> io::Result<()> {
     let index = identity.first_index.previous();
     let writer = SnapshotWriter::create(&SnapshotSpec {
         dir: dir.to_path_buf(),
@@ -357,12 +350,11 @@ fn begin_cluster(dir: &Path, identity: &Identity, config: Config) -> io::Result<
     writer.finish().map(drop)
 }
 
-/// Refuses a folder that has something in it and is neither a data folder nor one that is being
-/// created: what another process has just begun to create has its marker from then on until it has
-/// its identity.
+/// Rejects a non-empty directory that has neither a creation marker nor an identity file. The
+/// marker is checked first because a concurrent creator removes it only after writing the identity.
 fn refuse_foreign(dir: &Path) -> Result<(), OpenError> {
-    let io_error = |e| OpenError::io(dir, "look into the folder", e);
-    let Some(name) = stranger(dir).map_err(io_error)? else {
+    let io_error = |e| OpenError::io(dir, "read the directory", e);
+    let Some(name) = unexpected_file(dir).map_err(io_error)? else {
         return Ok(());
     };
     for file in [CREATING_FILE, IDENTITY_FILE] {
@@ -372,16 +364,16 @@ fn refuse_foreign(dir: &Path) -> Result<(), OpenError> {
     }
     Err(foreign(
         dir,
-        &format!("it holds {name:?} but no identity file"),
+        &format!("it contains `{name}` but no identity file"),
     ))
 }
 
-/// The name of something in the folder that a new one does not have.
-fn stranger(dir: &Path) -> io::Result<Option<String>> {
+/// Returns the name of a file that an empty data directory would not contain.
+fn unexpected_file(dir: &Path) -> io::Result<Option<String>> {
     let names = fs::list(dir)?;
     let mut names = names.iter().filter_map(|path| path.file_name());
-    let strange = names.find(|name| ![LOCK_FILE, LOST_AND_FOUND].map(OsStr::new).contains(name));
-    Ok(strange.map(|name| name.to_string_lossy().into_owned()))
+    let unexpected = names.find(|name| ![LOCK_FILE, LOST_AND_FOUND].map(OsStr::new).contains(name));
+    Ok(unexpected.map(|name| name.to_string_lossy().into_owned()))
 }
 
 impl OpenOptions {
@@ -392,34 +384,38 @@ impl OpenOptions {
         {
             return Err(OpenError::BadOption {
                 why: format!(
-                    "segments of {bytes} bytes: must be a multiple of {BLOCK_BYTES} between {MIN_SEGMENT_BYTES} and {MAX_SEGMENT_BYTES}"
+                    "segment size {bytes} must be a multiple of {BLOCK_BYTES} between \
+                     {MIN_SEGMENT_BYTES} and {MAX_SEGMENT_BYTES}"
                 ),
             });
         }
         if self.retired_segments > MAX_RETIRED_SEGMENTS {
             return Err(OpenError::BadOption {
                 why: format!(
-                    "{} recycled segments to keep: must be at most {MAX_RETIRED_SEGMENTS}",
+                    "cannot keep {} segments for reuse: the limit is {MAX_RETIRED_SEGMENTS}",
                     self.retired_segments
                 ),
             });
         }
         if self.now_unix_s >= MAX_INDEX / INDEXES_PER_SECOND / 2 {
             return Err(OpenError::BadOption {
-                why: format!("a clock at {} s: it is centuries ahead", self.now_unix_s),
+                why: format!(
+                    "the system clock (Unix time {}) is too far in the future",
+                    self.now_unix_s
+                ),
             });
         }
         Ok(())
     }
 }
 
-/// Creates a segment whose first batch begins a log at `first_index`, synced.
+/// Creates and syncs the first segment of a log that starts at `first_index`.
 pub(crate) fn begin_log(spec: &SegmentSpec, first_index: LogIndex, term: Term) -> io::Result<()> {
     let segment = Segment::create(spec)?;
     let index = first_index.previous();
     let mut planner = Planner::new(Start {
         cluster_id: spec.cluster_id,
-        active: room_of(&segment),
+        active: segment_info(&segment),
         offset: segment.written_bytes(),
         previous_crc: 0,
         next_index: first_index,
@@ -436,8 +432,8 @@ pub(crate) fn begin_log(spec: &SegmentSpec, first_index: LogIndex, term: Term) -
     fs::sync(segment.file())
 }
 
-/// Removes segments whose creation was cut short.
-pub(crate) fn sweep_unfinished(log_dir: &Path) -> io::Result<()> {
+/// Removes the temporary files of interrupted segment creations.
+pub(crate) fn remove_temp_files(log_dir: &Path) -> io::Result<()> {
     for path in fs::list(log_dir)? {
         if path.extension() == Some(OsStr::new("new")) {
             fs::remove_if_present(&path)?;

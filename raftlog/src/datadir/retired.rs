@@ -1,4 +1,4 @@
-//! The file that says that a folder must not be started on again.
+//! The marker file that permanently prevents a node from starting.
 
 use std::io;
 use std::path::Path;
@@ -7,15 +7,16 @@ use crate::error::OpenError;
 use crate::fs;
 use crate::limits::MAX_RETIRED_BYTES;
 
-/// The file's name in the data folder.
 pub(crate) const RETIRED_FILE: &str = "retired";
 
-/// Makes a folder one that is never started on again, synced: of a node that was replaced, that most others do
-/// not believe, or that holds what they do not. Each start would raise the folder's start counter, by which an
-/// old one is told from its original. `code` is the process's exit code, now and at every later start. Blocks.
+/// Durably marks a data directory as unusable, because its node was replaced, was refused by a
+/// majority, or diverged. Later starts fail with exit code `code`. Blocks.
+///
+/// Without the marker, repeated restarts would raise the start counter until a stale copy looked
+/// current to its peers.
 ///
 /// # Errors
-/// Whatever the system reports: the folder can be started on then, and its start counter goes on.
+/// Any I/O error. The directory may then remain usable.
 pub fn retire(dir: &Path, code: u8, why: &str) -> io::Result<()> {
     let path = dir.join(RETIRED_FILE);
     if fs::exists(&path)? {
@@ -24,20 +25,20 @@ pub fn retire(dir: &Path, code: u8, why: &str) -> io::Result<()> {
     fs::replace_synced(&path, format!("{code} {why}\n").as_bytes())
 }
 
-/// Refuses a folder that must not be started on again.
+/// Fails if the directory is retired.
 pub(crate) fn check(dir: &Path) -> Result<(), OpenError> {
     let path = dir.join(RETIRED_FILE);
-    let look = |error| OpenError::io(&path, "read why the folder is not used any more", error);
-    if !fs::exists(&path).map_err(look)? {
+    let io_error = |error| OpenError::io(&path, "read the retirement marker", error);
+    if !fs::exists(&path).map_err(io_error)? {
         return Ok(());
     }
-    let file = fs::open(&path).map_err(look)?;
-    let bytes = fs::read_at_most(&file, MAX_RETIRED_BYTES).map_err(look)?;
+    let file = fs::open(&path).map_err(io_error)?;
+    let bytes = fs::read_at_most(&file, MAX_RETIRED_BYTES).map_err(io_error)?;
     let text = String::from_utf8_lossy(&bytes);
     let (code, why) = text.trim_end().split_once(' ').unwrap_or_default();
     Err(OpenError::Retired {
         dir: dir.to_path_buf(),
-        // Whatever it says, that it is there is what counts.
+        // The marker applies even if its content is unparsable.
         code: code.parse().ok(),
         why: why.to_owned(),
     })

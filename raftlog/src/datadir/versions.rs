@@ -1,4 +1,4 @@
-//! Whether this program reads every file of a data folder, found out before anything in it is changed.
+//! Checks the format version of every file before recovery changes anything.
 
 use std::io;
 use std::path::Path;
@@ -10,15 +10,15 @@ use crate::datadir::incarnation::INCARNATION_FILE;
 use crate::datadir::peers_file::PEERS_FILE;
 use crate::error::OpenError;
 use crate::format::{
-    BlockFault, FileKind, IDENTITY, INCARNATION, PEERS, SEGMENT, SNAPSHOT, STATE, judge_block,
+    BlockFault, FileKind, IDENTITY, INCARNATION, PEERS, SEGMENT, SNAPSHOT, STATE, validate_block,
 };
 use crate::fs;
 use crate::limits::BLOCK_BYTES;
 use crate::snapshot::{self, SNAPSHOT_DIR};
 use crate::wal::segment;
 
-/// Refuses a folder that has a whole header block of a version that is not read here. What is missing or damaged is
-/// left for whoever reads the file: it is judged there.
+/// Fails if any intact header has an unsupported version. Missing or corrupt files are reported
+/// later, by the code that reads them.
 pub(crate) fn check(dir: &Path) -> Result<(), OpenError> {
     let single = [
         (IDENTITY_FILE, &IDENTITY, 1),
@@ -42,7 +42,7 @@ pub(crate) fn check(dir: &Path) -> Result<(), OpenError> {
 fn listed<T>(dir: &Path, found: io::Result<Vec<T>>) -> Result<Vec<T>, OpenError> {
     match found {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
-        found => found.map_err(|e| OpenError::io(dir, "look into the folder", e)),
+        found => found.map_err(|e| OpenError::io(dir, "read the directory", e)),
     }
 }
 
@@ -59,7 +59,7 @@ fn check_file(path: &Path, kind: &FileKind, blocks: u64) -> Result<(), OpenError
             return Ok(());
         }
         fs::read_exact_at(&file, &mut block, at).map_err(failed)?;
-        if let Err(fault @ BlockFault::Version { .. }) = judge_block(&block, kind) {
+        if let Err(fault @ BlockFault::Version { .. }) = validate_block(&block, kind) {
             return Err(OpenError::block(path, fault));
         }
     }

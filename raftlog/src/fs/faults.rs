@@ -1,4 +1,4 @@
-//! Cutting a process, or its machine's power, between any two steps on the disk.
+//! Fault injection: simulates a crash, power loss or full disk at any file operation.
 
 use std::cell::RefCell;
 use std::fs::{self, File};
@@ -8,55 +8,55 @@ use std::path::{Path, PathBuf};
 
 thread_local! {
     static ARMED: RefCell<Option<Faults>> = const { RefCell::new(None) };
-    static ROOM: RefCell<Option<(u64, io::ErrorKind)>> = const { RefCell::new(None) };
+    static FREE_SPACE: RefCell<Option<(u64, io::ErrorKind)>> = const { RefCell::new(None) };
 }
 
-/// From now on this thread's files can grow by so many bytes, and by those of files that it removes and nobody has open;
-/// then `error` comes. `None`: as far as the real disk goes.
-pub(crate) fn limit_room(room: Option<(u64, io::ErrorKind)>) {
-    ROOM.set(room);
+/// Limits this thread's free space in bytes; writes beyond it fail with the given error. Removing a
+/// file frees its space unless it is still open. `None` lifts the limit.
+pub(crate) fn limit_space(free_space: Option<(u64, io::ErrorKind)>) {
+    FREE_SPACE.set(free_space);
 }
 
-pub(super) fn take_room(file: &File, bytes: usize, offset: u64) -> io::Result<()> {
-    ROOM.with_borrow_mut(|room| {
-        let Some((left, error)) = room else {
+pub(super) fn charge_space(file: &File, bytes: usize, offset: u64) -> io::Result<()> {
+    FREE_SPACE.with_borrow_mut(|free_space| {
+        let Some((left, error)) = free_space else {
             return Ok(());
         };
-        let more = (offset + bytes as u64).saturating_sub(file.metadata()?.len());
-        *left = left.checked_sub(more).ok_or(*error)?;
+        let growth = (offset + bytes as u64).saturating_sub(file.metadata()?.len());
+        *left = left.checked_sub(growth).ok_or(*error)?;
         Ok(())
     })
 }
 
-fn give_room(path: &Path) {
-    ROOM.with_borrow_mut(|room| {
-        if let (Some((left, _)), Ok(gone)) = (room, path.metadata())
+fn refund_space(path: &Path) {
+    FREE_SPACE.with_borrow_mut(|free_space| {
+        if let (Some((left, _)), Ok(metadata)) = (free_space, path.metadata())
             && !is_open(path)
         {
-            *left += gone.len();
+            *left += metadata.len();
         }
     });
 }
 
 fn is_open(path: &Path) -> bool {
-    let path = path.canonicalize().expect("it is there");
-    let open = fs::read_dir("/proc/self/fd").expect("this process has some");
+    let path = path.canonicalize().unwrap();
+    let open = fs::read_dir("/proc/self/fd").unwrap();
     open.flatten()
         .any(|entry| fs::read_link(entry.path()).is_ok_and(|target| target == path))
 }
 
-/// What happened since it was armed, and is not durable yet.
+/// The changes since [`arm`] that are not yet durable.
 #[derive(Debug, Default)]
 pub(crate) struct Faults {
     left: usize,
-    /// Steps that were taken.
+    /// The number of file operations performed.
     pub steps: usize,
-    names: Vec<Name>,
-    contents: Vec<Content>,
+    dir_changes: Vec<DirChange>,
+    writes: Vec<UnsyncedWrite>,
 }
 
 #[derive(Debug)]
-enum Name {
+enum DirChange {
     Renamed {
         from: PathBuf,
         to: PathBuf,
@@ -69,14 +69,14 @@ enum Name {
 }
 
 #[derive(Debug)]
-struct Content {
+struct UnsyncedWrite {
     file: File,
     offset: u64,
     old: Vec<u8>,
     old_size: u64,
 }
 
-/// From now on this thread's steps on the disk are counted, and fail once `steps` were taken.
+/// Makes this thread's file operations fail after `steps` more have succeeded.
 pub(crate) fn arm(steps: usize) {
     let faults = Faults {
         left: steps,
@@ -85,37 +85,34 @@ pub(crate) fn arm(steps: usize) {
     ARMED.with_borrow_mut(|armed| *armed = Some(faults));
 }
 
-/// Ends that.
+/// Stops injecting failures and returns the unsynced changes.
 pub(crate) fn disarm() -> Faults {
     ARMED
         .with_borrow_mut(Option::take)
-        .expect("it was armed before")
+        .expect("disarm called without arm")
 }
 
 impl Faults {
-    /// Takes back what was not durable: all contents, and the names that `keep` does not keep, of
-    /// which it gets the number and how many there are.
-    pub fn cut_power(mut self, keep: impl Fn(usize, usize) -> bool) {
-        while let Some(content) = self.contents.pop() {
-            content
-                .file
-                .write_all_at(&content.old, content.offset)
-                .expect("undone");
-            content.file.set_len(content.old_size).expect("undone");
+    /// Simulates a power loss by undoing all unsynced writes. An unsynced rename or removal
+    /// survives only if `keep(position, total)` returns true.
+    pub fn lose_power(mut self, keep: impl Fn(usize, usize) -> bool) {
+        while let Some(write) = self.writes.pop() {
+            write.file.write_all_at(&write.old, write.offset).unwrap();
+            write.file.set_len(write.old_size).unwrap();
         }
-        let all = self.names.len();
-        for (number, name) in self.names.into_iter().enumerate().rev() {
-            if keep(number, all) {
+        let total = self.dir_changes.len();
+        for (number, change) in self.dir_changes.into_iter().enumerate().rev() {
+            if keep(number, total) {
                 continue;
             }
-            match name {
-                Name::Renamed { from, to, replaced } => {
-                    fs::rename(&to, from).expect("undone");
+            match change {
+                DirChange::Renamed { from, to, replaced } => {
+                    fs::rename(&to, from).unwrap();
                     if let Some(bytes) = replaced {
-                        fs::write(to, bytes).expect("undone");
+                        fs::write(to, bytes).unwrap();
                     }
                 }
-                Name::Removed { path, bytes } => fs::write(path, bytes).expect("undone"),
+                DirChange::Removed { path, bytes } => fs::write(path, bytes).unwrap(),
             }
         }
     }
@@ -123,7 +120,7 @@ impl Faults {
 
 pub(super) fn step() -> io::Result<()> {
     ARMED.with_borrow_mut(|armed| match armed {
-        Some(faults) if faults.steps == faults.left => Err(io::Error::other("cut short")),
+        Some(faults) if faults.steps == faults.left => Err(io::Error::other("injected failure")),
         Some(faults) => {
             faults.steps += 1;
             Ok(())
@@ -135,12 +132,12 @@ pub(super) fn step() -> io::Result<()> {
 pub(super) fn will_write(file: &File, bytes: usize, offset: u64) {
     ARMED.with_borrow_mut(|armed| {
         let Some(faults) = armed else { return };
-        let old_size = file.metadata().expect("its size").len();
+        let old_size = file.metadata().unwrap().len();
         let kept = (old_size.saturating_sub(offset) as usize).min(bytes);
         let mut old = vec![0; kept];
-        file.read_exact_at(&mut old, offset).expect("readable");
-        faults.contents.push(Content {
-            file: file.try_clone().expect("a handle"),
+        file.read_exact_at(&mut old, offset).unwrap();
+        faults.writes.push(UnsyncedWrite {
+            file: file.try_clone().unwrap(),
             offset,
             old,
             old_size,
@@ -151,17 +148,17 @@ pub(super) fn will_write(file: &File, bytes: usize, offset: u64) {
 pub(super) fn content_is_durable(file: &File) {
     ARMED.with_borrow_mut(|armed| {
         let Some(faults) = armed else { return };
-        let inode = file.metadata().expect("its inode").ino();
+        let inode = file.metadata().unwrap().ino();
         faults
-            .contents
-            .retain(|content| content.file.metadata().expect("its inode").ino() != inode);
+            .writes
+            .retain(|write| write.file.metadata().unwrap().ino() != inode);
     });
 }
 
 pub(super) fn renamed(from: &Path, to: &Path, replaced: Option<Vec<u8>>) {
     ARMED.with_borrow_mut(|armed| {
         let Some(faults) = armed else { return };
-        faults.names.push(Name::Renamed {
+        faults.dir_changes.push(DirChange::Renamed {
             from: from.to_path_buf(),
             to: to.to_path_buf(),
             replaced,
@@ -170,12 +167,12 @@ pub(super) fn renamed(from: &Path, to: &Path, replaced: Option<Vec<u8>>) {
 }
 
 pub(super) fn will_remove(path: &Path) {
-    give_room(path);
+    refund_space(path);
     ARMED.with_borrow_mut(|armed| {
         let Some(faults) = armed else { return };
         if let Ok(bytes) = fs::read(path) {
             let path = path.to_path_buf();
-            faults.names.push(Name::Removed { path, bytes });
+            faults.dir_changes.push(DirChange::Removed { path, bytes });
         }
     });
 }
@@ -183,8 +180,8 @@ pub(super) fn will_remove(path: &Path) {
 pub(super) fn names_are_durable(dir: &Path) {
     ARMED.with_borrow_mut(|armed| {
         let Some(faults) = armed else { return };
-        faults.names.retain(|name| {
-            let (Name::Renamed { from: path, .. } | Name::Removed { path, .. }) = name;
+        faults.dir_changes.retain(|change| {
+            let (DirChange::Renamed { from: path, .. } | DirChange::Removed { path, .. }) = change;
             path.parent() != Some(dir)
         });
     });

@@ -1,13 +1,12 @@
-//! Whether a node that says who it is can be believed: verdicts from what its peers remember. Pure.
+//! Peer admission: detects nodes that have lost or duplicated their state. No I/O.
 //!
-//! A node that lost its state must not come back under its old name: it could vote twice in a term, and
-//! forget entries that count as on its disk. Each peer remembers, on its own disk, which folder it saw
-//! last under a NodeId, how often that was started, and what the node acknowledged; from that it refuses
-//! wiped, copied and restored folders, and it remembers who left the cluster for good. What no peer that
-//! is asked remembers cannot be caught.
+//! A node that lost state must not rejoin under its old id: it could vote twice in a term or forget
+//! acknowledged entries. Each node therefore persists its peers' incarnations, start counters and
+//! acknowledged indexes, and refuses wiped, copied, restored and removed nodes. Detection requires
+//! a reachable peer that saw the earlier state.
 //!
-//! [`Admission::check`] is for the side that is asked; [`RefusalTracker`] is for the one that was refused, and says
-//! when it has to exit.
+//! [`Admission::check`] runs on the accepting node. [`RefusalTracker`] runs on the refused node and
+//! decides when it must exit.
 
 mod refusals;
 mod registry;
@@ -19,179 +18,183 @@ use crate::limits::{PEER_PING_MS, PEER_SILENT_MS};
 use crate::raft::Config;
 use crate::types::{ClusterId, LogIndex, NodeId, Term};
 
-/// Drawn at a folder's first start: tells two folders made for one NodeId apart.
+/// A random id chosen at a data directory's first start. Distinguishes directories with the same
+/// node id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Incarnation(pub [u8; 16]);
 
-/// Drawn at each start: tells two processes apart.
+/// A random id chosen at every start. Distinguishes processes with the same node id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ProcessId(pub [u8; 16]);
 
-/// What a node says of itself when it connects.
+/// The identity and progress that a peer reports in its handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Claim {
-    /// Its cluster.
+    /// The peer's cluster id.
     pub cluster_id: ClusterId,
-    /// Its name.
+    /// The peer's node id.
     pub node_id: NodeId,
-    /// Its folder.
+    /// The incarnation of the peer's data directory.
     pub incarnation: Incarnation,
-    /// How often the folder was started, this time included; synced before it is said.
+    /// The peer's start counter, including this start. Persisted before it is sent.
     pub starts: u64,
-    /// This process.
+    /// The peer's process id.
     pub process: ProcessId,
-    /// Its current term.
+    /// The peer's current term.
     pub term: Term,
-    /// The last index of its log, or of its snapshot if that is further.
+    /// The last index of the peer's log or snapshot, whichever is higher.
     pub last_index: LogIndex,
 }
 
-/// A connection that is open under a node's name.
+/// An existing connection from the same node id.
 ///
-/// When a newcomer is let in the earlier connection is closed: its process, should it wake up, has to
-/// say its name again, and is refused.
+/// Admitting a new process closes this connection. If the old process resumes, its next handshake
+/// is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LiveConnection {
-    /// Whose it is.
+    /// The peer's process id.
     pub process: ProcessId,
-    /// For how long nothing came on it, in milliseconds of a monotonic clock.
+    /// Milliseconds since data was last received.
     pub silent_ms: u64,
 }
 
 impl LiveConnection {
-    /// Whether to ask it something: followers have little to say to each other.
+    /// Whether a keepalive is due. Connections between followers are otherwise idle.
     #[must_use]
     pub fn needs_ping(&self) -> bool {
         self.silent_ms >= PEER_PING_MS
     }
 
-    /// Whether its process counts as alive.
+    /// Whether the peer process is presumed alive.
     #[must_use]
     pub fn is_alive(&self) -> bool {
         self.silent_ms < PEER_SILENT_MS
     }
 }
 
-/// What a node knows when another says who it is.
+/// The local state against which a peer's [`Claim`] is checked.
 #[derive(Debug, Clone, Copy)]
 pub struct Admission<'a> {
-    /// The cluster.
+    /// This node's cluster id.
     pub cluster_id: ClusterId,
-    /// The members, as the latest configuration in this node's log has them.
+    /// The latest configuration in this node's log.
     pub config: &'a Config,
-    /// Whether this node leads: then its log has the latest configuration there is.
+    /// Whether this node is the leader, and so has the latest configuration.
     pub leads: bool,
-    /// What is remembered.
+    /// The stored peer histories.
     pub registry: &'a PeerRegistry,
 }
 
-/// Why a node is refused, with what the one that refuses it knows.
+/// The reason for refusing a peer, with details for the refusing node's log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Refusal {
-    /// It belongs to another cluster.
-    #[error("node {0} belongs to another cluster; correct the address at which the two met")]
+    /// The peer belongs to another cluster.
+    #[error("node {0} belongs to another cluster; check the peer addresses")]
     OtherCluster(NodeId),
-    /// It is no member, as far as the leader knows.
-    #[error("node {0} is no member of this cluster; add it first")]
+    /// The peer is not in the leader's configuration.
+    #[error("node {0} is not a member of this cluster; add it first")]
     NotAMember(NodeId),
-    /// It left the cluster for good.
-    #[error("node {0} was replaced or removed, and its name is not used again; add a new node")]
+    /// The peer was permanently removed.
+    #[error("node {0} was replaced or removed, and its id cannot be reused; add a new node")]
     Replaced(NodeId),
-    /// Another folder than before.
+    /// The peer's data directory was recreated.
     #[error(
-        "node {0} comes back with another data folder than before; its state is lost: add a new node \
-         in its place"
+        "node {0} reconnected with a different data directory, so its state is lost; replace it \
+         with a new node"
     )]
     IncarnationMismatch(NodeId),
-    /// A start counter that was seen before, from another process.
+    /// The peer's start counter is inconsistent with the last one seen.
     #[error(
-        "node {node} says that its folder was started {claimed} times, and {seen} were seen: this is a \
-         copy or a restored backup; add a new node in its place"
+        "node {node} reports start counter {claimed}, but {seen} was already seen: its data \
+         directory is a copy or a restored backup; replace it with a new node"
     )]
     StaleStartCounter {
         /// The node.
         node: NodeId,
-        /// Its counter.
+        /// The counter that the peer reported.
         claimed: u64,
-        /// The counter that was seen.
+        /// The highest counter seen before.
         seen: u64,
     },
-    /// Another process under this name is connected, and answers.
+    /// Another live process is connected with the same node id.
     #[error(
-        "another process of node {0} is still there: if this one was just restarted the earlier one is \
-         not gone yet, and it tries again; if not, a copy of the folder runs: stop one of the two, and \
-         find out which is the copy"
+        "another process is still connected as node {0}; after a restart this resolves itself, \
+         otherwise a copy of its data directory is running: find and stop the copy"
     )]
     DuplicateProcess(NodeId),
     /// The log lacks entries that the node acknowledged.
     #[error(
-        "the log of node {node} ends at {has}, and it has acknowledged {needs}: entries are lost; add a \
-         new node in its place"
+        "the log of node {node} ends at {has}, but it acknowledged {needs}: entries are lost; \
+         replace it with a new node"
     )]
     LogLost {
         /// The node.
         node: NodeId,
-        /// Where its log ends.
+        /// The peer's last index.
         has: LogIndex,
-        /// Where it must reach.
+        /// The index that the peer's log must reach.
         needs: LogIndex,
     },
 }
 
-/// Why a node is refused, as it is told.
+/// The refusal reason, as sent to the refused node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Reason {
     /// [`Refusal::OtherCluster`].
     #[error("the node at that address belongs to another cluster; correct the address")]
     OtherCluster,
     /// [`Refusal::NotAMember`].
-    #[error("this node is not added to the cluster yet; add it, and it goes on by itself")]
+    #[error(
+        "this node has not been added to the cluster yet; it will join automatically once added"
+    )]
     NotAMember,
     /// [`Refusal::DuplicateProcess`].
     #[error(
-        "another process under this node's id is alive: a copy of this data folder runs; stop one of \
-         the two, find out which is the copy, and remove that"
+        "another process is running with this node's id, from a copy of the data directory; \
+         find, stop and delete the copy"
     )]
     DuplicateProcess,
     /// [`Refusal::Replaced`].
     #[error(
-        "this node was replaced or removed while it was away, and its id is not used again; its data \
-         folder can be removed"
+        "this node was replaced or removed while offline, and its id cannot be reused; its data \
+         directory can be deleted"
     )]
     Replaced,
     /// [`Refusal::IncarnationMismatch`].
     #[error(
-        "the cluster knows this node's id with another data folder: this one is not the node's; add \
-         a new node in its place"
+        "the cluster knows this node id with a different data directory; replace this node with \
+         a new one"
     )]
     IncarnationMismatch,
     /// [`Refusal::StaleStartCounter`].
     #[error(
-        "the cluster has seen a later start of this data folder: this is a copy or a restored backup; \
-         add a new node in its place"
+        "the cluster has seen a later start of this data directory: this is a copy or a restored \
+         backup; replace this node with a new one"
     )]
     StaleStartCounter,
     /// [`Refusal::LogLost`].
     #[error(
-        "this node's log lacks entries that it acknowledged: state is lost; add a new node in its place"
+        "this node's log lacks entries that it acknowledged: state is lost; replace this node \
+         with a new one"
     )]
     LogLost,
 }
 
-/// What a refused process does.
+/// How a process reacts to being refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Consequence {
-    /// It tries again for as long as it takes: the other side may be behind, the address wrong, or the
-    /// node be added in a moment.
+    /// Retry indefinitely: the peer may be lagging, the address wrong, or this node about to be
+    /// added.
     Retry,
-    /// It tries again; once it was told for [`crate::limits::DUPLICATE_PROCESS_RETRY_MS`], as [`Self::Exit`].
+    /// Retry for [`crate::limits::DUPLICATE_PROCESS_RETRY_MS`], then treat the refusal as
+    /// [`Self::Exit`].
     RetryForAWhile,
-    /// It exits, when a majority of the voters says so: no try can succeed.
+    /// Exit once a majority of voters refuses, since no retry can succeed.
     Exit,
 }
 
 impl Reason {
-    /// What the refused process does about it.
+    /// How a process reacts to being refused.
     #[must_use]
     pub fn consequence(self) -> Consequence {
         match self {
@@ -206,7 +209,7 @@ impl Reason {
 }
 
 impl Refusal {
-    /// What to tell the refused node.
+    /// The reason to send to the refused node.
     #[must_use]
     pub fn reason(&self) -> Reason {
         match self {
@@ -222,12 +225,12 @@ impl Refusal {
 }
 
 impl Admission<'_> {
-    /// Judges a claim; `live` is the connection that is open under that name.
+    /// Checks a peer's claim. `live` is the existing connection with that node id, if any.
     ///
-    /// Gives what to remember from now on, synced before the node is let in.
+    /// Returns the peer's updated history, which must be persisted before admitting it.
     ///
     /// # Errors
-    /// Why it is refused; what is remembered stays.
+    /// The reason for refusing the peer.
     pub fn check(
         &self,
         live: Option<&LiveConnection>,
@@ -241,14 +244,14 @@ impl Admission<'_> {
             if self.registry.was_removed(node) {
                 return Err(Refusal::Replaced(node));
             }
-            // Only a leader's configuration is surely not behind: who was away must hear of members
-            // that came meanwhile from these members.
+            // Only the leader refuses unknown nodes. A follower's configuration may be stale, and
+            // it may have to catch up from a member that it does not know yet.
             if self.leads {
                 return Err(Refusal::NotAMember(node));
             }
         }
         match self.registry.of(node) {
-            Some(memory) => memory.check(live, claim),
+            Some(history) => history.check(live, claim),
             None => Ok(PeerHistory::first(claim)),
         }
     }
@@ -260,7 +263,7 @@ impl PeerHistory {
         if claim.incarnation != self.incarnation {
             return Err(Refusal::IncarnationMismatch(node));
         }
-        // Before the counter, which the start of a copy raises too.
+        // Check this first: starting a copy also increments the start counter.
         if live.is_some_and(|live| live.is_alive() && live.process != claim.process) {
             return Err(Refusal::DuplicateProcess(node));
         }
@@ -272,12 +275,12 @@ impl PeerHistory {
                 seen: self.starts,
             });
         }
-        // A process that was let in loses nothing while it lives. What it says of its log was so when it dialled, and on
-        // another connection it may have acknowledged more since.
+        // A running process cannot lose entries. Its claim may simply be older than acknowledgments
+        // sent on another connection.
         if same_process {
             return Ok(*self);
         }
-        // What it acknowledged in the term that it still has cannot have been truncated since.
+        // Entries acknowledged in the peer's current term cannot have been truncated.
         let (term, last) = self.acknowledged;
         let needs = match claim.term == term {
             true => last.max(self.committed),

@@ -1,33 +1,32 @@
-//! When a node that is refused has to exit.
+//! Decides when a node that its peers refuse must exit.
 
 use super::{Consequence, Reason};
 use crate::limits::DUPLICATE_PROCESS_RETRY_MS;
 use crate::raft::Config;
 use crate::types::NodeId;
 
-/// What a node does about the refusals it has heard.
+/// The action to take after peer refusals.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
-    /// It goes on, and tries again where it was refused.
+    /// Keep running and retry the refused connections.
     Continue,
-    /// It exits with that reason: nothing that it does can help.
+    /// Exit: the refusal is permanent.
     Exit(Reason),
 }
 
-/// What each voter said last of this node, in one life of its process.
+/// Tracks each voter's latest refusal of this process.
 ///
-/// One voter that lies, or has forgotten, must not end a healthy node, and neither must a node of
-/// another cluster at a mistaken address: only refusals by a majority of the voters do, of both
-/// majorities while one is being replaced.
+/// One faulty voter or misconfigured address must not stop a healthy node, so exiting requires
+/// refusals from a majority of voters (both majorities under joint consensus).
 #[derive(Debug, Clone)]
 pub struct RefusalTracker {
     node_id: NodeId,
     /// At most one for each voter.
-    refusals: Vec<Told>,
+    refusals: Vec<ReceivedRefusal>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Told {
+struct ReceivedRefusal {
     by: NodeId,
     reason: Reason,
     since_ms: u64,
@@ -35,7 +34,7 @@ struct Told {
 }
 
 impl RefusalTracker {
-    /// Nothing heard yet by that node.
+    /// Creates a tracker for the local node `node_id`.
     #[must_use]
     pub fn new(node_id: NodeId) -> Self {
         Self {
@@ -44,57 +43,58 @@ impl RefusalTracker {
         }
     }
 
-    /// `by` lets this node in.
+    /// Records that peer `by` admitted this node, which clears its earlier refusal.
     pub fn record_admission(&mut self, by: NodeId) {
-        self.refusals.retain(|told| told.by != by);
+        self.refusals.retain(|refusal| refusal.by != by);
     }
 
-    /// `by`, which proved that it is of this cluster, refuses this node. `config` is what this node
-    /// knows of the members; only its voters are heard. `now_ms`: a monotonic clock.
+    /// Records a refusal from the authenticated peer `by`. Ignored unless it is a voter in
+    /// `config`. `now_ms` is monotonic time.
     pub fn refused(&mut self, config: &Config, by: NodeId, reason: Reason, now_ms: u64) {
-        self.refusals.retain(|told| config.is_voter(told.by));
+        self.refusals.retain(|refusal| config.is_voter(refusal.by));
         if by == self.node_id || !config.is_voter(by) {
             return;
         }
-        let told = Told {
+        let refusal = ReceivedRefusal {
             by,
             reason,
             since_ms: now_ms,
             last_ms: now_ms,
         };
-        match self.refusals.iter_mut().find(|told| told.by == by) {
+        match self.refusals.iter_mut().find(|refusal| refusal.by == by) {
             Some(known) if known.reason == reason => known.last_ms = now_ms,
-            Some(known) => *known = told,
-            None => self.refusals.push(told),
+            Some(known) => *known = refusal,
+            None => self.refusals.push(refusal),
         }
     }
 
-    /// Whether to go on. Of several reasons the one that most voters of the majority give counts, and
-    /// of those the one that [`Reason`] has first.
+    /// Decides whether to exit. The most common reason is reported; ties go to the earliest
+    /// [`Reason`] variant.
     #[must_use]
     pub fn outcome(&self, config: &Config) -> Outcome {
         let is_final = |node| self.final_reason(node).is_some();
         if !config.has_majority(is_final) {
             return Outcome::Continue;
         }
-        let given = || config.members().filter_map(|node| self.final_reason(node));
-        let times = |reason| given().filter(|other| *other == reason).count();
-        let most = given().max_by_key(|reason| (times(*reason), std::cmp::Reverse(*reason as u8)));
-        most.map_or(Outcome::Continue, Outcome::Exit)
+        let reasons = || config.members().filter_map(|node| self.final_reason(node));
+        let times = |reason| reasons().filter(|other| *other == reason).count();
+        let most_common =
+            reasons().max_by_key(|reason| (times(*reason), std::cmp::Reverse(*reason as u8)));
+        most_common.map_or(Outcome::Continue, Outcome::Exit)
     }
 
-    /// Why that voter refuses this node for good, if it does.
+    /// The voter's reason, if its refusal is permanent.
     fn final_reason(&self, voter: NodeId) -> Option<Reason> {
-        let told = self.refusals.iter().find(|told| told.by == voter)?;
-        let is_final = match told.reason.consequence() {
+        let refusal = self.refusals.iter().find(|refusal| refusal.by == voter)?;
+        let is_final = match refusal.reason.consequence() {
             Consequence::Retry => false,
-            // From when it was first told so to when it was last: silence proves nothing.
+            // Measure up to the latest refusal, since silence afterward proves nothing.
             Consequence::RetryForAWhile => {
-                told.last_ms - told.since_ms >= DUPLICATE_PROCESS_RETRY_MS
+                refusal.last_ms - refusal.since_ms >= DUPLICATE_PROCESS_RETRY_MS
             }
             Consequence::Exit => true,
         };
-        is_final.then_some(told.reason)
+        is_final.then_some(refusal.reason)
     }
 }
 
@@ -112,19 +112,19 @@ mod tests {
     /// Voters 1 to `others`, and this node last.
     fn cluster(others: u8) -> Config {
         let voters: Vec<NodeId> = (1..=others).map(node).chain([SELF]).collect();
-        Config::new(&voters, &[]).expect("valid")
+        Config::new(&voters, &[]).unwrap()
     }
 
     fn refused_by(config: &Config, voters: &[u8], reason: Reason) -> RefusalTracker {
-        let mut standing = RefusalTracker::new(SELF);
+        let mut tracker = RefusalTracker::new(SELF);
         for voter in voters {
-            standing.refused(config, node(*voter), reason, 0);
+            tracker.refused(config, node(*voter), reason, 0);
         }
-        standing
+        tracker
     }
 
     #[test]
-    fn a_majority_of_the_voters_ends_a_node_and_one_less_does_not() {
+    fn exits_only_when_a_majority_refuses() {
         for (others, majority) in [(2, 2), (4, 3)] {
             let config = cluster(others);
             let voters: Vec<u8> = (1..=majority).collect();
@@ -143,14 +143,14 @@ mod tests {
                 assert_eq!(
                     changed.outcome(&config),
                     Outcome::Continue,
-                    "one thinks again"
+                    "an admission clears the refusal"
                 );
             }
         }
     }
 
     #[test]
-    fn what_passes_ends_nobody() {
+    fn transient_refusals_never_cause_exit() {
         let config = cluster(2);
         for reason in [Reason::OtherCluster, Reason::NotAMember] {
             let mut all = refused_by(&config, &[1, 2], reason);
@@ -162,58 +162,62 @@ mod tests {
     }
 
     #[test]
-    fn only_voters_that_are_known_are_heard_each_once_and_never_oneself() {
+    fn counts_each_other_voter_once() {
         let config = cluster(4);
-        let mut standing = refused_by(&config, &[1, 2, 2, 1, 9, 50, 51], Reason::Replaced);
-        assert_eq!(standing.refusals.len(), 2);
-        assert_eq!(standing.outcome(&config), Outcome::Continue);
-        standing.refused(&config, node(3), Reason::Replaced, 0);
-        assert_eq!(standing.outcome(&config), Outcome::Exit(Reason::Replaced));
-        // Two of them are no voters any more.
-        let later = Config::new(&[1, 6, 7, 8, 9].map(node), &[]).expect("valid");
-        assert_eq!(standing.outcome(&later), Outcome::Continue);
-        let nobody = Config::unknown();
-        assert_eq!(standing.outcome(&nobody), Outcome::Continue);
-        standing.refused(&later, node(6), Reason::Replaced, 0);
-        assert_eq!(standing.refusals.len(), 2, "who is no voter is forgotten");
+        let mut tracker = refused_by(&config, &[1, 2, 2, 1, 9, 50, 51], Reason::Replaced);
+        assert_eq!(tracker.refusals.len(), 2);
+        assert_eq!(tracker.outcome(&config), Outcome::Continue);
+        tracker.refused(&config, node(3), Reason::Replaced, 0);
+        assert_eq!(tracker.outcome(&config), Outcome::Exit(Reason::Replaced));
+        // Nodes 2 and 3 are no longer voters.
+        let later = Config::new(&[1, 6, 7, 8, 9].map(node), &[]).unwrap();
+        assert_eq!(tracker.outcome(&later), Outcome::Continue);
+        let unknown = Config::unknown();
+        assert_eq!(tracker.outcome(&unknown), Outcome::Continue);
+        tracker.refused(&later, node(6), Reason::Replaced, 0);
+        assert_eq!(
+            tracker.refusals.len(),
+            2,
+            "refusals from former voters are dropped"
+        );
     }
 
     #[test]
-    fn while_a_voter_is_replaced_both_majorities_have_to_say_so() {
+    fn joint_config_needs_both_majorities() {
         let replacement = Some(Replacement {
             slot: Slot(1),
             new: node(4),
         });
         let voters = [node(1), node(2), SELF];
-        let joint = Config::joint(&voters, replacement, &[]).expect("valid");
+        let joint = Config::joint(&voters, replacement, &[]).unwrap();
         let outcome = |voters: &[u8]| refused_by(&joint, voters, Reason::LogLost).outcome(&joint);
         assert_eq!(
             outcome(&[1, 2]),
             Outcome::Continue,
-            "1 alone of the new voters"
+            "only one of the new voters refuses"
         );
         assert_eq!(outcome(&[2, 4]), Outcome::Continue);
         assert_eq!(outcome(&[1, 2, 4]), Outcome::Exit(Reason::LogLost));
-        // Who is being replaced hears it from the others.
+        // For the outgoing node, the two remaining voters form both majorities.
         let replacement = replacement.map(|r| Replacement { slot: Slot(2), ..r });
-        let leaving = Config::joint(&voters, replacement, &[]).expect("valid");
+        let leaving = Config::joint(&voters, replacement, &[]).unwrap();
         let both = refused_by(&leaving, &[1, 2], Reason::Replaced);
         assert_eq!(both.outcome(&leaving), Outcome::Exit(Reason::Replaced));
     }
 
     #[test]
-    fn who_is_told_for_long_enough_that_another_process_lives_is_the_second_one() {
+    fn duplicate_process_exits_after_retry_period() {
         let config = cluster(2);
-        let told_until = |last_ms| {
-            let mut standing = refused_by(&config, &[1, 2], Reason::DuplicateProcess);
+        let refused_until = |last_ms| {
+            let mut tracker = refused_by(&config, &[1, 2], Reason::DuplicateProcess);
             for voter in [1, 2] {
-                standing.refused(&config, node(voter), Reason::DuplicateProcess, last_ms);
+                tracker.refused(&config, node(voter), Reason::DuplicateProcess, last_ms);
             }
-            standing
+            tracker
         };
-        let before = told_until(DUPLICATE_PROCESS_RETRY_MS - 1);
+        let before = refused_until(DUPLICATE_PROCESS_RETRY_MS - 1);
         assert_eq!(before.outcome(&config), Outcome::Continue);
-        let after = told_until(DUPLICATE_PROCESS_RETRY_MS);
+        let after = refused_until(DUPLICATE_PROCESS_RETRY_MS);
         assert_eq!(
             after.outcome(&config),
             Outcome::Exit(Reason::DuplicateProcess)
@@ -226,16 +230,20 @@ mod tests {
             Reason::DuplicateProcess,
             DUPLICATE_PROCESS_RETRY_MS,
         );
-        assert_eq!(again.outcome(&config), Outcome::Continue, "counted anew");
+        assert_eq!(
+            again.outcome(&config),
+            Outcome::Continue,
+            "an admission restarts the retry period"
+        );
     }
 
     #[test]
-    fn of_several_reasons_the_one_given_most_counts() {
+    fn reports_most_common_reason() {
         let config = cluster(4);
-        let mut standing = refused_by(&config, &[1, 2], Reason::LogLost);
-        standing.refused(&config, node(3), Reason::Replaced, 0);
-        assert_eq!(standing.outcome(&config), Outcome::Exit(Reason::LogLost));
-        standing.refused(&config, node(4), Reason::Replaced, 0);
-        assert_eq!(standing.outcome(&config), Outcome::Exit(Reason::Replaced));
+        let mut tracker = refused_by(&config, &[1, 2], Reason::LogLost);
+        tracker.refused(&config, node(3), Reason::Replaced, 0);
+        assert_eq!(tracker.outcome(&config), Outcome::Exit(Reason::LogLost));
+        tracker.refused(&config, node(4), Reason::Replaced, 0);
+        assert_eq!(tracker.outcome(&config), Outcome::Exit(Reason::Replaced));
     }
 }

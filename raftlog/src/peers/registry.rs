@@ -1,4 +1,4 @@
-//! What is remembered of nodes, and its bytes.
+//! The peer registry: each peer's last known identity and progress, plus removed nodes.
 
 use super::{Claim, Incarnation, ProcessId};
 use crate::format::{PeerRecord, read};
@@ -9,20 +9,20 @@ use crate::types::{LogIndex, NodeId, Term};
 const RECORD_BYTES: usize = size_of::<PeerRecord>();
 const ID_BYTES: usize = size_of::<NodeId>();
 
-/// What a peer remembers of a node.
+/// A peer's last known identity and acknowledged log position.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerHistory {
     pub(super) incarnation: Incarnation,
     pub(super) starts: u64,
     pub(super) process: ProcessId,
-    /// The newest term in which it acknowledged entries to this peer, and the last of them.
+    /// The latest term and index that the peer acknowledged to this node.
     pub(super) acknowledged: (Term, LogIndex),
-    /// The largest index that it acknowledged and that is known committed.
+    /// The highest acknowledged index known to be committed.
     pub(super) committed: LogIndex,
 }
 
 impl PeerHistory {
-    /// What to remember of a node that was never seen.
+    /// The history of a peer seen for the first time.
     #[must_use]
     pub fn first(claim: &Claim) -> Self {
         Self {
@@ -34,7 +34,7 @@ impl PeerHistory {
         }
     }
 
-    /// The node acknowledges its log up to `up_to` to this peer, which leads in `term`.
+    /// Records that the peer acknowledged entries through `up_to` while this node led in `term`.
     pub fn record_ack(&mut self, term: Term, up_to: LogIndex) {
         let (newest, last) = self.acknowledged;
         if term > newest {
@@ -44,7 +44,7 @@ impl PeerHistory {
         }
     }
 
-    /// This peer, which leads in `term`, knows everything up to `commit` committed.
+    /// Records this node's commit index as leader of `term`.
     pub fn record_commit(&mut self, term: Term, commit: LogIndex) {
         let (newest, last) = self.acknowledged;
         if term == newest {
@@ -53,101 +53,100 @@ impl PeerHistory {
     }
 }
 
-/// What is remembered of every node.
+/// The histories of all known peers.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PeerRegistry {
-    /// The one that was first seen first.
+    /// In order of first contact.
     nodes: Vec<(NodeId, PeerHistory)>,
-    /// The one that left first.
-    left: Vec<NodeId>,
+    /// In order of removal.
+    removed: Vec<NodeId>,
 }
 
 impl PeerRegistry {
-    /// What is remembered of a node.
+    /// A peer's history, if known.
     #[must_use]
     pub fn of(&self, node: NodeId) -> Option<&PeerHistory> {
         let found = self.nodes.iter().find(|(other, _)| *other == node);
-        found.map(|(_, memory)| memory)
+        found.map(|(_, history)| history)
     }
 
-    /// The same, to add what it acknowledged.
+    /// A peer's mutable history, if known.
     pub fn of_mut(&mut self, node: NodeId) -> Option<&mut PeerHistory> {
         let found = self.nodes.iter_mut().find(|(other, _)| *other == node);
-        found.map(|(_, memory)| memory)
+        found.map(|(_, history)| history)
     }
 
-    /// Whether the node is known to have left the cluster.
+    /// Whether the node is known to have been removed from the cluster.
     #[must_use]
     pub fn was_removed(&self, node: NodeId) -> bool {
-        self.left.contains(&node)
+        self.removed.contains(&node)
     }
 
-    /// Remembers a node that is let in. With [`MAX_REMEMBERED_NODES`] others, one that is no member of
-    /// `config` is forgotten.
-    pub fn remember(&mut self, config: &Config, node: NodeId, memory: PeerHistory) {
+    /// Stores an admitted peer's history. At [`MAX_REMEMBERED_NODES`], evicts the oldest node that
+    /// is not in `config`.
+    pub fn remember(&mut self, config: &Config, node: NodeId, history: PeerHistory) {
         if let Some(known) = self.of_mut(node) {
-            *known = memory;
+            *known = history;
             return;
         }
         if self.nodes.len() == MAX_REMEMBERED_NODES {
-            let stranger = self.nodes.iter().position(|(n, _)| !config.is_member(*n));
-            // The limits say that there is one.
-            self.nodes.remove(stranger.unwrap_or(0));
+            let non_member = self.nodes.iter().position(|(n, _)| !config.is_member(*n));
+            // The limit exceeds the maximum membership, so a non-member exists.
+            self.nodes.remove(non_member.unwrap_or(0));
         }
-        self.nodes.push((node, memory));
+        self.nodes.push((node, history));
     }
 
-    /// The cluster has committed a configuration; `before` is the committed one that this node knew
-    /// until then. Remembers who left. True if anybody did.
+    /// Records the members removed between two committed configurations. Returns true if there were
+    /// any.
     pub fn committed(&mut self, before: &Config, now: &Config) -> bool {
-        let mut any = false;
+        let mut changed = false;
         for node in before.members().filter(|node| !now.is_member(*node)) {
             self.nodes.retain(|(other, _)| *other != node);
-            self.left.retain(|other| *other != node);
-            if self.left.len() == MAX_REMOVED_NODES {
-                self.left.remove(0);
+            self.removed.retain(|other| *other != node);
+            if self.removed.len() == MAX_REMOVED_NODES {
+                self.removed.remove(0);
             }
-            self.left.push(node);
-            any = true;
+            self.removed.push(node);
+            changed = true;
         }
-        any
+        changed
     }
 
-    /// How many nodes it has a memory of, and how many left.
+    /// The number of known peers and the number of removed nodes.
     #[must_use]
     pub fn counts(&self) -> (usize, usize) {
-        (self.nodes.len(), self.left.len())
+        (self.nodes.len(), self.removed.len())
     }
 
-    /// The bytes: a [`PeerRecord`] for each memory, then the ids of those that left.
+    /// Encodes one [`PeerRecord`] per peer, followed by the removed nodes' ids.
     #[must_use]
     pub fn encode(&self) -> Vec<u8> {
-        let mut bytes = Vec::with_capacity(body_bytes(self.nodes.len(), self.left.len()));
-        for (node, memory) in &self.nodes {
+        let mut bytes = Vec::with_capacity(body_bytes(self.nodes.len(), self.removed.len()));
+        for (node, history) in &self.nodes {
             let record = PeerRecord {
                 node_id: node.0,
-                incarnation: memory.incarnation.0,
-                process: memory.process.0,
-                starts: memory.starts,
-                acknowledged_term: memory.acknowledged.0.0,
-                acknowledged_index: memory.acknowledged.1.0,
-                committed: memory.committed.0,
+                incarnation: history.incarnation.0,
+                process: history.process.0,
+                starts: history.starts,
+                acknowledged_term: history.acknowledged.0.0,
+                acknowledged_index: history.acknowledged.1.0,
+                committed: history.committed.0,
             };
             bytes.extend_from_slice(bytemuck::bytes_of(&record));
         }
-        for node in &self.left {
+        for node in &self.removed {
             bytes.extend_from_slice(&node.0);
         }
         bytes
     }
 
-    /// Reads that many memories, and that many that left, and all of the bytes.
-    ///
-    /// `None` when they are not what [`PeerRegistry::encode`] writes.
+    /// Decodes the output of [`PeerRegistry::encode`], given its counts. Returns `None` if it is
+    /// invalid.
     #[must_use]
-    pub fn decode(nodes: usize, left: usize, bytes: &[u8]) -> Option<Self> {
-        let counts_fit = nodes <= MAX_REMEMBERED_NODES && left <= MAX_REMOVED_NODES;
-        if !counts_fit || bytes.len() != body_bytes(nodes, left) {
+    pub fn decode(nodes: usize, removed: usize, bytes: &[u8]) -> Option<Self> {
+        let counts_fit = nodes <= MAX_REMEMBERED_NODES && removed <= MAX_REMOVED_NODES;
+        if !counts_fit || bytes.len() != body_bytes(nodes, removed) {
             return None;
         }
         let mut registry = Self::default();
@@ -158,7 +157,7 @@ impl PeerRegistry {
             if registry.of(node).is_some() {
                 return None;
             }
-            let memory = PeerHistory {
+            let history = PeerHistory {
                 incarnation: Incarnation(record.incarnation),
                 starts: record.starts,
                 process: ProcessId(record.process),
@@ -168,19 +167,19 @@ impl PeerRegistry {
                 ),
                 committed: LogIndex(record.committed),
             };
-            registry.nodes.push((node, memory));
+            registry.nodes.push((node, history));
         }
         let (ids, _) = ids.as_chunks::<ID_BYTES>();
         for node in ids.iter().map(|id| NodeId(*id)) {
             if registry.was_removed(node) {
                 return None;
             }
-            registry.left.push(node);
+            registry.removed.push(node);
         }
         Some(registry)
     }
 }
 
-const fn body_bytes(nodes: usize, left: usize) -> usize {
-    nodes * RECORD_BYTES + left * ID_BYTES
+const fn body_bytes(nodes: usize, removed: usize) -> usize {
+    nodes * RECORD_BYTES + removed * ID_BYTES
 }

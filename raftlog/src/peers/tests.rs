@@ -1,4 +1,4 @@
-//! Verdicts, and what is remembered.
+//! Tests of peer admission and the peer registry.
 
 use super::*;
 use crate::limits::{MAX_REMEMBERED_NODES, MAX_REMOVED_NODES};
@@ -18,14 +18,14 @@ fn numbered(n: u16) -> NodeId {
 
 fn config(voters: [u8; 3], learners: &[u8]) -> Config {
     let learners: Vec<NodeId> = learners.iter().map(|n| node(*n)).collect();
-    Config::new(&voters.map(node), &learners).expect("valid")
+    Config::new(&voters.map(node), &learners).unwrap()
 }
 
-fn claim(folder: u8, starts: u64, process: u8, term: u64, last_index: u64) -> Claim {
+fn claim(incarnation: u8, starts: u64, process: u8, term: u64, last_index: u64) -> Claim {
     Claim {
         cluster_id: CLUSTER,
         node_id: NODE,
-        incarnation: Incarnation([folder; 16]),
+        incarnation: Incarnation([incarnation; 16]),
         starts,
         process: ProcessId([process; 16]),
         term: Term(term),
@@ -33,150 +33,150 @@ fn claim(folder: u8, starts: u64, process: u8, term: u64, last_index: u64) -> Cl
     }
 }
 
-/// Folder 1, third start, process 30; acknowledged 50 in term 4, of which 40 is committed.
-fn memory() -> PeerHistory {
-    let mut memory = PeerHistory::first(&claim(1, 3, 30, 4, 20));
-    memory.record_ack(Term(4), LogIndex(50));
-    memory.record_commit(Term(4), LogIndex(40));
-    memory
+/// Incarnation 1, third start, process 30. Acknowledged index 50 in term 4; 40 is committed.
+fn history() -> PeerHistory {
+    let mut history = PeerHistory::first(&claim(1, 3, 30, 4, 20));
+    history.record_ack(Term(4), LogIndex(50));
+    history.record_commit(Term(4), LogIndex(40));
+    history
 }
 
-fn judged(
+fn checked(
     registry: &PeerRegistry,
     live: Option<&LiveConnection>,
     claim: &Claim,
 ) -> Result<PeerHistory, Refusal> {
-    let known = Admission {
+    let admission = Admission {
         cluster_id: CLUSTER,
         config: &config([1, 2, 3], &[]),
         leads: true,
         registry,
     };
-    known.check(live, claim)
+    admission.check(live, claim)
 }
 
-fn remembered() -> PeerRegistry {
+fn sample_registry() -> PeerRegistry {
     let mut registry = PeerRegistry::default();
-    registry.remember(&config([1, 2, 3], &[]), NODE, memory());
+    registry.remember(&config([1, 2, 3], &[]), NODE, history());
     registry
 }
 
 fn verdict(claim: &Claim) -> Result<(), Refusal> {
-    judged(&remembered(), None, claim).map(|_| ())
+    checked(&sample_registry(), None, claim).map(|_| ())
 }
 
 #[test]
-fn who_was_never_seen_is_believed_and_remembered() {
+fn admits_new_peer() {
     let first = claim(1, 1, 10, 0, 0);
     let mut registry = PeerRegistry::default();
-    let memory = judged(&registry, None, &first).expect("nobody remembers anything");
-    assert_eq!(memory, PeerHistory::first(&first));
-    registry.remember(&config([1, 2, 3], &[]), NODE, memory);
+    let history = checked(&registry, None, &first).unwrap();
+    assert_eq!(history, PeerHistory::first(&first));
+    registry.remember(&config([1, 2, 3], &[]), NODE, history);
     assert_eq!(
-        judged(&registry, None, &first),
-        Ok(memory),
-        "it connects again"
+        checked(&registry, None, &first),
+        Ok(history),
+        "the same process may reconnect"
     );
 }
 
 #[test]
-fn an_ordinary_restart_is_let_in() {
+fn admits_restarted_peer() {
     assert_eq!(verdict(&claim(1, 4, 40, 4, 50)), Ok(()));
     assert_eq!(verdict(&claim(1, 3, 30, 4, 50)), Ok(()), "the same process");
-    let next = judged(&remembered(), None, &claim(1, 9, 90, 5, 40)).expect("truncated since");
+    let next = checked(&sample_registry(), None, &claim(1, 9, 90, 5, 40)).unwrap();
     assert_eq!((next.starts, next.process), (9, ProcessId([90; 16])));
     assert_eq!(next.committed, LogIndex(40));
 }
 
 #[test]
-fn an_empty_folder_is_refused() {
+fn refuses_wiped_data_dir() {
     let wiped = claim(2, 1, 40, 0, 0);
     assert_eq!(verdict(&wiped), Err(Refusal::IncarnationMismatch(NODE)));
 }
 
 #[test]
-fn copies_and_old_folders_are_refused() {
-    let seen_before = |claimed| Refusal::StaleStartCounter {
+fn refuses_copied_or_restored_data_dir() {
+    let stale_counter = |claimed| Refusal::StaleStartCounter {
         node: NODE,
         claimed,
         seen: 3,
     };
     assert_eq!(
         verdict(&claim(1, 3, 40, 4, 50)),
-        Err(seen_before(3)),
-        "another process"
+        Err(stale_counter(3)),
+        "same start counter from a different process"
     );
-    assert_eq!(verdict(&claim(1, 2, 20, 4, 50)), Err(seen_before(2)));
+    assert_eq!(verdict(&claim(1, 2, 20, 4, 50)), Err(stale_counter(2)));
     assert_eq!(
         verdict(&claim(1, 4, 30, 4, 50)),
-        Err(seen_before(4)),
-        "a process starts once"
+        Err(stale_counter(4)),
+        "a process cannot change its start counter"
     );
 }
 
 #[test]
-fn while_a_process_answers_no_other_takes_its_name() {
-    let registry = remembered();
+fn refuses_duplicate_of_live_process() {
+    let registry = sample_registry();
     let live = |silent_ms| LiveConnection {
         process: ProcessId([30; 16]),
         silent_ms,
     };
     for silent_ms in [0, PEER_SILENT_MS - 1] {
-        // A copy that was started in its turn raised the counter as a restart does.
+        // Starting a copy increments the counter just like a restart.
         for starts in [2, 3, 4, 400] {
             let second = claim(1, starts, 40, 4, 50);
             assert_eq!(
-                judged(&registry, Some(&live(silent_ms)), &second),
+                checked(&registry, Some(&live(silent_ms)), &second),
                 Err(Refusal::DuplicateProcess(NODE)),
                 "start {starts}"
             );
         }
         let same = claim(1, 3, 30, 4, 50);
         assert!(
-            judged(&registry, Some(&live(silent_ms)), &same).is_ok(),
-            "it connects again"
+            checked(&registry, Some(&live(silent_ms)), &same).is_ok(),
+            "the same process may reconnect"
         );
     }
 }
 
 #[test]
-fn who_fell_silent_loses_its_name_and_is_refused_when_it_wakes_up() {
-    let mut registry = remembered();
+fn silent_process_is_displaced() {
+    let mut registry = sample_registry();
     let silent = LiveConnection {
         process: ProcessId([30; 16]),
         silent_ms: PEER_SILENT_MS,
     };
-    let behind = claim(1, 3, 40, 4, 50);
+    let stale = claim(1, 3, 40, 4, 50);
     assert!(
         matches!(
-            judged(&registry, Some(&silent), &behind),
+            checked(&registry, Some(&silent), &stale),
             Err(Refusal::StaleStartCounter { .. })
         ),
-        "silence does not help a copy that did not raise its counter"
+        "a stale start counter is refused even if the old process is silent"
     );
     let newcomer = claim(1, 4, 40, 4, 50);
-    let next = judged(&registry, Some(&silent), &newcomer).expect("a restart");
+    let next = checked(&registry, Some(&silent), &newcomer).unwrap();
     registry.remember(&config([1, 2, 3], &[]), NODE, next);
     let earlier = claim(1, 3, 30, 4, 50);
-    let seen_before = Refusal::StaleStartCounter {
+    let stale_counter = Refusal::StaleStartCounter {
         node: NODE,
         claimed: 3,
         seen: 4,
     };
-    assert_eq!(judged(&registry, None, &earlier), Err(seen_before));
+    assert_eq!(checked(&registry, None, &earlier), Err(stale_counter));
     let live = LiveConnection {
         process: ProcessId([40; 16]),
         silent_ms: 0,
     };
     assert_eq!(
-        judged(&registry, Some(&live), &earlier),
+        checked(&registry, Some(&live), &earlier),
         Err(Refusal::DuplicateProcess(NODE)),
-        "and told that the other one lives while that does"
+        "the old process is a duplicate while the new one is alive"
     );
 }
 
 #[test]
-fn a_quiet_connection_is_asked_before_it_counts_as_dead() {
+fn idle_connection_is_pinged_before_timeout() {
     let live = |silent_ms| LiveConnection {
         process: ProcessId([30; 16]),
         silent_ms,
@@ -186,7 +186,7 @@ fn a_quiet_connection_is_asked_before_it_counts_as_dead() {
 }
 
 #[test]
-fn a_log_that_lost_what_it_acknowledged_is_refused() {
+fn refuses_log_missing_acknowledged_entries() {
     let lost = |has, needs| {
         Err(Refusal::LogLost {
             node: NODE,
@@ -197,7 +197,7 @@ fn a_log_that_lost_what_it_acknowledged_is_refused() {
     assert_eq!(
         verdict(&claim(1, 4, 40, 4, 49)),
         lost(49, 50),
-        "in the same term"
+        "entry acknowledged in the current term is missing"
     );
     assert_eq!(verdict(&claim(1, 4, 40, 5, 39)), lost(39, 40), "committed");
     assert_eq!(
@@ -208,39 +208,39 @@ fn a_log_that_lost_what_it_acknowledged_is_refused() {
     assert_eq!(
         verdict(&claim(1, 4, 40, 3, 60)),
         lost(60, 40),
-        "its term went back"
+        "the peer's term decreased"
     );
 }
 
 #[test]
-fn a_process_that_has_acknowledged_more_since_it_dialled_is_let_in() {
-    // By another connection, before its hello on this one was judged; in a later term, even.
+fn admits_outdated_claim_from_same_process() {
+    // After sending its hello, the peer acknowledged more entries on another connection.
     for (term, last_index) in [(4, 45), (4, 0), (3, 60)] {
         let claim = claim(1, 3, 30, term, last_index);
-        let judged = judged(&remembered(), None, &claim);
-        assert_eq!(judged, Ok(memory()), "nothing is forgotten");
+        let checked = checked(&sample_registry(), None, &claim);
+        assert_eq!(checked, Ok(history()), "the history must be unchanged");
     }
 }
 
 #[test]
-fn what_is_remembered_only_grows() {
-    let mut memory = memory();
-    let before = memory;
-    memory.record_ack(Term(3), LogIndex(90));
-    memory.record_ack(Term(4), LogIndex(45));
-    memory.record_commit(Term(3), LogIndex(90));
-    memory.record_commit(Term(4), LogIndex(30));
-    assert_eq!(memory, before);
-    memory.record_ack(Term(6), LogIndex(42));
-    memory.record_commit(Term(6), LogIndex(60));
+fn history_is_monotonic() {
+    let mut history = history();
+    let before = history;
+    history.record_ack(Term(3), LogIndex(90));
+    history.record_ack(Term(4), LogIndex(45));
+    history.record_commit(Term(3), LogIndex(90));
+    history.record_commit(Term(4), LogIndex(30));
+    assert_eq!(history, before);
+    history.record_ack(Term(6), LogIndex(42));
+    history.record_commit(Term(6), LogIndex(60));
     assert_eq!(
-        (memory.acknowledged.1, memory.committed),
+        (history.acknowledged.1, history.committed),
         (LogIndex(42), LogIndex(42))
     );
 }
 
 #[test]
-fn another_cluster_is_refused_before_anything_else() {
+fn checks_cluster_id_first() {
     let foreign = Claim {
         cluster_id: ClusterId([8; 16]),
         ..claim(2, 1, 40, 0, 0)
@@ -249,14 +249,18 @@ fn another_cluster_is_refused_before_anything_else() {
 }
 
 #[test]
-fn who_left_is_told_so_and_who_was_never_there_by_the_leader_only() {
+fn refuses_removed_and_unknown_nodes() {
     let (before, now) = (config([1, 2, 3], &[5]), config([4, 2, 3], &[]));
-    let mut registry = remembered();
+    let mut registry = sample_registry();
     assert!(registry.committed(&before, &now));
-    assert!(!registry.committed(&now, &now), "nobody left");
-    assert_eq!(registry.of(NODE), None, "its folder is of no interest now");
-    let asked = |config: &Config, leads, node_id| {
-        let known = Admission {
+    assert!(!registry.committed(&now, &now), "no member was removed");
+    assert_eq!(
+        registry.of(NODE),
+        None,
+        "a removed node's history is dropped"
+    );
+    let admit = |config: &Config, leads, node_id| {
+        let admission = Admission {
             cluster_id: CLUSTER,
             config,
             leads,
@@ -266,35 +270,35 @@ fn who_left_is_told_so_and_who_was_never_there_by_the_leader_only() {
             node_id,
             ..claim(1, 4, 40, 4, 50)
         };
-        known.check(None, &claim).map(|_| ())
+        admission.check(None, &claim).map(|_| ())
     };
     for leads in [false, true] {
-        for left in [1, 5] {
-            let told = asked(&now, leads, node(left));
-            assert_eq!(told, Err(Refusal::Replaced(node(left))));
+        for removed in [1, 5] {
+            let result = admit(&now, leads, node(removed));
+            assert_eq!(result, Err(Refusal::Replaced(node(removed))));
         }
-        assert_eq!(asked(&now, leads, node(4)), Ok(()));
+        assert_eq!(admit(&now, leads, node(4)), Ok(()));
         let unknown = Config::unknown();
         assert_eq!(
-            asked(&unknown, false, node(6)),
+            admit(&unknown, false, node(6)),
             Ok(()),
-            "it knows no members"
+            "a node without a configuration admits unknown peers"
         );
     }
-    let stranger = node(6);
+    let non_member = node(6);
     assert_eq!(
-        asked(&now, true, stranger),
-        Err(Refusal::NotAMember(stranger))
+        admit(&now, true, non_member),
+        Err(Refusal::NotAMember(non_member))
     );
     assert_eq!(
-        asked(&now, false, stranger),
+        admit(&now, false, non_member),
         Ok(()),
-        "it may have come while this node was away"
+        "a follower admits unknown peers, which may be new members"
     );
     assert_eq!(
-        asked(&before, true, NODE),
+        admit(&before, true, NODE),
         Ok(()),
-        "a member, whatever is remembered"
+        "current membership overrides a recorded removal"
     );
 }
 
@@ -329,29 +333,29 @@ fn every_refusal_has_a_consequence() {
 }
 
 #[test]
-fn members_are_remembered_and_others_forgotten_first() {
-    let (members, memory) = (config([1, 2, 3], &[]), memory());
+fn evicts_non_members_first() {
+    let (members, history) = (config([1, 2, 3], &[]), history());
     let mut registry = PeerRegistry::default();
-    registry.remember(&members, NODE, memory);
+    registry.remember(&members, NODE, history);
     for n in 1..MAX_REMEMBERED_NODES as u16 {
-        registry.remember(&members, numbered(n), memory);
+        registry.remember(&members, numbered(n), history);
     }
     assert_eq!(registry.counts().0, MAX_REMEMBERED_NODES);
-    registry.remember(&members, numbered(2), memory);
+    registry.remember(&members, numbered(2), history);
     assert!(
         registry.of(numbered(1)).is_some(),
-        "there is room at the bound"
+        "updating a known peer evicts nothing"
     );
-    registry.remember(&members, numbered(900), memory);
+    registry.remember(&members, numbered(900), history);
     assert_eq!(registry.counts().0, MAX_REMEMBERED_NODES);
     assert!(registry.of(numbered(1)).is_none() && registry.of(numbered(2)).is_some());
     assert!(registry.of(NODE).is_some());
 }
 
 #[test]
-fn the_last_to_leave_are_remembered() {
+fn keeps_most_recently_removed_nodes() {
     let mut registry = PeerRegistry::default();
-    let with = |n| Config::new(&[1, 2, 3].map(node), &[numbered(n)]).expect("valid");
+    let with = |n| Config::new(&[1, 2, 3].map(node), &[numbered(n)]).unwrap();
     let without = config([1, 2, 3], &[]);
     for n in 0..MAX_REMOVED_NODES as u16 {
         assert!(registry.committed(&with(n), &without));
@@ -364,52 +368,56 @@ fn the_last_to_leave_are_remembered() {
     assert_eq!(
         registry.counts().1,
         MAX_REMOVED_NODES,
-        "it stands in it only once"
+        "removed nodes are not duplicated"
     );
     assert!(registry.committed(&with(901), &without));
     assert!(registry.was_removed(numbered(1)) && !registry.was_removed(numbered(2)));
 }
 
 #[test]
-fn memories_come_back_from_their_bytes_and_from_no_others() {
+fn registry_round_trips_and_rejects_invalid_bytes() {
     let members = config([1, 2, 3], &[]);
-    let mut registry = remembered();
+    let mut registry = sample_registry();
     registry.remember(&members, node(2), PeerHistory::first(&claim(5, 1, 2, 3, 4)));
     registry.committed(&config([1, 2, 3], &[8, 9]), &members);
     let bytes = registry.encode();
-    let (nodes, left) = registry.counts();
-    assert_eq!((nodes, left), (2, 2));
+    let (nodes, removed) = registry.counts();
+    assert_eq!((nodes, removed), (2, 2));
     assert_eq!(
-        PeerRegistry::decode(nodes, left, &bytes),
+        PeerRegistry::decode(nodes, removed, &bytes),
         Some(registry.clone())
     );
     for length in 0..bytes.len() {
-        assert_eq!(PeerRegistry::decode(nodes, left, &bytes[..length]), None);
+        assert_eq!(PeerRegistry::decode(nodes, removed, &bytes[..length]), None);
     }
     let longer = [&bytes[..], &[0]].concat();
-    assert_eq!(PeerRegistry::decode(nodes, left, &longer), None);
+    assert_eq!(PeerRegistry::decode(nodes, removed, &longer), None);
     let twice = bytes[..80].repeat(2);
-    assert_eq!(PeerRegistry::decode(2, 0, &twice), None, "one node twice");
+    assert_eq!(
+        PeerRegistry::decode(2, 0, &twice),
+        None,
+        "duplicate peer record"
+    );
     assert_eq!(
         PeerRegistry::decode(0, 2, &[1; 32]),
         None,
-        "one that left twice"
+        "duplicate removed node"
     );
 
     let mut full = PeerRegistry::default();
     for n in 0..MAX_REMEMBERED_NODES as u16 {
-        full.remember(&members, numbered(n), memory());
+        full.remember(&members, numbered(n), history());
     }
     for n in 0..MAX_REMOVED_NODES as u16 {
-        let with = Config::new(&[1, 2, 3].map(node), &[numbered(1_000 + n)]).expect("valid");
+        let with = Config::new(&[1, 2, 3].map(node), &[numbered(1_000 + n)]).unwrap();
         full.committed(&with, &members);
     }
-    let (nodes, left) = full.counts();
-    assert_eq!((nodes, left), (MAX_REMEMBERED_NODES, MAX_REMOVED_NODES));
+    let (nodes, removed) = full.counts();
+    assert_eq!((nodes, removed), (MAX_REMEMBERED_NODES, MAX_REMOVED_NODES));
     let bytes = full.encode();
-    assert_eq!(PeerRegistry::decode(nodes, left, &bytes), Some(full));
+    assert_eq!(PeerRegistry::decode(nodes, removed, &bytes), Some(full));
     let one_more = [&bytes[..80], &bytes[..]].concat();
-    assert_eq!(PeerRegistry::decode(nodes + 1, left, &one_more), None);
+    assert_eq!(PeerRegistry::decode(nodes + 1, removed, &one_more), None);
     let one_more = [&bytes[..], &[1; 16]].concat();
-    assert_eq!(PeerRegistry::decode(nodes, left + 1, &one_more), None);
+    assert_eq!(PeerRegistry::decode(nodes, removed + 1, &one_more), None);
 }

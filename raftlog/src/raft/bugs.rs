@@ -1,21 +1,20 @@
-//! Mistakes that a core can be told to make, so that tests prove that they would be caught.
+//! Bugs that can be injected into the core to prove that the tests detect them.
 
-/// A mistake.
+/// An injected bug.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Bug {
-    /// A leader commits an earlier term's entries by counting copies (against 5.4.2).
+    /// The leader commits entries from an earlier term by counting replicas (violates paper 5.4.2).
     CommitsEarlierTermByCounting,
-    /// A node gives its vote to everybody who asks, any number of times in a term (against 5.2).
+    /// A node votes for several candidates in one term (violates paper 5.2).
     VotesTwice,
-    /// A node votes and acknowledges before it has persisted (against figure 2).
+    /// A node votes and acknowledges before persisting (violates paper figure 2).
     RepliesBeforePersisting,
     /// A leader counts itself before its own copy is persisted.
     LeaderCountsUnpersisted,
-    /// A leader does not begin its term with a no-op, and confirms reads without (against
-    /// section 8).
+    /// A new leader appends no no-op and serves ReadIndex anyway (violates paper section 8).
     NoNoop,
-    /// While a voter is being replaced the new voters' majority decides alone (against section 6).
+    /// Joint consensus requires only the new majority (violates paper section 6).
     JointCountsOneMajority,
-    /// A learner's vote and its copies count.
+    /// Learners count toward election and commit quorums.
     LearnersVote,
 }

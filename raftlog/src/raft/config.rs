@@ -1,16 +1,16 @@
-//! Who belongs to the cluster, and how that changes (paper, section 6).
+//! Cluster configurations and changes to them (paper section 6).
 
 use crate::limits::{MAX_LEARNERS, MAX_VOTERS};
 use crate::types::{LogIndex, NodeId};
 
-/// A voter's place in the clients' address list; fixed, below the number of voters.
+/// A voter's fixed, zero-based position in the clients' address list.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Slot(pub u8);
 
 /// The members of a cluster.
 ///
-/// While a voter is being replaced the configuration is *joint*: everything needs a majority of
-/// the voters with the old node and another of the voters with the new one.
+/// While a voter is being replaced, the configuration is *joint*: elections and commits need a
+/// majority of both the old and the new voter set.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub struct Config {
     voters: [NodeId; MAX_VOTERS],
@@ -23,25 +23,24 @@ pub struct Config {
 /// A voter being replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Replacement {
-    /// The place.
+    /// The slot being reassigned.
     pub slot: Slot,
-    /// Who takes it.
+    /// The incoming voter.
     pub new: NodeId,
 }
 
-/// A configuration, and where in the log it is.
+/// A configuration and its log index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ConfigEntry {
-    /// The entry's index, also of the configuration that a snapshot holds; of the one that a new
-    /// folder was made with, its last index.
+    /// The configuration entry's index. The initial configuration uses the log's base index.
     pub index: LogIndex,
     /// The configuration.
     pub config: Config,
 }
 
 impl ConfigEntry {
-    /// What [`super::Start::configs`] has: those in the log, behind the one that the snapshot holds
-    /// unless that is in the log itself.
+    /// Builds [`super::Start::configs`]: the snapshot's configuration, unless it is also in the
+    /// log, followed by those in the log.
     #[must_use]
     pub fn list(snapshot: Option<Self>, in_log: &[Self]) -> Vec<Self> {
         let in_log_too = |entry: &Self| in_log.iter().any(|other| other.index == entry.index);
@@ -50,88 +49,88 @@ impl ConfigEntry {
     }
 }
 
-/// A change of members.
+/// A membership change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Change {
-    /// A node joins, without a vote.
+    /// Adds a non-voting member.
     AddLearner {
-        /// Which.
+        /// The learner's id.
         node: NodeId,
     },
-    /// A node without a vote leaves.
+    /// Removes a non-voting member.
     RemoveLearner {
-        /// Which.
+        /// The learner's id.
         node: NodeId,
     },
-    /// A learner takes the place of a voter, which leaves.
+    /// Promotes a learner into a voter's slot and removes that voter.
     Replace {
-        /// The place.
+        /// The slot being reassigned.
         slot: Slot,
-        /// Who has it.
+        /// The outgoing voter.
         old: NodeId,
-        /// The learner that takes it.
+        /// The learner to promote.
         new: NodeId,
     },
 }
 
-/// Why a change of members was not begun.
+/// The reason a membership change was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ChangeRefusal {
-    /// This node does not lead.
+    /// This node is not the leader.
     NotLeader,
-    /// The no-op of the leader's term is not committed yet: try again in a moment.
+    /// The leader's no-op is not committed yet. Retry shortly.
     NotReady,
-    /// Another change is on its way.
+    /// Another change is in progress.
     Busy,
-    /// Leadership is being handed over.
+    /// A leadership transfer is in progress.
     Transferring,
-    /// That node is a member already.
+    /// The node is already a member.
     AlreadyMember,
-    /// That node is no learner.
+    /// The node is not a learner.
     NotLearner,
-    /// The place is not that voter's.
+    /// The outgoing voter does not hold that slot.
     NotInSlot,
     /// There are [`MAX_LEARNERS`] already.
     TooManyLearners,
-    /// The learner is too far behind, or not heard: try again once it has caught up.
+    /// The learner is lagging or unreachable. Retry once it has caught up.
     NotCaughtUp,
-    /// A single node has no members.
+    /// Single mode does not support membership changes.
     SingleMode,
 }
 
-/// What is wrong with a list of members.
+/// An invalid configuration.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
-    /// Another number than 1, 3 or 5.
-    #[error("{0} voters: a cluster has 3 or 5, a single node is its only one")]
+    /// The voter count is not 1, 3 or 5.
+    #[error("invalid voter count {0}: expected 3 or 5, or 1 in single mode")]
     VoterCount(usize),
     /// More than [`MAX_LEARNERS`].
-    #[error("{0} learners: at most {MAX_LEARNERS}")]
+    #[error("{0} learners exceed the limit of {MAX_LEARNERS}")]
     LearnerCount(usize),
-    /// A member stands in it twice.
-    #[error("node {0} is named twice")]
+    /// A member is listed twice.
+    #[error("node {0} is listed twice")]
     Twice(NodeId),
-    /// The bytes are no configuration's.
-    #[error("the bytes are not those of a configuration")]
+    /// The encoding is invalid.
+    #[error("malformed configuration")]
     Malformed,
-    /// The replacement's place is not there.
+    /// The replacement's slot does not exist.
     #[error("slot {} is not below the number of voters", .0.0)]
     NoSuchSlot(Slot),
 }
 
 impl Config {
-    /// The members of a cluster at rest, or of a single node.
+    /// Creates a non-joint configuration.
     ///
     /// # Errors
-    /// When there are not 1, 3 or 5 voters, too many learners, or somebody twice.
+    /// If there are not 1, 3 or 5 voters, too many learners, or duplicate members.
     pub fn new(voters: &[NodeId], learners: &[NodeId]) -> Result<Self, ConfigError> {
         Self::joint(voters, None, learners)
     }
 
-    /// The members of a cluster, perhaps while one is being replaced.
+    /// Creates a configuration, which is joint if `replacement` is set.
     ///
     /// # Errors
-    /// When there are not 1, 3 or 5 voters, too many learners, somebody twice, or no such slot.
+    /// As for [`Config::new`], or if the replacement's slot does not exist.
     pub fn joint(
         voters: &[NodeId],
         replacement: Option<Replacement>,
@@ -166,39 +165,38 @@ impl Config {
         Ok(config)
     }
 
-    /// No members at all: what a node has before it has heard of the cluster it joins. Its first
-    /// snapshot tells it.
+    /// The empty configuration that a joining node has until its first snapshot.
     #[must_use]
     pub fn unknown() -> Self {
         Self::default()
     }
 
-    /// The voters by slot, the replaced one included while one is being replaced.
+    /// The voters by slot. In a joint configuration, this is the old voter set.
     #[must_use]
     pub fn voters(&self) -> &[NodeId] {
         &self.voters[..usize::from(self.voter_count)]
     }
 
-    /// The members without a vote.
+    /// The non-voting members.
     #[must_use]
     pub fn learners(&self) -> &[NodeId] {
         &self.learners[..usize::from(self.learner_count)]
     }
 
-    /// The voter being replaced, while one is.
+    /// The replacement in progress, if the configuration is joint.
     #[must_use]
     pub fn replacement(&self) -> Option<Replacement> {
         self.replacement
     }
 
-    /// Every member once: voters, the one that replaces one, learners.
+    /// All members: voters, the incoming voter, then learners.
     pub fn members(&self) -> impl Iterator<Item = NodeId> + Clone + '_ {
         let new = self.replacement.map(|replacement| replacement.new);
         let voters = self.voters().iter().copied();
         voters.chain(new).chain(self.learners().iter().copied())
     }
 
-    /// Whether the node has a vote, in either majority.
+    /// Whether the node is in the old or new voter set.
     #[must_use]
     pub fn is_voter(&self, node: NodeId) -> bool {
         self.voters().contains(&node) || self.replacement.is_some_and(|r| r.new == node)
@@ -213,9 +211,9 @@ impl Config {
     /// The slot of a voter; both the replaced and the replacing node have the slot.
     #[must_use]
     pub fn slot_of(&self, node: NodeId) -> Option<Slot> {
-        let place = self.voters().iter().position(|voter| *voter == node);
-        let place = place.map(|place| Slot(place as u8));
-        place.or_else(|| self.replacement.filter(|r| r.new == node).map(|r| r.slot))
+        let pos = self.voters().iter().position(|voter| *voter == node);
+        let pos = pos.map(|pos| Slot(pos as u8));
+        pos.or_else(|| self.replacement.filter(|r| r.new == node).map(|r| r.slot))
     }
 
     /// Whether this is a single node and not a cluster.
@@ -224,18 +222,18 @@ impl Config {
         self.voter_count == 1
     }
 
-    /// Whether a majority of the voters is such; while one is being replaced, also a majority of the
-    /// voters with the new node in the place of the old (section 6).
-    pub fn has_majority(&self, is_such: impl Fn(NodeId) -> bool) -> bool {
+    /// Whether a majority of voters satisfies `predicate`. A joint configuration requires both
+    /// majorities (paper section 6).
+    pub fn has_majority(&self, predicate: impl Fn(NodeId) -> bool) -> bool {
         let count = usize::from(self.voter_count);
         let has = |voters: &[NodeId; MAX_VOTERS]| {
-            let such = voters[..count].iter().filter(|voter| is_such(**voter));
-            such.count() > count / 2
+            let matching = voters[..count].iter().filter(|voter| predicate(**voter));
+            matching.count() > count / 2
         };
         has(&self.voters) && self.incoming().is_none_or(|incoming| has(&incoming))
     }
 
-    /// The voters with the new node in the place of the old, while one is being replaced.
+    /// The new voter set, if the configuration is joint.
     pub(super) fn incoming(&self) -> Option<[NodeId; MAX_VOTERS]> {
         let Replacement { slot, new } = self.replacement?;
         let mut voters = self.voters;
@@ -243,7 +241,7 @@ impl Config {
         Some(voters)
     }
 
-    /// What the change makes of a configuration at rest.
+    /// Applies a change to a non-joint configuration.
     pub(super) fn changed(&self, change: Change) -> Result<Self, ChangeRefusal> {
         let mut config = *self;
         match change {
@@ -251,10 +249,10 @@ impl Config {
                 if self.is_member(node) {
                     return Err(ChangeRefusal::AlreadyMember);
                 }
-                let Some(place) = config.learners.get_mut(usize::from(self.learner_count)) else {
+                let Some(pos) = config.learners.get_mut(usize::from(self.learner_count)) else {
                     return Err(ChangeRefusal::TooManyLearners);
                 };
-                *place = node;
+                *pos = node;
                 config.learner_count += 1;
             }
             Change::RemoveLearner { node } => config.drop_learner(node)?,
@@ -269,7 +267,7 @@ impl Config {
         Ok(config)
     }
 
-    /// The configuration that a joint one leads to.
+    /// The configuration after leaving joint consensus.
     pub(super) fn settled(&self) -> Self {
         Self {
             voters: self.incoming().unwrap_or(self.voters),
@@ -279,17 +277,17 @@ impl Config {
     }
 
     fn drop_learner(&mut self, node: NodeId) -> Result<(), ChangeRefusal> {
-        let place = self.learners().iter().position(|learner| *learner == node);
-        let place = place.ok_or(ChangeRefusal::NotLearner)?;
+        let pos = self.learners().iter().position(|learner| *learner == node);
+        let pos = pos.ok_or(ChangeRefusal::NotLearner)?;
         let count = usize::from(self.learner_count);
-        self.learners.copy_within(place + 1..count, place);
+        self.learners.copy_within(pos + 1..count, pos);
         self.learners[count - 1] = NodeId::default();
         self.learner_count -= 1;
         Ok(())
     }
 }
 
-/// The configurations of a log, and the one in force at its start.
+/// The log's configuration entries, starting with the one in effect at its base.
 #[derive(Debug)]
 pub(super) struct Configs {
     /// Never empty; in the log's order.
@@ -297,18 +295,17 @@ pub(super) struct Configs {
 }
 
 impl Configs {
-    /// `None` if there is none, or they are not in order.
+    /// Returns `None` if the list is empty or unsorted.
     pub(super) fn new(list: Vec<ConfigEntry>) -> Option<Self> {
         let ordered = list.is_sorted_by(|a, b| a.index < b.index);
         (ordered && !list.is_empty()).then_some(Self { list })
     }
 
-    /// The one in force.
     pub(super) fn current(&self) -> &ConfigEntry {
         &self.list[self.list.len() - 1]
     }
 
-    /// Those in the log behind `index` and up to `last`.
+    /// The configurations in the range `(index, last]`.
     pub(super) fn within(
         &self,
         index: LogIndex,
@@ -318,7 +315,7 @@ impl Configs {
         self.list.iter().filter(inside)
     }
 
-    /// The one in force at `index`.
+    /// The configuration in effect at `index`.
     pub(super) fn at(&self, index: LogIndex) -> Option<&ConfigEntry> {
         self.list.iter().rfind(|entry| entry.index <= index)
     }
@@ -327,15 +324,15 @@ impl Configs {
         self.list.push(entry);
     }
 
-    /// Forgets those from `from` on. True if there was one.
+    /// Drops configurations at or after `from`. Returns true if there were any.
     pub(super) fn truncate(&mut self, from: LogIndex) -> bool {
         let kept = self.list.partition_point(|entry| entry.index < from).max(1);
-        let cut = kept < self.list.len();
+        let truncated = kept < self.list.len();
         self.list.truncate(kept);
-        cut
+        truncated
     }
 
-    /// Forgets those that were not in force any more at `index`.
+    /// Drops configurations that were already superseded at `index`.
     pub(super) fn compact(&mut self, index: LogIndex) {
         let kept = self.list.partition_point(|entry| entry.index <= index);
         self.list.drain(..kept.saturating_sub(1));
@@ -360,19 +357,19 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_has_three_or_five_voters() {
+    fn validates_voter_count() {
         for count in 0..8 {
             let ids: Vec<NodeId> = (1..=count).map(node).collect();
-            let made = Config::new(&ids, &[]);
-            assert_eq!(made.is_ok(), [1, 3, 5].contains(&count), "{count}");
+            let result = Config::new(&ids, &[]);
+            assert_eq!(result.is_ok(), [1, 3, 5].contains(&count), "{count}");
         }
     }
 
     #[test]
-    fn learners_are_bounded_and_nobody_is_a_member_twice() {
+    fn rejects_excess_learners_and_duplicates() {
         let voters = nodes([1, 2, 3]);
-        let most: Vec<NodeId> = (10..10 + MAX_LEARNERS as u8).map(node).collect();
-        let full = Config::new(&voters, &most).expect("at the bound");
+        let at_limit: Vec<NodeId> = (10..10 + MAX_LEARNERS as u8).map(node).collect();
+        let full = Config::new(&voters, &at_limit).unwrap();
         let one_more = Change::AddLearner { node: node(99) };
         assert_eq!(full.changed(one_more), Err(ChangeRefusal::TooManyLearners));
         let beyond: Vec<NodeId> = (10..=10 + MAX_LEARNERS as u8).map(node).collect();
@@ -394,16 +391,16 @@ mod tests {
     }
 
     #[test]
-    fn a_learner_takes_a_voters_slot_by_way_of_a_joint_configuration() {
-        let rest = Config::new(&nodes([1, 2, 3]), &nodes([8, 9])).expect("valid");
+    fn replacement_uses_joint_config() {
+        let initial = Config::new(&nodes([1, 2, 3]), &nodes([8, 9])).unwrap();
         let replace = |slot, old, new| {
             let (slot, old, new) = (Slot(slot), node(old), node(new));
-            rest.changed(Change::Replace { slot, old, new })
+            initial.changed(Change::Replace { slot, old, new })
         };
         assert_eq!(replace(1, 1, 9), Err(ChangeRefusal::NotInSlot));
         assert_eq!(replace(3, 1, 9), Err(ChangeRefusal::NotInSlot));
         assert_eq!(replace(1, 2, 4), Err(ChangeRefusal::NotLearner));
-        let joint = replace(1, 2, 8).expect("a learner");
+        let joint = replace(1, 2, 8).unwrap();
         assert_eq!(joint.learners(), nodes([9]));
         assert!(joint.is_voter(node(2)) && joint.is_voter(node(8)) && !joint.is_voter(node(9)));
         assert_eq!(joint.slot_of(node(8)), Some(Slot(1)));
@@ -416,10 +413,10 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshots_configuration_is_not_listed_twice() {
+    fn snapshot_config_is_listed_once() {
         let entry = |index| ConfigEntry {
             index: LogIndex(index),
-            config: Config::new(&nodes([1, 2, 3]), &[]).expect("valid"),
+            config: Config::new(&nodes([1, 2, 3]), &[]).unwrap(),
         };
         let in_log = [entry(20), entry(30)];
         let indexes = |snapshot| -> Vec<u64> {
@@ -433,16 +430,20 @@ mod tests {
     }
 
     #[test]
-    fn learners_come_and_go() {
-        let rest = Config::new(&nodes([1, 2, 3]), &nodes([7, 8, 9])).expect("valid");
-        let add = |node| rest.changed(Change::AddLearner { node });
+    fn adds_and_removes_learners() {
+        let initial = Config::new(&nodes([1, 2, 3]), &nodes([7, 8, 9])).unwrap();
+        let add = |node| initial.changed(Change::AddLearner { node });
         assert_eq!(add(node(1)), Err(ChangeRefusal::AlreadyMember));
         assert_eq!(add(node(8)), Err(ChangeRefusal::AlreadyMember));
-        assert!(add(node(4)).expect("new").is_member(node(4)));
-        let remove = |node| rest.changed(Change::RemoveLearner { node });
+        assert!(add(node(4)).unwrap().is_member(node(4)));
+        let remove = |node| initial.changed(Change::RemoveLearner { node });
         assert_eq!(remove(node(1)), Err(ChangeRefusal::NotLearner));
-        assert_eq!(remove(node(7)).expect("one").learners(), nodes([8, 9]));
-        let same = Config::new(&nodes([1, 2, 3]), &nodes([8, 9])).expect("valid");
-        assert_eq!(remove(node(7)), Ok(same), "nothing is left of it");
+        assert_eq!(remove(node(7)).unwrap().learners(), nodes([8, 9]));
+        let same = Config::new(&nodes([1, 2, 3]), &nodes([8, 9])).unwrap();
+        assert_eq!(
+            remove(node(7)),
+            Ok(same),
+            "removal must clear the unused array element"
+        );
     }
 }

@@ -1,12 +1,12 @@
-//! A configuration as bytes: for log entries, snapshots and messages.
+//! The configuration encoding used in log entries, snapshots and messages.
 //!
 //! | offset | bytes | field |
 //! |---|---|---|
 //! | 0 | 1 | voters |
 //! | 1 | 1 | learners |
-//! | 2 | 1 | slot of the voter being replaced, 255: none is |
+//! | 2 | 1 | slot of the voter being replaced, or 255 |
 //! | 3 | 1 | 0 |
-//! | 4 | 16 each | voters by slot, then the one that replaces one, then learners |
+//! | 4 | 16 each | voters by slot, then the incoming voter, then learners |
 
 use super::config::{Config, ConfigError, Replacement, Slot};
 use crate::limits::{CONFIG_BYTES, MAX_LEARNERS, MAX_VOTERS};
@@ -23,7 +23,7 @@ const _: () = {
 };
 
 impl Config {
-    /// Adds the configuration's bytes to `bytes`; at most [`CONFIG_BYTES`].
+    /// Appends the encoded configuration, at most [`CONFIG_BYTES`] long.
     pub fn encode(&self, bytes: &mut Vec<u8>) {
         let replacement = self.replacement();
         let slot = replacement.map_or(NO_SLOT, |replacement| replacement.slot.0);
@@ -34,10 +34,10 @@ impl Config {
         }
     }
 
-    /// The configuration of an entry or a snapshot, which has members.
+    /// Like [`Config::decode`], but rejects the empty configuration.
     ///
     /// # Errors
-    /// As [`Config::decode`]; [`ConfigError::VoterCount`] when there are none.
+    /// [`ConfigError::VoterCount`] if it is empty, or any decoding error.
     pub fn decode_members(bytes: &[u8]) -> Result<Self, ConfigError> {
         match Self::decode(bytes) {
             Ok(config) if config == Self::unknown() => Err(ConfigError::VoterCount(0)),
@@ -45,10 +45,10 @@ impl Config {
         }
     }
 
-    /// Reads what [`Config::encode`] wrote, and all of it.
+    /// Decodes the output of [`Config::encode`].
     ///
     /// # Errors
-    /// When there are other bytes, or the members cannot be a cluster's.
+    /// If the encoding or the membership is invalid.
     pub fn decode(bytes: &[u8]) -> Result<Self, ConfigError> {
         let Some(([voters, learners, slot, 0], ids)) = bytes.split_first_chunk() else {
             return Err(ConfigError::Malformed);
@@ -95,18 +95,18 @@ mod tests {
     }
 
     #[test]
-    fn a_configuration_comes_back_from_its_bytes() {
+    fn round_trips() {
         let replacement = Some(Replacement {
             slot: Slot(4),
             new: NodeId([9; 16]),
         });
         let (five, four) = (ids(&[1, 2, 3, 4, 5]), ids(&[6, 7, 8, 10]));
-        let largest = Config::joint(&five, replacement, &four).expect("valid");
+        let largest = Config::joint(&five, replacement, &four).unwrap();
         assert_eq!(encoded(&largest).len(), 164);
         for config in [
             largest,
-            Config::new(&ids(&[1, 2, 3]), &ids(&[4])).expect("valid"),
-            Config::new(&ids(&[1]), &[]).expect("valid"),
+            Config::new(&ids(&[1, 2, 3]), &ids(&[4])).unwrap(),
+            Config::new(&ids(&[1]), &[]).unwrap(),
             Config::unknown(),
         ] {
             assert_eq!(Config::decode(&encoded(&config)), Ok(config));
@@ -114,24 +114,24 @@ mod tests {
     }
 
     #[test]
-    fn an_entrys_configuration_has_members() {
-        let one = Config::new(&ids(&[1]), &[]).expect("valid");
+    fn decode_members_rejects_empty_config() {
+        let one = Config::new(&ids(&[1]), &[]).unwrap();
         assert_eq!(Config::decode_members(&encoded(&one)), Ok(one));
-        let nobody = encoded(&Config::unknown());
+        let empty = encoded(&Config::unknown());
         assert_eq!(
-            Config::decode_members(&nobody),
+            Config::decode_members(&empty),
             Err(ConfigError::VoterCount(0))
         );
         assert_eq!(Config::decode_members(&[]), Err(ConfigError::Malformed));
     }
 
     #[test]
-    fn other_bytes_are_refused() {
-        let config = Config::new(&ids(&[1, 2, 3]), &ids(&[4])).expect("valid");
+    fn rejects_malformed_bytes() {
+        let config = Config::new(&ids(&[1, 2, 3]), &ids(&[4])).unwrap();
         let good = encoded(&config);
         for length in 0..good.len() {
-            let cut = Config::decode(&good[..length]);
-            assert_eq!(cut, Err(ConfigError::Malformed), "{length} bytes");
+            let truncated = Config::decode(&good[..length]);
+            assert_eq!(truncated, Err(ConfigError::Malformed), "{length} bytes");
         }
         let changed = |change: fn(&mut Vec<u8>)| {
             let mut bytes = good.clone();
@@ -156,11 +156,11 @@ mod tests {
         );
         let twice = Err(ConfigError::Twice(NodeId([1; 16])));
         assert_eq!(changed(|bytes| bytes.copy_within(4..20, 20)), twice);
-        let crowd = vec![7; 4 + 251 * 16];
-        let mut voters = crowd.clone();
+        let oversized = vec![7; 4 + 251 * 16];
+        let mut voters = oversized.clone();
         voters[..4].copy_from_slice(&[251, 0, 255, 0]);
         assert_eq!(Config::decode(&voters), Err(ConfigError::VoterCount(251)));
-        let mut learners = crowd;
+        let mut learners = oversized;
         learners[..4].copy_from_slice(&[3, 248, 255, 0]);
         assert_eq!(
             Config::decode(&learners),

@@ -1,23 +1,23 @@
-//! The core's state, and what goes where.
+//! The core's state and input dispatch.
 
 use super::bugs::Bug;
 use super::config::{ConfigEntry, Configs};
 use super::extents::Extents;
-use super::fast_failover::Hint;
+use super::fast_failover::FastFailover;
 use super::install::Incoming;
 use super::jitter::Jitter;
 use super::message::{Body, EntryId, Message, Report, Snapshot};
 use super::progress::Progress;
-use super::read_index::Confirms;
+use super::read_index::PendingReads;
 use super::start::{ExtentKind, Start, StartError, Timing, check_configs};
 use super::transfer::Transfer;
 use super::types::{AppendKind, Epoch, Input, Output, PeerProgress, Role};
 use crate::limits::{MAX_LEARNERS, MAX_UNCOMMITTED_BYTES, MAX_UNCOMMITTED_ENTRIES, MAX_VOTERS};
 use crate::types::{HardState, LogIndex, NodeId, Term};
 
-/// The Raft state of one node (Raft paper, figure 2).
+/// The Raft state of one node (paper figure 2).
 ///
-/// See [the module](super) for what it asks of its caller.
+/// See [the module documentation](super) for the caller's obligations.
 #[derive(Debug)]
 pub struct Core {
     pub(super) node_id: NodeId,
@@ -27,70 +27,71 @@ pub struct Core {
 
     pub(super) role: Role,
     pub(super) leader: Option<NodeId>,
-    pub(super) told: (Role, Term, Option<NodeId>),
+    pub(super) reported_role: (Role, Term, Option<NodeId>),
     /// Current term and vote, perhaps not persisted yet.
     pub(super) hard: HardState,
     pub(super) hard_persisted: bool,
-    /// `hard` has changed since it was last asked to be persisted.
-    pub(super) hard_unasked: bool,
+    /// `hard` has changed since the last [`Output::PersistHardState`].
+    pub(super) hard_dirty: bool,
 
     pub(super) log: Extents,
     pub(super) persisted: LogIndex,
-    /// 0, or what the snapshot covers, until more is learned.
+    /// Starts at the snapshot index, or 0 without a snapshot.
     pub(super) commit: LogIndex,
     pub(super) epoch: Epoch,
     pub(super) configs: Configs,
-    /// Configurations up to here were told to be committed.
-    pub(super) configs_told: LogIndex,
+    /// Configurations up to this index have been reported as committed.
+    pub(super) configs_reported: LogIndex,
     pub(super) snapshot: Option<Snapshot>,
     pub(super) snapshot_wanted: bool,
 
     pub(super) now_ms: u64,
     ticked: bool,
-    /// When to stand for election.
+    /// The election deadline.
     pub(super) election_at_ms: u64,
-    /// When the leader was last heard.
+    /// The time of the last message from the leader.
     pub(super) heard_leader_ms: u64,
-    pub(super) hint: Hint,
+    pub(super) failover: FastFailover,
 
-    // As a follower.
-    /// The log is the leader's up to here.
+    // Follower state.
+    /// The last index known to match the leader's log.
     pub(super) verified: LogIndex,
-    /// The leader was told so, up to here.
+    /// The last index acknowledged to the leader.
     pub(super) acknowledged: LogIndex,
-    pub(super) acknowledgement_due: bool,
-    /// Whom to give the vote in `hard` once that is persisted.
+    pub(super) ack_due: bool,
+    /// The candidate to reply to once the vote is persisted.
     pub(super) vote_due: Option<NodeId>,
     pub(super) incoming: Option<Incoming>,
 
-    // As a candidate.
-    /// The leader asked for this election.
+    // Candidate state.
+    /// Whether a leadership transfer triggered this election.
     pub(super) by_transfer: bool,
 
-    // As a candidate or leader.
+    // Candidate and leader state.
     pub(super) peers: Vec<Progress>,
 
-    // As a leader.
-    /// The index of the leader's no-op; only from there on may it count copies (5.4.2).
+    // Leader state.
+    /// The index of the leader's no-op. Only entries from here on commit by counting replicas
+    /// (paper 5.4.2).
     pub(super) term_start: LogIndex,
     pub(super) round: u64,
     pub(super) heartbeat_at_ms: u64,
-    pub(super) confirms: Confirms,
+    pub(super) reads: PendingReads,
     pub(super) transfer: Option<Transfer>,
-    /// When to look again for a voter that has room.
-    pub(super) room_search_at_ms: u64,
+    /// The earliest time to retry transferring leadership because of a full disk.
+    pub(super) disk_full_transfer_at_ms: u64,
 
-    // The disk.
-    /// Since when something is on its way to the disk without any progress.
+    // Disk state.
+    /// The time of the last disk progress, while a write is outstanding.
     pub(super) writing_since_ms: Option<u64>,
     pub(super) report: Report,
 }
 
 impl Core {
-    /// A follower that has heard nothing yet.
+    /// Creates a follower from persisted state.
     ///
     /// # Errors
-    /// When what it is given is not one node's state.
+    /// If the state is inconsistent.
     pub fn new(start: Start) -> Result<Self, StartError> {
         start.timing.check()?;
         let log = Extents::new(start.base, &start.extents)?;
@@ -124,14 +125,14 @@ impl Core {
             bug: None,
             role: Role::Follower,
             leader: None,
-            told: (Role::Follower, hard.term, None),
+            reported_role: (Role::Follower, hard.term, None),
             hard,
             hard_persisted: true,
-            hard_unasked: false,
+            hard_dirty: false,
             persisted: last,
             commit: covered,
             epoch: Epoch(0),
-            configs_told: configs
+            configs_reported: configs
                 .at(log.base().index.max(covered))
                 .map_or(covered, |c| c.index),
             configs,
@@ -141,10 +142,10 @@ impl Core {
             ticked: false,
             election_at_ms: 0,
             heard_leader_ms: 0,
-            hint: Hint::default(),
+            failover: FastFailover::default(),
             verified: covered,
             acknowledged: LogIndex(0),
-            acknowledgement_due: false,
+            ack_due: false,
             vote_due: None,
             incoming: None,
             by_transfer: false,
@@ -152,9 +153,9 @@ impl Core {
             term_start: last.next(),
             round: 0,
             heartbeat_at_ms: 0,
-            confirms: Confirms::new(),
+            reads: PendingReads::new(),
             transfer: None,
-            room_search_at_ms: 0,
+            disk_full_transfer_at_ms: 0,
             writing_since_ms: None,
             report: Report {
                 has_space: true,
@@ -164,12 +165,11 @@ impl Core {
         })
     }
 
-    /// Takes one input and adds what to do about it to `outputs`.
+    /// Processes one input and appends the resulting actions to `outputs`.
     ///
     /// # Panics
-    /// When what the caller reports of its own cannot be true (persisted beyond the log, a clock
-    /// that goes back, a proposal outside its bounds): nothing it reports can be relied on then.
-    /// Nothing that a peer sends does that.
+    /// If the caller violates its contract, for example with a persisted index past the log, time
+    /// going backward, or an oversized proposal. Peer messages never cause a panic.
     pub fn step(&mut self, input: Input, outputs: &mut Vec<Output>) {
         match input {
             Input::Tick { now_ms } => self.tick(now_ms, outputs),
@@ -180,7 +180,7 @@ impl Core {
             Input::PeerConnected { peer } => self.peer_connected(peer, outputs),
             Input::PeerLost { peer } => self.peer_lost(peer),
             Input::PeerRefused { peer } => self.peer_refused(peer),
-            Input::ReadIndex { request } => self.confirm(request, outputs),
+            Input::ReadIndex { request } => self.read_index(request, outputs),
             Input::Transfer { to } => self.start_transfer(self.fit_successor(to), outputs),
             Input::TransferForShutdown => self.start_transfer(self.known_successor(), outputs),
             Input::Change(change) => self.change(change, outputs),
@@ -198,7 +198,7 @@ impl Core {
             Input::DiskSpace { has_space } => self.report.has_space = has_space,
             Input::FitToLead { fit } => self.report.fit_to_lead = fit,
         }
-        self.tell_role(outputs);
+        self.emit_state_changes(outputs);
         self.check_invariants();
     }
 
@@ -214,7 +214,7 @@ impl Core {
         self.hard.term
     }
 
-    /// Who leads in this term, as far as known.
+    /// The current term's leader, if known.
     #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
         self.leader
@@ -238,8 +238,7 @@ impl Core {
         self.commit
     }
 
-    /// The other members, as this node knows them: how far a leader has matched their logs, and when it
-    /// heard them last.
+    /// Each peer's replication progress. Meaningful only on the leader.
     pub fn peers(&self) -> impl Iterator<Item = PeerProgress> + '_ {
         self.peers.iter().map(|peer| PeerProgress {
             node: peer.id,
@@ -248,38 +247,38 @@ impl Core {
         })
     }
 
-    /// The index of this leader's no-op: it is ready once that is applied. `None` unless it leads.
+    /// The index of this leader's no-op, which must be applied before serving. `None` if not the
+    /// leader.
     #[must_use]
     pub fn term_start(&self) -> Option<LogIndex> {
         (self.role == Role::Leader).then_some(self.term_start)
     }
 
-    /// The configuration in force, and where it is in the log; committed if that is.
+    /// The latest configuration in the log, which may be uncommitted.
     #[must_use]
     pub fn config(&self) -> ConfigEntry {
         *self.configs.current()
     }
 
-    /// The configuration that a snapshot up to `index` has to hold; `None` if that is before the
-    /// log.
+    /// The configuration in effect at `index`; `None` if that part of the log is compacted.
     #[must_use]
     pub fn config_at(&self, index: LogIndex) -> Option<ConfigEntry> {
         self.configs.at(index).copied()
     }
 
-    /// What reports about writes asked for now carry.
+    /// The epoch to pass in [`Input::Persisted`] for writes issued now.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.epoch
     }
 
-    /// The term of an entry in the log, or of the one that the log goes on behind.
+    /// The term at `index`, if that is a log entry or the log's base.
     #[must_use]
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         self.log.term_at(index)
     }
 
-    /// When a tick is due even if nothing happens, by the clock of the ticks.
+    /// The time by which the next [`Input::Tick`] is due.
     #[must_use]
     pub fn next_deadline_ms(&self) -> u64 {
         if !self.ticked {
@@ -296,7 +295,7 @@ impl Core {
         let hung = self.writing_since_ms.map_or(u64::MAX, |since_ms| {
             since_ms.saturating_add(self.timing.disk_hung_ms)
         });
-        // A disk that hangs already makes nothing due.
+        // A disk that is already hung needs no further tick.
         let hung = if hung > self.now_ms { hung } else { u64::MAX };
         deadline.min(hung)
     }
@@ -310,20 +309,20 @@ impl Core {
         self.now_ms = now_ms;
         if !self.ticked {
             self.ticked = true;
-            self.wait_for_a_leader();
+            self.reset_election_timer();
         }
         if self.role == Role::Leader {
             self.tick_leader(outputs);
         } else if self.may_campaign()
-            && (self.config_now().is_single() || now_ms >= self.election_at_ms)
+            && (self.current_config().is_single() || now_ms >= self.election_at_ms)
         {
-            self.ask_for_votes(outputs);
+            self.pre_campaign(outputs);
         }
     }
 
     fn tick_leader(&mut self, outputs: &mut Vec<Output>) {
-        if !self.config_now().is_single() && (self.disk_hangs() || !self.hears_a_quorum()) {
-            return self.resign(outputs);
+        if !self.current_config().is_single() && (self.disk_is_hung() || !self.quorum_is_active()) {
+            return self.step_down(outputs);
         }
         self.tick_transfer(outputs);
         if self.role == Role::Leader && self.now_ms >= self.heartbeat_at_ms {
@@ -331,8 +330,8 @@ impl Core {
         }
     }
 
-    /// Check-quorum (thesis 6.2): whether a majority was heard in the last election timeout.
-    fn hears_a_quorum(&self) -> bool {
+    /// CheckQuorum (thesis 6.2): whether a majority responded within the last election timeout.
+    fn quorum_is_active(&self) -> bool {
         let heard_ms = self.quorum_value(self.now_ms, |peer| peer.heard_ms);
         self.now_ms.saturating_sub(heard_ms) < self.timing.election_ms
     }
@@ -348,8 +347,8 @@ impl Core {
         outputs.push(Output::Send { to, message });
     }
 
-    /// Whether to make a mistake.
-    pub(super) fn makes(&self, bug: Bug) -> bool {
+    /// Whether `bug` is injected.
+    pub(super) fn has_bug(&self, bug: Bug) -> bool {
         cfg!(feature = "bugs") && self.bug == Some(bug)
     }
 
@@ -358,14 +357,14 @@ impl Core {
         assert!(self.commit <= last && self.persisted <= last);
         assert!(self.verified >= self.commit && self.verified <= last);
         if self.role != Role::Leader {
-            assert!(self.confirms.is_empty() && self.transfer.is_none());
+            assert!(self.reads.is_empty() && self.transfer.is_none());
             return;
         }
         assert!(self.hard_persisted && self.hard.voted_for == Some(self.node_id));
         assert!(self.leader == Some(self.node_id) && self.incoming.is_none());
         assert!(
-            last >= self.term_start || self.makes(Bug::NoNoop),
-            "a leader's no-op comes first"
+            last >= self.term_start || self.has_bug(Bug::NoNoop),
+            "the leader's log must contain its no-op"
         );
         let (entries, bytes) = self.uncommitted();
         assert!(entries <= MAX_UNCOMMITTED_ENTRIES + OWN_ENTRIES);
@@ -376,8 +375,8 @@ impl Core {
     }
 }
 
-/// Entries that a leader may append of its own while proposals fill the bound: its no-op, and a
-/// joint configuration and the one it leads to.
+/// Entries that a leader may append beyond the uncommitted limit: its no-op, a joint configuration
+/// and the final configuration.
 const OWN_ENTRIES: u64 = 3;
 
 impl AppendKind {

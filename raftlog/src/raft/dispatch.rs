@@ -1,4 +1,4 @@
-//! What peers send: whose turn it is, and whose term is over.
+//! Checks the term of incoming messages and dispatches them.
 
 use super::core::Core;
 use super::message::{Body, Message};
@@ -13,27 +13,27 @@ impl Core {
             return;
         }
         match body {
-            Body::PreVote { last } => return self.answer_pre_vote(from, term, last, outputs),
+            Body::PreVote { last } => return self.handle_pre_vote(from, term, last, outputs),
             Body::Vote { last, transfer } => {
-                return self.answer_vote(from, term, last, transfer, outputs);
+                return self.handle_vote(from, term, last, transfer, outputs);
             }
             Body::PreVoteReply { granted: true } => {
                 return self.pre_vote_granted(from, term, outputs);
             }
-            Body::LeaderProbe => return self.answer_whether_it_leads(from, outputs),
+            Body::LeaderProbe => return self.handle_leader_probe(from, outputs),
             _ => {}
         }
-        let leads = matches!(
+        let from_leader = matches!(
             body,
             Body::Append { .. } | Body::Heartbeat { .. } | Body::SnapshotChunk { .. }
         );
         if term < self.hard.term {
-            if leads || body == Body::TimeoutNow {
+            if from_leader || body == Body::TimeoutNow {
                 self.send(from, Body::StaleTerm, outputs);
             }
             return;
         }
-        if leads {
+        if from_leader {
             if !self.follow(from, term, outputs) {
                 return;
             }
@@ -48,40 +48,40 @@ impl Core {
                 previous,
                 run,
                 commit,
-            } => self.take_entries(from, previous, run, commit, outputs),
+            } => self.handle_append(from, previous, run, commit, outputs),
             Body::Heartbeat {
                 round,
                 commit,
                 rank,
-            } => self.take_heartbeat(from, round, commit, rank, outputs),
+            } => self.handle_heartbeat(from, round, commit, rank, outputs),
             Body::SnapshotChunk {
                 snapshot,
                 config,
                 offset,
                 bytes,
-            } => self.take_chunk(from, snapshot, config, offset, bytes, outputs),
-            Body::TimeoutNow => self.stand_at_once(from, outputs),
-            Body::NotLeading => self.told_not_leading(from),
-            Body::VoteReply { granted } => self.count_vote(from, granted, outputs),
+            } => self.handle_snapshot_chunk(from, snapshot, config, offset, bytes, outputs),
+            Body::TimeoutNow => self.handle_timeout_now(from, outputs),
+            Body::NotLeading => self.handle_not_leading(from),
+            Body::VoteReply { granted } => self.handle_vote_reply(from, granted, outputs),
             Body::PreVoteReply { .. } => self.pre_vote_refused(from),
-            Body::Matched { up_to } => self.peer_matched(from, up_to, outputs),
-            Body::Conflict { refused, hint } => self.peer_conflict(from, refused, hint, outputs),
-            Body::NeedsSnapshot => self.peer_needs_snapshot(from, outputs),
+            Body::Matched { up_to } => self.handle_matched(from, up_to, outputs),
+            Body::Conflict { refused, hint } => self.handle_conflict(from, refused, hint, outputs),
+            Body::NeedsSnapshot => self.handle_needs_snapshot(from, outputs),
             Body::HeartbeatReply {
                 round,
                 received,
                 report,
-            } => self.heartbeat_answered(from, round, received, report, outputs),
+            } => self.handle_heartbeat_reply(from, round, received, report, outputs),
             Body::SnapshotReply {
                 snapshot,
                 next_offset,
-            } => self.snapshot_answered(from, snapshot, next_offset, outputs),
+            } => self.handle_snapshot_reply(from, snapshot, next_offset, outputs),
             Body::StaleTerm | Body::PreVote { .. } | Body::Vote { .. } | Body::LeaderProbe => {}
         }
     }
 
-    /// A message that only a leader sends, of a term that is not over. False if this node leads
-    /// in it itself, or knows another to: the sender lies.
+    /// Accepts `from` as the leader of `term`. Returns false if that term already has a different
+    /// leader.
     fn follow(&mut self, from: NodeId, term: Term, outputs: &mut Vec<Output>) -> bool {
         let same_term = term == self.hard.term;
         if same_term && (self.role == Role::Leader || self.leader.is_some_and(|l| l != from)) {
@@ -91,8 +91,8 @@ impl Core {
             self.become_follower(term, Some(from), outputs);
         }
         self.heard_leader_ms = self.now_ms;
-        self.hint.clear();
-        self.wait_for_a_leader();
+        self.failover.clear();
+        self.reset_election_timer();
         true
     }
 }

@@ -9,26 +9,25 @@ use crate::limits::MAX_TERM;
 use crate::types::{HardState, NodeId, Term};
 
 impl Core {
-    /// Puts this node's own candidacy off by an election timeout.
-    pub(super) fn wait_for_a_leader(&mut self) {
+    pub(super) fn reset_election_timer(&mut self) {
         let timeout_ms = self.timing.election_ms;
         let wait_ms = self.jitter.between(timeout_ms, 2 * timeout_ms);
         self.election_at_ms = self.now_ms.saturating_add(wait_ms);
     }
 
-    /// Whether this node may stand for election: it is a voter as far as its log says, its disk
-    /// can take a vote, and its log is not about to be replaced.
+    /// A node may campaign if it is a voter, its disk can persist a vote, and it is not installing
+    /// a snapshot.
     pub(super) fn may_campaign(&self) -> bool {
         self.role != Role::Leader
-            && self.config_now().is_voter(self.node_id)
-            && !self.disk_hangs()
+            && self.current_config().is_voter(self.node_id)
+            && !self.disk_is_hung()
             && !self.is_installing()
             && self.hard.term.0 < MAX_TERM
     }
 
-    /// Asks whether it would be elected; the only voter knows.
-    pub(super) fn ask_for_votes(&mut self, outputs: &mut Vec<Output>) {
-        if self.config_now().is_single() {
+    /// Starts a pre-vote. A sole voter skips straight to the election.
+    pub(super) fn pre_campaign(&mut self, outputs: &mut Vec<Output>) {
+        if self.current_config().is_single() {
             if self.role != Role::Candidate {
                 self.campaign(false, outputs);
             }
@@ -36,10 +35,9 @@ impl Core {
         }
         self.role = Role::PreCandidate;
         self.by_transfer = false;
-        // What this node believed of a leader is over, for itself and for those that ask it: two
-        // that ask each other must not both refuse.
+        // Forget the old leader, or two pre-candidates could refuse each other on its account.
         self.leader = None;
-        self.know_voters();
+        self.reset_peers();
         let retry_ms = self.pre_vote_retry_ms();
         self.election_at_ms = self.now_ms.saturating_add(retry_ms);
         let term = Term(self.hard.term.0 + 1);
@@ -47,8 +45,8 @@ impl Core {
         self.send_to_voters(Message { term, body }, outputs);
     }
 
-    /// Stands for election: a new term, and its own vote, persisted before it counts and before
-    /// others are asked: one term's campaign then has one log behind it.
+    /// Starts an election. Vote requests wait until the new term and own vote are persisted, so a
+    /// crash cannot lead to two campaigns with different logs in one term.
     pub(super) fn campaign(&mut self, by_transfer: bool, outputs: &mut Vec<Output>) {
         self.become_follower(Term(self.hard.term.0 + 1), None, outputs);
         self.set_hard(HardState {
@@ -57,14 +55,14 @@ impl Core {
         });
         self.role = Role::Candidate;
         self.by_transfer = by_transfer;
-        self.know_voters();
-        self.wait_for_a_leader();
+        self.reset_peers();
+        self.reset_election_timer();
     }
 
-    /// The candidate's own vote is persisted.
-    pub(super) fn own_vote_counts(&mut self, outputs: &mut Vec<Output>) {
+    /// Called once the candidate's own vote is persisted.
+    pub(super) fn request_votes(&mut self, outputs: &mut Vec<Output>) {
         if self.has_won() {
-            return self.lead(outputs);
+            return self.become_leader(outputs);
         }
         let body = Body::Vote {
             last: self.last(),
@@ -74,7 +72,7 @@ impl Core {
         self.send_to_voters(Message { term, body }, outputs);
     }
 
-    pub(super) fn answer_pre_vote(
+    pub(super) fn handle_pre_vote(
         &mut self,
         from: NodeId,
         term: Term,
@@ -82,18 +80,19 @@ impl Core {
         outputs: &mut Vec<Output>,
     ) {
         if term <= self.hard.term {
-            // With this node's term the other can ask again; without, two that each refuse the
-            // other, for its term and for its log, would do so for ever.
+            // The refusal carries this node's term so that the sender can catch up. Otherwise a
+            // node with the higher term and one with the longer log would refuse each other
+            // forever.
             return self.send(from, Body::PreVoteReply { granted: false }, outputs);
         }
         if self.has_live_leader() || last < self.last_for_votes() {
             return self.send(from, Body::PreVoteReply { granted: false }, outputs);
         }
-        // Two that ask at once would split the votes.
+        // Yield, since two simultaneous candidates would split the vote.
         if self.role == Role::PreCandidate {
             self.role = Role::Follower;
         }
-        self.give_way();
+        self.defer_election();
         let body = Body::PreVoteReply { granted: true };
         let message = Message { term, body };
         outputs.push(Output::Send { to: from, message });
@@ -103,7 +102,7 @@ impl Core {
         if self.role != Role::PreCandidate || term.0 != self.hard.term.0 + 1 {
             return;
         }
-        self.note_vote(from, true);
+        self.record_vote(from, true);
         if self.has_won() {
             self.campaign(false, outputs);
         }
@@ -111,16 +110,16 @@ impl Core {
 
     pub(super) fn pre_vote_refused(&mut self, from: NodeId) {
         if self.role == Role::PreCandidate {
-            self.note_vote(from, false);
+            self.record_vote(from, false);
         } else if self.leader.is_none() && self.role == Role::Follower {
-            // The refusal brought a later term: ask again, in that.
+            // The refusal carried a higher term; retry soon in that term.
             let retry_ms = self.pre_vote_retry_ms();
             let at_ms = self.now_ms.saturating_add(retry_ms);
             self.election_at_ms = self.election_at_ms.min(at_ms);
         }
     }
 
-    pub(super) fn answer_vote(
+    pub(super) fn handle_vote(
         &mut self,
         from: NodeId,
         term: Term,
@@ -132,17 +131,18 @@ impl Core {
             return self.send(from, Body::VoteReply { granted: false }, outputs);
         }
         if term > self.hard.term {
-            // Who hears a leader lets nobody disturb it, unless it wants so (thesis 4.2.3).
+            // Ignore the request while the leader is alive, unless it is a leadership transfer
+            // (thesis 4.2.3).
             if !transfer && self.has_live_leader() {
                 return;
             }
             self.become_follower(term, None, outputs);
         }
         let voted_for = self.hard.voted_for;
-        let free = voted_for.is_none() && self.leader.is_none() || voted_for == Some(from);
-        let free = free || self.makes(Bug::VotesTwice);
-        let stands = matches!(self.role, Role::Candidate | Role::Leader);
-        if !free || stands || last < self.last_for_votes() {
+        let can_vote = voted_for.is_none() && self.leader.is_none() || voted_for == Some(from);
+        let can_vote = can_vote || self.has_bug(Bug::VotesTwice);
+        let voted_for_self = matches!(self.role, Role::Candidate | Role::Leader);
+        if !can_vote || voted_for_self || last < self.last_for_votes() {
             return self.send(from, Body::VoteReply { granted: false }, outputs);
         }
         if voted_for != Some(from) {
@@ -152,41 +152,48 @@ impl Core {
             });
         }
         self.role = Role::Follower;
-        self.wait_for_a_leader();
+        self.reset_election_timer();
         self.vote_due = Some(from);
-        self.give_vote(outputs);
+        self.send_pending_vote(outputs);
     }
 
-    /// Gives the vote that is due, once it is persisted.
-    pub(super) fn give_vote(&mut self, outputs: &mut Vec<Output>) {
-        let may = self.hard_persisted || self.makes(Bug::RepliesBeforePersisting);
-        if let Some(to) = self.vote_due.take_if(|_| may) {
+    /// Sends the granted vote once it is persisted.
+    pub(super) fn send_pending_vote(&mut self, outputs: &mut Vec<Output>) {
+        let can_send = self.hard_persisted || self.has_bug(Bug::RepliesBeforePersisting);
+        if let Some(to) = self.vote_due.take_if(|_| can_send) {
             self.send(to, Body::VoteReply { granted: true }, outputs);
         }
     }
 
-    pub(super) fn count_vote(&mut self, from: NodeId, granted: bool, outputs: &mut Vec<Output>) {
+    pub(super) fn handle_vote_reply(
+        &mut self,
+        from: NodeId,
+        granted: bool,
+        outputs: &mut Vec<Output>,
+    ) {
         if self.role != Role::Candidate || !self.hard_persisted {
             return;
         }
-        self.note_vote(from, granted);
+        self.record_vote(from, granted);
         if self.has_won() {
-            self.lead(outputs);
+            self.become_leader(outputs);
         } else if !granted {
-            // The votes are split, or this log is behind: no use in waiting for a timeout.
+            // The vote is split or this log is stale; retry before the full timeout.
             let retry_ms = self.split_vote_retry_ms();
             let at_ms = self.now_ms.saturating_add(retry_ms);
             self.election_at_ms = self.election_at_ms.min(at_ms);
         }
     }
 
-    /// What a candidate's log has to reach for this node's vote (5.4.1). Nothing that this node has
-    /// not persisted was acknowledged, so none of it is committed on its account; and with a disk
-    /// that takes nothing more it cannot lead itself, so it must not stand in another's way.
+    /// The entry that a candidate's log must reach to get this node's vote (paper 5.4.1).
+    ///
+    /// A node with a hung or full disk cannot lead, so it compares only its persisted entries to
+    /// avoid blocking other candidates. This is safe because unpersisted entries were never
+    /// acknowledged.
     fn last_for_votes(&self) -> EntryId {
-        let takes_nothing = self.disk_hangs() || !self.report.has_space;
+        let disk_unavailable = self.disk_is_hung() || !self.report.has_space;
         match self.log.term_at(self.persisted) {
-            Some(term) if takes_nothing => EntryId {
+            Some(term) if disk_unavailable => EntryId {
                 term,
                 index: self.persisted,
             },
@@ -194,7 +201,7 @@ impl Core {
         }
     }
 
-    /// Whether a leader is, or was within the last election timeout.
+    /// Whether this node is the leader or heard from one within the election timeout.
     pub(super) fn has_live_leader(&self) -> bool {
         let heard_ms = self.now_ms.saturating_sub(self.heard_leader_ms);
         self.role == Role::Leader || self.leader.is_some() && heard_ms < self.timing.election_ms
@@ -204,17 +211,17 @@ impl Core {
         self.quorum_value(1, |peer| u64::from(peer.vote == Some(true))) == 1
     }
 
-    fn note_vote(&mut self, from: NodeId, granted: bool) {
+    fn record_vote(&mut self, from: NodeId, granted: bool) {
         if let Some(peer) = self.peers.iter_mut().find(|peer| peer.id == from) {
-            // A refusal that overtakes nothing: one that was granted stays so in its term.
+            // A reordered refusal must not override a granted vote.
             peer.vote = Some(granted || peer.vote == Some(true));
         }
     }
 
-    /// Forgets what was known of the peers: a new election begins.
-    fn know_voters(&mut self) {
+    /// Resets per-peer state for a new election.
+    fn reset_peers(&mut self) {
         self.peers.clear();
-        let config = *self.config_now();
+        let config = *self.current_config();
         let next = self.last().index.next();
         let now_ms = self.now_ms;
         let others = config.members().filter(|member| *member != self.node_id);
@@ -223,9 +230,9 @@ impl Core {
     }
 
     fn send_to_voters(&self, message: Message, outputs: &mut Vec<Output>) {
-        let config = self.config_now();
+        let config = self.current_config();
         for peer in &self.peers {
-            if config.is_voter(peer.id) || self.makes(Bug::LearnersVote) {
+            if config.is_voter(peer.id) || self.has_bug(Bug::LearnersVote) {
                 outputs.push(Output::Send {
                     to: peer.id,
                     message,

@@ -1,4 +1,4 @@
-//! The shape of a log: which index has which term, and how many bytes are where.
+//! A run-length summary of the log: the terms, kinds and sizes of its entries.
 
 use std::collections::VecDeque;
 
@@ -7,28 +7,28 @@ use super::start::{Extent, ExtentKind, StartError};
 use crate::limits::{MAX_APPEND_BYTES, MAX_INDEX};
 use crate::types::{LogIndex, Term};
 
-/// Appends of commands become one extent up to this many entries...
+/// Adjacent command extents are merged up to this many entries.
 const MERGE_ENTRIES: u64 = 4 << 10;
-/// ...and this many bytes.
+/// Adjacent command extents are merged up to this many bytes.
 const MERGE_BYTES: u64 = 64 << 10;
-/// Most lookups are near the log's end: so many extents are looked at before searching.
+/// Most lookups are near the end, so this many extents are checked before a binary search.
 const NEAR_END: usize = 4;
 
 /// The live log as runs of one term and kind.
 #[derive(Debug)]
 pub(super) struct Extents {
     base: EntryId,
-    list: VecDeque<Held>,
-    /// Bytes of everything that was ever before the list's first.
+    list: VecDeque<StoredExtent>,
+    /// Cumulative payload bytes before the first extent.
     base_bytes: u64,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Held {
+struct StoredExtent {
     last: LogIndex,
     term: Term,
     kind: ExtentKind,
-    /// The bytes up to this extent's end, counted from some fixed place on.
+    /// Cumulative payload bytes through this extent.
     end_bytes: u64,
 }
 
@@ -65,16 +65,16 @@ impl Extents {
         Ok(this)
     }
 
-    /// What the log goes on behind.
+    /// The entry just before the log's first.
     pub(super) fn base(&self) -> EntryId {
         self.base
     }
 
     /// The last entry, or the base if there is none.
     pub(super) fn last(&self) -> EntryId {
-        self.list.back().map_or(self.base, |held| EntryId {
-            term: held.term,
-            index: held.last,
+        self.list.back().map_or(self.base, |extent| EntryId {
+            term: extent.term,
+            index: extent.last,
         })
     }
 
@@ -82,7 +82,7 @@ impl Extents {
         if index == self.base.index {
             return Some(self.base.term);
         }
-        Some(self.list[self.place_of(index)?].term)
+        Some(self.list[self.position_of(index)?].term)
     }
 
     pub(super) fn has(&self, entry: EntryId) -> bool {
@@ -91,30 +91,30 @@ impl Extents {
 
     /// The last entry at or below `index` whose term is not above `term`; the base if none is.
     pub(super) fn floor(&self, index: LogIndex, term: Term) -> EntryId {
-        let in_term = self.list.partition_point(|held| held.term <= term);
-        let Some(held) = in_term.checked_sub(1).map(|place| self.list[place]) else {
+        let in_term = self.list.partition_point(|extent| extent.term <= term);
+        let Some(extent) = in_term.checked_sub(1).map(|pos| self.list[pos]) else {
             return self.base;
         };
-        let index = index.min(held.last).max(self.base.index);
+        let index = index.min(extent.last).max(self.base.index);
         match self.term_at(index) {
             Some(term) => EntryId { term, index },
             None => self.base,
         }
     }
 
-    /// The first of `count` entries of `term` behind `previous`, which the log has, that it does
-    /// not have.
+    /// Given `count` entries of `term` after `previous`, returns the index of the first one missing
+    /// from the log.
     pub(super) fn first_unknown(&self, previous: LogIndex, count: u32, term: Term) -> LogIndex {
         let end = previous.plus(u64::from(count));
         let mut index = previous.next();
-        let Some(place) = self.place_of(index) else {
+        let Some(pos) = self.position_of(index) else {
             return index;
         };
-        for held in self.list.range(place..) {
-            if held.term != term || index > end {
+        for extent in self.list.range(pos..) {
+            if extent.term != term || index > end {
                 break;
             }
-            index = held.last.next();
+            index = extent.last.next();
         }
         index.min(end.next())
     }
@@ -123,18 +123,18 @@ impl Extents {
         let last = self.last().index.plus(count);
         let end_bytes = self.total_bytes() + bytes;
         let start = self.start_of(self.list.len().wrapping_sub(1));
-        if let (Some(held), Some((first, start_bytes))) = (self.list.back_mut(), start)
-            && held.term == term
-            && held.kind == ExtentKind::Commands
+        if let (Some(extent), Some((first, start_bytes))) = (self.list.back_mut(), start)
+            && extent.term == term
+            && extent.kind == ExtentKind::Commands
             && kind == ExtentKind::Commands
             && last.0 - first.0 <= MERGE_ENTRIES
             && end_bytes - start_bytes <= MERGE_BYTES
         {
-            held.last = last;
-            held.end_bytes = end_bytes;
+            extent.last = last;
+            extent.end_bytes = end_bytes;
             return;
         }
-        self.list.push_back(Held {
+        self.list.push_back(StoredExtent {
             last,
             term,
             kind,
@@ -142,76 +142,75 @@ impl Extents {
         });
     }
 
-    /// Drops the entries from `from` on, which is behind the base.
+    /// Drops the entries from `from` on. `from` must be after the base.
     pub(super) fn truncate(&mut self, from: LogIndex) {
-        let Some(place) = self.place_of(from) else {
+        let Some(pos) = self.position_of(from) else {
             return;
         };
-        let first = self.start_of(place).map(|(before, _)| before.next());
+        let first = self.start_of(pos).map(|(before, _)| before.next());
         if first == Some(from) {
-            self.list.truncate(place);
+            self.list.truncate(pos);
         } else {
-            // The bytes of what is left of it are not known better.
-            self.list.truncate(place + 1);
-            self.list[place].last = from.previous();
+            // Per-entry sizes are unknown, so the shortened extent keeps its byte count.
+            self.list.truncate(pos + 1);
+            self.list[pos].last = from.previous();
         }
     }
 
-    /// Drops everything; the log goes on behind `base`.
+    /// Drops all entries; the log continues after `base`.
     pub(super) fn reset(&mut self, base: EntryId) {
         self.base_bytes = self.total_bytes();
         self.list.clear();
         self.base = base;
     }
 
-    /// Drops the entries up to `index`, which the log has.
+    /// Drops the entries up to and including `index`.
     pub(super) fn compact(&mut self, index: LogIndex) {
         let Some(term) = self.term_at(index) else {
             return;
         };
-        while let Some(held) = self.list.front().copied()
-            && held.last <= index
+        while let Some(extent) = self.list.front().copied()
+            && extent.last <= index
         {
-            self.base_bytes = held.end_bytes;
+            self.base_bytes = extent.end_bytes;
             self.list.pop_front();
         }
         self.base = EntryId { term, index };
     }
 
-    /// What one message of at most `most` entries can carry of what is behind `previous`, which is not the
-    /// last.
-    pub(super) fn piece_after(&self, previous: LogIndex, most: u64) -> Option<Piece> {
-        let place = self.place_of(previous.next())?;
-        let (_, start_bytes) = self.start_of(place)?;
-        let first = self.list[place];
+    /// The entries after `previous` that fit in one message; `None` if there are none.
+    pub(super) fn piece_after(&self, previous: LogIndex, max_entries: u64) -> Option<Piece> {
+        let pos = self.position_of(previous.next())?;
+        let (_, start_bytes) = self.start_of(pos)?;
+        let first = self.list[pos];
         let mut end = first;
-        for held in self.list.range(place + 1..) {
+        for extent in self.list.range(pos + 1..) {
             if first.kind != ExtentKind::Commands
-                || held.kind != ExtentKind::Commands
-                || held.term != first.term
-                || held.last.0 - previous.0 > most
-                || held.end_bytes - start_bytes > MAX_APPEND_BYTES
+                || extent.kind != ExtentKind::Commands
+                || extent.term != first.term
+                || extent.last.0 - previous.0 > max_entries
+                || extent.end_bytes - start_bytes > MAX_APPEND_BYTES
             {
                 break;
             }
-            end = *held;
+            end = *extent;
         }
         Some(Piece {
             term: first.term,
-            count: (end.last.0 - previous.0).min(most) as u32,
+            count: (end.last.0 - previous.0).min(max_entries) as u32,
             bytes: end.end_bytes - start_bytes,
             kind: first.kind,
         })
     }
 
-    /// The bytes of all whole extents up to `index`, counted from some fixed place on.
+    /// Cumulative payload bytes of the extents that end at or before `index`.
     pub(super) fn bytes_through(&self, index: LogIndex) -> u64 {
         if index >= self.last().index {
             return self.total_bytes();
         }
-        match self.place_of(index) {
-            Some(place) if self.list[place].last == index => self.list[place].end_bytes,
-            Some(place) => self.start_of(place).map_or(0, |(_, bytes)| bytes),
+        match self.position_of(index) {
+            Some(pos) if self.list[pos].last == index => self.list[pos].end_bytes,
+            Some(pos) => self.start_of(pos).map_or(0, |(_, bytes)| bytes),
             None => self.base_bytes,
         }
     }
@@ -219,30 +218,30 @@ impl Extents {
     pub(super) fn total_bytes(&self) -> u64 {
         self.list
             .back()
-            .map_or(self.base_bytes, |held| held.end_bytes)
+            .map_or(self.base_bytes, |extent| extent.end_bytes)
     }
 
-    /// Which extent has the entry.
-    fn place_of(&self, index: LogIndex) -> Option<usize> {
+    /// The position in `list` of the extent that contains `index`.
+    fn position_of(&self, index: LogIndex) -> Option<usize> {
         if index <= self.base.index || index > self.last().index {
             return None;
         }
-        let mut place = self.list.len() - 1;
+        let mut pos = self.list.len() - 1;
         for _ in 0..NEAR_END {
-            if place == 0 || self.list[place - 1].last < index {
-                return Some(place);
+            if pos == 0 || self.list[pos - 1].last < index {
+                return Some(pos);
             }
-            place -= 1;
+            pos -= 1;
         }
-        Some(self.list.partition_point(|held| held.last < index))
+        Some(self.list.partition_point(|extent| extent.last < index))
     }
 
-    /// The last index, and the bytes, before the extent at `place`.
-    fn start_of(&self, place: usize) -> Option<(LogIndex, u64)> {
-        if place >= self.list.len() {
+    /// The last index and cumulative bytes before the extent at `pos`.
+    fn start_of(&self, pos: usize) -> Option<(LogIndex, u64)> {
+        if pos >= self.list.len() {
             return None;
         }
-        Some(match place.checked_sub(1) {
+        Some(match pos.checked_sub(1) {
             Some(before) => (self.list[before].last, self.list[before].end_bytes),
             None => (self.base.index, self.base_bytes),
         })
@@ -264,7 +263,7 @@ mod tests {
     }
 
     fn extents(list: &[(u64, u64)]) -> Extents {
-        let mut extents = Extents::new(entry(1, 10), &[]).expect("empty");
+        let mut extents = Extents::new(entry(1, 10), &[]).unwrap();
         for (count, term) in list {
             extents.push(*count, Term(*term), ExtentKind::Commands, 100);
         }
@@ -272,7 +271,7 @@ mod tests {
     }
 
     #[test]
-    fn a_message_carries_entries_of_one_term_within_its_limits() {
+    fn piece_respects_term_and_size_limits() {
         let mut log = extents(&[(5, 2), (5, 2), (3, 3)]);
         let piece = |log: &Extents, previous| {
             log.piece_after(LogIndex(previous), u64::from(MAX_APPEND_ENTRIES))
@@ -286,28 +285,36 @@ mod tests {
             })
         };
         assert_eq!(piece(&log, 10), commands(2, 10, 200));
-        assert_eq!(piece(&log, 17), commands(2, 3, 200), "at most so many");
+        assert_eq!(
+            piece(&log, 17),
+            commands(2, 3, 200),
+            "the byte count is an upper bound"
+        );
         assert_eq!(piece(&log, 20), commands(3, 3, 100));
         assert_eq!(piece(&log, 23), None);
-        assert_eq!(piece(&log, 9), None, "not in the log any more");
+        assert_eq!(piece(&log, 9), None, "the entry is compacted");
         log.push(1, Term(3), ExtentKind::Config, 7);
         log.push(1, Term(3), ExtentKind::Commands, MAX_APPEND_BYTES);
         log.push(1, Term(3), ExtentKind::Commands, 1);
-        assert_eq!(piece(&log, 20), commands(3, 3, 100), "not with the config");
+        assert_eq!(
+            piece(&log, 20),
+            commands(3, 3, 100),
+            "a configuration is sent separately"
+        );
         assert_eq!(piece(&log, 23).map(|p| (p.count, p.bytes)), Some((1, 7)));
         assert_eq!(piece(&log, 24), commands(3, 1, MAX_APPEND_BYTES));
-        let most = u64::from(MAX_APPEND_ENTRIES);
-        let mut log = extents(&[(most - 1, 2)]);
+        let max_entries = u64::from(MAX_APPEND_ENTRIES);
+        let mut log = extents(&[(max_entries - 1, 2)]);
         for _ in 0..2 {
             log.push(1, Term(2), ExtentKind::Commands, MERGE_BYTES);
         }
         let bytes = 100 + MERGE_BYTES;
         assert_eq!(piece(&log, 10), commands(2, MAX_APPEND_ENTRIES, bytes));
-        assert_eq!(piece(&log, 10 + most), commands(2, 1, MERGE_BYTES));
+        assert_eq!(piece(&log, 10 + max_entries), commands(2, 1, MERGE_BYTES));
     }
 
     #[test]
-    fn a_log_that_is_not_in_order_is_refused() {
+    fn rejects_invalid_extents() {
         let extent = |last_index, term, bytes, kind| Extent {
             last_index: LogIndex(last_index),
             term: Term(term),
@@ -329,24 +336,24 @@ mod tests {
     }
 
     proptest! {
-        /// Against the plainest model there is: the term of each entry in a list.
+        /// Compares against a model that stores each entry's term in a vector.
         #[test]
-        fn shapes_answer_like_a_list_of_terms(
+        fn matches_vector_model(
             pushes in prop::collection::vec((1..6_u64, 0..2_u64, 0..40_000_u64), 1..40),
-            cut in any::<prop::sample::Index>(),
+            truncate_at in any::<prop::sample::Index>(),
             compact in any::<prop::sample::Index>(),
         ) {
-            let mut log = Extents::new(entry(1, 0), &[]).expect("empty");
+            let mut log = Extents::new(entry(1, 0), &[]).unwrap();
             let mut terms = vec![1];
             let add = |log: &mut Extents, terms: &mut Vec<u64>| {
                 for (count, step, bytes) in &pushes {
-                    let term = terms.last().expect("base") + step;
+                    let term = terms.last().unwrap() + step;
                     log.push(*count, Term(term), ExtentKind::Commands, *bytes);
                     terms.extend((0..*count).map(|_| term));
                 }
             };
             add(&mut log, &mut terms);
-            let from = cut.index(terms.len() - 1) + 1;
+            let from = truncate_at.index(terms.len() - 1) + 1;
             log.truncate(LogIndex(from as u64));
             terms.truncate(from);
             add(&mut log, &mut terms);
@@ -373,7 +380,7 @@ mod tests {
                         prop_assert_eq!(unknown.0 as usize, index + 1 + same);
                     }
                     if (index as u64) < last {
-                        let piece = log.piece_after(LogIndex(index as u64), u64::from(MAX_APPEND_ENTRIES)).expect("not the last");
+                        let piece = log.piece_after(LogIndex(index as u64), u64::from(MAX_APPEND_ENTRIES)).unwrap();
                         prop_assert!(piece.count >= 1);
                         let ends = index + piece.count as usize;
                         prop_assert!(terms[index + 1..=ends].iter().all(|t| *t == piece.term.0));

@@ -1,4 +1,4 @@
-//! A follower's part in replication (paper, figure 2, AppendEntries).
+//! Log replication on the follower (paper figure 2, AppendEntries).
 
 use super::bugs::Bug;
 use super::config::Config;
@@ -9,7 +9,7 @@ use crate::limits::{MAX_APPEND_BYTES, MAX_APPEND_ENTRIES, MAX_PEER_INDEX, MAX_UN
 use crate::types::{LogIndex, NodeId};
 
 impl Core {
-    pub(super) fn take_entries(
+    pub(super) fn handle_append(
         &mut self,
         from: NodeId,
         previous: EntryId,
@@ -17,34 +17,34 @@ impl Core {
         commit: LogIndex,
         outputs: &mut Vec<Output>,
     ) {
-        // While a snapshot is being installed the log is about to go; the leader asks again.
-        if self.is_installing() || !self.is_sound(previous, &run) {
+        // A snapshot install is about to replace the log. The leader will resend.
+        if self.is_installing() || !self.is_valid_append(previous, &run) {
             return;
         }
-        // A leader knows what it has sent, but not what leaders before it had.
+        // Backpressure: the leader's window does not account for entries from earlier leaders.
         if self.log.total_bytes() - self.log.bytes_through(self.persisted) >= MAX_UNPERSISTED_BYTES
         {
             return;
         }
-        if *self.config_now() == Config::unknown() {
+        if *self.current_config() == Config::unknown() {
             return self.send(from, Body::NeedsSnapshot, outputs);
         }
         let end = previous.index.plus(u64::from(run.count));
-        // What is committed here is the same in every leader's log.
+        // Committed entries match every leader's log, so they need no check.
         let known = self.commit.max(previous.index);
         if end <= self.commit {
-            return self.acknowledge_asked(outputs);
+            return self.reply_to_append(outputs);
         }
         if previous.index >= self.commit && !self.log.has(previous) {
             let hint = self.log.floor(previous.index, previous.term);
             let refused = previous.index;
             return self.send(from, Body::Conflict { refused, hint }, outputs);
         }
-        let left = (end.0 - known.0) as u32;
-        let first = self.log.first_unknown(known, left, run.term);
+        let remaining = (end.0 - known.0) as u32;
+        let first = self.log.first_unknown(known, remaining, run.term);
         if first <= end {
             if first <= self.last().index {
-                // One leader's entries never conflict with each other, nor with committed ones.
+                // A correct leader never overwrites its own entries or committed ones.
                 if first <= self.verified {
                     return;
                 }
@@ -57,11 +57,11 @@ impl Core {
         }
         self.verified = self.verified.max(end);
         self.commit_up_to(commit, outputs);
-        self.acknowledge_asked(outputs);
+        self.reply_to_append(outputs);
     }
 
-    /// Whether a message's entries can be: the frame says nothing of how its numbers relate.
-    fn is_sound(&self, previous: EntryId, run: &Run) -> bool {
+    /// Checks the relations between fields, which frame parsing does not.
+    fn is_valid_append(&self, previous: EntryId, run: &Run) -> bool {
         let config_is_alone = match run.kind {
             AppendKind::Config(config) => run.count == 1 && config != Config::unknown(),
             AppendKind::Noop => run.count <= 1,
@@ -76,7 +76,7 @@ impl Core {
     }
 
     fn truncate(&mut self, from: LogIndex, outputs: &mut Vec<Output>) {
-        self.tell_role(outputs);
+        self.emit_state_changes(outputs);
         self.epoch.0 += 1;
         self.log.truncate(from);
         self.persisted = self.persisted.min(from.previous());
@@ -86,11 +86,11 @@ impl Core {
             epoch: self.epoch,
         });
         if self.configs.truncate(from) {
-            self.tell_config(outputs);
+            self.emit_config(outputs);
         }
     }
 
-    /// The leader says what is committed: that counts as far as the log is known to be its log.
+    /// Adopts the leader's commit index, up to the last index known to match its log.
     pub(super) fn commit_up_to(&mut self, commit: LogIndex, outputs: &mut Vec<Output>) {
         let commit = commit.min(self.verified);
         if commit > self.commit {
@@ -98,32 +98,31 @@ impl Core {
         }
     }
 
-    fn acknowledge_asked(&mut self, outputs: &mut Vec<Output>) {
-        self.acknowledgement_due = true;
+    fn reply_to_append(&mut self, outputs: &mut Vec<Output>) {
+        self.ack_due = true;
         self.acknowledge(outputs);
     }
 
-    /// Tells the leader how much of its log is persisted here, if that is more than was told or it
-    /// asked.
+    /// Sends the persisted match index to the leader if it advanced or a reply is due.
     pub(super) fn acknowledge(&mut self, outputs: &mut Vec<Output>) {
         let Some(leader) = self.leader.filter(|_| self.role == Role::Follower) else {
             return;
         };
         let mut up_to = self.verified.min(self.persisted);
-        if self.makes(Bug::RepliesBeforePersisting) {
+        if self.has_bug(Bug::RepliesBeforePersisting) {
             up_to = self.verified;
         } else if !self.hard_persisted {
             return;
         }
-        let answers = self.acknowledgement_due && up_to == self.verified;
-        if up_to > self.acknowledged || answers {
+        let reply_due = self.ack_due && up_to == self.verified;
+        if up_to > self.acknowledged || reply_due {
             self.acknowledged = up_to;
-            self.acknowledgement_due = up_to < self.verified;
+            self.ack_due = up_to < self.verified;
             self.send(leader, Body::Matched { up_to }, outputs);
         }
     }
 
-    pub(super) fn take_heartbeat(
+    pub(super) fn handle_heartbeat(
         &mut self,
         from: NodeId,
         round: u64,
@@ -131,7 +130,7 @@ impl Core {
         rank: u8,
         outputs: &mut Vec<Output>,
     ) {
-        self.hint.rank = rank;
+        self.failover.rank = rank;
         if !self.is_installing() {
             self.commit_up_to(commit, outputs);
         }
@@ -142,7 +141,7 @@ impl Core {
         };
         self.send(from, body, outputs);
         if commit < self.acknowledged {
-            // The leader does not count all that was acknowledged: that may be lost.
+            // The acknowledgment may have been lost; send it again.
             self.acknowledged = commit;
             self.acknowledge(outputs);
         }

@@ -1,4 +1,5 @@
-//! Snapshots on the follower's side (paper, section 7): chunk by chunk, from where it left off.
+//! Receives and installs snapshots on the follower (paper section 7). Transfers are chunked and
+//! resumable.
 
 use super::config::{Config, ConfigEntry};
 use super::core::Core;
@@ -19,22 +20,22 @@ pub(super) struct Incoming {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Step {
-    /// The next chunk is waited for.
+    /// Waiting for the next chunk.
     Receiving,
     /// A chunk is being stored.
     Storing,
-    /// All is stored, and is being made the node's state.
+    /// All chunks are stored and the caller is installing the snapshot.
     Installing,
 }
 
 impl Core {
-    /// Whether the log is about to be replaced by a snapshot: it stays as it is until then.
+    /// Whether a snapshot is about to replace the log, which must not change meanwhile.
     pub(super) fn is_installing(&self) -> bool {
         let step = self.incoming.as_ref().map(|incoming| incoming.step);
         step == Some(Step::Installing)
     }
 
-    pub(super) fn take_chunk(
+    pub(super) fn handle_snapshot_chunk(
         &mut self,
         from: NodeId,
         snapshot: Snapshot,
@@ -44,7 +45,7 @@ impl Core {
         outputs: &mut Vec<Output>,
     ) {
         let last = snapshot.last;
-        let sound = bytes <= SNAPSHOT_CHUNK_BYTES
+        let valid = bytes <= SNAPSHOT_CHUNK_BYTES
             && offset
                 .checked_add(u64::from(bytes))
                 .is_some_and(|end| end <= snapshot.bytes)
@@ -53,14 +54,14 @@ impl Core {
             && last.term <= self.hard.term
             && config.index <= last.index
             && config.config != Config::unknown();
-        if !sound {
+        if !valid {
             return;
         }
         if !self.is_installing() && (last.index <= self.commit || self.log.has(last)) {
-            // Nothing in it is new, and all of it is committed.
+            // The log already covers the snapshot, so only advance the commit index.
             self.verified = self.verified.max(last.index);
             self.commit_up_to(last.index, outputs);
-            self.acknowledgement_due = true;
+            self.ack_due = true;
             return self.acknowledge(outputs);
         }
         let fresh = Incoming {
@@ -107,29 +108,29 @@ impl Core {
         }
         assert!(
             next_offset > incoming.stored && next_offset <= snapshot.bytes,
-            "{next_offset} bytes of a snapshot of {} stored, after {}",
+            "invalid stored offset {next_offset} (snapshot size {}, previous offset {})",
             snapshot.bytes,
             incoming.stored
         );
         incoming.stored = next_offset;
         incoming.step = Step::Receiving;
-        self.answer_leader(snapshot, next_offset, outputs);
+        self.send_snapshot_reply(snapshot, next_offset, outputs);
         self.begin_install(outputs);
     }
 
-    /// Installs a snapshot that is all there, once the term is persisted: a snapshot of a term
-    /// that the node has forgotten would not be its own.
+    /// Installs a fully received snapshot once the term is persisted. Otherwise a crash could leave
+    /// a snapshot whose term is ahead of the hard state.
     pub(super) fn begin_install(&mut self, outputs: &mut Vec<Output>) {
         let Some(incoming) = &mut self.incoming else {
             return;
         };
         let snapshot = incoming.snapshot;
-        let whole = incoming.stored == snapshot.bytes && incoming.step == Step::Receiving;
-        if !whole || !self.hard_persisted {
+        let complete = incoming.stored == snapshot.bytes && incoming.step == Step::Receiving;
+        if !complete || !self.hard_persisted {
             return;
         }
         if snapshot.last.index <= self.commit || self.log.has(snapshot.last) {
-            // The log got there first.
+            // The log caught up during the transfer.
             self.incoming = None;
             return;
         }
@@ -144,20 +145,20 @@ impl Core {
         valid: bool,
         outputs: &mut Vec<Output>,
     ) {
-        let this = self
+        let matching = self
             .incoming
             .take_if(|incoming| incoming.snapshot == snapshot);
-        let Some(incoming) = this else {
+        let Some(incoming) = matching else {
             return;
         };
         if !valid {
-            return self.answer_leader(snapshot, 0, outputs);
+            return self.send_snapshot_reply(snapshot, 0, outputs);
         }
         if incoming.step != Step::Installing {
             return;
         }
         let last = snapshot.last;
-        self.tell_role(outputs);
+        self.emit_state_changes(outputs);
         self.epoch.0 += 1;
         self.log.reset(last);
         self.snapshot = Some(snapshot);
@@ -170,14 +171,14 @@ impl Core {
             epoch: self.epoch,
         });
         self.configs.reset(incoming.config);
-        self.configs_known(last.index);
-        self.tell_config(outputs);
-        self.disk_moved();
-        self.acknowledgement_due = true;
+        self.mark_configs_reported(last.index);
+        self.emit_config(outputs);
+        self.disk_write_finished();
+        self.ack_due = true;
         self.acknowledge(outputs);
     }
 
-    fn answer_leader(&self, snapshot: Snapshot, next_offset: u64, outputs: &mut Vec<Output>) {
+    fn send_snapshot_reply(&self, snapshot: Snapshot, next_offset: u64, outputs: &mut Vec<Output>) {
         if let Some(leader) = self.leader
             && self.role == Role::Follower
         {

@@ -1,6 +1,7 @@
-//! Jitter from a seed: the same seed, the same run.
+//! Deterministic timeout jitter.
 
-/// SplitMix64 (Steele, Lea, Flood 2014): spreads timeouts, nothing more.
+/// SplitMix64 (Steele, Lea, Flood 2014). Implemented here so that simulator seeds stay reproducible
+/// across dependency upgrades.
 #[derive(Debug)]
 pub(super) struct Jitter(u64);
 
@@ -9,7 +10,7 @@ impl Jitter {
         Self(seed)
     }
 
-    /// A number from `low` on and below `high`; `low` if there is none.
+    /// A number in `low..high`, or `low` if the range is empty.
     pub(super) fn between(&mut self, low: u64, high: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
@@ -25,7 +26,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_value_comes_up_and_no_other() {
+    fn covers_range_deterministically() {
         let mut jitter = Jitter::new(7);
         let mut seen = [0; 5];
         for _ in 0..1_000 {

@@ -1,4 +1,4 @@
-//! Changes of members, one at a time (paper, section 6; thesis 4).
+//! Membership changes, one at a time (paper section 6; thesis chapter 4).
 
 use super::config::{Change, ChangeRefusal};
 use super::core::Core;
@@ -29,7 +29,7 @@ impl Core {
             return Err(ChangeRefusal::Transferring);
         }
         if self.commit < self.term_start {
-            // Until then an earlier leader's change may be about to commit elsewhere.
+            // Until the no-op commits, an earlier leader's change could still commit elsewhere.
             return Err(ChangeRefusal::NotReady);
         }
         if current.config.replacement().is_some() || current.index > self.commit {
@@ -37,8 +37,8 @@ impl Core {
         }
         let config = current.config.changed(change)?;
         if let Change::Replace { new, .. } = change {
-            // Its vote counts from the moment the change is in the log: no majority should have to
-            // wait for it to catch up (thesis 4.2.1).
+            // The new voter counts as soon as the change is appended, so it must already be caught
+            // up or it could stall commits (thesis 4.2.1).
             let learner = self.peers.iter().find(|peer| peer.id == new);
             let caught_up = learner.is_some_and(|peer| {
                 let heard = self.now_ms.saturating_sub(peer.heard_ms) < self.timing.election_ms;
@@ -53,12 +53,12 @@ impl Core {
         Ok(AppendKind::Config(config))
     }
 
-    /// A leader's commit index has moved: a joint configuration that is committed is left, and so
-    /// is leadership by who is in the committed configuration no more.
+    /// Continues a membership change after the commit index advances: leaves a committed joint
+    /// configuration, or steps down if this leader was removed.
     ///
-    /// By the time it has committed anything in its own term, a leader has committed an inherited
-    /// joint configuration too, and by both majorities.
-    pub(super) fn go_on_with_change(&mut self, outputs: &mut Vec<Output>) {
+    /// Committing an entry of the current term also commits an inherited joint configuration under
+    /// both majorities.
+    pub(super) fn advance_membership_change(&mut self, outputs: &mut Vec<Output>) {
         let current = *self.configs.current();
         if current.index > self.commit || self.commit < self.term_start {
             return;
@@ -68,7 +68,7 @@ impl Core {
             self.append_own(1, CONFIG_BYTES, kind, outputs);
             self.send_entries_to_all(outputs);
         } else if !current.config.is_voter(self.node_id) && self.transfer.is_none() {
-            self.leave_leadership(outputs);
+            self.transfer_and_step_down(outputs);
         }
     }
 }

@@ -1,4 +1,4 @@
-//! What cores say to each other. Payload bytes travel beside it.
+//! Raft messages. The caller transports entry payloads and snapshot bytes alongside them.
 
 use super::config::ConfigEntry;
 use super::types::AppendKind;
@@ -7,16 +7,16 @@ use crate::types::{LogIndex, Term};
 /// A message between two cores.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Message {
-    /// The sender's term; of a pre-vote, and of an answer that grants one, the term asked about.
+    /// The sender's term. Pre-vote requests and grants carry the proposed term instead.
     pub term: Term,
-    /// The rest.
+    /// The message body.
     pub body: Body,
 }
 
-/// An entry's place.
+/// Identifies a log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct EntryId {
-    /// The term. First, so that places compare as the election restriction has it (5.4.1).
+    /// The term. Declared first so that `Ord` matches the election restriction (paper 5.4.1).
     pub term: Term,
     /// The index.
     pub index: LogIndex,
@@ -25,128 +25,128 @@ pub struct EntryId {
 /// Consecutive entries of one term and one kind.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Run {
-    /// Their term.
+    /// The entries' term.
     pub term: Term,
-    /// How many; at most [`crate::limits::MAX_APPEND_ENTRIES`]. 0 only probes.
+    /// The number of entries, at most [`crate::limits::MAX_APPEND_ENTRIES`]; 0 for a probe.
     pub count: u32,
-    /// An upper bound of their payloads' bytes; at most [`crate::limits::MAX_APPEND_BYTES`].
+    /// An upper bound on the total payload size, at most [`crate::limits::MAX_APPEND_BYTES`].
     pub bytes: u64,
-    /// What they are. A configuration travels alone.
+    /// The entries' kind. A configuration is always sent alone.
     pub kind: AppendKind,
 }
 
-/// A snapshot file's identity: two nodes' snapshots of one index are two.
+/// Identifies a snapshot file. Two nodes' snapshots at the same index are different files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Snapshot {
-    /// The last entry it stands for.
+    /// The last included entry.
     pub last: EntryId,
     /// The file's size in bytes; not 0.
     pub bytes: u64,
-    /// Tells files apart: a checksum of the file, say.
+    /// A value that distinguishes files, such as a checksum.
     pub id: u64,
 }
 
-/// What a node tells its leader about itself.
+/// The status that a follower reports to the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Report {
-    /// Its disk has room.
+    /// Whether the node has free disk space.
     pub has_space: bool,
-    /// Leadership may be handed to it.
+    /// Whether the node can accept a leadership transfer.
     pub fit_to_lead: bool,
 }
 
-/// What a message says.
+/// The message body.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Body {
-    /// Would you vote for me? (thesis 9.6)
+    /// PreVote request (thesis 9.6).
     PreVote {
         /// The sender's last entry.
         last: EntryId,
     },
-    /// The answer; a refusal carries the answering node's own term.
+    /// PreVote reply. A refusal carries the sender's own term.
     PreVoteReply {
-        /// Whether it would.
+        /// Whether the pre-vote is granted.
         granted: bool,
     },
     /// RequestVote (paper, figure 2).
     Vote {
         /// The sender's last entry.
         last: EntryId,
-        /// The leader asked for this: hearing it is no reason to refuse (thesis 4.2.3).
+        /// Set for a leadership transfer, so voters respond despite a live leader (thesis 4.2.3).
         transfer: bool,
     },
-    /// The answer; a vote is persisted before it is given.
+    /// RequestVote reply. A granted vote is persisted before it is sent.
     VoteReply {
-        /// Whether it is given.
+        /// Whether the vote is granted.
         granted: bool,
     },
     /// AppendEntries (paper, figure 2).
     Append {
-        /// The entry before the first of `run`.
+        /// The entry preceding `run`.
         previous: EntryId,
         /// The entries.
         run: Run,
         /// The sender's commit index.
         commit: LogIndex,
     },
-    /// The sender's log is the leader's up to here, and persisted.
+    /// AppendEntries succeeded.
     Matched {
-        /// The last such index.
+        /// The sender has persisted the leader's log through this index.
         up_to: LogIndex,
     },
-    /// The sender's log has another entry, or none, at the `previous` of an append.
+    /// AppendEntries failed its consistency check.
     Conflict {
-        /// That append's `previous`.
+        /// The rejected append's previous index.
         refused: LogIndex,
-        /// The sender's last entry at or below it whose term is not above it either: the leader
-        /// may skip everything between (paper 5.3, end).
+        /// The sender's last entry whose index and term do not exceed those of `previous`. Lets the
+        /// leader skip conflicting entries (end of paper 5.3).
         hint: EntryId,
     },
-    /// The sender does not know who the cluster is, which entries do not tell: it takes a snapshot
-    /// first.
+    /// The sender has no configuration and needs a snapshot before it can accept entries.
     NeedsSnapshot,
-    /// The leader is there. Never waits for anything.
+    /// The leader's heartbeat. Never waits for the disk or flow control.
     Heartbeat {
-        /// Which round; rounds grow.
+        /// An increasing round number.
         round: u64,
-        /// What of the receiver's log is committed.
+        /// The commit index, capped at the receiver's match index.
         commit: LogIndex,
-        /// The receiver's place among the voters by how much of the log they have, 0 the first.
+        /// The receiver's rank by match index; 0 is the most up to date.
         rank: u8,
     },
-    /// The answer. Never waits for a sync.
+    /// Heartbeat reply. Never waits for a sync.
     HeartbeatReply {
         /// The heartbeat's round.
         round: u64,
-        /// Up to where the sender's log is the leader's, persisted or not.
+        /// The last index known to match the leader's log, persisted or not.
         received: LogIndex,
-        /// About the sender.
+        /// The sender's status.
         report: Report,
     },
     /// A part of a snapshot (paper, section 7).
     SnapshotChunk {
-        /// Of which.
+        /// The snapshot being transferred.
         snapshot: Snapshot,
-        /// The configuration in force at its last index, and where in the log that is.
+        /// The configuration in effect at the snapshot index.
         config: ConfigEntry,
-        /// Where in the file.
+        /// The chunk's file offset.
         offset: u64,
-        /// How many bytes; at most [`crate::limits::SNAPSHOT_CHUNK_BYTES`]. 0 only asks.
+        /// The chunk size, at most [`crate::limits::SNAPSHOT_CHUNK_BYTES`]; 0 to query progress.
         bytes: u32,
     },
-    /// How much of a snapshot the sender has.
+    /// Reports snapshot transfer progress.
     SnapshotReply {
-        /// Of which.
+        /// The snapshot being transferred.
         snapshot: Snapshot,
-        /// The next byte it needs. Once it has installed it all it answers [`Body::Matched`].
+        /// The next offset needed. After installing, the follower sends [`Body::Matched`].
         next_offset: u64,
     },
-    /// Stand for election at once: leadership is yours to take (thesis 3.10).
+    /// Makes the target of a leadership transfer campaign immediately (thesis 3.10).
     TimeoutNow,
-    /// A connection closed: do you still lead? A leader answers with a heartbeat.
+    /// Checks after a reconnect whether the receiver still leads. A leader replies with a
+    /// heartbeat.
     LeaderProbe,
-    /// The sender does not lead, or no more.
+    /// The sender is not the leader.
     NotLeading,
-    /// The message that this answers is of a term that is over.
+    /// Rejects a message from an earlier term.
     StaleTerm,
 }

@@ -1,11 +1,11 @@
-//! The Raft core: pure decisions, `step(input) -> outputs`.
+//! The Raft core: a pure state machine, `step(input) -> outputs`.
 //!
-//! No I/O, no clock, no randomness, no payloads. Time comes in as a value. What an output asks for
-//! is done by the caller, in the order of the outputs, and reported back as an input; the core
-//! never assumes that it happened. What the network brings may be anything; what the caller itself
-//! reports must be true.
+//! It performs no I/O, reads no clock and never sees payloads. The caller executes the outputs in
+//! order and reports completions as inputs. Peer messages are validated; the caller's own inputs
+//! must be correct.
 //!
-//! `docs/internals/raft.md` says where each rule of the paper and the thesis is, and which test holds it.
+//! `docs/internals/raft.md` maps each rule of the Raft paper and Ongaro's thesis to its code and
+//! tests.
 
 mod bugs;
 mod config;

@@ -1,4 +1,4 @@
-//! What a node knows of each of its peers.
+//! Per-peer replication progress.
 
 use super::config::ConfigEntry;
 use super::message::{Report, Snapshot};
@@ -8,52 +8,51 @@ use crate::types::{LogIndex, NodeId};
 #[derive(Debug, Clone)]
 pub(super) struct Progress {
     pub(super) id: NodeId,
-    /// Its log is ours up to here, and persisted.
+    /// The highest index that the peer has persisted (`matchIndex`).
     pub(super) matched: LogIndex,
-    /// The next entry to send.
+    /// The next index to send (`nextIndex`).
     pub(super) next: LogIndex,
-    /// What it was known to have, persisted or not, when streaming first began: the window is
-    /// counted from here until anything matches. A log may begin anywhere, so not from 0. It never
-    /// rises: what a hung disk has yet to take would grow by a window with every new connection.
+    /// The start of the flow control window until the first acknowledgment; logs do not start at 0.
+    /// It never increases, or each reconnect would queue another window on a hung disk.
     pub(super) streamed_from: Option<LogIndex>,
     pub(super) state: State,
-    /// When it was last heard in this term.
+    /// The time of the peer's last reply in this term.
     pub(super) heard_ms: u64,
-    /// The last round of heartbeats that it answered.
-    pub(super) answered_round: u64,
-    /// `next` when the last heartbeat was sent: what was sent before it should have arrived.
+    /// The latest heartbeat round that the peer acknowledged.
+    pub(super) acked_round: u64,
+    /// `next` at the last heartbeat. Earlier entries should arrive before that heartbeat does.
     pub(super) next_at_round: LogIndex,
-    /// Its vote, or its answer whether it would vote.
+    /// The peer's vote or pre-vote.
     pub(super) vote: Option<bool>,
     pub(super) report: Option<Report>,
-    /// It is no member any more, and is only told so: until when it is tried.
+    /// For a removed peer: the deadline for replicating its removal to it.
     pub(super) leaving_until_ms: Option<u64>,
 }
 
-/// How entries go to a peer.
+/// The replication mode for a peer.
 #[derive(Debug, Clone, Copy)]
-#[allow(clippy::large_enum_variant)] // There are ten of them at most.
+#[allow(clippy::large_enum_variant)] // There are at most ten peers.
 pub(super) enum State {
-    /// Where the logs part is not known: one append at a time, until one fits.
+    /// The match point is unknown: send one append at a time until one is accepted.
     Probe {
-        /// One is on its way.
+        /// Whether a probe is in flight.
         waiting: bool,
     },
-    /// Everything goes out at once, within the window.
+    /// Pipeline appends, up to the flow control window.
     Stream,
-    /// What it needs is not in the log any more.
-    Snapshot(Sending),
+    /// The entries that the peer needs were compacted.
+    Snapshot(SnapshotSend),
 }
 
-/// A snapshot on its way.
+/// A snapshot transfer in progress.
 #[derive(Debug, Clone, Copy)]
-pub(super) struct Sending {
+pub(super) struct SnapshotSend {
     pub(super) snapshot: Snapshot,
     pub(super) config: ConfigEntry,
-    /// The next byte.
+    /// The next file offset to send.
     pub(super) offset: u64,
-    /// When the last chunk was sent, or answered.
-    pub(super) moved_ms: u64,
+    /// The time of the last chunk or reply.
+    pub(super) last_activity_ms: u64,
 }
 
 impl Progress {
@@ -65,7 +64,7 @@ impl Progress {
             streamed_from: None,
             state: State::Probe { waiting: false },
             heard_ms: now_ms,
-            answered_round: 0,
+            acked_round: 0,
             next_at_round: next,
             vote: None,
             report: None,
@@ -73,7 +72,7 @@ impl Progress {
         }
     }
 
-    /// Begins anew with finding out where the logs part, at `next` or behind what matches.
+    /// Restarts probing at `next`, but not below the match index.
     pub(super) fn probe_from(&mut self, next: LogIndex) {
         self.next = next.max(self.matched.next());
         self.next_at_round = self.next;
@@ -83,7 +82,7 @@ impl Progress {
         self.state = State::Probe { waiting: false };
     }
 
-    /// Everything before `next` is known to have arrived.
+    /// Starts pipelining. The peer must have received all entries before `next`.
     pub(super) fn stream_from(&mut self, next: LogIndex) {
         self.next = next.max(self.matched.next());
         self.next_at_round = self.next_at_round.min(self.next);
@@ -92,7 +91,7 @@ impl Progress {
         self.state = State::Stream;
     }
 
-    /// What was on its way may be lost: what is sent next shows what arrived.
+    /// Falls back to probing, since in-flight messages may be lost.
     pub(super) fn connection_changed(&mut self) {
         match self.state {
             State::Probe { .. } => self.probe_from(self.next),
@@ -101,7 +100,7 @@ impl Progress {
         }
     }
 
-    /// Up to where it has what it was sent, and nothing of that waits for its disk any more.
+    /// The start of the flow control window.
     pub(super) fn acknowledged(&self) -> LogIndex {
         match self.streamed_from {
             Some(from) if self.matched == LogIndex(0) => from,
@@ -109,7 +108,7 @@ impl Progress {
         }
     }
 
-    /// Whether its disk has room, as far as is known.
+    /// Assumes free disk space until the peer reports otherwise.
     pub(super) fn has_space(&self) -> bool {
         self.report.is_none_or(|report| report.has_space)
     }

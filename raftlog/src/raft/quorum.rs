@@ -1,4 +1,4 @@
-//! Majorities, what they commit, and the configuration that says whose (paper, section 6).
+//! Quorum calculation, commit advancement and configuration events (paper section 6).
 
 use super::bugs::Bug;
 use super::config::{Config, ConfigEntry};
@@ -9,14 +9,13 @@ use crate::limits::{MAX_LEARNERS, MAX_VOTERS};
 use crate::types::{LogIndex, NodeId};
 
 impl Core {
-    pub(super) fn config_now(&self) -> &Config {
+    pub(super) fn current_config(&self) -> &Config {
         &self.configs.current().config
     }
 
-    /// The largest value that a majority has; while a voter is being replaced, a majority of the
-    /// voters with the old node and one of those with the new (section 6).
+    /// The highest value reached by a majority, or by both majorities under joint consensus.
     pub(super) fn quorum_value(&self, own: u64, value: impl Fn(&Progress) -> u64) -> u64 {
-        let config = self.config_now();
+        let config = self.current_config();
         let of_node = |node: NodeId| {
             if node == self.node_id {
                 return own;
@@ -27,18 +26,18 @@ impl Core {
         let old = config.voters();
         let majority = old.len() / 2 + 1;
         let of_voters = |voters: &[NodeId]| {
-            let learners = if self.makes(Bug::LearnersVote) {
+            let learners = if self.has_bug(Bug::LearnersVote) {
                 config.learners()
             } else {
                 &[]
             };
             let mut values = [0; MAX_VOTERS + MAX_LEARNERS];
             let count = voters.len() + learners.len();
-            for (place, node) in voters.iter().chain(learners).enumerate() {
-                values[place] = of_node(*node);
+            for (pos, node) in voters.iter().chain(learners).enumerate() {
+                values[pos] = of_node(*node);
             }
             values[..count].sort_unstable();
-            // Nobody is a majority of no voters: a newcomer knows of none.
+            // A joining node knows no voters, so it has no quorum.
             let values = values.get(count.checked_sub(majority)?..)?;
             values.first().copied()
         };
@@ -47,21 +46,21 @@ impl Core {
             return by_old;
         };
         let by_new = of_voters(&incoming[..old.len()]).unwrap_or(0);
-        if self.makes(Bug::JointCountsOneMajority) {
+        if self.has_bug(Bug::JointCountsOneMajority) {
             return by_new;
         }
         by_old.min(by_new)
     }
 
-    /// Sets the commit index, and tells what follows from it.
+    /// Advances the commit index and reports newly committed configurations.
     pub(super) fn advance_commit(&mut self, to: LogIndex, outputs: &mut Vec<Output>) {
         debug_assert!(to > self.commit && to <= self.log.last().index);
         self.commit = to;
         self.verified = self.verified.max(to);
         outputs.push(Output::Commit { up_to: to });
-        let told = self.configs_told;
-        for entry in self.configs.within(told, to) {
-            self.configs_told = entry.index;
+        let reported = self.configs_reported;
+        for entry in self.configs.within(reported, to) {
+            self.configs_reported = entry.index;
             outputs.push(Output::ConfigCommitted {
                 config: entry.config,
                 index: entry.index,
@@ -72,10 +71,10 @@ impl Core {
     /// A configuration takes effect as soon as it is in the log (section 6).
     pub(super) fn config_appended(&mut self, entry: ConfigEntry, outputs: &mut Vec<Output>) {
         self.configs.push(entry);
-        self.tell_config(outputs);
+        self.emit_config(outputs);
     }
 
-    pub(super) fn tell_config(&self, outputs: &mut Vec<Output>) {
+    pub(super) fn emit_config(&self, outputs: &mut Vec<Output>) {
         let ConfigEntry { config, index } = self.config();
         outputs.push(Output::ConfigChanged {
             config,
@@ -84,8 +83,8 @@ impl Core {
         });
     }
 
-    /// What was told of configurations up to here needs no telling again.
-    pub(super) fn configs_known(&mut self, index: LogIndex) {
-        self.configs_told = index;
+    /// Suppresses commit notifications for configurations up to `index`.
+    pub(super) fn mark_configs_reported(&mut self, index: LogIndex) {
+        self.configs_reported = index;
     }
 }

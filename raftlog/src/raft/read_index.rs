@@ -1,4 +1,4 @@
-//! Rounds of heartbeats, and the confirmation of leadership by one (thesis 6.2, 6.4).
+//! Heartbeat rounds and ReadIndex (thesis 6.2, 6.4).
 
 use std::collections::VecDeque;
 
@@ -10,22 +10,22 @@ use super::types::{Output, Role};
 use crate::limits::MAX_PENDING_READS;
 use crate::types::{LogIndex, NodeId};
 
-/// Requests that wait for a round to be answered.
+/// ReadIndex requests waiting for a quorum to acknowledge a heartbeat round.
 #[derive(Debug)]
-pub(super) struct Confirms {
-    /// Oldest first; rounds and indexes never fall.
-    waiting: VecDeque<Waiting>,
+pub(super) struct PendingReads {
+    /// Oldest first, so rounds and indexes are non-decreasing.
+    waiting: VecDeque<PendingRead>,
 }
 
 #[derive(Debug, Clone, Copy)]
-struct Waiting {
+struct PendingRead {
     request: u64,
-    /// The first round sent after the request had come.
+    /// The first heartbeat round sent after the request arrived.
     round: u64,
     index: LogIndex,
 }
 
-impl Confirms {
+impl PendingReads {
     pub(super) fn new() -> Self {
         Self {
             waiting: VecDeque::with_capacity(MAX_PENDING_READS),
@@ -38,25 +38,25 @@ impl Confirms {
 }
 
 impl Core {
-    pub(super) fn confirm(&mut self, request: u64, outputs: &mut Vec<Output>) {
-        if self.role != Role::Leader || self.confirms.waiting.len() == MAX_PENDING_READS {
+    pub(super) fn read_index(&mut self, request: u64, outputs: &mut Vec<Output>) {
+        if self.role != Role::Leader || self.reads.waiting.len() == MAX_PENDING_READS {
             return outputs.push(Output::ReadIndexFailed { request });
         }
-        // Until its no-op is committed a leader's commit index may be behind what others have
-        // committed; all of that is before the no-op (section 8).
-        let index = match self.makes(Bug::NoNoop) {
+        // A new leader's commit index may be stale, but every committed entry precedes its no-op
+        // (paper section 8).
+        let index = match self.has_bug(Bug::NoNoop) {
             true => self.commit,
             false => self.commit.max(self.term_start),
         };
         let round = self.round + 1;
-        let waiting = Waiting {
+        let waiting = PendingRead {
             request,
             round,
             index,
         };
-        self.confirms.waiting.push_back(waiting);
-        // Requests that come while a round is on its way share the next one.
-        if self.answered_round() == self.round {
+        self.reads.waiting.push_back(waiting);
+        // Requests that arrive while a round is in flight share the next round.
+        if self.acked_round() == self.round {
             self.begin_round(outputs);
         }
     }
@@ -71,17 +71,16 @@ impl Core {
             let until_ms = peer.leaving_until_ms;
             until_ms.is_none_or(|until_ms| change_is_pending || now_ms < until_ms)
         });
-        for place in 0..self.peers.len() {
-            self.send_heartbeat(place, outputs);
+        for pos in 0..self.peers.len() {
+            self.send_heartbeat(pos, outputs);
         }
-        self.answer_confirms(outputs);
+        self.complete_reads(outputs);
     }
 
-    /// Sends a heartbeat of this round.
-    pub(super) fn send_heartbeat(&mut self, place: usize, outputs: &mut Vec<Output>) {
-        let rank = self.rank_of(place);
+    pub(super) fn send_heartbeat(&mut self, pos: usize, outputs: &mut Vec<Output>) {
+        let rank = self.rank_of(pos);
         let round = self.round;
-        let peer = &mut self.peers[place];
+        let peer = &mut self.peers[pos];
         peer.next_at_round = peer.next;
         let commit = self.commit.min(peer.matched);
         let to = peer.id;
@@ -93,17 +92,17 @@ impl Core {
         self.send(to, body, outputs);
     }
 
-    /// A peer's place among the voters but this one, the one with the most of the log first.
-    fn rank_of(&self, place: usize) -> u8 {
-        let (config, peer) = (self.config_now(), &self.peers[place]);
+    /// A peer's rank among the other voters by match index; 0 is the most up to date.
+    fn rank_of(&self, pos: usize) -> u8 {
+        let (config, peer) = (self.current_config(), &self.peers[pos]);
         let before = self.peers.iter().enumerate().filter(|(at, other)| {
             let further = other.matched > peer.matched;
-            config.is_voter(other.id) && (further || other.matched == peer.matched && *at < place)
+            config.is_voter(other.id) && (further || other.matched == peer.matched && *at < pos)
         });
         before.count() as u8
     }
 
-    pub(super) fn heartbeat_answered(
+    pub(super) fn handle_heartbeat_reply(
         &mut self,
         from: NodeId,
         round: u64,
@@ -111,7 +110,7 @@ impl Core {
         report: Report,
         outputs: &mut Vec<Output>,
     ) {
-        let Some(place) = self.heard_from(from) else {
+        let Some(pos) = self.heard_from(from) else {
             return;
         };
         if round > self.round || received > self.last().index {
@@ -120,54 +119,54 @@ impl Core {
         let is_newest = round == self.round;
         let now_ms = self.now_ms;
         let stuck_ms = self.timing.election_ms;
-        let peer = &mut self.peers[place];
+        let peer = &mut self.peers[pos];
         peer.report = Some(report);
-        peer.answered_round = peer.answered_round.max(round);
+        peer.acked_round = peer.acked_round.max(round);
         match &mut peer.state {
-            // What arrived is known without waiting for its sync.
+            // The probe arrived, so start streaming without waiting for the follower's sync.
             State::Probe { .. } if received >= peer.next.previous() => {
                 peer.stream_from(received.next());
             }
-            // The probe, or its answer, may be lost.
+            // The probe or its reply may have been lost; send it again.
             State::Probe { waiting } => *waiting = false,
-            // So may be what was sent before this round's heartbeat.
+            // Entries sent before this heartbeat did not arrive; fall back to probing.
             State::Stream if is_newest && received.next() < peer.next_at_round => {
                 peer.probe_from(received.next());
             }
             State::Stream => {}
             State::Snapshot(sending) => {
-                if now_ms.saturating_sub(sending.moved_ms) >= stuck_ms {
-                    self.resume_snapshot(place, outputs);
+                if now_ms.saturating_sub(sending.last_activity_ms) >= stuck_ms {
+                    self.resume_snapshot(pos, outputs);
                 }
             }
         }
-        self.send_entries(place, outputs);
+        self.send_entries(pos, outputs);
         if is_newest {
-            self.answer_confirms(outputs);
-            let more = self.confirms.waiting.back().map(|waiting| waiting.round);
-            if more > Some(self.round) && self.answered_round() == self.round {
+            self.complete_reads(outputs);
+            let needed_round = self.reads.waiting.back().map(|waiting| waiting.round);
+            if needed_round > Some(self.round) && self.acked_round() == self.round {
                 self.begin_round(outputs);
             }
         }
-        self.push_transfer(outputs);
+        self.advance_transfer(outputs);
     }
 
-    /// The last round that a majority has answered.
-    fn answered_round(&self) -> u64 {
-        self.quorum_value(self.round, |peer| peer.answered_round)
+    /// The latest round acknowledged by a quorum.
+    fn acked_round(&self) -> u64 {
+        self.quorum_value(self.round, |peer| peer.acked_round)
     }
 
-    /// Answers what a majority has confirmed, once it is committed.
-    pub(super) fn answer_confirms(&mut self, outputs: &mut Vec<Output>) {
-        if self.confirms.is_empty() {
+    /// Completes the requests whose round has a quorum and whose index is committed.
+    pub(super) fn complete_reads(&mut self, outputs: &mut Vec<Output>) {
+        if self.reads.is_empty() {
             return;
         }
-        let answered = self.answered_round();
-        while let Some(first) = self.confirms.waiting.front().copied()
-            && first.round <= answered
+        let acked = self.acked_round();
+        while let Some(first) = self.reads.waiting.front().copied()
+            && first.round <= acked
             && first.index <= self.commit
         {
-            self.confirms.waiting.pop_front();
+            self.reads.waiting.pop_front();
             outputs.push(Output::ReadIndexReady {
                 request: first.request,
                 index: first.index,
@@ -175,9 +174,8 @@ impl Core {
         }
     }
 
-    /// Leadership is lost.
-    pub(super) fn give_up_confirms(&mut self, outputs: &mut Vec<Output>) {
-        for Waiting { request, .. } in self.confirms.waiting.drain(..) {
+    pub(super) fn fail_reads(&mut self, outputs: &mut Vec<Output>) {
+        for PendingRead { request, .. } in self.reads.waiting.drain(..) {
             outputs.push(Output::ReadIndexFailed { request });
         }
     }

@@ -1,4 +1,4 @@
-//! A leader's part in replication (paper 5.3, 5.4.2; thesis 10.2).
+//! Log replication on the leader (paper 5.3, 5.4.2; thesis 10.2).
 
 use super::bugs::Bug;
 use super::config::ConfigEntry;
@@ -16,19 +16,18 @@ use crate::limits::{
 use crate::types::{LogIndex, NodeId, Term};
 
 impl Core {
-    /// The election is won.
-    pub(super) fn lead(&mut self, outputs: &mut Vec<Output>) {
+    pub(super) fn become_leader(&mut self, outputs: &mut Vec<Output>) {
         self.role = Role::Leader;
         self.leader = Some(self.node_id);
         self.by_transfer = false;
-        self.hint.clear();
+        self.failover.clear();
         self.incoming = None;
         self.snapshot_wanted = false;
         self.term_start = self.last().index.next();
         self.peers.clear();
         self.sync_peers();
-        self.tell_role(outputs);
-        if !self.makes(Bug::NoNoop) {
+        self.emit_state_changes(outputs);
+        if !self.has_bug(Bug::NoNoop) {
             self.append_own(1, 0, AppendKind::Noop, outputs);
         }
         self.send_entries_to_all(outputs);
@@ -38,9 +37,12 @@ impl Core {
     pub(super) fn propose(&mut self, count: u32, bytes: u64, outputs: &mut Vec<Output>) {
         assert!(
             (1..=MAX_RECORDS_PER_BATCH).contains(&count),
-            "a proposal of {count} entries"
+            "invalid proposal of {count} entries"
         );
-        assert!(bytes <= MAX_PROPOSAL_BYTES, "a proposal of {bytes} bytes");
+        assert!(
+            bytes <= MAX_PROPOSAL_BYTES,
+            "proposal of {bytes} bytes exceeds the limit"
+        );
         let (entries, uncommitted_bytes) = self.uncommitted();
         let reason = if self.role != Role::Leader {
             RefusalReason::NotLeader
@@ -57,7 +59,7 @@ impl Core {
         outputs.push(Output::ProposalRefused { count, reason });
     }
 
-    /// Appends to a leader's log.
+    /// Appends new entries in the leader's term.
     pub(super) fn append_own(
         &mut self,
         count: u32,
@@ -70,12 +72,12 @@ impl Core {
         if let AppendKind::Config(_) = kind {
             self.sync_peers();
         }
-        if self.makes(Bug::LeaderCountsUnpersisted) {
-            self.commit_what_a_quorum_has(outputs);
+        if self.has_bug(Bug::LeaderCountsUnpersisted) {
+            self.maybe_commit(outputs);
         }
     }
 
-    /// Appends to the log; what it follows from is persisted before it.
+    /// Appends entries, emitting any hard state change first so that it is persisted before them.
     pub(super) fn append(
         &mut self,
         count: u32,
@@ -85,11 +87,11 @@ impl Core {
         source: Source,
         outputs: &mut Vec<Output>,
     ) {
-        self.tell_role(outputs);
+        self.emit_state_changes(outputs);
         let first = self.last().index.next();
         self.log
             .push(u64::from(count), term, kind.extent_kind(), bytes);
-        self.disk_works();
+        self.disk_write_started();
         outputs.push(Output::Append {
             first,
             count,
@@ -103,7 +105,7 @@ impl Core {
         }
     }
 
-    /// How many entries and bytes of this leadership are not committed.
+    /// The number of uncommitted entries and bytes from the current term.
     pub(super) fn uncommitted(&self) -> (u64, u64) {
         let committed = self.commit.max(self.term_start.previous());
         let last = self.last().index.max(committed);
@@ -111,18 +113,17 @@ impl Core {
         (last.0 - committed.0, bytes)
     }
 
-    /// The peers that a leader has, by the configuration in force; what is known of those that
-    /// stay is kept.
+    /// Updates the peer list to the current configuration, keeping existing progress.
     pub(super) fn sync_peers(&mut self) {
-        let config = *self.config_now();
+        let config = *self.current_config();
         let next = self.last().index.next();
         let now_ms = self.now_ms;
-        let farewell_ms = now_ms.saturating_add(2 * self.timing.election_ms);
+        let drop_at_ms = now_ms.saturating_add(2 * self.timing.election_ms);
         for peer in &mut self.peers {
-            // Who is no member any more is sent entries for a while, so that it learns so.
+            // Keep replicating to a removed peer for a while, so that it learns of its removal.
             peer.leaving_until_ms = match config.is_member(peer.id) {
                 true => None,
-                false => peer.leaving_until_ms.or(Some(farewell_ms)),
+                false => peer.leaving_until_ms.or(Some(drop_at_ms)),
             };
         }
         for member in config.members() {
@@ -133,20 +134,20 @@ impl Core {
         }
     }
 
-    pub(super) fn peer_place(&self, id: NodeId) -> Option<usize> {
+    pub(super) fn peer_position(&self, id: NodeId) -> Option<usize> {
         self.peers.iter().position(|peer| peer.id == id)
     }
 
     pub(super) fn send_entries_to_all(&mut self, outputs: &mut Vec<Output>) {
-        for place in 0..self.peers.len() {
-            self.send_entries(place, outputs);
+        for pos in 0..self.peers.len() {
+            self.send_entries(pos, outputs);
         }
     }
 
-    /// Sends a peer what it lacks, as far as its window has room.
-    pub(super) fn send_entries(&mut self, place: usize, outputs: &mut Vec<Output>) {
+    /// Sends a peer its missing entries, up to the flow control window.
+    pub(super) fn send_entries(&mut self, pos: usize, outputs: &mut Vec<Output>) {
         loop {
-            let peer = &self.peers[place];
+            let peer = &self.peers[pos];
             let streams = match peer.state {
                 State::Probe { waiting: false } => false,
                 State::Stream => true,
@@ -157,9 +158,9 @@ impl Core {
                 return;
             }
             let Some(term) = self.log.term_at(previous) else {
-                return self.begin_snapshot(place, outputs);
+                return self.begin_snapshot(pos, outputs);
             };
-            let run = self.run_after(previous, self.most_at_once(peer.id).0);
+            let run = self.run_after(previous, self.send_limits(peer.id).0);
             let body = Body::Append {
                 previous: EntryId {
                     term,
@@ -168,8 +169,8 @@ impl Core {
                 run,
                 commit: self.commit,
             };
-            self.send(self.peers[place].id, body, outputs);
-            let peer = &mut self.peers[place];
+            self.send(self.peers[pos].id, body, outputs);
+            let peer = &mut self.peers[pos];
             if !streams {
                 peer.state = State::Probe { waiting: true };
                 return;
@@ -182,23 +183,22 @@ impl Core {
         let sent = peer.next.previous();
         let acknowledged = peer.acknowledged();
         let bytes = self.log.bytes_through(sent);
-        sent.0 - acknowledged.0 >= self.most_at_once(peer.id).1
+        sent.0 - acknowledged.0 >= self.send_limits(peer.id).1
             || bytes.saturating_sub(self.log.bytes_through(acknowledged)) >= WINDOW_BYTES
     }
 
-    /// Most entries in one message to a node, and on their way to it. A learner gets what it lacks in small
-    /// pieces: the leader has others to serve.
-    fn most_at_once(&self, id: NodeId) -> (u64, u64) {
-        match self.config_now().learners().contains(&id) {
+    /// Returns the maximum entries per message and per window. Learners get lower limits so that
+    /// catch-up does not stall the leader.
+    fn send_limits(&self, id: NodeId) -> (u64, u64) {
+        match self.current_config().learners().contains(&id) {
             true => (LEARNER_APPEND_ENTRIES, LEARNER_WINDOW_ENTRIES),
             false => (u64::from(MAX_APPEND_ENTRIES), WINDOW_ENTRIES),
         }
     }
 
-    /// What one message of at most `most` entries carries of what is behind `previous`; nothing if that is
-    /// the last.
-    fn run_after(&self, previous: LogIndex, most: u64) -> Run {
-        let Some(piece) = self.log.piece_after(previous, most) else {
+    /// The next message's entries after `previous`; empty at the end of the log.
+    fn run_after(&self, previous: LogIndex, max_entries: u64) -> Run {
+        let Some(piece) = self.log.piece_after(previous, max_entries) else {
             return Run {
                 term: self.hard.term,
                 count: 0,
@@ -225,55 +225,52 @@ impl Core {
         }
     }
 
-    /// A peer has the log up to an index, persisted.
-    pub(super) fn peer_matched(
+    pub(super) fn handle_matched(
         &mut self,
         from: NodeId,
         up_to: LogIndex,
         outputs: &mut Vec<Output>,
     ) {
-        let Some(place) = self.heard_from(from) else {
+        let Some(pos) = self.heard_from(from) else {
             return;
         };
         if up_to > self.last().index {
             return;
         }
         let base = self.log.base().index;
-        let peer = &mut self.peers[place];
-        let grown = up_to > peer.matched;
+        let peer = &mut self.peers[pos];
+        let advanced = up_to > peer.matched;
         peer.matched = peer.matched.max(up_to);
         match peer.state {
             State::Probe { .. } if up_to.next() >= peer.next => peer.stream_from(up_to.next()),
-            // It has the snapshot, or got what this log goes on behind another way. If the log has
-            // lost more meanwhile, it needs another.
+            // The peer installed the snapshot or otherwise reached the log's base. If the log was
+            // compacted further, probing starts another snapshot.
             State::Snapshot(sending) if up_to >= sending.snapshot.last.index.min(base) => {
                 peer.probe_from(up_to.next());
             }
             _ => peer.next = peer.next.max(up_to.next()),
         }
-        if grown {
-            self.commit_what_a_quorum_has(outputs);
+        if advanced {
+            self.maybe_commit(outputs);
         }
         if self.role == Role::Leader {
-            self.send_entries(place, outputs);
-            self.push_transfer(outputs);
+            self.send_entries(pos, outputs);
+            self.advance_transfer(outputs);
         }
     }
 
-    /// A peer's log does not have the entry before what it was sent.
-    pub(super) fn peer_conflict(
+    pub(super) fn handle_conflict(
         &mut self,
         from: NodeId,
         refused: LogIndex,
         hint: EntryId,
         outputs: &mut Vec<Output>,
     ) {
-        let Some(place) = self.heard_from(from) else {
+        let Some(pos) = self.heard_from(from) else {
             return;
         };
-        let peer = &self.peers[place];
-        // Answers come late and twice: what is known to match is not doubted, and a probe that was
-        // answered before is not moved.
+        let peer = &self.peers[pos];
+        // Ignore delayed or duplicated rejections.
         let stale = match peer.state {
             State::Probe { .. } => refused != peer.next.previous(),
             State::Stream => refused >= peer.next,
@@ -284,42 +281,43 @@ impl Core {
         }
         let base = self.log.base().index;
         let next = if hint.index < base {
-            // What it lacks is gone from this log.
+            // The missing entries were compacted; this triggers a snapshot.
             base
         } else {
             let end = hint.index.min(refused);
             self.log.floor(end, hint.term).index.next().min(refused)
         };
-        self.peers[place].probe_from(next);
-        self.send_entries(place, outputs);
+        self.peers[pos].probe_from(next);
+        self.send_entries(pos, outputs);
     }
 
-    /// A peer answers in this leader's term.
+    /// Records a reply from a peer and returns its position. `None` if not leading or the peer is
+    /// unknown.
     pub(super) fn heard_from(&mut self, from: NodeId) -> Option<usize> {
         if self.role != Role::Leader {
             return None;
         }
-        let place = self.peer_place(from)?;
-        self.peers[place].heard_ms = self.now_ms;
-        Some(place)
+        let pos = self.peer_position(from)?;
+        self.peers[pos].heard_ms = self.now_ms;
+        Some(pos)
     }
 
-    /// Commits what a majority has persisted: by counting copies only from this term on, and what
-    /// is before with it (5.4.2). This leader's own copy counts once it is persisted like any
-    /// other's (thesis 10.2.1).
-    pub(super) fn commit_what_a_quorum_has(&mut self, outputs: &mut Vec<Output>) {
-        let own = if self.makes(Bug::LeaderCountsUnpersisted) {
+    /// Commits the highest index persisted by a quorum, if it is from the current term (paper
+    /// 5.4.2). The leader counts itself only once its own copy is persisted (thesis 10.2.1).
+    pub(super) fn maybe_commit(&mut self, outputs: &mut Vec<Output>) {
+        let own = if self.has_bug(Bug::LeaderCountsUnpersisted) {
             self.last().index
         } else {
             self.persisted
         };
         let index = LogIndex(self.quorum_value(own.0, |peer| peer.matched.0));
-        let counts = index >= self.term_start || self.makes(Bug::CommitsEarlierTermByCounting);
-        if index <= self.commit || !counts {
+        let in_current_term =
+            index >= self.term_start || self.has_bug(Bug::CommitsEarlierTermByCounting);
+        if index <= self.commit || !in_current_term {
             return;
         }
         self.advance_commit(index, outputs);
-        self.answer_confirms(outputs);
-        self.go_on_with_change(outputs);
+        self.complete_reads(outputs);
+        self.advance_membership_change(outputs);
     }
 }

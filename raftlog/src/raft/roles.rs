@@ -1,4 +1,4 @@
-//! Becoming a follower, and telling what a node is.
+//! Stepping down and reporting role changes.
 
 use super::core::Core;
 use super::message::Body;
@@ -6,7 +6,7 @@ use super::types::{Output, Role};
 use crate::types::{HardState, LogIndex, NodeId, Term};
 
 impl Core {
-    /// Follows in a term, not below the current one.
+    /// `term` must be at least the current term.
     pub(super) fn become_follower(
         &mut self,
         term: Term,
@@ -14,8 +14,8 @@ impl Core {
         outputs: &mut Vec<Output>,
     ) {
         if self.role == Role::Leader {
-            self.give_up_confirms(outputs);
-            self.leave_transfer(outputs);
+            self.fail_reads(outputs);
+            self.end_transfer(outputs);
         }
         if term > self.hard.term {
             self.set_hard(HardState {
@@ -23,23 +23,22 @@ impl Core {
                 voted_for: None,
             });
             self.vote_due = None;
-            // What is committed is in every later leader's log (5.4); of the rest nothing is known.
+            // Only committed entries are known to match a new leader's log (paper 5.4).
             self.verified = self.commit;
             self.acknowledged = LogIndex(0);
-            self.acknowledgement_due = false;
+            self.ack_due = false;
         }
         self.role = Role::Follower;
         self.leader = leader;
         self.by_transfer = false;
     }
 
-    /// Gives leadership up without knowing of another leader, and says so: the others need not
-    /// wait for the silence.
-    pub(super) fn resign(&mut self, outputs: &mut Vec<Output>) {
+    /// Steps down and notifies the peers, so they need not wait for an election timeout.
+    pub(super) fn step_down(&mut self, outputs: &mut Vec<Output>) {
         self.become_follower(self.hard.term, None, outputs);
-        self.wait_for_a_leader();
-        for place in 0..self.peers.len() {
-            let to = self.peers[place].id;
+        self.reset_election_timer();
+        for pos in 0..self.peers.len() {
+            let to = self.peers[pos].id;
             self.send(to, Body::NotLeading, outputs);
         }
     }
@@ -47,19 +46,19 @@ impl Core {
     pub(super) fn set_hard(&mut self, hard: HardState) {
         self.hard = hard;
         self.hard_persisted = false;
-        self.hard_unasked = true;
-        self.disk_works();
+        self.hard_dirty = true;
+        self.disk_write_started();
     }
 
-    /// Asks for what has changed to be persisted, and tells the role if it is another.
-    pub(super) fn tell_role(&mut self, outputs: &mut Vec<Output>) {
-        if self.hard_unasked {
-            self.hard_unasked = false;
+    /// Emits pending changes to the hard state and role.
+    pub(super) fn emit_state_changes(&mut self, outputs: &mut Vec<Output>) {
+        if self.hard_dirty {
+            self.hard_dirty = false;
             outputs.push(Output::PersistHardState(self.hard));
         }
         let now = (self.role, self.hard.term, self.leader);
-        if now != self.told {
-            self.told = now;
+        if now != self.reported_role {
+            self.reported_role = now;
             let (role, term, leader) = now;
             outputs.push(Output::RoleChanged { role, term, leader });
         }

@@ -1,9 +1,8 @@
-//! Snapshots on the leader's side (paper, section 7): what the log may lose, and who needs what it
-//! has lost.
+//! Log compaction and sending snapshots to lagging followers (paper section 7).
 
 use super::core::Core;
 use super::message::{Body, Snapshot};
-use super::progress::{Sending, State};
+use super::progress::{SnapshotSend, State};
 use super::types::{Output, Role};
 use crate::limits::SNAPSHOT_CHUNK_BYTES;
 use crate::types::{LogIndex, NodeId};
@@ -18,38 +17,38 @@ impl Core {
         let newest = self.snapshot.map_or(LogIndex(0), |s| s.last.index);
         let base = self.log.base().index;
         if snapshot.last.index < newest.max(base) {
-            // One that was being made when a newer one was installed.
+            // A newer snapshot was installed while this one was being written.
             return;
         }
         assert!(
             snapshot.last.index <= self.commit && self.log.has(snapshot.last),
-            "a snapshot of {:?}, committed is {}",
+            "snapshot at {:?} is not a committed entry (commit index {})",
             snapshot.last,
             self.commit
         );
         assert!(
             first_index > base && first_index <= snapshot.last.index.next(),
-            "a log from {first_index} on, behind {base} and a snapshot up to {}",
+            "invalid first index {first_index} (log base {base}, snapshot index {})",
             snapshot.last.index
         );
         self.snapshot = Some(snapshot);
         self.snapshot_wanted = false;
         self.log.compact(first_index.previous());
-        // A snapshot's configuration is sent with it, and is not before the log's.
+        // This keeps the snapshot's configuration, since the snapshot is at or after the log's
+        // base.
         self.configs.compact(first_index.previous());
         if self.role == Role::Leader {
-            for place in 0..self.peers.len() {
-                if let State::Probe { waiting } = &mut self.peers[place].state {
+            for pos in 0..self.peers.len() {
+                if let State::Probe { waiting } = &mut self.peers[pos].state {
                     *waiting = false;
-                    self.send_entries(place, outputs);
+                    self.send_entries(pos, outputs);
                 }
             }
         }
     }
 
-    /// The first entry that each member which is heard still needs from this leader's log, within
-    /// what the log has: what to keep, if there is room. A snapshot on its way needs what is
-    /// behind it.
+    /// For each responsive peer, the first log index that it still needs. Compaction should keep
+    /// these entries if disk space allows.
     pub fn needed_from(&self) -> impl Iterator<Item = LogIndex> {
         let first = self.log.base().index.next();
         let peers = self.peers.iter().filter(|peer| {
@@ -62,7 +61,7 @@ impl Core {
         })
     }
 
-    /// Whether a snapshot is on its way to a peer: its file is still read.
+    /// Whether this snapshot is being sent to a peer, so its file must stay readable.
     #[must_use]
     pub fn sends_snapshot(&self, snapshot: &Snapshot) -> bool {
         self.role == Role::Leader
@@ -71,20 +70,20 @@ impl Core {
             })
     }
 
-    pub(super) fn peer_needs_snapshot(&mut self, from: NodeId, outputs: &mut Vec<Output>) {
-        if let Some(place) = self.heard_from(from)
-            && !matches!(self.peers[place].state, State::Snapshot(_))
+    pub(super) fn handle_needs_snapshot(&mut self, from: NodeId, outputs: &mut Vec<Output>) {
+        if let Some(pos) = self.heard_from(from)
+            && !matches!(self.peers[pos].state, State::Snapshot(_))
         {
-            self.begin_snapshot(place, outputs);
+            self.begin_snapshot(pos, outputs);
         }
     }
 
-    /// A peer needs what the log has no more.
-    pub(super) fn begin_snapshot(&mut self, place: usize, outputs: &mut Vec<Output>) {
+    /// Starts sending a snapshot, or requests one from the caller if none is usable.
+    pub(super) fn begin_snapshot(&mut self, pos: usize, outputs: &mut Vec<Output>) {
         let base = self.log.base().index;
         let usable = self.snapshot.filter(|snapshot| snapshot.last.index >= base);
         let Some(snapshot) = usable else {
-            self.peers[place].state = State::Probe { waiting: true };
+            self.peers[pos].state = State::Probe { waiting: true };
             if !self.snapshot_wanted {
                 self.snapshot_wanted = true;
                 outputs.push(Output::SnapshotWanted);
@@ -94,40 +93,40 @@ impl Core {
         let Some(entry) = self.configs.at(snapshot.last.index) else {
             unreachable!("the configuration of the newest snapshot is kept");
         };
-        self.peers[place].state = State::Snapshot(Sending {
+        self.peers[pos].state = State::Snapshot(SnapshotSend {
             snapshot,
             config: *entry,
             offset: 0,
-            moved_ms: self.now_ms,
+            last_activity_ms: self.now_ms,
         });
-        self.send_chunk(place, outputs);
+        self.send_chunk(pos, outputs);
     }
 
-    /// Goes on where an answer is missing. A peer that may have nothing of the snapshot yet is sent the
-    /// newest: what follows an older one may be gone.
-    pub(super) fn resume_snapshot(&mut self, place: usize, outputs: &mut Vec<Output>) {
-        match self.peers[place].state {
-            State::Snapshot(sending) if sending.offset == 0 => self.begin_snapshot(place, outputs),
-            _ => self.send_chunk(place, outputs),
+    /// Resumes a stalled transfer. At offset 0 it switches to the newest snapshot, because the
+    /// entries after an older one may be compacted.
+    pub(super) fn resume_snapshot(&mut self, pos: usize, outputs: &mut Vec<Output>) {
+        match self.peers[pos].state {
+            State::Snapshot(sending) if sending.offset == 0 => self.begin_snapshot(pos, outputs),
+            _ => self.send_chunk(pos, outputs),
         }
     }
 
-    /// Sends the next chunk; once all are sent, asks how far the peer is.
-    fn send_chunk(&mut self, place: usize, outputs: &mut Vec<Output>) {
+    /// Sends the next chunk, or an empty progress query once all are sent.
+    fn send_chunk(&mut self, pos: usize, outputs: &mut Vec<Output>) {
         let now_ms = self.now_ms;
-        let peer = &mut self.peers[place];
+        let peer = &mut self.peers[pos];
         let State::Snapshot(sending) = &mut peer.state else {
             return;
         };
-        sending.moved_ms = now_ms;
-        let Sending {
+        sending.last_activity_ms = now_ms;
+        let SnapshotSend {
             snapshot,
             config,
             offset,
             ..
         } = *sending;
-        let left = snapshot.bytes - offset;
-        let bytes = left.min(u64::from(SNAPSHOT_CHUNK_BYTES)) as u32;
+        let remaining = snapshot.bytes - offset;
+        let bytes = remaining.min(u64::from(SNAPSHOT_CHUNK_BYTES)) as u32;
         let to = peer.id;
         let body = Body::SnapshotChunk {
             snapshot,
@@ -138,7 +137,7 @@ impl Core {
         self.send(to, body, outputs);
     }
 
-    pub(super) fn snapshot_answered(
+    pub(super) fn handle_snapshot_reply(
         &mut self,
         from: NodeId,
         snapshot: Snapshot,
@@ -146,10 +145,10 @@ impl Core {
         outputs: &mut Vec<Output>,
     ) {
         let now_ms = self.now_ms;
-        let Some(place) = self.heard_from(from) else {
+        let Some(pos) = self.heard_from(from) else {
             return;
         };
-        let State::Snapshot(sending) = &mut self.peers[place].state else {
+        let State::Snapshot(sending) = &mut self.peers[pos].state else {
             return;
         };
         if sending.snapshot != snapshot || next_offset > snapshot.bytes {
@@ -157,16 +156,16 @@ impl Core {
         }
         let is_older = |newest: Snapshot| newest.last.index > snapshot.last.index;
         if next_offset == 0 && self.snapshot.is_some_and(is_older) {
-            // Begun anew, it had better be the newest: what follows the old one may be gone.
-            self.begin_snapshot(place, outputs);
+            // Restart with the newest snapshot: the entries after the old one may be compacted.
+            self.begin_snapshot(pos, outputs);
             return;
         }
         let moved = sending.offset != next_offset;
         sending.offset = next_offset;
-        sending.moved_ms = now_ms;
-        // Once it has all, it installs, and says so when it has.
+        sending.last_activity_ms = now_ms;
+        // After the last chunk, wait for the peer to install the snapshot and send `Matched`.
         if moved && next_offset < snapshot.bytes {
-            self.send_chunk(place, outputs);
+            self.send_chunk(pos, outputs);
         }
     }
 }

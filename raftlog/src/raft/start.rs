@@ -1,31 +1,30 @@
-//! What a core starts from.
+//! The core's initial state and its validation.
 
 use super::config::{Config, ConfigEntry, Configs};
 use super::message::{EntryId, Snapshot};
 use crate::types::{HardState, LogIndex, NodeId, Term};
 
-/// What a core starts from, all of it persisted.
+/// The persisted state and settings from which a core starts.
 #[derive(Debug, Clone)]
 pub struct Start {
     /// This node.
     pub node_id: NodeId,
     /// Term and vote.
     pub hard_state: HardState,
-    /// What the log goes on behind: the last entry that it has no more, or never had.
+    /// The entry just before the log's first.
     pub base: EntryId,
-    /// The log's entries behind `base`, as runs in their order; one for each batch, say.
+    /// The entries after `base`, in order; for example, one extent per batch.
     pub extents: Vec<Extent>,
-    /// The newest snapshot, if there is one. Its last entry is at or behind `base`, and in the log
-    /// or its `base`: a log without it is to be dropped, so that `base` is that entry.
+    /// The newest snapshot, if any. Its last entry must be `base` or in the log; otherwise the
+    /// caller must first reset the log to the snapshot.
     pub snapshot: Option<Snapshot>,
-    /// The configurations in their order: the one that the snapshot or the new folder has, unless
-    /// it is in the log too, and every one in the log ([`ConfigEntry::list`]).
+    /// The snapshot's configuration and those in the log, in order ([`ConfigEntry::list`]).
     pub configs: Vec<ConfigEntry>,
-    /// How long things take.
+    /// Timeouts and intervals.
     pub timing: Timing,
-    /// Where this run's jitter comes from; another one on each node and for each run.
+    /// The seed for timeout jitter. Use a different one for each node and run.
     pub seed: u64,
-    /// A mistake to make, so that a test can prove that it would be caught.
+    /// A bug to inject, for testing the checkers.
     #[cfg(feature = "bugs")]
     pub bug: Option<super::Bug>,
 }
@@ -33,21 +32,21 @@ pub struct Start {
 /// Consecutive entries of a log, of one term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Extent {
-    /// The last one's index; the first is behind the extent before.
+    /// The last entry's index. The extent starts right after the previous one.
     pub last_index: LogIndex,
-    /// Their term.
+    /// The entries' term.
     pub term: Term,
-    /// The bytes of their payloads together; at most [`crate::limits::MAX_APPEND_BYTES`].
+    /// The total payload size, at most [`crate::limits::MAX_APPEND_BYTES`].
     pub bytes: u64,
-    /// What they are.
+    /// The entries' kind.
     pub kind: ExtentKind,
 }
 
-/// What the entries of an extent are. A configuration is alone in its extent, and in
+/// The kind of an extent's entries. A configuration has its own extent and is also listed in
 /// [`Start::configs`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExtentKind {
-    /// The first of a leader's term.
+    /// The first entry of a leader's term.
     Noop,
     /// Commands of the state machine.
     Commands,
@@ -55,16 +54,15 @@ pub enum ExtentKind {
     Config,
 }
 
-/// How long things take, in milliseconds.
+/// Timeouts and intervals, in milliseconds.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timing {
-    /// Between two rounds of a leader's heartbeats.
+    /// The heartbeat interval.
     pub heartbeat_ms: u64,
-    /// How long a follower waits for a leader, at least; it waits up to twice that. Also how long
-    /// a voter that has heard a leader refuses others, how long a leader goes on without a
-    /// quorum, and how long a transfer may take.
+    /// The minimum election timeout, randomized up to twice this value. Also the timeout for leader
+    /// stickiness, CheckQuorum and leadership transfer.
     pub election_ms: u64,
-    /// How long a write may be on its way to the disk before the disk counts as hung.
+    /// How long a write may stall before the disk is considered hung.
     pub disk_hung_ms: u64,
 }
 
@@ -78,13 +76,13 @@ impl Default for Timing {
     }
 }
 
-/// Why a core was not started: what it was given is not one node's state.
+/// Inconsistent persisted state or invalid settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum StartError {
-    /// The log has entries of a term that the node has never been in.
+    /// The log's last term is ahead of the hard state.
     #[error(
-        "the log has entries of term {log}, the hard state is in term {state}: they are not of one \
-         node's history; replace the node"
+        "the log has entries from term {log}, but the hard state is at term {state}; replace the \
+         node"
     )]
     LogAheadOfTerm {
         /// The log's last term.
@@ -92,31 +90,31 @@ pub enum StartError {
         /// The state's term.
         state: Term,
     },
-    /// A vote in term 0, in which nobody stands.
-    #[error(
-        "the hard state has a vote in term 0, in which there was no election; replace the node"
-    )]
+    /// The hard state has a vote in term 0.
+    #[error("the hard state has an invalid vote in term 0; replace the node")]
     VoteInTermZero,
-    /// The log's indexes or terms do not rise.
-    #[error("the log's entries at {0} do not follow the ones before; replace the node")]
+    /// The log's indexes or terms are out of order.
+    #[error("log entries are out of order at index {0}; replace the node")]
     LogOutOfOrder(LogIndex),
     /// The snapshot's last entry is not in the log.
-    #[error("the log does not go on from the snapshot at {0}; replace the node")]
+    #[error("the log does not continue from the snapshot at index {0}; replace the node")]
     SnapshotNotInLog(LogIndex),
-    /// The configurations do not fit the log.
-    #[error("the configuration at {0} is not where the log has one; replace the node")]
+    /// The configurations do not match the log.
+    #[error("the configuration at index {0} does not match the log; replace the node")]
     ConfigNotInLog(LogIndex),
     /// There is no configuration.
-    #[error("there is no configuration to start with; replace the node")]
+    #[error("no cluster configuration was found; replace the node")]
     NoConfig,
-    /// The election timeout leaves no room for heartbeats, or something takes no time.
-    #[error("the election timeout must be at least twice the heartbeat interval, and none 0")]
+    /// A timeout is zero, or the election timeout is too short.
+    #[error(
+        "timeouts must be nonzero, and the election timeout at least twice the heartbeat interval"
+    )]
     Timing,
 }
 
 impl Start {
-    /// The start of a single node: its only voter, with nobody to send its log to, so that only
-    /// the log's end matters.
+    /// The initial state for single mode. There are no followers, so only the log's last entry
+    /// matters.
     #[must_use]
     pub fn single(
         node_id: NodeId,
@@ -138,7 +136,7 @@ impl Start {
             base,
             extents: Vec::new(),
             snapshot: None,
-            // In force since before the log began.
+            // Index 0 puts the configuration in effect for the entire log.
             configs: vec![ConfigEntry {
                 index: LogIndex(0),
                 config,
@@ -153,14 +151,14 @@ impl Start {
 
 impl Timing {
     pub(super) fn check(&self) -> Result<(), StartError> {
-        let fits = self.heartbeat_ms > 0
+        let valid = self.heartbeat_ms > 0
             && self.disk_hung_ms > 0
             && self.election_ms / 2 >= self.heartbeat_ms;
-        fits.then_some(()).ok_or(StartError::Timing)
+        valid.then_some(()).ok_or(StartError::Timing)
     }
 }
 
-/// The configurations, if each is where the log has one, and all that it has are there.
+/// Checks that `list` matches the configuration entries in the log.
 pub(super) fn check_configs(
     list: Vec<ConfigEntry>,
     extents: &[Extent],
@@ -175,7 +173,7 @@ pub(super) fn check_configs(
     }
     let is_config = |index: LogIndex| {
         let at = extents.binary_search_by_key(&index, |extent| extent.last_index);
-        at.is_ok_and(|place| extents[place].kind == ExtentKind::Config)
+        at.is_ok_and(|pos| extents[pos].kind == ExtentKind::Config)
     };
     if let Some(stray) = list.iter().find(|c| c.index > base && !is_config(c.index)) {
         return Err(StartError::ConfigNotInLog(stray.index));

@@ -1,42 +1,40 @@
-//! What goes into the core and what comes out.
+//! The core's inputs and outputs.
 
 use super::config::{Change, ChangeRefusal, Config, ConfigEntry};
 use super::message::{Message, Snapshot};
 use crate::types::{HardState, LogIndex, NodeId, Term};
 
-/// Counts the truncations and resets of a log in one run of a core.
+/// Counts log truncations and resets since the core started.
 ///
-/// A write that was on its way when the log was cut reports an older epoch than the core's, and is
-/// told apart so.
+/// A write that was in flight during a truncation completes with an older epoch and is ignored.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Epoch(pub u64);
 
-/// Something that happened.
+/// An event for [`super::Core::step`].
 #[allow(
     clippy::large_enum_variant,
-    reason = "inputs are handed in one by one and not kept; boxing would allocate for each message"
+    reason = "inputs are not stored, and boxing would allocate for every message"
 )]
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Input {
-    /// Time has passed. To be given before anything else that has happened meanwhile: until then
-    /// the core goes by the time of the last one.
+    /// Advances the core's clock. Send it before other inputs, which use the time of the last tick.
     Tick {
-        /// The caller's monotonic clock, in milliseconds; it never goes back.
+        /// Monotonic time in milliseconds.
         now_ms: u64,
     },
-    /// The state machine wants entries appended, all or none.
+    /// Proposes entries atomically.
     ///
-    /// Answered in the same step, by [`Output::Append`] or [`Output::ProposalRefused`].
+    /// The same step emits [`Output::Append`] or [`Output::ProposalRefused`].
     Propose {
-        /// How many entries; 1 to [`crate::limits::MAX_RECORDS_PER_BATCH`].
+        /// The number of entries, from 1 to [`crate::limits::MAX_RECORDS_PER_BATCH`].
         count: u32,
-        /// The bytes of their payloads together; at most [`crate::limits::MAX_PROPOSAL_BYTES`].
+        /// The total payload size, at most [`crate::limits::MAX_PROPOSAL_BYTES`].
         bytes: u64,
     },
-    /// The log is persisted up to an index, as the node's durability has it.
+    /// The log is persisted up to an index, according to the node's durability mode.
     Persisted {
-        /// The epoch of the last [`Output::Truncate`] or [`Output::Reset`] that had been asked for
-        /// when what is reported was written; 0 before any. Older epochs are ignored.
+        /// The epoch of the last [`Output::Truncate`] or [`Output::Reset`] before the write, or 0.
+        /// Stale epochs are ignored.
         epoch: Epoch,
         /// The last persisted index.
         up_to: LogIndex,
@@ -45,237 +43,226 @@ pub enum Input {
     HardStatePersisted(HardState),
     /// A peer sent a message.
     Received {
-        /// Who; authenticated by the caller, and perhaps unknown to the core.
+        /// The sender, authenticated by the caller. It need not be a known member.
         from: NodeId,
-        /// What. Payload bytes stay with the caller until the outputs of this step are done.
+        /// The message. The caller keeps its payloads until this step's outputs are executed.
         message: Message,
     },
-    /// A connection with this peer is open, perhaps again: nothing that was sent before is known
-    /// to have arrived.
+    /// A connection to a peer was established. Earlier messages may have been lost.
     PeerConnected {
         /// The peer.
         peer: NodeId,
     },
-    /// The connection with this peer has closed. The caller connects again at once, and reports
+    /// A peer connection closed. The caller must reconnect immediately and report
     /// [`Input::PeerConnected`] or [`Input::PeerRefused`].
     PeerLost {
         /// The peer.
         peer: NodeId,
     },
-    /// This peer's machine refuses the connection: nobody listens there, its process is gone.
+    /// Connecting to a peer failed with "connection refused", so its process is down.
     PeerRefused {
         /// The peer.
         peer: NodeId,
     },
-    /// Somebody must know that this node still leads (thesis 6.4). Answered by
-    /// [`Output::ReadIndexReady`] or [`Output::ReadIndexFailed`].
+    /// A ReadIndex request (thesis 6.4). Results in [`Output::ReadIndexReady`] or
+    /// [`Output::ReadIndexFailed`].
     ReadIndex {
-        /// The caller's name for the request.
+        /// The request id chosen by the caller.
         request: u64,
     },
-    /// Hand leadership over (thesis 3.10). Answered by [`Output::TransferEnded`].
+    /// Transfers leadership (thesis 3.10). Results in [`Output::TransferEnded`].
     Transfer {
-        /// To this voter; `None`: to the best one.
+        /// The target voter, or `None` for the most up-to-date one.
         to: Option<NodeId>,
     },
-    /// This node is about to end: hand leadership over as with [`Input::Transfer`], to a voter that is not fit to
-    /// lead if none is.
+    /// Like [`Input::Transfer`], but falls back to a voter that is not fit to lead, since this node
+    /// is shutting down.
     TransferForShutdown,
-    /// Change the cluster's members, one change at a time. A refusal is answered at once by
-    /// [`Output::ChangeRefused`]; otherwise [`Output::ConfigChanged`] and
-    /// [`Output::ConfigCommitted`] tell how it goes on.
+    /// Starts a membership change. Results in [`Output::ChangeRefused`], or in
+    /// [`Output::ConfigChanged`] and later [`Output::ConfigCommitted`].
     Change(Change),
-    /// A synced snapshot stands for a part of the log, or the log has lost its oldest entries.
+    /// A snapshot became durable, or the log was compacted.
     Compacted {
         /// The newest synced snapshot.
         snapshot: Snapshot,
-        /// The first index whose entry the log still has; at most the one behind the snapshot.
+        /// The first index still in the log; at most the snapshot index plus one.
         first_index: LogIndex,
     },
-    /// Bytes of a snapshot that [`Output::StoreSnapshotChunk`] asked for are stored.
+    /// Completes [`Output::StoreSnapshotChunk`].
     SnapshotChunkStored {
-        /// Which snapshot.
+        /// The snapshot being received.
         snapshot: Snapshot,
-        /// Where the next byte goes.
+        /// The offset after the stored chunk.
         next_offset: u64,
     },
-    /// What [`Output::InstallSnapshot`] asked for has ended, or a chunk could not be stored.
+    /// Completes [`Output::InstallSnapshot`], or reports that storing a chunk failed.
     SnapshotInstalled {
-        /// Which snapshot.
+        /// The snapshot being received.
         snapshot: Snapshot,
-        /// Whether it is whole, synced and now the node's newest; otherwise all of it is fetched anew, at once:
-        /// where there is no room for it, say so only when it is to be tried again.
+        /// Whether the snapshot is durably installed. `false` restarts the transfer immediately, so
+        /// on a full disk delay this input until it is time to retry.
         valid: bool,
     },
-    /// Whether the disk has room for more than its reserve. It has, until told otherwise.
+    /// Updates this node's disk status.
     DiskSpace {
-        /// It has.
+        /// Whether there is free space beyond the disk reserve. Initially true.
         has_space: bool,
     },
-    /// Whether leadership may be handed to this node: not in its first seconds of serving
-    /// clients, nor while it stops. It may not, until told otherwise.
+    /// Updates whether this node can accept a leadership transfer.
     FitToLead {
-        /// It may.
+        /// Initially false. Keep it false just after startup and during shutdown.
         fit: bool,
     },
 }
 
-/// What a leader knows of another member.
+/// A peer's replication progress, as seen by the leader.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct PeerProgress {
-    /// Which.
+    /// The peer's id.
     pub node: NodeId,
-    /// Its log is the leader's up to here, and persisted.
+    /// The highest index that the peer has persisted (`matchIndex`).
     pub matched: LogIndex,
-    /// When it was last heard in this term, by the clock of the ticks.
+    /// The tick time of the peer's last reply in this term.
     pub heard_ms: u64,
 }
 
-/// Something to do, in the order given.
+/// An action or notification for the caller. Outputs must be handled in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Output {
     /// Sync term and vote, then report [`Input::HardStatePersisted`]. No [`Output::Append`] that
     /// comes after it may become durable before it.
     PersistHardState(HardState),
-    /// Drop the entries from `from` on; they were never committed. The entries that take their
-    /// place follow in the same step.
+    /// Drop the uncommitted entries from `from` on. Their replacements follow in the same step.
     Truncate {
         /// The first index to drop.
         from: LogIndex,
-        /// The term of the entry before it.
+        /// The term of the entry before `from`.
         previous_term: Term,
-        /// What reports about later writes carry.
+        /// The epoch to report for subsequent writes.
         epoch: Epoch,
     },
-    /// Drop the whole log; it goes on behind `index`. The snapshot that was just installed has
-    /// everything up to there, all of it committed.
+    /// Drop the entire log and continue after the snapshot just installed.
     ///
-    /// A crash before this is durable leaves a log without that snapshot's last entry: such a log
-    /// is to be dropped at the next start.
+    /// A crash before this is durable leaves a log without the snapshot's last entry. Recovery must
+    /// discard such a log.
     Reset {
         /// The snapshot's last index.
         index: LogIndex,
-        /// Its term.
+        /// The snapshot's last term.
         term: Term,
-        /// What reports about later writes carry.
+        /// The epoch to report for subsequent writes.
         epoch: Epoch,
     },
-    /// Append entries to the log, in one batch or as many as their payloads take, then report
-    /// [`Input::Persisted`].
+    /// Append entries in one or more batches, then report [`Input::Persisted`].
     Append {
-        /// The index of the first.
+        /// The first entry's index.
         first: LogIndex,
-        /// How many.
+        /// The number of entries.
         count: u32,
-        /// Their term.
+        /// The entries' term.
         term: Term,
-        /// What they are.
+        /// The entries' kind.
         kind: AppendKind,
-        /// Where their payloads come from.
+        /// The source of the payloads.
         source: Source,
     },
-    /// Send a message. For [`Body::Append`](super::Body::Append) the payloads of its entries, and
-    /// for [`Body::SnapshotChunk`](super::Body::SnapshotChunk) its bytes, are read by the caller;
-    /// the entries may be those of an append just before, which is not written yet.
-    /// It may be lost, but should not overtake another to the same peer.
+    /// Send a message. The caller attaches the payloads for [`Body::Append`](super::Body::Append),
+    /// which may not be written to disk yet, and the bytes for
+    /// [`Body::SnapshotChunk`](super::Body::SnapshotChunk). Messages may be lost but should not be
+    /// reordered.
     Send {
-        /// To whom.
+        /// The recipient.
         to: NodeId,
-        /// What.
+        /// The message.
         message: Message,
     },
-    /// Every entry up to this one is committed, and is to be applied in order.
+    /// Apply the entries through `up_to` in order.
     ///
-    /// That may be ahead of what this node has persisted, and never ahead of what it was asked to
-    /// append.
+    /// The commit index may exceed this node's persisted index, but never its appended index.
     Commit {
         /// The new commit index.
         up_to: LogIndex,
     },
-    /// This node's role, the term, or the leader it knows is another now.
+    /// The role, term or known leader changed.
     RoleChanged {
         /// The role.
         role: Role,
-        /// In which term.
+        /// The current term.
         term: Term,
-        /// Who leads, if known.
+        /// The leader, if known.
         leader: Option<NodeId>,
     },
-    /// A proposal was not taken; nothing of it is, or ever will be, in the log.
+    /// A proposal was refused and will never appear in the log.
     ProposalRefused {
-        /// The proposal's count.
+        /// The number of proposed entries.
         count: u32,
-        /// Why.
+        /// The reason for the refusal.
         reason: RefusalReason,
     },
-    /// This node led after the request had come in: whatever was committed anywhere by then is at
-    /// or below `index`, and `index` is committed.
+    /// ReadIndex succeeded: every entry committed before the request is at or below `index`.
     ReadIndexReady {
-        /// The request.
+        /// The request id chosen by the caller.
         request: u64,
-        /// Its commit index.
+        /// The read index, which is committed.
         index: LogIndex,
     },
-    /// This node does not lead, or has lost its leadership, or too many such requests wait.
+    /// ReadIndex failed: this node is not the leader, or too many requests are pending.
     ReadIndexFailed {
-        /// The request.
+        /// The request id chosen by the caller.
         request: u64,
     },
-    /// Another configuration is in force: a configuration takes effect when it is in the log, and
-    /// falls back to the one before if it is truncated.
+    /// The active configuration changed. A configuration takes effect when appended and is reverted
+    /// if truncated.
     ConfigChanged {
         /// The configuration.
         config: Config,
-        /// Where it is in the log.
+        /// The configuration's log index.
         index: LogIndex,
-        /// Whether it is committed already: one fallen back to, or a snapshot's.
+        /// Whether it is already committed, as after a truncation or snapshot install.
         committed: bool,
     },
-    /// A configuration is committed, and is not undone any more. Another may be in force already.
+    /// A configuration was committed. A later one may already be active.
     ConfigCommitted {
         /// The configuration.
         config: Config,
-        /// Where it is in the log.
+        /// The configuration's log index.
         index: LogIndex,
     },
-    /// A change of members was not begun.
+    /// A membership change was refused.
     ChangeRefused {
         /// The change.
         change: Change,
-        /// Why.
+        /// The reason for the refusal.
         reason: ChangeRefusal,
     },
-    /// A leadership transfer is over.
+    /// A leadership transfer ended.
     TransferEnded {
-        /// How.
+        /// The outcome.
         result: TransferResult,
     },
-    /// Store the bytes of the chunk just received, at `offset`; then report
-    /// [`Input::SnapshotChunkStored`], or [`Input::SnapshotInstalled`] as not valid if there is no room. Offset 0
-    /// begins anew: what was stored of others is of no more use.
+    /// Store the chunk just received, then report [`Input::SnapshotChunkStored`], or an invalid
+    /// [`Input::SnapshotInstalled`] if the disk is full. Offset 0 discards any partial snapshot.
     StoreSnapshotChunk {
-        /// Which snapshot.
+        /// The snapshot being received.
         snapshot: Snapshot,
-        /// Where the bytes go.
+        /// The chunk's file offset.
         offset: u64,
-        /// How many.
+        /// The chunk size.
         bytes: u32,
     },
-    /// Check and sync the snapshot, all of which is stored, make it the node's newest and give it
-    /// to the state machine; then report [`Input::SnapshotInstalled`].
+    /// Validate and sync the received snapshot, load it into the state machine, then report
+    /// [`Input::SnapshotInstalled`].
     InstallSnapshot {
-        /// Which.
+        /// The snapshot being received.
         snapshot: Snapshot,
-        /// The configuration in force at its last index, and where in the log that is: the file must
-        /// have the same.
+        /// The configuration that the snapshot file must contain.
         config: ConfigEntry,
     },
-    /// A peer needs a snapshot, and there is none that the log goes on from: make one, then report
-    /// [`Input::Compacted`].
+    /// A peer needs a snapshot and none is usable. Take one, then report [`Input::Compacted`].
     SnapshotWanted,
 }
 
-/// What an [`Output::Append`] holds, or a message's entries are.
+/// The kind of the entries in an append.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AppendKind {
     /// The first entry of a leader's term.
@@ -289,50 +276,50 @@ pub enum AppendKind {
 /// Where the payloads of an append come from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Source {
-    /// This node: the proposal that is being answered, or an entry of the core's own.
+    /// The current proposal, or an entry that the core generated.
     Own,
-    /// The message just received, less the first entries in it, which are in the log already.
+    /// The message just received.
     Received {
-        /// How many of the message's entries to leave out.
+        /// The number of leading entries to skip because the log already has them.
         skip: u32,
     },
 }
 
-/// What a node is in its term.
+/// A node's Raft role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// Follows whoever leads, votes.
+    /// Replicates the leader's log and votes.
     Follower,
-    /// Asks whether it would be elected, in the next term, before it disturbs anybody (thesis 9.6).
+    /// Collects pre-votes without incrementing its term (thesis 9.6).
     PreCandidate,
-    /// Stands for election.
+    /// Collects votes.
     Candidate,
-    /// Leads.
+    /// Accepts proposals and replicates them.
     Leader,
 }
 
-/// Why a proposal was not taken.
+/// The reason a proposal was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RefusalReason {
-    /// This node does not lead.
+    /// This node is not the leader.
     NotLeader,
-    /// Too much is uncommitted already.
+    /// The limit on uncommitted entries or bytes was reached.
     Full,
-    /// Leadership is being handed over.
+    /// A leadership transfer is in progress.
     Transferring,
 }
 
 /// How a leadership transfer ended.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum TransferResult {
-    /// This node leads no more; whether the one it was handed to does will be seen.
+    /// This node stepped down. The target has not necessarily won the election.
     SteppedDown,
-    /// Nothing came of it in an election timeout: this node leads on.
+    /// The transfer did not finish within an election timeout; this node remains the leader.
     TimedOut,
-    /// This node does not lead, so it has nothing to hand over.
+    /// This node is not the leader.
     NotLeader,
-    /// Another transfer is on its way.
+    /// Another transfer is in progress.
     Busy,
-    /// There is no voter of that name, or none at all, that is heard, has room and is fit to lead.
+    /// No matching voter is responsive, has free disk space and is fit to lead.
     NoTarget,
 }

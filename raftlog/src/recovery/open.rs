@@ -14,34 +14,33 @@ use crate::snapshot::SnapshotReader;
 use crate::types::HardState;
 use crate::wal::log::Log;
 
-/// A folder opened for writing.
+/// An open, recovered data directory.
 #[derive(Debug)]
 pub struct Opened {
-    /// Keep it for as long as anything else of these is used: it holds the lock.
+    /// The directory lock. Keep it alive while any other field is in use.
     pub data_dir: DataDir,
-    /// Whose log it is.
+    /// The directory's identity.
     pub identity: Identity,
     /// Term and vote.
     pub hard_state: HardState,
-    /// Where term and vote are written.
+    /// The store for term and vote.
     pub store: HardStateStore,
     /// The log.
     pub log: Log,
-    /// What the log goes on from, if it does not begin at its first index: load it, then apply
-    /// the log's entries.
+    /// The snapshot to load before applying the log's entries, if any.
     pub snapshot: Option<SnapshotReader>,
-    /// What was found, and done about it.
+    /// The findings and repairs of recovery.
     pub recovery: RecoveryReport,
 }
 
-/// The folder of a cluster's node, opened for writing.
+/// An open, recovered data directory of a cluster node.
 #[derive(Debug)]
 pub struct OpenedMember {
-    /// As of a single node.
+    /// The parts shared with single mode.
     pub opened: Opened,
-    /// Drawn at the folder's first start.
+    /// The directory's incarnation.
     pub incarnation: Incarnation,
-    /// What is remembered of other nodes.
+    /// The peer registry.
     pub peers: PeersFile,
     /// The configurations that the Raft core starts from.
     pub configs: Vec<ConfigEntry>,
@@ -76,19 +75,19 @@ impl DataDir {
         let (data_dir, identity) = Self::lock_member(dir, options)?;
         let mut store = HardStateStore::open(dir)?;
         let peers = PeersFile::open(dir, identity.cluster_id, identity.node_id)?;
-        if repair::has_lost_memory(&store, options) {
+        if repair::memory_log_was_lost(&store, options) {
             return Err(OpenError::MemoryLogLost {
                 dir: dir.to_path_buf(),
             });
         }
         let (log, snapshot, recovery) = repair::recover(dir, &identity, &mut store, options)?;
-        let incarnation = incarnation::load_or_draw(dir, &identity, recovery.last_term, options)?;
+        let incarnation = incarnation::load_or_create(dir, &identity, recovery.last_term, options)?;
         let unknown = ConfigEntry {
             index: log.index().base(),
             config: Config::unknown(),
         };
-        let begins = snapshot.as_ref().map_or(unknown, SnapshotReader::config);
-        let configs = ConfigEntry::list(Some(begins), &recovery.configs);
+        let initial = snapshot.as_ref().map_or(unknown, SnapshotReader::config);
+        let configs = ConfigEntry::list(Some(initial), &recovery.configs);
         Ok(OpenedMember {
             opened: Opened {
                 data_dir,

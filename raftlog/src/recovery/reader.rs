@@ -1,4 +1,4 @@
-//! Reading the log of a stopped or a live node, without its lock and without changing anything.
+//! Read-only, lock-free access to the log of a stopped or running node.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -10,19 +10,18 @@ use crate::datadir::identity::{self, Identity};
 use crate::datadir::{LOG_DIR, foreign};
 use crate::error::OpenError;
 use crate::fs;
-use crate::recovery::repair::newest_whole;
+use crate::recovery::repair::newest_valid_snapshot;
 use crate::recovery::scan::{Scan, SegmentBytes, Verdict};
 use crate::snapshot::{SNAPSHOT_DIR, SnapshotMeta, SnapshotReader};
 use crate::types::{BootId, LogIndex, Position, SegmentId, Term};
 use crate::wal::parse::BatchRef;
 use crate::wal::segment::{self, read_header};
 
-/// How often a log that seems damaged is read again, in case its node is writing just now.
+/// Maximum scans of a log that looks corrupt, in case the node is writing concurrently.
 const MAX_ATTEMPTS: u32 = 5;
-/// How long to wait in between.
 const RETRY_AFTER: Duration = Duration::from_millis(20);
 
-/// A data folder opened for reading.
+/// A data directory opened read-only.
 #[derive(Debug)]
 pub struct LogReader {
     log_dir: PathBuf,
@@ -31,42 +30,42 @@ pub struct LogReader {
     state: NodeState,
 }
 
-/// What is in a log.
+/// The result of verifying a log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogReport {
-    /// Whether it is whole. On a live node a torn tail may be a write on its way.
+    /// The log's condition. On a running node, a torn tail may be a write in progress.
     pub verdict: Verdict,
-    /// The position behind the last batch that counts.
+    /// The end position of the last valid batch.
     pub end: Position,
     /// Everything before this position is proven to have been synced.
     pub mark: Position,
-    /// Segments read.
+    /// The number of segments read.
     pub segments: usize,
-    /// Batches that count.
+    /// The number of valid batches.
     pub batches: u64,
-    /// Entries that count.
+    /// The number of live entries.
     pub entries: u64,
-    /// The first index the log can hold.
+    /// The log's first index.
     pub first_index: LogIndex,
-    /// The last index, skipped ones included.
+    /// The log's last index, including skipped indexes.
     pub last_index: LogIndex,
     /// The term of the last entry.
     pub last_term: Term,
-    /// Whether the log ends in the mark of a clean stop.
+    /// Whether the log ends with a graceful shutdown mark.
     pub clean_stop: bool,
-    /// The newest snapshot that is whole.
+    /// The newest valid snapshot.
     pub snapshot: Option<SnapshotMeta>,
-    /// How many items the state machine put into it.
+    /// The number of state machine items in that snapshot.
     pub snapshot_items: u64,
-    /// What is wrong with a newer one, which a start would do without.
+    /// The error for a newer, corrupt snapshot that recovery would skip.
     pub damaged_snapshot: Option<String>,
 }
 
 impl LogReader {
-    /// Opens a folder for reading.
+    /// Opens a data directory read-only.
     ///
     /// # Errors
-    /// As [`crate::DataDir::open_single`], but for the lock, and nothing is created.
+    /// If the identity or state file is missing, unreadable or invalid.
     pub fn open(dir: &Path) -> Result<Self, OpenError> {
         let Some(identity) = identity::load(dir)? else {
             return Err(foreign(dir, "it has no identity file"));
@@ -79,7 +78,7 @@ impl LogReader {
         })
     }
 
-    /// Whose log it is.
+    /// The directory's identity.
     #[must_use]
     pub fn identity(&self) -> &Identity {
         &self.identity
@@ -91,15 +90,14 @@ impl LogReader {
         self.log_dir.join(segment::file_name(position.segment_id()))
     }
 
-    /// Judges the log as a start under `boot_id` would. Takes a segment's size of memory.
+    /// Verifies the log as recovery would under `boot_id`. Holds one segment in memory at a time.
     ///
     /// # Errors
-    /// When a file cannot be read, or a segment's header is damaged.
+    /// If a file is unreadable or a segment header is corrupt.
     pub fn verify(&self, boot_id: BootId) -> Result<LogReport, OpenError> {
         let same_boot = self.state.boot_id == boot_id;
         let mut report = self.scan(same_boot);
-        // A node that writes while its segments are read, front to back, leaves a picture that
-        // never was on the disk: damage counts only when it is still there, at the same place.
+        // Concurrent writes can make a scan inconsistent, so rescan until two results agree.
         for _ in 1..MAX_ATTEMPTS {
             if report.as_ref().is_ok_and(|r| r.verdict == Verdict::Clean) {
                 break;
@@ -115,20 +113,19 @@ impl LogReader {
         report
     }
 
-    /// The newest snapshot that is whole, from its first chunk on.
+    /// Opens the newest valid snapshot.
     ///
     /// # Errors
-    /// When the folder or a file cannot be read.
+    /// If the directory or a file is unreadable.
     pub fn snapshot(&self) -> Result<Option<SnapshotReader>, OpenError> {
-        let (snapshot, _) = newest_whole(&self.snapshot_dir, self.identity.cluster_id)?;
+        let (snapshot, _) = newest_valid_snapshot(&self.snapshot_dir, self.identity.cluster_id)?;
         Ok(snapshot)
     }
 
-    /// Shows every batch that is left, up to the report's end, with its file, in log order.
+    /// Visits every batch up to `report.end` in log order, with its file path.
     ///
     /// # Errors
-    /// As [`LogReader::verify`]; also when a live node's log has moved on meanwhile, so that not
-    /// all of it was shown.
+    /// See [`LogReader::verify`]. Also fails if a running node recycled segments during the read.
     pub fn for_each(
         &self,
         report: &LogReport,
@@ -146,9 +143,8 @@ impl LogReader {
             }
         })?;
         if scan.end() < end {
-            let moved =
-                io::Error::other("the node has moved on while its log was read; read again");
-            return Err(OpenError::io(&self.log_dir, "show all of the log", moved));
+            let moved = io::Error::other("the log changed while it was being read; try again");
+            return Err(OpenError::io(&self.log_dir, "read the complete log", moved));
         }
         Ok(())
     }
@@ -161,14 +157,15 @@ impl LogReader {
     }
 
     fn scan(&self, same_boot: bool) -> Result<LogReport, OpenError> {
-        let (snapshot, damaged) = newest_whole(&self.snapshot_dir, self.identity.cluster_id)?;
+        let (snapshot, damaged) =
+            newest_valid_snapshot(&self.snapshot_dir, self.identity.cluster_id)?;
         let covered = snapshot.as_ref().map(SnapshotReader::meta);
         let mut scan = self.begin(covered);
         let segments = self.each_segment(|_, bytes| scan.segment(bytes, |_| {}))?;
         let index = scan.index();
         let verdict = scan.verdict(same_boot);
         let damaged_snapshot = match (verdict, damaged) {
-            // Without it there is not enough.
+            // The log is unusable without the corrupt snapshot, so report the snapshot.
             (Verdict::Corrupt { .. }, Some(error)) => return Err(error),
             (_, damaged) => damaged.map(|error| error.to_string()),
         };
@@ -189,20 +186,20 @@ impl LogReader {
         })
     }
 
-    /// Shows every segment; gives the version of each.
+    /// Visits every segment and returns their count.
     fn each_segment(
         &self,
         mut visit: impl FnMut(&Path, &SegmentBytes<'_>),
     ) -> Result<usize, OpenError> {
         let list_error = |e| OpenError::io(&self.log_dir, "list the log", e);
-        let uses = segment::list(&self.log_dir).map_err(list_error)?;
+        let ids = segment::list(&self.log_dir).map_err(list_error)?;
         let mut bytes = Vec::new();
-        for segment_id in &uses {
+        for segment_id in &ids {
             let path = self.log_dir.join(segment::file_name(*segment_id));
             let file = fs::open(&path).map_err(|e| OpenError::io(&path, "open the segment", e))?;
             let header = read_header(&file, &path, self.identity.cluster_id, *segment_id)?;
             bytes.resize(header.segment_bytes as usize, 0);
-            // Read, not mapped: a live node writes to this file.
+            // Copy instead of mapping, because a running node may write to this file.
             fs::read_exact_at(&file, &mut bytes, 0)
                 .map_err(|e| OpenError::io(&path, "read the segment", e))?;
             let recycled_from = SegmentId(header.recycled_from);
@@ -213,6 +210,6 @@ impl LogReader {
             };
             visit(&path, &read);
         }
-        Ok(uses.len())
+        Ok(ids.len())
     }
 }

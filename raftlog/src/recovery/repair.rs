@@ -1,4 +1,4 @@
-//! Carrying out recovery's verdict: the I/O around [`crate::recovery::scan`].
+//! Repairs the log according to the verdict of [`super::scan`].
 
 use std::collections::VecDeque;
 use std::io;
@@ -7,7 +7,7 @@ use std::sync::Arc;
 
 use crate::datadir::hardstate::{HardStateStore, NodeState};
 use crate::datadir::identity::Identity;
-use crate::datadir::{LOG_DIR, OpenOptions, begin_log, make_dir, sweep_unfinished};
+use crate::datadir::{LOG_DIR, OpenOptions, begin_log, make_dir, remove_temp_files};
 use crate::error::OpenError;
 use crate::format::crc_seed;
 use crate::fs;
@@ -20,7 +20,7 @@ use crate::snapshot::{self, Reserve, SNAPSHOT_DIR, SnapshotMeta, SnapshotReader}
 use crate::types::{ClusterId, Durability, LogIndex, Mode, Position, SegmentId, Term};
 use crate::wal::batch::Control;
 use crate::wal::blocking;
-use crate::wal::log::{Log, Parts, room_of};
+use crate::wal::log::{Log, Parts, segment_info};
 use crate::wal::parse::{Block, inspect};
 use crate::wal::planner::{Planner, Start};
 use crate::wal::segment::{self, Segment, SegmentSpec};
@@ -28,60 +28,59 @@ use crate::wal::segment::{self, Segment, SegmentSpec};
 /// Bytes that recovery reads and writes at a time.
 const CHUNK_BYTES: usize = 1 << 20;
 
-/// What opening a folder found, and did about it.
+/// The findings and repairs of recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RecoveryReport {
-    /// The folder is new.
+    /// Whether the data directory was just created.
     pub created: bool,
-    /// Whether only the process, not the machine, can have died since the last run.
+    /// Whether the machine has stayed up since the last run.
     pub same_boot: bool,
-    /// The last run stopped in good order.
+    /// Whether the last run shut down gracefully.
     pub clean_stop: bool,
-    /// The last run kept its log in memory only and the machine went down under it: the log was
-    /// lost, and starts empty at this index, above every token that was ever issued. Say so loudly.
+    /// Set if a machine crash lost a log with memory durability. The log restarts empty at this
+    /// index, above every fencing token issued. The caller should log a warning.
     pub lost_memory_log: Option<LogIndex>,
-    /// A tail that was never acknowledged was removed.
+    /// The unacknowledged torn tail that was removed, if any.
     pub trimmed: Option<Trimmed>,
-    /// Indexes skipped, so that no token in lost bytes is issued again: from the first, up to and
-    /// not including the second.
+    /// The half-open range of indexes skipped so that lost fencing tokens are not reissued.
     pub gap: Option<(LogIndex, LogIndex)>,
-    /// Bytes written again and synced, because nothing proved that they had been.
+    /// Bytes rewritten and synced because they were not known to be durable.
     pub rewritten_bytes: u64,
-    /// Batches that count.
+    /// The number of valid batches.
     pub batches: u64,
-    /// Entries that count.
+    /// The number of live entries.
     pub entries: u64,
-    /// The first index the log can hold.
+    /// The log's first index.
     pub first_index: LogIndex,
-    /// The log's last index, skipped ones included.
+    /// The log's last index, including skipped indexes.
     pub last_index: LogIndex,
-    /// The term of its last entry.
+    /// The last entry's term.
     pub last_term: Term,
-    /// The configurations in the log, in their order.
+    /// The configuration entries, in log order.
     pub configs: Vec<ConfigEntry>,
-    /// The synced ceiling of this run, if it keeps its log in memory.
+    /// The persisted index ceiling, under memory durability.
     pub ceiling: Option<LogIndex>,
-    /// How often the folder was opened for writing, this time included.
+    /// The start counter, including this start.
     pub starts: u64,
-    /// What the log goes on from.
+    /// The snapshot that precedes the log.
     pub snapshot: Option<SnapshotMeta>,
-    /// The newest snapshot is damaged, as told here, and an older one with the log behind it, or
-    /// the whole log, still has everything. Say so loudly.
+    /// The error for a corrupt newest snapshot, if an older snapshot or the log made up for it. The
+    /// caller should log a warning.
     pub damaged_snapshot: Option<String>,
 }
 
-/// What was trimmed.
+/// A torn tail removed by recovery.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Trimmed {
-    /// Where the remains began.
+    /// The position of the first invalid data.
     pub at: Position,
-    /// What they were.
+    /// A description of the invalid data.
     pub why: &'static str,
     /// How many later segments were dropped.
     pub segments_dropped: usize,
 }
 
-fn scan_behind(covered: Option<SnapshotMeta>, identity: &Identity, segments: &[Segment]) -> Scan {
+fn scan_segments(covered: Option<SnapshotMeta>, identity: &Identity, segments: &[Segment]) -> Scan {
     let mut scan = match covered {
         Some(covered) => Scan::after_snapshot(identity.cluster_id, covered),
         None => Scan::new(identity.cluster_id),
@@ -92,17 +91,18 @@ fn scan_behind(covered: Option<SnapshotMeta>, identity: &Identity, segments: &[S
     scan
 }
 
-/// The segment of the new log, if a start was cut short that dropped the log and began a new one: its first batch
-/// follows on none, and nobody has written behind it, or the older segments would be gone.
-fn begun_anew<'a>(
+/// Finds the new log's first segment if an earlier recovery crashed in [`restart_log`] before
+/// deleting the old segments. That segment starts with a reset to the snapshot and has no
+/// predecessor.
+fn find_restarted_log<'a>(
     covered: &SnapshotMeta,
     identity: &Identity,
     segments: &'a [Segment],
 ) -> Option<&'a Segment> {
-    let begins = |segment: &Segment| {
+    let starts_new_log = |segment: &Segment| {
         let position = Position::new(segment.segment_id(), SEGMENT_HEADER_BYTES as u32);
         let seed = crc_seed(identity.cluster_id, segment.segment_id());
-        let bytes = &segment.whole()[SEGMENT_HEADER_BYTES..];
+        let bytes = &segment.all_bytes()[SEGMENT_HEADER_BYTES..];
         let Block::Batch(batch) = inspect(bytes, position, seed) else {
             return false;
         };
@@ -116,12 +116,13 @@ fn begun_anew<'a>(
     };
     let newer = segments.iter().skip(1).rev();
     let mut newer = newer.filter(|_| covered.position == Position::ZERO);
-    newer.find(|segment| begins(segment))
+    newer.find(|segment| starts_new_log(segment))
 }
 
-/// Where a cluster's log begins that was begun anew behind a snapshot which is not there: whole as it looks, what
-/// the snapshot covered is lost. A single node's begins anew only when all before is lost anyway.
-fn begins_behind_nothing(
+/// Returns the log's start if the log was reset to a snapshot that is now missing. Such a log looks
+/// valid but has lost state. Cluster mode only: a single node resets its log only when its state is
+/// already lost.
+fn find_missing_snapshot(
     scan: &Scan,
     covered: Option<SnapshotMeta>,
     identity: &Identity,
@@ -132,19 +133,19 @@ fn begins_behind_nothing(
         .then(|| Position::new(first.segment_id, SEGMENT_HEADER_BYTES as u32))
 }
 
-/// Ends what a start that was cut short had begun: the older segments go, the new one has all that is needed.
-fn drop_older(log_dir: &Path, begun: &Segment) -> io::Result<()> {
-    // Before they go: the process that wrote it may not have lived to learn that it is not on the disk.
+/// Completes an interrupted [`restart_log`] by deleting the old segments.
+fn drop_older(log_dir: &Path, restarted: &Segment) -> io::Result<()> {
+    // Rewrite and sync the new first batch: the crashed process may have missed a write error.
     let first = SEGMENT_HEADER_BYTES..SEGMENT_HEADER_BYTES + BLOCK_BYTES;
-    let copy = begun.whole()[first].to_vec();
-    fs::write_at(begun.file(), &copy, SEGMENT_HEADER_BYTES as u64)?;
-    fs::sync(begun.file())?;
+    let copy = restarted.all_bytes()[first].to_vec();
+    fs::write_at(restarted.file(), &copy, SEGMENT_HEADER_BYTES as u64)?;
+    fs::sync(restarted.file())?;
     let mut older = segment::list(log_dir)?;
-    older.retain(|number| *number < begun.segment_id());
+    older.retain(|number| *number < restarted.segment_id());
     segment::remove_oldest_first(log_dir, &older)
 }
 
-/// Drops the log and begins a new one in its place, whose first entry comes at `first_index`, behind one of `term`.
+/// Replaces the log with an empty one that starts at `first_index`, after an entry of `term`.
 fn restart_log(
     log_dir: &Path,
     reserve: &Reserve,
@@ -152,27 +153,28 @@ fn restart_log(
     (first_index, term): (LogIndex, Term),
     options: &OpenOptions,
 ) -> Result<(), OpenError> {
-    let io_error = |e| OpenError::io(log_dir, "begin the log anew", e);
+    let io_error = |e| OpenError::io(log_dir, "reset the log", e);
     let mut old = segment::list(log_dir).map_err(io_error)?;
     let spec = SegmentSpec {
         dir: log_dir.to_path_buf(),
         cluster_id: identity.cluster_id,
-        segment_id: use_after(log_dir, &old)?,
+        segment_id: next_segment_id(log_dir, &old)?,
         segment_bytes: options.segment_bytes,
         surplus: Vec::new(),
         reuse: None,
     };
     while let Err(error) = begin_log(&spec, first_index, term) {
-        if !fs::is_full(&error) || !make_room(log_dir, reserve, &mut old).map_err(io_error)? {
+        if !fs::is_full(&error) || !free_space(log_dir, reserve, &mut old).map_err(io_error)? {
             return Err(io_error(error));
         }
     }
     segment::remove_oldest_first(log_dir, &old).map_err(io_error)
 }
 
-/// Makes room for the first segment of a new log: with what is held for a snapshot, then with the old log, the newest
-/// segment first, so that what is left can be told for one that is to be dropped. False when only its first is left.
-fn make_room(log_dir: &Path, reserve: &Reserve, old: &mut Vec<SegmentId>) -> io::Result<bool> {
+/// Frees space for a new log: first the disk reserve, then old segments. The newest goes first, so
+/// the remainder is still a valid prefix after a crash. Returns false when only one segment is
+/// left.
+fn free_space(log_dir: &Path, reserve: &Reserve, old: &mut Vec<SegmentId>) -> io::Result<bool> {
     if reserve.is_held() {
         reserve.release()?;
         return Ok(true);
@@ -184,13 +186,13 @@ fn make_room(log_dir: &Path, reserve: &Reserve, old: &mut Vec<SegmentId>) -> io:
     Ok(true)
 }
 
-/// Whether the last run kept its log in memory only, and the machine went down under it.
-pub(crate) fn has_lost_memory(store: &HardStateStore, options: &OpenOptions) -> bool {
+/// Whether the machine crashed while the last run used memory durability.
+pub(crate) fn memory_log_was_lost(store: &HardStateStore, options: &OpenOptions) -> bool {
     let before = store.state();
     is_lost(before, before.boot_id == options.boot_id)
 }
 
-/// Recovers the log, and records that it is good under this boot.
+/// Recovers the log and records the current boot id.
 pub(crate) fn recover(
     dir: &Path,
     identity: &Identity,
@@ -201,57 +203,57 @@ pub(crate) fn recover(
     let io_error = |e| OpenError::io(log_dir, "recover the log", e);
     let before = *store.state();
     let same_boot = before.boot_id == options.boot_id;
-    sweep_unfinished(log_dir).map_err(io_error)?;
+    remove_temp_files(log_dir).map_err(io_error)?;
     make_dir(snapshot_dir)
-        .and_then(|()| snapshot::sweep_unfinished(snapshot_dir))
+        .and_then(|()| snapshot::remove_temp_files(snapshot_dir))
         .and_then(|()| fs::remove_if_present(&snapshot::received_path(snapshot_dir)))
-        .map_err(|e| OpenError::io(snapshot_dir, "look for snapshots", e))?;
+        .map_err(|e| OpenError::io(snapshot_dir, "prepare the snapshot directory", e))?;
     let reserve = &Reserve::new(snapshot_dir, u64::from(options.segment_bytes));
     let lost_memory_log = if is_lost(&before, same_boot) {
         let first_index = replace_log(log_dir, reserve, identity, store, options)?;
-        // What it covers is as lost as the log.
+        // Snapshots of the lost log are stale too.
         snapshot::remove_all(snapshot_dir)
-            .map_err(|e| OpenError::io(snapshot_dir, "drop the lost log's snapshots", e))?;
+            .map_err(|e| OpenError::io(snapshot_dir, "delete the lost log's snapshots", e))?;
         Some(first_index)
     } else {
         None
     };
 
-    let (snapshot, damaged_snapshot) = newest_whole(snapshot_dir, identity.cluster_id)?;
+    let (snapshot, damaged_snapshot) = newest_valid_snapshot(snapshot_dir, identity.cluster_id)?;
     let covered = snapshot.as_ref().map(SnapshotReader::meta);
     let mut segments = open_segments(log_dir, identity)?;
-    let mut scan = scan_behind(covered, identity, &segments);
+    let mut scan = scan_segments(covered, identity, &segments);
     if let Some(covered) = covered.filter(|_| identity.mode == Mode::Cluster) {
-        let begun = begun_anew(&covered, identity, &segments);
-        let is_overtaken = begun.is_none() && scan.is_superseded(same_boot);
-        let is_begun = begun.is_some();
-        if let Some(begun) = begun {
-            drop_older(log_dir, begun).map_err(io_error)?;
+        let restarted = find_restarted_log(&covered, identity, &segments);
+        let is_superseded = restarted.is_none() && scan.is_superseded(same_boot);
+        let is_restarted = restarted.is_some();
+        if let Some(restarted) = restarted {
+            drop_older(log_dir, restarted).map_err(io_error)?;
         }
-        if is_overtaken {
-            // The room of a file that is open does not come free with its name.
+        if is_superseded {
+            // Close the files first: deleting an open file frees no space.
             segments.clear();
             let begin = (covered.index.next(), covered.term);
             restart_log(log_dir, reserve, identity, begin, options)?;
         }
-        if is_begun || is_overtaken {
+        if is_restarted || is_superseded {
             segments = open_segments(log_dir, identity)?;
-            scan = scan_behind(Some(covered), identity, &segments);
+            scan = scan_segments(Some(covered), identity, &segments);
         }
     }
-    if let Some(first) = begins_behind_nothing(&scan, covered, identity) {
-        let why = "the snapshot that the log goes on from is missing";
+    if let Some(first) = find_missing_snapshot(&scan, covered, identity) {
+        let why = "the snapshot that precedes the log is missing";
         return Err(damaged_snapshot.unwrap_or_else(|| corrupt(log_dir, first, why)));
     }
     let trimmed = match scan.verdict(same_boot) {
         Verdict::Clean => None,
-        // Without the damaged snapshot there is not enough.
+        // If a snapshot is corrupt, report it as the root cause.
         Verdict::Corrupt { at, why } => {
             return Err(damaged_snapshot.unwrap_or_else(|| corrupt(log_dir, at, why)));
         }
         Verdict::TornTail { at, why } => {
-            // First of all, so that a start cut short in what follows still skips them. In a
-            // cluster a majority has what was acknowledged.
+            // Persist the index gap before trimming, so it survives a crash. A cluster needs no
+            // gap, because a majority holds every acknowledged entry.
             if identity.mode == Mode::Single {
                 let floor = scan.index().next_index().plus(GAP_INDEXES);
                 store
@@ -315,9 +317,8 @@ pub(crate) fn recover(
     Ok((log, snapshot, report))
 }
 
-/// The newest snapshot that is whole, and what is wrong with the newest one of all if that is
-/// another.
-pub(crate) fn newest_whole(
+/// Returns the newest valid snapshot, and the error for a newer corrupt one, if any.
+pub(crate) fn newest_valid_snapshot(
     dir: &Path,
     cluster_id: ClusterId,
 ) -> Result<(Option<SnapshotReader>, Option<OpenError>), OpenError> {
@@ -335,21 +336,20 @@ pub(crate) fn newest_whole(
     Ok((None, damaged))
 }
 
-/// Whether the machine went down under a log that was kept in memory only.
 fn is_lost(before: &NodeState, same_boot: bool) -> bool {
     before.durability == Durability::Memory && !same_boot && !before.clean_stop
 }
 
-/// The ceiling for this run: present one if the log is far enough below it, else a raised one.
-fn ceiling_for(durability: Durability, present: LogIndex, next: LogIndex) -> Option<LogIndex> {
+/// The index ceiling for this run, raised if the log is close to the current one.
+fn ceiling_for(durability: Durability, current: LogIndex, next: LogIndex) -> Option<LogIndex> {
     match durability {
         Durability::Sync => None,
-        Durability::Memory if next.plus(CEILING_MARGIN) < present => Some(present),
-        Durability::Memory => Some(present.max(next).plus(CEILING_STEP)),
+        Durability::Memory if next.plus(CEILING_MARGIN) < current => Some(current),
+        Durability::Memory => Some(current.max(next).plus(CEILING_STEP)),
     }
 }
 
-/// Puts an empty log above the ceiling in the place of one that was lost.
+/// Replaces a lost log with an empty one that starts at the index ceiling.
 fn replace_log(
     log_dir: &Path,
     reserve: &Reserve,
@@ -357,10 +357,10 @@ fn replace_log(
     store: &mut HardStateStore,
     options: &OpenOptions,
 ) -> Result<LogIndex, OpenError> {
-    let io_error = |e| OpenError::io(log_dir, "begin an empty log", e);
+    let io_error = |e| OpenError::io(log_dir, "create an empty log", e);
     let state = *store.state();
     let first_index = state.ceiling.max(identity.first_index);
-    // Before anything else: were this start cut short, the next one begins above it again.
+    // Raise the ceiling first, so that a retry after a crash starts higher still.
     store
         .update(|state| state.ceiling = first_index.plus(CEILING_STEP))
         .map_err(io_error)?;
@@ -370,15 +370,19 @@ fn replace_log(
 }
 
 fn open_segments(log_dir: &Path, identity: &Identity) -> Result<Vec<Segment>, OpenError> {
-    let uses = segment::list(log_dir).map_err(|e| OpenError::io(log_dir, "list the log", e))?;
-    if uses.is_empty() {
-        return Err(OpenError::corrupt(log_dir, 0, "it holds no segment"));
+    let ids = segment::list(log_dir).map_err(|e| OpenError::io(log_dir, "list the log", e))?;
+    if ids.is_empty() {
+        return Err(OpenError::corrupt(
+            log_dir,
+            0,
+            "the log directory has no segments",
+        ));
     }
-    if uses.len() > MAX_SEGMENTS {
-        let why = format!("{} segments, more than {MAX_SEGMENTS}", uses.len());
+    if ids.len() > MAX_SEGMENTS {
+        let why = format!("{} segments exceed the limit of {MAX_SEGMENTS}", ids.len());
         return Err(OpenError::corrupt(log_dir, 0, why));
     }
-    uses.into_iter()
+    ids.into_iter()
         .map(|number| Segment::open(log_dir, identity.cluster_id, number))
         .collect()
 }
@@ -387,11 +391,11 @@ fn bytes_of(segment: &Segment) -> SegmentBytes<'_> {
     SegmentBytes {
         segment_id: segment.segment_id(),
         recycled_from: segment.recycled_from(),
-        bytes: segment.whole(),
+        bytes: segment.all_bytes(),
     }
 }
 
-/// Zeroes what lies behind `end` in its segment, drops later segments, and syncs both.
+/// Durably zeroes the segment after `end` and deletes later segments.
 fn trim(log_dir: &Path, segments: &[Segment], end: Position) -> io::Result<usize> {
     let zeroes = vec![0; CHUNK_BYTES];
     let mut dropped = 0;
@@ -414,8 +418,8 @@ fn trim(log_dir: &Path, segments: &[Segment], end: Position) -> io::Result<usize
     Ok(dropped)
 }
 
-/// Writes again, byte for byte, what no mark proves to be on the disk, and syncs it: a page that
-/// the kernel failed to write may look clean, and the process that learned of it is gone.
+/// Rewrites and syncs the data past the highest recorded sync position. After a failed writeback, a
+/// page can look clean without being on disk, and only the previous process saw the error.
 fn rewrite_above_mark(segments: &[Segment], scan: &Scan) -> io::Result<u64> {
     let mark = scan.mark();
     let mut rewritten = 0;
@@ -425,7 +429,7 @@ fn rewrite_above_mark(segments: &[Segment], scan: &Scan) -> io::Result<u64> {
         .filter(|kept| kept.segment_id >= mark.segment_id())
     {
         let Some(segment) = segments.iter().find(|s| s.segment_id() == kept.segment_id) else {
-            unreachable!("segments that count were read, and are not dropped");
+            unreachable!("segments with valid batches are never dropped");
         };
         let mut at = SEGMENT_HEADER_BYTES as u32;
         if kept.segment_id == mark.segment_id() {
@@ -433,8 +437,8 @@ fn rewrite_above_mark(segments: &[Segment], scan: &Scan) -> io::Result<u64> {
         }
         while at < kept.end {
             let chunk_end = kept.end.min(at + CHUNK_BYTES as u32);
-            // A copy: the mapping shows the very pages that are being written.
-            let copy = segment.whole()[at as usize..chunk_end as usize].to_vec();
+            // Copy first: the mapping aliases the pages being written.
+            let copy = segment.all_bytes()[at as usize..chunk_end as usize].to_vec();
             fs::write_at(segment.file(), &copy, u64::from(at))?;
             rewritten += copy.len() as u64;
             at = chunk_end;
@@ -453,8 +457,8 @@ fn assemble(
     ceiling: Option<LogIndex>,
 ) -> Result<Log, OpenError> {
     let log_dir = &dir.join(LOG_DIR);
-    let uses: Vec<SegmentId> = segments.iter().map(Segment::segment_id).collect();
-    let next_use = use_after(log_dir, &uses)?;
+    let ids: Vec<SegmentId> = segments.iter().map(Segment::segment_id).collect();
+    let next_id = next_segment_id(log_dir, &ids)?;
     let (mut used, mut spares) = (VecDeque::new(), VecDeque::new());
     for segment in segments {
         if let Some(kept) = scan
@@ -475,11 +479,11 @@ fn assemble(
         }
     }
     let Some(active) = used.back() else {
-        unreachable!("a log without a batch that counts is corrupt");
+        unreachable!("a log without a valid batch is rejected as corrupt");
     };
     let planner = Planner::new(Start {
         cluster_id: identity.cluster_id,
-        active: room_of(active),
+        active: segment_info(active),
         offset: scan.end().offset(),
         previous_crc: scan.last_crc(),
         next_index: scan.index().next_index(),
@@ -496,13 +500,13 @@ fn assemble(
         retired_max: options.retired_segments,
         segments: used,
         spares,
-        next_use,
+        next_id,
         planner,
         index: scan.into_index(),
     }))
 }
 
-/// Skips to the floor that an earlier trim has set, unless the log is there already.
+/// Appends a gap record if the log's next index is below `floor`.
 fn write_gap(log: &mut Log, floor: LogIndex) -> io::Result<Option<(LogIndex, LogIndex)>> {
     let from = log.next_index();
     if from >= floor {
@@ -529,11 +533,11 @@ fn write_gap(log: &mut Log, floor: LogIndex) -> io::Result<Option<(LogIndex, Log
     Ok(Some((from, floor)))
 }
 
-fn use_after(log_dir: &Path, uses: &[SegmentId]) -> Result<SegmentId, OpenError> {
-    let last = uses.last().map_or(0, |number| number.0);
+fn next_segment_id(log_dir: &Path, ids: &[SegmentId]) -> Result<SegmentId, OpenError> {
+    let last = ids.last().map_or(0, |number| number.0);
     match last.checked_add(1) {
         Some(next) => Ok(SegmentId(next)),
-        None => Err(OpenError::corrupt(log_dir, 0, "use numbers are used up")),
+        None => Err(OpenError::corrupt(log_dir, 0, "segment ids are exhausted")),
     }
 }
 

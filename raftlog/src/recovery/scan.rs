@@ -1,7 +1,6 @@
-//! Recovery's verdict: which part of the log counts, from the bytes of its segments. Pure.
+//! Determines the log's valid prefix from the bytes of its segments. No I/O.
 //!
-//! Segments are handed in one after another, oldest first, so that a log of any size can be
-//! judged in the memory of one segment.
+//! Segments are scanned one at a time, oldest first, so only one needs to be in memory.
 
 use crate::format::crc_seed;
 use crate::limits::{BLOCK_BYTES, SEGMENT_HEADER_BYTES};
@@ -15,51 +14,51 @@ use crate::wal::parse::{BatchRef, Block, inspect, trailer_of};
 /// A segment's bytes, header block included.
 #[derive(Debug, Clone, Copy)]
 pub struct SegmentBytes<'a> {
-    /// Which use.
+    /// The segment id.
     pub segment_id: SegmentId,
-    /// The use whose bytes may lie behind this one's; 0 when the file was zero-filled.
+    /// The file's previous segment id if it was recycled; 0 if it was zero-filled.
     pub recycled_from: SegmentId,
     /// The whole file.
     pub bytes: &'a [u8],
 }
 
-/// How far the batches of one segment count.
+/// The valid prefix of one segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Kept {
-    /// Which segment.
+    /// The segment id.
     pub segment_id: SegmentId,
-    /// The offset behind its last batch that counts.
+    /// The end offset of the last valid batch.
     pub end: u32,
 }
 
-/// What recovery makes of a log.
+/// The condition of a scanned log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Verdict {
-    /// All that was written is whole.
+    /// The log is intact.
     Clean,
-    /// What lies behind the last batch that counts was never acknowledged: it is trimmed.
+    /// The data after the last valid batch was never acknowledged and can be trimmed.
     TornTail {
-        /// Where the first remains of it lie.
+        /// The position of the first invalid data.
         at: Position,
-        /// What they are.
+        /// A description of the invalid data.
         why: &'static str,
     },
-    /// Something that was acknowledged is damaged.
+    /// Data that may have been acknowledged is corrupt.
     Corrupt {
-        /// Where.
+        /// The position of the first invalid data.
         at: Position,
-        /// What is wrong there.
+        /// A description of the invalid data.
         why: &'static str,
     },
 }
 
-/// Reads segments in order and keeps what the verdict needs.
+/// An incremental scan over a log's segments.
 #[derive(Debug)]
 pub struct Scan {
     cluster_id: ClusterId,
-    // What a snapshot proves to have been in the log.
+    // The snapshot, which proves how far the log once reached.
     covered: Option<SnapshotMeta>,
-    // Of the log's entry at the snapshot's index.
+    // The term of the log's entry at the snapshot index.
     covered_term: Option<Term>,
     index: BatchIndex,
     configs: Vec<ConfigEntry>,
@@ -75,17 +74,17 @@ pub struct Scan {
     ignore_segment_id: bool,
 }
 
-/// What lies behind the last batch that counts.
+/// Invalid data found after the last valid batch.
 #[derive(Debug, Clone, Copy)]
 struct Damage {
     at: Position,
     why: &'static str,
-    /// One write of one batch, cut off by the end of its process, cannot have left this.
+    /// Set if a single interrupted write cannot explain the damage.
     beyond_one_batch: Option<&'static str>,
 }
 
 impl Scan {
-    /// Nothing read yet.
+    /// Starts a scan of a log without a snapshot.
     #[must_use]
     pub fn new(cluster_id: ClusterId) -> Self {
         Self {
@@ -107,13 +106,13 @@ impl Scan {
         }
     }
 
-    /// Tells it to make the mistake of not looking at the use number of batches.
+    /// Injects a bug: accept stale batches left in a recycled segment.
     #[cfg(feature = "bugs")]
-    pub fn ignore_segment_id(&mut self, takes: bool) {
-        self.ignore_segment_id = takes;
+    pub fn ignore_segment_id(&mut self, ignore: bool) {
+        self.ignore_segment_id = ignore;
     }
 
-    /// Nothing read yet, of a log whose first segments may be gone: `snapshot` is synced.
+    /// Starts a scan of a log that may be compacted up to `snapshot`.
     #[must_use]
     pub fn after_snapshot(cluster_id: ClusterId, snapshot: SnapshotMeta) -> Self {
         Self {
@@ -124,10 +123,10 @@ impl Scan {
         }
     }
 
-    /// Reads the next segment. `visit` sees each batch that continues the log.
+    /// Scans the next segment, calling `visit` for each valid batch.
     ///
     /// # Panics
-    /// When segments are not handed in by ascending use number, or are no whole blocks.
+    /// If segment ids do not ascend or the size is not a multiple of the block size.
     pub fn segment(&mut self, segment: &SegmentBytes<'_>, mut visit: impl FnMut(&BatchRef<'_>)) {
         assert!(
             self.kept
@@ -148,27 +147,27 @@ impl Scan {
             {
                 break;
             }
-            if !self.take(&batch) {
+            if !self.apply(&batch) {
                 return;
             }
             visit(&batch);
             at += batch.padded_bytes() as usize;
         }
-        self.look_behind(segment, at, seed);
+        self.scan_tail(segment, at, seed);
     }
 
-    /// The verdict on everything read.
+    /// The verdict on the segments scanned so far.
     ///
-    /// `same_boot`: the kernel's boot id is the one recorded when the log was last known good, so
-    /// only the process may have died, and the page cache still has all that it wrote.
+    /// `same_boot` means that the machine has not rebooted since the last recovery, so no completed
+    /// write can have been lost.
     #[must_use]
     pub fn verdict(&self, same_boot: bool) -> Verdict {
-        self.judge(same_boot, self.short_of_the_snapshot())
+        self.classify(same_boot, self.ends_before_snapshot())
     }
 
-    /// Whether the log is sound, and does not have the last entry of a snapshot that came from another node: it ends
-    /// before, or has one of another term there, and then nothing from there on was ever committed. The process ended
-    /// between installing the snapshot and dropping the log. Such a snapshot's header has no position of this log.
+    /// Whether a received snapshot supersedes this otherwise valid log, which lacks the snapshot's
+    /// last entry. This happens after a crash between installing a snapshot and resetting the log.
+    /// Received snapshots are recognized by their zero log position.
     #[must_use]
     pub fn is_superseded(&self, same_boot: bool) -> bool {
         let overtaken = self.covered.is_some_and(|covered| {
@@ -176,10 +175,10 @@ impl Scan {
                 && self.index.base() < covered.index
                 && self.covered_term != Some(covered.term)
         });
-        overtaken && !matches!(self.judge(same_boot, None), Verdict::Corrupt { .. })
+        overtaken && !matches!(self.classify(same_boot, None), Verdict::Corrupt { .. })
     }
 
-    fn judge(&self, same_boot: bool, short_of_the_snapshot: Option<Verdict>) -> Verdict {
+    fn classify(&self, same_boot: bool, ends_before_snapshot: Option<Verdict>) -> Verdict {
         if let Some((at, why)) = self.broken {
             return Verdict::Corrupt { at, why };
         }
@@ -190,104 +189,105 @@ impl Scan {
                     why: "the log's first batch is missing",
                 };
             }
-            return short_of_the_snapshot.unwrap_or(Verdict::Clean);
+            return ends_before_snapshot.unwrap_or(Verdict::Clean);
         };
         let at = damage.at;
         if self.batches == 0 {
             return Verdict::Corrupt {
                 at,
-                why: "the log's first batch is damaged",
+                why: "the log's first batch is corrupt",
             };
         }
         if self.end < self.mark {
             return Verdict::Corrupt {
                 at,
-                why: "damage below a position that was synced",
+                why: "corruption in data that was already synced",
             };
         }
         match damage.beyond_one_batch {
             Some(why) if same_boot => Verdict::Corrupt { at, why },
-            _ => short_of_the_snapshot.unwrap_or(Verdict::TornTail {
+            _ => ends_before_snapshot.unwrap_or(Verdict::TornTail {
                 at,
                 why: damage.why,
             }),
         }
     }
 
-    /// The verdict on a log that ends before what a snapshot was made of.
-    fn short_of_the_snapshot(&self) -> Option<Verdict> {
+    /// Reports corruption if the log ends before the snapshot's index or position.
+    fn ends_before_snapshot(&self) -> Option<Verdict> {
         let covered = self.covered?;
         (self.end < covered.position || self.index.next_index() <= covered.index).then_some(
             Verdict::Corrupt {
                 at: self.end,
-                why: "the log ends before what its snapshot was made of",
+                why: "the log ends before its snapshot",
             },
         )
     }
 
-    /// The entries that count.
+    /// The index of the valid batches.
     #[must_use]
     pub fn index(&self) -> &BatchIndex {
         &self.index
     }
 
-    /// The configurations among the entries that count, in their order.
+    /// The live configuration entries, in log order.
     #[must_use]
     pub fn configs(&self) -> &[ConfigEntry] {
         &self.configs
     }
 
-    /// The entries that count, for keeping.
+    /// Consumes the scan and returns its batch index.
     #[must_use]
     pub fn into_index(self) -> BatchIndex {
         self.index
     }
 
-    /// Per segment with batches that count, how far they reach.
+    /// The valid prefix of each segment that has valid batches.
     #[must_use]
     pub fn kept(&self) -> &[Kept] {
         &self.kept
     }
 
-    /// The position behind the last batch that counts.
+    /// The end position of the last valid batch.
     #[must_use]
     pub fn end(&self) -> Position {
         self.end
     }
 
-    /// The checksum of the last batch that counts; 0 when there is none.
+    /// The last valid batch's checksum, or 0 if there is none.
     #[must_use]
     pub fn last_crc(&self) -> u32 {
         self.last_crc.unwrap_or(0)
     }
 
-    /// The largest synced position that any valid batch carries.
+    /// The highest synced position recorded in any intact batch or the snapshot.
     #[must_use]
     pub fn mark(&self) -> Position {
         self.mark
     }
 
-    /// How many batches count.
+    /// The number of valid batches.
     #[must_use]
     pub fn batches(&self) -> u64 {
         self.batches
     }
 
-    /// Whether the last batch that counts is the mark of a clean stop.
+    /// Whether the last valid batch marks a graceful shutdown.
     #[must_use]
     pub fn ends_in_clean_stop(&self) -> bool {
         self.clean_stop
     }
 
-    /// Takes in a batch that continues the chain; `false` when its content cannot be right.
-    fn take(&mut self, batch: &BatchRef<'_>) -> bool {
+    /// Applies a batch that continues the checksum chain. Returns `false` if its content is
+    /// invalid.
+    fn apply(&mut self, batch: &BatchRef<'_>) -> bool {
         let applied = batch
             .summarize(self.index.min_next_term())
             .and_then(|summary| self.index.apply(&summary).map(|()| summary));
         match applied {
             Ok(summary) => {
-                self.take_configs(&summary, batch);
-                self.take_covered(&summary, batch);
+                self.track_configs(&summary, batch);
+                self.track_snapshot_term(&summary, batch);
                 self.end = summary.end();
                 self.last_crc = Some(summary.crc);
                 self.mark = self.mark.max(batch.synced());
@@ -303,7 +303,7 @@ impl Scan {
                 }
                 true
             }
-            // Its checksum is right, so this was written as it stands: no crash explains it.
+            // The checksum matches, so a torn write cannot explain this.
             Err(why) => {
                 self.broken = Some((batch.position(), why));
                 false
@@ -311,7 +311,7 @@ impl Scan {
         }
     }
 
-    fn take_configs(&mut self, summary: &BatchSummary, batch: &BatchRef<'_>) {
+    fn track_configs(&mut self, summary: &BatchSummary, batch: &BatchRef<'_>) {
         match summary.control {
             Some(Control::Reset { .. }) => self.configs.clear(),
             Some(Control::Truncate { from, .. }) => {
@@ -324,8 +324,8 @@ impl Scan {
         }
     }
 
-    /// Notes the term of the entry at the snapshot's index.
-    fn take_covered(&mut self, summary: &BatchSummary, batch: &BatchRef<'_>) {
+    /// Tracks the term of the entry at the snapshot index.
+    fn track_snapshot_term(&mut self, summary: &BatchSummary, batch: &BatchRef<'_>) {
         let Some(covered) = self.covered.map(|covered| covered.index) else {
             return;
         };
@@ -341,11 +341,11 @@ impl Scan {
         }
     }
 
-    /// Looks for remains of batches in the part of a segment that does not count.
-    fn look_behind(&mut self, segment: &SegmentBytes<'_>, from: usize, seed: u32) {
+    /// Searches the rest of a segment for batch fragments.
+    fn scan_tail(&mut self, segment: &SegmentBytes<'_>, from: usize, seed: u32) {
         let zero_filled = segment.recycled_from == SegmentId(0);
         let earlier_damage = self.damage.is_some();
-        // The bytes that the one cut-off batch at `from` may have reached.
+        // The furthest offset that a single torn batch at `from` could reach.
         let mut reach = from + BLOCK_BYTES;
         let mut at = from;
         while at < segment.bytes.len() {
@@ -358,53 +358,53 @@ impl Scan {
             match self.inspect(&segment.bytes[at..], position, seed) {
                 Block::Batch(batch) => {
                     self.mark = self.mark.max(batch.synced());
-                    self.found(
-                        position,
-                        "a whole batch that does not follow on the last one",
-                    );
-                    self.beyond("whole batches lie behind the last one that counts");
+                    self.record_damage(position, "an intact batch that does not continue the log");
+                    self.rule_out_torn_write("intact batches follow the end of the valid log");
                     at += batch.padded_bytes() as usize;
                     continue;
                 }
                 Block::Started(size) => {
-                    self.found(position, "a batch that is not whole");
+                    self.record_damage(position, "an incomplete batch");
                     if at != from || earlier_damage {
-                        self.beyond("more than one batch is damaged");
+                        self.rule_out_torn_write("more than one batch is corrupt");
                     }
                     match size {
-                        None => self.beyond("a batch's length is impossible"),
-                        // A write that was cut off leaves the last byte as it was: zero.
+                        None => self.rule_out_torn_write("invalid batch length"),
+                        // An interrupted write would have left the last byte zero.
                         Some(size) if zero_filled && segment.bytes[at + size - 1] != 0 => {
-                            self.beyond(WHOLE_BUT_DAMAGED);
+                            self.rule_out_torn_write(COMPLETE_BUT_CORRUPT);
                         }
                         Some(size) if at == from => reach = from + size,
                         Some(_) => {}
                     }
                 }
                 Block::Other if zero_filled => {
-                    self.found(position, "bytes of no whole batch");
+                    self.record_damage(position, "stray bytes outside any batch");
                     if at >= reach || earlier_damage {
-                        self.beyond("bytes behind the log belong to no batch");
+                        self.rule_out_torn_write("stray bytes after the end of the log");
                     }
                 }
-                // Left from an earlier use of the file.
+                // Stale data in a recycled file.
                 Block::Other => {}
             }
-            let began = trailer_of(block);
-            let began_at = began.offset() as usize;
-            if began.segment_id() == segment.segment_id
-                && began_at.is_multiple_of(BLOCK_BYTES)
-                && (from..=at).contains(&began_at)
+            let batch_start = trailer_of(block);
+            let start_offset = batch_start.offset() as usize;
+            if batch_start.segment_id() == segment.segment_id
+                && start_offset.is_multiple_of(BLOCK_BYTES)
+                && (from..=at).contains(&start_offset)
             {
-                self.found(position, "the end of a batch that is not whole");
-                self.beyond(WHOLE_BUT_DAMAGED);
+                self.record_damage(position, "the trailer of an incomplete batch");
+                self.rule_out_torn_write(COMPLETE_BUT_CORRUPT);
             }
             at += BLOCK_BYTES;
         }
     }
 
     #[cfg(not(feature = "bugs"))]
-    #[allow(clippy::unused_self, reason = "the mistake is in the scan")]
+    #[allow(
+        clippy::unused_self,
+        reason = "`self` is only needed for the injected bug"
+    )]
     fn inspect<'a>(&self, bytes: &'a [u8], position: Position, seed: u32) -> Block<'a> {
         inspect(bytes, position, seed)
     }
@@ -420,7 +420,7 @@ impl Scan {
         found
     }
 
-    fn found(&mut self, at: Position, why: &'static str) {
+    fn record_damage(&mut self, at: Position, why: &'static str) {
         if self.damage.is_none() {
             self.damage = Some(Damage {
                 at,
@@ -430,16 +430,16 @@ impl Scan {
         }
     }
 
-    fn beyond(&mut self, why: &'static str) {
+    fn rule_out_torn_write(&mut self, why: &'static str) {
         if let Some(damage) = &mut self.damage {
             damage.beyond_one_batch.get_or_insert(why);
         }
     }
 }
 
-const WHOLE_BUT_DAMAGED: &str = "a batch that was written whole is damaged";
+const COMPLETE_BUT_CORRUPT: &str = "a completely written batch is corrupt";
 
 fn is_zero(block: &[u8]) -> bool {
-    // Most are zero, and without a way out half-way many bytes are looked at at once.
+    // Most blocks are zero, and a loop without an early exit vectorizes.
     block.iter().fold(0, |all, byte| all | byte) == 0
 }

@@ -1,4 +1,4 @@
-//! The folder of snapshots.
+//! Names, lists and deletes snapshot files.
 
 use std::ffi::OsStr;
 use std::io;
@@ -7,25 +7,23 @@ use std::path::{Path, PathBuf};
 use crate::fs;
 use crate::types::LogIndex;
 
-/// The folder of snapshots inside the data folder.
+/// The name of the snapshot directory inside the data directory.
 pub const SNAPSHOT_DIR: &str = "snapshots";
 
-/// Where the snapshot up to `index` lies.
 pub(crate) fn path_of(dir: &Path, index: LogIndex) -> PathBuf {
     dir.join(format!("{:016x}.snap", index.0))
 }
 
-/// Where it is written before it is whole.
-pub(super) fn unfinished_path_of(dir: &Path, index: LogIndex) -> PathBuf {
+pub(super) fn temp_path_of(dir: &Path, index: LogIndex) -> PathBuf {
     dir.join(format!("{:016x}.new", index.0))
 }
 
-/// Where a snapshot from another node is put together.
+/// The file in which a snapshot from the leader is assembled.
 pub(crate) fn received_path(dir: &Path) -> PathBuf {
     dir.join("received")
 }
 
-/// The indexes of the snapshots in a folder, ascending; none when there is no folder.
+/// The indexes of the snapshots in `dir`, ascending. Empty if `dir` does not exist.
 pub(crate) fn list(dir: &Path) -> io::Result<Vec<LogIndex>> {
     let mut found = Vec::new();
     let paths = match fs::list(dir) {
@@ -47,8 +45,8 @@ pub(crate) fn list(dir: &Path) -> io::Result<Vec<LogIndex>> {
     Ok(found)
 }
 
-/// Removes the snapshots before `index`. What is not finished stays: another writer may be at it, as a node takes a
-/// snapshot of its own while it is sent one.
+/// Deletes the snapshots before `index`. Leaves temporary files alone, because a node can write its
+/// own snapshot while installing a received one.
 pub(crate) fn remove_older(dir: &Path, index: LogIndex) -> io::Result<()> {
     for older in list(dir)?.into_iter().filter(|older| *older < index) {
         fs::remove_if_present(&path_of(dir, older))?;
@@ -56,7 +54,7 @@ pub(crate) fn remove_older(dir: &Path, index: LogIndex) -> io::Result<()> {
     fs::sync_dir(dir)
 }
 
-/// Removes every snapshot, synced.
+/// Durably deletes every snapshot.
 pub(crate) fn remove_all(dir: &Path) -> io::Result<()> {
     let all = list(dir)?;
     for index in &all {
@@ -68,8 +66,8 @@ pub(crate) fn remove_all(dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes snapshots that were never finished: for a start, when nobody writes one.
-pub(crate) fn sweep_unfinished(dir: &Path) -> io::Result<()> {
+/// Deletes incomplete snapshots. Safe only at startup, when no writer is active.
+pub(crate) fn remove_temp_files(dir: &Path) -> io::Result<()> {
     for path in fs::list(dir)? {
         if path.extension() == Some(OsStr::new("new")) {
             fs::remove_if_present(&path)?;

@@ -1,4 +1,4 @@
-//! The bytes of a snapshot file, encoded and decoded piece by piece. Pure.
+//! Streaming encoder and decoder for snapshot files. No I/O.
 
 use bytemuck::{Pod, Zeroable};
 
@@ -7,26 +7,25 @@ use crate::limits::{BLOCK_BYTES, CONFIG_BYTES, MAX_SNAPSHOT_CHUNK_BYTES};
 use crate::raft::{Config, ConfigEntry};
 use crate::types::{ClusterId, LogIndex, Position, Term};
 
-/// First bytes of the trailer that ends one.
+/// The magic number of the snapshot trailer.
 pub const TRAILER_MAGIC: [u8; 8] = *b"TCKEND\xff\0";
-/// Bytes of a chunk's header; its body follows, padded to 8 bytes.
+/// Size of a chunk header. The body follows, padded to 8 bytes.
 pub const CHUNK_HEADER_BYTES: usize = size_of::<ChunkHeader>();
-/// Bytes of the trailer.
+/// Size of the trailer.
 pub const SNAPSHOT_TRAILER_BYTES: usize = size_of::<SnapshotTrailer>();
-/// Chunks start on multiples of this.
 const CHUNK_ALIGN: usize = 8;
 
-/// The header of a snapshot file, in its first block; the block's rest is zero.
+/// The header in a snapshot's first block, zero-padded.
 #[derive(Debug, Clone, Copy, Pod, Zeroable)]
 #[repr(C)]
 pub struct SnapshotHeader {
-    /// That of [`SNAPSHOT`].
+    /// The magic number.
     pub magic: [u8; 8],
-    /// One of those of [`SNAPSHOT`].
+    /// The format version.
     pub version: u32,
     /// See [`seal_block`].
     pub crc: u32,
-    /// The log's cluster.
+    /// The cluster id.
     pub cluster_id: [u8; 16],
     /// See [`SnapshotMeta::index`].
     pub index: u64,
@@ -34,13 +33,13 @@ pub struct SnapshotHeader {
     pub term: u64,
     /// See [`SnapshotMeta::position`].
     pub position: u64,
-    /// Where in the log the configuration is that is in force at `index`.
+    /// The log index of the configuration in effect at `index`.
     pub config_index: u64,
-    /// Bytes of that configuration.
+    /// Size of the encoded configuration.
     pub config_bytes: u32,
     /// Zero.
     pub reserved: u32,
-    /// The configuration ([`Config::encode`]); what is behind it is zero.
+    /// The configuration ([`Config::encode`]), zero-padded.
     pub config: [u8; CONFIG_BYTES as usize],
 }
 
@@ -48,13 +47,14 @@ pub struct SnapshotHeader {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 #[repr(C)]
 pub struct ChunkHeader {
-    /// CRC32C of the padded chunk behind this field, seeded with cluster, index and its number.
+    /// CRC32C of the rest of the padded chunk, seeded with cluster id, snapshot index and chunk
+    /// number.
     pub crc: u32,
-    /// Bytes of the body, without padding.
+    /// Body size without padding.
     pub body_bytes: u32,
     /// A [`ChunkKind`] as a number.
     pub kind: u32,
-    /// How many of the state machine's items the body holds.
+    /// The number of state machine items in the body.
     pub items: u32,
 }
 
@@ -64,19 +64,19 @@ pub struct ChunkHeader {
 pub struct SnapshotTrailer {
     /// [`TRAILER_MAGIC`].
     pub magic: [u8; 8],
-    /// CRC32C of the trailer but this field, seeded with cluster and index.
+    /// CRC32C of the trailer excluding this field, seeded with cluster id and snapshot index.
     pub crc: u32,
     /// CRC32C of the chunks' checksums, in their order.
     pub chunks_crc: u32,
-    /// How many chunks.
+    /// The number of chunks.
     pub chunks: u64,
-    /// How many items in them.
+    /// The total number of items.
     pub items: u64,
-    /// Bytes of the whole file.
+    /// The file size.
     pub file_bytes: u64,
 }
 
-/// What a chunk holds.
+/// The type of a chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[repr(u32)]
 pub enum ChunkKind {
@@ -84,41 +84,41 @@ pub enum ChunkKind {
     State = 1,
 }
 
-/// What a snapshot stands for.
+/// The log position that the snapshot covers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SnapshotMeta {
-    /// The last index whose entry is in it.
+    /// The last included index.
     pub index: LogIndex,
     /// The term of that entry.
     pub term: Term,
-    /// Everything before this position of the log was synced when the snapshot was begun.
+    /// The log's synced position when the snapshot was started; zero for a received snapshot.
     pub position: Position,
 }
 
-/// What is wrong with a snapshot file, and where.
+/// An error decoding a snapshot.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Fault {
-    /// Its first block cannot be used.
+    /// The header block is invalid.
     Header(BlockFault),
-    /// It is damaged.
+    /// The content is corrupt.
     Damaged {
-        /// Where, in bytes.
+        /// The byte offset in the file.
         offset: u64,
-        /// What is wrong there.
+        /// A description of the corruption.
         why: &'static str,
     },
 }
 
-/// A chunk, read.
+/// A decoded chunk.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Chunk<'a> {
-    /// How many of the state machine's items it holds.
+    /// The number of state machine items in the body.
     pub items: u32,
     /// The state machine's bytes.
     pub body: &'a [u8],
 }
 
-/// Makes the bytes of a snapshot file.
+/// Encodes a snapshot file chunk by chunk.
 #[derive(Debug)]
 pub struct Encoder {
     seed: u32,
@@ -129,11 +129,11 @@ pub struct Encoder {
 }
 
 impl Encoder {
-    /// Begins a file; appends its header block to `out`. `config` is the configuration that is in
-    /// force at the snapshot's index, and where in the log that is.
+    /// Appends the header block to `out`. `config` is the configuration in effect at the snapshot
+    /// index.
     ///
     /// # Panics
-    /// When `config` is behind the snapshot, or has no members: the caller is wrong.
+    /// If `config` is newer than the snapshot or has no members.
     #[must_use]
     pub fn begin(
         cluster_id: ClusterId,
@@ -143,7 +143,7 @@ impl Encoder {
     ) -> Self {
         assert!(
             config.index <= meta.index && config.config != Config::unknown(),
-            "a snapshot up to {} with the configuration at {}",
+            "snapshot at {} has an invalid configuration at {}",
             meta.index,
             config.index
         );
@@ -177,11 +177,11 @@ impl Encoder {
     /// Appends a chunk to `out`.
     ///
     /// # Panics
-    /// When the body is longer than [`MAX_SNAPSHOT_CHUNK_BYTES`]: the caller is wrong.
+    /// If the body exceeds [`MAX_SNAPSHOT_CHUNK_BYTES`].
     pub fn chunk(&mut self, items: u32, body: &[u8], out: &mut Vec<u8>) {
         assert!(
             body.len() <= MAX_SNAPSHOT_CHUNK_BYTES,
-            "a chunk of {} bytes",
+            "chunk of {} bytes exceeds the limit",
             body.len()
         );
         let start = out.len();
@@ -202,7 +202,7 @@ impl Encoder {
         self.bytes += (out.len() - start) as u64;
     }
 
-    /// Appends the trailer to `out`; gives the bytes of the whole file.
+    /// Appends the trailer to `out` and returns the file size.
     pub fn end(self, out: &mut Vec<u8>) -> u64 {
         let file_bytes = self.bytes + SNAPSHOT_TRAILER_BYTES as u64;
         let mut trailer = SnapshotTrailer {
@@ -219,7 +219,7 @@ impl Encoder {
     }
 }
 
-/// Reads a snapshot file piece by piece, each of the size that it asks for.
+/// Decodes a snapshot file incrementally: call [`Decoder::wants`], then [`Decoder::feed`].
 #[derive(Debug)]
 pub struct Decoder {
     meta: SnapshotMeta,
@@ -229,7 +229,7 @@ pub struct Decoder {
     chunks_crc: u32,
     chunks: u64,
     items: u64,
-    /// Where the next piece begins.
+    /// The file offset of the current chunk or trailer.
     at: u64,
     state: State,
 }
@@ -242,20 +242,20 @@ enum State {
 }
 
 impl Decoder {
-    /// Reads the header, from the file's first block and its size.
+    /// Decodes the header, given the file's first block and total size.
     ///
     /// # Errors
-    /// The [`Fault`]; a file of another cluster is one.
+    /// If the header is invalid or belongs to another cluster.
     pub fn begin(block: &[u8], file_bytes: u64, cluster_id: ClusterId) -> Result<Self, Fault> {
         if block.len() < BLOCK_BYTES || file_bytes < smallest_file_bytes() {
-            return Err(damaged(file_bytes, "the file ends before a snapshot can"));
+            return Err(damaged(file_bytes, "the snapshot file is too short"));
         }
         let header: SnapshotHeader = open_block(block, &SNAPSHOT).map_err(Fault::Header)?;
         if header.cluster_id != cluster_id.0 {
             return Err(damaged(16, "the snapshot belongs to another cluster"));
         }
         if header.index >= crate::limits::MAX_INDEX {
-            return Err(damaged(32, "the snapshot's index is beyond every bound"));
+            return Err(damaged(32, "the snapshot index is out of range"));
         }
         let meta = SnapshotMeta {
             index: LogIndex(header.index),
@@ -275,25 +275,25 @@ impl Decoder {
         })
     }
 
-    /// What the snapshot stands for.
+    /// The log position that the snapshot covers.
     #[must_use]
     pub fn meta(&self) -> SnapshotMeta {
         self.meta
     }
 
-    /// The configuration that is in force at the snapshot's index, and where in the log that is.
+    /// The configuration in effect at the snapshot index.
     #[must_use]
     pub fn config(&self) -> ConfigEntry {
         self.config
     }
 
-    /// How many items were read so far; of a whole snapshot at its end.
+    /// The number of items decoded so far.
     #[must_use]
     pub fn items(&self) -> u64 {
         self.items
     }
 
-    /// How many bytes [`Decoder::feed`] takes next; `None` once the whole file was read.
+    /// The number of bytes to pass to [`Decoder::feed`] next; `None` at the end of the file.
     #[must_use]
     pub fn wants(&self) -> Option<usize> {
         match self.state {
@@ -304,32 +304,36 @@ impl Decoder {
         }
     }
 
-    /// Takes the next piece; gives a chunk when the piece completes one.
+    /// Decodes the next piece of the file and returns a chunk if one is complete.
     ///
     /// # Errors
-    /// The [`Fault`], after which nothing that was read may be used.
+    /// If the file is corrupt. Discard all earlier chunks too.
     ///
     /// # Panics
-    /// When the piece is not as long as [`Decoder::wants`] says: the caller is wrong.
+    /// If the length of `piece` differs from [`Decoder::wants`].
     pub fn feed<'a>(&mut self, piece: &'a [u8]) -> Result<Option<Chunk<'a>>, Fault> {
-        assert_eq!(Some(piece.len()), self.wants(), "a piece of the wrong size");
+        assert_eq!(
+            Some(piece.len()),
+            self.wants(),
+            "wrong input size for the snapshot decoder"
+        );
         match self.state {
             State::Between if self.at == self.trailer_at() => self.trailer(piece).map(|()| None),
             State::Between => self.chunk_header(piece).map(|()| None),
             State::Body(header) => self.body(&header, piece).map(Some),
-            State::Ended => unreachable!("nothing is wanted at the end"),
+            State::Ended => unreachable!("input after the end of the snapshot"),
         }
     }
 
     fn chunk_header(&mut self, piece: &[u8]) -> Result<(), Fault> {
         let Some(header) = read::<ChunkHeader>(piece) else {
-            unreachable!("the piece has the header's size");
+            unreachable!("`feed` checked the input size");
         };
         let size = padded_chunk_bytes(header.body_bytes as usize) as u64;
         if header.body_bytes as usize > MAX_SNAPSHOT_CHUNK_BYTES
             || self.at + size > self.trailer_at()
         {
-            return Err(damaged(self.at, "a chunk's length is impossible"));
+            return Err(damaged(self.at, "invalid chunk length"));
         }
         self.state = State::Body(header);
         Ok(())
@@ -339,13 +343,10 @@ impl Decoder {
         let crc = chunk_seed(self.seed, self.chunks);
         let crc = crc32c::crc32c_append(crc, &bytemuck::bytes_of(header)[4..]);
         if crc32c::crc32c_append(crc, piece) != header.crc {
-            return Err(damaged(self.at, "a chunk's checksum is wrong"));
+            return Err(damaged(self.at, "chunk checksum mismatch"));
         }
         if header.kind != ChunkKind::State as u32 {
-            return Err(damaged(
-                self.at,
-                "a chunk is of a kind this version does not know",
-            ));
+            return Err(damaged(self.at, "unknown chunk kind"));
         }
         self.chunks_crc = crc32c::crc32c_append(self.chunks_crc, &header.crc.to_le_bytes());
         self.chunks += 1;
@@ -360,16 +361,16 @@ impl Decoder {
 
     fn trailer(&mut self, piece: &[u8]) -> Result<(), Fault> {
         let Some(trailer) = read::<SnapshotTrailer>(piece) else {
-            unreachable!("the piece has the trailer's size");
+            unreachable!("`feed` checked the input size");
         };
         if trailer.magic != TRAILER_MAGIC || trailer_crc(self.seed, &trailer) != trailer.crc {
-            return Err(damaged(self.at, "the file does not end in a whole trailer"));
+            return Err(damaged(self.at, "missing or corrupt trailer"));
         }
         let counts = (trailer.chunks, trailer.items, trailer.file_bytes);
         if counts != (self.chunks, self.items, self.file_bytes)
             || trailer.chunks_crc != self.chunks_crc
         {
-            return Err(damaged(self.at, "the trailer speaks of other chunks"));
+            return Err(damaged(self.at, "the trailer does not match the chunks"));
         }
         self.at = self.file_bytes;
         self.state = State::Ended;
@@ -383,22 +384,21 @@ impl Decoder {
 
 fn read_config(header: &SnapshotHeader) -> Result<ConfigEntry, &'static str> {
     if header.config_index > header.index {
-        return Err("the snapshot's configuration is behind its last index");
+        return Err("the snapshot's configuration index is past its last index");
     }
     let size = header.config_bytes as usize;
     let Some((members, rest)) = header.config.split_at_checked(size) else {
-        return Err("the length of the snapshot's configuration is impossible");
+        return Err("invalid snapshot configuration length");
     };
     if header.reserved != 0 || rest.iter().any(|byte| *byte != 0) {
-        return Err("what is behind the snapshot's configuration is not zero");
+        return Err("nonzero padding after the snapshot's configuration");
     }
-    let config = Config::decode_members(members)
-        .map_err(|_| "the snapshot's configuration is not one of members")?;
+    let config = Config::decode_members(members).map_err(|_| "invalid snapshot configuration")?;
     let index = LogIndex(header.config_index);
     Ok(ConfigEntry { index, config })
 }
 
-/// The bytes that a chunk takes with a body of that many.
+/// A chunk's size on disk, including header and padding.
 #[must_use]
 pub const fn padded_chunk_bytes(body_bytes: usize) -> usize {
     CHUNK_HEADER_BYTES + padded_body_bytes(body_bytes)

@@ -1,4 +1,4 @@
-//! Taking over a snapshot that came from another node.
+//! Installs a snapshot received from the leader.
 
 use std::io;
 use std::path::PathBuf;
@@ -10,8 +10,7 @@ use crate::error::OpenError;
 use crate::raft::{ConfigEntry, EntryId};
 use crate::types::{ClusterId, Position};
 
-/// What a received snapshot is installed with, on a thread that may block. [`crate::Log::install_spec`]
-/// makes one.
+/// Parameters for installing a received snapshot, from [`crate::Log::install_spec`].
 #[derive(Debug, Clone)]
 pub struct InstallSpec {
     pub(crate) dir: PathBuf,
@@ -20,21 +19,21 @@ pub struct InstallSpec {
 }
 
 impl InstallSpec {
-    /// Where the bytes that come are to be put together.
+    /// The file in which to assemble the received chunks.
     #[must_use]
     pub fn received_path(&self) -> PathBuf {
         self.received.clone()
     }
 
-    /// Judges all that was received, and makes it the newest snapshot, synced. `None` when it is not a
-    /// whole snapshot of this cluster up to `last`, with that configuration.
+    /// Validates the received file and durably installs it as the newest snapshot. Returns `None`
+    /// if it is corrupt or does not match this cluster, `last` and `config`. Blocks.
     ///
-    /// It is written anew: the original says how far the *sender's* log was synced, which a start would
-    /// take for this node's.
+    /// The file is rewritten because its header holds the sender's synced log position, which
+    /// recovery would mistake for this node's.
     ///
     /// # Errors
-    /// Whatever the system reports. Where there is no room, on the disk or among the files that may be open, the
-    /// newest snapshot is the one before or this one: the node may go on as it was, and be sent it again.
+    /// Any I/O error. Running out of disk space or file descriptors is recoverable: a valid
+    /// snapshot remains, and the transfer can be retried.
     pub fn install(
         &self,
         last: &EntryId,
@@ -60,14 +59,14 @@ impl InstallSpec {
             config: *config,
         })?;
         let mut body = Vec::new();
-        let again = |error: OpenError| match error {
-            // So that who called sees that there was no room for one more open file.
+        let to_io_error = |error: OpenError| match error {
+            // Preserve the error so that the caller can detect file descriptor exhaustion.
             OpenError::Io { source, .. } => source,
             error => io::Error::other(error.to_string()),
         };
-        while let Some(items) = received.next_chunk(&mut body).map_err(again)? {
+        while let Some(items) = received.next_chunk(&mut body).map_err(to_io_error)? {
             if let Err(error) = writer.chunk(items, &body) {
-                // The first error is the one to report; a leftover is swept at the next start.
+                // Best effort: report the original error. Startup removes leftover files.
                 let _ = writer.abandon();
                 return Err(error);
             }
@@ -76,6 +75,6 @@ impl InstallSpec {
         crate::fs::remove_if_present(&self.received)?;
         SnapshotReader::open(&self.dir, self.cluster_id, last.index)
             .map(Some)
-            .map_err(again)
+            .map_err(to_io_error)
     }
 }

@@ -1,9 +1,8 @@
-//! Snapshots: what the state machine was at one index, so that the log before it can go.
+//! Snapshot files, which allow log compaction.
 //!
-//! The content is the state machine's: opaque chunks, each with how many items it holds; and the
-//! cluster's configuration, with its place in the log. A file is
-//! written aside, synced, and only then takes its name; a newer one is in place before an older
-//! one is removed, and before any segment that it covers is used again.
+//! A snapshot holds opaque state machine chunks and the cluster configuration. It is written to a
+//! temporary file, synced and renamed. Only then are older snapshots deleted and covered segments
+//! recycled.
 
 mod files;
 mod format;
@@ -23,4 +22,4 @@ pub use reserve::Reserve;
 pub use writer::{SnapshotSpec, SnapshotWriter, SnapshotWritten};
 
 pub use files::SNAPSHOT_DIR;
-pub(crate) use files::{list, path_of, received_path, remove_all, sweep_unfinished};
+pub(crate) use files::{list, path_of, received_path, remove_all, remove_temp_files};

@@ -1,4 +1,4 @@
-//! Reading a snapshot file: the whole of it is judged before anything of it is used.
+//! Reads a snapshot file, validating all of it before returning any data.
 
 use std::fs::File;
 use std::io::{self, BufReader};
@@ -15,7 +15,7 @@ use crate::types::{ClusterId, LogIndex};
 /// Bytes read from the file at a time.
 const READ_BYTES: usize = 256 << 10;
 
-/// A whole snapshot, open for reading.
+/// A validated snapshot, open for reading.
 #[derive(Debug)]
 pub struct SnapshotReader {
     path: PathBuf,
@@ -28,11 +28,10 @@ pub struct SnapshotReader {
 }
 
 impl SnapshotReader {
-    /// Opens the snapshot up to `index` and reads all of it once.
+    /// Opens and validates the snapshot at `index`.
     ///
     /// # Errors
-    /// [`OpenError::Corrupt`] with the place of the first damage; other faults of the file or the
-    /// system as everywhere.
+    /// [`OpenError::Corrupt`] with the offset of the first corruption, or another [`OpenError`].
     pub(crate) fn open(
         dir: &Path,
         cluster_id: ClusterId,
@@ -41,10 +40,7 @@ impl SnapshotReader {
         Self::open_file(&path_of(dir, index), cluster_id, index)
     }
 
-    /// The same of a file that may have any name.
-    ///
-    /// # Errors
-    /// As [`SnapshotReader::open`].
+    /// Like [`SnapshotReader::open`], for an arbitrary path.
     pub(crate) fn open_file(
         path: &Path,
         cluster_id: ClusterId,
@@ -53,11 +49,11 @@ impl SnapshotReader {
         let path = path.to_path_buf();
         let file = fs::open(&path).map_err(|e| OpenError::io(&path, "open the snapshot", e))?;
         let file_bytes =
-            fs::size(&file).map_err(|e| OpenError::io(&path, "look at the snapshot", e))?;
+            fs::size(&file).map_err(|e| OpenError::io(&path, "stat the snapshot", e))?;
         let mut file = BufReader::with_capacity(READ_BYTES, file);
         let decoder = begin(&path, &mut file, file_bytes, cluster_id)?;
         if decoder.meta().index != index {
-            let why = "the index is not the one in the file's name";
+            let why = "the snapshot index does not match the file name";
             return Err(OpenError::corrupt(&path, 32, why));
         }
         let mut reader = Self {
@@ -75,43 +71,42 @@ impl SnapshotReader {
         Ok(reader)
     }
 
-    /// What it stands for.
+    /// The log position that the snapshot covers.
     #[must_use]
     pub fn meta(&self) -> SnapshotMeta {
         self.decoder.meta()
     }
 
-    /// The configuration that is in force at its index, and where in the log that is.
+    /// The configuration in effect at the snapshot index.
     #[must_use]
     pub fn config(&self) -> ConfigEntry {
         self.decoder.config()
     }
 
-    /// The file.
+    /// The file's path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// How many items the state machine put into it.
+    /// The number of state machine items.
     #[must_use]
     pub fn items(&self) -> u64 {
         self.items
     }
 
-    /// Reads the next chunk's body into `body`, whose room is reused; gives its number of items,
-    /// or `None` at the end. Blocks.
+    /// Reads the next chunk into `body` and returns its item count, or `None` at the end. Blocks.
     ///
     /// # Errors
-    /// As for opening it: only if the file has changed since.
+    /// If a read fails or the file changed since it was opened.
     pub fn next_chunk(&mut self, body: &mut Vec<u8>) -> Result<Option<u32>, OpenError> {
         body.clear();
         while let Some(size) = self.decoder.wants() {
             self.buffer.resize(size, 0);
             fs::read_exact(&mut self.file, &mut self.buffer)
                 .map_err(|e| OpenError::io(&self.path, "read the snapshot", e))?;
-            let fed = self.decoder.feed(&self.buffer);
-            if let Some(chunk) = fed.map_err(|fault| refused(&self.path, fault))? {
+            let decoded = self.decoder.feed(&self.buffer);
+            if let Some(chunk) = decoded.map_err(|fault| to_open_error(&self.path, fault))? {
                 body.extend_from_slice(chunk.body);
                 return Ok(Some(chunk.items));
             }
@@ -137,10 +132,10 @@ fn begin(
     let mut block = vec![0; BLOCK_BYTES.min(usize::try_from(file_bytes).unwrap_or(BLOCK_BYTES))];
     fs::read_exact(file, &mut block)
         .map_err(|e: io::Error| OpenError::io(path, "read the snapshot", e))?;
-    Decoder::begin(&block, file_bytes, cluster_id).map_err(|fault| refused(path, fault))
+    Decoder::begin(&block, file_bytes, cluster_id).map_err(|fault| to_open_error(path, fault))
 }
 
-fn refused(path: &Path, fault: Fault) -> OpenError {
+fn to_open_error(path: &Path, fault: Fault) -> OpenError {
     match fault {
         Fault::Header(fault) => OpenError::block(path, fault),
         Fault::Damaged { offset, why } => OpenError::corrupt(path, offset, why),

@@ -1,4 +1,4 @@
-//! Room on the disk that is kept for the snapshot which makes room when the disk is full.
+//! The disk reserve: space set aside so that a snapshot can be written on a full disk.
 
 use std::fs::File;
 use std::io;
@@ -9,17 +9,15 @@ use rustix::fs::FallocateFlags;
 
 use crate::fs;
 
-/// Zeros written at a time where the file system cannot allocate.
+/// Write size for zero-filling when `fallocate` is unsupported.
 const FILL_BYTES: usize = 1 << 20;
 
-/// The reserve's name in the folder of snapshots.
 const RESERVE_FILE: &str = "reserve";
 
-/// A file of allocated, unused blocks, as large as a segment.
+/// A preallocated file, one segment in size, from [`crate::Log::reserve`].
 ///
-/// When the disk is full, the segments that a snapshot covers can be used again; but a snapshot
-/// takes room itself before it gives any. Removing this file gives it. [`crate::Log::reserve`]
-/// makes one. Blocks: for a thread that may.
+/// A snapshot frees log segments but needs disk space first. Deleting this file provides it. All
+/// methods block.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Reserve {
     path: PathBuf,
@@ -34,11 +32,11 @@ impl Reserve {
         }
     }
 
-    /// Allocates the file unless it is there. It need not survive a power cut, so it is not synced.
+    /// Allocates the file if needed. It is not synced, since it need not survive a power loss.
     ///
     /// # Errors
-    /// Whatever the system reports, and then nothing is kept; a full disk is
-    /// [`io::ErrorKind::StorageFull`], and harmless.
+    /// Any I/O error. The partial file is deleted, so [`io::ErrorKind::StorageFull`] is
+    /// recoverable.
     pub fn hold(&self) -> io::Result<()> {
         if self.is_held() {
             return Ok(());
@@ -46,21 +44,21 @@ impl Reserve {
         let file = fs::create(&self.path)?;
         let result = allocate(&file, self.bytes);
         if result.is_err() {
-            // The first error is the one to report; a leftover counts as not held.
+            // Best effort: report the original error. `is_held` ignores a partial file.
             let _ = self.release();
         }
         result
     }
 
-    /// Gives the room back.
+    /// Frees the reserved space.
     ///
     /// # Errors
-    /// Whatever the system reports.
+    /// Any I/O error.
     pub fn release(&self) -> io::Result<()> {
         fs::remove_if_present(&self.path)
     }
 
-    /// Whether all of it is allocated.
+    /// Whether the reserve is fully allocated.
     #[must_use]
     pub fn is_held(&self) -> bool {
         self.path.metadata().is_ok_and(|found| {
@@ -93,36 +91,36 @@ mod tests {
     use super::*;
 
     #[test]
-    fn it_is_held_once_all_of_it_is_allocated_and_until_it_is_released() {
-        let dir = tempfile::tempdir().expect("a folder");
+    fn held_only_while_fully_allocated() {
+        let dir = tempfile::tempdir().unwrap();
         let reserve = Reserve::new(dir.path(), 64 << 10);
         assert!(!reserve.is_held());
-        reserve.hold().expect("room");
-        reserve.hold().expect("held already");
+        reserve.hold().unwrap();
+        reserve.hold().unwrap();
         assert!(reserve.is_held());
         let file = File::options()
             .write(true)
             .open(dir.path().join(RESERVE_FILE))
-            .expect("it is there");
-        file.set_len(4 << 10).expect("shortened");
-        assert!(!reserve.is_held(), "a part of it is not enough");
-        reserve.hold().expect("room");
+            .unwrap();
+        file.set_len(4 << 10).unwrap();
+        assert!(!reserve.is_held(), "a truncated file is not a full reserve");
+        reserve.hold().unwrap();
         assert!(reserve.is_held());
-        // As long as it should be, and nothing behind it.
-        file.set_len(0).expect("emptied");
-        file.set_len(64 << 10).expect("a hole");
-        assert!(!reserve.is_held(), "a hole keeps no room");
-        reserve.release().expect("removed");
-        reserve.release().expect("gone already");
+        // A sparse file of the right length.
+        file.set_len(0).unwrap();
+        file.set_len(64 << 10).unwrap();
+        assert!(!reserve.is_held(), "a sparse file reserves no space");
+        reserve.release().unwrap();
+        reserve.release().unwrap();
         assert!(!reserve.is_held());
     }
 
     #[test]
-    fn without_fallocate_it_is_written() {
-        let dir = tempfile::tempdir().expect("a folder");
+    fn zero_fills_without_fallocate() {
+        let dir = tempfile::tempdir().unwrap();
         let reserve = Reserve::new(dir.path(), (1 << 20) + 4_096);
-        let file = fs::create(&reserve.path).expect("created");
-        write_zeros(&file, reserve.bytes).expect("room");
+        let file = fs::create(&reserve.path).unwrap();
+        write_zeros(&file, reserve.bytes).unwrap();
         assert!(reserve.is_held());
     }
 }

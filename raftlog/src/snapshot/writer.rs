@@ -1,30 +1,30 @@
-//! Writing a snapshot. Blocks: for a thread that may.
+//! Writes a snapshot file using blocking I/O.
 
 use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 
-use super::files::{path_of, remove_older, unfinished_path_of};
+use super::files::{path_of, remove_older, temp_path_of};
 use super::format::{Encoder, SnapshotMeta};
 use crate::fs;
 use crate::limits::SNAPSHOT_SYNC_BYTES;
 use crate::raft::ConfigEntry;
 use crate::types::ClusterId;
 
-/// Which snapshot is to be written. [`crate::Log::snapshot_spec`] makes one.
+/// Parameters for writing a snapshot, from [`crate::Log::snapshot_spec`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SnapshotSpec {
-    /// The folder of snapshots.
+    /// The snapshot directory.
     pub dir: PathBuf,
-    /// The log's cluster.
+    /// The cluster id.
     pub cluster_id: ClusterId,
-    /// What it stands for.
+    /// The log position that the snapshot covers.
     pub meta: SnapshotMeta,
-    /// The configuration that is in force at its index, and where in the log that is.
+    /// The configuration in effect at the snapshot index.
     pub config: ConfigEntry,
 }
 
-/// A snapshot being written, under a name that no start reads.
+/// Writes a snapshot to a temporary file, which recovery ignores.
 #[derive(Debug)]
 pub struct SnapshotWriter {
     dir: PathBuf,
@@ -36,23 +36,22 @@ pub struct SnapshotWriter {
     synced: u64,
 }
 
-/// A snapshot that is written, synced and has its name.
+/// A complete, durable snapshot.
 #[derive(Debug)]
 pub struct SnapshotWritten {
     /// The file's size.
     pub bytes: u64,
-    /// The file, open for reading: by its name it may be gone again, as a newer snapshot removes it.
+    /// An open handle, which stays readable after a newer snapshot deletes the file.
     pub file: File,
 }
 
 impl SnapshotWriter {
-    /// Begins the file.
+    /// Creates the temporary file and writes the header.
     ///
     /// # Errors
-    /// Whatever the system reports, and then nothing is left of it; a full disk is
-    /// [`io::ErrorKind::StorageFull`], and harmless.
+    /// Any I/O error. The file is deleted, so [`io::ErrorKind::StorageFull`] is recoverable.
     pub fn create(spec: &SnapshotSpec) -> io::Result<Self> {
-        let file = fs::create(&unfinished_path_of(&spec.dir, spec.meta.index))?;
+        let file = fs::create(&temp_path_of(&spec.dir, spec.meta.index))?;
         let mut buffer = Vec::new();
         let encoder = Encoder::begin(spec.cluster_id, &spec.meta, &spec.config, &mut buffer);
         let mut writer = Self {
@@ -65,30 +64,30 @@ impl SnapshotWriter {
             synced: 0,
         };
         if let Err(error) = writer.flush() {
-            // The first error is the one to report; a leftover is swept at the next start.
+            // Best effort: report the original error. Startup removes leftover files.
             let _ = writer.abandon();
             return Err(error);
         }
         Ok(writer)
     }
 
-    /// What it stands for.
+    /// The log position that the snapshot covers.
     #[must_use]
     pub fn meta(&self) -> SnapshotMeta {
         self.meta
     }
 
-    /// Adds a chunk of `items` items.
+    /// Appends a chunk of `items` items.
     ///
     /// # Errors
-    /// As [`SnapshotWriter::create`]; then [`SnapshotWriter::abandon`] it.
+    /// Any I/O error. Call [`SnapshotWriter::abandon`] afterward.
     ///
     /// # Panics
-    /// When the body is longer than [`crate::limits::MAX_SNAPSHOT_CHUNK_BYTES`].
+    /// If the body exceeds [`crate::limits::MAX_SNAPSHOT_CHUNK_BYTES`].
     pub fn chunk(&mut self, items: u32, body: &[u8]) -> io::Result<()> {
         self.encoder.chunk(items, body, &mut self.buffer);
         self.flush()?;
-        // Bit by bit, so that the log's own syncs never wait behind all of it.
+        // Sync incrementally; one large flush would stall the log's own syncs.
         if self.written - self.synced >= SNAPSHOT_SYNC_BYTES {
             fs::sync(&self.file)?;
             self.synced = self.written;
@@ -96,23 +95,23 @@ impl SnapshotWriter {
         Ok(())
     }
 
-    /// Ends the file, syncs it, gives it its name, syncs that, and removes older snapshots.
+    /// Writes the trailer, durably renames the file and deletes older snapshots.
     ///
     /// # Errors
-    /// Whatever the system reports. Where there is no room, on the disk or among the files that may be open, the
-    /// newest snapshot is the one before or this one; both are whole.
+    /// Any I/O error. After running out of disk space or file descriptors, either the previous
+    /// snapshot or this one is in place and valid.
     pub fn finish(mut self) -> io::Result<SnapshotWritten> {
         let index = self.meta.index;
         let dir = &self.dir;
         let bytes = self.encoder.end(&mut self.buffer);
-        let whole = fs::write_at(&self.file, &self.buffer, self.written)
+        let result = fs::write_at(&self.file, &self.buffer, self.written)
             .and_then(|()| fs::sync(&self.file));
-        if let Err(error) = whole {
-            // The first error is the one to report; a leftover is swept at the next start.
-            let _ = fs::remove_if_present(&unfinished_path_of(dir, index));
+        if let Err(error) = result {
+            // Best effort: report the original error. Startup removes leftover files.
+            let _ = fs::remove_if_present(&temp_path_of(dir, index));
             return Err(error);
         }
-        fs::rename(&unfinished_path_of(dir, index), &path_of(dir, index))?;
+        fs::rename(&temp_path_of(dir, index), &path_of(dir, index))?;
         fs::sync_dir(dir)?;
         remove_older(dir, index)?;
         Ok(SnapshotWritten {
@@ -121,12 +120,12 @@ impl SnapshotWriter {
         })
     }
 
-    /// Removes what was written.
+    /// Deletes the temporary file.
     ///
     /// # Errors
-    /// Whatever the system reports; a leftover is swept at the next start.
+    /// Any I/O error. Startup removes leftover files.
     pub fn abandon(self) -> io::Result<()> {
-        fs::remove_if_present(&unfinished_path_of(&self.dir, self.meta.index))
+        fs::remove_if_present(&temp_path_of(&self.dir, self.meta.index))
     }
 
     fn flush(&mut self) -> io::Result<()> {

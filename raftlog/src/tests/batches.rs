@@ -1,4 +1,4 @@
-//! Batches round-trip, and nothing else passes for one.
+//! Batch encoding, limits and validation.
 
 use proptest::prelude::*;
 
@@ -33,7 +33,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn what_goes_in_comes_out(
+    fn round_trips(
         entries in prop::collection::vec((entry(), 0..3_u64), 0..60),
         gap in prop::option::of(1..1_000_000_u64),
     ) {
@@ -43,7 +43,7 @@ proptest! {
         let (mut term, mut expected) = (0, Vec::new());
         for ((kind, payload), step) in &entries {
             term += step;
-            let index = batch.push(*kind, Term(term), payload).expect("room");
+            let index = batch.push(*kind, Term(term), payload).unwrap();
             let kind = match kind {
                 EntryKind::Noop => RecordKind::Noop,
                 EntryKind::Command => RecordKind::Command,
@@ -54,22 +54,22 @@ proptest! {
         let configs = entries.iter().filter(|((kind, _), _)| *kind == EntryKind::Config).count();
         let first = BASE.next().plus(gap.unwrap_or(0));
         prop_assert!(expected.iter().zip(0..).all(|(e, n)| e.2 == first.plus(n)));
-        let as_they_lie = batch.record_bytes().to_vec();
+        let on_disk = batch.record_bytes().to_vec();
         let summary = log.write(batch, false);
         let bytes = log.bytes_of(&summary);
-        let batch = valid(&bytes, summary.position).expect("valid");
+        let batch = valid(&bytes, summary.position).unwrap();
         prop_assert_eq!(batch.summarize(Term(0)), Ok(summary));
         prop_assert_eq!((summary.configs as usize, batch.configs().count()), (configs, configs));
-        let mut again = Vec::new();
-        batch.records().for_each(|(_, record)| record.encode(&mut again));
-        prop_assert_eq!(again, as_they_lie, "as they are sent to other nodes");
+        let mut round_tripped = Vec::new();
+        batch.records().for_each(|(_, record)| record.encode(&mut round_tripped));
+        prop_assert_eq!(round_tripped, on_disk, "records must re-encode to their on-disk bytes");
         let mut records = batch.records();
         if let Some(control) = control {
-            let (_, record) = records.next().expect("the control record");
+            let (_, record) = records.next().unwrap();
             prop_assert_eq!((record.kind, record.index), (RecordKind::Gap, control.next_index()));
         }
         for (kind, term, index, payload) in expected {
-            let (offset, record) = records.next().expect("as many records");
+            let (offset, record) = records.next().unwrap();
             prop_assert_eq!(offset % 8, 0);
             prop_assert_eq!((record.kind, record.term, record.index), (kind, term, index));
             prop_assert_eq!(record.payload, &payload[..]);
@@ -78,22 +78,22 @@ proptest! {
     }
 
     #[test]
-    fn random_bytes_are_no_batch_and_no_crash(
+    fn rejects_random_bytes(
         mut bytes in prop::collection::vec(any::<u8>(), BLOCK_BYTES),
         keep_header in 0..=BATCH_HEADER_BYTES,
     ) {
         let mut log = MemLog::new();
         let summary = log.append(&[b"abc"]);
-        let whole = log.bytes_of(&summary);
-        bytes[..keep_header].copy_from_slice(&whole[..keep_header]);
+        let intact = log.bytes_of(&summary);
+        bytes[..keep_header].copy_from_slice(&intact[..keep_header]);
         prop_assert!(valid(&bytes, summary.position).is_none());
     }
 
     #[test]
-    fn a_batch_with_a_right_checksum_and_wrong_content_is_told_apart(
+    fn validates_content_under_valid_checksum(
         noise in prop::collection::vec((48..330_usize, any::<u8>()), 1..6),
     ) {
-        // The writer never makes such a batch; reading one must neither panic nor pass it off.
+        // A mutated batch must either be rejected or parse consistently, and never panic.
         let mut log = MemLog::new();
         let summary = log.append_configs(&[config(1), config(2)]);
         let mut bytes = log.bytes_of(&summary);
@@ -104,18 +104,18 @@ proptest! {
         }
         let crc = batch_crc(crc_seed(CLUSTER, SegmentId(1)), &bytes);
         bytes[8..12].copy_from_slice(&crc.to_le_bytes());
-        let batch = valid(&bytes, summary.position).expect("its checksum is right");
-        if let Ok(again) = batch.summarize(Term(0)) {
-            prop_assert_eq!(again.entries, summary.entries);
+        let batch = valid(&bytes, summary.position).unwrap();
+        if let Ok(round_tripped) = batch.summarize(Term(0)) {
+            prop_assert_eq!(round_tripped.entries, summary.entries);
             prop_assert_eq!(batch.records().count(), 3);
-            prop_assert_eq!(batch.configs().count() as u32, again.configs);
-            prop_assert_eq!(again.first_index, summary.first_index);
+            prop_assert_eq!(batch.configs().count() as u32, round_tripped.configs);
+            prop_assert_eq!(round_tripped.first_index, summary.first_index);
         }
     }
 }
 
 #[test]
-fn each_bit_of_a_batch_is_checked() {
+fn detects_every_bit_flip() {
     let mut log = MemLog::new();
     let summary = log.append(&[b"abc", &[9; 5000]]);
     let mut bytes = log.bytes_of(&summary);
@@ -128,7 +128,7 @@ fn each_bit_of_a_batch_is_checked() {
 }
 
 #[test]
-fn a_batch_counts_only_in_its_place_its_use_and_its_cluster() {
+fn batch_is_bound_to_position_and_cluster() {
     let mut log = MemLog::new();
     let summary = log.append(&[b"abc"]);
     let bytes = log.bytes_of(&summary);
@@ -145,13 +145,13 @@ fn a_batch_counts_only_in_its_place_its_use_and_its_cluster() {
 }
 
 #[test]
-fn the_longest_payload_fits_and_a_longer_one_is_the_callers_fault() {
+fn enforces_payload_limit() {
     let mut log = MemLog::new();
     let longest = vec![1; MAX_PAYLOAD_BYTES];
     let summary = log.append(&[&longest]);
     assert_eq!(
         valid(&log.bytes_of(&summary), summary.position)
-            .expect("valid")
+            .unwrap()
             .records()
             .count(),
         1
@@ -163,54 +163,56 @@ fn the_longest_payload_fits_and_a_longer_one_is_the_callers_fault() {
 }
 
 #[test]
-fn a_batch_fills_up_to_its_bytes_and_not_beyond() {
+fn enforces_byte_limit() {
     let log = MemLog::new();
-    let room = MIN_SEGMENT_BYTES as usize - BLOCK_BYTES;
+    let capacity = MIN_SEGMENT_BYTES as usize - BLOCK_BYTES;
     let mut batch = log.planner.begin(Vec::new(), None);
-    // The batch's header, the trailer, and one record of which the payload takes the rest.
-    let mut left = room - BATCH_HEADER_BYTES - 8;
-    while left > padded_record_bytes(8000) + padded_record_bytes(0) {
-        batch
-            .push(EntryKind::Command, Term(1), &[1; 8000])
-            .expect("room");
-        left -= padded_record_bytes(8000);
+    // Subtract the header and trailer, then fill the batch exactly.
+    let mut remaining = capacity - BATCH_HEADER_BYTES - 8;
+    while remaining > padded_record_bytes(8000) + padded_record_bytes(0) {
+        batch.push(EntryKind::Command, Term(1), &[1; 8000]).unwrap();
+        remaining -= padded_record_bytes(8000);
     }
-    let rest = left - padded_record_bytes(0);
+    let rest = remaining - padded_record_bytes(0);
     let next = batch.next_index();
     assert_eq!(
         batch.push(EntryKind::Command, Term(1), &vec![1; rest + 1]),
         Err(Full)
     );
-    assert_eq!(batch.next_index(), next, "a refused record changes nothing");
+    assert_eq!(
+        batch.next_index(),
+        next,
+        "a rejected push must not change the batch"
+    );
     assert_eq!(
         batch.push(EntryKind::Command, Term(1), &vec![1; rest]),
         Ok(next)
     );
-    assert_eq!(batch.padded_bytes(), room);
+    assert_eq!(batch.padded_bytes(), capacity);
     assert_eq!(batch.push(EntryKind::Noop, Term(1), &[]), Err(Full));
 }
 
 #[test]
-fn a_batch_fills_up_to_its_records_and_not_beyond() {
+fn enforces_record_limit() {
     let mut batch = crate::BatchBuilder::new(Vec::new(), LogIndex(1), Term(0), None, usize::MAX);
     for _ in 0..MAX_RECORDS_PER_BATCH {
-        batch.push(EntryKind::Noop, Term(1), &[]).expect("room");
+        batch.push(EntryKind::Noop, Term(1), &[]).unwrap();
     }
     assert_eq!(batch.push(EntryKind::Noop, Term(1), &[]), Err(Full));
     assert_eq!(batch.entries(), MAX_RECORDS_PER_BATCH);
 }
 
 #[test]
-fn a_configuration_without_members_or_of_other_bytes_is_not_written() {
-    let nobody = [0, 0, 255, 0];
-    for payload in [&nobody[..], b"", b"anything else"] {
+fn push_panics_on_invalid_config() {
+    let empty = [0, 0, 255, 0];
+    for payload in [&empty[..], b"", b"anything else"] {
         let mut batch = MemLog::new().planner.begin(Vec::new(), None);
         let push = std::panic::AssertUnwindSafe(|| batch.push(EntryKind::Config, Term(1), payload));
         assert!(std::panic::catch_unwind(push).is_err(), "{payload:?}");
     }
 }
 
-/// A batch of three commands behind a gap, with bytes changed and the checksum made right again.
+/// A batch with a gap and three commands, modified and then given a valid checksum.
 fn forged(change: impl FnOnce(&mut [u8])) -> (Vec<u8>, Position) {
     let mut log = MemLog::new();
     let gap = Control::Gap {
@@ -221,7 +223,7 @@ fn forged(change: impl FnOnce(&mut [u8])) -> (Vec<u8>, Position) {
     for _ in 0..3 {
         batch
             .push(EntryKind::Command, Term(5), b"8 bytes.")
-            .expect("room");
+            .unwrap();
     }
     let summary = log.write(batch, false);
     let mut bytes = log.bytes_of(&summary);
@@ -232,35 +234,30 @@ fn forged(change: impl FnOnce(&mut [u8])) -> (Vec<u8>, Position) {
 }
 
 #[test]
-fn each_rule_about_a_batchs_content_is_enforced() {
+fn rejects_invalid_content() {
     // Offsets in the batch: the gap's record at 64, the commands' at 88, 120 and 152.
     type Forgery = (&'static str, fn(&mut [u8]));
     let forgeries: [Forgery; 13] = [
-        ("a lower term", |b| b[120 + 8] = 4),
-        ("a term below the batch before", |b| b[64 + 8] = 1),
-        ("an index twice", |b| b[120 + 16] -= 1),
-        ("a gap to elsewhere", |b| b[64 + 16] += 1),
+        ("decreasing term", |b| b[120 + 8] = 4),
+        ("gap with the wrong term", |b| b[64 + 8] = 1),
+        ("duplicate index", |b| b[120 + 16] -= 1),
+        ("gap with the wrong index", |b| b[64 + 16] += 1),
         ("an unknown kind", |b| b[120 + 4] = 4),
-        ("a configuration that is none", |b| b[120 + 4] = 3),
+        ("invalid configuration", |b| b[120 + 4] = 3),
         ("a control record among entries", |b| b[120 + 4] = 18),
-        ("a payload beyond the records", |b| b[152] = 200),
-        ("a record too many", |b| b[44] += 1),
-        ("an entry too few", |b| b[48] -= 1),
+        ("payload past the end of the body", |b| b[152] = 200),
+        ("record count too high", |b| b[44] += 1),
+        ("entry count too low", |b| b[48] -= 1),
         ("an unknown flag", |b| b[52] = 4),
-        ("a mark with records", |b| b[52] = 1),
-        ("an index beyond every bound", |b| b[32 + 6] = 0xff),
+        ("sync mark with records", |b| b[52] = 1),
+        ("index out of range", |b| b[32 + 6] = 0xff),
     ];
-    let (whole, position) = forged(|_| {});
-    assert!(
-        valid(&whole, position)
-            .expect("valid")
-            .summarize(Term(0))
-            .is_ok()
-    );
-    for (what, change) in forgeries {
+    let (intact, position) = forged(|_| {});
+    assert!(valid(&intact, position).unwrap().summarize(Term(0)).is_ok());
+    for (case, change) in forgeries {
         let (bytes, position) = forged(change);
-        let batch = valid(&bytes, position).expect(what);
-        // The term that the log had before is 0; the second forgery claims a 1.
+        let batch = valid(&bytes, position).expect(case);
+        // The log's last term is 0, so only the index can reject the gap's forged term 1.
         let summary = batch.summarize(Term(0));
         let mut index = crate::BatchIndex::default();
         let reset = Control::Reset {
@@ -269,40 +266,40 @@ fn each_rule_about_a_batchs_content_is_enforced() {
         };
         let first = MemLog::new().batches[0];
         assert_eq!(first.control, Some(reset));
-        index.apply(&first).expect("it begins the log");
+        index.apply(&first).unwrap();
         assert!(
             summary.and_then(|summary| index.apply(&summary)).is_err(),
-            "{what} passed"
+            "not rejected: {case}"
         );
     }
 }
 
 #[test]
-fn a_batch_says_when_it_was_written_if_somebody_noted_it() {
+fn timestamp_is_optional() {
     let (bytes, position) = forged(|_| {});
-    let batch = valid(&bytes, position).expect("valid");
+    let batch = valid(&bytes, position).unwrap();
     assert_eq!(batch.written_unix_ms(), None);
     let mut log = MemLog::new();
     let mut batch = log.planner.begin(Vec::new(), None);
     batch.set_time(1_800_000_000_123);
-    let planned = log.planner.plan(batch, None, false).expect("room");
-    let written = valid(&planned.bytes, planned.summary.position).expect("valid");
+    let planned = log.planner.plan(batch, None, false).unwrap();
+    let written = valid(&planned.bytes, planned.summary.position).unwrap();
     assert_eq!(written.written_unix_ms(), Some(1_800_000_000_123));
 }
 
 #[test]
-fn a_batch_cannot_vouch_for_what_is_behind_it() {
+fn rejects_synced_position_past_batch() {
     let (bytes, position) = forged(|b| b[24..32].copy_from_slice(&u64::MAX.to_le_bytes()));
     assert!(valid(&bytes, position).is_none());
     let (bytes, position) = forged(|b| {
-        let own: [u8; 8] = b[16..24].try_into().expect("8 bytes");
+        let own: [u8; 8] = b[16..24].try_into().unwrap();
         b[24..32].copy_from_slice(&own);
     });
     assert!(valid(&bytes, position).is_some());
 }
 
 #[test]
-fn a_batch_has_room_for_exactly_what_can_be_pushed() {
+fn capacity_check_matches_push() {
     let log = MemLog::new();
     let mut batch = log.planner.begin(Vec::new(), None);
     let (first, payload) = (batch.first_index(), [7; 12_001]);
@@ -313,7 +310,7 @@ fn a_batch_has_room_for_exactly_what_can_be_pushed() {
     }
     assert_eq!(batch.push(EntryKind::Command, Term(5), &payload), Err(Full));
     let (entries, bytes) = (batch.entries() as usize, batch.byte_len() - record);
-    // A record's header, and its payload to a multiple of 8.
+    // Each record has a 24-byte header and a payload padded to 8 bytes.
     assert_eq!(bytes, entries * (24 + 12_008));
     assert_eq!(batch.first_index().plus(entries as u64), batch.next_index());
     assert_eq!(batch.first_index(), first);

@@ -1,5 +1,5 @@
-//! Every step that a start takes on the disk fails once: the start tells which file it was, and the
-//! next one, be it after a power cut, ends as if nothing had been.
+//! Fails each file operation of startup in turn. The error must name the file, and the next start
+//! must succeed, with or without a power loss in between.
 
 use std::fs;
 use std::path::Path;
@@ -31,26 +31,24 @@ fn options(boot_id: BootId) -> OpenOptions {
 }
 
 fn open(dir: &Path, boot_id: BootId) -> Opened {
-    DataDir::open_single(dir, &options(boot_id)).expect("it opens")
+    DataDir::open_single(dir, &options(boot_id)).unwrap()
 }
 
 fn append_unsynced(opened: &mut Opened, payload: &[u8]) -> Position {
     let log = &mut opened.log;
-    blocking::ensure_spare(log).expect("room on the disk");
+    blocking::ensure_spare(log).unwrap();
     let begin = log.written_end();
     let mut batch = log.begin(Vec::new());
-    batch
-        .push(EntryKind::Command, Term(1), payload)
-        .expect("room in the batch");
-    let write = log.finish(batch).expect("there is a spare");
-    blocking::write_only(log, &write).expect("it is written");
+    batch.push(EntryKind::Command, Term(1), payload).unwrap();
+    let write = log.finish(batch).unwrap();
+    blocking::write_only(log, &write).unwrap();
     begin
 }
 
 fn append(opened: &mut Opened, payload: &[u8]) {
     append_unsynced(opened, payload);
     for segment in opened.log.segments() {
-        segment.file().sync_data().expect("synced");
+        segment.file().sync_data().unwrap();
     }
     opened.log.synced(opened.log.written_end());
 }
@@ -62,26 +60,26 @@ fn snapshot(opened: &mut Opened) {
     };
     let last = opened.log.next_index().previous();
     let spec = opened.log.snapshot_spec(last, config);
-    let mut writer = SnapshotWriter::create(&spec).expect("created");
-    writer.chunk(1, b"everything").expect("written");
-    writer.finish().expect("written");
+    let mut writer = SnapshotWriter::create(&spec).unwrap();
+    writer.chunk(1, b"everything").unwrap();
+    writer.finish().unwrap();
     opened.log.recycle(&spec.meta);
 }
 
 pub(super) fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("a folder");
-    for entry in fs::read_dir(from).expect("a folder") {
-        let entry = entry.expect("readable");
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap() {
+        let entry = entry.unwrap();
         let target = to.join(entry.file_name());
         if entry.path().is_dir() {
             copy(&entry.path(), &target);
         } else {
-            fs::copy(entry.path(), target).expect("copied");
+            fs::copy(entry.path(), target).unwrap();
         }
     }
 }
 
-/// What a start ends with: the entries' payloads, and whether there is a snapshot.
+/// The recovered payloads, and whether there is a snapshot.
 fn content(opened: &Opened) -> (Vec<Vec<u8>>, bool) {
     let log = &opened.log;
     let entries = log.batches().flat_map(|location| {
@@ -91,21 +89,21 @@ fn content(opened: &Opened) -> (Vec<Vec<u8>>, bool) {
     (entries.collect(), opened.snapshot.is_some())
 }
 
-/// Starts on copies of `template`, each cut short one step later; gives how many steps there were.
-fn cut_short_at_every_step(template: &Path, options: &OpenOptions) -> usize {
-    let place = tempfile::tempdir().expect("a folder");
-    let dir = place.path().join("whole");
+/// Opens copies of `template`, failing one operation later each time. Returns the operation count.
+fn fail_each_step(template: &Path, options: &OpenOptions) -> usize {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().join("whole");
     copy(template, &dir);
-    let whole = DataDir::open_single(&dir, options).expect("it opens");
-    let (expected, next_index) = (content(&whole), whole.log.next_index());
-    drop(whole);
+    let baseline = DataDir::open_single(&dir, options).unwrap();
+    let (expected, next_index) = (content(&baseline), baseline.log.next_index());
+    drop(baseline);
     for step in 0.. {
         for power_fails in [false, true] {
-            let dir = place.path().join(format!("{step}-{power_fails}"));
+            let dir = temp.path().join(format!("{step}-{power_fails}"));
             copy(template, &dir);
             faults::arm(step);
             let result = DataDir::open_single(&dir, options);
-            let undurable = faults::disarm();
+            let unsynced = faults::disarm();
             let error = match result {
                 Ok(opened) => {
                     assert_eq!(content(&opened), expected);
@@ -116,42 +114,42 @@ fn cut_short_at_every_step(template: &Path, options: &OpenOptions) -> usize {
             let OpenError::Io { path, .. } = &error else {
                 panic!("step {step}: {error}");
             };
-            assert!(path.starts_with(place.path()), "step {step}: {error}");
-            assert!(error.to_string().contains("cut short"), "{error}");
+            assert!(path.starts_with(temp.path()), "step {step}: {error}");
+            assert!(error.to_string().contains("injected failure"), "{error}");
             let mut next = options.clone();
             if power_fails {
-                undurable.cut_power(|_, _| false);
+                unsynced.lose_power(|_, _| false);
                 next.boot_id = LAST_BOOT;
             } else {
-                // It has a handle of the lock file.
-                drop(undurable);
+                // The undo log holds the lock file open.
+                drop(unsynced);
             }
-            let again = DataDir::open_single(&dir, &next).expect("it opens now");
-            assert_eq!(content(&again), expected, "step {step}");
-            assert!(again.log.next_index() >= next_index, "step {step}");
+            let retried = DataDir::open_single(&dir, &next).unwrap();
+            assert_eq!(content(&retried), expected, "step {step}");
+            assert!(retried.log.next_index() >= next_index, "step {step}");
         }
     }
-    unreachable!("a start has an end");
+    unreachable!("startup takes a finite number of steps");
 }
 
 #[test]
-fn a_folder_that_is_made() {
-    let template = tempfile::tempdir().expect("a folder");
-    let steps = cut_short_at_every_step(template.path(), &options(BOOT));
-    assert!(steps > 30, "{steps} steps");
-    // A creation was cut short at its end: all of it is swept, and done again.
+fn creating_data_dir() {
+    let template = tempfile::tempdir().unwrap();
+    let steps = fail_each_step(template.path(), &options(BOOT));
+    assert!(steps > 30, "only {steps} steps were tested");
+    // Simulate a creation interrupted at its last step, which is wiped and redone.
     let opened = open(template.path(), BOOT);
     drop(opened);
-    fs::write(template.path().join("creating"), b"").expect("written");
-    fs::write(template.path().join("log/00000002.new"), b"begun").expect("written");
-    fs::write(template.path().join("snapshots/1.new"), b"begun").expect("written");
-    let again = cut_short_at_every_step(template.path(), &options(BOOT));
-    assert!(again > steps, "{again} steps, {steps} before");
+    fs::write(template.path().join("creating"), b"").unwrap();
+    fs::write(template.path().join("log/00000002.new"), b"begun").unwrap();
+    fs::write(template.path().join("snapshots/1.new"), b"begun").unwrap();
+    let retried = fail_each_step(template.path(), &options(BOOT));
+    assert!(retried > steps, "{retried} steps, {steps} before");
 }
 
 #[test]
-fn a_log_with_a_torn_tail_over_two_segments() {
-    let template = tempfile::tempdir().expect("a folder");
+fn trimming_torn_tail_across_segments() {
+    let template = tempfile::tempdir().unwrap();
     let mut opened = open(template.path(), BOOT);
     append(&mut opened, b"first");
     let torn = append_unsynced(&mut opened, &[1; 2 * BLOCK_BYTES]);
@@ -160,73 +158,73 @@ fn a_log_with_a_torn_tail_over_two_segments() {
     }
     drop(opened);
     let file = template.path().join("log/00000001.seg");
-    let mut bytes = fs::read(&file).expect("readable");
+    let mut bytes = fs::read(&file).unwrap();
     let at = torn.offset() as usize + BLOCK_BYTES;
     bytes[at..at + BLOCK_BYTES].fill(0);
-    fs::write(&file, bytes).expect("written");
-    fs::write(template.path().join("log/00000009.new"), b"begun").expect("written");
-    let steps = cut_short_at_every_step(template.path(), &options(NEXT_BOOT));
-    assert!(steps > 30, "{steps} steps");
+    fs::write(&file, bytes).unwrap();
+    fs::write(template.path().join("log/00000009.new"), b"begun").unwrap();
+    let steps = fail_each_step(template.path(), &options(NEXT_BOOT));
+    assert!(steps > 30, "only {steps} steps were tested");
 }
 
 #[test]
-fn a_log_behind_a_snapshot_with_a_spare_of_another_size() {
-    let template = tempfile::tempdir().expect("a folder");
+fn recovering_snapshot_with_resized_segments() {
+    let template = tempfile::tempdir().unwrap();
     let mut opened = open(template.path(), BOOT);
     for _ in 0..12 {
         append(&mut opened, &[1; 3 * BLOCK_BYTES]);
     }
     snapshot(&mut opened);
     append(&mut opened, b"last");
-    blocking::ensure_spare(&mut opened.log).expect("room on the disk");
+    blocking::ensure_spare(&mut opened.log).unwrap();
     drop(opened);
     let larger = OpenOptions {
         segment_bytes: 2 * MIN_SEGMENT_BYTES,
         ..options(BOOT)
     };
-    let steps = cut_short_at_every_step(template.path(), &larger);
-    assert!(steps > 30, "{steps} steps");
+    let steps = fail_each_step(template.path(), &larger);
+    assert!(steps > 30, "only {steps} steps were tested");
 }
 
 #[test]
-fn a_log_that_was_in_memory_only_and_is_lost() {
-    let template = tempfile::tempdir().expect("a folder");
+fn replacing_lost_memory_log() {
+    let template = tempfile::tempdir().unwrap();
     let in_memory = |boot_id| OpenOptions {
         durability: Durability::Memory,
         ..options(boot_id)
     };
     let opened = DataDir::open_single(template.path(), &in_memory(BOOT));
-    let mut opened = opened.expect("it opens");
+    let mut opened = opened.unwrap();
     append(&mut opened, b"lost");
     snapshot(&mut opened);
     drop(opened);
-    let steps = cut_short_at_every_step(template.path(), &in_memory(NEXT_BOOT));
-    assert!(steps > 30, "{steps} steps");
+    let steps = fail_each_step(template.path(), &in_memory(NEXT_BOOT));
+    assert!(steps > 30, "only {steps} steps were tested");
 }
 
 #[test]
-fn a_log_that_is_read_beside_its_node() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn reading_live_log() {
+    let dir = tempfile::tempdir().unwrap();
     let mut opened = open(dir.path(), BOOT);
     append(&mut opened, b"covered");
     snapshot(&mut opened);
     append(&mut opened, b"shown");
-    let show = || -> Result<Vec<Vec<u8>>, OpenError> {
+    let read_all = || -> Result<Vec<Vec<u8>>, OpenError> {
         let reader = LogReader::open(dir.path())?;
         let report = reader.verify(BOOT)?;
         assert_eq!(report.verdict, Verdict::Clean);
-        let mut shown = Vec::new();
+        let mut payloads = Vec::new();
         if let Some(mut snapshot) = reader.snapshot()? {
             let mut body = Vec::new();
             while snapshot.next_chunk(&mut body)?.is_some() {
-                shown.push(body.clone());
+                payloads.push(body.clone());
             }
         }
         reader.for_each(&report, |_, batch| {
             let records = batch.records().map(|(_, record)| record.payload.to_vec());
-            shown.extend(records.filter(|payload| !payload.is_empty()));
+            payloads.extend(records.filter(|payload| !payload.is_empty()));
         })?;
-        Ok(shown)
+        Ok(payloads)
     };
     let expected = vec![
         b"everything".to_vec(),
@@ -235,11 +233,11 @@ fn a_log_that_is_read_beside_its_node() {
     ];
     for step in 0.. {
         faults::arm(step);
-        let result = show();
+        let result = read_all();
         drop(faults::disarm());
         match result {
-            Ok(shown) => {
-                assert_eq!(shown, expected);
+            Ok(payloads) => {
+                assert_eq!(payloads, expected);
                 assert!(step > 20, "{step} steps");
                 return;
             }

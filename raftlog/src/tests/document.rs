@@ -1,4 +1,4 @@
-//! The worked example of `docs/reference/log-format.md` is a batch that this code writes and reads.
+//! Checks the hex dumps in `docs/reference/log-format.md` against the code.
 
 use crate::format::crc_seed;
 use crate::limits::{BLOCK_BYTES, MIN_SEGMENT_BYTES};
@@ -13,10 +13,10 @@ const DOCUMENT: &str = include_str!("../../../docs/reference/log-format.md");
 
 /// The cluster id of the example: 00, 01, ... 0f.
 const CLUSTER: ClusterId = ClusterId([0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 13, 14, 15]);
-/// Behind a first batch in the first block that holds any.
+/// The position of a log's second batch.
 const POSITION: Position = Position::new(SegmentId(1), 0x2000);
 
-/// The bytes of one of the document's hex dumps; lines that it leaves out are zero.
+/// Parses one of the document's hex dumps. Omitted lines are zero.
 fn documented(dump: usize, size: usize) -> Vec<u8> {
     let dump = DOCUMENT
         .split("```hex\n")
@@ -25,13 +25,9 @@ fn documented(dump: usize, size: usize) -> Vec<u8> {
     // The last line may be short.
     let mut block = vec![0; size.next_multiple_of(16)];
     let mut lines = 0;
-    for line in dump
-        .expect("the document has a hex dump")
-        .lines()
-        .filter(|line| *line != "*")
-    {
-        let (offset, rest) = line.split_once("  ").expect("an offset");
-        let at = usize::from_str_radix(offset, 16).expect("in hex");
+    for line in dump.unwrap().lines().filter(|line| *line != "*") {
+        let (offset, rest) = line.split_once("  ").unwrap();
+        let at = usize::from_str_radix(offset, 16).unwrap();
         let digits: String = rest
             .split('|')
             .next()
@@ -39,7 +35,7 @@ fn documented(dump: usize, size: usize) -> Vec<u8> {
             .split_whitespace()
             .collect();
         for (n, byte) in block[at..at + digits.len() / 2].iter_mut().enumerate() {
-            *byte = u8::from_str_radix(&digits[n * 2..n * 2 + 2], 16).expect("in hex");
+            *byte = u8::from_str_radix(&digits[n * 2..n * 2 + 2], 16).unwrap();
         }
         lines += 1;
     }
@@ -48,7 +44,7 @@ fn documented(dump: usize, size: usize) -> Vec<u8> {
     block
 }
 
-/// The same batch, as the writer makes it.
+/// The example batch, encoded by the planner.
 fn written() -> Vec<u8> {
     let mut planner = Planner::new(Start {
         cluster_id: CLUSTER,
@@ -68,25 +64,25 @@ fn written() -> Vec<u8> {
         last_term: Term(2),
     };
     let mut batch = planner.begin(Vec::new(), Some(gap));
-    batch.push(EntryKind::Noop, Term(3), &[]).expect("room");
+    batch.push(EntryKind::Noop, Term(3), &[]).unwrap();
     batch
         .push(EntryKind::Command, Term(3), b"grant seat-14")
-        .expect("room");
-    planner.plan(batch, None, false).expect("room").bytes
+        .unwrap();
+    planner.plan(batch, None, false).unwrap().bytes
 }
 
 #[test]
-fn the_documents_example_is_what_is_written() {
+fn batch_example_matches_encoder() {
     assert_eq!(documented(1, BLOCK_BYTES), written());
 }
 
 #[test]
-fn the_documents_example_reads_as_the_document_says() {
+fn batch_example_parses() {
     let bytes = documented(1, BLOCK_BYTES);
     let Block::Batch(batch) = inspect(&bytes, POSITION, crc_seed(CLUSTER, SegmentId(1))) else {
-        panic!("not a batch");
+        panic!("the example is not a valid batch");
     };
-    let summary = batch.summarize(Term(2)).expect("valid");
+    let summary = batch.summarize(Term(2)).unwrap();
     assert_eq!((summary.entries, batch.synced()), (2, POSITION));
     assert_eq!(batch.header().previous_crc, 0x1122_3344);
     let records: Vec<_> = batch.records().collect();
@@ -119,7 +115,7 @@ fn snapshot() -> Vec<u8> {
     let id = |first| NodeId(std::array::from_fn(|n| first + n as u8));
     let config = ConfigEntry {
         index: LogIndex(1_876_951_040_000_000),
-        config: Config::new(&[id(0x20), id(0x40), id(0x60)], &[]).expect("valid"),
+        config: Config::new(&[id(0x20), id(0x40), id(0x60)], &[]).unwrap(),
     };
     let mut encoder = Encoder::begin(CLUSTER, &meta, &config, &mut bytes);
     encoder.chunk(1, &lock, &mut bytes);
@@ -128,7 +124,7 @@ fn snapshot() -> Vec<u8> {
 }
 
 #[test]
-fn the_documents_snapshot_is_what_is_written() {
+fn snapshot_example_matches_encoder() {
     let bytes = snapshot();
     assert_eq!(documented(2, bytes.len()), bytes);
 }

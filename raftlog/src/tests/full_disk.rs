@@ -1,4 +1,4 @@
-//! Starts that must begin their log anew, or write a small file, where the disk is full, or a start before was cut short.
+//! Startup and log resets on a full disk or after an interrupted start.
 
 use std::io::ErrorKind;
 use std::path::Path;
@@ -17,14 +17,14 @@ use crate::wal::log::Log;
 use crate::wal::segment::Segment;
 use crate::{DataDir, OpenedMember};
 
-/// Less than a segment takes.
-const SOME_ROOM: u64 = 16 << 10;
-const _: () = assert!(SOME_ROOM < crate::limits::MIN_SEGMENT_BYTES as u64);
+/// Less than one segment.
+const FREE_BYTES: u64 = 16 << 10;
+const _: () = assert!(FREE_BYTES < crate::limits::MIN_SEGMENT_BYTES as u64);
 
-/// A node's folder with several segments, and a snapshot that was installed and has not taken the log's place yet: the
-/// log ends before it, or goes on in another leader's term. With the reserve if it `is_held`.
-fn overtaken(data: &Path, ahead: u64, is_held: bool) {
-    DataDir::create_member(data, &new_member(true)).expect("made");
+/// Creates a multi-segment log superseded by an installed snapshot, with the reset not yet written.
+/// Depending on `ahead`, the log ends before the snapshot or conflicts with it.
+fn create_superseded_log(data: &Path, ahead: u64, is_held: bool) {
+    DataDir::create_member(data, &new_member(true)).unwrap();
     let mut opened = open(data);
     append_many(&mut opened, 2, 10);
     while opened.opened.log.segments().count() < 4 {
@@ -34,192 +34,203 @@ fn overtaken(data: &Path, ahead: u64, is_held: bool) {
     receive(&opened, last, entry_of(last));
     let spec = opened.opened.log.install_spec();
     let installed = spec.install(&last, &entry_of(last));
-    assert!(installed.expect("no error").is_some());
+    assert!(installed.unwrap().is_some());
     if is_held {
-        opened.opened.log.reserve().hold().expect("room");
+        opened.opened.log.reserve().hold().unwrap();
     }
 }
 
 #[test]
-fn a_start_that_drops_its_log_finds_the_room_in_it() {
+fn reset_reclaims_space_from_old_log() {
     for error in [ErrorKind::StorageFull, ErrorKind::QuotaExceeded] {
         for (ahead, is_held) in [(1_000, false), (1_000, true), (5, false)] {
-            let place = tempfile::tempdir().expect("a folder");
-            let data = place.path().join("data");
-            overtaken(&data, ahead, is_held);
-            faults::limit_room(Some((SOME_ROOM, error)));
+            let temp = tempfile::tempdir().unwrap();
+            let data = temp.path().join("data");
+            create_superseded_log(&data, ahead, is_held);
+            faults::limit_space(Some((FREE_BYTES, error)));
             let result = DataDir::open_member(&data, &options(BOOT));
-            faults::limit_room(None);
+            faults::limit_space(None);
             let opened = result.unwrap_or_else(|error| panic!("{ahead}, {is_held}: {error}"));
             let log = &opened.opened.log;
             assert_eq!(log.index().base(), last_at(ahead, 3).index);
             assert!(entries(&opened).is_empty());
             assert_eq!(log.segment_files(), 1);
-            assert!(!log.reserve().is_held(), "it was given up first");
+            assert!(
+                !log.reserve().is_held(),
+                "the disk reserve must be released first"
+            );
         }
     }
 }
 
 #[test]
-fn such_a_start_can_be_cut_short_anywhere() {
+fn reset_on_full_disk_is_crash_safe() {
     for ahead in [1_000, 5] {
-        let template = tempfile::tempdir().expect("a folder");
+        let template = tempfile::tempdir().unwrap();
         let data = template.path().join("data");
-        overtaken(&data, ahead, false);
+        create_superseded_log(&data, ahead, false);
         let mut steps = 0;
         for step in 0.. {
-            let place = tempfile::tempdir().expect("a folder");
-            let dir = place.path().join("data");
+            let temp = tempfile::tempdir().unwrap();
+            let dir = temp.path().join("data");
             copy(&data, &dir);
-            faults::limit_room(Some((SOME_ROOM, ErrorKind::StorageFull)));
+            faults::limit_space(Some((FREE_BYTES, ErrorKind::StorageFull)));
             faults::arm(step);
             let result = DataDir::open_member(&dir, &options(BOOT));
-            let undurable = faults::disarm();
-            let is_whole = result.is_ok();
+            let unsynced = faults::disarm();
+            let succeeded = result.is_ok();
             drop(result);
             let next = match step % 2 {
                 0 => {
-                    undurable.cut_power(|_, _| false);
+                    unsynced.lose_power(|_, _| false);
                     NEXT_BOOT
                 }
                 _ => {
-                    // It has a handle of the lock file.
-                    drop(undurable);
+                    // The undo log holds the lock file open.
+                    drop(unsynced);
                     BOOT
                 }
             };
-            let again = DataDir::open_member(&dir, &options(next));
-            faults::limit_room(None);
-            let again = again.unwrap_or_else(|error| panic!("{ahead}, step {step}: {error}"));
-            let base = again.opened.log.index().base();
+            let retry = DataDir::open_member(&dir, &options(next));
+            faults::limit_space(None);
+            let retry = retry.unwrap_or_else(|error| panic!("{ahead}, step {step}: {error}"));
+            let base = retry.opened.log.index().base();
             assert_eq!(base, last_at(ahead, 3).index, "step {step}");
-            if is_whole && step > 20 {
+            if succeeded && step > 20 {
                 steps = step;
                 break;
             }
         }
-        assert!(steps > 50, "{steps} steps");
+        assert!(steps > 50, "only {steps} steps were tested");
     }
 }
 
-/// Appends until nothing fits any more; gives the batch that found no room.
-fn use_up(log: &mut Log) -> BatchBuilder {
-    // The longest first, then what takes the least.
+/// Appends until the log is full, and returns the batch that did not fit.
+fn fill_log(log: &mut Log) -> BatchBuilder {
+    // Fill with large entries, then small ones.
     for bytes in [12_000, 8] {
         loop {
             let mut batch = log.begin(Vec::new());
             let pushed = batch.push(EntryKind::Command, Term(3), &vec![1; bytes]);
-            assert!(pushed.is_ok(), "an empty batch has room");
+            assert!(pushed.is_ok(), "an entry must fit in an empty batch");
             match log.finish(batch) {
-                Ok(write) => drop(blocking::append(log, write).expect("written")),
+                Ok(write) => drop(blocking::append(log, write).unwrap()),
                 Err(need) if bytes == 8 => return need.batch,
                 Err(_) => break,
             }
         }
     }
-    unreachable!("it returns what takes the least")
+    unreachable!("the small-entry pass always returns")
 }
 
 #[test]
-fn a_log_without_any_room_left_gives_way_to_a_snapshot() {
-    // Cut short behind each step: the snapshot is there, segments may be used again, one is made, all is done.
+fn full_log_is_recycled_for_snapshot() {
+    // Crash after each stage: snapshot installed, segments freed, spare created, reset written.
     for done in 0..4 {
-        let place = tempfile::tempdir().expect("a folder");
-        let data = place.path().join("data");
-        overtaken(&data, 1_000, false);
-        let mut opened = again(&data, false);
+        let temp = tempfile::tempdir().unwrap();
+        let data = temp.path().join("data");
+        create_superseded_log(&data, 1_000, false);
+        let mut opened = reopen(&data, false);
         while opened.opened.log.segments().count() < 3 {
             append(&mut opened, 3, &[1; 12_000]);
         }
-        drop(use_up(&mut opened.opened.log));
+        drop(fill_log(&mut opened.opened.log));
         let last = last_at(2_000, 3);
         receive(&opened, last, entry_of(last));
         let log = &mut opened.opened.log;
         let installed = log.install_spec().install(&last, &entry_of(last));
-        assert!(installed.expect("no error").is_some());
-        faults::limit_room(Some((0, ErrorKind::StorageFull)));
+        assert!(installed.unwrap().is_some());
+        faults::limit_space(Some((0, ErrorKind::StorageFull)));
         let reset = Control::Reset {
             index: last.index,
             term: last.term,
         };
         let mut batch = log.begin_with(Vec::new(), reset);
         if done > 0 {
-            batch = log.finish(batch).expect_err("no room").batch;
+            batch = log.finish(batch).unwrap_err().batch;
             log.discard_if_superseded(last.index);
         }
         if done > 1 {
-            let spec = log.wants_spare().expect("there is none");
-            assert!(spec.reuse.is_some(), "a new one would find no room");
-            log.add_spare(Segment::create(&spec).expect("it takes no room"));
+            let spec = log.wants_spare().unwrap();
+            assert!(
+                spec.reuse.is_some(),
+                "the spare must reuse a segment on a full disk"
+            );
+            log.add_spare(Segment::create(&spec).unwrap());
         }
         if done > 2 {
-            let write = log.finish(batch).expect("there is a spare");
-            blocking::append(log, write).expect("written");
+            let write = log.finish(batch).unwrap();
+            blocking::append(log, write).unwrap();
             assert_eq!(log.index().base(), last.index);
         }
         drop(opened);
-        let opened = again(&data, true);
-        assert_eq!(opened.opened.log.index().base(), last.index, "{done} done");
+        let opened = reopen(&data, true);
+        assert_eq!(
+            opened.opened.log.index().base(),
+            last.index,
+            "after stage {done}"
+        );
         assert!(entries(&opened).is_empty());
     }
 }
 
-/// Opens it on a disk that is full, or not.
-fn again(data: &Path, is_full: bool) -> OpenedMember {
-    faults::limit_room(is_full.then_some((0, ErrorKind::StorageFull)));
+/// Reopens the directory, optionally on a full disk.
+fn reopen(data: &Path, is_full: bool) -> OpenedMember {
+    faults::limit_space(is_full.then_some((0, ErrorKind::StorageFull)));
     let opened = DataDir::open_member(data, &options(BOOT));
-    faults::limit_room(None);
+    faults::limit_space(None);
     opened.unwrap_or_else(|error| panic!("{error}"))
 }
 
 #[test]
-fn a_log_that_goes_on_behind_the_snapshots_index_keeps_its_segments() {
-    let place = tempfile::tempdir().expect("a folder");
-    let data = place.path().join("data");
-    DataDir::create_member(&data, &new_member(true)).expect("made");
+fn log_past_snapshot_keeps_its_segments() {
+    let temp = tempfile::tempdir().unwrap();
+    let data = temp.path().join("data");
+    DataDir::create_member(&data, &new_member(true)).unwrap();
     let mut opened = open(&data);
     while opened.opened.log.segments().count() < 4 {
         append(&mut opened, 2, &[1; 12_000]);
     }
     let log = &mut opened.opened.log;
-    // In another term: what is behind it would be taken for what follows the snapshot.
+    // The log conflicts with the snapshot. Without its head, its tail would seem to follow the
+    // snapshot.
     log.discard_if_superseded(last_at(5, 3).index);
     assert_eq!(log.segments().count(), 4);
 }
 
 #[test]
-fn a_first_start_cut_short_anywhere_is_begun_again() {
-    let template = tempfile::tempdir().expect("a folder");
+fn interrupted_first_start_can_be_retried() {
+    let template = tempfile::tempdir().unwrap();
     let data = template.path().join("data");
-    DataDir::create_member(&data, &new_member(true)).expect("made");
+    DataDir::create_member(&data, &new_member(true)).unwrap();
     for step in 0.. {
-        let place = tempfile::tempdir().expect("a folder");
-        let dir = place.path().join("data");
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path().join("data");
         copy(&data, &dir);
         faults::arm(step);
         let result = DataDir::open_member(&dir, &options(BOOT));
         drop(faults::disarm());
-        let again = |_: OpenError| DataDir::open_member(&dir, &options(BOOT)).map(|_| ());
-        let is_whole = result.is_ok();
+        let retry = |_: OpenError| DataDir::open_member(&dir, &options(BOOT)).map(|_| ());
+        let succeeded = result.is_ok();
         result
             .map(|_| ())
-            .or_else(again)
+            .or_else(retry)
             .unwrap_or_else(|error| panic!("step {step}: {error}"));
-        if is_whole && step > 20 {
+        if succeeded && step > 20 {
             return;
         }
     }
 }
 
 #[test]
-fn a_first_start_without_room_is_begun_again_when_there_is_some() {
-    let place = tempfile::tempdir().expect("a folder");
-    let data = place.path().join("data");
-    DataDir::create_member(&data, &new_member(true)).expect("made");
-    faults::limit_room(Some((0, ErrorKind::StorageFull)));
+fn first_start_succeeds_once_space_is_freed() {
+    let temp = tempfile::tempdir().unwrap();
+    let data = temp.path().join("data");
+    DataDir::create_member(&data, &new_member(true)).unwrap();
+    faults::limit_space(Some((0, ErrorKind::StorageFull)));
     let refused = DataDir::open_member(&data, &options(BOOT));
-    faults::limit_room(None);
-    let refused = refused.expect_err("there is no room for its name");
+    faults::limit_space(None);
+    let refused = refused.unwrap_err();
     assert!(refused.to_string().contains("incarnation"), "{refused}");
     open(&data);
 }

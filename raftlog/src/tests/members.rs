@@ -1,4 +1,4 @@
-//! The data folders of a cluster's nodes: made, opened, refused; snapshots that come from other nodes.
+//! Cluster data directories: creation, startup checks and snapshot installation.
 
 use std::fs;
 use std::path::Path;
@@ -26,7 +26,7 @@ const NOW_UNIX_S: u64 = 1_700_000_000;
 
 fn members() -> Config {
     let nodes = [1, 2, 3].map(|node| NodeId([node; 16]));
-    Config::new(&nodes, &[]).expect("three voters")
+    Config::new(&nodes, &[]).unwrap()
 }
 
 fn first_index() -> LogIndex {
@@ -58,38 +58,36 @@ pub(super) fn options(boot_id: BootId) -> OpenOptions {
 }
 
 pub(super) fn open(dir: &Path) -> OpenedMember {
-    DataDir::open_member(dir, &options(BOOT)).expect("it opens")
+    DataDir::open_member(dir, &options(BOOT)).unwrap()
 }
 
 fn refusal(dir: &Path) -> OpenError {
-    DataDir::open_member(dir, &options(BOOT)).expect_err("it is refused")
+    DataDir::open_member(dir, &options(BOOT)).unwrap_err()
 }
 
 pub(super) fn append(opened: &mut OpenedMember, term: u64, payload: &[u8]) -> LogIndex {
     let log = &mut opened.opened.log;
-    blocking::ensure_spare(log).expect("room on the disk");
+    blocking::ensure_spare(log).unwrap();
     let mut batch = log.begin(Vec::new());
-    batch
-        .push(EntryKind::Command, Term(term), payload)
-        .expect("room in the batch");
-    let write = log.finish(batch).expect("there is a spare");
+    batch.push(EntryKind::Command, Term(term), payload).unwrap();
+    let write = log.finish(batch).unwrap();
     let index = write.last_index;
-    blocking::append(log, write).expect("written");
+    blocking::append(log, write).unwrap();
     index
 }
 
-/// Appends so many entries, as one batch.
+/// Appends `count` entries in one batch.
 pub(super) fn append_many(opened: &mut OpenedMember, term: u64, count: u64) {
     let log = &mut opened.opened.log;
-    blocking::ensure_spare(log).expect("room on the disk");
+    blocking::ensure_spare(log).unwrap();
     let mut batch = log.begin(Vec::new());
     for _ in 0..count {
         batch
             .push(EntryKind::Command, Term(term), b"one of many")
-            .expect("room in the batch");
+            .unwrap();
     }
-    let write = log.finish(batch).expect("there is a spare");
-    blocking::append(log, write).expect("written");
+    let write = log.finish(batch).unwrap();
+    blocking::append(log, write).unwrap();
 }
 
 pub(super) fn entries(opened: &OpenedMember) -> Vec<(u64, u64)> {
@@ -101,10 +99,10 @@ pub(super) fn entries(opened: &OpenedMember) -> Vec<(u64, u64)> {
 }
 
 #[test]
-fn the_first_members_find_their_configuration_in_front_of_the_log() {
-    let place = tempfile::tempdir().expect("a folder");
-    let dir = place.path().join("data");
-    DataDir::create_member(&dir, &new_member(true)).expect("made");
+fn founding_member_has_initial_config() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().join("data");
+    DataDir::create_member(&dir, &new_member(true)).unwrap();
     let opened = open(&dir);
     assert_eq!(opened.opened.identity.cluster_id, CLUSTER);
     assert_eq!(opened.opened.identity.mode, Mode::Cluster);
@@ -119,10 +117,10 @@ fn the_first_members_find_their_configuration_in_front_of_the_log() {
 }
 
 #[test]
-fn a_node_that_joins_knows_nobody_and_begins_below_every_snapshot() {
-    let place = tempfile::tempdir().expect("a folder");
-    let dir = place.path().join("data");
-    DataDir::create_member(&dir, &new_member(false)).expect("made");
+fn joining_member_starts_empty() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().join("data");
+    DataDir::create_member(&dir, &new_member(false)).unwrap();
     let opened = open(&dir);
     assert_eq!(opened.opened.log.index().base(), LogIndex(0));
     assert_eq!(opened.configs.len(), 1);
@@ -131,34 +129,34 @@ fn a_node_that_joins_knows_nobody_and_begins_below_every_snapshot() {
 }
 
 #[test]
-fn each_start_is_counted_and_the_incarnation_stays() {
-    let place = tempfile::tempdir().expect("a folder");
-    let dir = place.path().join("data");
-    DataDir::create_member(&dir, &new_member(true)).expect("made");
+fn counts_starts_and_keeps_incarnation() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().join("data");
+    DataDir::create_member(&dir, &new_member(true)).unwrap();
     for start in 1..=3 {
         let mut other = options(BOOT);
         if start > 1 {
             other.new_incarnation = Incarnation([start; 16]);
         }
-        let opened = DataDir::open_member(&dir, &other).expect("it opens");
+        let opened = DataDir::open_member(&dir, &other).unwrap();
         assert_eq!(opened.incarnation, Incarnation([9; 16]));
         assert_eq!(opened.opened.store.state().starts, u64::from(start));
     }
 }
 
 #[test]
-fn what_is_no_members_folder_is_refused() {
-    let place = tempfile::tempdir().expect("a folder");
-    let dir = place.path().join("data");
+fn rejects_non_member_directories() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().join("data");
     assert!(matches!(refusal(&dir), OpenError::NotInitialized { .. }));
-    assert!(!dir.exists(), "nothing is made by a start");
-    fs::create_dir(&dir).expect("made");
+    assert!(!dir.exists(), "startup must not create the directory");
+    fs::create_dir(&dir).unwrap();
     assert!(matches!(refusal(&dir), OpenError::NotInitialized { .. }));
-    assert_eq!(fs::read_dir(&dir).expect("readable").count(), 0);
+    assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
 
-    // A single node's.
-    let single = place.path().join("single");
-    drop(DataDir::open_single(&single, &options(BOOT)).expect("made"));
+    // A single node's directory cannot be opened in cluster mode.
+    let single = temp.path().join("single");
+    drop(DataDir::open_single(&single, &options(BOOT)).unwrap());
     let refused = refusal(&single);
     assert!(
         matches!(
@@ -170,9 +168,9 @@ fn what_is_no_members_folder_is_refused() {
         ),
         "{refused}"
     );
-    // And a member's is no single node's.
-    DataDir::create_member(&dir, &new_member(true)).expect("made in an empty folder");
-    let refused = DataDir::open_single(&dir, &options(BOOT)).expect_err("refused");
+    // A cluster node's directory cannot be opened in single mode.
+    DataDir::create_member(&dir, &new_member(true)).unwrap();
+    let refused = DataDir::open_single(&dir, &options(BOOT)).unwrap_err();
     assert!(
         matches!(
             refused,
@@ -183,21 +181,21 @@ fn what_is_no_members_folder_is_refused() {
         ),
         "{refused}"
     );
-    // Nothing is made over either.
-    for taken in [&single, &dir] {
-        let refused = DataDir::create_member(taken, &new_member(true)).expect_err("refused");
+    // Creation never overwrites an existing directory.
+    for existing in [&single, &dir] {
+        let refused = DataDir::create_member(existing, &new_member(true)).unwrap_err();
         assert!(matches!(refused, OpenError::Foreign { .. }), "{refused}");
     }
-    fs::write(place.path().join("file"), b"mine").expect("written");
-    let refused = DataDir::create_member(place.path(), &new_member(true)).expect_err("refused");
+    fs::write(temp.path().join("file"), b"mine").unwrap();
+    let refused = DataDir::create_member(temp.path(), &new_member(true)).unwrap_err();
     assert!(matches!(refused, OpenError::Foreign { .. }), "{refused}");
 }
 
 #[test]
-fn a_second_process_is_refused() {
-    let place = tempfile::tempdir().expect("a folder");
-    let dir = place.path().join("data");
-    DataDir::create_member(&dir, &new_member(true)).expect("made");
+fn rejects_second_process() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().join("data");
+    DataDir::create_member(&dir, &new_member(true)).unwrap();
     let opened = open(&dir);
     assert!(matches!(refusal(&dir), OpenError::Locked { .. }));
     drop(opened);
@@ -205,16 +203,16 @@ fn a_second_process_is_refused() {
 }
 
 #[test]
-fn a_start_waits_for_what_a_process_before_it_has_the_kernel_write() {
-    let place = tempfile::tempdir().expect("a folder");
-    let dir = place.path().join("data");
-    DataDir::create_member(&dir, &new_member(true)).expect("made");
-    // The folder is free, and a request to the kernel has the segment open.
+fn waits_for_in_flight_writes() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().join("data");
+    DataDir::create_member(&dir, &new_member(true)).unwrap();
+    // Release the directory lock but keep a segment open, as an in-flight write would.
     let opened = open(&dir);
-    let written = opened.opened.log.segments().next().expect("one").clone();
+    let written = opened.opened.log.segments().next().unwrap().clone();
     drop(opened);
     let log_dir = dir.join(crate::datadir::LOG_DIR);
-    let refused = segment::await_writes(&log_dir, Duration::from_millis(20)).expect_err("refused");
+    let refused = segment::await_writes(&log_dir, Duration::from_millis(20)).unwrap_err();
     assert!(
         matches!(refused, OpenError::WriteInFlight { .. }),
         "{refused}"
@@ -230,164 +228,167 @@ fn a_start_waits_for_what_a_process_before_it_has_the_kernel_write() {
         })
     };
     drop(open(&dir));
-    assert!(done.load(Ordering::SeqCst), "it was waited for");
-    kernel.join().expect("no panic");
-    segment::await_writes(&log_dir, Duration::ZERO).expect("nobody has it");
-    segment::await_writes(&place.path().join("none"), Duration::ZERO).expect("no log yet");
+    assert!(
+        done.load(Ordering::SeqCst),
+        "startup did not wait for the write"
+    );
+    kernel.join().unwrap();
+    segment::await_writes(&log_dir, Duration::ZERO).unwrap();
+    segment::await_writes(&temp.path().join("none"), Duration::ZERO).unwrap();
 }
 
 #[test]
-fn a_lost_incarnation_or_memory_is_no_start() {
-    let place = tempfile::tempdir().expect("a folder");
-    let dir = place.path().join("data");
-    DataDir::create_member(&dir, &new_member(true)).expect("made");
+fn rejects_lost_incarnation_or_memory_log() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().join("data");
+    DataDir::create_member(&dir, &new_member(true)).unwrap();
     let mut opened = open(&dir);
     append(&mut opened, 1, b"known to others");
     drop(opened);
     let file = dir.join("incarnation");
-    let kept = fs::read(&file).expect("there");
-    fs::remove_file(&file).expect("removed");
+    let kept = fs::read(&file).unwrap();
+    fs::remove_file(&file).unwrap();
     assert!(matches!(refusal(&dir), OpenError::Corrupt { .. }));
     let mut flipped = kept.clone();
     flipped[20] ^= 1;
-    fs::write(&file, &flipped).expect("written");
+    fs::write(&file, &flipped).unwrap();
     assert!(matches!(refusal(&dir), OpenError::Corrupt { .. }));
-    fs::write(&file, &kept).expect("written");
+    fs::write(&file, &kept).unwrap();
     drop(open(&dir));
 
-    // What was only in memory is gone with the machine's boot.
+    // A reboot loses a log with memory durability.
     let memory = |boot_id| OpenOptions {
         durability: Durability::Memory,
         ..options(boot_id)
     };
-    let mut opened = DataDir::open_member(&dir, &memory(BOOT)).expect("it opens");
+    let mut opened = DataDir::open_member(&dir, &memory(BOOT)).unwrap();
     append(&mut opened, 1, b"in memory");
     drop(opened);
-    let refused = DataDir::open_member(&dir, &memory(NEXT_BOOT)).expect_err("refused");
+    let refused = DataDir::open_member(&dir, &memory(NEXT_BOOT)).unwrap_err();
     assert!(
         matches!(refused, OpenError::MemoryLogLost { .. }),
         "{refused}"
     );
-    // The process alone may die.
-    drop(DataDir::open_member(&dir, &memory(BOOT)).expect("it opens"));
+    // A process crash alone loses no data.
+    drop(DataDir::open_member(&dir, &memory(BOOT)).unwrap());
 }
 
 #[test]
-fn a_retired_folder_is_never_opened_again_and_says_why() {
-    let place = tempfile::tempdir().expect("a folder");
-    let dir = place.path().join("data");
-    DataDir::create_member(&dir, &new_member(true)).expect("made");
+fn rejects_retired_directory() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().join("data");
+    DataDir::create_member(&dir, &new_member(true)).unwrap();
     drop(open(&dir));
-    crate::retire(&dir, 19, "an old backup").expect("written");
-    crate::retire(&dir, 18, "replaced too").expect("the first reason stays");
-    let starts = || {
-        crate::datadir::hardstate::read_only(&dir)
-            .expect("whole")
-            .starts
-    };
+    crate::retire(&dir, 19, "an old backup").unwrap();
+    crate::retire(&dir, 18, "replaced too").unwrap();
+    let starts = || crate::datadir::hardstate::read_only(&dir).unwrap().starts;
     let before = starts();
     for _ in 0..3 {
         let refused = refusal(&dir);
-        let told = matches!(
+        let is_expected = matches!(
             &refused,
             OpenError::Retired { code: Some(19), why, .. } if why == "an old backup"
         );
-        assert!(told, "{refused}");
+        assert!(is_expected, "{refused}");
     }
-    assert_eq!(starts(), before, "no start was counted");
-    // What it says may be damaged, and be anything.
-    for said in [&b""[..], b"\xff\xff", b"300 what", &[b'x'; 10_000]] {
-        fs::write(dir.join("retired"), said).expect("written");
+    assert_eq!(
+        starts(),
+        before,
+        "a rejected start must not increment the counter"
+    );
+    // The marker applies even if its content is corrupt.
+    for content in [&b""[..], b"\xff\xff", b"300 what", &[b'x'; 10_000]] {
+        fs::write(dir.join("retired"), content).unwrap();
         let refused = refusal(&dir);
-        let told = matches!(refused, OpenError::Retired { code: None, .. });
-        assert!(told, "{refused}");
+        let is_expected = matches!(refused, OpenError::Retired { code: None, .. });
+        assert!(is_expected, "{refused}");
     }
 }
 
 #[test]
-fn a_creation_that_was_cut_short_is_refused_and_can_be_done_again() {
-    let place = tempfile::tempdir().expect("a folder");
-    let mut cuts = 0;
+fn interrupted_creation_can_be_retried() {
+    let temp = tempfile::tempdir().unwrap();
+    let mut failures = 0;
     for step in 0.. {
-        let dir = place.path().join(step.to_string());
+        let dir = temp.path().join(step.to_string());
         faults::arm(step);
-        let made = DataDir::create_member(&dir, &new_member(true));
+        let created = DataDir::create_member(&dir, &new_member(true));
         drop(faults::disarm());
-        if made.is_ok() {
+        if created.is_ok() {
             break;
         }
-        cuts += 1;
+        failures += 1;
         match DataDir::open_member(&dir, &options(BOOT)) {
-            // All that was left to do was to remove the marker for good.
+            // Only the final directory sync failed.
             Ok(opened) => assert_eq!(opened.configs[0].config, members()),
             Err(error) => {
                 assert!(
                     matches!(error, OpenError::NotInitialized { .. }),
                     "step {step}: {error}"
                 );
-                DataDir::create_member(&dir, &new_member(true)).expect("made now");
+                DataDir::create_member(&dir, &new_member(true)).unwrap();
                 assert_eq!(open(&dir).configs[0].config, members());
             }
         }
     }
-    assert!(cuts > 15, "{cuts} steps");
+    assert!(failures > 15, "only {failures} steps were tested");
 }
 
 #[test]
-fn a_folder_with_the_mark_of_a_creation_is_nobodys() {
-    let place = tempfile::tempdir().expect("a folder");
-    let dir = place.path().join("data");
-    DataDir::create_member(&dir, &new_member(true)).expect("made");
-    fs::write(dir.join("creating"), b"").expect("written");
+fn rejects_directory_with_creation_marker() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().join("data");
+    DataDir::create_member(&dir, &new_member(true)).unwrap();
+    fs::write(dir.join("creating"), b"").unwrap();
     assert!(matches!(refusal(&dir), OpenError::NotInitialized { .. }));
 }
 
 #[test]
-fn a_torn_tail_is_trimmed_and_no_index_is_skipped() {
-    let place = tempfile::tempdir().expect("a folder");
-    let dir = place.path().join("data");
-    DataDir::create_member(&dir, &new_member(true)).expect("made");
+fn trims_torn_tail_without_index_gap() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().join("data");
+    DataDir::create_member(&dir, &new_member(true)).unwrap();
     let mut opened = open(&dir);
     let kept = append(&mut opened, 1, b"kept");
     let torn = opened.opened.log.written_end();
     append(&mut opened, 1, &[1; 2 * BLOCK_BYTES]);
     drop(opened);
     let file = dir.join("log/00000001.seg");
-    let mut bytes = fs::read(&file).expect("readable");
+    let mut bytes = fs::read(&file).unwrap();
     let at = torn.offset() as usize + BLOCK_BYTES;
     bytes[at..at + BLOCK_BYTES].fill(0);
-    fs::write(&file, bytes).expect("written");
-    let mut opened = DataDir::open_member(&dir, &options(NEXT_BOOT)).expect("it opens");
+    fs::write(&file, bytes).unwrap();
+    let mut opened = DataDir::open_member(&dir, &options(NEXT_BOOT)).unwrap();
     let trimmed = opened.opened.recovery.trimmed;
     assert_eq!(trimmed.map(|trimmed| trimmed.at), Some(torn));
-    // A majority has what was acknowledged, and its indexes.
+    // A cluster needs no gap, because a majority holds every acknowledged entry.
     assert_eq!(opened.opened.recovery.gap, None);
     assert_eq!(append(&mut opened, 2, b"from the leader"), kept.next());
 }
 
-/// A snapshot up to `last` as another node sends it, put where it is received.
+/// Simulates receiving a snapshot that ends at `last`.
 pub(super) fn receive(opened: &OpenedMember, last: EntryId, config: ConfigEntry) {
-    let sender = tempfile::tempdir().expect("a folder");
+    let sender = tempfile::tempdir().unwrap();
     let mut writer = SnapshotWriter::create(&SnapshotSpec {
         dir: sender.path().to_path_buf(),
         cluster_id: CLUSTER,
         meta: crate::snapshot::SnapshotMeta {
             index: last.index,
             term: last.term,
-            // Of the sender's log, far ahead of this one's.
+            // A position in the sender's log, far ahead of this node's.
             position: Position::from_u64(u64::from(u32::MAX) << 32),
         },
         config,
     })
-    .expect("begun");
-    writer.chunk(1, b"some locks").expect("written");
-    writer.finish().expect("written");
-    let reader = SnapshotReader::open(sender.path(), CLUSTER, last.index).expect("there");
+    .unwrap();
+    writer.chunk(1, b"some locks").unwrap();
+    writer.finish().unwrap();
+    let reader = SnapshotReader::open(sender.path(), CLUSTER, last.index).unwrap();
     fs::copy(
         reader.path(),
         opened.opened.log.install_spec().received_path(),
     )
-    .expect("copied");
+    .unwrap();
 }
 
 pub(super) fn last_at(ahead: u64, term: u64) -> EntryId {
@@ -404,36 +405,40 @@ pub(super) fn entry_of(last: EntryId) -> ConfigEntry {
     }
 }
 
-/// Carries out the reset that follows an installation.
+/// Appends the reset record that follows a snapshot install.
 fn reset(opened: &mut OpenedMember, last: EntryId) {
     let log = &mut opened.opened.log;
-    blocking::ensure_spare(log).expect("room");
+    blocking::ensure_spare(log).unwrap();
     let control = Control::Reset {
         index: last.index,
         term: last.term,
     };
     let batch = log.begin_with(Vec::new(), control);
-    let write = log.finish(batch).expect("there is a spare");
-    blocking::append(log, write).expect("written");
+    let write = log.finish(batch).unwrap();
+    blocking::append(log, write).unwrap();
 }
 
 #[test]
-fn an_installed_snapshot_takes_the_logs_place_before_and_behind_its_reset() {
+fn recovers_installed_snapshot_with_or_without_reset() {
     for is_reset in [false, true] {
-        let place = tempfile::tempdir().expect("a folder");
-        let dir = place.path().join("data");
-        DataDir::create_member(&dir, &new_member(false)).expect("made");
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path().join("data");
+        DataDir::create_member(&dir, &new_member(false)).unwrap();
         let mut opened = open(&dir);
         let last = last_at(50, 3);
         receive(&opened, last, entry_of(last));
         let spec = opened.opened.log.install_spec();
-        let reader = spec.install(&last, &entry_of(last)).expect("no error");
-        let reader = reader.expect("it is whole");
-        assert_eq!(reader.meta().position, Position::ZERO, "not the sender's");
+        let reader = spec.install(&last, &entry_of(last)).unwrap();
+        let reader = reader.unwrap();
+        assert_eq!(
+            reader.meta().position,
+            Position::ZERO,
+            "the sender's log position must be cleared"
+        );
         assert!(!spec.received_path().exists());
         if is_reset {
             reset(&mut opened, last);
-            append(&mut opened, 3, b"behind it");
+            append(&mut opened, 3, b"after the snapshot");
         }
         drop(opened);
         for _ in 0..2 {
@@ -441,13 +446,13 @@ fn an_installed_snapshot_takes_the_logs_place_before_and_behind_its_reset() {
             assert_eq!(opened.opened.log.index().base(), last.index);
             assert_eq!(opened.opened.log.index().base_term(), last.term);
             assert_eq!(opened.configs[0], entry_of(last));
-            let snapshot = opened.opened.snapshot.as_ref().expect("there");
+            let snapshot = opened.opened.snapshot.as_ref().unwrap();
             assert_eq!(snapshot.meta().index, last.index);
-            let behind = is_reset.then_some((last.index.next().0, 3));
-            assert_eq!(entries(&opened), Vec::from_iter(behind));
+            let after = is_reset.then_some((last.index.next().0, 3));
+            assert_eq!(entries(&opened), Vec::from_iter(after));
         }
         let mut opened = open(&dir);
-        let next = append(&mut opened, 4, b"goes on");
+        let next = append(&mut opened, 4, b"next");
         assert_eq!(next, last.index.plus(if is_reset { 2 } else { 1 }));
         drop(opened);
         assert_eq!(entries(&open(&dir)).last(), Some(&(next.0, 4)));
@@ -455,13 +460,14 @@ fn an_installed_snapshot_takes_the_logs_place_before_and_behind_its_reset() {
 }
 
 #[test]
-fn a_log_that_disagrees_with_an_installed_snapshot_is_dropped_and_one_that_agrees_is_kept() {
+fn keeps_log_only_if_it_matches_snapshot() {
     let last = last_at(50, 3);
-    // The snapshot ends with the 51st entry, which is another leader's, or the first or a later one of the same.
+    // The snapshot ends at entry 51, term 3. In the log, that entry is from term 2, is the first of
+    // term 3, or is a later one of term 3.
     for (earlier, kept) in [(80, 0), (50, 30), (20, 60)] {
-        let place = tempfile::tempdir().expect("a folder");
-        let dir = place.path().join("data");
-        DataDir::create_member(&dir, &new_member(true)).expect("made");
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path().join("data");
+        DataDir::create_member(&dir, &new_member(true)).unwrap();
         let mut opened = open(&dir);
         append_many(&mut opened, 2, earlier);
         append_many(&mut opened, 3, 80 - earlier);
@@ -469,171 +475,183 @@ fn a_log_that_disagrees_with_an_installed_snapshot_is_dropped_and_one_that_agree
         receive(&opened, last, entry_of(last));
         let installed = opened.opened.log.install_spec();
         let installed = installed.install(&last, &entry_of(last));
-        assert!(installed.expect("no error").is_some());
+        assert!(installed.unwrap().is_some());
         drop(opened);
         for _ in 0..2 {
             let opened = open(&dir);
             let index = opened.opened.log.index();
             assert_eq!((index.base(), index.base_term()), (last.index, last.term));
             let expected = if kept == 0 { last.index.next() } else { end };
-            assert_eq!(index.next_index(), expected, "{earlier} of another term");
+            assert_eq!(
+                index.next_index(),
+                expected,
+                "{earlier} entries from the earlier term"
+            );
             assert!(entries(&opened).iter().all(|(_, term)| *term == 3));
         }
     }
 }
 
 #[test]
-fn a_log_that_was_begun_anew_is_nothing_without_its_snapshot() {
-    let place = tempfile::tempdir().expect("a folder");
-    let dir = place.path().join("data");
-    DataDir::create_member(&dir, &new_member(true)).expect("made");
+fn reset_log_requires_its_snapshot() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().join("data");
+    DataDir::create_member(&dir, &new_member(true)).unwrap();
     let last = last_at(50, 3);
     let opened = open(&dir);
     receive(&opened, last, entry_of(last));
     let installed = opened.opened.log.install_spec();
     let installed = installed.install(&last, &entry_of(last));
-    assert!(installed.expect("no error").is_some());
+    assert!(installed.unwrap().is_some());
     drop(opened);
     let mut opened = open(&dir);
-    append(&mut opened, 3, b"behind it");
+    append(&mut opened, 3, b"after the snapshot");
     let file = opened.opened.log.snapshot_path(last.index);
     drop(opened);
-    let whole = fs::read(&file).expect("there");
-    let mut damaged = whole.clone();
+    let intact = fs::read(&file).unwrap();
+    let mut damaged = intact.clone();
     damaged[BLOCK_BYTES + 20] ^= 1;
-    fs::write(&file, damaged).expect("written");
+    fs::write(&file, damaged).unwrap();
     let refused = refusal(&dir);
     assert!(
         matches!(&refused, OpenError::Corrupt { file: named, .. } if *named == file),
         "{refused}"
     );
-    fs::remove_file(&file).expect("removed");
+    fs::remove_file(&file).unwrap();
     let refused = refusal(&dir);
     assert!(matches!(refused, OpenError::Corrupt { .. }), "{refused}");
-    fs::write(&file, whole).expect("written");
+    fs::write(&file, intact).unwrap();
     assert_eq!(entries(&open(&dir)), [(last.index.next().0, 3)]);
 }
 
 #[test]
-fn every_step_of_a_start_behind_an_installed_snapshot_fails_once() {
-    for overtaken_entries in [0, 80] {
-        every_step_fails_once(overtaken_entries);
+fn recovery_after_install_is_crash_safe() {
+    for stale_entries in [0, 80] {
+        every_step_fails_once(stale_entries);
     }
 }
 
-/// With so many entries in the log that the snapshot's leader did not have.
-fn every_step_fails_once(overtaken_entries: u64) {
+/// `stale_entries` is the number of local entries that conflict with the snapshot.
+fn every_step_fails_once(stale_entries: u64) {
     let last = last_at(50, 3);
-    let template = tempfile::tempdir().expect("a folder");
+    let template = tempfile::tempdir().unwrap();
     let data = template.path().join("data");
-    DataDir::create_member(&data, &new_member(overtaken_entries > 0)).expect("made");
+    DataDir::create_member(&data, &new_member(stale_entries > 0)).unwrap();
     let mut opened = open(&data);
-    if overtaken_entries > 0 {
-        append_many(&mut opened, 2, overtaken_entries);
+    if stale_entries > 0 {
+        append_many(&mut opened, 2, stale_entries);
     }
     receive(&opened, last, entry_of(last));
     let spec = opened.opened.log.install_spec();
     let installed = spec.install(&last, &entry_of(last));
-    assert!(installed.expect("no error").is_some());
+    assert!(installed.unwrap().is_some());
     drop(opened);
-    let (mut failed, mut whole) = (0, 0);
+    let (mut failed, mut succeeded) = (0, 0);
     for step in 0.. {
         for power_fails in [false, true] {
-            let place = tempfile::tempdir().expect("a folder");
-            let dir = place.path().join("data");
+            let temp = tempfile::tempdir().unwrap();
+            let dir = temp.path().join("data");
             copy(&data, &dir);
             faults::arm(step);
             let result = DataDir::open_member(&dir, &options(BOOT));
-            let undurable = faults::disarm();
+            let unsynced = faults::disarm();
             match result {
-                // Whether there is an identity is looked at twice, and the first look may fail.
+                // Startup tolerates a failure of its first check for the identity file.
                 Ok(opened) => {
                     drop(opened);
-                    whole += 1;
+                    succeeded += 1;
                 }
                 Err(error) => {
-                    let told =
+                    let is_expected =
                         matches!(&error, OpenError::Io { path, .. } if path.starts_with(&dir));
-                    assert!(told && error.to_string().contains("cut short"), "{error}");
+                    assert!(
+                        is_expected && error.to_string().contains("injected failure"),
+                        "{error}"
+                    );
                     failed += 1;
                 }
             }
             let next = match power_fails {
                 true => {
-                    undurable.cut_power(|_, _| false);
+                    unsynced.lose_power(|_, _| false);
                     NEXT_BOOT
                 }
                 false => {
-                    drop(undurable);
+                    drop(unsynced);
                     BOOT
                 }
             };
-            let again = DataDir::open_member(&dir, &options(next));
-            let again =
-                again.unwrap_or_else(|error| panic!("step {step}, {power_fails}: {error:?}"));
-            assert_eq!(again.opened.log.index().base(), last.index, "step {step}");
-            assert_eq!(again.opened.log.index().base_term(), last.term);
+            let reopened = DataDir::open_member(&dir, &options(next));
+            let reopened =
+                reopened.unwrap_or_else(|error| panic!("step {step}, {power_fails}: {error:?}"));
             assert_eq!(
-                (again.configs[0], entries(&again)),
+                reopened.opened.log.index().base(),
+                last.index,
+                "step {step}"
+            );
+            assert_eq!(reopened.opened.log.index().base_term(), last.term);
+            assert_eq!(
+                (reopened.configs[0], entries(&reopened)),
                 (entry_of(last), vec![])
             );
         }
-        if whole > 6 {
+        if succeeded > 6 {
             break;
         }
     }
-    assert!(failed > 60, "{failed} failed");
+    assert!(failed > 60, "only {failed} starts failed");
 }
 
 #[test]
-fn an_installation_cut_short_anywhere_is_before_it_or_behind_it() {
+fn install_is_atomic_under_power_loss() {
     let last = last_at(50, 3);
-    let (mut before, mut behind) = (0, 0);
+    let (mut before, mut after) = (0, 0);
     for step in 0.. {
-        let place = tempfile::tempdir().expect("a folder");
-        let dir = place.path().join("data");
-        DataDir::create_member(&dir, &new_member(true)).expect("made");
+        let temp = tempfile::tempdir().unwrap();
+        let dir = temp.path().join("data");
+        DataDir::create_member(&dir, &new_member(true)).unwrap();
         let mut opened = open(&dir);
         let kept = append(&mut opened, 1, b"its own");
         receive(&opened, last, entry_of(last));
         let spec = opened.opened.log.install_spec();
         faults::arm(step);
         let installed = spec.install(&last, &entry_of(last));
-        let undurable = faults::disarm();
+        let unsynced = faults::disarm();
         drop(opened);
         if installed.is_ok() {
             break;
         }
-        undurable.cut_power(|_, _| false);
-        let opened = DataDir::open_member(&dir, &options(NEXT_BOOT)).expect("it opens");
+        unsynced.lose_power(|_, _| false);
+        let opened = DataDir::open_member(&dir, &options(NEXT_BOOT)).unwrap();
         if opened.opened.log.index().base() == last.index {
             assert_eq!(entries(&opened), []);
-            behind += 1;
+            after += 1;
         } else {
             assert_eq!(entries(&opened), [(kept.0, 1)]);
             assert_eq!(opened.configs[0].config, members());
             before += 1;
         }
     }
-    assert!(before > 3, "{before} before, {behind} behind");
+    assert!(
+        before > 3,
+        "{before} runs recovered the old state, {after} the new"
+    );
 }
 
 #[test]
-fn what_is_no_such_snapshot_changes_nothing() {
-    let place = tempfile::tempdir().expect("a folder");
-    let dir = place.path().join("data");
-    DataDir::create_member(&dir, &new_member(true)).expect("made");
+fn install_rejects_invalid_snapshot() {
+    let temp = tempfile::tempdir().unwrap();
+    let dir = temp.path().join("data");
+    DataDir::create_member(&dir, &new_member(true)).unwrap();
     let opened = open(&dir);
     let spec = opened.opened.log.install_spec();
     let last = last_at(50, 3);
     let try_with = |change: &dyn Fn(&mut Vec<u8>), last: EntryId, config: ConfigEntry| {
         receive(&opened, last_at(50, 3), entry_of(last_at(50, 3)));
-        let mut bytes = fs::read(spec.received_path()).expect("there");
+        let mut bytes = fs::read(spec.received_path()).unwrap();
         change(&mut bytes);
-        fs::write(spec.received_path(), bytes).expect("written");
-        spec.install(&last, &config)
-            .expect("no error of the disk")
-            .is_some()
+        fs::write(spec.received_path(), bytes).unwrap();
+        spec.install(&last, &config).unwrap().is_some()
     };
     let config = entry_of(last);
     assert!(!try_with(
@@ -656,13 +674,22 @@ fn what_is_no_such_snapshot_changes_nothing() {
         last,
         config
     ));
-    assert!(!try_with(&|_| {}, last_at(51, 3), config), "another index");
-    assert!(!try_with(&|_| {}, last_at(50, 4), config), "another term");
+    assert!(
+        !try_with(&|_| {}, last_at(51, 3), config),
+        "wrong index was accepted"
+    );
+    assert!(
+        !try_with(&|_| {}, last_at(50, 4), config),
+        "wrong term was accepted"
+    );
     let other = ConfigEntry {
         index: config.index.previous(),
         ..config
     };
-    assert!(!try_with(&|_| {}, last, other), "another configuration");
+    assert!(
+        !try_with(&|_| {}, last, other),
+        "wrong configuration was accepted"
+    );
     drop(opened);
     let opened = open(&dir);
     assert_eq!(opened.opened.log.index().base(), first_index().previous());

@@ -1,4 +1,4 @@
-//! A log whose disk is a vector of bytes per segment.
+//! An in-memory log with one byte vector per segment.
 
 use crate::limits::{MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES};
 use crate::raft::{Config, Replacement, Slot};
@@ -11,7 +11,7 @@ pub(super) const CLUSTER: ClusterId = ClusterId([7; 16]);
 /// The index before the first entry.
 pub(super) const BASE: LogIndex = LogIndex(1000);
 
-/// A segment's bytes and what may lie behind them.
+/// An in-memory segment file.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Disk {
     pub segment_id: SegmentId,
@@ -26,7 +26,7 @@ pub(super) struct MemLog {
     pub batches: Vec<BatchSummary>,
 }
 
-/// What a scan kept, and its verdict.
+/// The result of a recovery scan.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Outcome {
     pub verdict: Verdict,
@@ -36,16 +36,16 @@ pub(super) struct Outcome {
 }
 
 impl MemLog {
-    /// A log that begins in the use with that number, its first batch (a Reset) synced.
-    pub fn in_use(segment_id: u32) -> Self {
+    /// A log whose first segment has the given id and contains a synced reset record.
+    pub fn with_segment_id(segment_id: u32) -> Self {
         let segment_id = SegmentId(segment_id);
-        let room = SegmentInfo {
+        let segment = SegmentInfo {
             segment_id,
             segment_bytes: MIN_SEGMENT_BYTES,
         };
         let planner = Planner::new(Start {
             cluster_id: CLUSTER,
-            active: room,
+            active: segment,
             offset: SEGMENT_HEADER_BYTES as u32,
             previous_crc: 0,
             next_index: BASE.next(),
@@ -73,7 +73,7 @@ impl MemLog {
     }
 
     pub fn new() -> Self {
-        Self::in_use(1)
+        Self::with_segment_id(1)
     }
 
     pub fn control(&mut self, control: Control) -> BatchSummary {
@@ -84,30 +84,24 @@ impl MemLog {
     pub fn append(&mut self, payloads: &[&[u8]]) -> BatchSummary {
         let mut batch = self.planner.begin(Vec::new(), None);
         for payload in payloads {
-            batch
-                .push(EntryKind::Command, Term(1), payload)
-                .expect("room");
+            batch.push(EntryKind::Command, Term(1), payload).unwrap();
         }
         self.write(batch, false)
     }
 
-    /// Configurations, each in a record of its own, behind a command.
+    /// Appends one batch with a command followed by `configs`.
     pub fn append_configs(&mut self, configs: &[Config]) -> BatchSummary {
         let mut batch = self.planner.begin(Vec::new(), None);
-        batch
-            .push(EntryKind::Command, Term(1), b"before")
-            .expect("room");
+        batch.push(EntryKind::Command, Term(1), b"before").unwrap();
         for config in configs {
             let mut payload = Vec::new();
             config.encode(&mut payload);
-            batch
-                .push(EntryKind::Config, Term(1), &payload)
-                .expect("room");
+            batch.push(EntryKind::Config, Term(1), &payload).unwrap();
         }
         self.write(batch, false)
     }
 
-    /// One entry, in a batch of about that many bytes on disk.
+    /// Appends a one-entry batch that takes `padded` bytes on disk.
     pub fn append_bytes(&mut self, padded: usize) -> BatchSummary {
         let payload = vec![b'x'; padded - 256];
         let batch = self.append(&[&payload]);
@@ -125,15 +119,12 @@ impl MemLog {
     }
 
     pub fn write(&mut self, batch: crate::BatchBuilder, clean_stop: bool) -> BatchSummary {
-        let last = self.disks.last().expect("one at least").segment_id;
+        let last = self.disks.last().unwrap().segment_id;
         let spare = SegmentInfo {
             segment_id: SegmentId(last.0 + 1),
             segment_bytes: MIN_SEGMENT_BYTES,
         };
-        let planned = self
-            .planner
-            .plan(batch, Some(spare), clean_stop)
-            .expect("the spare has room");
+        let planned = self.planner.plan(batch, Some(spare), clean_stop).unwrap();
         if planned.rolled {
             self.disks.push(Disk {
                 segment_id: spare.segment_id,
@@ -142,7 +133,7 @@ impl MemLog {
             });
         }
         let at = planned.summary.position.offset() as usize;
-        let disk = self.disks.last_mut().expect("one at least");
+        let disk = self.disks.last_mut().unwrap();
         disk.bytes[at..at + planned.bytes.len()].copy_from_slice(&planned.bytes);
         self.planner.written(&planned.summary);
         self.batches.push(planned.summary);
@@ -155,7 +146,7 @@ impl MemLog {
             .iter()
             .find(|d| d.segment_id == batch.position.segment_id());
         let at = batch.position.offset() as usize;
-        disk.expect("there").bytes[at..at + batch.bytes as usize].to_vec()
+        disk.unwrap().bytes[at..at + batch.bytes as usize].to_vec()
     }
 }
 
@@ -175,7 +166,7 @@ pub(super) fn scan(disks: &[Disk]) -> Scan {
     scan
 }
 
-pub(super) fn judge(disks: &[Disk], same_boot: bool) -> Outcome {
+pub(super) fn scan_outcome(disks: &[Disk], same_boot: bool) -> Outcome {
     let scan = scan(disks);
     Outcome {
         verdict: scan.verdict(same_boot),
@@ -185,7 +176,7 @@ pub(super) fn judge(disks: &[Disk], same_boot: bool) -> Outcome {
     }
 }
 
-/// A configuration of three voters, told apart by its learners; every other one replaces a voter.
+/// A three-voter configuration that varies with `n`; joint if `n` is odd.
 pub(super) fn config(n: u8) -> Config {
     let id = |n| NodeId([n; 16]);
     let replacement = (n % 2 == 1).then_some(Replacement {
@@ -198,7 +189,7 @@ pub(super) fn config(n: u8) -> Config {
         replacement,
         &learners[..usize::from(n) % 3],
     )
-    .expect("valid")
+    .unwrap()
 }
 
 pub(super) fn is_torn(verdict: Verdict) -> bool {

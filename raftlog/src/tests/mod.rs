@@ -1,4 +1,4 @@
-//! Tests of the pure parts, on logs that are bytes in memory.
+//! Log tests that need crate internals: in-memory segments or fault injection.
 
 mod batches;
 mod configs;
@@ -7,7 +7,7 @@ mod document;
 mod full_disk;
 mod members;
 mod memlog;
-mod powercut;
+mod power_loss;
 mod recovery;
 mod recycling;
 mod snapshot_format;

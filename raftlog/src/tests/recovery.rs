@@ -1,17 +1,17 @@
-//! Recovery's verdict under damage of every kind, on both sides of the boot id.
+//! Classification of torn writes and corruption, with and without a reboot.
 
 use proptest::prelude::*;
 
-use super::memlog::{BASE, Disk, MemLog, is_corrupt, is_torn, judge, scan};
+use super::memlog::{BASE, Disk, MemLog, is_corrupt, is_torn, scan, scan_outcome};
 use crate::format::BATCH_HEADER_BYTES;
 use crate::limits::{BLOCK_BYTES, SEGMENT_HEADER_BYTES};
 use crate::recovery::scan::Verdict;
 use crate::types::{Position, SegmentId, Term};
 use crate::wal::batch::{BatchSummary, Control};
 
-/// Three batches behind the log's first, of one, three and two blocks; all but the last synced
-/// when the last one was written, if `marked`.
-fn three(marked: bool) -> MemLog {
+/// A log with batches of one, three and two blocks. If `marked`, the last batch records that the
+/// second was synced.
+fn three_batches(marked: bool) -> MemLog {
     let mut log = MemLog::new();
     for (number, blocks) in [1, 3, 2].into_iter().enumerate() {
         log.append_bytes(blocks * BLOCK_BYTES);
@@ -22,14 +22,14 @@ fn three(marked: bool) -> MemLog {
     log
 }
 
-/// The log with all of that batch but its first `keep` bytes still as the disk was before it.
-fn cut(log: &MemLog, batch: &BatchSummary, keep: usize) -> Vec<Disk> {
+/// Simulates a torn write that stored only the first `keep` bytes of `batch`.
+fn tear(log: &MemLog, batch: &BatchSummary, keep: usize) -> Vec<Disk> {
     let mut disks = log.disks.clone();
     let at = batch.position.offset() as usize;
     let disk = disks
         .iter_mut()
         .find(|d| d.segment_id == batch.position.segment_id());
-    disk.expect("there").bytes[at + keep..at + batch.bytes as usize].fill(0);
+    disk.unwrap().bytes[at + keep..at + batch.bytes as usize].fill(0);
     disks
 }
 
@@ -38,14 +38,14 @@ fn flip(disks: &mut [Disk], batch: &BatchSummary, bit: usize) {
     let disk = disks
         .iter_mut()
         .find(|d| d.segment_id == batch.position.segment_id());
-    disk.expect("there").bytes[at] ^= 1 << (bit % 8);
+    disk.unwrap().bytes[at] ^= 1 << (bit % 8);
 }
 
 #[test]
-fn a_whole_log_is_clean() {
-    let log = three(true);
+fn intact_log_is_clean() {
+    let log = three_batches(true);
     for same_boot in [false, true] {
-        let outcome = judge(&log.disks, same_boot);
+        let outcome = scan_outcome(&log.disks, same_boot);
         assert_eq!(outcome.verdict, Verdict::Clean);
         assert_eq!((outcome.batches, outcome.entries), (4, 3));
         assert_eq!(outcome.end, log.planner.written_end());
@@ -54,23 +54,23 @@ fn a_whole_log_is_clean() {
 }
 
 #[test]
-fn the_last_batch_cut_at_every_byte_is_a_torn_tail() {
-    let log = three(true);
+fn partial_last_batch_is_torn_tail() {
+    let log = three_batches(true);
     let last = log.batches[3];
     for keep in 0..last.bytes as usize {
-        let disks = cut(&log, &last, keep);
+        let disks = tear(&log, &last, keep);
         for same_boot in [false, true] {
-            let outcome = judge(&disks, same_boot);
+            let outcome = scan_outcome(&disks, same_boot);
             assert_eq!(
                 (outcome.batches, outcome.end),
                 (3, last.position),
-                "{keep} kept"
+                "torn at byte {keep}"
             );
             match keep {
                 0 => assert_eq!(outcome.verdict, Verdict::Clean),
                 _ => assert!(
                     is_torn(outcome.verdict),
-                    "{keep} kept: {:?}",
+                    "torn at byte {keep}: {:?}",
                     outcome.verdict
                 ),
             }
@@ -79,21 +79,24 @@ fn the_last_batch_cut_at_every_byte_is_a_torn_tail() {
 }
 
 #[test]
-fn a_batch_cut_at_every_byte_with_a_whole_one_behind_it() {
+fn classifies_torn_middle_batch() {
     for marked in [false, true] {
-        let log = three(marked);
+        let log = three_batches(marked);
         let middle = log.batches[2];
         for keep in 0..middle.bytes as usize {
-            let disks = cut(&log, &middle, keep);
-            // The machine kept running, so nothing can have come out of order.
-            assert!(is_corrupt(judge(&disks, true).verdict), "{keep} kept");
-            // It went down: it depends on whether the batch was known to be synced.
-            let outcome = judge(&disks, false);
+            let disks = tear(&log, &middle, keep);
+            // Without a reboot, writes cannot be reordered, so this is corruption.
+            assert!(
+                is_corrupt(scan_outcome(&disks, true).verdict),
+                "torn at byte {keep}"
+            );
+            // After a reboot, it is corruption only if the batch was known to be synced.
+            let outcome = scan_outcome(&disks, false);
             assert_eq!((outcome.batches, outcome.end), (2, middle.position));
             assert_eq!(
                 is_corrupt(outcome.verdict),
                 marked,
-                "{keep} kept: {:?}",
+                "torn at byte {keep}: {:?}",
                 outcome.verdict
             );
             assert_eq!(is_torn(outcome.verdict), !marked);
@@ -102,8 +105,8 @@ fn a_batch_cut_at_every_byte_with_a_whole_one_behind_it() {
 }
 
 #[test]
-fn a_flipped_bit_in_the_last_batch_is_no_cut_off_write() {
-    let log = three(true);
+fn classifies_bit_flip_in_last_batch() {
+    let log = three_batches(true);
     let last = log.batches[3];
     let bits = last.bytes as usize * 8;
     for bit in (0..BATCH_HEADER_BYTES * 8)
@@ -112,29 +115,32 @@ fn a_flipped_bit_in_the_last_batch_is_no_cut_off_write() {
     {
         let mut disks = log.disks.clone();
         flip(&mut disks, &last, bit);
-        let outcome = judge(&disks, true);
+        let outcome = scan_outcome(&disks, true);
         assert!(
             is_corrupt(outcome.verdict),
             "bit {bit}: {:?}",
             outcome.verdict
         );
         assert_eq!(outcome.batches, 3);
-        // Nothing says that it was synced, so after a power cut it may be what was left.
-        assert!(is_torn(judge(&disks, false).verdict), "bit {bit}");
+        // The batch is not known to be synced, so after a power loss it counts as torn.
+        assert!(is_torn(scan_outcome(&disks, false).verdict), "bit {bit}");
     }
 }
 
 #[test]
-fn a_flipped_bit_below_the_mark_is_corruption_and_named() {
-    let log = three(true);
+fn bit_flip_in_synced_data_is_corruption() {
+    let log = three_batches(true);
     for batch in &log.batches[..3] {
         let bits = batch.bytes as usize * 8;
         for bit in (0..BATCH_HEADER_BYTES * 8).chain((0..bits).step_by(1009)) {
             let mut disks = log.disks.clone();
             flip(&mut disks, batch, bit);
             for same_boot in [false, true] {
-                let Verdict::Corrupt { at, .. } = judge(&disks, same_boot).verdict else {
-                    panic!("bit {bit} of {:?} passed", batch.position);
+                let Verdict::Corrupt { at, .. } = scan_outcome(&disks, same_boot).verdict else {
+                    panic!(
+                        "flipped bit {bit} in the batch at {:?} was not detected",
+                        batch.position
+                    );
                 };
                 assert!(
                     at >= batch.position && at < batch.end(),
@@ -146,22 +152,25 @@ fn a_flipped_bit_below_the_mark_is_corruption_and_named() {
 }
 
 #[test]
-fn an_idle_mark_turns_damage_into_corruption() {
+fn sync_mark_exposes_corruption() {
     let mut log = MemLog::new();
     let content = log.append_bytes(2 * BLOCK_BYTES);
     log.sync();
-    let without_mark = cut(&log, &content, BLOCK_BYTES);
-    assert!(is_torn(judge(&without_mark, false).verdict));
+    let without_mark = tear(&log, &content, BLOCK_BYTES);
+    assert!(is_torn(scan_outcome(&without_mark, false).verdict));
     assert!(log.planner.needs_mark());
     log.mark(false);
     log.sync();
-    assert!(!log.planner.needs_mark(), "a mark is not marked again");
-    let with_mark = cut(&log, &content, BLOCK_BYTES);
-    assert!(is_corrupt(judge(&with_mark, false).verdict));
+    assert!(
+        !log.planner.needs_mark(),
+        "a sync mark must not require another"
+    );
+    let with_mark = tear(&log, &content, BLOCK_BYTES);
+    assert!(is_corrupt(scan_outcome(&with_mark, false).verdict));
 }
 
 #[test]
-fn a_clean_stop_is_seen_until_something_follows() {
+fn append_clears_clean_stop() {
     let mut log = MemLog::new();
     log.append(&[b"a"]);
     log.sync();
@@ -172,14 +181,14 @@ fn a_clean_stop_is_seen_until_something_follows() {
 }
 
 #[test]
-fn bytes_of_an_earlier_use_are_never_accepted() {
-    // The earlier use filled the segment with batches that would continue any log of its own.
-    let mut earlier = MemLog::in_use(3);
+fn ignores_stale_data_in_recycled_segment() {
+    // Fill the segment with valid batches under an earlier id.
+    let mut earlier = MemLog::with_segment_id(3);
     while earlier.disks.len() == 1 {
         earlier.append_bytes(BLOCK_BYTES);
         earlier.sync();
     }
-    let mut log = MemLog::in_use(9);
+    let mut log = MemLog::with_segment_id(9);
     let kept = [
         log.append_bytes(BLOCK_BYTES),
         log.append_bytes(2 * BLOCK_BYTES),
@@ -192,7 +201,7 @@ fn bytes_of_an_earlier_use_are_never_accepted() {
     disk.recycled_from = SegmentId(3);
     disk.bytes[written..].copy_from_slice(&stale[written..]);
     for same_boot in [false, true] {
-        let outcome = judge(&log.disks, same_boot);
+        let outcome = scan_outcome(&log.disks, same_boot);
         assert_eq!((outcome.verdict, outcome.batches), (Verdict::Clean, 4));
         assert_eq!(outcome.end.offset() as usize, written);
     }
@@ -201,26 +210,26 @@ fn bytes_of_an_earlier_use_are_never_accepted() {
         let mut disks = log.disks.clone();
         disks[0].bytes[at + keep..written].copy_from_slice(&stale[at + keep..written]);
         if disks == log.disks {
-            // The last bytes of both uses' trailers are the same.
+            // The stale and new trailers end in the same bytes, so the batch is intact.
             continue;
         }
         for same_boot in [false, true] {
-            let outcome = judge(&disks, same_boot);
-            assert_eq!(outcome.end, kept[1].end(), "{keep} kept");
+            let outcome = scan_outcome(&disks, same_boot);
+            assert_eq!(outcome.end, kept[1].end(), "torn at byte {keep}");
             assert!(
                 !is_corrupt(outcome.verdict),
-                "{keep} kept: {:?}",
+                "torn at byte {keep}: {:?}",
                 outcome.verdict
             );
-            // With magic and position there, it is known that something was begun.
+            // Once magic and position (24 bytes) are written, the torn batch is recognizable.
             assert!(keep < 24 || is_torn(outcome.verdict));
         }
     }
 }
 
 #[test]
-fn in_a_zero_filled_segment_any_other_byte_is_damage() {
-    let log = three(true);
+fn detects_stray_bytes_in_fresh_segment() {
+    let log = three_batches(true);
     let end = log.planner.written_end().offset() as usize;
     for (at, same_boot_is_corrupt) in [
         (end, false),
@@ -229,9 +238,9 @@ fn in_a_zero_filled_segment_any_other_byte_is_damage() {
     ] {
         let mut disks = log.disks.clone();
         disks[0].bytes[at] = 1;
-        assert!(is_torn(judge(&disks, false).verdict));
+        assert!(is_torn(scan_outcome(&disks, false).verdict));
         assert_eq!(
-            is_corrupt(judge(&disks, true).verdict),
+            is_corrupt(scan_outcome(&disks, true).verdict),
             same_boot_is_corrupt,
             "at {at}"
         );
@@ -249,7 +258,7 @@ fn rolled() -> MemLog {
 }
 
 #[test]
-fn a_log_goes_on_from_segment_to_segment() {
+fn scans_across_segments() {
     let log = rolled();
     let scan = scan(&log.disks);
     assert_eq!(scan.verdict(true), Verdict::Clean);
@@ -262,21 +271,21 @@ fn a_log_goes_on_from_segment_to_segment() {
         recycled_from: SegmentId(0),
         bytes,
     });
-    assert_eq!(judge(&with_spare, true).verdict, Verdict::Clean);
+    assert_eq!(scan_outcome(&with_spare, true).verdict, Verdict::Clean);
 }
 
 #[test]
-fn the_first_batch_of_a_segment_cut_off_is_a_torn_tail() {
+fn torn_first_batch_of_segment() {
     let log = rolled();
-    let last = log.batches.last().expect("some");
+    let last = log.batches.last().unwrap();
     assert_eq!(last.position.offset() as usize, SEGMENT_HEADER_BYTES);
     for keep in (1..last.bytes as usize).step_by(97) {
-        let disks = cut(&log, last, keep);
+        let disks = tear(&log, last, keep);
         for same_boot in [false, true] {
-            let outcome = judge(&disks, same_boot);
+            let outcome = scan_outcome(&disks, same_boot);
             assert!(
                 is_torn(outcome.verdict),
-                "{keep} kept: {:?}",
+                "torn at byte {keep}: {:?}",
                 outcome.verdict
             );
             assert_eq!(outcome.end.segment_id(), SegmentId(2));
@@ -285,40 +294,40 @@ fn the_first_batch_of_a_segment_cut_off_is_a_torn_tail() {
 }
 
 #[test]
-fn a_missing_segment_is_corruption() {
+fn missing_segment_is_corruption() {
     for missing in [0, 1] {
         let mut disks = rolled().disks;
         disks.remove(missing);
         for same_boot in [false, true] {
             assert!(
-                is_corrupt(judge(&disks, same_boot).verdict),
-                "without {missing}"
+                is_corrupt(scan_outcome(&disks, same_boot).verdict),
+                "missing segment {missing}"
             );
         }
     }
     for same_boot in [false, true] {
-        assert!(is_corrupt(judge(&[], same_boot).verdict));
+        assert!(is_corrupt(scan_outcome(&[], same_boot).verdict));
     }
 }
 
 #[test]
-fn damage_in_an_earlier_segment_is_corruption() {
+fn detects_corruption_in_earlier_segment() {
     let log = rolled();
     let batch = log.batches[2];
     assert_eq!(batch.position.segment_id(), SegmentId(1));
     let mut disks = log.disks.clone();
     flip(&mut disks, &batch, 8 * 100);
-    let Verdict::Corrupt { at, .. } = judge(&disks, false).verdict else {
-        panic!("damage passed");
+    let Verdict::Corrupt { at, .. } = scan_outcome(&disks, false).verdict else {
+        panic!("the corruption was not detected");
     };
     assert_eq!(at, batch.position);
 }
 
 #[test]
-fn a_right_checksum_over_wrong_content_is_corruption_whatever_the_boot() {
+fn invalid_content_is_always_corruption() {
     let mut log = MemLog::new();
     log.append(&[b"a"]);
-    // A gap that goes backwards: no writer makes it, so it can only be written by force.
+    // A backward gap, which a correct writer never produces.
     let wrong = Control::Gap {
         next: BASE,
         last_term: Term(1),
@@ -326,27 +335,28 @@ fn a_right_checksum_over_wrong_content_is_corruption_whatever_the_boot() {
     let batch = log.planner.begin(Vec::new(), Some(wrong));
     let at = log.write(batch, false).position;
     for same_boot in [false, true] {
-        let Verdict::Corrupt { at: named, .. } = judge(&log.disks, same_boot).verdict else {
-            panic!("it passed");
+        let Verdict::Corrupt { at: reported, .. } = scan_outcome(&log.disks, same_boot).verdict
+        else {
+            panic!("the corruption was not detected");
         };
-        assert_eq!(named, at);
+        assert_eq!(reported, at);
     }
 }
 
 #[test]
-fn a_log_must_begin_with_a_reset() {
-    let mut disks = three(true).disks;
-    // Without the first batch the next ones are whole, and follow on nothing.
+fn log_must_begin_with_reset() {
+    let mut disks = three_batches(true).disks;
+    // Zero the first batch and leave the rest intact.
     let block = SEGMENT_HEADER_BYTES..SEGMENT_HEADER_BYTES + BLOCK_BYTES;
     disks[0].bytes[block].fill(0);
     for same_boot in [false, true] {
-        assert!(is_corrupt(judge(&disks, same_boot).verdict));
+        assert!(is_corrupt(scan_outcome(&disks, same_boot).verdict));
     }
 }
 
 #[test]
-fn two_damaged_batches_are_more_than_one_cut_off_write() {
-    let mut log = three(true);
+fn two_torn_batches_are_corruption() {
+    let mut log = three_batches(true);
     let size = 2 * BLOCK_BYTES;
     let batches = [log.batches[3], log.append_bytes(size)];
     let mut disks = log.disks.clone();
@@ -354,14 +364,14 @@ fn two_damaged_batches_are_more_than_one_cut_off_write() {
         let end = batch.end().offset() as usize;
         disks[0].bytes[end - BLOCK_BYTES..end].fill(0);
     }
-    assert!(is_corrupt(judge(&disks, true).verdict));
+    assert!(is_corrupt(scan_outcome(&disks, true).verdict));
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(96))]
 
     #[test]
-    fn no_damage_makes_recovery_panic_or_keep_what_was_never_written(
+    fn random_damage_recovers_a_prefix(
         sizes in prop::collection::vec((1..4_usize, any::<bool>()), 1..30),
         damage in prop::collection::vec((any::<prop::sample::Index>(), any::<u8>(), 1..5000_usize), 0..4),
         same_boot in any::<bool>(),
@@ -374,10 +384,10 @@ proptest! {
             }
         }
         let mut disks = log.disks.clone();
-        for (place, byte, length) in damage {
-            let disk = &mut disks[place.index(log.disks.len())];
-            let room = disk.bytes.len() - SEGMENT_HEADER_BYTES;
-            let from = SEGMENT_HEADER_BYTES + place.index(room);
+        for (pos, byte, length) in damage {
+            let disk = &mut disks[pos.index(log.disks.len())];
+            let capacity = disk.bytes.len() - SEGMENT_HEADER_BYTES;
+            let from = SEGMENT_HEADER_BYTES + pos.index(capacity);
             let to = (from + length).min(disk.bytes.len());
             disk.bytes[from..to].fill(byte);
         }
@@ -387,7 +397,7 @@ proptest! {
         let end = log.batches[..batches].last().map_or(Position::ZERO, BatchSummary::end);
         prop_assert_eq!(scan.end(), end);
         match scan.verdict(same_boot) {
-            // Bytes may have been damaged into what they were.
+            // The damage may have rewritten the same bytes.
             Verdict::Clean => prop_assert!(batches == log.batches.len() || scan.mark() <= end),
             Verdict::TornTail { at, .. } => prop_assert!(at >= end && scan.mark() <= end),
             Verdict::Corrupt { at, .. } => prop_assert!(at >= end),

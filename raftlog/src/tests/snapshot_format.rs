@@ -1,4 +1,4 @@
-//! A snapshot's bytes: what goes in comes out, and nothing else does.
+//! Snapshot encoding and validation.
 
 use proptest::prelude::*;
 
@@ -18,7 +18,6 @@ fn meta() -> SnapshotMeta {
     }
 }
 
-/// In force from 900 on.
 fn config() -> ConfigEntry {
     ConfigEntry {
         index: LogIndex(900),
@@ -52,13 +51,13 @@ fn decode_with(bytes: &[u8]) -> Result<(SnapshotMeta, ConfigEntry, Chunks), Faul
     let mut decoder = Decoder::begin(block, bytes.len() as u64, CLUSTER)?;
     let (mut at, mut chunks) = (BLOCK_BYTES, Vec::new());
     while let Some(size) = decoder.wants() {
-        let piece = bytes.get(at..at + size).expect("it asks for what there is");
+        let piece = bytes.get(at..at + size).unwrap();
         if let Some(chunk) = decoder.feed(piece)? {
             chunks.push((chunk.items, chunk.body.to_vec()));
         }
         at += size;
     }
-    assert_eq!(at, bytes.len(), "all of the file is read");
+    assert_eq!(at, bytes.len(), "the decoder must consume the entire file");
     assert_eq!(
         decoder.items(),
         chunks.iter().map(|(n, _)| u64::from(*n)).sum::<u64>()
@@ -74,7 +73,7 @@ proptest! {
     #![proptest_config(ProptestConfig { cases: 128, failure_persistence: None, ..ProptestConfig::default() })]
 
     #[test]
-    fn what_goes_in_comes_out(
+    fn round_trips(
         index in 0..MAX_INDEX,
         term in any::<u64>(),
         position in any::<u64>(),
@@ -96,9 +95,9 @@ proptest! {
     }
 
     #[test]
-    fn any_bytes_are_judged(mut bytes in prop::collection::vec(any::<u8>(), 0..400), real in any::<bool>()) {
+    fn rejects_random_bytes(mut bytes in prop::collection::vec(any::<u8>(), 0..400), real in any::<bool>()) {
         if real {
-            // Behind a header that is right.
+            // Prepend a valid header.
             let mut with_header = encode(&meta(), &Vec::new());
             with_header.truncate(BLOCK_BYTES);
             with_header.append(&mut bytes);
@@ -108,7 +107,7 @@ proptest! {
     }
 }
 
-/// A file with bytes of its header changed, and the checksum made right again.
+/// A snapshot whose header is modified and then given a valid checksum.
 fn forged(change: impl FnOnce(&mut SnapshotHeader)) -> Vec<u8> {
     let mut bytes = encode(&meta(), &two_chunks());
     let size = size_of::<SnapshotHeader>();
@@ -120,102 +119,111 @@ fn forged(change: impl FnOnce(&mut SnapshotHeader)) -> Vec<u8> {
 }
 
 #[test]
-fn a_configuration_that_cannot_be_is_refused_under_a_right_checksum() {
+fn rejects_invalid_config() {
     assert_eq!(
         decode_with(&forged(|_| {})).map(|(_, c, _)| c),
         Ok(config())
     );
     let at_the_end = forged(|header| header.config_index = 1_000);
-    assert!(decode(&at_the_end).is_ok(), "at the bound");
+    assert!(
+        decode(&at_the_end).is_ok(),
+        "the configuration may be at the snapshot index"
+    );
     type Forgery = (&'static str, fn(&mut SnapshotHeader));
     let forgeries: [Forgery; 9] = [
-        ("behind the snapshot", |h| h.config_index = 1_001),
-        ("nothing", |h| h.config_bytes = 0),
-        ("one byte less", |h| h.config_bytes -= 1),
-        ("one byte more", |h| h.config_bytes += 1),
-        ("more than there is", |h| {
+        ("index past the snapshot", |h| h.config_index = 1_001),
+        ("zero length", |h| h.config_bytes = 0),
+        ("length too short", |h| h.config_bytes -= 1),
+        ("length too long", |h| h.config_bytes += 1),
+        ("length exceeds the field", |h| {
             h.config_bytes = CONFIG_BYTES as u32 + 1
         }),
-        ("something behind it", |h| h.config[255] = 1),
-        ("reserved bytes in use", |h| h.reserved = 1),
+        ("nonzero padding", |h| h.config[255] = 1),
+        ("nonzero reserved field", |h| h.reserved = 1),
         ("two voters", |h| h.config[0] = 2),
-        ("somebody twice", |h| h.config.copy_within(4..20, 20)),
+        ("duplicate member", |h| h.config.copy_within(4..20, 20)),
     ];
-    for (what, forge) in forgeries {
-        let fault = decode(&forged(forge)).expect_err(what);
+    for (case, forge) in forgeries {
+        let fault = decode(&forged(forge)).expect_err(case);
         let Fault::Damaged { offset, why } = fault else {
-            panic!("{what}: {fault:?}");
+            panic!("{case}: {fault:?}");
         };
         assert!(
             offset == 56 && why.contains("configuration"),
-            "{what}: {why}"
+            "{case}: {why}"
         );
     }
-    let nobody = forged(|header| {
+    let empty = forged(|header| {
         header.config.fill(0);
         header.config[2] = 255;
         header.config_bytes = 4;
     });
-    assert!(decode(&nobody).is_err(), "no members");
+    assert!(
+        decode(&empty).is_err(),
+        "an empty configuration must be rejected"
+    );
 }
 
 #[test]
-fn a_snapshot_is_not_begun_without_members_or_with_those_of_a_later_index() {
+fn encoder_panics_on_invalid_config() {
     let later = ConfigEntry {
         index: LogIndex(1_001),
         ..config()
     };
-    let nobody = ConfigEntry {
+    let empty = ConfigEntry {
         config: Config::unknown(),
         ..config()
     };
-    for wrong in [later, nobody] {
+    for wrong in [later, empty] {
         let begin = || encode_with(&meta(), &wrong, &Vec::new());
         assert!(std::panic::catch_unwind(begin).is_err());
     }
 }
 
 #[test]
-fn a_file_cut_at_any_byte_is_refused() {
+fn rejects_truncated_file() {
     for chunks in [Vec::new(), two_chunks()] {
-        let whole = encode(&meta(), &chunks);
-        for size in 0..whole.len() {
-            assert!(decode(&whole[..size]).is_err(), "cut at {size}");
+        let intact = encode(&meta(), &chunks);
+        for size in 0..intact.len() {
+            assert!(
+                decode(&intact[..size]).is_err(),
+                "truncated to {size} bytes"
+            );
         }
         assert!(
-            decode(&[&whole[..], &[0]].concat()).is_err(),
-            "one byte more"
+            decode(&[&intact[..], &[0]].concat()).is_err(),
+            "a trailing byte must be rejected"
         );
     }
 }
 
 #[test]
-fn any_flipped_bit_is_found_at_or_before_its_place() {
-    let whole = encode(&meta(), &two_chunks());
-    for bit in 0..whole.len() * 8 {
-        let mut bytes = whole.clone();
+fn detects_every_bit_flip() {
+    let intact = encode(&meta(), &two_chunks());
+    for bit in 0..intact.len() * 8 {
+        let mut bytes = intact.clone();
         bytes[bit / 8] ^= 1 << (bit % 8);
         match decode(&bytes) {
             Err(Fault::Damaged { offset, .. }) => assert!(offset <= bit as u64 / 8, "bit {bit}"),
             Err(Fault::Header(_)) => assert!(bit / 8 < BLOCK_BYTES),
-            Ok(_) => panic!("bit {bit} passed"),
+            Ok(_) => panic!("flipped bit {bit} was not detected"),
         }
     }
 }
 
 #[test]
-fn chunks_neither_change_places_nor_come_from_elsewhere() {
+fn rejects_reordered_or_foreign_chunks() {
     let same_size = vec![(1, b"one".to_vec()), (1, b"two".to_vec())];
-    let whole = encode(&meta(), &same_size);
+    let intact = encode(&meta(), &same_size);
     let (first, second) = (
         BLOCK_BYTES..BLOCK_BYTES + 24,
         BLOCK_BYTES + 24..BLOCK_BYTES + 48,
     );
-    let mut swapped = whole.clone();
-    swapped[first.clone()].copy_from_slice(&whole[second.clone()]);
-    swapped[second.clone()].copy_from_slice(&whole[first.clone()]);
+    let mut swapped = intact.clone();
+    swapped[first.clone()].copy_from_slice(&intact[second.clone()]);
+    swapped[second.clone()].copy_from_slice(&intact[first.clone()]);
     let wrong = |offset| {
-        let why = "a chunk's checksum is wrong";
+        let why = "chunk checksum mismatch";
         Err(Fault::Damaged { offset, why })
     };
     assert_eq!(decode(&swapped), wrong(BLOCK_BYTES as u64));
@@ -224,17 +232,17 @@ fn chunks_neither_change_places_nor_come_from_elsewhere() {
         index: LogIndex(1_001),
         ..meta()
     };
-    let mut mixed = whole.clone();
+    let mut mixed = intact.clone();
     mixed[second.clone()].copy_from_slice(&encode(&of_another_index, &same_size)[second.clone()]);
     assert_eq!(decode(&mixed), wrong(second.start as u64));
 
-    // A chunk left out, with the file's size as it would be.
-    let without = [&whole[..first.start], &whole[second.start..]].concat();
+    // Remove the first chunk.
+    let without = [&intact[..first.start], &intact[second.start..]].concat();
     assert!(decode(&without).is_err());
     assert!(
         Decoder::begin(
-            &whole[..BLOCK_BYTES],
-            whole.len() as u64,
+            &intact[..BLOCK_BYTES],
+            intact.len() as u64,
             ClusterId([8; 16])
         )
         .is_err()
@@ -242,7 +250,7 @@ fn chunks_neither_change_places_nor_come_from_elsewhere() {
 }
 
 #[test]
-fn a_chunk_is_as_long_as_its_bound_and_not_one_byte_longer() {
+fn enforces_chunk_size_limit() {
     let longest = vec![(1, vec![5; MAX_SNAPSHOT_CHUNK_BYTES])];
     assert_eq!(decode(&encode(&meta(), &longest)), Ok((meta(), longest)));
     let longer = vec![(1, vec![5; MAX_SNAPSHOT_CHUNK_BYTES + 1])];

@@ -1,4 +1,4 @@
-//! Planning: rolling over, marks, ceilings, and the index of batches against a naive one.
+//! The planner (rollover, sync marks, index ceiling) and a model test of the batch index.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -15,20 +15,15 @@ use crate::wal::batch::{Control, EntryKind};
 use crate::wal::planner::{Planner, SegmentInfo, Start};
 
 #[test]
-fn without_a_spare_a_full_segment_changes_nothing() {
+fn full_segment_without_spare_returns_batch() {
     let mut log = MemLog::new();
     while log.planner.written_end().offset() < MIN_SEGMENT_BYTES {
         log.append_bytes(BLOCK_BYTES);
     }
     let (next, end) = (log.planner.next_index(), log.planner.written_end());
     let mut batch = log.planner.begin(Vec::new(), None);
-    batch
-        .push(EntryKind::Command, Term(1), b"late")
-        .expect("room");
-    let batch = log
-        .planner
-        .plan(batch, None, false)
-        .expect_err("there is no room");
+    batch.push(EntryKind::Command, Term(1), b"late").unwrap();
+    let batch = log.planner.plan(batch, None, false).unwrap_err();
     assert_eq!(
         (log.planner.next_index(), log.planner.written_end()),
         (next, end)
@@ -42,11 +37,11 @@ fn without_a_spare_a_full_segment_changes_nothing() {
 }
 
 #[test]
-fn two_batches_begun_at_once_cannot_both_be_finished() {
+fn concurrent_batches_panic() {
     let mut log = MemLog::new();
     let mut batches = [(); 2].map(|()| log.planner.begin(Vec::new(), None));
     for batch in &mut batches {
-        batch.push(EntryKind::Noop, Term(1), &[]).expect("room");
+        batch.push(EntryKind::Noop, Term(1), &[]).unwrap();
     }
     let [first, second] = batches;
     log.write(first, false);
@@ -54,7 +49,7 @@ fn two_batches_begun_at_once_cannot_both_be_finished() {
 }
 
 #[test]
-fn nothing_counts_as_synced_before_it_is_written() {
+fn sync_before_write_panics() {
     let mut log = MemLog::new();
     let end = log.planner.written_end();
     let beyond = Position::new(end.segment_id(), end.offset() + 1);
@@ -62,7 +57,7 @@ fn nothing_counts_as_synced_before_it_is_written() {
 }
 
 #[test]
-fn each_batch_carries_what_was_synced_before_it() {
+fn batches_record_synced_position() {
     let mut log = MemLog::new();
     let first = log.append(&[b"a"]);
     log.append(&[b"b"]);
@@ -72,7 +67,7 @@ fn each_batch_carries_what_was_synced_before_it() {
     assert_eq!(scan(&log.disks).mark(), first.end());
     assert!(
         !log.planner.needs_mark(),
-        "there is content that is not synced"
+        "no sync mark is due while records are unsynced"
     );
     log.sync();
     assert!(log.planner.needs_mark());
@@ -95,7 +90,7 @@ fn with_ceiling(next: u64, ceiling: u64) -> Planner {
 }
 
 #[test]
-fn a_ceiling_is_due_at_its_margin_and_not_before() {
+fn ceiling_is_raised_at_margin() {
     let ceiling = 1 << 30;
     let at_margin = ceiling - CEILING_MARGIN;
     assert_eq!(with_ceiling(at_margin - 1, ceiling).ceiling_due(None), None);
@@ -109,32 +104,30 @@ fn a_ceiling_is_due_at_its_margin_and_not_before() {
 }
 
 #[test]
-fn a_log_that_begins_anew_far_ahead_has_its_ceiling_raised_first() {
+fn ceiling_is_raised_before_reset() {
     let mut planner = with_ceiling(1, 1 << 28);
-    let behind = LogIndex(1 << 50);
-    let ceiling = planner.ceiling_due(Some(behind));
-    assert_eq!(ceiling, Some(behind.plus(CEILING_STEP)));
-    planner.ceiling_raised(ceiling.expect("just seen"));
-    assert_eq!(planner.ceiling_due(Some(behind)), None);
+    let reset_to = LogIndex(1 << 50);
+    let ceiling = planner.ceiling_due(Some(reset_to));
+    assert_eq!(ceiling, Some(reset_to.plus(CEILING_STEP)));
+    planner.ceiling_raised(ceiling.unwrap());
+    assert_eq!(planner.ceiling_due(Some(reset_to)), None);
     let reset = Control::Reset {
-        index: behind.previous(),
+        index: reset_to.previous(),
         term: Term(2),
     };
     let batch = planner.begin(Vec::new(), Some(reset));
-    planner.plan(batch, None, false).expect("there is room");
-    assert_eq!(planner.next_index(), behind);
+    planner.plan(batch, None, false).unwrap();
+    assert_eq!(planner.next_index(), reset_to);
 }
 
 #[test]
-fn an_index_at_the_ceiling_is_never_given() {
+fn never_issues_ceiling_index() {
     let mut planner = with_ceiling(99, 100);
     let mut batch = planner.begin(Vec::new(), None);
-    batch.push(EntryKind::Noop, Term(1), &[]).expect("room");
-    planner
-        .plan(batch, None, false)
-        .expect("99 is below the ceiling");
+    batch.push(EntryKind::Noop, Term(1), &[]).unwrap();
+    planner.plan(batch, None, false).unwrap();
     let mut batch = planner.begin(Vec::new(), None);
-    batch.push(EntryKind::Noop, Term(1), &[]).expect("room");
+    batch.push(EntryKind::Noop, Term(1), &[]).unwrap();
     assert!(catch_unwind(AssertUnwindSafe(|| planner.plan(batch, None, false))).is_err());
 }
 
@@ -161,9 +154,9 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(128))]
 
     #[test]
-    fn the_rebuilt_index_knows_what_a_naive_log_knows(ops in prop::collection::vec(op(), 1..80)) {
+    fn rebuilt_index_matches_model(ops in prop::collection::vec(op(), 1..80)) {
         let mut log = MemLog::new();
-        // Index to (term, payload); a base below which there is nothing.
+        // Maps each index to its term and payload.
         let mut model: BTreeMap<u64, (u64, u64)> = BTreeMap::new();
         let (mut base, mut base_term, mut next, mut term) = (BASE.0, 0, BASE.0 + 1, 0);
         for (serial, op) in (1_u64..).zip(ops) {
@@ -171,8 +164,8 @@ proptest! {
             let control = match op {
                 Op::Append(_) | Op::Mark => None,
                 Op::Truncate(_) if next == base + 1 => continue,
-                Op::Truncate(place) => {
-                    next = base + 1 + u64::from(place) % (next - base - 1);
+                Op::Truncate(offset) => {
+                    next = base + 1 + u64::from(offset) % (next - base - 1);
                     model.split_off(&next);
                     let previous = model.last_key_value().map_or(base_term, |(_, entry)| entry.0);
                     Some(Control::Truncate { from: LogIndex(next), previous_term: Term(previous) })
@@ -194,7 +187,7 @@ proptest! {
                 term += serial % 2;
                 for _ in 0..count {
                     let payload = serial.to_le_bytes();
-                    let index = batch.push(EntryKind::Command, Term(term), &payload).expect("room");
+                    let index = batch.push(EntryKind::Command, Term(term), &payload).unwrap();
                     prop_assert_eq!(index.0, next);
                     model.insert(next, (term, serial));
                     next += 1;
@@ -221,9 +214,9 @@ proptest! {
             if let Some(span) = span {
                 let batch = log.batches[starts[&span.position]];
                 let bytes = log.bytes_of(&batch);
-                let batch = crate::BatchRef::trusted(&bytes).expect("a batch");
+                let batch = crate::BatchRef::trusted(&bytes).unwrap();
                 let record = batch.records().map(|(_, record)| record).find(|r| r.kind.is_entry() && r.index.0 == at);
-                let record = record.expect("in the batch it was located in");
+                let record = record.unwrap();
                 let (term, serial) = model[&at];
                 prop_assert_eq!((record.term.0, record.payload), (term, &serial.to_le_bytes()[..]));
             }
@@ -232,19 +225,19 @@ proptest! {
 }
 
 #[test]
-fn a_buffer_goes_round_without_a_new_allocation() {
+fn reuses_buffer_allocation() {
     let mut log = MemLog::new();
     let mut buffer = Vec::with_capacity(3 * BLOCK_BYTES);
-    let room = buffer.as_ptr();
+    let allocation = buffer.as_ptr();
     for _ in 0..4 {
         let mut batch = log.planner.begin(buffer, None);
         for _ in 0..100 {
             batch
                 .push(EntryKind::Command, Term(1), b"grant seat-14")
-                .expect("room");
+                .unwrap();
         }
-        let planned = log.planner.plan(batch, None, false).expect("room");
+        let planned = log.planner.plan(batch, None, false).unwrap();
         buffer = planned.bytes;
-        assert_eq!(buffer.as_ptr(), room);
+        assert_eq!(buffer.as_ptr(), allocation);
     }
 }

@@ -1,4 +1,4 @@
-//! One batch: what goes into it, and building its bytes. Pure.
+//! Builds and encodes a batch of records. No I/O.
 
 use crate::format::{
     BATCH_HEADER_BYTES, BATCH_MAGIC, BatchHeader, RecordHeader, RecordKind, TRAILER_BYTES,
@@ -9,18 +9,18 @@ use crate::raft::Config;
 use crate::types::{LogIndex, Position, Term};
 use crate::wal::parse::RecordRef;
 
-/// What an appended entry is.
+/// The type of a log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum EntryKind {
     /// A new leader's first entry; its payload is empty.
     Noop,
     /// A command of the state machine.
     Command,
-    /// A configuration of the cluster, as [`Config::encode`] writes it.
+    /// A cluster configuration, encoded by [`Config::encode`].
     Config,
 }
 
-/// A change of the log's shape, written as the first record of a batch.
+/// A control record, which truncates, resets or skips part of the log. Always first in its batch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Control {
     /// Drops the entries from `from` on.
@@ -30,9 +30,9 @@ pub enum Control {
         /// The term of the entry before `from`.
         previous_term: Term,
     },
-    /// Drops everything; the log goes on behind `index`.
+    /// Drops all entries; the log continues after `index`.
     Reset {
-        /// The last index that a snapshot (or nothing at all, in a new log) covers.
+        /// The snapshot's last index or, in a new log, the index before the first entry.
         index: LogIndex,
         /// The term of the entry at that index.
         term: Term,
@@ -47,7 +47,7 @@ pub enum Control {
 }
 
 impl Control {
-    /// The next index once this has been carried out.
+    /// The log's next index after this record is applied.
     #[must_use]
     pub fn next_index(self) -> LogIndex {
         match self {
@@ -57,7 +57,7 @@ impl Control {
         }
     }
 
-    /// The term of the last entry once this has been carried out.
+    /// The log's last term after this record is applied.
     #[must_use]
     pub fn last_term(self) -> Term {
         match self {
@@ -81,7 +81,7 @@ impl Control {
         record_header(kind, self.last_term(), index, 0)
     }
 
-    /// What a record does to the log; `None` for entries.
+    /// Returns `None` if the record is an entry.
     pub(crate) fn from_record(record: &RecordRef<'_>) -> Option<Self> {
         let (index, term) = (record.index, record.term);
         match record.kind {
@@ -99,11 +99,12 @@ impl Control {
     }
 }
 
-/// The batch has reached one of its bounds; the record was not added.
+/// The batch reached its size or record limit, so the record was not added.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Full;
 
-/// A batch being gathered. [`crate::Log::begin`] makes one, [`crate::Log::finish`] takes it back.
+/// A batch under construction. Created by [`crate::Log::begin`], consumed by
+/// [`crate::Log::finish`].
 #[derive(Debug)]
 pub struct BatchBuilder {
     bytes: Vec<u8>,
@@ -121,7 +122,7 @@ pub struct BatchBuilder {
 }
 
 impl BatchBuilder {
-    /// Starts in `bytes`, whose room is reused; `limit_bytes` bounds the padded size.
+    /// Reuses the allocation of `bytes`. `limit_bytes` bounds the batch's padded size.
     pub(crate) fn new(
         mut bytes: Vec<u8>,
         next_index: LogIndex,
@@ -158,20 +159,23 @@ impl BatchBuilder {
         batch
     }
 
-    /// Adds an entry and returns the index it takes, or [`Full`] and changes nothing.
+    /// Adds an entry and returns its index.
+    ///
+    /// # Errors
+    /// [`Full`] if the entry does not fit; the batch is unchanged.
     ///
     /// # Panics
-    /// When the payload is longer than [`MAX_PAYLOAD_BYTES`], a no-op has one, a configuration's is
-    /// that of no members, or the term is below that of the entry before: the caller is wrong.
+    /// If the payload exceeds [`MAX_PAYLOAD_BYTES`], a no-op has a payload, a configuration is
+    /// invalid, or the term is below the previous entry's.
     pub fn push(&mut self, kind: EntryKind, term: Term, payload: &[u8]) -> Result<LogIndex, Full> {
         assert!(
             payload.len() <= MAX_PAYLOAD_BYTES,
-            "payload of {} bytes",
+            "payload of {} bytes exceeds the limit",
             payload.len()
         );
         assert!(
             term >= self.last_term,
-            "term {term} behind term {}",
+            "term {term} is below the previous term {}",
             self.last_term
         );
         let kind = match kind {
@@ -180,10 +184,10 @@ impl BatchBuilder {
             EntryKind::Config => RecordKind::Config,
         };
         match kind {
-            RecordKind::Noop => assert!(payload.is_empty(), "a no-op has no payload"),
+            RecordKind::Noop => assert!(payload.is_empty(), "no-op entry with a payload"),
             RecordKind::Config => assert!(
                 Config::decode_members(payload).is_ok(),
-                "a configuration has members"
+                "invalid configuration payload"
             ),
             _ => {}
         }
@@ -194,7 +198,7 @@ impl BatchBuilder {
             return Err(Full);
         }
         let index = self.next_index;
-        // The length fits: it was checked against a bound far below 2^32.
+        // The cast is safe: the length is at most MAX_PAYLOAD_BYTES.
         let header = record_header(kind, term, index, payload.len() as u32);
         self.bytes.extend_from_slice(bytemuck::bytes_of(&header));
         self.bytes.extend_from_slice(payload);
@@ -210,7 +214,7 @@ impl BatchBuilder {
         Ok(index)
     }
 
-    /// Whether `entries` more, each of up to `payload_bytes`, can be pushed.
+    /// Whether `entries` more entries of up to `payload_bytes` each would fit.
     #[must_use]
     pub fn has_capacity_for(&self, entries: u32, payload_bytes: usize) -> bool {
         let more = entries as usize * padded_record_bytes(payload_bytes);
@@ -219,43 +223,43 @@ impl BatchBuilder {
             && padded_batch_bytes(end - BATCH_HEADER_BYTES) <= self.limit_bytes
     }
 
-    /// The bytes of its header and records so far.
+    /// The current size of the header and records, without the final padding.
     #[must_use]
     pub fn byte_len(&self) -> usize {
         self.bytes.len()
     }
 
-    /// Its records so far, as they will lie in the log.
+    /// The records added so far, in their on-disk encoding.
     #[must_use]
     pub fn record_bytes(&self) -> &[u8] {
         &self.bytes[BATCH_HEADER_BYTES..]
     }
 
-    /// How many entries it holds.
+    /// The number of entries in the batch.
     #[must_use]
     pub fn entries(&self) -> u32 {
         self.entries
     }
 
-    /// Whether there is nothing in it to write.
+    /// Whether the batch has no records.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.records == 0
     }
 
-    /// The index that the first entry takes.
+    /// The index of the first entry.
     #[must_use]
     pub fn first_index(&self) -> LogIndex {
         self.first_index
     }
 
-    /// The index that the next entry pushed takes.
+    /// The index that the next pushed entry will get.
     #[must_use]
     pub fn next_index(&self) -> LogIndex {
         self.next_index
     }
 
-    /// The bytes it takes on disk.
+    /// The batch's size on disk.
     pub(crate) fn padded_bytes(&self) -> usize {
         padded_batch_bytes(self.bytes.len() - BATCH_HEADER_BYTES)
     }
@@ -265,37 +269,37 @@ impl BatchBuilder {
         self.start_index
     }
 
-    /// Notes when it is written, in milliseconds since 1970: for whoever reads the log to learn when something was.
-    /// Left out where it goes into a segment of a version without times.
+    /// Sets the batch's wall-clock timestamp in Unix milliseconds. Only log inspection uses it.
     pub fn set_time(&mut self, unix_ms: u64) {
         self.written_unix_ms = unix_ms;
     }
 
-    /// Pads, fills the header in and seals the batch for its place in the log.
-    pub(crate) fn seal(mut self, place: Place) -> (Vec<u8>, BatchSummary) {
+    /// Pads the batch and fills in its header, trailer and checksum.
+    pub(crate) fn seal(mut self, placement: Placement) -> (Vec<u8>, BatchSummary) {
         let body_bytes = self.bytes.len() - BATCH_HEADER_BYTES;
         let total = padded_batch_bytes(body_bytes);
         self.bytes.resize(total, 0);
-        self.bytes[total - TRAILER_BYTES..].copy_from_slice(&trailer(place.position).to_le_bytes());
+        self.bytes[total - TRAILER_BYTES..]
+            .copy_from_slice(&trailer(placement.position).to_le_bytes());
         let mut header = BatchHeader {
             magic: BATCH_MAGIC,
             crc: 0,
-            previous_crc: place.previous_crc,
-            position: place.position.as_u64(),
-            synced: place.synced.as_u64(),
+            previous_crc: placement.previous_crc,
+            position: placement.position.as_u64(),
+            synced: placement.synced.as_u64(),
             first_index: self.first_index.0,
             // Bounded by MAX_BATCH_BYTES.
             body_bytes: body_bytes as u32,
             records: self.records,
             entries: self.entries,
-            flags: place.flags,
+            flags: placement.flags,
             written_unix_ms: self.written_unix_ms,
         };
         self.bytes[..BATCH_HEADER_BYTES].copy_from_slice(bytemuck::bytes_of(&header));
-        header.crc = batch_crc(place.seed, &self.bytes);
+        header.crc = batch_crc(placement.seed, &self.bytes);
         self.bytes[8..12].copy_from_slice(&header.crc.to_le_bytes());
         let summary = BatchSummary {
-            position: place.position,
+            position: placement.position,
             bytes: total as u32,
             crc: header.crc,
             control: self.control,
@@ -309,9 +313,9 @@ impl BatchBuilder {
     }
 }
 
-/// Where and behind what a batch is sealed.
+/// The header fields that depend on the batch's position in the log.
 #[derive(Debug, Clone, Copy)]
-pub(crate) struct Place {
+pub(crate) struct Placement {
     pub position: Position,
     pub previous_crc: u32,
     pub synced: Position,
@@ -319,31 +323,31 @@ pub(crate) struct Place {
     pub flags: u32,
 }
 
-/// What the index of batches needs to know of one.
+/// The metadata of a batch, as needed by the batch index.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct BatchSummary {
-    /// Where it starts.
+    /// The batch's start position.
     pub position: Position,
-    /// Its size on disk.
+    /// The batch's size on disk.
     pub bytes: u32,
-    /// Its checksum, which the next batch repeats.
+    /// The batch's checksum, which the next batch stores as `previous_crc`.
     pub crc: u32,
-    /// What it does to the log before its entries.
+    /// The control record that precedes the entries, if any.
     pub control: Option<Control>,
-    /// The index of its first entry, or of the next to come.
+    /// The first entry's index, or the log's next index if there are no entries.
     pub first_index: LogIndex,
-    /// How many entries it holds.
+    /// The number of entries in the batch.
     pub entries: u32,
-    /// How many of them are configurations.
+    /// The number of configuration entries.
     pub configs: u32,
-    /// The term of its first entry, or of the last before it.
+    /// The first entry's term, or the log's last term if there are no entries.
     pub first_term: Term,
-    /// The term of its last entry, or of the last before it.
+    /// The last entry's term, or the log's last term if there are no entries.
     pub last_term: Term,
 }
 
 impl BatchSummary {
-    /// The position behind it.
+    /// The position just past the batch.
     #[must_use]
     pub fn end(&self) -> Position {
         Position::new(
@@ -352,7 +356,7 @@ impl BatchSummary {
         )
     }
 
-    /// The index after its last entry.
+    /// The index after the batch's last entry.
     #[must_use]
     pub fn next_index(&self) -> LogIndex {
         self.first_index.plus(u64::from(self.entries))

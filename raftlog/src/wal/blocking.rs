@@ -1,4 +1,4 @@
-//! A plain blocking driver for tests, tools and recovery. A server writes through its ring.
+//! A blocking log driver for tests, tools and recovery. The server writes through io_uring.
 
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -6,10 +6,10 @@ use std::os::unix::fs::FileExt;
 use crate::wal::log::{Log, PendingWrite};
 use crate::wal::segment::Segment;
 
-/// Writes a batch, syncs its segment and tells the log; gives the buffer back.
+/// Writes and syncs a batch, then returns its buffer for reuse.
 ///
 /// # Errors
-/// Whatever the system reports; the log must not be used after a failed write or sync.
+/// Any I/O error. The log must not be used afterward.
 pub fn append(log: &mut Log, write: PendingWrite) -> io::Result<Vec<u8>> {
     write_only(log, &write)?;
     let unsynced_from = log.synced_end().segment_id();
@@ -23,10 +23,10 @@ pub fn append(log: &mut Log, write: PendingWrite) -> io::Result<Vec<u8>> {
     Ok(write.bytes)
 }
 
-/// Writes a batch without syncing it, and tells the log.
+/// Writes a batch without syncing it.
 ///
 /// # Errors
-/// Whatever the system reports; the log must not be used after a failed write.
+/// Any I/O error. The log must not be used afterward.
 pub fn write_only(log: &mut Log, write: &PendingWrite) -> io::Result<()> {
     write
         .segment
@@ -36,10 +36,10 @@ pub fn write_only(log: &mut Log, write: &PendingWrite) -> io::Result<()> {
     Ok(())
 }
 
-/// Creates the spare segment if the log wants one.
+/// Creates a spare segment if the log needs one.
 ///
 /// # Errors
-/// Whatever [`Segment::create`] reports; the log asks anew.
+/// See [`Segment::create`]. The call can be retried.
 pub fn ensure_spare(log: &mut Log) -> io::Result<()> {
     let Some(spec) = log.wants_spare() else {
         return Ok(());

@@ -1,40 +1,39 @@
-//! The index of batches: which batch holds the entry at a log index. Pure.
+//! Maps log indexes to the batches that contain them. No I/O.
 
 use crate::types::{LogIndex, Position, Term};
 use crate::wal::batch::{BatchSummary, Control};
 
-/// One batch's entries, as far as later truncations left them.
+/// The entries of one batch that have not been truncated or compacted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Span {
     /// The first entry's index.
     pub first: LogIndex,
     /// The last entry's index.
     pub last: LogIndex,
-    /// Where the batch starts.
+    /// The batch's start position.
     pub position: Position,
 }
 
-/// What the log holds, from its batches in the order in which they were written.
+/// An in-memory index of the log, built by applying batches in write order.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct BatchIndex {
-    // Ascending in index and position, without overlap. A sorted vector: appends and truncations
-    // touch its end only, and look-ups are binary searches.
+    // Sorted by index and position, without overlap. Appends and truncations only touch the end.
     spans: Vec<Span>,
     base: LogIndex,
     base_term: Term,
     next: LogIndex,
     last_term: Term,
-    begun: bool,
-    // Only marks were seen yet, and the terms are the snapshot's: what was in the log there may have
-    // been of an earlier term, and truncated later on.
+    initialized: bool,
+    // Only sync marks have been applied, so the terms come from the snapshot. The following batches
+    // may hold entries from an earlier term that were later truncated.
     only_marks: bool,
-    // What a snapshot covers, for a log whose first batches are gone.
+    // The snapshot's last index and term, if the log's oldest batches may be compacted.
     covered: Option<(LogIndex, Term)>,
 }
 
 impl BatchIndex {
-    /// Nothing taken in yet, of a log that may begin with any batch up to the one behind `index`:
-    /// a snapshot covers what came before. `term` is the term of the entry at `index`.
+    /// An empty index for a log with a snapshot at `index` and `term`. The first batch may start
+    /// anywhere up to `index + 1`.
     #[must_use]
     pub fn after_snapshot(index: LogIndex, term: Term) -> Self {
         Self {
@@ -43,13 +42,13 @@ impl BatchIndex {
         }
     }
 
-    /// Takes in the next batch.
+    /// Applies the next batch.
     ///
     /// # Errors
-    /// When the batch does not follow on what is there; the text says how. Nothing is changed.
+    /// A description, if the batch does not continue the log. The index is unchanged.
     pub fn apply(&mut self, batch: &BatchSummary) -> Result<(), &'static str> {
         self.check(batch)?;
-        if !self.begun {
+        if !self.initialized {
             self.begin(batch);
         }
         if self.only_marks && (batch.entries > 0 || batch.control.is_some()) {
@@ -65,7 +64,7 @@ impl BatchIndex {
                 self.base = index;
                 self.base_term = term;
             }
-            // The entries before the oldest batch that is left were truncated with its first ones.
+            // The truncation reaches back to or before the oldest remaining batch.
             Some(Control::Truncate {
                 from,
                 previous_term,
@@ -85,7 +84,7 @@ impl BatchIndex {
             });
         }
         self.next = batch.next_index();
-        // A mark, as the first batch that is left, does not know what came before it.
+        // If the oldest remaining batch is a sync mark, it carries no term; keep the snapshot's.
         self.last_term = self.last_term.max(batch.last_term);
         if batch.control.is_some() {
             self.last_term = batch.last_term;
@@ -93,22 +92,25 @@ impl BatchIndex {
         Ok(())
     }
 
-    /// Forgets the entries up to `index`, which a snapshot covers; `term` is that of the last one.
-    /// Nothing happens if they are forgotten already.
+    /// Drops the entries up to `index`, whose term is `term`. Does nothing if they are already
+    /// compacted.
     ///
     /// # Panics
-    /// When the log does not reach that far.
+    /// If `index` is past the end of the log.
     pub fn compact(&mut self, index: LogIndex, term: Term) {
         if index <= self.base {
             return;
         }
-        assert!(index < self.next, "a snapshot beyond the log's end");
-        let gone = self.spans.partition_point(|span| span.last <= index);
-        self.spans.drain(..gone);
+        assert!(
+            index < self.next,
+            "snapshot index is past the end of the log"
+        );
+        let compacted = self.spans.partition_point(|span| span.last <= index);
+        self.spans.drain(..compacted);
         if let Some(first) = self.spans.first_mut() {
             first.first = first.first.max(index.next());
         }
-        // Room for what a busy hour held is given back.
+        // Release the memory allocated during a load peak.
         if self.spans.capacity() / 4 > self.spans.len() {
             self.spans.shrink_to(self.spans.len() * 2);
         }
@@ -140,7 +142,7 @@ impl BatchIndex {
         &self.spans
     }
 
-    /// The index before the first that the log can hold.
+    /// The index just before the log's first entry.
     #[must_use]
     pub fn base(&self) -> LogIndex {
         self.base
@@ -152,19 +154,19 @@ impl BatchIndex {
         self.base_term
     }
 
-    /// The index that the next entry takes.
+    /// The index that the next entry will get.
     #[must_use]
     pub fn next_index(&self) -> LogIndex {
         self.next
     }
 
-    /// The term of the last entry; of the base when there is none.
+    /// The last entry's term, or the base term if the log is empty.
     #[must_use]
     pub fn last_term(&self) -> Term {
         self.last_term
     }
 
-    /// What the term of the next entry is at least, as far as the log itself says.
+    /// The lowest valid term for the next entry, ignoring the snapshot.
     #[must_use]
     pub fn min_next_term(&self) -> Term {
         if self.only_marks {
@@ -174,7 +176,7 @@ impl BatchIndex {
         }
     }
 
-    /// How many entries the log holds; indexes in gaps do not count.
+    /// The number of entries, excluding skipped indexes.
     #[must_use]
     pub fn entries(&self) -> u64 {
         self.spans
@@ -186,16 +188,14 @@ impl BatchIndex {
     fn check(&self, batch: &BatchSummary) -> Result<(), &'static str> {
         match batch.control {
             Some(Control::Reset { .. }) => return Ok(()),
-            _ if !self.begun => {
+            _ if !self.initialized => {
                 let Some((index, _)) = self.covered else {
                     return Err(
-                        "the log does not begin with its first batch: an earlier segment is missing",
+                        "the log's first batch was not found: an earlier segment is missing",
                     );
                 };
                 if batch.first_index > index.next() {
-                    return Err(
-                        "the log begins behind what the snapshot covers: a segment is missing",
-                    );
+                    return Err("gap between the snapshot and the log: a segment is missing");
                 }
             }
             Some(Control::Truncate {
@@ -203,46 +203,46 @@ impl BatchIndex {
                 previous_term,
             }) => {
                 if from > self.next || (from <= self.base && !self.covers(from.previous())) {
-                    return Err("a truncation lies outside the log");
+                    return Err("truncation index is outside the log");
                 }
                 if from <= self.base {
                     return Ok(());
                 }
                 let out_of_place = previous_term > self.last_term || previous_term < self.base_term;
                 if out_of_place && !self.only_marks {
-                    return Err("a truncation names a term that the log cannot have there");
+                    return Err("truncation term is inconsistent with the log");
                 }
             }
             Some(Control::Gap { next, last_term }) => {
                 if next <= self.next || last_term != self.last_term {
-                    return Err("a gap does not follow on the entry before");
+                    return Err("gap record does not continue the previous entry");
                 }
             }
             None => {
                 if batch.first_index != self.next {
-                    return Err("a batch's first index does not follow on the entry before");
+                    return Err("batch's first index does not continue the previous entry");
                 }
                 if batch.first_term < self.min_next_term() {
-                    return Err("a batch's first term is below the entry before");
+                    return Err("batch's first term is below the previous entry's");
                 }
             }
         }
         Ok(())
     }
 
-    /// Whether the snapshot that the log goes on from has the entry at `index`.
+    /// Whether the snapshot includes the entry at `index`.
     fn covers(&self, index: LogIndex) -> bool {
         self.covered.is_some_and(|(covered, _)| index <= covered)
     }
 
-    /// Begins with the oldest batch that is left.
+    /// Initializes the base from the oldest remaining batch.
     fn begin(&mut self, batch: &BatchSummary) {
-        self.begun = true;
+        self.initialized = true;
         self.base = batch.first_index.previous();
         if let Some((_, term)) = self
             .covered
             .filter(|(index, _)| index.next() == batch.first_index)
-            // Entries of an earlier term were truncated later on: the snapshot's are not before them.
+            // Entries older than the snapshot's term were truncated later and do not follow it.
             .filter(|(_, term)| batch.entries == 0 || batch.first_term >= *term)
         {
             self.base_term = term;
@@ -288,14 +288,12 @@ mod tests {
             index: LogIndex(10),
             term: Term(2),
         };
-        index
-            .apply(&batch(Some(reset), 11, 3, 5))
-            .expect("it begins a log");
+        index.apply(&batch(Some(reset), 11, 3, 5)).unwrap();
         index
     }
 
     #[test]
-    fn a_truncation_may_reach_before_the_oldest_batch_that_is_left() {
+    fn truncation_may_precede_oldest_batch() {
         let truncate = |from| {
             let control = Control::Truncate {
                 from: LogIndex(from),
@@ -303,7 +301,7 @@ mod tests {
             };
             batch(Some(control), from, 0, 4)
         };
-        // Entries 10 to 13 were truncated from 11 on, and the batch with 10 and 11 is recycled.
+        // Entries 10 to 13 were truncated from 11 on; the batch holding 10 and 11 was recycled.
         for (covered, from, fits) in [
             (15, 11, true),
             (15, 12, true),
@@ -313,7 +311,7 @@ mod tests {
             let mut index = BatchIndex::after_snapshot(LogIndex(covered), Term(6));
             let oldest = batch(None, 12, 2, 5);
             if index.apply(&oldest).is_err() {
-                assert!(!fits, "it begins behind what is covered");
+                assert!(!fits, "only a gap after the snapshot may be rejected");
                 continue;
             }
             assert_eq!(
@@ -324,31 +322,27 @@ mod tests {
             let base = LogIndex(from - 1);
             assert_eq!((index.base(), index.next_index()), (base, LogIndex(from)));
             assert!(index.spans().is_empty());
-            index.apply(&batch(None, from, 5, 6)).expect("it follows");
+            index.apply(&batch(None, from, 5, 6)).unwrap();
             assert_eq!(index.entries(), 5);
         }
         let mut without = index();
         assert!(
             without.apply(&truncate(10)).is_err(),
-            "no snapshot has what was there"
+            "truncating the base requires a snapshot"
         );
     }
 
     #[test]
-    fn the_oldest_batches_may_be_of_an_earlier_term_than_the_snapshot_before_them() {
+    fn oldest_batches_may_predate_snapshot_term() {
         let mut index = BatchIndex::after_snapshot(LogIndex(10), Term(6));
-        index
-            .apply(&batch(None, 11, 2, 4))
-            .expect("truncated later");
-        index.apply(&batch(None, 13, 2, 4)).expect("as well");
+        index.apply(&batch(None, 11, 2, 4)).unwrap();
+        index.apply(&batch(None, 13, 2, 4)).unwrap();
         let control = Control::Truncate {
             from: LogIndex(9),
             previous_term: Term(3),
         };
-        index
-            .apply(&batch(Some(control), 9, 0, 3))
-            .expect("the snapshot covers it");
-        index.apply(&batch(None, 9, 3, 6)).expect("it follows");
+        index.apply(&batch(Some(control), 9, 0, 3)).unwrap();
+        index.apply(&batch(None, 9, 3, 6)).unwrap();
         assert_eq!(
             (index.last_term(), index.next_index()),
             (Term(6), LogIndex(12))
@@ -356,46 +350,40 @@ mod tests {
     }
 
     #[test]
-    fn entries_of_an_earlier_term_may_follow_a_mark_that_is_the_oldest_batch_left() {
-        // The snapshot has entry 10 in term 6; the log had it, and 11, in term 4 before.
+    fn earlier_term_may_follow_leading_mark() {
+        // The snapshot ends at index 10, term 6. The log earlier held 10 and 11 from term 4.
         let after_snapshot = || BatchIndex::after_snapshot(LogIndex(10), Term(6));
         let mut index = after_snapshot();
-        index.apply(&batch(None, 11, 0, 0)).expect("a mark");
+        index.apply(&batch(None, 11, 0, 0)).unwrap();
         assert_eq!(
             (index.last_term(), index.min_next_term()),
             (Term(6), Term(0))
         );
-        index
-            .apply(&batch(None, 11, 1, 4))
-            .expect("of an earlier term");
+        index.apply(&batch(None, 11, 1, 4)).unwrap();
         assert_eq!(index.min_next_term(), Term(4));
         let truncate = Control::Truncate {
             from: LogIndex(10),
             previous_term: Term(3),
         };
-        index
-            .apply(&batch(Some(truncate), 10, 2, 6))
-            .expect("it was truncated");
+        index.apply(&batch(Some(truncate), 10, 2, 6)).unwrap();
         assert_eq!((index.last_term(), index.entries()), (Term(6), 2));
         assert!(
             index.apply(&batch(None, 12, 1, 5)).is_err(),
-            "terms do not fall"
+            "terms must not decrease"
         );
 
         let mut index = after_snapshot();
-        index.apply(&batch(None, 11, 0, 0)).expect("a mark");
-        index
-            .apply(&batch(None, 11, 1, 6))
-            .expect("of the same term");
+        index.apply(&batch(None, 11, 0, 0)).unwrap();
+        index.apply(&batch(None, 11, 1, 6)).unwrap();
         assert_eq!((index.base_term(), index.last_term()), (Term(6), Term(6)));
         assert!(
             index.apply(&batch(None, 12, 1, 5)).is_err(),
-            "terms do not fall"
+            "terms must not decrease"
         );
     }
 
     #[test]
-    fn only_what_follows_is_taken_in() {
+    fn rejects_discontinuous_batches() {
         let truncate = |from, term| {
             let control = Control::Truncate {
                 from: LogIndex(from),
@@ -410,16 +398,16 @@ mod tests {
             };
             batch(Some(control), next, 0, term)
         };
-        for right in [
+        for valid in [
             batch(None, 14, 1, 5),
             batch(None, 14, 0, 5),
             truncate(11, 2),
             truncate(14, 5),
             gap(15, 5),
         ] {
-            assert_eq!(index().apply(&right), Ok(()), "{right:?}");
+            assert_eq!(index().apply(&valid), Ok(()), "{valid:?}");
         }
-        for wrong in [
+        for invalid in [
             batch(None, 13, 1, 5),
             batch(None, 15, 1, 5),
             batch(None, 14, 1, 4),
@@ -432,7 +420,7 @@ mod tests {
         ] {
             let mut index = index();
             let before = index.clone();
-            assert!(index.apply(&wrong).is_err(), "{wrong:?}");
+            assert!(index.apply(&invalid).is_err(), "{invalid:?}");
             assert_eq!(index, before);
         }
         assert!(BatchIndex::default().apply(&batch(None, 0, 1, 1)).is_err());

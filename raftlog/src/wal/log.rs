@@ -1,4 +1,4 @@
-//! The log as its one writer holds it: segments, the index of batches, and appends.
+//! The writer's view of the log: segments, batch index and appends.
 
 use std::collections::VecDeque;
 use std::path::PathBuf;
@@ -11,48 +11,47 @@ use crate::wal::parse::RecordRef;
 use crate::wal::planner::{Planner, SegmentInfo};
 use crate::wal::segment::Segment;
 
-/// The batch fits no segment at hand. Prepare one ([`Log::wants_spare`]), then finish again.
+/// The batch fits in no available segment. Create a spare ([`Log::wants_spare`]) and retry.
 #[derive(Debug)]
 pub struct NeedSegment {
     /// The batch, unchanged.
     pub batch: BatchBuilder,
 }
 
-/// A sealed batch on its way to the disk.
+/// A sealed batch, ready to be written.
 ///
-/// Write `bytes` to `segment` at `offset`, tell [`Log::written`], sync the file, then tell
-/// [`Log::synced`] `position_end`. Batches are written in the order in which they were finished.
-/// When `segment` is another than that of the batch before, sync that one too before reporting
-/// `position_end` as synced.
+/// Write `bytes` to `segment` at `offset`, call [`Log::written`], sync the file, then call
+/// [`Log::synced`] with `position_end`. Write batches in the order they were finished. If the
+/// previous batch is in a different segment, sync that segment too before reporting the sync.
 #[derive(Debug)]
 pub struct PendingWrite {
-    /// Where to write.
+    /// The target segment.
     pub segment: Arc<Segment>,
-    /// At which offset of the file; a multiple of the block size.
+    /// The block-aligned file offset.
     pub offset: u64,
-    /// What to write: whole blocks.
+    /// The encoded batch, a whole number of blocks.
     pub bytes: Vec<u8>,
-    /// The index of its first entry, or of the next to come when it has none.
+    /// The first entry's index, or the log's next index if there are no entries.
     pub first_index: LogIndex,
-    /// The log's last index behind it.
+    /// The log's last index after this batch.
     pub last_index: LogIndex,
-    /// How many entries it holds.
+    /// The number of entries.
     pub entries: u32,
-    /// The position behind it.
+    /// The position just past the batch.
     pub position_end: Position,
     summary: BatchSummary,
 }
 
-/// Where an entry lies.
+/// The location of the batch that contains an entry.
 #[derive(Debug, Clone)]
 pub struct Location {
     /// The segment.
     pub segment: Arc<Segment>,
     /// The offset of the entry's batch in the segment's file.
     pub batch_offset: u32,
-    /// The first index that counts in that batch.
+    /// The batch's first live index.
     pub first_index: LogIndex,
-    /// The last index that counts in that batch: a truncation may have cut it.
+    /// The batch's last live index. Later entries in the batch were truncated.
     pub last_index: LogIndex,
 }
 
@@ -63,7 +62,7 @@ impl Location {
         self.entries().find(|(_, record)| record.index == index)
     }
 
-    /// The entries of the batch that still count, each with its offset in the segment's file.
+    /// The batch's live entries with their file offsets.
     pub fn entries(&self) -> impl Iterator<Item = (u32, RecordRef<'_>)> {
         let counted = self.first_index..=self.last_index;
         self.segment
@@ -73,7 +72,7 @@ impl Location {
     }
 }
 
-/// The log of one node, held by its one writer.
+/// A node's write-ahead log, owned by a single writer.
 ///
 /// ```
 /// use ticketing_raftlog::{EntryKind, DataDir, OpenOptions, Term, blocking};
@@ -83,8 +82,8 @@ impl Location {
 /// let log = &mut opened.log;
 ///
 /// let mut batch = log.begin(Vec::new());
-/// let index = batch.push(EntryKind::Command, Term(1), b"payload").expect("an empty batch has room");
-/// let write = log.finish(batch).expect("a new segment has room");
+/// let index = batch.push(EntryKind::Command, Term(1), b"payload").expect("fits in an empty batch");
+/// let write = log.finish(batch).expect("fits in a new segment");
 /// blocking::append(log, write)?;
 ///
 /// let location = log.locate(index).expect("just written");
@@ -98,33 +97,33 @@ pub struct Log {
     pub(super) snapshot_dir: PathBuf,
     pub(super) cluster_id: ClusterId,
     pub(super) segment_bytes: u32,
-    // Oldest first; the last is the one appended to.
+    // Oldest first. Appends go to the last segment.
     pub(super) segments: VecDeque<Arc<Segment>>,
-    // What follows the last of them, in that order: one, or more that were made while there was time.
+    // Preallocated segments, in the order they will be used.
     pub(super) spares: VecDeque<Segment>,
-    pub(super) spare_asked: bool,
-    pub(super) next_use: SegmentId,
-    // Segments that nothing needs any more, oldest first, none older than those in `surplus`.
+    pub(super) spare_requested: bool,
+    pub(super) next_id: SegmentId,
+    // Compacted segments available for reuse, oldest first. All are newer than `surplus`.
     pub(super) retired: VecDeque<Retired>,
     pub(super) retired_max: usize,
-    // To be removed before the next spare is made, oldest first.
+    // Segments to delete before creating the next spare, oldest first.
     pub(super) surplus: Vec<SegmentId>,
-    // The one that the spare asked for is made from.
+    // The retired segment being recycled into the requested spare.
     pub(super) reusing: Option<SegmentId>,
     pub(super) planner: Planner,
     pub(super) index: BatchIndex,
-    // Up to where a synced snapshot has everything; `None` as long as there is none.
+    // The last index of the newest durable snapshot, if any.
     pub(super) covered: Option<LogIndex>,
 }
 
-/// A segment that is not in use, nor mapped, any more.
+/// A compacted segment that is no longer mapped.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Retired {
     pub(super) segment_id: SegmentId,
     pub(super) segment_bytes: u32,
 }
 
-/// What a log is made of after recovery.
+/// The recovered state from which a [`Log`] is built.
 #[derive(Debug)]
 pub(crate) struct Parts {
     pub dir: PathBuf,
@@ -134,17 +133,14 @@ pub(crate) struct Parts {
     pub retired_max: usize,
     pub segments: VecDeque<Arc<Segment>>,
     pub spares: VecDeque<Segment>,
-    pub next_use: SegmentId,
+    pub next_id: SegmentId,
     pub planner: Planner,
     pub index: BatchIndex,
 }
 
 impl Log {
     pub(crate) fn new(parts: Parts) -> Self {
-        assert!(
-            !parts.segments.is_empty(),
-            "a log has a segment to append to"
-        );
+        assert!(!parts.segments.is_empty(), "the log has no active segment");
         Self {
             dir: parts.dir,
             snapshot_dir: parts.snapshot_dir,
@@ -152,8 +148,8 @@ impl Log {
             segment_bytes: parts.segment_bytes,
             segments: parts.segments,
             spares: parts.spares,
-            spare_asked: false,
-            next_use: parts.next_use,
+            spare_requested: false,
+            next_id: parts.next_id,
             retired: VecDeque::new(),
             retired_max: parts.retired_max,
             surplus: Vec::new(),
@@ -164,14 +160,14 @@ impl Log {
         }
     }
 
-    /// Starts a batch behind everything finished so far, reusing `buffer`'s room. Without a spare it takes no more than
-    /// the active segment has left, unless that is next to nothing.
+    /// Starts the next batch, reusing `buffer`. Without a spare segment, the batch is limited to
+    /// the active segment's free space, unless that is too small for one maximum-size entry.
     #[must_use]
     pub fn begin(&self, buffer: Vec<u8>) -> BatchBuilder {
         self.begin_any(buffer, None)
     }
 
-    /// Starts a batch whose first record changes the log's shape.
+    /// Starts a batch that begins with a control record.
     #[must_use]
     pub fn begin_with(&self, buffer: Vec<u8>, control: Control) -> BatchBuilder {
         self.begin_any(buffer, Some(control))
@@ -184,115 +180,114 @@ impl Log {
         }
     }
 
-    /// Whether entries that wait to be appended are sure to find room in the segments at hand, whatever comes behind
-    /// them: see [`Planner::has_capacity_for`].
+    /// Whether pending entries are guaranteed to fit in the available segments. See
+    /// [`Planner::has_capacity_for`].
     #[must_use]
-    pub fn has_capacity_for(&self, record_bytes: usize, changes: usize) -> bool {
-        let spare = self.spares.front().map(room_of);
-        self.planner.has_capacity_for(record_bytes, changes, spare)
+    pub fn has_capacity_for(&self, record_bytes: usize, controls: usize) -> bool {
+        let spare = self.spares.front().map(segment_info);
+        self.planner.has_capacity_for(record_bytes, controls, spare)
     }
 
-    /// Seals a batch for its place in the log. An empty one becomes a mark.
+    /// Seals a batch and assigns its position. An empty batch becomes a sync mark.
     ///
     /// # Errors
-    /// [`NeedSegment`], with the batch, when it fits neither the active segment nor the spare;
-    /// nothing has changed.
+    /// [`NeedSegment`] if the batch fits in neither the active segment nor the spare. The log is
+    /// unchanged.
     ///
     /// # Panics
-    /// When another batch was finished since this one was begun, or the log would pass its ceiling.
+    /// If another batch was finished since this one began, or the index ceiling would be exceeded.
     pub fn finish(&mut self, batch: BatchBuilder) -> Result<PendingWrite, NeedSegment> {
         self.seal(batch, false)
     }
 
-    /// A batch without records that carries the synced position, for when [`Log::needs_mark`].
+    /// Seals a sync mark: an empty batch that records the synced position. See [`Log::needs_mark`].
     ///
     /// # Errors
-    /// As [`Log::finish`].
+    /// See [`Log::finish`].
     pub fn mark(&mut self, buffer: Vec<u8>) -> Result<PendingWrite, NeedSegment> {
         self.seal(self.begin(buffer), false)
     }
 
-    /// The last mark of a clean stop: write and sync it once everything else is synced, then call
+    /// Seals the last sync mark of a graceful shutdown. Write and sync it, then call
     /// [`crate::HardStateStore::record_clean_stop`].
     ///
     /// # Errors
-    /// As [`Log::finish`].
+    /// See [`Log::finish`].
     ///
     /// # Panics
-    /// When something written is not synced yet.
+    /// If there are unsynced writes.
     pub fn clean_stop_mark(&mut self, buffer: Vec<u8>) -> Result<PendingWrite, NeedSegment> {
         assert_eq!(
             self.planner.synced_end(),
             self.planner.written_end(),
-            "sync first, then stop"
+            "the log must be synced before shutdown"
         );
         self.seal(self.begin(buffer), true)
     }
 
-    /// The batch is in the file (not necessarily synced) and can be read from now on.
+    /// Reports that a batch was written, not necessarily synced, which makes it readable.
     ///
     /// # Panics
-    /// When batches are reported out of order.
+    /// If batches are reported out of order.
     pub fn written(&mut self, write: &PendingWrite) {
         self.planner.written(&write.summary);
         write.segment.set_written(write.position_end.offset());
         if let Err(why) = self.index.apply(&write.summary) {
             panic!(
-                "a batch written at {:?} does not fit the log: {why}",
+                "batch written at {:?} does not continue the log: {why}",
                 write.summary.position
             );
         }
-        // Only an installed snapshot has a log begin anew.
+        // At run time, a reset always follows an installed snapshot.
         if let Some(Control::Reset { index, .. }) = write.summary.control {
             self.covered = self.covered.max(Some(index));
         }
     }
 
-    /// Everything before `end` is on the disk.
+    /// Reports that the log is synced up to `end`.
     ///
     /// # Panics
-    /// When it was not reported written.
+    /// If `end` was not reported as written.
     pub fn synced(&mut self, end: Position) {
         self.planner.synced(end);
     }
 
-    /// Whether everything with content is synced and no batch carries that yet: an idle log then
-    /// writes a mark within 50 ms, so that recovery can tell damage from a torn tail. Also when a spare of another
-    /// version waits, which a mark begins.
+    /// Whether all records are synced but no batch records that yet. An idle writer should then
+    /// append a sync mark, so recovery can distinguish corruption from a torn write.
     #[must_use]
     pub fn needs_mark(&self) -> bool {
         self.planner.needs_mark()
     }
 
-    /// Whether a spare segment is at hand.
+    /// Whether a spare segment is available.
     #[must_use]
     pub fn has_spare(&self) -> bool {
         !self.spares.is_empty()
     }
 
-    /// In a log kept in memory: the ceiling to sync now with
-    /// [`crate::HardStateStore::raise_ceiling`], then to confirm with [`Log::ceiling_raised`]. `coming`: where the log is
-    /// to go on, if it is to begin anew behind a snapshot.
+    /// Under memory durability, returns the new index ceiling if it must be raised. Persist it with
+    /// [`crate::HardStateStore::raise_ceiling`], then call [`Log::ceiling_raised`]. `reset_to` is
+    /// the log's next index after a pending snapshot install.
     #[must_use]
-    pub fn ceiling_due(&self, coming: Option<LogIndex>) -> Option<LogIndex> {
-        self.planner.ceiling_due(coming)
+    pub fn ceiling_due(&self, reset_to: Option<LogIndex>) -> Option<LogIndex> {
+        self.planner.ceiling_due(reset_to)
     }
 
-    /// The ceiling is synced.
+    /// Reports that the new index ceiling is durable.
     ///
     /// # Panics
-    /// When it is not above the present one, or the log has none.
+    /// If the ceiling does not increase or the log has none.
     pub fn ceiling_raised(&mut self, ceiling: LogIndex) {
         self.planner.ceiling_raised(ceiling);
     }
 
-    /// Where the written entry at `index` lies; `None` when there is none.
+    /// Locates the written entry at `index`, if any.
     #[must_use]
     pub fn locate(&self, index: LogIndex) -> Option<Location> {
         self.index.locate(index).map(|span| self.location(span))
     }
 
-    /// Where the first written entry at `index` or above lies, for going on behind a gap.
+    /// Locates the first written entry at or after `index`, skipping gaps.
     #[must_use]
     pub fn locate_at_or_after(&self, index: LogIndex) -> Option<Location> {
         self.index
@@ -300,12 +295,12 @@ impl Log {
             .map(|span| self.location(span))
     }
 
-    /// Every batch with entries, in log order: what a start replays.
+    /// All batches that contain entries, in log order.
     pub fn batches(&self) -> impl Iterator<Item = Location> {
         self.index.spans().iter().map(|span| self.location(*span))
     }
 
-    /// The term of the written entry at `index`, also at the log's base; `None` elsewhere.
+    /// The term at `index`, if that is a written entry or the log's base.
     #[must_use]
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         if index == self.index.base() {
@@ -316,25 +311,25 @@ impl Log {
             .map(|(_, record)| record.term)
     }
 
-    /// The index of batches, as written.
+    /// The index of written batches.
     #[must_use]
     pub fn index(&self) -> &BatchIndex {
         &self.index
     }
 
-    /// The index that the next entry pushed takes, behind everything finished.
+    /// The index after the last finished batch.
     #[must_use]
     pub fn next_index(&self) -> LogIndex {
         self.planner.next_index()
     }
 
-    /// The position behind everything written.
+    /// The end position of the written data.
     #[must_use]
     pub fn written_end(&self) -> Position {
         self.planner.written_end()
     }
 
-    /// The position behind everything known synced.
+    /// The end position of the synced data.
     #[must_use]
     pub fn synced_end(&self) -> Position {
         self.planner.synced_end()
@@ -346,7 +341,7 @@ impl Log {
     }
 
     fn seal(&mut self, batch: BatchBuilder, clean: bool) -> Result<PendingWrite, NeedSegment> {
-        let spare = self.spares.front().map(room_of);
+        let spare = self.spares.front().map(segment_info);
         let planned = self
             .planner
             .plan(batch, spare, clean)
@@ -358,7 +353,7 @@ impl Log {
         }
         let summary = planned.summary;
         let Some(segment) = self.segments.back() else {
-            unreachable!("a log has a segment to append to");
+            unreachable!("the log has no active segment");
         };
         assert_eq!(segment.segment_id(), summary.position.segment_id());
         Ok(PendingWrite {
@@ -382,7 +377,7 @@ impl Log {
         assert_eq!(
             segment.segment_id(),
             wanted,
-            "the index points into segments that are there"
+            "the batch index refers to a missing segment"
         );
         Location {
             segment: Arc::clone(segment),
@@ -393,8 +388,7 @@ impl Log {
     }
 }
 
-/// The room of a segment, for planning.
-pub(crate) fn room_of(segment: &Segment) -> SegmentInfo {
+pub(crate) fn segment_info(segment: &Segment) -> SegmentInfo {
     SegmentInfo {
         segment_id: segment.segment_id(),
         segment_bytes: segment.segment_bytes(),

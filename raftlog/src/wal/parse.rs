@@ -1,4 +1,4 @@
-//! Reading and judging batches and records where they lie. Pure.
+//! Zero-copy parsing and validation of batches and records. No I/O.
 
 use crate::format::{
     BATCH_HEADER_BYTES, BATCH_MAGIC, BatchHeader, FLAG_CLEAN_STOP, FLAG_MARK, RECORD_HEADER_BYTES,
@@ -10,10 +10,10 @@ use crate::raft::{Config, ConfigEntry};
 use crate::types::{LogIndex, Position, Term};
 use crate::wal::batch::{BatchSummary, Control};
 
-/// A record, read where it lies.
+/// A borrowed view of a record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct RecordRef<'a> {
-    /// What it is.
+    /// The record type.
     pub kind: RecordKind,
     /// See [`RecordKind`].
     pub term: Term,
@@ -24,9 +24,9 @@ pub struct RecordRef<'a> {
 }
 
 impl<'a> RecordRef<'a> {
-    /// Reads the record at the start of `bytes`; gives it and its padded size.
+    /// Parses the record at the start of `bytes` and returns it with its padded size.
     ///
-    /// `None` when it does not fit, or is of a kind this version does not know.
+    /// Returns `None` if the record is truncated or of an unknown kind.
     #[must_use]
     pub fn read(bytes: &'a [u8]) -> Option<(Self, usize)> {
         let header: RecordHeader = read(bytes)?;
@@ -41,16 +41,16 @@ impl<'a> RecordRef<'a> {
         Some((record, size))
     }
 
-    /// Bytes that the record takes in a log, padding included.
+    /// The record's size on disk, including padding.
     #[must_use]
     pub fn encoded_len(&self) -> usize {
         padded_record_bytes(self.payload.len())
     }
 
-    /// Appends the record as it lies in a log, padding included.
+    /// Appends the record's on-disk encoding, including padding.
     pub fn encode(&self, out: &mut Vec<u8>) {
         let header = RecordHeader {
-            // It was read from such a field, or its bound is far below 2^32.
+            // The cast is safe: payloads are far smaller than 4 GiB.
             payload_bytes: self.payload.len() as u32,
             kind: self.kind as u8,
             reserved: [0; 3],
@@ -63,7 +63,7 @@ impl<'a> RecordRef<'a> {
         out.resize(end, 0);
     }
 
-    /// The configuration that it is, if it is one.
+    /// Decodes the record if it is a configuration entry.
     #[must_use]
     pub fn config(&self) -> Option<ConfigEntry> {
         if self.kind != RecordKind::Config {
@@ -75,7 +75,7 @@ impl<'a> RecordRef<'a> {
     }
 }
 
-/// A whole batch, read where it lies.
+/// A borrowed view of a complete batch.
 #[derive(Debug, Clone, Copy)]
 pub struct BatchRef<'a> {
     header: BatchHeader,
@@ -83,51 +83,51 @@ pub struct BatchRef<'a> {
 }
 
 impl<'a> BatchRef<'a> {
-    /// Takes the batch at the start of `bytes`, trusting its checksum; `None` without a header.
+    /// Parses the batch at the start of `bytes` without verifying its checksum.
     pub(crate) fn trusted(bytes: &'a [u8]) -> Option<Self> {
         let header: BatchHeader = read(bytes)?;
         let bytes = bytes.get(..padded_batch_bytes(header.body_bytes as usize))?;
         (header.magic == BATCH_MAGIC).then_some(Self { header, bytes })
     }
 
-    /// Its header.
+    /// The batch header.
     #[must_use]
     pub fn header(&self) -> &BatchHeader {
         &self.header
     }
 
-    /// Where it starts.
+    /// The batch's start position.
     #[must_use]
     pub fn position(&self) -> Position {
         Position::from_u64(self.header.position)
     }
 
-    /// What was known synced when it was written.
+    /// The log's synced position when the batch was written.
     #[must_use]
     pub fn synced(&self) -> Position {
         Position::from_u64(self.header.synced)
     }
 
-    /// When it was written, in milliseconds since 1970 by the writer's wall clock, if that was noted.
+    /// The wall-clock write time in Unix milliseconds, if recorded.
     #[must_use]
     pub fn written_unix_ms(&self) -> Option<u64> {
         (self.header.written_unix_ms != 0).then_some(self.header.written_unix_ms)
     }
 
-    /// Its size on disk.
+    /// The batch's size on disk.
     #[must_use]
     pub fn padded_bytes(&self) -> u32 {
         // Bounded by a segment's size.
         self.bytes.len() as u32
     }
 
-    /// Whether the writer stopped in good order behind it.
+    /// Whether this is the last batch of a graceful shutdown.
     #[must_use]
     pub fn is_clean_stop(&self) -> bool {
         self.header.flags & FLAG_CLEAN_STOP != 0
     }
 
-    /// Its records, each with its offset in the segment's file.
+    /// The batch's records with their file offsets.
     #[must_use]
     pub fn records(&self) -> Records<'a> {
         let body = BATCH_HEADER_BYTES..BATCH_HEADER_BYTES + self.header.body_bytes as usize;
@@ -137,24 +137,22 @@ impl<'a> BatchRef<'a> {
         }
     }
 
-    /// The configurations in it.
     pub(crate) fn configs(&self) -> impl Iterator<Item = ConfigEntry> + use<'a> {
         self.records().filter_map(|(_, record)| record.config())
     }
 
-    /// Checks everything about it that the checksum does not, and sums it up.
-    ///
-    /// `last_term` is the term of the entry before. The text says what is wrong.
+    /// Validates the batch's structure and returns its summary. `last_term` is the preceding
+    /// entry's term.
     pub(crate) fn summarize(&self, last_term: Term) -> Result<BatchSummary, &'static str> {
         let header = &self.header;
         if header.flags & !(FLAG_MARK | FLAG_CLEAN_STOP) != 0 {
-            return Err("a batch uses bits that this version does not know");
+            return Err("batch has unknown flags");
         }
         if (header.records == 0) != (header.flags & FLAG_MARK != 0) {
-            return Err("a batch is a mark exactly when it has no records");
+            return Err("batch's sync mark flag does not match its record count");
         }
         if header.first_index > MAX_INDEX - u64::from(MAX_RECORDS_PER_BATCH) {
-            return Err("a batch's first index is beyond every bound");
+            return Err("batch's first index is out of range");
         }
         let mut summary = BatchSummary {
             position: self.position(),
@@ -170,14 +168,14 @@ impl<'a> BatchRef<'a> {
         let (mut rest, mut records) = (self.records().rest, 0);
         while !rest.is_empty() {
             let Some((record, size)) = RecordRef::read(rest) else {
-                return Err("a record is cut off, or of a kind this version does not know");
+                return Err("record is truncated or of an unknown kind");
             };
             add_record(&mut summary, &record, records)?;
             records += 1;
             rest = &rest[size..];
         }
         if records != header.records || summary.entries != header.entries {
-            return Err("a batch's counts are not those of its records");
+            return Err("batch header counts do not match the records");
         }
         Ok(summary)
     }
@@ -186,11 +184,11 @@ impl<'a> BatchRef<'a> {
 fn add_record(
     summary: &mut BatchSummary,
     record: &RecordRef<'_>,
-    place: u32,
+    ordinal: u32,
 ) -> Result<(), &'static str> {
     if let Some(control) = Control::from_record(record) {
-        if place != 0 || !record.payload.is_empty() {
-            return Err("a control record stands behind others or has a payload");
+        if ordinal != 0 || !record.payload.is_empty() {
+            return Err("control record is not first in its batch or has a payload");
         }
         if record.index.0 >= MAX_INDEX || control.next_index() != summary.first_index {
             return Err("a control record and its batch disagree on the next index");
@@ -201,14 +199,14 @@ fn add_record(
         return Ok(());
     }
     if record.index.0 >= MAX_INDEX || record.index != summary.next_index() {
-        return Err("an entry's index does not follow on the one before");
+        return Err("entry index is not consecutive");
     }
     if record.term < summary.last_term {
-        return Err("an entry's term is below the one before");
+        return Err("entry term is below the previous entry's");
     }
     if record.kind == RecordKind::Config {
         if Config::decode_members(record.payload).is_err() {
-            return Err("a configuration's bytes are not those of one");
+            return Err("invalid configuration entry");
         }
         summary.configs += 1;
     }
@@ -231,7 +229,7 @@ impl<'a> Iterator for Records<'a> {
     type Item = (u32, RecordRef<'a>);
 
     fn next(&mut self) -> Option<Self::Item> {
-        // A batch is checked record by record before it is iterated, so this ends at the body's end.
+        // Batches are validated before iteration, so parsing fails only at the end of the body.
         let (record, size) = RecordRef::read(self.rest)?;
         let offset = self.offset;
         self.rest = &self.rest[size..];
@@ -240,18 +238,18 @@ impl<'a> Iterator for Records<'a> {
     }
 }
 
-/// What a block is when judged alone.
+/// The classification of a block, independent of its neighbors.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum Block<'a> {
-    /// A whole batch of this use starts here.
+    /// A valid batch of this segment starts here.
     Batch(BatchRef<'a>),
-    /// A batch of this use was begun here, and is not whole. Its claimed size, if that is possible.
+    /// An incomplete or corrupt batch starts here. Holds its declared size, if plausible.
     Started(Option<usize>),
-    /// Nothing of this use starts here.
+    /// No batch of this segment starts here.
     Other,
 }
 
-/// Judges the block at the start of `bytes` (which reach to the segment's end), continuity apart.
+/// Classifies the first block of `bytes`, which extend to the end of the segment.
 pub(crate) fn inspect(bytes: &[u8], position: Position, seed: u32) -> Block<'_> {
     let Some(header) = read::<BatchHeader>(bytes) else {
         return Block::Other;
@@ -263,26 +261,25 @@ pub(crate) fn inspect(bytes: &[u8], position: Position, seed: u32) -> Block<'_> 
     if size > MAX_BATCH_BYTES || size > bytes.len() {
         return Block::Started(None);
     }
-    let whole = &bytes[..size];
-    let trailer_is_right = read::<u64>(&whole[size - TRAILER_BYTES..]) == Some(trailer(position));
-    if batch_crc(seed, whole) != header.crc || !trailer_is_right || header.synced > header.position
-    {
+    let batch = &bytes[..size];
+    let trailer_matches = read::<u64>(&batch[size - TRAILER_BYTES..]) == Some(trailer(position));
+    if batch_crc(seed, batch) != header.crc || !trailer_matches || header.synced > header.position {
         return Block::Started(Some(size));
     }
     Block::Batch(BatchRef {
         header,
-        bytes: whole,
+        bytes: batch,
     })
 }
 
-/// Where the batch that may start here says that it stands.
+/// The position stored in the batch header at the start of `bytes`, unvalidated.
 #[cfg(feature = "bugs")]
 pub(crate) fn claimed_position(bytes: &[u8]) -> Position {
     let header = read::<BatchHeader>(bytes);
     Position::from_u64(header.map_or(0, |header| header.position))
 }
 
-/// Where a batch of that use began whose last block is the one that ends with `block`'s bytes.
+/// Interprets the end of `block` as a trailer and returns the batch position that it encodes.
 pub(crate) fn trailer_of(block: &[u8]) -> Position {
     debug_assert_eq!(block.len(), BLOCK_BYTES);
     let raw = read::<u64>(&block[BLOCK_BYTES - TRAILER_BYTES..]).unwrap_or(0);

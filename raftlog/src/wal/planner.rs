@@ -1,4 +1,4 @@
-//! Planning appends: where the next batch goes and what its header says. Pure.
+//! Assigns each batch its position and header fields. No I/O.
 
 use crate::format::{
     FLAG_CLEAN_STOP, FLAG_MARK, crc_seed, padded_batch_bytes, padded_record_bytes,
@@ -8,84 +8,85 @@ use crate::limits::{
     MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES,
 };
 use crate::types::{ClusterId, LogIndex, Position, SegmentId, Term};
-use crate::wal::batch::{BatchBuilder, BatchSummary, Control, Place};
+use crate::wal::batch::{BatchBuilder, BatchSummary, Control, Placement};
 
-/// What a batch takes that has the longest entry behind a change of the log's shape.
+/// The size of a batch with a control record and one maximum-size entry.
 const ENTRY_BATCH_BYTES: usize =
     padded_batch_bytes(padded_record_bytes(0) + padded_record_bytes(MAX_PAYLOAD_BYTES));
 
-// Else a batch could be full with less than `Planner::has_capacity_for` counts on.
+// `Planner::has_capacity_for` assumes that a full batch holds at least 32 KiB of records.
 const _: () = assert!(
     MIN_SEGMENT_BYTES as usize - SEGMENT_HEADER_BYTES - ENTRY_BATCH_BYTES >= 32 << 10
         && MAX_RECORDS_PER_BATCH as usize * padded_record_bytes(0) >= 32 << 10
 );
 
-/// A segment as far as planning needs it.
+/// The id and size of a segment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SegmentInfo {
-    /// Which use.
+    /// The segment id.
     pub segment_id: SegmentId,
     /// The file's size, header block included.
     pub segment_bytes: u32,
 }
 
-/// Where a planned batch goes.
+/// A sealed batch with its assigned position.
 #[derive(Debug)]
 pub struct Planned {
     /// The batch's bytes, padded to whole blocks.
     pub bytes: Vec<u8>,
-    /// What it holds, and where it goes.
+    /// The batch's position and metadata.
     pub summary: BatchSummary,
     /// Whether the spare has become the active segment.
     pub rolled: bool,
 }
 
-/// The writer's state: the log's end as planned, as written, and as synced.
+/// Tracks the planned, written and synced end of the log.
 #[derive(Debug)]
 pub struct Planner {
     cluster_id: ClusterId,
     active: SegmentInfo,
-    /// The size of the segments behind the active one.
-    coming_bytes: u32,
+    /// May differ from the active segment's size after a config change.
+    next_segment_bytes: u32,
     offset: u32,
     previous_crc: u32,
     next_index: LogIndex,
     last_term: Term,
     written: Position,
     synced: Position,
-    /// End of the last batch that is not a mark.
+    /// The end of the last batch that is not a sync mark.
     content_end: Position,
-    /// Largest synced position that a written batch carries.
+    /// The highest synced position recorded in a batch header.
     carried: Position,
     ceiling: Option<LogIndex>,
 }
 
-/// Where a planner starts.
+/// A planner's initial state.
 #[derive(Debug, Clone, Copy)]
 pub struct Start {
-    /// Whose log it is.
+    /// The cluster id.
     pub cluster_id: ClusterId,
     /// The segment that is being written.
     pub active: SegmentInfo,
-    /// Where the next batch goes in it.
+    /// The next batch's offset in the active segment.
     pub offset: u32,
     /// The checksum of the last batch; 0 before the first.
     pub previous_crc: u32,
-    /// The index that the next entry takes.
+    /// The index that the next entry will get.
     pub next_index: LogIndex,
-    /// The term of the entry before.
+    /// The last entry's term.
     pub last_term: Term,
-    /// The largest synced position that a batch carries.
+    /// The highest synced position recorded in a batch header.
     pub carried: Position,
-    /// An index that the log may not pass, if there is one.
+    /// The index ceiling, under memory durability.
     pub ceiling: Option<LogIndex>,
 }
 
 impl Planner {
-    /// Starts behind a log that is written and synced as a whole, and goes on in segments of the active one's size.
+    /// Creates a planner for a fully synced log. New segments are assumed to match the active one
+    /// in size.
     ///
     /// # Panics
-    /// When a batch carries a synced position behind the log's end.
+    /// If the recorded synced position is past the end of the log.
     #[must_use]
     pub fn new(start: Start) -> Self {
         let end = Position::new(start.active.segment_id, start.offset);
@@ -93,7 +94,7 @@ impl Planner {
         Self {
             cluster_id: start.cluster_id,
             active: start.active,
-            coming_bytes: start.active.segment_bytes,
+            next_segment_bytes: start.active.segment_bytes,
             offset: start.offset,
             previous_crc: start.previous_crc,
             next_index: start.next_index,
@@ -106,72 +107,75 @@ impl Planner {
         }
     }
 
-    /// From now on batches fit a segment of that size too, as the next one may be smaller than the active one.
+    /// Sets the size of future segments, so that batches also fit if those are smaller.
     #[must_use]
     pub fn with_segment_bytes(mut self, segment_bytes: u32) -> Self {
-        self.coming_bytes = segment_bytes;
+        self.next_segment_bytes = segment_bytes;
         self
     }
 
-    /// Begins the next batch in `buffer`, whose room is reused.
+    /// Starts the next batch, reusing `buffer`.
     #[must_use]
     pub fn begin(&self, buffer: Vec<u8>, control: Option<Control>) -> BatchBuilder {
         self.begin_within(buffer, control, usize::MAX)
     }
 
-    /// As [`Planner::begin`], while there is no spare: the batch takes no more than the active segment has left, so that
-    /// what waited first goes into the file even if there is no room for all that came behind it.
+    /// Like [`Planner::begin`], but limits the batch to the active segment's free space, so the
+    /// oldest pending entries can be written even if later ones do not fit.
     #[must_use]
     pub fn begin_without_spare(&self, buffer: Vec<u8>, control: Option<Control>) -> BatchBuilder {
-        let rest = self.rest_bytes();
-        let most = if rest < ENTRY_BATCH_BYTES {
+        let free = self.free_bytes();
+        let max_bytes = if free < ENTRY_BATCH_BYTES {
             usize::MAX
         } else {
-            rest
+            free
         };
-        self.begin_within(buffer, control, most)
+        self.begin_within(buffer, control, max_bytes)
     }
 
-    fn begin_within(&self, buffer: Vec<u8>, control: Option<Control>, most: usize) -> BatchBuilder {
-        let smaller = self.active.segment_bytes.min(self.coming_bytes);
-        let room = smaller as usize - SEGMENT_HEADER_BYTES;
-        let room = room.min(most);
-        BatchBuilder::new(buffer, self.next_index, self.last_term, control, room)
+    fn begin_within(
+        &self,
+        buffer: Vec<u8>,
+        control: Option<Control>,
+        max_bytes: usize,
+    ) -> BatchBuilder {
+        let smaller = self.active.segment_bytes.min(self.next_segment_bytes);
+        let capacity = smaller as usize - SEGMENT_HEADER_BYTES;
+        let capacity = capacity.min(max_bytes);
+        BatchBuilder::new(buffer, self.next_index, self.last_term, control, capacity)
     }
 
-    /// Whether entries that wait are sure to find room in the spare, or in what is left of the active segment if there is
-    /// none, whatever is appended behind them: their records take `record_bytes`, and they are cut into batches by
-    /// `changes` of the log's shape and by the bounds of batches.
+    /// Whether `record_bytes` of pending records and `controls` control records are guaranteed to
+    /// fit in the spare or, without one, in the active segment. Assumes worst-case batching
+    /// overhead.
     #[must_use]
     pub fn has_capacity_for(
         &self,
         record_bytes: usize,
-        changes: usize,
+        controls: usize,
         spare: Option<SegmentInfo>,
     ) -> bool {
-        let room = spare.map_or(self.rest_bytes(), |spare| {
+        let capacity = spare.map_or(self.free_bytes(), |spare| {
             spare.segment_bytes as usize - SEGMENT_HEADER_BYTES
         });
-        // A batch that is full has 32 KiB at least, and takes less than two blocks more than its records.
-        let full = record_bytes / (32 << 10) + 1;
-        let beside = (full + changes + 1) * 2 * BLOCK_BYTES + ENTRY_BATCH_BYTES;
-        record_bytes + beside <= room
+        // A full batch holds at least 32 KiB of records and adds less than two blocks of overhead.
+        let full_batches = record_bytes / (32 << 10) + 1;
+        let overhead = (full_batches + controls + 1) * 2 * BLOCK_BYTES + ENTRY_BATCH_BYTES;
+        record_bytes + overhead <= capacity
     }
 
-    /// What is left of the active segment.
-    fn rest_bytes(&self) -> usize {
+    /// The active segment's free space.
+    fn free_bytes(&self) -> usize {
         (self.active.segment_bytes - self.offset) as usize
     }
 
-    /// Seals the batch for its place, or gives it back when it fits neither the active segment
-    /// nor the spare, and changes nothing. A spare of another version than the active segment is
-    /// taken at once: that version is the one to write from now on.
+    /// Seals the batch for the active segment, or for the spare if it does not fit.
     ///
     /// # Errors
-    /// The batch, when there is no room for it.
+    /// Returns the batch if it fits in neither. The planner is unchanged.
     ///
     /// # Panics
-    /// When another batch was planned since this one was begun, or the ceiling would be passed.
+    /// If another batch was planned since this one began, or the index ceiling would be exceeded.
     pub fn plan(
         &mut self,
         batch: BatchBuilder,
@@ -184,10 +188,11 @@ impl Planner {
             "another batch was finished in between"
         );
         let bytes = batch.padded_bytes();
-        let fits =
-            |room: SegmentInfo, offset: u32| offset as usize + bytes <= room.segment_bytes as usize;
+        let fits = |segment: SegmentInfo, offset: u32| {
+            offset as usize + bytes <= segment.segment_bytes as usize
+        };
         let next = spare.filter(|spare| fits(*spare, SEGMENT_HEADER_BYTES as u32));
-        let (room, offset, rolled) = match next {
+        let (segment, offset, rolled) = match next {
             _ if fits(self.active, self.offset) => (self.active, self.offset, false),
             Some(spare) => {
                 assert!(spare.segment_id > self.active.segment_id);
@@ -199,20 +204,20 @@ impl Planner {
             let next = batch.next_index();
             assert!(
                 next <= ceiling,
-                "the log would pass its synced ceiling {ceiling} at {next}"
+                "index {next} exceeds the persisted ceiling {ceiling}"
             );
         }
         let mark = if batch.is_empty() { FLAG_MARK } else { 0 };
         let flags = mark | if clean_stop { FLAG_CLEAN_STOP } else { 0 };
         self.next_index = batch.next_index();
-        let (bytes, summary) = batch.seal(Place {
-            position: Position::new(room.segment_id, offset),
+        let (bytes, summary) = batch.seal(Placement {
+            position: Position::new(segment.segment_id, offset),
             previous_crc: self.previous_crc,
             synced: self.synced,
-            seed: crc_seed(self.cluster_id, room.segment_id),
+            seed: crc_seed(self.cluster_id, segment.segment_id),
             flags,
         });
-        self.active = room;
+        self.active = segment;
         self.offset = offset + summary.bytes;
         self.previous_crc = summary.crc;
         self.last_term = summary.last_term;
@@ -227,70 +232,70 @@ impl Planner {
         })
     }
 
-    /// Everything up to the end of that batch is written.
+    /// Reports that the log is written through this batch.
     ///
     /// # Panics
-    /// When a later batch was written before.
+    /// If batches are reported out of order.
     pub fn written(&mut self, batch: &BatchSummary) {
         assert!(
             batch.position >= self.written,
-            "batches are written in order, each once"
+            "batches must be written once and in order"
         );
         self.written = batch.end();
     }
 
-    /// Everything before that position is on the disk.
+    /// Reports that the log is synced up to `end`.
     ///
     /// # Panics
-    /// When it is not written yet.
+    /// If `end` is not written yet.
     pub fn synced(&mut self, end: Position) {
         assert!(
             end <= self.written,
-            "{end:?} synced, {:?} written",
+            "synced position {end:?} is past written position {:?}",
             self.written
         );
         self.synced = self.synced.max(end);
     }
 
-    /// Whether all content is synced and no batch says so yet.
+    /// Whether all records are synced but no batch header records that yet.
     #[must_use]
     pub fn needs_mark(&self) -> bool {
         self.synced >= self.content_end && self.carried < self.content_end
     }
 
-    /// The ceiling to sync now, if the log has come close to the present one, or does so by going on at `coming`.
+    /// Returns a new index ceiling if the next index, or `reset_to`, is close to the current one.
     #[must_use]
-    pub fn ceiling_due(&self, coming: Option<LogIndex>) -> Option<LogIndex> {
+    pub fn ceiling_due(&self, reset_to: Option<LogIndex>) -> Option<LogIndex> {
         let ceiling = self.ceiling?;
-        let next = coming.map_or(self.next_index, |coming| coming.max(self.next_index));
+        let next = reset_to.map_or(self.next_index, |reset_to| reset_to.max(self.next_index));
         (next.plus(CEILING_MARGIN) >= ceiling).then(|| ceiling.max(next).plus(CEILING_STEP))
     }
 
-    /// The raised ceiling is synced.
+    /// Reports that the new index ceiling is durable.
     ///
     /// # Panics
-    /// When there is none, or it does not rise.
+    /// If the ceiling does not increase or the log has none.
     pub fn ceiling_raised(&mut self, ceiling: LogIndex) {
         assert!(
-            self.ceiling.is_some_and(|present| ceiling > present),
-            "a ceiling only rises"
+            self.ceiling.is_some_and(|current| ceiling > current),
+            "the index ceiling must increase"
         );
         self.ceiling = Some(ceiling);
     }
 
-    /// The index that the next entry takes.
+    /// The index that the next entry will get.
     #[must_use]
     pub fn next_index(&self) -> LogIndex {
         self.next_index
     }
 
-    /// Everything before it is written.
+    /// The end position of the written data.
     #[must_use]
     pub fn written_end(&self) -> Position {
         self.written
     }
 
-    /// Everything before it is synced.
+    /// The end position of the synced data.
     #[must_use]
     pub fn synced_end(&self) -> Position {
         self.synced

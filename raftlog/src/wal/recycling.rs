@@ -1,4 +1,4 @@
-//! Spare segments, snapshots, and using segments again that a snapshot covers.
+//! Spare segment allocation, log compaction and segment reuse.
 
 use std::sync::Arc;
 
@@ -10,30 +10,32 @@ use crate::types::{LogIndex, SegmentId};
 use crate::wal::segment::{Segment, SegmentSpec};
 
 impl Log {
-    /// What spare segment to create ([`Segment::create`], on a thread that may block), once:
-    /// `None` when one is there or asked for, or the log has [`crate::limits::MAX_SEGMENTS`].
+    /// Requests a spare segment, to be created with [`Segment::create`] on a blocking thread.
+    /// Reuses the oldest compacted segment if there is one.
     ///
-    /// It is made from the oldest segment that nothing needs any more, if there is one.
+    /// Returns `None` if a spare exists or was already requested, or at
+    /// [`crate::limits::MAX_SEGMENTS`].
     pub fn wants_spare(&mut self) -> Option<SegmentSpec> {
         self.retire();
-        if self.has_spare() || self.spare_asked {
+        if self.has_spare() || self.spare_requested {
             return None;
         }
         self.next_spare()
     }
 
-    /// As [`Log::wants_spare`], when there is one already and time to make another, so that none has to be filled while
-    /// there is a load: `None` once there are as many as come to be in use between two snapshots.
+    /// Like [`Log::wants_spare`], but requests an extra spare while idle, to avoid zero-filling
+    /// under load. Returns `None` once there are enough segments to last between two snapshots.
     pub fn wants_spare_ahead(&mut self) -> Option<SegmentSpec> {
         self.could_use_spare_ahead().then(|| self.next_spare())?
     }
 
-    /// Whether [`Log::wants_spare_ahead`] names one.
+    /// Whether [`Log::wants_spare_ahead`] would request a segment.
     #[must_use]
     pub fn could_use_spare_ahead(&self) -> bool {
-        // Those that wait to be used again need no filling.
+        // Retired segments can be reused without zero-filling, so they make extra spares
+        // unnecessary.
         self.has_spare()
-            && !self.spare_asked
+            && !self.spare_requested
             && self.retired.is_empty()
             && self.segment_files() <= self.retired_max
             && may_grow(self.segment_files())
@@ -49,54 +51,54 @@ impl Log {
             let oldest = self.retired.pop_front().map(|oldest| oldest.segment_id);
             self.surplus.extend(oldest);
         }
-        // What is surplus is gone before there is another one.
+        // Surplus segments do not count toward the limit: they are deleted first.
         if self.retired.is_empty() && !may_grow(self.segments.len()) {
             return None;
         }
-        self.spare_asked = true;
+        self.spare_requested = true;
         self.reusing = self.retired.pop_front().map(|oldest| oldest.segment_id);
         Some(SegmentSpec {
             dir: self.dir.clone(),
             cluster_id: self.cluster_id,
-            segment_id: self.next_use,
+            segment_id: self.next_id,
             segment_bytes: self.segment_bytes,
             surplus: self.surplus.clone(),
             reuse: self.reusing,
         })
     }
 
-    /// Hands the spare over.
+    /// Adds the newly created spare segment.
     ///
     /// # Panics
-    /// When it is not the one asked for.
+    /// If it is not the requested segment.
     pub fn add_spare(&mut self, segment: Segment) {
         assert!(
-            self.spare_asked && segment.segment_id() == self.next_use,
-            "not the one asked for"
+            self.spare_requested && segment.segment_id() == self.next_id,
+            "spare segment was not requested"
         );
-        self.spare_asked = false;
+        self.spare_requested = false;
         self.surplus.clear();
         self.reusing = None;
-        self.next_use = SegmentId(self.next_use.0 + 1);
+        self.next_id = SegmentId(self.next_id.0 + 1);
         self.spares.push_back(segment);
     }
 
-    /// The spare could not be created (a full disk): [`Log::wants_spare`] asks anew.
+    /// Reports that creating the spare failed, so that [`Log::wants_spare`] requests it again.
     pub fn spare_failed(&mut self) {
-        self.spare_asked = false;
-        // It is unknown what became of it, and none behind it may go before it does.
+        self.spare_requested = false;
+        // The reused file may still exist, and must be deleted before any newer segment.
         self.surplus.extend(self.reusing.take());
     }
 
-    /// What to write a snapshot of the state at `index` with, on a thread that may block; `config` is
-    /// in force there ([`crate::raft::Core::config_at`]).
+    /// The parameters for writing a snapshot at `index`. `config` is the configuration in effect
+    /// there ([`crate::raft::Core::config_at`]).
     ///
     /// # Panics
-    /// When there is no such entry, or it is not written.
+    /// If there is no written entry at `index`.
     #[must_use]
     pub fn snapshot_spec(&self, index: LogIndex, config: ConfigEntry) -> SnapshotSpec {
         let Some(term) = self.term_at(index) else {
-            panic!("a snapshot at {index}, where the log has no entry");
+            panic!("no log entry at snapshot index {index}");
         };
         SnapshotSpec {
             dir: self.snapshot_dir.clone(),
@@ -110,13 +112,13 @@ impl Log {
         }
     }
 
-    /// Where this node's snapshot up to `index` lies.
+    /// The path of the snapshot at `index`.
     #[must_use]
     pub fn snapshot_path(&self, index: LogIndex) -> std::path::PathBuf {
         path_of(&self.snapshot_dir, index)
     }
 
-    /// What a snapshot from another node is installed with.
+    /// The parameters for installing a snapshot received from the leader.
     #[must_use]
     pub fn install_spec(&self) -> InstallSpec {
         InstallSpec {
@@ -126,32 +128,34 @@ impl Log {
         }
     }
 
-    /// The room on the disk that is kept for a snapshot: as much as a segment takes.
+    /// The disk reserve for snapshots, one segment in size.
     #[must_use]
     pub fn reserve(&self) -> Reserve {
         Reserve::new(&self.snapshot_dir, u64::from(self.segment_bytes))
     }
 
-    /// Whether a snapshot of everything would let a segment be used again.
+    /// Whether a new snapshot would free a segment for reuse.
     #[must_use]
     pub fn could_recycle(&self) -> bool {
         self.segments.len() > 1
     }
 
-    /// The snapshot is synced under its name: forgets the entries it covers, and lets the segments
-    /// that hold nothing else, and that nobody reads, become spares again.
+    /// Compacts the log up to a durable snapshot. Fully covered segments become reusable once they
+    /// have no readers.
     ///
     /// # Panics
-    /// When the log does not reach the snapshot's index.
+    /// If the snapshot is past the end of the log.
     pub fn recycle(&mut self, snapshot: &SnapshotMeta) {
         self.index.compact(snapshot.index, snapshot.term);
         self.covered = self.covered.max(Some(snapshot.index));
         self.retire();
     }
 
-    /// A snapshot from another node up to `index` is synced, and there is no room to say in the log that it takes the
-    /// place of it. Where the log ends before `index`, all its segments but the last can be used again already: a start
-    /// drops such a log. Nothing may be on its way to the file, and nothing is read of the log from here on.
+    /// Frees segments when a received snapshot at `index` is durable but the disk is too full to
+    /// append the reset record. If the log ends before `index`, recovery would discard it anyway,
+    /// so all segments but the last become reusable.
+    ///
+    /// No write may be in flight, and the old entries must not be read afterward.
     pub fn discard_if_superseded(&mut self, index: LogIndex) {
         let end = self.index.next_index();
         if end > index || end.previous() <= self.index.base() {
@@ -162,8 +166,7 @@ impl Log {
         self.retire();
     }
 
-    /// How many bytes of the segments in use hold what comes behind `index`, or are not used yet
-    /// because something else did not fit them.
+    /// The bytes written to the log from the batch that holds the first entry after `index`.
     #[must_use]
     pub fn bytes_after(&self, index: LogIndex) -> u64 {
         let Some(span) = self.index.at_or_after(index.next()) else {
@@ -184,19 +187,18 @@ impl Log {
             .sum()
     }
 
-    /// How many segment files there are, those that wait to be used again included.
+    /// The number of segment files, including spares and those awaiting reuse.
     #[must_use]
     pub fn segment_files(&self) -> usize {
         self.segments.len()
             + self.retired.len()
             + self.surplus.len()
             + self.spares.len()
-            + usize::from(self.spare_asked)
+            + usize::from(self.spare_requested)
     }
 
-    /// Takes the oldest segments out of use, as long as the one behind begins at or before the
-    /// first entry that counts, and nobody reads the segment. None without a snapshot: a start then looks for the
-    /// log's first batch, even if no entry is behind it.
+    /// Retires the oldest segments that are fully compacted and have no readers. Without a snapshot
+    /// nothing is retired, because recovery then needs the log's first batch.
     fn retire(&mut self) {
         let Some(covered) = self.covered else {
             return;
@@ -214,14 +216,13 @@ impl Log {
                 segment_id: oldest.segment_id(),
                 segment_bytes: oldest.segment_bytes(),
             };
-            // Its mapping ends here, before the file is touched.
+            // Unmaps the segment before its file is reused.
             self.segments.pop_front();
             self.retired.push_back(retired);
         }
     }
 }
 
-/// Whether a log of that many segments may get another one.
 fn may_grow(segments: usize) -> bool {
     segments < MAX_SEGMENTS
 }
@@ -231,7 +232,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_log_grows_up_to_its_bound_and_not_beyond() {
+    fn segment_count_is_bounded() {
         assert!(may_grow(MAX_SEGMENTS - 1));
         assert!(!may_grow(MAX_SEGMENTS));
     }

@@ -1,9 +1,9 @@
-//! A segment file and its mapping: the only `unsafe` of the crate.
+//! A segment file and its memory mapping. Contains the crate's only `unsafe`.
 //!
-//! Appends are positioned writes to the file, past the page cache where they are synced
-//! (`docs/adr/0011-direct-writes.md`); everything that reads does so through a shared read-only mapping
-//! (`docs/adr/0001-positioned-writes.md`). A read of a mapping whose disk fails
-//! raises SIGBUS, which the process must treat as fatal.
+//! Appends are positioned writes, which bypass the page cache under sync durability
+//! (`docs/adr/0011-direct-writes.md`). Reads use a shared read-only mapping
+//! (`docs/adr/0001-positioned-writes.md`). A disk error during a read raises SIGBUS, which the
+//! process must treat as fatal.
 
 use std::fs::File;
 use std::io;
@@ -23,21 +23,20 @@ use crate::limits::{
 use crate::types::{ClusterId, Position, SegmentId};
 use crate::wal::parse::{BatchRef, RecordRef};
 
-/// What [`Segment::create`] is to create.
+/// Parameters for [`Segment::create`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SegmentSpec {
-    /// The folder of the log's segments.
+    /// The log directory.
     pub dir: PathBuf,
-    /// The log's cluster.
+    /// The cluster id.
     pub cluster_id: ClusterId,
-    /// The use number, which also names the file.
+    /// The segment id, which also names the file.
     pub segment_id: SegmentId,
     /// The file's size.
     pub segment_bytes: u32,
-    /// Segments that nothing needs any more, oldest first: they are removed before.
+    /// Compacted segments to delete first, oldest first.
     pub surplus: Vec<SegmentId>,
-    /// A segment of the same size that nothing needs any more: its file is used again. `None` for
-    /// a new file.
+    /// A compacted segment of the same size whose file is reused. `None` creates a new file.
     pub reuse: Option<SegmentId>,
 }
 
@@ -50,7 +49,7 @@ pub struct Segment {
     path: PathBuf,
     file: File,
     map: Mmap,
-    // Bytes below this are never written again while the segment is in this use.
+    // Bytes below this offset are immutable until the segment is recycled.
     written: AtomicU32,
 }
 
@@ -59,43 +58,42 @@ const fn is_send_and_sync<T: Send + Sync>() {}
 const _: () = is_send_and_sync::<Segment>();
 
 impl SegmentSpec {
-    /// Removes the segments that nothing needs any more; those that are gone already do not matter. Blocks.
+    /// Deletes the surplus segments, ignoring missing files. Blocks.
     ///
     /// # Errors
-    /// Whatever the system reports.
+    /// Any I/O error.
     pub fn remove_surplus(&self) -> io::Result<()> {
         remove_oldest_first(&self.dir, &self.surplus)
     }
 }
 
-/// Zeroes written and synced at a time when a segment is filled: an append of the log waits behind no more than these.
+/// Bytes zero-filled per sync. Bounds how long a concurrent log append waits for the disk.
 const FILL_BYTES: usize = 128 << 10;
 
 impl Segment {
-    /// Creates a segment, synced with its name, from zeros or from the file of one that nothing
-    /// needs any more. Blocks for as long as the disk takes.
+    /// Durably creates a segment by zero-filling a new file or reusing a compacted one. Blocks.
     ///
-    /// A file that could not be finished is removed, and so is the one it was to be made from.
+    /// On failure, both the partial file and the reused file are deleted.
     ///
     /// # Errors
-    /// Whatever the system reports; a full disk is [`io::ErrorKind::StorageFull`].
+    /// Any I/O error. A full disk is [`io::ErrorKind::StorageFull`].
     pub fn create(spec: &SegmentSpec) -> io::Result<Self> {
-        let unfinished = spec.dir.join(format!("{:08x}.new", spec.segment_id.0));
+        let temp_path = spec.dir.join(format!("{:08x}.new", spec.segment_id.0));
         let path = spec.dir.join(file_name(spec.segment_id));
         spec.remove_surplus()?;
         let file = match spec.reuse {
-            Some(old) => Self::take_over(spec, old, &unfinished),
-            None => Self::fill(spec, &unfinished),
+            Some(old) => Self::reuse_file(spec, old, &temp_path),
+            None => Self::fill(spec, &temp_path),
         };
         let result = file.and_then(|file| {
-            fs::rename(&unfinished, &path)?;
+            fs::rename(&temp_path, &path)?;
             fs::sync_dir(&spec.dir)?;
             let header = header_of(spec);
             Self::map(file, path, &header, SEGMENT_HEADER_BYTES as u32)
         });
         if result.is_err() {
-            // The first error is the one to report; a leftover is swept at the next start.
-            let _ = fs::remove_if_present(&unfinished);
+            // Best effort: report the original error. Startup removes leftover files.
+            let _ = fs::remove_if_present(&temp_path);
             if let Some(old) = spec.reuse {
                 let _ = fs::remove_if_present(&spec.dir.join(file_name(old)));
             }
@@ -103,7 +101,7 @@ impl Segment {
         result
     }
 
-    /// The use number.
+    /// The segment id.
     #[must_use]
     pub fn segment_id(&self) -> SegmentId {
         self.segment_id
@@ -115,7 +113,7 @@ impl Segment {
         self.segment_bytes
     }
 
-    /// Where the file is, for handles of the caller's own.
+    /// The file's path.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
@@ -133,17 +131,17 @@ impl Segment {
         self.written.load(Ordering::Acquire)
     }
 
-    /// The record at that offset of the file, read in place.
+    /// Reads the record at a file offset in place.
     ///
     /// # Panics
-    /// When no record starts there, or nothing was written there yet: the caller is wrong.
+    /// If no written record starts there.
     #[must_use]
     pub fn record(&self, offset: u32) -> RecordRef<'_> {
         let written = self.readable();
         assert!(offset as usize >= SEGMENT_HEADER_BYTES && offset.is_multiple_of(8));
         assert!(
             (offset as usize) < written.len(),
-            "record at {offset}, {} written",
+            "record offset {offset} is past the {} written bytes",
             written.len()
         );
         match RecordRef::read(&written[offset as usize..]) {
@@ -152,16 +150,16 @@ impl Segment {
         }
     }
 
-    /// The batch at that offset of the file, read in place.
+    /// Reads the batch at a file offset in place.
     ///
     /// # Panics
-    /// When no batch starts there, or nothing was written there yet: the caller is wrong.
+    /// If no written batch starts there.
     #[must_use]
     pub fn batch(&self, offset: u32) -> BatchRef<'_> {
         let written = self.readable();
         assert!(
             (offset as usize) < written.len(),
-            "batch at {offset}, {} written",
+            "batch offset {offset} is past the {} written bytes",
             written.len()
         );
         let batch = BatchRef::trusted(&written[offset as usize..]);
@@ -171,7 +169,7 @@ impl Segment {
         }
     }
 
-    /// Opens the segment with that use number for writing, nothing counted as written yet.
+    /// Opens an existing segment. No batches are readable until [`Self::set_written`] is called.
     pub(crate) fn open(
         dir: &Path,
         cluster_id: ClusterId,
@@ -181,27 +179,27 @@ impl Segment {
         let file =
             fs::open_for_writing(&path).map_err(|e| OpenError::io(&path, "open the segment", e))?;
         let header = read_header(&file, &path, cluster_id, segment_id)?;
-        let shown = path.clone();
+        let error_path = path.clone();
         Self::map(file, path, &header, SEGMENT_HEADER_BYTES as u32)
-            .map_err(|e| OpenError::io(&shown, "map the segment", e))
+            .map_err(|e| OpenError::io(&error_path, "map the segment", e))
     }
 
-    /// Everything in the file. Only while this process is the one writer, and is not writing.
-    pub(crate) fn whole(&self) -> &[u8] {
+    /// The entire file. The caller must hold the directory lock and not write concurrently.
+    pub(crate) fn all_bytes(&self) -> &[u8] {
         &self.map
     }
 
-    /// The use whose bytes may still lie behind what was written; 0 for none.
+    /// The file's previous segment id, or 0 if it was zero-filled.
     pub(crate) fn recycled_from(&self) -> SegmentId {
         self.recycled_from
     }
 
-    /// From now on `bytes` of the file can be read.
+    /// Makes the file's first `bytes` readable.
     pub(crate) fn set_written(&self, bytes: u32) {
         assert!(bytes <= self.segment_bytes);
         assert!(
             bytes >= self.written.load(Ordering::Relaxed),
-            "written bytes never shrink"
+            "the written offset must not decrease"
         );
         self.written.store(bytes, Ordering::Release);
     }
@@ -218,7 +216,7 @@ impl Segment {
         while at < size {
             let chunk = zeroes.len().min((size - at) as usize);
             fs::write_at(&file, &zeroes[..chunk], at)?;
-            // Piece by piece: behind all of it at once other syncs on the disk would wait, the log's among them.
+            // Sync in small steps; one large flush would stall the log's own syncs.
             fs::sync_data(&file)?;
             at += chunk as u64;
         }
@@ -227,13 +225,14 @@ impl Segment {
         Ok(file)
     }
 
-    /// Makes the file of an earlier use that of the next one, without touching what lies behind
-    /// its header: a batch of another use is none in this one.
-    fn take_over(spec: &SegmentSpec, old: SegmentId, unfinished: &Path) -> io::Result<File> {
-        fs::rename(&spec.dir.join(file_name(old)), unfinished)?;
-        // Before the header changes: under its old name the file would be damaged.
+    /// Reuses an old segment's file by rewriting only its header. Stale batches are invalid under
+    /// the new segment id.
+    fn reuse_file(spec: &SegmentSpec, old: SegmentId, temp_path: &Path) -> io::Result<File> {
+        fs::rename(&spec.dir.join(file_name(old)), temp_path)?;
+        // Make the rename durable first: the new header under the old name would look like
+        // corruption.
         fs::sync_dir(&spec.dir)?;
-        let file = fs::open_for_writing(unfinished)?;
+        let file = fs::open_for_writing(temp_path)?;
         fs::write_at(&file, &seal_block(&header_of(spec)), 0)?;
         fs::sync(&file)?;
         Ok(file)
@@ -241,13 +240,14 @@ impl Segment {
 
     #[allow(unsafe_code)]
     fn map(file: File, path: PathBuf, header: &SegmentHeader, written: u32) -> io::Result<Self> {
-        // SAFETY: the mapping is shared and read-only, of a file whose size never changes while it
-        // has its name. Safe code gets slices of it below `written` only (`whole` is for recovery,
-        // which does not write while it reads), and the one process that holds the folder's lock
-        // writes a byte of the file once in this use, before `written` passes it; so no byte
-        // changes under a slice: a write past the page cache drops the pages that it covers before it is
-        // done, whole batches of their own, and a later read of the mapping finds what was written. A file is used again only once no `Segment` of its earlier use,
-        // and so no mapping of it, is left (`Log::recycle`). Tools that read a live node's log use their own copies, not a mapping.
+        // SAFETY: no byte changes while a slice refers to it.
+        // - The mapping is read-only and the file's size is fixed.
+        // - Slices end at `written`. The holder of the directory lock writes each byte once, before
+        //   `written` passes it. Only recovery sees the entire file, and it does not write while
+        //   reading.
+        // - A direct write invalidates its own pages before it completes, so later reads see it.
+        // - A file is reused only after its previous `Segment` is dropped (`Log::recycle`).
+        // - Tools that inspect a running node's log read copies instead of mapping it.
         let map = unsafe { Mmap::map(&file)? };
         if map.len() != header.segment_bytes as usize {
             return Err(io::Error::new(
@@ -255,7 +255,7 @@ impl Segment {
                 "the file's size has changed",
             ));
         }
-        // Until the kernel is done with the last write through it, be this process there or not.
+        // The kernel holds this lock until the last write completes, even after the process exits.
         flock(&file, FlockOperation::NonBlockingLockShared)?;
         Ok(Self {
             segment_id: SegmentId(header.segment_id),
@@ -269,23 +269,22 @@ impl Segment {
     }
 }
 
-/// Waits until no write to a segment of the folder is on its way any more: one through a ring goes on when the
-/// process that asked for it is gone, and would come behind what recovery reads and repairs. Only for who holds
-/// the folder's lock.
-pub(crate) fn await_writes(log_dir: &Path, at_most: Duration) -> Result<(), OpenError> {
-    let began = Instant::now();
-    let uses = match list(log_dir) {
+/// Waits for a previous process's in-flight writes. An io_uring write can outlive its process and
+/// would otherwise land after recovery has read the log. The caller must hold the directory lock.
+pub(crate) fn await_writes(log_dir: &Path, timeout: Duration) -> Result<(), OpenError> {
+    let started = Instant::now();
+    let ids = match list(log_dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        uses => uses.map_err(|e| OpenError::io(log_dir, "look for segments", e))?,
+        ids => ids.map_err(|e| OpenError::io(log_dir, "list the segments", e))?,
     };
-    for segment_id in uses {
+    for segment_id in ids {
         let path = log_dir.join(file_name(segment_id));
         let failed = |e| OpenError::io(&path, "lock the segment", e);
         let file = fs::open(&path).map_err(failed)?;
         loop {
             match flock(&file, FlockOperation::NonBlockingLockExclusive) {
                 Ok(()) => break,
-                Err(rustix::io::Errno::WOULDBLOCK) if began.elapsed() < at_most => {
+                Err(rustix::io::Errno::WOULDBLOCK) if started.elapsed() < timeout => {
                     std::thread::sleep(AWAIT_WRITES_INTERVAL);
                 }
                 Err(rustix::io::Errno::WOULDBLOCK) => {
@@ -298,22 +297,20 @@ pub(crate) fn await_writes(log_dir: &Path, at_most: Duration) -> Result<(), Open
     Ok(())
 }
 
-/// Removes segments so that at every moment, and after a power cut too, those that are left follow
-/// on one another.
-pub(crate) fn remove_oldest_first(dir: &Path, uses: &[SegmentId]) -> io::Result<()> {
-    for segment_id in uses {
+/// Deletes segments in order, syncing after each, so a power loss cannot leave a hole in the log.
+pub(crate) fn remove_oldest_first(dir: &Path, ids: &[SegmentId]) -> io::Result<()> {
+    for segment_id in ids {
         fs::remove_if_present(&dir.join(file_name(*segment_id)))?;
         fs::sync_dir(dir)?;
     }
     Ok(())
 }
 
-/// The name of the segment file with that use number.
 pub(crate) fn file_name(segment_id: SegmentId) -> String {
     format!("{:08x}.seg", segment_id.0)
 }
 
-/// The use numbers of the segments in a folder, ascending.
+/// The ids of the segments in `dir`, ascending.
 pub(crate) fn list(dir: &Path) -> io::Result<Vec<SegmentId>> {
     let mut found = Vec::new();
     for path in fs::list(dir)? {
@@ -338,21 +335,17 @@ pub(crate) fn read_header(
     cluster_id: ClusterId,
     segment_id: SegmentId,
 ) -> Result<SegmentHeader, OpenError> {
-    let size = fs::size(file).map_err(|e| OpenError::io(path, "look at the segment", e))?;
+    let size = fs::size(file).map_err(|e| OpenError::io(path, "stat the segment", e))?;
     let mut block = [0; BLOCK_BYTES];
     if size < BLOCK_BYTES as u64 {
-        return Err(OpenError::corrupt(
-            path,
-            size,
-            "the file ends before its header does",
-        ));
+        return Err(OpenError::corrupt(path, size, "truncated segment header"));
     }
     fs::read_exact_at(file, &mut block, 0)
         .map_err(|e| OpenError::io(path, "read the segment", e))?;
-    judge_header(&block, size, path, cluster_id, segment_id)
+    validate_header(&block, size, path, cluster_id, segment_id)
 }
 
-fn judge_header(
+fn validate_header(
     block: &[u8],
     size: u64,
     path: &Path,
@@ -372,7 +365,7 @@ fn judge_header(
         return Err(OpenError::corrupt(
             path,
             32,
-            "the use number is not the one in the file's name",
+            "the segment id does not match the file name",
         ));
     }
     let in_bounds = (MIN_SEGMENT_BYTES..=MAX_SEGMENT_BYTES).contains(&header.segment_bytes)
@@ -382,7 +375,7 @@ fn judge_header(
             path,
             size,
             format!(
-                "the file has {size} bytes, its header says {}",
+                "the file has {size} bytes but its header declares {}",
                 header.segment_bytes
             ),
         ));

@@ -1,5 +1,4 @@
-//! What the tests on real folders share.
-#![allow(dead_code, reason = "each test file uses its part")]
+//! Helpers for tests on real data directories.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -34,42 +33,40 @@ pub fn try_open(dir: &Path, boot_id: BootId) -> Result<Opened, OpenError> {
 }
 
 pub fn open(dir: &Path, boot_id: BootId) -> Opened {
-    try_open(dir, boot_id).expect("it opens")
+    try_open(dir, boot_id).unwrap()
 }
 
 pub fn open_memory(dir: &Path, boot_id: BootId) -> Opened {
-    DataDir::open_single(dir, &options(boot_id, Durability::Memory)).expect("it opens")
+    DataDir::open_single(dir, &options(boot_id, Durability::Memory)).unwrap()
 }
 
 pub fn refusal(result: Result<Opened, OpenError>) -> OpenError {
-    result.expect_err("it is refused")
+    result.unwrap_err()
 }
 
 /// Seals a batch with one command, creating a segment when it needs one.
 pub fn seal(log: &mut Log, payload: &[u8]) -> PendingWrite {
-    blocking::ensure_spare(log).expect("room on the disk");
+    blocking::ensure_spare(log).unwrap();
     let mut batch = log.begin(Vec::new());
-    batch
-        .push(EntryKind::Command, Term(1), payload)
-        .expect("room in the batch");
-    log.finish(batch).expect("there is a spare")
+    batch.push(EntryKind::Command, Term(1), payload).unwrap();
+    log.finish(batch).unwrap()
 }
 
 pub fn append(log: &mut Log, payload: &[u8]) -> LogIndex {
     let write = seal(log, payload);
     let index = write.last_index;
-    blocking::append(log, write).expect("it is written");
+    blocking::append(log, write).unwrap();
     index
 }
 
 /// As [`append`], without a sync.
 pub fn append_unsynced(log: &mut Log, payload: &[u8]) -> LogIndex {
     let write = seal(log, payload);
-    blocking::write_only(log, &write).expect("it is written");
+    blocking::write_only(log, &write).unwrap();
     write.last_index
 }
 
-/// All entries, by walking the batches as a start does.
+/// All entries, read as startup replays them.
 pub fn replay(log: &Log) -> Vec<(LogIndex, Vec<u8>)> {
     let mut entries = Vec::new();
     for location in log.batches() {
@@ -87,22 +84,22 @@ pub fn segment_file(dir: &Path, position: Position) -> PathBuf {
         .join(format!("{:08x}.seg", position.segment_id().0))
 }
 
-/// Changes bytes of a file behind everybody's back.
+/// Modifies a file's bytes directly.
 pub fn damage(file: &Path, change: impl FnOnce(&mut Vec<u8>)) {
-    let mut bytes = fs::read(file).expect("it is there");
+    let mut bytes = fs::read(file).unwrap();
     change(&mut bytes);
-    fs::write(file, bytes).expect("it can be written");
+    fs::write(file, bytes).unwrap();
 }
 
-pub fn copy_folder(from: &Path, to: &Path) {
-    fs::create_dir_all(to).expect("a folder");
-    for entry in fs::read_dir(from).expect("a folder") {
-        let entry = entry.expect("readable");
+pub fn copy_dir(from: &Path, to: &Path) {
+    fs::create_dir_all(to).unwrap();
+    for entry in fs::read_dir(from).unwrap() {
+        let entry = entry.unwrap();
         let target = to.join(entry.file_name());
-        if entry.file_type().expect("a type").is_dir() {
-            copy_folder(&entry.path(), &target);
+        if entry.file_type().unwrap().is_dir() {
+            copy_dir(&entry.path(), &target);
         } else {
-            fs::copy(entry.path(), target).expect("copied");
+            fs::copy(entry.path(), target).unwrap();
         }
     }
 }

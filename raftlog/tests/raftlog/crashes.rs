@@ -1,4 +1,4 @@
-//! Crashes on real folders: what is trimmed, what is refused, and what is never issued again.
+//! Crash recovery on real directories: torn tails, corruption and fencing token uniqueness.
 
 use std::fs;
 
@@ -15,17 +15,17 @@ fn stop_cleanly(mut opened: Opened) {
     let log = &mut opened.log;
     let segments: Vec<_> = log.segments().cloned().collect();
     for segment in segments {
-        segment.file().sync_all().expect("synced");
+        segment.file().sync_all().unwrap();
     }
     log.synced(log.written_end());
-    let write = log.clean_stop_mark(Vec::new()).expect("room");
-    blocking::append(log, write).expect("written");
-    opened.store.record_clean_stop().expect("written");
+    let write = log.clean_stop_mark(Vec::new()).unwrap();
+    blocking::append(log, write).unwrap();
+    opened.store.record_clean_stop().unwrap();
 }
 
-/// A folder whose last batch, of two blocks, has lost its second one; and where that batch began.
-fn torn_folder() -> (tempfile::TempDir, LogIndex, Position) {
-    let dir = tempfile::tempdir().expect("a folder");
+/// A directory whose last batch lost its second block, with that batch's index and position.
+fn torn_dir() -> (tempfile::TempDir, LogIndex, Position) {
+    let dir = tempfile::tempdir().unwrap();
     let mut opened = open(dir.path(), BOOT_A);
     append(&mut opened.log, b"kept");
     let begin = opened.log.written_end();
@@ -39,11 +39,11 @@ fn torn_folder() -> (tempfile::TempDir, LogIndex, Position) {
 }
 
 #[test]
-fn a_torn_tail_is_trimmed_and_its_indexes_are_never_given_again() {
+fn trims_torn_tail_and_skips_its_indexes() {
     for boot in [BOOT_A, BOOT_B] {
-        let (dir, lost, begin) = torn_folder();
+        let (dir, lost, begin) = torn_dir();
         let mut opened = open(dir.path(), boot);
-        let trimmed = opened.recovery.trimmed.expect("a trim");
+        let trimmed = opened.recovery.trimmed.unwrap();
         assert_eq!(trimmed.at, begin);
         let next = lost.plus(GAP_INDEXES);
         assert_eq!(opened.recovery.gap, Some((lost, next)));
@@ -55,33 +55,36 @@ fn a_torn_tail_is_trimmed_and_its_indexes_are_never_given_again() {
         ];
         assert_eq!(replay(&opened.log), expected);
         assert!(opened.log.locate(lost).is_none());
-        let onward = opened.log.locate_at_or_after(lost).expect("behind the gap");
+        let onward = opened.log.locate_at_or_after(lost).unwrap();
         assert_eq!(onward.first_index, next);
         drop((onward, opened));
-        let again = open(dir.path(), boot);
-        assert_eq!((again.recovery.trimmed, again.recovery.gap), (None, None));
-        assert_eq!(replay(&again.log), expected);
+        let reopened = open(dir.path(), boot);
+        assert_eq!(
+            (reopened.recovery.trimmed, reopened.recovery.gap),
+            (None, None)
+        );
+        assert_eq!(replay(&reopened.log), expected);
     }
 }
 
 #[test]
-fn a_recovery_cut_short_after_any_step_ends_the_same() {
-    let (torn, lost, begin) = torn_folder();
-    let recovered = tempfile::tempdir().expect("a folder");
-    copy_folder(torn.path(), recovered.path());
+fn interrupted_recovery_is_idempotent() {
+    let (torn, lost, begin) = torn_dir();
+    let recovered = tempfile::tempdir().unwrap();
+    copy_dir(torn.path(), recovered.path());
     drop(open(recovered.path(), BOOT_B));
     let from = begin.offset() as usize;
     let next = lost.plus(GAP_INDEXES);
-    let old_state = fs::read(torn.path().join("state")).expect("readable");
-    // The steps: the floor is recorded, the tail zeroed, the boot id recorded, the gap written.
+    let old_state = fs::read(torn.path().join("state")).unwrap();
+    // Recovery's steps: persist the index floor, zero the tail, record the boot id, write the gap.
     for (floor, zeroed, boot, gap) in [
         (true, false, false, false),
         (true, true, false, false),
         (true, true, true, false),
         (true, true, true, true),
     ] {
-        let dir = tempfile::tempdir().expect("a folder");
-        copy_folder(
+        let dir = tempfile::tempdir().unwrap();
+        copy_dir(
             if zeroed {
                 recovered.path()
             } else {
@@ -90,14 +93,14 @@ fn a_recovery_cut_short_after_any_step_ends_the_same() {
             dir.path(),
         );
         if floor {
-            fs::copy(recovered.path().join("state"), dir.path().join("state")).expect("copied");
+            fs::copy(recovered.path().join("state"), dir.path().join("state")).unwrap();
         }
         if !gap && zeroed {
             damage(&segment_file(dir.path(), begin), |bytes| {
                 bytes[from..].fill(0)
             });
         }
-        // Without its boot id recorded, this start is under yet another one.
+        // Simulate an unrecorded boot id by starting under a different one.
         let boot_id = if boot {
             BOOT_B
         } else {
@@ -107,72 +110,72 @@ fn a_recovery_cut_short_after_any_step_ends_the_same() {
         assert_eq!(opened.log.next_index(), next);
         assert_eq!(replay(&opened.log).len(), 1);
     }
-    assert_ne!(
-        old_state,
-        fs::read(recovered.path().join("state")).expect("readable")
-    );
+    assert_ne!(old_state, fs::read(recovered.path().join("state")).unwrap());
 }
 
 #[test]
-fn acknowledged_damage_stops_the_node_and_names_the_place() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn corruption_error_names_file_and_offset() {
+    let dir = tempfile::tempdir().unwrap();
     let mut opened = open(dir.path(), BOOT_A);
     let begin = opened.log.written_end();
     append(&mut opened.log, &[9; 6000]);
-    let mark = opened.log.mark(Vec::new()).expect("room");
-    blocking::append(&mut opened.log, mark).expect("written");
+    let mark = opened.log.mark(Vec::new()).unwrap();
+    blocking::append(&mut opened.log, mark).unwrap();
     drop(opened);
     let file = segment_file(dir.path(), begin);
-    let whole = fs::read(&file).expect("readable");
+    let intact = fs::read(&file).unwrap();
     for boot in [BOOT_A, BOOT_B] {
         damage(&file, |bytes| bytes[begin.offset() as usize + 5000] ^= 1);
         let error = refusal(try_open(dir.path(), boot));
         let text = error.to_string();
         let OpenError::Corrupt {
-            file: named,
+            file: reported,
             offset,
             ..
         } = error
         else {
             panic!("{text}")
         };
-        assert_eq!((named, offset), (file.clone(), u64::from(begin.offset())));
+        assert_eq!(
+            (reported, offset),
+            (file.clone(), u64::from(begin.offset()))
+        );
         assert!(text.contains("replace this node"), "{text}");
         assert_ne!(
-            fs::read(&file).expect("readable"),
-            whole,
-            "nothing is touched"
+            fs::read(&file).unwrap(),
+            intact,
+            "recovery must leave the corrupt file as it is"
         );
-        fs::write(&file, &whole).expect("written");
+        fs::write(&file, &intact).unwrap();
     }
     open(dir.path(), BOOT_B);
 }
 
 #[test]
-fn what_no_mark_covers_is_written_again() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn rewrites_unsynced_batches() {
+    let dir = tempfile::tempdir().unwrap();
     let mut opened = open(dir.path(), BOOT_A);
     append(&mut opened.log, b"a");
     append_unsynced(&mut opened.log, b"b");
     append_unsynced(&mut opened.log, b"c");
-    let before = fs::read(segment_file(dir.path(), opened.log.written_end())).expect("readable");
+    let before = fs::read(segment_file(dir.path(), opened.log.written_end())).unwrap();
     drop(opened);
     let opened = open(dir.path(), BOOT_A);
     assert_eq!(opened.recovery.rewritten_bytes, 2 * 4096);
     assert_eq!(replay(&opened.log).len(), 3);
-    let after = fs::read(segment_file(dir.path(), opened.log.written_end())).expect("readable");
+    let after = fs::read(segment_file(dir.path(), opened.log.written_end())).unwrap();
     assert_eq!(before, after);
 }
 
 #[test]
-fn a_gap_without_room_in_its_segment_goes_into_the_next() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn gap_record_rolls_into_next_segment() {
+    let dir = tempfile::tempdir().unwrap();
     let mut opened = open(dir.path(), BOOT_A);
     while opened.log.written_end().offset() < ticketing_raftlog::limits::MIN_SEGMENT_BYTES {
         append(&mut opened.log, b"fill");
     }
     let next = opened.log.next_index();
-    // Into the second segment, and lost there.
+    // This batch starts the second segment and is torn there.
     let lost = append_unsynced(&mut opened.log, &[9; 6000]);
     let second = opened.log.written_end();
     drop(opened);
@@ -198,8 +201,8 @@ fn a_gap_without_room_in_its_segment_goes_into_the_next() {
 }
 
 #[test]
-fn a_log_in_memory_survives_its_process() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn memory_log_survives_process_crash() {
+    let dir = tempfile::tempdir().unwrap();
     let mut opened = open_memory(dir.path(), BOOT_A);
     assert_eq!(opened.recovery.ceiling, Some(FIRST.plus(CEILING_STEP)));
     assert_eq!(opened.log.ceiling_due(None), None);
@@ -212,9 +215,9 @@ fn a_log_in_memory_survives_its_process() {
 }
 
 #[test]
-fn a_log_in_memory_is_lost_with_its_machine_and_no_token_comes_twice() {
+fn lost_memory_log_restarts_at_ceiling() {
     for durability in [Durability::Memory, Durability::Sync] {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let mut opened = open_memory(dir.path(), BOOT_A);
         for _ in 0..40 {
             append_unsynced(&mut opened.log, &[1; 3000]);
@@ -223,15 +226,14 @@ fn a_log_in_memory_is_lost_with_its_machine_and_no_token_comes_twice() {
             term: Term(5),
             voted_for: None,
         };
-        opened.store.write(&hard).expect("written");
-        let ceiling = opened.recovery.ceiling.expect("there is one");
+        opened.store.write(&hard).unwrap();
+        let ceiling = opened.recovery.ceiling.unwrap();
         drop(opened);
-        // Whatever the disk still holds of it must not matter.
+        // Recovery must ignore the lost log's remains.
         damage(&dir.path().join("log/00000002.seg"), |bytes| {
             bytes[9000..20000].fill(0xff)
         });
-        let opened =
-            DataDir::open_single(dir.path(), &options(BOOT_B, durability)).expect("it opens");
+        let opened = DataDir::open_single(dir.path(), &options(BOOT_B, durability)).unwrap();
         assert_eq!(opened.recovery.lost_memory_log, Some(ceiling));
         assert_eq!(opened.log.next_index(), ceiling);
         assert_eq!(
@@ -243,26 +245,30 @@ fn a_log_in_memory_is_lost_with_its_machine_and_no_token_comes_twice() {
         let raised = (durability == Durability::Memory).then(|| ceiling.plus(CEILING_STEP));
         assert_eq!(opened.recovery.ceiling, raised);
         drop(opened);
-        let again = DataDir::open_single(dir.path(), &options(BOOT_B, durability)).expect("opens");
+        let reopened = DataDir::open_single(dir.path(), &options(BOOT_B, durability)).unwrap();
         assert_eq!(
-            (again.recovery.lost_memory_log, again.log.next_index()),
+            (reopened.recovery.lost_memory_log, reopened.log.next_index()),
             (None, ceiling)
         );
     }
 }
 
 #[test]
-fn a_lost_log_begins_higher_again_when_its_start_is_cut_short() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn interrupted_reset_raises_ceiling_again() {
+    let dir = tempfile::tempdir().unwrap();
     let opened = open_memory(dir.path(), BOOT_A);
-    let ceiling = opened.recovery.ceiling.expect("there is one");
+    let ceiling = opened.recovery.ceiling.unwrap();
     drop(opened);
-    // The last use number there is: no new segment can be created.
+    // Take the highest segment id so that creating the new log fails.
     let last = dir.path().join("log/ffffffff.seg");
-    fs::write(&last, "").expect("written");
+    fs::write(&last, "").unwrap();
     let refused = DataDir::open_single(dir.path(), &options(BOOT_B, Durability::Memory));
-    assert!(refusal(refused).to_string().contains("used up"));
-    fs::remove_file(&last).expect("removed");
+    assert!(
+        refusal(refused)
+            .to_string()
+            .contains("segment ids are exhausted")
+    );
+    fs::remove_file(&last).unwrap();
     let opened = open_memory(dir.path(), BOOT_B);
     assert_eq!(
         opened.recovery.lost_memory_log,
@@ -271,8 +277,8 @@ fn a_lost_log_begins_higher_again_when_its_start_is_cut_short() {
 }
 
 #[test]
-fn a_clean_stop_keeps_a_log_in_memory_until_the_next_run_begins() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn memory_log_survives_graceful_reboot() {
+    let dir = tempfile::tempdir().unwrap();
     let mut opened = open_memory(dir.path(), BOOT_A);
     append_unsynced(&mut opened.log, b"a");
     stop_cleanly(opened);
@@ -280,7 +286,7 @@ fn a_clean_stop_keeps_a_log_in_memory_until_the_next_run_begins() {
     assert!(opened.recovery.clean_stop && opened.recovery.lost_memory_log.is_none());
     assert_eq!(replay(&opened.log).len(), 1);
     drop(opened);
-    // That run did not stop in good order, so what it did is lost.
+    // The second run did not shut down gracefully, so another reboot loses the log.
     assert!(
         open_memory(dir.path(), BOOT_A)
             .recovery
@@ -290,15 +296,11 @@ fn a_clean_stop_keeps_a_log_in_memory_until_the_next_run_begins() {
 }
 
 #[test]
-fn a_ceiling_raised_is_a_ceiling_kept() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn raised_ceiling_is_durable() {
+    let dir = tempfile::tempdir().unwrap();
     let mut opened = open_memory(dir.path(), BOOT_A);
-    let raised = opened
-        .recovery
-        .ceiling
-        .expect("there is one")
-        .plus(CEILING_STEP);
-    opened.store.raise_ceiling(raised).expect("written");
+    let raised = opened.recovery.ceiling.unwrap().plus(CEILING_STEP);
+    opened.store.raise_ceiling(raised).unwrap();
     opened.log.ceiling_raised(raised);
     drop(opened);
     assert_eq!(
@@ -308,8 +310,8 @@ fn a_ceiling_raised_is_a_ceiling_kept() {
 }
 
 #[test]
-fn memory_after_sync_takes_a_ceiling_above_the_log() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn switching_to_memory_sets_ceiling() {
+    let dir = tempfile::tempdir().unwrap();
     let mut opened = open(dir.path(), BOOT_A);
     assert_eq!(opened.recovery.ceiling, None);
     let last = append(&mut opened.log, b"a");
@@ -323,15 +325,15 @@ fn memory_after_sync_takes_a_ceiling_above_the_log() {
 }
 
 #[test]
-fn a_live_log_is_read_without_its_lock() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn reads_live_log_without_lock() {
+    let dir = tempfile::tempdir().unwrap();
     let mut opened = open(dir.path(), BOOT_A);
     for n in 0..30_u8 {
         append(&mut opened.log, &[n; 3000]);
     }
-    let reader = LogReader::open(dir.path()).expect("it opens");
+    let reader = LogReader::open(dir.path()).unwrap();
     assert_eq!(reader.identity(), &opened.identity);
-    let report = reader.verify(BOOT_A).expect("readable");
+    let report = reader.verify(BOOT_A).unwrap();
     assert_eq!(report.verdict, Verdict::Clean);
     assert_eq!((report.entries, report.end), (30, opened.log.written_end()));
     assert_eq!(report.last_index, opened.log.next_index().previous());
@@ -342,29 +344,29 @@ fn a_live_log_is_read_without_its_lock() {
         let entries = batch.records().filter(|(_, record)| record.kind.is_entry());
         seen.extend(entries.map(|(_, e)| (e.index, e.payload.to_vec())));
     };
-    reader.for_each(&report, collect).expect("readable");
+    reader.for_each(&report, collect).unwrap();
     assert_eq!(seen, replay(&opened.log)[..30]);
 }
 
 #[test]
-fn reading_reports_damage_and_changes_nothing() {
-    let (dir, _, begin) = torn_folder();
+fn reader_reports_torn_tail_without_repair() {
+    let (dir, _, begin) = torn_dir();
     let file = segment_file(dir.path(), begin);
-    let before = fs::read(&file).expect("readable");
-    let reader = LogReader::open(dir.path()).expect("it opens");
-    let report = reader.verify(BOOT_B).expect("readable");
+    let before = fs::read(&file).unwrap();
+    let reader = LogReader::open(dir.path()).unwrap();
+    let report = reader.verify(BOOT_B).unwrap();
     assert!(matches!(report.verdict, Verdict::TornTail { at, .. } if at == begin));
     assert_eq!((report.entries, report.end), (1, begin));
-    assert_eq!(fs::read(&file).expect("readable"), before);
-    let nowhere = tempfile::tempdir().expect("a folder");
-    let error = LogReader::open(nowhere.path()).expect_err("there is nothing");
+    assert_eq!(fs::read(&file).unwrap(), before);
+    let empty = tempfile::tempdir().unwrap();
+    let error = LogReader::open(empty.path()).unwrap_err();
     assert!(matches!(error, OpenError::Foreign { .. }));
-    assert_eq!(fs::read_dir(nowhere.path()).expect("readable").count(), 0);
+    assert_eq!(fs::read_dir(empty.path()).unwrap().count(), 0);
 }
 
 #[test]
-fn a_log_that_is_written_while_it_is_read_is_never_called_corrupt() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn concurrent_writes_are_not_corruption() {
+    let dir = tempfile::tempdir().unwrap();
     let mut opened = open(dir.path(), BOOT_A);
     append(&mut opened.log, b"a");
     std::thread::scope(|scope| {
@@ -374,8 +376,8 @@ fn a_log_that_is_written_while_it_is_read_is_never_called_corrupt() {
             }
         });
         while !writer.is_finished() {
-            let reader = LogReader::open(dir.path()).expect("it opens");
-            let report = reader.verify(BOOT_A).expect("readable");
+            let reader = LogReader::open(dir.path()).unwrap();
+            let report = reader.verify(BOOT_A).unwrap();
             assert!(
                 !matches!(report.verdict, Verdict::Corrupt { .. }),
                 "{report:?}"
@@ -386,21 +388,19 @@ fn a_log_that_is_written_while_it_is_read_is_never_called_corrupt() {
 
 /// Appends a configuration with that learner.
 fn append_config(opened: &mut Opened, learner: u8) -> ConfigEntry {
-    let config = Config::new(&[opened.identity.node_id], &[NodeId([learner; 16])]).expect("valid");
+    let config = Config::new(&[opened.identity.node_id], &[NodeId([learner; 16])]).unwrap();
     let mut payload = Vec::new();
     config.encode(&mut payload);
     let mut batch = opened.log.begin(Vec::new());
-    let index = batch
-        .push(EntryKind::Config, Term(1), &payload)
-        .expect("room");
-    let write = opened.log.finish(batch).expect("room");
-    blocking::append(&mut opened.log, write).expect("written");
+    let index = batch.push(EntryKind::Config, Term(1), &payload).unwrap();
+    let write = opened.log.finish(batch).unwrap();
+    blocking::append(&mut opened.log, write).unwrap();
     ConfigEntry { index, config }
 }
 
 #[test]
-fn a_start_finds_the_configurations_that_count() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn recovers_untruncated_configs() {
+    let dir = tempfile::tempdir().unwrap();
     let mut opened = open(dir.path(), BOOT_A);
     assert_eq!(opened.recovery.configs, []);
     let first = append_config(&mut opened, 8);
@@ -411,8 +411,8 @@ fn a_start_finds_the_configurations_that_count() {
         previous_term: Term(1),
     };
     let batch = opened.log.begin_with(Vec::new(), control);
-    let write = opened.log.finish(batch).expect("room");
-    blocking::append(&mut opened.log, write).expect("written");
+    let write = opened.log.finish(batch).unwrap();
+    blocking::append(&mut opened.log, write).unwrap();
     let last = append_config(&mut opened, 10);
     assert_eq!(last.index, truncated.index);
     drop(opened);
@@ -421,8 +421,8 @@ fn a_start_finds_the_configurations_that_count() {
 }
 
 #[test]
-fn members_that_cannot_be_stop_the_node_and_name_the_place() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn invalid_config_error_names_file_and_offset() {
+    let dir = tempfile::tempdir().unwrap();
     let mut opened = open(dir.path(), BOOT_A);
     let begin = opened.log.written_end();
     append_config(&mut opened, 8);
@@ -431,7 +431,7 @@ fn members_that_cannot_be_stop_the_node_and_name_the_place() {
     let file = segment_file(dir.path(), begin);
     damage(&file, |bytes| {
         let batch = &mut bytes[begin.offset() as usize..][..4096];
-        // Two voters, under a right checksum.
+        // Set an invalid voter count and fix the checksum.
         batch[64 + 24] = 2;
         let crc = batch_crc(seed, batch);
         batch[8..12].copy_from_slice(&crc.to_le_bytes());
@@ -440,14 +440,17 @@ fn members_that_cannot_be_stop_the_node_and_name_the_place() {
         let error = refusal(try_open(dir.path(), boot));
         let text = error.to_string();
         let OpenError::Corrupt {
-            file: named,
+            file: reported,
             offset,
             ..
         } = error
         else {
             panic!("{text}")
         };
-        assert_eq!((named, offset), (file.clone(), u64::from(begin.offset())));
+        assert_eq!(
+            (reported, offset),
+            (file.clone(), u64::from(begin.offset()))
+        );
         assert!(text.contains("configuration"), "{text}");
     }
 }

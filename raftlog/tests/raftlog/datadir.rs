@@ -1,4 +1,4 @@
-//! Opening folders: new, foreign, in use, damaged, of another version.
+//! Opening new, unrelated, locked and corrupt data directories.
 
 use std::fs;
 use std::path::Path;
@@ -18,8 +18,8 @@ use ticketing_raftlog::{
 const SEGMENT_FILE: &str = "log/00000001.seg";
 
 #[test]
-fn a_new_folder_starts_at_the_clock_and_empty() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn new_log_starts_at_clock_based_index() {
+    let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().join("new");
     let opened = open(&dir, BOOT_A);
     assert!(opened.recovery.created);
@@ -33,26 +33,26 @@ fn a_new_folder_starts_at_the_clock_and_empty() {
     assert_eq!((opened.recovery.entries, opened.recovery.starts), (0, 1));
     assert_eq!(opened.recovery.gap, None);
     drop(opened);
-    let again = open(&dir, BOOT_A);
-    assert!(!again.recovery.created);
-    assert_eq!(again.recovery.starts, 2);
-    assert_eq!(again.log.next_index(), FIRST);
+    let reopened = open(&dir, BOOT_A);
+    assert!(!reopened.recovery.created);
+    assert_eq!(reopened.recovery.starts, 2);
+    assert_eq!(reopened.log.next_index(), FIRST);
 }
 
 #[test]
-fn index_0_is_never_given_even_without_a_clock() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn first_index_is_never_zero() {
+    let dir = tempfile::tempdir().unwrap();
     let options = OpenOptions {
         now_unix_s: 0,
         ..options(BOOT_A, Durability::Sync)
     };
-    let opened = DataDir::open_single(dir.path(), &options).expect("it opens");
+    let opened = DataDir::open_single(dir.path(), &options).unwrap();
     assert_eq!(opened.log.next_index(), LogIndex(1));
 }
 
 #[test]
 fn entries_survive_over_many_segments() {
-    let dir = tempfile::tempdir().expect("a folder");
+    let dir = tempfile::tempdir().unwrap();
     let mut opened = open(dir.path(), BOOT_A);
     let mut expected = Vec::new();
     for n in 0..60_u32 {
@@ -69,8 +69,8 @@ fn entries_survive_over_many_segments() {
         assert_eq!(opened.recovery.gap, None);
         assert_eq!(opened.recovery.last_term, Term(1));
         for (index, payload) in &expected {
-            let location = opened.log.locate(*index).expect("there");
-            let (offset, record) = location.entry(*index).expect("in its batch");
+            let location = opened.log.locate(*index).unwrap();
+            let (offset, record) = location.entry(*index).unwrap();
             assert_eq!(record.payload, payload);
             assert_eq!(location.segment.record(offset), record);
             assert_eq!(opened.log.term_at(*index), Some(Term(1)));
@@ -81,8 +81,8 @@ fn entries_survive_over_many_segments() {
 }
 
 #[test]
-fn a_spare_left_by_the_last_run_is_used_by_the_next() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn spare_survives_restart() {
+    let dir = tempfile::tempdir().unwrap();
     let mut opened = open(dir.path(), BOOT_A);
     append(&mut opened.log, b"a");
     assert!(opened.log.has_spare());
@@ -92,54 +92,53 @@ fn a_spare_left_by_the_last_run_is_used_by_the_next() {
     for _ in 0..40 {
         append(&mut opened.log, &[1; 3000]);
     }
-    let uses: Vec<u32> = opened.log.segments().map(|s| s.segment_id().0).collect();
-    assert_eq!(uses, (1..=uses.len() as u32).collect::<Vec<_>>());
+    let ids: Vec<u32> = opened.log.segments().map(|s| s.segment_id().0).collect();
+    assert_eq!(ids, (1..=ids.len() as u32).collect::<Vec<_>>());
 }
 
 #[test]
-fn a_batch_without_room_waits_for_its_segment() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn batch_waits_for_spare_segment() {
+    let dir = tempfile::tempdir().unwrap();
     let mut opened = open(dir.path(), BOOT_A);
     let log = &mut opened.log;
     let mut batch = loop {
         let mut batch = log.begin(Vec::new());
-        batch
-            .push(EntryKind::Command, Term(1), &[7; 9000])
-            .expect("room");
+        batch.push(EntryKind::Command, Term(1), &[7; 9000]).unwrap();
         match log.finish(batch) {
-            Ok(write) => drop(blocking::append(log, write).expect("written")),
+            Ok(write) => drop(blocking::append(log, write).unwrap()),
             Err(need) => break need.batch,
         }
     };
     let end = log.written_end();
-    batch = log
-        .finish(batch)
-        .expect_err("there is still no segment")
-        .batch;
+    batch = log.finish(batch).unwrap_err().batch;
     assert_eq!(log.written_end(), end);
-    let spec = log.wants_spare().expect("it asks for one");
-    assert_eq!(log.wants_spare(), None, "it asks once");
+    let spec = log.wants_spare().unwrap();
+    assert_eq!(log.wants_spare(), None, "the spare is requested only once");
     log.spare_failed();
-    assert_eq!(log.wants_spare(), Some(spec), "it asks anew");
+    assert_eq!(
+        log.wants_spare(),
+        Some(spec),
+        "the request is repeated after a failure"
+    );
     log.spare_failed();
-    blocking::ensure_spare(log).expect("room on the disk");
-    let write = log.finish(batch).expect("there is a spare");
+    blocking::ensure_spare(log).unwrap();
+    let write = log.finish(batch).unwrap();
     assert_eq!(write.segment.segment_id().0, 2);
-    blocking::append(log, write).expect("written");
+    blocking::append(log, write).unwrap();
 }
 
 #[test]
-fn a_log_whose_segments_shall_be_smaller_goes_on_in_them() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn segment_size_can_change() {
+    let dir = tempfile::tempdir().unwrap();
     let open_with = |segment_bytes| {
         let options = OpenOptions {
             segment_bytes,
             ..options(BOOT_A, Durability::Sync)
         };
-        DataDir::open_single(dir.path(), &options).expect("it opens")
+        DataDir::open_single(dir.path(), &options).unwrap()
     };
     let full_batch = |log: &mut ticketing_raftlog::Log| {
-        blocking::ensure_spare(log).expect("room on the disk");
+        blocking::ensure_spare(log).unwrap();
         let mut batch = log.begin(Vec::new());
         while batch
             .push(EntryKind::Command, Term(1), &[b'x'; 1_000])
@@ -147,40 +146,40 @@ fn a_log_whose_segments_shall_be_smaller_goes_on_in_them() {
         {}
         let entries = batch.entries() as usize;
         let write = log.finish(batch).ok();
-        blocking::append(log, write.expect("the spare has room for it")).expect("written");
+        blocking::append(log, write.unwrap()).unwrap();
         entries
     };
     drop(open_with(4 * MIN_SEGMENT_BYTES));
     let mut entries = 0;
-    // And larger again.
+    // Shrink, grow and shrink the segment size.
     for size in [1, 2, 1] {
         let mut opened = open_with(size * MIN_SEGMENT_BYTES);
         for _ in 0..8 {
             entries += full_batch(&mut opened.log);
         }
-        let active = opened.log.segments().last().expect("one").segment_bytes();
+        let active = opened.log.segments().last().unwrap().segment_bytes();
         assert_eq!(active, size * MIN_SEGMENT_BYTES);
     }
     assert_eq!(replay(&open_with(MIN_SEGMENT_BYTES).log).len(), entries);
 }
 
 #[test]
-fn a_second_process_is_refused_and_told_who_has_it() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn lock_error_names_holder_pid() {
+    let dir = tempfile::tempdir().unwrap();
     let first = open(dir.path(), BOOT_A);
     let error = refusal(try_open(dir.path(), BOOT_A));
     assert!(
         matches!(error, OpenError::Locked { holder: Some(pid), .. } if pid == std::process::id())
     );
-    assert!(error.to_string().contains("stop that one first"));
+    assert!(error.to_string().contains("stop that process"));
     drop(first);
     open(dir.path(), BOOT_A);
 }
 
 #[test]
-fn a_folder_with_other_things_in_it_is_left_alone() {
-    let dir = tempfile::tempdir().expect("a folder");
-    fs::write(dir.path().join("thesis.txt"), "chapter 1").expect("written");
+fn rejects_unrelated_directory() {
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("thesis.txt"), "chapter 1").unwrap();
     let error = refusal(try_open(dir.path(), BOOT_A));
     assert!(matches!(error, OpenError::Foreign { .. }));
     assert!(error.to_string().contains("thesis.txt") && error.to_string().contains("empty"));
@@ -188,24 +187,24 @@ fn a_folder_with_other_things_in_it_is_left_alone() {
 }
 
 #[test]
-fn a_place_below_nothing_or_below_a_file_is_refused_with_what_is_in_the_way() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn rejects_missing_parent_or_file_path() {
+    let dir = tempfile::tempdir().unwrap();
     let missing = dir.path().join("missing");
     let error = refusal(try_open(&missing.join("data"), BOOT_A));
     assert!(matches!(error, OpenError::NoParent { .. }), "{error}");
     assert!(!missing.exists());
     let file = dir.path().join("file");
-    fs::write(&file, "not ours").expect("written");
+    fs::write(&file, "not ours").unwrap();
     let error = refusal(try_open(&file, BOOT_A)).to_string();
     assert!(error.contains(&format!("{}", file.display())), "{error}");
-    assert_eq!(fs::read(&file).expect("readable"), b"not ours");
+    assert_eq!(fs::read(&file).unwrap(), b"not ours");
 }
 
 #[test]
-fn a_folder_that_lost_its_identity_is_not_made_new() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn rejects_missing_identity() {
+    let dir = tempfile::tempdir().unwrap();
     append(&mut open(dir.path(), BOOT_A).log, b"a");
-    fs::remove_file(dir.path().join("identity")).expect("removed");
+    fs::remove_file(dir.path().join("identity")).unwrap();
     assert!(matches!(
         refusal(try_open(dir.path(), BOOT_A)),
         OpenError::Foreign { .. }
@@ -214,11 +213,11 @@ fn a_folder_that_lost_its_identity_is_not_made_new() {
 }
 
 #[test]
-fn a_folder_that_lost_its_state_or_its_log_is_refused() {
+fn rejects_missing_state_or_log() {
     for lost in ["state", SEGMENT_FILE] {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         drop(open(dir.path(), BOOT_A));
-        fs::remove_file(dir.path().join(lost)).expect("removed");
+        fs::remove_file(dir.path().join(lost)).unwrap();
         let error = refusal(try_open(dir.path(), BOOT_A));
         assert!(matches!(error, OpenError::Corrupt { .. }), "{error}");
         assert!(error.to_string().contains("replace this node"));
@@ -226,18 +225,18 @@ fn a_folder_that_lost_its_state_or_its_log_is_refused() {
 }
 
 #[test]
-fn a_creation_cut_short_anywhere_is_done_again() {
-    let whole = tempfile::tempdir().expect("a folder");
-    drop(open(whole.path(), BOOT_A));
+fn redoes_interrupted_creation() {
+    let intact = tempfile::tempdir().unwrap();
+    drop(open(intact.path(), BOOT_A));
     let parts = ["identity", "state", SEGMENT_FILE];
     for missing in 0..1 << parts.len() {
-        let dir = tempfile::tempdir().expect("a folder");
-        copy_folder(whole.path(), dir.path());
-        fs::write(dir.path().join("creating"), "").expect("written");
-        fs::write(dir.path().join("log/00000001.new"), "half").expect("written");
+        let dir = tempfile::tempdir().unwrap();
+        copy_dir(intact.path(), dir.path());
+        fs::write(dir.path().join("creating"), "").unwrap();
+        fs::write(dir.path().join("log/00000001.new"), "half").unwrap();
         for (bit, part) in parts.iter().enumerate() {
             if missing & 1 << bit != 0 {
-                fs::remove_file(dir.path().join(part)).expect("removed");
+                fs::remove_file(dir.path().join(part)).unwrap();
             }
         }
         let opened = open(dir.path(), BOOT_B);
@@ -249,11 +248,11 @@ fn a_creation_cut_short_anywhere_is_done_again() {
 }
 
 #[test]
-fn the_cluster_members_folder_is_not_opened_as_a_single_nodes() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn rejects_cluster_directory_in_single_mode() {
+    let dir = tempfile::tempdir().unwrap();
     drop(open(dir.path(), BOOT_A));
     damage(&dir.path().join("identity"), |bytes| {
-        let mut layout: IdentityLayout = open_block(bytes, &IDENTITY).expect("valid");
+        let mut layout: IdentityLayout = open_block(bytes, &IDENTITY).unwrap();
         layout.mode = 2;
         *bytes = seal_block(&IdentityLayout { crc: 0, ..layout });
     });
@@ -263,9 +262,9 @@ fn the_cluster_members_folder_is_not_opened_as_a_single_nodes() {
 }
 
 #[test]
-fn another_magic_is_refused_in_every_file() {
+fn rejects_wrong_magic() {
     for file in ["identity", "state", SEGMENT_FILE] {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         drop(open(dir.path(), BOOT_A));
         damage(&dir.path().join(file), |bytes| {
             for block in bytes.chunks_mut(4096) {
@@ -281,11 +280,11 @@ fn another_magic_is_refused_in_every_file() {
 }
 
 #[test]
-fn each_bit_of_the_identity_and_of_a_segments_header_is_checked() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn detects_every_header_bit_flip() {
+    let dir = tempfile::tempdir().unwrap();
     drop(open(dir.path(), BOOT_A));
-    let identity = fs::read(dir.path().join("identity")).expect("readable");
-    let segment = fs::read(dir.path().join(SEGMENT_FILE)).expect("readable");
+    let identity = fs::read(dir.path().join("identity")).unwrap();
+    let segment = fs::read(dir.path().join(SEGMENT_FILE)).unwrap();
     let header = &segment[..4096];
     for (block, kind) in [(&identity[..], &IDENTITY), (header, &SEGMENT)] {
         let mut block = block.to_vec();
@@ -300,9 +299,9 @@ fn each_bit_of_the_identity_and_of_a_segments_header_is_checked() {
 }
 
 #[test]
-fn a_segment_of_another_size_or_cluster_or_name_is_refused() {
+fn rejects_mismatched_segment() {
     let refused = |change: &dyn Fn(&Path)| {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         drop(open(dir.path(), BOOT_A));
         change(&dir.path().join(SEGMENT_FILE));
         let error = refusal(try_open(dir.path(), BOOT_A));
@@ -311,10 +310,10 @@ fn a_segment_of_another_size_or_cluster_or_name_is_refused() {
     refused(&|file| damage(file, |bytes| bytes.truncate(4096 * 3)));
     refused(&|file| damage(file, |bytes| bytes.truncate(100)));
     refused(&|file| damage(file, |bytes| bytes.extend([0; 4096])));
-    refused(&|file| fs::rename(file, file.with_file_name("00000002.seg")).expect("renamed"));
+    refused(&|file| fs::rename(file, file.with_file_name("00000002.seg")).unwrap());
     let change_header = |file: &Path, change: fn(&mut SegmentHeader)| {
         damage(file, |bytes| {
-            let mut header: SegmentHeader = open_block(bytes, &SEGMENT).expect("valid");
+            let mut header: SegmentHeader = open_block(bytes, &SEGMENT).unwrap();
             change(&mut header);
             bytes[..4096].copy_from_slice(&seal_block(&SegmentHeader { crc: 0, ..header }));
         });
@@ -324,9 +323,9 @@ fn a_segment_of_another_size_or_cluster_or_name_is_refused() {
 }
 
 #[test]
-fn segment_sizes_are_checked_at_their_bounds() {
+fn validates_segment_size() {
     let with = |segment_bytes| {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let options = OpenOptions {
             segment_bytes,
             ..options(BOOT_A, Durability::Sync)
@@ -349,9 +348,9 @@ fn segment_sizes_are_checked_at_their_bounds() {
 }
 
 #[test]
-fn a_clock_centuries_ahead_is_refused_and_one_second_less_is_not() {
+fn rejects_far_future_clock() {
     let with = |now_unix_s| {
-        let dir = tempfile::tempdir().expect("a folder");
+        let dir = tempfile::tempdir().unwrap();
         let options = OpenOptions {
             now_unix_s,
             ..options(BOOT_A, Durability::Sync)
@@ -361,58 +360,61 @@ fn a_clock_centuries_ahead_is_refused_and_one_second_less_is_not() {
     let bound = MAX_INDEX / INDEXES_PER_SECOND / 2;
     assert!(matches!(refusal(with(bound)), OpenError::BadOption { .. }));
     assert_eq!(
-        with(bound - 1).expect("it opens").log.next_index().0,
+        with(bound - 1).unwrap().log.next_index().0,
         (bound - 1) << 20
     );
 }
 
 #[test]
-fn the_number_of_segments_is_bounded() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn enforces_segment_count_limit() {
+    let dir = tempfile::tempdir().unwrap();
     drop(open(dir.path(), BOOT_A));
     let add = |number: usize| {
-        fs::write(dir.path().join(format!("log/{number:08x}.seg")), "").expect("written");
+        fs::write(dir.path().join(format!("log/{number:08x}.seg")), "").unwrap();
     };
     (2..=MAX_SEGMENTS).for_each(add);
     let at_the_bound = refusal(try_open(dir.path(), BOOT_A)).to_string();
     assert!(
-        at_the_bound.contains("ends before its header"),
+        at_the_bound.contains("truncated segment header"),
         "{at_the_bound}"
     );
     add(MAX_SEGMENTS + 1);
     let beyond = refusal(try_open(dir.path(), BOOT_A)).to_string();
-    assert!(beyond.contains("4097 segments, more than 4096"), "{beyond}");
+    assert!(
+        beyond.contains("4097 segments exceed the limit of 4096"),
+        "{beyond}"
+    );
 }
 
 #[test]
-fn a_place_that_cannot_be_written_is_refused_with_the_rights_it_needs() {
-    // Nobody, root included, creates folders there.
+fn reports_permission_error() {
+    // Even root cannot create directories in /sys.
     let error = refusal(try_open(Path::new("/sys/ticketing"), BOOT_A));
     assert!(matches!(error, OpenError::NoAccess { .. }), "{error}");
     assert!(error.to_string().contains("read and write access"));
 }
 
 #[test]
-fn term_and_vote_survive_and_one_slot_is_enough() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn hard_state_survives_one_corrupt_slot() {
+    let dir = tempfile::tempdir().unwrap();
     let mut opened = open(dir.path(), BOOT_A);
     let hard = HardState {
         term: Term(9),
         voted_for: Some(NodeId([3; 16])),
     };
-    opened.store.write(&hard).expect("written");
+    opened.store.write(&hard).unwrap();
     drop(opened);
     let state = dir.path().join("state");
-    let whole = fs::read(&state).expect("readable");
+    let intact = fs::read(&state).unwrap();
     for slot in [0, 4096] {
         for at in [0, 13, 30, 4095] {
-            fs::write(&state, &whole).expect("written");
+            fs::write(&state, &intact).unwrap();
             damage(&state, |bytes| bytes[slot + at] ^= 4);
             let mut opened = open(dir.path(), BOOT_A);
             assert_eq!(opened.hard_state, hard);
-            // The next write makes both whole again.
-            opened.store.write(&hard).expect("written");
-            let bytes = fs::read(&state).expect("readable");
+            // The next write repairs the corrupt slot.
+            opened.store.write(&hard).unwrap();
+            let bytes = fs::read(&state).unwrap();
             assert!(
                 bytes
                     .chunks(4096)
@@ -431,15 +433,15 @@ fn term_and_vote_survive_and_one_slot_is_enough() {
 }
 
 #[test]
-fn a_vote_is_given_once_a_term_and_terms_do_not_go_back() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn panics_on_second_vote_or_lower_term() {
+    let dir = tempfile::tempdir().unwrap();
     let mut opened = open(dir.path(), BOOT_A);
     let vote = |term, node| HardState {
         term: Term(term),
         voted_for: Some(NodeId([node; 16])),
     };
-    opened.store.write(&vote(2, 1)).expect("written");
-    opened.store.write(&vote(2, 1)).expect("the same again");
+    opened.store.write(&vote(2, 1)).unwrap();
+    opened.store.write(&vote(2, 1)).unwrap();
     for wrong in [
         vote(2, 2),
         vote(1, 1),
@@ -453,7 +455,7 @@ fn a_vote_is_given_once_a_term_and_terms_do_not_go_back() {
             let store = store;
             store.0.write(&wrong).is_ok()
         });
-        assert!(result.is_err(), "{wrong:?} passed");
+        assert!(result.is_err(), "writing {wrong:?} did not panic");
     }
-    opened.store.write(&vote(3, 2)).expect("another term");
+    opened.store.write(&vote(3, 2)).unwrap();
 }

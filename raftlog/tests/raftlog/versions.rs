@@ -1,4 +1,4 @@
-//! Files of other versions: what is read, what is refused and left alone, and a log that goes on in another version.
+//! Format versions, batch timestamps and retention of the log's first segment.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -17,16 +17,14 @@ use ticketing_raftlog::{
 
 const TIME: u64 = 1_800_000_000_123;
 
-/// Appends an entry that says when it was written.
+/// Appends an entry in a timestamped batch.
 fn append_timed(log: &mut Log, payload: &[u8]) -> LogIndex {
-    blocking::ensure_spare(log).expect("room on the disk");
+    blocking::ensure_spare(log).unwrap();
     let mut batch = log.begin(Vec::new());
-    let index = batch
-        .push(EntryKind::Command, Term(1), payload)
-        .expect("room in the batch");
+    let index = batch.push(EntryKind::Command, Term(1), payload).unwrap();
     batch.set_time(TIME);
-    let write = log.finish(batch).expect("there is a spare");
-    blocking::append(log, write).expect("it is written");
+    let write = log.finish(batch).unwrap();
+    blocking::append(log, write).unwrap();
     index
 }
 
@@ -34,54 +32,54 @@ fn set_version(file: &Path, block: usize, version: u32) {
     damage(file, |bytes| {
         let block = &mut bytes[block * BLOCK_BYTES..][..BLOCK_BYTES];
         block[8..12].copy_from_slice(&version.to_le_bytes());
-        let whole: [u8; BLOCK_BYTES] = (&*block).try_into().expect("a block");
-        block.copy_from_slice(&seal_block(&whole));
+        let intact: [u8; BLOCK_BYTES] = (&*block).try_into().unwrap();
+        block.copy_from_slice(&seal_block(&intact));
     });
 }
 
-/// Every file below a folder, with its bytes.
+/// The contents of every file under `dir`.
 fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut found = BTreeMap::new();
-    for entry in fs::read_dir(dir).expect("a folder") {
-        let path = entry.expect("an entry").path();
+    for entry in fs::read_dir(dir).unwrap() {
+        let path = entry.unwrap().path();
         if path.is_dir() {
             found.extend(contents(&path));
         } else {
-            let bytes = fs::read(&path).expect("readable");
+            let bytes = fs::read(&path).unwrap();
             found.insert(path, bytes);
         }
     }
     found
 }
 
-/// The folder of a cluster's node, which has every kind of file.
+/// Creates a cluster node's directory, which has every kind of file.
 fn member(dir: &Path) {
     let nodes = [1, 2, 3].map(|node| NodeId([node; 16]));
-    let made = DataDir::create_member(
+    let created = DataDir::create_member(
         dir,
         &NewMember {
             cluster_id: ClusterId([7; 16]),
             node_id: nodes[0],
             genesis: Some(Genesis {
                 first_index: FIRST,
-                config: Config::new(&nodes, &[]).expect("three voters"),
+                config: Config::new(&nodes, &[]).unwrap(),
             }),
             now_unix_s: NOW_UNIX_S,
             segment_bytes: MIN_SEGMENT_BYTES,
         },
     );
-    made.expect("it is made");
-    drop(DataDir::open_member(dir, &options(BOOT_A, Durability::Sync)).expect("it opens"));
+    created.unwrap();
+    drop(DataDir::open_member(dir, &options(BOOT_A, Durability::Sync)).unwrap());
 }
 
 fn only_file(dir: &Path) -> PathBuf {
-    let mut files = fs::read_dir(dir).expect("a folder");
-    files.next().expect("one").expect("an entry").path()
+    let mut files = fs::read_dir(dir).unwrap();
+    files.next().unwrap().unwrap().path()
 }
 
 #[test]
-fn each_kind_of_file_is_refused_one_version_past_its_bounds_and_nothing_is_changed() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn rejects_unknown_versions_without_changes() {
+    let dir = tempfile::tempdir().unwrap();
     let dir = dir.path().join("data");
     member(&dir);
     let open = || DataDir::open_member(&dir, &options(BOOT_A, Durability::Sync));
@@ -94,49 +92,52 @@ fn each_kind_of_file_is_refused_one_version_past_its_bounds_and_nothing_is_chang
         (dir.join("log/00000001.seg"), 0, SEGMENT),
         (only_file(&dir.join("snapshots")), 0, SNAPSHOT),
     ];
-    // What a start that is refused must not sweep away.
-    fs::write(dir.join("log/00000009.new"), b"unfinished").expect("written");
+    // A rejected start must not even remove temporary files.
+    fs::write(dir.join("log/00000009.new"), b"unfinished").unwrap();
     for (file, block, kind) in kinds {
-        let original = fs::read(&file).expect("readable");
+        let original = fs::read(&file).unwrap();
         for version in [kind.version - 1, kind.version + 1] {
             set_version(&file, block, version);
             let before = contents(&dir);
-            let error = open().expect_err("it is refused");
-            let said = error.to_string();
-            let shown = file.display();
+            let error = open().unwrap_err();
+            let message = error.to_string();
+            let path = file.display();
             let OpenError::UnsupportedVersion {
                 found, supported, ..
             } = error
             else {
-                panic!("{shown}: {said}");
+                panic!("{path}: {message}");
             };
             assert_eq!((found, supported), (version, kind.version));
-            assert!(said.starts_with(&format!("{shown}: format version {version} ")));
+            assert!(message.starts_with(&format!("{path}: format version {version} ")));
             let remedy = "start the release that wrote it";
-            assert!(said.contains(remedy) && !said.contains("damaged"), "{said}");
-            assert_eq!(contents(&dir), before, "{shown}");
+            assert!(
+                message.contains(remedy) && !message.contains("corrupt"),
+                "{message}"
+            );
+            assert_eq!(contents(&dir), before, "{path}");
         }
-        fs::write(&file, original).expect("written");
+        fs::write(&file, original).unwrap();
     }
-    drop(open().expect("it opens again"));
+    drop(open().unwrap());
     assert!(!dir.join("log/00000009.new").exists());
 }
 
-/// What a server does with a log that has nothing to do: a spare, the marks that are due, and no file for nothing.
+/// Mimics an idle server: creates a spare and writes any due sync marks.
 fn idle(log: &mut Log) {
-    blocking::ensure_spare(log).expect("room");
+    blocking::ensure_spare(log).unwrap();
     while log.needs_mark() {
-        let mark = log.mark(Vec::new()).expect("there is a spare");
-        blocking::append(log, mark).expect("written");
-        blocking::ensure_spare(log).expect("room");
+        let mark = log.mark(Vec::new()).unwrap();
+        blocking::append(log, mark).unwrap();
+        blocking::ensure_spare(log).unwrap();
     }
 }
 
 #[test]
-fn a_log_without_a_snapshot_keeps_its_beginning() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn idle_log_keeps_first_segment() {
+    let dir = tempfile::tempdir().unwrap();
     let (joining, single) = (dir.path().join("joining"), dir.path().join("single"));
-    let made = DataDir::create_member(
+    let created = DataDir::create_member(
         &joining,
         &NewMember {
             cluster_id: ClusterId([7; 16]),
@@ -146,11 +147,11 @@ fn a_log_without_a_snapshot_keeps_its_beginning() {
             segment_bytes: MIN_SEGMENT_BYTES,
         },
     );
-    made.expect("it is made");
+    created.unwrap();
     drop(open_synced(&single));
     for _ in 0..4 {
         let opened = DataDir::open_member(&joining, &options(BOOT_A, Durability::Sync));
-        let mut log = opened.expect("it opens").opened.log;
+        let mut log = opened.unwrap().opened.log;
         idle(&mut log);
         assert_eq!(log.index().base(), LogIndex(0));
         idle(&mut open_synced(&single).log);
@@ -164,18 +165,18 @@ fn a_log_without_a_snapshot_keeps_its_beginning() {
 }
 
 #[test]
-fn a_first_batch_that_begins_a_segment_of_its_own_does_not_take_the_logs_beginning() {
-    let dir = tempfile::tempdir().expect("a folder");
+fn first_segment_without_entries_is_kept() {
+    let dir = tempfile::tempdir().unwrap();
     let mut opened = open_synced(dir.path());
-    blocking::ensure_spare(&mut opened.log).expect("room");
+    blocking::ensure_spare(&mut opened.log).unwrap();
     let mut batch = opened.log.begin(Vec::new());
     while batch
         .push(EntryKind::Command, Term(1), &[b'x'; 1_000])
         .is_ok()
     {}
     let entries = batch.entries();
-    let write = opened.log.finish(batch).expect("there is a spare");
-    blocking::append(&mut opened.log, write).expect("written");
+    let write = opened.log.finish(batch).unwrap();
+    blocking::append(&mut opened.log, write).unwrap();
     assert_eq!(opened.log.segments().count(), 2);
     idle(&mut opened.log);
     drop(opened);
@@ -183,19 +184,19 @@ fn a_first_batch_that_begins_a_segment_of_its_own_does_not_take_the_logs_beginni
 }
 
 fn open_synced(dir: &Path) -> Opened {
-    DataDir::open_single(dir, &options(BOOT_A, Durability::Sync)).expect("open")
+    DataDir::open_single(dir, &options(BOOT_A, Durability::Sync)).unwrap()
 }
 
 #[test]
 fn batches_record_their_write_time() {
-    let dir = tempfile::tempdir().expect("tempdir");
+    let dir = tempfile::tempdir().unwrap();
     append_timed(&mut open_synced(dir.path()).log, b"payload");
-    let reader = LogReader::open(dir.path()).expect("open");
-    let report = reader.verify(BOOT_A).expect("verify");
+    let reader = LogReader::open(dir.path()).unwrap();
+    let report = reader.verify(BOOT_A).unwrap();
     let mut times = Vec::new();
     reader
         .for_each(&report, |_, batch| times.push(batch.written_unix_ms()))
-        .expect("read");
+        .unwrap();
     // The first batch only starts the log and has no timestamp.
     assert_eq!(times, [None, Some(TIME)]);
 }

@@ -1,19 +1,19 @@
-//! A cluster at work: elections, replication, and what a leader's death costs.
+//! Basic cluster behavior: elections, replication and failover.
 
 use super::network::{Net, node_id};
 use crate::raft::{Body, Input, Output, RefusalReason, Role};
 use crate::types::{LogIndex, NodeId};
 
 #[test]
-fn three_voters_elect_one_and_all_apply_what_it_commits() {
+fn elects_leader_and_replicates() {
     let mut net = Net::new(3, 0);
     net.run(2_000);
-    let leader = net.leader().expect("somebody leads");
+    let leader = net.leader().unwrap();
     net.propose(leader, 5);
     net.propose(leader, 2);
     net.run(100);
     for node in &net.nodes {
-        let core = node.core.as_ref().expect("up");
+        let core = node.core.as_ref().unwrap();
         assert_eq!(core.commit(), LogIndex(8));
         assert_eq!(core.leader(), Some(leader));
         assert_eq!(core.persisted(), core.last_index());
@@ -21,7 +21,7 @@ fn three_voters_elect_one_and_all_apply_what_it_commits() {
 }
 
 #[test]
-fn a_five_voter_cluster_goes_on_without_two() {
+fn five_voters_tolerate_two_failures() {
     let mut net = Net::new(5, 0);
     net.elect(node_id(3));
     net.crash(node_id(1));
@@ -32,18 +32,22 @@ fn a_five_voter_cluster_goes_on_without_two() {
     net.crash(node_id(4));
     net.propose(node_id(3), 4);
     net.run(100);
-    assert_eq!(net.core(node_id(3)).commit(), LogIndex(5), "two of five");
+    assert_eq!(
+        net.core(node_id(3)).commit(),
+        LogIndex(5),
+        "two of five voters must not commit"
+    );
 }
 
 #[test]
-fn a_dead_leader_is_replaced_and_follows_when_it_is_back() {
+fn crashed_leader_rejoins_as_follower() {
     let mut net = Net::new(3, 0);
     net.elect(node_id(1));
     net.propose(node_id(1), 3);
     net.settle();
     net.crash(node_id(1));
     net.run(2 * net.timing.election_ms + 500);
-    let leader = net.leader().expect("another leads");
+    let leader = net.leader().unwrap();
     assert_ne!(leader, node_id(1));
     net.propose(leader, 1);
     net.settle();
@@ -54,7 +58,7 @@ fn a_dead_leader_is_replaced_and_follows_when_it_is_back() {
 }
 
 #[test]
-fn a_first_append_that_is_lost_is_sent_again_wherever_the_log_begins() {
+fn resends_lost_first_append() {
     for base in [0, 1 << 20, 1 << 50] {
         let mut net = Net::new(5, 0);
         net.begin_at(base);
@@ -63,45 +67,48 @@ fn a_first_append_that_is_lost_is_sent_again_wherever_the_log_begins() {
         net.isolate(node_id(3));
         net.crash(node_id(2));
         net.run(4 * net.timing.election_ms);
-        let leader = net.leader().expect("three of five elect one");
+        let leader = net.leader().unwrap();
         net.propose(leader, 2);
         net.run(20);
-        net.cut.clear();
-        // What it says of its own when it hears of the new term.
-        net.loses = |e| e.from == node_id(3) && matches!(e.message.body, Body::Matched { .. });
+        net.blocked_links.clear();
+        // Drop the unsolicited acknowledgment that node 3 sends on entering the new term.
+        net.drop_if = |e| e.from == node_id(3) && matches!(e.message.body, Body::Matched { .. });
         net.run(2 * net.timing.heartbeat_ms);
-        net.loses = |_| false;
+        net.drop_if = |_| false;
         net.run(3 * net.timing.heartbeat_ms);
-        let (ahead, behind) = (net.core(leader), net.core(node_id(3)));
-        assert_eq!(behind.leader(), Some(leader), "{base}");
-        assert_eq!(behind.commit(), ahead.last_index(), "{base}");
+        let (ahead, lagging) = (net.core(leader), net.core(node_id(3)));
+        assert_eq!(lagging.leader(), Some(leader), "{base}");
+        assert_eq!(lagging.commit(), ahead.last_index(), "{base}");
     }
 }
 
 #[test]
-fn a_connection_that_comes_back_before_anything_matched_asks_for_no_snapshot() {
+fn early_reconnect_needs_no_snapshot() {
     let mut net = Net::new(3, 0);
     net.begin_at(1 << 40);
-    net.cut_both(node_id(1), node_id(3));
+    net.partition(node_id(1), node_id(3));
     net.elect(node_id(1));
     for input in [
         Input::PeerLost { peer: node_id(3) },
         Input::PeerConnected { peer: node_id(3) },
     ] {
         net.step(node_id(1), input);
-        let asked = net
+        let requested = net
             .node(node_id(1))
             .outputs
             .contains(&Output::SnapshotWanted);
-        assert!(!asked, "the log has all that it may need");
+        assert!(
+            !requested,
+            "no entries were compacted, so no snapshot is needed"
+        );
     }
-    net.cut.clear();
+    net.blocked_links.clear();
     net.run(3 * net.timing.heartbeat_ms);
     assert_eq!(net.core(node_id(3)).commit(), LogIndex((1 << 40) + 1));
 }
 
 #[test]
-fn a_follower_takes_no_proposals() {
+fn follower_refuses_proposals() {
     let mut net = Net::new(3, 0);
     net.elect(node_id(1));
     net.propose(node_id(2), 3);
@@ -113,7 +120,7 @@ fn a_follower_takes_no_proposals() {
 }
 
 #[test]
-fn a_leader_without_a_quorum_steps_down() {
+fn leader_steps_down_without_quorum() {
     let mut net = Net::new(3, 0);
     net.elect(node_id(1));
     net.isolate(node_id(1));
@@ -124,41 +131,49 @@ fn a_leader_without_a_quorum_steps_down() {
 }
 
 #[test]
-fn a_hung_disk_ends_a_leadership_and_keeps_from_standing_again() {
+fn leader_with_hung_disk_steps_down() {
     let mut net = Net::new(3, 0);
     net.timing.disk_hung_ms = 200;
     for n in 1..=3 {
         net.start(node_id(n));
     }
     net.elect(node_id(1));
-    net.node_mut(node_id(1)).held = true;
+    net.node_mut(node_id(1)).disk_stalled = true;
     net.propose(node_id(1), 1);
     net.run(199);
     assert_eq!(net.leader(), Some(node_id(1)));
     net.run(1);
     assert_ne!(net.core(node_id(1)).role(), Role::Leader);
     net.run(60);
-    let next = net.leader().expect("told, the others need no timeout");
+    let next = net.leader().unwrap();
     net.crash(next);
     net.run(2_000);
-    assert_eq!(net.leader(), None, "two are not there");
+    assert_eq!(
+        net.leader(),
+        None,
+        "no quorum with one node crashed and one hung"
+    );
     let hung = net.core(node_id(1));
-    assert_eq!(hung.role(), Role::Follower, "the hung one does not stand");
-    net.node_mut(node_id(1)).held = false;
+    assert_eq!(
+        hung.role(),
+        Role::Follower,
+        "a node with a hung disk must not campaign"
+    );
+    net.node_mut(node_id(1)).disk_stalled = false;
     net.persist(node_id(1));
     net.run(2_000);
     assert!(net.leader().is_some());
 }
 
 #[test]
-fn messages_from_strangers_and_liars_change_nothing() {
+fn ignores_bogus_messages() {
     use crate::raft::{AppendKind, Body, EntryId, Message, Report, Run};
     use crate::types::Term;
     let mut net = Net::new(3, 0);
     net.elect(node_id(1));
     net.propose(node_id(1), 3);
     net.run(100);
-    let place = |term, index| EntryId {
+    let entry_id = |term, index| EntryId {
         term: Term(term),
         index: LogIndex(index),
     };
@@ -178,20 +193,20 @@ fn messages_from_strangers_and_liars_change_nothing() {
         fit_to_lead: true,
     };
     let bodies = [
-        append(place(0, 0), run(9, 1)),
-        append(place(0, 0), run(1, u32::MAX)),
-        append(place(1, u64::MAX), run(1, 2)),
-        append(place(9, 1), run(1, 1)),
+        append(entry_id(0, 0), run(9, 1)),
+        append(entry_id(0, 0), run(1, u32::MAX)),
+        append(entry_id(1, u64::MAX), run(1, 2)),
+        append(entry_id(9, 1), run(1, 1)),
         Body::Matched {
             up_to: LogIndex(u64::MAX),
         },
         Body::Conflict {
             refused: LogIndex(u64::MAX),
-            hint: place(u64::MAX, u64::MAX),
+            hint: entry_id(u64::MAX, u64::MAX),
         },
         Body::Conflict {
             refused: LogIndex(0),
-            hint: place(0, 0),
+            hint: entry_id(0, 0),
         },
         Body::HeartbeatReply {
             round: u64::MAX,
@@ -224,26 +239,33 @@ fn messages_from_strangers_and_liars_change_nothing() {
 }
 
 #[test]
-fn a_leader_knows_whether_a_majority_has_room() {
+fn leader_tracks_quorum_disk_space() {
     let mut net = Net::new(3, 0);
     let [a, b, c] = [1, 2, 3].map(node_id);
     net.elect(a);
     assert!(
         net.core(a).quorum_has_space(),
-        "nobody has told the opposite"
+        "free space is assumed until reported otherwise"
     );
     net.run(100);
-    let mut room = |full: &[NodeId]| {
+    let mut quorum_has_space = |full: &[NodeId]| {
         for id in [a, b, c] {
             let has_space = !full.contains(&id);
             net.step(id, Input::DiskSpace { has_space });
         }
         net.run(100);
-        assert_eq!(net.leader(), Some(a), "nobody is fit to take over");
+        assert_eq!(
+            net.leader(),
+            Some(a),
+            "no follower is fit for a leadership transfer"
+        );
         net.core(a).quorum_has_space()
     };
-    assert!(room(&[]));
-    assert!(room(&[b]) && room(&[a]));
-    assert!(!room(&[b, c]) && !room(&[a, c]));
-    assert!(room(&[]), "room again");
+    assert!(quorum_has_space(&[]));
+    assert!(quorum_has_space(&[b]) && quorum_has_space(&[a]));
+    assert!(!quorum_has_space(&[b, c]) && !quorum_has_space(&[a, c]));
+    assert!(
+        quorum_has_space(&[]),
+        "the quorum recovers when space is freed"
+    );
 }

@@ -1,4 +1,4 @@
-//! What a peer may say at most, at the bound and one past it.
+//! Boundary tests for the limits on peer messages and learners.
 
 use super::network::{Net, node_id};
 use crate::limits::{
@@ -10,7 +10,7 @@ use crate::raft::{
 };
 use crate::types::{LogIndex, Term};
 
-/// How long node 2's log is after it was sent this by node 1.
+/// Node 2's last index after receiving one append with these values.
 fn last_after(term: u64, count: u32, bytes: u64) -> u64 {
     let mut net = Net::new(3, 0);
     let run = Run {
@@ -24,7 +24,7 @@ fn last_after(term: u64, count: u32, bytes: u64) -> u64 {
         run,
         commit: LogIndex(0),
     };
-    let core = net.node_mut(node_id(2)).core.as_mut().expect("up");
+    let core = net.node_mut(node_id(2)).core.as_mut().unwrap();
     let term = Term(term);
     let message = Message { term, body };
     let from = node_id(1);
@@ -33,18 +33,18 @@ fn last_after(term: u64, count: u32, bytes: u64) -> u64 {
 }
 
 #[test]
-fn appends_are_taken_within_their_bounds() {
-    let most = MAX_APPEND_ENTRIES;
-    assert_eq!(last_after(1, most, MAX_APPEND_BYTES), u64::from(most));
-    assert_eq!(last_after(1, most + 1, 0), 0);
+fn enforces_append_limits() {
+    let max = MAX_APPEND_ENTRIES;
+    assert_eq!(last_after(1, max, MAX_APPEND_BYTES), u64::from(max));
+    assert_eq!(last_after(1, max + 1, 0), 0);
     assert_eq!(last_after(1, 1, MAX_APPEND_BYTES + 1), 0);
     assert_eq!(last_after(MAX_TERM, 1, 0), 1);
     assert_eq!(last_after(MAX_TERM + 1, 1, 0), 0);
 }
 
 #[test]
-fn a_snapshot_is_taken_only_if_the_log_can_go_on_behind_it() {
-    for (index, taken) in [(MAX_PEER_INDEX - 1, true), (MAX_PEER_INDEX, false)] {
+fn enforces_snapshot_index_limit() {
+    for (index, accepted) in [(MAX_PEER_INDEX - 1, true), (MAX_PEER_INDEX, false)] {
         let mut net = Net::new(3, 0);
         let config = net.core(node_id(2)).config();
         let last = EntryId {
@@ -67,25 +67,25 @@ fn a_snapshot_is_taken_only_if_the_log_can_go_on_behind_it() {
         let from = node_id(1);
         net.step(node_id(2), Input::Received { from, message });
         let stored = |output: &Output| matches!(output, Output::StoreSnapshotChunk { .. });
-        assert_eq!(net.node(node_id(2)).outputs.iter().any(stored), taken);
+        assert_eq!(net.node(node_id(2)).outputs.iter().any(stored), accepted);
     }
 }
 
 #[test]
-fn a_learner_becomes_a_voter_within_the_lag_that_is_allowed() {
-    for (behind, refused) in [
+fn enforces_promotion_lag_limit() {
+    for (lag, refused) in [
         (PROMOTION_LAG_ENTRIES, false),
         (PROMOTION_LAG_ENTRIES + 1, true),
     ] {
         let mut net = Net::new(3, 1);
         net.elect(node_id(1));
         net.run(100);
-        net.cut_both(node_id(1), node_id(4));
-        let mut left = behind;
-        while left > 0 {
-            let count = left.min(u64::from(MAX_RECORDS_PER_BATCH));
+        net.partition(node_id(1), node_id(4));
+        let mut remaining = lag;
+        while remaining > 0 {
+            let count = remaining.min(u64::from(MAX_RECORDS_PER_BATCH));
             net.propose(node_id(1), count as u32);
-            left -= count;
+            remaining -= count;
         }
         net.settle();
         let change = Change::Replace {
@@ -96,17 +96,17 @@ fn a_learner_becomes_a_voter_within_the_lag_that_is_allowed() {
         net.node_mut(node_id(1)).outputs.clear();
         net.change(node_id(1), change);
         let reason = ChangeRefusal::NotCaughtUp;
-        let no = Output::ChangeRefused { change, reason };
-        assert_eq!(net.node(node_id(1)).outputs.contains(&no), refused);
+        let refusal = Output::ChangeRefused { change, reason };
+        assert_eq!(net.node(node_id(1)).outputs.contains(&refusal), refused);
     }
 }
 
 #[test]
-fn a_learner_gets_what_it_lacks_in_small_pieces() {
+fn learner_catches_up_in_small_batches() {
     let mut net = Net::new(3, 1);
     net.elect(node_id(1));
     net.run(100);
-    net.cut_both(node_id(1), node_id(4));
+    net.partition(node_id(1), node_id(4));
     net.node_mut(node_id(1)).outputs.clear();
     for _ in 0..32 {
         net.propose(node_id(1), 1 << 10);
@@ -126,8 +126,8 @@ fn a_learner_gets_what_it_lacks_in_small_pieces() {
     let total: u64 = sent.iter().sum();
     assert!(total >= LEARNER_WINDOW_ENTRIES, "{sent:?}");
     assert!(total < LEARNER_WINDOW_ENTRIES + LEARNER_APPEND_ENTRIES);
-    // Whatever it lacks then comes piece by piece, as fast as it takes them in.
-    net.cut.clear();
+    // After the partition heals, the learner catches up in limited batches.
+    net.blocked_links.clear();
     net.node_mut(node_id(1)).outputs.clear();
     net.run(1_000);
     let sent = sent_to(&net, node_id(4));

@@ -1,4 +1,4 @@
-//! Nothing that a peer sends makes a core panic: any message, from anybody, in any state.
+//! No peer message may panic the core, whatever its sender, content or timing.
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -13,82 +13,84 @@ use crate::raft::{
 };
 use crate::types::{HardState, LogIndex, Term};
 
-/// Small numbers, and those at every bound.
-fn number(dice: &mut Jitter, bound: u64) -> u64 {
-    match dice.between(0, 12) {
+/// A small number or a boundary value.
+fn number(rng: &mut Jitter, bound: u64) -> u64 {
+    match rng.between(0, 12) {
         0 => bound,
         1 => bound.saturating_add(1),
         2 => bound - 1,
         3 => u64::MAX,
-        _ => dice.between(0, 12),
+        _ => rng.between(0, 12),
     }
 }
 
-fn place(dice: &mut Jitter) -> EntryId {
+fn entry_id(rng: &mut Jitter) -> EntryId {
     EntryId {
-        term: Term(number(dice, MAX_TERM)),
-        index: LogIndex(number(dice, MAX_PEER_INDEX)),
+        term: Term(number(rng, MAX_TERM)),
+        index: LogIndex(number(rng, MAX_PEER_INDEX)),
     }
 }
 
-fn config(dice: &mut Jitter) -> Config {
+fn config(rng: &mut Jitter) -> Config {
     let ids: Vec<_> = (1..=5).map(node_id).collect();
-    let replacement = (dice.between(0, 2) == 0).then_some(Replacement {
-        slot: Slot(dice.between(0, 3) as u8),
+    let replacement = (rng.between(0, 2) == 0).then_some(Replacement {
+        slot: Slot(rng.between(0, 3) as u8),
         new: node_id(6),
     });
-    match dice.between(0, 8) {
+    match rng.between(0, 8) {
         0 => Config::unknown(),
-        1 => Config::new(&ids[..1], &[]).expect("valid"),
-        2 => Config::joint(&ids, replacement, &[]).expect("valid"),
-        _ => Config::joint(&ids[..3], replacement, &ids[3..4]).expect("valid"),
+        1 => Config::new(&ids[..1], &[]).unwrap(),
+        2 => Config::joint(&ids, replacement, &[]).unwrap(),
+        _ => Config::joint(&ids[..3], replacement, &ids[3..4]).unwrap(),
     }
 }
 
-fn body(dice: &mut Jitter) -> Body {
+fn body(rng: &mut Jitter) -> Body {
     let snapshot = Snapshot {
-        last: place(dice),
-        bytes: number(dice, 20),
-        id: dice.between(0, 2),
+        last: entry_id(rng),
+        bytes: number(rng, 20),
+        id: rng.between(0, 2),
     };
-    let flag = dice.between(0, 2) == 0;
-    match dice.between(0, 20) {
-        0 => Body::PreVote { last: place(dice) },
+    let flag = rng.between(0, 2) == 0;
+    match rng.between(0, 20) {
+        0 => Body::PreVote {
+            last: entry_id(rng),
+        },
         1 => Body::PreVoteReply { granted: flag },
         2 => Body::Vote {
-            last: place(dice),
+            last: entry_id(rng),
             transfer: flag,
         },
         3 => Body::VoteReply { granted: flag },
         4..8 => Body::Append {
-            previous: place(dice),
+            previous: entry_id(rng),
             run: Run {
-                term: Term(number(dice, MAX_TERM)),
-                count: number(dice, 1 << 14) as u32,
-                bytes: number(dice, 1 << 20),
-                kind: match dice.between(0, 4) {
+                term: Term(number(rng, MAX_TERM)),
+                count: number(rng, 1 << 14) as u32,
+                bytes: number(rng, 1 << 20),
+                kind: match rng.between(0, 4) {
                     0 => AppendKind::Noop,
-                    1 => AppendKind::Config(config(dice)),
+                    1 => AppendKind::Config(config(rng)),
                     _ => AppendKind::Commands,
                 },
             },
-            commit: LogIndex(number(dice, MAX_PEER_INDEX)),
+            commit: LogIndex(number(rng, MAX_PEER_INDEX)),
         },
         8 | 9 => Body::Matched {
-            up_to: LogIndex(number(dice, MAX_PEER_INDEX)),
+            up_to: LogIndex(number(rng, MAX_PEER_INDEX)),
         },
         10 => Body::Conflict {
-            refused: LogIndex(number(dice, MAX_PEER_INDEX)),
-            hint: place(dice),
+            refused: LogIndex(number(rng, MAX_PEER_INDEX)),
+            hint: entry_id(rng),
         },
         11 => Body::Heartbeat {
-            round: number(dice, 1 << 40),
-            commit: LogIndex(number(dice, MAX_PEER_INDEX)),
-            rank: number(dice, 255) as u8,
+            round: number(rng, 1 << 40),
+            commit: LogIndex(number(rng, MAX_PEER_INDEX)),
+            rank: number(rng, 255) as u8,
         },
         12 => Body::HeartbeatReply {
-            round: number(dice, 1 << 40),
-            received: LogIndex(number(dice, MAX_PEER_INDEX)),
+            round: number(rng, 1 << 40),
+            received: LogIndex(number(rng, MAX_PEER_INDEX)),
             report: Report {
                 has_space: flag,
                 fit_to_lead: true,
@@ -97,15 +99,15 @@ fn body(dice: &mut Jitter) -> Body {
         13 | 14 => Body::SnapshotChunk {
             snapshot,
             config: ConfigEntry {
-                index: LogIndex(number(dice, 60)),
-                config: config(dice),
+                index: LogIndex(number(rng, 60)),
+                config: config(rng),
             },
-            offset: number(dice, 20),
-            bytes: number(dice, 20) as u32,
+            offset: number(rng, 20),
+            bytes: number(rng, 20) as u32,
         },
         15 => Body::SnapshotReply {
             snapshot,
-            next_offset: number(dice, 20),
+            next_offset: number(rng, 20),
         },
         16 => Body::TimeoutNow,
         17 => Body::NotLeading,
@@ -117,14 +119,14 @@ fn body(dice: &mut Jitter) -> Body {
     }
 }
 
-/// A core whose shell is honest and at once done with everything.
-struct Shell {
+/// Drives a core correctly, completing disk operations immediately.
+struct Driver {
     core: Core,
     now_ms: u64,
 }
 
-impl Shell {
-    fn step(&mut self, input: Input, dice: &mut Jitter) {
+impl Driver {
+    fn step(&mut self, input: Input, rng: &mut Jitter) {
         let mut outputs = Vec::new();
         self.core.step(input, &mut outputs);
         for output in outputs {
@@ -144,54 +146,57 @@ impl Shell {
                 },
                 Output::InstallSnapshot { snapshot, .. } => Input::SnapshotInstalled {
                     snapshot,
-                    valid: dice.between(0, 3) > 0,
+                    valid: rng.between(0, 3) > 0,
                 },
                 _ => continue,
             };
-            // Sometimes the report is never made.
-            if dice.between(0, 40) > 0 {
-                self.step(report, dice);
+            // Occasionally drop the completion, as a hung disk would.
+            if rng.between(0, 40) > 0 {
+                self.step(report, rng);
             }
         }
     }
 
-    fn hear(&mut self, term: Term, body: Body, dice: &mut Jitter) {
+    fn receive(&mut self, term: Term, body: Body, rng: &mut Jitter) {
         let from = node_id(2);
         let message = Message { term, body };
-        self.step(Input::Received { from, message }, dice);
+        self.step(Input::Received { from, message }, rng);
     }
 
-    /// Helps the core to lead, and to commit what it has.
-    fn help(&mut self, dice: &mut Jitter) {
+    /// Fakes the replies needed to elect the core and commit its log.
+    fn elect_and_commit(&mut self, rng: &mut Jitter) {
         if self.core.role() != Role::Leader {
             self.now_ms += 50;
             let now_ms = self.now_ms;
-            self.step(Input::Tick { now_ms }, dice);
+            self.step(Input::Tick { now_ms }, rng);
             let term = Term(self.core.term().0.saturating_add(1));
             let granted = true;
-            self.hear(term, Body::PreVoteReply { granted }, dice);
-            self.hear(self.core.term(), Body::VoteReply { granted }, dice);
+            self.receive(term, Body::PreVoteReply { granted }, rng);
+            self.receive(self.core.term(), Body::VoteReply { granted }, rng);
         }
         let up_to = self.core.last_index();
-        self.hear(self.core.term(), Body::Matched { up_to }, dice);
+        self.receive(self.core.term(), Body::Matched { up_to }, rng);
     }
 }
 
-/// How many messages a leader was told, over all runs.
-static LED: AtomicU32 = AtomicU32::new(0);
+/// Steps taken as leader, summed over all runs.
+static LEADER_STEPS: AtomicU32 = AtomicU32::new(0);
 
 #[test]
-fn no_message_makes_a_core_panic() {
+fn arbitrary_messages_never_panic() {
     any_message();
-    let led = LED.load(Ordering::Relaxed);
-    assert!(led > 100_000, "leaders were lied to only {led} times");
+    let leader_steps = LEADER_STEPS.load(Ordering::Relaxed);
+    assert!(
+        leader_steps > 100_000,
+        "only {leader_steps} steps ran in the leader role"
+    );
 }
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(4_000))]
 
     fn any_message(seed in any::<u64>()) {
-        let mut dice = Jitter::new(seed);
+        let mut rng = Jitter::new(seed);
         let ids: Vec<_> = (1..=3).map(node_id).collect();
         let start = Start {
             node_id: node_id(1),
@@ -201,33 +206,33 @@ proptest! {
             snapshot: None,
             configs: vec![ConfigEntry {
                 index: LogIndex(0),
-                config: Config::new(&ids, &[node_id(4)]).expect("valid"),
+                config: Config::new(&ids, &[node_id(4)]).unwrap(),
             }],
             timing: Timing { heartbeat_ms: 5, election_ms: 20, disk_hung_ms: 100 },
             seed,
             #[cfg(feature = "bugs")]
             bug: None,
         };
-        let core = Core::new(start).expect("one node's state");
-        let mut shell = Shell { core, now_ms: 0 };
-        let helped = seed % 2 == 0;
-        let mut led = 0;
+        let core = Core::new(start).unwrap();
+        let mut driver = Driver { core, now_ms: 0 };
+        let force_leader = seed % 2 == 0;
+        let mut leader_steps = 0;
         for _ in 0..300 {
-            if helped && dice.between(0, 10) == 0 {
-                shell.help(&mut dice);
+            if force_leader && rng.between(0, 10) == 0 {
+                driver.elect_and_commit(&mut rng);
             }
-            led += u32::from(shell.core.role() == Role::Leader);
-            let peer = node_id(dice.between(1, 8) as u8);
-            let input = match dice.between(0, 12) {
+            leader_steps += u32::from(driver.core.role() == Role::Leader);
+            let peer = node_id(rng.between(1, 8) as u8);
+            let input = match rng.between(0, 12) {
                 0 | 1 => {
-                    shell.now_ms += dice.between(0, 30);
-                    Input::Tick { now_ms: shell.now_ms }
+                    driver.now_ms += rng.between(0, 30);
+                    Input::Tick { now_ms: driver.now_ms }
                 }
                 2 => Input::Propose { count: 3, bytes: 30 },
-                3 => match dice.between(0, 7) {
-                    6 if shell.core.commit() > LogIndex(0) => {
-                        let index = shell.core.commit();
-                        let term = shell.core.term_at(index).expect("in the log");
+                3 => match rng.between(0, 7) {
+                    6 if driver.core.commit() > LogIndex(0) => {
+                        let index = driver.core.commit();
+                        let term = driver.core.term_at(index).unwrap();
                         let last = EntryId { term, index };
                         let snapshot = Snapshot { last, bytes: 10, id: 3 };
                         Input::Compacted { snapshot, first_index: index.next() }
@@ -244,18 +249,18 @@ proptest! {
                     _ => Input::PeerConnected { peer },
                 },
                 _ => {
-                    // Mostly of the current term, so that it gets somewhere.
-                    let term = match dice.between(0, 40) {
-                        0 => Term(number(&mut dice, MAX_TERM)),
-                        1 | 2 => Term(shell.core.term().0 + 1),
-                        _ => shell.core.term(),
+                    // Mostly use the current term, so messages pass the term check.
+                    let term = match rng.between(0, 40) {
+                        0 => Term(number(&mut rng, MAX_TERM)),
+                        1 | 2 => Term(driver.core.term().0 + 1),
+                        _ => driver.core.term(),
                     };
-                    let message = Message { term, body: body(&mut dice) };
+                    let message = Message { term, body: body(&mut rng) };
                     Input::Received { from: peer, message }
                 }
             };
-            shell.step(input, &mut dice);
+            driver.step(input, &mut rng);
         }
-        LED.fetch_add(led, Ordering::Relaxed);
+        LEADER_STEPS.fetch_add(leader_steps, Ordering::Relaxed);
     }
 }

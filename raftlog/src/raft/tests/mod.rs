@@ -1,13 +1,13 @@
-//! Tests of the core: a single voter against a model, and several on a network made of queues.
+//! Tests of the Raft core, alone and on an in-memory network.
 
 mod basics;
 mod bounds;
 mod invalid_messages;
 mod network;
-mod parts;
 mod random;
 mod scenarios;
-mod sending;
 mod single;
 mod slow_disk;
+mod snapshot_transfer;
 mod snapshots;
+mod steps;

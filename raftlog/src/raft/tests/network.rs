@@ -1,5 +1,5 @@
-//! Several cores, with messages in queues, disks that persist when told, and clocks that the test
-//! moves. What must hold in every run is checked at every step.
+//! An in-memory cluster in which the test controls delivery, disks and clocks. Raft's safety
+//! invariants are checked at every step.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -13,12 +13,11 @@ use crate::types::{HardState, LogIndex, NodeId, Term};
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Entry {
     pub term: Term,
-    /// Different for each proposal; 0 for what the core adds itself.
+    /// Unique per proposed entry; 0 for no-ops and configurations.
     pub value: u64,
     pub kind: AppendKind,
 }
 
-/// A log: what it goes on behind, and the entries there.
 #[derive(Debug, Clone, Default)]
 pub struct Log {
     pub base: EntryId,
@@ -31,8 +30,8 @@ impl Log {
     }
 
     pub fn get(&self, index: u64) -> Option<&Entry> {
-        let place = index.checked_sub(self.base.index.0 + 1)?;
-        self.entries.get(place as usize)
+        let pos = index.checked_sub(self.base.index.0 + 1)?;
+        self.entries.get(pos as usize)
     }
 
     fn has(&self, entry: EntryId) -> bool {
@@ -48,7 +47,7 @@ impl Log {
     }
 }
 
-/// What was given to the disk and is not on it yet.
+/// A write that is not yet durable.
 #[derive(Debug, Clone)]
 enum Write {
     Hard(HardState),
@@ -57,39 +56,38 @@ enum Write {
     Reset(EntryId),
 }
 
-/// What survives a crash.
+/// The state that survives a crash.
 #[derive(Debug, Clone, Default)]
 pub struct Disk {
     pub hard: HardState,
     pub log: Log,
     pub snapshot: Option<Snapshot>,
-    /// The configuration at the snapshot's last entry, or the one the folder was made with, and its
-    /// index.
+    /// The snapshot's configuration, or the initial one.
     pub config: Config,
     pub config_index: u64,
 }
 
-/// One node: a core, and the shell around it.
+/// A core with its simulated disk and clock.
 pub struct Node {
     pub id: NodeId,
-    /// `None` while it is down.
+    /// `None` while the node is down.
     pub core: Option<Core>,
     pub disk: Disk,
     /// The log as written, persisted or not.
     pub log: Log,
     writes: VecDeque<Write>,
-    /// Its disk persists only when told.
-    pub held: bool,
-    /// Its disk has room for terms and votes only.
+    /// Writes complete only when [`Net::persist`] is called.
+    pub disk_stalled: bool,
+    /// Only hard state writes complete.
     pub is_full: bool,
     pub now_ms: u64,
     pub outputs: Vec<Output>,
-    /// The configuration that its outputs say is in force.
+    /// The configuration from the last `ConfigChanged` output.
     pub config: Config,
     starts: u64,
 }
 
-/// A message on its way, with what travels beside it.
+/// An in-flight message with its entries.
 #[derive(Debug, Clone)]
 pub struct Envelope {
     pub from: NodeId,
@@ -102,16 +100,16 @@ pub struct Net {
     pub nodes: Vec<Node>,
     pub queue: VecDeque<Envelope>,
     pub timing: Timing,
-    /// Links that lose everything, in this direction.
-    pub cut: BTreeSet<(NodeId, NodeId)>,
-    /// Which messages are lost wherever they go.
-    pub loses: fn(&Envelope) -> bool,
+    /// Directed links that drop every message.
+    pub blocked_links: BTreeSet<(NodeId, NodeId)>,
+    /// Drops the matching messages on any link.
+    pub drop_if: fn(&Envelope) -> bool,
     next_value: u64,
-    /// Every entry that any node knew committed.
+    /// Every entry that any node has committed.
     committed: BTreeMap<u64, Entry>,
     leaders: BTreeMap<u64, NodeId>,
-    /// What was committed anywhere when each confirmation was asked for.
-    asked: BTreeMap<u64, u64>,
+    /// The cluster-wide commit index at the time of each ReadIndex request.
+    read_floors: BTreeMap<u64, u64>,
     #[cfg(feature = "bugs")]
     pub bug: Option<crate::raft::Bug>,
 }
@@ -121,21 +119,21 @@ pub fn node_id(n: u8) -> NodeId {
 }
 
 impl Net {
-    /// Voters 1 to `voters`, in their slots, and learners behind them, none of them with any log.
+    /// Creates voters `1..=voters` followed by the learners, all with empty logs.
     pub fn new(voters: u8, learners: u8) -> Self {
         let ids: Vec<NodeId> = (1..=voters).map(node_id).collect();
         let others: Vec<NodeId> = (voters + 1..=voters + learners).map(node_id).collect();
-        let config = Config::new(&ids, &others).expect("a valid configuration");
+        let config = Config::new(&ids, &others).unwrap();
         let mut net = Self {
             nodes: Vec::new(),
             queue: VecDeque::new(),
             timing: Timing::default(),
-            cut: BTreeSet::new(),
-            loses: |_| false,
+            blocked_links: BTreeSet::new(),
+            drop_if: |_| false,
             next_value: 1,
             committed: BTreeMap::new(),
             leaders: BTreeMap::new(),
-            asked: BTreeMap::new(),
+            read_floors: BTreeMap::new(),
             #[cfg(feature = "bugs")]
             bug: None,
         };
@@ -145,10 +143,10 @@ impl Net {
         net
     }
 
-    /// Every node's folder is made anew, for a log that begins behind `index`.
+    /// Recreates every node with an empty log whose base is `index`.
     pub fn begin_at(&mut self, index: u64) {
-        for place in 0..self.nodes.len() {
-            let id = self.nodes[place].id;
+        for pos in 0..self.nodes.len() {
+            let id = self.nodes[pos].id;
             self.crash(id);
             let disk = &mut self.node_mut(id).disk;
             disk.hard = HardState::default();
@@ -158,7 +156,7 @@ impl Net {
         }
     }
 
-    /// A node with a new folder that knows this configuration.
+    /// Adds and starts a node with an empty log.
     pub fn add(&mut self, id: NodeId, config: Config) {
         let disk = Disk {
             config,
@@ -170,7 +168,7 @@ impl Net {
             log: disk.log.clone(),
             disk,
             writes: VecDeque::new(),
-            held: false,
+            disk_stalled: false,
             is_full: false,
             now_ms: 0,
             outputs: Vec::new(),
@@ -191,7 +189,7 @@ impl Net {
     }
 
     pub fn core(&self, id: NodeId) -> &Core {
-        self.node(id).core.as_ref().expect("the node is up")
+        self.node(id).core.as_ref().unwrap()
     }
 
     pub fn leader(&self) -> Option<NodeId> {
@@ -201,11 +199,11 @@ impl Net {
         newest.map(|node| node.id)
     }
 
-    /// Gives a node that is down a history: the terms of its entries, and its own term.
+    /// Stops a node and replaces its log (one term per entry) and current term.
     pub fn write_log(&mut self, id: NodeId, terms: &[u64], term: u64) {
         let entries = terms.iter().zip(1..).map(|(term, index)| Entry {
             term: Term(*term),
-            // One leader wrote one entry there.
+            // The same term and index always give the same value (Log Matching).
             value: 1_000_000 + term * 1_000 + index,
             kind: AppendKind::Commands,
         });
@@ -241,8 +239,8 @@ impl Net {
             configs.push(first);
         }
         let mut extents = Vec::new();
-        for (place, entry) in disk.log.entries.iter().enumerate() {
-            let index = LogIndex(disk.log.base.index.0 + 1 + place as u64);
+        for (pos, entry) in disk.log.entries.iter().enumerate() {
+            let index = LogIndex(disk.log.base.index.0 + 1 + pos as u64);
             if let AppendKind::Config(config) = entry.kind {
                 configs.push(ConfigEntry { index, config });
             }
@@ -269,14 +267,14 @@ impl Net {
             #[cfg(feature = "bugs")]
             bug,
         };
-        let core = Core::new(start).expect("one node's state");
+        let core = Core::new(start).unwrap();
         node.config = core.config().config;
         node.core = Some(core);
         let now_ms = node.now_ms;
         self.step(id, Input::Tick { now_ms });
     }
 
-    /// Ends a node's process, with everything that is not on its disk.
+    /// Crashes a node, losing its unpersisted state.
     pub fn crash(&mut self, id: NodeId) {
         let node = self.node_mut(id);
         node.core = None;
@@ -284,7 +282,7 @@ impl Net {
         node.log = node.disk.log.clone();
     }
 
-    /// Gives a node an input, and does what it says.
+    /// Steps a node and executes its outputs.
     pub fn step(&mut self, id: NodeId, input: Input) {
         self.step_with(id, input, &[]);
     }
@@ -297,12 +295,12 @@ impl Net {
         core.step(input, &mut outputs);
         for output in outputs {
             self.node_mut(id).outputs.push(output);
-            self.carry_out(id, output, payloads);
+            self.execute(id, output, payloads);
         }
         let node = self.node(id);
         assert_eq!(self.core(id).last_index().0, node.log.last());
         assert_eq!(self.core(id).config().config, node.config);
-        if !node.held {
+        if !node.disk_stalled {
             self.persist(id);
         }
     }
@@ -322,11 +320,11 @@ impl Net {
         self.step_with(id, Input::Propose { count, bytes }, &payloads);
     }
 
-    /// Asks a node whether it leads.
-    pub fn confirm(&mut self, id: NodeId) {
-        let request = self.asked.len() as u64;
+    /// Issues a ReadIndex request.
+    pub fn read_index(&mut self, id: NodeId) {
+        let request = self.read_floors.len() as u64;
         let committed = self.committed.keys().last().copied().unwrap_or(0);
-        self.asked.insert(request, committed);
+        self.read_floors.insert(request, committed);
         self.step(id, Input::ReadIndex { request });
     }
 
@@ -334,7 +332,6 @@ impl Net {
         self.step(id, Input::Change(change));
     }
 
-    /// Moves one node's clock.
     pub fn tick(&mut self, id: NodeId, ms: u64) {
         let node = self.node_mut(id);
         node.now_ms += ms;
@@ -342,15 +339,15 @@ impl Net {
         self.step(id, Input::Tick { now_ms });
     }
 
-    /// Puts all that a node's disk was given on it, and says so.
+    /// Completes a node's pending writes and reports them to its core.
     pub fn persist(&mut self, id: NodeId) {
         loop {
             let node = self.node_mut(id);
             let has_space = |write: &Write| !node.is_full || matches!(write, Write::Hard(_));
-            let Some(place) = node.writes.iter().position(has_space) else {
+            let Some(pos) = node.writes.iter().position(has_space) else {
                 break;
             };
-            let write = node.writes.remove(place).expect("it is there");
+            let write = node.writes.remove(pos).unwrap();
             match write {
                 Write::Hard(hard) => {
                     node.disk.hard = hard;
@@ -372,19 +369,19 @@ impl Net {
         }
     }
 
-    /// Delivers the oldest message that `wanted` picks. False if there is none.
+    /// Delivers the oldest message that matches `wanted`. Returns false if there is none.
     pub fn deliver_one(&mut self, wanted: impl Fn(&Envelope) -> bool) -> bool {
-        let Some(place) = self.queue.iter().position(wanted) else {
+        let Some(pos) = self.queue.iter().position(wanted) else {
             return false;
         };
-        let envelope = self.queue.remove(place).expect("it is there");
-        self.hand_over(envelope);
+        let envelope = self.queue.remove(pos).unwrap();
+        self.deliver(envelope);
         true
     }
 
-    /// Gives a message to its receiver.
-    pub fn hand_over(&mut self, envelope: Envelope) {
-        if (self.loses)(&envelope) {
+    /// Delivers a message unless the drop filter matches it.
+    pub fn deliver(&mut self, envelope: Envelope) {
+        if (self.drop_if)(&envelope) {
             return;
         }
         let Envelope {
@@ -398,16 +395,16 @@ impl Net {
         }
     }
 
-    /// Delivers until nothing is on its way.
+    /// Delivers messages until none are in flight.
     pub fn settle(&mut self) {
-        let mut left = 100_000;
+        let mut remaining = 100_000;
         while self.deliver_one(|_| true) {
-            left -= 1;
-            assert!(left > 0, "the messages never end");
+            remaining -= 1;
+            assert!(remaining > 0, "the network did not become idle");
         }
     }
 
-    /// Lets `ms` pass for every node, a millisecond at a time, with a network that delivers.
+    /// Advances all clocks by `ms`, delivering all messages every millisecond.
     pub fn run(&mut self, ms: u64) {
         let ids: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
         for _ in 0..ms {
@@ -418,10 +415,10 @@ impl Net {
         }
     }
 
-    /// Makes `id` the leader: its clock runs out first. What is on its way is delivered.
+    /// Elects `id` by letting its election timeout expire first.
     pub fn elect(&mut self, id: NodeId) {
         for _ in 0..40 {
-            // The others have not heard a leader for too long either.
+            // Also advance the other clocks, so those nodes stop deferring to an old leader.
             let others: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
             self.tick(id, self.timing.election_ms / 4);
             for other in others.into_iter().filter(|other| *other != id) {
@@ -442,26 +439,26 @@ impl Net {
         self.node(id).core.is_some()
     }
 
-    pub fn cut_both(&mut self, a: NodeId, b: NodeId) {
-        self.cut.insert((a, b));
-        self.cut.insert((b, a));
-        let cut = self.cut.clone();
-        self.queue.retain(|e| !cut.contains(&(e.from, e.to)));
+    pub fn partition(&mut self, a: NodeId, b: NodeId) {
+        self.blocked_links.insert((a, b));
+        self.blocked_links.insert((b, a));
+        let blocked_links = self.blocked_links.clone();
+        self.queue
+            .retain(|e| !blocked_links.contains(&(e.from, e.to)));
     }
 
     pub fn isolate(&mut self, id: NodeId) {
         let others: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
         for other in others {
-            self.cut_both(id, other);
+            self.partition(id, other);
         }
     }
 
-    /// A snapshot of all that a node has committed; its log loses all but the last `keep` entries
-    /// of that.
+    /// Snapshots at the commit index and compacts all but the last `keep` committed entries.
     pub fn compact(&mut self, id: NodeId, keep: u64) {
         let commit = self.core(id).commit();
-        let term = self.core(id).term_at(commit).expect("in the log");
-        let config = self.core(id).config_at(commit).expect("known");
+        let term = self.core(id).term_at(commit).unwrap();
+        let config = self.core(id).config_at(commit).unwrap();
         let snapshot = Snapshot {
             last: EntryId {
                 term,
@@ -471,7 +468,10 @@ impl Net {
             id: u64::from(id.0[0]),
         };
         let node = self.node_mut(id);
-        assert!(node.writes.is_empty(), "a snapshot of what is persisted");
+        assert!(
+            node.writes.is_empty(),
+            "cannot snapshot with pending writes"
+        );
         let first = (commit.0 + 1)
             .saturating_sub(keep)
             .max(node.log.base.index.0 + 1);
@@ -499,7 +499,7 @@ impl Net {
         );
     }
 
-    fn carry_out(&mut self, id: NodeId, output: Output, payloads: &[Entry]) {
+    fn execute(&mut self, id: NodeId, output: Output, payloads: &[Entry]) {
         match output {
             Output::PersistHardState(hard) => self.write(id, Write::Hard(hard)),
             Output::Append {
@@ -510,8 +510,12 @@ impl Net {
                 source,
             } => {
                 let node = self.node_mut(id);
-                assert_eq!(first.0, node.log.last() + 1, "appended at the log's end");
-                let epoch = node.core.as_ref().expect("up").epoch();
+                assert_eq!(
+                    first.0,
+                    node.log.last() + 1,
+                    "an append must start at the end of the log"
+                );
+                let epoch = node.core.as_ref().unwrap().epoch();
                 let payloads = match source {
                     Source::Own => payloads,
                     Source::Received { skip } => {
@@ -520,9 +524,9 @@ impl Net {
                     }
                 };
                 let entries: Vec<Entry> = (0..count as usize)
-                    .map(|place| {
+                    .map(|pos| {
                         let value = match kind {
-                            AppendKind::Commands => payloads[place].value,
+                            AppendKind::Commands => payloads[pos].value,
                             _ => 0,
                         };
                         Entry { term, value, kind }
@@ -545,9 +549,9 @@ impl Net {
             Output::ConfigChanged { config, .. } => self.node_mut(id).config = config,
             // Linearizable reads (thesis 6.4).
             Output::ReadIndexReady { request, index } => assert!(
-                index.0 >= self.asked[&request],
-                "{id} confirms {index}, and {} was committed before",
-                self.asked[&request]
+                index.0 >= self.read_floors[&request],
+                "{id} returned read index {index}, but {} was already committed",
+                self.read_floors[&request]
             ),
             Output::Send { to, message } => self.post(id, to, message),
             Output::Commit { up_to } => self.check_commit(id, up_to),
@@ -601,20 +605,23 @@ impl Net {
             Body::Matched { up_to } => {
                 let covered = node.disk.snapshot.map_or(0, |s| s.last.index.0);
                 let persisted = node.disk.log.last().max(covered);
-                assert!(up_to.0 <= persisted, "{from} acknowledges {up_to} before");
+                assert!(
+                    up_to.0 <= persisted,
+                    "{from} acknowledges {up_to} before persisting it"
+                );
                 assert_eq!(node.disk.hard.term, message.term);
             }
             Body::Append { previous, run, .. } => {
-                for place in 0..u64::from(run.count) {
-                    let index = previous.index.0 + 1 + place;
-                    let entry = node.log.get(index).expect("a leader sends what it has");
+                for pos in 0..u64::from(run.count) {
+                    let index = previous.index.0 + 1 + pos;
+                    let entry = node.log.get(index).unwrap();
                     assert_eq!((entry.term, entry.kind), (run.term, run.kind));
                     entries.push(*entry);
                 }
             }
             _ => {}
         }
-        if self.cut.contains(&(from, to)) {
+        if self.blocked_links.contains(&(from, to)) {
             return;
         }
         self.queue.push_back(Envelope {
@@ -625,22 +632,22 @@ impl Net {
         });
     }
 
-    /// State machine safety: no two nodes ever commit different entries at one index; and an entry
-    /// that a leader commits is persisted on a majority, or on both.
+    /// State Machine Safety: all nodes commit the same entry at each index. Also checks that a
+    /// leader commits only entries persisted by a quorum.
     fn check_commit(&mut self, id: NodeId, up_to: LogIndex) {
         let node = self.node(id);
         let mut known = Vec::new();
         for index in node.log.base.index.0 + 1..=up_to.0 {
-            let entry = *node.log.get(index).expect("committed entries are there");
+            let entry = *node.log.get(index).unwrap();
             known.push((index, entry));
         }
         let core = self.core(id);
         if core.role() == Role::Leader {
-            let entry = *node.log.get(up_to.0).expect("there");
+            let entry = *node.log.get(up_to.0).unwrap();
             assert_eq!(
                 entry.term,
                 core.term(),
-                "{id} counts copies of an earlier term"
+                "{id} committed an earlier term's entry by counting replicas"
             );
             let config = node.config;
             let has = |id: &&NodeId| {
@@ -665,14 +672,17 @@ impl Net {
         }
         for (index, entry) in known {
             let other = self.committed.entry(index).or_insert(entry);
-            assert_eq!(*other, entry, "two entries are committed at {index}");
+            assert_eq!(*other, entry, "different entries are committed at {index}");
         }
     }
 
     /// Election safety and leader completeness (paper, figure 3).
     fn check_leader(&mut self, id: NodeId, term: Term) {
         let other = self.leaders.insert(term.0, id);
-        assert!(other.is_none(), "{other:?} and {id} lead in term {term}");
+        assert!(
+            other.is_none(),
+            "{other:?} and {id} both lead in term {term}"
+        );
         let node = self.node(id);
         for (index, entry) in &self.committed {
             if *index > node.log.base.index.0 {

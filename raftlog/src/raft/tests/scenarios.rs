@@ -1,35 +1,38 @@
-//! The scripts under `tests/raft`, each a story that has gone wrong somewhere, or could.
+//! Runs the text scenarios in `tests/raft`.
 //!
-//! A script is a list of commands, one on a line; `#` begins a comment. Nodes are `a`, `b`, ...;
-//! nothing is delivered, persisted late, or waited for unless the script says so.
+//! A scenario has one command per line; `#` starts a comment. Nodes are `a`, `b`, and so on.
+//! Messages are delivered and time passes only on command.
 //!
-//! | command | what happens |
+//! | command | effect |
 //! |---|---|
-//! | `nodes 3 learners 1` | voters `a` to `c`, in their slots, then learners; none with any log |
-//! | `timing heartbeat 50 election 500 hung 1000` | before `nodes`: how long things take, in ms |
-//! | `broken-by VotesTwice` | with the feature `bugs`: the script must fail if cores do that |
-//! | `new d` | a node that knows nobody |
-//! | `history a term 3 log 1 1 2` | `a` starts with entries of these terms |
-//! | `elect a` | `a`'s clock runs out first; everything is delivered |
-//! | `tick a 100`, `run 100` | one clock moves; all do, with everything delivered |
-//! | `settle`, `settle but append` | deliver until nothing is left; all but one kind |
-//! | `deliver a>b`, `deliver a>b append`, `drop a>b append` | what is on its way there, perhaps one kind |
-//! | `cut a b`, `isolate a`, `heal` | links that lose everything; none do |
-//! | `hold a`, `persist a`, `release a` | the disk persists only when told; now; always again |
-//! | `crash a`, `start a` | a process ends with what it has not persisted; and starts again |
-//! | `propose a 3`, `confirm a`, `transfer a`, `transfer a b`, `hand-over a` | what a state machine asks for |
-//! | `learner a d`, `remove a d`, `replace a 0 a d` | `a` is asked to change members |
-//! | `compact a keep 2` | a snapshot of all that is committed; the log keeps so much before its end |
-//! | `fit a`, `room a no` | what a node says of itself |
-//! | `lost a b`, `refused a b`, `connected a b` | `a`'s sockets tell of `b` |
-//! | `forget` | outputs until now are not looked at any more |
-//! | `expect a leads`, `follows`, `candidate`, `pre-candidate` | the role |
-//! | `expect a follows b`, `expect a follows nobody`, `expect nobody leads`, `expect b c lead` | who leads |
-//! | `expect a term 2`, `commit 3`, `last 4`, `persisted 4`, `base 2` | numbers |
-//! | `expect a log 1 1 2` | the terms of the entries in the log |
-//! | `expect a voters a b d`, `expect a learners d` | the configuration in force |
-//! | `expect a>b append`, `expect a>b no append` | what is on its way |
-//! | `expect a said ReadIndexReady`, `expect a not Confirmed` | an output whose text has these words |
+//! | `nodes 3 learners 1` | create voters `a` to `c`, then learners, with empty logs |
+//! | `timing heartbeat 50 election 500 hung 1000` | set timeouts in ms, before `nodes` |
+//! | `broken-by VotesTwice` | the scenario must fail with this injected bug |
+//! | `new d` | start a node without a configuration |
+//! | `history a term 3 log 1 1 2` | restart `a` with entries of these terms |
+//! | `elect a` | make `a` the leader |
+//! | `tick a 100` | advance one clock |
+//! | `run 100` | advance all clocks and deliver all messages |
+//! | `settle [except append]` | deliver messages until none are left |
+//! | `deliver a>b [append]`, `drop a>b [append]` | deliver or drop the messages on one link |
+//! | `partition a b`, `isolate a`, `heal` | block or restore links |
+//! | `stall-disk a`, `persist a`, `resume-disk a` | pause, flush once, or resume writes |
+//! | `crash a`, `start a` | crash (losing unpersisted state) or restart |
+//! | `propose a 3`, `read-index a` | client requests |
+//! | `transfer a [b]`, `transfer-for-shutdown a` | leadership transfer |
+//! | `add-learner a d`, `remove-learner a d`, `replace a 0 a d` | membership change via `a` |
+//! | `compact a keep 2` | snapshot at the commit index, keeping 2 entries |
+//! | `fit-to-lead a`, `disk-space a no` | set the status that `a` reports |
+//! | `lost a b`, `refused a b`, `connected a b` | events on the connection from `a` to `b` |
+//! | `clear-outputs` | discard the recorded outputs |
+//! | `expect a leads`, `follows`, `candidate`, `pre-candidate` | check the role |
+//! | `expect a follows b`, `expect a follows none` | check the leader known to `a` |
+//! | `expect no leader`, `expect b c lead` | no node leads, or one of these does |
+//! | `expect a term 2`, `commit 3`, `last 4`, `persisted 4`, `base 2` | check a number |
+//! | `expect a log 1 1 2` | check the entries' terms |
+//! | `expect a voters a b d`, `expect a learners d` | check the configuration |
+//! | `expect a>b [no] append` | check in-flight messages |
+//! | `expect a output X Y`, `expect a no-output X` | check for an output containing these words |
 
 use std::path::{Path, PathBuf};
 
@@ -44,22 +47,22 @@ struct Script {
 }
 
 fn scripts() -> Vec<PathBuf> {
-    let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/raft");
-    let mut scripts: Vec<PathBuf> = std::fs::read_dir(folder)
-        .expect("the folder of scripts")
-        .map(|entry| entry.expect("an entry").path())
+    let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/raft");
+    let mut scripts: Vec<PathBuf> = std::fs::read_dir(dir)
+        .unwrap()
+        .map(|entry| entry.unwrap().path())
         .collect();
     scripts.sort();
     assert!(scripts.len() >= 12, "scripts are missing");
     scripts
 }
 
-/// Runs a script; an error names the line and says what is not as expected.
+/// Runs a scenario. An error includes the failing line.
 fn run(path: &Path, bug: Option<&str>) -> Result<(), String> {
-    let text = std::fs::read_to_string(path).expect("a readable script");
+    let text = std::fs::read_to_string(path).unwrap();
     assert!(
         text.starts_with("# Why: "),
-        "{} does not say why",
+        "{} must start with a `# Why:` comment",
         path.display()
     );
     let mut script = Script {
@@ -77,14 +80,14 @@ fn run(path: &Path, bug: Option<&str>) -> Result<(), String> {
         match std::panic::catch_unwind(call) {
             Ok(Ok(())) => {}
             Ok(Err(why)) => return Err(format!("{at}: {why}")),
-            Err(_) => return Err(format!("{at}: a check failed, as above")),
+            Err(_) => return Err(format!("{at}: panicked (see the message above)")),
         }
     }
     Ok(())
 }
 
 #[test]
-fn every_script_goes_as_it_should() {
+fn all_scenarios_pass() {
     let failed: Vec<String> = scripts()
         .iter()
         .filter_map(|path| run(path, None).err())
@@ -92,31 +95,31 @@ fn every_script_goes_as_it_should() {
     assert!(failed.is_empty(), "{}", failed.join("\n"));
 }
 
-/// What a script guards is really guarded by it.
+/// Each scenario must fail with the bugs named in its `broken-by` lines.
 #[cfg(feature = "bugs")]
 #[test]
-fn scripts_fail_when_the_rule_they_guard_is_broken() {
+fn scenarios_detect_injected_bugs() {
     let mut broken = 0;
     for path in scripts() {
-        let text = std::fs::read_to_string(&path).expect("a readable script");
+        let text = std::fs::read_to_string(&path).unwrap();
         for bug in text.lines().filter_map(|l| l.strip_prefix("broken-by ")) {
             let outcome = run(&path, Some(bug.trim()));
             assert!(outcome.is_err(), "{} passes with {bug}", path.display());
             broken += 1;
         }
     }
-    assert!(broken >= 7, "every mistake has a script");
+    assert!(broken >= 7, "every injected bug needs a scenario");
 }
 
 fn node(word: &str) -> Result<NodeId, String> {
     match word.as_bytes() {
         [letter @ b'a'..=b'z'] => Ok(node_id(letter - b'a' + 1)),
-        _ => Err(format!("`{word}` is no node")),
+        _ => Err(format!("invalid node name `{word}`")),
     }
 }
 
 fn number(word: &str) -> Result<u64, String> {
-    word.parse().map_err(|_| format!("`{word}` is no number"))
+    word.parse().map_err(|_| format!("invalid number `{word}`"))
 }
 
 fn numbers(words: &[&str]) -> Result<Vec<u64>, String> {
@@ -128,28 +131,28 @@ fn nodes(words: &[&str]) -> Result<Vec<NodeId>, String> {
 }
 
 fn link(word: &str) -> Result<(NodeId, NodeId), String> {
-    let (from, to) = word.split_once('>').ok_or("a link is a>b")?;
+    let (from, to) = word.split_once('>').ok_or("expected a link such as a>b")?;
     Ok((node(from)?, node(to)?))
 }
 
 fn kind(envelope: &Envelope) -> &'static str {
     match envelope.message.body {
         Body::PreVote { .. } => "pre-vote",
-        Body::PreVoteReply { .. } => "pre-vote-answer",
+        Body::PreVoteReply { .. } => "pre-vote-reply",
         Body::Vote { .. } => "vote",
-        Body::VoteReply { .. } => "vote-answer",
+        Body::VoteReply { .. } => "vote-reply",
         Body::Append { .. } => "append",
         Body::Matched { .. } => "matched",
         Body::Conflict { .. } => "conflict",
         Body::NeedsSnapshot => "needs-snapshot",
         Body::Heartbeat { .. } => "heartbeat",
-        Body::HeartbeatReply { .. } => "heartbeat-answer",
+        Body::HeartbeatReply { .. } => "heartbeat-reply",
         Body::SnapshotChunk { .. } => "chunk",
-        Body::SnapshotReply { .. } => "chunk-answer",
+        Body::SnapshotReply { .. } => "chunk-reply",
         Body::TimeoutNow => "timeout-now",
-        Body::LeaderProbe => "do-you-lead",
+        Body::LeaderProbe => "leader-probe",
         Body::NotLeading => "not-leading",
-        Body::StaleTerm => "term-over",
+        Body::StaleTerm => "stale-term",
     }
 }
 
@@ -171,24 +174,26 @@ impl Script {
                 net.timing.election_ms = number(election)?;
                 net.timing.disk_hung_ms = number(hung)?;
             }
-            ["nodes", voters] => self.make(number(voters)?, 0)?,
+            ["nodes", voters] => self.create_cluster(number(voters)?, 0)?,
             ["nodes", voters, "learners", learners] => {
-                self.make(number(voters)?, number(learners)?)?;
+                self.create_cluster(number(voters)?, number(learners)?)?;
             }
-            ["new", who] => net.add(node(who)?, Config::unknown()),
-            ["history", who, "term", term, "log", terms @ ..] => {
-                let id = node(who)?;
+            ["new", name] => net.add(node(name)?, Config::unknown()),
+            ["history", name, "term", term, "log", terms @ ..] => {
+                let id = node(name)?;
                 net.write_log(id, &numbers(terms)?, number(term)?);
                 net.start(id);
             }
-            ["elect", who] => net.elect(node(who)?),
-            ["tick", who, ms] => net.tick(node(who)?, number(ms)?),
+            ["elect", name] => net.elect(node(name)?),
+            ["tick", name, ms] => net.tick(node(name)?, number(ms)?),
             ["run", ms] => net.run(number(ms)?),
             ["settle"] => net.settle(),
-            ["settle", "but", but] => while net.deliver_one(|envelope| kind(envelope) != *but) {},
+            ["settle", "except", skipped] => {
+                while net.deliver_one(|envelope| kind(envelope) != *skipped) {}
+            }
             ["deliver", on, rest @ ..] => {
                 let (from, to) = link(on)?;
-                // What comes of it on the same link is not delivered with it.
+                // Count first, so that messages triggered by these deliveries stay queued.
                 let of = |e: &&Envelope| {
                     let wanted = rest.is_empty() || rest[0] == kind(e);
                     (e.from, e.to) == (from, to) && wanted
@@ -197,7 +202,9 @@ impl Script {
                 for _ in 0..count {
                     net.deliver_one(|envelope| of(&envelope));
                 }
-                return (count > 0).then_some(()).ok_or("nothing there".to_owned());
+                return (count > 0)
+                    .then_some(())
+                    .ok_or("no matching message in flight".to_owned());
             }
             ["drop", on, rest @ ..] => {
                 let (from, to) = link(on)?;
@@ -207,69 +214,71 @@ impl Script {
                     (e.from, e.to) != (from, to) || !wanted
                 });
                 let dropped = net.queue.len() < before;
-                return dropped.then_some(()).ok_or("nothing there".to_owned());
+                return dropped
+                    .then_some(())
+                    .ok_or("no matching message in flight".to_owned());
             }
-            ["cut", a, b] => net.cut_both(node(a)?, node(b)?),
-            ["isolate", who] => net.isolate(node(who)?),
-            ["heal"] => net.cut.clear(),
-            ["hold", who] => net.node_mut(node(who)?).held = true,
-            ["persist", who] => net.persist(node(who)?),
-            ["release", who] => {
-                net.node_mut(node(who)?).held = false;
-                net.persist(node(who)?);
+            ["partition", a, b] => net.partition(node(a)?, node(b)?),
+            ["isolate", name] => net.isolate(node(name)?),
+            ["heal"] => net.blocked_links.clear(),
+            ["stall-disk", name] => net.node_mut(node(name)?).disk_stalled = true,
+            ["persist", name] => net.persist(node(name)?),
+            ["resume-disk", name] => {
+                net.node_mut(node(name)?).disk_stalled = false;
+                net.persist(node(name)?);
             }
-            ["crash", who] => net.crash(node(who)?),
-            ["start", who] => net.start(node(who)?),
-            ["propose", who, count] => {
+            ["crash", name] => net.crash(node(name)?),
+            ["start", name] => net.start(node(name)?),
+            ["propose", name, count] => {
                 let count = u32::try_from(number(count)?).map_err(|e| e.to_string())?;
-                net.propose(node(who)?, count);
+                net.propose(node(name)?, count);
             }
-            ["confirm", who] => net.confirm(node(who)?),
-            ["hand-over", who] => net.step(node(who)?, Input::TransferForShutdown),
-            ["transfer", who] => net.step(node(who)?, Input::Transfer { to: None }),
-            ["transfer", who, to] => {
+            ["read-index", name] => net.read_index(node(name)?),
+            ["transfer-for-shutdown", name] => net.step(node(name)?, Input::TransferForShutdown),
+            ["transfer", name] => net.step(node(name)?, Input::Transfer { to: None }),
+            ["transfer", name, to] => {
                 let to = Some(node(to)?);
-                net.step(node(who)?, Input::Transfer { to });
+                net.step(node(name)?, Input::Transfer { to });
             }
-            ["learner", who, new] => {
+            ["add-learner", name, new] => {
                 let change = Change::AddLearner { node: node(new)? };
-                net.change(node(who)?, change);
+                net.change(node(name)?, change);
             }
-            ["remove", who, old] => {
+            ["remove-learner", name, old] => {
                 let change = Change::RemoveLearner { node: node(old)? };
-                net.change(node(who)?, change);
+                net.change(node(name)?, change);
             }
-            ["replace", who, slot, old, new] => {
-                let slot = Slot(slot.parse().map_err(|_| "no slot")?);
+            ["replace", name, slot, old, new] => {
+                let slot = Slot(slot.parse().map_err(|_| "invalid slot")?);
                 let (old, new) = (node(old)?, node(new)?);
-                net.change(node(who)?, Change::Replace { slot, old, new });
+                net.change(node(name)?, Change::Replace { slot, old, new });
             }
-            ["compact", who, "keep", keep] => net.compact(node(who)?, number(keep)?),
-            ["fit", who] => net.step(node(who)?, Input::FitToLead { fit: true }),
-            ["room", who, has] => {
+            ["compact", name, "keep", keep] => net.compact(node(name)?, number(keep)?),
+            ["fit-to-lead", name] => net.step(node(name)?, Input::FitToLead { fit: true }),
+            ["disk-space", name, has] => {
                 let has_space = *has == "yes";
-                net.step(node(who)?, Input::DiskSpace { has_space });
+                net.step(node(name)?, Input::DiskSpace { has_space });
             }
-            ["lost", who, peer] => {
+            ["lost", name, peer] => {
                 let peer = node(peer)?;
-                net.step(node(who)?, Input::PeerLost { peer });
+                net.step(node(name)?, Input::PeerLost { peer });
             }
-            ["refused", who, peer] => {
+            ["refused", name, peer] => {
                 let peer = node(peer)?;
-                net.step(node(who)?, Input::PeerRefused { peer });
+                net.step(node(name)?, Input::PeerRefused { peer });
             }
-            ["connected", who, peer] => {
+            ["connected", name, peer] => {
                 let peer = node(peer)?;
-                net.step(node(who)?, Input::PeerConnected { peer });
+                net.step(node(name)?, Input::PeerConnected { peer });
             }
-            ["forget"] => net.nodes.iter_mut().for_each(|node| node.outputs.clear()),
-            ["expect", what @ ..] => return self.expect(what),
-            _ => return Err("no such command".to_owned()),
+            ["clear-outputs"] => net.nodes.iter_mut().for_each(|node| node.outputs.clear()),
+            ["expect", property @ ..] => return self.expect(property),
+            _ => return Err("unknown command".to_owned()),
         }
         Ok(())
     }
 
-    fn make(&mut self, voters: u64, learners: u64) -> Result<(), String> {
+    fn create_cluster(&mut self, voters: u64, learners: u64) -> Result<(), String> {
         let count = |n: u64| u8::try_from(n).map_err(|e| e.to_string());
         let timing = self.net.timing;
         self.net = Net::new(count(voters)?, count(learners)?);
@@ -295,11 +304,11 @@ impl Script {
     fn expect(&self, words: &[&str]) -> Result<(), String> {
         let net = &self.net;
         let found = match words {
-            ["nobody", "leads"] => return equal(&net.leader(), &None),
+            ["no", "leader"] => return equal(&net.leader(), &None),
             [among @ .., "lead"] => {
-                let leader = net.leader().ok_or("nobody leads")?;
+                let leader = net.leader().ok_or("there is no leader")?;
                 let fits = nodes(among)?.contains(&leader);
-                return fits.then_some(()).ok_or(format!("{leader} leads"));
+                return fits.then_some(()).ok_or(format!("the leader is {leader}"));
             }
             [on, rest @ ..] if on.contains('>') => {
                 let (from, to) = link(on)?;
@@ -307,54 +316,54 @@ impl Script {
                 let of = |e: &Envelope| (e.from, e.to) == (from, to) && kind(e) == wanted;
                 return equal(&net.queue.iter().any(of), &(rest.len() == 1));
             }
-            [who, "said", text @ ..] => return equal(&self.said(who, text)?, &true),
-            [who, "not", text @ ..] => return equal(&self.said(who, text)?, &false),
-            [who, "follows", "nobody"] => return equal(&net.core(node(who)?).leader(), &None),
-            [who, "follows", leader] => {
-                return equal(&net.core(node(who)?).leader(), &Some(node(leader)?));
+            [name, "output", text @ ..] => return equal(&self.has_output(name, text)?, &true),
+            [name, "no-output", text @ ..] => return equal(&self.has_output(name, text)?, &false),
+            [name, "follows", "none"] => return equal(&net.core(node(name)?).leader(), &None),
+            [name, "follows", leader] => {
+                return equal(&net.core(node(name)?).leader(), &Some(node(leader)?));
             }
-            [who, "log", terms @ ..] => {
-                let entries = &net.node(node(who)?).log.entries;
+            [name, "log", terms @ ..] => {
+                let entries = &net.node(node(name)?).log.entries;
                 let found: Vec<u64> = entries.iter().map(|entry| entry.term.0).collect();
                 return equal(&found, &numbers(terms)?);
             }
-            [who, "voters", voters @ ..] => {
-                let config = net.core(node(who)?).config().config;
+            [name, "voters", voters @ ..] => {
+                let config = net.core(node(name)?).config().config;
                 return equal(&config.voters(), &&nodes(voters)?[..]);
             }
-            [who, "learners", learners @ ..] => {
-                let config = net.core(node(who)?).config().config;
+            [name, "learners", learners @ ..] => {
+                let config = net.core(node(name)?).config().config;
                 return equal(&config.learners(), &&nodes(learners)?[..]);
             }
-            [who, role] => {
+            [name, role] => {
                 let role = match *role {
                     "leads" => Role::Leader,
                     "follows" => Role::Follower,
                     "candidate" => Role::Candidate,
                     "pre-candidate" => Role::PreCandidate,
-                    _ => return Err(format!("`{role}` is no role")),
+                    _ => return Err(format!("unknown role `{role}`")),
                 };
-                return equal(&net.core(node(who)?).role(), &role);
+                return equal(&net.core(node(name)?).role(), &role);
             }
-            [who, what, value] => {
-                let core = net.core(node(who)?);
-                let found = match *what {
+            [name, property, value] => {
+                let core = net.core(node(name)?);
+                let found = match *property {
                     "term" => core.term().0,
                     "commit" => core.commit().0,
                     "last" => core.last_index().0,
                     "persisted" => core.persisted().0,
-                    "base" => net.node(node(who)?).log.base.index.0,
-                    _ => return Err(format!("`{what}` is nothing a node has")),
+                    "base" => net.node(node(name)?).log.base.index.0,
+                    _ => return Err(format!("unknown node property `{property}`")),
                 };
                 (found, number(value)?)
             }
-            _ => return Err("nothing that can be expected".to_owned()),
+            _ => return Err("unknown expectation".to_owned()),
         };
         equal(&found.0, &found.1)
     }
 
-    fn said(&self, who: &str, words: &[&str]) -> Result<bool, String> {
-        let outputs = &self.net.node(node(who)?).outputs;
+    fn has_output(&self, name: &str, words: &[&str]) -> Result<bool, String> {
+        let outputs = &self.net.node(node(name)?).outputs;
         let mut texts = outputs.iter().map(|output| format!("{output:?}"));
         Ok(texts.any(|text| {
             let mut parts = text.split(|c: char| !c.is_alphanumeric());
@@ -381,6 +390,6 @@ fn bug(name: &str) -> crate::raft::Bug {
         "NoNoop" => Bug::NoNoop,
         "JointCountsOneMajority" => Bug::JointCountsOneMajority,
         "LearnersVote" => Bug::LearnersVote,
-        _ => panic!("no mistake is called {name}"),
+        _ => panic!("unknown injected bug {name}"),
     }
 }

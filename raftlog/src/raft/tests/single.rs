@@ -1,4 +1,4 @@
-//! The single voter's core, step by step and against a naive model.
+//! Single-mode tests, step by step and against a reference model.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
@@ -21,7 +21,7 @@ fn start(last_index: u64, last_term: u64, term: u64) -> Core {
         voted_for: None,
     };
     let start = Start::single(NODE, hard, LogIndex(last_index), Term(last_term));
-    Core::new(start).expect("one node's state")
+    Core::new(start).unwrap()
 }
 
 fn step(core: &mut Core, input: Input) -> Vec<Output> {
@@ -45,15 +45,15 @@ fn leader() -> Core {
     core
 }
 
-fn refused(core: &mut Core, input: Input) {
+fn assert_panics(core: &mut Core, input: Input) {
     assert!(
         catch_unwind(AssertUnwindSafe(|| step(core, input))).is_err(),
-        "{input:?} passed"
+        "{input:?} did not panic"
     );
 }
 
 #[test]
-fn a_single_voter_persists_its_vote_before_it_leads() {
+fn persists_vote_before_becoming_leader() {
     let mut core = start(100, 6, 7);
     assert_eq!(
         step(&mut core, Input::Tick { now_ms: 1 }),
@@ -66,7 +66,11 @@ fn a_single_voter_persists_its_vote_before_it_leads() {
             },
         ]
     );
-    assert_eq!(step(&mut core, Input::Tick { now_ms: 2 }), [], "it waits");
+    assert_eq!(
+        step(&mut core, Input::Tick { now_ms: 2 }),
+        [],
+        "the candidate must wait for its vote to persist"
+    );
     assert_eq!(core.term_start(), None);
     assert_eq!(
         step(&mut core, Input::HardStatePersisted(voted(8))),
@@ -89,12 +93,12 @@ fn a_single_voter_persists_its_vote_before_it_leads() {
     assert_eq!(
         step(&mut core, Input::HardStatePersisted(voted(8))),
         [],
-        "once"
+        "a repeated completion has no effect"
     );
 }
 
 #[test]
-fn an_older_vote_persisted_elects_nobody() {
+fn ignores_stale_hard_state_completion() {
     let mut core = start(100, 6, 7);
     step(&mut core, Input::Tick { now_ms: 1 });
     let older = HardState {
@@ -103,11 +107,11 @@ fn an_older_vote_persisted_elects_nobody() {
     };
     assert_eq!(step(&mut core, Input::HardStatePersisted(older)), []);
     assert_eq!(core.role(), Role::Candidate);
-    refused(&mut core, Input::HardStatePersisted(voted(9)));
+    assert_panics(&mut core, Input::HardStatePersisted(voted(9)));
 }
 
 #[test]
-fn entries_of_earlier_terms_commit_only_with_the_no_op() {
+fn earlier_terms_commit_with_noop() {
     let mut core = leader();
     assert_eq!(
         step(
@@ -142,34 +146,34 @@ fn entries_of_earlier_terms_commit_only_with_the_no_op() {
             }
         ),
         [],
-        "once"
+        "a repeated completion has no effect"
     );
 }
 
 #[test]
-fn a_single_node_has_no_members_to_change() {
+fn refuses_membership_changes() {
     let change = Change::AddLearner {
         node: NodeId([9; 16]),
     };
     let reason = ChangeRefusal::SingleMode;
-    let no = Output::ChangeRefused { change, reason };
-    assert_eq!(step(&mut leader(), Input::Change(change)), [no]);
+    let refusal = Output::ChangeRefused { change, reason };
+    assert_eq!(step(&mut leader(), Input::Change(change)), [refusal]);
 }
 
 #[test]
-fn only_a_leader_takes_proposals() {
+fn only_leader_accepts_proposals() {
     let proposal = Input::Propose {
         count: 3,
         bytes: 10,
     };
-    let no = Output::ProposalRefused {
+    let refusal = Output::ProposalRefused {
         count: 3,
         reason: RefusalReason::NotLeader,
     };
     let mut core = start(100, 6, 7);
-    assert_eq!(step(&mut core, proposal), [no]);
+    assert_eq!(step(&mut core, proposal), [refusal]);
     step(&mut core, Input::Tick { now_ms: 1 });
-    assert_eq!(step(&mut core, proposal), [no]);
+    assert_eq!(step(&mut core, proposal), [refusal]);
     step(&mut core, Input::HardStatePersisted(voted(8)));
     let append = Output::Append {
         first: LogIndex(102),
@@ -217,7 +221,7 @@ fn uncommitted_entries_are_bounded() {
 #[test]
 fn uncommitted_bytes_are_bounded() {
     let mut core = leader();
-    let most = Input::Propose {
+    let largest = Input::Propose {
         count: 1,
         bytes: MAX_PROPOSAL_BYTES,
     };
@@ -228,7 +232,10 @@ fn uncommitted_bytes_are_bounded() {
     };
     let fit = MAX_UNCOMMITTED_BYTES / MAX_PROPOSAL_BYTES;
     for _ in 0..fit {
-        assert!(matches!(step(&mut core, most)[..], [Output::Append { .. }]));
+        assert!(matches!(
+            step(&mut core, largest)[..],
+            [Output::Append { .. }]
+        ));
     }
     assert_eq!(step(&mut core, one), [full]);
     let persisted = |up_to| Input::Persisted {
@@ -236,29 +243,29 @@ fn uncommitted_bytes_are_bounded() {
         up_to: LogIndex(up_to),
     };
     step(&mut core, persisted(102));
-    assert_eq!(step(&mut core, most).len(), 1);
+    assert_eq!(step(&mut core, largest).len(), 1);
     assert_eq!(step(&mut core, one), [full]);
 }
 
 #[test]
-fn what_cannot_be_true_is_not_believed() {
-    refused(
+fn panics_on_invalid_caller_input() {
+    assert_panics(
         &mut leader(),
         Input::Persisted {
             epoch: Epoch(0),
             up_to: LogIndex(102),
         },
     );
-    refused(
+    assert_panics(
         &mut leader(),
         Input::Persisted {
             epoch: Epoch(0),
             up_to: LogIndex(99),
         },
     );
-    refused(&mut leader(), Input::Tick { now_ms: 0 });
-    refused(&mut leader(), Input::Propose { count: 0, bytes: 0 });
-    refused(
+    assert_panics(&mut leader(), Input::Tick { now_ms: 0 });
+    assert_panics(&mut leader(), Input::Propose { count: 0, bytes: 0 });
+    assert_panics(
         &mut leader(),
         Input::Propose {
             count: MAX_RECORDS_PER_BATCH + 1,
@@ -269,10 +276,10 @@ fn what_cannot_be_true_is_not_believed() {
         count: 1,
         bytes: MAX_PROPOSAL_BYTES + 1,
     };
-    refused(&mut leader(), beyond);
+    assert_panics(&mut leader(), beyond);
     assert!(
         catch_unwind(|| start(100, 8, 7)).is_err(),
-        "a log ahead of its state"
+        "a log term above the hard state's must be rejected"
     );
 }
 
@@ -295,51 +302,51 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// A disk, and what was promised about it.
+/// A model of the disk and the commit history.
 #[derive(Debug, Default)]
-struct World {
+struct Model {
     now_ms: u64,
     /// The term of each appended entry; entry n has index n + 1.
     log: Vec<u64>,
     persisted: usize,
     hard: HardState,
-    asked: Option<HardState>,
+    pending_hard: Option<HardState>,
     /// Entries that were ever committed. They never change.
     committed: Vec<u64>,
     terms_led: Vec<u64>,
 }
 
-impl World {
+impl Model {
     fn reboot(&mut self) -> Core {
         self.log.truncate(self.persisted);
-        self.asked = None;
+        self.pending_hard = None;
         let last_term = Term(self.log.last().copied().unwrap_or(0));
         let last_index = LogIndex(self.log.len() as u64);
         let start = Start::single(NODE, self.hard, last_index, last_term);
-        Core::new(start).expect("one node's state")
+        Core::new(start).unwrap()
     }
 
-    fn carry_out(&mut self, output: Output) {
+    fn execute(&mut self, output: Output) {
         match output {
-            Output::PersistHardState(hard) => self.asked = Some(hard),
+            Output::PersistHardState(hard) => self.pending_hard = Some(hard),
             Output::Append {
                 first, count, term, ..
             } => {
                 assert_eq!(first.0, self.log.len() as u64 + 1);
                 assert!(
                     self.terms_led.last() == Some(&term.0),
-                    "it leads before it appends"
+                    "append by a node that is not the leader"
                 );
                 self.log.extend((0..count).map(|_| term.0));
             }
             Output::Commit { up_to } => {
                 let up_to = up_to.0 as usize;
-                assert!(up_to <= self.persisted, "committed and not persisted");
+                assert!(up_to <= self.persisted, "committed an unpersisted entry");
                 assert!(self.terms_led.contains(&self.log[up_to - 1]));
                 assert_eq!(
                     self.log[up_to - 1],
                     self.hard.term.0,
-                    "of the leader's own term"
+                    "the commit index must be in the leader's term"
                 );
                 let known = self.committed.len().min(up_to);
                 assert_eq!(
@@ -354,17 +361,21 @@ impl World {
                 term,
                 ..
             } => {
-                assert_eq!(self.hard, voted(term.0), "it leads on a persisted vote");
+                assert_eq!(
+                    self.hard,
+                    voted(term.0),
+                    "became leader before persisting its vote"
+                );
                 assert!(
                     self.terms_led.iter().all(|led| *led < term.0),
-                    "one leadership a term"
+                    "became leader twice in one term"
                 );
                 self.terms_led.push(term.0);
             }
             Output::RoleChanged { .. }
             | Output::ProposalRefused { .. }
             | Output::ConfigChanged { .. } => {}
-            other => panic!("a single voter has nobody to ask for {other:?}"),
+            other => panic!("unexpected output in single mode: {other:?}"),
         }
     }
 }
@@ -373,43 +384,43 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(256))]
 
     #[test]
-    fn crashes_lose_nothing_that_was_committed(events in prop::collection::vec(event(), 1..120)) {
-        let mut world = World::default();
-        let mut core = world.reboot();
+    fn crashes_never_lose_committed_entries(events in prop::collection::vec(event(), 1..120)) {
+        let mut model = Model::default();
+        let mut core = model.reboot();
         for event in events {
             let input = match event {
                 Event::Tick => {
-                    world.now_ms += 7;
-                    Input::Tick { now_ms: world.now_ms }
+                    model.now_ms += 7;
+                    Input::Tick { now_ms: model.now_ms }
                 }
                 Event::Propose(count) => Input::Propose { count, bytes: 30 },
                 Event::PersistSome(part) => {
-                    let unsynced = world.log.len() - world.persisted;
-                    world.persisted += unsynced * usize::from(part) / 255;
-                    Input::Persisted { epoch: Epoch(0), up_to: LogIndex(world.persisted as u64) }
+                    let unsynced = model.log.len() - model.persisted;
+                    model.persisted += unsynced * usize::from(part) / 255;
+                    Input::Persisted { epoch: Epoch(0), up_to: LogIndex(model.persisted as u64) }
                 }
                 Event::PersistVote => {
-                    world.hard = world.asked.take().unwrap_or(world.hard);
-                    Input::HardStatePersisted(world.hard)
+                    model.hard = model.pending_hard.take().unwrap_or(model.hard);
+                    Input::HardStatePersisted(model.hard)
                 }
                 Event::Crash => {
-                    core = world.reboot();
+                    core = model.reboot();
                     continue;
                 }
             };
             let before = (core.role(), core.commit());
             for output in step(&mut core, input) {
-                world.carry_out(output);
+                model.execute(output);
             }
             prop_assert!(core.commit() >= before.1);
             prop_assert!(before.0 != Role::Leader || core.role() == Role::Leader);
-            prop_assert_eq!(core.last_index().0, world.log.len() as u64);
+            prop_assert_eq!(core.last_index().0, model.log.len() as u64);
             if let Some(noop) = core.term_start()
                 && core.persisted() >= noop
             {
                 prop_assert_eq!(core.commit(), core.persisted());
             }
         }
-        prop_assert!(world.log.starts_with(&world.committed));
+        prop_assert!(model.log.starts_with(&model.committed));
     }
 }

@@ -1,4 +1,4 @@
-//! Snapshots that come at the wrong time: overtaken, answered late, or in each other's way.
+//! Races during snapshot installation on a follower.
 
 use super::network::node_id;
 use crate::raft::{
@@ -9,7 +9,7 @@ use crate::types::{HardState, LogIndex, NodeId, Term};
 
 const SIZE: u32 = 100;
 
-fn place(index: u64) -> EntryId {
+fn entry_id(index: u64) -> EntryId {
     EntryId {
         term: Term(u64::from(index > 0)),
         index: LogIndex(index),
@@ -18,7 +18,7 @@ fn place(index: u64) -> EntryId {
 
 fn snapshot(last: u64) -> Snapshot {
     Snapshot {
-        last: place(last),
+        last: entry_id(last),
         bytes: u64::from(SIZE),
         id: last,
     }
@@ -26,10 +26,10 @@ fn snapshot(last: u64) -> Snapshot {
 
 fn members() -> Config {
     let ids: Vec<NodeId> = (1..=3).map(node_id).collect();
-    Config::new(&ids, &[]).expect("valid")
+    Config::new(&ids, &[]).unwrap()
 }
 
-/// Node 1 of three, whose log is empty, and which has persisted that it is in term 1.
+/// Node 1 of three, in term 1 with an empty log.
 fn follower() -> Core {
     let hard_state = HardState {
         term: Term(1),
@@ -50,14 +50,18 @@ fn follower() -> Core {
         #[cfg(feature = "bugs")]
         bug: None,
     };
-    let mut core = Core::new(start).expect("one node's state");
-    assert_eq!(core.next_deadline_ms(), 0, "a tick is due at once");
-    steps(&mut core, Input::Tick { now_ms: 7 });
+    let mut core = Core::new(start).unwrap();
+    assert_eq!(
+        core.next_deadline_ms(),
+        0,
+        "the first tick is due immediately"
+    );
+    step(&mut core, Input::Tick { now_ms: 7 });
     assert!(core.next_deadline_ms() > 7);
     core
 }
 
-fn steps(core: &mut Core, input: Input) -> Vec<Output> {
+fn step(core: &mut Core, input: Input) -> Vec<Output> {
     let mut outputs = Vec::new();
     core.step(input, &mut outputs);
     outputs
@@ -91,7 +95,7 @@ fn chunk_with(snapshot: Snapshot, config_index: u64) -> Input {
 
 fn entries(count: u32) -> Input {
     from_leader(Body::Append {
-        previous: place(0),
+        previous: entry_id(0),
         run: Run {
             term: Term(1),
             count,
@@ -116,36 +120,33 @@ fn installs(outputs: &[Output], wanted: Snapshot) -> bool {
 }
 
 #[test]
-fn a_snapshot_that_the_log_overtook_is_not_installed() {
+fn skips_install_if_log_caught_up() {
     let mut core = follower();
-    steps(&mut core, chunk(snapshot(5)));
-    steps(&mut core, entries(6));
+    step(&mut core, chunk(snapshot(5)));
+    step(&mut core, entries(6));
     assert_eq!(core.last_index(), LogIndex(6));
-    let outputs = steps(&mut core, stored(snapshot(5)));
+    let outputs = step(&mut core, stored(snapshot(5)));
     assert!(!installs(&outputs, snapshot(5)), "{outputs:?}");
-    // The log goes on; nothing of the snapshot is left that another would trip over.
-    steps(&mut core, chunk(snapshot(9)));
-    let outputs = steps(&mut core, stored(snapshot(9)));
+    // The abandoned snapshot must not block a later one.
+    step(&mut core, chunk(snapshot(9)));
+    let outputs = step(&mut core, stored(snapshot(9)));
     assert!(installs(&outputs, snapshot(9)), "{outputs:?}");
 }
 
 #[test]
-fn while_one_snapshot_is_installed_no_other_is_begun() {
+fn installs_one_snapshot_at_a_time() {
     let mut core = follower();
-    steps(&mut core, chunk(snapshot(5)));
-    assert!(installs(
-        &steps(&mut core, stored(snapshot(5))),
-        snapshot(5)
-    ));
-    assert_eq!(steps(&mut core, chunk(snapshot(9))), []);
+    step(&mut core, chunk(snapshot(5)));
+    assert!(installs(&step(&mut core, stored(snapshot(5))), snapshot(5)));
+    assert_eq!(step(&mut core, chunk(snapshot(9))), []);
     let valid = true;
     let installed = Input::SnapshotInstalled {
         snapshot: snapshot(5),
         valid,
     };
-    steps(&mut core, installed);
+    step(&mut core, installed);
     assert_eq!(core.commit(), LogIndex(5));
-    let outputs = steps(&mut core, chunk(snapshot(9)));
+    let outputs = step(&mut core, chunk(snapshot(9)));
     assert!(
         matches!(outputs[..], [Output::StoreSnapshotChunk { .. }]),
         "{outputs:?}"
@@ -153,86 +154,90 @@ fn while_one_snapshot_is_installed_no_other_is_begun() {
 }
 
 #[test]
-fn reports_of_a_snapshot_that_is_not_wanted_any_more_change_nothing() {
+fn ignores_stale_snapshot_completions() {
     let mut core = follower();
     let installed = |snapshot| Input::SnapshotInstalled {
         snapshot,
         valid: true,
     };
-    assert_eq!(steps(&mut core, stored(snapshot(5))), []);
-    assert_eq!(steps(&mut core, installed(snapshot(5))), []);
-    // Another one took its place while its chunk was being stored.
-    steps(&mut core, chunk(snapshot(5)));
-    steps(&mut core, chunk(snapshot(9)));
-    assert_eq!(steps(&mut core, stored(snapshot(5))), []);
+    assert_eq!(step(&mut core, stored(snapshot(5))), []);
+    assert_eq!(step(&mut core, installed(snapshot(5))), []);
+    // A newer snapshot replaces the first while its chunk is being stored.
+    step(&mut core, chunk(snapshot(5)));
+    step(&mut core, chunk(snapshot(9)));
+    assert_eq!(step(&mut core, stored(snapshot(5))), []);
     assert_eq!(
-        steps(&mut core, installed(snapshot(9))),
+        step(&mut core, installed(snapshot(9))),
         [],
-        "it is not all there"
+        "the snapshot is not fully stored yet"
     );
-    let nothing = LogIndex(0);
-    assert_eq!((core.commit(), core.last_index()), (nothing, nothing));
+    let zero = LogIndex(0);
+    assert_eq!((core.commit(), core.last_index()), (zero, zero));
 }
 
 #[test]
-fn a_snapshot_that_was_being_made_when_a_newer_one_was_installed_is_ignored() {
+fn ignores_outdated_local_snapshot() {
     let mut core = follower();
-    steps(&mut core, chunk(snapshot(9)));
-    steps(&mut core, stored(snapshot(9)));
+    step(&mut core, chunk(snapshot(9)));
+    step(&mut core, stored(snapshot(9)));
     let installed = Input::SnapshotInstalled {
         snapshot: snapshot(9),
         valid: true,
     };
-    steps(&mut core, installed);
+    step(&mut core, installed);
     let late = Input::Compacted {
         snapshot: snapshot(5),
         first_index: LogIndex(6),
     };
-    assert_eq!(steps(&mut core, late), []);
+    assert_eq!(step(&mut core, late), []);
     assert_eq!(core.last_index(), LogIndex(9));
     assert_eq!(
         core.term_at(LogIndex(9)),
         Some(Term(1)),
-        "the log is behind the newer one"
+        "the log must still start at the newer snapshot"
     );
 }
 
 #[test]
-fn a_snapshot_that_finds_no_room_is_fetched_anew_from_its_start() {
+fn failed_install_restarts_the_transfer() {
     let mut core = follower();
     let wanted = snapshot(9);
-    let no_room = Input::SnapshotInstalled {
+    let failed = Input::SnapshotInstalled {
         snapshot: wanted,
         valid: false,
     };
-    let again = Body::SnapshotReply {
+    let restart = Body::SnapshotReply {
         snapshot: wanted,
         next_offset: 0,
     };
     for is_stored in [false, true] {
-        let outputs = steps(&mut core, chunk(wanted));
+        let outputs = step(&mut core, chunk(wanted));
         let stores =
             |output: &Output| matches!(output, Output::StoreSnapshotChunk { offset: 0, .. });
         assert!(outputs.iter().any(stores), "{outputs:?}");
         if is_stored {
-            assert!(installs(&steps(&mut core, stored(wanted)), wanted));
+            assert!(installs(&step(&mut core, stored(wanted)), wanted));
         }
-        let outputs = steps(&mut core, no_room);
-        let asks = |output: &Output| matches!(output, Output::Send { message, .. } if message.body == again);
-        assert!(outputs.len() == 1 && asks(&outputs[0]), "{outputs:?}");
-        // Meanwhile nothing holds the log up.
+        let outputs = step(&mut core, failed);
+        let is_restart = |output: &Output| matches!(output, Output::Send { message, .. } if message.body == restart);
+        assert!(outputs.len() == 1 && is_restart(&outputs[0]), "{outputs:?}");
+        // The failed install leaves the log unchanged and usable.
         assert_eq!(core.last_index(), LogIndex(0));
     }
-    steps(&mut core, entries(6));
+    step(&mut core, entries(6));
     assert_eq!(core.last_index(), LogIndex(6));
 }
 
 #[test]
-fn the_configuration_of_a_snapshot_is_at_its_last_index_or_before() {
-    for (config_index, is_taken) in [(0, true), (50, true), (51, false)] {
+fn rejects_config_newer_than_snapshot() {
+    for (config_index, accepted) in [(0, true), (50, true), (51, false)] {
         let mut core = follower();
-        let outputs = steps(&mut core, chunk_with(snapshot(50), config_index));
+        let outputs = step(&mut core, chunk_with(snapshot(50), config_index));
         let store = |output: &Output| matches!(output, Output::StoreSnapshotChunk { .. });
-        assert_eq!(outputs.iter().any(store), is_taken, "at {config_index}");
+        assert_eq!(
+            outputs.iter().any(store),
+            accepted,
+            "configuration index {config_index}"
+        );
     }
 }

@@ -1,4 +1,4 @@
-//! One part at a time: windows, backtracking, confirmations, sockets' hints.
+//! Step-by-step tests of one core: flow control, backtracking, ReadIndex, votes and fast failover.
 
 use super::network::{Net, node_id};
 use crate::limits::{
@@ -10,20 +10,20 @@ use crate::raft::{
 };
 use crate::types::{HardState, LogIndex, NodeId, Term};
 
-pub(super) fn place(term: u64, index: u64) -> EntryId {
+pub(super) fn entry_id(term: u64, index: u64) -> EntryId {
     EntryId {
         term: Term(term),
         index: LogIndex(index),
     }
 }
 
-pub(super) fn steps(core: &mut Core, input: Input) -> Vec<Output> {
+pub(super) fn step(core: &mut Core, input: Input) -> Vec<Output> {
     let mut outputs = Vec::new();
     core.step(input, &mut outputs);
     outputs
 }
 
-pub(super) fn heard(from: NodeId, term: u64, body: Body) -> Input {
+pub(super) fn message_from(from: NodeId, term: u64, body: Body) -> Input {
     let term = Term(term);
     let message = Message { term, body };
     Input::Received { from, message }
@@ -40,7 +40,7 @@ pub(super) fn start() -> Start {
         snapshot: None,
         configs: vec![ConfigEntry {
             index: LogIndex(0),
-            config: Config::new(&ids, &[]).expect("valid"),
+            config: Config::new(&ids, &[]).unwrap(),
         }],
         timing: Timing::default(),
         seed: 1,
@@ -50,37 +50,40 @@ pub(super) fn start() -> Start {
 }
 
 #[test]
-fn a_newcomer_that_knows_of_no_members_answers_what_it_is_asked() {
+fn node_without_config_stays_idle() {
     let mut configs = start().configs;
     configs[0].config = Config::unknown();
-    let mut core = Core::new(Start { configs, ..start() }).expect("one node's state");
+    let mut core = Core::new(Start { configs, ..start() }).unwrap();
     assert!(!core.quorum_has_space());
-    let outputs = steps(&mut core, Input::DiskSpace { has_space: true });
+    let outputs = step(&mut core, Input::DiskSpace { has_space: true });
     assert!(!core.quorum_has_space() && outputs.is_empty());
     assert_eq!(core.next_deadline_ms(), 0);
-    steps(&mut core, Input::Tick { now_ms: 10_000 });
+    step(&mut core, Input::Tick { now_ms: 10_000 });
     assert_eq!(
         (core.role(), core.next_deadline_ms()),
         (Role::Follower, u64::MAX)
     );
 }
 
-/// Node 1, leading in term 1, its no-op committed and with node 2.
+/// Node 1 as leader of term 1, with its no-op replicated to node 2 and committed.
 pub(super) fn leader() -> Core {
-    let mut core = Core::new(start()).expect("one node's state");
-    steps(&mut core, Input::Tick { now_ms: 0 });
-    steps(&mut core, Input::Tick { now_ms: 1_000 });
+    let mut core = Core::new(start()).unwrap();
+    step(&mut core, Input::Tick { now_ms: 0 });
+    step(&mut core, Input::Tick { now_ms: 1_000 });
     let granted = true;
-    steps(
+    step(
         &mut core,
-        heard(node_id(2), 1, Body::PreVoteReply { granted }),
+        message_from(node_id(2), 1, Body::PreVoteReply { granted }),
     );
     let vote = HardState {
         term: Term(1),
         voted_for: Some(node_id(1)),
     };
-    steps(&mut core, Input::HardStatePersisted(vote));
-    steps(&mut core, heard(node_id(2), 1, Body::VoteReply { granted }));
+    step(&mut core, Input::HardStatePersisted(vote));
+    step(
+        &mut core,
+        message_from(node_id(2), 1, Body::VoteReply { granted }),
+    );
     assert_eq!(core.role(), Role::Leader);
     persisted(&mut core, 1);
     matched(&mut core, node_id(2), 1);
@@ -90,21 +93,21 @@ pub(super) fn leader() -> Core {
         received: LogIndex(1),
         report: core_report(),
     };
-    steps(&mut core, heard(node_id(2), 1, first_round));
+    step(&mut core, message_from(node_id(2), 1, first_round));
     core
 }
 
 pub(super) fn persisted(core: &mut Core, up_to: u64) -> Vec<Output> {
     let (epoch, up_to) = (Epoch(0), LogIndex(up_to));
-    steps(core, Input::Persisted { epoch, up_to })
+    step(core, Input::Persisted { epoch, up_to })
 }
 
 pub(super) fn matched(core: &mut Core, from: NodeId, up_to: u64) -> Vec<Output> {
     let up_to = LogIndex(up_to);
-    steps(core, heard(from, 1, Body::Matched { up_to }))
+    step(core, message_from(from, 1, Body::Matched { up_to }))
 }
 
-/// The entries of all appends to a node.
+/// The entry count of each append sent to a node.
 fn sent(outputs: &[Output], wanted: NodeId) -> Vec<u32> {
     let of = |output: &Output| match output {
         Output::Send {
@@ -136,9 +139,9 @@ fn rounds(outputs: &[Output]) -> Vec<u64> {
 }
 
 #[test]
-fn a_leader_tells_how_far_its_peers_are_and_when_it_heard_them() {
+fn leader_reports_peer_progress() {
     let mut core = leader();
-    steps(&mut core, Input::Tick { now_ms: 1_020 });
+    step(&mut core, Input::Tick { now_ms: 1_020 });
     matched(&mut core, node_id(2), 1);
     let peer = |node, matched, heard_ms| PeerProgress {
         node: node_id(node),
@@ -152,64 +155,76 @@ fn a_leader_tells_how_far_its_peers_are_and_when_it_heard_them() {
 }
 
 #[test]
-fn appends_are_pipelined_up_to_a_window_of_entries() {
+fn pipelines_up_to_entry_window() {
     let mut core = leader();
-    let most = u64::from(MAX_RECORDS_PER_BATCH);
+    let batch_size = u64::from(MAX_RECORDS_PER_BATCH);
     let propose = |core: &mut Core| {
         let count = MAX_RECORDS_PER_BATCH;
-        steps(core, Input::Propose { count, bytes: 0 })
+        step(core, Input::Propose { count, bytes: 0 })
     };
-    for _ in 0..WINDOW_ENTRIES / most {
+    for _ in 0..WINDOW_ENTRIES / batch_size {
         let outputs = propose(&mut core);
         assert_eq!(sent(&outputs, node_id(2)), [MAX_RECORDS_PER_BATCH]);
-        assert_eq!(sent(&outputs, node_id(3)), [0_u32; 0], "a probe is out");
+        assert_eq!(
+            sent(&outputs, node_id(3)),
+            [0_u32; 0],
+            "node 3's probe is still in flight"
+        );
     }
-    assert_eq!(sent(&propose(&mut core), node_id(2)), [0_u32; 0], "full");
+    assert_eq!(
+        sent(&propose(&mut core), node_id(2)),
+        [0_u32; 0],
+        "the window is full"
+    );
     assert_eq!(sent(&matched(&mut core, node_id(2), 1), node_id(2)), [0; 0]);
     let outputs = matched(&mut core, node_id(2), 2);
     assert_eq!(sent(&outputs, node_id(2)), [MAX_RECORDS_PER_BATCH]);
 }
 
 #[test]
-fn appends_are_pipelined_up_to_a_window_of_bytes() {
+fn pipelines_up_to_byte_window() {
     let mut core = leader();
     let (count, bytes) = (2, MAX_PROPOSAL_BYTES);
     for _ in 0..WINDOW_BYTES / MAX_PROPOSAL_BYTES {
-        let outputs = steps(&mut core, Input::Propose { count, bytes });
+        let outputs = step(&mut core, Input::Propose { count, bytes });
         assert_eq!(sent(&outputs, node_id(2)), [2]);
     }
-    let outputs = steps(&mut core, Input::Propose { count, bytes });
+    let outputs = step(&mut core, Input::Propose { count, bytes });
     assert_eq!(sent(&outputs, node_id(2)), [0_u32; 0]);
     assert_eq!(sent(&matched(&mut core, node_id(2), 3), node_id(2)), [2]);
 }
 
 #[test]
-fn a_lost_append_is_found_by_the_next_heartbeat_and_a_stale_refusal_is_not_believed() {
+fn heartbeat_detects_lost_append() {
     let mut core = leader();
     let one = Input::Propose { count: 1, bytes: 1 };
-    steps(&mut core, one);
-    steps(&mut core, one);
-    let outputs = steps(&mut core, Input::Tick { now_ms: 1_050 });
+    step(&mut core, one);
+    step(&mut core, one);
+    let outputs = step(&mut core, Input::Tick { now_ms: 1_050 });
     let round = rounds(&outputs)[0];
-    let answer = |received| Body::HeartbeatReply {
+    let reply = |received| Body::HeartbeatReply {
         round,
         received: LogIndex(received),
         report: core_report(),
     };
-    let outputs = steps(&mut core, heard(node_id(2), 1, answer(3)));
-    assert_eq!(sent(&outputs, node_id(2)), [0_u32; 0], "all has arrived");
-    let outputs = steps(&mut core, heard(node_id(2), 1, answer(2)));
-    assert_eq!(sent(&outputs, node_id(2)), [1], "the last has not");
+    let outputs = step(&mut core, message_from(node_id(2), 1, reply(3)));
+    assert_eq!(sent(&outputs, node_id(2)), [0_u32; 0], "no entry was lost");
+    let outputs = step(&mut core, message_from(node_id(2), 1, reply(2)));
+    assert_eq!(
+        sent(&outputs, node_id(2)),
+        [1],
+        "the lost entry must be resent"
+    );
     let conflict = |refused| Body::Conflict {
         refused: LogIndex(refused),
-        hint: place(0, 0),
+        hint: entry_id(0, 0),
     };
-    // Node 2 has the first, and is being asked behind the second.
+    // The current probe follows index 2, so conflicts at other indexes are stale.
     for stale in [0, 1, 3, 9] {
-        let outputs = steps(&mut core, heard(node_id(2), 1, conflict(stale)));
+        let outputs = step(&mut core, message_from(node_id(2), 1, conflict(stale)));
         assert_eq!(sent(&outputs, node_id(2)), [0_u32; 0], "{stale}");
     }
-    let outputs = steps(&mut core, heard(node_id(2), 1, conflict(2)));
+    let outputs = step(&mut core, message_from(node_id(2), 1, conflict(2)));
     assert_eq!(sent(&outputs, node_id(2)), [2]);
 }
 
@@ -221,7 +236,7 @@ fn core_report() -> crate::raft::Report {
 }
 
 #[test]
-fn logs_that_parted_over_many_terms_come_together_in_a_question_a_term() {
+fn backtracks_one_term_per_probe() {
     let mut net = Net::new(3, 0);
     let long: Vec<u64> = (1..=400).map(|index| 1 + index / 100).collect();
     let other: Vec<u64> = (1..=400)
@@ -233,7 +248,7 @@ fn logs_that_parted_over_many_terms_come_together_in_a_question_a_term() {
     for n in 1..=3 {
         net.start(node_id(n));
     }
-    // Its log ends in a later term, so it would be elected: it sleeps.
+    // Stop node 3, whose later last term would let it win the election.
     net.crash(node_id(3));
     net.elect(node_id(1));
     net.start(node_id(3));
@@ -245,30 +260,34 @@ fn logs_that_parted_over_many_terms_come_together_in_a_question_a_term() {
 }
 
 #[test]
-fn requests_that_come_together_share_a_round() {
+fn concurrent_reads_share_a_round() {
     let mut core = leader();
-    let outputs = steps(&mut core, Input::ReadIndex { request: 1 });
+    let outputs = step(&mut core, Input::ReadIndex { request: 1 });
     let first = rounds(&outputs)[0];
     for request in 2..5 {
-        assert_eq!(steps(&mut core, Input::ReadIndex { request }), []);
+        assert_eq!(step(&mut core, Input::ReadIndex { request }), []);
     }
-    let answer = |round| Body::HeartbeatReply {
+    let reply = |round| Body::HeartbeatReply {
         round,
         received: LogIndex(1),
         report: core_report(),
     };
-    let stale = steps(&mut core, heard(node_id(2), 1, answer(first - 1)));
-    assert_eq!(stale, [], "that round was sent before");
-    let outputs = steps(&mut core, heard(node_id(2), 1, answer(first)));
+    let stale = step(&mut core, message_from(node_id(2), 1, reply(first - 1)));
+    assert_eq!(stale, [], "an earlier round must not complete the read");
+    let outputs = step(&mut core, message_from(node_id(2), 1, reply(first)));
     let index = LogIndex(1);
     assert_eq!(outputs[0], Output::ReadIndexReady { request: 1, index });
-    assert_eq!(rounds(&outputs), [first + 1], "the others' round");
-    let outputs = steps(&mut core, heard(node_id(3), 1, answer(first + 1)));
-    let confirmed: Vec<u64> = outputs.iter().filter_map(request_confirmed).collect();
-    assert_eq!(confirmed, [2, 3, 4]);
+    assert_eq!(
+        rounds(&outputs),
+        [first + 1],
+        "the remaining reads need a new round"
+    );
+    let outputs = step(&mut core, message_from(node_id(3), 1, reply(first + 1)));
+    let ready: Vec<u64> = outputs.iter().filter_map(ready_request).collect();
+    assert_eq!(ready, [2, 3, 4]);
 }
 
-fn request_confirmed(output: &Output) -> Option<u64> {
+fn ready_request(output: &Output) -> Option<u64> {
     match output {
         Output::ReadIndexReady { request, .. } => Some(*request),
         _ => None,
@@ -276,31 +295,31 @@ fn request_confirmed(output: &Output) -> Option<u64> {
 }
 
 #[test]
-fn confirmations_that_wait_are_bounded_and_all_answered() {
+fn pending_reads_are_bounded() {
     let mut core = leader();
     for request in 0..MAX_PENDING_READS as u64 {
-        let outputs = steps(&mut core, Input::ReadIndex { request });
+        let outputs = step(&mut core, Input::ReadIndex { request });
         assert!(!outputs.contains(&Output::ReadIndexFailed { request }));
     }
     let request = MAX_PENDING_READS as u64;
-    let outputs = steps(&mut core, Input::ReadIndex { request });
+    let outputs = step(&mut core, Input::ReadIndex { request });
     assert_eq!(outputs, [Output::ReadIndexFailed { request }]);
-    let outputs = steps(&mut core, heard(node_id(3), 2, Body::StaleTerm));
-    let no = |output: &&Output| matches!(output, Output::ReadIndexFailed { .. });
-    assert_eq!(outputs.iter().filter(no).count(), MAX_PENDING_READS);
+    let outputs = step(&mut core, message_from(node_id(3), 2, Body::StaleTerm));
+    let is_failure = |output: &&Output| matches!(output, Output::ReadIndexFailed { .. });
+    assert_eq!(outputs.iter().filter(is_failure).count(), MAX_PENDING_READS);
 }
 
 #[test]
-fn reports_of_writes_from_before_a_truncation_are_ignored() {
+fn ignores_writes_from_stale_epoch() {
     let mut net = Net::new(3, 0);
     net.write_log(node_id(2), &[1, 1, 1], 1);
     net.start(node_id(2));
     net.elect(node_id(2));
-    // Node 3 is given an entry that it writes, and that another leader takes away.
-    net.node_mut(node_id(3)).held = true;
+    // Node 3 starts writing entries that a new leader then truncates.
+    net.node_mut(node_id(3)).disk_stalled = true;
     net.isolate(node_id(2));
     let append = Body::Append {
-        previous: place(2, 4),
+        previous: entry_id(2, 4),
         run: crate::raft::Run {
             term: Term(2),
             count: 2,
@@ -309,11 +328,11 @@ fn reports_of_writes_from_before_a_truncation_are_ignored() {
         },
         commit: LogIndex(0),
     };
-    let core = net.node_mut(node_id(3)).core.as_mut().expect("up");
-    steps(core, heard(node_id(2), 2, append));
+    let core = net.node_mut(node_id(3)).core.as_mut().unwrap();
+    step(core, message_from(node_id(2), 2, append));
     assert_eq!((core.last_index(), core.epoch()), (LogIndex(6), Epoch(0)));
     let next = Body::Append {
-        previous: place(2, 4),
+        previous: entry_id(2, 4),
         run: crate::raft::Run {
             term: Term(3),
             count: 1,
@@ -322,7 +341,7 @@ fn reports_of_writes_from_before_a_truncation_are_ignored() {
         },
         commit: LogIndex(0),
     };
-    let outputs = steps(core, heard(node_id(1), 3, next));
+    let outputs = step(core, message_from(node_id(1), 3, next));
     let truncate = Output::Truncate {
         from: LogIndex(5),
         previous_term: Term(2),
@@ -337,10 +356,10 @@ fn reports_of_writes_from_before_a_truncation_are_ignored() {
         term: Term(3),
         voted_for: None,
     };
-    steps(core, Input::HardStatePersisted(hard));
-    assert_eq!(steps(core, report(0, 6)), []);
+    step(core, Input::HardStatePersisted(hard));
+    assert_eq!(step(core, report(0, 6)), []);
     assert_eq!(core.persisted(), LogIndex(4));
-    let outputs = steps(core, report(1, 5));
+    let outputs = step(core, report(1, 5));
     let up_to = LogIndex(5);
     let body = Body::Matched { up_to };
     let to = node_id(1);
@@ -352,26 +371,34 @@ fn reports_of_writes_from_before_a_truncation_are_ignored() {
 }
 
 #[test]
-fn followers_that_see_the_leader_die_go_one_after_the_other() {
+fn fast_failover_is_staggered_by_rank() {
     let mut firsts = [0; 2];
     for seed in 0..20 {
         let mut waits = Vec::new();
         for rank in 0..2 {
-            let mut core = Core::new(Start { seed, ..start() }).expect("one node's state");
-            steps(&mut core, Input::Tick { now_ms: 0 });
+            let mut core = Core::new(Start { seed, ..start() }).unwrap();
+            step(&mut core, Input::Tick { now_ms: 0 });
             let heartbeat = Body::Heartbeat {
                 round: 1,
                 commit: LogIndex(0),
                 rank,
             };
             let peer = node_id(2);
-            steps(&mut core, heard(peer, 1, heartbeat));
+            step(&mut core, message_from(peer, 1, heartbeat));
             assert!(core.next_deadline_ms() >= 500);
-            steps(&mut core, Input::PeerRefused { peer });
-            assert_eq!(core.leader(), Some(peer), "nothing was lost yet");
-            steps(&mut core, Input::PeerLost { peer });
-            assert_eq!(core.leader(), Some(peer), "perhaps only the connection");
-            steps(&mut core, Input::PeerRefused { peer });
+            step(&mut core, Input::PeerRefused { peer });
+            assert_eq!(
+                core.leader(),
+                Some(peer),
+                "a refusal without a lost connection is ignored"
+            );
+            step(&mut core, Input::PeerLost { peer });
+            assert_eq!(
+                core.leader(),
+                Some(peer),
+                "a lost connection alone does not imply a dead leader"
+            );
+            step(&mut core, Input::PeerRefused { peer });
             assert_eq!(core.leader(), None);
             waits.push(core.next_deadline_ms());
         }
@@ -382,41 +409,45 @@ fn followers_that_see_the_leader_die_go_one_after_the_other() {
 }
 
 #[test]
-fn pre_votes_are_repeated_in_a_hurry_for_one_election_timeout() {
-    let mut core = Core::new(start()).expect("one node's state");
-    steps(&mut core, Input::Tick { now_ms: 0 });
+fn fast_failover_lasts_one_election_timeout() {
+    let mut core = Core::new(start()).unwrap();
+    step(&mut core, Input::Tick { now_ms: 0 });
     let heartbeat = Body::Heartbeat {
         round: 1,
         commit: LogIndex(0),
         rank: 0,
     };
     let peer = node_id(2);
-    steps(&mut core, heard(peer, 1, heartbeat));
-    steps(&mut core, Input::PeerLost { peer });
-    steps(&mut core, heard(peer, 1, Body::NotLeading));
-    let mut asked_at = Vec::new();
+    step(&mut core, message_from(peer, 1, heartbeat));
+    step(&mut core, Input::PeerLost { peer });
+    step(&mut core, message_from(peer, 1, Body::NotLeading));
+    let mut pre_vote_times = Vec::new();
     for now_ms in 1..1_000 {
-        let outputs = steps(&mut core, Input::Tick { now_ms });
-        let asks = |output: &Output| {
+        let outputs = step(&mut core, Input::Tick { now_ms });
+        let is_pre_vote = |output: &Output| {
             matches!(output, Output::Send { message, .. }
                 if matches!(message.body, Body::PreVote { .. }))
         };
-        if outputs.iter().any(asks) {
-            asked_at.push(now_ms);
+        if outputs.iter().any(is_pre_vote) {
+            pre_vote_times.push(now_ms);
         }
     }
     let gap = |pair: &[u64]| (pair[0], pair[1] - pair[0]);
-    for (at, gap) in asked_at.windows(2).map(gap) {
+    for (at, gap) in pre_vote_times.windows(2).map(gap) {
         match at < 500 {
             true => assert!((5..=10).contains(&gap), "{gap} ms at {at}"),
             false => assert!((50..=100).contains(&gap), "{gap} ms at {at}"),
         }
     }
-    assert_eq!(core.term(), Term(1), "asking raises no term");
+    assert_eq!(
+        core.term(),
+        Term(1),
+        "a pre-vote must not increase the term"
+    );
 }
 
 #[test]
-fn a_voter_refuses_who_has_less_of_the_log() {
+fn refuses_vote_for_stale_log() {
     let voter = || {
         let extents = [(2, 1), (5, 3)].map(|(last_index, term)| Extent {
             last_index: LogIndex(last_index),
@@ -433,11 +464,11 @@ fn a_voter_refuses_who_has_less_of_the_log() {
             hard_state,
             ..start()
         };
-        let mut core = Core::new(start).expect("one node's state");
-        steps(&mut core, Input::Tick { now_ms: 0 });
+        let mut core = Core::new(start).unwrap();
+        step(&mut core, Input::Tick { now_ms: 0 });
         core
     };
-    let answer = |outputs: &[Output]| {
+    let reply = |outputs: &[Output]| {
         outputs.iter().find_map(|output| match output {
             Output::Send { message, .. } => match message.body {
                 Body::VoteReply { granted } | Body::PreVoteReply { granted } => Some(granted),
@@ -453,58 +484,69 @@ fn a_voter_refuses_who_has_less_of_the_log() {
         (3, 4, false),
         (2, 9, false),
     ] {
-        let last = place(term, index);
+        let last = entry_id(term, index);
         let mut core = voter();
-        let outputs = steps(&mut core, heard(node_id(2), 4, Body::PreVote { last }));
-        assert_eq!(answer(&outputs), Some(granted), "{last:?}");
-        assert_eq!(core.term(), Term(3), "a question raises no term");
+        let outputs = step(
+            &mut core,
+            message_from(node_id(2), 4, Body::PreVote { last }),
+        );
+        assert_eq!(reply(&outputs), Some(granted), "{last:?}");
+        assert_eq!(
+            core.term(),
+            Term(3),
+            "a pre-vote must not increase the term"
+        );
         let transfer = false;
-        let asked = heard(node_id(2), 4, Body::Vote { last, transfer });
-        let mut outputs = steps(&mut core, asked);
+        let request = message_from(node_id(2), 4, Body::Vote { last, transfer });
+        let mut outputs = step(&mut core, request);
         let voted_for = granted.then_some(node_id(2));
         let term = Term(4);
         let hard = HardState { term, voted_for };
         assert!(outputs.contains(&Output::PersistHardState(hard)));
-        outputs.extend(steps(&mut core, Input::HardStatePersisted(hard)));
-        assert_eq!(answer(&outputs), Some(granted), "{last:?}");
+        outputs.extend(step(&mut core, Input::HardStatePersisted(hard)));
+        assert_eq!(reply(&outputs), Some(granted), "{last:?}");
     }
 }
 
 #[test]
-fn who_asks_in_a_term_that_is_over_gets_no_vote_and_learns_the_term() {
+fn refuses_vote_from_stale_term() {
     let mut core = leader();
-    let later = heard(node_id(3), 7, Body::StaleTerm);
-    assert!(!steps(&mut core, later).is_empty());
+    let later = message_from(node_id(3), 7, Body::StaleTerm);
+    assert!(!step(&mut core, later).is_empty());
     assert_eq!((core.role(), core.term()), (Role::Follower, Term(7)));
-    let (last, transfer) = (place(6, 1_000), true);
-    let outputs = steps(
+    let (last, transfer) = (entry_id(6, 1_000), true);
+    let outputs = step(
         &mut core,
-        heard(node_id(2), 6, Body::Vote { last, transfer }),
+        message_from(node_id(2), 6, Body::Vote { last, transfer }),
     );
     let refused = Message {
         term: Term(7),
         body: Body::VoteReply { granted: false },
     };
-    let answers = outputs.iter().filter_map(|output| match output {
+    let replies = outputs.iter().filter_map(|output| match output {
         Output::Send { to, message } => Some((*to, *message)),
         _ => None,
     });
-    assert_eq!(answers.collect::<Vec<_>>(), [(node_id(2), refused)]);
+    assert_eq!(replies.collect::<Vec<_>>(), [(node_id(2), refused)]);
     assert_eq!(core.term(), Term(7));
 }
 
 #[test]
-fn a_later_term_makes_a_follower_of_whoever_hears_of_it() {
-    let mut candidate = Core::new(start()).expect("one node's state");
-    steps(&mut candidate, Input::Tick { now_ms: 0 });
-    steps(&mut candidate, Input::Tick { now_ms: 10_000 });
+fn steps_down_on_higher_term() {
+    let mut candidate = Core::new(start()).unwrap();
+    step(&mut candidate, Input::Tick { now_ms: 0 });
+    step(&mut candidate, Input::Tick { now_ms: 10_000 });
     let granted = Body::PreVoteReply { granted: true };
-    steps(&mut candidate, heard(node_id(2), 1, granted));
+    step(&mut candidate, message_from(node_id(2), 1, granted));
     for (mut core, role, term) in [(candidate, Role::Candidate, 1), (leader(), Role::Leader, 1)] {
         assert_eq!((core.role(), core.term()), (role, Term(term)));
-        steps(&mut core, heard(node_id(3), term, Body::StaleTerm));
-        assert_eq!(core.role(), role, "its own term is none");
-        let outputs = steps(&mut core, heard(node_id(3), 9, Body::StaleTerm));
+        step(&mut core, message_from(node_id(3), term, Body::StaleTerm));
+        assert_eq!(
+            core.role(),
+            role,
+            "the same term must not cause a step down"
+        );
+        let outputs = step(&mut core, message_from(node_id(3), 9, Body::StaleTerm));
         assert_eq!((core.role(), core.term()), (Role::Follower, Term(9)));
         let hard = HardState {
             term: Term(9),
@@ -515,7 +557,7 @@ fn a_later_term_makes_a_follower_of_whoever_hears_of_it() {
 }
 
 #[test]
-fn nothing_is_committed_beyond_what_is_known_to_be_the_leaders() {
+fn commits_only_verified_log_prefix() {
     let extents = [(2, 1), (5, 2)].map(|(last_index, term)| Extent {
         last_index: LogIndex(last_index),
         term: Term(term),
@@ -531,16 +573,20 @@ fn nothing_is_committed_beyond_what_is_known_to_be_the_leaders() {
         hard_state,
         ..start()
     };
-    let mut core = Core::new(start).expect("one node's state");
-    steps(&mut core, Input::Tick { now_ms: 0 });
+    let mut core = Core::new(start).unwrap();
+    step(&mut core, Input::Tick { now_ms: 0 });
     let commit = LogIndex(9);
     let heartbeat = Body::Heartbeat {
         round: 1,
         commit,
         rank: 0,
     };
-    steps(&mut core, heard(node_id(2), 3, heartbeat));
-    assert_eq!(core.commit(), LogIndex(0), "nothing is known to match");
+    step(&mut core, message_from(node_id(2), 3, heartbeat));
+    assert_eq!(
+        core.commit(),
+        LogIndex(0),
+        "no entry is known to match the leader's log"
+    );
     let append = |previous, count| Body::Append {
         previous,
         run: crate::raft::Run {
@@ -551,18 +597,28 @@ fn nothing_is_committed_beyond_what_is_known_to_be_the_leaders() {
         },
         commit,
     };
-    // What is behind these may be another leader's.
-    steps(&mut core, heard(node_id(2), 3, append(place(1, 1), 0)));
+    // Entries after the matched prefix may come from another leader.
+    step(
+        &mut core,
+        message_from(node_id(2), 3, append(entry_id(1, 1), 0)),
+    );
     assert_eq!(core.commit(), LogIndex(1));
-    steps(&mut core, heard(node_id(2), 3, append(place(1, 1), 1)));
+    step(
+        &mut core,
+        message_from(node_id(2), 3, append(entry_id(1, 1), 1)),
+    );
     assert_eq!(core.commit(), LogIndex(2));
-    assert_eq!(core.last_index(), LogIndex(5), "no conflict was seen");
+    assert_eq!(
+        core.last_index(),
+        LogIndex(5),
+        "the log must not be truncated without a conflict"
+    );
 }
 
 #[test]
-fn a_voter_that_hears_a_leader_is_disturbed_only_by_its_wish() {
-    let mut core = Core::new(start()).expect("one node's state");
-    steps(&mut core, Input::Tick { now_ms: 0 });
+fn ignores_votes_while_leader_is_alive() {
+    let mut core = Core::new(start()).unwrap();
+    step(&mut core, Input::Tick { now_ms: 0 });
     let heartbeat = Body::Heartbeat {
         round: 1,
         commit: LogIndex(0),
@@ -570,66 +626,79 @@ fn a_voter_that_hears_a_leader_is_disturbed_only_by_its_wish() {
     };
     let election_ms = Timing::default().election_ms;
     let vote = |transfer| {
-        let last = place(9, 9);
-        heard(node_id(3), 5, Body::Vote { last, transfer })
+        let last = entry_id(9, 9);
+        message_from(node_id(3), 5, Body::Vote { last, transfer })
     };
-    steps(&mut core, heard(node_id(2), 1, heartbeat));
+    step(&mut core, message_from(node_id(2), 1, heartbeat));
     let now_ms = election_ms - 1;
-    steps(&mut core, Input::Tick { now_ms });
-    assert_eq!(steps(&mut core, vote(false)), []);
+    step(&mut core, Input::Tick { now_ms });
+    assert_eq!(step(&mut core, vote(false)), []);
     assert_eq!(core.leader(), Some(node_id(2)));
-    steps(&mut core, vote(true));
+    step(&mut core, vote(true));
     assert_eq!(core.term(), Term(5));
-    let mut core = Core::new(start()).expect("one node's state");
-    steps(&mut core, Input::Tick { now_ms: 0 });
-    steps(&mut core, heard(node_id(2), 1, heartbeat));
+    let mut core = Core::new(start()).unwrap();
+    step(&mut core, Input::Tick { now_ms: 0 });
+    step(&mut core, message_from(node_id(2), 1, heartbeat));
     let now_ms = election_ms;
-    steps(&mut core, Input::Tick { now_ms });
-    steps(&mut core, vote(false));
-    assert_eq!(core.term(), Term(5), "it is not heard any more");
+    step(&mut core, Input::Tick { now_ms });
+    step(&mut core, vote(false));
+    assert_eq!(
+        core.term(),
+        Term(5),
+        "vote requests count once the leader has timed out"
+    );
 }
 
 #[test]
-fn a_split_vote_is_tried_again_in_a_hurry_if_the_leader_is_known_to_be_gone() {
-    let mut core = Core::new(start()).expect("one node's state");
-    steps(&mut core, Input::Tick { now_ms: 0 });
+fn fast_failover_retries_split_vote_early() {
+    let mut core = Core::new(start()).unwrap();
+    step(&mut core, Input::Tick { now_ms: 0 });
     let heartbeat = Body::Heartbeat {
         round: 1,
         commit: LogIndex(0),
         rank: 0,
     };
-    steps(&mut core, heard(node_id(2), 1, heartbeat));
-    steps(&mut core, heard(node_id(2), 1, Body::NotLeading));
-    steps(&mut core, Input::Tick { now_ms: 5 });
+    step(&mut core, message_from(node_id(2), 1, heartbeat));
+    step(&mut core, message_from(node_id(2), 1, Body::NotLeading));
+    step(&mut core, Input::Tick { now_ms: 5 });
     let granted = true;
-    let yes = heard(node_id(3), 2, Body::PreVoteReply { granted });
-    steps(&mut core, yes);
+    let yes = message_from(node_id(3), 2, Body::PreVoteReply { granted });
+    step(&mut core, yes);
     assert_eq!(core.role(), Role::Candidate);
     let vote = HardState {
         term: Term(2),
         voted_for: Some(node_id(1)),
     };
-    steps(&mut core, Input::HardStatePersisted(vote));
-    assert!(core.next_deadline_ms() >= 505, "votes take a sync");
+    step(&mut core, Input::HardStatePersisted(vote));
+    assert!(
+        core.next_deadline_ms() >= 505,
+        "the candidate must allow time for voters to sync"
+    );
     let granted = false;
-    steps(&mut core, heard(node_id(3), 2, Body::VoteReply { granted }));
+    step(
+        &mut core,
+        message_from(node_id(3), 2, Body::VoteReply { granted }),
+    );
     assert!((15..=35).contains(&core.next_deadline_ms()));
 }
 
 #[test]
-fn who_would_vote_for_another_holds_back_for_a_moment() {
-    let mut core = Core::new(start()).expect("one node's state");
-    steps(&mut core, Input::Tick { now_ms: 0 });
+fn granting_pre_vote_defers_election() {
+    let mut core = Core::new(start()).unwrap();
+    step(&mut core, Input::Tick { now_ms: 0 });
     let now_ms = core.next_deadline_ms() - 1;
-    steps(&mut core, Input::Tick { now_ms });
-    let last = place(0, 0);
-    steps(&mut core, heard(node_id(2), 1, Body::PreVote { last }));
+    step(&mut core, Input::Tick { now_ms });
+    let last = entry_id(0, 0);
+    step(
+        &mut core,
+        message_from(node_id(2), 1, Body::PreVote { last }),
+    );
     let wait_ms = core.next_deadline_ms() - now_ms;
     assert!((10..=30).contains(&wait_ms), "{wait_ms}");
 }
 
 #[test]
-fn a_start_from_what_is_not_one_nodes_state_is_refused() {
+fn rejects_inconsistent_start_state() {
     let error = |start| Core::new(start).map(|core| core.last_index()).unwrap_err();
     let extent = |last_index, term, kind| Extent {
         last_index: LogIndex(last_index),
@@ -653,7 +722,7 @@ fn a_start_from_what_is_not_one_nodes_state_is_refused() {
         ..start()
     };
     assert_eq!(error(vote), StartError::VoteInTermZero);
-    let last = place(0, 7);
+    let last = entry_id(0, 7);
     let snapshot = Some(Snapshot {
         last,
         bytes: 1,
@@ -664,11 +733,11 @@ fn a_start_from_what_is_not_one_nodes_state_is_refused() {
         ..start()
     };
     assert_eq!(error(elsewhere), StartError::SnapshotNotInLog(LogIndex(7)));
-    let nobody = Start {
+    let no_config = Start {
         configs: Vec::new(),
         ..start()
     };
-    assert_eq!(error(nobody), StartError::NoConfig);
+    assert_eq!(error(no_config), StartError::NoConfig);
     let mut configs = start().configs;
     configs[0].index = LogIndex(1);
     let beyond = Start { configs, ..start() };

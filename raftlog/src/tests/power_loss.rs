@@ -1,11 +1,11 @@
-//! A power cut: blocks that were written and not synced reach the disk in any order, or never.
+//! Power loss: any subset of the unsynced blocks may reach the disk.
 
-use super::memlog::{MemLog, is_corrupt, judge};
+use super::memlog::{MemLog, is_corrupt, scan_outcome};
 use crate::limits::BLOCK_BYTES;
 use crate::recovery::scan::Verdict;
 
 #[test]
-fn whichever_blocks_reached_the_disk_the_whole_batches_before_the_first_hole_count() {
+fn keeps_batches_before_first_lost_block() {
     let mut log = MemLog::new();
     log.append_bytes(BLOCK_BYTES);
     log.sync();
@@ -21,35 +21,35 @@ fn whichever_blocks_reached_the_disk_the_whole_batches_before_the_first_hole_cou
             let at = synced + block * BLOCK_BYTES;
             disks[0].bytes[at..at + BLOCK_BYTES].fill(0);
         }
-        let (mut whole, mut before) = (0, 0);
+        let (mut complete, mut before) = (0, 0);
         for batch in unsynced {
             let mask = ((1 << batch) - 1) << before;
             if arrived & mask != mask {
                 break;
             }
-            whole += 1;
+            complete += 1;
             before += batch;
         }
-        let outcome = judge(&disks, false);
+        let outcome = scan_outcome(&disks, false);
         assert!(
             !is_corrupt(outcome.verdict),
             "{arrived:b}: {:?}",
             outcome.verdict
         );
-        assert_eq!(outcome.batches, 2 + whole, "{arrived:b}");
-        let nothing_behind = arrived >> before == 0;
+        assert_eq!(outcome.batches, 2 + complete, "{arrived:b}");
+        let tail_is_empty = arrived >> before == 0;
         assert_eq!(
             outcome.verdict == Verdict::Clean,
-            nothing_behind,
+            tail_is_empty,
             "{arrived:b}"
         );
     }
 }
 
 #[test]
-fn a_trim_cut_short_at_any_block_is_judged_as_before() {
-    // Damage above the mark with whole batches behind it, over two segments. A trim zeroes the
-    // first one's tail and drops the second; a crash in between leaves any part of that undone.
+fn interrupted_trim_recovers_same_prefix() {
+    // An unsynced torn batch is followed by intact batches across two segments. Trimming zeroes the
+    // first segment's tail and deletes the second; a crash can leave any part undone.
     let mut log = MemLog::new();
     log.append_bytes(BLOCK_BYTES);
     log.sync();
@@ -59,7 +59,7 @@ fn a_trim_cut_short_at_any_block_is_judged_as_before() {
     }
     let from = torn.position.offset() as usize;
     log.disks[0].bytes[from + BLOCK_BYTES..from + 2 * BLOCK_BYTES].fill(0);
-    let first = judge(&log.disks, false);
+    let first = scan_outcome(&log.disks, false);
     assert_eq!(first.batches, 2);
     for dropped in [false, true] {
         for zeroed in (from..=log.disks[0].bytes.len()).step_by(BLOCK_BYTES) {
@@ -75,9 +75,12 @@ fn a_trim_cut_short_at_any_block_is_judged_as_before() {
                     from..zeroed
                 };
                 disks[0].bytes[range].fill(0);
-                let again = judge(&disks, false);
-                assert!(!is_corrupt(again.verdict), "{again:?}");
-                assert_eq!((again.batches, again.end), (first.batches, first.end));
+                let rescanned = scan_outcome(&disks, false);
+                assert!(!is_corrupt(rescanned.verdict), "{rescanned:?}");
+                assert_eq!(
+                    (rescanned.batches, rescanned.end),
+                    (first.batches, first.end)
+                );
             }
         }
     }
