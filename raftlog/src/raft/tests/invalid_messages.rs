@@ -2,11 +2,11 @@
 
 use std::sync::atomic::{AtomicU32, Ordering};
 
+use fastrand::Rng;
 use proptest::prelude::*;
 
 use super::network::node_id;
 use crate::limits::{MAX_PEER_INDEX, MAX_TERM};
-use crate::raft::jitter::Jitter;
 use crate::raft::{
     AppendKind, Body, Change, Config, ConfigEntry, Core, EntryId, Input, Message, Output,
     Replacement, Report, Role, Run, Slot, Snapshot, Start, Timing,
@@ -14,30 +14,30 @@ use crate::raft::{
 use crate::types::{HardState, LogIndex, Term};
 
 /// A small number or a boundary value.
-fn number(rng: &mut Jitter, bound: u64) -> u64 {
-    match rng.between(0, 12) {
+fn number(rng: &mut Rng, bound: u64) -> u64 {
+    match rng.u64(0..12) {
         0 => bound,
         1 => bound.saturating_add(1),
         2 => bound - 1,
         3 => u64::MAX,
-        _ => rng.between(0, 12),
+        _ => rng.u64(0..12),
     }
 }
 
-fn entry_id(rng: &mut Jitter) -> EntryId {
+fn entry_id(rng: &mut Rng) -> EntryId {
     EntryId {
         term: Term(number(rng, MAX_TERM)),
         index: LogIndex(number(rng, MAX_PEER_INDEX)),
     }
 }
 
-fn config(rng: &mut Jitter) -> Config {
+fn config(rng: &mut Rng) -> Config {
     let ids: Vec<_> = (1..=5).map(node_id).collect();
-    let replacement = (rng.between(0, 2) == 0).then_some(Replacement {
-        slot: Slot(rng.between(0, 3) as u8),
+    let replacement = (rng.u64(0..2) == 0).then_some(Replacement {
+        slot: Slot(rng.u64(0..3) as u8),
         new: node_id(6),
     });
-    match rng.between(0, 8) {
+    match rng.u64(0..8) {
         0 => Config::unknown(),
         1 => Config::new(&ids[..1], &[]).unwrap(),
         2 => Config::joint(&ids, replacement, &[]).unwrap(),
@@ -45,14 +45,14 @@ fn config(rng: &mut Jitter) -> Config {
     }
 }
 
-fn body(rng: &mut Jitter) -> Body {
+fn body(rng: &mut Rng) -> Body {
     let snapshot = Snapshot {
         last: entry_id(rng),
         bytes: number(rng, 20),
-        id: rng.between(0, 2),
+        id: rng.u64(0..2),
     };
-    let flag = rng.between(0, 2) == 0;
-    match rng.between(0, 20) {
+    let flag = rng.u64(0..2) == 0;
+    match rng.u64(0..20) {
         0 => Body::PreVote {
             last: entry_id(rng),
         },
@@ -68,7 +68,7 @@ fn body(rng: &mut Jitter) -> Body {
                 term: Term(number(rng, MAX_TERM)),
                 count: number(rng, 1 << 14) as u32,
                 bytes: number(rng, 1 << 20),
-                kind: match rng.between(0, 4) {
+                kind: match rng.u64(0..4) {
                     0 => AppendKind::Noop,
                     1 => AppendKind::Config(config(rng)),
                     _ => AppendKind::Commands,
@@ -126,7 +126,7 @@ struct Driver {
 }
 
 impl Driver {
-    fn step(&mut self, input: Input, rng: &mut Jitter) {
+    fn step(&mut self, input: Input, rng: &mut Rng) {
         let mut outputs = Vec::new();
         self.core.step(input, &mut outputs);
         for output in outputs {
@@ -146,25 +146,25 @@ impl Driver {
                 },
                 Output::InstallSnapshot { snapshot, .. } => Input::SnapshotInstalled {
                     snapshot,
-                    valid: rng.between(0, 3) > 0,
+                    valid: rng.u64(0..3) > 0,
                 },
                 _ => continue,
             };
             // Occasionally drop the completion, as a hung disk would.
-            if rng.between(0, 40) > 0 {
+            if rng.u64(0..40) > 0 {
                 self.step(report, rng);
             }
         }
     }
 
-    fn receive(&mut self, term: Term, body: Body, rng: &mut Jitter) {
+    fn receive(&mut self, term: Term, body: Body, rng: &mut Rng) {
         let from = node_id(2);
         let message = Message { term, body };
         self.step(Input::Received { from, message }, rng);
     }
 
     /// Fakes the replies needed to elect the core and commit its log.
-    fn elect_and_commit(&mut self, rng: &mut Jitter) {
+    fn elect_and_commit(&mut self, rng: &mut Rng) {
         if self.core.role() != Role::Leader {
             self.now_ms += 50;
             let now_ms = self.now_ms;
@@ -196,7 +196,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(4_000))]
 
     fn any_message(seed in any::<u64>()) {
-        let mut rng = Jitter::new(seed);
+        let mut rng = Rng::with_seed(seed);
         let ids: Vec<_> = (1..=3).map(node_id).collect();
         let start = Start {
             node_id: node_id(1),
@@ -218,18 +218,18 @@ proptest! {
         let force_leader = seed % 2 == 0;
         let mut leader_steps = 0;
         for _ in 0..300 {
-            if force_leader && rng.between(0, 10) == 0 {
+            if force_leader && rng.u64(0..10) == 0 {
                 driver.elect_and_commit(&mut rng);
             }
             leader_steps += u32::from(driver.core.role() == Role::Leader);
-            let peer = node_id(rng.between(1, 8) as u8);
-            let input = match rng.between(0, 12) {
+            let peer = node_id(rng.u64(1..8) as u8);
+            let input = match rng.u64(0..12) {
                 0 | 1 => {
-                    driver.now_ms += rng.between(0, 30);
+                    driver.now_ms += rng.u64(0..30);
                     Input::Tick { now_ms: driver.now_ms }
                 }
                 2 => Input::Propose { count: 3, bytes: 30 },
-                3 => match rng.between(0, 7) {
+                3 => match rng.u64(0..7) {
                     6 if driver.core.commit() > LogIndex(0) => {
                         let index = driver.core.commit();
                         let term = driver.core.term_at(index).unwrap();
@@ -250,7 +250,7 @@ proptest! {
                 },
                 _ => {
                     // Mostly use the current term, so messages pass the term check.
-                    let term = match rng.between(0, 40) {
+                    let term = match rng.u64(0..40) {
                         0 => Term(number(&mut rng, MAX_TERM)),
                         1 | 2 => Term(driver.core.term().0 + 1),
                         _ => driver.core.term(),

@@ -1,8 +1,9 @@
 //! Randomized fault injection under the invariant checks of [`super::network`]. After the faults
 //! stop, the cluster must converge.
 
+use fastrand::Rng;
+
 use super::network::{Net, node_id};
-use crate::raft::jitter::Jitter;
 use crate::raft::{Change, Input, Role, Slot};
 use crate::types::NodeId;
 
@@ -21,23 +22,23 @@ fn cluster(voters: u8) -> Net {
 }
 
 /// Applies one random event or fault.
-fn random_event(net: &mut Net, rng: &mut Jitter) {
+fn random_event(net: &mut Net, rng: &mut Rng) {
     let nodes = net.nodes.len() as u64;
-    let any = |rng: &mut Jitter| node_id(rng.between(1, nodes + 1) as u8);
+    let any = |rng: &mut Rng| node_id(rng.u64(1..nodes + 1) as u8);
     let node = any(rng);
     let other = any(rng);
-    match rng.between(0, 100) {
+    match rng.u64(0..100) {
         0..30 => {
-            let ms = rng.between(0, 15);
+            let ms = rng.u64(0..15);
             net.tick(node, ms);
         }
         30..60 => {
-            let pos = rng.between(0, net.queue.len().max(1) as u64) as usize;
+            let pos = rng.u64(0..net.queue.len().max(1) as u64) as usize;
             // Occasionally deliver out of order.
-            let pos = if rng.between(0, 4) > 0 { 0 } else { pos };
+            let pos = if rng.u64(0..4) > 0 { 0 } else { pos };
             if pos < net.queue.len() {
                 let envelope = net.queue.remove(pos).unwrap();
-                match rng.between(0, 20) {
+                match rng.u64(0..20) {
                     0 => {}
                     1 => {
                         net.deliver(envelope.clone());
@@ -48,8 +49,8 @@ fn random_event(net: &mut Net, rng: &mut Jitter) {
             }
         }
         60..75 => {
-            let to = net.leader().filter(|_| rng.between(0, 5) > 0);
-            net.propose(to.unwrap_or(node), rng.between(1, 4) as u32);
+            let to = net.leader().filter(|_| rng.u64(0..5) > 0);
+            net.propose(to.unwrap_or(node), rng.u64(1..4) as u32);
         }
         75..80 => net.persist(node),
         80 => net.crash(node),
@@ -58,19 +59,19 @@ fn random_event(net: &mut Net, rng: &mut Jitter) {
         84 => net.partition(node, other),
         85 => net.blocked_links.clear(),
         86 => net.read_index(node),
-        87 if rng.between(0, 2) == 0 => net.step(node, Input::TransferForShutdown),
+        87 if rng.u64(0..2) == 0 => net.step(node, Input::TransferForShutdown),
         87 => net.step(node, Input::Transfer { to: Some(other) }),
         88 => net.step(node, Input::PeerLost { peer: other }),
         89 => net.step(node, Input::PeerRefused { peer: other }),
         90 | 91 => net.step(node, Input::PeerConnected { peer: other }),
         92 => {
-            let has_space = rng.between(0, 2) == 0;
+            let has_space = rng.u64(0..2) == 0;
             net.step(node, Input::DiskSpace { has_space });
         }
         93 => {
             net.persist(node);
             if net.core_is_up(node) && net.core(node).commit().0 > net.node(node).log.base.index.0 {
-                net.compact(node, rng.between(0, 5));
+                net.compact(node, rng.u64(0..5));
             }
         }
         94..97 => change(net, rng, other),
@@ -81,15 +82,15 @@ fn random_event(net: &mut Net, rng: &mut Jitter) {
     }
 }
 
-fn change(net: &mut Net, rng: &mut Jitter, node: NodeId) {
+fn change(net: &mut Net, rng: &mut Rng, node: NodeId) {
     let Some(leader) = net.leader() else {
         return;
     };
     let config = net.core(leader).config().config;
-    let pos = rng.between(0, config.voters().len() as u64) as usize;
-    let change = match rng.between(0, 3) {
+    let pos = rng.u64(0..config.voters().len() as u64) as usize;
+    let change = match rng.u64(0..3) {
         0 => Change::AddLearner { node },
-        1 if rng.between(0, 4) == 0 => Change::RemoveLearner { node },
+        1 if rng.u64(0..4) == 0 => Change::RemoveLearner { node },
         _ => Change::Replace {
             slot: Slot(pos as u8),
             old: config.voters()[pos],
@@ -179,8 +180,8 @@ fn has_converged(net: &Net) -> bool {
 }
 
 fn run(seed: u64, steps: u32) {
-    let mut rng = Jitter::new(seed);
-    let mut net = cluster(if rng.between(0, 3) == 0 { 5 } else { 3 });
+    let mut rng = Rng::with_seed(seed);
+    let mut net = cluster(if rng.u64(0..3) == 0 { 5 } else { 3 });
     for _ in 0..steps {
         random_event(&mut net, &mut rng);
     }
@@ -215,8 +216,8 @@ mod bugs {
     fn is_caught(bug: Bug) -> bool {
         (0..RUNS).any(|seed| {
             let run = || {
-                let mut rng = Jitter::new(seed);
-                let mut net = cluster(if rng.between(0, 3) == 0 { 5 } else { 3 });
+                let mut rng = Rng::with_seed(seed);
+                let mut net = cluster(if rng.u64(0..3) == 0 { 5 } else { 3 });
                 net.bug = Some(bug);
                 for n in 1..=net.nodes.len() as u8 {
                     net.start(node_id(n));
