@@ -162,12 +162,13 @@ fn detects_every_bit_flip() {
     let (config, address_list) = (members(), address_list(2));
     for body in bodies(&config, &address_list) {
         let bytes = encoded(&Frame { term: 9, body });
+        // Pad the buffer so that an inflated length reaches the checksum check.
+        let mut padded = vec![0; PEER_BODY_MAX + PEER_HEADER_BYTES];
+        padded[..bytes.len()].copy_from_slice(&bytes);
         for bit in 0..bytes.len() * 8 {
-            let mut flipped = bytes.clone();
-            flipped[bit / 8] ^= 1 << (bit % 8);
-            // Pad the buffer so that an inflated length reaches the checksum check.
-            flipped.resize(flipped.len().max(PEER_BODY_MAX + PEER_HEADER_BYTES), 0);
-            assert!(matches!(parse(&flipped), Parsed::Malformed(_)), "bit {bit}");
+            padded[bit / 8] ^= 1 << (bit % 8);
+            assert!(matches!(parse(&padded), Parsed::Malformed(_)), "bit {bit}");
+            padded[bit / 8] ^= 1 << (bit % 8);
         }
     }
 }
