@@ -147,7 +147,7 @@ fn parse_id(text: &str) -> Option<[u8; 16]> {
 }
 
 impl NodeId {
-    /// Parses what `Display` prints: 32 lower-case hex digits. `None` for anything else.
+    /// Parses the `Display` form: 32 lower-case hex digits. `None` for anything else.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         parse_id(text).map(Self)
@@ -155,7 +155,7 @@ impl NodeId {
 }
 
 impl ClusterId {
-    /// Parses what `Display` prints: 32 lower-case hex digits. `None` for anything else.
+    /// Parses the `Display` form: 32 lower-case hex digits. `None` for anything else.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         parse_id(text).map(Self)

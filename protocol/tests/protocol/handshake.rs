@@ -28,7 +28,7 @@ struct Case {
     hello: String,
     fingerprint: String,
     token: String,
-    answer: String,
+    hmac: String,
 }
 
 fn fixture() -> Fixture {
@@ -60,8 +60,8 @@ fn matches_test_vectors() {
         let bytes: [u8; HELLO_LEN] = hex_array(&case.hello);
         assert_eq!(hello.encode(), bytes, "{}", case.case);
         assert_eq!(ServerHello::parse(&bytes), Ok(hello), "{}", case.case);
-        let answer = client_auth(case.token.as_bytes(), &hex_array(&case.fingerprint), &hello);
-        assert_eq!(answer.as_slice(), hex(&case.answer), "{}", case.case);
+        let hmac = client_auth(case.token.as_bytes(), &hex_array(&case.fingerprint), &hello);
+        assert_eq!(hmac.as_slice(), hex(&case.hmac), "{}", case.case);
     }
 }
 
@@ -88,11 +88,11 @@ fn hmac_binds_token_identity_and_hello() {
     for case in fixture().cases {
         let (hello, token) = (case.hello(), case.token.as_bytes());
         let fingerprint: [u8; 32] = hex_array(&case.fingerprint);
-        let answer: [u8; 32] = hex_array(&case.answer);
-        assert!(verify_client_auth(token, &fingerprint, &hello, &answer));
+        let hmac: [u8; 32] = hex_array(&case.hmac);
+        assert!(verify_client_auth(token, &fingerprint, &hello, &hmac));
 
         for bit in 0..256 {
-            let mut other = answer;
+            let mut other = hmac;
             other[bit / 8] ^= 1 << (bit % 8);
             assert!(
                 !verify_client_auth(token, &fingerprint, &hello, &other),
@@ -101,7 +101,7 @@ fn hmac_binds_token_identity_and_hello() {
             let mut other = fingerprint;
             other[bit / 8] ^= 1 << (bit % 8);
             assert!(
-                !verify_client_auth(token, &other, &hello, &answer),
+                !verify_client_auth(token, &other, &hello, &hmac),
                 "identity bit {bit}"
             );
         }
@@ -109,14 +109,14 @@ fn hmac_binds_token_identity_and_hello() {
             let mut other = hello;
             other.nonce[bit / 8] ^= 1 << (bit % 8);
             assert!(
-                !verify_client_auth(token, &fingerprint, &other, &answer),
+                !verify_client_auth(token, &fingerprint, &other, &hmac),
                 "nonce bit {bit}"
             );
         }
         for slot in (0..=255).filter(|&slot| slot != hello.slot) {
             let other = ServerHello { slot, ..hello };
             assert!(
-                !verify_client_auth(token, &fingerprint, &other, &answer),
+                !verify_client_auth(token, &fingerprint, &other, &hmac),
                 "slot {slot}"
             );
         }
@@ -125,9 +125,9 @@ fn hmac_binds_token_identity_and_hello() {
             Mode::Cluster => Mode::Single,
         };
         let other = ServerHello { mode, ..hello };
-        assert!(!verify_client_auth(token, &fingerprint, &other, &answer));
+        assert!(!verify_client_auth(token, &fingerprint, &other, &hmac));
         let longer = [token, b"x"].concat();
-        assert!(!verify_client_auth(&longer, &fingerprint, &hello, &answer));
+        assert!(!verify_client_auth(&longer, &fingerprint, &hello, &hmac));
     }
 }
 

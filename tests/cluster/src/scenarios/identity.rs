@@ -98,7 +98,7 @@ fn stale_backup(binary: &Path) -> Result<(), String> {
         let status = cluster.wait_exit(slot)?;
         expect_exit(status, EXIT_REJECTED, &cluster.node_dir(slot))?;
     }
-    expect_log(&cluster, slot, "this folder is not used any more")?;
+    expect_log(&cluster, slot, "this data directory is retired")?;
     load.wait_for_grant(TIMEOUT)?;
     // A replacement node must be able to join.
     cluster.replace(slot)?;
