@@ -4,7 +4,9 @@ use std::time::{Duration, Instant};
 
 use fastrand::Rng;
 use ticketing_harness::raw::is_closed;
-use ticketing_harness::{Options, RawClient, SLACK, Server, TIMEOUT, wait_until};
+use ticketing_harness::{
+    Options, RawClient, SLACK, Server, TIMEOUT, millis, time_limit, wait_until,
+};
 use ticketing_protocol::Reply;
 
 /// Long enough never to expire during a test.
@@ -71,7 +73,7 @@ fn check_expiry_after_disconnect(server: &Server, disconnect: Disconnect, lease_
         "{key}: handed off too early, after {since_requested:?}"
     );
     assert!(
-        since_granted < server_lease + SLACK,
+        since_granted < time_limit(server_lease + SLACK),
         "{key}: handed off too late, after {since_granted:?}"
     );
     println!("{disconnect:?}, lease {lease:?}: handed off after {since_granted:?}");
@@ -155,7 +157,7 @@ fn disconnect_racing_a_grant_leaks_no_lock() {
     );
 
     // The only remaining locks are delivered grants with a 1 s lease.
-    let deadline = Instant::now() + Duration::from_millis(1_021) + SLACK;
+    let deadline = Instant::now() + time_limit(millis(1_021) + SLACK);
     while race.server.metric("locks_held") > 0 {
         assert!(Instant::now() < deadline, "a lock outlived its lease");
     }

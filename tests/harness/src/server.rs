@@ -14,7 +14,10 @@ use crate::ports::Ports;
 use crate::process::{clean_command, stdout_of, temp_dir, ticketing};
 use crate::{Process, Result, Signal, try_wait_for};
 
-/// Settings for a [`Server`]. They are passed as flags unless one of them needs a config file.
+/// Allocating and scanning the default 64 MiB segments would dominate the run time of most tests.
+pub(crate) const SMALL_SEGMENTS: &str = "\n[log]\nsegment_bytes = 4194304\n";
+
+/// Settings for a [`Server`]. It uses small log segments unless given its own `[log]` section.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
     shards: u16,
@@ -24,6 +27,7 @@ pub struct Options {
     admin_token: Option<&'static str>,
     settings: String,
     sections: String,
+    default_log: bool,
     data_dir: Option<PathBuf>,
     launcher: Vec<OsString>,
 }
@@ -82,6 +86,13 @@ impl Options {
     /// Runs this program and its leading arguments in place of the default binary.
     pub fn launcher(mut self, launcher: Vec<OsString>) -> Self {
         self.launcher = launcher;
+        self
+    }
+
+    /// Keeps the server's default log settings. If no other setting needs a config file, the
+    /// server is then configured with flags.
+    pub fn default_log(mut self) -> Self {
+        self.default_log = true;
         self
     }
 
@@ -179,7 +190,9 @@ impl Server {
         command.arg("serve");
         command.envs(token.map(|token| ("TICKETING_CLIENT_TOKEN", token)));
         command.envs(admin_token.map(|token| ("TICKETING_ADMIN_TOKEN", token)));
-        if settings.is_empty() && sections.is_empty() {
+        let keep_log = self.options.default_log || sections.contains("[log]");
+        let log = if keep_log { "" } else { SMALL_SEGMENTS };
+        if keep_log && settings.is_empty() && sections.is_empty() {
             command.args(["--listen", &listen, "--admin", "127.0.0.1:0"]);
             command.args(["--durability", durability, "--shards", &shards.to_string()]);
             command.arg("--data-dir").arg(self.data_dir());
@@ -189,7 +202,7 @@ impl Server {
             let text = format!(
                 "mode = \"single\"\nlisten = \"{listen}\"\nadmin = \"127.0.0.1:0\"\n\
                  data_dir = {data_dir:?}\nshards = {shards}\ndurability = \"{durability}\"\n\
-                 {settings}\n{sections}\n"
+                 {settings}\n{sections}{log}"
             );
             fs::write(&file, text).expect("write config");
             command.arg("--config").arg(file);

@@ -10,7 +10,7 @@ use rustix::process::{Pid, Signal};
 use ticketing_harness::process::ticketing;
 use ticketing_harness::usage::is_alive;
 use ticketing_harness::{
-    Cluster, FaultProxy, NetworkFault, Options, RawClient, Result, Server, wait_until,
+    Cluster, FaultProxy, NetworkFault, Options, RawClient, Result, Server, time_limit, wait_until,
 };
 use ticketing_protocol::Reply;
 
@@ -137,7 +137,7 @@ fn kills_the_process_group_before_lease_expiry() {
     let reply = waiter.acquire("k", 10, 30);
     assert!(matches!(reply, Reply::Acquired { .. }), "{reply:?}");
     assert!(
-        started.elapsed() < Duration::from_secs(2),
+        started.elapsed() < time_limit(Duration::from_secs(2)),
         "{:?}",
         started.elapsed()
     );

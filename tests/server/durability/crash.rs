@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use fastrand::Rng;
 use ticketing_harness::history::{History, LEASE_S, Op, own_key};
-use ticketing_harness::{Options, RawClient, Server};
+use ticketing_harness::{Options, RawClient, Server, try_wait_for};
 use ticketing_protocol::Reply;
 
 const ROUNDS: u64 = 20;
@@ -85,12 +85,19 @@ impl Trial {
     fn load_and_kill(&mut self, round: u64) -> Vec<History> {
         let load = Duration::from_millis(50 + self.rng.u64(..250));
         let address = self.server.address;
+        let acquires = self.server.metric("acquires");
         std::thread::scope(|scope| {
             let workers: Vec<_> = (0..WORKERS)
                 .map(|worker| scope.spawn(move || work(address, round, worker)))
                 .collect();
+            // A worker sends its second batch only after the first has been granted.
+            let first_batches = WORKERS * (BATCH_LEN as u64 + 1);
+            let progress = try_wait_for("the workers make progress", || {
+                (self.server.metric("acquires") > acquires + first_batches).then_some(())
+            });
             std::thread::sleep(load);
             self.server.kill();
+            progress.expect("load started");
             workers
                 .into_iter()
                 .map(|worker| worker.join().expect("join worker"))

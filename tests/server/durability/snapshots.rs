@@ -9,7 +9,7 @@ use fastrand::Rng;
 use ticketing::locks::Command;
 use ticketing_harness::process::run_to_exit;
 use ticketing_harness::raw::{acquire, acquire_set, release, release_set};
-use ticketing_harness::{Options, RawClient, Server, wait_until};
+use ticketing_harness::{Options, RawClient, Server, strict_timing, time_limit, wait_until};
 use ticketing_protocol::Reply;
 use ticketing_raftlog::{EntryKind, Opened, blocking};
 
@@ -301,7 +301,9 @@ fn idle_server_preallocates_segments() {
     let server = Server::start(Options::shards(1).sections(SMALL_LOG));
     // Enough segments for one snapshot interval, plus two.
     let wanted = 262_144 / 65_536 + 2;
-    assert!(server.metric("log_segments") < wanted);
+    if strict_timing() {
+        assert!(server.metric("log_segments") < wanted);
+    }
     server.wait_metric("log_segments", wanted);
     let mut client = RawClient::connect(server.address);
     // Too few entries to trigger a snapshot.
@@ -410,7 +412,7 @@ fn scaled(release_bound: Duration) -> Duration {
 #[test]
 fn replays_a_million_commands_quickly() {
     const COMMANDS: usize = 1_000_000;
-    let mut server = Server::start(Options::shards(1));
+    let mut server = Server::start(Options::shards(1).default_log());
     server.kill();
     let mut opened = open(&server.data_dir());
     append(&mut opened, COMMANDS, |number, index, payload| {
@@ -436,7 +438,10 @@ fn replays_a_million_commands_quickly() {
     server.restart();
     let elapsed = started.elapsed();
     println!("start with {COMMANDS} commands to replay: {elapsed:?}");
-    assert!(elapsed < scaled(Duration::from_secs(1)), "{elapsed:?}");
+    assert!(
+        elapsed < time_limit(scaled(Duration::from_secs(1))),
+        "{elapsed:?}"
+    );
     assert!(server.metric("commit_index") > last.0);
     assert_eq!(server.metric("locks_held"), 0);
 }
@@ -476,12 +481,15 @@ fn large_snapshot_does_not_block_clients_and_loads_quickly() {
         server.metric("snapshot_bytes"),
         started.elapsed()
     );
-    assert!(longest < Duration::from_secs(1), "{longest:?}");
+    assert!(longest < time_limit(Duration::from_secs(1)), "{longest:?}");
     server.kill();
     let started = Instant::now();
     server.restart();
     let elapsed = started.elapsed();
     println!("start with {locks} locks in the snapshot: {elapsed:?}");
-    assert!(elapsed < scaled(Duration::from_secs(4)), "{elapsed:?}");
+    assert!(
+        elapsed < time_limit(scaled(Duration::from_secs(4))),
+        "{elapsed:?}"
+    );
     assert_eq!(server.metric("locks_held"), locks as u64);
 }

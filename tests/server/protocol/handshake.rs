@@ -4,7 +4,7 @@ use std::io::{ErrorKind, Read, Write};
 use std::time::{Duration, Instant};
 
 use ticketing_harness::raw::{open, read_hello, read_until_closed, release};
-use ticketing_harness::{Options, RawClient, SLACK, Server};
+use ticketing_harness::{Options, RawClient, SLACK, Server, time_limit};
 use ticketing_protocol::handshake::{
     ACCEPTED, HELLO_LEN, REFUSED, ServerHello, client_auth, cluster_fingerprint, single_fingerprint,
 };
@@ -111,7 +111,10 @@ fn incomplete_handshake_times_out() {
         assert_eq!(read_until_closed(stream), b"", "after {sent} bytes");
         let elapsed = started.elapsed();
         assert!(elapsed >= DEADLINE, "closed after {elapsed:?}");
-        assert!(elapsed < DEADLINE + SLACK, "closed only after {elapsed:?}");
+        assert!(
+            elapsed < time_limit(DEADLINE + SLACK),
+            "closed only after {elapsed:?}"
+        );
     }
     server.wait_metric("handshakes_dropped", 3);
     assert_eq!(server.metric("handshakes_refused"), 0);

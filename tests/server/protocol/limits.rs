@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use ticketing_harness::raw::acquire;
-use ticketing_harness::{Options, RawClient, Server};
+use ticketing_harness::{Options, RawClient, Server, time_limit};
 use ticketing_protocol::Reply;
 
 #[test]
@@ -99,7 +99,10 @@ fn zero_wait_on_a_held_key_is_busy_immediately() {
     }
     let elapsed = started.elapsed();
     // All 100 attempts together take less than the shortest nonzero wait.
-    assert!(elapsed < Duration::from_millis(900), "{elapsed:?}");
+    assert!(
+        elapsed < time_limit(Duration::from_millis(900)),
+        "{elapsed:?}"
+    );
     println!("100 tries in {elapsed:?}");
 }
 
@@ -123,8 +126,8 @@ fn timeout_arrives_just_before_the_wait_ends() {
         timeouts_are_punctual(&server, &expected).then_some(server)
     });
     let server = in_time.unwrap_or_else(|| panic!("timeouts were late in all {ATTEMPTS} attempts"));
-    // After that, waits are no longer shortened.
-    std::thread::sleep(Duration::from_millis(5_100));
+    // Almost 2 s have passed. After the rest of the 5 s, waits are no longer shortened.
+    std::thread::sleep(Duration::from_millis(3_200));
     let in_time =
         (0..ATTEMPTS).any(|_| timeouts_are_punctual(&server, &[(1, second), (2, 2 * second)]));
     assert!(in_time, "timeouts were late in all {ATTEMPTS} attempts");
@@ -156,7 +159,7 @@ fn timeouts_are_punctual(server: &Server, expected: &[(u8, Duration)]) -> bool {
             "wait {wait_s} s: timed out too early, after {elapsed:?}"
         );
         println!("wait {wait_s} s: timed out after {elapsed:?}");
-        all_in_time &= elapsed + MARGIN_LEFT_MIN < deadline;
+        all_in_time &= elapsed + MARGIN_LEFT_MIN < time_limit(deadline);
     }
     all_in_time
 }

@@ -21,7 +21,12 @@ const PREALLOCATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn server() -> Server {
     let limits = "connections = 19000";
-    let server = Server::start(Options::shards(2).durability("memory").limits(limits));
+    let server = Server::start(
+        Options::shards(2)
+            .durability("memory")
+            .limits(limits)
+            .default_log(),
+    );
     let mut client = RawClient::connect(server.address);
     let keys = numbered("warm", 0, BATCH);
     let tokens = client.hold_all(&keys, 250);

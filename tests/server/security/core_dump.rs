@@ -14,9 +14,10 @@ const ADMIN_TOKEN: &str = "operators-know-this-one";
 /// Enables core dumps for a process and sends it SIGABRT.
 fn abort(pid: u32) {
     let pid = Pid::from_raw(pid.cast_signed()).expect("pid");
+    let maximum = rustix::process::getrlimit(Resource::Core).maximum;
     let all = Rlimit {
-        current: None,
-        maximum: None,
+        current: maximum,
+        maximum,
     };
     prlimit(Some(pid), Resource::Core, all).expect("raise the core size limit");
     kill_process(pid, Signal::ABORT).expect("run command");

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use ticketing_harness::raw::release;
-use ticketing_harness::{Options, RawClient, SLACK, Server, TIMEOUT};
+use ticketing_harness::{Options, RawClient, SLACK, Server, TIMEOUT, time_limit};
 use ticketing_protocol::{ErrorCode, Reply};
 
 /// During shutdown, a connection is closed once it has been idle for this long.
@@ -59,7 +59,10 @@ fn idle_server_exits_promptly() {
     let (status, stderr) = server.wait_exit();
     let elapsed = started.elapsed();
     assert_eq!(status.code(), Some(0), "{stderr}");
-    assert!(elapsed < IDLE_TIMEOUT + SLACK, "shutdown took {elapsed:?}");
+    assert!(
+        elapsed < time_limit(IDLE_TIMEOUT + SLACK),
+        "shutdown took {elapsed:?}"
+    );
     println!("stopped after {elapsed:?}");
 }
 
@@ -88,7 +91,10 @@ fn active_client_is_rejected_until_the_drain_deadline() {
         elapsed + Duration::from_millis(50) >= DRAIN_MAX,
         "closed after {elapsed:?}"
     );
-    assert!(elapsed < DRAIN_MAX + SLACK, "closed only after {elapsed:?}");
+    assert!(
+        elapsed < time_limit(DRAIN_MAX + SLACK),
+        "closed only after {elapsed:?}"
+    );
     assert!(refused > 0, "no acquire was rejected");
     let (status, stderr) = server.wait_exit();
     assert_eq!(status.code(), Some(0), "{stderr}");

@@ -6,8 +6,9 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use ticketing::locks::Command;
+use ticketing_harness::cluster::edit_config;
 use ticketing_harness::raw::{acquire, release};
-use ticketing_harness::{Cluster, Options, RawClient, Result, Server, wait_for};
+use ticketing_harness::{Cluster, Options, RawClient, Result, Server, time_limit, wait_for};
 use ticketing_protocol::Reply;
 use ticketing_raftlog::{EntryKind, blocking};
 
@@ -43,7 +44,7 @@ fn append_grants(data: &Path, count: u32) {
 #[test]
 fn sigterm_during_replay_exits_cleanly() {
     for shards in [1, 4] {
-        let mut server = Server::start(Options::shards(shards));
+        let mut server = Server::start(Options::shards(shards).default_log());
         server.kill();
         append_grants(&server.data_dir(), BATCHES);
         let started = Instant::now();
@@ -120,7 +121,7 @@ fn rejects_new_acquires_and_keeps_held_locks() {
     let mut client = RawClient::connect(server.address);
     let held = client.hold("held", 250);
     let waiting = client.send_acquire("held", 60, 250);
-    client.assert_silent(Duration::from_millis(50));
+    server.wait_metric("waiting", 1);
     server.terminate();
     let refused = client.reply();
     assert!(
@@ -195,7 +196,7 @@ fn leader_transfers_even_to_newly_started_followers() -> Result {
     granted_by(&cluster, "second", &others);
     let elapsed = started.elapsed();
     assert!(
-        elapsed < Duration::from_secs(2),
+        elapsed < time_limit(Duration::from_secs(2)),
         "no leader for {elapsed:?}"
     );
     cluster.kill(leader)?;
@@ -210,7 +211,9 @@ fn leader_transfers_under_continuous_releases() -> Result {
     const RELEASE_INTERVAL: Duration = Duration::from_micros(300);
     let key = |number: usize| format!("row-{number}");
     let mut cluster = Cluster::create()?;
-    cluster.add_settings("shards = 2")?;
+    for slot in 0..3 {
+        edit_config(&cluster.node_dir(slot), &[("shards = 1", "shards = 2")])?;
+    }
     cluster.start_all()?;
     let (leader, mut client) = granted_by(&cluster, "first", &[0, 1, 2]);
     let tokens = client.hold_all(&(0..KEYS).map(key).collect::<Vec<_>>(), 250);

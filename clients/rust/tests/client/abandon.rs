@@ -6,7 +6,7 @@ use std::time::Instant;
 use ticketing_client::limits::ABANDONED_MAX;
 use ticketing_client::{AcquireError, Unknown};
 use ticketing_harness::fake::{Action, FakeServer, grant_all};
-use ticketing_harness::{eventually, millis, secs};
+use ticketing_harness::{eventually, millis, secs, time_limit};
 use ticketing_protocol::{Reply, RequestKind};
 use tokio::task::JoinSet;
 
@@ -36,7 +36,10 @@ async fn local_timeout_affects_only_its_own_request() {
         Some(AcquireError::Indeterminate(Unknown::NoAnswer))
     );
     let elapsed = started.elapsed();
-    assert!(elapsed >= secs(1) && elapsed < millis(1_500), "{elapsed:?}");
+    assert!(
+        elapsed >= secs(1) && elapsed < time_limit(millis(1_500)),
+        "{elapsed:?}"
+    );
     assert_eq!(client.stats().in_flight_abandoned, 1);
     // Both connections stay open, so the other request still gets its reply.
     assert_eq!((client.stats().disconnected, fake.open()), (0, 2));

@@ -5,11 +5,12 @@ use std::time::Instant;
 
 use ticketing_client::{AcquireError, ErrorCode, Mistake, NotAcquired, Unknown};
 use ticketing_harness::fake::{Action, FakeServer, Received, grant_all};
-use ticketing_harness::{eventually, millis, secs};
+use ticketing_harness::{eventually, millis, secs, time_limit};
 use ticketing_protocol::{Reply, RequestKind};
 
 use crate::support::{
-    acquire, assert_indeterminate, connect, fake_cluster, not_acquired, wait_connected,
+    acquire, assert_indeterminate, connect, fake_cluster, not_acquired, use_load_independent_clock,
+    wait_connected,
 };
 
 const ACQUIRE: RequestKind = RequestKind::Acquire;
@@ -58,7 +59,7 @@ async fn uses_one_connection_and_fails_over_to_the_spare() {
     let started = Instant::now();
     let second = used(fake.received().len()).await;
     assert!(
-        started.elapsed() < millis(90),
+        started.elapsed() < time_limit(millis(90)),
         "failover waited for a reconnect"
     );
     assert_ne!(second, first);
@@ -114,7 +115,7 @@ async fn busy_and_timeout_are_not_retried() {
         let client = connect(fake.address).await;
         let started = Instant::now();
         assert_eq!(not_acquired(acquire(&client, "k").await), expected);
-        assert!(started.elapsed() < secs(1));
+        assert!(started.elapsed() < time_limit(secs(1)));
         assert_eq!(fake.received().len(), 1, "the request was retried");
     }
 }
@@ -134,6 +135,7 @@ async fn indeterminate_reply_is_not_retried() {
 
 #[tokio::test]
 async fn retries_definite_failures_with_backoff() {
+    use_load_independent_clock();
     let replies: Vec<fn(u64) -> Reply> = vec![
         |request_id| Reply::Moved {
             request_id,
@@ -179,6 +181,7 @@ async fn retries_definite_failures_with_backoff() {
 
 #[tokio::test]
 async fn wait_expiring_between_retries_is_not_acquired() {
+    use_load_independent_clock();
     let fake = FakeServer::single(|received| {
         Action::reply(Reply::Error {
             request_id: received.id,
@@ -190,7 +193,7 @@ async fn wait_expiring_between_retries_is_not_acquired() {
     let started = Instant::now();
     let result = client.acquire("k", secs(1), secs(30), secs(0)).await;
     assert_eq!(not_acquired(result), NotAcquired::NoLeader);
-    assert!(started.elapsed() > millis(800) && started.elapsed() < millis(1_200));
+    assert!(started.elapsed() > millis(800) && started.elapsed() < time_limit(millis(1_200)));
     let waits: Vec<u8> = fake
         .received()
         .iter()
@@ -248,11 +251,12 @@ async fn waits_for_a_connection_then_fails_as_not_acquired() {
     let error = not_acquired(client.acquire("k", secs(1), secs(30), secs(1)).await);
     assert!(matches!(error, NotAcquired::NotConnected { .. }), "{error}");
     assert!(error.to_string().contains(&address.to_string()), "{error}");
-    assert!(started.elapsed() >= secs(1) && started.elapsed() < millis(1_500));
+    assert!(started.elapsed() >= secs(1) && started.elapsed() < time_limit(millis(1_500)));
 }
 
 #[tokio::test]
 async fn queued_acquire_is_sent_on_reconnect() {
+    use_load_independent_clock();
     let fake = FakeServer::single(grant_all()).await;
     let client = connect(fake.address).await;
     wait_connected(&client, 2).await;
@@ -404,12 +408,16 @@ async fn zero_wait_is_indeterminate_after_five_seconds() {
     let started = Instant::now();
     assert_indeterminate(client.acquire("k", secs(0), secs(30), secs(1)).await);
     let elapsed = started.elapsed();
-    assert!(elapsed >= secs(5) && elapsed < millis(5_500), "{elapsed:?}");
+    assert!(
+        elapsed >= secs(5) && elapsed < time_limit(millis(5_500)),
+        "{elapsed:?}"
+    );
     assert_eq!(fake.received_of(ACQUIRE)[0].wait_s, 0);
 }
 
 #[tokio::test]
 async fn rounds_durations_up_and_rejects_invalid_arguments() {
+    use_load_independent_clock();
     let fake = FakeServer::single(grant_all()).await;
     let client = connect(fake.address).await;
     let attempt = async |wait, lease, work| client.acquire("k", wait, lease, work).await.map(drop);

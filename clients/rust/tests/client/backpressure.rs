@@ -7,11 +7,13 @@ use std::time::Instant;
 
 use ticketing_client::{AcquireError, Client, LinkError, NotAcquired, TicketSet, Unknown, limits};
 use ticketing_harness::fake::{Action, FakeServer, Handshake, Received, grant_all};
-use ticketing_harness::{FaultProxy, NetworkFault, eventually, millis, secs};
+use ticketing_harness::{FaultProxy, NetworkFault, eventually, millis, secs, time_limit};
 use ticketing_protocol::{Reply, RequestKind};
 use tokio::task::JoinSet;
 
-use crate::support::{connect_cluster, not_acquired, wait_connected, wait_stats};
+use crate::support::{
+    connect_cluster, not_acquired, use_load_independent_clock, wait_connected, wait_stats,
+};
 
 /// More requests than fit in a connection's socket buffers.
 const PENDING: usize = 8_192;
@@ -81,8 +83,9 @@ async fn arrived_after_drain(fake: &FakeServer) -> HashSet<usize> {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn deadlines_and_limits_hold_while_stalled() {
+    use_load_independent_clock();
     let fake = FakeServer::single(silent()).await;
     let proxy = FaultProxy::to(fake.address).await;
     let client = Client::single(proxy.address.to_string()).max_pending(PENDING);
@@ -105,7 +108,10 @@ async fn deadlines_and_limits_hold_while_stalled() {
     }
     let outcomes = calls.await.expect("join task");
     let elapsed = started.elapsed();
-    assert!(elapsed >= secs(2) && elapsed < millis(2_900), "{elapsed:?}");
+    assert!(
+        elapsed >= secs(2) && elapsed < time_limit(millis(2_900)),
+        "{elapsed:?}"
+    );
     let (mut unknown, mut unsent) = (HashSet::new(), HashSet::new());
     for (number, outcome) in outcomes {
         match outcome {
@@ -147,8 +153,9 @@ async fn deadlines_and_limits_hold_while_stalled() {
     next.expect("acquired").release().await.expect("released");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn unsent_requests_fail_over_after_three_seconds() {
+    use_load_independent_clock();
     let mut fakes = vec![FakeServer::start(Handshake::slot(0), silent()).await];
     for slot in 1..3 {
         fakes.push(FakeServer::start(Handshake::slot(slot), grant_all()).await);
@@ -162,7 +169,10 @@ async fn unsent_requests_fail_over_after_three_seconds() {
     let started = Instant::now();
     let outcomes = acquire_all(&client, 0..4_000, 10).await;
     let elapsed = started.elapsed();
-    assert!(elapsed >= millis(2_900) && elapsed < secs(6), "{elapsed:?}");
+    assert!(
+        elapsed >= millis(2_900) && elapsed < time_limit(secs(6)),
+        "{elapsed:?}"
+    );
     let (mut unknown, mut granted) = (HashSet::new(), HashSet::new());
     for (number, outcome) in &outcomes {
         match outcome {

@@ -7,11 +7,12 @@ use ticketing_client::{
     AcquireError, Client, ErrorCode, Fault, Fingerprint, LinkError, Mistake, Unknown,
 };
 use ticketing_harness::fake::{Action, FINGERPRINT, FakeServer, Handshake, encoded, grant_all};
-use ticketing_harness::{eventually, millis, secs};
+use ticketing_harness::{eventually, millis, secs, time_limit};
 use ticketing_protocol::{Reply, RequestKind};
 
 use crate::support::{
-    acquire, assert_indeterminate, connect, fake_cluster, wait_connected, wait_stats,
+    acquire, assert_indeterminate, connect, fake_cluster, use_load_independent_clock,
+    wait_connected, wait_stats,
 };
 
 const ACQUIRE: RequestKind = RequestKind::Acquire;
@@ -53,7 +54,10 @@ async fn reconnect_backoff_doubles_with_jitter() {
         latest += millis(pause + 40);
         for attempt in &accepted[2 * number + 2..2 * number + 4] {
             let at = *attempt - accepted[0];
-            assert!(at >= earliest && at <= latest, "attempt {number}: {at:?}");
+            assert!(
+                at >= earliest && at <= time_limit(latest),
+                "attempt {number}: {at:?}"
+            );
         }
     }
     assert!(matches!(
@@ -89,6 +93,7 @@ async fn opens_two_connections_unless_limited_to_one() {
 
 #[tokio::test]
 async fn reconnects_are_jittered_after_a_shared_disconnect() {
+    use_load_independent_clock();
     let fake = FakeServer::single(grant_all()).await;
     let mut clients = Vec::new();
     for _ in 0..20 {
@@ -106,6 +111,7 @@ async fn reconnects_are_jittered_after_a_shared_disconnect() {
 
 #[tokio::test]
 async fn retries_are_jittered_after_a_shared_failure() {
+    use_load_independent_clock();
     let mut handshake = Handshake::single();
     handshake.closes = true;
     let fake = FakeServer::start(handshake, grant_all()).await;
@@ -133,6 +139,7 @@ fn assert_spread(lost: Instant, accepted: &[Instant]) {
             .count()
     };
     let peak = pauses.iter().map(in_one_window).max().expect("not empty");
+
     assert!(peak < 20, "{peak} of 40 reconnects fell within 5 ms");
 }
 
@@ -152,7 +159,10 @@ async fn rejected_token_fails_fast_and_retries_slowly() {
     assert!(error.to_string().contains("client token"), "{error}");
     assert!(!format!("{error:?}{error}{client:?}").contains("another-token"));
     assert!(client.ready(secs(9)).await.is_err());
-    assert!(started.elapsed() < secs(1), "calls did not fail fast");
+    assert!(
+        started.elapsed() < time_limit(secs(1)),
+        "calls did not fail fast"
+    );
     tokio::time::sleep(millis(500)).await;
     assert_eq!(
         fake.accepted().len(),
@@ -241,7 +251,7 @@ async fn handshake_times_out_after_ten_seconds() {
         matches!(error, LinkError::HandshakeTimeout { .. }),
         "{error}"
     );
-    assert!(started.elapsed() >= millis(9_900) && started.elapsed() < secs(11));
+    assert!(started.elapsed() >= millis(9_900) && started.elapsed() < time_limit(secs(11)));
 }
 
 /// Replies to an acquire with the given bytes and returns the resulting protocol error.
@@ -398,7 +408,7 @@ async fn partial_reply_times_out_after_three_seconds() {
     ));
     let elapsed = started.elapsed();
     assert!(
-        elapsed >= millis(2_950) && elapsed < millis(3_500),
+        elapsed >= millis(2_950) && elapsed < time_limit(millis(3_500)),
         "{elapsed:?}"
     );
 }

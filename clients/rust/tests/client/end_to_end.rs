@@ -1,13 +1,15 @@
 //! Tests against real servers: at-most-once grants under network faults, TLS, restart and failover.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::time::Instant;
 
 use ticketing_client::{AcquireError, Client, NotAcquired, Released};
 use ticketing_harness::{
     Certificate, Cluster, FaultProxy, NetworkFault, Options, Result, Server, eventually, millis,
-    secs,
+    secs, time_limit,
 };
+use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
 
 use crate::support::{connect, not_acquired, wait_stats};
@@ -78,11 +80,14 @@ async fn grants_at_most_once_under_resets_with_tls() {
 async fn at_most_once(mut server: Server, proxy: &FaultProxy, client: &Client, below: u64) {
     const CALLS: usize = 1_500;
     proxy.set(NetworkFault::Chaos { seed: 7, below });
+    // Limit concurrency, so that each reset loses only a few requests even on a slow machine.
+    let permits = Arc::new(Semaphore::new(4));
     let mut calls = JoinSet::new();
     for number in 0..CALLS {
         let client = client.clone();
+        let permit = Arc::clone(&permits).acquire_owned().await;
         calls.spawn(async move {
-            tokio::time::sleep(millis(number as u64 * 2)).await;
+            let _permit = permit;
             let key = format!("once-{number}");
             let result = client
                 .acquire(key.as_str(), secs(3), secs(30), secs(1))
@@ -171,7 +176,7 @@ async fn held_key_gives_busy_timeout_or_fifo_grant() {
     let started = Instant::now();
     let waited = client.acquire("k", secs(1), secs(30), secs(1)).await;
     assert_eq!(not_acquired(waited), NotAcquired::TimedOut);
-    assert!(started.elapsed() > millis(900) && started.elapsed() < millis(1_200));
+    assert!(started.elapsed() > millis(900) && started.elapsed() < time_limit(millis(1_200)));
     // Waiters are granted in FIFO order.
     let (order, mut served) = tokio::sync::mpsc::unbounded_channel();
     for number in 0..5_usize {

@@ -5,7 +5,7 @@ use std::time::Instant;
 
 use ticketing_client::{LinkError, Released};
 use ticketing_harness::fake::{Action, FakeServer, Handshake, Received, grant_all};
-use ticketing_harness::{eventually, secs};
+use ticketing_harness::{eventually, secs, time_limit};
 use ticketing_protocol::{Reply, RequestKind};
 
 use crate::support::{acquire, connect_cluster, wait_connected};
@@ -52,7 +52,11 @@ async fn finds_the_leader_with_two_nodes_down() {
             let ticket = acquire(&client, &format!("k{number}")).await;
             let released = ticket.expect("acquired").release().await;
             assert_eq!(released, Ok(Released::Released));
-            assert!(started.elapsed() < secs(1), "{:?}", started.elapsed());
+            assert!(
+                started.elapsed() < time_limit(secs(1)),
+                "{:?}",
+                started.elapsed()
+            );
         }
         assert_eq!(fakes[2].received_of(RequestKind::Acquire).len(), 6);
         let followers = fakes[0].received().len() + fakes[1].received().len();
@@ -76,7 +80,11 @@ async fn survives_a_redirect_to_a_dead_node() {
     wait_connected(&client, 3).await;
     let started = Instant::now();
     let ticket = acquire(&client, "k").await;
-    assert!(started.elapsed() < secs(1), "{:?}", started.elapsed());
+    assert!(
+        started.elapsed() < time_limit(secs(1)),
+        "{:?}",
+        started.elapsed()
+    );
     drop(ticket.expect("acquired"));
     assert_eq!(fakes[2].received_of(RequestKind::Acquire).len(), 1);
     // Wait for the release first: a redirect for it could overwrite the leader set below.

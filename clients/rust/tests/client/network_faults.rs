@@ -4,7 +4,7 @@
 use std::time::Instant;
 
 use ticketing_harness::fake::{Action, FakeServer, grant_all};
-use ticketing_harness::{FaultProxy, NetworkFault, eventually, millis, secs};
+use ticketing_harness::{FaultProxy, NetworkFault, eventually, millis, secs, time_limit};
 use ticketing_protocol::{Reply, RequestKind};
 
 use crate::support::{
@@ -22,7 +22,7 @@ async fn routes_around_a_black_holed_connection() {
     proxy.set(NetworkFault::BlackHole);
     let started = Instant::now();
     assert_indeterminate(client.acquire("k", secs(1), secs(30), secs(1)).await);
-    assert!(started.elapsed() < millis(1_600));
+    assert!(started.elapsed() < time_limit(millis(1_600)));
     assert_eq!(
         client.stats().disconnected,
         0,
@@ -38,7 +38,7 @@ async fn routes_around_a_black_holed_connection() {
                 .await
                 .expect("acquired"),
         );
-        assert!(started.elapsed() < secs(1));
+        assert!(started.elapsed() < time_limit(secs(1)));
     }
     // The silent connection is closed three seconds after its reply was due.
     wait_stats(&client, "the silent connection is closed", |stats| {

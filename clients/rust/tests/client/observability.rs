@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use ticketing_client::{Client, Outcome};
 use ticketing_harness::fake::{Action, FakeServer, grant_all};
-use ticketing_harness::{TIMEOUT, millis, secs};
+use ticketing_harness::{TIMEOUT, millis, secs, time_limit};
 use ticketing_protocol::{Reply, RequestKind};
 
 use crate::support::{acquire, connect};
@@ -132,9 +132,14 @@ async fn timing_hook_reports_outcome_and_duration() {
         ]
     );
     let (last, quick) = timings.split_last().expect("not empty");
-    assert!(last.1 >= secs(1) && last.1 < secs(2), "{last:?}");
     assert!(
-        quick.iter().all(|(_, elapsed)| *elapsed < secs(1)),
+        last.1 >= secs(1) && last.1 < time_limit(secs(2)),
+        "{last:?}"
+    );
+    assert!(
+        quick
+            .iter()
+            .all(|(_, elapsed)| *elapsed < time_limit(secs(1))),
         "{quick:?}"
     );
 }

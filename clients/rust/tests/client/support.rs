@@ -3,7 +3,7 @@
 use std::time::Instant;
 
 use ticketing_client::{AcquireError, Client, NotAcquired, Stats};
-use ticketing_harness::{TIMEOUT, fake, millis, secs};
+use ticketing_harness::{TIMEOUT, fake, millis, secs, strict_timing};
 
 /// Waits until the client's statistics satisfy `predicate` and returns them.
 pub async fn wait_stats(
@@ -86,4 +86,21 @@ pub fn connect_cluster(addresses: Vec<std::net::SocketAddr>) -> Client {
 /// Acquires with a 10 s wait, a 30 s lease and 1 s of work.
 pub async fn acquire(client: &Client, key: &str) -> Result<ticketing_client::Ticket, AcquireError> {
     client.acquire(key, secs(10), secs(30), secs(1)).await
+}
+
+/// Makes Tokio's clock stand still while this thread is busy or descheduled, so that machine load
+/// cannot reorder the client's deadlines. The clock never runs faster than real time.
+///
+/// Requires a current-thread runtime. Does nothing under `strict_timing`.
+pub fn use_load_independent_clock() {
+    if strict_timing() {
+        return;
+    }
+    tokio::time::pause();
+    tokio::spawn(async {
+        loop {
+            std::thread::sleep(millis(1));
+            tokio::time::advance(millis(1)).await;
+        }
+    });
 }

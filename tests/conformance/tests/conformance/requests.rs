@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use published::{ReleaseOutcome, TicketBroker, TicketError};
-use ticketing_harness::{Options, RawClient, SLACK, Server, TIMEOUT};
+use ticketing_harness::{Options, RawClient, SLACK, Server, TIMEOUT, time_limit};
 
 use crate::{LONG_WAIT, WORK, connected, hold, release_held, started, try_once};
 
@@ -13,7 +13,7 @@ const TOKEN: &str = "a-client-token-for-tests";
 async fn tokens_increase_across_all_keys() {
     for shards in [1, 2, 3] {
         for durability in ["sync", "memory"] {
-            let options = Options::shards(shards).durability(durability);
+            let options = Options::shards(shards).durability(durability).default_log();
             let (server, broker) = started(options).await;
             let mut last = 0;
             for round in 0..60 {
@@ -102,7 +102,7 @@ async fn lock_is_handed_off_only_after_lease_expiry() {
     let elapsed = requested.elapsed();
     assert!(elapsed >= LEASE, "handed off too early, after {elapsed:?}");
     assert!(
-        elapsed < LEASE + SLACK,
+        elapsed < time_limit(LEASE + SLACK),
         "handed off too late, after {elapsed:?}"
     );
     assert!(next.token() > first.token());

@@ -49,6 +49,7 @@ fn upstream_tests_pass() -> Result {
     drop(server);
 
     let mut cluster = Cluster::init(binary(), 3, &[])?;
+    cluster.add_settings("shards = 1")?;
     cluster.start_all()?;
     cluster.leader()?;
     for (file, test) in CLUSTER_TESTS {

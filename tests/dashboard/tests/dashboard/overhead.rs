@@ -154,7 +154,7 @@ fn keep_cores_awake() -> Option<File> {
 fn polling_does_not_slow_lock_handoffs() {
     let _awake = keep_cores_awake();
     // Use memory durability, so that disk latency does not mask the overhead.
-    let server = Server::start(Options::shards(1).durability("memory"));
+    let server = Server::start(Options::shards(1).durability("memory").default_log());
     let mut keys = HotKeys::acquire(&server);
     let url = format!("http://{}", server.admin);
     let agent = ureq::Agent::new_with_defaults();

@@ -16,6 +16,7 @@ use tempfile::TempDir;
 use crate::admin::{http_get, http_get_within};
 use crate::ports::Ports;
 use crate::process::{binary, clean_command, stdout_of, temp_dir};
+use crate::server::SMALL_SEGMENTS;
 use crate::{Process, RawClient, Result, Signal, millis, try_wait_for};
 
 /// A cluster whose nodes are addressed by slot. All processes are killed on drop.
@@ -46,7 +47,7 @@ struct Node {
 }
 
 impl Cluster {
-    /// Creates three nodes on reserved ports of 127.0.0.1, without starting them.
+    /// Creates three one-shard nodes on reserved ports of 127.0.0.1, without starting them.
     pub fn create() -> Result<Self> {
         let ports = Ports::reserve();
         let [client, peer, admin] = [0, 3, 6].map(|offset| (ports.first + offset).to_string());
@@ -60,6 +61,11 @@ impl Cluster {
         ];
         let mut cluster = Self::init(binary(), 3, &args)?;
         cluster._ports = Some(ports);
+        // The default grows with the core count, and would exhaust a user's memlock limit.
+        cluster.add_settings("shards = 1")?;
+        for node in &cluster.nodes {
+            extend_config(&node.dir, SMALL_SEGMENTS)?;
+        }
         Ok(cluster)
     }
 

@@ -46,8 +46,14 @@ fn run_contention(clients: usize, attackers: usize, ratio_max: Option<f64>) {
         open_files >= needed,
         "needs {needed} open files, but the limit is {open_files}"
     );
-    let server =
-        inspectable(|| Server::start(Options::shards(2).durability("memory").limits(LIMITS)));
+    let server = inspectable(|| {
+        Server::start(
+            Options::shards(2)
+                .durability("memory")
+                .limits(LIMITS)
+                .default_log(),
+        )
+    });
     let pid = server.pid();
     let sockets = || {
         descriptors(pid)
