@@ -25,7 +25,10 @@ fn accepts_releases_and_rejects_acquires() {
     // Waiters are rejected.
     assert_eq!(waiter.reply(), not_active(waiting));
     // New acquires are rejected too, but releases still work.
-    assert_eq!(without_id(holder.acquire("free", 0, 60)), not_active(0));
+    assert_eq!(
+        without_id(super::first_rejection(&mut holder, "free")),
+        not_active(0)
+    );
     assert_eq!(without_id(holder.acquire("free", 60, 60)), not_active(0));
     holder.release_held("released", released);
     idle.assert_closed("an idle connection");

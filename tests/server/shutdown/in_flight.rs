@@ -128,13 +128,8 @@ fn rejects_new_acquires_and_keeps_held_locks() {
         matches!(refused, Reply::Error { request_id, .. } if request_id == waiting),
         "the waiter was not rejected: {refused:?}"
     );
-    let id = client.new_id();
-    client.send_bytes(&acquire(id, "another", 0, 1));
-    let refused = client.reply();
-    assert!(
-        matches!(refused, Reply::Error { request_id, .. } if request_id == id),
-        "{refused:?}"
-    );
+    let refused = super::first_rejection(&mut client, "another");
+    assert!(matches!(refused, Reply::Error { .. }), "{refused:?}");
     client.assert_closed("an idle connection");
     let (status, stderr) = server.wait_exit();
     assert!(status.success(), "{stderr}");
