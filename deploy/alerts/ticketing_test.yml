@@ -17,12 +17,12 @@ tests:
       - { series: 'ticketing_release_seconds_bucket{job="ticketing", instance="a", le="0.001024"}', values: "0+5000x240" }
       - { series: 'ticketing_release_seconds_bucket{job="ticketing", instance="a", le="+Inf"}', values: "0+5000x240" }
     alert_rule_test:
-      - { eval_time: 11m, alertname: TicketingNobodyLeads }
+      - { eval_time: 11m, alertname: TicketingNoLeader }
       - { eval_time: 11m, alertname: TicketingNodeDown }
-      - { eval_time: 11m, alertname: TicketingMemberAway }
-      - { eval_time: 11m, alertname: TicketingLeaderChangesOften }
+      - { eval_time: 11m, alertname: TicketingMemberDisconnected }
+      - { eval_time: 11m, alertname: TicketingFrequentLeaderChanges }
       - { eval_time: 11m, alertname: TicketingGrantRejected }
-      - { eval_time: 18m, alertname: TicketingLeasesRunOut }
+      - { eval_time: 18m, alertname: TicketingLeasesExpiring }
       - { eval_time: 18m, alertname: TicketingSlowReleases }
 
   - name: a majority is gone
@@ -32,14 +32,14 @@ tests:
       - { series: 'up{job="ticketing", instance="b"}', values: "1x20 0x40" }
       - { series: 'ticketing_leading{job="ticketing", instance="a"}', values: "1x20 0x40" }
     alert_rule_test:
-      - { eval_time: 1m, alertname: TicketingNobodyLeads }
+      - { eval_time: 1m, alertname: TicketingNoLeader }
       - eval_time: 2m30s
-        alertname: TicketingNobodyLeads
+        alertname: TicketingNoLeader
         exp_alerts:
           - exp_labels: { severity: page, job: ticketing }
             exp_annotations:
               summary: "No node of ticketing grants locks"
-              runbook: "docs/reference/metrics.md#ticketingnobodyleads"
+              runbook: "docs/reference/metrics.md#ticketingnoleader"
       - eval_time: 2m30s
         alertname: TicketingNodeDown
         exp_alerts:
@@ -60,12 +60,12 @@ tests:
       - { series: 'ticketing_release_seconds_bucket{job="ticketing", instance="a", le="+Inf"}', values: "0+100x120" }
     alert_rule_test:
       - eval_time: 5m
-        alertname: TicketingMemberAway
+        alertname: TicketingMemberDisconnected
         exp_alerts:
           - exp_labels: { severity: ticket, job: ticketing, instance: a, slot: "2" }
             exp_annotations:
               summary: "The leader of ticketing has no connection with slot 2"
-              runbook: "docs/reference/metrics.md#ticketingmemberaway"
+              runbook: "docs/reference/metrics.md#ticketingmemberdisconnected"
       - eval_time: 5m
         alertname: TicketingSlowReleases
         exp_alerts:

@@ -432,6 +432,8 @@ mod tests {
             whole.log.checked(&mut problems),
             written.log.checked(&mut problems)
         );
+        assert_eq!(whole.consensus_core, written.consensus_core);
+        assert_eq!(whole.durability as u8, written.durability as u8);
         let mut limits = whole.limits.checked(&mut problems);
         assert_eq!(limits.connections.take(), Some(limits::CONNECTIONS_DEFAULT));
         assert_eq!(limits, written.limits.checked(&mut problems));

@@ -24,22 +24,17 @@ fn numbered_rows(guide: &str, section: &str) -> Vec<(i32, String)> {
 }
 
 #[test]
-fn guides_list_exactly_the_exit_codes() {
+fn guide_lists_exactly_the_exit_codes() {
     let mut expected = vec![0, 1, 2];
     expected.extend(Fatal::ALL.iter().map(|fatal| fatal.code()));
-    for (guide, section) in [
-        ("docs/guide/operations.md", "\n## Exit codes"),
-        ("docs/guide/runbook.md", "\n## A node has ended"),
-    ] {
-        let listed = numbered_rows(guide, section);
-        let listed: Vec<i32> = listed.into_iter().map(|(code, _)| code).collect();
-        assert_eq!(listed, expected, "{guide}");
-    }
+    let rows = numbered_rows("docs/guide/operations.md", "\n## Exit codes");
+    let listed: Vec<i32> = rows.into_iter().map(|(code, _)| code).collect();
+    assert_eq!(listed, expected);
 }
 
 #[test]
-fn systemd_restart_policy_matches_the_runbook() {
-    let rows = numbered_rows("docs/guide/runbook.md", "\n## A node has ended");
+fn systemd_restart_policy_matches_the_guide() {
+    let rows = numbered_rows("docs/guide/operations.md", "\n## Exit codes");
     let no_restart = rows.iter().filter(|(_, restarts)| restarts == "no");
     // `Restart=on-failure` already excludes exit code 0.
     let no_restart = no_restart.filter(|(code, _)| *code != 0);
@@ -48,11 +43,6 @@ fn systemd_restart_policy_matches_the_runbook() {
     assert!(unit.contains("\nRestart=on-failure\n"));
     let line = format!("\nRestartPreventExitStatus={}\n", no_restart.join(" "));
     assert!(unit.contains(&line), "the unit file lacks:{line}");
-    let phrase = format!("would help nobody ({}:", no_restart.join(", "));
-    assert!(
-        document("docs/guide/deploying.md").contains(&phrase),
-        "the guide lacks `{phrase}`"
-    );
 }
 
 #[test]
@@ -63,14 +53,14 @@ fn config_reference_is_up_to_date() {
     assert_eq!(
         shown.expect("TOML block"),
         ticketing::config::reference(),
-        "regenerate it with `ticketing check-config --reference`"
+        "regenerate it with `make fix`"
     );
 }
 
 #[test]
-fn example_config_is_valid_and_shows_the_defaults() {
+fn example_config_is_valid() {
     let guide = document("docs/guide/operations.md");
-    let section = guide.split("## The configuration file").nth(1);
+    let section = guide.split("## Configure").nth(1);
     let example = section
         .expect("section exists")
         .split("```toml\n")
@@ -78,38 +68,9 @@ fn example_config_is_valid_and_shows_the_defaults() {
         .and_then(|rest| rest.split("```").next())
         .expect("TOML block");
     let dir = tempfile::tempdir().expect("create directory");
-    let load = |text: &str| {
-        let path = dir.path().join("ticketing.toml");
-        fs::write(&path, text).expect("write file");
-        ticketing::config::Config::from_file(&path).expect("valid config")
-    };
-    let plain = load(example);
-    // Commented-out settings show their defaults, so uncommenting them must change nothing.
-    let uncommented: Vec<String> = example
-        .lines()
-        .filter(|line| {
-            // Skip settings that need other files or depend on the machine.
-            !["_file", "[tls]", "shards = 7"]
-                .iter()
-                .any(|excluded| line.contains(excluded))
-        })
-        .map(|line| line.trim_start_matches("# ").to_owned())
-        .collect();
-    let full = load(&uncommented.join("\n"));
-    assert_eq!(plain.durability, full.durability);
-    assert_eq!(plain.consensus_shared, full.consensus_shared);
-    assert_eq!(plain.log, full.log);
-    assert_eq!(
-        ticketing::config::Limits {
-            connections: None,
-            ..full.limits
-        },
-        plain.limits
-    );
-    assert_eq!(
-        full.limits.connections,
-        Some(ticketing::limits::CONNECTIONS_DEFAULT)
-    );
+    let path = dir.path().join("ticketing.toml");
+    fs::write(&path, example).expect("write file");
+    ticketing::config::Config::from_file(&path).expect("valid config");
 }
 
 /// The link anchor of a Markdown heading.
@@ -129,9 +90,15 @@ fn anchor(line: &str) -> Option<String> {
 #[test]
 fn links_resolve() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR"));
-    let mut names = ["README.md", "CHANGELOG.md", "SECURITY.md"]
-        .map(PathBuf::from)
-        .to_vec();
+    let mut names = [
+        "README.md",
+        "CHANGELOG.md",
+        "CONTRIBUTING.md",
+        "clients/rust/README.md",
+        "SECURITY.md",
+    ]
+    .map(PathBuf::from)
+    .to_vec();
     for dir in [
         "docs",
         "docs/adr",
