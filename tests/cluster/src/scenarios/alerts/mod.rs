@@ -132,7 +132,7 @@ fn reject_grant(cluster: &Cluster, watch: &mut Watch) -> Result<(), String> {
 /// Transfers leadership back and forth between the diverged node and another.
 fn change_leaders(cluster: &Cluster, watch: &mut Watch) -> Result<(), String> {
     let description = format!("transferred leadership {LEADER_CHANGES} times");
-    let fault = watch.expect_alerts(&["TicketingLeaderChangesOften"], &description)?;
+    let fault = watch.expect_alerts(&["TicketingFrequentLeaderChanges"], &description)?;
     for change in 0..LEADER_CHANGES {
         let to = match change % 2 {
             0 => divergence::SLOT,
@@ -162,7 +162,7 @@ fn acquire_and_release(client: &mut RawClient, wait_s: u8) -> Result<(), String>
 
 fn restart_often(cluster: &mut Cluster, watch: &mut Watch) -> Result<(), String> {
     let description = format!("restarted a follower {RESTARTS} times");
-    let fault = watch.expect_alerts(&["TicketingRestartsOften"], &description)?;
+    let fault = watch.expect_alerts(&["TicketingFrequentRestarts"], &description)?;
     let slot = follower(cluster)?;
     for _ in 0..RESTARTS {
         cluster.kill(slot)?;
@@ -184,7 +184,7 @@ fn client_and_disk_faults(
     let mut faults = Vec::new();
 
     let description = "connected repeatedly with a wrong token";
-    faults.push(watch.expect_alerts(&["TicketingWrongTokens"], description)?);
+    faults.push(watch.expect_alerts(&["TicketingAuthenticationFailures"], description)?);
     let bad_tokens =
         Repeated::start(
             Duration::from_millis(250),
@@ -198,7 +198,7 @@ fn client_and_disk_faults(
         "opened {} connections (limit {CONNECTIONS})",
         2 * CONNECTIONS
     );
-    faults.push(watch.expect_alerts(&["TicketingConnectionsTurnedAway"], &description)?);
+    faults.push(watch.expect_alerts(&["TicketingConnectionsRejected"], &description)?);
     let connection_flood = Repeated::start(Duration::from_millis(500), move || {
         let all: Result<Vec<_>, _> = (0..2 * CONNECTIONS).map(|_| raw::open(address)).collect();
         all.map(drop).map_err(|error| error.to_string())
@@ -209,7 +209,7 @@ fn client_and_disk_faults(
         2 * IN_FLIGHT
     );
     faults.push(watch.expect_alerts(
-        &["TicketingOverloaded", "TicketingLeasesRunOut"],
+        &["TicketingOverloaded", "TicketingLeasesExpiring"],
         &description,
     )?);
     let mut client = cluster.connect_leader()?;
@@ -280,12 +280,12 @@ fn lose_a_follower(cluster: &mut Cluster, watch: &mut Watch) -> Result<(), Strin
     let slot = follower(cluster)?;
     cluster.wait_caught_up(slot)?;
     let down = watch.expect_alerts(
-        &["TicketingNodeDown", "TicketingMemberAway"],
+        &["TicketingNodeDown", "TicketingMemberDisconnected"],
         "killed a follower",
     )?;
     let description =
         format!("acquired and released {MISSED_LOCKS} locks while a follower was down");
-    let lagging = watch.expect_alerts(&["TicketingMemberBehind"], &description)?;
+    let lagging = watch.expect_alerts(&["TicketingMemberLagging"], &description)?;
     cluster.kill(slot)?;
     let held = locks::acquire(cluster, "missed", MISSED_LOCKS)?;
     locks::release_all(cluster, &held)?;
@@ -297,7 +297,7 @@ fn lose_a_follower(cluster: &mut Cluster, watch: &mut Watch) -> Result<(), Strin
 }
 
 fn lose_the_majority(cluster: &Cluster, watch: &mut Watch) -> Result<(), String> {
-    let fault = watch.expect_alerts(&["TicketingNobodyLeads"], "paused both followers")?;
+    let fault = watch.expect_alerts(&["TicketingNoLeader"], "paused both followers")?;
     let leader = cluster.leader()?;
     let others: Vec<usize> = (0..NODES).filter(|&slot| slot != leader).collect();
     for &slot in &others {
