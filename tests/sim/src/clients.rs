@@ -17,25 +17,25 @@ use crate::world::events::Us;
 use crate::world::rng::Rng;
 
 /// A release is retried that long after it was asked for.
-const RELEASE_US: Us = 5 * SECOND;
+const RELEASE_RETRY_US: Us = 5 * SECOND;
 /// Different leases under one name of a key; then it gets another name.
-const LEASES: u64 = 40;
+const LEASES_PER_NAME: u64 = 40;
 /// Shortest and longest pause before a broken connection is opened again.
 const BACKOFF_US: (Us, Us) = (100 * MS, 3_200 * MS);
 /// A release without an answer costs the connection after that long.
-const RELEASE_PATIENCE_US: Us = 2_500 * MS;
+const RELEASE_TIMEOUT_US: Us = 2_500 * MS;
 /// An acquire without an answer costs the connection that long after its wait.
-const ACQUIRE_PATIENCE_US: Us = SECOND;
+const ACQUIRE_GRACE_US: Us = SECOND;
 /// An acquire that does not wait costs the connection after that long.
-const TRY_PATIENCE_US: Us = 5 * SECOND;
+const TRY_TIMEOUT_US: Us = 5 * SECOND;
 /// Timers from here on are for connecting; the node comes on top.
 const CONNECT_TIMER: u64 = 1 << 60;
 /// In the place of a request's id in a timer: a rude client acts.
-const MOOD: u64 = 1;
+const ABANDON_TIMER: u64 = 1;
 
 /// What a client notices.
 #[derive(Debug)]
-pub enum Heard {
+pub enum ClientEvent {
     /// A timer that it set; 0 comes at the start.
     Timer(u64),
     /// A connection is open.
@@ -48,7 +48,7 @@ pub enum Heard {
 
 /// What a client wants done.
 #[derive(Debug)]
-pub enum Want {
+pub enum ClientAction {
     /// Ring in that time.
     Timer(Us, u64),
     /// Open a connection with a node.
@@ -58,12 +58,12 @@ pub enum Want {
     /// Close a connection.
     Close(u32),
     /// Tell what it believes.
-    Tell(Believes),
+    Report(ClientView),
 }
 
 /// What a client believes.
 #[derive(Clone, Debug)]
-pub enum Believes {
+pub enum ClientView {
     /// It holds the key until it lets go or its lease ends, counted from before it asked.
     Holds {
         /// The key.
@@ -76,7 +76,7 @@ pub enum Believes {
         until_us: Us,
     },
     /// It does not hold the key any more.
-    LetGo {
+    StoppedHolding {
         /// The key.
         key: Rc<[u8]>,
         /// The token.
@@ -91,7 +91,7 @@ pub enum Believes {
     },
 }
 
-impl fmt::Display for Believes {
+impl fmt::Display for ClientView {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Holds {
@@ -103,7 +103,7 @@ impl fmt::Display for Believes {
                 let key = String::from_utf8_lossy(key);
                 write!(f, "holds {key} under {token} until {} ms", until_us / MS)
             }
-            Self::LetGo { key, token } => {
+            Self::StoppedHolding { key, token } => {
                 write!(f, "lets {} go, token {token}", String::from_utf8_lossy(key))
             }
             Self::GaveUp => f.write_str("gives up"),
@@ -114,40 +114,40 @@ impl fmt::Display for Believes {
 
 /// Names of keys and leases that tell every attempt from every other one.
 #[derive(Debug, Default)]
-pub struct KeyBook {
-    asked: BTreeMap<u64, u64>,
+pub struct KeyGenerator {
+    attempts: BTreeMap<u64, u64>,
     sets: BTreeMap<Rc<[u8]>, u64>,
 }
 
-impl KeyBook {
+impl KeyGenerator {
     fn next(&mut self, keys: &[u64]) -> (Rc<[u8]>, u8) {
         if let [key] = keys {
             let name = self.name(*key);
-            let asked = self.asked.entry(*key).or_default();
-            *asked += 1;
-            return (Rc::from(name.as_bytes()), lease(*asked - 1));
+            let attempts = self.attempts.entry(*key).or_default();
+            *attempts += 1;
+            return (Rc::from(name.as_bytes()), lease(*attempts - 1));
         }
         loop {
             let set = encoded(keys.iter().map(|key| self.name(*key)));
-            let asked = self.sets.entry(set.clone()).or_default();
-            *asked += 1;
-            if *asked <= LEASES {
-                return (set, lease(*asked - 1));
+            let attempts = self.sets.entry(set.clone()).or_default();
+            *attempts += 1;
+            if *attempts <= LEASES_PER_NAME {
+                return (set, lease(*attempts - 1));
             }
             // Its first key gets another name, for single requests as well.
-            let first = self.asked.entry(keys[0]).or_default();
-            *first = (*first / LEASES + 1) * LEASES;
+            let first = self.attempts.entry(keys[0]).or_default();
+            *first = (*first / LEASES_PER_NAME + 1) * LEASES_PER_NAME;
         }
     }
 
     fn name(&self, key: u64) -> String {
-        let asked = self.asked.get(&key).copied().unwrap_or(0);
-        format!("gate-{key}.{}", asked / LEASES)
+        let attempts = self.attempts.get(&key).copied().unwrap_or(0);
+        format!("gate-{key}.{}", attempts / LEASES_PER_NAME)
     }
 }
 
-fn lease(asked: u64) -> u8 {
-    (1 + (asked * 17) % LEASES) as u8
+fn lease(attempts: u64) -> u8 {
+    (1 + (attempts * 17) % LEASES_PER_NAME) as u8
 }
 
 fn encoded(keys: impl Iterator<Item = String>) -> Rc<[u8]> {
@@ -162,9 +162,9 @@ fn encoded(keys: impl Iterator<Item = String>) -> Rc<[u8]> {
 }
 
 /// A release of what `name` says; in the other shape of a part of a set, or of a set with the key in it.
-fn release(id: u64, token: u64, name: Rc<[u8]>, other_shape: bool) -> Request {
+fn release(id: u64, token: u64, name: Rc<[u8]>, mismatched: bool) -> Request {
     let keys = keys_of(&name);
-    match (&keys[..], other_shape) {
+    match (&keys[..], mismatched) {
         ([_], false) => Request::Release {
             id,
             token,
@@ -192,26 +192,26 @@ fn release(id: u64, token: u64, name: Rc<[u8]>, other_shape: bool) -> Request {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Manner {
-    Polite,
+enum Behavior {
+    Normal,
     /// Stops wanting it while it waits.
     Cancels,
     /// Closes the connection at a bad moment.
-    Vanishes,
+    Disconnects,
     /// Releases twice.
-    Repeats,
+    RepeatsRelease,
     /// Releases with a token that it made up.
-    Lies,
+    ForgesRelease,
     /// Never releases.
-    Forgets,
+    NeverReleases,
 }
 
 #[derive(Debug)]
 enum State {
     /// Wants a key and has not sent anything that may be granted.
-    Wanting,
+    Pending,
     /// An attempt is on its way.
-    Asked,
+    Acquiring,
     /// Holds it.
     Holding,
     /// Wants to give it back.
@@ -220,11 +220,11 @@ enum State {
 
 #[derive(Debug)]
 struct Task {
-    manner: Manner,
+    behavior: Behavior,
     keys: Vec<u64>,
     state: State,
-    wants_until_us: Us,
-    once: bool,
+    deadline_us: Us,
+    try_once: bool,
     wanted: bool,
     sent_us: Us,
     attempt: Option<(Rc<[u8]>, u8)>,
@@ -246,21 +246,21 @@ enum Link {
 pub struct Client {
     number: usize,
     rng: Rng,
-    book: Rc<RefCell<KeyBook>>,
+    key_generator: Rc<RefCell<KeyGenerator>>,
     keys: u64,
     think_us: Us,
-    rude_per_mille: u32,
-    astray_per_mille: u32,
-    astray_rng: Rng,
+    misbehave_per_mille: u32,
+    misroute_per_mille: u32,
+    misroute_rng: Rng,
     sets_per_mille: u32,
     sets_rng: Rng,
     links: Vec<(Link, Us)>,
     leader: Option<usize>,
-    turn: usize,
+    round_robin: usize,
     tasks: BTreeMap<u64, Task>,
-    tasks_made: u64,
+    task_count: u64,
     requests: BTreeMap<u64, (u64, u32)>,
-    requests_made: u64,
+    request_count: u64,
 }
 
 impl Client {
@@ -269,29 +269,29 @@ impl Client {
     pub fn new(
         number: usize,
         plan: &Plan,
-        book: Rc<RefCell<KeyBook>>,
+        key_generator: Rc<RefCell<KeyGenerator>>,
         rng: Rng,
-        astray_rng: Rng,
+        misroute_rng: Rng,
         sets_rng: Rng,
     ) -> Self {
         Self {
-            astray_per_mille: plan.astray_per_mille,
-            astray_rng,
+            misroute_per_mille: plan.misroute_per_mille,
+            misroute_rng,
             sets_per_mille: plan.sets_per_mille,
             sets_rng,
             number,
             rng,
-            book,
+            key_generator,
             keys: plan.keys as u64,
             think_us: plan.think_us,
-            rude_per_mille: plan.rude_per_mille,
+            misbehave_per_mille: plan.misbehave_per_mille,
             links: vec![(Link::Down, BACKOFF_US.0); plan.nodes],
             leader: None,
-            turn: number,
+            round_robin: number,
             tasks: BTreeMap::new(),
-            tasks_made: 0,
+            task_count: 0,
             requests: BTreeMap::new(),
-            requests_made: 0,
+            request_count: 0,
         }
     }
 
@@ -302,101 +302,111 @@ impl Client {
     }
 
     /// Takes note of something. It begins nothing new after `last_us`.
-    pub fn hear(&mut self, now_us: Us, last_us: Us, heard: Heard, wants: &mut Vec<Want>) {
-        match heard {
-            Heard::Timer(0) => {
+    pub fn handle(
+        &mut self,
+        now_us: Us,
+        last_us: Us,
+        event: ClientEvent,
+        actions: &mut Vec<ClientAction>,
+    ) {
+        match event {
+            ClientEvent::Timer(0) => {
                 for (node, (link, _)) in self.links.iter_mut().enumerate() {
-                    if *link == Link::Down && self.tasks_made == 0 {
+                    if *link == Link::Down && self.task_count == 0 {
                         *link = Link::Opening;
-                        wants.push(Want::Connect(node));
+                        actions.push(ClientAction::Connect(node));
                     }
                 }
                 if now_us < last_us {
-                    self.begin(now_us, wants);
+                    self.begin(now_us, actions);
                     let think_us = self.rng.range(1, 2 * self.think_us);
-                    wants.push(Want::Timer(think_us, 0));
+                    actions.push(ClientAction::Timer(think_us, 0));
                 }
             }
-            Heard::Timer(timer) if timer >= CONNECT_TIMER => {
+            ClientEvent::Timer(timer) if timer >= CONNECT_TIMER => {
                 let node = (timer - CONNECT_TIMER) as usize;
                 if self.links[node].0 == Link::Down {
                     self.links[node].0 = Link::Opening;
-                    wants.push(Want::Connect(node));
+                    actions.push(ClientAction::Connect(node));
                 }
             }
-            Heard::Timer(timer) => {
+            ClientEvent::Timer(timer) => {
                 let (task, request) = (timer % (1 << 20), timer >> 20);
-                self.task_timer(now_us, task, request, wants);
+                self.task_timer(now_us, task, request, actions);
             }
-            Heard::Opened(node, connection) => {
+            ClientEvent::Opened(node, connection) => {
                 self.links[node] = (Link::Open(connection), BACKOFF_US.0)
             }
-            Heard::Reply(_, Reply::Leader(slot)) => self.leader = Some(usize::from(slot)),
-            Heard::Reply(_, Reply::LockReply(id, verdict)) => {
+            ClientEvent::Reply(_, Reply::Leader(slot)) => self.leader = Some(usize::from(slot)),
+            ClientEvent::Reply(_, Reply::LockReply(id, verdict)) => {
                 if let Some((task, _)) = self.requests.remove(&id) {
-                    self.answered(now_us, task, id, verdict, wants);
+                    self.handle_reply(now_us, task, id, verdict, actions);
                 }
             }
-            Heard::Closed(node, connection) => self.closed(now_us, node, connection, wants),
+            ClientEvent::Closed(node, connection) => self.closed(now_us, node, connection, actions),
         }
     }
 
-    fn begin(&mut self, now_us: Us, wants: &mut Vec<Want>) {
+    fn begin(&mut self, now_us: Us, actions: &mut Vec<ClientAction>) {
         if self.tasks.len() >= 12 {
             return;
         }
-        self.tasks_made += 1;
-        let manner = if self.rng.chance(self.rude_per_mille) {
+        self.task_count += 1;
+        let behavior = if self.rng.chance(self.misbehave_per_mille) {
             *self.rng.pick(&[
-                Manner::Cancels,
-                Manner::Vanishes,
-                Manner::Repeats,
-                Manner::Lies,
-                Manner::Forgets,
+                Behavior::Cancels,
+                Behavior::Disconnects,
+                Behavior::RepeatsRelease,
+                Behavior::ForgesRelease,
+                Behavior::NeverReleases,
             ])
         } else {
-            Manner::Polite
+            Behavior::Normal
         };
-        let once = self.rng.chance(150);
-        let wait_s = if once { 0 } else { self.rng.range(1, 12) };
+        let try_once = self.rng.chance(150);
+        let wait_s = if try_once { 0 } else { self.rng.range(1, 12) };
         let key = self.rng.below(self.keys);
         let task = Task {
-            manner,
-            keys: self.with_others(key),
-            state: State::Wanting,
-            wants_until_us: now_us + wait_s * SECOND,
-            once,
+            behavior,
+            keys: self.choose_keys(key),
+            state: State::Pending,
+            deadline_us: now_us + wait_s * SECOND,
+            try_once,
             wanted: true,
             sent_us: 0,
             attempt: None,
             token: 0,
             request: None,
             release_until_us: 0,
-            repeats_left: u32::from(manner == Manner::Repeats) * 2,
+            repeats_left: u32::from(behavior == Behavior::RepeatsRelease) * 2,
         };
-        let id = self.tasks_made;
+        let id = self.task_count;
         self.tasks.insert(id, task);
-        if manner == Manner::Cancels || manner == Manner::Vanishes {
+        if behavior == Behavior::Cancels || behavior == Behavior::Disconnects {
             let after_us = self.rng.range(1, 3_000) * MS;
-            wants.push(Want::Timer(after_us, id | MOOD << 20));
+            actions.push(ClientAction::Timer(after_us, id | ABANDON_TIMER << 20));
         }
-        self.go_on(now_us, id, wants);
+        self.send_next(now_us, id, actions);
     }
 
     /// The key, and perhaps others to make a set with.
-    fn with_others(&mut self, key: u64) -> Vec<u64> {
+    fn choose_keys(&mut self, key: u64) -> Vec<u64> {
         // Odd ones are never wanted with others, so that something can be said of their hand-overs.
         let alone = key % 2 == 1 || self.sets_per_mille == 0;
         if alone || !self.sets_rng.chance(self.sets_per_mille) {
             return vec![key];
         }
-        let most = if self.sets_rng.chance(50) { 15 } else { 3 };
-        let count = self.sets_rng.range(1, most);
+        let extra_max = if self.sets_rng.chance(50) { 15 } else { 3 };
+        let count = self.sets_rng.range(1, extra_max);
         let mut keys = vec![key];
         for _ in 0..count {
             // Some that others want as well, and some that nobody wants alone.
-            let beyond = if self.sets_rng.chance(300) { 20 } else { 0 };
-            keys.push(self.sets_rng.below(self.keys.max(3).div_ceil(2) + beyond) * 2);
+            let extra_range = if self.sets_rng.chance(300) { 20 } else { 0 };
+            keys.push(
+                self.sets_rng
+                    .below(self.keys.max(3).div_ceil(2) + extra_range)
+                    * 2,
+            );
         }
         keys.sort_unstable();
         keys.dedup();
@@ -411,20 +421,20 @@ impl Client {
             return Some((leader, connection));
         }
         for _ in 0..self.links.len() {
-            self.turn = (self.turn + 1) % self.links.len();
-            if let Link::Open(connection) = self.links[self.turn].0 {
-                return Some((self.turn, connection));
+            self.round_robin = (self.round_robin + 1) % self.links.len();
+            if let Link::Open(connection) = self.links[self.round_robin].0 {
+                return Some((self.round_robin, connection));
             }
         }
         None
     }
 
     /// Any node that it is connected with: its connection to the leader may have broken just now.
-    fn astray(&mut self) -> Option<(usize, u32)> {
-        if self.astray_per_mille == 0 || !self.astray_rng.chance(self.astray_per_mille) {
+    fn misrouted_link(&mut self) -> Option<(usize, u32)> {
+        if self.misroute_per_mille == 0 || !self.misroute_rng.chance(self.misroute_per_mille) {
             return None;
         }
-        let node = self.astray_rng.index(self.links.len());
+        let node = self.misroute_rng.index(self.links.len());
         match self.links[node].0 {
             Link::Open(connection) => Some((node, connection)),
             _ => None,
@@ -432,44 +442,44 @@ impl Client {
     }
 
     /// Sends what the task needs sent next.
-    fn go_on(&mut self, now_us: Us, id: u64, wants: &mut Vec<Want>) {
+    fn send_next(&mut self, now_us: Us, id: u64, actions: &mut Vec<ClientAction>) {
         let releases = |task: &Task| matches!(task.state, State::Releasing);
-        let astray = match self.tasks.get(&id).is_some_and(releases) {
-            true => self.astray(),
+        let misrouted_link = match self.tasks.get(&id).is_some_and(releases) {
+            true => self.misrouted_link(),
             false => None,
         };
         let link = self.link();
-        let link = astray.or(link);
+        let link = misrouted_link.or(link);
         let Some(task) = self.tasks.get_mut(&id) else {
             return;
         };
-        let acquires = matches!(task.state, State::Wanting);
-        let left_us = task.wants_until_us.saturating_sub(now_us);
-        let over = if acquires {
-            !task.wanted || (left_us == 0 && (!task.once || task.sent_us > 0))
+        let acquires = matches!(task.state, State::Pending);
+        let left_us = task.deadline_us.saturating_sub(now_us);
+        let gives_up = if acquires {
+            !task.wanted || (left_us == 0 && (!task.try_once || task.sent_us > 0))
         } else {
             now_us >= task.release_until_us
         };
-        if over {
+        if gives_up {
             self.tasks.remove(&id);
-            return wants.push(Want::Tell(Believes::GaveUp));
+            return actions.push(ClientAction::Report(ClientView::GaveUp));
         }
         let Some((_, connection)) = link else {
-            return wants.push(Want::Timer(50 * MS, id));
+            return actions.push(ClientAction::Timer(50 * MS, id));
         };
-        self.requests_made += 1;
-        let request_id = (self.requests_made << 8) | (self.number as u64 + 1);
+        self.request_count += 1;
+        let request_id = (self.request_count << 8) | (self.number as u64 + 1);
         task.request = Some(request_id);
         self.requests.insert(request_id, (id, connection));
-        let (request, patience_us) = if acquires {
-            let (key, lease_s) = self.book.borrow_mut().next(&task.keys);
-            task.state = State::Asked;
+        let (request, timeout_us) = if acquires {
+            let (key, lease_s) = self.key_generator.borrow_mut().next(&task.keys);
+            task.state = State::Acquiring;
             task.sent_us = now_us;
             task.attempt = Some((key.clone(), lease_s));
             let wait_s = left_us.div_ceil(SECOND) as u8;
-            let patience_us = match wait_s {
-                0 => TRY_PATIENCE_US,
-                wait_s => u64::from(wait_s) * SECOND + ACQUIRE_PATIENCE_US,
+            let timeout_us = match wait_s {
+                0 => TRY_TIMEOUT_US,
+                wait_s => u64::from(wait_s) * SECOND + ACQUIRE_GRACE_US,
             };
             let id = request_id;
             let request = match task.keys.len() {
@@ -486,12 +496,12 @@ impl Client {
                     keys: key,
                 },
             };
-            (request, patience_us)
+            (request, timeout_us)
         } else {
             let Some((key, _)) = task.attempt.clone() else {
                 return;
             };
-            let token = if task.manner == Manner::Lies && self.rng.chance(600) {
+            let token = if task.behavior == Behavior::ForgesRelease && self.rng.chance(600) {
                 let off = self.rng.range(1, 60);
                 if self.rng.chance(500) {
                     task.token + off
@@ -501,25 +511,25 @@ impl Client {
             } else {
                 task.token
             };
-            let lies = task.manner == Manner::Lies && self.sets_per_mille > 0;
-            let other_shape = lies && self.sets_rng.chance(400);
+            let forges = task.behavior == Behavior::ForgesRelease && self.sets_per_mille > 0;
+            let mismatched = forges && self.sets_rng.chance(400);
             (
-                release(request_id, token, key, other_shape),
-                RELEASE_PATIENCE_US,
+                release(request_id, token, key, mismatched),
+                RELEASE_TIMEOUT_US,
             )
         };
-        wants.push(Want::Send(connection, request));
+        actions.push(ClientAction::Send(connection, request));
         let timer = id | (request_id << 20);
-        wants.push(Want::Timer(patience_us, timer));
+        actions.push(ClientAction::Timer(timeout_us, timer));
     }
 
-    fn answered(
+    fn handle_reply(
         &mut self,
         now_us: Us,
         id: u64,
         request: u64,
         verdict: Verdict,
-        wants: &mut Vec<Want>,
+        actions: &mut Vec<ClientAction>,
     ) {
         if let Verdict::Moved(slot) = verdict {
             self.leader = slot.map(usize::from);
@@ -536,78 +546,78 @@ impl Client {
         };
         task.request = None;
         match (&task.state, verdict) {
-            (State::Asked, Verdict::Acquired { token, .. }) => {
+            (State::Acquiring, Verdict::Acquired { token, .. }) => {
                 task.token = token;
                 let Some((key, lease_s)) = task.attempt.clone() else {
                     return;
                 };
                 let until_us = task.sent_us + u64::from(lease_s) * SECOND;
-                let late = now_us > task.wants_until_us && !task.once;
+                let late = now_us > task.deadline_us && !task.try_once;
                 if !task.wanted || late || now_us + 50 * MS > until_us {
                     task.state = State::Releasing;
-                    task.release_until_us = now_us + RELEASE_US;
-                    return self.go_on(now_us, id, wants);
+                    task.release_until_us = now_us + RELEASE_RETRY_US;
+                    return self.send_next(now_us, id, actions);
                 }
                 task.state = State::Holding;
                 for key in keys_of(&key) {
-                    wants.push(Want::Tell(Believes::Holds {
+                    actions.push(ClientAction::Report(ClientView::Holds {
                         key,
                         token,
                         sent_us: task.sent_us,
                         until_us,
                     }));
                 }
-                let hold_us = match task.manner {
-                    Manner::Forgets => until_us - now_us,
+                let hold_us = match task.behavior {
+                    Behavior::NeverReleases => until_us - now_us,
                     _ => hold_us.min(until_us - now_us),
                 };
-                wants.push(Want::Timer(hold_us, id));
+                actions.push(ClientAction::Timer(hold_us, id));
             }
-            (State::Asked, Verdict::Moved(_) | Verdict::NoLeader | Verdict::NotActive) => {
-                task.state = State::Wanting;
+            (State::Acquiring, Verdict::Moved(_) | Verdict::NoLeader | Verdict::NotActive) => {
+                task.state = State::Pending;
                 let pause_us = match verdict {
                     Verdict::Moved(Some(_)) => 1,
                     _ => self.rng.range(50, 400) * MS,
                 };
-                wants.push(Want::Timer(pause_us, id));
+                actions.push(ClientAction::Timer(pause_us, id));
             }
-            (State::Asked, _) => {
+            (State::Acquiring, _) => {
                 self.tasks.remove(&id);
-                wants.push(Want::Tell(Believes::GaveUp));
+                actions.push(ClientAction::Report(ClientView::GaveUp));
             }
             (State::Releasing, Verdict::Released | Verdict::NotFound | Verdict::GroupMismatch) => {
-                if task.manner == Manner::Lies {
-                    task.manner = Manner::Polite;
-                    return self.go_on(now_us, id, wants);
+                if task.behavior == Behavior::ForgesRelease {
+                    task.behavior = Behavior::Normal;
+                    return self.send_next(now_us, id, actions);
                 }
                 if task.repeats_left > 0 {
                     task.repeats_left -= 1;
-                    return self.go_on(now_us, id, wants);
+                    return self.send_next(now_us, id, actions);
                 }
                 let token = task.token;
                 self.tasks.remove(&id);
-                wants.push(Want::Tell(Believes::Released { token }));
+                actions.push(ClientAction::Report(ClientView::Released { token }));
             }
             (State::Releasing, _) => {
                 let pause_us = self.rng.range(1, 100) * MS;
-                wants.push(Want::Timer(pause_us, id));
+                actions.push(ClientAction::Timer(pause_us, id));
             }
-            (State::Wanting | State::Holding, _) => {}
+            (State::Pending | State::Holding, _) => {}
         }
     }
 
-    fn task_timer(&mut self, now_us: Us, id: u64, request: u64, wants: &mut Vec<Want>) {
-        let mood = request == MOOD;
+    fn task_timer(&mut self, now_us: Us, id: u64, request: u64, actions: &mut Vec<ClientAction>) {
+        let abandons = request == ABANDON_TIMER;
         let Some(task) = self.tasks.get_mut(&id) else {
             return;
         };
-        if mood {
+        if abandons {
             task.wanted = false;
-            if task.manner == Manner::Vanishes
+            if task.behavior == Behavior::Disconnects
                 && let Some(request) = task.request
                 && let Some(&(_, connection)) = self.requests.get(&request)
             {
-                return self.close(now_us, connection, wants);
+                return self.close(now_us, connection, actions);
             }
             return;
         }
@@ -616,7 +626,7 @@ impl Client {
             if task.request == Some(request)
                 && let Some(&(_, connection)) = self.requests.get(&request)
             {
-                self.close(now_us, connection, wants);
+                self.close(now_us, connection, actions);
             }
             return;
         }
@@ -627,31 +637,40 @@ impl Client {
                 };
                 let token = task.token;
                 for key in keys_of(&key) {
-                    wants.push(Want::Tell(Believes::LetGo { key, token }));
+                    actions.push(ClientAction::Report(ClientView::StoppedHolding {
+                        key,
+                        token,
+                    }));
                 }
-                if task.manner == Manner::Forgets {
+                if task.behavior == Behavior::NeverReleases {
                     self.tasks.remove(&id);
                     return;
                 }
                 task.state = State::Releasing;
-                task.release_until_us = now_us + RELEASE_US;
-                self.go_on(now_us, id, wants);
+                task.release_until_us = now_us + RELEASE_RETRY_US;
+                self.send_next(now_us, id, actions);
             }
-            State::Wanting => self.go_on(now_us, id, wants),
-            State::Releasing if task.request.is_none() => self.go_on(now_us, id, wants),
-            State::Asked | State::Releasing => {}
+            State::Pending => self.send_next(now_us, id, actions),
+            State::Releasing if task.request.is_none() => self.send_next(now_us, id, actions),
+            State::Acquiring | State::Releasing => {}
         }
     }
 
-    fn close(&mut self, now_us: Us, connection: u32, wants: &mut Vec<Want>) {
-        wants.push(Want::Close(connection));
+    fn close(&mut self, now_us: Us, connection: u32, actions: &mut Vec<ClientAction>) {
+        actions.push(ClientAction::Close(connection));
         let link = Link::Open(connection);
         if let Some(node) = self.links.iter().position(|(open, _)| *open == link) {
-            self.closed(now_us, node, connection, wants);
+            self.closed(now_us, node, connection, actions);
         }
     }
 
-    fn closed(&mut self, now_us: Us, node: usize, connection: u32, wants: &mut Vec<Want>) {
+    fn closed(
+        &mut self,
+        now_us: Us,
+        node: usize,
+        connection: u32,
+        actions: &mut Vec<ClientAction>,
+    ) {
         if let Link::Open(open) = self.links[node].0
             && open != connection
         {
@@ -659,7 +678,7 @@ impl Client {
         }
         let backoff_us = self.links[node].1;
         self.links[node] = (Link::Down, (backoff_us * 2).min(BACKOFF_US.1));
-        wants.push(Want::Timer(backoff_us, CONNECT_TIMER + node as u64));
+        actions.push(ClientAction::Timer(backoff_us, CONNECT_TIMER + node as u64));
         if self.leader == Some(node) {
             self.leader = None;
         }
@@ -681,12 +700,12 @@ impl Client {
             task.request = None;
             match task.state {
                 // Sent without an answer: never sent again.
-                State::Asked => {
+                State::Acquiring => {
                     self.tasks.remove(&id);
-                    wants.push(Want::Tell(Believes::GaveUp));
+                    actions.push(ClientAction::Report(ClientView::GaveUp));
                 }
-                State::Releasing => self.go_on(now_us, id, wants),
-                State::Wanting | State::Holding => {}
+                State::Releasing => self.send_next(now_us, id, actions),
+                State::Pending | State::Holding => {}
             }
         }
     }

@@ -6,11 +6,18 @@
 //! the network, disks, clocks and processes are made up ([`world`]); `docs/internals/testing.md` has how to
 //! use it.
 
-pub mod checkers;
-pub mod clients;
-pub mod cluster;
-pub mod memlog;
-pub mod mutants;
-pub mod node;
-pub mod plan;
-pub mod world;
+mod checkers;
+mod clients;
+mod cluster;
+mod memlog;
+mod mutants;
+mod node;
+mod plan;
+mod world;
+
+pub use checkers::Failure;
+pub use cluster::host::DiskBug;
+pub use cluster::sim::{Coverage, Outcome, run, run_without_bug};
+pub use mutants::Mutant;
+pub use node::bugs::NodeBug;
+pub use world::event_log::Keep;

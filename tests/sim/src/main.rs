@@ -8,8 +8,7 @@ use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
-use ticketing_sim::cluster::sim::{Outcome, run};
-use ticketing_sim::world::story::Keep;
+use ticketing_sim::{Keep, Outcome, run};
 
 /// Lines of the story that a failure prints.
 const LAST_LINES: usize = 200;
@@ -52,9 +51,9 @@ fn main() -> ExitCode {
             Keep::Print
         };
         let outcome = run(seed, keep, None);
-        println!("{}", line(seed, &outcome));
+        println!("{}", summary(seed, &outcome));
         if let Some(failure) = &outcome.failure {
-            println!("FAILED: {}: {}", failure.checker, failure.what);
+            println!("FAILED: {}: {}", failure.checker, failure.message);
         }
         // The last line, for scripts.
         println!("event-log hash {:016x}", outcome.hash);
@@ -89,20 +88,19 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     println!("{} seeds, fresh ones from {}", seeds.len(), options.from);
-    many(&seeds)
+    run_seeds(&seeds)
 }
 
 /// Makes each mistake in turn until a seed finds it, and prints which checker did.
 #[cfg(feature = "bugs")]
 fn mutants(only: Option<&str>, from: u64) -> ExitCode {
-    use ticketing_sim::cluster::sim::run_without;
-    use ticketing_sim::mutants::Mutant;
+    use ticketing_sim::{Mutant, run_without_bug};
 
     println!(
         "{:<45} {:<28} {:>6} {:>6}",
-        "mistake", "found by", "seeds", "limit"
+        "injected bug", "found by", "seeds", "limit"
     );
-    let (mut missed, innocent) = (0, AtomicU64::new(0));
+    let (mut missed, false_positives) = (0, AtomicU64::new(0));
     for &(mutant, limit) in Mutant::ALL {
         let name = format!("{mutant:?}");
         if only.is_some_and(|only| !name.contains(only)) {
@@ -127,16 +125,17 @@ fn mutants(only: Option<&str>, from: u64) -> ExitCode {
                             continue;
                         };
                         // The checkers must have found the mistake, and not what was staged for it.
-                        if let Some(failure) = run_without(seed, Keep::Nothing, mutant).failure {
-                            println!("seed {seed} fails without {mutant:?}: {}", failure.what);
-                            innocent.fetch_add(1, Ordering::Relaxed);
+                        if let Some(failure) = run_without_bug(seed, Keep::Nothing, mutant).failure
+                        {
+                            println!("seed {seed} fails without {mutant:?}: {}", failure.message);
+                            false_positives.fetch_add(1, Ordering::Relaxed);
                             continue;
                         }
                         if let Ok(mut found) = found.lock()
                             && found.is_none_or(|first| seed < first.0)
                         {
                             if only.is_some() {
-                                println!("seed {seed}: {}", failure.what);
+                                println!("seed {seed}: {}", failure.message);
                             }
                             *found = Some((seed, failure.checker));
                         }
@@ -147,14 +146,14 @@ fn mutants(only: Option<&str>, from: u64) -> ExitCode {
         let found = found.into_inner().ok().flatten();
         missed += u32::from(found.is_none());
         let (seeds, checker) = found.map_or_else(
-            || ("-".to_owned(), "NOBODY"),
+            || ("-".to_owned(), "NOT CAUGHT"),
             |(seed, checker)| (seed.to_string(), checker),
         );
         println!("{name:<45} {checker:<28} {seeds:>6} {limit:>6}");
     }
-    let innocent = innocent.into_inner();
-    if missed > 0 || innocent > 0 {
-        println!("{missed} mistakes were not found; {innocent} seeds fail without one");
+    let false_positives = false_positives.into_inner();
+    if missed > 0 || false_positives > 0 {
+        println!("{missed} mistakes were not found; {false_positives} seeds fail without one");
         return ExitCode::FAILURE;
     }
     ExitCode::SUCCESS
@@ -167,8 +166,8 @@ fn mutants(_only: Option<&str>, _from: u64) -> ExitCode {
 }
 
 /// Runs all, and tells the first failure.
-fn many(seeds: &[u64]) -> ExitCode {
-    let began = Instant::now();
+fn run_seeds(seeds: &[u64]) -> ExitCode {
+    let started = Instant::now();
     let (next, done, virtual_ms) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
     let failed = AtomicBool::new(false);
     let threads = std::thread::available_parallelism().map_or(1, usize::from);
@@ -187,19 +186,19 @@ fn many(seeds: &[u64]) -> ExitCode {
                     virtual_ms.fetch_add(outcome.virtual_us / 1_000, Ordering::Relaxed);
                     if outcome.failure.is_some() {
                         if !failed.swap(true, Ordering::Relaxed) {
-                            tell_failure(seed);
+                            report_failure(seed);
                         }
                         return;
                     }
                     let done = done.fetch_add(1, Ordering::Relaxed) + 1;
                     if done.is_multiple_of(100) {
-                        println!("{done} seeds, {:.0} s", began.elapsed().as_secs_f64());
+                        println!("{done} seeds, {:.0} s", started.elapsed().as_secs_f64());
                     }
                 }
             });
         }
     });
-    let real_s = began.elapsed().as_secs_f64();
+    let real_s = started.elapsed().as_secs_f64();
     let virtual_s = virtual_ms.into_inner() as f64 / 1_000.0;
     println!(
         "{} seeds held in {real_s:.1} s: {virtual_s:.0} s of virtual time, {:.0} times as fast",
@@ -214,27 +213,27 @@ fn many(seeds: &[u64]) -> ExitCode {
 }
 
 /// Runs the seed again, with its story.
-fn tell_failure(seed: u64) {
+fn report_failure(seed: u64) {
     let outcome = run(seed, Keep::Last(LAST_LINES), None);
-    for line in &outcome.story {
+    for line in &outcome.event_log {
         println!("{line}");
     }
-    println!("{}", line(seed, &outcome));
+    println!("{}", summary(seed, &outcome));
     match &outcome.failure {
         Some(failure) => println!(
             "FAILED: seed {seed}: {}: {} (at {} ms); make sim SEED={seed} tells it all",
             failure.checker,
-            failure.what,
+            failure.message,
             failure.at_us / 1_000
         ),
         None => println!("FAILED: seed {seed} did not fail again: it is not deterministic"),
     }
 }
 
-fn line(seed: u64, outcome: &Outcome) -> String {
+fn summary(seed: u64, outcome: &Outcome) -> String {
     format!(
         "seed {seed}: {} events, hash {:016x}; {}; {:?}",
-        outcome.events, outcome.hash, outcome.summary, outcome.rare
+        outcome.events, outcome.hash, outcome.summary, outcome.coverage
     )
 }
 
@@ -249,20 +248,20 @@ fn parse() -> Result<Options, String> {
         mutants: false,
         only: None,
     };
-    let mut words = std::env::args().skip(1);
-    let number = |word: Option<String>, name: &str| -> Result<u64, String> {
-        let word = word.ok_or_else(|| format!("{name} needs a number"))?;
-        word.parse()
-            .map_err(|error| format!("{name} {word}: {error}"))
+    let mut args = std::env::args().skip(1);
+    let number = |arg: Option<String>, name: &str| -> Result<u64, String> {
+        let arg = arg.ok_or_else(|| format!("{name} needs a number"))?;
+        arg.parse()
+            .map_err(|error| format!("{name} {arg}: {error}"))
     };
-    while let Some(word) = words.next() {
-        match word.as_str() {
-            "--seed" => options.seed = Some(number(words.next(), "--seed")?),
-            "--count" => options.count = number(words.next(), "--count")?,
-            "--from" => options.from = number(words.next(), "--from")?,
-            "--seeds" => options.file = Some(words.next().ok_or("--seeds needs a file")?),
+    while let Some(arg) = args.next() {
+        match arg.as_str() {
+            "--seed" => options.seed = Some(number(args.next(), "--seed")?),
+            "--count" => options.count = number(args.next(), "--count")?,
+            "--from" => options.from = number(args.next(), "--from")?,
+            "--seeds" => options.file = Some(args.next().ok_or("--seeds needs a file")?),
             "--mutants" => options.mutants = true,
-            "--only" => options.only = words.next(),
+            "--only" => options.only = args.next(),
             "--quiet" => options.quiet = true,
             "--hashes" => options.hashes = true,
             other => return Err(format!("what is {other}?")),

@@ -12,14 +12,14 @@ use ticketing_raftlog::{
     PlannerStart, Position, SegmentId, SegmentInfo, Term,
 };
 
-pub use self::recovery::{Recovered, RecoveryBugs};
+pub use self::recovery::RecoveryBugs;
 use crate::node::journal::{Entry, Journal, Payload};
-use crate::world::disk::{Disk, NoRoom};
+use crate::world::disk::{Disk, NoSpace};
 
 /// The cluster of every run.
 pub const CLUSTER: ClusterId = ClusterId([7; 16]);
 /// Entries that are kept behind a snapshot, for peers that are a little behind.
-const KEPT_BEHIND_SNAPSHOT: u64 = 40;
+const TRAILING_ENTRIES: u64 = 40;
 /// Segments that a snapshot covers and that wait to be used again.
 const RETIRED_MAX: usize = 2;
 
@@ -46,17 +46,17 @@ pub struct Write {
 #[derive(Debug)]
 pub struct MemLog {
     planner: Planner,
-    room: SegmentInfo,
+    active: SegmentInfo,
     base: EntryId,
     entries: VecDeque<Entry>,
     writes: VecDeque<Write>,
     /// Per segment, the largest index that a batch in it holds.
-    reach: VecDeque<(SegmentId, LogIndex)>,
+    max_indexes: VecDeque<(SegmentId, LogIndex)>,
     /// Segments before those that are in use, the oldest first.
     retired: VecDeque<SegmentId>,
     spare: Option<SegmentInfo>,
     /// What is to be written, in order.
-    asked: VecDeque<Asked>,
+    pending: VecDeque<PendingWrite>,
     /// A batch that found no segment.
     blocked: Option<Batch>,
     compacted: LogIndex,
@@ -65,7 +65,7 @@ pub struct MemLog {
 }
 
 #[derive(Debug)]
-enum Asked {
+enum PendingWrite {
     Entries {
         term: Term,
         kind: AppendKind,
@@ -91,18 +91,18 @@ impl MemLog {
     /// next [`MemLog::take_write`]s.
     #[must_use]
     pub fn create(disk: &mut Disk, base: EntryId) -> Self {
-        let room = SegmentInfo {
-            segment_id: next_use(disk),
+        let active = SegmentInfo {
+            segment_id: next_segment_id(disk),
             segment_bytes: MIN_SEGMENT_BYTES,
         };
         while !disk.segments().is_empty() {
             disk.remove_oldest();
         }
-        let made = disk.add(room.segment_id, room.segment_bytes);
-        assert_eq!(made, Ok(()), "one segment has room where one was");
+        let added = disk.add(active.segment_id, active.segment_bytes);
+        assert_eq!(added, Ok(()), "one segment has room where one was");
         let planner = Planner::new(PlannerStart {
             cluster_id: CLUSTER,
-            active: room,
+            active,
             offset: SEGMENT_HEADER_BYTES as u32,
             previous_crc: 0,
             next_index: base.index.next(),
@@ -112,14 +112,14 @@ impl MemLog {
         });
         let mut log = Self {
             planner,
-            room,
+            active,
             base,
             entries: VecDeque::new(),
             writes: VecDeque::new(),
-            reach: VecDeque::from([(room.segment_id, LogIndex(0))]),
+            max_indexes: VecDeque::from([(active.segment_id, LogIndex(0))]),
             retired: VecDeque::new(),
             spare: None,
-            asked: VecDeque::new(),
+            pending: VecDeque::new(),
             blocked: None,
             compacted: LogIndex(0),
             forgets_truncations: false,
@@ -129,7 +129,7 @@ impl MemLog {
             index: base.index,
             term: base.term,
         };
-        log.ask(Asked::Control {
+        log.enqueue(PendingWrite::Control {
             control,
             epoch: Epoch(0),
             reset: Some(base.index),
@@ -217,28 +217,28 @@ impl MemLog {
     /// Whether a snapshot of everything would let a segment be used again.
     #[must_use]
     pub fn could_recycle(&self) -> bool {
-        self.reach.len() > 1
+        self.max_indexes.len() > 1
     }
 
     /// Makes the next segment, from one that holds nothing above the snapshot if there is one, and
     /// goes on with what waited for it.
     ///
     /// # Errors
-    /// [`NoRoom`]: to be tried again.
-    pub fn make_spare(&mut self, disk: &mut Disk) -> Result<(), NoRoom> {
-        while self.reach.len() > 1
-            && self.reach[0].1 <= self.compacted
-            && self.reach[0].0 < self.synced_end().segment_id()
+    /// [`NoSpace`]: to be tried again.
+    pub fn make_spare(&mut self, disk: &mut Disk) -> Result<(), NoSpace> {
+        while self.max_indexes.len() > 1
+            && self.max_indexes[0].1 <= self.compacted
+            && self.max_indexes[0].0 < self.synced_end().segment_id()
         {
             self.retired
-                .extend(self.reach.pop_front().map(|(number, _)| number));
+                .extend(self.max_indexes.pop_front().map(|(number, _)| number));
         }
         while self.retired.len() > RETIRED_MAX {
             self.retired.pop_front();
             disk.remove_oldest();
         }
         let spare = SegmentInfo {
-            segment_id: next_use(disk),
+            segment_id: next_segment_id(disk),
             segment_bytes: MIN_SEGMENT_BYTES,
         };
         match self.retired.pop_front() {
@@ -246,20 +246,20 @@ impl MemLog {
             None => disk.add(spare.segment_id, spare.segment_bytes)?,
         }
         self.spare = Some(spare);
-        self.go_on();
+        self.plan_pending();
         Ok(())
     }
 
     /// Goes on at `from` as if what the disk has from there on had never been written.
-    fn go_back(&mut self, from: LogIndex, previous_term: Term) {
+    fn rewind(&mut self, from: LogIndex, previous_term: Term) {
         let Some(last) = self.newest else {
             return;
         };
-        self.asked.clear();
+        self.pending.clear();
         self.blocked = None;
         self.planner = Planner::new(PlannerStart {
             cluster_id: CLUSTER,
-            active: self.room,
+            active: self.active,
             offset: last.end().offset(),
             previous_crc: last.crc,
             next_index: from,
@@ -273,13 +273,13 @@ impl MemLog {
         self.base.index.plus(self.entries.len() as u64)
     }
 
-    fn ask(&mut self, asked: Asked) {
-        self.asked.push_back(asked);
-        self.go_on();
+    fn enqueue(&mut self, pending: PendingWrite) {
+        self.pending.push_back(pending);
+        self.plan_pending();
     }
 
     /// Plans what was asked for, until a batch finds no segment.
-    fn go_on(&mut self) {
+    fn plan_pending(&mut self) {
         while let Some(batch) = self.blocked.take().or_else(|| self.next_batch()) {
             self.blocked = self.plan(batch);
             if self.blocked.is_some() {
@@ -289,20 +289,20 @@ impl MemLog {
     }
 
     fn next_batch(&mut self) -> Option<Batch> {
-        match self.asked.front_mut()? {
-            &mut Asked::Control {
+        match self.pending.front_mut()? {
+            &mut PendingWrite::Control {
                 control,
                 epoch,
                 reset,
             } => {
-                self.asked.pop_front();
+                self.pending.pop_front();
                 Some(Batch {
                     builder: self.planner.begin(Vec::new(), Some(control)),
                     epoch,
                     reset,
                 })
             }
-            Asked::Entries {
+            PendingWrite::Entries {
                 term,
                 kind,
                 payloads,
@@ -327,7 +327,7 @@ impl MemLog {
                 }
                 let epoch = *epoch;
                 if payloads.is_empty() {
-                    self.asked.pop_front();
+                    self.pending.pop_front();
                 }
                 Some(Batch {
                     builder,
@@ -358,13 +358,13 @@ impl MemLog {
         if planned.rolled
             && let Some(spare) = self.spare.take()
         {
-            self.room = spare;
-            self.reach.push_back((spare.segment_id, LogIndex(0)));
+            self.active = spare;
+            self.max_indexes.push_back((spare.segment_id, LogIndex(0)));
         }
         let summary = planned.summary;
         self.newest = Some(summary);
         let up_to = summary.next_index().previous();
-        if let Some(last) = self.reach.back_mut() {
+        if let Some(last) = self.max_indexes.back_mut() {
             last.1 = last.1.max(up_to);
         }
         self.writes.push_back(Write {
@@ -381,7 +381,7 @@ impl MemLog {
 }
 
 /// The use number behind all there are.
-fn next_use(disk: &Disk) -> SegmentId {
+fn next_segment_id(disk: &Disk) -> SegmentId {
     let last = disk.segments().last().map_or(0, |file| file.segment_id.0);
     SegmentId(last + 1)
 }
@@ -393,7 +393,7 @@ impl Journal for MemLog {
             kind,
             payload: payload.clone(),
         }));
-        self.ask(Asked::Entries {
+        self.enqueue(PendingWrite::Entries {
             term,
             kind,
             payloads: payloads.iter().cloned().collect(),
@@ -405,13 +405,13 @@ impl Journal for MemLog {
         let kept = from.0 - self.base.index.0 - 1;
         self.entries.truncate(kept as usize);
         if self.forgets_truncations {
-            return self.go_back(from, previous_term);
+            return self.rewind(from, previous_term);
         }
         let control = Control::Truncate {
             from,
             previous_term,
         };
-        self.ask(Asked::Control {
+        self.enqueue(PendingWrite::Control {
             control,
             epoch,
             reset: None,
@@ -425,7 +425,7 @@ impl Journal for MemLog {
             index: last.index,
             term: last.term,
         };
-        self.ask(Asked::Control {
+        self.enqueue(PendingWrite::Control {
             control,
             epoch,
             reset: Some(last.index),
@@ -434,7 +434,7 @@ impl Journal for MemLog {
 
     fn compact(&mut self, last: EntryId) {
         self.compacted = self.compacted.max(last.index);
-        while self.base.index.0 + KEPT_BEHIND_SNAPSHOT < last.index.0 {
+        while self.base.index.0 + TRAILING_ENTRIES < last.index.0 {
             let Some(entry) = self.entries.pop_front() else {
                 break;
             };
@@ -464,7 +464,7 @@ impl Journal for MemLog {
 
 /// An empty payload.
 #[must_use]
-pub fn nothing() -> Payload {
+pub fn empty_payload() -> Payload {
     Rc::from(&b""[..])
 }
 

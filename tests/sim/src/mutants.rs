@@ -6,7 +6,7 @@ use ticketing::locks::TableBug;
 use ticketing_raftlog::raft::Bug;
 
 use crate::cluster::host::DiskBug;
-use crate::node::bugs::ShellBug;
+use crate::node::bugs::NodeBug;
 use crate::plan::{Fault, MS, Plan, SECOND};
 
 /// A mistake.
@@ -19,7 +19,7 @@ pub enum Mutant {
     #[cfg(feature = "bugs")]
     Table(TableBug),
     /// In the shell.
-    Shell(ShellBug),
+    Node(NodeBug),
     /// In recovery, or of the disk.
     Disk(DiskBug),
 }
@@ -41,29 +41,29 @@ impl Mutant {
         (Self::Table(TableBug::ReservesOutOfOrder), 50),
         (Self::Table(TableBug::RepliesBeforeAllApplied), 100),
         (Self::Table(TableBug::ReleasesPartOfSet), 50),
-        (Self::Shell(ShellBug::ServesBeforeApplied), 1_000),
-        (Self::Shell(ShellBug::AcquiredFromSnapshot), 1_000),
-        (Self::Shell(ShellBug::MovedAtTruncation), 50),
-        (Self::Shell(ShellBug::ExpireWithoutToken), 50),
-        (Self::Shell(ShellBug::NotFoundUnapplied), 200),
-        (Self::Shell(ShellBug::HandOverInTwo), 50),
-        (Self::Shell(ShellBug::OrphansForgotten), 1_000),
-        (Self::Shell(ShellBug::LeaseRestarted), 1_000),
-        (Self::Shell(ShellBug::NewcomerServesEarly), 100),
-        (Self::Shell(ShellBug::ReplacedStays), 100),
-        (Self::Shell(ShellBug::LeaderLookedUpOnce), 100),
-        (Self::Shell(ShellBug::LetsCopyIn), 50),
-        (Self::Shell(ShellBug::OldFolderVotes), 50),
+        (Self::Node(NodeBug::ServesBeforeApplied), 1_000),
+        (Self::Node(NodeBug::AcquiredFromSnapshot), 1_000),
+        (Self::Node(NodeBug::MovedAtTruncation), 50),
+        (Self::Node(NodeBug::ExpireWithoutToken), 50),
+        (Self::Node(NodeBug::NotFoundUnapplied), 200),
+        (Self::Node(NodeBug::SplitsHandoff), 50),
+        (Self::Node(NodeBug::OrphansForgotten), 1_000),
+        (Self::Node(NodeBug::LeaseRestarted), 1_000),
+        (Self::Node(NodeBug::JoiningNodeServesEarly), 100),
+        (Self::Node(NodeBug::ReplacedStays), 100),
+        (Self::Node(NodeBug::LeaderLookedUpOnce), 100),
+        (Self::Node(NodeBug::AdmitsDuplicateProcess), 50),
+        (Self::Node(NodeBug::AdmitsStaleDataDir), 50),
         (Self::Disk(DiskBug::TrimsBelowMark), 400),
         (Self::Disk(DiskBug::SyncsNothing), 200),
         (Self::Disk(DiskBug::TruncatesWithoutRecord), 400),
-        (Self::Disk(DiskBug::TakesStaleBytes), 400),
+        (Self::Disk(DiskBug::AcceptsStaleBytes), 400),
     ];
 
     /// The core's part.
     #[cfg(feature = "bugs")]
     #[must_use]
-    pub fn core_bug(self) -> Option<Bug> {
+    pub(crate) fn core_bug(self) -> Option<Bug> {
         match self {
             Self::Core(bug) => Some(bug),
             _ => None,
@@ -73,7 +73,7 @@ impl Mutant {
     /// The tables' part.
     #[cfg(feature = "bugs")]
     #[must_use]
-    pub fn table_bug(self) -> Option<TableBug> {
+    pub(crate) fn table_bug(self) -> Option<TableBug> {
         match self {
             Self::Table(bug) => Some(bug),
             _ => None,
@@ -82,16 +82,16 @@ impl Mutant {
 
     /// The shell's part.
     #[must_use]
-    pub fn shell_bug(self) -> Option<ShellBug> {
+    pub(crate) fn node_bug(self) -> Option<NodeBug> {
         match self {
-            Self::Shell(bug) => Some(bug),
+            Self::Node(bug) => Some(bug),
             _ => None,
         }
     }
 
     /// The disk's part.
     #[must_use]
-    pub fn disk_bug(self) -> Option<DiskBug> {
+    pub(crate) fn disk_bug(self) -> Option<DiskBug> {
         match self {
             Self::Disk(bug) => Some(bug),
             _ => None,
@@ -99,13 +99,13 @@ impl Mutant {
     }
 
     /// Adds to the plan what may bring the mistake out.
-    pub fn suits(self, plan: &mut Plan) {
+    pub(crate) fn tune_plan(self, plan: &mut Plan) {
         let faults: &[Fault] = match self {
-            Self::Disk(DiskBug::TrimsBelowMark) => &[Fault::Rot],
-            Self::Disk(_) => &[Fault::PowerCut, Fault::Blackout, Fault::Split],
-            Self::Shell(ShellBug::MovedAtTruncation) => {
+            Self::Disk(DiskBug::TrimsBelowMark) => &[Fault::BitFlip],
+            Self::Disk(_) => &[Fault::PowerLoss, Fault::Blackout, Fault::Split],
+            Self::Node(NodeBug::MovedAtTruncation) => {
                 plan.nodes = 5;
-                plan.scene_every_us = Some(SECOND);
+                plan.scenario_interval_us = Some(SECOND);
                 plan.think_us = 20 * MS;
                 &[]
             }
@@ -117,53 +117,53 @@ impl Mutant {
             ) => {
                 plan.sets_per_mille = 600;
                 plan.keys = plan.keys.max(4);
-                plan.rude_per_mille = plan.rude_per_mille.max(300);
-                &[Fault::SlowLane]
+                plan.misbehave_per_mille = plan.misbehave_per_mille.max(300);
+                &[Fault::SlowChannel]
             }
             #[cfg(feature = "bugs")]
             Self::Core(Bug::CommitsEarlierTermByCounting) => {
-                plan.scene_every_us = Some(SECOND);
+                plan.scenario_interval_us = Some(SECOND);
                 plan.think_us = 20 * MS;
                 &[]
             }
-            Self::Shell(ShellBug::LetsCopyIn | ShellBug::OldFolderVotes) => {
-                plan.mixes_folders(500 * MS);
+            Self::Node(NodeBug::AdmitsDuplicateProcess | NodeBug::AdmitsStaleDataDir) => {
+                plan.enable_wrong_dirs(500 * MS);
                 &[]
             }
-            Self::Shell(ShellBug::ExpireWithoutToken) => {
-                plan.late_expire_every_us = Some(500 * MS);
+            Self::Node(NodeBug::ExpireWithoutToken) => {
+                plan.late_expire_interval_us = Some(500 * MS);
                 &[]
             }
-            Self::Shell(ShellBug::NotFoundUnapplied) => {
-                plan.astray_per_mille = 400;
+            Self::Node(NodeBug::NotFoundUnapplied) => {
+                plan.misroute_per_mille = 400;
                 plan.think_us = 20 * MS;
-                plan.scene_every_us = Some(SECOND);
+                plan.scenario_interval_us = Some(SECOND);
                 &[]
             }
-            Self::Shell(ShellBug::AcquiredFromSnapshot) => {
+            Self::Node(NodeBug::AcquiredFromSnapshot) => {
                 plan.snapshot_every = 30;
                 &[Fault::Split, Fault::Isolate, Fault::Heal]
             }
-            Self::Shell(ShellBug::ServesBeforeApplied) => {
+            Self::Node(NodeBug::ServesBeforeApplied) => {
                 plan.think_us = 10 * MS;
-                plan.fault_every_us = 300 * MS;
-                &[Fault::Transfer, Fault::SlowLane]
+                plan.fault_interval_us = 300 * MS;
+                &[Fault::Transfer, Fault::SlowChannel]
             }
-            Self::Shell(ShellBug::LeaseRestarted) => {
-                plan.calm_at_us = plan.calm_at_us.max(25 * SECOND);
+            Self::Node(NodeBug::LeaseRestarted) => {
+                plan.heal_at_us = plan.heal_at_us.max(25 * SECOND);
                 &[Fault::Transfer]
             }
-            Self::Shell(
-                ShellBug::NewcomerServesEarly
-                | ShellBug::ReplacedStays
-                | ShellBug::LeaderLookedUpOnce,
+            Self::Node(
+                NodeBug::JoiningNodeServesEarly
+                | NodeBug::ReplacedStays
+                | NodeBug::LeaderLookedUpOnce,
             ) => {
-                plan.changes_members();
+                plan.enable_membership_changes();
                 &[]
             }
             #[cfg(feature = "bugs")]
             Self::Core(Bug::JointCountsOneMajority | Bug::LearnersVote) => {
-                plan.changes_members();
+                plan.enable_membership_changes();
                 &[]
             }
             _ => &[],

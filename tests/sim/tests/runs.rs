@@ -1,9 +1,6 @@
 //! A few runs, and that a run is its seed's.
 
-use ticketing_sim::cluster::sim::{Rare, run, run_without};
-use ticketing_sim::mutants::Mutant;
-use ticketing_sim::node::bugs::ShellBug;
-use ticketing_sim::world::story::Keep;
+use ticketing_sim::{Coverage, Keep, Mutant, NodeBug, run, run_without_bug};
 
 #[test]
 fn the_same_seed_is_the_same_run_whether_it_is_told_or_not() {
@@ -18,7 +15,7 @@ fn the_same_seed_is_the_same_run_whether_it_is_told_or_not() {
             "seed {seed}"
         );
         assert_eq!(first.summary, again.summary);
-        assert_eq!(again.story.len(), 50);
+        assert_eq!(again.event_log.len(), 50);
     }
     assert_ne!(
         run(3, Keep::Nothing, None).hash,
@@ -28,7 +25,7 @@ fn the_same_seed_is_the_same_run_whether_it_is_told_or_not() {
 
 #[test]
 fn a_few_seeds_hold() {
-    let mut all = Rare::default();
+    let mut all = Coverage::default();
     for seed in 1..=25 {
         let outcome = run(seed, Keep::Nothing, None);
         assert_eq!(
@@ -39,7 +36,7 @@ fn a_few_seeds_hold() {
             outcome.events > 1_000 && outcome.virtual_us > 80_000_000,
             "seed {seed}"
         );
-        all.add(&outcome.rare);
+        all.add(&outcome.coverage);
     }
     let [granted, expired, mismatched] = all.sets;
     assert!(
@@ -51,21 +48,27 @@ fn a_few_seeds_hold() {
 
 #[test]
 fn what_is_staged_comes_about_and_nothing_is_wrong_with_it() {
-    let staged = |bug| {
-        let mut all = Rare::default();
+    let coverage_for = |bug| {
+        let mut all = Coverage::default();
         for seed in 1..=8 {
-            let outcome = run_without(seed, Keep::Nothing, Mutant::Shell(bug));
+            let outcome = run_without_bug(seed, Keep::Nothing, Mutant::Node(bug));
             assert_eq!(outcome.failure, None, "{bug:?}, seed {seed}");
-            all.add(&outcome.rare);
+            all.add(&outcome.coverage);
         }
         all
     };
     // Three nodes or five, and five only.
-    let mut scenes = staged(ShellBug::NotFoundUnapplied);
-    scenes.add(&staged(ShellBug::MovedAtTruncation));
-    assert!(scenes.scenes.iter().all(|played| *played > 0), "{scenes:?}");
-    assert!(staged(ShellBug::ExpireWithoutToken).idle_expires > 0);
-    let folders = staged(ShellBug::OldFolderVotes);
-    let [out, refused, exits] = folders.folders;
-    assert!(exits > 0 && out > exits && refused > out, "{folders:?}");
+    let mut scenarios = coverage_for(NodeBug::NotFoundUnapplied);
+    scenarios.add(&coverage_for(NodeBug::MovedAtTruncation));
+    assert!(
+        scenarios.scenarios.iter().all(|completed| *completed > 0),
+        "{scenarios:?}"
+    );
+    assert!(coverage_for(NodeBug::ExpireWithoutToken).noop_expires > 0);
+    let wrong_dirs = coverage_for(NodeBug::AdmitsStaleDataDir);
+    let [injected, refused, exits] = wrong_dirs.wrong_dirs;
+    assert!(
+        exits > 0 && injected > exits && refused > injected,
+        "{wrong_dirs:?}"
+    );
 }

@@ -6,7 +6,7 @@ use super::Check;
 use crate::node::messages::{Request, Verdict};
 
 /// What lanes between slow cores may add on the way of a request and its answer.
-const LANES_MS: u64 = 300;
+const CHANNEL_SLACK_MS: u64 = 300;
 /// A wait that runs out is answered that much early at most: under a fresh leader, and the margin.
 const EARLY_MS: u64 = 1_000 + 50 + 5;
 
@@ -22,7 +22,7 @@ struct Waiting {
 #[derive(Debug, Default)]
 pub struct Deadlines {
     waiting: BTreeMap<(u32, u64), Waiting>,
-    excused: BTreeSet<(u32, u64)>,
+    exempt: BTreeSet<(u32, u64)>,
 }
 
 impl Deadlines {
@@ -44,13 +44,13 @@ impl Deadlines {
     }
 
     /// It is answered.
-    pub fn told(&mut self, request: (u32, u64), verdict: Verdict, now_ms: u64) -> Check {
-        let excused = self.excused.remove(&request);
+    pub fn replied(&mut self, request: (u32, u64), verdict: Verdict, now_ms: u64) -> Check {
+        let exempt = self.exempt.remove(&request);
         let Some(waiting) = self.waiting.remove(&request) else {
             return Ok(());
         };
         let took_ms = now_ms - waiting.arrived_ms;
-        if !excused && took_ms > waiting.limit_ms + LANES_MS {
+        if !exempt && took_ms > waiting.limit_ms + CHANNEL_SLACK_MS {
             return Err(format!(
                 "{request:?} was told {verdict:?} after {took_ms} ms, the limit is {}",
                 waiting.limit_ms
@@ -67,7 +67,7 @@ impl Deadlines {
 
     /// Nobody waits there any more.
     pub fn disconnected(&mut self, connection: u32) {
-        self.waiting.retain(|(of, _), _| *of != connection);
+        self.waiting.retain(|(id, _), _| *id != connection);
     }
 
     /// The process of `node` has ended.
@@ -77,11 +77,11 @@ impl Deadlines {
 
     /// The process of `node` stands still: what waits there may be late.
     pub fn froze(&mut self, node: usize) {
-        let there = self
+        let on_node = self
             .waiting
             .iter()
             .filter(|(_, waiting)| waiting.node == node);
-        self.excused.extend(there.map(|(request, _)| *request));
+        self.exempt.extend(on_node.map(|(request, _)| *request));
     }
 
     /// At the end, nothing may be left.

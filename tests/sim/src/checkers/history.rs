@@ -25,7 +25,7 @@ pub struct Committed {
     /// What the model makes of it; none for what is no command.
     pub applied: Option<Applied>,
     /// It is about a set of which some keys were somebody else's: not every shard makes the same of it.
-    pub is_mixed: bool,
+    pub is_partial: bool,
 }
 
 /// A grant.
@@ -36,7 +36,7 @@ pub struct Granted {
     /// The keys that it took.
     pub keys: Vec<Rc<[u8]>>,
     /// Every key that was asked for.
-    pub is_whole: bool,
+    pub is_complete: bool,
     /// The lease, in seconds.
     pub lease_s: u64,
     /// The entry's term.
@@ -68,7 +68,7 @@ pub struct History {
     last_removal: BTreeMap<Rc<[u8]>, u64>,
     grants: BTreeMap<u64, Granted>,
     attempts: BTreeMap<(Rc<[u8]>, u64), u64>,
-    sums: BTreeMap<u64, u128>,
+    state_hashes: BTreeMap<u64, u128>,
     configs: Vec<ConfigEntry>,
 }
 
@@ -153,7 +153,7 @@ impl History {
 
     /// How many Expires ended nothing.
     #[must_use]
-    pub fn idle_expires(&self) -> usize {
+    pub fn noop_expires(&self) -> usize {
         let idle = |entry: &&Committed| entry.applied == Some(Applied::Expired { existed: false });
         self.entries.iter().filter(idle).count()
     }
@@ -161,16 +161,16 @@ impl History {
     /// The sum over what is held at `index`, where it is kept.
     #[must_use]
     pub fn sum(&self, index: u64) -> Option<u128> {
-        self.sums.get(&index).copied()
+        self.state_hashes.get(&index).copied()
     }
 
     /// Adds the next entry, which `known_in_term` is the first to know committed.
     pub fn push(&mut self, entry: &Entry, known_in_term: u64, now_us: Us) -> Change {
         let index = self.last() + 1;
         let chain = chain_with(self.chain(self.last()).unwrap_or(0), entry);
-        let (applied, is_mixed, change) = self.apply(index, entry, now_us);
+        let (applied, is_partial, change) = self.apply(index, entry, now_us);
         self.entries.push(Committed {
-            is_mixed,
+            is_partial,
             term: entry.term.0,
             chain,
             known_in_term,
@@ -181,8 +181,8 @@ impl History {
             self.configs.push(ConfigEntry { index, config });
         }
         if index.is_multiple_of(HASH_EVERY) {
-            let sum = self.sum_now();
-            self.sums.insert(index, sum);
+            let sum = self.current_state_hash();
+            self.state_hashes.insert(index, sum);
         }
         change
     }
@@ -221,7 +221,7 @@ impl History {
             };
         }
         let granted = self.grants.get_mut(&token);
-        let is_mixed = granted.as_ref().is_some_and(|granted| !granted.is_whole);
+        let is_partial = granted.as_ref().is_some_and(|granted| !granted.is_complete);
         if existed && let Some(granted) = granted {
             granted.ended = Some((index, now_us, expires));
         }
@@ -235,7 +235,7 @@ impl History {
         } else {
             Change::None
         };
-        (Some(applied), is_mixed, change)
+        (Some(applied), is_partial, change)
     }
 
     fn grant(
@@ -246,13 +246,13 @@ impl History {
         lease_ms: u32,
         now_us: Us,
     ) -> (Option<Applied>, bool, Change) {
-        let asked = keys_of(name);
-        let free: Vec<Rc<[u8]>> = asked
+        let requested = keys_of(name);
+        let free: Vec<Rc<[u8]>> = requested
             .iter()
             .filter(|key| !self.held.contains_key(*key))
             .cloned()
             .collect();
-        let is_whole = free.len() == asked.len();
+        let is_complete = free.len() == requested.len();
         if free.is_empty() {
             return (Some(Applied::GrantRejected), false, Change::None);
         }
@@ -260,17 +260,17 @@ impl History {
             self.held.insert(key.clone(), index);
         }
         let lease_s = u64::from(lease_ms / 1_000);
-        if is_whole {
+        if is_complete {
             self.attempts.insert((name.clone(), lease_s), index);
         }
-        let after_removal = match &asked[..] {
+        let after_removal = match &requested[..] {
             [key] => self.last_removal.get(key).copied(),
             _ => None,
         };
         let granted = Granted {
             name: name.clone(),
             keys: free,
-            is_whole,
+            is_complete,
             lease_s,
             term,
             at_us: now_us,
@@ -279,15 +279,15 @@ impl History {
         };
         self.grants.insert(index, granted);
         let applied = Applied::Granted { token: index };
-        let change = match is_whole {
+        let change = match is_complete {
             true => Change::Granted(index),
             // Nobody is to be told of it, and it is to be given back.
             false => Change::None,
         };
-        (Some(applied), !is_whole, change)
+        (Some(applied), !is_complete, change)
     }
 
-    fn sum_now(&self) -> u128 {
+    fn current_state_hash(&self) -> u128 {
         self.held.iter().fold(0, |sum, (key, token)| {
             let lease_s = self.grants.get(token).map_or(0, |granted| granted.lease_s);
             let mut bytes = key.to_vec();

@@ -3,10 +3,10 @@
 
 use super::Check;
 use super::history::History;
-use super::logs::Shadow;
+use super::logs::ShadowLog;
 
 /// `node`, whose log is `log`, leads in `term`.
-pub fn leads(node: usize, term: u64, log: &Shadow, history: &History) -> Check {
+pub fn leads(node: usize, term: u64, log: &ShadowLog, history: &History) -> Check {
     let mut index = history.last();
     while history
         .at(index)

@@ -11,7 +11,7 @@ use crate::node::journal::Journal;
 
 /// One node's log: the hash of it up to each index.
 #[derive(Clone, Debug, Default)]
-pub struct Shadow {
+pub struct ShadowLog {
     base: u64,
     base_chain: u64,
     entries: VecDeque<(u64, u64)>,
@@ -21,7 +21,7 @@ pub struct Shadow {
     configs: Vec<ConfigEntry>,
 }
 
-impl Shadow {
+impl ShadowLog {
     /// The last index.
     #[must_use]
     pub fn last(&self) -> u64 {
@@ -68,13 +68,13 @@ impl Shadow {
 /// Every node's log.
 #[derive(Debug, Default)]
 pub struct Logs {
-    shadows: BTreeMap<usize, Shadow>,
+    shadows: BTreeMap<usize, ShadowLog>,
 }
 
 impl Logs {
     /// The log of `node`.
     #[must_use]
-    pub fn of(&self, node: usize) -> Option<&Shadow> {
+    pub fn of(&self, node: usize) -> Option<&ShadowLog> {
         self.shadows.get(&node)
     }
 
@@ -95,14 +95,14 @@ impl Logs {
 
     /// The nodes whose disks have the log up to `index`, with that hash.
     pub fn with_durable(&self, index: u64, chain: u64) -> impl Iterator<Item = usize> {
-        let has = move |shadow: &Shadow| shadow.has_durable(index, chain);
+        let has = move |shadow: &ShadowLog| shadow.has_durable(index, chain);
         let nodes = self.shadows.iter().filter(move |(_, shadow)| has(shadow));
         nodes.map(|(&node, _)| node)
     }
 
     /// The log of `node` goes on behind `base`, which is committed.
     pub fn reset(&mut self, node: usize, base: EntryId, config: ConfigEntry, history: &History) {
-        let shadow = Shadow {
+        let shadow = ShadowLog {
             base: base.index.0,
             // Below what is known committed nothing can be compared.
             base_chain: history.chain(base.index.0).unwrap_or(0),

@@ -7,27 +7,27 @@ use std::collections::BTreeSet;
 use super::Check;
 use super::history::{Granted, History};
 use crate::cluster::host::Process;
-use crate::node::messages::shown;
+use crate::node::messages::display_name;
 
 /// Grants that a client was told of.
 #[derive(Debug, Default)]
 pub struct LostGrants {
-    told: BTreeSet<u64>,
+    replied: BTreeSet<u64>,
 }
 
 impl LostGrants {
     /// A client is told.
-    pub fn told(&mut self, token: u64) {
-        self.told.insert(token);
+    pub fn replied(&mut self, token: u64) {
+        self.replied.insert(token);
     }
 
     /// A lease ended a grant long after the faults; `alive`: the process that proposed it has lived
     /// all the while.
     pub fn expired(&self, token: u64, granted: &Granted, alive: bool) -> Check {
-        if alive && !self.told.contains(&token) {
+        if alive && !self.replied.contains(&token) {
             return Err(format!(
                 "token {token} of {} was told to nobody, and its lease had to end it",
-                shown(&granted.name)
+                display_name(&granted.name)
             ));
         }
         Ok(())

@@ -6,7 +6,7 @@ use ticketing_raftlog::raft::{Config, ConfigEntry, Replacement, Role};
 
 use super::Check;
 use super::history::History;
-use super::logs::Shadow;
+use super::logs::ShadowLog;
 use crate::cluster::host::{Process, node_id};
 
 /// The last configuration of the history was committed just now.
@@ -20,8 +20,8 @@ pub fn committed(history: &History) -> Check {
     }
     let allowed = match (old.replacement(), new.replacement()) {
         (None, None) => old.voters() == new.voters() && differ_by_one_learner(old, new),
-        (None, Some(replacement)) => begins(old, new, replacement),
-        (Some(replacement), None) => ends(old, new, replacement),
+        (None, Some(replacement)) => enters_joint(old, new, replacement),
+        (Some(replacement), None) => leaves_joint(old, new, replacement),
         (Some(_), Some(_)) => false,
     };
     if allowed {
@@ -42,7 +42,7 @@ fn differ_by_one_learner(old: &Config, new: &Config) -> bool {
 }
 
 /// A learner begins to take a voter's place.
-fn begins(old: &Config, new: &Config, replacement: Replacement) -> bool {
+fn enters_joint(old: &Config, new: &Config, replacement: Replacement) -> bool {
     let promoted = |learner: &NodeId| *learner != replacement.new;
     let left: Vec<NodeId> = old.learners().iter().copied().filter(promoted).collect();
     old.voters() == new.voters()
@@ -52,7 +52,7 @@ fn begins(old: &Config, new: &Config, replacement: Replacement) -> bool {
 }
 
 /// It has taken it.
-fn ends(old: &Config, new: &Config, replacement: Replacement) -> bool {
+fn leaves_joint(old: &Config, new: &Config, replacement: Replacement) -> bool {
     let mut voters = old.voters().to_vec();
     voters[usize::from(replacement.slot.0)] = replacement.new;
     voters == new.voters() && old.learners() == new.learners()
@@ -60,7 +60,7 @@ fn ends(old: &Config, new: &Config, replacement: Replacement) -> bool {
 
 /// A leader has appended a configuration to its log, the last one in it: the one before must be
 /// committed.
-pub fn appended(node: usize, log: &Shadow, history: &History) -> Check {
+pub fn appended(node: usize, log: &ShadowLog, history: &History) -> Check {
     let (Some(before), Some(now)) = (log.config_before(), log.config()) else {
         return Ok(());
     };
@@ -74,7 +74,7 @@ pub fn appended(node: usize, log: &Shadow, history: &History) -> Check {
 }
 
 /// A node stands for election, or leads.
-pub fn stands(node: usize, id: NodeId, role: Role, config: Option<&ConfigEntry>) -> Check {
+pub fn role_changed(node: usize, id: NodeId, role: Role, config: Option<&ConfigEntry>) -> Check {
     if role == Role::Follower || config.is_some_and(|entry| entry.config.is_voter(id)) {
         return Ok(());
     }
@@ -85,12 +85,12 @@ pub fn stands(node: usize, id: NodeId, role: Role, config: Option<&ConfigEntry>)
 
 /// At the end: the last change has come to its end, and who belongs to the cluster no more has ended,
 /// unless too few of the voters that it knows are there to tell it so
-/// (`ticketing_raftlog::peers::Standing`). `knows`: whether that voter runs and knows that the node
+/// (`ticketing_raftlog::peers::Standing`). `knows_removed`: whether that voter runs and knows that the node
 /// left.
 pub fn finish(
     processes: &[(usize, &Process)],
     history: &History,
-    knows: &dyn Fn(NodeId, NodeId) -> bool,
+    knows_removed: &dyn Fn(NodeId, NodeId) -> bool,
 ) -> Check {
     let Some(last) = history.configs().last() else {
         return Ok(());
@@ -102,16 +102,16 @@ pub fn finish(
         if last.config.is_member(node_id(*node)) {
             continue;
         }
-        let config = process.role.core().config().config;
-        let tells = |voter: &&NodeId| knows(**voter, node_id(*node));
-        let tell = config.voters().iter().filter(tells).count();
-        if tell * 2 > config.voters().len() {
+        let config = process.replica.core().config().config;
+        let is_informed = |voter: &&NodeId| knows_removed(**voter, node_id(*node));
+        let informed = config.voters().iter().filter(is_informed).count();
+        if informed * 2 > config.voters().len() {
             return Err(format!(
                 "node {node} still runs, and left the cluster by {} at the latest",
                 last.index
             ));
         }
-        if process.role.is_ready() {
+        if process.replica.is_ready() {
             return Err(format!(
                 "node {node} is ready, and does not belong to the cluster"
             ));
@@ -146,7 +146,7 @@ mod tests {
         let entry = Entry {
             term: ticketing_raftlog::Term(1),
             kind: ticketing_raftlog::raft::AppendKind::Config(to),
-            payload: crate::memlog::nothing(),
+            payload: crate::memlog::empty_payload(),
         };
         history.push(&entry, 1, 0);
         assert_eq!(history.configs()[1].index, LogIndex(index.0 + 1));
@@ -155,22 +155,22 @@ mod tests {
 
     #[test]
     fn only_single_steps_are_allowed() {
-        let rest =
+        let stable =
             |voters: &[NodeId], learners: &[NodeId]| Config::new(voters, learners).expect("valid");
         let three = ids([1, 2, 3]);
-        assert_eq!(step(rest(&three, &[]), rest(&three, &ids([4]))), Ok(()));
-        assert_eq!(step(rest(&three, &ids([4])), rest(&three, &[])), Ok(()));
-        let two_at_once = step(rest(&three, &[]), rest(&three, &ids([4, 5])));
+        assert_eq!(step(stable(&three, &[]), stable(&three, &ids([4]))), Ok(()));
+        assert_eq!(step(stable(&three, &ids([4])), stable(&three, &[])), Ok(()));
+        let two_at_once = step(stable(&three, &[]), stable(&three, &ids([4, 5])));
         assert!(two_at_once.is_err());
-        let learner = rest(&three, &ids([4]));
+        let learner = stable(&three, &ids([4]));
         assert_eq!(step(learner, joint(&three, 1, 4, &[])), Ok(()));
-        let stranger = step(rest(&three, &[]), joint(&three, 1, 4, &[]));
-        assert!(stranger.is_err(), "it was no learner");
-        assert!(step(learner, rest(&ids([1, 4, 3]), &[])).is_err());
+        let non_learner = step(stable(&three, &[]), joint(&three, 1, 4, &[]));
+        assert!(non_learner.is_err(), "it was no learner");
+        assert!(step(learner, stable(&ids([1, 4, 3]), &[])).is_err());
         let half_way = joint(&three, 1, 4, &[]);
-        assert_eq!(step(half_way, rest(&ids([1, 4, 3]), &[])), Ok(()));
-        assert!(step(half_way, rest(&ids([4, 2, 3]), &[])).is_err());
+        assert_eq!(step(half_way, stable(&ids([1, 4, 3]), &[])), Ok(()));
+        assert!(step(half_way, stable(&ids([4, 2, 3]), &[])).is_err());
         assert!(step(half_way, joint(&three, 1, 5, &[])).is_err());
-        assert!(step(half_way, rest(&three, &[])).is_err());
+        assert!(step(half_way, stable(&three, &[])).is_err());
     }
 }

@@ -2,13 +2,14 @@
 
 pub mod corruption;
 pub mod deadlines;
-pub mod definite_answers;
+pub mod definite_replies;
 pub mod early_expiry;
 pub mod election_safety;
 pub mod fifo;
-pub mod folders;
-pub mod hand_over;
+pub mod handoff;
 pub mod history;
+pub mod identity;
+pub mod joining_node;
 pub mod leader_append_only;
 pub mod leader_completeness;
 pub mod liveness;
@@ -17,9 +18,8 @@ pub mod logs;
 pub mod lost_grants;
 pub mod membership;
 pub mod moved;
-pub mod newcomer;
-pub mod one_answer;
 pub mod one_holder;
+pub mod one_reply;
 pub mod one_vote;
 pub mod quorums;
 pub mod replaced;
@@ -37,31 +37,31 @@ use ticketing_raftlog::{HardState, LogIndex, NodeId};
 
 use self::corruption::Corruption;
 use self::deadlines::Deadlines;
-use self::definite_answers::DefiniteAnswers;
+use self::definite_replies::DefiniteReplies;
 use self::early_expiry::Leases;
 use self::election_safety::ElectionSafety;
 use self::fifo::Fifo;
-use self::folders::Folders;
-use self::hand_over::HandOver;
+use self::handoff::Handoff;
 use self::history::{Change, History};
+use self::identity::Identity;
 use self::liveness::Liveness;
 use self::log_matching::LogMatching;
 use self::logs::Logs;
 use self::lost_grants::LostGrants;
 use self::moved::Moved;
-use self::one_answer::OneAnswer;
 use self::one_holder::OneHolder;
+use self::one_reply::OneReply;
 use self::one_vote::OneVote;
 use self::quorums::Quorums;
 use self::replaced::Replaced;
 use self::sets::Sets;
 use self::tokens::Tokens;
-use crate::clients::Believes;
-use crate::cluster::folders::Kind;
+use crate::clients::ClientView;
 use crate::cluster::host::{Process, genesis, node_id};
+use crate::cluster::wrong_dirs::Kind;
 use crate::memlog::MemLog;
 use crate::node::journal::Journal;
-use crate::node::messages::{Request, Seen, Verdict};
+use crate::node::messages::{Observation, Request, Verdict};
 use crate::plan::{Plan, SECOND};
 use crate::world::events::Us;
 
@@ -74,13 +74,13 @@ pub struct Failure {
     /// The property.
     pub checker: &'static str,
     /// What.
-    pub what: String,
+    pub message: String,
     /// When, in virtual time.
     pub at_us: Us,
 }
 
 #[derive(Debug)]
-struct Asked {
+struct SentRequest {
     request: Request,
     highest_before: u64,
     arrived_us: Us,
@@ -88,11 +88,11 @@ struct Asked {
 
 /// Everything that looks on.
 #[derive(Debug)]
-pub struct Checks {
-    wild_clocks: bool,
+pub struct Checkers {
+    clocks_jump: bool,
     failure: Option<Failure>,
     now_us: Us,
-    calm_us: Option<Us>,
+    healed_us: Option<Us>,
     history: History,
     logs: Logs,
     election_safety: ElectionSafety,
@@ -106,33 +106,33 @@ pub struct Checks {
     tokens: Tokens,
     leases: Leases,
     fifo: Fifo,
-    hand_over: HandOver,
-    definite: DefiniteAnswers,
-    one_answer: OneAnswer,
+    handoff: Handoff,
+    definite: DefiniteReplies,
+    one_reply: OneReply,
     deadlines: Deadlines,
     lost_grants: LostGrants,
     liveness: Liveness,
     corruption: Corruption,
-    folders: Folders,
-    requests: BTreeMap<(u32, u64), Asked>,
+    identity: Identity,
+    requests: BTreeMap<(u32, u64), SentRequest>,
     /// Since when each node's process runs, or goes on behind a snapshot.
     since_us: BTreeMap<usize, Us>,
     /// Ready and not held up since: node and time, by term.
     ready: BTreeMap<u64, (usize, Us)>,
     hung_until_us: Us,
     committed: BTreeMap<usize, u64>,
-    told: BTreeMap<&'static str, u64>,
+    reply_counts: BTreeMap<&'static str, u64>,
 }
 
-impl Checks {
+impl Checkers {
     /// Checkers that have seen nothing.
     #[must_use]
     pub fn new(plan: &Plan) -> Self {
         Self {
-            wild_clocks: plan.wild_clocks,
+            clocks_jump: plan.clocks_jump,
             failure: None,
             now_us: 0,
-            calm_us: None,
+            healed_us: None,
             history: History::new(genesis(plan.nodes)),
             logs: Logs::default(),
             election_safety: ElectionSafety::default(),
@@ -146,20 +146,20 @@ impl Checks {
             tokens: Tokens::default(),
             leases: Leases::default(),
             fifo: Fifo::default(),
-            hand_over: HandOver::default(),
-            definite: DefiniteAnswers::default(),
-            one_answer: OneAnswer::default(),
+            handoff: Handoff::default(),
+            definite: DefiniteReplies::default(),
+            one_reply: OneReply::default(),
             deadlines: Deadlines::default(),
             lost_grants: LostGrants::default(),
             liveness: Liveness::default(),
             corruption: Corruption::default(),
-            folders: Folders::default(),
+            identity: Identity::default(),
             requests: BTreeMap::new(),
             since_us: BTreeMap::new(),
             ready: BTreeMap::new(),
             hung_until_us: 0,
             committed: BTreeMap::new(),
-            told: BTreeMap::new(),
+            reply_counts: BTreeMap::new(),
         }
     }
 
@@ -173,9 +173,9 @@ impl Checks {
     #[must_use]
     pub fn summary(&self) -> String {
         let replies: Vec<String> = self
-            .told
+            .reply_counts
             .iter()
-            .map(|(what, count)| format!("{what} {count}"))
+            .map(|(code, count)| format!("{code} {count}"))
             .collect();
         let ended = self
             .history
@@ -195,8 +195,8 @@ impl Checks {
 
     /// How many Expires ended nothing, of those that were committed.
     #[must_use]
-    pub fn idle_expires(&self) -> usize {
-        self.history.idle_expires()
+    pub fn noop_expires(&self) -> usize {
+        self.history.noop_expires()
     }
 
     /// How many sets were granted, were ended by their leases, and were not what somebody tried to release.
@@ -207,7 +207,7 @@ impl Checks {
         let expired = sets
             .clone()
             .filter(|set| set.ended.is_some_and(|(_, _, expired)| expired));
-        let mismatched = self.told.get(letter(Verdict::GroupMismatch));
+        let mismatched = self.reply_counts.get(reply_code(Verdict::GroupMismatch));
         [
             sets.clone().count() as u64,
             expired.count() as u64,
@@ -217,17 +217,17 @@ impl Checks {
 
     /// How many folders were out, were refused, and ended their process.
     #[must_use]
-    pub fn folders(&self) -> [u64; 3] {
-        self.folders.counts()
+    pub fn wrong_dir_counts(&self) -> [u64; 3] {
+        self.identity.counts()
     }
 
     fn check(&mut self, checker: &'static str, check: Check) {
-        if let Err(what) = check
+        if let Err(message) = check
             && self.failure.is_none()
         {
             self.failure = Some(Failure {
                 checker,
-                what,
+                message,
                 at_us: self.now_us,
             });
         }
@@ -241,7 +241,7 @@ impl Checks {
 
     /// Keys that are held, each with a token of it that has ended.
     #[must_use]
-    pub fn outlived(&self) -> Vec<(Rc<[u8]>, u64)> {
+    pub fn stale_tokens(&self) -> Vec<(Rc<[u8]>, u64)> {
         let grants = self.history.grants();
         let ended = grants.iter().filter(|(_, granted)| granted.ended.is_some());
         let held = self.history.held();
@@ -274,20 +274,20 @@ impl Checks {
         self.committed.insert(node, log.base().index.0);
         let check = self.one_vote.durable(node, hard);
         self.check("one vote", check);
-        let check = self.corruption.taken(node);
+        let check = self.corruption.accepted(node);
         self.check("corruption", check);
     }
 
     /// A process refuses its log.
-    pub fn refused(&mut self, now_us: Us, node: usize, why: &str) {
+    pub fn refused(&mut self, now_us: Us, node: usize, reason: &str) {
         self.now_us = now_us;
-        let check = self.corruption.refused(node, why);
+        let check = self.corruption.refused(node, reason);
         self.check("corruption", check);
     }
 
     /// A bit below a synced mark of a node's log flips.
-    pub fn rots(&mut self, node: usize) {
-        self.corruption.rots(node);
+    pub fn bit_flipped(&mut self, node: usize) {
+        self.corruption.bit_flipped(node);
     }
 
     /// A process ends.
@@ -295,7 +295,7 @@ impl Checks {
         self.now_us = now_us;
         self.deadlines.ended(node);
         self.replaced.ended(node);
-        self.held_up(node);
+        self.stalled(node);
         self.since_us.remove(&node);
     }
 
@@ -303,7 +303,7 @@ impl Checks {
     pub fn froze(&mut self, node: usize) {
         self.deadlines.froze(node);
         self.replaced.froze(node);
-        self.held_up(node);
+        self.stalled(node);
     }
 
     /// A disk hangs until then: a follower's may hold up every commit, and the leader leads on.
@@ -317,8 +317,8 @@ impl Checks {
         last.is_some_and(|entry| entry.config.is_member(node_id(node)))
     }
 
-    fn held_up(&mut self, node: usize) {
-        self.moved.held_up(node);
+    fn stalled(&mut self, node: usize) {
+        self.moved.stalled(node);
         self.leases.forget(node);
         self.ready.retain(|_, (of, _)| *of != node);
     }
@@ -338,21 +338,28 @@ impl Checks {
     /// A node opens its port to clients.
     pub fn opens(&mut self, now_us: Us, node: usize, process: &Process) {
         self.now_us = now_us;
-        let check = newcomer::serves(node, known_to(process), &self.history);
-        self.check("newcomer", check);
+        let check = joining_node::serves(node, commit_index_of(process), &self.history);
+        self.check("joining node", check);
     }
 
     /// Something happened inside a process.
-    pub fn seen(&mut self, now_us: Us, now_ms: u64, node: usize, process: &Process, seen: &Seen) {
+    pub fn observe(
+        &mut self,
+        now_us: Us,
+        now_ms: u64,
+        node: usize,
+        process: &Process,
+        observation: &Observation,
+    ) {
         self.now_us = now_us;
-        let core = process.role.core();
-        let check = self.replaced.goes_on(node, now_us);
+        let core = process.replica.core();
+        let check = self.replaced.still_running(node, now_us);
         self.check("replaced", check);
-        match seen {
-            Seen::Role { role, term, .. } => {
+        match observation {
+            Observation::Role { role, term, .. } => {
                 self.moved.changed(node, now_us);
                 let config = self.logs.of(node).and_then(|log| log.config()).copied();
-                let check = membership::stands(node, node_id(node), *role, config.as_ref());
+                let check = membership::role_changed(node, node_id(node), *role, config.as_ref());
                 self.check("membership", check);
                 if *role == Role::Leader {
                     let check = self.quorums.leads(node, term.0, config.as_ref());
@@ -369,48 +376,48 @@ impl Checks {
                     }
                 }
             }
-            Seen::Ready(term) => {
+            Observation::Ready(term) => {
                 self.ready.insert(term.0, (node, now_us));
             }
-            Seen::Truncated(from) => {
+            Observation::Truncated(from) => {
                 self.logs.truncated(node, *from);
                 let leads = core.role() == Role::Leader;
-                let check = leader_append_only::cut(node, from.0, leads);
+                let check = leader_append_only::truncated(node, from.0, leads);
                 self.check("leader append-only", check);
             }
-            Seen::ResetTo(last) => {
+            Observation::ResetTo(last) => {
                 self.moved.changed(node, now_us);
                 self.logs.reset(node, *last, core.config(), &self.history);
                 self.committed.insert(node, last.index.0);
                 self.replaced
-                    .knows(node, last.index.0, true, now_us, &self.history);
+                    .committed(node, last.index.0, true, now_us, &self.history);
                 self.since_us.insert(node, now_us);
                 self.leases.forget(node);
-                let check = leader_append_only::cut(node, 0, core.role() == Role::Leader);
+                let check = leader_append_only::truncated(node, 0, core.role() == Role::Leader);
                 self.check("leader append-only", check);
             }
-            Seen::Appended(last) => self.appended(node, *last, process),
-            Seen::Committed(up_to) => {
+            Observation::Appended(last) => self.appended(node, *last, process),
+            Observation::Committed(up_to) => {
                 if core.role() == Role::Leader {
                     let check = quorums::committed(node, up_to.0, &self.logs);
                     self.check("quorums", check);
                 }
                 self.committed(node, *up_to, core.term().0, &process.log);
                 self.replaced
-                    .knows(node, up_to.0, false, now_us, &self.history);
+                    .committed(node, up_to.0, false, now_us, &self.history);
             }
-            Seen::StateHash(index, sum) => {
+            Observation::StateHash(index, sum) => {
                 let check = state_machine_safety::state(node, index.0, *sum, &self.history);
                 self.check("state machine safety", check);
             }
-            Seen::Applied(index, applied) => {
+            Observation::Applied(index, applied) => {
                 if let Applied::Granted { token } = applied {
                     self.leases.applied(node, *token, now_us);
                 }
                 let check = state_machine_safety::applied(node, index.0, *applied, &self.history);
                 self.check("state machine safety", check);
             }
-            Seen::Considered {
+            Observation::ReachedTable {
                 origin,
                 term,
                 request,
@@ -418,55 +425,59 @@ impl Checks {
                 if let Request::Acquire { key, wait_s, .. } = request
                     && *wait_s > 0
                 {
-                    let life = self.since_us.get(&node).copied().unwrap_or(0);
+                    let generation = self.since_us.get(&node).copied().unwrap_or(0);
                     let request = (origin.connection, origin.request_id);
-                    self.fifo.came(request, node, life, term.0, key);
+                    self.fifo.arrived(request, node, generation, term.0, key);
                 }
             }
-            Seen::AsksForPlace {
-                place,
+            Observation::ReserveRequested {
+                reservation,
                 key,
                 term,
                 waits,
             } => {
-                let check = self.sets.asks(node, *place);
+                let check = self.sets.reserves(node, *reservation);
                 self.check("sets", check);
                 if *waits {
-                    let life = self.since_us.get(&node).copied().unwrap_or(0);
-                    self.fifo.set_came((node, *place), life, term.0, key);
+                    let generation = self.since_us.get(&node).copied().unwrap_or(0);
+                    self.fifo
+                        .set_arrived((node, *reservation), generation, term.0, key);
                 }
             }
-            Seen::Keeps { place, applied } => {
-                let check = self.fifo.set_is_first((node, *place), *applied);
-                self.check("first come, first served", check);
+            Observation::Reserved {
+                reservation,
+                applied,
+            } => {
+                let check = self.fifo.set_reserved((node, *reservation), *applied);
+                self.check("FIFO order", check);
             }
-            Seen::HandsOut(token) => {
-                let check = sets::handed_out(process, *token, &self.history);
+            Observation::GrantAcknowledged(token) => {
+                let check = sets::acknowledged(process, *token, &self.history);
                 self.check("sets", check);
             }
-            Seen::Proposed(term, payload) => {
-                self.hand_over.proposed(term.0, payload, self.fifo.count());
+            Observation::Proposed(term, payload) => {
+                self.handoff.proposed(term.0, payload, self.fifo.count());
             }
-            Seen::Told { origin, verdict } => {
-                let check = newcomer::serves(node, known_to(process), &self.history);
-                self.check("newcomer", check);
+            Observation::Replied { origin, verdict } => {
+                let check = joining_node::serves(node, commit_index_of(process), &self.history);
+                self.check("joining node", check);
                 let leader = core.leader().filter(|_| core.role() != Role::Leader);
                 if let Some(log) = self.logs.of(node) {
-                    let check = self.moved.told(node, log, leader, *verdict, now_us);
+                    let check = self.moved.replied(node, log, leader, *verdict, now_us);
                     self.check("moved", check);
                 }
                 if core.role() != Role::Leader {
                     let check = self.replaced.acts(node, "answers a client");
                     self.check("replaced", check);
                 }
-                self.told((origin.connection, origin.request_id), *verdict, now_ms);
+                self.replied((origin.connection, origin.request_id), *verdict, now_ms);
             }
-            Seen::ConfigCommitted { .. } | Seen::ChangeRefused(..) => {}
+            Observation::ConfigCommitted { .. } | Observation::ChangeRefused(..) => {}
         }
     }
 
     fn appended(&mut self, node: usize, last: LogIndex, process: &Process) {
-        let (core, log) = (process.role.core(), &process.log);
+        let (core, log) = (process.replica.core(), &process.log);
         let mut check = Ok(());
         let (matching, now_us) = (&mut self.log_matching, self.now_us);
         self.logs.appended(node, last, log, |index, term, chain| {
@@ -519,7 +530,14 @@ impl Checks {
     }
 
     /// The model's lock state has changed.
-    fn changed(&mut self, index: u64, known: u64, term: u64, payload: &Rc<[u8]>, change: &Change) {
+    fn changed(
+        &mut self,
+        index: u64,
+        observed_term: u64,
+        term: u64,
+        payload: &Rc<[u8]>,
+        change: &Change,
+    ) {
         match change {
             Change::None => {}
             Change::Granted(token) => {
@@ -529,35 +547,36 @@ impl Checks {
                 let check = self
                     .definite
                     .granted(&granted.name, granted.lease_s, *token);
-                self.check("definite answers", check);
-                let attempt = self.requests.iter().rev().find(|(_, asked)| {
-                    matches!(&asked.request, Request::Acquire { key, lease_s, .. }
+                self.check("definite replies", check);
+                let attempt = self.requests.iter().rev().find(|(_, sent)| {
+                    matches!(&sent.request, Request::Acquire { key, lease_s, .. }
                         if *key == granted.name && u64::from(*lease_s) == granted.lease_s)
                 });
-                let came = attempt.and_then(|(request, _)| self.fifo.place(*request));
-                if let (Some(came), Some(removal)) = (came, granted.after_removal)
-                    && !self.sets.is_in_one(&granted.name)
+                let arrival = attempt.and_then(|(request, _)| self.fifo.arrival_order(*request));
+                if let (Some(arrival), Some(removal)) = (arrival, granted.after_removal)
+                    && !self.sets.is_set_key(&granted.name)
                     && self
                         .history
                         .at(removal)
                         .is_some_and(|removal| removal.term == term)
                 {
-                    let check = self.hand_over.granted(index, removal, came);
-                    self.check("hand-over", check);
+                    let check = self.handoff.granted(index, removal, arrival);
+                    self.check("lock handoff", check);
                 }
             }
             Change::Ended(token) => {
-                self.hand_over.removed(index, term, payload);
+                self.handoff.removed(index, term, payload);
                 let Some(granted) = self.history.grants().get(token).cloned() else {
                     return;
                 };
                 let Some((_, _, true)) = granted.ended else {
                     return;
                 };
-                let steady =
-                    |(_, ready_us): &(usize, Us)| known == term && *ready_us > self.hung_until_us;
+                let steady = |(_, ready_us): &(usize, Us)| {
+                    observed_term == term && *ready_us > self.hung_until_us
+                };
                 let leader = self.ready.get(&term).copied().filter(steady);
-                if !self.wild_clocks {
+                if !self.clocks_jump {
                     let check = self.leases.expired(*token, &granted, self.now_us, leader);
                     self.check("early expiry", check);
                 }
@@ -570,8 +589,8 @@ impl Checks {
                     .zip(proposed_us)
                     .is_some_and(|(since, at)| *since < at);
                 let healed = self
-                    .calm_us
-                    .is_some_and(|calm_us| self.now_us > calm_us + 5 * SECOND);
+                    .healed_us
+                    .is_some_and(|healed_us| self.now_us > healed_us + 5 * SECOND);
                 let check = self.lost_grants.expired(*token, &granted, alive && healed);
                 self.check("lost grants", check);
             }
@@ -581,55 +600,62 @@ impl Checks {
     // Folders.
 
     /// A folder is put where it does not belong.
-    pub fn folder_out(&mut self) {
-        self.folders.out();
+    pub fn wrong_dir_injected(&mut self) {
+        self.identity.injected();
     }
 
-    /// Whether `judge` has let a node in with that folder, at that start or a later one.
+    /// Whether `acceptor` has let a node in with that folder, at that start or a later one.
     #[must_use]
-    pub fn remembers(
+    pub fn has_admitted(
         &self,
-        judge: usize,
+        acceptor: usize,
         node: NodeId,
         incarnation: Option<Incarnation>,
         starts: u64,
     ) -> bool {
-        self.folders.remembers(judge, node, incarnation, starts)
+        self.identity
+            .has_admitted(acceptor, node, incarnation, starts)
     }
 
     /// A machine judges the claim of another, whose folder is `kind`, or its node's own.
-    pub fn folder_judged(
+    pub fn admission_checked(
         &mut self,
         now_us: Us,
-        who: (usize, usize),
+        pair: (usize, usize),
         claim: &Claim,
         kind: Option<Kind>,
         verdict: Result<(), Reason>,
     ) {
         self.now_us = now_us;
-        let check = self.folders.judged(who, claim, kind, verdict);
-        self.check("folders", check);
+        let check = self.identity.admission_checked(pair, claim, kind, verdict);
+        self.check("identity", check);
     }
 
     /// A frame of a machine whose folder is `kind` gets to the core of another.
-    pub fn folder_heard(&mut self, now_us: Us, from: usize, to: usize, kind: Option<Kind>) {
+    pub fn frame_delivered(&mut self, now_us: Us, from: usize, to: usize, kind: Option<Kind>) {
         self.now_us = now_us;
-        self.check("folders", folders::heard(from, to, kind));
+        self.check("identity", identity::frame_delivered(from, to, kind));
     }
 
     /// Something happened in a process with a folder that is not its node's.
-    pub fn folder_acts(&mut self, now_us: Us, machine: usize, seen: &Seen, kind: Kind) {
+    pub fn observe_wrong_dir(
+        &mut self,
+        now_us: Us,
+        machine: usize,
+        observation: &Observation,
+        kind: Kind,
+    ) {
         self.now_us = now_us;
-        if let Seen::Role { role, .. } = seen {
-            self.check("folders", folders::stands(machine, *role, kind));
+        if let Observation::Role { role, .. } = observation {
+            self.check("identity", identity::role_changed(machine, *role, kind));
         }
     }
 
     /// A process ends because it was refused for good.
-    pub fn folder_exits(&mut self, now_us: Us, node: usize, kind: Option<Kind>) {
+    pub fn exited_after_refusal(&mut self, now_us: Us, node: usize, kind: Option<Kind>) {
         self.now_us = now_us;
-        let check = self.folders.exits(node, kind);
-        self.check("folders", check);
+        let check = self.identity.exits(node, kind);
+        self.check("identity", check);
     }
 
     // Requests.
@@ -637,18 +663,18 @@ impl Checks {
     /// A client sends a request.
     pub fn sent(&mut self, now_us: Us, connection: u32, request: &Request) {
         self.now_us = now_us;
-        self.liveness.asked(now_us);
+        self.liveness.requested(now_us);
         let id = request.id();
         if let Some(token) = request.releases() {
-            self.one_holder.guesses(token);
+            self.one_holder.release_sent(token);
         }
         self.sets.sent(request);
-        let asked = Asked {
+        let sent = SentRequest {
             request: request.clone(),
             highest_before: self.tokens.highest(),
             arrived_us: Us::MAX,
         };
-        self.requests.insert((connection, id), asked);
+        self.requests.insert((connection, id), sent);
     }
 
     /// It arrives at a node.
@@ -662,10 +688,10 @@ impl Checks {
     ) {
         self.now_us = now_us;
         let id = request.id();
-        if let Some(asked) = self.requests.get_mut(&(connection, id)) {
-            asked.arrived_us = now_us;
+        if let Some(sent) = self.requests.get_mut(&(connection, id)) {
+            sent.arrived_us = now_us;
         }
-        if !self.wild_clocks {
+        if !self.clocks_jump {
             self.deadlines.arrived(node, connection, request, now_ms);
         }
     }
@@ -675,91 +701,91 @@ impl Checks {
         self.deadlines.disconnected(connection);
     }
 
-    fn told(&mut self, request: (u32, u64), verdict: Verdict, now_ms: u64) {
-        *self.told.entry(letter(verdict)).or_default() += 1;
+    fn replied(&mut self, request: (u32, u64), verdict: Verdict, now_ms: u64) {
+        *self.reply_counts.entry(reply_code(verdict)).or_default() += 1;
         let serves = |verdict| !matches!(verdict, Verdict::Moved(_) | Verdict::NoLeader);
         if serves(verdict) && verdict != Verdict::Indeterminate {
             self.liveness.served(self.now_us);
         }
-        let check = self.one_answer.told(request, verdict);
-        self.check("one answer", check);
-        let check = self.deadlines.told(request, verdict, now_ms);
+        let check = self.one_reply.replied(request, verdict);
+        self.check("one reply", check);
+        let check = self.deadlines.replied(request, verdict, now_ms);
         self.check("deadlines", check);
-        let Some(asked) = self.requests.get(&request) else {
+        let Some(sent) = self.requests.get(&request) else {
             return;
         };
-        let arrived_us = asked.arrived_us;
-        let request_now = asked.request.clone();
-        let name = request_now.name();
-        match (request_now.acquires(), request_now.releases()) {
+        let arrived_us = sent.arrived_us;
+        let sent_request = sent.request.clone();
+        let name = sent_request.name();
+        match (sent_request.acquires(), sent_request.releases()) {
             (Some((_, lease_s)), _) => {
                 let lease_s = u64::from(lease_s);
                 let check = self.definite.acquire(name, lease_s, verdict, &self.history);
-                self.check("definite answers", check);
+                self.check("definite replies", check);
                 if let Verdict::Acquired { token, .. } = verdict {
-                    self.lost_grants.told(token);
+                    self.lost_grants.replied(token);
                     let check = self
                         .tokens
-                        .told(request, name, lease_s, token, &self.history);
+                        .replied(request, name, lease_s, token, &self.history);
                     self.check("tokens", check);
                     let check = self.fifo.granted(request, token);
-                    self.check("first come, first served", check);
+                    self.check("FIFO order", check);
                 }
             }
             (None, token) => {
                 let token = token.unwrap_or_default();
                 let check =
-                    definite_answers::release(name, token, arrived_us, verdict, &self.history);
-                self.check("definite answers", check);
+                    definite_replies::release(name, token, arrived_us, verdict, &self.history);
+                self.check("definite replies", check);
             }
         }
     }
 
     /// A client gets an answer.
-    pub fn answered(&mut self, now_us: Us, connection: u32, id: u64, verdict: Verdict) {
+    pub fn reply_received(&mut self, now_us: Us, connection: u32, id: u64, verdict: Verdict) {
         self.now_us = now_us;
         if let Verdict::Acquired { token, .. } = verdict
-            && let Some(asked) = self.requests.get(&(connection, id))
+            && let Some(sent) = self.requests.get(&(connection, id))
         {
-            let check = self.tokens.learned(token, asked.highest_before);
+            let check = self.tokens.learned(token, sent.highest_before);
             self.check("tokens", check);
         }
     }
 
     /// A client believes something.
-    pub fn client(&mut self, now_us: Us, event: &Believes) {
+    pub fn client(&mut self, now_us: Us, event: &ClientView) {
         self.now_us = now_us;
         match event {
-            Believes::Holds {
+            ClientView::Holds {
                 key,
                 token,
                 until_us,
                 ..
             } => {
                 let check = self.one_holder.holds(key, *token, *until_us, now_us);
-                if !self.wild_clocks {
+                if !self.clocks_jump {
                     self.check("one holder", check);
                 }
             }
-            Believes::LetGo { key, token } => self.one_holder.lets_go(key, *token),
-            Believes::Released { .. } | Believes::GaveUp => {}
+            ClientView::StoppedHolding { key, token } => self.one_holder.releases(key, *token),
+            ClientView::Released { .. } | ClientView::GaveUp => {}
         }
     }
 
     // The end.
 
     /// The faults stop.
-    pub fn calm(&mut self, now_us: Us) {
+    pub fn faults_stopped(&mut self, now_us: Us) {
         self.now_us = now_us;
-        self.calm_us = Some(now_us);
-        self.liveness.calm(now_us);
+        self.healed_us = Some(now_us);
+        self.liveness.faults_stopped(now_us);
     }
 
     /// At the end: the machine that the operator is not done with.
-    pub fn operator(&mut self, in_hand: Option<usize>) {
-        if let Some(spare) = in_hand {
-            let what = format!("the operator is not done with machine {spare}");
-            self.check("liveness", Err(what));
+    pub fn operator(&mut self, current_spare: Option<usize>) {
+        if let Some(spare) = current_spare {
+            let message = format!("the operator is not done with machine {spare}");
+            self.check("liveness", Err(message));
         }
     }
 
@@ -769,10 +795,10 @@ impl Checks {
         now_us: Us,
         all: &[(usize, &Process)],
         unfinished: usize,
-        knows_left: &dyn Fn(NodeId, NodeId) -> bool,
+        knows_removed: &dyn Fn(NodeId, NodeId) -> bool,
     ) {
         self.now_us = now_us;
-        let check = membership::finish(all, &self.history, knows_left);
+        let check = membership::finish(all, &self.history, knows_removed);
         self.check("membership", check);
         let processes: Vec<(usize, &Process)> = all
             .iter()
@@ -792,12 +818,12 @@ impl Checks {
 }
 
 /// What a process knows committed: what its log goes on behind, at least.
-fn known_to(process: &Process) -> u64 {
-    let commit = process.role.core().commit();
+fn commit_index_of(process: &Process) -> u64 {
+    let commit = process.replica.core().commit();
     commit.max(process.log.base().index).0
 }
 
-fn letter(verdict: Verdict) -> &'static str {
+fn reply_code(verdict: Verdict) -> &'static str {
     match verdict {
         Verdict::Acquired { .. } => "A",
         Verdict::Released => "R",

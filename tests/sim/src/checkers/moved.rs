@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use ticketing_raftlog::NodeId;
 
 use super::Check;
-use super::logs::Shadow;
+use super::logs::ShadowLog;
 use crate::cluster::host::node_id;
 use crate::node::messages::Verdict;
 use crate::plan::SECOND;
@@ -28,15 +28,15 @@ impl Moved {
     }
 
     /// The process of `node` stands still, or ends: what it says may be old.
-    pub fn held_up(&mut self, node: usize) {
+    pub fn stalled(&mut self, node: usize) {
         self.since_us.remove(&node);
     }
 
     /// `node`, whose log is `log` and which follows that leader, tells a client that.
-    pub fn told(
+    pub fn replied(
         &self,
         node: usize,
-        log: &Shadow,
+        log: &ShadowLog,
         leader: Option<NodeId>,
         verdict: Verdict,
         now_us: Us,

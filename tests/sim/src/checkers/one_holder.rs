@@ -12,7 +12,7 @@ use crate::world::events::Us;
 pub struct OneHolder {
     holders: BTreeMap<Rc<[u8]>, BTreeMap<u64, Us>>,
     /// Tokens that somebody guessed: who knows a token may release it.
-    guessed: BTreeSet<u64>,
+    release_requested: BTreeSet<u64>,
 }
 
 impl OneHolder {
@@ -22,7 +22,7 @@ impl OneHolder {
         holders.retain(|_, until_us| *until_us > now_us);
         let other = holders
             .keys()
-            .find(|other| !self.guessed.contains(other))
+            .find(|other| !self.release_requested.contains(other))
             .copied();
         holders.insert(token, until_us);
         match other {
@@ -35,14 +35,14 @@ impl OneHolder {
     }
 
     /// It lets go.
-    pub fn lets_go(&mut self, key: &Rc<[u8]>, token: u64) {
+    pub fn releases(&mut self, key: &Rc<[u8]>, token: u64) {
         if let Some(holders) = self.holders.get_mut(key) {
             holders.remove(&token);
         }
     }
 
     /// Somebody sends a release with a token, perhaps not its own; who sends its own has let go.
-    pub fn guesses(&mut self, token: u64) {
-        self.guessed.insert(token);
+    pub fn release_sent(&mut self, token: u64) {
+        self.release_requested.insert(token);
     }
 }

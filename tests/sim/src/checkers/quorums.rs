@@ -32,15 +32,15 @@ impl Quorums {
             return Ok(());
         };
         let votes = self.votes.get(&term);
-        let by = |(&voter, &for_whom): (&usize, &NodeId)| {
-            (for_whom == node_id(node)).then(|| node_id(voter))
+        let by = |(&voter, &candidate): (&usize, &NodeId)| {
+            (candidate == node_id(node)).then(|| node_id(voter))
         };
         let voters: Vec<NodeId> = votes.into_iter().flatten().filter_map(by).collect();
-        majorities(config, &voters).map_err(|lacking| {
-            let (voters, lacking) = (hosts(&voters), hosts(&lacking));
+        majorities(config, &voters).map_err(|voter_set| {
+            let (voters, voter_set) = (hosts(&voters), hosts(&voter_set));
             format!(
                 "node {node} leads in term {term} with the votes of {voters:?}, which are no majority \
-                 of {lacking:?}, in force since {index}"
+                 of {voter_set:?}, in force since {index}"
             )
         })
     }
@@ -55,10 +55,10 @@ pub fn committed(node: usize, index: u64, logs: &Logs) -> Check {
         return Ok(());
     };
     let copies: Vec<NodeId> = logs.with_durable(index, chain).map(node_id).collect();
-    majorities(config, &copies).map_err(|lacking| {
-        let (copies, lacking) = (hosts(&copies), hosts(&lacking));
+    majorities(config, &copies).map_err(|voter_set| {
+        let (copies, voter_set) = (hosts(&copies), hosts(&voter_set));
         format!(
-            "node {node} commits {index}, which is on the disks of {copies:?}: no majority of {lacking:?}"
+            "node {node} commits {index}, which is on the disks of {copies:?}: no majority of {voter_set:?}"
         )
     })
 }
@@ -92,9 +92,9 @@ mod tests {
     #[test]
     fn while_a_voter_is_replaced_both_majorities_count_and_learners_never() {
         let ids = |hosts: &[usize]| hosts.iter().map(|host| node_id(*host)).collect::<Vec<_>>();
-        let rest = Config::new(&ids(&[0, 1, 2]), &ids(&[3])).expect("valid");
-        assert_eq!(majorities(&rest, &ids(&[0, 2])), Ok(()));
-        assert_eq!(majorities(&rest, &ids(&[0, 3])), Err(ids(&[0, 1, 2])));
+        let stable = Config::new(&ids(&[0, 1, 2]), &ids(&[3])).expect("valid");
+        assert_eq!(majorities(&stable, &ids(&[0, 2])), Ok(()));
+        assert_eq!(majorities(&stable, &ids(&[0, 3])), Err(ids(&[0, 1, 2])));
         let (slot, new) = (Slot(0), node_id(3));
         let replacement = Some(Replacement { slot, new });
         let joint = Config::joint(&ids(&[0, 1, 2]), replacement, &[]).expect("valid");

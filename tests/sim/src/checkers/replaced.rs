@@ -11,7 +11,7 @@ use crate::plan::{MS, SECOND};
 use crate::world::events::Us;
 
 /// A leader hands over for an election timeout at most, and a process that runs loses no time.
-const LEAVE_US: Us = SECOND;
+const EXIT_TIMEOUT_US: Us = SECOND;
 
 #[derive(Debug, Default)]
 struct Node {
@@ -19,7 +19,7 @@ struct Node {
     known: u64,
     was_member: bool,
     /// It could know that it is no member any more.
-    out: bool,
+    removed: bool,
     /// Since when nothing has kept it from ending.
     since_us: Option<Us>,
 }
@@ -56,7 +56,7 @@ impl Replaced {
 
     /// `node` knows everything up to `index` committed; from a snapshot it knows the last
     /// configuration only.
-    pub fn knows(
+    pub fn committed(
         &mut self,
         node: usize,
         index: u64,
@@ -75,20 +75,20 @@ impl Replaced {
                 continue;
             }
             let is_member = entry.config.is_member(node_id(node));
-            known.out = known.was_member && !is_member;
+            known.removed = known.was_member && !is_member;
             known.was_member |= is_member;
         }
         known.known = index;
-        if known.out {
+        if known.removed {
             known.since_us.get_or_insert(now_us);
         }
     }
 
     /// Something happened inside the process of `node`.
-    pub fn goes_on(&self, node: usize, now_us: Us) -> Check {
+    pub fn still_running(&self, node: usize, now_us: Us) -> Check {
         let known = self.nodes.get(&node);
         match known.and_then(|known| known.since_us) {
-            Some(since_us) if now_us > since_us + LEAVE_US => Err(format!(
+            Some(since_us) if now_us > since_us + EXIT_TIMEOUT_US => Err(format!(
                 "node {node} was replaced, could know it for {} ms, and goes on",
                 (now_us - since_us) / MS
             )),
@@ -97,10 +97,10 @@ impl Replaced {
     }
 
     /// `node` answers a client, or comes to lead.
-    pub fn acts(&self, node: usize, what: &str) -> Check {
-        if self.nodes.get(&node).is_some_and(|known| known.out) {
+    pub fn acts(&self, node: usize, action: &str) -> Check {
+        if self.nodes.get(&node).is_some_and(|known| known.removed) {
             return Err(format!(
-                "node {node} {what}, and could know that it was replaced"
+                "node {node} {action}, and could know that it was replaced"
             ));
         }
         Ok(())

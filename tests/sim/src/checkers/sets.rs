@@ -9,13 +9,13 @@ use ticketing::locks::Reservation;
 use super::Check;
 use super::history::History;
 use crate::cluster::host::Process;
-use crate::node::messages::{Request, keys_of, shown};
+use crate::node::messages::{Request, display_name, keys_of};
 
 /// What sets have asked for.
 #[derive(Debug, Default)]
 pub struct Sets {
     /// The last part that each set asked another shard for.
-    asked: BTreeMap<(usize, u16, u32), u8>,
+    last_key_index: BTreeMap<(usize, u16, u32), u8>,
     /// Keys that were asked for as part of a set.
     keys: BTreeSet<Rc<[u8]>>,
 }
@@ -30,19 +30,21 @@ impl Sets {
 
     /// Whether somebody has wanted the key as part of a set.
     #[must_use]
-    pub fn is_in_one(&self, key: &Rc<[u8]>) -> bool {
+    pub fn is_set_key(&self, key: &Rc<[u8]>) -> bool {
         self.keys.contains(key)
     }
 
     /// A set of `node` asks for a place: while it keeps a key, it waits for no lower one.
-    pub fn asks(&mut self, node: usize, place: Reservation) -> Check {
-        if place.key_index == 0 {
-            return Err(format!("{place:?}: the first key of a set is its home's"));
+    pub fn reserves(&mut self, node: usize, reservation: Reservation) -> Check {
+        if reservation.key_index == 0 {
+            return Err(format!(
+                "{reservation:?}: the first key of a set is its home's"
+            ));
         }
-        let set = (node, place.home, place.set);
-        match self.asked.insert(set, place.key_index) {
-            Some(before) if before >= place.key_index => Err(format!(
-                "{place:?} of node {node} asks for a key below one that it asked for before"
+        let set = (node, reservation.home, reservation.set);
+        match self.last_key_index.insert(set, reservation.key_index) {
+            Some(before) if before >= reservation.key_index => Err(format!(
+                "{reservation:?} of node {node} asks for a key below one that it asked for before"
             )),
             _ => Ok(()),
         }
@@ -50,18 +52,18 @@ impl Sets {
 
     /// The process of a node begins: its shards count from the beginning.
     pub fn started(&mut self, node: usize) {
-        self.asked.retain(|(of, ..), _| *of != node);
+        self.last_key_index.retain(|(of, ..), _| *of != node);
     }
 }
 
 /// A table of `process` decides that the grant of `token` is somebody's.
-pub fn handed_out(process: &Process, token: u64, history: &History) -> Check {
+pub fn acknowledged(process: &Process, token: u64, history: &History) -> Check {
     let Some(granted) = history.grants().get(&token) else {
         // Another checker knows about tokens of nothing.
         return Ok(());
     };
-    let name = shown(&granted.name);
-    if !granted.is_whole {
+    let name = display_name(&granted.name);
+    if !granted.is_complete {
         return Err(format!(
             "{name} is handed out under {token}, and not all of it was free"
         ));
@@ -77,7 +79,7 @@ pub fn handed_out(process: &Process, token: u64, history: &History) -> Check {
         Some(_) if granted.ended.is_some() => Ok(()),
         Some(key) => Err(format!(
             "{name} is handed out under {token}, and {} is not applied",
-            shown(key)
+            display_name(key)
         )),
         None => Ok(()),
     }
@@ -85,11 +87,12 @@ pub fn handed_out(process: &Process, token: u64, history: &History) -> Check {
 
 /// At the end.
 pub fn finish(history: &History) -> Check {
-    let left = |granted: &super::history::Granted| !granted.is_whole && granted.ended.is_none();
-    match history.grants().iter().find(|(_, granted)| left(granted)) {
+    let leaked =
+        |granted: &super::history::Granted| !granted.is_complete && granted.ended.is_none();
+    match history.grants().iter().find(|(_, granted)| leaked(granted)) {
         Some((token, granted)) => Err(format!(
             "of {} some keys were granted under {token}, and they were not given back",
-            shown(&granted.name)
+            display_name(&granted.name)
         )),
         None => Ok(()),
     }

@@ -23,7 +23,7 @@ pub fn applied(node: usize, index: u64, applied: Applied, history: &History) -> 
             "node {node} applied {index}, which nobody knows committed"
         ));
     };
-    if entry.applied != Some(applied) && !entry.is_mixed {
+    if entry.applied != Some(applied) && !entry.is_partial {
         return Err(format!(
             "node {node} applied {index} as {applied:?}, the model as {:?}",
             entry.applied

@@ -22,7 +22,7 @@ impl Tokens {
     }
 
     /// A node tells a request, by connection and id, that it has the key under `token`.
-    pub fn told(
+    pub fn replied(
         &mut self,
         request: (u32, u64),
         name: &Rc<[u8]>,

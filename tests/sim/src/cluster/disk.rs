@@ -2,8 +2,8 @@
 
 use ticketing_raftlog::raft::Input;
 
-use super::host::{DiskBug, Host, Job, Reported, RoleIn, Working};
-use super::sim::{Event, IDLE_MARK_US, Inside, Sim};
+use super::host::{ActiveJob, DiskBug, Host, Job, ReplicaInput, SyncedBatch};
+use super::sim::{Event, IDLE_MARK_US, ProcessEvent, Sim};
 use crate::memlog::Write;
 use crate::node::messages::SnapshotFile;
 use crate::plan::MS;
@@ -25,21 +25,27 @@ impl Sim {
                 process.jobs.push_back(Job::Write(write));
             }
         }
-        self.want_spare(node);
-        self.work(node);
+        self.schedule_spare(node);
+        self.start_disk_job(node);
     }
 
     /// Has the next segment made, unless there is one.
-    fn want_spare(&mut self, node: usize) {
+    fn schedule_spare(&mut self, node: usize) {
         let delay_us = self.disk_rng.range(200, SPARE_US);
-        let Host { process, life, .. } = &mut self.hosts[node];
+        let Host {
+            process,
+            generation,
+            ..
+        } = &mut self.hosts[node];
         if let Some(process) = process
             && process.log.wants_spare()
             && !process.spare_due
         {
             process.spare_due = true;
-            self.events
-                .after(delay_us, Event::Process(node, *life, Inside::Spare));
+            self.events.after(
+                delay_us,
+                Event::Process(node, *generation, ProcessEvent::Spare),
+            );
         }
     }
 
@@ -48,35 +54,47 @@ impl Sim {
         let Host {
             process,
             disk,
-            life,
+            generation,
             ..
         } = &mut self.hosts[node];
         let Some(process) = process else {
             return;
         };
-        let made = process.log.make_spare(disk).is_ok();
-        process.spare_due = !made;
+        let allocated = process.log.make_spare(disk).is_ok();
+        process.spare_due = !allocated;
         let mut effects = Vec::new();
-        if made {
+        if allocated {
             disk.hold_reserve();
-            self.events
-                .after(IDLE_MARK_US, Event::Process(node, *life, Inside::Mark));
+            self.events.after(
+                IDLE_MARK_US,
+                Event::Process(node, *generation, ProcessEvent::Mark),
+            );
         } else {
-            self.events
-                .after(SPARE_RETRY_US, Event::Process(node, *life, Inside::Spare));
+            self.events.after(
+                SPARE_RETRY_US,
+                Event::Process(node, *generation, ProcessEvent::Spare),
+            );
             if process.log.could_recycle() {
-                process.role.make_room(&mut process.log, &mut effects);
+                process
+                    .replica
+                    .snapshot_to_free_space(&mut process.log, &mut effects);
             }
         }
-        let changed = process.full == made;
-        process.full = !made;
+        let changed = process.full == allocated;
+        process.full = !allocated;
         if changed {
-            self.story.note(&[14, node as u64, u64::from(made)]);
-            let what = if made { "has room" } else { "is full" };
-            self.tell(|| format!("the disk of node {node} {what}"));
-            self.core_input(node, Input::DiskSpace { has_space: made });
+            self.event_log
+                .record(&[14, node as u64, u64::from(allocated)]);
+            let state = if allocated { "has room" } else { "is full" };
+            self.trace(|| format!("the disk of node {node} {state}"));
+            self.core_input(
+                node,
+                Input::DiskSpace {
+                    has_space: allocated,
+                },
+            );
         }
-        self.carry_out(node, effects);
+        self.execute(node, effects);
     }
 
     /// A snapshot is written; one without room is tried again later.
@@ -89,11 +107,11 @@ impl Sim {
         // For one that came the reserve is there as soon as there is no other room.
         let may_use_reserve = process.full || installed;
         if host.disk.save_snapshot(bytes, may_use_reserve).is_err() {
-            self.tell(|| format!("node {node} has no room for a snapshot"));
-            let life = self.hosts[node].life;
-            let again = Inside::NotSaved(file, installed);
+            self.trace(|| format!("node {node} has no room for a snapshot"));
+            let generation = self.hosts[node].generation;
+            let retry = ProcessEvent::SnapshotFailed(file, installed);
             self.events
-                .after(SNAPSHOT_RETRY_US, Event::Process(node, life, again));
+                .after(SNAPSHOT_RETRY_US, Event::Process(node, generation, retry));
             return;
         }
         if installed {
@@ -101,42 +119,47 @@ impl Sim {
         } else {
             host.snapshot = Some(file.clone());
         }
-        process.role_inbox.push_back(RoleIn::Saved(file, installed));
-        self.wake_role(node);
+        process
+            .replica_inbox
+            .push_back(ReplicaInput::SnapshotSaved(file, installed));
+        self.wake_replica(node);
     }
 
     /// What came of a snapshot found no room.
-    pub(super) fn ask_for_snapshot_later(&mut self, node: usize) {
-        self.tell(|| format!("node {node} has no room for the leader's snapshot"));
-        let life = self.hosts[node].life;
+    pub(super) fn retry_snapshot_transfer_later(&mut self, node: usize) {
+        self.trace(|| format!("node {node} has no room for the leader's snapshot"));
+        let generation = self.hosts[node].generation;
         self.events.after(
             SNAPSHOT_RETRY_US,
-            Event::Process(node, life, Inside::NotStored),
+            Event::Process(node, generation, ProcessEvent::ChunkNotStored),
         );
     }
 
-    pub(super) fn work(&mut self, node: usize) {
+    pub(super) fn start_disk_job(&mut self, node: usize) {
         let now_us = self.events.now_us();
         let syncs_nothing = self.setup.disk_bug == Some(DiskBug::SyncsNothing);
         let Host {
             process,
             disk,
-            life,
+            generation,
             hung_until_us,
             ..
         } = &mut self.hosts[node];
-        let Some(process) = process.as_mut().filter(|process| process.working.is_none()) else {
+        let Some(process) = process
+            .as_mut()
+            .filter(|process| process.active_job.is_none())
+        else {
             return;
         };
-        let working = match process.jobs.pop_front() {
+        let active_job = match process.jobs.pop_front() {
             None => return,
-            Some(Job::Hard(hard)) => Working::Hard(hard),
+            Some(Job::Hard(hard)) => ActiveJob::Hard(hard),
             Some(Job::Write(write)) => {
                 let mut reported = Vec::new();
                 let mut write_one = |write: Write| {
                     disk.write(write.segment_id, write.offset, &write.bytes);
                     process.log.written(&write.summary);
-                    reported.push(Reported {
+                    reported.push(SyncedBatch {
                         summary: write.summary,
                         epoch: write.epoch,
                         up_to: write.up_to,
@@ -154,73 +177,77 @@ impl Sim {
                 } else {
                     disk.begin_sync()
                 };
-                Working::Sync(sync, reported)
+                ActiveJob::Sync(sync, reported)
             }
         };
-        process.working = Some(working);
+        process.active_job = Some(active_job);
         let (low, high) = self.plan.sync_us;
         let mut done_us = now_us + self.disk_rng.range(low, high);
         if *hung_until_us > now_us {
             done_us = done_us.max(*hung_until_us);
         }
-        self.events
-            .at(done_us, Event::Process(node, *life, Inside::Disk));
+        self.events.at(
+            done_us,
+            Event::Process(node, *generation, ProcessEvent::Disk),
+        );
     }
 
     pub(super) fn disk_done(&mut self, node: usize) {
         let now_us = self.events.now_us();
-        self.story.note(&[10, node as u64, now_us]);
-        let strange = self.folders.kind_of(node).is_some();
+        self.event_log.record(&[10, node as u64, now_us]);
+        let has_wrong_dir = self.wrong_dirs.kind_of(node).is_some();
         let host = &mut self.hosts[node];
         let Some(process) = &mut host.process else {
             return;
         };
         let mut resets = Vec::new();
-        match process.working.take() {
-            Some(Working::Hard(hard)) => {
+        match process.active_job.take() {
+            Some(ActiveJob::Hard(hard)) => {
                 host.hard = hard;
                 process
-                    .role_inbox
-                    .push_back(RoleIn::Core(Input::HardStatePersisted(hard)));
-                if !strange {
-                    self.checks.hard_state(node, hard);
+                    .replica_inbox
+                    .push_back(ReplicaInput::Core(Input::HardStatePersisted(hard)));
+                if !has_wrong_dir {
+                    self.checkers.hard_state(node, hard);
                 }
             }
-            Some(Working::Sync(sync, reported)) => {
+            Some(ActiveJob::Sync(sync, reported)) => {
                 host.disk.end_sync(&sync);
-                for (at, one) in reported.iter().enumerate() {
-                    let position = one.summary.position;
+                for (at, batch) in reported.iter().enumerate() {
+                    let position = batch.summary.position;
                     let on_disk = host.disk.is_durable(
                         position.segment_id(),
                         position.offset(),
-                        one.summary.end().offset(),
+                        batch.summary.end().offset(),
                     );
-                    if !strange && on_disk && one.epoch == process.role.core().epoch() {
-                        self.checks.synced(node, one.up_to);
+                    if !has_wrong_dir && on_disk && batch.epoch == process.replica.core().epoch() {
+                        self.checkers.synced(node, batch.up_to);
                     }
-                    process.log.synced(one.summary.end());
-                    resets.extend(one.reset);
+                    process.log.synced(batch.summary.end());
+                    resets.extend(batch.reset);
                     let last_of_epoch = reported
                         .get(at + 1)
-                        .is_none_or(|next| next.epoch != one.epoch);
+                        .is_none_or(|next| next.epoch != batch.epoch);
                     if last_of_epoch {
                         let input = Input::Persisted {
-                            epoch: one.epoch,
-                            up_to: one.up_to,
+                            epoch: batch.epoch,
+                            up_to: batch.up_to,
                         };
-                        process.role_inbox.push_back(RoleIn::Core(input));
+                        process.replica_inbox.push_back(ReplicaInput::Core(input));
                     }
                 }
-                let life = host.life;
-                self.events
-                    .after(IDLE_MARK_US, Event::Process(node, life, Inside::Mark));
+                let generation = host.generation;
+                self.events.after(
+                    IDLE_MARK_US,
+                    Event::Process(node, generation, ProcessEvent::Mark),
+                );
             }
             None => {}
         }
         for index in resets {
             self.hosts[node].reset_is_durable(index);
         }
-        self.wake_role(node);
-        self.work(node);
+        self.wake_replica(node);
+        self.start_disk_job(node);
     }
 }

@@ -13,9 +13,9 @@ use ticketing_raftlog::{
 };
 
 use crate::memlog::{CLUSTER, MemLog, RecoveryBugs, Write};
-use crate::node::bugs::ShellBug;
-use crate::node::messages::{Effect, PeerFrame, SnapshotFile, ToRole, ToShard};
-use crate::node::role::{Consensus, RoleSetup};
+use crate::node::bugs::NodeBug;
+use crate::node::messages::{Effect, PeerFrame, SnapshotFile, ToReplica, ToShard};
+use crate::node::replica::{Replica, ReplicaSetup};
 use crate::node::shard::{Shard, ShardSetup};
 use crate::world::clock::Clock;
 use crate::world::disk::{Disk, Sync};
@@ -64,19 +64,19 @@ pub const HASH_EVERY: u64 = 16;
 
 /// To the consensus role.
 #[derive(Debug)]
-pub enum RoleIn {
+pub enum ReplicaInput {
     /// From a shard.
-    Shard(ToRole),
+    Shard(ToReplica),
     /// From a peer.
     Frame(usize, PeerFrame),
     /// For the core.
     Core(Input),
     /// A snapshot is saved.
-    Saved(SnapshotFile, bool),
+    SnapshotSaved(SnapshotFile, bool),
     /// There was no room for a snapshot.
-    NotSaved(SnapshotFile, bool),
+    SnapshotFailed(SnapshotFile, bool),
     /// There may be room for one that comes.
-    AskAgain,
+    RetrySnapshot,
 }
 
 /// Something for the disk.
@@ -90,16 +90,16 @@ pub enum Job {
 
 /// What the disk is doing.
 #[derive(Debug)]
-pub enum Working {
+pub enum ActiveJob {
     /// Term and vote are being synced.
     Hard(HardState),
     /// Batches are being synced: what becomes durable, and what to report.
-    Sync(Sync, Vec<Reported>),
+    Sync(Sync, Vec<SyncedBatch>),
 }
 
 /// A batch, once it is synced.
 #[derive(Debug)]
-pub struct Reported {
+pub struct SyncedBatch {
     /// What it holds.
     pub summary: BatchSummary,
     /// For the report.
@@ -113,15 +113,15 @@ pub struct Reported {
 /// A process.
 pub struct Process {
     /// The consensus role.
-    pub role: Consensus,
+    pub replica: Replica,
     /// The log.
     pub log: MemLog,
     /// The shards.
     pub shards: Vec<Shard>,
     /// What waits for the role.
-    pub role_inbox: VecDeque<RoleIn>,
+    pub replica_inbox: VecDeque<ReplicaInput>,
     /// The role is going to look.
-    pub role_due: bool,
+    pub replica_due: bool,
     /// What waits for each shard.
     pub shard_inbox: Vec<VecDeque<ToShard>>,
     /// The shard is going to look.
@@ -131,7 +131,7 @@ pub struct Process {
     /// What waits for the disk.
     pub jobs: VecDeque<Job>,
     /// What the disk does.
-    pub working: Option<Working>,
+    pub active_job: Option<ActiveJob>,
     /// The next segment is being made, or will be tried again.
     pub spare_due: bool,
     /// There was no room for it.
@@ -143,11 +143,11 @@ pub struct Process {
     /// Its port is open to clients.
     pub open: bool,
     /// It was told that it was replaced, and has heard no leader since: its port stays closed.
-    pub shut: bool,
+    pub port_disabled: bool,
     /// Another process still has the port, which is tried again.
     pub opening: bool,
     /// Who has refused this process.
-    pub standing: RefusalTracker,
+    pub refusals: RefusalTracker,
 }
 
 /// What is fixed about a machine in a run.
@@ -155,7 +155,7 @@ pub struct Process {
 pub struct HostSetup {
     /// A core's timing.
     pub timing: Timing,
-    /// See [`RoleSetup::snapshot_every`].
+    /// See [`ReplicaSetup::snapshot_every`].
     pub snapshot_every: u64,
     /// A mistake of the core's.
     #[cfg(feature = "bugs")]
@@ -164,7 +164,7 @@ pub struct HostSetup {
     #[cfg(feature = "bugs")]
     pub table_bug: Option<ticketing::locks::TableBug>,
     /// A mistake of the shell's.
-    pub shell_bug: Option<ShellBug>,
+    pub node_bug: Option<NodeBug>,
     /// A mistake of the disk's or of recovery's.
     pub disk_bug: Option<DiskBug>,
 }
@@ -180,7 +180,7 @@ pub enum DiskBug {
     TruncatesWithoutRecord,
     /// Recovery takes what an earlier use left in a file for part of the log.
     #[cfg(feature = "bugs")]
-    TakesStaleBytes,
+    AcceptsStaleBytes,
 }
 
 /// One machine.
@@ -190,7 +190,7 @@ pub struct Host {
     /// Its clock.
     pub clock: Clock,
     /// How often a process was started; events of an earlier life are void.
-    pub life: u64,
+    pub generation: u64,
     /// The process.
     pub process: Option<Process>,
     /// The process stands still.
@@ -216,11 +216,11 @@ pub struct Host {
     /// A spare machine is not, until the operator wants it.
     pub in_use: bool,
     /// Its node was replaced or removed, and has ended for good.
-    pub gone: bool,
+    pub retired: bool,
     /// What it remembers of its peers: synced before anything follows from it.
-    pub memories: PeerRegistry,
+    pub registry: PeerRegistry,
     /// What of that is on the disk.
-    pub memories_saved: PeerRegistry,
+    pub saved_registry: PeerRegistry,
     /// When it was saved last.
     pub saved_us: Us,
     /// The cluster that the folder belongs to.
@@ -247,7 +247,7 @@ impl Host {
         Self {
             id,
             clock,
-            life: 0,
+            generation: 0,
             process: None,
             frozen: false,
             disk,
@@ -263,9 +263,9 @@ impl Host {
                 config: Config::unknown(),
             }),
             in_use: first.is_some(),
-            gone: false,
-            memories: PeerRegistry::default(),
-            memories_saved: PeerRegistry::default(),
+            retired: false,
+            registry: PeerRegistry::default(),
+            saved_registry: PeerRegistry::default(),
             saved_us: 0,
             cluster_id: CLUSTER,
             incarnation: None,
@@ -275,8 +275,8 @@ impl Host {
 
     /// Whether it has to do with the cluster: a process runs on it, or may run again.
     #[must_use]
-    pub fn takes_part(&self) -> bool {
-        self.in_use && !self.gone
+    pub fn is_in_service(&self) -> bool {
+        self.in_use && !self.retired
     }
 
     /// Whether a process runs, frozen or not.
@@ -296,13 +296,13 @@ impl Host {
         rng: &mut Rng,
         effects: &mut Vec<Effect>,
     ) -> Result<bool, Verdict> {
-        self.life += 1;
+        self.generation += 1;
         self.frozen = false;
         self.starts += 1;
         let bugs = RecoveryBugs {
             trims_below_mark: setup.disk_bug == Some(DiskBug::TrimsBelowMark),
             #[cfg(feature = "bugs")]
-            takes_stale: setup.disk_bug == Some(DiskBug::TakesStaleBytes),
+            accepts_stale_bytes: setup.disk_bug == Some(DiskBug::AcceptsStaleBytes),
         };
         let same_boot = self.same_boot;
         // The newest snapshot counts, whether the reset behind it is in the log or not.
@@ -318,7 +318,7 @@ impl Host {
             .as_ref()
             .map_or(self.first_config, |file| file.config);
         let configs = ConfigEntry::list(Some(first), &recovered.configs);
-        let role_setup = RoleSetup {
+        let replica_setup = ReplicaSetup {
             start: Start {
                 node_id: self.id,
                 hard_state: self.hard,
@@ -336,20 +336,20 @@ impl Host {
             snapshot_every: setup.snapshot_every,
             hash_every: HASH_EVERY,
             snapshot,
-            bug: setup.shell_bug,
+            bug: setup.node_bug,
         };
-        let role = match Consensus::new(role_setup, effects) {
-            Ok(role) => role,
+        let replica = match Replica::new(replica_setup, effects) {
+            Ok(replica) => replica,
             Err(error) => panic!("a node's own state is refused: {error}"),
         };
-        let now_ms = self.clock.shown_ms(now_us);
+        let now_ms = self.clock.local_ms(now_us);
         let shard = |id: usize| {
             let setup = ShardSetup {
                 id: id as u16,
                 shards,
                 key_seed,
                 limits: table_limits(),
-                bug: setup.shell_bug,
+                bug: setup.node_bug,
                 #[cfg(feature = "bugs")]
                 table_bug: setup.table_bug,
             };
@@ -358,24 +358,24 @@ impl Host {
         let mut log = recovered.log;
         log.forgets_truncations(setup.disk_bug == Some(DiskBug::TruncatesWithoutRecord));
         self.process = Some(Process {
-            role,
+            replica,
             log,
             shards: (0..shards).map(shard).collect(),
-            role_inbox: VecDeque::new(),
-            role_due: false,
+            replica_inbox: VecDeque::new(),
+            replica_due: false,
             shard_inbox: (0..shards).map(|_| VecDeque::new()).collect(),
             shard_due: vec![false; shards],
             timers_us: vec![Us::MAX; shards + 1],
             jobs: VecDeque::new(),
-            working: None,
+            active_job: None,
             spare_due: false,
             full: false,
             connections: BTreeMap::new(),
             stopping: false,
             open: false,
-            shut: false,
+            port_disabled: false,
             opening: false,
-            standing: RefusalTracker::new(self.id),
+            refusals: RefusalTracker::new(self.id),
         });
         Ok(recovered.trimmed)
     }
@@ -383,7 +383,7 @@ impl Host {
     /// The process ends at once. What was on its way to the disk may or may not have got there.
     pub fn kill(&mut self, rng: &mut Rng) {
         if let Some(process) = self.process.take()
-            && let Some(Working::Hard(hard)) = process.working
+            && let Some(ActiveJob::Hard(hard)) = process.active_job
             && rng.chance(500)
         {
             self.hard = hard;

@@ -1,14 +1,14 @@
 //! The cluster in the made-up world: machines, processes, and what happens to them.
 
+pub mod admission;
 mod disk;
+mod dispatch;
 pub mod faults;
-pub mod folders;
 pub mod host;
 mod members;
-pub mod names;
 pub mod operator;
 mod processes;
-mod running;
-mod scenes;
+mod scenarios;
 pub mod sim;
-mod wires;
+mod transport;
+pub mod wrong_dirs;

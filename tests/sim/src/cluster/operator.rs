@@ -12,29 +12,29 @@ use crate::world::events::Us;
 use crate::world::rng::Rng;
 
 /// Shortest and longest time between two looks at the cluster.
-const LOOK_US: (Us, Us) = (50 * MS, 1_500 * MS);
+const POLL_INTERVAL_US: (Us, Us) = (50 * MS, 1_500 * MS);
 /// A fault that is to meet a replacement comes within that time.
-const STRIKE_US: Us = 20 * MS;
+const EXTRA_FAULT_DELAY_US: Us = 20 * MS;
 /// From then on, counted from the calm, nothing new is begun.
 const LAST_BEGIN_US: Us = 5 * SECOND;
 /// A spare that is not caught up so many times is removed again.
-const PATIENCE: u32 = 25;
+const CATCH_UP_ATTEMPTS_MAX: u32 = 25;
 
 /// What the operator does, and has still to do.
 #[derive(Debug)]
 pub struct Operator {
     rng: Rng,
     spares: VecDeque<usize>,
-    work: Option<Work>,
+    job: Option<Job>,
     /// The newest committed configuration that was shown.
-    shown: u64,
+    committed: u64,
 }
 
 #[derive(Debug)]
-struct Work {
+struct Job {
     spare: usize,
     /// It is only tried out, and removed again.
-    tries_out: bool,
+    learner_only: bool,
     slot: Option<Slot>,
     was_learner: bool,
     not_caught_up: u32,
@@ -43,7 +43,7 @@ struct Work {
 /// What there is to do.
 #[derive(Debug, PartialEq, Eq)]
 enum Next {
-    Ask(Change),
+    Request(Change),
     Wait,
     Done,
 }
@@ -55,32 +55,32 @@ impl Operator {
         Self {
             rng,
             spares: spares.collect(),
-            work: None,
-            shown: 0,
+            job: None,
+            committed: 0,
         }
     }
 
     /// A node refuses a change.
     pub fn refused(&mut self, reason: ChangeRefusal) {
-        if let Some(work) = &mut self.work
+        if let Some(job) = &mut self.job
             && reason == ChangeRefusal::NotCaughtUp
         {
-            work.not_caught_up += 1;
+            job.not_caught_up += 1;
         }
     }
 
     /// The machine that it is not done with, if there is one.
     #[must_use]
-    pub fn in_hand(&self) -> Option<usize> {
-        self.work.as_ref().map(|work| work.spare)
+    pub fn current_spare(&self) -> Option<usize> {
+        self.job.as_ref().map(|job| job.spare)
     }
 
     /// Begins with the next spare machine, if there is one.
     fn begin(&mut self) -> Option<usize> {
         let spare = self.spares.pop_front()?;
-        self.work = Some(Work {
+        self.job = Some(Job {
             spare,
-            tries_out: self.rng.chance(150),
+            learner_only: self.rng.chance(150),
             slot: None,
             was_learner: false,
             not_caught_up: 0,
@@ -88,36 +88,36 @@ impl Operator {
         Some(spare)
     }
 
-    /// What to do next, when a leader shows this as committed. `prefers`: a slot whose voter is
+    /// What to do next, when a leader shows this as committed. `preferred`: a slot whose voter is
     /// broken, else perhaps the leader's.
-    fn next(&mut self, shown: &ConfigEntry, id: NodeId, prefers: Option<Slot>) -> Next {
-        let Some(work) = &mut self.work else {
+    fn next(&mut self, committed: &ConfigEntry, id: NodeId, preferred: Option<Slot>) -> Next {
+        let Some(job) = &mut self.job else {
             return Next::Done;
         };
-        if shown.index.0 < self.shown {
+        if committed.index.0 < self.committed {
             return Next::Wait;
         }
-        self.shown = shown.index.0;
-        let config = &shown.config;
+        self.committed = committed.index.0;
+        let config = &committed.config;
         if config.replacement().is_some() {
             return Next::Wait;
         }
-        if config.voters().contains(&id) || (work.was_learner && !config.is_member(id)) {
-            self.work = None;
+        if config.voters().contains(&id) || (job.was_learner && !config.is_member(id)) {
+            self.job = None;
             return Next::Done;
         }
         if !config.is_member(id) {
-            return Next::Ask(Change::AddLearner { node: id });
+            return Next::Request(Change::AddLearner { node: id });
         }
-        work.was_learner = true;
-        if work.tries_out || work.not_caught_up >= PATIENCE {
-            return Next::Ask(Change::RemoveLearner { node: id });
+        job.was_learner = true;
+        if job.learner_only || job.not_caught_up >= CATCH_UP_ATTEMPTS_MAX {
+            return Next::Request(Change::RemoveLearner { node: id });
         }
         let slots = config.voters().len() as u64;
-        let slot = *work
+        let slot = *job
             .slot
-            .get_or_insert_with(|| prefers.unwrap_or(Slot(self.rng.below(slots) as u8)));
-        Next::Ask(Change::Replace {
+            .get_or_insert_with(|| preferred.unwrap_or(Slot(self.rng.below(slots) as u8)));
+        Next::Request(Change::Replace {
             slot,
             old: config.voters()[usize::from(slot.0)],
             new: id,
@@ -128,24 +128,25 @@ impl Operator {
 impl Sim {
     /// The operator looks at what the leader shows, and asks it for the next step.
     pub(super) fn operate(&mut self) {
-        let (from_us, to_us) = LOOK_US;
+        let (from_us, to_us) = POLL_INTERVAL_US;
         let next_us = self.operator.rng.range(from_us, to_us);
-        let begins = !self.calm || self.events.now_us() < self.plan.calm_at_us + LAST_BEGIN_US;
-        if self.operator.in_hand().is_none() && self.folders.is_out() {
+        let begins =
+            !self.faults_stopped || self.events.now_us() < self.plan.heal_at_us + LAST_BEGIN_US;
+        if self.operator.current_spare().is_none() && self.wrong_dirs.is_active() {
             return self.events.after(next_us, Event::Operator);
         }
-        if self.operator.in_hand().is_none() {
+        if self.operator.current_spare().is_none() {
             let spare = if begins { self.operator.begin() } else { None };
             let Some(spare) = spare else {
                 return;
             };
             self.hosts[spare].in_use = true;
-            self.tell(|| format!("the operator makes machine {spare} a node"));
+            self.trace(|| format!("the operator makes machine {spare} a node"));
             let starts_us = self.operator.rng.range(1, 1_000) * MS;
             self.events.after(starts_us, Event::Start(spare));
         }
         self.events.after(next_us, Event::Operator);
-        if self.folders.is_out() {
+        if self.wrong_dirs.is_active() {
             return;
         }
         let Some(leader) = self.leader() else {
@@ -154,38 +155,38 @@ impl Sim {
         let Some(process) = &self.hosts[leader].process else {
             return;
         };
-        let Some(work) = &self.operator.work else {
+        let Some(job) = &self.operator.job else {
             return;
         };
-        let id = self.ids[work.spare];
-        let shown = process.role.committed_config();
-        let voters = shown.config.voters();
+        let id = self.ids[job.spare];
+        let committed = process.replica.committed_config();
+        let voters = committed.config.voters();
         let broken = voters
             .iter()
             .position(|voter| self.hosts[host_of(*voter)].broken);
-        let leads = shown.config.slot_of(self.ids[leader]);
+        let leads = committed.config.slot_of(self.ids[leader]);
         let broken = broken.filter(|_| self.operator.rng.chance(900));
         let leads = leads.filter(|_| self.operator.rng.chance(300));
-        let prefers = broken.map(|slot| Slot(slot as u8)).or(leads);
-        let next = self.operator.next(&shown, id, prefers);
-        self.story
-            .note(&[18, leader as u64, shown.index.0, self.events.now_us()]);
-        let Next::Ask(change) = next else {
+        let preferred = broken.map(|slot| Slot(slot as u8)).or(leads);
+        let next = self.operator.next(&committed, id, preferred);
+        self.event_log
+            .record(&[18, leader as u64, committed.index.0, self.events.now_us()]);
+        let Next::Request(change) = next else {
             return;
         };
         // Sometimes it asks the wrong node.
-        let asked = match self.operator.rng.chance(50) {
+        let target = match self.operator.rng.chance(50) {
             true => self.operator.rng.below(self.hosts.len() as u64) as usize,
             false => leader,
         };
-        self.tell(|| format!("the operator asks node {asked} for {change:?}"));
-        if !self.hosts[asked].frozen {
-            self.core_input(asked, Input::Change(change));
+        self.trace(|| format!("the operator asks node {target} for {change:?}"));
+        if !self.hosts[target].frozen {
+            self.core_input(target, Input::Change(change));
         }
         // A replacement takes milliseconds: faults seldom meet one unless they are asked to.
         if matches!(change, Change::Replace { .. }) && self.operator.rng.chance(600) {
-            let strikes_us = self.operator.rng.below(STRIKE_US);
-            self.events.after(strikes_us, Event::Strike);
+            let fault_us = self.operator.rng.below(EXTRA_FAULT_DELAY_US);
+            self.events.after(fault_us, Event::ExtraFault);
         }
     }
 }
@@ -199,7 +200,7 @@ mod tests {
 
     const SPARE: usize = 3;
 
-    fn shown(index: u64, voters: [usize; 3], joint: bool, learner: bool) -> ConfigEntry {
+    fn committed(index: u64, voters: [usize; 3], joint: bool, learner: bool) -> ConfigEntry {
         let (slot, new) = (Slot(1), node_id(SPARE));
         let replacement = joint.then_some(Replacement { slot, new });
         let learners: Vec<NodeId> = learner.then_some(new).into_iter().collect();
@@ -210,10 +211,10 @@ mod tests {
         }
     }
 
-    fn operator(tries_out: bool) -> Operator {
+    fn operator(learner_only: bool) -> Operator {
         let mut operator = Operator::new(Rng::new(1), SPARE..SPARE + 1);
         assert_eq!(operator.begin(), Some(SPARE));
-        operator.work.as_mut().expect("begun").tries_out = tries_out;
+        operator.job.as_mut().expect("job started").learner_only = learner_only;
         operator
     }
 
@@ -221,35 +222,36 @@ mod tests {
     fn a_spare_becomes_a_learner_and_then_takes_a_slot() {
         let (mut operator, id) = (operator(false), node_id(SPARE));
         let mut next = |entry: ConfigEntry| operator.next(&entry, id, Some(Slot(1)));
-        let add = Next::Ask(Change::AddLearner { node: id });
-        assert_eq!(next(shown(0, [0, 1, 2], false, false)), add);
+        let add = Next::Request(Change::AddLearner { node: id });
+        assert_eq!(next(committed(0, [0, 1, 2], false, false)), add);
         let (slot, old) = (Slot(1), node_id(1));
-        let replace = Next::Ask(Change::Replace { slot, old, new: id });
-        assert_eq!(next(shown(1, [0, 1, 2], false, true)), replace);
-        let older = shown(0, [0, 1, 2], false, false);
+        let replace = Next::Request(Change::Replace { slot, old, new: id });
+        assert_eq!(next(committed(1, [0, 1, 2], false, true)), replace);
+        let older = committed(0, [0, 1, 2], false, false);
         assert_eq!(next(older), Next::Wait, "a leader that knows less");
-        assert_eq!(next(shown(2, [0, 1, 2], true, false)), Next::Wait);
-        assert_eq!(next(shown(3, [0, SPARE, 2], false, false)), Next::Done);
-        assert_eq!((operator.in_hand(), operator.begin()), (None, None));
+        assert_eq!(next(committed(2, [0, 1, 2], true, false)), Next::Wait);
+        assert_eq!(next(committed(3, [0, SPARE, 2], false, false)), Next::Done);
+        assert_eq!((operator.current_spare(), operator.begin()), (None, None));
     }
 
     #[test]
     fn who_does_not_catch_up_or_is_tried_out_is_removed() {
-        for tries_out in [false, true] {
-            let (mut operator, id) = (operator(tries_out), node_id(SPARE));
-            if !tries_out {
-                (0..PATIENCE).for_each(|_| operator.refused(ChangeRefusal::NotCaughtUp));
+        for learner_only in [false, true] {
+            let (mut operator, id) = (operator(learner_only), node_id(SPARE));
+            if !learner_only {
+                (0..CATCH_UP_ATTEMPTS_MAX)
+                    .for_each(|_| operator.refused(ChangeRefusal::NotCaughtUp));
             }
-            let learner = shown(1, [0, 1, 2], false, true);
-            let remove = Next::Ask(Change::RemoveLearner { node: id });
+            let learner = committed(1, [0, 1, 2], false, true);
+            let remove = Next::Request(Change::RemoveLearner { node: id });
             assert_eq!(operator.next(&learner, id, None), remove);
-            let without = shown(2, [0, 1, 2], false, false);
+            let without = committed(2, [0, 1, 2], false, false);
             assert_eq!(operator.next(&without, id, None), Next::Done);
         }
-        let mut patient = operator(false);
-        (1..PATIENCE).for_each(|_| patient.refused(ChangeRefusal::NotCaughtUp));
-        let learner = shown(1, [0, 1, 2], false, true);
-        let next = patient.next(&learner, node_id(SPARE), None);
-        assert!(matches!(next, Next::Ask(Change::Replace { .. })));
+        let mut retrying = operator(false);
+        (1..CATCH_UP_ATTEMPTS_MAX).for_each(|_| retrying.refused(ChangeRefusal::NotCaughtUp));
+        let learner = committed(1, [0, 1, 2], false, true);
+        let next = retrying.next(&learner, node_id(SPARE), None);
+        assert!(matches!(next, Next::Request(Change::Replace { .. })));
     }
 }

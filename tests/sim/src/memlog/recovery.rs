@@ -20,7 +20,7 @@ pub struct RecoveryBugs {
     pub trims_below_mark: bool,
     /// What an earlier use of a file left in it counts.
     #[cfg(feature = "bugs")]
-    pub takes_stale: bool,
+    pub accepts_stale_bytes: bool,
 }
 
 /// What recovery made of a disk.
@@ -39,14 +39,14 @@ pub struct Recovered {
 }
 
 /// What the segments hold.
-struct Read {
+struct ScannedLog {
     scan: Scan,
     entries: VecDeque<(LogIndex, Entry)>,
     /// Per segment, the largest index that a batch in it holds.
-    reach: VecDeque<(SegmentId, LogIndex)>,
+    max_indexes: VecDeque<(SegmentId, LogIndex)>,
 }
 
-impl Read {
+impl ScannedLog {
     fn of(disk: &Disk, snapshot: Option<SnapshotMeta>, bugs: RecoveryBugs) -> Self {
         #[cfg(not(feature = "bugs"))]
         let _ = bugs;
@@ -55,16 +55,16 @@ impl Read {
             None => Scan::new(CLUSTER),
         };
         let mut entries: VecDeque<(LogIndex, Entry)> = VecDeque::new();
-        let mut reach = VecDeque::new();
+        let mut max_indexes = VecDeque::new();
         for file in disk.segments() {
-            let mut top = LogIndex(0);
+            let mut max_index = LogIndex(0);
             let segment = SegmentBytes {
                 segment_id: file.segment_id,
                 recycled_from: file.recycled_from,
                 bytes: &file.bytes,
             };
             #[cfg(feature = "bugs")]
-            scan.ignore_segment_id(bugs.takes_stale);
+            scan.ignore_segment_id(bugs.accepts_stale_bytes);
             scan.segment(&segment, |batch| {
                 for (_, record) in batch.records() {
                     let kind = match record.kind {
@@ -93,7 +93,7 @@ impl Read {
                         AppendKind::Commands => Payload::from(record.payload),
                         AppendKind::Noop | AppendKind::Config(_) => Payload::from(&b""[..]),
                     };
-                    top = top.max(record.index);
+                    max_index = max_index.max(record.index);
                     let term = record.term;
                     let entry = Entry {
                         term,
@@ -103,12 +103,12 @@ impl Read {
                     entries.push_back((record.index, entry));
                 }
             });
-            reach.push_back((file.segment_id, top));
+            max_indexes.push_back((file.segment_id, max_index));
         }
         Self {
             scan,
             entries,
-            reach,
+            max_indexes,
         }
     }
 }
@@ -124,7 +124,7 @@ impl MemLog {
         same_boot: bool,
         bugs: RecoveryBugs,
     ) -> Result<Recovered, Verdict> {
-        let mut read = Read::of(disk, snapshot, bugs);
+        let mut read = ScannedLog::of(disk, snapshot, bugs);
         if let Some(covered) = snapshot
             && read.scan.is_superseded(same_boot)
         {
@@ -138,12 +138,12 @@ impl MemLog {
             }
             let sync = disk.begin_sync();
             disk.end_sync(&sync);
-            read = Read::of(disk, snapshot, bugs);
+            read = ScannedLog::of(disk, snapshot, bugs);
         }
-        let Read {
+        let ScannedLog {
             scan,
             entries,
-            mut reach,
+            mut max_indexes,
         } = read;
         let verdict = scan.verdict(same_boot);
         let trimmed = match verdict {
@@ -153,10 +153,10 @@ impl MemLog {
             Verdict::Corrupt { .. } => return Err(verdict),
         };
         let (end, mark) = (scan.end(), scan.mark());
-        reach.retain(|(number, _)| *number <= end.segment_id());
-        let behind = SegmentId(end.segment_id().0 + 1);
-        let is_spare = !trimmed && disk.segments().iter().any(|f| f.segment_id == behind);
-        disk.drop_above(if is_spare { behind } else { end.segment_id() });
+        max_indexes.retain(|(number, _)| *number <= end.segment_id());
+        let next_id = SegmentId(end.segment_id().0 + 1);
+        let is_spare = !trimmed && disk.segments().iter().any(|f| f.segment_id == next_id);
+        disk.drop_above(if is_spare { next_id } else { end.segment_id() });
         if trimmed {
             let zeroes = vec![0; MIN_SEGMENT_BYTES as usize - end.offset() as usize];
             disk.write(end.segment_id(), end.offset(), &zeroes);
@@ -180,13 +180,13 @@ impl MemLog {
         let sync = disk.begin_sync();
         disk.end_sync(&sync);
 
-        let room = SegmentInfo {
+        let active = SegmentInfo {
             segment_id: end.segment_id(),
             segment_bytes: MIN_SEGMENT_BYTES,
         };
         let planner = Planner::new(PlannerStart {
             cluster_id: CLUSTER,
-            active: room,
+            active,
             offset: end.offset(),
             previous_crc: scan.last_crc(),
             next_index: scan.index().next_index(),
@@ -200,17 +200,17 @@ impl MemLog {
         };
         let mut log = Self {
             planner,
-            room,
+            active,
             base,
             entries: entries.into_iter().map(|(_, entry)| entry).collect(),
             writes: VecDeque::new(),
-            reach,
+            max_indexes,
             retired: VecDeque::new(),
             spare: is_spare.then_some(SegmentInfo {
-                segment_id: behind,
+                segment_id: next_id,
                 segment_bytes: MIN_SEGMENT_BYTES,
             }),
-            asked: VecDeque::new(),
+            pending: VecDeque::new(),
             blocked: None,
             compacted: LogIndex(0),
             forgets_truncations: false,

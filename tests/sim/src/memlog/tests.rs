@@ -17,7 +17,7 @@ fn write_all(log: &mut MemLog, disk: &mut Disk) {
         if !log.wants_spare() {
             return;
         }
-        log.make_spare(disk).expect("room");
+        log.make_spare(disk).expect("free space");
     }
 }
 
@@ -46,14 +46,14 @@ fn configurations_are_read_back_where_they_stand() {
         append(&mut log, 1, "between");
         let config = Config::joint(&ids(1, 4), replacement, &ids(5, 6)).expect("valid");
         let kind = AppendKind::Config(config);
-        log.append(Term(1), kind, &[nothing()], Epoch(0));
+        log.append(Term(1), kind, &[empty_payload()], Epoch(0));
         let index = log.last().index;
         expected.push(ConfigEntry { index, config });
     }
     write_all(&mut log, &mut disk);
     let bugs = RecoveryBugs::default();
-    let back = MemLog::recover(&mut disk, None, true, bugs).expect("no corruption");
-    assert_eq!(back.configs, expected);
+    let recovered = MemLog::recover(&mut disk, None, true, bugs).expect("no corruption");
+    assert_eq!(recovered.configs, expected);
 }
 
 #[test]
@@ -62,12 +62,12 @@ fn what_was_synced_is_recovered_after_any_cut() {
         let mut rng = Rng::new(seed);
         let mut disk = Disk::default();
         let mut log = MemLog::create(&mut disk, BASE);
-        let (mut synced, mut sound) = (BASE.index, true);
+        let (mut synced, mut intact) = (BASE.index, true);
         for step in 0..rng.range(1, 60) {
             append(&mut log, 1 + step / 20, &format!("entry {step}"));
             if rng.chance(100) && log.last().index > synced.next() {
                 let from = synced.next();
-                let term = log.term_at(synced).expect("there");
+                let term = log.term_at(synced).expect("entry exists");
                 log.truncate(from, term, Epoch(0));
                 append(&mut log, 1 + step / 20, "another");
             }
@@ -77,24 +77,27 @@ fn what_was_synced_is_recovered_after_any_cut() {
                 synced = log.last().index;
             }
         }
-        let cut = rng.chance(700);
-        if cut {
-            disk.power_cut(&mut rng);
+        let power_lost = rng.chance(700);
+        if power_lost {
+            disk.lose_power(&mut rng);
         }
         if synced == BASE.index {
             continue;
         }
-        let back =
-            MemLog::recover(&mut disk, None, !cut, RecoveryBugs::default()).expect("no corruption");
-        assert_eq!(back.log.base(), BASE);
+        let recovered = MemLog::recover(&mut disk, None, !power_lost, RecoveryBugs::default())
+            .expect("no corruption");
+        assert_eq!(recovered.log.base(), BASE);
         for index in BASE.index.0 + 1..=synced.0 {
-            let (now, then) = (back.log.entry(LogIndex(index)), log.entry(LogIndex(index)));
+            let (now, then) = (
+                recovered.log.entry(LogIndex(index)),
+                log.entry(LogIndex(index)),
+            );
             let same = now.is_some_and(|now| then.is_some_and(|t| t.payload == now.payload));
-            sound &= same;
+            intact &= same;
         }
-        assert!(sound, "seed {seed}");
+        assert!(intact, "seed {seed}");
         assert!(
-            cut || back.log.last() == log.last(),
+            power_lost || recovered.log.last() == log.last(),
             "seed {seed}: a kill loses nothing"
         );
     }
@@ -130,9 +133,12 @@ fn recycled_segments_leave_a_log_behind_its_snapshot() {
         term: snapshot.term,
         position: log.synced_end(),
     };
-    let back = MemLog::recover(&mut disk, Some(meta), true, bugs).expect("no corruption");
-    assert_eq!((back.log.base(), back.log.last()), (snapshot, log.last()));
-    assert_eq!(back.extents.len(), 40);
+    let recovered = MemLog::recover(&mut disk, Some(meta), true, bugs).expect("no corruption");
+    assert_eq!(
+        (recovered.log.base(), recovered.log.last()),
+        (snapshot, log.last())
+    );
+    assert_eq!(recovered.extents.len(), 40);
 }
 
 #[test]
@@ -152,12 +158,16 @@ fn a_log_of_another_leader_is_dropped_behind_an_installed_snapshot() {
             position: Position::ZERO,
         };
         let bugs = RecoveryBugs::default();
-        let back = MemLog::recover(&mut disk, Some(snapshot), true, bugs).expect("no corruption");
+        let recovered =
+            MemLog::recover(&mut disk, Some(snapshot), true, bugs).expect("no corruption");
         let base = EntryId {
             term: snapshot.term,
             index: snapshot.index,
         };
-        assert_eq!((back.log.base(), back.log.last().index), (base, last));
+        assert_eq!(
+            (recovered.log.base(), recovered.log.last().index),
+            (base, last)
+        );
     }
 }
 
@@ -174,20 +184,20 @@ fn without_room_for_a_segment_what_is_asked_for_waits_and_then_comes_in_order() 
             log.written(&write.summary);
         }
     }
-    assert!(log.wants_spare() && log.make_spare(&mut disk) == Err(NoRoom));
+    assert!(log.wants_spare() && log.make_spare(&mut disk) == Err(NoSpace));
     log.mark_if_needed(Epoch(0));
     assert!(!log.has_writes(), "nothing goes before what waits");
     let from = LogIndex(log.last().index.0 - 3);
     log.truncate(from, Term(1), Epoch(1));
     append(&mut log, 2, "another");
-    disk.make_room();
+    disk.remove_filler();
     write_all(&mut log, &mut disk);
     sync(&mut log, &mut disk);
     let bugs = RecoveryBugs::default();
-    let back = MemLog::recover(&mut disk, None, true, bugs).expect("no corruption");
-    assert_eq!(back.log.last(), log.last());
+    let recovered = MemLog::recover(&mut disk, None, true, bugs).expect("no corruption");
+    assert_eq!(recovered.log.last(), log.last());
     for index in BASE.index.0 + 1..=from.0 {
         let payload = |log: &MemLog| log.entry(LogIndex(index)).map(|e| e.payload.clone());
-        assert_eq!(payload(&back.log), payload(&log), "{index}");
+        assert_eq!(payload(&recovered.log), payload(&log), "{index}");
     }
 }

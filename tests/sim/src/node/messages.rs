@@ -82,7 +82,7 @@ impl Request {
     /// The key that decides the shard.
     #[must_use]
     pub fn first(&self) -> &[u8] {
-        first_of(self.name())
+        first_key(self.name())
     }
 
     /// Wait and lease of an acquire, in seconds.
@@ -120,13 +120,13 @@ pub fn keys_of(name: &[u8]) -> Vec<Rc<[u8]>> {
 
 /// The first key behind a name.
 #[must_use]
-pub fn first_of(name: &[u8]) -> &[u8] {
+pub fn first_key(name: &[u8]) -> &[u8] {
     KeySet::parse(name).map_or(name, |keys| keys.first())
 }
 
 /// A name for people.
 #[must_use]
-pub fn shown(name: &[u8]) -> String {
+pub fn display_name(name: &[u8]) -> String {
     let keys = keys_of(name);
     let keys = keys.iter().map(|key| String::from_utf8_lossy(key));
     keys.collect::<Vec<_>>().join("+")
@@ -134,7 +134,7 @@ pub fn shown(name: &[u8]) -> String {
 
 impl fmt::Display for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (id, name) = (self.id(), shown(self.name()));
+        let (id, name) = (self.id(), display_name(self.name()));
         match (self.acquires(), self.releases()) {
             (Some((wait_s, lease_s)), _) => write!(
                 f,
@@ -220,14 +220,14 @@ pub enum PeerFrame {
         term: Term,
     },
     /// An ex-leader asks the leader to release a grant of its.
-    ReleaseAsked {
+    ReleaseRequest {
         /// The lock's name.
         key: Rc<[u8]>,
         /// The grant's token.
         token: u64,
     },
     /// That grant is current no more.
-    ReleaseDone {
+    ReleaseReply {
         /// The grant's token.
         token: u64,
     },
@@ -238,17 +238,17 @@ impl fmt::Display for PeerFrame {
         match self {
             Self::Raft { message, .. } => write!(f, "term {} {:?}", message.term, message.body),
             Self::Ready { term } => write!(f, "ready in term {term}"),
-            Self::ReleaseAsked { token, .. } => write!(f, "please release token {token}"),
-            Self::ReleaseDone { token } => write!(f, "token {token} is released"),
+            Self::ReleaseRequest { token, .. } => write!(f, "please release token {token}"),
+            Self::ReleaseReply { token } => write!(f, "token {token} is released"),
         }
     }
 }
 
 /// Where a shard stands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Lead {
+pub enum LeaderState {
     /// Another node leads, at that slot if it is known.
-    Follows(Option<u8>),
+    Follower(Option<u8>),
     /// This node leads and is not ready.
     Elected,
     /// This node leads and is ready, in that term.
@@ -268,7 +268,7 @@ pub struct Record {
 
 /// What is asked of the shard that owns a key.
 #[derive(Clone, Debug)]
-pub enum Asked {
+pub enum OwnerRequest {
     /// A request that arrived at `arrived_ms`.
     Request {
         /// What.
@@ -292,9 +292,9 @@ pub enum ToShard {
     /// A client's connection is gone.
     Closed(u32),
     /// For a key that this shard owns.
-    Asked(Origin, Asked),
+    OwnerRequest(Origin, OwnerRequest),
     /// For a request that came in on this shard.
-    Answered {
+    OwnerReply {
         /// The shard that owns the key.
         owner: u16,
         /// Whose.
@@ -305,11 +305,11 @@ pub enum ToShard {
     /// From another shard's table, about a set.
     SetMessage(SetMessage),
     /// Where this node stands has changed.
-    Lead(Lead),
+    LeaderState(LeaderState),
     /// The leader is ready: tell the clients.
     LeaderReady(u8),
     /// Whether the disks have room for what acquires write.
-    Room(bool),
+    DiskSpace(bool),
     /// Everything committed up to `through` that concerns this shard.
     Committed {
         /// Up to where.
@@ -320,11 +320,11 @@ pub enum ToShard {
     /// Report when everything before is applied, with the sum over what is held.
     Barrier(LogIndex),
     /// Report what is held here.
-    Cut(LogIndex),
+    Capture(LogIndex),
     /// A command that this shard proposed will not be applied as its own.
     Dropped(Payload, ProposalOutcome),
-    /// As the mistake [`super::bugs::ShellBug::AcquiredFromSnapshot`] has it.
-    TakenAsGranted(LogIndex, Payload),
+    /// As the mistake [`super::bugs::NodeBug::AcquiredFromSnapshot`] has it.
+    AssumeGranted(LogIndex, Payload),
     /// The state is that of a snapshot from now on.
     Restore {
         /// Its last index.
@@ -333,9 +333,9 @@ pub enum ToShard {
         locks: Rc<[u8]>,
     },
     /// Leadership was confirmed after the request; the index that has to be applied.
-    Confirmed(u64, LogIndex),
+    ReadIndexReady(u64, LogIndex),
     /// It was not.
-    NotConfirmed(u64),
+    ReadIndexFailed(u64),
     /// A peer asks for the release of a grant it could not deliver.
     PeerRelease(u32, Rc<[u8]>, u64),
     /// The leader says that this grant is current no more.
@@ -346,21 +346,21 @@ pub enum ToShard {
 
 /// From a shard to the consensus role.
 #[derive(Clone, Debug)]
-pub enum ToRole {
+pub enum ToReplica {
     /// Commands to append, in units that stay together, made in the leadership of that term.
     Proposals(u16, Term, Vec<Vec<Payload>>),
     /// A barrier is reached; the sum over what is held.
-    Reached(u16, LogIndex, u128),
+    BarrierReached(u16, LogIndex, u128),
     /// What is held at a cut.
-    SetMessage(u16, LogIndex, Vec<u8>),
+    Captured(u16, LogIndex, Vec<u8>),
     /// Confirm that this node leads.
-    Confirm(u16, u64),
+    ReadIndex(u16, u64),
     /// Ask the leader to release.
     Orphan(Rc<[u8]>, u64),
     /// That peer's grant is current no more.
     PeerReleased(u32, u64),
     /// Nothing of this shard's is in the log any more.
-    Quiet(u16),
+    Drained(u16),
 }
 
 /// A snapshot with what it needs.
@@ -394,7 +394,7 @@ pub enum Effect {
     /// Give this to a shard of this node.
     ToShard(u16, ToShard),
     /// Give this to the consensus role of this node.
-    ToRole(ToRole),
+    ToReplica(ToReplica),
     /// Send to a client.
     Reply(u32, Reply),
     /// Close a client's connection.
@@ -405,20 +405,20 @@ pub enum Effect {
     PersistHardState(HardState),
     /// Write, sync and keep a snapshot, then report it.
     SaveSnapshot(SnapshotFile, bool),
-    /// There was no room for what came of a snapshot: call [`super::role::Consensus::ask_again`] in a while.
-    NotStored,
+    /// There was no room for what came of a snapshot: call [`super::replica::Replica::retry_snapshot`] in a while.
+    ChunkNotStored,
     /// The planned stop has come to its end.
     Stopped,
     /// The cluster has committed a configuration without this node: it is to close its clients'
     /// connections and to end for good.
     Replaced,
     /// For metrics and checks: nothing is to be done.
-    Seen(Seen),
+    Observation(Observation),
 }
 
 /// What happened inside, for metrics and checks.
 #[derive(Clone, Debug)]
-pub enum Seen {
+pub enum Observation {
     /// The core's role.
     Role {
         /// What.
@@ -452,7 +452,7 @@ pub enum Seen {
     /// A shard applied a command.
     Applied(LogIndex, Applied),
     /// An acquire was put before the table of the shard that owns its key.
-    Considered {
+    ReachedTable {
         /// Whose.
         origin: Origin,
         /// In which term this node is ready.
@@ -461,9 +461,9 @@ pub enum Seen {
         request: Request,
     },
     /// A set asks for a place in the line of a key of another shard than its home, in that term.
-    AsksForPlace {
+    ReserveRequested {
         /// Which.
-        place: Reservation,
+        reservation: Reservation,
         /// The key.
         key: Rc<[u8]>,
         /// In which term the key's shard is ready.
@@ -472,18 +472,18 @@ pub enum Seen {
         waits: bool,
     },
     /// Its turn has come, when the key's shard had applied up to that index.
-    Keeps {
+    Reserved {
         /// Which.
-        place: Reservation,
+        reservation: Reservation,
         /// Up to where.
         applied: u64,
     },
     /// A table has decided that the grant of that token is somebody's.
-    HandsOut(u64),
+    GrantAcknowledged(u64),
     /// A unit of commands is proposed in a term; its first.
     Proposed(Term, Payload),
     /// A request is answered.
-    Told {
+    Replied {
         /// Whose.
         origin: Origin,
         /// What.

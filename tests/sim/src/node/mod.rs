@@ -1,6 +1,6 @@
 //! A cluster node's shell around the Raft core and the lock tables, as pure code.
 //!
-//! [`role::Consensus`] is the consensus role: the proposals' queue, the fan-out of what is committed,
+//! [`replica::Replica`] is the consensus role: the proposals' queue, the fan-out of what is committed,
 //! the fate of proposed commands, readiness, confirmations, snapshots. [`shard::Shard`] is one
 //! shard: connections on one side, the keys it owns on the other. They meet only through the
 //! messages of [`messages`], in lanes that keep their order. Time comes in as a value; what is to
@@ -8,8 +8,8 @@
 //! is simulated.
 
 pub mod bugs;
-pub mod fates;
 pub mod journal;
 pub mod messages;
-pub mod role;
+pub mod outcomes;
+pub mod replica;
 pub mod shard;

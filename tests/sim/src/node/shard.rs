@@ -12,16 +12,18 @@ use ticketing::locks::{
 };
 use ticketing_raftlog::LogIndex;
 
-use super::bugs::ShellBug;
+use super::bugs::NodeBug;
 use super::journal::Payload;
-use super::messages::{Asked, Effect, Lead, Reply, Request, Seen, ToRole, ToShard, Verdict};
+use super::messages::{
+    Effect, LeaderState, Observation, OwnerRequest, Reply, Request, ToReplica, ToShard, Verdict,
+};
 
 /// How long a request waits for a new leader to become ready.
-pub const PARKED_MS: u64 = 300;
+pub const PARK_TIMEOUT_MS: u64 = 300;
 /// Requests that wait so; more are answered at once.
 pub const PARKED_MAX: usize = 4_096;
 /// A release is answered this long after it arrived.
-pub const RELEASE_ANSWER_MS: u64 = 1_500;
+pub const RELEASE_REPLY_MS: u64 = 1_500;
 /// Between two times that the leader is asked to release an orphan.
 pub const ORPHAN_RETRY_MS: u64 = 150;
 /// Orphans remembered; of more the leases end.
@@ -43,7 +45,7 @@ pub struct ShardSetup {
     /// The table's bounds.
     pub limits: TableLimits,
     /// A mistake to make.
-    pub bug: Option<ShellBug>,
+    pub bug: Option<NodeBug>,
     /// A mistake for the table to make.
     #[cfg(feature = "bugs")]
     pub table_bug: Option<ticketing::locks::TableBug>,
@@ -77,7 +79,7 @@ struct Parked {
     until_ms: u64,
 }
 
-struct Confirming {
+struct PendingRead {
     origin: Origin,
     name: Rc<[u8]>,
     token: u64,
@@ -85,7 +87,7 @@ struct Confirming {
     index: Option<LogIndex>,
 }
 
-struct Asking {
+struct OrphanRelease {
     orphan: Orphan,
     at_ms: u64,
 }
@@ -95,15 +97,15 @@ pub struct Shard {
     setup: ShardSetup,
     table: LockTable,
     out: Outputs,
-    lead: Lead,
-    has_room: bool,
+    leader_state: LeaderState,
+    has_space: bool,
     stopping: bool,
-    told_quiet: bool,
+    reported_drained: bool,
     through: LogIndex,
     parked: VecDeque<Parked>,
-    confirming: BTreeMap<u64, Confirming>,
-    confirms: u64,
-    orphans: VecDeque<Asking>,
+    pending_reads: BTreeMap<u64, PendingRead>,
+    last_read_id: u64,
+    orphans: VecDeque<OrphanRelease>,
     /// Open connections, and their unanswered requests with the shards that own the keys.
     connections: BTreeMap<u32, BTreeMap<u64, u16>>,
     /// Only for a mistake: second halves of hand-overs.
@@ -118,14 +120,14 @@ impl Shard {
             table: setup.table(now_ms),
             setup,
             out: Outputs::default(),
-            lead: Lead::Follows(None),
-            has_room: true,
+            leader_state: LeaderState::Follower(None),
+            has_space: true,
             stopping: false,
-            told_quiet: false,
+            reported_drained: false,
             through: LogIndex(0),
             parked: VecDeque::new(),
-            confirming: BTreeMap::new(),
-            confirms: 0,
+            pending_reads: BTreeMap::new(),
+            last_read_id: 0,
             orphans: VecDeque::new(),
             connections: BTreeMap::new(),
             held_back: Vec::new(),
@@ -142,13 +144,13 @@ impl Shard {
     #[must_use]
     pub fn next_deadline_ms(&self) -> Option<u64> {
         let parked = self.parked.iter().map(|parked| parked.until_ms).min();
-        let confirming = self
-            .confirming
+        let read = self
+            .pending_reads
             .values()
-            .map(|c| c.arrived_ms + RELEASE_ANSWER_MS)
+            .map(|read| read.arrived_ms + RELEASE_REPLY_MS)
             .min();
         let orphans = self.orphans.iter().map(|orphan| orphan.at_ms).min();
-        [self.table.next_deadline_ms(), parked, confirming, orphans]
+        [self.table.next_deadline_ms(), parked, read, orphans]
             .into_iter()
             .flatten()
             .min()
@@ -168,25 +170,25 @@ impl Shard {
             } else {
                 Verdict::NoLeader
             };
-            self.tell(parked.origin, refusal, effects);
+            self.reply(parked.origin, refusal, effects);
         }
-        let late = |c: &Confirming| c.arrived_ms + RELEASE_ANSWER_MS <= now_ms;
+        let late = |read: &PendingRead| read.arrived_ms + RELEASE_REPLY_MS <= now_ms;
         let late: Vec<u64> = self
-            .confirming
+            .pending_reads
             .iter()
-            .filter(|(_, c)| late(c))
+            .filter(|(_, read)| late(read))
             .map(|(&id, _)| id)
             .collect();
         for id in late {
-            if let Some(confirming) = self.confirming.remove(&id) {
-                self.tell(confirming.origin, Verdict::Indeterminate, effects);
+            if let Some(read) = self.pending_reads.remove(&id) {
+                self.reply(read.origin, Verdict::Indeterminate, effects);
             }
         }
-        self.ask_for_orphans(now_ms, effects);
+        self.release_orphans(now_ms, effects);
     }
 
     /// Takes one message.
-    pub fn take(&mut self, now_ms: u64, message: ToShard, effects: &mut Vec<Effect>) {
+    pub fn handle(&mut self, now_ms: u64, message: ToShard, effects: &mut Vec<Effect>) {
         match message {
             ToShard::Connected(connection) => {
                 self.connections.insert(connection, BTreeMap::new());
@@ -195,15 +197,19 @@ impl Shard {
                 self.requested(now_ms, connection, request, effects);
             }
             ToShard::Closed(connection) => self.closed(now_ms, connection, effects),
-            ToShard::Asked(origin, asked) => self.asked(now_ms, origin, asked, effects),
-            ToShard::Answered {
+            ToShard::OwnerRequest(origin, owner_request) => {
+                self.handle_owner_request(now_ms, origin, owner_request, effects)
+            }
+            ToShard::OwnerReply {
                 owner,
                 origin,
                 verdict,
-            } => self.answered(now_ms, owner, origin, verdict, effects),
-            ToShard::SetMessage(part) => self.handle_set_message(now_ms, part, effects),
-            ToShard::Lead(lead) => self.lead(now_ms, lead, effects),
-            ToShard::Room(has_room) => self.has_room = has_room,
+            } => self.owner_reply(now_ms, owner, origin, verdict, effects),
+            ToShard::SetMessage(message) => self.handle_set_message(now_ms, message, effects),
+            ToShard::LeaderState(leader_state) => {
+                self.set_leader_state(now_ms, leader_state, effects)
+            }
+            ToShard::DiskSpace(has_space) => self.has_space = has_space,
             ToShard::LeaderReady(slot) => {
                 for &connection in self.connections.keys() {
                     effects.push(Effect::Reply(connection, Reply::Leader(slot)));
@@ -214,21 +220,21 @@ impl Shard {
                     self.apply(now_ms, &record, effects);
                 }
                 self.through = through;
-                self.confirmed_ones(now_ms, effects);
+                self.finish_reads(now_ms, effects);
             }
             ToShard::Barrier(index) => {
-                let reached = ToRole::Reached(self.setup.id, index, self.sum());
-                effects.push(Effect::ToRole(reached));
+                let reached = ToReplica::BarrierReached(self.setup.id, index, self.sum());
+                effects.push(Effect::ToReplica(reached));
             }
-            ToShard::Cut(index) => self.cut(now_ms, index, effects),
-            ToShard::Dropped(payload, fate) => {
+            ToShard::Capture(index) => self.begin_capture(now_ms, index, effects),
+            ToShard::Dropped(payload, outcome) => {
                 let command = decode(&payload);
                 let hash = key_hash(self.setup.key_seed, command.key());
                 self.table
-                    .dropped(now_ms, hash, command, fate, &mut self.out);
+                    .dropped(now_ms, hash, command, outcome, &mut self.out);
                 self.flush(effects);
             }
-            ToShard::TakenAsGranted(index, payload) => {
+            ToShard::AssumeGranted(index, payload) => {
                 let command = decode(&payload);
                 let hash = key_hash(self.setup.key_seed, command.key());
                 self.table
@@ -236,16 +242,16 @@ impl Shard {
                 self.flush(effects);
             }
             ToShard::Restore { index, locks } => self.restore(now_ms, index, &locks, effects),
-            ToShard::Confirmed(request, index) => {
-                if let Some(confirming) = self.confirming.get_mut(&request) {
-                    confirming.index = Some(index);
+            ToShard::ReadIndexReady(request, index) => {
+                if let Some(read) = self.pending_reads.get_mut(&request) {
+                    read.index = Some(index);
                 }
-                self.confirmed_ones(now_ms, effects);
+                self.finish_reads(now_ms, effects);
             }
-            ToShard::NotConfirmed(request) => {
-                if let Some(confirming) = self.confirming.remove(&request) {
+            ToShard::ReadIndexFailed(request) => {
+                if let Some(read) = self.pending_reads.remove(&request) {
                     let refusal = self.refusal();
-                    self.tell(confirming.origin, refusal, effects);
+                    self.reply(read.origin, refusal, effects);
                 }
             }
             ToShard::PeerRelease(peer, key, token) => {
@@ -260,7 +266,7 @@ impl Shard {
                     token,
                     key,
                 };
-                self.consider(now_ms, origin, request, now_ms, effects);
+                self.admit(now_ms, origin, request, now_ms, effects);
             }
             ToShard::OrphanDone(token) => self.orphans.retain(|o| o.orphan.token != token),
             ToShard::Stop => {
@@ -269,34 +275,39 @@ impl Shard {
                 self.flush(effects);
             }
         }
-        if self.stopping && !self.told_quiet && self.table.is_quiet() {
-            self.told_quiet = true;
-            effects.push(Effect::ToRole(ToRole::Quiet(self.setup.id)));
+        if self.stopping && !self.reported_drained && self.table.is_quiet() {
+            self.reported_drained = true;
+            effects.push(Effect::ToReplica(ToReplica::Drained(self.setup.id)));
         }
     }
 
     // The keys' side.
 
-    fn asked(&mut self, now_ms: u64, origin: Origin, asked: Asked, effects: &mut Vec<Effect>) {
-        match asked {
-            Asked::Request {
+    fn handle_owner_request(
+        &mut self,
+        now_ms: u64,
+        origin: Origin,
+        owner_request: OwnerRequest,
+        effects: &mut Vec<Effect>,
+    ) {
+        match owner_request {
+            OwnerRequest::Request {
                 request,
                 arrived_ms,
-            } => self.consider(now_ms, origin, request, arrived_ms, effects),
-            Asked::Disconnect => {
+            } => self.admit(now_ms, origin, request, arrived_ms, effects),
+            OwnerRequest::Disconnect => {
                 self.parked.retain(|parked| parked.origin != origin);
-                self.confirming
-                    .retain(|_, confirming| confirming.origin != origin);
+                self.pending_reads.retain(|_, read| read.origin != origin);
                 self.table.disconnect(now_ms, origin);
             }
-            Asked::Undelivered(grant) => {
+            OwnerRequest::Undelivered(grant) => {
                 self.table.undelivered(now_ms, grant, &mut self.out);
                 self.flush(effects);
             }
         }
     }
 
-    fn consider(
+    fn admit(
         &mut self,
         now_ms: u64,
         origin: Origin,
@@ -305,26 +316,26 @@ impl Shard {
         effects: &mut Vec<Effect>,
     ) {
         let acquire = request.acquires().is_some();
-        match self.lead {
-            Lead::Follows(_) => {
+        match self.leader_state {
+            LeaderState::Follower(_) => {
                 let refusal = self.refusal();
-                self.tell(origin, refusal, effects);
+                self.reply(origin, refusal, effects);
             }
-            Lead::Ready(_) if acquire && !self.has_room => {
-                self.tell(origin, Verdict::Busy, effects);
+            LeaderState::Ready(_) if acquire && !self.has_space => {
+                self.reply(origin, Verdict::Busy, effects);
             }
-            Lead::Ready(_) if !(self.stopping && acquire) => {
+            LeaderState::Ready(_) if !(self.stopping && acquire) => {
                 self.serve(now_ms, origin, request, arrived_ms, effects);
             }
-            Lead::Elected | Lead::Ready(_) => {
+            LeaderState::Elected | LeaderState::Ready(_) => {
                 if self.parked.len() >= PARKED_MAX {
-                    return self.tell(origin, Verdict::NoLeader, effects);
+                    return self.reply(origin, Verdict::NoLeader, effects);
                 }
                 self.parked.push_back(Parked {
                     origin,
                     request,
                     arrived_ms,
-                    until_ms: arrived_ms + PARKED_MS,
+                    until_ms: arrived_ms + PARK_TIMEOUT_MS,
                 });
             }
         }
@@ -338,8 +349,8 @@ impl Shard {
         arrived_ms: u64,
         effects: &mut Vec<Effect>,
     ) {
-        if let Lead::Ready(term) = self.lead {
-            effects.push(Effect::Seen(Seen::Considered {
+        if let LeaderState::Ready(term) = self.leader_state {
+            effects.push(Effect::Observation(Observation::ReachedTable {
                 origin,
                 term,
                 request: request.clone(),
@@ -384,19 +395,19 @@ impl Shard {
             | Request::ReleaseSet {
                 token, keys: name, ..
             } if LogIndex(token) > self.through
-                && self.setup.bug != Some(ShellBug::NotFoundUnapplied) =>
+                && self.setup.bug != Some(NodeBug::NotFoundUnapplied) =>
             {
-                self.confirms += 1;
-                let confirming = Confirming {
+                self.last_read_id += 1;
+                let read = PendingRead {
                     origin,
                     name,
                     token,
                     arrived_ms,
                     index: None,
                 };
-                self.confirming.insert(self.confirms, confirming);
-                let confirm = ToRole::Confirm(self.setup.id, self.confirms);
-                effects.push(Effect::ToRole(confirm));
+                self.pending_reads.insert(self.last_read_id, read);
+                let read_index = ToReplica::ReadIndex(self.setup.id, self.last_read_id);
+                effects.push(Effect::ToReplica(read_index));
             }
             Request::Release {
                 token, key: name, ..
@@ -432,53 +443,66 @@ impl Shard {
     }
 
     /// A message from another shard's table.
-    fn handle_set_message(&mut self, now_ms: u64, part: SetMessage, effects: &mut Vec<Effect>) {
+    fn handle_set_message(&mut self, now_ms: u64, message: SetMessage, effects: &mut Vec<Effect>) {
         if let (
             SetMessage::Reserve {
-                reservation: place,
+                reservation,
                 key,
-                try_once: once,
+                try_once,
             },
-            Lead::Ready(term),
-        ) = (&part, self.lead)
+            LeaderState::Ready(term),
+        ) = (&message, self.leader_state)
         {
-            effects.push(Effect::Seen(Seen::AsksForPlace {
-                place: *place,
+            effects.push(Effect::Observation(Observation::ReserveRequested {
+                reservation: *reservation,
                 key: Rc::from(&**key),
                 term,
-                waits: !once,
+                waits: !try_once,
             }));
         }
-        self.table.handle_set_message(now_ms, part, &mut self.out);
+        self.table
+            .handle_set_message(now_ms, message, &mut self.out);
         self.flush(effects);
     }
 
-    fn confirmed_ones(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
+    fn finish_reads(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
         let through = self.through;
-        let ready = |c: &Confirming| c.index.is_some_and(|index| index <= through);
+        let ready = |read: &PendingRead| read.index.is_some_and(|index| index <= through);
         let ready: Vec<u64> = self
-            .confirming
+            .pending_reads
             .iter()
-            .filter(|(_, c)| ready(c))
+            .filter(|(_, read)| ready(read))
             .map(|(&id, _)| id)
             .collect();
         for id in ready {
-            let Some(c) = self.confirming.remove(&id) else {
+            let Some(read) = self.pending_reads.remove(&id) else {
                 continue;
             };
-            if matches!(self.lead, Lead::Ready(_)) {
-                self.release(now_ms, c.origin, c.arrived_ms, &c.name, c.token, effects);
+            if matches!(self.leader_state, LeaderState::Ready(_)) {
+                self.release(
+                    now_ms,
+                    read.origin,
+                    read.arrived_ms,
+                    &read.name,
+                    read.token,
+                    effects,
+                );
             } else {
                 let refusal = self.refusal();
-                self.tell(c.origin, refusal, effects);
+                self.reply(read.origin, refusal, effects);
             }
         }
     }
 
-    fn lead(&mut self, now_ms: u64, lead: Lead, effects: &mut Vec<Effect>) {
-        self.lead = lead;
-        if let Lead::Ready(_) = lead {
-            if self.setup.bug == Some(ShellBug::LeaseRestarted) {
+    fn set_leader_state(
+        &mut self,
+        now_ms: u64,
+        leader_state: LeaderState,
+        effects: &mut Vec<Effect>,
+    ) {
+        self.leader_state = leader_state;
+        if let LeaderState::Ready(_) = leader_state {
+            if self.setup.bug == Some(NodeBug::LeaseRestarted) {
                 self.restart_leases(now_ms);
             }
             self.table.set_ready(now_ms);
@@ -489,37 +513,37 @@ impl Shard {
                     arrived_ms,
                     ..
                 } = parked;
-                self.consider(now_ms, origin, request, arrived_ms, effects);
+                self.admit(now_ms, origin, request, arrived_ms, effects);
             }
-            return self.ask_for_orphans(now_ms, effects);
+            return self.release_orphans(now_ms, effects);
         }
         self.table.step_down(now_ms, &mut self.out);
         self.flush(effects);
         let refusal = self.refusal();
-        for confirming in std::mem::take(&mut self.confirming).into_values() {
-            self.tell(confirming.origin, refusal, effects);
+        for read in std::mem::take(&mut self.pending_reads).into_values() {
+            self.reply(read.origin, refusal, effects);
         }
-        if let Lead::Follows(_) = lead {
+        if let LeaderState::Follower(_) = leader_state {
             for parked in std::mem::take(&mut self.parked) {
-                self.tell(parked.origin, refusal, effects);
+                self.reply(parked.origin, refusal, effects);
             }
         }
     }
 
     /// Has every orphan released that is due: by the leader, or here if this node leads again.
-    fn ask_for_orphans(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
-        let ready = matches!(self.lead, Lead::Ready(_));
+    fn release_orphans(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
+        let ready = matches!(self.leader_state, LeaderState::Ready(_));
         let mut own = Vec::new();
-        for asking in &mut self.orphans {
-            if asking.at_ms > now_ms {
+        for release in &mut self.orphans {
+            if release.at_ms > now_ms {
                 continue;
             }
-            asking.at_ms = now_ms + ORPHAN_RETRY_MS;
-            let (key, token) = (Rc::from(&*asking.orphan.key), asking.orphan.token);
+            release.at_ms = now_ms + ORPHAN_RETRY_MS;
+            let (key, token) = (Rc::from(&*release.orphan.key), release.orphan.token);
             if ready {
                 own.push((key, token));
             } else {
-                effects.push(Effect::ToRole(ToRole::Orphan(key, token)));
+                effects.push(Effect::ToReplica(ToReplica::Orphan(key, token)));
             }
         }
         for (key, token) in own {
@@ -535,8 +559,8 @@ impl Shard {
 
     /// What a node that does not serve says.
     fn refusal(&self) -> Verdict {
-        match self.lead {
-            Lead::Follows(Some(slot)) => Verdict::Moved(Some(slot)),
+        match self.leader_state {
+            LeaderState::Follower(Some(slot)) => Verdict::Moved(Some(slot)),
             _ => Verdict::NoLeader,
         }
     }
@@ -544,18 +568,21 @@ impl Shard {
     /// Passes on what the table decided.
     fn flush(&mut self, effects: &mut Vec<Effect>) {
         let mut out = std::mem::take(&mut self.out);
-        for (to, part) in out.set_messages.drain(..) {
-            if let SetMessage::Reserved { reservation: place } = part {
+        for (to, message) in out.set_messages.drain(..) {
+            if let SetMessage::Reserved { reservation } = message {
                 let applied = self.table.applied_index();
-                effects.push(Effect::Seen(Seen::Keeps { place, applied }));
+                effects.push(Effect::Observation(Observation::Reserved {
+                    reservation,
+                    applied,
+                }));
             }
-            effects.push(Effect::ToShard(to, ToShard::SetMessage(part)));
+            effects.push(Effect::ToShard(to, ToShard::SetMessage(message)));
         }
-        for (origin, answer) in out.replies.drain(..) {
-            if let LockReply::Acquired { token, .. } = answer {
-                effects.push(Effect::Seen(Seen::HandsOut(token)));
+        for (origin, reply) in out.replies.drain(..) {
+            if let LockReply::Acquired { token, .. } = reply {
+                effects.push(Effect::Observation(Observation::GrantAcknowledged(token)));
             }
-            let verdict = match answer {
+            let verdict = match reply {
                 LockReply::Acquired { token, grant } => Verdict::Acquired { token, grant },
                 LockReply::Released => Verdict::Released,
                 LockReply::NotFound => Verdict::NotFound,
@@ -568,26 +595,29 @@ impl Shard {
                     refusal => refusal,
                 },
             };
-            self.tell(origin, verdict, effects);
+            self.reply(origin, verdict, effects);
         }
-        if self.setup.bug != Some(ShellBug::OrphansForgotten) {
+        if self.setup.bug != Some(NodeBug::OrphansForgotten) {
             for orphan in out.orphans.drain(..) {
                 if self.orphans.len() < ORPHANS_MAX {
-                    self.orphans.push_back(Asking { orphan, at_ms: 0 });
+                    self.orphans.push_back(OrphanRelease { orphan, at_ms: 0 });
                 }
             }
         }
         if !out.proposals.is_empty() {
-            let Lead::Ready(term) = self.lead else {
+            let LeaderState::Ready(term) = self.leader_state else {
                 panic!("a table that does not serve proposes");
             };
             let mut units: Vec<Vec<Payload>> = Vec::new();
             for unit in out.proposals.units() {
                 let payloads: Vec<Payload> = unit.payloads().map(Payload::from).collect();
-                effects.push(Effect::Seen(Seen::Proposed(term, payloads[0].clone())));
+                effects.push(Effect::Observation(Observation::Proposed(
+                    term,
+                    payloads[0].clone(),
+                )));
                 units.push(payloads);
             }
-            if self.setup.bug == Some(ShellBug::HandOverInTwo) {
+            if self.setup.bug == Some(NodeBug::SplitsHandoff) {
                 let seconds = units.iter_mut().filter_map(|unit| unit.drain(1..).next());
                 let seconds: Vec<Payload> = seconds.collect();
                 units.extend(
@@ -597,14 +627,14 @@ impl Shard {
                 );
                 self.held_back = seconds;
             }
-            let proposals = ToRole::Proposals(self.setup.id, term, units);
-            effects.push(Effect::ToRole(proposals));
+            let proposals = ToReplica::Proposals(self.setup.id, term, units);
+            effects.push(Effect::ToReplica(proposals));
         }
         out.clear();
         self.out = out;
     }
 
-    fn tell(&mut self, origin: Origin, verdict: Verdict, effects: &mut Vec<Effect>) {
+    fn reply(&mut self, origin: Origin, verdict: Verdict, effects: &mut Vec<Effect>) {
         let done = matches!(
             verdict,
             Verdict::Released | Verdict::NotFound | Verdict::GroupMismatch
@@ -612,8 +642,8 @@ impl Shard {
         match origin.shard {
             PEER => {
                 if done {
-                    let released = ToRole::PeerReleased(origin.connection, origin.request_id);
-                    effects.push(Effect::ToRole(released));
+                    let released = ToReplica::PeerReleased(origin.connection, origin.request_id);
+                    effects.push(Effect::ToReplica(released));
                 }
             }
             OWN_ORPHAN => {
@@ -622,12 +652,12 @@ impl Shard {
                 }
             }
             shard => {
-                let answered = ToShard::Answered {
+                let owner_reply = ToShard::OwnerReply {
                     owner: self.setup.id,
                     origin,
                     verdict,
                 };
-                effects.push(Effect::ToShard(shard, answered));
+                effects.push(Effect::ToShard(shard, owner_reply));
             }
         }
     }
@@ -677,9 +707,9 @@ mod tests {
         ToShard::Requested(1, request)
     }
 
-    fn told(effects: &[Effect]) -> Vec<Verdict> {
+    fn replies(effects: &[Effect]) -> Vec<Verdict> {
         let verdict = |effect: &Effect| match effect {
-            Effect::ToShard(_, ToShard::Answered { verdict, .. }) => Some(*verdict),
+            Effect::ToShard(_, ToShard::OwnerReply { verdict, .. }) => Some(*verdict),
             _ => None,
         };
         effects.iter().filter_map(verdict).collect()
@@ -688,35 +718,43 @@ mod tests {
     #[test]
     fn requests_wait_for_a_new_leader_and_are_refused_when_it_does_not_come() {
         let (mut shard, mut effects) = (shard(), Vec::new());
-        shard.take(0, ToShard::Connected(1), &mut effects);
-        shard.take(0, acquire(1), &mut effects);
-        assert_eq!(told(&effects), [Verdict::NoLeader]);
+        shard.handle(0, ToShard::Connected(1), &mut effects);
+        shard.handle(0, acquire(1), &mut effects);
+        assert_eq!(replies(&effects), [Verdict::NoLeader]);
         effects.clear();
-        shard.take(0, ToShard::Lead(Lead::Elected), &mut effects);
-        shard.take(1, acquire(2), &mut effects);
-        assert_eq!(shard.next_deadline_ms(), Some(1 + PARKED_MS));
-        shard.advance(PARKED_MS, &mut effects);
-        assert!(told(&effects).is_empty());
-        shard.advance(PARKED_MS + 1, &mut effects);
-        assert_eq!(told(&effects), [Verdict::NoLeader]);
+        shard.handle(0, ToShard::LeaderState(LeaderState::Elected), &mut effects);
+        shard.handle(1, acquire(2), &mut effects);
+        assert_eq!(shard.next_deadline_ms(), Some(1 + PARK_TIMEOUT_MS));
+        shard.advance(PARK_TIMEOUT_MS, &mut effects);
+        assert!(replies(&effects).is_empty());
+        shard.advance(PARK_TIMEOUT_MS + 1, &mut effects);
+        assert_eq!(replies(&effects), [Verdict::NoLeader]);
     }
 
     #[test]
     fn an_acquire_in_the_log_outlives_its_leadership() {
         let (mut shard, mut effects) = (shard(), Vec::new());
-        shard.take(0, ToShard::Connected(1), &mut effects);
-        shard.take(0, ToShard::Lead(Lead::Ready(Term(1))), &mut effects);
-        shard.take(0, acquire(1), &mut effects);
+        shard.handle(0, ToShard::Connected(1), &mut effects);
+        shard.handle(
+            0,
+            ToShard::LeaderState(LeaderState::Ready(Term(1))),
+            &mut effects,
+        );
+        shard.handle(0, acquire(1), &mut effects);
         let proposed = effects.iter().find_map(|effect| match effect {
-            Effect::ToRole(ToRole::Proposals(_, _, units)) => Some(units[0][0].clone()),
+            Effect::ToReplica(ToReplica::Proposals(_, _, units)) => Some(units[0][0].clone()),
             _ => None,
         });
         let payload = proposed.expect("a free key is granted at once");
         effects.clear();
-        shard.take(1, ToShard::Lead(Lead::Follows(Some(2))), &mut effects);
-        assert!(told(&effects).is_empty());
+        shard.handle(
+            1,
+            ToShard::LeaderState(LeaderState::Follower(Some(2))),
+            &mut effects,
+        );
+        assert!(replies(&effects).is_empty());
         // Its client goes, and then it turns out granted: the leader has to release it.
-        shard.take(2, ToShard::Closed(1), &mut effects);
+        shard.handle(2, ToShard::Closed(1), &mut effects);
         let record = Record {
             index: LogIndex(9),
             payload,
@@ -726,9 +764,10 @@ mod tests {
             through: LogIndex(9),
             records: vec![record],
         };
-        shard.take(3, committed, &mut effects);
+        shard.handle(3, committed, &mut effects);
         shard.advance(3, &mut effects);
-        let asked = |effect: &Effect| matches!(effect, Effect::ToRole(ToRole::Orphan(_, 9)));
-        assert!(told(&effects).is_empty() && effects.iter().any(asked));
+        let owner_request =
+            |effect: &Effect| matches!(effect, Effect::ToReplica(ToReplica::Orphan(_, 9)));
+        assert!(replies(&effects).is_empty() && effects.iter().any(owner_request));
     }
 }

@@ -44,7 +44,7 @@ pub struct Disk {
     segments: Vec<SegmentFile>,
     free_bytes: u64,
     /// What others have filled it with.
-    others_bytes: u64,
+    filler_bytes: u64,
     snapshot_bytes: u64,
     /// Kept for the snapshot that makes room.
     reserve_bytes: u64,
@@ -52,14 +52,14 @@ pub struct Disk {
 
 /// The disk is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct NoRoom;
+pub struct NoSpace;
 
 impl Default for Disk {
     fn default() -> Self {
         Self {
             segments: Vec::new(),
             free_bytes: DISK_BYTES,
-            others_bytes: 0,
+            filler_bytes: 0,
             snapshot_bytes: 0,
             reserve_bytes: 0,
         }
@@ -74,7 +74,7 @@ pub struct Sync {
 
 /// What a power cut did to unsynced blocks.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct CutReport {
+pub struct PowerLossReport {
     /// As written.
     pub kept: u64,
     /// As before they were written.
@@ -93,8 +93,8 @@ impl Disk {
     /// Adds a segment full of zeros.
     ///
     /// # Errors
-    /// [`NoRoom`] when the disk has no room for it.
-    pub fn add(&mut self, segment_id: SegmentId, bytes: u32) -> Result<(), NoRoom> {
+    /// [`NoSpace`] when the disk has no room for it.
+    pub fn add(&mut self, segment_id: SegmentId, bytes: u32) -> Result<(), NoSpace> {
         self.allocate(u64::from(bytes))?;
         let content = vec![0; bytes as usize];
         self.segments.push(SegmentFile {
@@ -137,12 +137,12 @@ impl Disk {
     pub fn fill(&mut self, left_bytes: u64) {
         let taken = self.free_bytes.saturating_sub(left_bytes);
         self.free_bytes -= taken;
-        self.others_bytes += taken;
+        self.filler_bytes += taken;
     }
 
     /// Others remove all that they wrote.
-    pub fn make_room(&mut self) {
-        self.free_bytes += std::mem::take(&mut self.others_bytes);
+    pub fn remove_filler(&mut self) {
+        self.free_bytes += std::mem::take(&mut self.filler_bytes);
     }
 
     /// Keeps room for a snapshot, if there is some and none is kept.
@@ -152,34 +152,34 @@ impl Disk {
         }
     }
 
-    /// Writes a snapshot and removes the one before; `pressed`: the reserve is for it.
+    /// Writes a snapshot and removes the one before; `use_reserve`: the reserve is for it.
     ///
     /// # Errors
-    /// [`NoRoom`] when there is room for one of them only.
-    pub fn save_snapshot(&mut self, bytes: u64, pressed: bool) -> Result<(), NoRoom> {
-        if pressed {
+    /// [`NoSpace`] when there is room for one of them only.
+    pub fn save_snapshot(&mut self, bytes: u64, use_reserve: bool) -> Result<(), NoSpace> {
+        if use_reserve {
             self.free_bytes += std::mem::take(&mut self.reserve_bytes);
         }
         let saved = self.allocate(bytes);
         if saved.is_ok() {
             self.free_bytes += std::mem::replace(&mut self.snapshot_bytes, bytes);
         }
-        if pressed {
+        if use_reserve {
             self.hold_reserve();
         }
         saved
     }
 
     /// It is a copy of another, made by a program that has synced it.
-    pub fn is_copied(&mut self) {
+    pub fn sync_all(&mut self) {
         for file in &mut self.segments {
             file.dirty.clear();
             file.durable.clone_from(&file.bytes);
         }
     }
 
-    fn allocate(&mut self, bytes: u64) -> Result<(), NoRoom> {
-        self.free_bytes = self.free_bytes.checked_sub(bytes).ok_or(NoRoom)?;
+    fn allocate(&mut self, bytes: u64) -> Result<(), NoSpace> {
+        self.free_bytes = self.free_bytes.checked_sub(bytes).ok_or(NoSpace)?;
         Ok(())
     }
 
@@ -199,10 +199,10 @@ impl Disk {
     #[must_use]
     pub fn begin_sync(&self) -> Sync {
         let blocks_of = |file: &SegmentFile| {
-            let number = file.segment_id;
+            let id = file.segment_id;
             file.dirty
                 .iter()
-                .map(move |&block| (number, block))
+                .map(move |&block| (id, block))
                 .collect::<Vec<_>>()
         };
         Sync {
@@ -212,8 +212,8 @@ impl Disk {
 
     /// The sync has ended: its blocks are durable.
     pub fn end_sync(&mut self, sync: &Sync) {
-        for &(number, block) in &sync.blocks {
-            if let Some(file) = self.segments.iter_mut().find(|f| f.segment_id == number) {
+        for &(id, block) in &sync.blocks {
+            if let Some(file) = self.segments.iter_mut().find(|f| f.segment_id == id) {
                 file.dirty.remove(&block);
                 let range = block as usize * BLOCK_BYTES..(block as usize + 1) * BLOCK_BYTES;
                 file.durable[range.clone()].copy_from_slice(&file.bytes[range]);
@@ -230,8 +230,8 @@ impl Disk {
     }
 
     /// The power fails: each unsynced block is kept, lost, or torn between two sectors.
-    pub fn power_cut(&mut self, rng: &mut Rng) -> CutReport {
-        let mut report = CutReport::default();
+    pub fn lose_power(&mut self, rng: &mut Rng) -> PowerLossReport {
+        let mut report = PowerLossReport::default();
         for file in &mut self.segments {
             for block in std::mem::take(&mut file.dirty) {
                 let at = block as usize * BLOCK_BYTES;
@@ -247,11 +247,11 @@ impl Disk {
                     _ => {
                         report.torn += 1;
                         let sectors = rng.range(1, (BLOCK_BYTES / SECTOR_BYTES - 1) as u64);
-                        let cut = at + sectors as usize * SECTOR_BYTES;
+                        let boundary = at + sectors as usize * SECTOR_BYTES;
                         if rng.chance(500) {
-                            at..cut
+                            at..boundary
                         } else {
-                            cut..at + BLOCK_BYTES
+                            boundary..at + BLOCK_BYTES
                         }
                     }
                 };
@@ -266,7 +266,7 @@ impl Disk {
     ///
     /// # Panics
     /// When there is no such segment or byte.
-    pub fn rot(&mut self, segment_id: SegmentId, offset: u32, bit: u8) {
+    pub fn flip_bit(&mut self, segment_id: SegmentId, offset: u32, bit: u8) {
         let file = self.file_mut(segment_id);
         file.bytes[offset as usize] ^= 1 << (bit % 8);
         file.durable[offset as usize] ^= 1 << (bit % 8);
@@ -291,7 +291,7 @@ mod tests {
     fn written() -> Disk {
         let mut disk = Disk::default();
         disk.add(SegmentId(1), 16 * BLOCK_BYTES as u32)
-            .expect("room");
+            .expect("free space");
         disk.write(SegmentId(1), 0, &[1; 4 * BLOCK_BYTES]);
         disk
     }
@@ -304,7 +304,7 @@ mod tests {
             let sync = disk.begin_sync();
             disk.write(SegmentId(1), 4 * BLOCK_BYTES as u32, &[2; 2 * BLOCK_BYTES]);
             disk.end_sync(&sync);
-            let report = disk.power_cut(&mut Rng::new(seed));
+            let report = disk.lose_power(&mut Rng::new(seed));
             lost += report.lost;
             kept += report.kept;
             torn += report.torn;
@@ -318,17 +318,17 @@ mod tests {
     #[test]
     fn a_sync_that_was_cut_makes_nothing_durable() {
         let mut disk = written();
-        let _cut = disk.begin_sync();
+        let _interrupted = disk.begin_sync();
         let mut all_kept = true;
         for seed in 0..20 {
             let mut copy = disk.clone();
-            copy.power_cut(&mut Rng::new(seed));
+            copy.lose_power(&mut Rng::new(seed));
             all_kept &= copy.segments()[0].bytes[..4 * BLOCK_BYTES]
                 .iter()
                 .all(|&b| b == 1);
         }
         assert!(!all_kept);
-        disk.rot(SegmentId(1), 5, 3);
+        disk.flip_bit(SegmentId(1), 5, 3);
         assert_eq!(disk.segments()[0].bytes[5], 1 ^ 8);
     }
 
@@ -339,15 +339,15 @@ mod tests {
         disk.end_sync(&sync);
         disk.reuse_oldest(SegmentId(2));
         let file = &disk.segments()[0];
-        let uses = (file.segment_id, file.recycled_from);
-        assert_eq!(uses, (SegmentId(2), SegmentId(1)));
+        let ids = (file.segment_id, file.recycled_from);
+        assert_eq!(ids, (SegmentId(2), SegmentId(1)));
         assert_eq!((file.bytes[0], file.durable()[0]), (1, 1));
         // A lost write leaves what lay there.
         let mut stale = false;
         for seed in 0..20 {
             let mut copy = disk.clone();
             copy.write(SegmentId(2), 0, &[2; BLOCK_BYTES]);
-            copy.power_cut(&mut Rng::new(seed));
+            copy.lose_power(&mut Rng::new(seed));
             stale |= copy.segments()[0].bytes[..BLOCK_BYTES]
                 .iter()
                 .all(|&b| b == 1);
@@ -361,22 +361,22 @@ mod tests {
         let size = 16 * BLOCK_BYTES as u32;
         disk.hold_reserve();
         disk.fill(1_000);
-        assert_eq!(disk.add(SegmentId(2), size), Err(NoRoom));
-        assert_eq!(disk.save_snapshot(1_001, false), Err(NoRoom));
+        assert_eq!(disk.add(SegmentId(2), size), Err(NoSpace));
+        assert_eq!(disk.save_snapshot(1_001, false), Err(NoSpace));
         assert_eq!(
             disk.save_snapshot(1_000 + RESERVE_BYTES + 1, true),
-            Err(NoRoom)
+            Err(NoSpace)
         );
         assert_eq!(disk.save_snapshot(1_001, true), Ok(()), "the reserve");
         assert_eq!(
             disk.save_snapshot(RESERVE_BYTES, true),
-            Err(NoRoom),
+            Err(NoSpace),
             "what is left of it is not enough to keep it again"
         );
         disk.reuse_oldest(SegmentId(2));
         disk.remove_oldest();
         assert_eq!(disk.add(SegmentId(3), size), Ok(()));
-        disk.make_room();
+        disk.remove_filler();
         assert_eq!(disk.add(SegmentId(4), size), Ok(()));
         disk.drop_above(SegmentId(3));
         assert_eq!(disk.segments().len(), 1);

@@ -5,7 +5,7 @@
 
 pub mod clock;
 pub mod disk;
+pub mod event_log;
 pub mod events;
 pub mod network;
 pub mod rng;
-pub mod story;

@@ -5,7 +5,7 @@ use super::rng::Rng;
 
 /// What a network does to what is sent.
 #[derive(Clone, Debug)]
-pub struct Manners {
+pub struct NetworkProfile {
     /// Shortest and longest way, in microseconds.
     pub delay_us: (Us, Us),
     /// Once in a while the way takes that long; 0: never.
@@ -13,20 +13,20 @@ pub struct Manners {
     /// Messages of a thousand that are lost.
     pub lose_per_mille: u32,
     /// Messages of a thousand that arrive twice.
-    pub repeat_per_mille: u32,
+    pub duplicate_per_mille: u32,
     /// Whether one message may overtake another; otherwise each pair has a stream.
     pub reorders: bool,
 }
 
-impl Manners {
+impl NetworkProfile {
     /// A network that loses nothing.
     #[must_use]
-    pub fn calm() -> Self {
+    pub fn reliable() -> Self {
         Self {
             delay_us: (30, 400),
             slow_us: 0,
             lose_per_mille: 0,
-            repeat_per_mille: 0,
+            duplicate_per_mille: 0,
             reorders: false,
         }
     }
@@ -39,7 +39,7 @@ pub type Arrivals = [Option<Us>; 2];
 #[derive(Debug)]
 pub struct Network {
     size: usize,
-    manners: Manners,
+    profile: NetworkProfile,
     blocked: Vec<bool>,
     last_us: Vec<Us>,
     /// Links that always keep their order, lose and repeat nothing: a client's connections break
@@ -48,13 +48,13 @@ pub struct Network {
 }
 
 impl Network {
-    /// `nodes` places that misbehave by `manners`, then `clients` whose links are streams.
+    /// `nodes` places that misbehave by `profile`, then `clients` whose links are streams.
     #[must_use]
-    pub fn new(nodes: usize, clients: usize, manners: Manners) -> Self {
+    pub fn new(nodes: usize, clients: usize, profile: NetworkProfile) -> Self {
         let size = nodes + clients;
         Self {
             size,
-            manners,
+            profile,
             blocked: vec![false; size * size],
             last_us: vec![0; size * size],
             streams_from: nodes,
@@ -62,8 +62,8 @@ impl Network {
     }
 
     /// From now on it behaves otherwise.
-    pub fn set_manners(&mut self, manners: Manners) {
-        self.manners = manners;
+    pub fn set_profile(&mut self, profile: NetworkProfile) {
+        self.profile = profile;
     }
 
     /// Whether `from` reaches `to`.
@@ -86,24 +86,24 @@ impl Network {
     pub fn send(&mut self, now_us: Us, from: usize, to: usize, rng: &mut Rng) -> Arrivals {
         let link = from * self.size + to;
         let stream = from.max(to) >= self.streams_from;
-        if self.blocked[link] || (!stream && rng.chance(self.manners.lose_per_mille)) {
+        if self.blocked[link] || (!stream && rng.chance(self.profile.lose_per_mille)) {
             return [None, None];
         }
         let first = self.arrival(now_us, link, stream, rng);
-        let again = !stream && rng.chance(self.manners.repeat_per_mille);
-        let second = again.then(|| self.arrival(now_us, link, stream, rng));
+        let duplicated = !stream && rng.chance(self.profile.duplicate_per_mille);
+        let second = duplicated.then(|| self.arrival(now_us, link, stream, rng));
         [Some(first), second]
     }
 
     fn arrival(&mut self, now_us: Us, link: usize, stream: bool, rng: &mut Rng) -> Us {
-        let (low, high) = self.manners.delay_us;
-        let slow = if self.manners.slow_us > 0 && rng.chance(20) {
-            rng.below(self.manners.slow_us)
+        let (low, high) = self.profile.delay_us;
+        let slow = if self.profile.slow_us > 0 && rng.chance(20) {
+            rng.below(self.profile.slow_us)
         } else {
             0
         };
         let at_us = now_us + rng.range(low, high) + slow;
-        if !stream && self.manners.reorders {
+        if !stream && self.profile.reorders {
             return at_us;
         }
         let at_us = at_us.max(self.last_us[link]);
@@ -114,12 +114,12 @@ impl Network {
 
 #[cfg(test)]
 mod tests {
-    use super::{Manners, Network};
+    use super::{Network, NetworkProfile};
     use crate::world::rng::Rng;
 
     #[test]
     fn a_cut_is_one_way_and_heals() {
-        let (mut net, mut rng) = (Network::new(2, 0, Manners::calm()), Rng::new(1));
+        let (mut net, mut rng) = (Network::new(2, 0, NetworkProfile::reliable()), Rng::new(1));
         net.block(0, 1, true);
         assert_eq!(net.send(0, 0, 1, &mut rng), [None, None]);
         assert!(net.send(0, 1, 0, &mut rng)[0].is_some());
@@ -129,21 +129,21 @@ mod tests {
 
     #[test]
     fn streams_keep_their_order_and_rude_links_do_not() {
-        let manners = Manners {
+        let profile = NetworkProfile {
             delay_us: (10, 9_000),
             slow_us: 0,
             lose_per_mille: 100,
-            repeat_per_mille: 100,
+            duplicate_per_mille: 100,
             reorders: true,
         };
-        let (mut net, mut rng) = (Network::new(2, 1, manners), Rng::new(3));
-        let mut rude = Vec::new();
+        let (mut net, mut rng) = (Network::new(2, 1, profile), Rng::new(3));
+        let mut lossy = Vec::new();
         let mut stream = Vec::new();
         for now in 0..1_000 {
-            rude.extend(net.send(now, 0, 1, &mut rng).into_iter().flatten());
+            lossy.extend(net.send(now, 0, 1, &mut rng).into_iter().flatten());
             stream.extend(net.send(now, 0, 2, &mut rng).into_iter().flatten());
         }
-        assert!(!rude.is_sorted() && rude.len() != 1_000);
+        assert!(!lossy.is_sorted() && lossy.len() != 1_000);
         assert!(stream.is_sorted() && stream.len() == 1_000);
     }
 }

@@ -4,7 +4,7 @@ use ticketing::channels::owner_of;
 use ticketing::locks::{Origin, key_hash};
 
 use super::Shard;
-use crate::node::messages::{Asked, Effect, Reply, Request, Seen, ToShard, Verdict};
+use crate::node::messages::{Effect, Observation, OwnerRequest, Reply, Request, ToShard, Verdict};
 
 impl Shard {
     pub(super) fn requested(
@@ -31,11 +31,11 @@ impl Shard {
             generation: 0,
             request_id: id,
         };
-        let asked = Asked::Request {
+        let owner_request = OwnerRequest::Request {
             request,
             arrived_ms: now_ms,
         };
-        self.ask(now_ms, owner, origin, asked, effects);
+        self.send_to_owner(now_ms, owner, origin, owner_request, effects);
     }
 
     pub(super) fn closed(&mut self, now_ms: u64, connection: u32, effects: &mut Vec<Effect>) {
@@ -46,26 +46,29 @@ impl Shard {
                 generation: 0,
                 request_id,
             };
-            self.ask(now_ms, owner, origin, Asked::Disconnect, effects);
+            self.send_to_owner(now_ms, owner, origin, OwnerRequest::Disconnect, effects);
         }
     }
 
-    pub(super) fn ask(
+    pub(super) fn send_to_owner(
         &mut self,
         now_ms: u64,
         owner: u16,
         origin: Origin,
-        asked: Asked,
+        owner_request: OwnerRequest,
         effects: &mut Vec<Effect>,
     ) {
         if owner == self.setup.id {
-            self.asked(now_ms, origin, asked, effects);
+            self.handle_owner_request(now_ms, origin, owner_request, effects);
         } else {
-            effects.push(Effect::ToShard(owner, ToShard::Asked(origin, asked)));
+            effects.push(Effect::ToShard(
+                owner,
+                ToShard::OwnerRequest(origin, owner_request),
+            ));
         }
     }
 
-    pub(super) fn answered(
+    pub(super) fn owner_reply(
         &mut self,
         now_ms: u64,
         owner: u16,
@@ -75,11 +78,20 @@ impl Shard {
     ) {
         let in_flight = self.connections.get_mut(&origin.connection);
         if in_flight.is_some_and(|in_flight| in_flight.remove(&origin.request_id).is_some()) {
-            effects.push(Effect::Seen(Seen::Told { origin, verdict }));
+            effects.push(Effect::Observation(Observation::Replied {
+                origin,
+                verdict,
+            }));
             let reply = Reply::LockReply(origin.request_id, verdict);
             effects.push(Effect::Reply(origin.connection, reply));
         } else if let Verdict::Acquired { grant, .. } = verdict {
-            self.ask(now_ms, owner, origin, Asked::Undelivered(grant), effects);
+            self.send_to_owner(
+                now_ms,
+                owner,
+                origin,
+                OwnerRequest::Undelivered(grant),
+                effects,
+            );
         }
     }
 }

@@ -6,14 +6,14 @@ use ticketing_raftlog::LogIndex;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::{Shard, decode};
-use crate::node::bugs::ShellBug;
-use crate::node::messages::{Effect, Record, Seen, ToRole};
+use crate::node::bugs::NodeBug;
+use crate::node::messages::{Effect, Observation, Record, ToReplica};
 
 impl Shard {
     pub(super) fn apply(&mut self, now_ms: u64, record: &Record, effects: &mut Vec<Effect>) {
         let mut command = decode(&record.payload);
         let hash = key_hash(self.setup.key_seed, command.key());
-        if self.setup.bug == Some(ShellBug::ExpireWithoutToken)
+        if self.setup.bug == Some(NodeBug::ExpireWithoutToken)
             && let Command::Expire { key, token } = &mut command
             && !record.own
             && let Some(lock) = self.table.lock(now_ms, hash, key)
@@ -24,17 +24,22 @@ impl Shard {
         let applied = self
             .table
             .apply(now_ms, index.0, hash, command, own, &mut self.out);
-        effects.push(Effect::Seen(Seen::Applied(index, applied)));
+        effects.push(Effect::Observation(Observation::Applied(index, applied)));
         debug_assert_ne!(applied, Applied::Noop, "every record is new and readable");
         self.flush(effects);
     }
 
-    pub(super) fn cut(&mut self, now_ms: u64, index: LogIndex, effects: &mut Vec<Effect>) {
+    pub(super) fn begin_capture(
+        &mut self,
+        now_ms: u64,
+        index: LogIndex,
+        effects: &mut Vec<Effect>,
+    ) {
         self.table.begin_snapshot(now_ms);
         let mut locks = Vec::new();
         while self.table.snapshot_chunk(64, &mut locks).more {}
-        let part = ToRole::SetMessage(self.setup.id, index, locks);
-        effects.push(Effect::ToRole(part));
+        let captured = ToReplica::Captured(self.setup.id, index, locks);
+        effects.push(Effect::ToReplica(captured));
     }
 
     pub(super) fn restore(
@@ -60,7 +65,7 @@ impl Shard {
         }
         self.table.restored_up_to(index.0);
         self.through = index;
-        self.confirmed_ones(now_ms, effects);
+        self.finish_reads(now_ms, effects);
     }
 
     /// The mistake of giving every lease its full length again.

@@ -26,21 +26,21 @@ pub struct Pending {
 
 /// Open fates, oldest first: by term, then by index.
 #[derive(Debug, Default)]
-pub struct Fates {
+pub struct PendingOutcomes {
     pending: VecDeque<Pending>,
 }
 
-impl Fates {
+impl PendingOutcomes {
     /// A command was appended.
     ///
     /// # Panics
     /// When it does not come behind the ones before.
     pub fn appended(&mut self, pending: Pending) {
-        let place = |p: &Pending| (p.term, p.index);
+        let position = |p: &Pending| (p.term, p.index);
         assert!(
             self.pending
                 .back()
-                .is_none_or(|last| place(last) < place(&pending))
+                .is_none_or(|last| position(last) < position(&pending))
         );
         self.pending.push_back(pending);
     }
@@ -96,45 +96,45 @@ impl Fates {
 mod tests {
     use super::*;
 
-    fn fates(of: &[(u64, u64)]) -> Fates {
-        let mut fates = Fates::default();
+    fn outcomes(of: &[(u64, u64)]) -> PendingOutcomes {
+        let mut outcomes = PendingOutcomes::default();
         for &(term, index) in of {
-            fates.appended(Pending {
+            outcomes.appended(Pending {
                 index: LogIndex(index),
                 term: Term(term),
                 shard: index as u16,
                 payload: Payload::from(&b""[..]),
             });
         }
-        fates
+        outcomes
     }
 
-    fn commit(fates: &mut Fates, index: u64, term: u64) -> (Option<u16>, Vec<u64>) {
+    fn commit(outcomes: &mut PendingOutcomes, index: u64, term: u64) -> (Option<u16>, Vec<u64>) {
         let mut dropped = Vec::new();
-        let own = fates.committed(LogIndex(index), Term(term), |p| dropped.push(p.index.0));
+        let own = outcomes.committed(LogIndex(index), Term(term), |p| dropped.push(p.index.0));
         (own, dropped)
     }
 
     #[test]
     fn an_entry_is_ones_own_by_index_and_term() {
-        let mut fates = fates(&[(3, 10), (3, 11), (3, 12), (5, 11)]);
-        assert_eq!(commit(&mut fates, 9, 2), (None, vec![]));
-        assert_eq!(commit(&mut fates, 10, 3), (Some(10), vec![]));
+        let mut outcomes = outcomes(&[(3, 10), (3, 11), (3, 12), (5, 11)]);
+        assert_eq!(commit(&mut outcomes, 9, 2), (None, vec![]));
+        assert_eq!(commit(&mut outcomes, 10, 3), (Some(10), vec![]));
         // Another leader's entry: term 3 is over from here on, and so is the command behind it.
-        assert_eq!(commit(&mut fates, 11, 4), (None, vec![11, 12]));
-        assert!(!fates.is_empty());
-        assert_eq!(commit(&mut fates, 12, 6), (None, vec![11]));
-        assert!(fates.is_empty());
+        assert_eq!(commit(&mut outcomes, 11, 4), (None, vec![11, 12]));
+        assert!(!outcomes.is_empty());
+        assert_eq!(commit(&mut outcomes, 12, 6), (None, vec![11]));
+        assert!(outcomes.is_empty());
     }
 
     #[test]
     fn a_snapshot_hides_fates_below_it_and_decides_older_terms_behind_it() {
-        let mut fates = fates(&[(3, 10), (3, 20), (4, 21)]);
+        let mut outcomes = outcomes(&[(3, 10), (3, 20), (4, 21)]);
         let mut seen = Vec::new();
-        fates.covered(LogIndex(15), Term(4), |p, dropped| {
+        outcomes.covered(LogIndex(15), Term(4), |p, dropped| {
             seen.push((p.index.0, dropped))
         });
         assert_eq!(seen, [(10, false), (20, true)]);
-        assert_eq!(commit(&mut fates, 21, 4), (Some(21), vec![]));
+        assert_eq!(commit(&mut outcomes, 21, 4), (Some(21), vec![]));
     }
 }

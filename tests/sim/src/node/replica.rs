@@ -13,10 +13,10 @@ use ticketing_raftlog::raft::{
 };
 use ticketing_raftlog::{LogIndex, NodeId, Position, Term};
 
-use super::bugs::ShellBug;
-use super::fates::Fates;
+use super::bugs::NodeBug;
 use super::journal::{Journal, Payload};
-use super::messages::{Effect, PeerFrame, SnapshotFile, ToRole, ToShard};
+use super::messages::{Effect, PeerFrame, SnapshotFile, ToReplica, ToShard};
+use super::outcomes::PendingOutcomes;
 
 /// Most commands in one proposal.
 pub const PROPOSAL_ENTRIES_MAX: usize = 64;
@@ -26,7 +26,7 @@ pub(super) const NO_SHARD: u16 = u16::MAX;
 const SNAPSHOT_HEADER_BYTES: usize = 16;
 
 /// What a consensus role starts with.
-pub struct RoleSetup {
+pub struct ReplicaSetup {
     /// What the core starts from.
     pub start: Start,
     /// How many shards the node has.
@@ -40,7 +40,7 @@ pub struct RoleSetup {
     /// The newest snapshot.
     pub snapshot: Option<SnapshotFile>,
     /// A mistake to make.
-    pub bug: Option<ShellBug>,
+    pub bug: Option<NodeBug>,
 }
 
 struct Proposal {
@@ -49,7 +49,7 @@ struct Proposal {
     unit: Vec<Payload>,
 }
 
-struct Cutting {
+struct CaptureState {
     last: EntryId,
     config: ConfigEntry,
     position: Position,
@@ -57,7 +57,7 @@ struct Cutting {
 }
 
 /// The consensus role of one node.
-pub struct Consensus {
+pub struct Replica {
     core: Core,
     node_id: NodeId,
     outputs: Vec<Output>,
@@ -65,10 +65,10 @@ pub struct Consensus {
     key_seed: u64,
     snapshot_every: u64,
     hash_every: u64,
-    bug: Option<ShellBug>,
+    bug: Option<NodeBug>,
 
     queue: VecDeque<Proposal>,
-    fates: Fates,
+    outcomes: PendingOutcomes,
     /// The next index to hand out.
     cursor: LogIndex,
     leading: Option<Term>,
@@ -76,17 +76,17 @@ pub struct Consensus {
     /// Where each shard has to come before the node is ready, and which have.
     reached: Vec<LogIndex>,
     sums: BTreeMap<LogIndex, Vec<u128>>,
-    confirms: BTreeMap<u64, (u16, u64)>,
-    confirmed: u64,
-    cutting: Option<Cutting>,
+    pending_reads: BTreeMap<u64, (u16, u64)>,
+    last_read_id: u64,
+    capture: Option<CaptureState>,
     saving: bool,
     /// A peer needs a snapshot: one is made as soon as there is something new to put in.
     snapshot_wanted: bool,
     snapshots: VecDeque<SnapshotFile>,
     staged: Vec<u8>,
     // A snapshot whose bytes found no room.
-    lacks_room_for: Option<Snapshot>,
-    quiet: usize,
+    snapshot_awaiting_space: Option<Snapshot>,
+    drained_shards: usize,
     stop: Stop,
     /// The newest configuration that this node knows committed.
     committed: ConfigEntry,
@@ -95,18 +95,18 @@ pub struct Consensus {
     /// The committed one has it no more: it ends once it does not lead.
     leaving: bool,
     /// The slot of the leader that the shards were told.
-    told_slot: Option<Slot>,
+    notified_slot: Option<Slot>,
     /// Whether this node's disk has room, and whether the shards take it that acquires have some.
-    has_room: bool,
-    told_room: bool,
+    has_space: bool,
+    notified_space: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Stop {
     No,
     Draining,
-    HandingOver,
-    Over,
+    Transferring,
+    Done,
 }
 
 /// What an append's payloads come from.
@@ -117,12 +117,12 @@ struct Payloads {
     own: Vec<(u16, Payload)>,
 }
 
-impl Consensus {
+impl Replica {
     /// A follower; every shard is told to restore the snapshot, if there is one.
     ///
     /// # Errors
     /// When the core's state is not one node's.
-    pub fn new(setup: RoleSetup, effects: &mut Vec<Effect>) -> Result<Self, StartError> {
+    pub fn new(setup: ReplicaSetup, effects: &mut Vec<Effect>) -> Result<Self, StartError> {
         let base = setup.start.base.index;
         let first = setup
             .snapshot
@@ -133,7 +133,7 @@ impl Consensus {
         let Some(committed) = core.config_at(first) else {
             unreachable!("what the log goes on behind has a configuration");
         };
-        let mut role = Self {
+        let mut replica = Self {
             core,
             node_id,
             outputs: Vec::new(),
@@ -143,34 +143,34 @@ impl Consensus {
             hash_every: setup.hash_every,
             bug: setup.bug,
             queue: VecDeque::new(),
-            fates: Fates::default(),
+            outcomes: PendingOutcomes::default(),
             cursor: first.next(),
             leading: None,
             ready: false,
             reached: vec![LogIndex(0); setup.shards],
             sums: BTreeMap::new(),
-            confirms: BTreeMap::new(),
-            confirmed: 0,
-            cutting: None,
+            pending_reads: BTreeMap::new(),
+            last_read_id: 0,
+            capture: None,
             saving: false,
             snapshot_wanted: false,
             snapshots: VecDeque::new(),
             staged: Vec::new(),
-            lacks_room_for: None,
-            quiet: 0,
+            snapshot_awaiting_space: None,
+            drained_shards: 0,
             stop: Stop::No,
             committed,
             was_member: committed.config.is_member(node_id),
             leaving: false,
-            told_slot: None,
-            has_room: true,
-            told_room: true,
+            notified_slot: None,
+            has_space: true,
+            notified_space: true,
         };
         if let Some(file) = setup.snapshot {
-            role.restore(&file, effects);
-            role.snapshots.push_back(file);
+            replica.restore(&file, effects);
+            replica.snapshots.push_back(file);
         }
-        Ok(role)
+        Ok(replica)
     }
 
     /// The core, to look at.
@@ -181,7 +181,7 @@ impl Consensus {
 
     /// The last index handed to the shards.
     #[must_use]
-    pub fn handed_out(&self) -> LogIndex {
+    pub fn dispatched_index(&self) -> LogIndex {
         self.cursor.previous()
     }
 
@@ -201,30 +201,31 @@ impl Consensus {
     /// configuration committed, and of a replaced one until it ends.
     #[must_use]
     pub fn slot(&self) -> Option<Slot> {
-        if self.bug == Some(ShellBug::NewcomerServesEarly) {
+        if self.bug == Some(NodeBug::JoiningNodeServesEarly) {
             return self.core.config().config.slot_of(self.node_id);
         }
         let voters = self.committed.config.voters();
-        let place = voters.iter().position(|voter| *voter == self.node_id);
-        place.map(|place| Slot(place as u8))
+        let position = voters.iter().position(|voter| *voter == self.node_id);
+        position.map(|position| Slot(position as u8))
     }
 
     /// Something that concerns the core alone: time, disks, connections.
     pub fn input(&mut self, input: Input, journal: &mut impl Journal, effects: &mut Vec<Effect>) {
-        if let Input::DiskSpace {
-            has_space: has_room,
-        } = input
-        {
-            self.has_room = has_room;
+        if let Input::DiskSpace { has_space } = input {
+            self.has_space = has_space;
         }
         self.step(input, &mut Payloads::default(), journal, effects);
         self.pump(journal, effects);
     }
 
     /// There is no room for the log's next segment: a snapshot may let one be used again.
-    pub fn make_room(&mut self, journal: &mut impl Journal, effects: &mut Vec<Effect>) {
+    pub fn snapshot_to_free_space(
+        &mut self,
+        journal: &mut impl Journal,
+        effects: &mut Vec<Effect>,
+    ) {
         self.snapshot_wanted = true;
-        self.cut(journal, effects);
+        self.begin_capture(journal, effects);
     }
 
     /// There was no room for a snapshot.
@@ -246,8 +247,8 @@ impl Consensus {
     }
 
     /// There may be room for a snapshot whose bytes found none.
-    pub fn ask_again(&mut self, journal: &mut impl Journal, effects: &mut Vec<Effect>) {
-        if let Some(snapshot) = self.lacks_room_for.take() {
+    pub fn retry_snapshot(&mut self, journal: &mut impl Journal, effects: &mut Vec<Effect>) {
+        if let Some(snapshot) = self.snapshot_awaiting_space.take() {
             let valid = false;
             let input = Input::SnapshotInstalled { snapshot, valid };
             self.input(input, journal, effects);
@@ -288,10 +289,10 @@ impl Consensus {
                     && self.core.leader() == Some(from)
                     && let Some(slot) = slot
                 {
-                    self.tell_all(&ToShard::LeaderReady(slot.0), effects);
+                    self.notify_shards(&ToShard::LeaderReady(slot.0), effects);
                 }
             }
-            PeerFrame::ReleaseAsked { key, token } => {
+            PeerFrame::ReleaseRequest { key, token } => {
                 if self.ready {
                     let shard = owner_of(key_hash(self.key_seed, &key), self.shards);
                     effects.push(Effect::ToShard(
@@ -300,51 +301,54 @@ impl Consensus {
                     ));
                 }
             }
-            PeerFrame::ReleaseDone { token } => {
-                self.tell_all(&ToShard::OrphanDone(token), effects);
+            PeerFrame::ReleaseReply { token } => {
+                self.notify_shards(&ToShard::OrphanDone(token), effects);
             }
         }
     }
 
-    /// A shard's message. `peers` are the nodes by the numbers that [`Consensus::frame`] was given.
-    pub fn take(
+    /// A shard's message. `peers` are the nodes by the numbers that [`Replica::frame`] was given.
+    pub fn handle(
         &mut self,
-        message: ToRole,
+        message: ToReplica,
         peers: &[NodeId],
         journal: &mut impl Journal,
         effects: &mut Vec<Effect>,
     ) {
         match message {
-            ToRole::Proposals(shard, term, units) => {
+            ToReplica::Proposals(shard, term, units) => {
                 for unit in units {
                     self.queue.push_back(Proposal { shard, term, unit });
                 }
                 self.pump(journal, effects);
             }
-            ToRole::Reached(shard, index, sum) => self.reached(shard, index, sum, effects),
-            ToRole::SetMessage(shard, index, bytes) => self.part(shard, index, bytes, effects),
-            ToRole::Confirm(shard, request) => {
-                self.confirmed += 1;
-                let request_of_core = self.confirmed;
-                self.confirms.insert(request_of_core, (shard, request));
-                let input = Input::ReadIndex {
-                    request: request_of_core,
-                };
+            ToReplica::BarrierReached(shard, index, sum) => {
+                self.reached(shard, index, sum, effects)
+            }
+            ToReplica::Captured(shard, index, bytes) => self.captured(shard, index, bytes, effects),
+            ToReplica::ReadIndex(shard, request) => {
+                self.last_read_id += 1;
+                let read_id = self.last_read_id;
+                self.pending_reads.insert(read_id, (shard, request));
+                let input = Input::ReadIndex { request: read_id };
                 self.input(input, journal, effects);
             }
-            ToRole::Orphan(key, token) => {
+            ToReplica::Orphan(key, token) => {
                 if let Some(leader) = self.core.leader() {
-                    effects.push(Effect::Send(leader, PeerFrame::ReleaseAsked { key, token }));
+                    effects.push(Effect::Send(
+                        leader,
+                        PeerFrame::ReleaseRequest { key, token },
+                    ));
                 }
             }
-            ToRole::PeerReleased(peer, token) => {
+            ToReplica::PeerReleased(peer, token) => {
                 if let Some(&peer) = peers.get(peer as usize) {
-                    effects.push(Effect::Send(peer, PeerFrame::ReleaseDone { token }));
+                    effects.push(Effect::Send(peer, PeerFrame::ReleaseReply { token }));
                 }
             }
-            ToRole::Quiet(_) => {
-                self.quiet += 1;
-                self.go_on_stopping(journal, effects);
+            ToReplica::Drained(_) => {
+                self.drained_shards += 1;
+                self.advance_shutdown(journal, effects);
             }
         }
     }
@@ -375,7 +379,7 @@ impl Consensus {
             journal,
             effects,
         );
-        self.tell_all(&ToShard::Stop, effects);
+        self.notify_shards(&ToShard::Stop, effects);
     }
 
     /// A snapshot is written and synced.
@@ -396,14 +400,14 @@ impl Consensus {
         if installed {
             let last = snapshot.last;
             let mut decided = Vec::new();
-            self.fates
+            self.outcomes
                 .covered(last.index, last.term, |pending, dropped| {
                     decided.push((pending, dropped));
                 });
             for (pending, dropped) in decided {
                 let to = match (dropped, self.bug) {
-                    (false, Some(ShellBug::AcquiredFromSnapshot)) => {
-                        ToShard::TakenAsGranted(pending.index, pending.payload)
+                    (false, Some(NodeBug::AcquiredFromSnapshot)) => {
+                        ToShard::AssumeGranted(pending.index, pending.payload)
                     }
                     (true, _) => ToShard::Dropped(pending.payload, ProposalOutcome::Dropped),
                     (false, _) => ToShard::Dropped(pending.payload, ProposalOutcome::Unknown),
@@ -411,7 +415,7 @@ impl Consensus {
                 effects.push(Effect::ToShard(pending.shard, to));
             }
             if last.index >= self.cursor {
-                self.cutting = None;
+                self.capture = None;
                 self.restore(&file, effects);
                 self.cursor = last.index.next();
             }
@@ -442,19 +446,19 @@ impl Consensus {
             let mut outputs = std::mem::take(&mut self.outputs);
             self.core.step(input, &mut outputs);
             for output in outputs.drain(..) {
-                self.carry_out(output, source, &mut inputs, journal, effects);
+                self.execute(output, source, &mut inputs, journal, effects);
             }
             self.outputs = outputs;
         }
-        self.fan_out(journal, effects);
+        self.dispatch(journal, effects);
         if self.leaving && self.core.role() != Role::Leader {
             self.leaving = false;
             effects.push(Effect::Replaced);
         }
-        let room = self.has_room && self.core.quorum_has_space();
-        if room != self.told_room {
-            self.told_room = room;
-            self.tell_all(&ToShard::Room(room), effects);
+        let has_space = self.has_space && self.core.quorum_has_space();
+        if has_space != self.notified_space {
+            self.notified_space = has_space;
+            self.notify_shards(&ToShard::DiskSpace(has_space), effects);
         }
     }
 
@@ -508,14 +512,14 @@ impl Consensus {
         }
     }
 
-    fn go_on_stopping(&mut self, journal: &mut impl Journal, effects: &mut Vec<Effect>) {
-        if self.stop == Stop::Draining && self.quiet == self.shards {
-            self.stop = Stop::HandingOver;
+    fn advance_shutdown(&mut self, journal: &mut impl Journal, effects: &mut Vec<Effect>) {
+        if self.stop == Stop::Draining && self.drained_shards == self.shards {
+            self.stop = Stop::Transferring;
             self.input(Input::TransferForShutdown, journal, effects);
         }
     }
 
-    fn tell_all(&self, message: &ToShard, effects: &mut Vec<Effect>) {
+    fn notify_shards(&self, message: &ToShard, effects: &mut Vec<Effect>) {
         for shard in 0..self.shards {
             effects.push(Effect::ToShard(shard as u16, message.clone()));
         }

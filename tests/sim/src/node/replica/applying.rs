@@ -9,17 +9,19 @@ use ticketing_raftlog::raft::{AppendKind, EntryId, Snapshot};
 use ticketing_raftlog::{LogIndex, Position};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Consensus, Cutting, SNAPSHOT_HEADER_BYTES};
+use super::{CaptureState, Replica, SNAPSHOT_HEADER_BYTES};
 use crate::node::journal::Journal;
-use crate::node::messages::{Effect, Lead, PeerFrame, Record, Seen, SnapshotFile, ToShard};
+use crate::node::messages::{
+    Effect, LeaderState, Observation, PeerFrame, Record, SnapshotFile, ToShard,
+};
 
-impl Consensus {
+impl Replica {
     /// Hands out what is committed, in log order.
-    pub(super) fn fan_out(&mut self, journal: &mut impl Journal, effects: &mut Vec<Effect>) {
+    pub(super) fn dispatch(&mut self, journal: &mut impl Journal, effects: &mut Vec<Effect>) {
         let commit = self.core.commit();
         if self.cursor > commit {
             if self.snapshot_wanted {
-                self.cut(journal, effects);
+                self.begin_capture(journal, effects);
             }
             return;
         }
@@ -32,11 +34,11 @@ impl Consensus {
             };
             let mut dropped = Vec::new();
             let own = self
-                .fates
+                .outcomes
                 .committed(index, entry.term, |pending| dropped.push(pending));
             for pending in dropped {
                 // Behind what is committed before, and before what comes after.
-                self.hand(&mut records, index.previous(), effects);
+                self.send_records(&mut records, index.previous(), effects);
                 let to = ToShard::Dropped(pending.payload, ProposalOutcome::Dropped);
                 effects.push(Effect::ToShard(pending.shard, to));
             }
@@ -62,8 +64,8 @@ impl Consensus {
             self.cursor = index.next();
             let begins_term = self.leading.is_some() && self.core.term_start() == Some(index);
             if begins_term || index.0.is_multiple_of(self.hash_every) {
-                self.hand(&mut records, index, effects);
-                self.tell_all(&ToShard::Barrier(index), effects);
+                self.send_records(&mut records, index, effects);
+                self.notify_shards(&ToShard::Barrier(index), effects);
             }
             let since = self
                 .snapshots
@@ -71,17 +73,17 @@ impl Consensus {
                 .map_or(LogIndex(0), |file| file.snapshot.last.index);
             let applied = index.0.saturating_sub(since.0.max(journal.first_index().0));
             if (applied >= self.snapshot_every || self.snapshot_wanted)
-                && self.cutting.is_none()
+                && self.capture.is_none()
                 && !self.saving
             {
-                self.hand(&mut records, index, effects);
-                self.cut(journal, effects);
+                self.send_records(&mut records, index, effects);
+                self.begin_capture(journal, effects);
             }
         }
-        self.hand(&mut records, self.cursor.previous(), effects);
+        self.send_records(&mut records, self.cursor.previous(), effects);
     }
 
-    pub(super) fn hand(
+    pub(super) fn send_records(
         &mut self,
         records: &mut [Vec<Record>],
         through: LogIndex,
@@ -97,7 +99,7 @@ impl Consensus {
     }
 
     /// Has every shard report what it holds at the cursor.
-    pub(super) fn cut(&mut self, journal: &mut impl Journal, effects: &mut Vec<Effect>) {
+    pub(super) fn begin_capture(&mut self, journal: &mut impl Journal, effects: &mut Vec<Effect>) {
         let index = self.cursor.previous();
         let newest = self
             .snapshots
@@ -106,7 +108,7 @@ impl Consensus {
         let (Some(term), Some(entry)) = (journal.term_at(index), self.core.config_at(index)) else {
             return;
         };
-        if self.cutting.is_some()
+        if self.capture.is_some()
             || self.saving
             || index <= newest
             || index > self.core.commit().min(self.core.persisted())
@@ -114,50 +116,50 @@ impl Consensus {
             return;
         }
         self.snapshot_wanted = false;
-        self.cutting = Some(Cutting {
+        self.capture = Some(CaptureState {
             last: EntryId { term, index },
             config: entry,
             position: Position::ZERO,
             parts: BTreeMap::new(),
         });
-        self.tell_all(&ToShard::Cut(index), effects);
+        self.notify_shards(&ToShard::Capture(index), effects);
     }
 
-    pub(super) fn part(
+    pub(super) fn captured(
         &mut self,
         shard: u16,
         index: LogIndex,
         bytes: Vec<u8>,
         effects: &mut Vec<Effect>,
     ) {
-        let Some(cutting) = self
-            .cutting
+        let Some(capture) = self
+            .capture
             .as_mut()
-            .filter(|cutting| cutting.last.index == index)
+            .filter(|capture| capture.last.index == index)
         else {
             return;
         };
-        cutting.parts.insert(shard, bytes);
-        if cutting.parts.len() < self.shards {
+        capture.parts.insert(shard, bytes);
+        if capture.parts.len() < self.shards {
             return;
         }
-        let Some(cutting) = self.cutting.take() else {
+        let Some(capture) = self.capture.take() else {
             return;
         };
         let mut file = Vec::with_capacity(SNAPSHOT_HEADER_BYTES);
-        file.extend_from_slice(&cutting.last.index.0.to_le_bytes());
-        file.extend_from_slice(&cutting.last.term.0.to_le_bytes());
-        file.extend(cutting.parts.into_values().flatten());
+        file.extend_from_slice(&capture.last.index.0.to_le_bytes());
+        file.extend_from_slice(&capture.last.term.0.to_le_bytes());
+        file.extend(capture.parts.into_values().flatten());
         self.saving = true;
         let file = SnapshotFile {
             snapshot: Snapshot {
-                last: cutting.last,
+                last: capture.last,
                 bytes: file.len() as u64,
                 id: xxh3_64(&file),
             },
-            config: cutting.config,
+            config: capture.config,
             locks: Rc::from(file),
-            position: cutting.position,
+            position: capture.position,
         };
         effects.push(Effect::SaveSnapshot(file, false));
     }
@@ -167,7 +169,7 @@ impl Consensus {
             index: file.snapshot.last.index,
             locks: Rc::from(&file.locks[SNAPSHOT_HEADER_BYTES..]),
         };
-        self.tell_all(&restore, effects);
+        self.notify_shards(&restore, effects);
     }
 
     pub(super) fn reached(
@@ -185,7 +187,7 @@ impl Consensus {
             if sums.len() == self.shards {
                 let sum = sums.iter().fold(0, |all: u128, sum| all.wrapping_add(*sum));
                 self.sums.remove(&index);
-                effects.push(Effect::Seen(Seen::StateHash(index, sum)));
+                effects.push(Effect::Observation(Observation::StateHash(index, sum)));
             }
         }
         let (Some(term), Some(start)) = (self.leading, self.core.term_start()) else {
@@ -195,8 +197,8 @@ impl Consensus {
             return;
         }
         self.ready = true;
-        effects.push(Effect::Seen(Seen::Ready(term)));
-        self.tell_all(&ToShard::Lead(Lead::Ready(term)), effects);
+        effects.push(Effect::Observation(Observation::Ready(term)));
+        self.notify_shards(&ToShard::LeaderState(LeaderState::Ready(term)), effects);
         let config = self.core.config().config;
         for member in config.members() {
             effects.push(Effect::Send(member, PeerFrame::Ready { term }));

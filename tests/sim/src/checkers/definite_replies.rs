@@ -6,16 +6,16 @@ use std::rc::Rc;
 
 use super::Check;
 use super::history::History;
-use crate::node::messages::{Verdict, keys_of, shown};
+use crate::node::messages::{Verdict, display_name, keys_of};
 use crate::world::events::Us;
 
 /// Attempts that were told that they were not granted.
 #[derive(Debug, Default)]
-pub struct DefiniteAnswers {
+pub struct DefiniteReplies {
     refused: BTreeMap<(Rc<[u8]>, u64), Verdict>,
 }
 
-impl DefiniteAnswers {
+impl DefiniteReplies {
     /// An acquire is answered.
     pub fn acquire(
         &mut self,
@@ -54,11 +54,11 @@ pub fn release(
     let of_token = history.grants().get(&token);
     let granted = of_token.filter(|granted| granted.name == *name);
     // Of another shape: a set where one of its keys is released, and the like.
-    let asked = keys_of(name);
+    let requested = keys_of(name);
     let other = of_token.filter(|granted| {
-        granted.name != *name && granted.keys.iter().any(|key| asked.contains(key))
+        granted.name != *name && granted.keys.iter().any(|key| requested.contains(key))
     });
-    let key = shown(name);
+    let key = display_name(name);
     match verdict {
         Verdict::NotFound if other.is_some_and(|g| g.ended.is_none() && g.at_us <= arrived_us) => {
             Err(format!(
@@ -92,6 +92,6 @@ pub fn release(
 fn contradiction(key: &[u8], lease_s: u64, verdict: Verdict, token: u64) -> String {
     format!(
         "an acquire of {} with a lease of {lease_s} s got {verdict:?}, and token {token} was granted to it",
-        shown(key)
+        display_name(key)
     )
 }

@@ -8,14 +8,14 @@ use crate::node::messages::Verdict;
 
 /// What was told.
 #[derive(Debug, Default)]
-pub struct OneAnswer {
-    told: BTreeMap<(u32, u64), Verdict>,
+pub struct OneReply {
+    replied: BTreeMap<(u32, u64), Verdict>,
 }
 
-impl OneAnswer {
+impl OneReply {
     /// A request is answered.
-    pub fn told(&mut self, request: (u32, u64), verdict: Verdict) -> Check {
-        match self.told.insert(request, verdict) {
+    pub fn replied(&mut self, request: (u32, u64), verdict: Verdict) -> Check {
+        match self.replied.insert(request, verdict) {
             Some(before) => Err(format!("{request:?} was told {before:?}, then {verdict:?}")),
             None => Ok(()),
         }

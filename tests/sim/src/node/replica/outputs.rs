@@ -10,14 +10,14 @@ use ticketing_raftlog::raft::{
 use ticketing_raftlog::{NodeId, Position, Term};
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::{Consensus, NO_SHARD, Payloads, Stop};
-use crate::node::bugs::ShellBug;
-use crate::node::fates::Pending;
+use super::{NO_SHARD, Payloads, Replica, Stop};
+use crate::node::bugs::NodeBug;
 use crate::node::journal::{Journal, Payload};
-use crate::node::messages::{Effect, Lead, PeerFrame, Seen, SnapshotFile, ToShard};
+use crate::node::messages::{Effect, LeaderState, Observation, PeerFrame, SnapshotFile, ToShard};
+use crate::node::outcomes::Pending;
 
-impl Consensus {
-    pub(super) fn carry_out(
+impl Replica {
+    pub(super) fn execute(
         &mut self,
         output: Output,
         source: &mut Payloads,
@@ -33,9 +33,9 @@ impl Consensus {
                 epoch,
             } => {
                 journal.truncate(from, previous_term, epoch);
-                effects.push(Effect::Seen(Seen::Truncated(from)));
-                if self.bug == Some(ShellBug::MovedAtTruncation) {
-                    self.fates.truncated(from, |pending| {
+                effects.push(Effect::Observation(Observation::Truncated(from)));
+                if self.bug == Some(NodeBug::MovedAtTruncation) {
+                    self.outcomes.truncated(from, |pending| {
                         let dropped = ToShard::Dropped(pending.payload, ProposalOutcome::Dropped);
                         effects.push(Effect::ToShard(pending.shard, dropped));
                     });
@@ -43,7 +43,10 @@ impl Consensus {
             }
             Output::Reset { index, term, epoch } => {
                 journal.reset(EntryId { term, index }, epoch);
-                effects.push(Effect::Seen(Seen::ResetTo(EntryId { term, index })));
+                effects.push(Effect::Observation(Observation::ResetTo(EntryId {
+                    term,
+                    index,
+                })));
             }
             Output::Append {
                 first,
@@ -68,7 +71,7 @@ impl Consensus {
                             .enumerate()
                             .map(pending)
                             .filter(|p| p.shard != NO_SHARD)
-                            .for_each(|p| self.fates.appended(p));
+                            .for_each(|p| self.outcomes.appended(p));
                         own.into_iter().map(|(_, payload)| payload).collect()
                     }
                     (Source::Own, _) => vec![Payload::from(&b""[..])],
@@ -80,7 +83,7 @@ impl Consensus {
                 );
                 journal.append(term, kind, &payloads, self.core.epoch());
                 let last = first.plus(u64::from(count) - 1);
-                effects.push(Effect::Seen(Seen::Appended(last)));
+                effects.push(Effect::Observation(Observation::Appended(last)));
             }
             Output::Send { to, message } => {
                 let mut payloads = Vec::new();
@@ -119,21 +122,30 @@ impl Consensus {
                 };
                 effects.push(Effect::Send(to, frame));
             }
-            Output::Commit { up_to } => effects.push(Effect::Seen(Seen::Committed(up_to))),
+            Output::Commit { up_to } => {
+                effects.push(Effect::Observation(Observation::Committed(up_to)))
+            }
             Output::RoleChanged { role, term, leader } => {
-                effects.push(Effect::Seen(Seen::Role { role, term, leader }));
+                effects.push(Effect::Observation(Observation::Role {
+                    role,
+                    term,
+                    leader,
+                }));
                 self.role_changed(role, term, leader, effects);
             }
             // The queue keeps what was refused.
             Output::ProposalRefused { .. } => {}
             Output::ReadIndexReady { request, index } => {
-                if let Some((shard, request)) = self.confirms.remove(&request) {
-                    effects.push(Effect::ToShard(shard, ToShard::Confirmed(request, index)));
+                if let Some((shard, request)) = self.pending_reads.remove(&request) {
+                    effects.push(Effect::ToShard(
+                        shard,
+                        ToShard::ReadIndexReady(request, index),
+                    ));
                 }
             }
             Output::ReadIndexFailed { request } => {
-                if let Some((shard, request)) = self.confirms.remove(&request) {
-                    effects.push(Effect::ToShard(shard, ToShard::NotConfirmed(request)));
+                if let Some((shard, request)) = self.pending_reads.remove(&request) {
+                    effects.push(Effect::ToShard(shard, ToShard::ReadIndexFailed(request)));
                 }
             }
             Output::ConfigChanged {
@@ -144,17 +156,19 @@ impl Consensus {
                 if committed {
                     self.config_committed(ConfigEntry { index, config }, effects);
                 }
-                self.tell_slot(effects);
+                self.notify_leader_slot(effects);
             }
             Output::ConfigCommitted { config, index } => {
                 self.config_committed(ConfigEntry { index, config }, effects);
             }
             Output::ChangeRefused { change, reason } => {
-                effects.push(Effect::Seen(Seen::ChangeRefused(change, reason)));
+                effects.push(Effect::Observation(Observation::ChangeRefused(
+                    change, reason,
+                )));
             }
             Output::TransferEnded { .. } => {
-                if self.stop == Stop::HandingOver {
-                    self.stop = Stop::Over;
+                if self.stop == Stop::Transferring {
+                    self.stop = Stop::Done;
                     effects.push(Effect::Stopped);
                 }
             }
@@ -167,12 +181,12 @@ impl Consensus {
                     unreachable!("a chunk is stored when it is received");
                 };
                 // The core has begun anew by itself.
-                self.lacks_room_for = None;
+                self.snapshot_awaiting_space = None;
                 // On a full disk there is the reserve, and every second snapshot does not fit it.
-                if !self.has_room && snapshot.id.is_multiple_of(2) {
+                if !self.has_space && snapshot.id.is_multiple_of(2) {
                     self.staged.clear();
-                    self.lacks_room_for = Some(snapshot);
-                    return effects.push(Effect::NotStored);
+                    self.snapshot_awaiting_space = Some(snapshot);
+                    return effects.push(Effect::ChunkNotStored);
                 }
                 self.staged.truncate(offset as usize);
                 self.staged.extend_from_slice(&chunk[..bytes as usize]);
@@ -210,25 +224,25 @@ impl Consensus {
     ) {
         let leading = (role == Role::Leader).then_some(term);
         if leading.is_none() || leading != self.leading {
-            let lead = match leading {
-                Some(term) if self.bug == Some(ShellBug::ServesBeforeApplied) => {
+            let leader_state = match leading {
+                Some(term) if self.bug == Some(NodeBug::ServesBeforeApplied) => {
                     self.ready = true;
-                    Lead::Ready(term)
+                    LeaderState::Ready(term)
                 }
-                Some(_) => Lead::Elected,
+                Some(_) => LeaderState::Elected,
                 None => {
-                    self.told_slot = self.slot_of_leader(leader);
-                    Lead::Follows(self.told_slot.map(|slot| slot.0))
+                    self.notified_slot = self.slot_of_leader(leader);
+                    LeaderState::Follower(self.notified_slot.map(|slot| slot.0))
                 }
             };
-            if !matches!(lead, Lead::Ready(_)) {
+            if !matches!(leader_state, LeaderState::Ready(_)) {
                 self.ready = false;
             }
-            self.tell_all(&ToShard::Lead(lead), effects);
+            self.notify_shards(&ToShard::LeaderState(leader_state), effects);
         }
         self.leading = leading;
         if leading.is_none() && self.stop == Stop::Draining {
-            self.stop = Stop::Over;
+            self.stop = Stop::Done;
             effects.push(Effect::Stopped);
         }
     }
@@ -244,15 +258,16 @@ impl Consensus {
     }
 
     /// Another configuration may say where the leader is.
-    fn tell_slot(&mut self, effects: &mut Vec<Effect>) {
-        if self.bug == Some(ShellBug::LeaderLookedUpOnce) {
+    fn notify_leader_slot(&mut self, effects: &mut Vec<Effect>) {
+        if self.bug == Some(NodeBug::LeaderLookedUpOnce) {
             return;
         }
         let slot = self.slot_of_leader(self.core.leader());
-        if self.leading.is_none() && self.core.role() != Role::Leader && slot != self.told_slot {
-            self.told_slot = slot;
-            let lead = Lead::Follows(slot.map(|slot| slot.0));
-            self.tell_all(&ToShard::Lead(lead), effects);
+        if self.leading.is_none() && self.core.role() != Role::Leader && slot != self.notified_slot
+        {
+            self.notified_slot = slot;
+            let leader_state = LeaderState::Follower(slot.map(|slot| slot.0));
+            self.notify_shards(&ToShard::LeaderState(leader_state), effects);
         }
     }
 
@@ -263,10 +278,13 @@ impl Consensus {
         let before = std::mem::replace(&mut self.committed, now);
         let (before, now) = (Box::new(before), Box::new(now));
         let is_member = now.config.is_member(self.node_id);
-        effects.push(Effect::Seen(Seen::ConfigCommitted { before, now }));
+        effects.push(Effect::Observation(Observation::ConfigCommitted {
+            before,
+            now,
+        }));
         if is_member {
             self.was_member = true;
-        } else if self.was_member && self.bug != Some(ShellBug::ReplacedStays) {
+        } else if self.was_member && self.bug != Some(NodeBug::ReplacedStays) {
             self.leaving = true;
         }
     }

@@ -1,14 +1,14 @@
 //! What goes over the network: frames between nodes, and clients' connections.
 
-use super::sim::{ClientSays, Connection, Event, LAST_REQUEST_US, NodeSays, Sim};
-use crate::clients::Heard;
+use super::sim::{ClientMessage, Connection, Event, LAST_REQUEST_US, NodeMessage, Sim};
+use crate::clients::ClientEvent;
 use crate::node::messages::{PeerFrame, Reply, ToShard};
 use crate::plan::MS;
 use crate::world::events::Us;
 
 impl Sim {
     pub(super) fn send_frame(&mut self, from: usize, to: usize, frame: PeerFrame) {
-        if self.scene_loses(to, &frame) || !self.connected(from, to) {
+        if self.scenario_drops(to, &frame) || !self.connected(from, to) {
             return;
         }
         let now_us = self.events.now_us();
@@ -23,27 +23,31 @@ impl Sim {
         }
     }
 
-    pub(super) fn client(&mut self, client: usize, heard: Heard) {
+    pub(super) fn client(&mut self, client: usize, event: ClientEvent) {
         let now_us = self.events.now_us();
-        let mut wants = Vec::new();
-        let last_us = self.plan.calm_at_us + LAST_REQUEST_US;
-        self.clients[client].hear(now_us, last_us, heard, &mut wants);
-        for want in wants {
-            self.want(client, want);
+        let mut actions = Vec::new();
+        let last_us = self.plan.heal_at_us + LAST_REQUEST_US;
+        self.clients[client].handle(now_us, last_us, event, &mut actions);
+        for action in actions {
+            self.run_client_action(client, action);
         }
     }
 
-    pub(super) fn want(&mut self, client: usize, want: crate::clients::Want) {
-        use crate::clients::Want;
+    pub(super) fn run_client_action(
+        &mut self,
+        client: usize,
+        action: crate::clients::ClientAction,
+    ) {
+        use crate::clients::ClientAction;
         let now_us = self.events.now_us();
-        match want {
-            Want::Timer(after_us, timer) => {
+        match action {
+            ClientAction::Timer(after_us, timer) => {
                 self.events.after(after_us, Event::Client(client, timer));
             }
-            Want::Connect(slot) => {
+            ClientAction::Connect(slot) => {
                 let node = self.addresses[slot].node;
-                self.connections_made += 1;
-                let connection = self.connections_made;
+                self.connection_count += 1;
+                let connection = self.connection_count;
                 self.connections.insert(
                     connection,
                     Connection {
@@ -53,46 +57,46 @@ impl Sim {
                         open_at_client: true,
                     },
                 );
-                self.client_sends(connection, ClientSays::Open);
+                self.send_to_node(connection, ClientMessage::Open);
             }
-            Want::Send(connection, request) => {
-                self.checks.sent(now_us, connection, &request);
-                self.tell(|| format!("client {client} on {connection}: {request}"));
-                self.client_sends(connection, ClientSays::Ask(request));
+            ClientAction::Send(connection, request) => {
+                self.checkers.sent(now_us, connection, &request);
+                self.trace(|| format!("client {client} on {connection}: {request}"));
+                self.send_to_node(connection, ClientMessage::Request(request));
             }
-            Want::Close(connection) => {
+            ClientAction::Close(connection) => {
                 if let Some(connection) = self.connections.get_mut(&connection) {
                     connection.open_at_client = false;
                 }
-                self.client_sends(connection, ClientSays::Close);
+                self.send_to_node(connection, ClientMessage::Close);
             }
-            Want::Tell(event) => {
-                self.tell(|| format!("client {client} {event}"));
-                self.checks.client(now_us, &event);
+            ClientAction::Report(event) => {
+                self.trace(|| format!("client {client} {event}"));
+                self.checkers.client(now_us, &event);
             }
         }
     }
 
-    pub(super) fn client_sends(&mut self, connection: u32, says: ClientSays) {
+    pub(super) fn send_to_node(&mut self, connection: u32, payload: ClientMessage) {
         let now_us = self.events.now_us();
         let Some(&Connection { client, node, .. }) = self.connections.get(&connection) else {
             return;
         };
-        let place = self.hosts.len() + client;
-        match self.net.send(now_us, place, node, &mut self.net_rng)[0] {
-            Some(at_us) => self.events.at(at_us, Event::ToNode(connection, says)),
+        let endpoint = self.hosts.len() + client;
+        match self.net.send(now_us, endpoint, node, &mut self.net_rng)[0] {
+            Some(at_us) => self.events.at(at_us, Event::ToNode(connection, payload)),
             None => self.break_connection(connection),
         }
     }
 
-    pub(super) fn send_to_client(&mut self, connection: u32, says: NodeSays) {
+    pub(super) fn send_to_client(&mut self, connection: u32, payload: NodeMessage) {
         let now_us = self.events.now_us();
         let Some(&Connection { client, node, .. }) = self.connections.get(&connection) else {
             return;
         };
-        let place = self.hosts.len() + client;
-        match self.net.send(now_us, node, place, &mut self.net_rng)[0] {
-            Some(at_us) => self.events.at(at_us, Event::ToClient(connection, says)),
+        let endpoint = self.hosts.len() + client;
+        match self.net.send(now_us, node, endpoint, &mut self.net_rng)[0] {
+            Some(at_us) => self.events.at(at_us, Event::ToClient(connection, payload)),
             None => self.break_connection(connection),
         }
     }
@@ -103,33 +107,33 @@ impl Sim {
         self.close_at_client(connection, seen_us);
         let seen_us = self.net_rng.range(10, 1_500) * MS;
         self.events
-            .after(seen_us, Event::ToNode(connection, ClientSays::Close));
+            .after(seen_us, Event::ToNode(connection, ClientMessage::Close));
     }
 
-    pub(super) fn close_at_client(&mut self, connection: u32, least_us: Us) {
-        let seen_us = least_us + self.net_rng.range(1_000, 20_000);
+    pub(super) fn close_at_client(&mut self, connection: u32, min_delay_us: Us) {
+        let seen_us = min_delay_us + self.net_rng.range(1_000, 20_000);
         self.events
-            .after(seen_us, Event::ToClient(connection, NodeSays::Closed));
+            .after(seen_us, Event::ToClient(connection, NodeMessage::Closed));
     }
 
-    pub(super) fn client_says(&mut self, connection: u32, says: ClientSays) {
+    pub(super) fn deliver_to_node(&mut self, connection: u32, payload: ClientMessage) {
         let Some(&Connection { node, .. }) = self.connections.get(&connection) else {
             return;
         };
         if self.hosts[node].frozen {
-            self.deferred[node].push(Event::ToNode(connection, says));
+            self.deferred[node].push(Event::ToNode(connection, payload));
             return;
         }
         let shard = self.rng.draw();
         let Some(process) = &mut self.hosts[node].process else {
-            if matches!(says, ClientSays::Open) {
+            if matches!(payload, ClientMessage::Open) {
                 self.close_at_client(connection, 0);
             }
             return;
         };
-        self.story
-            .note(&[11, u64::from(connection), self.events.now_us()]);
-        if matches!(says, ClientSays::Open) {
+        self.event_log
+            .record(&[11, u64::from(connection), self.events.now_us()]);
+        if matches!(payload, ClientMessage::Open) {
             if process.stopping || !process.open {
                 return self.close_at_client(connection, 0);
             }
@@ -139,10 +143,10 @@ impl Sim {
         let Some(&shard) = process.connections.get(&connection) else {
             return;
         };
-        let message = match says {
-            ClientSays::Open => ToShard::Connected(connection),
-            ClientSays::Ask(request) => ToShard::Requested(connection, request),
-            ClientSays::Close => {
+        let message = match payload {
+            ClientMessage::Open => ToShard::Connected(connection),
+            ClientMessage::Request(request) => ToShard::Requested(connection, request),
+            ClientMessage::Close => {
                 process.connections.remove(&connection);
                 ToShard::Closed(connection)
             }
@@ -150,23 +154,23 @@ impl Sim {
         let opened = matches!(message, ToShard::Connected(_));
         if let ToShard::Requested(_, request) = &message {
             let now_us = self.events.now_us();
-            let now_ms = self.hosts[node].clock.shown_ms(now_us);
-            self.checks
+            let now_ms = self.hosts[node].clock.local_ms(now_us);
+            self.checkers
                 .arrived(now_us, now_ms, node, connection, request);
         }
         if let ToShard::Closed(_) = &message {
-            self.checks.disconnected(connection);
+            self.checkers.disconnected(connection);
         }
         if let Some(process) = &mut self.hosts[node].process {
             process.shard_inbox[usize::from(shard)].push_back(message);
         }
         self.wake_shard(node, usize::from(shard));
         if opened {
-            self.send_to_client(connection, NodeSays::Opened);
+            self.send_to_client(connection, NodeMessage::Opened);
         }
     }
 
-    pub(super) fn node_says(&mut self, connection: u32, says: NodeSays) {
+    pub(super) fn deliver_to_client(&mut self, connection: u32, payload: NodeMessage) {
         let now_us = self.events.now_us();
         let Some(entry) = self.connections.get_mut(&connection) else {
             return;
@@ -175,22 +179,23 @@ impl Sim {
             return;
         }
         let Connection { client, slot, .. } = *entry;
-        self.story.note(&[12, u64::from(connection), now_us]);
-        let heard = match says {
-            NodeSays::Opened => Heard::Opened(slot, connection),
-            NodeSays::Reply(reply) => {
+        self.event_log.record(&[12, u64::from(connection), now_us]);
+        let event = match payload {
+            NodeMessage::Opened => ClientEvent::Opened(slot, connection),
+            NodeMessage::Reply(reply) => {
                 if let Reply::LockReply(id, verdict) = reply {
-                    self.checks.answered(now_us, connection, id, verdict);
+                    self.checkers
+                        .reply_received(now_us, connection, id, verdict);
                 }
-                Heard::Reply(connection, reply)
+                ClientEvent::Reply(connection, reply)
             }
-            NodeSays::Closed => {
+            NodeMessage::Closed => {
                 entry.open_at_client = false;
                 // The other end hears of it as well.
-                self.client_sends(connection, ClientSays::Close);
-                Heard::Closed(slot, connection)
+                self.send_to_node(connection, ClientMessage::Close);
+                ClientEvent::Closed(slot, connection)
             }
         };
-        self.client(client, heard);
+        self.client(client, event);
     }
 }

@@ -10,8 +10,8 @@ use ticketing_raftlog::peers::{
 use ticketing_raftlog::raft::{Body, Role};
 
 use super::host::Host;
-use super::sim::{Event, Hint, Sim};
-use crate::node::bugs::ShellBug;
+use super::sim::{Event, Sim, SocketEvent};
+use crate::node::bugs::NodeBug;
 use crate::node::messages::PeerFrame;
 use crate::plan::MS;
 use crate::world::events::Us;
@@ -25,17 +25,17 @@ const SAVE_US: Us = ticketing_raftlog::limits::PEERS_SAVE_MS * MS;
 #[derive(Clone, Copy, Debug)]
 pub struct Link {
     /// In which life of its machine each process is; that of the lower machine first.
-    lives: [u64; 2],
+    generations: [u64; 2],
     /// When each has last heard the other.
     heard_us: [Us; 2],
 }
 
 /// What a machine's process is known by.
 #[must_use]
-pub fn process_id(machine: usize, life: u64) -> ProcessId {
+pub fn process_id(machine: usize, generation: u64) -> ProcessId {
     let mut id = [0; 16];
     id[0] = machine as u8 + 1;
-    id[8..].copy_from_slice(&life.to_le_bytes());
+    id[8..].copy_from_slice(&generation.to_le_bytes());
     ProcessId(id)
 }
 
@@ -46,53 +46,53 @@ fn pair(a: usize, b: usize) -> (usize, usize) {
 impl Sim {
     /// Whether what `from` sends now is for the process of `to` that let it in. Strangers meet first.
     pub(super) fn connected(&mut self, from: usize, to: usize) -> bool {
-        if !self.plan.asks_names || from == to {
+        if !self.plan.checks_identity || from == to {
             return true;
         }
         // For the network's sake: it may be there by the time that a frame arrives.
         if !self.hosts[to].is_up() {
-            return self.folders.kind_of(from).is_none();
+            return self.wrong_dirs.kind_of(from).is_none();
         }
-        let connected = self.is_linked(from, to) || self.meet(from, to);
+        let connected = self.is_linked(from, to) || self.handshake(from, to);
         if connected {
-            let (now_us, kind) = (self.events.now_us(), self.folders.kind_of(from));
-            self.checks.folder_heard(now_us, from, to, kind);
+            let (now_us, kind) = (self.events.now_us(), self.wrong_dirs.kind_of(from));
+            self.checkers.frame_delivered(now_us, from, to, kind);
         }
         connected
     }
 
     /// The same, for one that has said that it is there.
-    pub(super) fn knocks(&mut self, node: usize, peer: usize) -> bool {
+    pub(super) fn reconnect(&mut self, node: usize, peer: usize) -> bool {
         if !self.hosts[node].is_up() || !self.hosts[peer].is_up() {
             return false;
         }
-        if self.hosts[node].memories.was_removed(self.ids[peer]) {
+        if self.hosts[node].registry.was_removed(self.ids[peer]) {
             self.links.remove(&pair(node, peer));
-            self.meets_again.remove(&pair(node, peer));
+            self.handshake_retry_us.remove(&pair(node, peer));
         }
         self.connected(peer, node)
     }
 
     fn is_linked(&self, a: usize, b: usize) -> bool {
         let (low, high) = pair(a, b);
-        let lives = [self.hosts[low].life, self.hosts[high].life];
+        let generations = [self.hosts[low].generation, self.hosts[high].generation];
         self.links
             .get(&(low, high))
-            .is_some_and(|link| link.lives == lives)
+            .is_some_and(|link| link.generations == generations)
     }
 
     /// A frame from `from` arrives at `to`; false: it was for an earlier process, and the one that is
     /// there now has another folder.
-    pub(super) fn hears(&mut self, to: usize, from: usize, frame: &PeerFrame) -> bool {
-        if !self.plan.asks_names || from == to {
+    pub(super) fn accepts_frame(&mut self, to: usize, from: usize, frame: &PeerFrame) -> bool {
+        if !self.plan.checks_identity || from == to {
             return true;
         }
         let linked = self.is_linked(from, to);
-        let (strange, now_us) = (self.folders.kind_of(to).is_some(), self.events.now_us());
+        let (has_wrong_dir, now_us) = (self.wrong_dirs.kind_of(to).is_some(), self.events.now_us());
         if linked && let Some(link) = self.links.get_mut(&pair(from, to)) {
             link.heard_us[usize::from(to > from)] = now_us;
         }
-        if strange && !linked {
+        if has_wrong_dir && !linked {
             return false;
         }
         self.note_acknowledgement(to, from, frame);
@@ -107,47 +107,47 @@ impl Sim {
         let (now_us, id) = (self.events.now_us(), self.ids[from]);
         let Host {
             process,
-            memories,
-            memories_saved,
+            registry,
+            saved_registry,
             saved_us,
             ..
         } = &mut self.hosts[to];
         let Some(process) = process else {
             return;
         };
-        let core = process.role.core();
+        let core = process.replica.core();
         if let Body::Matched { up_to } = message.body
             && core.role() == Role::Leader
             && core.term() == message.term
         {
             if now_us >= *saved_us + SAVE_US {
-                memories_saved.clone_from(memories);
+                saved_registry.clone_from(registry);
                 *saved_us = now_us;
             }
-            if let Some(memory) = memories.of_mut(id) {
-                memory.record_ack(message.term, up_to);
-                memory.record_commit(message.term, core.commit());
+            if let Some(history) = registry.of_mut(id) {
+                history.record_ack(message.term, up_to);
+                history.record_commit(message.term, core.commit());
             }
         }
     }
 
     /// A process ends: its sockets close, unless its machine is gone or nobody is reached.
-    pub(super) fn links_close(&mut self, node: usize, power: bool) {
+    pub(super) fn close_links(&mut self, node: usize, power_lost: bool) {
         let now_us = self.events.now_us();
         for peer in 0..self.hosts.len() {
             let reaches = self.net.reaches(node, peer) && self.net.reaches(peer, node);
-            if !power && reaches {
+            if !power_lost && reaches {
                 self.links.remove(&pair(node, peer));
             }
         }
-        self.links_fall_silent(node, now_us);
+        self.silence_links(node, now_us);
         let host = &mut self.hosts[node];
         // A crash forgets what was acknowledged a moment ago.
-        host.memories.clone_from(&host.memories_saved);
+        host.registry.clone_from(&host.saved_registry);
     }
 
     /// A process that answered until now does so no more.
-    pub(super) fn links_fall_silent(&mut self, node: usize, now_us: Us) {
+    pub(super) fn silence_links(&mut self, node: usize, now_us: Us) {
         for (&(low, high), link) in &mut self.links {
             let peer = if low == node { high } else { low };
             if (low == node || high == node)
@@ -160,17 +160,17 @@ impl Sim {
     }
 
     /// Two processes meet, if they can: each judges the other.
-    fn meet(&mut self, from: usize, to: usize) -> bool {
+    fn handshake(&mut self, from: usize, to: usize) -> bool {
         let now_us = self.events.now_us();
         let reach = self.net.reaches(from, to) && self.net.reaches(to, from);
         // A node has no connection with its own name.
         if self.ids[from] == self.ids[to]
-            || self.folders.deceives(from, to)
-            || self.folders.deceives(to, from)
+            || self.wrong_dirs.is_undetectable(from, to)
+            || self.wrong_dirs.is_undetectable(to, from)
         {
             return false;
         }
-        let waits = self.meets_again.get(&pair(from, to));
+        let waits = self.handshake_retry_us.get(&pair(from, to));
         if !reach
             || self.hosts[to].frozen
             || self.hosts[from].frozen
@@ -178,82 +178,86 @@ impl Sim {
         {
             return false;
         }
-        self.story.note(&[20, from as u64, to as u64, now_us]);
-        if !self.judged(to, from) || !self.judged(from, to) {
+        self.event_log.record(&[20, from as u64, to as u64, now_us]);
+        if !self.admits(to, from) || !self.admits(from, to) {
             let (from_us, to_us) = REFUSED_RETRY_US;
-            let retry_us = self.folders.rng.range(from_us, to_us);
-            self.meets_again.insert(pair(from, to), now_us + retry_us);
+            let retry_us = self.wrong_dirs.rng.range(from_us, to_us);
+            self.handshake_retry_us
+                .insert(pair(from, to), now_us + retry_us);
             return false;
         }
-        self.meets_again.remove(&pair(from, to));
+        self.handshake_retry_us.remove(&pair(from, to));
         let (low, high) = pair(from, to);
         let link = Link {
-            lives: [self.hosts[low].life, self.hosts[high].life],
+            generations: [self.hosts[low].generation, self.hosts[high].generation],
             heard_us: [now_us; 2],
         };
         self.links.insert((low, high), link);
         true
     }
 
-    /// Whether `judge` lets `node` in. Who is let in is remembered first; who is not is told why.
-    fn judged(&mut self, judge: usize, node: usize) -> bool {
+    /// Whether `acceptor` lets `node` in. Who is let in is remembered first; who is not is told why.
+    fn admits(&mut self, acceptor: usize, node: usize) -> bool {
         let now_us = self.events.now_us();
         let Some(claim) = self.claim(node) else {
             return false;
         };
-        let live = self.live(judge, node);
-        let Some(process) = &self.hosts[judge].process else {
+        let live = self.live(acceptor, node);
+        let Some(process) = &self.hosts[acceptor].process else {
             return false;
         };
-        let core = process.role.core();
+        let core = process.replica.core();
         let config = core.config().config;
-        let known = Admission {
-            cluster_id: self.hosts[judge].cluster_id,
+        let admission = Admission {
+            cluster_id: self.hosts[acceptor].cluster_id,
             config: &config,
             leads: core.role() == Role::Leader,
-            registry: &self.hosts[judge].memories,
+            registry: &self.hosts[acceptor].registry,
         };
-        let bug = self.setup.shell_bug;
-        let live = live.filter(|_| bug != Some(ShellBug::LetsCopyIn));
-        let judged = known.check(live.as_ref(), &claim);
-        let judged = judged.map_err(|refusal| refusal.reason());
-        let judged = match judged {
-            Err(Reason::StaleStartCounter) if bug == Some(ShellBug::OldFolderVotes) => {
+        let bug = self.setup.node_bug;
+        let live = live.filter(|_| bug != Some(NodeBug::AdmitsDuplicateProcess));
+        let result = admission.check(live.as_ref(), &claim);
+        let result = result.map_err(|refusal| refusal.reason());
+        let result = match result {
+            Err(Reason::StaleStartCounter) if bug == Some(NodeBug::AdmitsStaleDataDir) => {
                 Ok(PeerHistory::first(&claim))
             }
-            judged => judged,
+            result => result,
         };
-        let kinds = (self.folders.kind_of(judge), self.folders.kind_of(node));
+        let kinds = (
+            self.wrong_dirs.kind_of(acceptor),
+            self.wrong_dirs.kind_of(node),
+        );
         let id = self.ids[node];
         if kinds.0.is_none() {
-            let verdict = judged.as_ref().map(|_| ()).map_err(|reason| *reason);
-            self.checks
-                .folder_judged(now_us, (judge, node), &claim, kinds.1, verdict);
+            let verdict = result.as_ref().map(|_| ()).map_err(|reason| *reason);
+            self.checkers
+                .admission_checked(now_us, (acceptor, node), &claim, kinds.1, verdict);
         }
-        self.story
-            .note(&[21, judge as u64, node as u64, u64::from(judged.is_ok())]);
-        match judged {
-            Ok(memory) => {
-                let host = &mut self.hosts[judge];
-                host.memories.remember(&config, id, memory);
-                host.memories_saved.clone_from(&host.memories);
+        self.event_log
+            .record(&[21, acceptor as u64, node as u64, u64::from(result.is_ok())]);
+        match result {
+            Ok(history) => {
+                let host = &mut self.hosts[acceptor];
+                host.registry.remember(&config, id, history);
+                host.saved_registry.clone_from(&host.registry);
                 // The earlier connection under that name is closed.
                 let ids = &self.ids;
                 self.links.retain(|&(low, high), _| {
-                    let other = if low == judge { high } else { low };
-                    (low != judge && high != judge) || other == node || ids[other] != id
+                    let other = if low == acceptor { high } else { low };
+                    (low != acceptor && high != acceptor) || other == node || ids[other] != id
                 });
                 if let Some(process) = &mut self.hosts[node].process {
-                    process.standing.record_admission(self.ids[judge]);
+                    process.refusals.record_admission(self.ids[acceptor]);
                 }
                 true
             }
             Err(reason) => {
-                self.tell(|| format!("node {judge} refuses node {node}: {reason:?}"));
+                self.trace(|| format!("node {acceptor} refuses node {node}: {reason:?}"));
                 // A folder of another cluster has nothing to say.
                 if kinds.0.is_none() {
-                    let delay_us = self.folders.rng.range(100, 5_000);
-                    let by = judge;
+                    let delay_us = self.wrong_dirs.rng.range(100, 5_000);
+                    let by = acceptor;
                     self.events
                         .after(delay_us, Event::Refused { node, by, reason });
                 }
@@ -271,35 +275,36 @@ impl Sim {
             node_id: self.ids[node],
             incarnation: host.incarnation?,
             starts: host.starts,
-            process: process_id(node, host.life),
-            term: process.role.core().term(),
+            process: process_id(node, host.generation),
+            term: process.replica.core().term(),
             last_index: process.log.last().index,
         })
     }
 
-    /// The connection that `judge` has open under the name of `node`, with another process.
-    fn live(&self, judge: usize, node: usize) -> Option<LiveConnection> {
+    /// The connection that `acceptor` has open under the name of `node`, with another process.
+    fn live(&self, acceptor: usize, node: usize) -> Option<LiveConnection> {
         let now_us = self.events.now_us();
-        let (id, life) = (self.ids[node], self.hosts[node].life);
+        let (id, generation) = (self.ids[node], self.hosts[node].generation);
         let open = |other: usize| {
-            let (low, high) = pair(judge, other);
+            let (low, high) = pair(acceptor, other);
             let link = self.links.get(&(low, high))?;
-            let at = usize::from(judge == low);
-            let [of_other, of_judge] = [link.lives[at], link.lives[1 - at]];
+            let at = usize::from(acceptor == low);
+            let [other_generation, acceptor_generation] =
+                [link.generations[at], link.generations[1 - at]];
             if self.ids[other] != id
-                || of_judge != self.hosts[judge].life
-                || (other == node && of_other == life)
+                || acceptor_generation != self.hosts[acceptor].generation
+                || (other == node && other_generation == generation)
             {
                 return None;
             }
             let replies = self.hosts[other].is_up()
-                && self.hosts[other].life == of_other
+                && self.hosts[other].generation == other_generation
                 && !self.hosts[other].frozen
-                && self.net.reaches(judge, other)
-                && self.net.reaches(other, judge);
+                && self.net.reaches(acceptor, other)
+                && self.net.reaches(other, acceptor);
             let silent_us = now_us - link.heard_us[1 - at];
             Some(LiveConnection {
-                process: process_id(other, of_other),
+                process: process_id(other, other_generation),
                 silent_ms: if replies { 0 } else { silent_us / MS },
             })
         };
@@ -307,7 +312,7 @@ impl Sim {
     }
 
     /// Whether every other machine of `members` that runs has a connection with `node` that answers.
-    pub(super) fn answers_all(&self, node: usize, members: &[usize]) -> bool {
+    pub(super) fn is_connected_to_all(&self, node: usize, members: &[usize]) -> bool {
         let mut others = members.iter().filter(|other| **other != node);
         others.all(|&other| {
             let host = &self.hosts[other];
@@ -330,32 +335,34 @@ impl Sim {
         let Some(process) = &mut self.hosts[node].process else {
             return;
         };
-        let config = process.role.core().config().config;
-        process.standing.refused(&config, by_id, reason, now_ms);
-        let outcome = process.standing.outcome(&config);
-        self.story
-            .note(&[17, node as u64, by as u64, self.events.now_us()]);
-        self.tell(|| format!("node {by} tells node {node}: {reason:?}: {outcome:?}"));
+        let config = process.replica.core().config().config;
+        process.refusals.refused(&config, by_id, reason, now_ms);
+        let outcome = process.refusals.outcome(&config);
+        self.event_log
+            .record(&[17, node as u64, by as u64, self.events.now_us()]);
+        self.trace(|| format!("node {by} tells node {node}: {reason:?}: {outcome:?}"));
         match outcome {
-            Outcome::Exit(Reason::Replaced) => return self.leaves(node),
+            Outcome::Exit(Reason::Replaced) => return self.retire(node),
             Outcome::Exit(reason) => return self.exits(node, reason),
             Outcome::Continue => {}
         }
         if reason == Reason::Replaced {
-            self.shut(node);
+            self.close_client_port(node);
         }
         let (from_us, to_us) = REFUSED_RETRY_US;
         let retry_us = self.members_rng.range(from_us, to_us);
-        self.events
-            .after(retry_us, Event::Hint(by, node, Hint::Connected));
+        self.events.after(
+            retry_us,
+            Event::SocketEvent(by, node, SocketEvent::Connected),
+        );
     }
 
     /// A process ends because it is told that its folder is not its node's.
     fn exits(&mut self, node: usize, reason: Reason) {
         let now_us = self.events.now_us();
-        self.tell(|| format!("node {node} exits: {reason:?}"));
-        self.checks
-            .folder_exits(now_us, node, self.folders.kind_of(node));
+        self.trace(|| format!("node {node} exits: {reason:?}"));
+        self.checkers
+            .exited_after_refusal(now_us, node, self.wrong_dirs.kind_of(node));
         self.end_process(node, false);
     }
 }

@@ -19,14 +19,14 @@ pub enum Keep {
 ///
 /// The hash is over numbers, never over text or addresses, so it is the same in every build.
 #[derive(Debug)]
-pub struct Story {
+pub struct EventLog {
     keep: Keep,
     lines: VecDeque<String>,
     hash: u64,
     events: u64,
 }
 
-impl Story {
+impl EventLog {
     /// An empty story.
     #[must_use]
     pub fn new(keep: Keep) -> Self {
@@ -39,7 +39,7 @@ impl Story {
     }
 
     /// Notes an event by numbers that tell it from every other one.
-    pub fn note(&mut self, numbers: &[u64]) {
+    pub fn record(&mut self, numbers: &[u64]) {
         self.events += 1;
         for &number in numbers {
             self.hash = (self.hash.rotate_left(5) ^ number).wrapping_mul(0x517c_c1b7_2722_0a95);
@@ -47,17 +47,17 @@ impl Story {
     }
 
     /// Tells it in words, if they are kept.
-    pub fn tell(&mut self, now_us: Us, words: impl FnOnce() -> String) {
+    pub fn trace(&mut self, now_us: Us, message: impl FnOnce() -> String) {
         let line = match self.keep {
             Keep::Nothing => return,
             Keep::Last(_) | Keep::Print => {
                 let (s, us) = (now_us / 1_000_000, now_us % 1_000_000);
-                format!("{s:4}.{us:06} {}", words())
+                format!("{s:4}.{us:06} {}", message())
             }
         };
         match self.keep {
-            Keep::Last(most) => {
-                if self.lines.len() == most {
+            Keep::Last(max_lines) => {
+                if self.lines.len() == max_lines {
                     self.lines.pop_front();
                 }
                 self.lines.push_back(line);
@@ -87,24 +87,24 @@ impl Story {
 
 #[cfg(test)]
 mod tests {
-    use super::{Keep, Story};
+    use super::{EventLog, Keep};
 
     #[test]
     fn the_hash_is_of_the_events_and_the_last_lines_stay() {
-        let tell = |keep| {
-            let mut story = Story::new(keep);
+        let trace = |keep| {
+            let mut event_log = EventLog::new(keep);
             for number in 0..5 {
-                story.note(&[number, 7]);
-                story.tell(number, || format!("line {number}"));
+                event_log.record(&[number, 7]);
+                event_log.trace(number, || format!("line {number}"));
             }
-            story
+            event_log
         };
-        let (quiet, told) = (tell(Keep::Nothing), tell(Keep::Last(2)));
-        assert_eq!((quiet.hash(), quiet.events()), (told.hash(), 5));
-        let lines: Vec<&str> = told.lines().collect();
+        let (quiet, traced) = (trace(Keep::Nothing), trace(Keep::Last(2)));
+        assert_eq!((quiet.hash(), quiet.events()), (traced.hash(), 5));
+        let lines: Vec<&str> = traced.lines().collect();
         assert!(lines.len() == 2 && lines[1].ends_with("line 4"));
-        let mut other = Story::new(Keep::Nothing);
-        other.note(&[7, 0]);
+        let mut other = EventLog::new(Keep::Nothing);
+        other.record(&[7, 0]);
         assert_ne!(other.hash(), quiet.hash());
     }
 }

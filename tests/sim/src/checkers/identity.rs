@@ -9,19 +9,19 @@ use ticketing_raftlog::peers::{Claim, Incarnation, Reason};
 use ticketing_raftlog::raft::Role;
 
 use super::Check;
-use crate::cluster::folders::Kind;
+use crate::cluster::wrong_dirs::Kind;
 
 /// What was let in, by whom.
 #[derive(Debug, Default)]
-pub struct Folders {
-    seen: BTreeMap<(usize, NodeId), (Incarnation, u64)>,
+pub struct Identity {
+    admitted: BTreeMap<(usize, NodeId), (Incarnation, u64)>,
     /// Folders that were out, refusals, and processes that ended because of them.
     counts: [u64; 3],
 }
 
-impl Folders {
+impl Identity {
     /// A folder is put where it does not belong.
-    pub fn out(&mut self) {
+    pub fn injected(&mut self) {
         self.counts[0] += 1;
     }
 
@@ -31,23 +31,23 @@ impl Folders {
         self.counts
     }
 
-    /// Whether `judge` has let `node` in with that folder, at that start or a later one.
+    /// Whether `acceptor` has let `node` in with that folder, at that start or a later one.
     #[must_use]
-    pub fn remembers(
+    pub fn has_admitted(
         &self,
-        judge: usize,
+        acceptor: usize,
         node: NodeId,
         incarnation: Option<Incarnation>,
         starts: u64,
     ) -> bool {
-        let seen = self.seen.get(&(judge, node));
-        seen.is_some_and(|seen| Some(seen.0) == incarnation && seen.1 >= starts)
+        let admitted = self.admitted.get(&(acceptor, node));
+        admitted.is_some_and(|admitted| Some(admitted.0) == incarnation && admitted.1 >= starts)
     }
 
     /// A machine judges the claim of another, whose folder is `kind`, or its node's own.
-    pub fn judged(
+    pub fn admission_checked(
         &mut self,
-        (judge, node): (usize, usize),
+        (acceptor, node): (usize, usize),
         claim: &Claim,
         kind: Option<Kind>,
         verdict: Result<(), Reason>,
@@ -61,14 +61,14 @@ impl Folders {
             Some(Kind::Empty) => &[Reason::IncarnationMismatch],
             // For a moment the process before may seem to be there. What its log lacks does not matter: it
             // would go unseen by who has never led.
-            Some(Kind::Old) => &[Reason::StaleStartCounter, Reason::DuplicateProcess],
+            Some(Kind::Stale) => &[Reason::StaleStartCounter, Reason::DuplicateProcess],
             Some(Kind::Copy) => &[Reason::DuplicateProcess],
             Some(Kind::Foreign) => &[Reason::OtherCluster],
         };
         match verdict {
             Ok(()) if kind.is_none() => {
                 let known = (claim.incarnation, claim.starts);
-                self.seen.insert((judge, claim.node_id), known);
+                self.admitted.insert((acceptor, claim.node_id), known);
                 Ok(())
             }
             Err(reason) if expected.contains(&reason) => {
@@ -76,7 +76,7 @@ impl Folders {
                 Ok(())
             }
             verdict => Err(format!(
-                "node {judge} judges machine {node}, with a folder that is {kind:?}: {verdict:?}"
+                "node {acceptor} judges machine {node}, with a folder that is {kind:?}: {verdict:?}"
             )),
         }
     }
@@ -92,7 +92,7 @@ impl Folders {
 }
 
 /// A frame of `from`, whose folder is `kind`, gets to the core of `to`.
-pub fn heard(from: usize, to: usize, kind: Option<Kind>) -> Check {
+pub fn frame_delivered(from: usize, to: usize, kind: Option<Kind>) -> Check {
     match kind {
         None => Ok(()),
         Some(kind) => Err(format!(
@@ -102,7 +102,7 @@ pub fn heard(from: usize, to: usize, kind: Option<Kind>) -> Check {
 }
 
 /// A process with a folder that is not its node's has come to that role.
-pub fn stands(machine: usize, role: Role, kind: Kind) -> Check {
+pub fn role_changed(machine: usize, role: Role, kind: Kind) -> Check {
     match role {
         Role::Follower | Role::PreCandidate => Ok(()),
         Role::Candidate | Role::Leader => Err(format!(

@@ -1,0 +1,289 @@
+//! Folders that are not the node's: empty ones, old copies, copies of a node that runs, another
+//! cluster's. Only in situations in which every peer can know better; what no peer that is asked
+//! remembers cannot be caught ([`docs/internals/raft.md`]).
+//!
+//! [`docs/internals/raft.md`]: ../../../../docs/internals/raft.md
+
+use std::collections::BTreeMap;
+
+use ticketing_raftlog::peers::{Incarnation, PeerRegistry};
+use ticketing_raftlog::raft::ConfigEntry;
+use ticketing_raftlog::{ClusterId, HardState};
+
+use super::host::{Host, genesis, host_of};
+use super::sim::{Event, Sim};
+use crate::node::messages::SnapshotFile;
+use crate::plan::{MS, SECOND};
+use crate::world::disk::Disk;
+use crate::world::events::Us;
+use crate::world::rng::Rng;
+
+/// The cluster of a folder that strayed.
+const OTHER_CLUSTER: ClusterId = ClusterId([8; 16]);
+/// A folder that is not the node's is out for that long.
+const DURATION_US: (Us, Us) = (500 * MS, 6 * SECOND);
+
+/// What is wrong with a folder.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Kind {
+    /// It was made anew under the name of a node that had another.
+    Empty,
+    /// A copy that was made before the node's last start.
+    Stale,
+    /// A copy of a node that runs, on another machine.
+    Copy,
+    /// It belongs to another cluster.
+    Foreign,
+}
+
+/// What is in a data folder.
+#[derive(Clone, Debug)]
+pub struct DataDir {
+    pub(super) cluster_id: ClusterId,
+    pub(super) incarnation: Option<Incarnation>,
+    pub(super) starts: u64,
+    pub(super) disk: Disk,
+    pub(super) hard: HardState,
+    pub(super) snapshot: Option<SnapshotFile>,
+    pub(super) installing: Option<SnapshotFile>,
+    pub(super) first_config: ConfigEntry,
+    pub(super) registry: PeerRegistry,
+}
+
+#[derive(Debug)]
+struct Injection {
+    kind: Kind,
+    machine: usize,
+    started: bool,
+    /// The folder that belongs there.
+    original: Option<DataDir>,
+    /// Who can know better. A node that was replaced, and goes on, may not.
+    members: Vec<usize>,
+}
+
+/// What mixes folders up.
+#[derive(Debug)]
+pub struct WrongDirs {
+    pub(super) rng: Rng,
+    copies: BTreeMap<usize, DataDir>,
+    active: Option<Injection>,
+}
+
+impl WrongDirs {
+    /// Of that stream.
+    #[must_use]
+    pub fn new(rng: Rng) -> Self {
+        Self {
+            rng,
+            copies: BTreeMap::new(),
+            active: None,
+        }
+    }
+
+    /// What is wrong with the folder on that machine, if anything is.
+    #[must_use]
+    pub fn kind_of(&self, machine: usize) -> Option<Kind> {
+        let active = self
+            .active
+            .as_ref()
+            .filter(|active| active.machine == machine);
+        active.map(|active| active.kind)
+    }
+
+    /// Whether that machine has a folder that is not its node's, and the other one cannot know.
+    #[must_use]
+    pub fn is_undetectable(&self, machine: usize, other: usize) -> bool {
+        let active = self
+            .active
+            .as_ref()
+            .filter(|active| active.machine == machine);
+        active.is_some_and(|active| !active.members.contains(&other))
+    }
+
+    /// A process starts on that machine. Whether its folder is an old one that was started before: each
+    /// start raises its counter, and the next may pass what its peers have seen.
+    pub(super) fn restarts_stale_dir(&mut self, machine: usize) -> bool {
+        let active = self
+            .active
+            .as_mut()
+            .filter(|active| active.machine == machine);
+        let old = active.filter(|active| active.kind == Kind::Stale);
+        old.is_some_and(|active| std::mem::replace(&mut active.started, true))
+    }
+
+    /// Whether one is out.
+    #[must_use]
+    pub fn is_active(&self) -> bool {
+        self.active.is_some()
+    }
+}
+
+impl Host {
+    fn data_dir(&self) -> DataDir {
+        DataDir {
+            cluster_id: self.cluster_id,
+            incarnation: self.incarnation,
+            starts: self.starts,
+            disk: self.disk.clone(),
+            hard: self.hard,
+            snapshot: self.snapshot.clone(),
+            installing: self.installing.clone(),
+            first_config: self.first_config,
+            registry: self.saved_registry.clone(),
+        }
+    }
+
+    fn set_data_dir(&mut self, data_dir: DataDir) {
+        self.cluster_id = data_dir.cluster_id;
+        self.incarnation = data_dir.incarnation;
+        self.starts = data_dir.starts;
+        self.disk = data_dir.disk;
+        self.hard = data_dir.hard;
+        self.snapshot = data_dir.snapshot;
+        self.installing = data_dir.installing;
+        self.first_config = data_dir.first_config;
+        self.saved_registry.clone_from(&data_dir.registry);
+        self.registry = data_dir.registry;
+    }
+}
+
+impl Sim {
+    /// A folder is copied, put where it does not belong, or put right again.
+    pub(super) fn step_wrong_dirs(&mut self) {
+        let Some(mean_us) = self
+            .plan
+            .wrong_dir_interval_us
+            .filter(|_| !self.faults_stopped)
+        else {
+            return;
+        };
+        let mut next_us = self.wrong_dirs.rng.range(mean_us / 4, mean_us * 7 / 4);
+        if self.wrong_dirs.is_active() {
+            self.restore_data_dir();
+        } else if !self.scenarios.is_active() && self.inject_wrong_dir() {
+            let (from_us, to_us) = DURATION_US;
+            next_us = self.wrong_dirs.rng.range(from_us, to_us);
+        }
+        self.events.after(next_us, Event::WrongDirs);
+    }
+
+    /// Whether a folder was put where it does not belong.
+    fn inject_wrong_dir(&mut self) -> bool {
+        let Some(leader) = self.leader() else {
+            return false;
+        };
+        let Some(process) = &self.hosts[leader].process else {
+            return false;
+        };
+        let (config, committed) = (
+            process.replica.core().config(),
+            process.replica.committed_config(),
+        );
+        let members: Vec<usize> = config.config.members().map(host_of).collect();
+        let node = *self.wrong_dirs.rng.pick(&members);
+        if self.wrong_dirs.rng.chance(400) && self.hosts[node].is_up() {
+            let mut copy = self.hosts[node].data_dir();
+            copy.disk.sync_all();
+            self.wrong_dirs.copies.insert(node, copy);
+        }
+        let up = self.hosts[node].is_up() && !self.hosts[node].frozen;
+        let config_is_stable =
+            config.index == committed.index && config.config.replacement().is_none();
+        if !up || !config_is_stable || self.operator.current_spare().is_some() {
+            return false;
+        }
+        let host = &self.hosts[node];
+        let kind =
+            *self
+                .wrong_dirs
+                .rng
+                .pick(&[Kind::Empty, Kind::Stale, Kind::Copy, Kind::Foreign]);
+        let copied = self.wrong_dirs.copies.get(&node).cloned();
+        let starts = match kind {
+            Kind::Stale => copied.as_ref().map_or(u64::MAX, |copy| copy.starts + 1),
+            _ => 1,
+        };
+        // Everybody who may be asked remembers.
+        let (id, incarnation) = (host.id, host.incarnation);
+        let known_to_peers = members
+            .iter()
+            .filter(|member| **member != node)
+            .all(|member| self.checkers.has_admitted(*member, id, incarnation, starts));
+        let founder = node < self.plan.nodes;
+        let new = Host::new(
+            id,
+            host.clock.clone(),
+            founder.then(|| genesis(self.plan.nodes)),
+        );
+        let spare = self.hosts.len() - 1;
+        let (machine, data_dir) = match kind {
+            Kind::Empty if known_to_peers => (node, new.data_dir()),
+            Kind::Stale if known_to_peers => match copied {
+                Some(copy) if copy.incarnation == incarnation => (node, copy),
+                _ => return false,
+            },
+            Kind::Copy if known_to_peers && self.is_connected_to_all(node, &members) => {
+                let mut copy = host.data_dir();
+                copy.disk.sync_all();
+                (spare, copy)
+            }
+            Kind::Foreign => {
+                let mut data_dir = new.data_dir();
+                data_dir.cluster_id = OTHER_CLUSTER;
+                (spare, data_dir)
+            }
+            _ => return false,
+        };
+        self.event_log
+            .record(&[22, kind as u64, machine as u64, self.events.now_us()]);
+        self.trace(|| format!("folders: {kind:?}, of node {node}, on machine {machine}"));
+        let original = (machine == node).then(|| {
+            self.end_process(machine, false);
+            self.hosts[machine].data_dir()
+        });
+        self.hosts[machine].set_data_dir(data_dir);
+        self.hosts[machine].same_boot = true;
+        self.hosts[machine].id = id;
+        self.hosts[machine].in_use = true;
+        self.ids[machine] = id;
+        self.wrong_dirs.active = Some(Injection {
+            kind,
+            machine,
+            started: false,
+            original,
+            members,
+        });
+        self.checkers.wrong_dir_injected();
+        self.events.after(20 * MS, Event::Start(machine));
+        true
+    }
+
+    /// The folder that does not belong where it is goes away, and the right one comes back.
+    pub(super) fn restore_data_dir(&mut self) {
+        let Some(machine) = self.wrong_dirs.active.as_ref().map(|active| active.machine) else {
+            return;
+        };
+        self.end_process(machine, false);
+        let Some(active) = self.wrong_dirs.active.take() else {
+            return;
+        };
+        self.trace(|| format!("folders: machine {machine} has none that is not its node's"));
+        match active.original {
+            Some(original) => {
+                self.hosts[machine].set_data_dir(original);
+                self.hosts[machine].same_boot = true;
+                self.events.after(10 * MS, Event::Start(machine));
+            }
+            None => self.hosts[machine].in_use = false,
+        }
+    }
+
+    /// Something else happens: a copy that runs beside its original is put away first. While the
+    /// original is away it would look like a node that was restarted.
+    pub(super) fn stop_cloned_node(&mut self) {
+        let copy = |active: &Injection| active.kind == Kind::Copy;
+        if self.wrong_dirs.active.as_ref().is_some_and(copy) {
+            self.restore_data_dir();
+        }
+    }
+}
