@@ -1,10 +1,11 @@
-//! Clients: polite ones, which follow the rules of the official libraries, and rude ones.
+//! Simulated clients. Most tasks follow the rules of the client libraries; some misbehave.
 //!
-//! A polite client sends to the leader it knows, else to the next node in turn. It tries an
-//! acquire again only after an answer that proves that it was not granted, and only within what is
-//! left of its wait; an acquire without an answer is never sent again. It retries a release for
-//! five seconds. Every attempt asks for a lease that no other attempt of that key asks for, so that
-//! a Grant in the log names the request it came from.
+//! A client sends to the known leader, or otherwise to each node in turn. It retries an acquire
+//! only after a definite refusal, and only within the remaining wait time. It retries a release for
+//! five seconds.
+//!
+//! Each attempt on a key uses a different lease, so the checkers can match a Grant in the log to
+//! its request.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -16,77 +17,60 @@ use crate::plan::{MS, Plan, SECOND};
 use crate::world::events::Us;
 use crate::world::rng::Rng;
 
-/// A release is retried that long after it was asked for.
 const RELEASE_RETRY_US: Us = 5 * SECOND;
-/// Different leases under one name of a key; then it gets another name.
+/// The number of distinct leases. A key is renamed once it has used them all.
 const LEASES_PER_NAME: u64 = 40;
-/// Shortest and longest pause before a broken connection is opened again.
+/// Minimum and maximum reconnect delay.
 const BACKOFF_US: (Us, Us) = (100 * MS, 3_200 * MS);
-/// A release without an answer costs the connection after that long.
+/// The client closes the connection if a release gets no reply within this time.
 const RELEASE_TIMEOUT_US: Us = 2_500 * MS;
-/// An acquire without an answer costs the connection that long after its wait.
+/// The client closes the connection if an acquire has no reply this long after its wait ends.
 const ACQUIRE_GRACE_US: Us = SECOND;
-/// An acquire that does not wait costs the connection after that long.
+/// The client closes the connection if a try-acquire gets no reply within this time.
 const TRY_TIMEOUT_US: Us = 5 * SECOND;
-/// Timers from here on are for connecting; the node comes on top.
+/// The ID of a reconnect timer is this value plus the slot.
 const CONNECT_TIMER: u64 = 1 << 60;
-/// In the place of a request's id in a timer: a rude client acts.
+/// Replaces the request ID in the timer that makes a task cancel or disconnect.
 const ABANDON_TIMER: u64 = 1;
 
-/// What a client notices.
+/// An input to a client. Connections are identified by slot and connection ID.
 #[derive(Debug)]
 pub enum ClientEvent {
-    /// A timer that it set; 0 comes at the start.
+    /// A timer fired. Timer 0 starts the next task.
     Timer(u64),
-    /// A connection is open.
     Opened(usize, u32),
-    /// A reply.
     Reply(u32, Reply),
-    /// A connection is closed.
     Closed(usize, u32),
 }
 
-/// What a client wants done.
 #[derive(Debug)]
 pub enum ClientAction {
-    /// Ring in that time.
+    /// Sets a timer, given a delay and a timer ID.
     Timer(Us, u64),
-    /// Open a connection with a node.
     Connect(usize),
-    /// Send on a connection.
     Send(u32, Request),
-    /// Close a connection.
     Close(u32),
-    /// Tell what it believes.
+    /// Reports to the checkers.
     Report(ClientView),
 }
 
-/// What a client believes.
+/// A change in a client's own view of its locks.
 #[derive(Clone, Debug)]
 pub enum ClientView {
-    /// It holds the key until it lets go or its lease ends, counted from before it asked.
     Holds {
-        /// The key.
         key: Rc<[u8]>,
-        /// The token.
         token: u64,
-        /// When it sent the request.
         sent_us: Us,
-        /// The lease's end by its own count.
+        /// The end of the lease, measured conservatively from when the request was sent.
         until_us: Us,
     },
-    /// It does not hold the key any more.
     StoppedHolding {
-        /// The key.
         key: Rc<[u8]>,
-        /// The token.
         token: u64,
     },
-    /// An acquire came to an end without a grant.
+    /// A task ended without acquiring its lock or without a confirmed release.
     GaveUp,
-    /// A release was confirmed.
     Released {
-        /// The token.
         token: u64,
     },
 }
@@ -101,10 +85,18 @@ impl fmt::Display for ClientView {
                 ..
             } => {
                 let key = String::from_utf8_lossy(key);
-                write!(f, "holds {key} under {token} until {} ms", until_us / MS)
+                write!(
+                    f,
+                    "holds {key} with token {token} until {} ms",
+                    until_us / MS
+                )
             }
             Self::StoppedHolding { key, token } => {
-                write!(f, "lets {} go, token {token}", String::from_utf8_lossy(key))
+                write!(
+                    f,
+                    "stops holding {} with token {token}",
+                    String::from_utf8_lossy(key)
+                )
             }
             Self::GaveUp => f.write_str("gives up"),
             Self::Released { token } => write!(f, "has released token {token}"),
@@ -112,7 +104,7 @@ impl fmt::Display for ClientView {
     }
 }
 
-/// Names of keys and leases that tell every attempt from every other one.
+/// Generates a unique (lock name, lease) pair for every acquire attempt.
 #[derive(Debug, Default)]
 pub struct KeyGenerator {
     attempts: BTreeMap<u64, u64>,
@@ -134,7 +126,8 @@ impl KeyGenerator {
             if *attempts <= LEASES_PER_NAME {
                 return (set, lease(*attempts - 1));
             }
-            // Its first key gets another name, for single requests as well.
+            // The set has used all leases, so rename its first key. Single-key requests use the new
+            // name too.
             let first = self.attempts.entry(keys[0]).or_default();
             *first = (*first / LEASES_PER_NAME + 1) * LEASES_PER_NAME;
         }
@@ -161,7 +154,8 @@ fn encoded(keys: impl Iterator<Item = String>) -> Rc<[u8]> {
     Rc::from(bytes)
 }
 
-/// A release of what `name` says; in the other shape of a part of a set, or of a set with the key in it.
+/// Builds a release of `name`. If `mismatched`, it names only one key of a set, or turns a single
+/// key into a set.
 fn release(id: u64, token: u64, name: Rc<[u8]>, mismatched: bool) -> Request {
     let keys = keys_of(&name);
     match (&keys[..], mismatched) {
@@ -194,27 +188,23 @@ fn release(id: u64, token: u64, name: Rc<[u8]>, mismatched: bool) -> Request {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Behavior {
     Normal,
-    /// Stops wanting it while it waits.
+    /// Cancels the acquire while waiting.
     Cancels,
-    /// Closes the connection at a bad moment.
+    /// Closes the connection while a request is outstanding.
     Disconnects,
-    /// Releases twice.
     RepeatsRelease,
-    /// Releases with a token that it made up.
+    /// May first send a release with the wrong token or keys.
     ForgesRelease,
-    /// Never releases.
     NeverReleases,
 }
 
 #[derive(Debug)]
 enum State {
-    /// Wants a key and has not sent anything that may be granted.
+    /// The task needs to send an acquire, and has none outstanding.
     Pending,
-    /// An attempt is on its way.
+    /// An acquire is outstanding.
     Acquiring,
-    /// Holds it.
     Holding,
-    /// Wants to give it back.
     Releasing,
 }
 
@@ -241,7 +231,6 @@ enum Link {
     Open(u32),
 }
 
-/// One client.
 #[derive(Debug)]
 pub struct Client {
     number: usize,
@@ -264,7 +253,7 @@ pub struct Client {
 }
 
 impl Client {
-    /// A client; all clients of a run share the book.
+    /// Creates a client. All clients of a run share `key_generator`.
     #[must_use]
     pub fn new(
         number: usize,
@@ -295,13 +284,12 @@ impl Client {
         }
     }
 
-    /// Tasks that have not come to an end.
     #[must_use]
     pub fn unfinished(&self) -> usize {
         self.tasks.len()
     }
 
-    /// Takes note of something. It begins nothing new after `last_us`.
+    /// Handles one event. The client starts no new tasks after `last_us`.
     pub fn handle(
         &mut self,
         now_us: Us,
@@ -389,9 +377,9 @@ impl Client {
         self.send_next(now_us, id, actions);
     }
 
-    /// The key, and perhaps others to make a set with.
+    /// Returns `key` alone, or a random key set that contains it.
     fn choose_keys(&mut self, key: u64) -> Vec<u64> {
-        // Odd ones are never wanted with others, so that something can be said of their hand-overs.
+        // Odd keys stay out of sets, because the handoff checker skips keys that are used in sets.
         let alone = key % 2 == 1 || self.sets_per_mille == 0;
         if alone || !self.sets_rng.chance(self.sets_per_mille) {
             return vec![key];
@@ -400,7 +388,7 @@ impl Client {
         let count = self.sets_rng.range(1, extra_max);
         let mut keys = vec![key];
         for _ in 0..count {
-            // Some that others want as well, and some that nobody wants alone.
+            // Mix contended keys with keys that are never requested alone.
             let extra_range = if self.sets_rng.chance(300) { 20 } else { 0 };
             keys.push(
                 self.sets_rng
@@ -413,7 +401,7 @@ impl Client {
         keys
     }
 
-    /// A node to send to.
+    /// Picks the connection to the leader, or else the next open connection.
     fn link(&mut self) -> Option<(usize, u32)> {
         if let Some(leader) = self.leader
             && let Link::Open(connection) = self.links[leader].0
@@ -429,7 +417,7 @@ impl Client {
         None
     }
 
-    /// Any node that it is connected with: its connection to the leader may have broken just now.
+    /// Occasionally picks a random node, as if the connection to the leader had just broken.
     fn misrouted_link(&mut self) -> Option<(usize, u32)> {
         if self.misroute_per_mille == 0 || !self.misroute_rng.chance(self.misroute_per_mille) {
             return None;
@@ -441,7 +429,7 @@ impl Client {
         }
     }
 
-    /// Sends what the task needs sent next.
+    /// Sends the task's next request, or ends the task if it was canceled or is out of time.
     fn send_next(&mut self, now_us: Us, id: u64, actions: &mut Vec<ClientAction>) {
         let releases = |task: &Task| matches!(task.state, State::Releasing);
         let misrouted_link = match self.tasks.get(&id).is_some_and(releases) {
@@ -622,7 +610,7 @@ impl Client {
             return;
         }
         if request != 0 {
-            // Out of patience: the whole connection goes.
+            // A request timeout closes the whole connection.
             if task.request == Some(request)
                 && let Some(&(_, connection)) = self.requests.get(&request)
             {
@@ -699,7 +687,7 @@ impl Client {
             };
             task.request = None;
             match task.state {
-                // Sent without an answer: never sent again.
+                // The acquire may have been granted, so it must not be retried.
                 State::Acquiring => {
                     self.tasks.remove(&id);
                     actions.push(ClientAction::Report(ClientView::GaveUp));

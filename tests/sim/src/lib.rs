@@ -1,10 +1,9 @@
-//! The simulator: whole clusters of the real pure code, in virtual time.
+//! A deterministic simulator that runs whole clusters in virtual time.
 //!
-//! One `u64` seed decides everything: sizes, faults, what clients do and when. A run of the same
-//! seed is the same run, in every build, so a failure is told by its seed. What decides in the
-//! server (the Raft core, the log's planning and recovery, the lock tables) is the code that ships;
-//! the network, disks, clocks and processes are made up ([`world`]); `docs/internals/testing.md` has how to
-//! use it.
+//! One `u64` seed determines the cluster size, workload and faults, so a failure replays
+//! identically in every build. The Raft core, lock tables, log encoding and recovery scan are
+//! production code. The network, disks and clocks are simulated, and the `node` module stands in
+//! for the server's replica and shards. See `docs/internals/testing.md` for usage.
 
 mod checkers;
 mod clients;

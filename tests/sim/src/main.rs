@@ -1,8 +1,4 @@
-//! `sim`: runs seeds.
-//!
-//! `sim --seed N` runs one and prints its story; `sim --count N [--from N]` runs many on all cores;
-//! `sim --seeds FILE` the ones in a file; `--hashes` prints each one's event-log hash and nothing else;
-//! `sim --mutants` makes mistakes and has them found.
+//! The simulator's command line. See [`USAGE`].
 
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -10,8 +6,20 @@ use std::time::Instant;
 
 use ticketing_sim::{Keep, Outcome, run};
 
-/// Lines of the story that a failure prints.
+/// The number of event-log lines printed for a failing seed.
 const LAST_LINES: usize = 200;
+
+const USAGE: &str = "\
+Usage: sim [OPTIONS]
+
+  --seed N      Run one seed and print its event log
+  --quiet       With --seed, print only the result
+  --seeds FILE  Run the seeds listed in FILE
+  --count N     Run N consecutive seeds
+  --from N      First seed for --count and --mutants [default: 1]
+  --hashes      With --seeds or --count, print only each seed's event-log hash
+  --mutants     Check that every injected bug is caught
+  --only NAME   With --mutants, inject only bugs whose name contains NAME";
 
 struct Options {
     seed: Option<u64>,
@@ -25,7 +33,11 @@ struct Options {
 }
 
 fn main() -> ExitCode {
-    // A failed assertion is a finding, and is told with its seed.
+    if std::env::args().any(|arg| arg == "--help" || arg == "-h") {
+        println!("{USAGE}");
+        return ExitCode::SUCCESS;
+    }
+    // Print only the location of a panic. Its message is reported later, with the seed.
     std::panic::set_hook(Box::new(|info| {
         eprintln!(
             "{}",
@@ -35,9 +47,7 @@ fn main() -> ExitCode {
     let options = match parse() {
         Ok(options) => options,
         Err(error) => {
-            eprintln!(
-                "sim: {error}\nusage: sim [--seed N [--quiet]] [--count N] [--from N] [--seeds FILE] [--hashes] [--mutants [--only NAME]]"
-            );
+            eprintln!("sim: {error}\n\n{USAGE}");
             return ExitCode::from(2);
         }
     };
@@ -55,7 +65,7 @@ fn main() -> ExitCode {
         if let Some(failure) = &outcome.failure {
             println!("FAILED: {}: {}", failure.checker, failure.message);
         }
-        // The last line, for scripts.
+        // Scripts rely on this being the last line.
         println!("event-log hash {:016x}", outcome.hash);
         return if outcome.failure.is_some() {
             ExitCode::FAILURE
@@ -75,7 +85,7 @@ fn main() -> ExitCode {
                     .ok()
             })),
             Err(error) => {
-                eprintln!("sim: {file}: {error}");
+                eprintln!("sim: cannot read {file}: {error}");
                 return ExitCode::from(2);
             }
         }
@@ -87,18 +97,22 @@ fn main() -> ExitCode {
         }
         return ExitCode::SUCCESS;
     }
-    println!("{} seeds, fresh ones from {}", seeds.len(), options.from);
+    println!(
+        "running {} seeds; new seeds start at {}",
+        seeds.len(),
+        options.from
+    );
     run_seeds(&seeds)
 }
 
-/// Makes each mistake in turn until a seed finds it, and prints which checker did.
+/// Injects each bug in turn, and prints the first seed and the checker that catch it.
 #[cfg(feature = "bugs")]
 fn mutants(only: Option<&str>, from: u64) -> ExitCode {
     use ticketing_sim::{Mutant, run_without_bug};
 
     println!(
         "{:<45} {:<28} {:>6} {:>6}",
-        "injected bug", "found by", "seeds", "limit"
+        "injected bug", "caught by", "seed", "limit"
     );
     let (mut missed, false_positives) = (0, AtomicU64::new(0));
     for &(mutant, limit) in Mutant::ALL {
@@ -124,7 +138,7 @@ fn mutants(only: Option<&str>, from: u64) -> ExitCode {
                         let Some(failure) = outcome.failure else {
                             continue;
                         };
-                        // The checkers must have found the mistake, and not what was staged for it.
+                        // The failure counts only if the same plan passes without the bug.
                         if let Some(failure) = run_without_bug(seed, Keep::Nothing, mutant).failure
                         {
                             println!("seed {seed} fails without {mutant:?}: {}", failure.message);
@@ -153,7 +167,10 @@ fn mutants(only: Option<&str>, from: u64) -> ExitCode {
     }
     let false_positives = false_positives.into_inner();
     if missed > 0 || false_positives > 0 {
-        println!("{missed} mistakes were not found; {false_positives} seeds fail without one");
+        println!(
+            "{missed} injected bugs were not caught; {false_positives} seeds failed without an \
+             injected bug"
+        );
         return ExitCode::FAILURE;
     }
     ExitCode::SUCCESS
@@ -161,11 +178,11 @@ fn mutants(only: Option<&str>, from: u64) -> ExitCode {
 
 #[cfg(not(feature = "bugs"))]
 fn mutants(_only: Option<&str>, _from: u64) -> ExitCode {
-    eprintln!("sim: built without the mistakes; `make sim-mutants` builds them in");
+    eprintln!("sim: --mutants requires the `bugs` feature; run `make sim-mutants`");
     ExitCode::from(2)
 }
 
-/// Runs all, and tells the first failure.
+/// Runs `seeds` on all cores, stopping at the first failure.
 fn run_seeds(seeds: &[u64]) -> ExitCode {
     let started = Instant::now();
     let (next, done, virtual_ms) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
@@ -201,7 +218,7 @@ fn run_seeds(seeds: &[u64]) -> ExitCode {
     let real_s = started.elapsed().as_secs_f64();
     let virtual_s = virtual_ms.into_inner() as f64 / 1_000.0;
     println!(
-        "{} seeds held in {real_s:.1} s: {virtual_s:.0} s of virtual time, {:.0} times as fast",
+        "{} seeds passed in {real_s:.1} s ({virtual_s:.0} s of virtual time, {:.0}x real time)",
         done.into_inner(),
         virtual_s / real_s
     );
@@ -212,7 +229,7 @@ fn run_seeds(seeds: &[u64]) -> ExitCode {
     }
 }
 
-/// Runs the seed again, with its story.
+/// Replays a failing seed and prints the end of its event log.
 fn report_failure(seed: u64) {
     let outcome = run(seed, Keep::Last(LAST_LINES), None);
     for line in &outcome.event_log {
@@ -221,18 +238,18 @@ fn report_failure(seed: u64) {
     println!("{}", summary(seed, &outcome));
     match &outcome.failure {
         Some(failure) => println!(
-            "FAILED: seed {seed}: {}: {} (at {} ms); make sim SEED={seed} tells it all",
+            "FAILED: seed {seed}: {}: {} (at {} ms); replay with `make sim SEED={seed}`",
             failure.checker,
             failure.message,
             failure.at_us / 1_000
         ),
-        None => println!("FAILED: seed {seed} did not fail again: it is not deterministic"),
+        None => println!("FAILED: seed {seed} passed on replay, so the run is not deterministic"),
     }
 }
 
 fn summary(seed: u64, outcome: &Outcome) -> String {
     format!(
-        "seed {seed}: {} events, hash {:016x}; {}; {:?}",
+        "seed {seed}: {} events, hash {:016x}; {}; {}",
         outcome.events, outcome.hash, outcome.summary, outcome.coverage
     )
 }
@@ -264,11 +281,11 @@ fn parse() -> Result<Options, String> {
             "--only" => options.only = args.next(),
             "--quiet" => options.quiet = true,
             "--hashes" => options.hashes = true,
-            other => return Err(format!("what is {other}?")),
+            other => return Err(format!("unknown argument {other}")),
         }
     }
     if !options.mutants && options.seed.is_none() && options.count == 0 && options.file.is_none() {
-        return Err("nothing to run".to_owned());
+        return Err("one of --seed, --seeds, --count or --mutants is required".to_owned());
     }
     Ok(options)
 }

@@ -1,4 +1,4 @@
-//! A log on a made-up disk: the real planning and the real recovery, on bytes in memory.
+//! A write-ahead log on a simulated disk, using the production batch planner and recovery scan.
 
 mod recovery;
 
@@ -16,33 +16,27 @@ pub use self::recovery::RecoveryBugs;
 use crate::node::journal::{Entry, Journal, Payload};
 use crate::world::disk::{Disk, NoSpace};
 
-/// The cluster of every run.
 pub const CLUSTER: ClusterId = ClusterId([7; 16]);
-/// Entries that are kept behind a snapshot, for peers that are a little behind.
+/// Entries kept before the snapshot index, so that slightly lagging followers need no snapshot.
 const TRAILING_ENTRIES: u64 = 40;
-/// Segments that a snapshot covers and that wait to be used again.
+/// Maximum number of compacted segments kept for recycling.
 const RETIRED_MAX: usize = 2;
 
-/// A batch on its way to the disk.
+/// An encoded batch that is ready to be written.
 #[derive(Debug)]
 pub struct Write {
-    /// The segment.
     pub segment_id: SegmentId,
-    /// Where in it.
     pub offset: u32,
-    /// What.
     pub bytes: Vec<u8>,
-    /// What the batch holds.
     pub summary: BatchSummary,
-    /// For the report.
     pub epoch: Epoch,
-    /// For the report: the last index there is once it is written.
+    /// The last log index once this batch is written.
     pub up_to: LogIndex,
-    /// The snapshot behind which the log goes on from here, if this is a reset.
+    /// The snapshot index, if this batch resets the log.
     pub reset: Option<LogIndex>,
 }
 
-/// The log of one node in one life of its process.
+/// The log of one process. It is rebuilt from the disk at each start.
 #[derive(Debug)]
 pub struct MemLog {
     planner: Planner,
@@ -50,14 +44,13 @@ pub struct MemLog {
     base: EntryId,
     entries: VecDeque<Entry>,
     writes: VecDeque<Write>,
-    /// Per segment, the largest index that a batch in it holds.
+    /// The highest index written to each live segment.
     max_indexes: VecDeque<(SegmentId, LogIndex)>,
-    /// Segments before those that are in use, the oldest first.
+    /// Compacted segments that await recycling, oldest first.
     retired: VecDeque<SegmentId>,
     spare: Option<SegmentInfo>,
-    /// What is to be written, in order.
     pending: VecDeque<PendingWrite>,
-    /// A batch that found no segment.
+    /// A batch that is waiting for a spare segment.
     blocked: Option<Batch>,
     compacted: LogIndex,
     forgets_truncations: bool,
@@ -87,8 +80,8 @@ struct Batch {
 }
 
 impl MemLog {
-    /// A new log behind `base`, in the place of the one there was. The first batch is written by the
-    /// next [`MemLog::take_write`]s.
+    /// Replaces any log on `disk` with an empty one that continues after `base`. The caller must
+    /// write the first batch, from [`MemLog::take_write`].
     #[must_use]
     pub fn create(disk: &mut Disk, base: EntryId) -> Self {
         let active = SegmentInfo {
@@ -99,7 +92,11 @@ impl MemLog {
             disk.remove_oldest();
         }
         let added = disk.add(active.segment_id, active.segment_bytes);
-        assert_eq!(added, Ok(()), "one segment has room where one was");
+        assert_eq!(
+            added,
+            Ok(()),
+            "removing the old log should free space for one segment"
+        );
         let planner = Planner::new(PlannerStart {
             cluster_id: CLUSTER,
             active,
@@ -137,47 +134,43 @@ impl MemLog {
         log
     }
 
-    /// Tells it to make the mistake of not writing truncations down.
+    /// Enables the injected bug that omits truncation records.
     pub fn forgets_truncations(&mut self, forgets: bool) {
         self.forgets_truncations = forgets;
     }
 
-    /// The next batch to write.
     pub fn take_write(&mut self) -> Option<Write> {
         self.writes.pop_front()
     }
 
-    /// Whether a batch waits to be written.
     #[must_use]
     pub fn has_writes(&self) -> bool {
         !self.writes.is_empty()
     }
 
-    /// A batch is in the page cache.
+    /// Records that a batch has reached the page cache.
     pub fn written(&mut self, summary: &BatchSummary) {
         if summary.position >= self.planner.written_end() {
             self.planner.written(summary);
         }
     }
 
-    /// Everything before `end` is synced.
+    /// Records that all bytes before `end` are durable.
     pub fn synced(&mut self, end: Position) {
         self.planner.synced(end);
     }
 
-    /// The end of what is written.
     #[must_use]
     pub fn written_end(&self) -> Position {
         self.planner.written_end()
     }
 
-    /// The end of what is synced.
     #[must_use]
     pub fn synced_end(&self) -> Position {
         self.planner.synced_end()
     }
 
-    /// Plans the mark of an idle log, if one is due.
+    /// Queues an empty batch that records the synced position, if the log is idle and needs one.
     pub fn mark_if_needed(&mut self, epoch: Epoch) {
         if self.planner.needs_mark() && self.writes.is_empty() && self.blocked.is_none() {
             let mark = Batch {
@@ -185,18 +178,18 @@ impl MemLog {
                 epoch,
                 reset: None,
             };
-            // One without room is made anew.
+            // If no segment is available, drop the batch. A later call builds a new one.
             drop(self.plan(mark));
         }
     }
 
-    /// The entry that the log goes on behind.
+    /// The entry just before the first one in the log.
     #[must_use]
     pub fn base(&self) -> EntryId {
         self.base
     }
 
-    /// The last entry, or the base.
+    /// The last entry, or the base if the log is empty.
     #[must_use]
     pub fn last(&self) -> EntryId {
         EntryId {
@@ -208,23 +201,19 @@ impl MemLog {
         }
     }
 
-    /// Whether the next segment is to be made.
     #[must_use]
     pub fn wants_spare(&self) -> bool {
         self.spare.is_none()
     }
 
-    /// Whether a snapshot of everything would let a segment be used again.
+    /// Whether a snapshot of the whole log would free a segment.
     #[must_use]
     pub fn could_recycle(&self) -> bool {
         self.max_indexes.len() > 1
     }
 
-    /// Makes the next segment, from one that holds nothing above the snapshot if there is one, and
-    /// goes on with what waited for it.
-    ///
-    /// # Errors
-    /// [`NoSpace`]: to be tried again.
+    /// Prepares the next segment, recycling a compacted one if possible, and resumes blocked
+    /// writes. The caller should retry after [`NoSpace`].
     pub fn make_spare(&mut self, disk: &mut Disk) -> Result<(), NoSpace> {
         while self.max_indexes.len() > 1
             && self.max_indexes[0].1 <= self.compacted
@@ -250,7 +239,7 @@ impl MemLog {
         Ok(())
     }
 
-    /// Goes on at `from` as if what the disk has from there on had never been written.
+    /// Injected bug: continues at `from` without writing a truncation record.
     fn rewind(&mut self, from: LogIndex, previous_term: Term) {
         let Some(last) = self.newest else {
             return;
@@ -278,7 +267,7 @@ impl MemLog {
         self.plan_pending();
     }
 
-    /// Plans what was asked for, until a batch finds no segment.
+    /// Encodes pending writes into batches until segment space runs out.
     fn plan_pending(&mut self) {
         while let Some(batch) = self.blocked.take().or_else(|| self.next_batch()) {
             self.blocked = self.plan(batch);
@@ -320,7 +309,7 @@ impl MemLog {
                         AppendKind::Config(_) => (EntryKind::Config, &members[..]),
                     };
                     if builder.push(entry, *term, bytes) == Err(Full) {
-                        assert!(!builder.is_empty(), "an empty batch has room");
+                        assert!(!builder.is_empty(), "an entry must fit in an empty batch");
                         break;
                     }
                     payloads.pop_front();
@@ -338,7 +327,8 @@ impl MemLog {
         }
     }
 
-    /// Gives the batch a place and has it written, or gives it back if there is no segment for it.
+    /// Assigns the batch a position and queues it. Returns the batch if no segment has space for
+    /// it.
     fn plan(&mut self, batch: Batch) -> Option<Batch> {
         let Batch {
             builder,
@@ -380,7 +370,6 @@ impl MemLog {
     }
 }
 
-/// The use number behind all there are.
 fn next_segment_id(disk: &Disk) -> SegmentId {
     let last = disk.segments().last().map_or(0, |file| file.segment_id.0);
     SegmentId(last + 1)
@@ -462,7 +451,6 @@ impl Journal for MemLog {
     }
 }
 
-/// An empty payload.
 #[must_use]
 pub fn empty_payload() -> Payload {
     Rc::from(&b""[..])

@@ -1,4 +1,4 @@
-//! Deliberate mistakes, each of which a checker must find.
+//! Injected bugs, which prove that the checkers can fail.
 
 #[cfg(feature = "bugs")]
 use ticketing::locks::TableBug;
@@ -9,23 +9,23 @@ use crate::cluster::host::DiskBug;
 use crate::node::bugs::NodeBug;
 use crate::plan::{Fault, MS, Plan, SECOND};
 
-/// A mistake.
+/// An injected bug.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mutant {
-    /// In the Raft core.
+    /// A bug in the Raft core.
     #[cfg(feature = "bugs")]
     Core(Bug),
-    /// In the lock tables.
+    /// A bug in the lock table.
     #[cfg(feature = "bugs")]
     Table(TableBug),
-    /// In the shell.
+    /// A bug in the simulator's replica, shard or peer admission code.
     Node(NodeBug),
-    /// In recovery, or of the disk.
+    /// A bug in storage or recovery.
     Disk(DiskBug),
 }
 
 impl Mutant {
-    /// The mistakes that must be found, and in how many seeds.
+    /// Each injected bug, with the highest seed by which it must be caught.
     #[cfg(feature = "bugs")]
     pub const ALL: &[(Self, u64)] = &[
         (Self::Core(Bug::VotesTwice), 200),
@@ -60,7 +60,6 @@ impl Mutant {
         (Self::Disk(DiskBug::AcceptsStaleBytes), 400),
     ];
 
-    /// The core's part.
     #[cfg(feature = "bugs")]
     #[must_use]
     pub(crate) fn core_bug(self) -> Option<Bug> {
@@ -70,7 +69,6 @@ impl Mutant {
         }
     }
 
-    /// The tables' part.
     #[cfg(feature = "bugs")]
     #[must_use]
     pub(crate) fn table_bug(self) -> Option<TableBug> {
@@ -80,7 +78,6 @@ impl Mutant {
         }
     }
 
-    /// The shell's part.
     #[must_use]
     pub(crate) fn node_bug(self) -> Option<NodeBug> {
         match self {
@@ -89,7 +86,6 @@ impl Mutant {
         }
     }
 
-    /// The disk's part.
     #[must_use]
     pub(crate) fn disk_bug(self) -> Option<DiskBug> {
         match self {
@@ -98,7 +94,7 @@ impl Mutant {
         }
     }
 
-    /// Adds to the plan what may bring the mistake out.
+    /// Adds the faults and workload that are likely to expose this bug.
     pub(crate) fn tune_plan(self, plan: &mut Plan) {
         let faults: &[Fault] = match self {
             Self::Disk(DiskBug::TrimsBelowMark) => &[Fault::BitFlip],

@@ -1,4 +1,4 @@
-//! What a seed draws: sizes, manners of the network and the disks, and which faults there are.
+//! The parameters of a run, drawn from its seed: cluster size, workload, latencies and faults.
 
 use ticketing_raftlog::raft::Timing;
 
@@ -6,59 +6,52 @@ use crate::world::events::Us;
 use crate::world::network::NetworkProfile;
 use crate::world::rng::Rng;
 
-/// Microseconds in a second and a millisecond.
+/// Microseconds in a second.
 pub const SECOND: Us = 1_000_000;
 /// Microseconds in a millisecond.
 pub const MS: Us = 1_000;
 
-/// Most spare machines of a run.
+/// Maximum number of spare hosts in a run.
 pub const SPARES_MAX: u64 = 2;
 
-/// A kind of fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
     /// A process is killed; the page cache survives.
     Kill,
-    /// A machine loses its power.
     PowerLoss,
-    /// Every machine loses its power at once.
+    /// All hosts lose power at once.
     Blackout,
-    /// A bit of acknowledged data flips on a disk, and its process ends.
+    /// A bit of acknowledged data flips on disk, and the process restarts.
     BitFlip,
-    /// A process stands still for a while.
+    /// A process pauses, as if by SIGSTOP.
     Freeze,
-    /// One way between two nodes is cut.
     PartitionOneWay,
-    /// Both ways between two nodes are cut.
     PartitionBothWays,
-    /// A node reaches nobody.
+    /// One node is partitioned from all others.
     Isolate,
-    /// The nodes fall apart into two halves.
+    /// The cluster is partitioned into two groups.
     Split,
-    /// Two halves that only one node connects.
+    /// Like `Split`, but one node still reaches both groups.
     Bridge,
-    /// Every link is mended.
+    /// All partitions end.
     Heal,
-    /// A connection breaks and comes back.
+    /// A peer connection drops briefly.
     Reconnect,
-    /// A sync takes very long.
     DiskHang,
-    /// Others fill a disk but for less than three segments, or remove what they wrote.
+    /// Unrelated files nearly fill a disk, or are deleted again.
     Full,
-    /// A node's clock jumps ahead.
     ClockJump,
-    /// A node's clock goes at another rate.
     ClockDrift,
-    /// A shard's lane is slow for a while.
+    /// A node's cross-core channels are temporarily slow.
     SlowChannel,
-    /// A client's connections break.
     ClientDisconnect,
-    /// The leader hands over.
+    /// A leadership transfer.
     Transfer,
-    /// A node is stopped in good order.
+    /// A graceful shutdown, followed by a restart.
     Stop,
 }
 
+/// Each fault, with the per-mille probability that a run enables it.
 const ALL: [(Fault, u32); 20] = [
     (Fault::Kill, 600),
     (Fault::PowerLoss, 500),
@@ -82,59 +75,55 @@ const ALL: [(Fault, u32); 20] = [
     (Fault::Stop, 300),
 ];
 
-/// How one run goes.
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// How many voters.
+    /// The number of voters.
     pub nodes: usize,
-    /// How many clients.
     pub clients: usize,
-    /// Keys that clients want at the same time.
+    /// The number of keys that clients contend for.
     pub keys: usize,
-    /// What the network does while there are faults.
+    /// Network behavior until faults stop.
     pub profile: NetworkProfile,
-    /// Shortest and longest sync.
+    /// Minimum and maximum sync latency.
     pub sync_us: (Us, Us),
-    /// Longest way through a lane between two cores.
+    /// Maximum latency of a cross-core channel.
     pub channel_delay_us: Us,
-    /// A core's timing.
     pub timing: Timing,
-    /// A snapshot each time that many entries were applied.
+    /// The number of applied entries between snapshots.
     pub snapshot_every: u64,
-    /// Largest rate of a clock, either way.
+    /// Maximum clock drift in either direction.
     pub drift_ppm: u64,
-    /// Clocks may jump: then nothing that is measured in time is promised.
+    /// Clocks may jump forward, which disables the checkers that depend on time.
     pub clocks_jump: bool,
-    /// The faults there are.
     pub faults: Vec<Fault>,
-    /// Average time between two faults.
+    /// Mean time between faults.
     pub fault_interval_us: Us,
-    /// When the faults stop.
+    /// When faults stop.
     pub heal_at_us: Us,
-    /// Average time that a client thinks between two requests.
+    /// Mean time between a client's tasks.
     pub think_us: Us,
-    /// Requests of a thousand that are of a rude client.
+    /// The share of client tasks that misbehave.
     pub misbehave_per_mille: u32,
-    /// Spare machines, by which an operator replaces voters.
+    /// The number of spare hosts available to replace voters.
     pub spares: usize,
-    /// A newcomer has the address of the one it replaces, and not one of its own.
+    /// A new node reuses the client address of the node that it replaces.
     pub shared_addresses: bool,
-    /// Average time from one staged situation to the next, if there are any.
+    /// Mean time between scripted scenarios, if enabled.
     pub scenario_interval_us: Option<Us>,
-    /// Average time between two Expires that are out of date, if there are any.
+    /// Mean time between Expires with stale tokens, if enabled.
     pub late_expire_interval_us: Option<Us>,
-    /// Nodes that meet ask each other's names, and judge the answer.
+    /// Whether peers run admission checks when they connect.
     pub checks_identity: bool,
-    /// Average time between two times that folders are mixed up, if they are; then names are asked.
+    /// Mean time between wrong data directories, if enabled. Requires `checks_identity`.
     pub wrong_dir_interval_us: Option<Us>,
-    /// Releases of a thousand that a client sends to whatever node it is connected with.
+    /// The share of releases sent to a random node instead of the leader.
     pub misroute_per_mille: u32,
-    /// Acquires of a thousand that are of sets of keys.
+    /// The share of acquires of even-numbered keys that request a key set.
     pub sets_per_mille: u32,
 }
 
 impl Plan {
-    /// What the seed's stream draws.
+    /// Draws the base plan. The `draw_*` methods add to it from separate random streams.
     #[must_use]
     pub fn draw(rng: &mut Rng) -> Self {
         let lossy_network = rng.chance(500);
@@ -199,18 +188,16 @@ impl Plan {
         }
     }
 
-    /// Folders are mixed up, whatever was drawn.
     pub fn enable_wrong_dirs(&mut self, interval_us: Us) {
         self.checks_identity = true;
         self.wrong_dir_interval_us = Some(interval_us);
     }
 
-    /// Members change, whatever was drawn.
     pub fn enable_membership_changes(&mut self) {
         self.spares = SPARES_MAX as usize;
     }
 
-    /// What another stream of the seed draws: what would hardly ever happen by itself.
+    /// Enables situations that random faults would rarely produce.
     pub fn draw_rare(&mut self, rng: &mut Rng) {
         if rng.chance(100) {
             self.scenario_interval_us = Some(rng.range(1_000, 5_000) * MS);
@@ -226,14 +213,12 @@ impl Plan {
         }
     }
 
-    /// What another stream of the seed draws: how many sets clients want.
     pub fn draw_sets(&mut self, rng: &mut Rng) {
         if rng.chance(600) {
             self.sets_per_mille = rng.range(50, 800) as u32;
         }
     }
 
-    /// What another stream of the seed draws: whether members change.
     pub fn draw_members(&mut self, rng: &mut Rng) {
         if rng.chance(450) {
             self.spares = rng.range(1, SPARES_MAX) as usize;

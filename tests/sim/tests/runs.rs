@@ -1,9 +1,9 @@
-//! A few runs, and that a run is its seed's.
+//! Checks that a sample of seeds passes, replays identically, and reaches the rare situations.
 
 use ticketing_sim::{Coverage, Keep, Mutant, NodeBug, run, run_without_bug};
 
 #[test]
-fn the_same_seed_is_the_same_run_whether_it_is_told_or_not() {
+fn runs_are_deterministic() {
     for seed in [3, 8, 21] {
         let (first, again) = (
             run(seed, Keep::Nothing, None),
@@ -24,13 +24,13 @@ fn the_same_seed_is_the_same_run_whether_it_is_told_or_not() {
 }
 
 #[test]
-fn a_few_seeds_hold() {
+fn first_seeds_pass() {
     let mut all = Coverage::default();
     for seed in 1..=25 {
         let outcome = run(seed, Keep::Nothing, None);
         assert_eq!(
             outcome.failure, None,
-            "seed {seed}: make sim SEED={seed} tells it all"
+            "seed {seed} failed; replay with `make sim SEED={seed}`"
         );
         assert!(
             outcome.events > 1_000 && outcome.virtual_us > 80_000_000,
@@ -47,7 +47,7 @@ fn a_few_seeds_hold() {
 }
 
 #[test]
-fn what_is_staged_comes_about_and_nothing_is_wrong_with_it() {
+fn tuned_plans_reach_rare_situations() {
     let coverage_for = |bug| {
         let mut all = Coverage::default();
         for seed in 1..=8 {
@@ -57,7 +57,7 @@ fn what_is_staged_comes_about_and_nothing_is_wrong_with_it() {
         }
         all
     };
-    // Three nodes or five, and five only.
+    // The second plan forces five voters, which one of the scenarios requires.
     let mut scenarios = coverage_for(NodeBug::NotFoundUnapplied);
     scenarios.add(&coverage_for(NodeBug::MovedAtTruncation));
     assert!(

@@ -1,37 +1,36 @@
-//! Recovery refuses a log exactly when what was acknowledged is damaged (log format: a torn tail or
-//! corruption).
+//! Recovery rejects a log if and only if acknowledged data is corrupt. A torn tail is not
+//! corruption (docs/reference/log-format.md, "Recovery").
 
 use std::collections::BTreeSet;
 
 use super::Check;
 
-/// Disks that rotted below what was acknowledged.
 #[derive(Debug, Default)]
 pub struct Corruption {
     corrupted: BTreeSet<usize>,
 }
 
 impl Corruption {
-    /// A bit below a synced mark flips.
+    /// Records that the simulator corrupted acknowledged data on `node`.
     pub fn bit_flipped(&mut self, node: usize) {
         self.corrupted.insert(node);
     }
 
-    /// A node refuses its log.
+    /// Called when recovery rejects the log of `node`.
     pub fn refused(&self, node: usize, reason: &str) -> Check {
         if self.corrupted.contains(&node) {
             return Ok(());
         }
         Err(format!(
-            "node {node} refuses a log that only crashes have touched: {reason}"
+            "node {node} rejected its log, but no corruption was injected: {reason}"
         ))
     }
 
-    /// A node takes its log.
+    /// Called when recovery accepts the log of `node`.
     pub fn accepted(&self, node: usize) -> Check {
         if self.corrupted.contains(&node) {
             return Err(format!(
-                "node {node} takes a log whose acknowledged part is damaged"
+                "node {node} accepted a log whose acknowledged data is corrupt"
             ));
         }
         Ok(())

@@ -1,13 +1,14 @@
-//! Every answer in time (behaviour, section 5, "Time up"; section 2, "wait").
+//! Every request gets a reply by its deadline (docs/reference/client-protocol.md, "Reply
+//! deadlines").
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::Check;
 use crate::node::messages::{Request, Verdict};
 
-/// What lanes between slow cores may add on the way of a request and its answer.
+/// Allowance for the time a request and its reply spend in slow cross-core channels.
 const CHANNEL_SLACK_MS: u64 = 300;
-/// A wait that runs out is answered that much early at most: under a fresh leader, and the margin.
+/// How early a wait may time out: a new leader shortens waits by 1 s, plus the reply margin.
 const EARLY_MS: u64 = 1_000 + 50 + 5;
 
 #[derive(Debug)]
@@ -18,7 +19,7 @@ struct Waiting {
     wait_ms: u64,
 }
 
-/// Requests without an answer.
+/// Tracks outstanding requests by connection and request ID.
 #[derive(Debug, Default)]
 pub struct Deadlines {
     waiting: BTreeMap<(u32, u64), Waiting>,
@@ -26,7 +27,6 @@ pub struct Deadlines {
 }
 
 impl Deadlines {
-    /// A request arrives at `node`.
     pub fn arrived(&mut self, node: usize, connection: u32, request: &Request, now_ms: u64) {
         let id = request.id();
         let (limit_ms, wait_ms) = match request.acquires() {
@@ -43,7 +43,6 @@ impl Deadlines {
         self.waiting.insert((connection, id), waiting);
     }
 
-    /// It is answered.
     pub fn replied(&mut self, request: (u32, u64), verdict: Verdict, now_ms: u64) -> Check {
         let exempt = self.exempt.remove(&request);
         let Some(waiting) = self.waiting.remove(&request) else {
@@ -52,30 +51,28 @@ impl Deadlines {
         let took_ms = now_ms - waiting.arrived_ms;
         if !exempt && took_ms > waiting.limit_ms + CHANNEL_SLACK_MS {
             return Err(format!(
-                "{request:?} was told {verdict:?} after {took_ms} ms, the limit is {}",
+                "request {request:?} got {verdict:?} after {took_ms} ms; the deadline is {} ms",
                 waiting.limit_ms
             ));
         }
         if verdict == Verdict::TimedOut && took_ms + EARLY_MS < waiting.wait_ms {
             return Err(format!(
-                "{request:?} was told {verdict:?} after {took_ms} ms of {}",
+                "request {request:?} got {verdict:?} after only {took_ms} ms of a {} ms wait",
                 waiting.wait_ms
             ));
         }
         Ok(())
     }
 
-    /// Nobody waits there any more.
     pub fn disconnected(&mut self, connection: u32) {
         self.waiting.retain(|(id, _), _| *id != connection);
     }
 
-    /// The process of `node` has ended.
     pub fn ended(&mut self, node: usize) {
         self.waiting.retain(|_, waiting| waiting.node != node);
     }
 
-    /// The process of `node` stands still: what waits there may be late.
+    /// Exempts the outstanding requests of a paused process from their deadlines.
     pub fn froze(&mut self, node: usize) {
         let on_node = self
             .waiting
@@ -84,10 +81,11 @@ impl Deadlines {
         self.exempt.extend(on_node.map(|(request, _)| *request));
     }
 
-    /// At the end, nothing may be left.
     pub fn finish(&self) -> Check {
         match self.waiting.iter().next() {
-            Some((request, waiting)) => Err(format!("{request:?} was never answered: {waiting:?}")),
+            Some((request, waiting)) => Err(format!(
+                "request {request:?} never got a reply: {waiting:?}"
+            )),
             None => Ok(()),
         }
     }

@@ -1,5 +1,6 @@
-//! T, B, M, E 3 and E 4 say "not granted", N says "not current", R says "released": for ever
-//! (behaviour, section 5).
+//! The log never contradicts a definite reply. A refused acquire is never granted, `NotFound` means
+//! that the token is not current, and `Released` means that the grant has ended
+//! (docs/reference/client-protocol.md, "Lock semantics").
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -9,14 +10,14 @@ use super::history::History;
 use crate::node::messages::{Verdict, display_name, keys_of};
 use crate::world::events::Us;
 
-/// Attempts that were told that they were not granted.
+/// Tracks refused acquires by lock name and lease, which together identify an attempt.
 #[derive(Debug, Default)]
 pub struct DefiniteReplies {
     refused: BTreeMap<(Rc<[u8]>, u64), Verdict>,
 }
 
 impl DefiniteReplies {
-    /// An acquire is answered.
+    /// Checks the reply to an acquire against the grants committed so far.
     pub fn acquire(
         &mut self,
         key: &Rc<[u8]>,
@@ -34,7 +35,7 @@ impl DefiniteReplies {
         }
     }
 
-    /// An attempt is granted.
+    /// Checks a newly committed grant against earlier refusals.
     pub fn granted(&self, key: &Rc<[u8]>, lease_s: u64, token: u64) -> Check {
         match self.refused.get(&(key.clone(), lease_s)) {
             Some(verdict) => Err(contradiction(key, lease_s, *verdict, token)),
@@ -43,7 +44,7 @@ impl DefiniteReplies {
     }
 }
 
-/// A release that arrived at `arrived_us` is answered.
+/// Checks the reply to a release that reached the node at `arrived_us`.
 pub fn release(
     name: &Rc<[u8]>,
     token: u64,
@@ -53,7 +54,7 @@ pub fn release(
 ) -> Check {
     let of_token = history.grants().get(&token);
     let granted = of_token.filter(|granted| granted.name == *name);
-    // Of another shape: a set where one of its keys is released, and the like.
+    // A grant with this token whose keys overlap the requested keys without being equal to them.
     let requested = keys_of(name);
     let other = of_token.filter(|granted| {
         granted.name != *name && granted.keys.iter().any(|key| requested.contains(key))
@@ -62,7 +63,8 @@ pub fn release(
     match verdict {
         Verdict::NotFound if other.is_some_and(|g| g.ended.is_none() && g.at_us <= arrived_us) => {
             Err(format!(
-                "a release of {key} got N, and its token {token} is current, of a grant of another shape"
+                "release of {key} got NotFound, but token {token} is current for an overlapping \
+                 key set"
             ))
         }
         Verdict::GroupMismatch
@@ -72,18 +74,19 @@ pub fn release(
             }) =>
         {
             Err(format!(
-                "a release of {key} got E 6, and no current grant of another shape has its token {token}"
+                "release of {key} got GroupMismatch, but token {token} is not current for an \
+                 overlapping key set"
             ))
         }
         Verdict::NotFound
             if granted.is_some_and(|g| g.ended.is_none() && g.at_us <= arrived_us) =>
         {
             Err(format!(
-                "a release of {key} got N, and its token {token} is current"
+                "release of {key} got NotFound, but token {token} is current"
             ))
         }
         Verdict::Released if granted.is_none_or(|g| g.ended.is_none()) => Err(format!(
-            "a release of {key} got R, and its token {token} was not removed"
+            "release of {key} got Released, but no removal of token {token} is committed"
         )),
         _ => Ok(()),
     }
@@ -91,7 +94,7 @@ pub fn release(
 
 fn contradiction(key: &[u8], lease_s: u64, verdict: Verdict, token: u64) -> String {
     format!(
-        "an acquire of {} with a lease of {lease_s} s got {verdict:?}, and token {token} was granted to it",
+        "acquire of {} with a {lease_s} s lease got {verdict:?}, but was granted token {token}",
         display_name(key)
     )
 }

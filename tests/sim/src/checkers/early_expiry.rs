@@ -1,4 +1,5 @@
-//! No lease is ended early, and elections do not stretch one (behaviour, section 4, "Leases").
+//! A lease never expires early, and an election does not restart it
+//! (docs/reference/client-protocol.md, "Lock semantics").
 
 use std::collections::BTreeMap;
 
@@ -7,28 +8,27 @@ use super::history::Granted;
 use crate::plan::{MS, SECOND};
 use crate::world::events::Us;
 
-/// How late an Expire may be committed that nothing held up.
+/// How late a healthy leader may commit an Expire.
 const LATE_US: Us = 2 * SECOND;
 
-/// When each node applied each grant, in the life of its process.
+/// Tracks when each running process applied each grant, by node and token.
 #[derive(Debug, Default)]
 pub struct Leases {
     applied: BTreeMap<(usize, u64), Us>,
 }
 
 impl Leases {
-    /// `node` applied the Grant.
     pub fn applied(&mut self, node: usize, token: u64, now_us: Us) {
         self.applied.insert((node, token), now_us);
     }
 
-    /// What `node` counted is lost, or was held up.
+    /// Discards the apply times of `node` after it exits, pauses or installs a snapshot.
     pub fn forget(&mut self, node: usize) {
         self.applied.retain(|(of, _), _| *of != node);
     }
 
-    /// An Expire ended the grant of `token`. `ready_us`: since when its leader serves, if nothing
-    /// has held it up since.
+    /// Checks the timing of a committed Expire. `leader` is the leading node and the time it became
+    /// ready, or `None` if a fault may have delayed it.
     pub fn expired(
         &self,
         token: u64,
@@ -54,8 +54,8 @@ impl Leases {
         let due_us = (applied_us + lease_us * 1_002 / 1_000).max(ready_us);
         if now_us > due_us + LATE_US {
             return Err(format!(
-                "token {token}, applied at its leader {node} at {} ms with a lease of {} s, expired at \
-                 {} ms; that leader was ready at {} ms",
+                "token {token} expired late: leader {node} applied it at {} ms with a {} s lease \
+                 and expired it at {} ms, although ready since {} ms",
                 applied_us / MS,
                 granted.lease_s,
                 now_us / MS,

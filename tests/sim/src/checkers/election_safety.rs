@@ -4,14 +4,12 @@ use std::collections::BTreeMap;
 
 use super::Check;
 
-/// Who led in which term.
 #[derive(Debug, Default)]
 pub struct ElectionSafety {
     led: BTreeMap<u64, usize>,
 }
 
 impl ElectionSafety {
-    /// `node` leads in `term`.
     pub fn leads(&mut self, node: usize, term: u64) -> Check {
         let leader = *self.led.entry(term).or_insert(node);
         if leader == node {
@@ -22,13 +20,12 @@ impl ElectionSafety {
         ))
     }
 
-    /// Who led in `term`.
     #[must_use]
     pub fn leader(&self, term: u64) -> Option<usize> {
         self.led.get(&term).copied()
     }
 
-    /// How many terms had a leader.
+    /// The number of terms that had a leader.
     #[must_use]
     pub fn terms(&self) -> usize {
         self.led.len()

@@ -1,5 +1,5 @@
-//! First come, first served within one leader's time (behaviour, section 2: "nobody can jump the
-//! queue").
+//! Within one term, waiters get a key in arrival order (docs/reference/client-protocol.md, "Lock
+//! semantics").
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -10,18 +10,19 @@ use super::Check;
 
 type QueueId = (usize, u64, u64, Rc<[u8]>);
 
-/// In what order requests came before the table, and what they got.
+/// Compares the order in which requests reach a lock table with the order in which they are served.
 #[derive(Debug, Default)]
 pub struct Fifo {
     arrivals: u64,
     requests: BTreeMap<(u32, u64), (QueueId, u64)>,
     sets: BTreeMap<(usize, u16, u32, u8), (QueueId, u64)>,
-    /// By place, twice the index from which on the key was its, plus one if it was not a Grant at that.
+    /// For each wait queue, maps arrival order to a serve position: `2 * index` for a Grant at
+    /// `index`, or `2 * index + 1` for a reservation made after `index` was applied.
     granted: BTreeMap<QueueId, BTreeMap<u64, u64>>,
 }
 
 impl Fifo {
-    /// A request comes before the table of `node` in one life and term.
+    /// Records that a request reached the lock table, and returns its arrival number.
     pub fn arrived(
         &mut self,
         request: (u32, u64),
@@ -36,7 +37,6 @@ impl Fifo {
         self.arrivals
     }
 
-    /// When a request came, counted in requests.
     #[must_use]
     pub fn arrival_order(&self, request: (u32, u64)) -> Option<u64> {
         self.requests
@@ -44,27 +44,28 @@ impl Fifo {
             .map(|(_, arrival_order)| *arrival_order)
     }
 
-    /// How many have come.
+    /// The number of arrivals so far.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.arrivals
     }
 
-    /// A request is granted.
     pub fn granted(&mut self, request: (u32, u64), token: u64) -> Check {
         let Some((queue, arrival_order)) = self.requests.get(&request).cloned() else {
             return Ok(());
         };
         self.served(queue, arrival_order, 2 * token)
-            .map_err(|others| format!("{request:?} got token {token} out of turn: {others}"))
+            .map_err(|others| {
+                format!("request {request:?} got token {token} out of order: {others}")
+            })
     }
 
-    /// The process of a node begins: its shards number their sets from the beginning.
+    /// Forgets the key sets of a restarted node, because its shards reuse set IDs.
     pub fn started(&mut self, node: usize) {
         self.sets.retain(|(id, ..), _| *id != node);
     }
 
-    /// A set asks for a place in the line of a key (ADR 0012).
+    /// Records that a key set joined the wait queue of `key` (ADR 0012).
     pub fn set_arrived(
         &mut self,
         id: (usize, Reservation),
@@ -77,13 +78,18 @@ impl Fifo {
         self.sets.insert(id_of(id), (queue, self.arrivals));
     }
 
-    /// The key is kept for it, which everything up to the index `applied` came before, and nothing else.
+    /// Checks a reservation made when the shard's applied index was `applied`.
     pub fn set_reserved(&mut self, id: (usize, Reservation), applied: u64) -> Check {
         let Some((queue, arrival_order)) = self.sets.remove(&id_of(id)) else {
             return Ok(());
         };
         self.served(queue, arrival_order, 2 * applied + 1)
-            .map_err(|others| format!("{:?} is first out of turn behind {applied}: {others}", id.1))
+            .map_err(|others| {
+                format!(
+                    "{:?} was served out of order after index {applied}: {others}",
+                    id.1
+                )
+            })
     }
 
     fn served(&mut self, queue: QueueId, arrival_order: u64, value: u64) -> Check {

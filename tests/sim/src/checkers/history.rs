@@ -1,4 +1,4 @@
-//! What was committed, as whoever knew it first saw it, and a naive model that applies it.
+//! The cluster's committed log, and a reference model of the lock state that applies it.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -13,54 +13,45 @@ use crate::node::journal::Entry;
 use crate::node::messages::keys_of;
 use crate::world::events::Us;
 
-/// One committed entry.
 #[derive(Clone, Debug)]
 pub struct Committed {
-    /// Its term.
     pub term: u64,
-    /// A hash of it and everything before it.
+    /// Hash of the log up to and including this entry.
     pub chain: u64,
-    /// The term of the node that knew it committed first.
+    /// The current term of the first node that saw the entry committed.
     pub known_in_term: u64,
-    /// What the model makes of it; none for what is no command.
+    /// The model's result, or `None` if the entry is not a command.
     pub applied: Option<Applied>,
-    /// It is about a set of which some keys were somebody else's: not every shard makes the same of it.
+    /// The entry concerns a partially granted key set, so shards may report different results.
     pub is_partial: bool,
 }
 
-/// A grant.
 #[derive(Clone, Debug)]
 pub struct Granted {
-    /// What was asked for: a key, or the keys of a set, encoded.
+    /// The requested key or encoded key set.
     pub name: Rc<[u8]>,
-    /// The keys that it took.
+    /// The keys that were actually granted.
     pub keys: Vec<Rc<[u8]>>,
-    /// Every key that was asked for.
+    /// Whether all requested keys were granted.
     pub is_complete: bool,
-    /// The lease, in seconds.
     pub lease_s: u64,
-    /// The entry's term.
     pub term: u64,
-    /// When it was first known committed.
+    /// When a node first saw the Grant committed.
     pub at_us: Us,
-    /// How it ended: index, when, and whether by an Expire.
+    /// The index and time of the removal, and whether it was an Expire.
     pub ended: Option<(u64, Us, bool)>,
-    /// The removal of a single key that came before it on its key.
+    /// The index of the previous single-key removal of this key.
     pub after_removal: Option<u64>,
 }
 
-/// A change of lock state.
+/// The effect of an entry on the lock state. Grants are identified by token.
 #[derive(Clone, Debug)]
 pub enum Change {
-    /// Granted, with that token.
     Granted(u64),
-    /// That token's grant ended.
     Ended(u64),
-    /// Nothing that lock state shows.
     None,
 }
 
-/// All that is committed.
 #[derive(Debug, Default)]
 pub struct History {
     entries: Vec<Committed>,
@@ -72,7 +63,7 @@ pub struct History {
     configs: Vec<ConfigEntry>,
 }
 
-/// The hash of a log that ends in `entry`, when `chain` is that of the log before.
+/// Extends the log hash `chain` with `entry`.
 #[must_use]
 pub fn chain_with(chain: u64, entry: &Entry) -> u64 {
     let mut bytes = chain.to_le_bytes().to_vec();
@@ -90,7 +81,6 @@ pub fn chain_with(chain: u64, entry: &Entry) -> u64 {
 }
 
 impl History {
-    /// A cluster that begins with that configuration.
     #[must_use]
     pub fn new(genesis: ConfigEntry) -> Self {
         Self {
@@ -99,32 +89,30 @@ impl History {
         }
     }
 
-    /// The committed configurations, in their order.
+    /// The committed configurations, oldest first.
     #[must_use]
     pub fn configs(&self) -> &[ConfigEntry] {
         &self.configs
     }
 
-    /// The committed configuration at `index`; none before the first.
+    /// The committed configuration in effect at `index`.
     #[must_use]
     pub fn config_at(&self, index: u64) -> Option<&ConfigEntry> {
         self.configs.iter().rfind(|entry| entry.index.0 <= index)
     }
 
-    /// The last index.
     #[must_use]
     pub fn last(&self) -> u64 {
         GENESIS.index.0 + self.entries.len() as u64
     }
 
-    /// The entry at `index`.
     #[must_use]
     pub fn at(&self, index: u64) -> Option<&Committed> {
         self.entries
             .get(index.checked_sub(GENESIS.index.0 + 1)? as usize)
     }
 
-    /// The hash of the log up to `index`; 0 for what every log begins behind.
+    /// Hash of the log up to `index`; 0 at [`GENESIS`].
     #[must_use]
     pub fn chain(&self, index: u64) -> Option<u64> {
         if index == GENESIS.index.0 {
@@ -139,32 +127,32 @@ impl History {
         &self.grants
     }
 
-    /// The token that an attempt was granted.
+    /// The token granted to the acquire attempt with this lock name and lease.
     #[must_use]
     pub fn granted_to(&self, name: &Rc<[u8]>, lease_s: u64) -> Option<u64> {
         self.attempts.get(&(name.clone(), lease_s)).copied()
     }
 
-    /// Who holds what.
+    /// The current token of each held key.
     #[must_use]
     pub fn held(&self) -> &BTreeMap<Rc<[u8]>, u64> {
         &self.held
     }
 
-    /// How many Expires ended nothing.
+    /// The number of committed Expires that matched no grant.
     #[must_use]
     pub fn noop_expires(&self) -> usize {
         let idle = |entry: &&Committed| entry.applied == Some(Applied::Expired { existed: false });
         self.entries.iter().filter(idle).count()
     }
 
-    /// The sum over what is held at `index`, where it is kept.
+    /// The model's state hash at `index`, available at multiples of [`HASH_EVERY`].
     #[must_use]
     pub fn sum(&self, index: u64) -> Option<u128> {
         self.state_hashes.get(&index).copied()
     }
 
-    /// Adds the next entry, which `known_in_term` is the first to know committed.
+    /// Applies the next committed entry, first seen by a node in term `known_in_term`.
     pub fn push(&mut self, entry: &Entry, known_in_term: u64, now_us: Us) -> Change {
         let index = self.last() + 1;
         let chain = chain_with(self.chain(self.last()).unwrap_or(0), entry);
@@ -214,7 +202,7 @@ impl History {
             }
             existed = true;
             self.held.remove(&key);
-            // Only behind the removal of a single key comes the next Grant at once.
+            // Lock handoff applies only to the removal of a single key.
             match is_set {
                 true => self.last_removal.remove(&key),
                 false => self.last_removal.insert(key, index),
@@ -281,7 +269,7 @@ impl History {
         let applied = Applied::Granted { token: index };
         let change = match is_complete {
             true => Change::Granted(index),
-            // Nobody is to be told of it, and it is to be given back.
+            // A partial grant must be released without being reported to a client.
             false => Change::None,
         };
         (Some(applied), !is_complete, change)

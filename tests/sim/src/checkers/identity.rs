@@ -1,6 +1,8 @@
-//! A folder that is not the node's gets nobody's ear: who remembers better refuses it with the right
-//! reason, so that none of its votes and acknowledgements counts, and it never stands for election; the
-//! node's own folder is never refused for good (behaviour, section 7).
+//! Peers refuse a node that runs on the wrong data directory, and give the right reason. Its
+//! messages never reach a Raft core and it never becomes a candidate. A node on its own directory
+//! is never forced to exit (docs/internals/raft.md, "Peer admission").
+//!
+//! Throughout this module, `kind` is `None` for a node on its own directory.
 
 use std::collections::BTreeMap;
 
@@ -11,27 +13,26 @@ use ticketing_raftlog::raft::Role;
 use super::Check;
 use crate::cluster::wrong_dirs::Kind;
 
-/// What was let in, by whom.
+/// Tracks the incarnation and start counter that each node last admitted for each peer.
 #[derive(Debug, Default)]
 pub struct Identity {
     admitted: BTreeMap<(usize, NodeId), (Incarnation, u64)>,
-    /// Folders that were out, refusals, and processes that ended because of them.
     counts: [u64; 3],
 }
 
 impl Identity {
-    /// A folder is put where it does not belong.
     pub fn injected(&mut self) {
         self.counts[0] += 1;
     }
 
-    /// How many folders were out, were refused, and ended their process.
+    /// The numbers of wrong directories injected, refusals of them, and resulting exits.
     #[must_use]
     pub fn counts(&self) -> [u64; 3] {
         self.counts
     }
 
-    /// Whether `acceptor` has let `node` in with that folder, at that start or a later one.
+    /// Whether `acceptor` has admitted this incarnation of `node` with a start counter of at least
+    /// `starts`.
     #[must_use]
     pub fn has_admitted(
         &self,
@@ -44,7 +45,7 @@ impl Identity {
         admitted.is_some_and(|admitted| Some(admitted.0) == incarnation && admitted.1 >= starts)
     }
 
-    /// A machine judges the claim of another, whose folder is `kind`, or its node's own.
+    /// Checks the result of a peer admission.
     pub fn admission_checked(
         &mut self,
         (acceptor, node): (usize, usize),
@@ -59,8 +60,8 @@ impl Identity {
                 Reason::Replaced,
             ],
             Some(Kind::Empty) => &[Reason::IncarnationMismatch],
-            // For a moment the process before may seem to be there. What its log lacks does not matter: it
-            // would go unseen by who has never led.
+            // The previous process may briefly still appear connected. The refusal must not rely on
+            // missing log entries, which only a former leader could detect.
             Some(Kind::Stale) => &[Reason::StaleStartCounter, Reason::DuplicateProcess],
             Some(Kind::Copy) => &[Reason::DuplicateProcess],
             Some(Kind::Foreign) => &[Reason::OtherCluster],
@@ -76,37 +77,41 @@ impl Identity {
                 Ok(())
             }
             verdict => Err(format!(
-                "node {acceptor} judges machine {node}, with a folder that is {kind:?}: {verdict:?}"
+                "node {acceptor} returned {verdict:?} when admitting host {node} (wrong data \
+                 directory: {kind:?})"
             )),
         }
     }
 
-    /// A process ends because a majority told it so.
+    /// Called when a process exits because a majority refused it.
     pub fn exits(&mut self, node: usize, kind: Option<Kind>) -> Check {
         self.counts[2] += 1;
         match kind {
             Some(_) => Ok(()),
-            None => Err(format!("node {node} exits, and its folder is its own")),
+            None => Err(format!(
+                "node {node} was refused and exited, but runs on its own data directory"
+            )),
         }
     }
 }
 
-/// A frame of `from`, whose folder is `kind`, gets to the core of `to`.
+/// Called when a peer frame is allowed through to the Raft core of `to`.
 pub fn frame_delivered(from: usize, to: usize, kind: Option<Kind>) -> Check {
     match kind {
         None => Ok(()),
         Some(kind) => Err(format!(
-            "node {to} hears machine {from}, whose folder is {kind:?}"
+            "node {to} accepted a frame from host {from}, which has a wrong data directory \
+             ({kind:?})"
         )),
     }
 }
 
-/// A process with a folder that is not its node's has come to that role.
+/// Checks a role change of a process that runs on a wrong data directory.
 pub fn role_changed(machine: usize, role: Role, kind: Kind) -> Check {
     match role {
         Role::Follower | Role::PreCandidate => Ok(()),
         Role::Candidate | Role::Leader => Err(format!(
-            "machine {machine}, whose folder is {kind:?}, is {role:?}"
+            "host {machine} became {role:?} with a wrong data directory ({kind:?})"
         )),
     }
 }

@@ -2,10 +2,11 @@
 
 use super::Check;
 
-/// `node` cut its log at `from` while it led and goes on leading in the same term.
 pub fn truncated(node: usize, from: u64, leads: bool) -> Check {
     if leads {
-        return Err(format!("node {node} leads and cut its log at {from}"));
+        return Err(format!(
+            "node {node} truncated its log at index {from} while leader"
+        ));
     }
     Ok(())
 }

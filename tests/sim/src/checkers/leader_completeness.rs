@@ -1,11 +1,11 @@
-//! Leader completeness: what was committed in a term is in the log of every later leader (Raft
+//! Leader completeness: an entry committed in a term is in the log of every later leader (Raft
 //! paper, figure 3 and section 5.4).
 
 use super::Check;
 use super::history::History;
 use super::logs::ShadowLog;
 
-/// `node`, whose log is `log`, leads in `term`.
+/// Called when `node` becomes leader in `term`.
 pub fn leads(node: usize, term: u64, log: &ShadowLog, history: &History) -> Check {
     let mut index = history.last();
     while history
@@ -19,15 +19,17 @@ pub fn leads(node: usize, term: u64, log: &ShadowLog, history: &History) -> Chec
     };
     if index > log.last() {
         return Err(format!(
-            "node {node} leads in term {term} with a log up to {}, and {index} was committed before",
+            "node {node} became leader in term {term} with last index {}, but index {index} was \
+             already committed",
             log.last()
         ));
     }
     match log.chain(index) {
         Some(chain) if chain != committed => Err(format!(
-            "node {node} leads in term {term} with another entry at {index} than was committed"
+            "node {node} became leader in term {term}, but its log differs from the committed \
+             log at index {index}"
         )),
-        // A base behind it is a snapshot, of what was committed.
+        // A missing entry is covered by a snapshot, which holds only committed state.
         _ => Ok(()),
     }
 }

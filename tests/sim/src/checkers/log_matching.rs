@@ -6,14 +6,13 @@ use std::collections::BTreeMap;
 use super::Check;
 use crate::world::events::Us;
 
-/// The hash of every log that ever held an entry, by the entry's index and term.
+/// Maps each (index, term) to the first node that appended it, that node's log hash, and the time.
 #[derive(Debug, Default)]
 pub struct LogMatching {
     seen: BTreeMap<(u64, u64), (usize, u64, Us)>,
 }
 
 impl LogMatching {
-    /// `node` appended an entry.
     pub fn appended(
         &mut self,
         node: usize,
@@ -31,7 +30,7 @@ impl LogMatching {
             "nodes {first} and {node} have different logs up to {index} in term {term}"
         ))
     }
-    /// When the entry was appended by its leader.
+    /// When the leader appended the entry.
     #[must_use]
     pub fn proposed_us(&self, index: u64, term: u64) -> Option<Us> {
         self.seen.get(&(index, term)).map(|(_, _, at_us)| *at_us)

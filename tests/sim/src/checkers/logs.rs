@@ -1,4 +1,4 @@
-//! What each node's log holds, as hashes: what the checkers of logs look at.
+//! Mirrors each node's log as a hash chain, for use by the Raft safety checkers.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -9,20 +9,18 @@ use super::history::{History, chain_with};
 use crate::memlog::MemLog;
 use crate::node::journal::Journal;
 
-/// One node's log: the hash of it up to each index.
 #[derive(Clone, Debug, Default)]
 pub struct ShadowLog {
     base: u64,
     base_chain: u64,
     entries: VecDeque<(u64, u64)>,
-    /// Up to here it is on the disk.
+    /// The last durable index.
     durable: u64,
-    /// The configuration at the base, and those behind it.
+    /// The configuration at the base, followed by those in the log.
     configs: Vec<ConfigEntry>,
 }
 
 impl ShadowLog {
-    /// The last index.
     #[must_use]
     pub fn last(&self) -> u64 {
         self.base + self.entries.len() as u64
@@ -36,26 +34,27 @@ impl ShadowLog {
             .copied()
     }
 
-    /// The configuration in force: the last one in the log, committed or not.
+    /// The active configuration: the last one in the log, committed or not.
     #[must_use]
     pub fn config(&self) -> Option<&ConfigEntry> {
         self.configs.last()
     }
 
-    /// The one that was in force when the last one was appended.
+    /// The configuration that preceded the active one.
     #[must_use]
     pub fn config_before(&self) -> Option<&ConfigEntry> {
         self.configs.iter().rev().nth(1)
     }
 
-    /// Whether the log up to `index`, which has that hash, is on the disk, or a snapshot of it.
+    /// Whether the log prefix ending at `index` with hash `chain` is durable or covered by a
+    /// snapshot.
     #[must_use]
     pub fn has_durable(&self, index: u64, chain: u64) -> bool {
         let known = self.chain(index);
         index <= self.durable && (index < self.base || known == Some(chain))
     }
 
-    /// The hash at `index`, that of the base included.
+    /// Hash of the log up to `index`, which may be the base.
     #[must_use]
     pub fn chain(&self, index: u64) -> Option<u64> {
         if index == self.base {
@@ -65,46 +64,43 @@ impl ShadowLog {
     }
 }
 
-/// Every node's log.
 #[derive(Debug, Default)]
 pub struct Logs {
     shadows: BTreeMap<usize, ShadowLog>,
 }
 
 impl Logs {
-    /// The log of `node`.
     #[must_use]
     pub fn of(&self, node: usize) -> Option<&ShadowLog> {
         self.shadows.get(&node)
     }
 
-    /// `node` starts with that log.
+    /// Rebuilds the mirror from the log that `node` recovered at startup.
     pub fn started(&mut self, node: usize, log: &MemLog, first: ConfigEntry, history: &History) {
         self.reset(node, log.base(), first, history);
         self.appended(node, log.last().index, log, |_, _, _| {});
-        // Recovery has synced what it kept.
+        // Recovery syncs every entry that it keeps.
         self.synced(node, log.last().index);
     }
 
-    /// The log of `node` is on its disk up to there.
     pub fn synced(&mut self, node: usize, up_to: LogIndex) {
         if let Some(shadow) = self.shadows.get_mut(&node) {
             shadow.durable = shadow.durable.max(up_to.0.min(shadow.last()));
         }
     }
 
-    /// The nodes whose disks have the log up to `index`, with that hash.
+    /// The nodes that durably store the log prefix ending at `index` with hash `chain`.
     pub fn with_durable(&self, index: u64, chain: u64) -> impl Iterator<Item = usize> {
         let has = move |shadow: &ShadowLog| shadow.has_durable(index, chain);
         let nodes = self.shadows.iter().filter(move |(_, shadow)| has(shadow));
         nodes.map(|(&node, _)| node)
     }
 
-    /// The log of `node` goes on behind `base`, which is committed.
+    /// Empties the mirror, so that it continues after the committed entry `base`.
     pub fn reset(&mut self, node: usize, base: EntryId, config: ConfigEntry, history: &History) {
         let shadow = ShadowLog {
             base: base.index.0,
-            // Below what is known committed nothing can be compared.
+            // A base outside the committed history has no hash to compare with.
             base_chain: history.chain(base.index.0).unwrap_or(0),
             entries: VecDeque::new(),
             durable: base.index.0,
@@ -113,7 +109,6 @@ impl Logs {
         self.shadows.insert(node, shadow);
     }
 
-    /// The log of `node` was cut.
     pub fn truncated(&mut self, node: usize, from: LogIndex) {
         if let Some(shadow) = self.shadows.get_mut(&node) {
             let kept = from.0.saturating_sub(shadow.base + 1);
@@ -125,7 +120,7 @@ impl Logs {
         }
     }
 
-    /// Entries were appended, up to `last`; gives each one's index, term and hash.
+    /// Mirrors new entries up to `last`, calling `each` with the index, term and hash of each.
     pub fn appended(
         &mut self,
         node: usize,

@@ -1,6 +1,5 @@
-//! No grant is lost and no ghost is left (behaviour, section 4, "Ghosts"; section 5, the ex-leader's
-//! releases): what nobody was told is released by whoever proposed it, not left to its lease, and in
-//! the end nothing is held and nobody waits.
+//! No grant leaks. If a grant never reaches its client, the node that proposed it has it released
+//! before the lease expires, even after stepping down. A run ends with no holders or waiters.
 
 use std::collections::BTreeSet;
 
@@ -9,24 +8,24 @@ use super::history::{Granted, History};
 use crate::cluster::host::Process;
 use crate::node::messages::display_name;
 
-/// Grants that a client was told of.
+/// Tracks the tokens that were sent to clients.
 #[derive(Debug, Default)]
 pub struct LostGrants {
     replied: BTreeSet<u64>,
 }
 
 impl LostGrants {
-    /// A client is told.
     pub fn replied(&mut self, token: u64) {
         self.replied.insert(token);
     }
 
-    /// A lease ended a grant long after the faults; `alive`: the process that proposed it has lived
-    /// all the while.
+    /// Checks an expired grant. `alive` means that its proposer has run ever since and that faults
+    /// stopped long ago, so the grant could have been released.
     pub fn expired(&self, token: u64, granted: &Granted, alive: bool) -> Check {
         if alive && !self.replied.contains(&token) {
             return Err(format!(
-                "token {token} of {} was told to nobody, and its lease had to end it",
+                "token {token} of {} was never sent to a client, and expired instead of being \
+                 released",
                 display_name(&granted.name)
             ));
         }
@@ -34,17 +33,20 @@ impl LostGrants {
     }
 }
 
-/// At the end.
 pub fn finish(processes: &[(usize, &Process)], history: &History) -> Check {
     if let Some((key, token)) = history.held().iter().next() {
         let key = String::from_utf8_lossy(key);
-        return Err(format!("{key} is still held, under {token}"));
+        return Err(format!(
+            "{key} is still held with token {token} at the end of the run"
+        ));
     }
     for (node, process) in processes {
         for shard in &process.shards {
             let stats = shard.table().stats();
             if stats.held + stats.waiting + stats.requests + stats.in_flight > 0 {
-                return Err(format!("node {node} still has {stats:?}"));
+                return Err(format!(
+                    "a lock table of node {node} is not empty at the end of the run: {stats:?}"
+                ));
             }
         }
     }

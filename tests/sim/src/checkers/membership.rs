@@ -1,5 +1,5 @@
-//! Members change one at a time and by the allowed steps, and only voters stand for election (Raft
-//! paper, section 6; Ongaro's thesis, chapter 4; behaviour, section 7).
+//! Membership changes one valid step at a time, and only voters campaign (Raft paper, section 6;
+//! Ongaro's thesis, chapter 4).
 
 use ticketing_raftlog::NodeId;
 use ticketing_raftlog::raft::{Config, ConfigEntry, Replacement, Role};
@@ -9,14 +9,18 @@ use super::history::History;
 use super::logs::ShadowLog;
 use crate::cluster::host::{Process, node_id};
 
-/// The last configuration of the history was committed just now.
+/// Checks the newly committed configuration against its predecessor.
 pub fn committed(history: &History) -> Check {
     let [.., before, now] = history.configs() else {
         return Ok(());
     };
     let (old, new) = (&before.config, &now.config);
     if !matches!(new.voters().len(), 3 | 5) || new.voters().len() != old.voters().len() {
-        return Err(format!("{} voters at {}", new.voters().len(), now.index));
+        return Err(format!(
+            "the number of voters changed to {} at index {}",
+            new.voters().len(),
+            now.index
+        ));
     }
     let allowed = match (old.replacement(), new.replacement()) {
         (None, None) => old.voters() == new.voters() && differ_by_one_learner(old, new),
@@ -28,7 +32,8 @@ pub fn committed(history: &History) -> Check {
         return Ok(());
     }
     Err(format!(
-        "the configuration at {} is not one step from that at {}: {new:?} after {old:?}",
+        "the configuration at index {} is not one step from the one at index {}: {new:?} follows \
+         {old:?}",
         now.index, before.index
     ))
 }
@@ -41,7 +46,7 @@ fn differ_by_one_learner(old: &Config, new: &Config) -> bool {
     more.len() == fewer.len() + 1 && fewer.iter().all(|learner| more.contains(learner))
 }
 
-/// A learner begins to take a voter's place.
+/// Whether `new` is the joint configuration in which a learner of `old` replaces a voter.
 fn enters_joint(old: &Config, new: &Config, replacement: Replacement) -> bool {
     let promoted = |learner: &NodeId| *learner != replacement.new;
     let left: Vec<NodeId> = old.learners().iter().copied().filter(promoted).collect();
@@ -51,15 +56,14 @@ fn enters_joint(old: &Config, new: &Config, replacement: Replacement) -> bool {
         && usize::from(replacement.slot.0) < new.voters().len()
 }
 
-/// It has taken it.
+/// Whether `new` completes the replacement begun in `old`.
 fn leaves_joint(old: &Config, new: &Config, replacement: Replacement) -> bool {
     let mut voters = old.voters().to_vec();
     voters[usize::from(replacement.slot.0)] = replacement.new;
     voters == new.voters() && old.learners() == new.learners()
 }
 
-/// A leader has appended a configuration to its log, the last one in it: the one before must be
-/// committed.
+/// Checks that a leader appends a configuration only after the previous one is committed.
 pub fn appended(node: usize, log: &ShadowLog, history: &History) -> Check {
     let (Some(before), Some(now)) = (log.config_before(), log.config()) else {
         return Ok(());
@@ -68,25 +72,24 @@ pub fn appended(node: usize, log: &ShadowLog, history: &History) -> Check {
         return Ok(());
     }
     Err(format!(
-        "node {node} begins the change at {} before that at {} is committed",
+        "node {node} appended a configuration at index {} before the one at index {} was committed",
         now.index, before.index
     ))
 }
 
-/// A node stands for election, or leads.
 pub fn role_changed(node: usize, id: NodeId, role: Role, config: Option<&ConfigEntry>) -> Check {
     if role == Role::Follower || config.is_some_and(|entry| entry.config.is_voter(id)) {
         return Ok(());
     }
     Err(format!(
-        "node {node} is {role:?} and has no vote in its log's configuration"
+        "node {node} became {role:?}, but is not a voter in its own configuration"
     ))
 }
 
-/// At the end: the last change has come to its end, and who belongs to the cluster no more has ended,
-/// unless too few of the voters that it knows are there to tell it so
-/// (`ticketing_raftlog::peers::Standing`). `knows_removed`: whether that voter runs and knows that the node
-/// left.
+/// Checks that the last change completed and that removed nodes exited. A removed node may keep
+/// running if no majority of the voters it knows can report its removal.
+///
+/// `knows_removed(voter, node)` says whether `voter` is running and knows that `node` was removed.
 pub fn finish(
     processes: &[(usize, &Process)],
     history: &History,
@@ -96,7 +99,7 @@ pub fn finish(
         return Ok(());
     };
     if let Some(replacement) = last.config.replacement() {
-        return Err(format!("{replacement:?} has not come to an end"));
+        return Err(format!("{replacement:?} did not complete"));
     }
     for (node, process) in processes {
         if last.config.is_member(node_id(*node)) {
@@ -107,14 +110,12 @@ pub fn finish(
         let informed = config.voters().iter().filter(is_informed).count();
         if informed * 2 > config.voters().len() {
             return Err(format!(
-                "node {node} still runs, and left the cluster by {} at the latest",
+                "node {node} is still running, but was removed at or before index {}",
                 last.index
             ));
         }
         if process.replica.is_ready() {
-            return Err(format!(
-                "node {node} is ready, and does not belong to the cluster"
-            ));
+            return Err(format!("node {node} is a ready leader, but not a member"));
         }
     }
     Ok(())
@@ -154,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn only_single_steps_are_allowed() {
+    fn allows_only_single_steps() {
         let stable =
             |voters: &[NodeId], learners: &[NodeId]| Config::new(voters, learners).expect("valid");
         let three = ids([1, 2, 3]);
@@ -165,7 +166,7 @@ mod tests {
         let learner = stable(&three, &ids([4]));
         assert_eq!(step(learner, joint(&three, 1, 4, &[])), Ok(()));
         let non_learner = step(stable(&three, &[]), joint(&three, 1, 4, &[]));
-        assert!(non_learner.is_err(), "it was no learner");
+        assert!(non_learner.is_err(), "only a learner can be promoted");
         assert!(step(learner, stable(&ids([1, 4, 3]), &[])).is_err());
         let half_way = joint(&three, 1, 4, &[]);
         assert_eq!(step(half_way, stable(&ids([1, 4, 3]), &[])), Ok(()));

@@ -1,4 +1,4 @@
-//! One checker for each property, in a file of its own that cites where the property comes from.
+//! Invariant checkers, one per file. [`Checkers`] routes the events of a run to them.
 
 pub mod corruption;
 pub mod deadlines;
@@ -65,17 +65,17 @@ use crate::node::messages::{Observation, Request, Verdict};
 use crate::plan::{Plan, SECOND};
 use crate::world::events::Us;
 
-/// What a checker says: what is wrong, if anything is.
+/// The result of a check. An error describes the violation.
 pub type Check = Result<(), String>;
 
-/// What went wrong.
+/// An invariant violation.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Failure {
-    /// The property.
+    /// The name of the checker that found it.
     pub checker: &'static str,
-    /// What.
+    /// A description of the violation.
     pub message: String,
-    /// When, in virtual time.
+    /// The virtual time of the violation, in microseconds.
     pub at_us: Us,
 }
 
@@ -86,7 +86,6 @@ struct SentRequest {
     arrived_us: Us,
 }
 
-/// Everything that looks on.
 #[derive(Debug)]
 pub struct Checkers {
     clocks_jump: bool,
@@ -115,9 +114,10 @@ pub struct Checkers {
     corruption: Corruption,
     identity: Identity,
     requests: BTreeMap<(u32, u64), SentRequest>,
-    /// Since when each node's process runs, or goes on behind a snapshot.
+    /// When each node last started or installed a snapshot.
     since_us: BTreeMap<usize, Us>,
-    /// Ready and not held up since: node and time, by term.
+    /// For each term, the leader and the time it became ready. Removed if the leader pauses or
+    /// exits.
     ready: BTreeMap<u64, (usize, Us)>,
     hung_until_us: Us,
     committed: BTreeMap<usize, u64>,
@@ -125,7 +125,6 @@ pub struct Checkers {
 }
 
 impl Checkers {
-    /// Checkers that have seen nothing.
     #[must_use]
     pub fn new(plan: &Plan) -> Self {
         Self {
@@ -163,13 +162,13 @@ impl Checkers {
         }
     }
 
-    /// What went wrong first.
+    /// The first violation found.
     #[must_use]
     pub fn failure(&self) -> Option<&Failure> {
         self.failure.as_ref()
     }
 
-    /// What there was, in one line.
+    /// One line of statistics about the run.
     #[must_use]
     pub fn summary(&self) -> String {
         let replies: Vec<String> = self
@@ -193,13 +192,12 @@ impl Checkers {
         )
     }
 
-    /// How many Expires ended nothing, of those that were committed.
     #[must_use]
     pub fn noop_expires(&self) -> usize {
         self.history.noop_expires()
     }
 
-    /// How many sets were granted, were ended by their leases, and were not what somebody tried to release.
+    /// The numbers of key sets granted, key sets expired, and `GroupMismatch` replies.
     #[must_use]
     pub fn sets(&self) -> [u64; 3] {
         let grants = self.history.grants().values();
@@ -215,7 +213,7 @@ impl Checkers {
         ]
     }
 
-    /// How many folders were out, were refused, and ended their process.
+    /// See [`Identity::counts`].
     #[must_use]
     pub fn wrong_dir_counts(&self) -> [u64; 3] {
         self.identity.counts()
@@ -233,28 +231,27 @@ impl Checkers {
         }
     }
 
-    /// The code under test, or the world, asserted something that does not hold.
+    /// Reports a panic in the code under test or in the simulator as a failure.
     pub fn panicked(&mut self, now_us: Us, text: String) {
         self.now_us = now_us;
         self.check("assertions", Err(text));
     }
 
-    /// Keys that are held, each with a token of it that has ended.
+    /// Pairs each currently held key with the tokens of its earlier, ended grants.
     #[must_use]
     pub fn stale_tokens(&self) -> Vec<(Rc<[u8]>, u64)> {
         let grants = self.history.grants();
         let ended = grants.iter().filter(|(_, granted)| granted.ended.is_some());
         let held = self.history.held();
-        // A set's name is no key.
+        // This skips key sets, whose encoded names never match a key.
         ended
             .filter(|(_, granted)| held.contains_key(&granted.name))
             .map(|(&token, granted)| (granted.name.clone(), token))
             .collect()
     }
 
-    // Processes.
+    // Process events.
 
-    /// A process starts from what is on its disk.
     pub fn started(
         &mut self,
         now_us: Us,
@@ -278,19 +275,16 @@ impl Checkers {
         self.check("corruption", check);
     }
 
-    /// A process refuses its log.
     pub fn refused(&mut self, now_us: Us, node: usize, reason: &str) {
         self.now_us = now_us;
         let check = self.corruption.refused(node, reason);
         self.check("corruption", check);
     }
 
-    /// A bit below a synced mark of a node's log flips.
     pub fn bit_flipped(&mut self, node: usize) {
         self.corruption.bit_flipped(node);
     }
 
-    /// A process ends.
     pub fn ended(&mut self, now_us: Us, node: usize) {
         self.now_us = now_us;
         self.deadlines.ended(node);
@@ -299,19 +293,19 @@ impl Checkers {
         self.since_us.remove(&node);
     }
 
-    /// A process stands still.
     pub fn froze(&mut self, node: usize) {
         self.deadlines.froze(node);
         self.replaced.froze(node);
         self.stalled(node);
     }
 
-    /// A disk hangs until then: a follower's may hold up every commit, and the leader leads on.
+    /// Records that a disk hangs until `until_us`. A follower's disk can block all commits without
+    /// causing a leader change.
     pub fn hangs(&mut self, until_us: Us) {
         self.hung_until_us = self.hung_until_us.max(until_us);
     }
 
-    /// Whether the newest committed configuration has the node.
+    /// Whether `node` is in the latest committed configuration.
     fn is_member(&self, node: usize) -> bool {
         let last = self.history.configs().last();
         last.is_some_and(|entry| entry.config.is_member(node_id(node)))
@@ -323,26 +317,24 @@ impl Checkers {
         self.ready.retain(|_, (of, _)| *of != node);
     }
 
-    /// Term and vote are durable.
+    /// Called when the term and vote of `node` become durable.
     pub fn hard_state(&mut self, node: usize, hard: HardState) {
         self.quorums.durable(node, hard);
         let check = self.one_vote.durable(node, hard);
         self.check("one vote", check);
     }
 
-    /// The log of a node is on its disk up to there.
     pub fn synced(&mut self, node: usize, up_to: LogIndex) {
         self.logs.synced(node, up_to);
     }
 
-    /// A node opens its port to clients.
+    /// Called when `node` opens its client port.
     pub fn opens(&mut self, now_us: Us, node: usize, process: &Process) {
         self.now_us = now_us;
         let check = joining_node::serves(node, commit_index_of(process), &self.history);
         self.check("joining node", check);
     }
 
-    /// Something happened inside a process.
     pub fn observe(
         &mut self,
         now_us: Us,
@@ -366,7 +358,7 @@ impl Checkers {
                     self.check("quorums", check);
                     let check = replaced::leads(node, term.0, &self.history);
                     self.check("replaced", check);
-                    let check = self.replaced.acts(node, "comes to lead");
+                    let check = self.replaced.acts(node, "became leader");
                     self.check("replaced", check);
                     let check = self.election_safety.leads(node, term.0);
                     self.check("election safety", check);
@@ -467,7 +459,7 @@ impl Checkers {
                     self.check("moved", check);
                 }
                 if core.role() != Role::Leader {
-                    let check = self.replaced.acts(node, "answers a client");
+                    let check = self.replaced.acts(node, "replied to a client");
                     self.check("replaced", check);
                 }
                 self.replied((origin.connection, origin.request_id), *verdict, now_ms);
@@ -529,7 +521,7 @@ impl Checkers {
         }
     }
 
-    /// The model's lock state has changed.
+    /// Checks the lock state change caused by the entry committed at `index`.
     fn changed(
         &mut self,
         index: u64,
@@ -580,7 +572,7 @@ impl Checkers {
                     let check = self.leases.expired(*token, &granted, self.now_us, leader);
                     self.check("early expiry", check);
                 }
-                // Who has left releases nothing any more.
+                // A removed node cannot release its orphaned grants.
                 let proposer = self.election_safety.leader(granted.term);
                 let proposer = proposer.filter(|node| self.is_member(*node));
                 let since_us = proposer.and_then(|node| self.since_us.get(&node));
@@ -597,14 +589,12 @@ impl Checkers {
         }
     }
 
-    // Folders.
+    // Peer admission events.
 
-    /// A folder is put where it does not belong.
     pub fn wrong_dir_injected(&mut self) {
         self.identity.injected();
     }
 
-    /// Whether `acceptor` has let a node in with that folder, at that start or a later one.
     #[must_use]
     pub fn has_admitted(
         &self,
@@ -617,7 +607,6 @@ impl Checkers {
             .has_admitted(acceptor, node, incarnation, starts)
     }
 
-    /// A machine judges the claim of another, whose folder is `kind`, or its node's own.
     pub fn admission_checked(
         &mut self,
         now_us: Us,
@@ -631,13 +620,11 @@ impl Checkers {
         self.check("identity", check);
     }
 
-    /// A frame of a machine whose folder is `kind` gets to the core of another.
     pub fn frame_delivered(&mut self, now_us: Us, from: usize, to: usize, kind: Option<Kind>) {
         self.now_us = now_us;
         self.check("identity", identity::frame_delivered(from, to, kind));
     }
 
-    /// Something happened in a process with a folder that is not its node's.
     pub fn observe_wrong_dir(
         &mut self,
         now_us: Us,
@@ -651,16 +638,14 @@ impl Checkers {
         }
     }
 
-    /// A process ends because it was refused for good.
     pub fn exited_after_refusal(&mut self, now_us: Us, node: usize, kind: Option<Kind>) {
         self.now_us = now_us;
         let check = self.identity.exits(node, kind);
         self.check("identity", check);
     }
 
-    // Requests.
+    // Client events.
 
-    /// A client sends a request.
     pub fn sent(&mut self, now_us: Us, connection: u32, request: &Request) {
         self.now_us = now_us;
         self.liveness.requested(now_us);
@@ -677,7 +662,6 @@ impl Checkers {
         self.requests.insert((connection, id), sent);
     }
 
-    /// It arrives at a node.
     pub fn arrived(
         &mut self,
         now_us: Us,
@@ -696,7 +680,6 @@ impl Checkers {
         }
     }
 
-    /// A node sees a connection closed.
     pub fn disconnected(&mut self, connection: u32) {
         self.deadlines.disconnected(connection);
     }
@@ -741,7 +724,6 @@ impl Checkers {
         }
     }
 
-    /// A client gets an answer.
     pub fn reply_received(&mut self, now_us: Us, connection: u32, id: u64, verdict: Verdict) {
         self.now_us = now_us;
         if let Verdict::Acquired { token, .. } = verdict
@@ -752,7 +734,6 @@ impl Checkers {
         }
     }
 
-    /// A client believes something.
     pub fn client(&mut self, now_us: Us, event: &ClientView) {
         self.now_us = now_us;
         match event {
@@ -772,24 +753,22 @@ impl Checkers {
         }
     }
 
-    // The end.
+    // The end of the run.
 
-    /// The faults stop.
     pub fn faults_stopped(&mut self, now_us: Us) {
         self.now_us = now_us;
         self.healed_us = Some(now_us);
         self.liveness.faults_stopped(now_us);
     }
 
-    /// At the end: the machine that the operator is not done with.
+    /// Fails if the operator still has a membership change in progress.
     pub fn operator(&mut self, current_spare: Option<usize>) {
         if let Some(spare) = current_spare {
-            let message = format!("the operator is not done with machine {spare}");
+            let message = format!("the membership change for host {spare} did not finish");
             self.check("liveness", Err(message));
         }
     }
 
-    /// The run is over.
     pub fn finish(
         &mut self,
         now_us: Us,
@@ -817,7 +796,7 @@ impl Checkers {
     }
 }
 
-/// What a process knows committed: what its log goes on behind, at least.
+/// The commit index of a process, which is at least the base of its log.
 fn commit_index_of(process: &Process) -> u64 {
     let commit = process.replica.core().commit();
     commit.max(process.log.base().index).0

@@ -1,5 +1,5 @@
-//! A follower sends clients to the slot of the leader that it knows; nobody to its own slot, or to
-//! one that is not below the number of voters (behaviour, section 7).
+//! A follower that knows the leader redirects clients to it. A redirect never names the node's own
+//! slot or a slot that does not exist.
 
 use std::collections::BTreeMap;
 
@@ -12,27 +12,26 @@ use crate::node::messages::Verdict;
 use crate::plan::SECOND;
 use crate::world::events::Us;
 
-/// By then every shard knows what the consensus role does.
+/// Time allowed for a leader change to propagate from the replica to all shards.
 const KNOWN_US: Us = SECOND;
 
-/// Since when each node's leader, and where it is, have not changed.
+/// Tracks when each node's leader or configuration last changed.
 #[derive(Debug, Default)]
 pub struct Moved {
     since_us: BTreeMap<usize, Us>,
 }
 
 impl Moved {
-    /// The leader that `node` knows, or its configuration, has changed.
     pub fn changed(&mut self, node: usize, now_us: Us) {
         self.since_us.insert(node, now_us);
     }
 
-    /// The process of `node` stands still, or ends: what it says may be old.
+    /// Called when a process pauses or exits, after which its replies may be stale.
     pub fn stalled(&mut self, node: usize) {
         self.since_us.remove(&node);
     }
 
-    /// `node`, whose log is `log` and which follows that leader, tells a client that.
+    /// Checks a reply from `node`, whose Raft core follows `leader`.
     pub fn replied(
         &self,
         node: usize,
@@ -52,7 +51,7 @@ impl Moved {
                     return Ok(());
                 }
                 Err(format!(
-                    "node {node}, in {own:?}, sends a client to slot {slot}"
+                    "node {node} (slot {own:?}) redirected a client to invalid slot {slot}"
                 ))
             }
             Verdict::NoLeader => {
@@ -62,7 +61,7 @@ impl Moved {
                     return Ok(());
                 }
                 Err(format!(
-                    "node {node} knows of no leader, and follows the one in {slot:?}"
+                    "node {node} replied NoLeader while following the leader in slot {slot:?}"
                 ))
             }
             _ => Ok(()),

@@ -1,5 +1,5 @@
-//! One holder at a time: while a client's lease lasts by its own, conservative count, nobody else is
-//! told that the key is theirs (behaviour: "a key has one holder at a time"; leases).
+//! Mutual exclusion: no client acquires a key while another client still considers its own lease on
+//! that key valid.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -7,16 +7,16 @@ use std::rc::Rc;
 use super::Check;
 use crate::world::events::Us;
 
-/// Who believes to hold what.
 #[derive(Debug, Default)]
 pub struct OneHolder {
     holders: BTreeMap<Rc<[u8]>, BTreeMap<u64, Us>>,
-    /// Tokens that somebody guessed: who knows a token may release it.
+    /// Tokens named in any release request. A forged release can end a grant without its holder
+    /// knowing.
     release_requested: BTreeSet<u64>,
 }
 
 impl OneHolder {
-    /// A client believes that it holds `key` until `until_us`.
+    /// Called when a client starts to hold `key` with a lease that ends at `until_us`.
     pub fn holds(&mut self, key: &Rc<[u8]>, token: u64, until_us: Us, now_us: Us) -> Check {
         let holders = self.holders.entry(key.clone()).or_default();
         holders.retain(|_, until_us| *until_us > now_us);
@@ -27,21 +27,19 @@ impl OneHolder {
         holders.insert(token, until_us);
         match other {
             Some(other) => Err(format!(
-                "{} is held under {other} and under {token} at once",
+                "{} is held with tokens {other} and {token} at the same time",
                 String::from_utf8_lossy(key)
             )),
             None => Ok(()),
         }
     }
 
-    /// It lets go.
     pub fn releases(&mut self, key: &Rc<[u8]>, token: u64) {
         if let Some(holders) = self.holders.get_mut(key) {
             holders.remove(&token);
         }
     }
 
-    /// Somebody sends a release with a token, perhaps not its own; who sends its own has let go.
     pub fn release_sent(&mut self, token: u64) {
         self.release_requested.insert(token);
     }

@@ -1,6 +1,6 @@
-//! Who leads was voted for, and what is committed is on the disks, of a majority of each of the
-//! configurations in force (Raft paper, figure 2 and section 6), counted from the disks and not
-//! from what the cores believe.
+//! Every election and commit has a majority, of both voter sets in a joint configuration (Raft
+//! paper, figure 2 and section 6). Votes and entries are counted on the disks, independently of the
+//! Raft cores.
 
 use std::collections::BTreeMap;
 
@@ -11,14 +11,13 @@ use super::Check;
 use super::logs::Logs;
 use crate::cluster::host::{host_of, node_id};
 
-/// The votes on the disks.
+/// Tracks durable votes by term and voter.
 #[derive(Debug, Default)]
 pub struct Quorums {
     votes: BTreeMap<u64, BTreeMap<usize, NodeId>>,
 }
 
 impl Quorums {
-    /// `node` has `hard` on its disk.
     pub fn durable(&mut self, node: usize, hard: HardState) {
         if let Some(voted_for) = hard.voted_for {
             let votes = self.votes.entry(hard.term.0).or_default();
@@ -26,7 +25,7 @@ impl Quorums {
         }
     }
 
-    /// `node` leads in `term`, with that configuration in force.
+    /// Called when `node` becomes leader in `term`.
     pub fn leads(&self, node: usize, term: u64, config: Option<&ConfigEntry>) -> Check {
         let Some(ConfigEntry { config, index }) = config else {
             return Ok(());
@@ -39,14 +38,14 @@ impl Quorums {
         majorities(config, &voters).map_err(|voter_set| {
             let (voters, voter_set) = (hosts(&voters), hosts(&voter_set));
             format!(
-                "node {node} leads in term {term} with the votes of {voters:?}, which are no majority \
-                 of {voter_set:?}, in force since {index}"
+                "node {node} won term {term} with votes from {voters:?}, which is not a majority \
+                 of {voter_set:?} (configuration at index {index})"
             )
         })
     }
 }
 
-/// `node`, which leads, counts everything up to `index` as committed.
+/// Called when the leader `node` advances its commit index to `index`.
 pub fn committed(node: usize, index: u64, logs: &Logs) -> Check {
     let Some(log) = logs.of(node) else {
         return Ok(());
@@ -58,7 +57,8 @@ pub fn committed(node: usize, index: u64, logs: &Logs) -> Check {
     majorities(config, &copies).map_err(|voter_set| {
         let (copies, voter_set) = (hosts(&copies), hosts(&voter_set));
         format!(
-            "node {node} commits {index}, which is on the disks of {copies:?}: no majority of {voter_set:?}"
+            "node {node} committed index {index} while durable only on {copies:?}, which is not \
+             a majority of {voter_set:?}"
         )
     })
 }
@@ -67,7 +67,7 @@ fn hosts(nodes: &[NodeId]) -> Vec<usize> {
     nodes.iter().copied().map(host_of).collect()
 }
 
-/// The voters of which `nodes` are no majority, if there are such.
+/// Fails with the first voter set in which `nodes` lacks a majority.
 fn majorities(config: &Config, nodes: &[NodeId]) -> Result<(), Vec<NodeId>> {
     let old = config.voters().to_vec();
     let new = config.replacement().map(|replacement| {
@@ -90,7 +90,7 @@ mod tests {
     use ticketing_raftlog::raft::{Replacement, Slot};
 
     #[test]
-    fn while_a_voter_is_replaced_both_majorities_count_and_learners_never() {
+    fn requires_both_majorities_and_ignores_learners() {
         let ids = |hosts: &[usize]| hosts.iter().map(|host| node_id(*host)).collect::<Vec<_>>();
         let stable = Config::new(&ids(&[0, 1, 2]), &ids(&[3])).expect("valid");
         assert_eq!(majorities(&stable, &ids(&[0, 2])), Ok(()));

@@ -1,6 +1,5 @@
-//! A node that was replaced or removed neither leads nor serves after it could know, and ends for
-//! good (behaviour, section 7: on learning of it, it closes its clients' connections and exits; a
-//! leader hands over first).
+//! Once a node learns that it was replaced or removed, it neither becomes leader nor serves as a
+//! follower, and it exits promptly. A leader first transfers leadership.
 
 use std::collections::BTreeMap;
 
@@ -10,28 +9,27 @@ use crate::cluster::host::node_id;
 use crate::plan::{MS, SECOND};
 use crate::world::events::Us;
 
-/// A leader hands over for an election timeout at most, and a process that runs loses no time.
+/// Time allowed for a removed node to exit. A leadership transfer takes at most one election
+/// timeout.
 const EXIT_TIMEOUT_US: Us = SECOND;
 
 #[derive(Debug, Default)]
 struct Node {
-    /// Everything up to here was looked at.
+    /// The node's last observed commit index.
     known: u64,
     was_member: bool,
-    /// It could know that it is no member any more.
+    /// The node's commit index covers its removal.
     removed: bool,
-    /// Since when nothing has kept it from ending.
+    /// When the exit timeout started. A pause clears it.
     since_us: Option<Us>,
 }
 
-/// What the processes could know.
 #[derive(Debug, Default)]
 pub struct Replaced {
     nodes: BTreeMap<usize, Node>,
 }
 
 impl Replaced {
-    /// A process starts with a log behind `base`.
     pub fn started(&mut self, node: usize, base: u64, history: &History) {
         let config = history.config_at(base);
         let known = Node {
@@ -42,20 +40,18 @@ impl Replaced {
         self.nodes.insert(node, known);
     }
 
-    /// A process ends.
     pub fn ended(&mut self, node: usize) {
         self.nodes.remove(&node);
     }
 
-    /// A process stands still: it ends some time after it goes on.
+    /// Cancels the exit timeout of a paused process.
     pub fn froze(&mut self, node: usize) {
         if let Some(known) = self.nodes.get_mut(&node) {
             known.since_us = None;
         }
     }
 
-    /// `node` knows everything up to `index` committed; from a snapshot it knows the last
-    /// configuration only.
+    /// Advances the commit index of `node`. A snapshot reveals only its last configuration.
     pub fn committed(
         &mut self,
         node: usize,
@@ -84,30 +80,29 @@ impl Replaced {
         }
     }
 
-    /// Something happened inside the process of `node`.
     pub fn still_running(&self, node: usize, now_us: Us) -> Check {
         let known = self.nodes.get(&node);
         match known.and_then(|known| known.since_us) {
             Some(since_us) if now_us > since_us + EXIT_TIMEOUT_US => Err(format!(
-                "node {node} was replaced, could know it for {} ms, and goes on",
+                "node {node} is still running {} ms after learning of its removal",
                 (now_us - since_us) / MS
             )),
             _ => Ok(()),
         }
     }
 
-    /// `node` answers a client, or comes to lead.
+    /// Fails if `node` performs `action` after learning of its removal.
     pub fn acts(&self, node: usize, action: &str) -> Check {
         if self.nodes.get(&node).is_some_and(|known| known.removed) {
             return Err(format!(
-                "node {node} {action}, and could know that it was replaced"
+                "node {node} {action} after learning of its removal"
             ));
         }
         Ok(())
     }
 }
 
-/// `node` comes to lead in `term`: it was not replaced in an earlier one.
+/// Checks that the new leader of `term` was not replaced in an earlier term.
 pub fn leads(node: usize, term: u64, history: &History) -> Check {
     let known_before = |index: u64| {
         let entry = history.at(index);
@@ -121,7 +116,7 @@ pub fn leads(node: usize, term: u64, history: &History) -> Check {
         let is_voter = entry.config.is_voter(node_id(node));
         if was_voter && !is_voter {
             return Err(format!(
-                "node {node} leads in term {term}, and was replaced at {} before",
+                "node {node} became leader in term {term}, but was replaced at index {}",
                 entry.index
             ));
         }

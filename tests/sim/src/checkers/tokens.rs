@@ -1,5 +1,6 @@
-//! Fencing tokens: never 0, never given twice, the index of the Grant that asked for it, and above
-//! every token that anybody had when the request was sent (behaviour, section 3).
+//! A fencing token is unique, equals the log index of its Grant, and exceeds every token that any
+//! client had received when the request was sent (docs/reference/client-protocol.md, "Lock
+//! semantics").
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -7,7 +8,6 @@ use std::rc::Rc;
 use super::Check;
 use super::history::History;
 
-/// The tokens that clients have.
 #[derive(Debug, Default)]
 pub struct Tokens {
     given: BTreeMap<u64, (u32, u64)>,
@@ -15,13 +15,13 @@ pub struct Tokens {
 }
 
 impl Tokens {
-    /// The highest token that any client has.
+    /// The highest token that any client has received.
     #[must_use]
     pub fn highest(&self) -> u64 {
         self.highest
     }
 
-    /// A node tells a request, by connection and id, that it has the key under `token`.
+    /// Called when a node replies `Acquired` to `request`, a connection and request ID.
     pub fn replied(
         &mut self,
         request: (u32, u64),
@@ -32,7 +32,7 @@ impl Tokens {
     ) -> Check {
         if let Some(other) = self.given.insert(token, request) {
             return Err(format!(
-                "token {token} was given to {other:?} and to {request:?}"
+                "token {token} was issued to requests {other:?} and {request:?}"
             ));
         }
         let right = history
@@ -41,18 +41,21 @@ impl Tokens {
             .is_some_and(|granted| granted.name == *name && granted.lease_s == lease_s);
         if !right {
             return Err(format!(
-                "token {token} was given to {request:?}, whose Grant is not committed there"
+                "request {request:?} got token {token}, but its Grant is not committed at that \
+                 index"
             ));
         }
         Ok(())
     }
 
-    /// A client that asked when `before` was the highest token learns of its grant.
+    /// Called when a client receives `token`. `before` was the highest token when it sent the
+    /// request.
     pub fn learned(&mut self, token: u64, before: u64) -> Check {
         self.highest = self.highest.max(token);
         if token <= before {
             return Err(format!(
-                "token {token} was asked for when {before} was out already"
+                "token {token} does not exceed token {before}, which was received before the \
+                 request was sent"
             ));
         }
         Ok(())

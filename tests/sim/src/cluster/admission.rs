@@ -1,7 +1,8 @@
-//! Who is believed to be who it says: nodes that meet judge each other by the real rules
-//! (`ticketing_raftlog::peers`), and only who was let in by the other sends to it.
+//! Peer handshakes, using the real admission rules of `ticketing_raftlog::peers`. Two nodes
+//! exchange frames only after admitting each other.
 //!
-//! In the other runs frames go wherever the network carries them, which asks more of the cores.
+//! Runs without `Plan::checks_identity` skip the handshake, which exposes the Raft cores to more
+//! stray messages.
 
 use ticketing_raftlog::NodeId;
 use ticketing_raftlog::peers::{
@@ -16,21 +17,20 @@ use crate::node::messages::PeerFrame;
 use crate::plan::MS;
 use crate::world::events::Us;
 
-/// Between two tries to connect of a node that is refused.
+/// Minimum and maximum reconnect delay after a refusal.
 const REFUSED_RETRY_US: (Us, Us) = (200 * MS, 1_500 * MS);
-/// What was acknowledged is on the disk after that long.
+/// How often a leader persists the indexes that its peers have acknowledged.
 const SAVE_US: Us = ticketing_raftlog::limits::PEERS_SAVE_MS * MS;
 
 /// A connection between two processes.
 #[derive(Clone, Copy, Debug)]
 pub struct Link {
-    /// In which life of its machine each process is; that of the lower machine first.
+    /// The generation of each process, lower host index first.
     generations: [u64; 2],
-    /// When each has last heard the other.
+    /// When each process last received a frame from the other.
     heard_us: [Us; 2],
 }
 
-/// What a machine's process is known by.
 #[must_use]
 pub fn process_id(machine: usize, generation: u64) -> ProcessId {
     let mut id = [0; 16];
@@ -44,12 +44,12 @@ fn pair(a: usize, b: usize) -> (usize, usize) {
 }
 
 impl Sim {
-    /// Whether what `from` sends now is for the process of `to` that let it in. Strangers meet first.
+    /// Whether `from` may send to `to`. Performs the handshake if they are not yet connected.
     pub(super) fn connected(&mut self, from: usize, to: usize) -> bool {
         if !self.plan.checks_identity || from == to {
             return true;
         }
-        // For the network's sake: it may be there by the time that a frame arrives.
+        // Send anyway, because the receiver may restart before the frame arrives.
         if !self.hosts[to].is_up() {
             return self.wrong_dirs.kind_of(from).is_none();
         }
@@ -61,7 +61,7 @@ impl Sim {
         connected
     }
 
-    /// The same, for one that has said that it is there.
+    /// Handles a connection attempt by `peer`. A removed peer must repeat the handshake.
     pub(super) fn reconnect(&mut self, node: usize, peer: usize) -> bool {
         if !self.hosts[node].is_up() || !self.hosts[peer].is_up() {
             return false;
@@ -81,8 +81,8 @@ impl Sim {
             .is_some_and(|link| link.generations == generations)
     }
 
-    /// A frame from `from` arrives at `to`; false: it was for an earlier process, and the one that is
-    /// there now has another folder.
+    /// Records an arriving frame. Returns false if it was sent to an earlier process and the
+    /// receiver now runs on a wrong data directory.
     pub(super) fn accepts_frame(&mut self, to: usize, from: usize, frame: &PeerFrame) -> bool {
         if !self.plan.checks_identity || from == to {
             return true;
@@ -99,7 +99,7 @@ impl Sim {
         true
     }
 
-    /// A leader remembers what a follower has on its disk.
+    /// Records in the leader's peer registry how much of the log a follower has persisted.
     fn note_acknowledgement(&mut self, to: usize, from: usize, frame: &PeerFrame) {
         let PeerFrame::Raft { message, .. } = frame else {
             return;
@@ -131,7 +131,8 @@ impl Sim {
         }
     }
 
-    /// A process ends: its sockets close, unless its machine is gone or nobody is reached.
+    /// Closes the connections of an exiting process. Peers do not notice after a power loss or
+    /// across a partition.
     pub(super) fn close_links(&mut self, node: usize, power_lost: bool) {
         let now_us = self.events.now_us();
         for peer in 0..self.hosts.len() {
@@ -142,11 +143,11 @@ impl Sim {
         }
         self.silence_links(node, now_us);
         let host = &mut self.hosts[node];
-        // A crash forgets what was acknowledged a moment ago.
+        // A crash loses the acknowledgments that were not yet persisted.
         host.registry.clone_from(&host.saved_registry);
     }
 
-    /// A process that answered until now does so no more.
+    /// Records `now_us` as the last time that reachable peers heard from `node`.
     pub(super) fn silence_links(&mut self, node: usize, now_us: Us) {
         for (&(low, high), link) in &mut self.links {
             let peer = if low == node { high } else { low };
@@ -159,11 +160,12 @@ impl Sim {
         }
     }
 
-    /// Two processes meet, if they can: each judges the other.
+    /// Tries to connect two processes. Each must admit the other.
     fn handshake(&mut self, from: usize, to: usize) -> bool {
         let now_us = self.events.now_us();
         let reach = self.net.reaches(from, to) && self.net.reaches(to, from);
-        // A node has no connection with its own name.
+        // Skip connections between copies of one node, and those to a peer that cannot detect the
+        // wrong directory.
         if self.ids[from] == self.ids[to]
             || self.wrong_dirs.is_undetectable(from, to)
             || self.wrong_dirs.is_undetectable(to, from)
@@ -196,7 +198,7 @@ impl Sim {
         true
     }
 
-    /// Whether `acceptor` lets `node` in. Who is let in is remembered first; who is not is told why.
+    /// Whether `acceptor` admits `node`. Persists an admission, or sends the reason for a refusal.
     fn admits(&mut self, acceptor: usize, node: usize) -> bool {
         let now_us = self.events.now_us();
         let Some(claim) = self.claim(node) else {
@@ -241,7 +243,7 @@ impl Sim {
                 let host = &mut self.hosts[acceptor];
                 host.registry.remember(&config, id, history);
                 host.saved_registry.clone_from(&host.registry);
-                // The earlier connection under that name is closed.
+                // Close any earlier connection with the same node ID.
                 let ids = &self.ids;
                 self.links.retain(|&(low, high), _| {
                     let other = if low == acceptor { high } else { low };
@@ -254,7 +256,7 @@ impl Sim {
             }
             Err(reason) => {
                 self.trace(|| format!("node {acceptor} refuses node {node}: {reason:?}"));
-                // A folder of another cluster has nothing to say.
+                // Ignore refusals from a host that itself runs on a wrong data directory.
                 if kinds.0.is_none() {
                     let delay_us = self.wrong_dirs.rng.range(100, 5_000);
                     let by = acceptor;
@@ -266,7 +268,7 @@ impl Sim {
         }
     }
 
-    /// What the process on a machine says of itself.
+    /// The identity that a process presents in the handshake.
     fn claim(&self, node: usize) -> Option<Claim> {
         let host = &self.hosts[node];
         let process = host.process.as_ref()?;
@@ -281,7 +283,7 @@ impl Sim {
         })
     }
 
-    /// The connection that `acceptor` has open under the name of `node`, with another process.
+    /// The open connection, if any, from `acceptor` to a different process with the ID of `node`.
     fn live(&self, acceptor: usize, node: usize) -> Option<LiveConnection> {
         let now_us = self.events.now_us();
         let (id, generation) = (self.ids[node], self.hosts[node].generation);
@@ -311,7 +313,7 @@ impl Sim {
         (0..self.hosts.len()).find_map(open)
     }
 
-    /// Whether every other machine of `members` that runs has a connection with `node` that answers.
+    /// Whether all other `members` are running and have a working connection to `node`.
     pub(super) fn is_connected_to_all(&self, node: usize, members: &[usize]) -> bool {
         let mut others = members.iter().filter(|other| **other != node);
         others.all(|&other| {
@@ -324,7 +326,7 @@ impl Sim {
         })
     }
 
-    /// A node is refused: it tries again, unless enough have told it that this is no use.
+    /// Handles a refusal. The node retries, unless enough peers have refused it that it must exit.
     pub(super) fn refused(&mut self, node: usize, by: usize, reason: Reason) {
         let now_ms = self.now_ms(node);
         if self.hosts[node].frozen {
@@ -340,7 +342,9 @@ impl Sim {
         let outcome = process.refusals.outcome(&config);
         self.event_log
             .record(&[17, node as u64, by as u64, self.events.now_us()]);
-        self.trace(|| format!("node {by} tells node {node}: {reason:?}: {outcome:?}"));
+        self.trace(|| {
+            format!("node {node} was refused by node {by}: {reason:?}; outcome: {outcome:?}")
+        });
         match outcome {
             Outcome::Exit(Reason::Replaced) => return self.retire(node),
             Outcome::Exit(reason) => return self.exits(node, reason),
@@ -357,7 +361,7 @@ impl Sim {
         );
     }
 
-    /// A process ends because it is told that its folder is not its node's.
+    /// Ends a process whose data directory was refused by its peers.
     fn exits(&mut self, node: usize, reason: Reason) {
         let now_us = self.events.now_us();
         self.trace(|| format!("node {node} exits: {reason:?}"));

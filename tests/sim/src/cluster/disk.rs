@@ -1,4 +1,4 @@
-//! What goes to the disks and comes back.
+//! Schedules disk operations and delivers their completions.
 
 use ticketing_raftlog::raft::Input;
 
@@ -9,13 +9,11 @@ use crate::node::messages::SnapshotFile;
 use crate::plan::MS;
 use crate::world::events::Us;
 
-/// Most that filling a segment takes, and its names.
+/// Maximum time to prepare a spare segment.
 const SPARE_US: Us = 20 * MS;
-/// As the server does.
 const SPARE_RETRY_US: Us = ticketing::limits::SPARE_RETRY_MS * MS;
-/// As the server does.
 const SNAPSHOT_RETRY_US: Us = ticketing::limits::SNAPSHOT_RETRY_MS * MS;
-/// What a snapshot takes beside the locks in it: its header, and what pads it.
+/// The size of a snapshot's header and padding.
 const SNAPSHOT_BYTES: u64 = 3 * 4096;
 
 impl Sim {
@@ -29,7 +27,6 @@ impl Sim {
         self.start_disk_job(node);
     }
 
-    /// Has the next segment made, unless there is one.
     fn schedule_spare(&mut self, node: usize) {
         let delay_us = self.disk_rng.range(200, SPARE_US);
         let Host {
@@ -49,7 +46,8 @@ impl Sim {
         }
     }
 
-    /// Makes it, or finds the disk full: then acquires are refused and a snapshot is to make room.
+    /// Allocates the spare segment. On a full disk, the node refuses acquires and takes a snapshot
+    /// to free space.
     pub(super) fn make_spare(&mut self, node: usize) {
         let Host {
             process,
@@ -85,7 +83,11 @@ impl Sim {
         if changed {
             self.event_log
                 .record(&[14, node as u64, u64::from(allocated)]);
-            let state = if allocated { "has room" } else { "is full" };
+            let state = if allocated {
+                "has free space again"
+            } else {
+                "is full"
+            };
             self.trace(|| format!("the disk of node {node} {state}"));
             self.core_input(
                 node,
@@ -97,17 +99,18 @@ impl Sim {
         self.execute(node, effects);
     }
 
-    /// A snapshot is written; one without room is tried again later.
+    /// Writes a snapshot. `installed` means that it came from the leader. On a full disk, reports
+    /// the failure after a delay.
     pub(super) fn save_snapshot(&mut self, node: usize, file: SnapshotFile, installed: bool) {
         let host = &mut self.hosts[node];
         let Some(process) = &mut host.process else {
             return;
         };
         let bytes = SNAPSHOT_BYTES + file.locks.len() as u64;
-        // For one that came the reserve is there as soon as there is no other room.
+        // A snapshot from the leader may always use the disk reserve.
         let may_use_reserve = process.full || installed;
         if host.disk.save_snapshot(bytes, may_use_reserve).is_err() {
-            self.trace(|| format!("node {node} has no room for a snapshot"));
+            self.trace(|| format!("node {node} has no disk space for a snapshot"));
             let generation = self.hosts[node].generation;
             let retry = ProcessEvent::SnapshotFailed(file, installed);
             self.events
@@ -125,9 +128,8 @@ impl Sim {
         self.wake_replica(node);
     }
 
-    /// What came of a snapshot found no room.
     pub(super) fn retry_snapshot_transfer_later(&mut self, node: usize) {
-        self.trace(|| format!("node {node} has no room for the leader's snapshot"));
+        self.trace(|| format!("node {node} has no disk space for the leader's snapshot"));
         let generation = self.hosts[node].generation;
         self.events.after(
             SNAPSHOT_RETRY_US,

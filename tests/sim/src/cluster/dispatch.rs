@@ -1,4 +1,4 @@
-//! What runs inside a process, and what comes of it.
+//! Runs the replica and shards of each process, and executes their effects.
 
 use ticketing_raftlog::raft::Input;
 
@@ -101,7 +101,7 @@ impl Sim {
             }
             ProcessEvent::FitToLead => self.mark_fit(node),
             ProcessEvent::Stop => {
-                self.trace(|| format!("node {node} is asked to stop"));
+                self.trace(|| format!("node {node} begins graceful shutdown"));
                 let mut effects = Vec::new();
                 if let Some(process) = &mut self.hosts[node].process {
                     process.stopping = true;
@@ -162,7 +162,7 @@ impl Sim {
                     replica.snapshot_failed(&file, installed, log, &mut effects);
                 }
             }
-            // One after the other, so that what is seen of the log is as it was then.
+            // Execute effects before the next input changes the log, because the checkers read it.
             if !effects.is_empty() {
                 break;
             }
@@ -305,7 +305,8 @@ impl Sim {
                 self.event_log
                     .record(&[7, node as u64, term.0, *role as u64]);
                 self.trace(|| {
-                    let of = leader.map_or_else(String::new, |leader| format!(" of node {leader}"));
+                    let of = leader
+                        .map_or_else(String::new, |leader| format!(", leader is node {leader}"));
                     format!("node {node} in term {term}: {role:?}{of}")
                 });
             }
@@ -316,14 +317,19 @@ impl Sim {
                 self.trace(|| format!("node {node} truncates its log from {from}"));
             }
             Observation::ResetTo(last) => {
-                self.trace(|| format!("node {node} goes on behind a snapshot at {}", last.index));
+                self.trace(|| {
+                    format!(
+                        "node {node} resets its log to the snapshot at index {}",
+                        last.index
+                    )
+                });
             }
             Observation::StateHash(index, sum) => {
                 self.event_log
                     .record(&[8, node as u64, index.0, *sum as u64]);
             }
             Observation::Committed(index) => {
-                self.trace(|| format!("node {node} knows {index} committed"));
+                self.trace(|| format!("node {node} advances its commit index to {index}"));
             }
             Observation::Applied(index, applied) => {
                 self.event_log.record(&[9, node as u64, index.0]);
@@ -332,7 +338,7 @@ impl Sim {
             Observation::Replied { origin, verdict } => {
                 self.trace(|| {
                     let (conn, id) = (origin.connection, origin.request_id);
-                    format!("node {node} answers {id} on connection {conn}: {verdict:?}")
+                    format!("node {node} replies to request {id} on connection {conn}: {verdict:?}")
                 });
             }
             Observation::ConfigCommitted { before, now } => {

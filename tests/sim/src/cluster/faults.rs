@@ -1,4 +1,4 @@
-//! Faults, as the seed has them.
+//! Random fault injection.
 
 use ticketing::locks::Command;
 use ticketing_raftlog::limits::MIN_SEGMENT_BYTES;
@@ -9,10 +9,10 @@ use crate::node::journal::Payload;
 use crate::plan::{Fault, MS, SECOND};
 use crate::world::rng::Rng;
 
-/// What is left at most of a disk that others fill: not even three segments.
+/// Upper bound on the free space that [`Fault::Full`] leaves.
 const FULL_DISK_FREE_BYTES_MAX: u64 = 3 * MIN_SEGMENT_BYTES as u64;
 
-/// Faults that may take somebody out of the cluster for a while.
+/// Faults that can make a node or the leader temporarily unavailable.
 const DISRUPTIVE: [Fault; 11] = [
     Fault::Kill,
     Fault::PowerLoss,
@@ -27,7 +27,6 @@ const DISRUPTIVE: [Fault; 11] = [
     Fault::Stop,
 ];
 
-/// What draws faults.
 #[derive(Debug)]
 pub struct FaultInjector {
     rng: Rng,
@@ -36,7 +35,6 @@ pub struct FaultInjector {
 }
 
 impl FaultInjector {
-    /// Faults of that stream.
     #[must_use]
     pub fn new(rng: Rng, nodes: usize) -> Self {
         Self {
@@ -48,7 +46,7 @@ impl FaultInjector {
 }
 
 impl Sim {
-    /// One fault, and the time of the next.
+    /// Injects one fault, unless a scripted scenario is running, and schedules the next.
     pub(super) fn fault(&mut self) {
         if self.faults_stopped || self.plan.faults.is_empty() {
             return;
@@ -62,7 +60,7 @@ impl Sim {
         }
     }
 
-    /// A fault beside the ones that come by themselves, of those that stop somebody.
+    /// Injects a disruptive fault outside the regular schedule.
     pub(super) fn extra_fault(&mut self) {
         let stops = |fault: &&Fault| DISRUPTIVE.contains(fault);
         let faults: Vec<Fault> = self.plan.faults.iter().filter(stops).copied().collect();
@@ -81,7 +79,7 @@ impl Sim {
         let mut order = self.injector.order.clone();
         order.retain(|node| self.hosts[*node].is_in_service());
         let nodes = order.len();
-        // A leader is the better half of the targets.
+        // Target the leader at least half of the time.
         let leader = self.leader();
         let node = match leader {
             Some(leader) if self.injector.rng.chance(500) => leader,
@@ -183,8 +181,8 @@ impl Sim {
         }
     }
 
-    /// A leader is given an Expire of a grant that has ended, of a key that another holds. No leader of
-    /// this code proposes one, but one that is late or comes twice must never end a newer grant.
+    /// Makes the leader propose an Expire with a stale token for a key that has a new holder. The
+    /// real code never does this, but a late or duplicate Expire must not end a newer grant.
     pub(super) fn late_expire(&mut self) {
         let Some(mean_us) = self
             .plan
@@ -204,7 +202,7 @@ impl Sim {
             return;
         }
         self.event_log.record(&[19, leader as u64, token]);
-        self.trace(|| format!("node {leader} is to expire token {token}, which has ended"));
+        self.trace(|| format!("node {leader} proposes an Expire for stale token {token}"));
         let mut payload = Vec::new();
         Command::Expire { key: &key, token }.encode(&mut payload);
         let mut effects = Vec::new();
@@ -217,9 +215,10 @@ impl Sim {
         self.execute(leader, effects);
     }
 
-    /// Flips a bit of one node's acknowledged data: one node a run, so that a majority has all.
+    /// Flips a bit in acknowledged data. Happens at most once per run, so that a majority stays
+    /// intact.
     fn flip_bit(&mut self, node: usize) {
-        // Of a folder that is not the node's nothing was acknowledged.
+        // A node on a wrong data directory has acknowledged nothing.
         if self.injector.corrupted || self.wrong_dirs.kind_of(node).is_some() {
             return;
         }
@@ -238,7 +237,7 @@ impl Sim {
         self.restart_later(node);
     }
 
-    /// Who leads in the highest term.
+    /// The leader with the highest term.
     pub(super) fn leader(&self) -> Option<usize> {
         let leading = |node: &usize| {
             let process = self.hosts[*node].process.as_ref()?;
@@ -257,7 +256,7 @@ impl Sim {
         if both {
             self.net.block(b, a, true);
         }
-        // The kernel may notice, in its own time.
+        // Sometimes TCP detects the partition after a delay.
         if self.injector.rng.chance(300) {
             let seen_us = self.injector.rng.range(100, 2_000) * MS;
             self.events

@@ -1,4 +1,4 @@
-//! One machine: its disk, its clock, and the process that runs on it, if one does.
+//! A simulated machine: a disk, a clock and at most one server process.
 
 use std::collections::{BTreeMap, VecDeque};
 
@@ -22,28 +22,23 @@ use crate::world::disk::{Disk, Sync};
 use crate::world::events::Us;
 use crate::world::rng::Rng;
 
-/// What every node's log begins behind: `cluster init` made it so.
+/// The log base of every initial voter, as written by `cluster init`.
 pub const GENESIS: EntryId = EntryId {
     term: Term(0),
     index: LogIndex(1 << 20),
 };
 
-/// The name of a machine's node.
 #[must_use]
 pub fn node_id(host: usize) -> NodeId {
     NodeId([host as u8 + 1; 16])
 }
 
-/// The machine of a node.
 #[must_use]
 pub fn host_of(node: NodeId) -> usize {
     usize::from(node.0[0]) - 1
 }
 
-/// The configuration that a cluster of so many voters begins with.
-///
-/// # Panics
-/// When there are neither 3 nor 5.
+/// The initial configuration. Panics if `voters` is not a valid cluster size.
 #[must_use]
 pub fn genesis(voters: usize) -> ConfigEntry {
     let ids: Vec<NodeId> = (0..voters).map(node_id).collect();
@@ -56,184 +51,153 @@ pub fn genesis(voters: usize) -> ConfigEntry {
     }
 }
 
-/// Bytes at the start of every batch that its checksum covers.
+/// The length of a batch prefix that is always covered by the checksum.
 const HEADER_BYTES: u64 = 64;
 
-/// The state at each multiple of this index is compared.
+/// State hashes are compared at multiples of this index.
 pub const HASH_EVERY: u64 = 16;
 
-/// To the consensus role.
 #[derive(Debug)]
 pub enum ReplicaInput {
-    /// From a shard.
     Shard(ToReplica),
-    /// From a peer.
     Frame(usize, PeerFrame),
-    /// For the core.
     Core(Input),
-    /// A snapshot is saved.
+    /// A snapshot is durable. The flag is true if it came from the leader.
     SnapshotSaved(SnapshotFile, bool),
-    /// There was no room for a snapshot.
+    /// A snapshot did not fit on the disk.
     SnapshotFailed(SnapshotFile, bool),
-    /// There may be room for one that comes.
+    /// Restarts a snapshot transfer that failed for lack of disk space.
     RetrySnapshot,
 }
 
-/// Something for the disk.
+/// A queued disk operation.
 #[derive(Debug)]
 pub enum Job {
-    /// Term and vote.
     Hard(HardState),
-    /// A batch.
     Write(Write),
 }
 
-/// What the disk is doing.
+/// The disk operation in progress.
 #[derive(Debug)]
 pub enum ActiveJob {
-    /// Term and vote are being synced.
     Hard(HardState),
-    /// Batches are being synced: what becomes durable, and what to report.
+    /// A log sync, with the batches to report when it completes.
     Sync(Sync, Vec<SyncedBatch>),
 }
 
-/// A batch, once it is synced.
 #[derive(Debug)]
 pub struct SyncedBatch {
-    /// What it holds.
     pub summary: BatchSummary,
-    /// For the report.
     pub epoch: Epoch,
-    /// For the report.
     pub up_to: LogIndex,
-    /// A reset to a snapshot.
+    /// The snapshot index, if the batch resets the log.
     pub reset: Option<LogIndex>,
 }
 
-/// A process.
+/// The volatile state of a running server.
 pub struct Process {
-    /// The consensus role.
     pub replica: Replica,
-    /// The log.
     pub log: MemLog,
-    /// The shards.
     pub shards: Vec<Shard>,
-    /// What waits for the role.
     pub replica_inbox: VecDeque<ReplicaInput>,
-    /// The role is going to look.
+    /// Whether the replica is already scheduled to run.
     pub replica_due: bool,
-    /// What waits for each shard.
     pub shard_inbox: Vec<VecDeque<ToShard>>,
-    /// The shard is going to look.
+    /// Whether each shard is already scheduled to run.
     pub shard_due: Vec<bool>,
-    /// When each shard's timer rings; the last is the role's.
+    /// The next timer of each shard, followed by that of the replica.
     pub timers_us: Vec<Us>,
-    /// What waits for the disk.
     pub jobs: VecDeque<Job>,
-    /// What the disk does.
     pub active_job: Option<ActiveJob>,
-    /// The next segment is being made, or will be tried again.
+    /// Whether allocation of a spare segment is scheduled.
     pub spare_due: bool,
-    /// There was no room for it.
+    /// The last segment allocation failed for lack of disk space.
     pub full: bool,
-    /// Clients' connections, with the shard that has each.
+    /// Maps each client connection to its shard.
     pub connections: BTreeMap<u32, u16>,
-    /// It serves no new connections.
+    /// Graceful shutdown has begun, so new connections are refused.
     pub stopping: bool,
-    /// Its port is open to clients.
+    /// Whether the client port is open.
     pub open: bool,
-    /// It was told that it was replaced, and has heard no leader since: its port stays closed.
+    /// A peer reported that this node was replaced. The client port stays closed until the node
+    /// hears from a leader.
     pub port_disabled: bool,
-    /// Another process still has the port, which is tried again.
+    /// Another process holds the client port, and a retry is scheduled.
     pub opening: bool,
-    /// Who has refused this process.
     pub refusals: RefusalTracker,
 }
 
-/// What is fixed about a machine in a run.
+/// Settings shared by all hosts of a run.
 #[derive(Clone, Debug)]
 pub struct HostSetup {
-    /// A core's timing.
     pub timing: Timing,
     /// See [`ReplicaSetup::snapshot_every`].
     pub snapshot_every: u64,
-    /// A mistake of the core's.
     #[cfg(feature = "bugs")]
     pub bug: Option<Bug>,
-    /// A mistake of the lock tables'.
     #[cfg(feature = "bugs")]
     pub table_bug: Option<ticketing::locks::TableBug>,
-    /// A mistake of the shell's.
     pub node_bug: Option<NodeBug>,
-    /// A mistake of the disk's or of recovery's.
     pub disk_bug: Option<DiskBug>,
 }
 
-/// A mistake of the disk's or of recovery's.
+/// A bug that can be injected into storage or recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskBug {
-    /// Recovery trims what is damaged below the mark as if it were a torn tail.
+    /// Recovery treats corruption in synced data as a torn tail and trims it.
     TrimsBelowMark,
-    /// A sync reports success and syncs nothing.
+    /// A sync reports success without making data durable.
     SyncsNothing,
-    /// A truncation is not written down.
+    /// A truncation is not recorded in the log.
     TruncatesWithoutRecord,
-    /// Recovery takes what an earlier use left in a file for part of the log.
+    /// Recovery accepts stale batches in a recycled segment.
     #[cfg(feature = "bugs")]
     AcceptsStaleBytes,
 }
 
-/// One machine.
 pub struct Host {
-    /// Who it is.
     pub id: NodeId,
-    /// Its clock.
     pub clock: Clock,
-    /// How often a process was started; events of an earlier life are void.
+    /// Incremented at each process start. Events for earlier generations are dropped.
     pub generation: u64,
-    /// The process.
     pub process: Option<Process>,
-    /// The process stands still.
+    /// The process is paused, as if by SIGSTOP.
     pub frozen: bool,
-    /// The log's disk.
     pub disk: Disk,
-    /// Term and vote on it.
+    /// The durable term and vote.
     pub hard: HardState,
-    /// The newest snapshot.
     pub snapshot: Option<SnapshotFile>,
-    /// A snapshot from a peer whose reset of the log is not durable yet.
+    /// A snapshot from the leader whose log reset is not yet durable.
     pub installing: Option<SnapshotFile>,
-    /// The machine has not lost its power since the process last ran.
+    /// The host has not lost power since the process last ran.
     pub same_boot: bool,
-    /// Syncs take that long until then.
+    /// New syncs do not complete before this time.
     pub hung_until_us: Us,
-    /// Lanes take longer until then.
+    /// Cross-core channels are slow until this time.
     pub slow_until_us: Us,
-    /// It is broken for good: recovery refused its disk.
+    /// Recovery rejected the log, so the node never starts again.
     pub broken: bool,
-    /// What `cluster init` or `cluster add-node` has put into the data folder.
+    /// The configuration written by `cluster init` or `cluster add-node`.
     pub first_config: ConfigEntry,
-    /// A spare machine is not, until the operator wants it.
+    /// False for a spare host until the operator adds it.
     pub in_use: bool,
-    /// Its node was replaced or removed, and has ended for good.
+    /// The node was replaced or removed, and never starts again.
     pub retired: bool,
-    /// What it remembers of its peers: synced before anything follows from it.
     pub registry: PeerRegistry,
-    /// What of that is on the disk.
+    /// The durable copy of `registry`.
     pub saved_registry: PeerRegistry,
-    /// When it was saved last.
+    /// When `registry` was last saved by the periodic flush.
     pub saved_us: Us,
-    /// The cluster that the folder belongs to.
     pub cluster_id: ClusterId,
-    /// Drawn at the folder's first start.
+    /// Chosen at random when the data directory is first used.
     pub incarnation: Option<Incarnation>,
-    /// How often the folder was started.
+    /// The data directory's start counter.
     pub starts: u64,
 }
 
 impl Host {
-    /// A machine with a new data folder: that of a voter of the cluster's first configuration, or of a
-    /// newcomer, whose log begins at 0 and which knows of no members.
+    /// Creates a host with a new data directory. `first` is the initial configuration, or `None`
+    /// for a node that joins later with an empty log.
     #[must_use]
     pub fn new(id: NodeId, clock: Clock, first: Option<ConfigEntry>) -> Self {
         let mut disk = Disk::default();
@@ -273,22 +237,20 @@ impl Host {
         }
     }
 
-    /// Whether it has to do with the cluster: a process runs on it, or may run again.
+    /// Whether the host runs a process or may start one again.
     #[must_use]
     pub fn is_in_service(&self) -> bool {
         self.in_use && !self.retired
     }
 
-    /// Whether a process runs, frozen or not.
+    /// Whether a process exists, even if paused.
     #[must_use]
     pub fn is_up(&self) -> bool {
         self.process.is_some()
     }
 
-    /// Starts a process: recovery, then the role and the shards.
-    ///
-    /// # Errors
-    /// The verdict on a log that is damaged.
+    /// Recovers the log and starts a process. Returns whether a torn tail was trimmed, or the
+    /// recovery verdict if the log is corrupt.
     pub fn start(
         &mut self,
         now_us: Us,
@@ -305,7 +267,7 @@ impl Host {
             accepts_stale_bytes: setup.disk_bug == Some(DiskBug::AcceptsStaleBytes),
         };
         let same_boot = self.same_boot;
-        // The newest snapshot counts, whether the reset behind it is in the log or not.
+        // Use the newest snapshot, even if its log reset was never written.
         self.snapshot = self.installing.take().or(self.snapshot.take());
         let newest = self.snapshot.as_ref().map(SnapshotFile::meta);
         let recovered = MemLog::recover(&mut self.disk, newest, same_boot, bugs)?;
@@ -340,7 +302,7 @@ impl Host {
         };
         let replica = match Replica::new(replica_setup, effects) {
             Ok(replica) => replica,
-            Err(error) => panic!("a node's own state is refused: {error}"),
+            Err(error) => panic!("the Raft core rejected the recovered state: {error}"),
         };
         let now_ms = self.clock.local_ms(now_us);
         let shard = |id: usize| {
@@ -380,7 +342,7 @@ impl Host {
         Ok(recovered.trimmed)
     }
 
-    /// The process ends at once. What was on its way to the disk may or may not have got there.
+    /// Kills the process. A hard state write in progress may or may not become durable.
     pub fn kill(&mut self, rng: &mut Rng) {
         if let Some(process) = self.process.take()
             && let Some(ActiveJob::Hard(hard)) = process.active_job
@@ -391,7 +353,7 @@ impl Host {
         self.frozen = false;
     }
 
-    /// A batch was synced: whether the reset to an installed snapshot is durable now.
+    /// Completes the installation of the snapshot at `index` once its log reset is synced.
     pub fn reset_is_durable(&mut self, index: LogIndex) {
         if self
             .installing
@@ -402,7 +364,7 @@ impl Host {
         }
     }
 
-    /// A byte of a batch that the log itself proves to have been synced.
+    /// Picks a random byte in a batch that a later batch records as synced.
     #[must_use]
     pub fn acknowledged_byte(&self, rng: &mut Rng) -> Option<(SegmentId, u32)> {
         let mut scan = match &self.snapshot {
@@ -433,7 +395,7 @@ impl Host {
     }
 }
 
-/// Bounds small enough that runs reach them.
+/// Limits that are small enough for simulated workloads to reach.
 fn table_limits() -> TableLimits {
     TableLimits {
         waiters_per_key: 40,

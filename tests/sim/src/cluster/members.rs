@@ -1,5 +1,5 @@
-//! Who belongs to the cluster, as the shell has it: addresses that move to a newcomer, and nodes
-//! that are told that they were replaced.
+//! The effects of membership changes outside Raft: client addresses move to new nodes, and replaced
+//! nodes exit.
 
 use ticketing_raftlog::peers::Reason;
 use ticketing_raftlog::raft::{ConfigEntry, Input};
@@ -10,33 +10,32 @@ use crate::node::messages::ToShard;
 use crate::plan::{MS, SECOND};
 use crate::world::events::Us;
 
-/// Between two tries to open a port that another process still has.
+/// Retry interval for binding a port that another process holds.
 const BIND_RETRY_US: Us = 50 * MS;
-/// A node is not handed leadership before its port was open for so long: clients may still wait
-/// before they connect again.
+/// How long a new node's client port must be open before it accepts a leadership transfer. Clients
+/// may still be in reconnect backoff until then.
 const FIT_TO_LEAD_US: Us = 4 * SECOND;
-/// After this time at the latest a peer's connection is closed once the peer was replaced, and at
-/// the earliest once the leader no longer sends it entries.
+/// Minimum and maximum delay before closing the connection to a removed peer. The minimum lets the
+/// leader finish replicating the removal to it.
 const REMOVED_PEER_CLOSE_US: (Us, Us) = (1_100 * MS, 2_000 * MS);
 
-/// Where clients find a slot.
+/// The host at which clients reach a slot.
 #[derive(Clone, Copy, Debug)]
 pub struct Address {
-    /// The machine.
     pub node: usize,
-    /// The index of the configuration that gave it the slot.
+    /// The index of the configuration that assigned the slot to this host.
     pub since: u64,
 }
 
 impl Sim {
-    /// Opens the port to clients, if the node has a slot that nobody has taken over. Where a slot's
-    /// address is shared, the process that has it must have let go of it first.
+    /// Opens the client port if the node owns a slot. With shared addresses, waits until the
+    /// previous owner has closed the port.
     pub(super) fn open_client_port(&mut self, node: usize) {
         let Some(process) = &mut self.hosts[node].process else {
             return;
         };
-        // With a folder that is not its node's it could only say that it knows no leader: its clients are
-        // those of the node, and are left out.
+        // A node on a wrong data directory could only reply `NoLeader`, so its clients are not
+        // simulated.
         if process.open
             || process.opening
             || process.port_disabled
@@ -81,7 +80,7 @@ impl Sim {
         }
     }
 
-    /// A process whose port was open for long enough may be handed leadership.
+    /// Makes the node eligible for leadership transfers if its client port is open.
     pub(super) fn mark_fit(&mut self, node: usize) {
         if self.is_open(node) {
             self.core_input(node, Input::FitToLead { fit: true });
@@ -93,8 +92,7 @@ impl Sim {
         self.hosts[node].process.as_ref().is_some_and(open)
     }
 
-    /// A node knows another configuration committed: it remembers who left, and closes their
-    /// connections once the leader has said its farewell.
+    /// Records removed members in the peer registry of `node`, and schedules their disconnection.
     pub(super) fn config_committed(
         &mut self,
         node: usize,
@@ -119,11 +117,14 @@ impl Sim {
         self.trace(|| {
             let (voters, learners) = (now.config.voters().len(), now.config.learners().len());
             let joint = now.config.replacement();
-            format!("node {node} knows {index} committed: {voters} voters, {learners} learners, {joint:?}")
+            format!(
+                "node {node} commits the configuration at index {index}: {voters} voters, \
+                 {learners} learners, replacement {joint:?}"
+            )
         });
     }
 
-    /// Whether `node` lets `peer` in. It does not if it knows that the peer has left, and says so.
+    /// Whether `node` accepts a connection from `peer`. A removed peer is sent a refusal.
     pub(super) fn accepts_peer(&mut self, node: usize, peer: usize) -> bool {
         if self.plan.checks_identity {
             return self.reconnect(node, peer);
@@ -144,8 +145,8 @@ impl Sim {
         false
     }
 
-    /// A node that is told that it was replaced, by too few to end it, and hears no leader, closes its
-    /// port: its slot may be another's, whose clients must not be held here for ever.
+    /// Closes the client port of a leaderless node that a minority of peers report as replaced.
+    /// Otherwise its clients might never move to the slot's new owner.
     pub(super) fn close_client_port(&mut self, node: usize) {
         let Some(process) = &mut self.hosts[node].process else {
             return;
@@ -163,19 +164,19 @@ impl Sim {
             self.close_at_client(connection, 0);
             self.wake_shard(node, usize::from(shard));
         }
-        self.trace(|| format!("node {node} closes its port"));
+        self.trace(|| format!("node {node} closes its client port"));
     }
 
-    /// A node hears a leader: it was not replaced, as far as that one knows.
+    /// Lets the client port reopen, because a leader still treats the node as a member.
     pub(super) fn leader_discovered(&mut self, node: usize) {
         if let Some(process) = &mut self.hosts[node].process {
             process.port_disabled = false;
         }
     }
 
-    /// A node that was replaced closes its clients' connections and ends, for good.
+    /// Stops a replaced node permanently.
     pub(super) fn retire(&mut self, node: usize) {
-        self.trace(|| format!("node {node} was replaced, and ends for good"));
+        self.trace(|| format!("node {node} was replaced and exits permanently"));
         self.hosts[node].retired = true;
         self.end_process(node, false);
     }

@@ -1,4 +1,4 @@
-//! The cluster in the made-up world: machines, processes, and what happens to them.
+//! The simulated cluster: hosts, processes, faults and the event loop.
 
 pub mod admission;
 mod disk;

@@ -1,4 +1,4 @@
-//! An operator who replaces voters by spare machines, one after the other, while faults go on.
+//! A simulated operator that replaces voters with spare hosts, one at a time, during faults.
 
 use std::collections::VecDeque;
 
@@ -11,36 +11,33 @@ use crate::plan::{MS, SECOND};
 use crate::world::events::Us;
 use crate::world::rng::Rng;
 
-/// Shortest and longest time between two looks at the cluster.
 const POLL_INTERVAL_US: (Us, Us) = (50 * MS, 1_500 * MS);
-/// A fault that is to meet a replacement comes within that time.
+/// Maximum delay between a replacement request and the fault aimed at it.
 const EXTRA_FAULT_DELAY_US: Us = 20 * MS;
-/// From then on, counted from the calm, nothing new is begun.
+/// The operator starts no new job once faults have been stopped for this long.
 const LAST_BEGIN_US: Us = 5 * SECOND;
-/// A spare that is not caught up so many times is removed again.
+/// A learner is removed after this many `NotCaughtUp` refusals.
 const CATCH_UP_ATTEMPTS_MAX: u32 = 25;
 
-/// What the operator does, and has still to do.
 #[derive(Debug)]
 pub struct Operator {
     rng: Rng,
     spares: VecDeque<usize>,
     job: Option<Job>,
-    /// The newest committed configuration that was shown.
+    /// The index of the newest committed configuration that the operator has seen.
     committed: u64,
 }
 
 #[derive(Debug)]
 struct Job {
     spare: usize,
-    /// It is only tried out, and removed again.
+    /// The spare is added as a learner and then removed, without being promoted.
     learner_only: bool,
     slot: Option<Slot>,
     was_learner: bool,
     not_caught_up: u32,
 }
 
-/// What there is to do.
 #[derive(Debug, PartialEq, Eq)]
 enum Next {
     Request(Change),
@@ -49,7 +46,6 @@ enum Next {
 }
 
 impl Operator {
-    /// An operator with these spare machines.
     #[must_use]
     pub fn new(rng: Rng, spares: std::ops::Range<usize>) -> Self {
         Self {
@@ -60,7 +56,6 @@ impl Operator {
         }
     }
 
-    /// A node refuses a change.
     pub fn refused(&mut self, reason: ChangeRefusal) {
         if let Some(job) = &mut self.job
             && reason == ChangeRefusal::NotCaughtUp
@@ -69,13 +64,13 @@ impl Operator {
         }
     }
 
-    /// The machine that it is not done with, if there is one.
+    /// The spare host of the job in progress.
     #[must_use]
     pub fn current_spare(&self) -> Option<usize> {
         self.job.as_ref().map(|job| job.spare)
     }
 
-    /// Begins with the next spare machine, if there is one.
+    /// Starts a job for the next spare host, if any.
     fn begin(&mut self) -> Option<usize> {
         let spare = self.spares.pop_front()?;
         self.job = Some(Job {
@@ -88,8 +83,8 @@ impl Operator {
         Some(spare)
     }
 
-    /// What to do next, when a leader shows this as committed. `preferred`: a slot whose voter is
-    /// broken, else perhaps the leader's.
+    /// Chooses the next step for the spare `id`, given the leader's committed configuration.
+    /// Replaces the `preferred` slot, or else a random one.
     fn next(&mut self, committed: &ConfigEntry, id: NodeId, preferred: Option<Slot>) -> Next {
         let Some(job) = &mut self.job else {
             return Next::Done;
@@ -126,7 +121,7 @@ impl Operator {
 }
 
 impl Sim {
-    /// The operator looks at what the leader shows, and asks it for the next step.
+    /// Polls the leader's configuration and requests the next membership change.
     pub(super) fn operate(&mut self) {
         let (from_us, to_us) = POLL_INTERVAL_US;
         let next_us = self.operator.rng.range(from_us, to_us);
@@ -141,7 +136,7 @@ impl Sim {
                 return;
             };
             self.hosts[spare].in_use = true;
-            self.trace(|| format!("the operator makes machine {spare} a node"));
+            self.trace(|| format!("the operator provisions spare host {spare}"));
             let starts_us = self.operator.rng.range(1, 1_000) * MS;
             self.events.after(starts_us, Event::Start(spare));
         }
@@ -174,16 +169,16 @@ impl Sim {
         let Next::Request(change) = next else {
             return;
         };
-        // Sometimes it asks the wrong node.
+        // Occasionally send the request to a random node.
         let target = match self.operator.rng.chance(50) {
             true => self.operator.rng.below(self.hosts.len() as u64) as usize,
             false => leader,
         };
-        self.trace(|| format!("the operator asks node {target} for {change:?}"));
+        self.trace(|| format!("the operator sends {change:?} to node {target}"));
         if !self.hosts[target].frozen {
             self.core_input(target, Input::Change(change));
         }
-        // A replacement takes milliseconds: faults seldom meet one unless they are asked to.
+        // A replacement takes only milliseconds, so random faults would rarely overlap with it.
         if matches!(change, Change::Replace { .. }) && self.operator.rng.chance(600) {
             let fault_us = self.operator.rng.below(EXTRA_FAULT_DELAY_US);
             self.events.after(fault_us, Event::ExtraFault);
@@ -219,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn a_spare_becomes_a_learner_and_then_takes_a_slot() {
+    fn adds_learner_then_replaces_voter() {
         let (mut operator, id) = (operator(false), node_id(SPARE));
         let mut next = |entry: ConfigEntry| operator.next(&entry, id, Some(Slot(1)));
         let add = Next::Request(Change::AddLearner { node: id });
@@ -228,14 +223,18 @@ mod tests {
         let replace = Next::Request(Change::Replace { slot, old, new: id });
         assert_eq!(next(committed(1, [0, 1, 2], false, true)), replace);
         let older = committed(0, [0, 1, 2], false, false);
-        assert_eq!(next(older), Next::Wait, "a leader that knows less");
+        assert_eq!(
+            next(older),
+            Next::Wait,
+            "a stale leader's configuration is ignored"
+        );
         assert_eq!(next(committed(2, [0, 1, 2], true, false)), Next::Wait);
         assert_eq!(next(committed(3, [0, SPARE, 2], false, false)), Next::Done);
         assert_eq!((operator.current_spare(), operator.begin()), (None, None));
     }
 
     #[test]
-    fn who_does_not_catch_up_or_is_tried_out_is_removed() {
+    fn removes_lagging_or_temporary_learner() {
         for learner_only in [false, true] {
             let (mut operator, id) = (operator(learner_only), node_id(SPARE));
             if !learner_only {

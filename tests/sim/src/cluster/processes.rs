@@ -1,4 +1,4 @@
-//! Processes: they start, end, stand still, and hear of each other's sockets.
+//! Process start, exit and pause, and the socket events that peers see as a result.
 
 use ticketing_raftlog::Verdict as LogVerdict;
 use ticketing_raftlog::peers::Incarnation;
@@ -41,9 +41,9 @@ impl Sim {
                     None => return,
                 };
                 self.trace(|| {
-                    let torn = if trimmed { ", a torn tail trimmed" } else { "" };
+                    let torn = if trimmed { ", trimmed a torn tail" } else { "" };
                     format!(
-                        "node {node} starts (life {generation}): term {}, log ({}, {}]{torn}",
+                        "node {node} starts (generation {generation}): term {}, log ({}, {}]{torn}",
                         hard.term, base.index, last.index
                     )
                 });
@@ -62,7 +62,7 @@ impl Sim {
                 let LogVerdict::Corrupt { at, why } = verdict else {
                     return;
                 };
-                self.trace(|| format!("node {node} refuses its log at {at:?}: {why}"));
+                self.trace(|| format!("node {node} finds its log corrupt at {at:?}: {why}"));
                 self.checkers.refused(now_us, node, why);
                 return;
             }
@@ -90,7 +90,7 @@ impl Sim {
         self.wake_replica(node);
     }
 
-    /// The process ends: its machine goes on if `gently`.
+    /// Ends the process. With `power_lost`, unsynced writes may be lost and peers are not notified.
     pub(super) fn end_process(&mut self, node: usize, power_lost: bool) {
         let now_us = self.events.now_us();
         if !self.hosts[node].is_up() {
@@ -107,7 +107,7 @@ impl Sim {
         self.close_links(node, power_lost);
         self.hosts[node].kill(&mut self.disk_rng);
         for event in std::mem::take(&mut self.deferred[node]) {
-            // Who knocked while it stood still finds the door closed.
+            // Close the connections that clients opened while the process was paused.
             if let Event::ToNode(connection, ClientMessage::Open) = event {
                 self.close_at_client(connection, 0);
             }
@@ -115,9 +115,9 @@ impl Sim {
         if power_lost {
             self.hosts[node].same_boot = false;
             let report = self.hosts[node].disk.lose_power(&mut self.disk_rng);
-            self.trace(|| format!("node {node} loses its power: {report:?}"));
+            self.trace(|| format!("node {node} loses power: {report:?}"));
         } else {
-            self.trace(|| format!("node {node}'s process ends"));
+            self.trace(|| format!("node {node} stops running"));
         }
         self.event_log
             .record(&[3, node as u64, u64::from(power_lost), now_us]);
@@ -132,7 +132,7 @@ impl Sim {
         if power_lost || is_elsewhere {
             return;
         }
-        // Its sockets close, and who connects again finds nobody.
+        // Peers see the connection close, and then their reconnect is refused.
         for peer in 0..self.hosts.len() {
             if peer != node && self.net.reaches(node, peer) {
                 let lost_us = self.net_rng.range(1_000, 12_000);
@@ -152,7 +152,7 @@ impl Sim {
             self.silence_links(node, self.events.now_us());
             self.hosts[node].frozen = true;
             self.checkers.froze(node);
-            self.trace(|| format!("node {node} stands still for {} ms", for_us / MS));
+            self.trace(|| format!("node {node} pauses for {} ms", for_us / MS));
             self.events.after(for_us, Event::Thaw(node, generation));
         }
     }
@@ -164,7 +164,7 @@ impl Sim {
         self.hosts[node].frozen = false;
         self.event_log
             .record(&[4, node as u64, self.events.now_us()]);
-        self.trace(|| format!("node {node} goes on"));
+        self.trace(|| format!("node {node} resumes"));
         for event in std::mem::take(&mut self.deferred[node]) {
             self.events.after(0, event);
         }
@@ -175,7 +175,7 @@ impl Sim {
             self.deferred[node].push(Event::SocketEvent(node, peer, socket_event));
             return;
         }
-        // A peer that is back refuses nobody, and one that is not connects nobody.
+        // Drop stale events: `Refused` if the peer has restarted, or `Connected` if it is down.
         if (socket_event == SocketEvent::Refused) == self.hosts[peer].is_up()
             && socket_event != SocketEvent::Lost
         {

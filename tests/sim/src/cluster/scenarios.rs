@@ -1,5 +1,5 @@
-//! Rare situations, staged: who reaches whom is chosen by what the nodes have come to, step by step, as
-//! in the paper's figure 8. Nothing happens in them that a network may not do.
+//! Scripted scenarios that random faults rarely produce, such as figure 8 of the Raft paper. A
+//! script watches the nodes and steers them with partitions, message loss and leadership transfers.
 
 use ticketing_raftlog::raft::{Body, Input, Role};
 use ticketing_raftlog::{LogIndex, Term};
@@ -11,41 +11,38 @@ use crate::plan::MS;
 use crate::world::events::Us;
 use crate::world::rng::Rng;
 
-/// Between two looks at a scene.
 const POLL_INTERVAL_US: Us = MS;
-/// A scene that comes to nothing ends after that long.
+/// A scenario is abandoned after this time.
 const TIMEOUT_US: Us = 4_000 * MS;
-/// Clients go on proposing to a leader that is cut off for at least so long.
+/// Minimum time for which clients keep sending to an isolated leader.
 const PROPOSE_US: Us = 30 * MS;
-/// What a node decides has reached its shards and their clients by then.
+/// Time allowed for a replica's decisions to reach its shards and clients.
 const SETTLE_US: Us = 60 * MS;
 
-/// What a scene is about.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
-    /// Figure 8, (a) to (d): entries of an earlier term come to be on a majority, and are overwritten by
-    /// those of a later one.
+    /// Figure 8, (a) to (d): entries of an earlier term reach a majority and are then overwritten.
     Figure8,
-    /// With five voters: a node's entry is truncated, and committed all the same by another node.
+    /// With five voters, an entry is truncated on its proposer but later committed by another node.
     TruncatedThenCommitted,
-    /// A leader hands over, and is cut off from the others before it hears of the new leader: for as long
-    /// as it hears nobody it does not know that it was deposed, and clients reach both.
+    /// The leader is isolated during a leadership transfer and does not learn of the new term.
+    /// Clients can reach both leaders.
     StaleLeader,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
-    /// The old leader, with one follower of five, is apart from the rest, which elects another.
+    /// The old leader is in a minority partition while the majority holds an election.
     Partitioned,
-    /// The new leader's log is its own alone; with [`Kind::TruncatedThenCommitted`], it reaches the old leader.
+    /// The new leader cannot replicate to its voters. In [`Kind::TruncatedThenCommitted`] it
+    /// reaches only the old leader.
     NewLeaderIsolated,
-    /// The old half leads again, and gives its entries to one more.
+    /// A minority node wins an election and replicates its old entries to the helper.
     MinorityReelected,
-    /// A leader is asked to hand over.
     Transferring,
-    /// It has, and has not heard of it.
+    /// The transfer target campaigns without the old leader's knowledge.
     OldLeaderIsolated,
-    /// What must not have counted may be overwritten; what was truncated may be committed.
+    /// A final leader overwrites the old entries, or commits the truncated one.
     Resolving,
 }
 
@@ -56,29 +53,26 @@ struct Scenario {
     minority: Vec<usize>,
     majority: Vec<usize>,
     term: Term,
-    /// The last entry that the old half has and the rest does not.
+    /// The last entry that the minority has and the majority lacks.
     entry: LogIndex,
-    /// The leader of the rest.
+    /// The leader elected by the majority.
     new_leader: usize,
-    /// Who is given the old half's entries.
+    /// The majority node that receives the minority's entries.
     helper: usize,
-    /// The newest term that the old half led in.
+    /// The latest term in which a minority node was leader.
     reelected_term: Term,
     since_us: Us,
     until_us: Us,
 }
 
-/// What stages scenes.
 #[derive(Debug)]
 pub struct Scenarios {
     rng: Rng,
     active: Option<Scenario>,
-    /// How many of each plot were played to their end.
     completed: [u64; 3],
 }
 
 impl Scenarios {
-    /// Scenes of that stream.
     #[must_use]
     pub fn new(rng: Rng) -> Self {
         Self {
@@ -88,13 +82,12 @@ impl Scenarios {
         }
     }
 
-    /// How many were played to their end: figure 8, the truncated entry, the leader that was deposed.
+    /// The number of completed scenarios of each [`Kind`].
     #[must_use]
     pub fn completed(&self) -> [u64; 3] {
         self.completed
     }
 
-    /// Whether one is on.
     #[must_use]
     pub fn is_active(&self) -> bool {
         self.active.is_some()
@@ -102,7 +95,7 @@ impl Scenarios {
 }
 
 impl Sim {
-    /// A scene begins, goes on, or ends.
+    /// Starts, advances or abandons a scenario, and schedules the next poll.
     pub(super) fn scenario(&mut self) {
         let now_us = self.events.now_us();
         if self.scenarios.active.is_none() {
@@ -116,7 +109,7 @@ impl Sim {
         self.advance_scenario();
         let over = |scenario: &Scenario| now_us >= scenario.until_us || self.faults_stopped;
         if self.scenarios.active.as_ref().is_some_and(over) {
-            self.end_scenario("comes to nothing");
+            self.end_scenario("abandoned");
         }
         let next_us = match (
             self.scenarios.active.is_some(),
@@ -129,7 +122,8 @@ impl Sim {
         self.events.after(next_us, Event::Scenario);
     }
 
-    /// Whether the voters are all there, and agree on who leads.
+    /// Starts a scenario if the leader is ready, all voters are running in its term, and no
+    /// membership change is in progress.
     fn begin_scenario(&mut self) -> bool {
         let leader = self.leader().filter(|_| !self.wrong_dirs.is_active());
         let Some(leader) = leader else {
@@ -175,7 +169,7 @@ impl Sim {
         let now_us = self.events.now_us();
         let mut minority = vec![leader];
         minority.append(&mut others);
-        self.trace(|| format!("scene: {kind:?}: {minority:?} and {majority:?}"));
+        self.trace(|| format!("scenario {kind:?}: minority {minority:?}, majority {majority:?}"));
         self.net.heal();
         let phase = match kind {
             Kind::StaleLeader => Phase::Transferring,
@@ -201,7 +195,6 @@ impl Sim {
         true
     }
 
-    /// Those do not reach these.
     fn partition(&mut self, left: &[usize], right: &[usize]) {
         for &a in left {
             for &b in right {
@@ -213,7 +206,7 @@ impl Sim {
         }
     }
 
-    /// Only within each of the groups does anybody reach anybody.
+    /// Heals the network, then isolates each group from all other hosts.
     fn regroup(&mut self, groups: &[&[usize]]) {
         self.net.heal();
         let all: Vec<usize> = (0..self.hosts.len()).collect();
@@ -227,17 +220,17 @@ impl Sim {
         if let Some(scenario) = &self.scenarios.active {
             self.scenarios.completed[scenario.kind as usize] += 1;
         }
-        self.end_scenario("is played to its end");
+        self.end_scenario("completed");
     }
 
     fn end_scenario(&mut self, result: &str) {
         self.scenarios.active = None;
-        self.trace(|| format!("scene: it {result}"));
+        self.trace(|| format!("scenario {result}"));
         self.heal();
     }
 
-    /// Something happened in a process: who stands in the old leader's place, and who leads the rest, is
-    /// hidden from it before it has said a word.
+    /// Repartitions the network as soon as a new candidate or leader appears, before it can send
+    /// any message.
     pub(super) fn observe_for_scenario(&mut self, node: usize, observation: &Observation) {
         let Some(scenario) = &self.scenarios.active else {
             return;
@@ -273,7 +266,7 @@ impl Sim {
         };
         let (kind, leader) = (scenario.kind, scenario.minority[0]);
         if entry.term != scenario.term || entry.index < begins {
-            return self.end_scenario("has no entry");
+            return self.end_scenario("abandoned: the minority has no unreplicated entry");
         }
         match kind {
             Kind::TruncatedThenCommitted => self.regroup(&[&[node, leader]]),
@@ -288,11 +281,11 @@ impl Sim {
             scenario.majority.retain(|other| *other != node);
             scenario.helper = scenario.majority[0];
         }
-        self.trace(|| format!("scene: node {node} leads, and {entry:?} is not in its log"));
+        self.trace(|| format!("scenario: node {node} became leader without {entry:?}"));
     }
 
-    /// Whether the scene has the network lose that frame: the helper is given what is older, and nothing
-    /// of the leader's own term.
+    /// Whether to drop `frame`. The helper must receive the old entries, but none from the leader's
+    /// current term.
     pub(super) fn scenario_drops(&self, to: usize, frame: &PeerFrame) -> bool {
         let Some(scenario) = &self.scenarios.active else {
             return false;
@@ -303,7 +296,7 @@ impl Sim {
         let Body::Append { previous, run, .. } = message.body else {
             return false;
         };
-        // What it would refuse tells the leader where to begin.
+        // Deliver appends that the helper will reject, so that the leader can find the match index.
         let process = self.hosts[to].process.as_ref();
         let fits = process.is_some_and(|process| process.log.last().index >= previous.index);
         scenario.phase == Phase::MinorityReelected
@@ -318,7 +311,7 @@ impl Sim {
         process.map(|process| process.replica.core())
     }
 
-    /// Who of these leads, in a term above that one.
+    /// Finds a leader among `nodes` whose term is greater than `above`.
     fn leader_among(&self, nodes: &[usize], above: Term) -> Option<(usize, Term)> {
         let leads = |node: &usize| {
             let core = self.core(*node)?;
@@ -414,7 +407,7 @@ impl Sim {
 
     fn enter_phase(&mut self, phase: Phase) {
         let now_us = self.events.now_us();
-        self.trace(|| format!("scene: {phase:?}"));
+        self.trace(|| format!("scenario enters phase {phase:?}"));
         if let Some(scenario) = &mut self.scenarios.active {
             scenario.phase = phase;
             scenario.since_us = now_us;

@@ -1,7 +1,8 @@
-//! A run: events, one after another, until the story is told.
+//! The setup and event loop of one simulation run.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
+use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::rc::Rc;
 
@@ -26,141 +27,125 @@ use crate::world::events::{Events, Us};
 use crate::world::network::{Network, NetworkProfile};
 use crate::world::rng::Rng;
 
-/// How long a quiet log waits for its mark.
+/// How long a log stays idle before it writes an empty batch to record its synced position.
 pub(super) const IDLE_MARK_US: Us = 50 * MS;
-/// How long a run goes on after the faults have stopped.
+/// How long a run continues after faults stop.
 const RECOVERY_US: Us = 75 * SECOND;
-/// From then on, counted from the calm, clients begin nothing new.
+/// Clients start no new tasks once faults have been stopped for this long.
 pub(super) const LAST_REQUEST_US: Us = 8 * SECOND;
 
-/// What is going to happen.
+/// A scheduled event. Hosts and clients are identified by index, and client connections by a `u32`.
 #[derive(Debug)]
 pub enum Event {
-    /// A process starts.
     Start(usize),
-    /// Something for the process that runs in that life of a machine.
+    /// An event for the process with the given host and generation.
     Process(usize, u64, ProcessEvent),
-    /// A peer's frame arrives.
     Frame {
-        /// Where.
         to: usize,
-        /// From where.
         from: usize,
-        /// What.
         frame: PeerFrame,
     },
-    /// A socket fact for the core: about that peer.
+    /// The first host sees a change in its connection to the second.
     SocketEvent(usize, usize, SocketEvent),
-    /// A node is refused by another.
+    /// `node` learns that the peer `by` refused its handshake.
     Refused {
-        /// Who.
         node: usize,
-        /// By whom.
         by: usize,
-        /// Why.
         reason: Reason,
     },
-    /// The operator looks at the cluster.
     Operator,
-    /// A client's message arrives at a node.
     ToNode(u32, ClientMessage),
-    /// A node's message arrives at a client.
     ToClient(u32, NodeMessage),
-    /// A client's timer.
+    /// A client timer fires.
     Client(usize, u64),
-    /// A process that stood still goes on.
+    /// A paused process resumes.
     Thaw(usize, u64),
-    /// The next fault.
     Fault,
-    /// One more fault.
     ExtraFault,
-    /// A scene begins or goes on.
     Scenario,
-    /// A folder is put where it does not belong, or put right.
+    /// A wrong data directory is injected or removed.
     WrongDirs,
-    /// An Expire that is long out of date is proposed.
+    /// The leader proposes an Expire with a stale token.
     LateExpire,
-    /// The faults stop.
     StopFaults,
 }
 
-/// What happens inside a process.
 #[derive(Debug)]
 pub enum ProcessEvent {
-    /// The role looks at its inbox and the clock.
+    /// The replica handles its inbox and timers.
     Replica,
-    /// A shard looks at its inbox and the clock.
+    /// A shard handles its inbox and timers.
     Shard(usize),
-    /// The disk is done.
+    /// The active disk job completes.
     Disk,
-    /// A snapshot is saved.
+    /// A snapshot write completes. The flag is true if the snapshot came from the leader.
     SnapshotSaved(SnapshotFile, bool),
-    /// A snapshot that found no room may be tried again.
+    /// The retry delay for a snapshot that did not fit on the disk has elapsed.
     SnapshotFailed(SnapshotFile, bool),
-    /// One that was coming and found no room may be asked for again.
+    /// The retry delay for a snapshot chunk that did not fit on the disk has elapsed.
     ChunkNotStored,
-    /// The next segment is made, if there is room.
+    /// A spare segment is allocated.
     Spare,
-    /// The log was quiet for a while.
+    /// The log may have been idle for [`IDLE_MARK_US`].
     Mark,
-    /// The planned stop.
+    /// Graceful shutdown begins.
     Stop,
-    /// The port is tried again.
+    /// The process retries binding its client port.
     Open,
-    /// The port was open for so long that the node may be handed leadership.
     FitToLead,
-    /// The process ends by itself.
+    /// Graceful shutdown finishes or times out.
     End,
 }
 
-/// A socket fact.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SocketEvent {
-    /// Closed.
     Lost,
-    /// Nobody listens.
     Refused,
-    /// Open.
     Connected,
 }
 
-/// What a client sends.
 #[derive(Clone, Debug)]
 pub enum ClientMessage {
-    /// Opens a connection.
     Open,
-    /// A request.
     Request(Request),
-    /// Closes it.
     Close,
 }
 
-/// What a node sends.
 #[derive(Clone, Debug)]
 pub enum NodeMessage {
-    /// The connection is open.
     Opened,
-    /// A reply.
     Reply(Reply),
-    /// The connection is closed.
     Closed,
 }
 
-/// How often what hardly ever comes about by itself did.
+/// Counts of rare situations, which let tests check that runs reach them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Coverage {
-    /// Scenes that were played to their end: figure 8, the truncated entry, the leader that was deposed.
+    /// Completed scripted scenarios: figure 8, truncated then committed, and stale leader.
     pub scenarios: [u64; 3],
-    /// Expires that ended nothing.
+    /// Committed Expires that matched no grant.
     pub noop_expires: usize,
-    /// Folders that were out, refusals of them, and processes that ended because of those.
+    /// Wrong data directories injected, refusals of them, and resulting exits.
     pub wrong_dirs: [u64; 3],
-    /// Sets of keys that were granted, that their leases ended, and releases that were of another shape.
+    /// Key sets granted, key sets expired, and `GroupMismatch` replies.
     pub sets: [u64; 3],
 }
 
+impl fmt::Display for Coverage {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(
+            f,
+            "{} scenarios, {} no-op Expires, {} wrong data directories, {} key sets",
+            self.scenarios.iter().sum::<u64>(),
+            self.noop_expires,
+            self.wrong_dirs[0],
+            self.sets[0]
+        )
+    }
+}
+
 impl Coverage {
-    /// Adds what another run had.
+    /// Adds the counts of another run.
     pub fn add(&mut self, other: &Self) {
         self.noop_expires += other.noop_expires;
         for (own, other) in [
@@ -178,36 +163,32 @@ impl Coverage {
 /// A connection between a client and a node.
 #[derive(Clone, Debug)]
 pub struct Connection {
-    /// Whose.
     pub client: usize,
-    /// To which slot.
     pub slot: usize,
-    /// The machine that had its address then.
+    /// The host that owned the slot's address when the client connected.
     pub node: usize,
-    /// The client has not closed it, nor seen it closed.
     pub open_at_client: bool,
 }
 
-/// What a run has to tell.
+/// The result of a run.
 #[derive(Debug)]
 pub struct Outcome {
-    /// The hash of all events.
+    /// The event-log hash.
     pub hash: u64,
-    /// How many there were.
+    /// The number of hashed events.
     pub events: u64,
-    /// What the clients got.
+    /// One line of statistics about terms, grants and replies.
     pub summary: String,
-    /// What hardly ever comes about.
+    /// The rare situations that the run reached.
     pub coverage: Coverage,
-    /// What went wrong, if anything did.
+    /// The first invariant violation, if any.
     pub failure: Option<Failure>,
-    /// The last part of the story, if it was kept.
+    /// The final lines of the event log, with [`Keep::Last`].
     pub event_log: Vec<String>,
-    /// How long it was, in virtual time.
+    /// The duration of the run, in virtual microseconds.
     pub virtual_us: Us,
 }
 
-/// One run.
 pub struct Sim {
     pub(super) plan: Plan,
     pub(super) rng: Rng,
@@ -228,25 +209,25 @@ pub struct Sim {
     pub(super) deferred: Vec<Vec<Event>>,
     pub(super) connection_count: u32,
     pub(super) injector: FaultInjector,
-    /// Where clients find each slot.
+    /// Indexed by slot.
     pub(super) addresses: Vec<Address>,
     pub(super) operator: Operator,
     pub(super) scenarios: Scenarios,
     pub(super) rare_rng: Rng,
     pub(super) wrong_dirs: WrongDirs,
-    /// Connections between nodes, in runs in which they ask each other's names.
+    /// Peer connections, tracked only with [`Plan::checks_identity`].
     pub(super) links: BTreeMap<(usize, usize), Link>,
-    /// When two that did not let each other in try again.
+    /// When each pair of hosts may retry a refused handshake.
     pub(super) handshake_retry_us: BTreeMap<(usize, usize), Us>,
 }
 
-/// Runs `seed`, with a mistake in the code or none.
+/// Runs `seed`, optionally with an injected bug.
 #[must_use]
 pub fn run(seed: u64, keep: Keep, mutant: Option<Mutant>) -> Outcome {
     run_to_end(Sim::new(seed, keep, mutant, mutant))
 }
 
-/// Runs `seed` by the plan that would bring the mistake out, without the mistake.
+/// Runs `seed` with the plan tuned for `mutant`, but without injecting the bug.
 #[must_use]
 pub fn run_without_bug(seed: u64, keep: Keep, mutant: Mutant) -> Outcome {
     run_to_end(Sim::new(seed, keep, Some(mutant), None))
@@ -258,7 +239,7 @@ fn run_to_end(mut sim: Sim) -> Outcome {
         let Some(event) = sim.events.next(end_us) else {
             break;
         };
-        // What asserts in the code under test ends the run, not the program.
+        // A panic in the code under test fails only this run.
         let result = catch_unwind(AssertUnwindSafe(|| sim.handle(event)));
         if let Err(panic) = result {
             let text = panic.downcast_ref::<String>().cloned();
@@ -289,7 +270,8 @@ fn run_to_end(mut sim: Sim) -> Outcome {
 impl Sim {
     fn new(seed: u64, keep: Keep, tuned_for: Option<Mutant>, mutant: Option<Mutant>) -> Self {
         let mut rng = Rng::new(seed);
-        // Of its own, so that what else the seed draws is as it was without.
+        // Use a separate stream, so that these draws do not shift the other random choices of a
+        // seed.
         let mut members_rng = Rng::new(seed).fork(8);
         let mut plan = Plan::draw(&mut rng.fork(1));
         plan.draw_members(&mut members_rng);
@@ -301,7 +283,7 @@ impl Sim {
             tuned_for.tune_plan(&mut plan);
         }
         let spares = plan.nodes..plan.nodes + plan.spares;
-        // One machine more for folders that are copied to another.
+        // One extra host runs cloned and foreign data directories.
         let host_count = spares.end + usize::from(plan.wrong_dir_interval_us.is_some());
         let ids: Vec<NodeId> = (0..host_count).map(node_id).collect();
         let first = genesis(plan.nodes);
@@ -455,10 +437,8 @@ impl Sim {
         }
     }
 
-    // The end.
-
     fn stop_faults(&mut self) {
-        self.trace(|| "the faults stop".to_owned());
+        self.trace(|| "faults stop".to_owned());
         self.restore_data_dir();
         self.faults_stopped = true;
         self.net.heal();

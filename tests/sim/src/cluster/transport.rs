@@ -1,4 +1,4 @@
-//! What goes over the network: frames between nodes, and clients' connections.
+//! Carries peer frames and client connections over the simulated network.
 
 use super::sim::{ClientMessage, Connection, Event, LAST_REQUEST_US, NodeMessage, Sim};
 use crate::clients::ClientEvent;
@@ -61,7 +61,7 @@ impl Sim {
             }
             ClientAction::Send(connection, request) => {
                 self.checkers.sent(now_us, connection, &request);
-                self.trace(|| format!("client {client} on {connection}: {request}"));
+                self.trace(|| format!("client {client} on connection {connection}: {request}"));
                 self.send_to_node(connection, ClientMessage::Request(request));
             }
             ClientAction::Close(connection) => {
@@ -101,7 +101,7 @@ impl Sim {
         }
     }
 
-    /// Both ends find out, each in its own time.
+    /// Breaks a client connection. Each end notices after its own random delay.
     pub(super) fn break_connection(&mut self, connection: u32) {
         let seen_us = self.net_rng.range(10, 1_500) * MS;
         self.close_at_client(connection, seen_us);
@@ -191,7 +191,7 @@ impl Sim {
             }
             NodeMessage::Closed => {
                 entry.open_at_client = false;
-                // The other end hears of it as well.
+                // Close the node's end too.
                 self.send_to_node(connection, ClientMessage::Close);
                 ClientEvent::Closed(slot, connection)
             }

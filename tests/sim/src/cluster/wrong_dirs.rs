@@ -1,8 +1,8 @@
-//! Folders that are not the node's: empty ones, old copies, copies of a node that runs, another
-//! cluster's. Only in situations in which every peer can know better; what no peer that is asked
-//! remembers cannot be caught ([`docs/internals/raft.md`]).
+//! Starts nodes on wrong data directories: wiped, restored from a backup, cloned, or from another
+//! cluster.
 //!
-//! [`docs/internals/raft.md`]: ../../../../docs/internals/raft.md
+//! A directory is injected only when every member has enough history to detect it
+//! (docs/internals/raft.md, "Peer admission").
 
 use std::collections::BTreeMap;
 
@@ -18,25 +18,22 @@ use crate::world::disk::Disk;
 use crate::world::events::Us;
 use crate::world::rng::Rng;
 
-/// The cluster of a folder that strayed.
 const OTHER_CLUSTER: ClusterId = ClusterId([8; 16]);
-/// A folder that is not the node's is out for that long.
+/// Minimum and maximum time for which a wrong directory stays in place.
 const DURATION_US: (Us, Us) = (500 * MS, 6 * SECOND);
 
-/// What is wrong with a folder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// It was made anew under the name of a node that had another.
+    /// A newly initialized directory with the ID of an existing node.
     Empty,
-    /// A copy that was made before the node's last start.
+    /// A backup taken before the node's last start.
     Stale,
-    /// A copy of a node that runs, on another machine.
+    /// A clone of a running node, started on another host.
     Copy,
-    /// It belongs to another cluster.
+    /// A directory from another cluster.
     Foreign,
 }
 
-/// What is in a data folder.
 #[derive(Clone, Debug)]
 pub struct DataDir {
     pub(super) cluster_id: ClusterId,
@@ -55,13 +52,13 @@ struct Injection {
     kind: Kind,
     machine: usize,
     started: bool,
-    /// The folder that belongs there.
+    /// The directory to restore afterward.
     original: Option<DataDir>,
-    /// Who can know better. A node that was replaced, and goes on, may not.
+    /// The hosts that can detect the wrong directory. A replaced node that still runs may be unable
+    /// to.
     members: Vec<usize>,
 }
 
-/// What mixes folders up.
 #[derive(Debug)]
 pub struct WrongDirs {
     pub(super) rng: Rng,
@@ -70,7 +67,6 @@ pub struct WrongDirs {
 }
 
 impl WrongDirs {
-    /// Of that stream.
     #[must_use]
     pub fn new(rng: Rng) -> Self {
         Self {
@@ -80,7 +76,7 @@ impl WrongDirs {
         }
     }
 
-    /// What is wrong with the folder on that machine, if anything is.
+    /// The kind of wrong directory on `machine`, or `None` if it has its own.
     #[must_use]
     pub fn kind_of(&self, machine: usize) -> Option<Kind> {
         let active = self
@@ -90,7 +86,7 @@ impl WrongDirs {
         active.map(|active| active.kind)
     }
 
-    /// Whether that machine has a folder that is not its node's, and the other one cannot know.
+    /// Whether `machine` has a wrong directory that `other` may be unable to detect.
     #[must_use]
     pub fn is_undetectable(&self, machine: usize, other: usize) -> bool {
         let active = self
@@ -100,8 +96,8 @@ impl WrongDirs {
         active.is_some_and(|active| !active.members.contains(&other))
     }
 
-    /// A process starts on that machine. Whether its folder is an old one that was started before: each
-    /// start raises its counter, and the next may pass what its peers have seen.
+    /// Records a process start, and returns whether it is a second start on a stale directory. Each
+    /// start increments the start counter, which could then pass the value that peers remember.
     pub(super) fn restarts_stale_dir(&mut self, machine: usize) -> bool {
         let active = self
             .active
@@ -111,7 +107,6 @@ impl WrongDirs {
         old.is_some_and(|active| std::mem::replace(&mut active.started, true))
     }
 
-    /// Whether one is out.
     #[must_use]
     pub fn is_active(&self) -> bool {
         self.active.is_some()
@@ -148,7 +143,7 @@ impl Host {
 }
 
 impl Sim {
-    /// A folder is copied, put where it does not belong, or put right again.
+    /// Injects or removes a wrong directory, and schedules the next step.
     pub(super) fn step_wrong_dirs(&mut self) {
         let Some(mean_us) = self
             .plan
@@ -167,7 +162,7 @@ impl Sim {
         self.events.after(next_us, Event::WrongDirs);
     }
 
-    /// Whether a folder was put where it does not belong.
+    /// Returns whether a wrong directory was injected. May also take a backup for later use.
     fn inject_wrong_dir(&mut self) -> bool {
         let Some(leader) = self.leader() else {
             return false;
@@ -203,7 +198,7 @@ impl Sim {
             Kind::Stale => copied.as_ref().map_or(u64::MAX, |copy| copy.starts + 1),
             _ => 1,
         };
-        // Everybody who may be asked remembers.
+        // Detection requires that every other member has admitted the real directory.
         let (id, incarnation) = (host.id, host.incarnation);
         let known_to_peers = members
             .iter()
@@ -236,7 +231,9 @@ impl Sim {
         };
         self.event_log
             .record(&[22, kind as u64, machine as u64, self.events.now_us()]);
-        self.trace(|| format!("folders: {kind:?}, of node {node}, on machine {machine}"));
+        self.trace(|| {
+            format!("host {machine} gets a wrong data directory ({kind:?}) for node {node}")
+        });
         let original = (machine == node).then(|| {
             self.end_process(machine, false);
             self.hosts[machine].data_dir()
@@ -258,7 +255,7 @@ impl Sim {
         true
     }
 
-    /// The folder that does not belong where it is goes away, and the right one comes back.
+    /// Stops the process on the wrong directory and restores the original, if there was one.
     pub(super) fn restore_data_dir(&mut self) {
         let Some(machine) = self.wrong_dirs.active.as_ref().map(|active| active.machine) else {
             return;
@@ -267,7 +264,7 @@ impl Sim {
         let Some(active) = self.wrong_dirs.active.take() else {
             return;
         };
-        self.trace(|| format!("folders: machine {machine} has none that is not its node's"));
+        self.trace(|| format!("the wrong data directory is removed from host {machine}"));
         match active.original {
             Some(original) => {
                 self.hosts[machine].set_data_dir(original);
@@ -278,8 +275,8 @@ impl Sim {
         }
     }
 
-    /// Something else happens: a copy that runs beside its original is put away first. While the
-    /// original is away it would look like a node that was restarted.
+    /// Stops a running clone before any other fault. If the original became unreachable, peers
+    /// could not distinguish the clone from a restart.
     pub(super) fn stop_cloned_node(&mut self) {
         let copy = |active: &Injection| active.kind == Kind::Copy;
         if self.wrong_dirs.active.as_ref().is_some_and(copy) {

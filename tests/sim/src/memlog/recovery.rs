@@ -1,4 +1,4 @@
-//! What a start makes of a disk: the real scan, its verdict, and what follows from it.
+//! Rebuilds a [`MemLog`] from a simulated disk with the production recovery scan.
 
 use std::collections::VecDeque;
 
@@ -13,36 +13,31 @@ use super::{CLUSTER, MemLog};
 use crate::node::journal::{Entry, Payload};
 use crate::world::disk::Disk;
 
-/// Mistakes of recovery.
+/// Bugs that can be injected into recovery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryBugs {
-    /// All damage is taken for a torn tail.
+    /// Treats all corruption as a torn tail.
     pub trims_below_mark: bool,
-    /// What an earlier use of a file left in it counts.
+    /// Accepts stale batches in a recycled segment.
     #[cfg(feature = "bugs")]
     pub accepts_stale_bytes: bool,
 }
 
-/// What recovery made of a disk.
 #[derive(Debug)]
 pub struct Recovered {
-    /// The log.
     pub log: MemLog,
-    /// Its entries as the core wants them.
+    /// Entry metadata for starting the Raft core.
     pub extents: Vec<Extent>,
-    /// The configurations in it.
     pub configs: Vec<ConfigEntry>,
     /// A torn tail was trimmed.
     pub trimmed: bool,
-    /// Everything below is proved to have been synced.
     pub mark: Position,
 }
 
-/// What the segments hold.
 struct ScannedLog {
     scan: Scan,
     entries: VecDeque<(LogIndex, Entry)>,
-    /// Per segment, the largest index that a batch in it holds.
+    /// The highest index written to each segment.
     max_indexes: VecDeque<(SegmentId, LogIndex)>,
 }
 
@@ -86,7 +81,7 @@ impl ScannedLog {
                         RecordKind::Command => AppendKind::Commands,
                         RecordKind::Config => match record.config() {
                             Some(entry) => AppendKind::Config(entry.config),
-                            None => unreachable!("the scan has read it"),
+                            None => unreachable!("the scan validated this configuration record"),
                         },
                     };
                     let payload = match kind {
@@ -114,10 +109,7 @@ impl ScannedLog {
 }
 
 impl MemLog {
-    /// Reads a disk as a start does: the real scan, its verdict, and what follows from it.
-    ///
-    /// # Errors
-    /// The verdict when acknowledged data is damaged.
+    /// Recovers the log as the server does at startup. Fails if acknowledged data is corrupt.
     pub fn recover(
         disk: &mut Disk,
         snapshot: Option<SnapshotMeta>,
@@ -161,7 +153,7 @@ impl MemLog {
             let zeroes = vec![0; MIN_SEGMENT_BYTES as usize - end.offset() as usize];
             disk.write(end.segment_id(), end.offset(), &zeroes);
         }
-        // What no mark proves is written again; then all of it is synced.
+        // Data after the last recorded sync position may not be durable, so rewrite and sync it.
         for kept in scan.kept() {
             let from = SEGMENT_HEADER_BYTES.max(if kept.segment_id == mark.segment_id() {
                 mark.offset() as usize
@@ -219,7 +211,7 @@ impl MemLog {
         if let Some(covered) = snapshot
             && covered.index > base.index
         {
-            // The term of a base that is not the snapshot's is not known: go on behind the snapshot.
+            // The term of the log's own base is unknown, so use the snapshot as the base.
             log.forget(EntryId {
                 term: covered.term,
                 index: covered.index,

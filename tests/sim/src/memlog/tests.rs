@@ -33,7 +33,7 @@ fn append(log: &mut MemLog, term: u64, text: &str) {
 }
 
 #[test]
-fn configurations_are_read_back_where_they_stand() {
+fn recovers_configurations() {
     let ids = |from: u8, to: u8| (from..to).map(|n| NodeId([n; 16])).collect::<Vec<_>>();
     let replacement = Replacement {
         slot: Slot(2),
@@ -57,7 +57,7 @@ fn configurations_are_read_back_where_they_stand() {
 }
 
 #[test]
-fn what_was_synced_is_recovered_after_any_cut() {
+fn synced_entries_survive_crashes() {
     for seed in 0..200 {
         let mut rng = Rng::new(seed);
         let mut disk = Disk::default();
@@ -98,13 +98,13 @@ fn what_was_synced_is_recovered_after_any_cut() {
         assert!(intact, "seed {seed}");
         assert!(
             power_lost || recovered.log.last() == log.last(),
-            "seed {seed}: a kill loses nothing"
+            "seed {seed}: a crash without power loss must keep all writes"
         );
     }
 }
 
 #[test]
-fn recycled_segments_leave_a_log_behind_its_snapshot() {
+fn recovers_from_recycled_segments() {
     let mut disk = Disk::default();
     let mut log = MemLog::create(&mut disk, BASE);
     for step in 0..100 {
@@ -119,7 +119,7 @@ fn recycled_segments_leave_a_log_behind_its_snapshot() {
     };
     log.compact(snapshot);
     assert_eq!(log.base().index, LogIndex(140));
-    // The next segments are made from those that the snapshot covers.
+    // These appends recycle the segments that the snapshot covers.
     for step in 100..120 {
         append(&mut log, 1, &format!("entry {step}"));
     }
@@ -142,7 +142,7 @@ fn recycled_segments_leave_a_log_behind_its_snapshot() {
 }
 
 #[test]
-fn a_log_of_another_leader_is_dropped_behind_an_installed_snapshot() {
+fn installed_snapshot_discards_conflicting_log() {
     let mut disk = Disk::default();
     let mut log = MemLog::create(&mut disk, BASE);
     for step in 0..50 {
@@ -150,7 +150,7 @@ fn a_log_of_another_leader_is_dropped_behind_an_installed_snapshot() {
     }
     write_all(&mut log, &mut disk);
     sync(&mut log, &mut disk);
-    // The process ended before the reset behind the snapshot was written.
+    // Simulate a crash after saving the snapshot but before writing the log reset.
     for (term, last) in [(1, log.last().index), (2, LogIndex(120))] {
         let snapshot = SnapshotMeta {
             index: LogIndex(120),
@@ -172,7 +172,7 @@ fn a_log_of_another_leader_is_dropped_behind_an_installed_snapshot() {
 }
 
 #[test]
-fn without_room_for_a_segment_what_is_asked_for_waits_and_then_comes_in_order() {
+fn resumes_writes_in_order_after_full_disk() {
     let mut disk = Disk::default();
     let mut log = MemLog::create(&mut disk, BASE);
     write_all(&mut log, &mut disk);
@@ -186,7 +186,7 @@ fn without_room_for_a_segment_what_is_asked_for_waits_and_then_comes_in_order() 
     }
     assert!(log.wants_spare() && log.make_spare(&mut disk) == Err(NoSpace));
     log.mark_if_needed(Epoch(0));
-    assert!(!log.has_writes(), "nothing goes before what waits");
+    assert!(!log.has_writes(), "no write may overtake the blocked batch");
     let from = LogIndex(log.last().index.0 - 3);
     log.truncate(from, Term(1), Epoch(1));
     append(&mut log, 2, "another");

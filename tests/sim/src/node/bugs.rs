@@ -1,32 +1,32 @@
-//! Mistakes that a shell can be told to make, so that a test can prove that they would be caught.
+//! Injected bugs for the simulated node.
 
-/// A mistake.
+/// A bug that can be injected into the replica, the shards or peer admission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeBug {
     /// A leader serves before the no-op of its term is applied on every shard.
     ServesBeforeApplied,
-    /// An acquire is told "not granted" when its entry is truncated, not when another is committed.
+    /// An acquire is refused as soon as its entry is truncated, although it may still commit.
     MovedAtTruncation,
-    /// An acquire is told Acquired because a snapshot covers its index.
+    /// An acquire is assumed granted because a snapshot covers its index.
     AcquiredFromSnapshot,
-    /// An Expire removes whatever grant is current.
+    /// An Expire removes the current grant regardless of its token.
     ExpireWithoutToken,
-    /// NotFound without leadership confirmed and without having applied so far.
+    /// A release of a token above the applied index gets `NotFound` without a ReadIndex.
     NotFoundUnapplied,
-    /// The two halves of a hand-over are proposed apart, the second after what came meanwhile.
+    /// The removal and the Grant of a lock handoff are proposed separately.
     SplitsHandoff,
-    /// Grants that an ex-leader's clients do not want are forgotten.
+    /// A former leader does not release grants whose clients have gone.
     OrphansForgotten,
-    /// Leases start again in full at each election.
+    /// Every election restarts all leases.
     LeaseRestarted,
-    /// A newcomer serves once the configuration with its vote is in its log, committed or not.
+    /// A joining node serves clients before its promotion to voter is committed.
     JoiningNodeServesEarly,
-    /// A node that was replaced goes on.
+    /// A replaced node keeps running.
     ReplacedStays,
-    /// Where the leader is is looked up at a change of role only, not of the configuration.
+    /// The leader's slot is looked up on role changes, but not on configuration changes.
     LeaderLookedUpOnce,
-    /// A process is let in beside another of its name that answers.
+    /// A peer is admitted while another process with its node ID is still connected.
     AdmitsDuplicateProcess,
-    /// A folder is let in that was started less often than was seen.
+    /// A peer is admitted with a stale start counter.
     AdmitsStaleDataDir,
 }

@@ -1,39 +1,33 @@
-//! The log, as far as the consensus role needs it.
+//! The replica's interface to the log.
 
 use std::rc::Rc;
 
 use ticketing_raftlog::raft::{AppendKind, EntryId, Epoch};
 use ticketing_raftlog::{LogIndex, Term};
 
-/// A payload, shared by the log, messages and shards.
 pub type Payload = Rc<[u8]>;
 
-/// One entry.
 #[derive(Clone, Debug)]
 pub struct Entry {
-    /// Its term.
     pub term: Term,
-    /// What it is.
     pub kind: AppendKind,
-    /// Its payload; empty for all but commands.
+    /// Empty unless the entry is a command.
     pub payload: Payload,
 }
 
-/// Where entries are kept. Writes happen in the order of the calls, some time later; the caller
-/// of the role reports them as persisted, with the epoch given here.
+/// Log storage. Writes complete asynchronously and in call order. The driver then reports them to
+/// the replica with the `epoch` passed here.
 pub trait Journal {
-    /// Appends entries of one term and kind behind the last one.
     fn append(&mut self, term: Term, kind: AppendKind, payloads: &[Payload], epoch: Epoch);
-    /// Drops the entries from `from` on; `previous_term` is that of the one before.
+    /// Removes the entries at and after `from`. `previous_term` is the term of the preceding entry.
     fn truncate(&mut self, from: LogIndex, previous_term: Term, epoch: Epoch);
-    /// Drops everything; the log goes on behind `last`.
+    /// Removes all entries. The log continues after `last`.
     fn reset(&mut self, last: EntryId, epoch: Epoch);
-    /// The entries up to `last`, which a synced snapshot covers, are needed no more.
+    /// Allows entries up to `last` to be discarded, because a durable snapshot covers them.
     fn compact(&mut self, last: EntryId);
-    /// The entry at `index`, if the log has it.
     fn entry(&self, index: LogIndex) -> Option<&Entry>;
-    /// The first index that the log has, or would have.
+    /// The index after the log's base, even if the log is empty.
     fn first_index(&self) -> LogIndex;
-    /// The term of the entry at `index`, that of the base included.
+    /// The term at `index`, which may be the log's base.
     fn term_at(&self, index: LogIndex) -> Option<Term>;
 }

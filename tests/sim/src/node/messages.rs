@@ -1,4 +1,4 @@
-//! What the parts of a node, its peers and its clients say to each other.
+//! Messages between clients, shards, the replica and peers.
 
 use std::fmt;
 use std::rc::Rc;
@@ -13,53 +13,34 @@ use ticketing_raftlog::{HardState, LogIndex, NodeId, Position, SnapshotMeta, Ter
 
 use super::journal::Payload;
 
-/// From a client.
+/// A client request. `keys` is an encoded [`KeySet`].
 #[derive(Clone, Debug)]
 pub enum Request {
-    /// Acquire a key.
     Acquire {
-        /// The client's name for the request.
         id: u64,
-        /// How long to stand in line, in seconds.
         wait_s: u8,
-        /// How long to hold it, in seconds.
         lease_s: u8,
-        /// The lock's name.
         key: Rc<[u8]>,
     },
-    /// Release a key.
     Release {
-        /// The client's name for the request.
         id: u64,
-        /// The grant's token.
         token: u64,
-        /// The lock's name.
         key: Rc<[u8]>,
     },
-    /// Acquire a set of keys.
     AcquireSet {
-        /// The client's name for the request.
         id: u64,
-        /// How long to stand in line, in seconds.
         wait_s: u8,
-        /// How long to hold it, in seconds.
         lease_s: u8,
-        /// The keys, encoded.
         keys: Rc<[u8]>,
     },
-    /// Release a set of keys.
     ReleaseSet {
-        /// The client's name for the request.
         id: u64,
-        /// The grant's token.
         token: u64,
-        /// The keys, encoded.
         keys: Rc<[u8]>,
     },
 }
 
 impl Request {
-    /// The client's name for it.
     #[must_use]
     pub fn id(&self) -> u64 {
         match *self {
@@ -70,7 +51,7 @@ impl Request {
         }
     }
 
-    /// What is asked for: a key, or the keys of a set, encoded. No key begins like a set.
+    /// The lock name: a key or an encoded key set. Simulated keys never parse as key sets.
     #[must_use]
     pub fn name(&self) -> &Rc<[u8]> {
         match self {
@@ -79,13 +60,13 @@ impl Request {
         }
     }
 
-    /// The key that decides the shard.
+    /// The first key, which determines the owning shard.
     #[must_use]
     pub fn first(&self) -> &[u8] {
         first_key(self.name())
     }
 
-    /// Wait and lease of an acquire, in seconds.
+    /// The wait time and lease in seconds, if this is an acquire.
     #[must_use]
     pub fn acquires(&self) -> Option<(u8, u8)> {
         match *self {
@@ -99,7 +80,7 @@ impl Request {
         }
     }
 
-    /// The token of a release.
+    /// The token, if this is a release.
     #[must_use]
     pub fn releases(&self) -> Option<u64> {
         match *self {
@@ -109,7 +90,7 @@ impl Request {
     }
 }
 
-/// The keys behind a name.
+/// Splits a lock name into its keys.
 #[must_use]
 pub fn keys_of(name: &[u8]) -> Vec<Rc<[u8]>> {
     match KeySet::parse(name) {
@@ -118,13 +99,12 @@ pub fn keys_of(name: &[u8]) -> Vec<Rc<[u8]>> {
     }
 }
 
-/// The first key behind a name.
 #[must_use]
 pub fn first_key(name: &[u8]) -> &[u8] {
     KeySet::parse(name).map_or(name, |keys| keys.first())
 }
 
-/// A name for people.
+/// Formats a lock name as `key` or `key1+key2`.
 #[must_use]
 pub fn display_name(name: &[u8]) -> String {
     let keys = keys_of(name);
@@ -148,47 +128,36 @@ impl fmt::Display for Request {
     }
 }
 
-/// To a client.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reply {
-    /// The answer to a request.
+    /// The result of the request with this ID.
     LockReply(u64, Verdict),
-    /// L: this slot leads and is ready.
+    /// Announces the slot of a ready leader.
     Leader(u8),
 }
 
-/// What a request is told.
+/// The result of a client request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// A.
     Acquired {
-        /// The fencing token.
         token: u64,
-        /// To hand back if it cannot be delivered.
+        /// Used to release the grant if the reply cannot be delivered.
         grant: GrantRef,
     },
-    /// R.
     Released,
-    /// N.
     NotFound,
-    /// T.
     TimedOut,
-    /// B.
     Busy,
-    /// I.
     Indeterminate,
-    /// M, with the leader's slot; none when only the command's fate is told.
+    /// A redirect, with the leader's slot if it is known.
     Moved(Option<u8>),
-    /// E 4.
     NoLeader,
-    /// E 3.
     NotActive,
-    /// E 6.
     GroupMismatch,
 }
 
 impl Verdict {
-    /// Whether it says for certain that an acquire was not granted.
+    /// Whether this reply guarantees that an acquire was not granted.
     #[must_use]
     pub fn is_refusal(self) -> bool {
         matches!(
@@ -198,39 +167,25 @@ impl Verdict {
     }
 }
 
-/// Between nodes.
 #[derive(Clone, Debug)]
 #[expect(
     clippy::large_enum_variant,
-    reason = "nearly every frame is of the large kind"
+    reason = "nearly every frame is the large variant"
 )]
 pub enum PeerFrame {
-    /// A message of the Raft cores.
     Raft {
-        /// What it says.
         message: Message,
-        /// The payloads of its entries.
+        /// The entry payloads, if the message is an append.
         payloads: Vec<Payload>,
-        /// The bytes of its snapshot chunk.
+        /// The data, if the message is a snapshot chunk.
         chunk: Rc<[u8]>,
     },
-    /// The sender leads and is ready.
-    Ready {
-        /// In which term.
-        term: Term,
-    },
-    /// An ex-leader asks the leader to release a grant of its.
-    ReleaseRequest {
-        /// The lock's name.
-        key: Rc<[u8]>,
-        /// The grant's token.
-        token: u64,
-    },
-    /// That grant is current no more.
-    ReleaseReply {
-        /// The grant's token.
-        token: u64,
-    },
+    /// The sender is the leader and is ready to serve.
+    Ready { term: Term },
+    /// A former leader requests the release of an orphaned grant.
+    ReleaseRequest { key: Rc<[u8]>, token: u64 },
+    /// Confirms that the orphaned grant has ended.
+    ReleaseReply { token: u64 },
 }
 
 impl fmt::Display for PeerFrame {
@@ -238,146 +193,120 @@ impl fmt::Display for PeerFrame {
         match self {
             Self::Raft { message, .. } => write!(f, "term {} {:?}", message.term, message.body),
             Self::Ready { term } => write!(f, "ready in term {term}"),
-            Self::ReleaseRequest { token, .. } => write!(f, "please release token {token}"),
+            Self::ReleaseRequest { token, .. } => write!(f, "release orphaned token {token}"),
             Self::ReleaseReply { token } => write!(f, "token {token} is released"),
         }
     }
 }
 
-/// Where a shard stands.
+/// A shard's view of leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaderState {
-    /// Another node leads, at that slot if it is known.
+    /// Carries the leader's slot, if known.
     Follower(Option<u8>),
-    /// This node leads and is not ready.
+    /// This node is leader, but some shard has not yet applied the term's no-op.
     Elected,
-    /// This node leads and is ready, in that term.
     Ready(Term),
 }
 
-/// A committed command on its way to its shard.
+/// A committed command for a shard to apply.
 #[derive(Clone, Debug)]
 pub struct Record {
-    /// Its index.
     pub index: LogIndex,
-    /// The command.
     pub payload: Payload,
-    /// Whether the shard proposed it.
+    /// Whether this node proposed the command.
     pub own: bool,
 }
 
-/// What is asked of the shard that owns a key.
+/// A message from a connection's shard to the shard that owns the key.
 #[derive(Clone, Debug)]
 pub enum OwnerRequest {
-    /// A request that arrived at `arrived_ms`.
     Request {
-        /// What.
         request: Request,
-        /// When, on the node's clock.
+        /// The arrival time on the node's clock.
         arrived_ms: u64,
     },
-    /// The requester is gone.
     Disconnect,
-    /// An answer could not be delivered.
+    /// An `Acquired` reply could not be delivered.
     Undelivered(GrantRef),
 }
 
-/// To a shard.
 #[derive(Clone, Debug)]
 pub enum ToShard {
-    /// A client's connection was opened on this shard.
     Connected(u32),
-    /// A client's request came in on this shard.
     Requested(u32, Request),
-    /// A client's connection is gone.
     Closed(u32),
-    /// For a key that this shard owns.
     OwnerRequest(Origin, OwnerRequest),
-    /// For a request that came in on this shard.
+    /// The owning shard's reply to a request that arrived on this shard.
     OwnerReply {
-        /// The shard that owns the key.
         owner: u16,
-        /// Whose.
         origin: Origin,
-        /// What it is told.
         verdict: Verdict,
     },
-    /// From another shard's table, about a set.
     SetMessage(SetMessage),
-    /// Where this node stands has changed.
     LeaderState(LeaderState),
-    /// The leader is ready: tell the clients.
+    /// The shard should announce the leader's slot to its clients.
     LeaderReady(u8),
-    /// Whether the disks have room for what acquires write.
+    /// Whether this node and a quorum have enough disk space to accept acquires.
     DiskSpace(bool),
-    /// Everything committed up to `through` that concerns this shard.
+    /// This shard's committed commands, up to index `through`.
     Committed {
-        /// Up to where.
         through: LogIndex,
-        /// The commands.
         records: Vec<Record>,
     },
-    /// Report when everything before is applied, with the sum over what is held.
+    /// Requests the shard's state hash once it has applied up to this index.
     Barrier(LogIndex),
-    /// Report what is held here.
+    /// Requests the shard's locks for a snapshot at this index.
     Capture(LogIndex),
-    /// A command that this shard proposed will not be applied as its own.
+    /// A proposal of this shard was dropped, or its outcome is unknown.
     Dropped(Payload, ProposalOutcome),
-    /// As the mistake [`super::bugs::NodeBug::AcquiredFromSnapshot`] has it.
+    /// Used only by [`super::bugs::NodeBug::AcquiredFromSnapshot`].
     AssumeGranted(LogIndex, Payload),
-    /// The state is that of a snapshot from now on.
+    /// Replaces the lock state with a snapshot.
     Restore {
-        /// Its last index.
         index: LogIndex,
-        /// What is held in it, all shards'.
+        /// The encoded locks of all shards.
         locks: Rc<[u8]>,
     },
-    /// Leadership was confirmed after the request; the index that has to be applied.
+    /// The read with this ID may proceed once the index is applied.
     ReadIndexReady(u64, LogIndex),
-    /// It was not.
     ReadIndexFailed(u64),
-    /// A peer asks for the release of a grant it could not deliver.
+    /// A peer requests the release of an orphaned grant, by key and token.
     PeerRelease(u32, Rc<[u8]>, u64),
-    /// The leader says that this grant is current no more.
+    /// The leader confirmed that the orphaned grant with this token has ended.
     OrphanDone(u64),
-    /// Stop in good order.
+    /// Begins graceful shutdown.
     Stop,
 }
 
-/// From a shard to the consensus role.
+/// A message from a shard to the replica. A leading `u16` is the shard's ID.
 #[derive(Clone, Debug)]
 pub enum ToReplica {
-    /// Commands to append, in units that stay together, made in the leadership of that term.
+    /// Commands proposed in a term. Each inner list must be contiguous in the log.
     Proposals(u16, Term, Vec<Vec<Payload>>),
-    /// A barrier is reached; the sum over what is held.
+    /// The reply to [`ToShard::Barrier`], with the shard's state hash.
     BarrierReached(u16, LogIndex, u128),
-    /// What is held at a cut.
+    /// The reply to [`ToShard::Capture`], with the shard's encoded locks.
     Captured(u16, LogIndex, Vec<u8>),
-    /// Confirm that this node leads.
     ReadIndex(u16, u64),
-    /// Ask the leader to release.
+    /// Forwards the release of an orphaned grant to the leader.
     Orphan(Rc<[u8]>, u64),
-    /// That peer's grant is current no more.
+    /// The reply to [`ToShard::PeerRelease`].
     PeerReleased(u32, u64),
-    /// Nothing of this shard's is in the log any more.
+    /// The shard is shutting down and has no proposals in flight.
     Drained(u16),
 }
 
-/// A snapshot with what it needs.
 #[derive(Clone, Debug)]
 pub struct SnapshotFile {
-    /// Its identity.
     pub snapshot: Snapshot,
-    /// The configuration at its last index, and where in the log that is.
+    /// The configuration in effect at the snapshot's last index.
     pub config: ConfigEntry,
-    /// What is held.
     pub locks: Rc<[u8]>,
-    /// What was synced of the log when it was made; zero when it came from a peer.
     pub position: Position,
 }
 
 impl SnapshotFile {
-    /// What its header says.
     #[must_use]
     pub fn meta(&self) -> SnapshotMeta {
         SnapshotMeta {
@@ -388,105 +317,77 @@ impl SnapshotFile {
     }
 }
 
-/// What a part of a node wants done.
+/// An action that the replica or a shard requests from the driver.
 #[derive(Clone, Debug)]
 pub enum Effect {
-    /// Give this to a shard of this node.
     ToShard(u16, ToShard),
-    /// Give this to the consensus role of this node.
     ToReplica(ToReplica),
-    /// Send to a client.
     Reply(u32, Reply),
-    /// Close a client's connection.
     Close(u32),
-    /// Send to a peer.
     Send(NodeId, PeerFrame),
-    /// Sync term and vote, before any append asked for later.
+    /// Persists the term and vote before any later append.
     PersistHardState(HardState),
-    /// Write, sync and keep a snapshot, then report it.
+    /// Persists a snapshot. The flag is true if it came from the leader.
     SaveSnapshot(SnapshotFile, bool),
-    /// There was no room for what came of a snapshot: call [`super::replica::Replica::retry_snapshot`] in a while.
+    /// A snapshot chunk did not fit on the disk. The driver should call
+    /// [`super::replica::Replica::retry_snapshot`] after a delay.
     ChunkNotStored,
-    /// The planned stop has come to its end.
+    /// Graceful shutdown is complete.
     Stopped,
-    /// The cluster has committed a configuration without this node: it is to close its clients'
-    /// connections and to end for good.
+    /// A committed configuration excludes this node, so it must exit permanently.
     Replaced,
-    /// For metrics and checks: nothing is to be done.
     Observation(Observation),
 }
 
-/// What happened inside, for metrics and checks.
+/// An internal event reported to the checkers and the event log.
 #[derive(Clone, Debug)]
 pub enum Observation {
-    /// The core's role.
     Role {
-        /// What.
         role: Role,
-        /// In which term.
         term: Term,
-        /// Who leads.
         leader: Option<NodeId>,
     },
-    /// Every shard has applied the no-op: the node serves.
+    /// Every shard has applied the term's no-op, so the leader serves requests.
     Ready(Term),
-    /// The log was truncated.
     Truncated(LogIndex),
-    /// The log goes on behind a snapshot.
+    /// The log was reset to a snapshot.
     ResetTo(EntryId),
-    /// Entries were appended, up to this one.
+    /// Entries were appended up to this index.
     Appended(LogIndex),
-    /// The commit index.
     Committed(LogIndex),
-    /// A configuration is committed; the committed one that this node knew until then.
     ConfigCommitted {
-        /// Until then.
         before: Box<ConfigEntry>,
-        /// From now on.
         now: Box<ConfigEntry>,
     },
-    /// A change of members was not begun.
     ChangeRefused(Change, ChangeRefusal),
-    /// The state at an index.
     StateHash(LogIndex, u128),
-    /// A shard applied a command.
     Applied(LogIndex, Applied),
-    /// An acquire was put before the table of the shard that owns its key.
+    /// A ready leader began to serve a request on the shard that owns its key.
     ReachedTable {
-        /// Whose.
         origin: Origin,
-        /// In which term this node is ready.
         term: Term,
-        /// The request.
         request: Request,
     },
-    /// A set asks for a place in the line of a key of another shard than its home, in that term.
+    /// A key set requested a key from a shard other than its home shard.
     ReserveRequested {
-        /// Which.
         reservation: Reservation,
-        /// The key.
         key: Rc<[u8]>,
-        /// In which term the key's shard is ready.
         term: Term,
-        /// It stands in line if need be.
+        /// False for a try-acquire, which never joins the wait queue.
         waits: bool,
     },
-    /// Its turn has come, when the key's shard had applied up to that index.
+    /// A key was reserved for a key set.
     Reserved {
-        /// Which.
         reservation: Reservation,
-        /// Up to where.
+        /// The applied index of the key's shard.
         applied: u64,
     },
-    /// A table has decided that the grant of that token is somebody's.
+    /// A lock table replied `Acquired` with this token.
     GrantAcknowledged(u64),
-    /// A unit of commands is proposed in a term; its first.
+    /// The first command of a group that was proposed together.
     Proposed(Term, Payload),
-    /// A request is answered.
     Replied {
-        /// Whose.
         origin: Origin,
-        /// What.
         verdict: Verdict,
     },
 }

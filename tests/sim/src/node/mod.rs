@@ -1,11 +1,8 @@
-//! A cluster node's shell around the Raft core and the lock tables, as pure code.
+//! The simulator's sans-IO version of a server node, built on the real Raft core and lock tables.
 //!
-//! [`replica::Replica`] is the consensus role: the proposals' queue, the fan-out of what is committed,
-//! the fate of proposed commands, readiness, confirmations, snapshots. [`shard::Shard`] is one
-//! shard: connections on one side, the keys it owns on the other. They meet only through the
-//! messages of [`messages`], in lanes that keep their order. Time comes in as a value; what is to
-//! be done comes out as effects; the log is behind [`journal::Journal`]. Nothing here knows that it
-//! is simulated.
+//! [`replica::Replica`] drives Raft, and each [`shard::Shard`] owns some client connections and
+//! keys. They exchange [`messages`] over ordered channels, take time as an argument, and return
+//! effects for the driver to execute.
 
 pub mod bugs;
 pub mod journal;

@@ -1,9 +1,8 @@
-//! What became of commands that this node proposed.
+//! Tracks the outcomes of this node's proposals.
 //!
-//! A proposed command has an index and a term. It is applied if the entry committed at that index
-//! has that term. It is dropped for good once an entry of a later term is committed at or before
-//! its index: terms never fall along a log. Truncation alone proves nothing: the entry may be on
-//! other nodes and come back.
+//! A proposal succeeds if the entry committed at its index has its term. It is dropped once an
+//! entry of a later term commits at or before its index, because terms never decrease along a log.
+//! Truncation alone proves nothing: another node may still commit the entry.
 
 use std::collections::VecDeque;
 
@@ -11,30 +10,24 @@ use ticketing_raftlog::{LogIndex, Term};
 
 use super::journal::Payload;
 
-/// A command that was appended and whose fate is open.
+/// An appended command whose outcome is not yet known.
 #[derive(Clone, Debug)]
 pub struct Pending {
-    /// Where it was appended.
     pub index: LogIndex,
-    /// In which term.
     pub term: Term,
     /// The shard that proposed it.
     pub shard: u16,
-    /// The command.
     pub payload: Payload,
 }
 
-/// Open fates, oldest first: by term, then by index.
+/// Unresolved proposals, ordered by term and then by index.
 #[derive(Debug, Default)]
 pub struct PendingOutcomes {
     pending: VecDeque<Pending>,
 }
 
 impl PendingOutcomes {
-    /// A command was appended.
-    ///
-    /// # Panics
-    /// When it does not come behind the ones before.
+    /// Tracks a new proposal. Panics if it is out of order.
     pub fn appended(&mut self, pending: Pending) {
         let position = |p: &Pending| (p.term, p.index);
         assert!(
@@ -45,8 +38,8 @@ impl PendingOutcomes {
         self.pending.push_back(pending);
     }
 
-    /// The entry at `index` is committed and has `term`. Gives whether it is the node's own, and
-    /// takes out what is dropped by it.
+    /// Handles a committed entry, passing the proposals that it rules out to `dropped`. Returns the
+    /// proposing shard if the entry is one of this node's proposals.
     pub fn committed(
         &mut self,
         index: LogIndex,
@@ -63,8 +56,8 @@ impl PendingOutcomes {
         None
     }
 
-    /// A snapshot up to `index`, whose entry has `term`, replaces the log: gives each command whose
-    /// fate it decides, and whether that is known to be "dropped".
+    /// Handles an installed snapshot that ends at `index` and `term`. Calls `decided` with true for
+    /// each dropped proposal, and with false if the snapshot hides the outcome.
     pub fn covered(&mut self, index: LogIndex, term: Term, mut decided: impl FnMut(Pending, bool)) {
         let all = std::mem::take(&mut self.pending);
         for pending in all {
@@ -78,14 +71,13 @@ impl PendingOutcomes {
         }
     }
 
-    /// Takes out everything from `from` on: the mistake of taking truncation for proof.
+    /// Injected bug: treats proposals at and after `from` as dropped.
     pub fn truncated(&mut self, from: LogIndex, mut dropped: impl FnMut(Pending)) {
         while self.pending.back().is_some_and(|last| last.index >= from) {
             self.pending.pop_back().map(&mut dropped);
         }
     }
 
-    /// Whether nothing is open.
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.pending.is_empty()
@@ -116,11 +108,11 @@ mod tests {
     }
 
     #[test]
-    fn an_entry_is_ones_own_by_index_and_term() {
+    fn matches_proposals_by_index_and_term() {
         let mut outcomes = outcomes(&[(3, 10), (3, 11), (3, 12), (5, 11)]);
         assert_eq!(commit(&mut outcomes, 9, 2), (None, vec![]));
         assert_eq!(commit(&mut outcomes, 10, 3), (Some(10), vec![]));
-        // Another leader's entry: term 3 is over from here on, and so is the command behind it.
+        // A committed entry of term 4 rules out all remaining proposals of term 3.
         assert_eq!(commit(&mut outcomes, 11, 4), (None, vec![11, 12]));
         assert!(!outcomes.is_empty());
         assert_eq!(commit(&mut outcomes, 12, 6), (None, vec![11]));
@@ -128,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn a_snapshot_hides_fates_below_it_and_decides_older_terms_behind_it() {
+    fn snapshot_resolves_covered_and_stale_proposals() {
         let mut outcomes = outcomes(&[(3, 10), (3, 20), (4, 21)]);
         let mut seen = Vec::new();
         outcomes.covered(LogIndex(15), Term(4), |p, dropped| {

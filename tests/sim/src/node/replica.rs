@@ -1,4 +1,4 @@
-//! The consensus role: proposals in, committed commands out, and everything in between.
+//! The replica: feeds proposals to the Raft core and dispatches committed commands to the shards.
 
 mod applying;
 mod outputs;
@@ -18,28 +18,22 @@ use super::journal::{Journal, Payload};
 use super::messages::{Effect, PeerFrame, SnapshotFile, ToReplica, ToShard};
 use super::outcomes::PendingOutcomes;
 
-/// Most commands in one proposal.
 pub const PROPOSAL_ENTRIES_MAX: usize = 64;
-/// The shard of proposals that no shard made.
+/// The shard ID used for proposals that the simulator injects.
 pub(super) const NO_SHARD: u16 = u16::MAX;
-/// In front of what is held in a snapshot: its last index and term.
+/// A snapshot starts with its last index and term.
 const SNAPSHOT_HEADER_BYTES: usize = 16;
 
-/// What a consensus role starts with.
 pub struct ReplicaSetup {
-    /// What the core starts from.
     pub start: Start,
-    /// How many shards the node has.
     pub shards: usize,
-    /// Seed of the hash that spreads keys; the node's own.
+    /// Per-node seed of the hash that assigns keys to shards.
     pub key_seed: u64,
-    /// A snapshot is made each time that many entries were applied.
+    /// The number of applied entries between snapshots.
     pub snapshot_every: u64,
-    /// The state at each multiple of this index is compared between nodes.
+    /// State hashes are reported at multiples of this index.
     pub hash_every: u64,
-    /// The newest snapshot.
     pub snapshot: Option<SnapshotFile>,
-    /// A mistake to make.
     pub bug: Option<NodeBug>,
 }
 
@@ -56,7 +50,6 @@ struct CaptureState {
     parts: BTreeMap<u16, Vec<u8>>,
 }
 
-/// The consensus role of one node.
 pub struct Replica {
     core: Core,
     node_id: NodeId,
@@ -69,34 +62,34 @@ pub struct Replica {
 
     queue: VecDeque<Proposal>,
     outcomes: PendingOutcomes,
-    /// The next index to hand out.
+    /// The next index to dispatch to the shards.
     cursor: LogIndex,
     leading: Option<Term>,
     ready: bool,
-    /// Where each shard has to come before the node is ready, and which have.
+    /// The last barrier that each shard has reached.
     reached: Vec<LogIndex>,
     sums: BTreeMap<LogIndex, Vec<u128>>,
     pending_reads: BTreeMap<u64, (u16, u64)>,
     last_read_id: u64,
     capture: Option<CaptureState>,
     saving: bool,
-    /// A peer needs a snapshot: one is made as soon as there is something new to put in.
+    /// Take a snapshot as soon as possible, for a lagging peer or to free disk space.
     snapshot_wanted: bool,
     snapshots: VecDeque<SnapshotFile>,
     staged: Vec<u8>,
-    // A snapshot whose bytes found no room.
+    // An incoming snapshot that did not fit on the disk.
     snapshot_awaiting_space: Option<Snapshot>,
     drained_shards: usize,
     stop: Stop,
-    /// The newest configuration that this node knows committed.
+    /// The latest configuration that this node knows to be committed.
     committed: ConfigEntry,
-    /// One of those that it knew committed had this node.
+    /// Whether any committed configuration has included this node.
     was_member: bool,
-    /// The committed one has it no more: it ends once it does not lead.
+    /// The node was removed, and exits as soon as it is not leader.
     leaving: bool,
-    /// The slot of the leader that the shards were told.
+    /// The leader slot last sent to the shards.
     notified_slot: Option<Slot>,
-    /// Whether this node's disk has room, and whether the shards take it that acquires have some.
+    /// Whether the local disk has free space.
     has_space: bool,
     notified_space: bool,
 }
@@ -109,7 +102,7 @@ enum Stop {
     Done,
 }
 
-/// What an append's payloads come from.
+/// The data that accompanies a Raft input. The core itself handles only metadata.
 #[derive(Default)]
 struct Payloads {
     received: Vec<Payload>,
@@ -118,10 +111,8 @@ struct Payloads {
 }
 
 impl Replica {
-    /// A follower; every shard is told to restore the snapshot, if there is one.
-    ///
-    /// # Errors
-    /// When the core's state is not one node's.
+    /// Starts as a follower and restores the shards from the snapshot, if any. Fails if the Raft
+    /// core rejects the recovered state.
     pub fn new(setup: ReplicaSetup, effects: &mut Vec<Effect>) -> Result<Self, StartError> {
         let base = setup.start.base.index;
         let first = setup
@@ -131,7 +122,7 @@ impl Replica {
         let node_id = setup.start.node_id;
         let core = Core::new(setup.start)?;
         let Some(committed) = core.config_at(first) else {
-            unreachable!("what the log goes on behind has a configuration");
+            unreachable!("the log base always has a configuration");
         };
         let mut replica = Self {
             core,
@@ -173,32 +164,28 @@ impl Replica {
         Ok(replica)
     }
 
-    /// The core, to look at.
     #[must_use]
     pub fn core(&self) -> &Core {
         &self.core
     }
 
-    /// The last index handed to the shards.
     #[must_use]
     pub fn dispatched_index(&self) -> LogIndex {
         self.cursor.previous()
     }
 
-    /// Whether this node serves.
+    /// Whether this node is leader and serves requests.
     #[must_use]
     pub fn is_ready(&self) -> bool {
         self.ready
     }
 
-    /// The newest configuration that this node knows committed.
     #[must_use]
     pub fn committed_config(&self) -> ConfigEntry {
         self.committed
     }
 
-    /// The slot whose address this node opens to clients: that of a voter once it knows its
-    /// configuration committed, and of a replaced one until it ends.
+    /// This node's slot in the committed configuration, if it is a voter.
     #[must_use]
     pub fn slot(&self) -> Option<Slot> {
         if self.bug == Some(NodeBug::JoiningNodeServesEarly) {
@@ -209,7 +196,7 @@ impl Replica {
         position.map(|position| Slot(position as u8))
     }
 
-    /// Something that concerns the core alone: time, disks, connections.
+    /// Passes an input that carries no payload to the Raft core.
     pub fn input(&mut self, input: Input, journal: &mut impl Journal, effects: &mut Vec<Effect>) {
         if let Input::DiskSpace { has_space } = input {
             self.has_space = has_space;
@@ -218,7 +205,7 @@ impl Replica {
         self.pump(journal, effects);
     }
 
-    /// There is no room for the log's next segment: a snapshot may let one be used again.
+    /// Requests a snapshot, so that compaction can recycle a segment on a full disk.
     pub fn snapshot_to_free_space(
         &mut self,
         journal: &mut impl Journal,
@@ -228,7 +215,7 @@ impl Replica {
         self.begin_capture(journal, effects);
     }
 
-    /// There was no room for a snapshot.
+    /// Handles a snapshot that did not fit on the disk.
     pub fn snapshot_failed(
         &mut self,
         file: &SnapshotFile,
@@ -246,7 +233,7 @@ impl Replica {
         }
     }
 
-    /// There may be room for a snapshot whose bytes found none.
+    /// Restarts a snapshot transfer that failed for lack of disk space.
     pub fn retry_snapshot(&mut self, journal: &mut impl Journal, effects: &mut Vec<Effect>) {
         if let Some(snapshot) = self.snapshot_awaiting_space.take() {
             let valid = false;
@@ -255,7 +242,6 @@ impl Replica {
         }
     }
 
-    /// A peer's frame.
     pub fn frame(
         &mut self,
         from: NodeId,
@@ -307,7 +293,8 @@ impl Replica {
         }
     }
 
-    /// A shard's message. `peers` are the nodes by the numbers that [`Replica::frame`] was given.
+    /// Handles a message from a shard. `peers` maps the peer numbers given to [`Replica::frame`] to
+    /// node IDs.
     pub fn handle(
         &mut self,
         message: ToReplica,
@@ -353,7 +340,7 @@ impl Replica {
         }
     }
 
-    /// A command comes that no shard has proposed, and nobody waits for.
+    /// Proposes a command injected by the simulator. No shard waits for its outcome.
     pub fn propose_late(
         &mut self,
         payload: Payload,
@@ -370,7 +357,7 @@ impl Replica {
         }
     }
 
-    /// A planned stop: what is in the log finishes, then leadership is handed over.
+    /// Begins graceful shutdown: drains in-flight proposals, then transfers leadership.
     pub fn stop(&mut self, journal: &mut impl Journal, effects: &mut Vec<Effect>) {
         self.stop = Stop::Draining;
         self.step(
@@ -382,7 +369,7 @@ impl Replica {
         self.notify_shards(&ToShard::Stop, effects);
     }
 
-    /// A snapshot is written and synced.
+    /// Handles a durable snapshot. `installed` means that it came from the leader.
     pub fn snapshot_saved(
         &mut self,
         file: SnapshotFile,
@@ -393,7 +380,7 @@ impl Replica {
         self.saving = false;
         let snapshot = file.snapshot;
         self.snapshots.push_back(file.clone());
-        // The newest stays, and what is on its way to a peer until it is there.
+        // Keep the newest snapshot and any that are still being sent to a peer.
         let core = &self.core;
         self.snapshots
             .retain(|file| file.snapshot == snapshot || core.sends_snapshot(&file.snapshot));
@@ -462,7 +449,7 @@ impl Replica {
         }
     }
 
-    /// Appends what waits, or hands back what was proposed under a leadership that is over.
+    /// Proposes queued commands, and drops those from a term that this node no longer leads.
     fn pump(&mut self, journal: &mut impl Journal, effects: &mut Vec<Effect>) {
         loop {
             while let Some(first) = self.queue.front() {

@@ -1,4 +1,4 @@
-//! One shard: clients' connections on one side, the keys it owns on the other.
+//! A shard: serves its client connections and owns the lock table for a subset of the keys.
 
 mod connections;
 mod state;
@@ -20,33 +20,28 @@ use super::messages::{
 
 /// How long a request waits for a new leader to become ready.
 pub const PARK_TIMEOUT_MS: u64 = 300;
-/// Requests that wait so; more are answered at once.
+/// Maximum number of requests waiting for the leader to become ready. Further requests get
+/// `NoLeader`.
 pub const PARKED_MAX: usize = 4_096;
-/// A release is answered this long after it arrived.
+/// The reply deadline of a release, measured from its arrival.
 pub const RELEASE_REPLY_MS: u64 = 1_500;
-/// Between two times that the leader is asked to release an orphan.
+/// Retry interval for releasing an orphaned grant, whose client is gone.
 pub const ORPHAN_RETRY_MS: u64 = 150;
-/// Orphans remembered; of more the leases end.
+/// Orphaned grants beyond this limit are left to expire.
 pub const ORPHANS_MAX: usize = 4_096;
-/// Origin of releases that a peer asked for.
+/// The `Origin::shard` of releases requested by a peer.
 const PEER: u16 = u16::MAX;
-/// Origin of releases of the node's own orphans.
+/// The `Origin::shard` of releases of this node's own orphaned grants.
 const OWN_ORPHAN: u16 = u16::MAX - 1;
 
-/// What a shard starts with.
 #[derive(Clone, Debug)]
 pub struct ShardSetup {
-    /// Its number.
     pub id: u16,
-    /// How many there are on this node.
     pub shards: usize,
-    /// Seed of the hash that spreads keys; the node's own.
+    /// Per-node seed of the hash that assigns keys to shards.
     pub key_seed: u64,
-    /// The table's bounds.
     pub limits: TableLimits,
-    /// A mistake to make.
     pub bug: Option<NodeBug>,
-    /// A mistake for the table to make.
     #[cfg(feature = "bugs")]
     pub table_bug: Option<ticketing::locks::TableBug>,
 }
@@ -92,7 +87,6 @@ struct OrphanRelease {
     at_ms: u64,
 }
 
-/// One shard of a node.
 pub struct Shard {
     setup: ShardSetup,
     table: LockTable,
@@ -106,14 +100,13 @@ pub struct Shard {
     pending_reads: BTreeMap<u64, PendingRead>,
     last_read_id: u64,
     orphans: VecDeque<OrphanRelease>,
-    /// Open connections, and their unanswered requests with the shards that own the keys.
+    /// For each open connection, maps outstanding request IDs to their owning shards.
     connections: BTreeMap<u32, BTreeMap<u64, u16>>,
-    /// Only for a mistake: second halves of hand-overs.
+    /// Grants delayed by [`NodeBug::SplitsHandoff`].
     held_back: Vec<Payload>,
 }
 
 impl Shard {
-    /// A shard that has applied nothing.
     #[must_use]
     pub fn new(setup: ShardSetup, now_ms: u64) -> Self {
         Self {
@@ -134,13 +127,12 @@ impl Shard {
         }
     }
 
-    /// The table, to look at.
     #[must_use]
     pub fn table(&self) -> &LockTable {
         &self.table
     }
 
-    /// When [`Shard::advance`] is due, if anything waits for the clock.
+    /// When [`Shard::advance`] must next be called.
     #[must_use]
     pub fn next_deadline_ms(&self) -> Option<u64> {
         let parked = self.parked.iter().map(|parked| parked.until_ms).min();
@@ -156,7 +148,7 @@ impl Shard {
             .min()
     }
 
-    /// Does what is due.
+    /// Fires the timers that are due.
     pub fn advance(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
         self.table.advance(now_ms, &mut self.out);
         self.flush(effects);
@@ -187,7 +179,6 @@ impl Shard {
         self.release_orphans(now_ms, effects);
     }
 
-    /// Takes one message.
     pub fn handle(&mut self, now_ms: u64, message: ToShard, effects: &mut Vec<Effect>) {
         match message {
             ToShard::Connected(connection) => {
@@ -280,8 +271,6 @@ impl Shard {
             effects.push(Effect::ToReplica(ToReplica::Drained(self.setup.id)));
         }
     }
-
-    // The keys' side.
 
     fn handle_owner_request(
         &mut self,
@@ -387,8 +376,8 @@ impl Shard {
                     .acquire_set(now_ms, origin, arrived_ms, keys, wait_s, lease_s, out);
                 self.flush(effects);
             }
-            // Past what is applied here, only a confirmed leader that has applied as far may say
-            // that a token is not current.
+            // A token above the applied index may come from a newer leader, so do a ReadIndex
+            // before replying `NotFound`.
             Request::Release {
                 token, key: name, ..
             }
@@ -434,7 +423,7 @@ impl Shard {
         }
         let hash = key_hash(self.setup.key_seed, name);
         if origin.shard >= OWN_ORPHAN {
-            // Whoever asks for an orphan knows no more of a set than its first key.
+            // Releases of orphaned grants identify a key set by its first key.
             table.release_grant(now_ms, origin, arrived_ms, hash, name, token, out);
         } else {
             table.release(now_ms, origin, arrived_ms, hash, name, token, out);
@@ -442,7 +431,6 @@ impl Shard {
         self.flush(effects);
     }
 
-    /// A message from another shard's table.
     fn handle_set_message(&mut self, now_ms: u64, message: SetMessage, effects: &mut Vec<Effect>) {
         if let (
             SetMessage::Reserve {
@@ -530,7 +518,8 @@ impl Shard {
         }
     }
 
-    /// Has every orphan released that is due: by the leader, or here if this node leads again.
+    /// Releases the orphaned grants that are due, locally if this node is leader and otherwise
+    /// through the leader.
     fn release_orphans(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
         let ready = matches!(self.leader_state, LeaderState::Ready(_));
         let mut own = Vec::new();
@@ -557,7 +546,7 @@ impl Shard {
         }
     }
 
-    /// What a node that does not serve says.
+    /// The reply to send when this node cannot serve a request.
     fn refusal(&self) -> Verdict {
         match self.leader_state {
             LeaderState::Follower(Some(slot)) => Verdict::Moved(Some(slot)),
@@ -565,7 +554,7 @@ impl Shard {
         }
     }
 
-    /// Passes on what the table decided.
+    /// Converts the lock table's outputs into effects.
     fn flush(&mut self, effects: &mut Vec<Effect>) {
         let mut out = std::mem::take(&mut self.out);
         for (to, message) in out.set_messages.drain(..) {
@@ -606,7 +595,7 @@ impl Shard {
         }
         if !out.proposals.is_empty() {
             let LeaderState::Ready(term) = self.leader_state else {
-                panic!("a table that does not serve proposes");
+                panic!("the lock table proposed a command, but the node is not a ready leader");
             };
             let mut units: Vec<Vec<Payload>> = Vec::new();
             for unit in out.proposals.units() {
@@ -666,14 +655,14 @@ impl Shard {
 fn set_of(encoded: &[u8]) -> KeySet<'_> {
     match KeySet::parse(encoded) {
         Some(keys) => keys,
-        None => panic!("a client asks for what is no set"),
+        None => panic!("a client sent an invalid key set"),
     }
 }
 
 fn decode(payload: &[u8]) -> Command<'_> {
     match Command::decode(payload) {
         Ok(command) => command,
-        Err(error) => panic!("a committed command that cannot be read: {error}"),
+        Err(error) => panic!("cannot decode a command: {error}"),
     }
 }
 
@@ -716,7 +705,7 @@ mod tests {
     }
 
     #[test]
-    fn requests_wait_for_a_new_leader_and_are_refused_when_it_does_not_come() {
+    fn parked_request_times_out() {
         let (mut shard, mut effects) = (shard(), Vec::new());
         shard.handle(0, ToShard::Connected(1), &mut effects);
         shard.handle(0, acquire(1), &mut effects);
@@ -732,7 +721,7 @@ mod tests {
     }
 
     #[test]
-    fn an_acquire_in_the_log_outlives_its_leadership() {
+    fn releases_orphan_committed_after_step_down() {
         let (mut shard, mut effects) = (shard(), Vec::new());
         shard.handle(0, ToShard::Connected(1), &mut effects);
         shard.handle(
@@ -745,7 +734,7 @@ mod tests {
             Effect::ToReplica(ToReplica::Proposals(_, _, units)) => Some(units[0][0].clone()),
             _ => None,
         });
-        let payload = proposed.expect("a free key is granted at once");
+        let payload = proposed.expect("acquiring a free key proposes a Grant");
         effects.clear();
         shard.handle(
             1,
@@ -753,7 +742,7 @@ mod tests {
             &mut effects,
         );
         assert!(replies(&effects).is_empty());
-        // Its client goes, and then it turns out granted: the leader has to release it.
+        // The Grant commits after the client disconnects, so the new leader must release it.
         shard.handle(2, ToShard::Closed(1), &mut effects);
         let record = Record {
             index: LogIndex(9),

@@ -1,21 +1,19 @@
-//! A node's own monotonic clock: it has a rate, and in wild runs it jumps.
+//! A node's monotonic clock, which can drift and jump forward.
 
 use super::events::Us;
 
-/// Parts in a million.
 const MILLION: i128 = 1_000_000;
 
-/// A clock that never goes back.
 #[derive(Clone, Debug)]
 pub struct Clock {
     rate_ppm: i64,
-    /// True time and shown time where the rate was last set.
+    /// The simulation time of the last rate change, at which the clock read `local_us`.
     since_us: Us,
     local_us: Us,
 }
 
 impl Clock {
-    /// Shows `local_us` at the start of the run, and gains `rate_ppm` microseconds a second.
+    /// Creates a clock that starts at `local_us` and gains `rate_ppm` microseconds per second.
     #[must_use]
     pub fn new(local_us: Us, rate_ppm: i64) -> Self {
         Self {
@@ -25,7 +23,7 @@ impl Clock {
         }
     }
 
-    /// What it shows at the true time `now_us`, in microseconds.
+    /// The clock's reading at simulation time `now_us`.
     #[must_use]
     pub fn local_us(&self, now_us: Us) -> Us {
         let passed = i128::from(now_us.saturating_sub(self.since_us));
@@ -33,13 +31,12 @@ impl Clock {
         self.local_us + u64::try_from(local).unwrap_or(0)
     }
 
-    /// What it shows, in milliseconds.
     #[must_use]
     pub fn local_ms(&self, now_us: Us) -> u64 {
         self.local_us(now_us) / 1_000
     }
 
-    /// The true time at which it shows `local_ms`; now if it has.
+    /// The simulation time at which the clock reaches `local_ms`, or `now_us` if it already has.
     #[must_use]
     pub fn when_us(&self, now_us: Us, local_ms: u64) -> Us {
         let ahead = (local_ms.saturating_mul(1_000)).saturating_sub(self.local_us(now_us));
@@ -47,14 +44,12 @@ impl Clock {
         now_us + u64::try_from(wait).unwrap_or(0) + u64::from(ahead > 0)
     }
 
-    /// From now on it runs at another rate.
     pub fn set_rate(&mut self, now_us: Us, rate_ppm: i64) {
         self.local_us = self.local_us(now_us);
         self.since_us = now_us;
         self.rate_ppm = rate_ppm;
     }
 
-    /// Moves on by `by_us` at once.
     pub fn jump(&mut self, by_us: Us) {
         self.local_us += by_us;
     }
@@ -65,7 +60,7 @@ mod tests {
     use super::Clock;
 
     #[test]
-    fn a_clock_keeps_its_rate_and_never_goes_back() {
+    fn drifts_and_stays_monotonic() {
         let mut clock = Clock::new(5_000_000, 500);
         assert_eq!(clock.local_us(1_000_000), 6_000_500);
         let when = clock.when_us(1_000_000, 7_000);

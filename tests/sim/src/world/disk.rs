@@ -1,4 +1,4 @@
-//! A disk that forgets: what was written and not synced may be kept, lost or torn at a power cut.
+//! A simulated disk. On power loss, each unsynced block is kept, lost or torn.
 
 use std::collections::BTreeSet;
 
@@ -7,50 +7,46 @@ use ticketing_raftlog::limits::{BLOCK_BYTES, MIN_SEGMENT_BYTES};
 
 use super::rng::Rng;
 
-/// What a device writes as a whole.
+/// The unit of atomic writes.
 const SECTOR_BYTES: usize = 512;
-/// More than any run fills by itself.
+/// Large enough that only an injected fault fills the disk.
 const DISK_BYTES: u64 = 1 << 40;
-/// As much as a segment takes.
 const RESERVE_BYTES: u64 = MIN_SEGMENT_BYTES as u64;
 
-/// One segment's file: what a process reads, and what would survive a power cut.
 #[derive(Clone, Debug)]
 pub struct SegmentFile {
-    /// Which use.
     pub segment_id: SegmentId,
-    /// The use whose bytes may lie behind this one's.
+    /// The previous ID of a recycled file, which may still contain that segment's data.
     pub recycled_from: SegmentId,
-    /// What a process reads.
+    /// The contents as seen through the page cache.
     pub bytes: Vec<u8>,
     durable: Vec<u8>,
     dirty: BTreeSet<u32>,
 }
 
 impl SegmentFile {
-    /// What would survive a power cut.
+    /// The contents that are certain to survive power loss.
     #[must_use]
     pub fn durable(&self) -> &[u8] {
         &self.durable
     }
 }
 
-/// The segments of one node's log, oldest first.
+/// One node's log segments and free space.
 ///
-/// Making and removing a file is durable at once: the real shell syncs the folder before it goes
-/// on, and cuts in between are the power cut test's part.
+/// Creating or removing a file is immediately durable. `tests/powercut` covers power loss during
+/// directory operations.
 #[derive(Clone, Debug)]
 pub struct Disk {
     segments: Vec<SegmentFile>,
     free_bytes: u64,
-    /// What others have filled it with.
+    /// Space taken by [`Disk::fill`].
     filler_bytes: u64,
     snapshot_bytes: u64,
-    /// Kept for the snapshot that makes room.
+    /// The disk reserve, which lets a full disk still take a snapshot and compact the log.
     reserve_bytes: u64,
 }
 
-/// The disk is full.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct NoSpace;
 
@@ -66,20 +62,17 @@ impl Default for Disk {
     }
 }
 
-/// Blocks on their way to the device.
+/// The blocks covered by a sync in progress.
 #[derive(Clone, Debug, Default)]
 pub struct Sync {
     blocks: Vec<(SegmentId, u32)>,
 }
 
-/// What a power cut did to unsynced blocks.
+/// How many unsynced blocks a power loss kept, lost and tore.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct PowerLossReport {
-    /// As written.
     pub kept: u64,
-    /// As before they were written.
     pub lost: u64,
-    /// In part.
     pub torn: u64,
 }
 
@@ -90,10 +83,7 @@ impl Disk {
         &self.segments
     }
 
-    /// Adds a segment full of zeros.
-    ///
-    /// # Errors
-    /// [`NoSpace`] when the disk has no room for it.
+    /// Adds a zero-filled segment.
     pub fn add(&mut self, segment_id: SegmentId, bytes: u32) -> Result<(), NoSpace> {
         self.allocate(u64::from(bytes))?;
         let content = vec![0; bytes as usize];
@@ -107,7 +97,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Makes the oldest segment that of the next use; its bytes stay.
+    /// Recycles the oldest segment under a new ID, without erasing it.
     pub fn reuse_oldest(&mut self, segment_id: SegmentId) {
         let mut file = self.segments.remove(0);
         file.recycled_from = file.segment_id;
@@ -115,13 +105,12 @@ impl Disk {
         self.segments.push(file);
     }
 
-    /// Takes the oldest segment away.
     pub fn remove_oldest(&mut self) {
         let file = self.segments.remove(0);
         self.free_bytes += file.bytes.len() as u64;
     }
 
-    /// Drops every segment of a use above `last`.
+    /// Removes all segments with an ID above `last`.
     pub fn drop_above(&mut self, last: SegmentId) {
         while self
             .segments
@@ -133,29 +122,27 @@ impl Disk {
         }
     }
 
-    /// Others write until so much room is left.
+    /// Simulates unrelated files that leave at most `left_bytes` free.
     pub fn fill(&mut self, left_bytes: u64) {
         let taken = self.free_bytes.saturating_sub(left_bytes);
         self.free_bytes -= taken;
         self.filler_bytes += taken;
     }
 
-    /// Others remove all that they wrote.
+    /// Undoes [`Disk::fill`].
     pub fn remove_filler(&mut self) {
         self.free_bytes += std::mem::take(&mut self.filler_bytes);
     }
 
-    /// Keeps room for a snapshot, if there is some and none is kept.
+    /// Allocates the disk reserve if it is missing and fits.
     pub fn hold_reserve(&mut self) {
         if self.reserve_bytes == 0 && self.allocate(RESERVE_BYTES).is_ok() {
             self.reserve_bytes = RESERVE_BYTES;
         }
     }
 
-    /// Writes a snapshot and removes the one before; `use_reserve`: the reserve is for it.
-    ///
-    /// # Errors
-    /// [`NoSpace`] when there is room for one of them only.
+    /// Accounts for a new snapshot and frees the previous one. Fails unless both fit at the same
+    /// time.
     pub fn save_snapshot(&mut self, bytes: u64, use_reserve: bool) -> Result<(), NoSpace> {
         if use_reserve {
             self.free_bytes += std::mem::take(&mut self.reserve_bytes);
@@ -170,7 +157,6 @@ impl Disk {
         saved
     }
 
-    /// It is a copy of another, made by a program that has synced it.
     pub fn sync_all(&mut self) {
         for file in &mut self.segments {
             file.dirty.clear();
@@ -183,10 +169,7 @@ impl Disk {
         Ok(())
     }
 
-    /// Writes into the page cache.
-    ///
-    /// # Panics
-    /// When there is no such segment, or the bytes do not fit it.
+    /// Writes to the page cache. Panics if the range is not within an existing segment.
     pub fn write(&mut self, segment_id: SegmentId, offset: u32, bytes: &[u8]) {
         let file = self.file_mut(segment_id);
         let at = offset as usize;
@@ -195,7 +178,7 @@ impl Disk {
         file.dirty.extend(blocks.map(|block| block as u32));
     }
 
-    /// Begins a sync of all that is written by now.
+    /// Starts a sync of all blocks that are currently dirty.
     #[must_use]
     pub fn begin_sync(&self) -> Sync {
         let blocks_of = |file: &SegmentFile| {
@@ -210,7 +193,7 @@ impl Disk {
         }
     }
 
-    /// The sync has ended: its blocks are durable.
+    /// Makes the blocks of `sync` durable.
     pub fn end_sync(&mut self, sync: &Sync) {
         for &(id, block) in &sync.blocks {
             if let Some(file) = self.segments.iter_mut().find(|f| f.segment_id == id) {
@@ -221,7 +204,7 @@ impl Disk {
         }
     }
 
-    /// Whether what a process reads in a segment from one offset to another would survive a power cut.
+    /// Whether the byte range `from..to` of a segment would survive power loss.
     #[must_use]
     pub fn is_durable(&self, segment_id: SegmentId, from: u32, to: u32) -> bool {
         let file = self.segments.iter().find(|f| f.segment_id == segment_id);
@@ -229,7 +212,7 @@ impl Disk {
         file.is_some_and(|file| file.bytes[range.clone()] == file.durable[range])
     }
 
-    /// The power fails: each unsynced block is kept, lost, or torn between two sectors.
+    /// Keeps, loses or tears each unsynced block. Tears fall on sector boundaries.
     pub fn lose_power(&mut self, rng: &mut Rng) -> PowerLossReport {
         let mut report = PowerLossReport::default();
         for file in &mut self.segments {
@@ -262,10 +245,7 @@ impl Disk {
         report
     }
 
-    /// Flips one bit, on the device and in the cache.
-    ///
-    /// # Panics
-    /// When there is no such segment or byte.
+    /// Flips one bit on the device and in the page cache. Panics if the byte does not exist.
     pub fn flip_bit(&mut self, segment_id: SegmentId, offset: u32, bit: u8) {
         let file = self.file_mut(segment_id);
         file.bytes[offset as usize] ^= 1 << (bit % 8);
@@ -279,7 +259,7 @@ impl Disk {
             .find(|f| f.segment_id == segment_id)
         {
             Some(file) => file,
-            None => panic!("no segment of use {segment_id}"),
+            None => panic!("segment {segment_id} does not exist"),
         }
     }
 }
@@ -297,7 +277,7 @@ mod tests {
     }
 
     #[test]
-    fn what_was_synced_survives_and_the_rest_may_not() {
+    fn power_loss_affects_only_unsynced_blocks() {
         let (mut lost, mut kept, mut torn) = (0, 0, 0);
         for seed in 0..50 {
             let mut disk = written();
@@ -316,7 +296,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sync_that_was_cut_makes_nothing_durable() {
+    fn interrupted_sync_is_not_durable() {
         let mut disk = written();
         let _interrupted = disk.begin_sync();
         let mut all_kept = true;
@@ -333,7 +313,7 @@ mod tests {
     }
 
     #[test]
-    fn a_reused_file_keeps_what_lay_behind() {
+    fn recycled_segment_keeps_stale_bytes() {
         let mut disk = written();
         let sync = disk.begin_sync();
         disk.end_sync(&sync);
@@ -342,7 +322,7 @@ mod tests {
         let ids = (file.segment_id, file.recycled_from);
         assert_eq!(ids, (SegmentId(2), SegmentId(1)));
         assert_eq!((file.bytes[0], file.durable()[0]), (1, 1));
-        // A lost write leaves what lay there.
+        // A lost write exposes the previous contents.
         let mut stale = false;
         for seed in 0..20 {
             let mut copy = disk.clone();
@@ -356,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_has_room_for_what_it_has_and_for_one_snapshot() {
+    fn full_disk_allows_recycling_and_one_snapshot() {
         let mut disk = written();
         let size = 16 * BLOCK_BYTES as u32;
         disk.hold_reserve();
@@ -367,11 +347,15 @@ mod tests {
             disk.save_snapshot(1_000 + RESERVE_BYTES + 1, true),
             Err(NoSpace)
         );
-        assert_eq!(disk.save_snapshot(1_001, true), Ok(()), "the reserve");
+        assert_eq!(
+            disk.save_snapshot(1_001, true),
+            Ok(()),
+            "the snapshot should fit in the disk reserve"
+        );
         assert_eq!(
             disk.save_snapshot(RESERVE_BYTES, true),
             Err(NoSpace),
-            "what is left of it is not enough to keep it again"
+            "the disk reserve is partly used"
         );
         disk.reuse_oldest(SegmentId(2));
         disk.remove_oldest();

@@ -1,23 +1,23 @@
-//! The story of a run, and its hash.
+//! The event log of a run, and its hash.
 
 use std::collections::VecDeque;
 
 use super::events::Us;
 
-/// How much of a story is kept.
+/// How much of the event log to keep as text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keep {
     /// Only the hash.
     Nothing,
-    /// The last lines.
+    /// The given number of most recent lines.
     Last(usize),
-    /// Everything, printed as it happens.
+    /// Every line, printed to stdout immediately.
     Print,
 }
 
-/// Hashes what happens, and tells it in words when somebody wants to read it.
+/// Hashes events and optionally describes them as text.
 ///
-/// The hash is over numbers, never over text or addresses, so it is the same in every build.
+/// The hash covers only numbers, never text or addresses, so it is the same in every build.
 #[derive(Debug)]
 pub struct EventLog {
     keep: Keep,
@@ -27,7 +27,6 @@ pub struct EventLog {
 }
 
 impl EventLog {
-    /// An empty story.
     #[must_use]
     pub fn new(keep: Keep) -> Self {
         Self {
@@ -38,7 +37,7 @@ impl EventLog {
         }
     }
 
-    /// Notes an event by numbers that tell it from every other one.
+    /// Adds an event to the hash. By convention, the first number identifies the event type.
     pub fn record(&mut self, numbers: &[u64]) {
         self.events += 1;
         for &number in numbers {
@@ -46,7 +45,7 @@ impl EventLog {
         }
     }
 
-    /// Tells it in words, if they are kept.
+    /// Logs a line of text. `message` is evaluated only if text is kept.
     pub fn trace(&mut self, now_us: Us, message: impl FnOnce() -> String) {
         let line = match self.keep {
             Keep::Nothing => return,
@@ -67,18 +66,15 @@ impl EventLog {
         }
     }
 
-    /// The lines kept, oldest first.
     pub fn lines(&self) -> impl Iterator<Item = &str> {
         self.lines.iter().map(String::as_str)
     }
 
-    /// The hash of all that was noted.
     #[must_use]
     pub fn hash(&self) -> u64 {
         self.hash
     }
 
-    /// How many events were noted.
     #[must_use]
     pub fn events(&self) -> u64 {
         self.events
@@ -90,7 +86,7 @@ mod tests {
     use super::{EventLog, Keep};
 
     #[test]
-    fn the_hash_is_of_the_events_and_the_last_lines_stay() {
+    fn keeps_last_lines_without_changing_hash() {
         let trace = |keep| {
             let mut event_log = EventLog::new(keep);
             for number in 0..5 {

@@ -1,4 +1,4 @@
-//! Virtual time: a heap of what is going to happen.
+//! The event queue that drives virtual time.
 
 use std::cmp::{Ordering, Reverse};
 use std::collections::BinaryHeap;
@@ -32,7 +32,7 @@ impl<E> Ord for Due<E> {
     }
 }
 
-/// Events by time; those of one instant in the order in which they were added.
+/// Events ordered by time, with ties broken by insertion order.
 pub struct Events<E> {
     heap: BinaryHeap<Reverse<Due<E>>>,
     now_us: Us,
@@ -50,13 +50,12 @@ impl<E> Default for Events<E> {
 }
 
 impl<E> Events<E> {
-    /// The present.
     #[must_use]
     pub fn now_us(&self) -> Us {
         self.now_us
     }
 
-    /// Adds what happens at `at_us`; the past counts as now.
+    /// Schedules `event` at `at_us`, or now if that time has passed.
     pub fn at(&mut self, at_us: Us, event: E) {
         self.added += 1;
         self.heap.push(Reverse(Due {
@@ -66,12 +65,11 @@ impl<E> Events<E> {
         }));
     }
 
-    /// Adds what happens in `delay_us`.
     pub fn after(&mut self, delay_us: Us, event: E) {
         self.at(self.now_us + delay_us, event);
     }
 
-    /// Goes on to the next event, unless it lies behind `until_us`.
+    /// Advances time to the next event and returns it, unless it is due after `until_us`.
     pub fn next(&mut self, until_us: Us) -> Option<E> {
         if self.heap.peek()?.0.at_us > until_us {
             return None;
@@ -87,7 +85,7 @@ mod tests {
     use super::Events;
 
     #[test]
-    fn events_come_by_time_then_by_order() {
+    fn orders_by_time_then_insertion() {
         let mut events = Events::default();
         for (at, name) in [(5, 'c'), (3, 'a'), (3, 'b'), (9, 'd')] {
             events.at(at, name);

@@ -1,7 +1,7 @@
-//! The made-up world: time, chance, network, disks and clocks, and the story of a run.
+//! The simulated environment: time, randomness, network, disks, clocks and the event log.
 //!
-//! Nothing here knows Raft or locks. Everything follows from the seed: no real clock, no threads, no
-//! hash-ordered iteration.
+//! These modules are independent of Raft and locks. To stay deterministic, they use no real clock,
+//! threads or hash-ordered iteration.
 
 pub mod clock;
 pub mod disk;

@@ -1,25 +1,21 @@
-//! The network between nodes, and between clients and nodes: who reaches whom, and when.
+//! The simulated network: partitions, delay, loss, duplication and reordering.
 
 use super::events::Us;
 use super::rng::Rng;
 
-/// What a network does to what is sent.
 #[derive(Clone, Debug)]
 pub struct NetworkProfile {
-    /// Shortest and longest way, in microseconds.
+    /// Minimum and maximum one-way latency.
     pub delay_us: (Us, Us),
-    /// Once in a while the way takes that long; 0: never.
+    /// Maximum extra delay of an occasional slow message. Zero disables it.
     pub slow_us: Us,
-    /// Messages of a thousand that are lost.
     pub lose_per_mille: u32,
-    /// Messages of a thousand that arrive twice.
     pub duplicate_per_mille: u32,
-    /// Whether one message may overtake another; otherwise each pair has a stream.
+    /// Whether messages between two nodes may arrive out of order.
     pub reorders: bool,
 }
 
 impl NetworkProfile {
-    /// A network that loses nothing.
     #[must_use]
     pub fn reliable() -> Self {
         Self {
@@ -32,23 +28,21 @@ impl NetworkProfile {
     }
 }
 
-/// When copies of one message arrive: none, one or two.
+/// The arrival times of a message: none if it is lost, two if it is duplicated.
 pub type Arrivals = [Option<Us>; 2];
 
-/// Directed links between `size` places.
+/// Directed links between `size` endpoints: the nodes, followed by the clients.
 #[derive(Debug)]
 pub struct Network {
     size: usize,
     profile: NetworkProfile,
     blocked: Vec<bool>,
     last_us: Vec<Us>,
-    /// Links that always keep their order, lose and repeat nothing: a client's connections break
-    /// instead.
+    /// The first client endpoint. Like TCP, client links never lose, duplicate or reorder messages.
     streams_from: usize,
 }
 
 impl Network {
-    /// `nodes` places that misbehave by `profile`, then `clients` whose links are streams.
     #[must_use]
     pub fn new(nodes: usize, clients: usize, profile: NetworkProfile) -> Self {
         let size = nodes + clients;
@@ -61,28 +55,25 @@ impl Network {
         }
     }
 
-    /// From now on it behaves otherwise.
     pub fn set_profile(&mut self, profile: NetworkProfile) {
         self.profile = profile;
     }
 
-    /// Whether `from` reaches `to`.
     #[must_use]
     pub fn reaches(&self, from: usize, to: usize) -> bool {
         !self.blocked[from * self.size + to]
     }
 
-    /// Cuts, or mends, the way from `from` to `to`.
+    /// Blocks or unblocks one direction of a link.
     pub fn block(&mut self, from: usize, to: usize, blocked: bool) {
         self.blocked[from * self.size + to] = blocked;
     }
 
-    /// Mends every link.
     pub fn heal(&mut self) {
         self.blocked.fill(false);
     }
 
-    /// When what is sent now arrives.
+    /// Decides when a message sent at `now_us` arrives.
     pub fn send(&mut self, now_us: Us, from: usize, to: usize, rng: &mut Rng) -> Arrivals {
         let link = from * self.size + to;
         let stream = from.max(to) >= self.streams_from;
@@ -118,7 +109,7 @@ mod tests {
     use crate::world::rng::Rng;
 
     #[test]
-    fn a_cut_is_one_way_and_heals() {
+    fn one_way_partition_heals() {
         let (mut net, mut rng) = (Network::new(2, 0, NetworkProfile::reliable()), Rng::new(1));
         net.block(0, 1, true);
         assert_eq!(net.send(0, 0, 1, &mut rng), [None, None]);
@@ -128,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn streams_keep_their_order_and_rude_links_do_not() {
+    fn only_client_links_are_reliable() {
         let profile = NetworkProfile {
             delay_us: (10, 9_000),
             slow_us: 0,

@@ -1,13 +1,13 @@
-//! Chance from a seed.
+//! A seeded random number generator. It is implemented here so that dependency upgrades cannot
+//! change the regression seeds.
 
-/// xoshiro256**, seeded by splitmix64 (Blackman and Vigna): the same numbers on every machine.
+/// xoshiro256**, seeded by splitmix64 (Blackman and Vigna).
 #[derive(Clone, Debug)]
 pub struct Rng {
     state: [u64; 4],
 }
 
 impl Rng {
-    /// The stream of `seed`.
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let mut x = seed;
@@ -23,14 +23,12 @@ impl Rng {
         }
     }
 
-    /// A stream of its own for one part of the world, so that what one part draws does not shift
-    /// what another one gets.
+    /// Derives an independent stream, so that draws in one component do not affect another.
     #[must_use]
     pub fn fork(&mut self, label: u64) -> Self {
         Self::new(self.draw() ^ label.wrapping_mul(0x9e37_79b9_7f4a_7c15))
     }
 
-    /// The next 64 bits.
     pub fn draw(&mut self) -> u64 {
         let result = self.state[1].wrapping_mul(5).rotate_left(7).wrapping_mul(9);
         let t = self.state[1] << 17;
@@ -43,33 +41,31 @@ impl Rng {
         result
     }
 
-    /// A number below `bound`; 0 when the bound is 0.
+    /// A number in `0..bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         ((u128::from(self.draw()) * u128::from(bound)) >> 64) as u64
     }
 
-    /// A number from `low` to `high`, both possible.
+    /// A number in `low..=high`.
     pub fn range(&mut self, low: u64, high: u64) -> u64 {
         low + self.below(high.saturating_sub(low) + 1)
     }
 
-    /// True in that many of a thousand cases.
+    /// Returns true with probability `per_mille / 1000`.
     pub fn chance(&mut self, per_mille: u32) -> bool {
         self.below(1_000) < u64::from(per_mille)
     }
 
-    /// An index into something of that length, which must not be 0.
+    /// An index in `0..len`. Panics if `len` is 0.
     pub fn index(&mut self, len: usize) -> usize {
-        assert!(len > 0, "nothing to choose from");
+        assert!(len > 0, "cannot pick from an empty range");
         self.below(len as u64) as usize
     }
 
-    /// One of `items`, which must not be empty.
     pub fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {
         &items[self.index(items.len())]
     }
 
-    /// Puts `items` in a random order.
     pub fn shuffle<T>(&mut self, items: &mut [T]) {
         for end in (1..items.len()).rev() {
             let other = self.index(end + 1);
@@ -83,7 +79,7 @@ mod tests {
     use super::Rng;
 
     #[test]
-    fn a_seed_has_one_stream() {
+    fn same_seed_gives_same_stream() {
         let (mut a, mut b) = (Rng::new(7), Rng::new(7));
         assert!((0..100).all(|_| a.draw() == b.draw()));
         assert_ne!(Rng::new(7).draw(), Rng::new(8).draw());
@@ -92,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_stay_inside_and_reach_both_ends() {
+    fn range_is_inclusive_and_uniform() {
         let mut rng = Rng::new(1);
         let mut seen = [0_u32; 3];
         for _ in 0..3_000 {

@@ -1,4 +1,4 @@
-//! What is committed goes to the shards in log order; barriers and snapshots between.
+//! Dispatches committed commands, barriers and snapshot captures to the shards in log order.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -16,7 +16,6 @@ use crate::node::messages::{
 };
 
 impl Replica {
-    /// Hands out what is committed, in log order.
     pub(super) fn dispatch(&mut self, journal: &mut impl Journal, effects: &mut Vec<Effect>) {
         let commit = self.core.commit();
         if self.cursor > commit {
@@ -29,7 +28,7 @@ impl Replica {
         while self.cursor <= commit {
             let index = self.cursor;
             let Some(entry) = journal.entry(index).cloned() else {
-                // A snapshot that is being installed covers it.
+                // The entry is covered by a snapshot that is being installed.
                 break;
             };
             let mut dropped = Vec::new();
@@ -37,14 +36,14 @@ impl Replica {
                 .outcomes
                 .committed(index, entry.term, |pending| dropped.push(pending));
             for pending in dropped {
-                // Behind what is committed before, and before what comes after.
+                // Send earlier records first, so that the shard sees outcomes in log order.
                 self.send_records(&mut records, index.previous(), effects);
                 let to = ToShard::Dropped(pending.payload, ProposalOutcome::Dropped);
                 effects.push(Effect::ToShard(pending.shard, to));
             }
             if entry.kind == AppendKind::Commands {
                 let Ok(command) = Command::decode(&entry.payload) else {
-                    panic!("a committed command that cannot be read at {index}");
+                    panic!("cannot decode the committed command at index {index}");
                 };
                 let owner = |key: &[u8]| owner_of(key_hash(self.key_seed, key), self.shards);
                 let mut owners = match command.keys() {
@@ -98,7 +97,7 @@ impl Replica {
         }
     }
 
-    /// Has every shard report what it holds at the cursor.
+    /// Starts a snapshot capture at the last dispatched index, if possible.
     pub(super) fn begin_capture(&mut self, journal: &mut impl Journal, effects: &mut Vec<Effect>) {
         let index = self.cursor.previous();
         let newest = self

@@ -1,4 +1,4 @@
-//! What the core wants done.
+//! Executes the outputs of the Raft core.
 
 use std::collections::VecDeque;
 use std::rc::Rc;
@@ -79,7 +79,7 @@ impl Replica {
                 assert_eq!(
                     payloads.len(),
                     count as usize,
-                    "an append without its payloads"
+                    "an append needs one payload per entry"
                 );
                 journal.append(term, kind, &payloads, self.core.epoch());
                 let last = first.plus(u64::from(count) - 1);
@@ -97,7 +97,7 @@ impl Replica {
                         assert_eq!(
                             payloads.len(),
                             run.count as usize,
-                            "the log has what is sent"
+                            "entries to send must be in the log"
                         );
                     }
                     Body::SnapshotChunk {
@@ -133,7 +133,7 @@ impl Replica {
                 }));
                 self.role_changed(role, term, leader, effects);
             }
-            // The queue keeps what was refused.
+            // Refused proposals stay in the queue and are retried.
             Output::ProposalRefused { .. } => {}
             Output::ReadIndexReady { request, index } => {
                 if let Some((shard, request)) = self.pending_reads.remove(&request) {
@@ -178,11 +178,11 @@ impl Replica {
                 bytes,
             } => {
                 let Some(chunk) = &source.chunk else {
-                    unreachable!("a chunk is stored when it is received");
+                    unreachable!("the core stores a chunk only in the step that receives it");
                 };
-                // The core has begun anew by itself.
+                // The transfer has restarted, so the pending retry is obsolete.
                 self.snapshot_awaiting_space = None;
-                // On a full disk there is the reserve, and every second snapshot does not fit it.
+                // On a full disk, assume that half of all snapshots fit in the disk reserve.
                 if !self.has_space && snapshot.id.is_multiple_of(2) {
                     self.staged.clear();
                     self.snapshot_awaiting_space = Some(snapshot);
@@ -247,8 +247,8 @@ impl Replica {
         }
     }
 
-    /// Where clients are sent. Never by another leader to the node's own slot: while a voter is being
-    /// replaced the newcomer, which may lead, has the same.
+    /// The slot to redirect clients to. During a replacement the leader may share this node's slot;
+    /// return `None` then, to avoid a redirect loop.
     pub(super) fn slot_of_leader(&self, leader: Option<NodeId>) -> Option<Slot> {
         let config = self.core.config().config;
         let slot = leader.and_then(|leader| config.slot_of(leader));
@@ -257,7 +257,7 @@ impl Replica {
         })
     }
 
-    /// Another configuration may say where the leader is.
+    /// Notifies the shards if a configuration change altered the leader's slot.
     fn notify_leader_slot(&mut self, effects: &mut Vec<Effect>) {
         if self.bug == Some(NodeBug::LeaderLookedUpOnce) {
             return;

@@ -1,4 +1,4 @@
-//! The connections' side.
+//! Routes client requests to the owning shards, and replies back to the connections.
 
 use ticketing::channels::owner_of;
 use ticketing::locks::{Origin, key_hash};
@@ -21,7 +21,7 @@ impl Shard {
             return;
         };
         if in_flight.insert(id, owner).is_some() {
-            // A request id in use: the connection is not served any further.
+            // Reusing an outstanding request ID is a protocol error.
             effects.push(Effect::Close(connection));
             return self.closed(now_ms, connection, effects);
         }

@@ -1,4 +1,4 @@
-//! What is applied, cut and restored.
+//! Applies committed commands, and captures and restores snapshots.
 
 use ticketing::channels::owner_of;
 use ticketing::locks::{Applied, Command, held_locks, key_hash};
@@ -25,7 +25,11 @@ impl Shard {
             .table
             .apply(now_ms, index.0, hash, command, own, &mut self.out);
         effects.push(Effect::Observation(Observation::Applied(index, applied)));
-        debug_assert_ne!(applied, Applied::Noop, "every record is new and readable");
+        debug_assert_ne!(
+            applied,
+            Applied::Noop,
+            "a record must be valid and applied only once"
+        );
         self.flush(effects);
     }
 
@@ -49,18 +53,22 @@ impl Shard {
         locks: &[u8],
         effects: &mut Vec<Effect>,
     ) {
-        // Nothing of this table's is in the log: its commands' fates were told before.
+        // The replica has already reported the outcomes of the proposals that the snapshot
+        // resolves.
         self.table.step_down(now_ms, &mut self.out);
         self.table.reset(now_ms, &mut self.out);
         self.flush(effects);
         for held in held_locks(locks) {
             let held = match held {
                 Ok(held) => held,
-                Err(error) => panic!("a snapshot whose checksum is right: {error}"),
+                Err(error) => panic!("cannot decode a snapshot that has a valid checksum: {error}"),
             };
             let hash = key_hash(self.setup.key_seed, held.key);
             if owner_of(hash, self.setup.shards) == self.setup.id {
-                assert!(self.table.restore_lock(now_ms, hash, &held), "a key twice");
+                assert!(
+                    self.table.restore_lock(now_ms, hash, &held),
+                    "duplicate key in snapshot"
+                );
             }
         }
         self.table.restored_up_to(index.0);
@@ -68,7 +76,7 @@ impl Shard {
         self.finish_reads(now_ms, effects);
     }
 
-    /// The mistake of giving every lease its full length again.
+    /// Injected bug: resets every lease to its full duration.
     pub(super) fn restart_leases(&mut self, now_ms: u64) {
         if !self.table.is_quiet() || self.table.stats().requests > 0 {
             return;
@@ -86,7 +94,8 @@ impl Shard {
         self.table.restored_up_to(applied);
     }
 
-    /// The sum over what is held here: the same on every node, whatever its shards are.
+    /// The state hash: the sum of the hashes of all held locks. A node's total does not depend on
+    /// its shard count.
     pub(super) fn sum(&self) -> u128 {
         let hash = |key: &[u8], token: u64, lease_ms: u32| {
             let mut bytes = key.to_vec();
@@ -104,7 +113,7 @@ impl Shard {
         assert_eq!(
             sum,
             self.table.state_sum(),
-            "the table keeps count of what it holds"
+            "the table's incremental state hash must match its locks"
         );
         sum
     }
