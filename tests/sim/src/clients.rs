@@ -39,7 +39,7 @@ pub enum ClientEvent {
     /// A timer fired. Timer 0 starts the next task.
     Timer(u64),
     Opened(usize, u32),
-    Reply(u32, Reply),
+    Reply(Reply),
     Closed(usize, u32),
 }
 
@@ -60,7 +60,6 @@ pub enum ClientView {
     Holds {
         key: Rc<[u8]>,
         token: u64,
-        sent_us: Us,
         /// The end of the lease, measured conservatively from when the request was sent.
         until_us: Us,
     },
@@ -325,8 +324,8 @@ impl Client {
             ClientEvent::Opened(node, connection) => {
                 self.links[node] = (Link::Open(connection), BACKOFF_US.0)
             }
-            ClientEvent::Reply(_, Reply::Leader(slot)) => self.leader = Some(usize::from(slot)),
-            ClientEvent::Reply(_, Reply::LockReply(id, verdict)) => {
+            ClientEvent::Reply(Reply::Leader(slot)) => self.leader = Some(usize::from(slot)),
+            ClientEvent::Reply(Reply::LockReply(id, verdict)) => {
                 if let Some((task, _)) = self.requests.remove(&id) {
                     self.handle_reply(now_us, task, id, verdict, actions);
                 }
@@ -521,7 +520,7 @@ impl Client {
     ) {
         if let Verdict::Moved(slot) = verdict {
             self.leader = slot.map(usize::from);
-        } else if matches!(verdict, Verdict::NoLeader | Verdict::NotActive) {
+        } else if matches!(verdict, Verdict::NoLeader) {
             self.leader = None;
         }
         let hold_us = self.rng.range(1, 600) * MS;
@@ -551,7 +550,6 @@ impl Client {
                     actions.push(ClientAction::Report(ClientView::Holds {
                         key,
                         token,
-                        sent_us: task.sent_us,
                         until_us,
                     }));
                 }
@@ -561,7 +559,7 @@ impl Client {
                 };
                 actions.push(ClientAction::Timer(hold_us, id));
             }
-            (State::Acquiring, Verdict::Moved(_) | Verdict::NoLeader | Verdict::NotActive) => {
+            (State::Acquiring, Verdict::Moved(_) | Verdict::NoLeader) => {
                 task.state = State::Pending;
                 let pause_us = match verdict {
                     Verdict::Moved(Some(_)) => 1,

@@ -3,7 +3,6 @@
 mod recovery;
 
 use std::collections::VecDeque;
-use std::rc::Rc;
 
 use ticketing_raftlog::limits::{MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES};
 use ticketing_raftlog::raft::{AppendKind, EntryId, Epoch};
@@ -143,7 +142,7 @@ impl MemLog {
         self.writes.pop_front()
     }
 
-    #[must_use]
+    #[cfg(test)]
     pub fn has_writes(&self) -> bool {
         !self.writes.is_empty()
     }
@@ -160,7 +159,7 @@ impl MemLog {
         self.planner.synced(end);
     }
 
-    #[must_use]
+    #[cfg(test)]
     pub fn written_end(&self) -> Position {
         self.planner.written_end()
     }
@@ -451,9 +450,9 @@ impl Journal for MemLog {
     }
 }
 
-#[must_use]
+#[cfg(test)]
 pub fn empty_payload() -> Payload {
-    Rc::from(&b""[..])
+    Payload::from(&b""[..])
 }
 
 #[cfg(test)]

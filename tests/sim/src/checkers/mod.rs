@@ -812,7 +812,6 @@ fn reply_code(verdict: Verdict) -> &'static str {
         Verdict::Indeterminate => "I",
         Verdict::Moved(_) => "M",
         Verdict::NoLeader => "E4",
-        Verdict::NotActive => "E3",
         Verdict::GroupMismatch => "E6",
     }
 }

@@ -187,7 +187,7 @@ impl Sim {
                     self.checkers
                         .reply_received(now_us, connection, id, verdict);
                 }
-                ClientEvent::Reply(connection, reply)
+                ClientEvent::Reply(reply)
             }
             NodeMessage::Closed => {
                 entry.open_at_client = false;

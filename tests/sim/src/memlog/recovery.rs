@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use ticketing_raftlog::limits::{MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES};
 use ticketing_raftlog::raft::{AppendKind, ConfigEntry, EntryId, Extent, ExtentKind};
 use ticketing_raftlog::{
-    LogIndex, Planner, PlannerStart, Position, RecordKind, Scan, SegmentBytes, SegmentId,
-    SegmentInfo, SnapshotMeta, Verdict,
+    LogIndex, Planner, PlannerStart, RecordKind, Scan, SegmentBytes, SegmentId, SegmentInfo,
+    SnapshotMeta, Verdict,
 };
 
 use super::{CLUSTER, MemLog};
@@ -31,7 +31,6 @@ pub struct Recovered {
     pub configs: Vec<ConfigEntry>,
     /// A torn tail was trimmed.
     pub trimmed: bool,
-    pub mark: Position,
 }
 
 struct ScannedLog {
@@ -223,7 +222,6 @@ impl MemLog {
             extents,
             configs,
             trimmed,
-            mark,
         })
     }
 

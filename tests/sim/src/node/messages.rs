@@ -152,7 +152,6 @@ pub enum Verdict {
     /// A redirect, with the leader's slot if it is known.
     Moved(Option<u8>),
     NoLeader,
-    NotActive,
     GroupMismatch,
 }
 
@@ -162,7 +161,7 @@ impl Verdict {
     pub fn is_refusal(self) -> bool {
         matches!(
             self,
-            Self::TimedOut | Self::Busy | Self::Moved(_) | Self::NoLeader | Self::NotActive
+            Self::TimedOut | Self::Busy | Self::Moved(_) | Self::NoLeader
         )
     }
 }
@@ -294,7 +293,7 @@ pub enum ToReplica {
     /// The reply to [`ToShard::PeerRelease`].
     PeerReleased(u32, u64),
     /// The shard is shutting down and has no proposals in flight.
-    Drained(u16),
+    Drained,
 }
 
 #[derive(Clone, Debug)]

@@ -78,7 +78,7 @@ impl PendingOutcomes {
         }
     }
 
-    #[must_use]
+    #[cfg(test)]
     pub fn is_empty(&self) -> bool {
         self.pending.is_empty()
     }

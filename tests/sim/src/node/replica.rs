@@ -333,7 +333,7 @@ impl Replica {
                     effects.push(Effect::Send(peer, PeerFrame::ReleaseReply { token }));
                 }
             }
-            ToReplica::Drained(_) => {
+            ToReplica::Drained => {
                 self.drained_shards += 1;
                 self.advance_shutdown(journal, effects);
             }

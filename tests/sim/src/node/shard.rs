@@ -268,7 +268,7 @@ impl Shard {
         }
         if self.stopping && !self.reported_drained && self.table.is_quiet() {
             self.reported_drained = true;
-            effects.push(Effect::ToReplica(ToReplica::Drained(self.setup.id)));
+            effects.push(Effect::ToReplica(ToReplica::Drained));
         }
     }
 
