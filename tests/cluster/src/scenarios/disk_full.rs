@@ -142,7 +142,7 @@ fn follower_is_full(cluster: &mut Cluster, disks: &[Disk]) -> Result<(), String>
         if locks > 0 {
             cluster.wait_until("the follower reports a full disk", || {
                 let log = cluster.log(follower);
-                log.contains("no room for the leader's snapshot")
+                log.contains("cannot store the leader's snapshot")
             })?;
             std::thread::sleep(FULL_FOR);
             check_all_running(cluster)?;

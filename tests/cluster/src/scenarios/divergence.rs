@@ -46,7 +46,7 @@ fn expect_exit(cluster: &mut Cluster, load: &Load, as_leader: bool) -> Result<()
         return Err(format!("unexpected exit of the diverged node ({status})"));
     }
     let log = cluster.log(SLOT);
-    if !log.contains("this node is wrong") {
+    if !log.contains("lock state diverged") {
         return Err("the diverged node did not log the reason for its exit".to_owned());
     }
     for slot in (0..3).filter(|&slot| slot != SLOT) {

@@ -191,8 +191,8 @@ fn invalid_commands(binary: &Path) -> Result<(), String> {
             "the voter of slot 2",
         ),
         (&["remove", "--node-id", &voter], "the voter of slot 2"),
-        (&["remove", "--node-id", &unknown], "is no member"),
-        (&["remove", "--node-id", "ab"], "is no node id"),
+        (&["remove", "--node-id", &unknown], "never been a member"),
+        (&["remove", "--node-id", "ab"], "invalid node ID"),
         (
             &["replace", "--slot", "9", "--node-id", &voter],
             "the voter of slot 2",

@@ -133,7 +133,7 @@ fn stability(cluster: &Cluster) -> Result<Vec<(u64, usize)>, String> {
         let term = cluster
             .status_field(slot, "term")
             .ok_or("a node did not report its term")?;
-        Ok((term, cluster.log(slot).matches("connection lost").count()))
+        Ok((term, cluster.log(slot).matches("peer disconnected").count()))
     };
     (0..cluster.slots()).map(node).collect()
 }
