@@ -26,12 +26,13 @@ fencing) # A seat sale with paused holders and server crashes; needs postgresql
 	;;
 dashboard) # The dashboard in a real browser; needs chromium-driver
 	require chromedriver "Debian's chromium-driver"
-	run_tests --features ticketing-dashboard-tests/browser --test dashboard
+	build_debug --bin loadgen
+	cargo test --locked -p ticketing-dashboard-tests --features browser
 	;;
 dashboard-cost) # The effect of the dashboard and of scrapes on clients; needs chromium-driver
 	require chromedriver "Debian's chromium-driver"
 	build_release --bin loadgen
-	cargo test --release --workspace --locked --features ticketing-dashboard-tests/browser --test dashboard -- --ignored
+	cargo test --release --locked -p ticketing-dashboard-tests --features browser -- --ignored
 	;;
 alert-rules) # Unit tests of the alert rules; needs prometheus
 	require promtool "Debian's prometheus"

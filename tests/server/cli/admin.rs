@@ -12,7 +12,7 @@ use ticketing_harness::process::ticketing;
 use ticketing_harness::{Options, RawClient, Server, wait_until};
 use ticketing_protocol::Reply;
 
-const TOKEN: &str = "operators-know-this";
+const TOKEN: &str = "test-admin-token-one";
 
 fn run(server: &Server, args: &[&str]) -> Output {
     ticketing()
@@ -175,7 +175,7 @@ fn force_release_requires_the_admin_token() {
     let server = Server::start(Options::shards(1).admin_token(TOKEN));
     let mut client = RawClient::connect(server.address);
     let token = client.hold("seat", 100).to_string();
-    for wrong in ["operators-know-thaT", ""] {
+    for wrong in ["test-admin-token-onE", ""] {
         let output = ticketing()
             .args(["force-release", "seat", "--reason", "x", "--token", &token])
             .args(["--admin", &server.admin.to_string()])
@@ -279,6 +279,9 @@ fn retries_a_transfer_that_elected_another_node() {
         .output()
         .expect("run command");
     assert!(output.status.success(), "{output:?}");
-    assert_eq!(String::from_utf8_lossy(&output.stdout), "slot 1 leads\n");
+    assert_eq!(
+        String::from_utf8_lossy(&output.stdout),
+        "slot 1 is the leader\n"
+    );
     assert!(node.join().expect("join thread") >= 2);
 }

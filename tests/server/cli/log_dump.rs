@@ -7,7 +7,7 @@ use ticketing_harness::process::ticketing;
 use ticketing_harness::{Options, RawClient, Server, wait_until};
 use ticketing_protocol::Reply;
 
-const ADMIN_TOKEN: &str = "operators-know-this-one";
+const ADMIN_TOKEN: &str = "test-secret-admin-value";
 /// Enough acquire/release pairs to trigger several compactions.
 const ROUNDS: u64 = 1_500;
 

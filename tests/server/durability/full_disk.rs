@@ -324,7 +324,7 @@ fn shutdown_does_not_wait_for_free_space() {
     server.terminate();
     let (status, stderr) = server.wait_exit();
     assert!(status.success(), "{stderr}");
-    assert!(stderr.contains("no room"), "{stderr}");
+    assert!(stderr.contains("because the disk is full"), "{stderr}");
 
     server.log_command(&["verify"]).expect("verify log");
     disk.free_space();

@@ -423,7 +423,7 @@ fn replays_a_million_commands_quickly() {
             let mut encoded = Vec::new();
             grant(number / 2 % 10_000, &mut encoded);
             let Ok(Command::Grant { key, .. }) = Command::decode(&encoded) else {
-                panic!("a grant");
+                panic!("expected a grant");
             };
             Command::Release {
                 key,

@@ -19,7 +19,7 @@ fn lease_must_be_1_to_250_seconds() {
         let token = client.hold(&key, lease_s);
         client.release_held(&key, token);
     }
-    assert_eq!(server.metric("answers{kind=\"error\"}"), 3);
+    assert_eq!(server.metric("replies{kind=\"error\"}"), 3);
     println!("leases: 3 refused, 2 granted");
 }
 

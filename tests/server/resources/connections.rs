@@ -42,7 +42,7 @@ fn stalled_reader_is_closed_and_its_unsent_grants_released() {
     server.wait_metric("connections_stalled", 1);
     server.wait_metric("connections", 0);
     // Grants written to the socket count as delivered; all others must be released.
-    let granted = || server.metric("answers{kind=\"acquired\"}");
+    let granted = || server.metric("replies{kind=\"acquired\"}");
     wait_until("the unsent grants are released", || {
         let released = server.metric("grants_abandoned");
         let held = server.metric("locks_held");

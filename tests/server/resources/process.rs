@@ -144,7 +144,7 @@ fn only_executors_are_pinned_and_only_if_configured() {
             name => name.starts_with("iou-") || *allowed == all_cores,
         };
 
-        // One that was started for work on the disk is where its executor is until it has some, or ends.
+        // A new disk I/O thread inherits its executor's affinity until it runs its first job.
         let threads = wait_for(&format!("CPU affinities match `{cores}`"), || {
             Some(threads(server.pid())).filter(|threads| threads.iter().all(is_expected))
         });

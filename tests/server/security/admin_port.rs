@@ -7,12 +7,12 @@ use ticketing_harness::{Options, RawClient, Server};
 
 use super::wire::replay;
 
-const ADMIN_TOKEN: &str = "operators-know-this-one";
+const ADMIN_TOKEN: &str = "test-secret-admin-value";
 
 /// A raw HTTP request that force-releases a lock.
 fn force_release(admin: SocketAddr, token: u64, auth_header: &str) -> Vec<u8> {
     let body = format!(
-        r#"{{"command":"force-release","key":"seat","token":{token},"reason":"a test","by":"nobody"}}"#
+        r#"{{"command":"force-release","key":"seat","token":{token},"reason":"a test","by":"tester"}}"#
     );
     let length = body.len();
     format!(
@@ -35,9 +35,9 @@ fn commands_need_the_token_and_replays_are_harmless() {
     for auth_header in [
         "",
         "Authorization: Bearer \r\n",
-        "Authorization: Bearer operators-know-this-onE\r\n",
-        "Authorization: Basic operators-know-this-one\r\n",
-        "Authorization: Bearer operators-know-this-one \u{a0}\r\n",
+        "Authorization: Bearer test-secret-admin-valuE\r\n",
+        "Authorization: Basic test-secret-admin-value\r\n",
+        "Authorization: Bearer test-secret-admin-value \u{a0}\r\n",
     ] {
         let response = send(
             server.admin,

@@ -15,7 +15,7 @@ use ticketing_protocol::{ParsedReply, Reply, parse_reply};
 
 use super::wire::{client_config, connect, replay};
 
-const TOKEN: &str = "clients-know-this-one";
+const TOKEN: &str = "test-secret-client-value";
 const KEY: &str = "seat";
 
 /// Acquires and releases a key as a legitimate client and returns the bytes sent.

@@ -8,8 +8,8 @@ use ticketing_harness::admin::http_get;
 use ticketing_harness::process::ticketing;
 use ticketing_harness::{Options, RawClient, Server};
 
-const CLIENT_TOKEN: &str = "clients-know-this-one";
-const ADMIN_TOKEN: &str = "operators-know-this-one";
+const CLIENT_TOKEN: &str = "test-secret-client-value";
+const ADMIN_TOKEN: &str = "test-secret-admin-value";
 
 /// Enables core dumps for a process and sends it SIGABRT.
 fn abort(pid: u32) {
@@ -43,13 +43,13 @@ fn tokens_are_not_in_output_or_core_dumps() {
     );
     let mut client = RawClient::connect_with(server.address, CLIENT_TOKEN.as_bytes());
     let token = client.hold("seat", 100).to_string();
-    assert!(RawClient::try_connect(server.address, b"clients-know-this-onE").is_err());
+    assert!(RawClient::try_connect(server.address, b"test-secret-client-valuE").is_err());
     let mut captured = String::new();
     for path in ["/status", "/metrics", "/locks", "/commands", "/"] {
         captured += &http_get(server.admin, path).unwrap_or_default();
     }
     assert!(captured.contains("seat"), "the lock list was not captured");
-    for admin_token in [ADMIN_TOKEN, "operators-know-this-onE"] {
+    for admin_token in [ADMIN_TOKEN, "test-secret-admin-valuE"] {
         let output = ticketing()
             .args(["force-release", "seat", "--token", &token])
             .args(["--reason", "x", "--admin", &server.admin.to_string()])

@@ -109,7 +109,7 @@ fn lock(address: SocketAddr, ca_file: &Path) -> Option<i32> {
         .arg("--tls-ca")
         .arg(ca_file)
         .args(["--", "true"])
-        .env("TICKETING_CLIENT_TOKEN", "clients-know-this-one");
+        .env("TICKETING_CLIENT_TOKEN", "test-secret-client-value");
     run_to_exit(&mut command).status.code()
 }
 

@@ -181,7 +181,7 @@ fn leader_transfers_even_to_newly_started_followers() -> Result {
     let active_client = std::thread::spawn(move || {
         loop {
             let id = client.new_id();
-            let sent = client.try_send_bytes(&acquire(id, "asked-for", 0, 1));
+            let sent = client.try_send_bytes(&acquire(id, "keep-alive", 0, 1));
             if sent.is_err() || client.try_reply(Duration::from_secs(1)).is_err() {
                 return;
             }

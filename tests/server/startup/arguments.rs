@@ -91,9 +91,9 @@ fn rejects_data_dir_in_use() {
 fn rejects_directory_with_foreign_files() {
     let dir = tempfile::tempdir().expect("create directory");
     let file = dir.path().join("precious.txt");
-    fs::write(&file, "not ours").expect("write file");
-    assert_refused("127.0.0.1:0", dir.path(), EXIT_DATA_DIR, "folder");
-    assert_eq!(fs::read_to_string(&file).expect("read file"), "not ours");
+    fs::write(&file, "user data").expect("write file");
+    assert_refused("127.0.0.1:0", dir.path(), EXIT_DATA_DIR, "directory");
+    assert_eq!(fs::read_to_string(&file).expect("read file"), "user data");
     let entries: Vec<_> = fs::read_dir(dir.path()).expect("read").collect();
     assert_eq!(entries.len(), 1, "{entries:?}");
 }

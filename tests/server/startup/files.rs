@@ -190,7 +190,7 @@ fn names_missing_or_unreadable_config_files() {
 fn rejects_non_directory_or_missing_parent() {
     let dir = tempfile::tempdir().expect("create directory");
     let file = dir.path().join("file");
-    fs::write(&file, "not ours").expect("write file");
+    fs::write(&file, "user data").expect("write file");
     let dangling = dir.path().join("dangling");
     symlink("nowhere", &dangling).expect("linked");
     for path in [file.clone(), file.join("below"), dangling] {
@@ -209,7 +209,7 @@ fn rejects_non_directory_or_missing_parent() {
         &[&path_text, "create it or correct the path"],
     );
     assert_eq!(entries(dir.path()), ["dangling", "file"]);
-    assert_eq!(fs::read_to_string(&file).expect("read file"), "not ours");
+    assert_eq!(fs::read_to_string(&file).expect("read file"), "user data");
 }
 
 #[test]

@@ -164,7 +164,10 @@ async fn unsent_requests_fail_over_after_three_seconds() {
     let client = connect_cluster(vec![proxy.address, fakes[1].address, fakes[2].address]);
     wait_connected(&client, 3).await;
     fakes[0].send_reply(0, Reply::Leader { slot: 0 });
-    eventually("it leads", || client.links()[0].is_leader).await;
+    eventually("the client records the leader", || {
+        client.links()[0].is_leader
+    })
+    .await;
     proxy.set(NetworkFault::Stall);
     let started = Instant::now();
     let outcomes = acquire_all(&client, 0..4_000, 10).await;

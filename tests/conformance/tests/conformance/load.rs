@@ -154,11 +154,11 @@ async fn contended_increments_are_not_lost() {
     }
     server.wait_metric("locks_held", 0);
     for (name, expected) in [
-        ("answers{kind=\"acquired\"}", PAIRS as u64),
-        ("answers{kind=\"released\"}", PAIRS as u64),
-        ("answers{kind=\"busy\"}", 0),
-        ("answers{kind=\"indeterminate\"}", 0),
-        ("answers{kind=\"timed_out\"}", 0),
+        ("replies{kind=\"acquired\"}", PAIRS as u64),
+        ("replies{kind=\"released\"}", PAIRS as u64),
+        ("replies{kind=\"busy\"}", 0),
+        ("replies{kind=\"indeterminate\"}", 0),
+        ("replies{kind=\"timed_out\"}", 0),
         ("grants_rejected", 0),
         ("expired", 0),
     ] {

@@ -25,8 +25,8 @@ async fn tokens_increase_across_all_keys() {
                 release_held(ticket).await;
             }
             server.wait_metric("locks_held", 0);
-            assert_eq!(server.metric("answers{kind=\"acquired\"}"), 60);
-            assert_eq!(server.metric("answers{kind=\"released\"}"), 60);
+            assert_eq!(server.metric("replies{kind=\"acquired\"}"), 60);
+            assert_eq!(server.metric("replies{kind=\"released\"}"), 60);
         }
     }
 }
@@ -57,7 +57,7 @@ async fn zero_wait_on_a_held_key_is_busy() {
     assert_eq!(server.metric("waiting"), 0);
     release_held(ticket).await;
     release_held(try_once(&broker, "key").await.expect("key is free")).await;
-    assert_eq!(server.metric("answers{kind=\"busy\"}"), 50);
+    assert_eq!(server.metric("replies{kind=\"busy\"}"), 50);
 }
 
 #[tokio::test(flavor = "multi_thread")]

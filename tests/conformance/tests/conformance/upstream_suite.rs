@@ -44,7 +44,7 @@ fn upstream_tests_pass() -> Result {
         expected += acquires;
     }
     server.wait_metric("locks_held", 0);
-    assert_eq!(server.metric("answers{kind=\"acquired\"}"), expected);
+    assert_eq!(server.metric("replies{kind=\"acquired\"}"), expected);
     RawClient::connect(server.address).assert_usable();
     drop(server);
 

@@ -44,7 +44,7 @@ async fn timeout_keeps_the_connection_open() {
     // The client never reconnected.
     assert_eq!(server.metric("connections_accepted"), 2);
     assert_eq!(server.metric("connections"), 2);
-    assert_eq!(server.metric("answers{kind=\"timed_out\"}"), 8);
+    assert_eq!(server.metric("replies{kind=\"timed_out\"}"), 8);
     release_held(held).await;
     // The key was not granted to a waiter that had timed out.
     release_held(try_once(&broker, "held").await.expect("key is free")).await;

@@ -1,9 +1,11 @@
 //! A blocking wrapper around a WebDriver session with headless Chromium.
 
 use std::io::{BufRead, BufReader};
+use std::path::Path;
 use std::process::{Command, Stdio};
 
-use base64::prelude::Engine;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use serde_json::{Value, json};
 use thirtyfour::prelude::*;
 use ticketing_harness::Process;
 use tokio::runtime::Runtime;

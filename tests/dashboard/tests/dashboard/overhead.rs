@@ -5,6 +5,7 @@
 //! requests itself. It interleaves phases with and without them and takes the median p99 ratio. It
 //! then opens the real dashboard to confirm that the replay matches its requests.
 
+use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Write as _;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -12,8 +13,10 @@ use std::thread::{sleep, spawn};
 use std::time::{Duration, Instant};
 
 use ticketing_harness::raw::{acquire, release};
-use ticketing_harness::{Options, RawClient, Server};
+use ticketing_harness::{Options, RawClient, Server, wait_until};
 use ticketing_protocol::Reply;
+
+use crate::browser::Browser;
 
 const KEYS: usize = 10_000;
 const WAITERS_PER_KEY: usize = 2;

@@ -1,9 +1,13 @@
 //! The dashboard's content, keyboard controls and login, against a real cluster.
 
+use std::fs;
+use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
-use ticketing_harness::{Result, wait_until};
+use ticketing_harness::cluster::edit_config;
+use ticketing_harness::process::{binary, clean_command};
+use ticketing_harness::{Cluster, Process, Result, wait_for, wait_until};
 
 use crate::browser::Browser;
 
@@ -53,7 +57,7 @@ fn shows_locks_and_leader_failure() -> Result {
 
     // `/` filters by key, and Escape clears the filter.
     leader_page.press("/seat/A-12");
-    wait_for_text(&leader_page, "One key");
+    wait_for_text(&leader_page, "Search result");
     wait_until("the other key is gone", || {
         !leader_page.text().contains(XSS_KEY)
     });
@@ -87,7 +91,7 @@ fn shows_locks_and_leader_failure() -> Result {
 
     let killed = Instant::now();
     cluster.kill(leader)?;
-    wait_for_text(&leader_page, "not answered since");
+    wait_for_text(&leader_page, "not responded since");
     let leader_delay = killed.elapsed();
     wait_for_text(&follower_page, "no connection");
     let follower_delay = killed.elapsed();
