@@ -173,9 +173,9 @@ fn classify(error: &AcquireError) -> Outcome {
         AcquireError::NotAcquired(NotAcquired::TimedOut) => Outcome::TimedOut,
         AcquireError::NotAcquired(NotAcquired::Busy) => Outcome::Busy,
         AcquireError::NotAcquired(_) => Outcome::Refused,
-        AcquireError::Indeterminate(Unknown::NoAnswer) => Outcome::NoReply,
+        AcquireError::Indeterminate(Unknown::NoReply) => Outcome::NoReply,
         AcquireError::Indeterminate(_) => Outcome::Unknown,
-        AcquireError::Mistake(_) => Outcome::Invalid,
+        AcquireError::InvalidArgument(_) => Outcome::Invalid,
     }
 }
 

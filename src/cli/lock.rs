@@ -179,8 +179,8 @@ fn not_acquired(key: &str, error: &AcquireError) -> Failure {
         }
         AcquireError::Indeterminate(_) => INDETERMINATE,
         AcquireError::NotAcquired(_) => FAILED,
-        AcquireError::Mistake(ticketing_client::Mistake::Refused(_)) => FAILED,
-        AcquireError::Mistake(_) => BAD_USAGE,
+        AcquireError::InvalidArgument(ticketing_client::InvalidArgument::Refused(_)) => FAILED,
+        AcquireError::InvalidArgument(_) => BAD_USAGE,
     };
     Failure::with_code(code, format!("{key}: {error}"))
 }

@@ -1,17 +1,16 @@
-//! How long to pause before the next try. Jitter is a passed number.
+//! Exponential backoff. The caller supplies the random number for jitter.
 
 use std::hash::{BuildHasher, Hasher, RandomState};
 use std::time::Duration;
 
 use crate::limits::{RECONNECT_MAX, RECONNECT_MIN, REFUSED_RETRY, RETRY_MIN};
 
-/// The pause after that many failed tries of one request: 10, 20, 40, 80 ms and so on, up to `max`.
+/// The delay after `tries` failed attempts: 10 ms, doubling up to `max`.
 pub(crate) fn retry_pause(tries: u32, max: Duration) -> Duration {
     RETRY_MIN.saturating_mul(1 << tries.min(16)).min(max)
 }
 
-/// The pauses between attempts to connect: each is drawn from the upper half of 0.1 s, 0.2 s and
-/// so on up to 3.2 s, so that a thousand clients that lost a server together do not return together.
+/// Reconnect backoff from 0.1 s to 3.2 s. Jitter keeps clients from reconnecting all at once.
 #[derive(Debug)]
 pub(crate) struct Reconnect {
     next: Duration,
@@ -24,32 +23,32 @@ impl Reconnect {
         }
     }
 
-    /// The pause to make now, by a random number.
+    /// Returns the next delay.
     pub(crate) fn pause(&mut self, random: u64) -> Duration {
         let pause = jittered(self.next, random);
         self.next = (self.next * 2).min(RECONNECT_MAX);
         pause
     }
 
-    /// The pause to make after a refusal, which waiting does not mend.
+    /// The longer delay after an authentication or configuration failure.
     pub(crate) fn refused_pause(&self, random: u64) -> Duration {
         jittered(REFUSED_RETRY, random)
     }
 
-    /// A connection has proved to be good.
+    /// Restarts the backoff after a healthy connection.
     pub(crate) fn reset(&mut self) {
         self.next = RECONNECT_MIN;
     }
 }
 
-/// Somewhere between half of it and all of it.
+/// A duration between `pause / 2` and `pause`.
 fn jittered(pause: Duration, random: u64) -> Duration {
     let half = pause / 2;
     let micros = half.as_micros() as u64;
     half + Duration::from_micros(random % (micros + 1))
 }
 
-/// A number that differs from call to call and from process to process; no secret depends on it.
+/// A random number for jitter. Not cryptographically secure.
 pub(crate) fn random() -> u64 {
     RandomState::new().build_hasher().finish()
 }
@@ -60,20 +59,20 @@ mod tests {
     use crate::limits::{ACQUIRE_RETRY_MAX, RELEASE_RETRY_MAX};
 
     #[test]
-    fn requests_are_repeated_after_10_20_40_80_and_then_100_or_200_ms() {
+    fn retry_delay_doubles_up_to_its_cap() {
         let millis = |max| [0, 1, 2, 3, 4, 5, 60].map(|tries| retry_pause(tries, max).as_millis());
         assert_eq!(millis(ACQUIRE_RETRY_MAX), [10, 20, 40, 80, 100, 100, 100]);
         assert_eq!(millis(RELEASE_RETRY_MAX), [10, 20, 40, 80, 160, 200, 200]);
     }
 
     #[test]
-    fn reconnects_double_to_3200_ms_and_stay_in_the_upper_half() {
+    fn reconnect_delay_doubles_with_jitter() {
         for random in [0, 1, 49_999, 50_000, 50_001, u64::MAX / 3, u64::MAX] {
             let mut reconnect = Reconnect::new();
-            for published in [100, 200, 400, 800, 1600, 3200, 3200] {
-                let published = Duration::from_millis(published);
+            for nominal in [100, 200, 400, 800, 1600, 3200, 3200] {
+                let nominal = Duration::from_millis(nominal);
                 let pause = reconnect.pause(random);
-                assert!(pause >= published / 2 && pause <= published, "{pause:?}");
+                assert!(pause >= nominal / 2 && pause <= nominal, "{pause:?}");
             }
             reconnect.reset();
             assert!(reconnect.pause(random) <= RECONNECT_MIN);
@@ -89,7 +88,7 @@ mod tests {
     }
 
     #[test]
-    fn the_jitter_reaches_both_ends_and_differs_between_clients() {
+    fn jitter_covers_its_range() {
         let pause = Duration::from_millis(100);
         assert_eq!(jittered(pause, 0), Duration::from_millis(50));
         assert_eq!(jittered(pause, 50_000), pause);

@@ -1,4 +1,4 @@
-//! The client: which connection a request goes to, and when it goes again.
+//! Connection selection and retries.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,26 +12,27 @@ use tracing::Instrument;
 
 use crate::backoff::retry_pause;
 use crate::config::{Builder, Domain, Endpoint, Settings};
-use crate::error::{AcquireError, LinkError, Mistake, NotAcquired, Unknown};
+use crate::error::{AcquireError, InvalidArgument, LinkError, NotAcquired, Unknown};
 use crate::key::{Key, Keys};
-use crate::limits::{ACQUIRE_RETRY_MAX, ANSWER_GRACE, RELEASE_WITHIN};
-use crate::link::request::{Answer, Body, is_not_taken};
+use crate::limits::{ACQUIRE_RETRY_MAX, RELEASE_TIMEOUT, REPLY_GRACE};
+use crate::link::request::{Body, CallResult, is_redirect};
 use crate::link::{self, Link};
-use crate::release::{Job, Jobs, Permit, Room};
+use crate::release::{Job, Jobs, Permit, ReleaseBudget};
 use crate::stats::{LinkStatus, Stats};
 use crate::ticket::{Held, Ticket, TicketSet};
 use crate::times::Times;
 use crate::timing::{Hook, Outcome};
 
-/// A client of one server or one cluster. Cheap to clone; all clones share its connections. When
-/// the last clone and the last ticket are gone it gives back what is still to be given back, for
-/// at most 5 s, and ends.
+/// A client of one server or cluster. Clones are cheap and share connections.
+///
+/// When the last clone and the last ticket are dropped, it finishes pending releases for up to 5 s
+/// and disconnects.
 #[derive(Clone)]
 pub struct Client {
     handle: Arc<Handle>,
 }
 
-/// Ends the client when it is dropped.
+/// Closes the client when dropped.
 pub(crate) struct Handle {
     pub(crate) shared: Arc<Shared>,
 }
@@ -47,14 +48,14 @@ pub(crate) struct Shared {
     pub(crate) settings: Settings,
     pub(crate) links: Box<[Link]>,
     pub(crate) domain: Domain,
-    /// A link became ready, or failed.
+    /// Notified when a connection attempt succeeds or fails.
     pub(crate) changed: Notify,
-    pub(crate) room: Arc<Room>,
+    pub(crate) budget: Arc<ReleaseBudget>,
     pub(crate) jobs: Arc<Jobs>,
     pending: Semaphore,
-    /// Index of the leader's link; beyond all of them if unknown.
+    /// Index of the leader's link; out of range if the leader is unknown.
     leader: AtomicUsize,
-    turn: AtomicUsize,
+    cursor: AtomicUsize,
     is_closing: AtomicBool,
     has_warned: AtomicBool,
     stop: watch::Sender<bool>,
@@ -69,14 +70,14 @@ impl fmt::Debug for Client {
 }
 
 impl Client {
-    /// For one server alone, at `host:port`. It gets two connections: one is used, and
-    /// the other takes over when that breaks.
+    /// Configures a client of a single server at `host:port`, with one active and one standby
+    /// connection.
     pub fn single(address: impl Into<String>) -> Builder {
         Builder::new(vec![address.into()], None)
     }
 
-    /// For a cluster: its 3 or 5 addresses in the order of the slots, and its identity fingerprint,
-    /// which `ticketing cluster fingerprint` prints.
+    /// Configures a client of a cluster, given its 3 or 5 addresses in slot order and the output of
+    /// `ticketing cluster fingerprint`.
     pub fn cluster<A: Into<String>>(
         addresses: impl IntoIterator<Item = A>,
         fingerprint: impl Into<String>,
@@ -85,21 +86,18 @@ impl Client {
         Builder::new(addresses, Some(fingerprint.into()))
     }
 
-    /// Acquires `key`: at most `wait` in its line (0: one try), for a lease of `lease`, both rounded
-    /// up to whole seconds. A grant with less than `min_work` of its lease left, counted from just
-    /// before the request was sent, is given back and reported as
-    /// [`LeaseTooShort`](NotAcquired::LeaseTooShort): so choose `lease >= wait + work`.
+    /// Acquires `key`, waiting up to `wait` (zero tries once). `wait` and `lease` are rounded up to
+    /// whole seconds.
     ///
-    /// The request is sent at most once, unless an answer proves that it was not granted; then it is
-    /// sent again with what is left of the wait in whole seconds. With less than one left it asks with
-    /// wait 0, and [`Busy`](NotAcquired::Busy) is final. A connection that has gone quiet and is not
-    /// known for it yet can take some seconds of the wait ([Connections](crate#connections)). Dropping
-    /// the future is safe at any instant: the place in line is given up, and should the lock be
-    /// granted all the same, it is given back.
+    /// The lease is counted from when the request was sent, so choose `lease >= wait + min_work`. A
+    /// grant with less than `min_work` left is released and reported as
+    /// [`LeaseTooShort`](NotAcquired::LeaseTooShort).
+    ///
+    /// The future is cancellation-safe: if it is dropped, a later grant is released. See the [crate
+    /// documentation](crate#guarantees) for retries.
     ///
     /// # Errors
-    /// [`AcquireError`] tells apart *not acquired*, *unknown* and *a mistake of the caller*. It
-    /// comes at most 0.25 s after the wait (wait 0: within 5 s).
+    /// An [`AcquireError`], at most 0.25 s after `wait`, or within 5 s if `wait` is zero.
     pub async fn acquire(
         &self,
         key: impl Into<Key>,
@@ -114,11 +112,10 @@ impl Client {
         Ok(Ticket::new(key, held.instrument(span).await?))
     }
 
-    /// Acquires 2 to 16 keys under one token and one lease: all of them or none. The order in which
-    /// they are given does not matter; everything else is as with [`acquire`](Client::acquire).
+    /// Acquires 2 to 16 keys atomically, with one token and one lease. Their order does not matter.
     ///
     /// # Errors
-    /// As with [`acquire`](Client::acquire).
+    /// As for [`acquire`](Client::acquire).
     pub async fn acquire_set<K: AsRef<str>>(
         &self,
         keys: &[K],
@@ -132,11 +129,11 @@ impl Client {
         Ok(TicketSet::new(held.instrument(span).await?))
     }
 
-    /// Waits until a connection is ready, for at most `timeout`. Nothing needs it: an acquire
-    /// waits by itself. It is for finding out at start whether the configuration is right.
+    /// Waits up to `timeout` for a connection. Optional, but useful for checking the configuration
+    /// at startup.
     ///
     /// # Errors
-    /// What a connection failed for last; at once if every address refuses this client.
+    /// The last connection error. Fails immediately if every server rejects this client.
     pub async fn ready(&self, timeout: Duration) -> Result<(), LinkError> {
         let shared = &self.handle.shared;
         match shared.link_until(Instant::now() + timeout).await {
@@ -148,12 +145,12 @@ impl Client {
         }
     }
 
-    /// What the client has counted so far.
+    /// Returns the client's counters and gauges.
     pub fn stats(&self) -> Stats {
         let shared = &self.handle.shared;
         let mut stats = Stats {
-            releases_dropped: shared.room.dropped(),
-            releases_pending: shared.room.used(),
+            releases_dropped: shared.budget.dropped(),
+            releases_pending: shared.budget.used(),
             ..Stats::default()
         };
         for link in &shared.links {
@@ -166,7 +163,7 @@ impl Client {
         stats
     }
 
-    /// How each connection is.
+    /// Returns the status of each connection.
     pub fn links(&self) -> Vec<LinkStatus> {
         let shared = &self.handle.shared;
         let leader = shared.leader.load(Ordering::Relaxed);
@@ -179,14 +176,13 @@ impl Client {
         shared.links.iter().enumerate().map(status).collect()
     }
 
-    /// The sequence in which this client's fencing tokens grow.
+    /// Identifies the server or cluster that issues this client's fencing tokens.
     pub fn domain(&self) -> Domain {
         self.handle.shared.domain.clone()
     }
 
-    /// Ends the client, and all its clones: acquires on their way end, grants that come for them all the
-    /// same are given back, releases on their way are seen through, all for at most 5 s, and every
-    /// connection is closed. Release the tickets first.
+    /// Closes the client and all its clones. Pending acquires fail, and their late grants are
+    /// released. Waits up to 5 s for pending releases. Release your tickets before calling this.
     pub async fn close(&self) {
         let shared = &self.handle.shared;
         shared.start_close();
@@ -204,18 +200,21 @@ impl Client {
         if let [only] = endpoints.as_slice() {
             endpoints = vec![only.clone(); settings.connections];
         }
-        let (room, jobs) = (Arc::new(Room::default()), Arc::new(Jobs::default()));
-        let link = |endpoint| Link::new(endpoint, voters, Arc::clone(&room), Arc::clone(&jobs));
+        let (budget, jobs) = (
+            Arc::new(ReleaseBudget::default()),
+            Arc::new(Jobs::default()),
+        );
+        let link = |endpoint| Link::new(endpoint, voters, Arc::clone(&budget), Arc::clone(&jobs));
         let shared = Arc::new(Shared {
             pending: Semaphore::new(settings.max_pending),
             settings,
             links: endpoints.into_iter().map(link).collect(),
             domain,
             changed: Notify::new(),
-            room,
+            budget,
             jobs,
             leader: AtomicUsize::new(usize::MAX),
-            turn: AtomicUsize::new(0),
+            cursor: AtomicUsize::new(0),
             is_closing: AtomicBool::new(false),
             has_warned: AtomicBool::new(false),
             stop: watch::Sender::new(false),
@@ -224,7 +223,7 @@ impl Client {
             let stop = shared.stop.subscribe();
             runtime.spawn(link::run(Arc::clone(&shared), index, stop));
         }
-        runtime.spawn(see_through(Arc::clone(&shared)));
+        runtime.spawn(run_releases(Arc::clone(&shared)));
         Self {
             handle: Arc::new(Handle { shared }),
         }
@@ -240,7 +239,7 @@ impl Client {
         let began = Instant::now();
         let result = self.acquire_keys(keys, wait, lease, min_work).await;
         let shared = &self.handle.shared;
-        shared.took(Outcome::of_acquire(&result), began);
+        shared.report_timing(Outcome::of_acquire(&result), began);
         result
     }
 
@@ -256,7 +255,7 @@ impl Client {
         shared.warn_once(&times);
         let started = Instant::now();
         let ends = started + times.allowance();
-        let _room = shared.room_for_one(ends).await?;
+        let _permit = shared.acquire_permit(ends).await?;
         let mut wait_s = times.wait_s;
         let mut tries = 0;
         loop {
@@ -264,22 +263,22 @@ impl Client {
             if tries > 0 {
                 wait_s = times.left(ends);
             }
-            let asked = if tries > 0 { Instant::now() } else { started };
+            let attempt_started = if tries > 0 { Instant::now() } else { started };
             let body = Body::Acquire {
                 keys: keys.clone(),
                 wait_s,
                 lease_s: times.lease_s,
-                asked,
+                attempt_started,
                 ends,
             };
             let deadline = if times.wait_s == 0 {
                 ends
             } else {
-                ends + ANSWER_GRACE
+                ends + REPLY_GRACE
             };
-            let answer = link.call(body, deadline).await;
-            let again = match answer {
-                Answer::Reply { reply, sent_at } => match verdict(reply) {
+            let result = link.call(body, deadline).await;
+            let again = match result {
+                CallResult::Reply { reply, sent_at } => match verdict(reply) {
                     Verdict::Granted(token) => {
                         let valid_until = sent_at + times.lease();
                         let held = Held::new(&self.handle, keys, token, valid_until);
@@ -288,30 +287,30 @@ impl Client {
                     Verdict::Final(error) => return Err(error),
                     Verdict::Again => NotAcquired::NoLeader,
                 },
-                Answer::Full => {
-                    shared.leave(link);
+                CallResult::Full => {
+                    shared.switch_from(link);
                     NotAcquired::ClientFull
                 }
-                Answer::NotSent => NotAcquired::NotConnected {
+                CallResult::NotSent => NotAcquired::NotConnected {
                     last: link.last_problem(),
                 },
-                Answer::Lost(why) => {
+                CallResult::Lost(why) => {
                     return Err(AcquireError::Indeterminate(Unknown::ConnectionLost(why)));
                 }
-                Answer::Expired { sent } => return Err(shared.expired(link, sent)),
+                CallResult::Expired { sent } => return Err(shared.expired(link, sent)),
             };
             let pause = retry_pause(tries, ACQUIRE_RETRY_MAX);
             tries += 1;
             if Instant::now() + pause >= ends {
                 return Err(AcquireError::NotAcquired(again));
             }
-            tracing::debug!(%again, ?pause, "tried again");
+            tracing::debug!(%again, ?pause, "retrying acquire");
             sleep(pause).await;
         }
     }
 }
 
-/// What a reply to an acquire means.
+/// The action to take on a reply to an acquire.
 enum Verdict {
     Granted(u64),
     Again,
@@ -319,7 +318,7 @@ enum Verdict {
 }
 
 fn verdict(reply: Reply) -> Verdict {
-    if is_not_taken(&reply) {
+    if is_redirect(&reply) {
         return Verdict::Again;
     }
     Verdict::Final(match reply {
@@ -328,13 +327,13 @@ fn verdict(reply: Reply) -> Verdict {
         }
         Reply::TimedOut { .. } => AcquireError::NotAcquired(NotAcquired::TimedOut),
         Reply::Busy { .. } => AcquireError::NotAcquired(NotAcquired::Busy),
-        Reply::Error { code, .. } => AcquireError::Mistake(Mistake::Rejected(code)),
-        // No other reply passes the table; unknown is the safe reading of one that did.
+        Reply::Error { code, .. } => AcquireError::InvalidArgument(InvalidArgument::Rejected(code)),
+        // Only Indeterminate can reach this arm, and it is the safe default for anything else.
         _ => AcquireError::Indeterminate(Unknown::Server),
     })
 }
 
-/// Why there is no connection to send on.
+/// Why no connection is available.
 pub(crate) enum NoLink {
     Closed,
     Refused(LinkError),
@@ -345,25 +344,25 @@ impl From<NoLink> for AcquireError {
     fn from(no_link: NoLink) -> Self {
         match no_link {
             NoLink::Closed => Self::NotAcquired(NotAcquired::Closed),
-            NoLink::Refused(why) => Self::Mistake(Mistake::Refused(why)),
+            NoLink::Refused(why) => Self::InvalidArgument(InvalidArgument::Refused(why)),
             NoLink::Down(last) => Self::NotAcquired(NotAcquired::NotConnected { last }),
         }
     }
 }
 
 impl Shared {
-    /// The leader is at that slot, as a server says.
-    pub(crate) fn leads(&self, slot: u8) {
-        // An unknown leader's slot is beyond all links.
+    /// Records the leader's slot from a redirect or notification.
+    pub(crate) fn set_leader(&self, slot: u8) {
+        // `SLOT_UNKNOWN` is out of range, which means an unknown leader here too.
         let slot = usize::from(slot);
         if self.leader.swap(slot, Ordering::Relaxed) != slot {
-            tracing::debug!(slot, "another leader");
+            tracing::debug!(slot, "leader changed");
         }
     }
 
-    /// The leader's connection, or else the next in turn that is ready. A single server is the leader on every connection:
-    /// one is used for as long as it is good, so that what is asked for at the same time goes out in one write and arrives
-    /// in order (`docs/adr/0014-fewer-writes.md`).
+    /// Picks the leader's connection, or else the next healthy one round-robin. With a single
+    /// server it sticks to one connection, which batches writes and preserves order
+    /// (`docs/adr/0014-fewer-writes.md`).
     pub(crate) fn pick(&self) -> Option<&Link> {
         let is_good = |link: &Link| link.is_up() && !link.is_suspect();
         if let Some(link) = self.links.get(self.leader.load(Ordering::Relaxed))
@@ -372,25 +371,27 @@ impl Shared {
             return Some(link);
         }
         let count = self.links.len();
-        let first = self.turn.load(Ordering::Relaxed);
-        let in_turn = || (0..count).map(|step| first.wrapping_add(step) % count);
-        let index = in_turn()
+        let first = self.cursor.load(Ordering::Relaxed);
+        let round_robin = || (0..count).map(|step| first.wrapping_add(step) % count);
+        let index = round_robin()
             .find(|&index| is_good(&self.links[index]))
-            .or_else(|| in_turn().find(|&index| self.links[index].is_up()))?;
+            .or_else(|| round_robin().find(|&index| self.links[index].is_up()))?;
         let is_single = self.links[index].endpoint.slot.is_none();
         let next = if is_single { index } else { index + 1 };
         if next != first {
-            self.turn.store(next, Ordering::Relaxed);
+            self.cursor.store(next, Ordering::Relaxed);
         }
         Some(&self.links[index])
     }
 
-    /// Has the next request to a single server go over another connection than this one, which takes no more.
-    fn leave(&self, link: &Link) {
+    /// Moves later requests to the next connection, because `link` is full.
+    fn switch_from(&self, link: &Link) {
         if let Some(index) = self.links.iter().position(|one| std::ptr::eq(one, link)) {
-            // Whoever else has left it did the same.
-            let turn = (Ordering::Relaxed, Ordering::Relaxed);
-            let _ = self.turn.compare_exchange(index, index + 1, turn.0, turn.1);
+            // If the exchange fails, another task has already switched.
+            let cursor = (Ordering::Relaxed, Ordering::Relaxed);
+            let _ = self
+                .cursor
+                .compare_exchange(index, index + 1, cursor.0, cursor.1);
         }
     }
 
@@ -419,11 +420,11 @@ impl Shared {
         }
     }
 
-    /// Gives back what nobody has asked to give back explicitly.
+    /// Releases a dropped ticket in the background.
     pub(crate) fn release_later(&self, keys: Keys, token: u64) {
         let now = Instant::now();
-        if let Some(permit) = Permit::take(&self.room) {
-            self.send_or_retry(Job::new(keys, token, now + RELEASE_WITHIN, permit), now);
+        if let Some(permit) = Permit::take(&self.budget) {
+            self.send_or_retry(Job::new(keys, token, now + RELEASE_TIMEOUT, permit), now);
         }
     }
 
@@ -445,10 +446,10 @@ impl Shared {
         }
     }
 
-    /// Whether an acquire that nobody wants any more may still become a grant; the connections that it is on are left.
-    fn leave_with_grants_due(&self) -> bool {
-        let due = self.links.iter().map(Link::leave_with_grants_due);
-        // Each of them, not only the first.
+    /// Half-closes every connection with an acquire in flight. Returns whether there is any.
+    fn half_close_if_acquiring(&self) -> bool {
+        let due = self.links.iter().map(Link::half_close_if_acquiring);
+        // `any` would short-circuit and skip links.
         due.fold(false, |any, one| any | one)
     }
 
@@ -462,7 +463,7 @@ impl Shared {
         self.links.iter().for_each(Link::expire_acquires);
     }
 
-    async fn room_for_one(
+    async fn acquire_permit(
         &self,
         ends: Instant,
     ) -> Result<tokio::sync::SemaphorePermit<'_>, NotAcquiredError> {
@@ -479,7 +480,7 @@ impl Shared {
     fn expired(&self, link: &Link, sent: bool) -> AcquireError {
         match (sent, self.is_closing()) {
             (true, true) => AcquireError::Indeterminate(Unknown::Closed),
-            (true, false) => AcquireError::Indeterminate(Unknown::NoAnswer),
+            (true, false) => AcquireError::Indeterminate(Unknown::NoReply),
             (false, true) => AcquireError::NotAcquired(NotAcquired::Closed),
             (false, false) => AcquireError::NotAcquired(NotAcquired::NotConnected {
                 last: LinkError::Stalled {
@@ -489,8 +490,8 @@ impl Shared {
         }
     }
 
-    /// A call that began then is over.
-    pub(crate) fn took(&self, outcome: Outcome, began: Instant) {
+    /// Reports a finished call to the timing hook.
+    pub(crate) fn report_timing(&self, outcome: Outcome, began: Instant) {
         if let Some(Hook(hook)) = &self.settings.on_timing {
             hook(outcome, began.elapsed());
         }
@@ -503,7 +504,8 @@ impl Shared {
                 wait_s = times.wait_s,
                 lease_s = times.lease_s,
                 min_work = ?times.min_work,
-                "the lease is shorter than wait + work: long waits will end in grants that are given back"
+                "the lease is shorter than wait + min_work; grants after a long wait will fail \
+                 with LeaseTooShort"
             );
         }
     }
@@ -517,32 +519,33 @@ impl From<NotAcquiredError> for AcquireError {
     }
 }
 
-/// Tries releases again, and ends the client once it closes and they are done.
-async fn see_through(shared: Arc<Shared>) {
+/// The background task that retries releases and completes the client's shutdown.
+async fn run_releases(shared: Arc<Shared>) {
     let mut close_by = None;
     loop {
         let now = Instant::now();
         let (due, mut next) = shared.jobs.take_due(now);
         for job in due {
-            if job.give_up <= now {
-                shared.room.count_dropped();
-                tracing::warn!(keys = %job.keys, token = job.token, "a release was not confirmed: its lease will end the grant");
+            if job.retry_until <= now {
+                shared.budget.count_dropped();
+                tracing::warn!(keys = %job.keys, token = job.token, "a release was not acknowledged; the lock may stay held until its lease \
+                     expires");
             } else {
                 shared.send_or_retry(job, now);
             }
         }
         if shared.is_closing() {
-            let close_by = *close_by.get_or_insert(now + RELEASE_WITHIN);
-            // Releases first: a connection that is left takes no more of them.
-            let is_done = shared.room.used() == 0
-                && !shared.leave_with_grants_due()
-                // The last grant may have come since, and be on its way back.
-                && shared.room.used() == 0;
+            let close_by = *close_by.get_or_insert(now + RELEASE_TIMEOUT);
+            // Finish releases first, because a half-closed connection cannot send them.
+            let is_done = shared.budget.used() == 0
+                && !shared.half_close_if_acquiring()
+                // Check again: a late grant may just have queued another release.
+                && shared.budget.used() == 0;
             if is_done || now >= close_by {
                 let _ = shared.stop.send_replace(true);
                 return;
             }
-            let soon = now + crate::limits::SWEEP_EVERY;
+            let soon = now + crate::limits::SWEEP_INTERVAL;
             next = Some(next.map_or(soon, |next| next.min(soon)));
         }
         shared.jobs.changed(next).await;

@@ -1,4 +1,4 @@
-//! What a client is told, checked before it is used.
+//! Client configuration and its validation.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -17,25 +17,23 @@ use crate::limits::{ADDRESS_MAX_BYTES, MAX_PENDING_DEFAULT, MAX_PENDING_MAX, SIN
 use crate::timing::{Hook, Outcome};
 use crate::tls;
 
-/// What is wrong with a configuration, and what to do about it. Never holds a secret.
+/// An invalid client configuration. Never contains a secret.
 #[derive(Debug, thiserror::Error)]
 #[non_exhaustive]
 pub enum ConfigError {
     /// Not `host:port`.
-    #[error("address {address:?}: {reason}; write host:port, an IPv6 host in brackets")]
+    #[error("address {address:?}: {reason}; expected host:port, with an IPv6 host in brackets")]
     Address {
         /// The address.
         address: String,
-        /// What is wrong with it.
+        /// Why it is invalid.
         reason: &'static str,
     },
     /// A cluster has 3 or 5 addresses.
-    #[error(
-        "{0} addresses: a cluster has 3 or 5, in the order of the slots; one node alone is Client::single"
-    )]
+    #[error("got {0} addresses, but a cluster has 3 or 5; use Client::single for one server")]
     AddressCount(usize),
     /// The same address twice.
-    #[error("address {0:?} stands there twice: each slot has an address of its own")]
+    #[error("address {0:?} is listed twice; each slot needs its own")]
     SameAddress(String),
     /// Not 32 bytes in hex.
     #[error(
@@ -45,7 +43,7 @@ pub enum ConfigError {
     /// A token that is too short.
     #[error("the client token has {bytes} bytes: at least {CLIENT_TOKEN_MIN_BYTES} are needed")]
     TokenTooShort {
-        /// How many it has.
+        /// The token's length.
         bytes: usize,
     },
     /// No token, and an address that is not loopback.
@@ -59,7 +57,7 @@ pub enum ConfigError {
     File {
         /// The file.
         path: PathBuf,
-        /// What the system says.
+        /// The I/O error.
         error: std::io::Error,
     },
     /// A CA file without a usable certificate.
@@ -67,22 +65,22 @@ pub enum ConfigError {
     CaFile {
         /// The file.
         path: PathBuf,
-        /// What is wrong with it.
+        /// Why it is unusable.
         reason: String,
     },
     /// TLS cannot be set up.
     #[error("TLS: {0}")]
     Tls(String),
-    /// A name that no certificate can have.
+    /// An invalid TLS server name.
     #[error(
         "{0:?} is neither a DNS name nor an IP address, so no certificate can be checked against it"
     )]
     ServerName(String),
-    /// A bound on pending acquires that is out of bounds itself.
-    #[error("max_pending of {0}: 1 to {MAX_PENDING_MAX}")]
+    /// `max_pending` is out of range.
+    #[error("max_pending is {0}, but must be 1 to {MAX_PENDING_MAX}")]
     MaxPending(usize),
-    /// Connections are kept by background tasks.
-    #[error("no tokio runtime here: call connect() inside one")]
+    /// There is no tokio runtime for the client's background tasks.
+    #[error("connect() must be called inside a tokio runtime")]
     NoRuntime,
 }
 
@@ -135,7 +133,7 @@ impl fmt::Debug for Fingerprint {
     }
 }
 
-/// The client token, which nothing prints.
+/// The client token, redacted in `Debug` output.
 #[derive(Clone, Default)]
 pub(crate) struct Token(Box<[u8]>);
 
@@ -151,34 +149,33 @@ impl fmt::Debug for Token {
     }
 }
 
-/// One place to connect to.
+/// One server address.
 #[derive(Clone, Debug)]
 pub(crate) struct Endpoint {
     pub(crate) address: Arc<str>,
-    /// Its slot in a cluster.
+    /// `None` for a single server.
     pub(crate) slot: Option<u8>,
     pub(crate) server_name: ServerName<'static>,
 }
 
-/// What all connections share.
+/// Settings shared by all connections.
 #[derive(Debug)]
 pub(crate) struct Settings {
     pub(crate) token: Token,
     pub(crate) fingerprint: [u8; FINGERPRINT_LEN],
     pub(crate) tls: Option<Arc<ClientConfig>>,
     pub(crate) max_pending: usize,
-    /// To a single server.
+    /// The number of connections to a single server.
     pub(crate) connections: usize,
     pub(crate) on_timing: Option<Hook>,
 }
 
-/// The sequence in which fencing tokens grow. Two tokens can be compared if their domains are
-/// equal; a database's mark belongs to one domain.
+/// The issuer of fencing tokens. Tokens are comparable only within one domain.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub enum Domain {
-    /// One node alone, by its address: single servers have no identity of their own on the wire.
+    /// A single server, identified by its address because it has no unique fingerprint.
     Single(Arc<str>),
-    /// A cluster, by its fingerprint.
+    /// A cluster, identified by its fingerprint.
     Cluster(Fingerprint),
 }
 
@@ -204,10 +201,10 @@ enum TokenFrom {
     File(PathBuf),
 }
 
-/// How a client is configured: made by [`Client::single`] or [`Client::cluster`], ended by
-/// [`connect`](Builder::connect), which refuses what is wrong with the reason.
+/// Configures a client. Start with [`Client::single`] or [`Client::cluster`], and finish with
+/// [`connect`](Builder::connect).
 #[derive(Clone, Debug)]
-#[must_use = "nothing is connected before connect()"]
+#[must_use = "call connect() to create the client"]
 pub struct Builder {
     addresses: Vec<String>,
     /// None in single mode.
@@ -234,9 +231,8 @@ impl Builder {
         }
     }
 
-    /// Told how each acquire and each explicit release ended and how long it took from its call, for a
-    /// histogram of each [`Outcome`]. It runs in the call's own task, so it must not block. Futures
-    /// that are dropped and releases in the background are not told of.
+    /// Calls `hook` with the outcome and duration of each completed acquire and explicit release.
+    /// It runs in the caller's task and must not block.
     pub fn on_timing(self, hook: impl Fn(Outcome, Duration) + Send + Sync + 'static) -> Self {
         Self {
             on_timing: Some(Hook(Arc::new(hook))),
@@ -252,7 +248,7 @@ impl Builder {
         }
     }
 
-    /// The client token from a file, without the line's end. Read once, by `connect`.
+    /// Reads the client token from a file during `connect`, ignoring trailing whitespace.
     pub fn token_file(self, path: impl Into<PathBuf>) -> Self {
         Self {
             token: TokenFrom::File(path.into()),
@@ -260,7 +256,7 @@ impl Builder {
         }
     }
 
-    /// TLS, trusting the certificates in this PEM file and no others. Read once, by `connect`.
+    /// Enables TLS, trusting only the certificates in this PEM file. It is read during `connect`.
     pub fn tls_ca_file(self, path: impl Into<PathBuf>) -> Self {
         Self {
             trust: Trust::CaFile(path.into()),
@@ -268,8 +264,7 @@ impl Builder {
         }
     }
 
-    /// TLS as this configuration has it: the system's certificates, client certificates, whatever
-    /// rustls can do.
+    /// Enables TLS with a custom rustls configuration.
     pub fn tls_config(self, config: Arc<ClientConfig>) -> Self {
         Self {
             trust: Trust::Config(config),
@@ -285,8 +280,7 @@ impl Builder {
         }
     }
 
-    /// One connection to a single server instead of two: for programs with very many clients. When it breaks, nothing is
-    /// acquired before the next one stands. A cluster's client has one to each node in any case.
+    /// Omits the standby connection to a single server. Has no effect for a cluster.
     pub fn one_connection(self) -> Self {
         Self {
             connections: 1,
@@ -294,8 +288,8 @@ impl Builder {
         }
     }
 
-    /// How many acquires may be on their way at once, 1 to 16,384 (4,096 unless set); more of them
-    /// wait inside the client, in order, within their own wait.
+    /// Limits concurrent acquires: 1 to 16,384, by default 4,096. Further calls queue in the
+    /// client, which counts towards their wait.
     pub fn max_pending(self, max_pending: usize) -> Self {
         Self {
             max_pending,
@@ -303,11 +297,11 @@ impl Builder {
         }
     }
 
-    /// Checks everything, and starts connecting in the background. It does not wait for a
-    /// connection: an acquire does, within its wait, and so does [`Client::ready`].
+    /// Validates the configuration and starts connecting in the background. Use [`Client::ready`]
+    /// to wait for a connection.
     ///
     /// # Errors
-    /// The first thing that is wrong with the configuration.
+    /// The first configuration problem found.
     pub fn connect(self) -> Result<Client, ConfigError> {
         self.check_addresses()?;
         let fingerprint = match &self.fingerprint {
@@ -405,7 +399,7 @@ impl Builder {
     }
 }
 
-/// The host of `host:port`, an IPv6 one without its brackets.
+/// Extracts the host from `host:port`, removing IPv6 brackets.
 fn host_of(address: &str) -> Result<&str, ConfigError> {
     let refuse = |reason| ConfigError::Address {
         address: address.chars().take(64).collect(),
@@ -438,5 +432,4 @@ fn is_loopback(host: &str) -> bool {
 }
 
 #[cfg(test)]
-#[path = "config_tests.rs"]
 mod tests;

@@ -1,4 +1,4 @@
-//! What can go wrong, in the three kinds that a caller must treat differently.
+//! Error types.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,68 +6,66 @@ use std::time::Duration;
 use ticketing_protocol::handshake::HelloError;
 use ticketing_protocol::{ErrorCode, KeyError, KeySetError, Malformed};
 
-/// Why there is no ticket. The three kinds ask for three reactions, and no variant of one can be
-/// taken for another.
+/// A failed acquire. Each variant needs different handling.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AcquireError {
     /// The lock was not granted by this call, and will not be. Trying again is safe.
     #[error("not acquired: {0}")]
     NotAcquired(NotAcquired),
-    /// Nobody can tell: the request was sent, and no answer that settles it came. The lock may be
-    /// held until its lease ends. Do not enter the critical section.
-    #[error("unknown whether acquired, so do not go on: {0}")]
+    /// The request was sent and its outcome is unknown. The lock may be held until its lease
+    /// expires. Do not enter the critical section.
+    #[error("outcome unknown; do not enter the critical section: {0}")]
     Indeterminate(Unknown),
-    /// The call or the configuration is wrong; the same again will fail the same way. Nothing was
-    /// acquired.
-    #[error("a mistake of the caller: {0}")]
-    Mistake(Mistake),
+    /// An argument or the configuration is invalid. Nothing was acquired, and retrying will not
+    /// help.
+    #[error("invalid argument or configuration: {0}")]
+    InvalidArgument(InvalidArgument),
 }
 
 impl AcquireError {
-    /// Whether the lock may be held in this caller's name until its lease ends.
+    /// Whether the lock may have been granted despite the error.
     pub fn is_indeterminate(&self) -> bool {
         matches!(self, Self::Indeterminate(_))
     }
 }
 
-impl From<Mistake> for AcquireError {
-    fn from(mistake: Mistake) -> Self {
-        Self::Mistake(mistake)
+impl From<InvalidArgument> for AcquireError {
+    fn from(invalid: InvalidArgument) -> Self {
+        Self::InvalidArgument(invalid)
     }
 }
 
-/// Why the lock was, for certain, not granted.
+/// Why the lock was definitely not acquired.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum NotAcquired {
-    /// The wait ran out.
-    #[error("the wait ran out")]
+    /// The wait timed out.
+    #[error("the wait timed out")]
     TimedOut,
-    /// The server said busy: the key is held and the wait was 0, or its line or the server is full.
-    #[error("busy: the key is held, or its line or the server is full")]
+    /// The key is held and the wait was 0, or the server is at capacity.
+    #[error("busy: the key is held, or the server is at capacity")]
     Busy,
-    /// Within the wait there was no connection to send it on.
+    /// No connection became available during the wait.
     #[error("no connection within the wait ({last})")]
     NotConnected {
-        /// What the connections failed for last.
+        /// The last connection error.
         last: LinkError,
     },
-    /// Within the wait no server took it: no leader, or it was moved from one to the next.
-    #[error("no server that leads took it within the wait")]
+    /// No leader accepted the request during the wait.
+    #[error("no leader was available within the wait")]
     NoLeader,
-    /// This client has as many acquires on their way as it may have.
-    #[error(
-        "this client has too many acquires on their way: raise max_pending, or ask for less at once"
-    )]
+    /// This client has too many acquires in flight.
+    #[error("too many acquires in flight; raise max_pending or lower the concurrency")]
     ClientFull,
-    /// It was granted with too little of its lease left for the work, and given back.
+    /// The grant had less than `min_work` of its lease left, so the client released it.
     #[error(
-        "granted with {left:?} of its lease left, {needed:?} are needed: choose lease >= wait + work"
+        "granted with {left:?} of the lease left, but {needed:?} is needed; choose lease >= wait \
+         + min_work"
     )]
     LeaseTooShort {
-        /// What was left, counted conservatively.
+        /// A lower bound on the remaining lease.
         left: Duration,
-        /// What the caller asked for.
+        /// The caller's `min_work`.
         needed: Duration,
     },
     /// The client was closed before anything was sent.
@@ -75,104 +73,104 @@ pub enum NotAcquired {
     Closed,
 }
 
-/// Why nobody can tell what became of a request that was sent.
+/// Why the outcome of a sent request is unknown.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Unknown {
-    /// The server itself cannot tell: leadership changed while the request was in its log.
-    #[error("the server cannot tell what became of it")]
+    /// The server proposed the grant but did not learn in time whether it committed.
+    #[error("the server does not know whether the grant committed")]
     Server,
-    /// The connection was lost behind the request.
-    #[error("the connection was lost with the answer outstanding ({0})")]
+    /// The connection was lost after the request was sent.
+    #[error("the connection was lost before the reply ({0})")]
     ConnectionLost(LinkError),
-    /// No answer came in time.
-    #[error("no answer within the wait")]
-    NoAnswer,
-    /// The client was closed with the answer outstanding.
-    #[error("the client was closed with the answer outstanding")]
+    /// No reply arrived in time.
+    #[error("no reply within the wait")]
+    NoReply,
+    /// The client was closed before the reply.
+    #[error("the client was closed before the reply")]
     Closed,
 }
 
-/// What the caller did wrong.
+/// An invalid argument or configuration.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
-pub enum Mistake {
-    /// Not a key.
+pub enum InvalidArgument {
+    /// An invalid key.
     #[error(transparent)]
     Key(KeyError),
-    /// Not a set of keys.
+    /// An invalid key set.
     #[error(transparent)]
     KeySet(KeySetError),
     /// A wait beyond 255 s.
-    #[error("wait of {0:?}: at most 255 s")]
+    #[error("wait of {0:?}: must be at most 255 s")]
     Wait(Duration),
     /// A lease of 0, or beyond 250 s.
-    #[error("lease of {0:?}: 1 to 250 s")]
+    #[error("lease of {0:?}: must be 1 to 250 s")]
     Lease(Duration),
-    /// More time is needed for the work than the lease has.
-    #[error("{min_work:?} of work do not fit a lease of {lease:?}")]
+    /// `min_work` exceeds the lease.
+    #[error("min_work of {min_work:?} exceeds the lease of {lease:?}")]
     MinWork {
-        /// The least time asked for.
+        /// The requested minimum working time.
         min_work: Duration,
         /// The lease, rounded up to whole seconds.
         lease: Duration,
     },
-    /// Every address has refused this client, or is another server than expected.
+    /// Every address rejected the client's credentials or is not the expected server.
     #[error("every address refused this client: {0}")]
     Refused(LinkError),
-    /// The server calls the request wrong.
+    /// The server rejected the request as invalid.
     #[error("the server refused the request: error {code} ({0:?})", code = .0.to_byte())]
     Rejected(ErrorCode),
 }
 
-/// Why a release is not known to have been done. The lease ends the grant in any case.
+/// A release that may not have taken effect. The lease expires regardless.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum ReleaseError {
-    /// No answer that settles it within 5 s.
-    #[error("not confirmed within {within:?}; the lease will end the grant ({0})", within = crate::limits::RELEASE_WITHIN)]
+    /// No definite reply arrived within 5 s.
+    #[error("release not acknowledged within {within:?}; the lease will expire instead ({0})", within = crate::limits::RELEASE_TIMEOUT)]
     Unconfirmed(Unconfirmed),
-    /// The server refused it.
+    /// The server rejected the release as invalid.
     #[error("the server refused the release: error {code} ({0:?})", code = .0.to_byte())]
     Rejected(ErrorCode),
 }
 
-/// What kept a release from being confirmed.
+/// Why a release was not acknowledged.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Unconfirmed {
     /// No connection.
     #[error("no connection: {0}")]
     NotConnected(LinkError),
-    /// No server took it.
-    #[error("no server that leads took it")]
+    /// No leader accepted the release.
+    #[error("no leader was available")]
     NoLeader,
-    /// It was sent, and not answered, or the server could not tell.
-    #[error("sent, and no answer settled it")]
-    NoAnswer,
-    /// Too many releases are on their way.
-    #[error("{} releases are on their way already", crate::limits::RELEASES_MAX)]
+    /// The release was sent, but got no reply or an Indeterminate one.
+    #[error("sent, but no definite reply arrived")]
+    NoReply,
+    /// Too many releases are in flight.
+    #[error("{} releases are already in flight", crate::limits::RELEASES_MAX)]
     QueueFull,
     /// The client is closed.
     #[error("the client is closed")]
     Closed,
 }
 
-/// What is wrong with one connection, or what ended it.
+/// A connection error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum LinkError {
     /// Not connected yet.
     #[error("{address}: not connected yet")]
     Connecting {
-        /// Where.
+        /// The server's address.
         address: Arc<str>,
     },
     /// The socket failed.
     #[error("{address}: {error}")]
     Io {
-        /// Where.
+        /// The server's address.
         address: Arc<str>,
-        /// What the system says.
+        /// The OS error.
         error: String,
     },
     /// TLS failed.
@@ -180,81 +178,84 @@ pub enum LinkError {
         "{address}: TLS: {error}: check the CA, the server name and that the server has TLS on"
     )]
     Tls {
-        /// Where.
+        /// The server's address.
         address: Arc<str>,
-        /// What TLS says.
+        /// The TLS error.
         error: String,
     },
     /// The server closed the connection.
     #[error("{address}: closed by the server")]
     ClosedByServer {
-        /// Where.
+        /// The server's address.
         address: Arc<str>,
     },
-    /// No hello and verdict in time.
-    #[error("{address}: no handshake within {:?}", crate::limits::HANDSHAKE_WITHIN)]
+    /// The handshake timed out.
+    #[error(
+        "{address}: no handshake within {:?}",
+        crate::limits::HANDSHAKE_TIMEOUT
+    )]
     HandshakeTimeout {
-        /// Where.
+        /// The server's address.
         address: Arc<str>,
     },
-    /// The first bytes are no hello of this protocol.
+    /// The server did not send a valid Ticketing hello.
     #[error("{address}: {error}")]
     Hello {
-        /// Where.
+        /// The server's address.
         address: Arc<str>,
-        /// What is wrong with them.
+        /// Why the hello is invalid.
         error: HelloError,
     },
-    /// A server answers there, not the one that the configuration expects.
+    /// The server's mode or slot differs from the configuration.
     #[error(
         "{address}: expected {expected}, found {found}: check mode and the order of the addresses"
     )]
     OtherServer {
-        /// Where.
+        /// The server's address.
         address: Arc<str>,
-        /// Which server should be there.
+        /// The configured mode and slot.
         expected: String,
-        /// Which one is.
+        /// The server's mode and slot.
         found: String,
     },
-    /// The server refused the proof of the token.
+    /// Authentication failed.
     #[error(
         "{address}: refused: check the client token and, in a cluster, the identity fingerprint"
     )]
     Refused {
-        /// Where.
+        /// The server's address.
         address: Arc<str>,
     },
-    /// The server broke the protocol, so nothing more on that connection can be trusted.
-    #[error("{address}: the server broke the protocol: {fault}")]
+    /// The server violated the protocol.
+    #[error("{address}: protocol violation by the server: {fault}")]
     Protocol {
-        /// Where.
+        /// The server's address.
         address: Arc<str>,
-        /// How.
+        /// The violation.
         fault: Fault,
     },
-    /// Bytes stopped in the middle of a reply, or were not taken.
-    #[error("{address}: no progress within {:?}", crate::limits::PROGRESS_WITHIN)]
+    /// A partial reply or a write made no progress.
+    #[error("{address}: no progress within {:?}", crate::limits::PROGRESS_TIMEOUT)]
     Stalled {
-        /// Where.
+        /// The server's address.
         address: Arc<str>,
     },
-    /// Answers are owed for long, so the connection is taken for dead.
-    #[error("{address}: answers are overdue, taken for dead")]
+    /// Replies are long overdue, so the connection is presumed dead.
+    #[error("{address}: replies are overdue; the connection is presumed dead")]
     Silent {
-        /// Where.
+        /// The server's address.
         address: Arc<str>,
     },
     /// The client was closed, or its runtime ended.
     #[error("{address}: this client was closed")]
     Closed {
-        /// Where.
+        /// The server's address.
         address: Arc<str>,
     },
 }
 
 impl LinkError {
-    /// Whether waiting does not help: token, fingerprint, mode or order of the addresses is wrong.
+    /// Whether the error points to a wrong token, fingerprint, mode or address order.
     pub fn is_refusal(&self) -> bool {
         matches!(
             self,
@@ -263,23 +264,23 @@ impl LinkError {
     }
 }
 
-/// How a server broke the protocol.
+/// A protocol violation by the server.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[non_exhaustive]
 pub enum Fault {
-    /// A frame that cannot be.
+    /// A malformed frame.
     #[error(transparent)]
     Frame(#[from] Malformed),
     /// A reply to a request that is not in flight.
     #[error("a reply to request {0}, which is not in flight")]
     UnknownRequest(u64),
     /// A reply of a kind that its request does not allow.
-    #[error("a reply to request {0} of a kind that it does not allow")]
+    #[error("the wrong kind of reply to request {0}")]
     WrongKind(u64),
-    /// A leader's slot that no address has, or a leader named by a single server.
-    #[error("a leader at a slot that no address has")]
+    /// A leader slot that is out of range, or that was sent by a single server.
+    #[error("an invalid leader slot")]
     Slot,
-    /// The verdict of the handshake was neither yes nor no.
-    #[error("a verdict of {0}")]
+    /// The handshake result was neither acceptance nor refusal.
+    #[error("invalid handshake result {0}")]
     Verdict(u8),
 }

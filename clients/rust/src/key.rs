@@ -1,16 +1,15 @@
-//! Keys as callers give them and as requests carry them.
+//! Keys and key sets.
 
 use std::fmt;
 use std::sync::Arc;
 
 use ticketing_protocol::{KeySetBuf, KeySetError, validate_key};
 
-use crate::error::Mistake;
+use crate::error::InvalidArgument;
 
-/// The name of a lock: 1 to 128 bytes of UTF-8 without space, line feed and carriage return.
+/// The name of a lock: 1 to 128 bytes of UTF-8 without space, LF or CR.
 ///
-/// Made from a `&str`, a `String` or an `Arc<str>`; a key that is used often is cheapest when it
-/// is made once and cloned, which copies nothing. It is checked when it is used.
+/// It is validated on use. Cloning is cheap, so create a frequently used key once.
 #[derive(Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct Key(Arc<str>);
 
@@ -63,7 +62,7 @@ impl From<&Key> for Key {
     }
 }
 
-/// What a request is about, already found valid.
+/// The validated key or key set of a request.
 #[derive(Clone, Debug)]
 pub(crate) enum Keys {
     One(Key),
@@ -71,16 +70,16 @@ pub(crate) enum Keys {
 }
 
 impl Keys {
-    pub(crate) fn one(key: Key) -> Result<Self, Mistake> {
-        validate_key(key.as_str().as_bytes()).map_err(Mistake::Key)?;
+    pub(crate) fn one(key: Key) -> Result<Self, InvalidArgument> {
+        validate_key(key.as_str().as_bytes()).map_err(InvalidArgument::Key)?;
         Ok(Self::One(key))
     }
 
-    pub(crate) fn set<K: AsRef<str>>(keys: &[K]) -> Result<Self, Mistake> {
+    pub(crate) fn set<K: AsRef<str>>(keys: &[K]) -> Result<Self, InvalidArgument> {
         let bytes: Vec<&[u8]> = keys.iter().map(|key| key.as_ref().as_bytes()).collect();
         let set = KeySetBuf::from_unsorted(&bytes).map_err(|error| match error {
-            KeySetError::Key { error, .. } => Mistake::Key(error),
-            other => Mistake::KeySet(other),
+            KeySetError::Key { error, .. } => InvalidArgument::Key(error),
+            other => InvalidArgument::KeySet(other),
         })?;
         Ok(Self::Set(Arc::new(set)))
     }
@@ -104,28 +103,34 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_key_is_refused_for_what_is_wrong_with_it() {
+    fn validates_keys() {
         assert!(Keys::one("k".into()).is_ok());
         assert!(Keys::one("k".repeat(128).into()).is_ok());
         for bad in ["", "a b", "a\n", "a\r", &"k".repeat(129)] {
             assert!(
-                matches!(Keys::one(bad.into()), Err(Mistake::Key(_))),
+                matches!(Keys::one(bad.into()), Err(InvalidArgument::Key(_))),
                 "{bad:?}"
             );
         }
     }
 
     #[test]
-    fn a_set_is_sorted_and_has_2_to_16_different_keys() {
+    fn sorts_and_validates_sets() {
         let Ok(Keys::Set(set)) = Keys::set(&["b", "a"]) else {
-            panic!("a good set");
+            panic!("expected a valid set");
         };
         assert_eq!(set.as_set().iter().collect::<Vec<_>>(), [b"a", b"b"]);
         let many: Vec<String> = (0..17).map(|n| format!("k{n}")).collect();
         assert!(Keys::set(&many[..16]).is_ok());
         for bad in [&many[..], &many[..1], &["a".to_owned(), "a".to_owned()]] {
-            assert!(matches!(Keys::set(bad), Err(Mistake::KeySet(_))), "{bad:?}");
+            assert!(
+                matches!(Keys::set(bad), Err(InvalidArgument::KeySet(_))),
+                "{bad:?}"
+            );
         }
-        assert!(matches!(Keys::set(&["a", "b c"]), Err(Mistake::Key(_))));
+        assert!(matches!(
+            Keys::set(&["a", "b c"]),
+            Err(InvalidArgument::Key(_))
+        ));
     }
 }

@@ -1,8 +1,8 @@
-//! The client of Ticketing, a distributed lock server: fair lines, leases, fencing tokens.
+//! The Rust client of Ticketing, a distributed lock server with FIFO queues, leases and fencing
+//! tokens.
 //!
-//! A [`Client`] keeps its connections in the background, sends to the leader, pipelines whatever
-//! its tasks ask for, and gives back what nobody wants any more. An acquire ends in a [`Ticket`],
-//! or in an error of one of three kinds that ask for three reactions:
+//! A [`Client`] maintains its connections in the background, follows the leader, and pipelines
+//! requests. An acquire returns a [`Ticket`] or one of three kinds of error:
 //!
 //! ```
 //! # use ticketing_harness::fake::{FakeServer, grant_all};
@@ -16,18 +16,18 @@
 //! let seconds = Duration::from_secs;
 //! let client = Client::single(address).connect()?;
 //!
-//! // At most 2 s in line, a lease of 30 s, of which at least 5 s must be left for the work.
+//! // Wait up to 2 s for a 30 s lease, of which at least 5 s must remain for the work.
 //! let ticket = match client.acquire("seat/A-12", seconds(2), seconds(30), seconds(5)).await {
 //!     Ok(ticket) => ticket,
-//!     // Not granted, and it will not be: try again, or tell the buyer.
+//!     // Definitely not granted; retrying is safe.
 //!     Err(AcquireError::NotAcquired(why)) => return Err(why.into()),
-//!     // Sent, and no answer settles it. Do not enter the critical section.
+//!     // The outcome is unknown. Do not enter the critical section.
 //!     Err(AcquireError::Indeterminate(why)) => return Err(why.into()),
-//!     // Wrong call or configuration.
-//!     Err(AcquireError::Mistake(why)) => return Err(why.into()),
+//!     // Retrying will not help.
+//!     Err(AcquireError::InvalidArgument(why)) => return Err(why.into()),
 //! };
 //!
-//! // Every write goes with the fencing token; work stops before the lease can end.
+//! // Pass the fencing token with every write, and stop before the lease expires.
 //! let write = async { /* UPDATE ... SET fence = :token WHERE fence < :token */ };
 //! tokio::select! {
 //!     () = write => {}
@@ -38,50 +38,37 @@
 //! # }
 //! ```
 //!
-//! # What it promises
+//! # Guarantees
 //!
-//! - **At most once.** A request is sent again only while not one byte of it has been sent, or
-//!   after an answer that names it and proves that it was not granted; then with what is left of
-//!   the wait, rounded down. Everything else is [`Indeterminate`](AcquireError::Indeterminate).
-//! - **Cancel at any instant.** A dropped future leaves no lock behind: what was not sent is not
-//!   sent, and a grant that comes for what was is given back. So does a passed deadline, which
-//!   abandons its request id and leaves the connection to everybody else.
+//! - **At most one grant per call.** An acquire is retried only if none of it was sent, or if the
+//!   reply proves that it was not granted. Other failures are
+//!   [`Indeterminate`](AcquireError::Indeterminate). A retry uses the remaining wait, rounded down
+//!   to seconds, so the last one may return [`Busy`](NotAcquired::Busy).
+//! - **Cancellation safety.** If a future is dropped or times out, a later grant is released. Other
+//!   requests on the connection are unaffected.
 //! - **Conservative leases.** [`Ticket::time_left`] counts from just before the request was sent.
-//!   Choose `lease >= wait + work`.
-//! - **Honest releases.** [`Ticket::release`] says what the server said. A dropped ticket is given
-//!   back in the background, tried for at most 5 s. The lease is the last safety net.
-//! - **Bounded.** Every queue has a bound, in [`limits`].
+//! - **Acknowledged releases.** [`Ticket::release`] returns the server's result. A dropped ticket
+//!   is released in the background, with retries for up to 5 s.
+//! - **Bounded memory.** See [`limits`].
 //!
 //! # Connections
 //!
-//! A cluster gets one connection to each address, a single server two: one is used, and the other as soon as that breaks, is
-//! suspect, or takes no more acquires. A broken one is made again
-//! for ever, after 0.1 s doubling to 3.2 s, each pause drawn from its upper half. An address that
-//! refuses the token, or where another server answers than expected, is tried every 15 to 30 s, so
-//! that a rotated token needs no restart; while every address does so, acquires fail at once with
-//! [`Mistake::Refused`].
+//! The client keeps one connection per cluster node, or two to a single server. It reconnects with
+//! jittered backoff from 0.1 s to 3.2 s. After an authentication or configuration failure it
+//! retries every 15 to 30 s; while that applies to every address, acquires fail with
+//! [`InvalidArgument::Refused`].
 //!
-//! A connection ends when the server breaks the protocol, when a frame or a write makes no
-//! progress for 3 s, when an answer is overdue by 3 s with nothing heard for as long, and when one
-//! is overdue by 30 s. *Overdue* is counted from what servers promise: 1.5 s for a release, 4.5 s
-//! for an acquire without wait, the wait for another. Others' requests on it then end as unknown,
-//! which is why one caller's passed deadline is not enough. Meanwhile a connection that a caller
-//! gave up on in silence is suspect: it is the last to be chosen.
+//! A connection is closed on a protocol violation, after 3 s without progress on a frame or a
+//! write, or when a reply is overdue by 3 s on a silent connection (30 s on an active one). Its
+//! sent acquires then fail as Indeterminate, and its unsent ones are retried.
 //!
-//! So a connection that has gone quiet can cost every call on it some seconds of its `wait`. Nobody suspects it
-//! before the first caller has given up on it. A call that was written to it waits there, and ends as
-//! unknown; one whose bytes the socket does not take is tried elsewhere once the connection has ended
-//! for it, 3 s later, with what is then left of its wait. A `wait` of 5 s or more outlasts that.
+//! A silent connection is avoided only after a call on it has timed out. Until then it can cost
+//! calls several seconds of their wait.
 //!
-//! The wire carries whole seconds. A call that is tried again with less than a second of its wait left
-//! asks with wait 0: it stands in no line any more, so *busy* then means that the key was held at that
-//! instant, and that answer is final, although a little of the wait was left.
+//! # Monitoring
 //!
-//! # Watching it
-//!
-//! [`Client::stats`] is a snapshot of counters and gauges, [`Client::links`] how each connection
-//! is, and [`Builder::on_timing`] is told how long each call took. `tracing` has a span for each acquire and events for connections at debug level, and warns
-//! about refusals, about releases given up, and once about a lease shorter than wait and work. None ever has the client token in it.
+//! Use [`Client::stats`], [`Client::links`] and [`Builder::on_timing`]. The client also emits
+//! `tracing` spans and events, which never contain the client token.
 #![forbid(unsafe_code)]
 
 mod backoff;
@@ -101,7 +88,8 @@ mod tls;
 pub use client::Client;
 pub use config::{Builder, ConfigError, Domain, Fingerprint};
 pub use error::{
-    AcquireError, Fault, LinkError, Mistake, NotAcquired, ReleaseError, Unconfirmed, Unknown,
+    AcquireError, Fault, InvalidArgument, LinkError, NotAcquired, ReleaseError, Unconfirmed,
+    Unknown,
 };
 pub use key::Key;
 pub use rustls;

@@ -1,5 +1,4 @@
-//! Giving back: explicit releases, dropped tickets and grants that nobody wants any more. All of
-//! them count against one bound, and what a connection could not settle is tried again from here.
+//! The limit on pending releases, and their retry queue.
 
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -13,19 +12,19 @@ use crate::backoff::retry_pause;
 use crate::key::Keys;
 use crate::limits::{RELEASE_RETRY_MAX, RELEASES_MAX};
 
-/// How many releases are on their way.
+/// Counts pending releases against [`RELEASES_MAX`].
 #[derive(Debug, Default)]
-pub(crate) struct Room {
+pub(crate) struct ReleaseBudget {
     used: AtomicUsize,
     dropped: AtomicU64,
 }
 
-impl Room {
+impl ReleaseBudget {
     pub(crate) fn used(&self) -> usize {
         self.used.load(Ordering::Acquire)
     }
 
-    /// Releases that were given up: no room, or nobody confirmed them in time.
+    /// Releases abandoned because of the limit or a timeout.
     pub(crate) fn dropped(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
     }
@@ -35,21 +34,21 @@ impl Room {
     }
 }
 
-/// Room for one release.
+/// Capacity for one pending release.
 #[derive(Debug)]
-pub(crate) struct Permit(Arc<Room>);
+pub(crate) struct Permit(Arc<ReleaseBudget>);
 
 impl Permit {
-    /// None if there is no room, which is counted.
-    pub(crate) fn take(room: &Arc<Room>) -> Option<Self> {
-        if room.used.fetch_add(1, Ordering::AcqRel) < RELEASES_MAX {
-            return Some(Self(Arc::clone(room)));
+    /// Returns `None` and counts a drop if the limit is reached.
+    pub(crate) fn take(budget: &Arc<ReleaseBudget>) -> Option<Self> {
+        if budget.used.fetch_add(1, Ordering::AcqRel) < RELEASES_MAX {
+            return Some(Self(Arc::clone(budget)));
         }
-        room.used.fetch_sub(1, Ordering::AcqRel);
-        room.count_dropped();
+        budget.used.fetch_sub(1, Ordering::AcqRel);
+        budget.count_dropped();
         tracing::warn!(
             bound = RELEASES_MAX,
-            "no room for a release: its lease will end the grant"
+            "too many pending releases; the lock may stay held until its lease expires"
         );
         None
     }
@@ -61,24 +60,24 @@ impl Drop for Permit {
     }
 }
 
-/// One release, until it is settled.
+/// A pending release.
 #[derive(Debug)]
 pub(crate) struct Job {
     pub(crate) keys: Keys,
     pub(crate) token: u64,
-    /// Not tried any longer than this.
-    pub(crate) give_up: Instant,
+    /// The deadline for retries.
+    pub(crate) retry_until: Instant,
     /// Tries that failed.
     pub(crate) tries: u32,
     pub(crate) permit: Option<Permit>,
 }
 
 impl Job {
-    pub(crate) fn new(keys: Keys, token: u64, give_up: Instant, permit: Permit) -> Self {
+    pub(crate) fn new(keys: Keys, token: u64, retry_until: Instant, permit: Permit) -> Self {
         Self {
             keys,
             token,
-            give_up,
+            retry_until,
             tries: 0,
             permit: Some(permit),
         }
@@ -93,7 +92,7 @@ impl Job {
     }
 }
 
-/// Releases between two tries.
+/// Releases waiting for a retry.
 #[derive(Debug, Default)]
 pub(crate) struct Jobs {
     waiting: Mutex<VecDeque<(Instant, Job)>>,
@@ -101,7 +100,7 @@ pub(crate) struct Jobs {
 }
 
 impl Jobs {
-    /// Has each tried again after its pause.
+    /// Schedules each job after its backoff.
     pub(crate) fn retry(&self, jobs: impl Iterator<Item = Job>, now: Instant) {
         let mut waiting = self.lock();
         for mut job in jobs {
@@ -113,7 +112,7 @@ impl Jobs {
         self.changed.notify_one();
     }
 
-    /// Takes those whose pause is over; when the next one's will be.
+    /// Removes the due jobs. Also returns when the next one is due.
     pub(crate) fn take_due(&self, now: Instant) -> (Vec<Job>, Option<Instant>) {
         let mut waiting = self.lock();
         let mut due = Vec::new();
@@ -132,7 +131,7 @@ impl Jobs {
         (due, next)
     }
 
-    /// Waits until something was added, or until then.
+    /// Waits for a new job, or until `next`.
     pub(crate) async fn changed(&self, next: Option<Instant>) {
         let at = next.unwrap_or_else(|| Instant::now() + Duration::from_secs(3600));
         let _ = tokio::time::timeout_at(at, self.changed.notified()).await;

@@ -1,64 +1,63 @@
-//! What a client counts, for whatever collects metrics.
+//! Client metrics.
 
 use std::sync::Arc;
 
 use crate::error::LinkError;
 use crate::link::counters::Counters;
 
-/// A snapshot of a client's counters, which only grow, and its gauges. Exporting it every few
-/// seconds is all that a metrics system needs.
+/// A snapshot of a client's counters and gauges.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct Stats {
     /// Connections that completed their handshake.
     pub connected: u64,
-    /// Connections that ended after that.
+    /// Established connections that closed.
     pub disconnected: u64,
     /// Connections that were dropped because the server broke the protocol.
     pub protocol_errors: u64,
-    /// Attempts that the server refused, or where another server answered.
+    /// Handshakes that failed authentication or reached an unexpected server.
     pub refused: u64,
-    /// Acquires sent, repetitions included.
+    /// Acquires sent, including retries.
     pub acquires_sent: u64,
-    /// Releases sent, repetitions included.
+    /// Releases sent, including retries.
     pub releases_sent: u64,
-    /// Replies by kind: granted.
+    /// Grants received.
     pub granted: u64,
-    /// Replies: the wait ran out.
+    /// TimedOut replies.
     pub timed_out: u64,
-    /// Replies: busy.
+    /// Busy replies.
     pub busy: u64,
-    /// Replies: moved to another server.
+    /// Redirects to the leader.
     pub moved: u64,
-    /// Replies: the server cannot tell.
+    /// Indeterminate replies.
     pub indeterminate: u64,
-    /// Replies: error.
+    /// Error replies.
     pub errors: u64,
-    /// Replies: released.
+    /// Successful releases.
     pub released: u64,
-    /// Replies: the token is not current.
+    /// Releases whose token was not current.
     pub not_current: u64,
-    /// Acquires whose future was dropped before its answer was taken.
+    /// Acquires whose future was dropped before completion.
     pub cancelled: u64,
-    /// Requests that went on without a caller: cancelled, or past their deadline.
+    /// Sent requests that were canceled or timed out.
     pub abandoned: u64,
-    /// Grants that nobody wanted any more, given back.
+    /// Grants released because their call was canceled or timed out.
     pub unwanted_grants: u64,
-    /// Acquires sent whose connection ended before the answer.
+    /// Sent acquires whose connection closed before the reply.
     pub lost: u64,
-    /// Releases given up: no room for them, or not confirmed within 5 s.
+    /// Releases abandoned because too many were pending, or after 5 s of retries.
     pub releases_dropped: u64,
-    /// Reads that brought bytes; replies over reads is how well they batch.
+    /// Non-empty socket reads.
     pub reads: u64,
     /// Batches of requests written.
     pub writes: u64,
-    /// Now: connections that are ready.
+    /// Gauge: established connections.
     pub links_up: usize,
-    /// Now: requests in flight or queued, of any kind.
+    /// Gauge: queued and in-flight requests.
     pub in_flight: usize,
-    /// Now: of these, those without a caller.
+    /// Gauge: in-flight requests whose call was canceled or timed out.
     pub in_flight_abandoned: usize,
-    /// Now: releases on their way, in all.
+    /// Gauge: pending releases.
     pub releases_pending: usize,
 }
 
@@ -87,16 +86,16 @@ impl Stats {
     }
 }
 
-/// How one of a client's connections is.
+/// The status of one connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct LinkStatus {
-    /// Where it goes.
+    /// The server's address.
     pub address: Arc<str>,
     /// The slot of that address, in a cluster.
     pub slot: Option<u8>,
     /// Whether the leader is there, as far as this client knows.
     pub is_leader: bool,
-    /// What is wrong with it; None while it is connected.
+    /// The last error, or `None` while connected.
     pub problem: Option<LinkError>,
 }

@@ -1,4 +1,4 @@
-//! What a grant is to its holder.
+//! Guards for held locks.
 
 use std::fmt;
 use std::sync::Arc;
@@ -12,31 +12,30 @@ use crate::client::Handle;
 use crate::config::Domain;
 use crate::error::{ReleaseError, Unconfirmed};
 use crate::key::{Key, Keys};
-use crate::limits::{RELEASE_ATTEMPT, RELEASE_RETRY_MAX, RELEASE_WITHIN};
-use crate::link::request::{Answer, Body, is_not_taken};
+use crate::limits::{RELEASE_ATTEMPT, RELEASE_RETRY_MAX, RELEASE_TIMEOUT};
+use crate::link::request::{Body, CallResult, is_redirect};
 use crate::release::{Job, Permit};
 use crate::timing::Outcome;
 
-/// How a release ended, as the server says.
+/// The result of a release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Released {
-    /// The key was given back, and goes to the head of its line.
+    /// The lock was released.
     Released,
-    /// The token was not the current one any more: the lease had ended, or an earlier try of this
-    /// release had already done it.
+    /// The token was no longer current: the lease had expired, or an earlier attempt had succeeded.
     NotCurrent,
 }
 
-/// A lock that is held. Give it back with [`release`](Ticket::release) to learn how that went;
-/// dropped, it is given back in the background.
-#[must_use = "dropped, the ticket is given back"]
+/// A held lock. Dropping it releases the lock in the background; call [`release`](Ticket::release)
+/// to get the result.
+#[must_use = "dropping the ticket releases the lock"]
 pub struct Ticket {
     key: Key,
     held: Held,
 }
 
-/// Several locks that are held under one token and one lease. As [`Ticket`] in everything else.
-#[must_use = "dropped, the set is given back"]
+/// Like [`Ticket`], for a key set with one token and one lease.
+#[must_use = "dropping the set releases its locks"]
 pub struct TicketSet {
     held: Held,
 }
@@ -49,39 +48,37 @@ macro_rules! held_methods {
                 self.held.token
             }
 
-            /// The sequence that the token belongs to.
+            /// Identifies the server or cluster that issued the token.
             pub fn domain(&self) -> &Domain {
                 &self.held.handle.shared.domain
             }
 
-            /// Until when the lease holds for certain, counted from just before the request was
-            /// sent. The monotonic clock that it is on stands still while the machine is suspended:
-            /// only fencing protects from that.
+            /// The earliest time at which the lease can expire. The monotonic clock stops while the
+            /// machine is suspended, so this does not replace fencing.
             pub fn valid_until(&self) -> std::time::Instant {
                 self.held.valid_until.into_std()
             }
 
-            /// How much of the lease is left for certain; zero when it may have ended.
+            /// A lower bound on the remaining lease.
             pub fn time_left(&self) -> Duration {
                 self.held
                     .valid_until
                     .saturating_duration_since(Instant::now())
             }
 
-            /// Resolves `margin` before the lease ends for certain (at once if that is past), so
-            /// that work can stop in time. It does not borrow the ticket.
+            /// Resolves `margin` before [`valid_until`](Self::valid_until), so that work can stop
+            /// in time. Does not borrow the ticket.
             pub fn ending(&self, margin: Duration) -> impl Future<Output = ()> + Send + use<> {
                 let valid_until = self.held.valid_until;
                 let at = valid_until.checked_sub(margin).unwrap_or_else(Instant::now);
                 sleep_until(at)
             }
 
-            /// Gives it back, and says how that ended. Tried again for at most 5 s where no answer
-            /// settles it; the server sees to it that a repetition is harmless. Dropping the future
-            /// leaves the release to the background.
+            /// Releases the lock, retrying for up to 5 s. If the future is dropped, the release
+            /// continues in the background.
             ///
             /// # Errors
-            /// No answer that settles it. It is then not known to be done, and the lease ends it.
+            /// The release was not acknowledged, so the lock may stay held until its lease expires.
             pub async fn release(self) -> Result<Released, ReleaseError> {
                 self.held.release().await
             }
@@ -114,7 +111,7 @@ impl TicketSet {
             Keys::Set(set) => Some(set.as_set()),
             Keys::One(_) => None,
         };
-        // Made from text, so all of it is.
+        // The keys came from `&str`, so the conversion cannot fail.
         set.into_iter()
             .flatten()
             .filter_map(|key| std::str::from_utf8(key).ok())
@@ -141,13 +138,13 @@ impl fmt::Debug for TicketSet {
     }
 }
 
-/// A grant that will be given back.
+/// A grant that is released on drop.
 pub(crate) struct Held {
     handle: Arc<Handle>,
     keys: Keys,
     token: u64,
     valid_until: Instant,
-    /// Whether dropping it still has to give it back.
+    /// Whether `Drop` must still release the grant.
     is_armed: bool,
 }
 
@@ -164,23 +161,25 @@ impl Held {
 
     async fn release(self) -> Result<Released, ReleaseError> {
         let (handle, began) = (Arc::clone(&self.handle), Instant::now());
-        let result = self.release_by_tries().await;
-        handle.shared.took(Outcome::of_release(&result), began);
+        let result = self.release_with_retries().await;
+        handle
+            .shared
+            .report_timing(Outcome::of_release(&result), began);
         result
     }
 
-    async fn release_by_tries(mut self) -> Result<Released, ReleaseError> {
-        let give_up = Instant::now() + RELEASE_WITHIN;
+    async fn release_with_retries(mut self) -> Result<Released, ReleaseError> {
+        let retry_until = Instant::now() + RELEASE_TIMEOUT;
         let mut tries = 0;
         loop {
-            let why = match self.try_release(give_up).await {
+            let why = match self.try_release(retry_until).await {
                 Try::Done(result) => return result,
                 Try::Again(why) => why,
             };
             let pause = retry_pause(tries, RELEASE_RETRY_MAX);
             tries += 1;
-            if Instant::now() + pause >= give_up || self.handle.shared.has_stopped() {
-                // Its time is over: dropping it would ask once more.
+            if Instant::now() + pause >= retry_until || self.handle.shared.has_stopped() {
+                // The retry period is over, so keep `Drop` from starting another.
                 self.is_armed = false;
                 return Err(ReleaseError::Unconfirmed(why));
             }
@@ -188,10 +187,10 @@ impl Held {
         }
     }
 
-    async fn try_release(&mut self, give_up: Instant) -> Try {
+    async fn try_release(&mut self, retry_until: Instant) -> Try {
         let handle = Arc::clone(&self.handle);
         let shared = &*handle.shared;
-        let attempt_by = give_up.min(Instant::now() + RELEASE_ATTEMPT);
+        let attempt_by = retry_until.min(Instant::now() + RELEASE_ATTEMPT);
         let Some(link) = shared.pick() else {
             let changed = timeout_at(attempt_by, shared.changed.notified());
             let _ = changed.await;
@@ -200,15 +199,15 @@ impl Held {
                 false => Unconfirmed::NotConnected(shared.links[0].last_problem()),
             });
         };
-        let Some(permit) = Permit::take(&shared.room) else {
+        let Some(permit) = Permit::take(&shared.budget) else {
             return Try::Again(Unconfirmed::QueueFull);
         };
-        let job = Job::new(self.keys.clone(), self.token, give_up, permit);
+        let job = Job::new(self.keys.clone(), self.token, retry_until, permit);
         let call = link.call(Body::Release(job), attempt_by);
-        // From its first poll on the call itself sees the release through if it is dropped.
+        // Once polled, the call completes the release even if it is dropped.
         self.is_armed = false;
-        let answer = call.await;
-        let outcome = read(answer);
+        let result = call.await;
+        let outcome = read(result);
         self.is_armed = matches!(outcome, Try::Again(_));
         outcome
     }
@@ -219,20 +218,22 @@ enum Try {
     Again(Unconfirmed),
 }
 
-fn read(answer: Answer) -> Try {
-    let reply = match answer {
-        Answer::Reply { reply, .. } => reply,
-        Answer::Lost(_) | Answer::Expired { .. } => return Try::Again(Unconfirmed::NoAnswer),
-        Answer::NotSent | Answer::Full => return Try::Again(Unconfirmed::NoLeader),
+fn read(result: CallResult) -> Try {
+    let reply = match result {
+        CallResult::Reply { reply, .. } => reply,
+        CallResult::Lost(_) | CallResult::Expired { .. } => {
+            return Try::Again(Unconfirmed::NoReply);
+        }
+        CallResult::NotSent | CallResult::Full => return Try::Again(Unconfirmed::NoLeader),
     };
-    if is_not_taken(&reply) {
+    if is_redirect(&reply) {
         return Try::Again(Unconfirmed::NoLeader);
     }
     match reply {
         Reply::Released { .. } | Reply::SetReleased { .. } => Try::Done(Ok(Released::Released)),
         Reply::NotFound { .. } => Try::Done(Ok(Released::NotCurrent)),
         Reply::Error { code, .. } => Try::Done(Err(ReleaseError::Rejected(code))),
-        _ => Try::Again(Unconfirmed::NoAnswer),
+        _ => Try::Again(Unconfirmed::NoReply),
     }
 }
 

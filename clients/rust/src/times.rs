@@ -1,15 +1,14 @@
-//! The times of an acquire.
+//! Validates and rounds an acquire's durations.
 
 use std::time::Duration;
 
 use tokio::time::Instant;
 
-use crate::error::{AcquireError, Mistake, NotAcquired};
-use crate::limits::{LEASE_MAX, TRY_WITHIN, WAIT_MAX};
+use crate::error::{AcquireError, InvalidArgument, NotAcquired};
+use crate::limits::{LEASE_MAX, TRY_TIMEOUT, WAIT_MAX};
 use crate::link::request::whole_seconds;
 use crate::ticket::Held;
 
-/// The times of one acquire, checked.
 pub(crate) struct Times {
     pub(crate) wait_s: u8,
     pub(crate) lease_s: u8,
@@ -21,12 +20,12 @@ impl Times {
         wait: Duration,
         lease: Duration,
         min_work: Duration,
-    ) -> Result<Self, Mistake> {
+    ) -> Result<Self, InvalidArgument> {
         if wait > WAIT_MAX {
-            return Err(Mistake::Wait(wait));
+            return Err(InvalidArgument::Wait(wait));
         }
         if lease.is_zero() || lease > LEASE_MAX {
-            return Err(Mistake::Lease(lease));
+            return Err(InvalidArgument::Lease(lease));
         }
         let times = Self {
             wait_s: rounded_up(wait),
@@ -35,7 +34,7 @@ impl Times {
         };
         if min_work > times.lease() {
             let lease = times.lease();
-            return Err(Mistake::MinWork { min_work, lease });
+            return Err(InvalidArgument::MinWork { min_work, lease });
         }
         Ok(times)
     }
@@ -44,15 +43,15 @@ impl Times {
         Duration::from_secs(u64::from(self.lease_s))
     }
 
-    /// How long the call may go on trying.
+    /// The total time allowed for the call, including retries.
     pub(crate) fn allowance(&self) -> Duration {
         match self.wait_s {
-            0 => TRY_WITHIN,
+            0 => TRY_TIMEOUT,
             wait_s => Duration::from_secs(u64::from(wait_s)),
         }
     }
 
-    /// What is left of the wait for another try, rounded down.
+    /// The remaining wait in seconds, rounded down.
     pub(crate) fn left(&self, ends: Instant) -> u8 {
         match self.wait_s {
             0 => 0,
@@ -60,7 +59,7 @@ impl Times {
         }
     }
 
-    /// The ticket if its lease is long enough; otherwise it is given back.
+    /// Returns the grant if at least `min_work` of its lease remains. Otherwise releases it.
     pub(crate) fn enough_left(
         &self,
         held: Held,
@@ -78,7 +77,7 @@ impl Times {
     }
 }
 
-/// Whole seconds; the caller has checked that they fit.
+/// Rounds up to seconds. The caller has checked the range.
 fn rounded_up(duration: Duration) -> u8 {
     let seconds = duration.as_secs() + u64::from(duration.subsec_nanos() > 0);
     u8::try_from(seconds).unwrap_or(u8::MAX)

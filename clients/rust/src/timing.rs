@@ -1,4 +1,4 @@
-//! How long calls take, for whatever keeps histograms of it.
+//! The hook for call latencies.
 
 use std::fmt;
 use std::sync::Arc;
@@ -7,25 +7,23 @@ use std::time::Duration;
 use crate::error::{AcquireError, ReleaseError};
 use crate::ticket::Released;
 
-/// How a call ended, as its duration is counted. One histogram for each is what is worth having:
-/// their durations have nothing to do with each other.
+/// How a call ended. Keep a separate latency histogram for each outcome.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum Outcome {
-    /// An acquire: granted, the time in line included.
+    /// A successful acquire. Its duration includes the wait.
     Granted,
-    /// An acquire: for certain not granted.
+    /// An acquire that was definitely not granted.
     NotAcquired,
-    /// An acquire: nobody can tell.
+    /// An acquire with an unknown outcome.
     Indeterminate,
-    /// An acquire: its times or the configuration are wrong. What is no key is refused before anything
-    /// is timed.
-    Mistake,
-    /// A release: given back.
+    /// An acquire with invalid durations or configuration. Invalid keys are not reported.
+    InvalidArgument,
+    /// A successful release.
     Released,
-    /// A release: the token was not current any more.
+    /// A release whose token was no longer current.
     NotCurrent,
-    /// A release: not confirmed, or refused.
+    /// A release that was rejected or not acknowledged.
     Unconfirmed,
 }
 
@@ -36,7 +34,7 @@ impl Outcome {
             Self::Granted => "granted",
             Self::NotAcquired => "not_acquired",
             Self::Indeterminate => "indeterminate",
-            Self::Mistake => "mistake",
+            Self::InvalidArgument => "invalid_argument",
             Self::Released => "released",
             Self::NotCurrent => "not_current",
             Self::Unconfirmed => "unconfirmed",
@@ -48,7 +46,7 @@ impl Outcome {
             Ok(_) => Self::Granted,
             Err(AcquireError::NotAcquired(_)) => Self::NotAcquired,
             Err(AcquireError::Indeterminate(_)) => Self::Indeterminate,
-            Err(AcquireError::Mistake(_)) => Self::Mistake,
+            Err(AcquireError::InvalidArgument(_)) => Self::InvalidArgument,
         }
     }
 
@@ -61,7 +59,7 @@ impl Outcome {
     }
 }
 
-/// What is told how long calls took.
+/// The callback passed to `Builder::on_timing`.
 #[derive(Clone)]
 pub(crate) struct Hook(pub(crate) Arc<dyn Fn(Outcome, Duration) + Send + Sync>);
 

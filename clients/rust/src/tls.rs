@@ -1,4 +1,4 @@
-//! TLS towards servers.
+//! TLS configuration.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -25,9 +25,9 @@ pub(crate) fn trusting(path: &Path) -> Result<Arc<ClientConfig>, ConfigError> {
             .map_err(|error| refuse(error.to_string()))?;
     }
     if roots.is_empty() {
-        return Err(refuse("no certificate in it".to_owned()));
+        return Err(refuse("no certificate found".to_owned()));
     }
-    // The provider is named, so that it does not matter what else the process has linked.
+    // Select the provider explicitly, since the application may link another one.
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

@@ -66,7 +66,7 @@ async fn buy(
     let client = Client::single(server).connect()?;
     let ticket = match client.acquire(hall, WAIT, LEASE, WORK).await {
         Ok(ticket) => ticket,
-        Err(AcquireError::Mistake(error)) => return Err(error.into()),
+        Err(AcquireError::InvalidArgument(error)) => return Err(error.into()),
         Err(error) => {
             println!("not acquired: {error}");
             return Ok(());

@@ -1,4 +1,4 @@
-//! From an address to a connection whose server has accepted this client.
+//! Connecting and authenticating.
 
 use std::pin::Pin;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use tokio_rustls::client::TlsStream;
 
 use crate::config::{Endpoint, Settings};
 use crate::error::{Fault, LinkError};
-use crate::limits::{HANDSHAKE_WITHIN, KEEPALIVE_AFTER, KEEPALIVE_EVERY, UNACKNOWLEDGED_FOR};
+use crate::limits::{HANDSHAKE_TIMEOUT, KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, TCP_USER_TIMEOUT};
 
 /// A connection, with or without TLS.
 pub(crate) enum Stream {
@@ -23,7 +23,7 @@ pub(crate) enum Stream {
 }
 
 impl Stream {
-    /// Whether bytes that a write did not take are certain not to have been sent.
+    /// Without TLS, bytes that a write did not accept were certainly not sent.
     pub(crate) fn is_plain(&self) -> bool {
         matches!(self, Self::Plain(_))
     }
@@ -69,10 +69,10 @@ impl AsyncWrite for Stream {
     }
 }
 
-/// Connects, under TLS if that is configured, and proves the token, all within 10 s.
+/// Connects and completes the TLS and token handshakes, with a timeout.
 pub(crate) async fn connect(settings: &Settings, endpoint: &Endpoint) -> Result<Stream, LinkError> {
     let address = || Arc::clone(&endpoint.address);
-    tokio::time::timeout(HANDSHAKE_WITHIN, attempt(settings, endpoint))
+    tokio::time::timeout(HANDSHAKE_TIMEOUT, attempt(settings, endpoint))
         .await
         .unwrap_or_else(|_| Err(LinkError::HandshakeTimeout { address: address() }))
 }
@@ -81,7 +81,7 @@ async fn attempt(settings: &Settings, endpoint: &Endpoint) -> Result<Stream, Lin
     let io = |error: std::io::Error| io_error(endpoint, &error);
     let tcp = TcpStream::connect(&*endpoint.address).await.map_err(io)?;
     tcp.set_nodelay(true).map_err(io)?;
-    watch_over(&tcp).map_err(io)?;
+    set_keepalive(&tcp).map_err(io)?;
     let mut stream = match &settings.tls {
         None => Stream::Plain(tcp),
         Some(tls) => {
@@ -94,23 +94,23 @@ async fn attempt(settings: &Settings, endpoint: &Endpoint) -> Result<Stream, Lin
             Stream::Tls(Box::new(stream))
         }
     };
-    shake_hands(settings, endpoint, &mut stream).await?;
+    handshake(settings, endpoint, &mut stream).await?;
     Ok(stream)
 }
 
-/// Has the kernel notice a peer that is gone without a word.
-fn watch_over(tcp: &TcpStream) -> std::io::Result<()> {
+/// Enables TCP keepalive and the user timeout, to detect a vanished server.
+fn set_keepalive(tcp: &TcpStream) -> std::io::Result<()> {
     let socket = SockRef::from(tcp);
     let keepalive = TcpKeepalive::new()
-        .with_time(KEEPALIVE_AFTER)
-        .with_interval(KEEPALIVE_EVERY);
+        .with_time(KEEPALIVE_IDLE)
+        .with_interval(KEEPALIVE_INTERVAL);
     socket.set_tcp_keepalive(&keepalive)?;
     #[cfg(any(target_os = "linux", target_os = "android"))]
-    socket.set_tcp_user_timeout(Some(UNACKNOWLEDGED_FOR))?;
+    socket.set_tcp_user_timeout(Some(TCP_USER_TIMEOUT))?;
     Ok(())
 }
 
-async fn shake_hands(
+async fn handshake(
     settings: &Settings,
     endpoint: &Endpoint,
     stream: &mut Stream,
@@ -137,8 +137,8 @@ async fn shake_hands(
             found: named(hello.mode, hello.slot),
         });
     }
-    let answer = client_auth(settings.token.bytes(), &settings.fingerprint, &hello);
-    stream.write_all(&answer).await.map_err(io)?;
+    let proof = client_auth(settings.token.bytes(), &settings.fingerprint, &hello);
+    stream.write_all(&proof).await.map_err(io)?;
     stream.flush().await.map_err(io)?;
     match stream.read_u8().await.map_err(io)? {
         ACCEPTED => Ok(()),

@@ -1,4 +1,4 @@
-//! What one connection counts. Plain numbers: they are changed where the table is locked anyway.
+//! Per-connection counters. They need no atomics, because the request table's lock protects them.
 
 use ticketing_protocol::Reply;
 

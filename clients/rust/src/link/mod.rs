@@ -1,4 +1,4 @@
-//! One connection: a socket that is made again whenever it breaks, and the requests on it.
+//! A link: an automatically reconnecting connection and its requests.
 
 mod connect;
 pub(crate) mod counters;
@@ -20,12 +20,12 @@ use crate::client::Shared;
 use crate::config::Endpoint;
 use crate::error::LinkError;
 use crate::limits::RECONNECT_MAX;
-use crate::release::{Job, Jobs, Room};
-use request::{Answer, Body};
+use crate::release::{Job, Jobs, ReleaseBudget};
+use request::{Body, CallResult};
 use session::Session;
 use table::{Effects, Table};
 
-/// What a connection is to its client, whatever its socket does.
+/// The connection state that persists across reconnects.
 #[derive(Debug)]
 pub(crate) struct Link {
     pub(crate) endpoint: Endpoint,
@@ -37,7 +37,12 @@ pub(crate) struct Link {
 }
 
 impl Link {
-    pub(crate) fn new(endpoint: Endpoint, voters: u8, room: Arc<Room>, jobs: Arc<Jobs>) -> Self {
+    pub(crate) fn new(
+        endpoint: Endpoint,
+        voters: u8,
+        budget: Arc<ReleaseBudget>,
+        jobs: Arc<Jobs>,
+    ) -> Self {
         let mode = match endpoint.slot {
             Some(_) => Mode::Cluster,
             None => Mode::Single,
@@ -45,7 +50,7 @@ impl Link {
         let address = Arc::clone(&endpoint.address);
         Self {
             endpoint,
-            table: Mutex::new(Table::new(mode, voters, room)),
+            table: Mutex::new(Table::new(mode, voters, budget)),
             is_up: AtomicBool::new(false),
             is_suspect: AtomicBool::new(false),
             problem: Mutex::new(LinkError::Connecting { address }),
@@ -57,12 +62,12 @@ impl Link {
         self.is_up.load(Ordering::Acquire)
     }
 
-    /// Callers gave up on it, and nothing has been heard since.
+    /// Whether a call has timed out and nothing has been received since it was sent.
     pub(crate) fn is_suspect(&self) -> bool {
         self.is_suspect.load(Ordering::Relaxed)
     }
 
-    /// What it failed for last; None while it is connected.
+    /// The last error, or `None` while connected.
     pub(crate) fn problem(&self) -> Option<LinkError> {
         (!self.is_up()).then(|| self.last_problem())
     }
@@ -75,8 +80,8 @@ impl Link {
         lock(&self.table)
     }
 
-    /// A request and its answer. Dropped before that, the request loses its caller: what is not
-    /// sent is not sent any more, and a grant that comes is given back.
+    /// Sends a request and waits for its result. Dropping the future cancels an unsent acquire, and
+    /// releases the grant of a sent one.
     pub(crate) fn call(&self, body: Body, deadline: Instant) -> Call<'_> {
         Call {
             link: self,
@@ -84,7 +89,7 @@ impl Link {
         }
     }
 
-    /// Sends a release that nobody waits for; hands it back if there is no connection.
+    /// Queues a background release, or returns it if the link is down.
     pub(crate) fn release(&self, job: Job, now: Instant) -> Result<(), Job> {
         let mut table = self.table();
         table.release(job, now)?;
@@ -96,18 +101,18 @@ impl Link {
         Ok(())
     }
 
-    /// Has every caller of an acquire told that its time is up.
+    /// Times out all pending acquires.
     pub(crate) fn expire_acquires(&self) {
         let mut effects = Effects::default();
         self.table().expire_acquires(&mut effects);
         effects.wakers.into_iter().for_each(std::task::Waker::wake);
     }
 
-    /// Ends the connection's direction to the server if grants may be on their way in the other one, which is then read to
-    /// its end. The server gives back what it has not sent by then. False once nothing is due any more.
-    pub(crate) fn leave_with_grants_due(&self) -> bool {
+    /// If acquires are in flight, shuts down the write side and returns `true`. Grants already sent
+    /// can still be read, and the server releases the rest.
+    pub(crate) fn half_close_if_acquiring(&self) -> bool {
         let mut table = self.table();
-        if !table.leave_with_grants_due() {
+        if !table.half_close_if_acquiring() {
             return false;
         }
         self.is_up.store(false, Ordering::Release);
@@ -119,7 +124,7 @@ impl Link {
         true
     }
 
-    fn went_down(&self, handed: u64, why: &LinkError) {
+    fn on_disconnected(&self, sent_bytes_max: u64, why: &LinkError) {
         let mut effects = Effects::default();
         *lock(&self.problem) = why.clone();
         self.is_up.store(false, Ordering::Release);
@@ -128,7 +133,7 @@ impl Link {
         if matches!(why, LinkError::Protocol { .. }) {
             table.counters.protocol_errors += 1;
         }
-        table.went_down(handed, why, &mut effects);
+        table.on_disconnected(sent_bytes_max, why, &mut effects);
         drop(table);
         if !effects.jobs.is_empty() {
             self.jobs.retry(effects.jobs.into_iter(), Instant::now());
@@ -154,14 +159,14 @@ enum CallState {
 }
 
 impl Future for Call<'_> {
-    type Output = Answer;
+    type Output = CallResult;
 
-    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Answer> {
+    fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<CallResult> {
         let link = self.link;
         match &mut self.state {
             CallState::New(body, deadline) => {
                 let (Some(body), deadline) = (body.take(), *deadline) else {
-                    return Poll::Ready(Answer::NotSent);
+                    return Poll::Ready(CallResult::NotSent);
                 };
                 let mut table = link.table();
                 match table.call(body, deadline, cx.waker()) {
@@ -174,9 +179,9 @@ impl Future for Call<'_> {
                         }
                         Poll::Pending
                     }
-                    Err(answer) => {
+                    Err(result) => {
                         self.state = CallState::Over;
-                        Poll::Ready(answer)
+                        Poll::Ready(result)
                     }
                 }
             }
@@ -187,7 +192,7 @@ impl Future for Call<'_> {
                 }
                 polled
             }
-            CallState::Over => Poll::Ready(Answer::NotSent),
+            CallState::Over => Poll::Ready(CallResult::NotSent),
         }
     }
 }
@@ -200,7 +205,7 @@ impl Drop for Call<'_> {
         let now = Instant::now();
         let mut effects = Effects::default();
         let mut table = self.link.table();
-        table.leave(id, now, &mut effects);
+        table.cancel(id, now, &mut effects);
         let writer = if table.has_queued() {
             table.writer.take()
         } else {
@@ -230,7 +235,7 @@ pub(crate) async fn run(shared: Arc<Shared>, index: usize, mut stop: watch::Rece
         let pause = match connected {
             Ok(stream) => {
                 let began = Instant::now();
-                link.table().came_up(began);
+                link.table().on_connected(began);
                 link.is_up.store(true, Ordering::Release);
                 tracing::debug!(address = %link.endpoint.address, slot = link.endpoint.slot, "connected");
                 shared.changed.notify_waiters();
@@ -249,11 +254,11 @@ pub(crate) async fn run(shared: Arc<Shared>, index: usize, mut stop: watch::Rece
             }
             Err(why) => {
                 let pause = if why.is_refusal() {
-                    tracing::warn!(address = %link.endpoint.address, %why, "refused: tried again slowly");
+                    tracing::warn!(address = %link.endpoint.address, %why, "handshake rejected; retrying in 15 to 30 s");
                     link.table().counters.refused += 1;
                     backoff.refused_pause(random())
                 } else {
-                    tracing::debug!(address = %link.endpoint.address, %why, "no connection");
+                    tracing::debug!(address = %link.endpoint.address, %why, "cannot connect");
                     backoff.pause(random())
                 };
                 *lock(&link.problem) = why;
@@ -269,7 +274,7 @@ pub(crate) async fn run(shared: Arc<Shared>, index: usize, mut stop: watch::Rece
 }
 
 async fn stopped(stop: &mut watch::Receiver<bool>) {
-    // The sender gone means the same.
+    // A dropped sender also means stop.
     let _ = stop.wait_for(|stop| *stop).await;
 }
 

@@ -1,4 +1,4 @@
-//! One request: what it asks for, its bytes, and what its answers mean.
+//! Encodes requests and classifies their replies.
 
 use std::time::Duration;
 
@@ -8,41 +8,40 @@ use tokio::time::Instant;
 use super::counters::Counters;
 use crate::error::LinkError;
 use crate::key::Keys;
-use crate::limits::{RELEASE_PROMISE, SEND_GRACE, TRY_PROMISE};
+use crate::limits::{RELEASE_REPLY_DEADLINE, SEND_GRACE, TRY_REPLY_DEADLINE};
 use crate::release::Job;
 
-/// What a request asks for.
 #[derive(Debug)]
 pub(crate) enum Body {
     Acquire {
         keys: Keys,
-        /// Whole seconds to stand in line, as of when it was asked for.
+        /// The remaining wait in seconds at the start of this attempt.
         wait_s: u8,
         lease_s: u8,
-        /// When this try was asked for.
-        asked: Instant,
+        /// When this attempt started.
+        attempt_started: Instant,
         /// When the caller's wait is over.
         ends: Instant,
     },
     Release(Job),
 }
 
-/// What became of a request, for its caller.
+/// The result of one attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Answer {
-    /// The server's reply to the request, which was handed to the socket not before `sent_at`.
+pub(crate) enum CallResult {
+    /// The server replied. The request was sent no earlier than `sent_at`.
     Reply { reply: Reply, sent_at: Instant },
-    /// Not one byte of it was sent.
+    /// No part of the request was sent.
     NotSent,
-    /// Not one byte of it was sent: the connection has too many ids without a caller.
+    /// Not sent, because the connection has too many abandoned requests.
     Full,
-    /// Bytes of it were sent, then the connection ended.
+    /// The connection closed after at least part of the request was sent.
     Lost(LinkError),
     /// The caller's deadline came first.
     Expired { sent: bool },
 }
 
-/// Where a frame lies in the connection's stream, and when its answer is due.
+/// A frame's offset in the output stream, and its reply deadline.
 pub(super) struct Due {
     pub(super) position: u64,
     pub(super) at: Instant,
@@ -58,7 +57,7 @@ impl Body {
         }
     }
 
-    /// Appends the frame; where it lies, and when its answer is due.
+    /// Appends the request's frame to `out`, which starts at stream offset `position`.
     pub(super) fn encode(
         &self,
         request_id: u64,
@@ -73,19 +72,19 @@ impl Body {
                 keys,
                 wait_s,
                 lease_s,
-                asked,
+                attempt_started,
                 ends,
             } => {
                 counters.acquires_sent += 1;
-                let wait_s = wait_to_send(*wait_s, *asked, *ends, now);
+                let wait_s = wait_to_send(*wait_s, *attempt_started, *ends, now);
                 encode_acquire(keys, request_id, wait_s, *lease_s, out);
-                let promise = match wait_s {
-                    0 => TRY_PROMISE,
+                let reply_within = match wait_s {
+                    0 => TRY_REPLY_DEADLINE,
                     wait_s => Duration::from_secs(u64::from(wait_s)),
                 };
                 Due {
                     position,
-                    at: now + promise,
+                    at: now + reply_within,
                 }
             }
             Self::Release(Job { keys, token, .. }) => {
@@ -93,22 +92,27 @@ impl Body {
                 encode_release(keys, request_id, *token, out);
                 Due {
                     position,
-                    at: now + RELEASE_PROMISE,
+                    at: now + RELEASE_REPLY_DEADLINE,
                 }
             }
         }
     }
 }
 
-/// What is left of a wait that was held up locally, rounded down.
-pub(super) fn wait_to_send(wait_s: u8, asked: Instant, ends: Instant, now: Instant) -> u8 {
-    if now <= asked + SEND_GRACE {
+/// The wait to put on the wire, reduced by any local delay.
+pub(super) fn wait_to_send(
+    wait_s: u8,
+    attempt_started: Instant,
+    ends: Instant,
+    now: Instant,
+) -> u8 {
+    if now <= attempt_started + SEND_GRACE {
         return wait_s;
     }
     whole_seconds(ends.saturating_duration_since(now)).min(wait_s)
 }
 
-/// Whole seconds, rounded down, as far as a byte goes.
+/// Rounds down to seconds, saturating at 255.
 pub(crate) fn whole_seconds(duration: Duration) -> u8 {
     u8::try_from(duration.as_secs()).unwrap_or(u8::MAX)
 }
@@ -147,8 +151,8 @@ fn encode_release(keys: &Keys, request_id: u64, token: u64, out: &mut Vec<u8>) {
     .encode(out);
 }
 
-impl Answer {
-    /// Whether a release with this answer needs no other try.
+impl CallResult {
+    /// Whether this result is final for a release.
     pub(super) fn settles_release(&self) -> bool {
         matches!(self, Self::Reply { reply, .. } if !is_retried(reply))
     }
@@ -156,11 +160,11 @@ impl Answer {
 
 /// Whether a release with this reply is tried again.
 pub(crate) fn is_retried(reply: &Reply) -> bool {
-    matches!(reply, Reply::Indeterminate { .. }) || is_not_taken(reply)
+    matches!(reply, Reply::Indeterminate { .. }) || is_redirect(reply)
 }
 
-/// Whether the reply names the request and proves that it was not carried out, and may be elsewhere.
-pub(crate) fn is_not_taken(reply: &Reply) -> bool {
+/// Whether the reply proves that the request was not executed, so that it can be retried elsewhere.
+pub(crate) fn is_redirect(reply: &Reply) -> bool {
     use ticketing_protocol::ErrorCode::{NoLeader, NotActive};
     match reply {
         Reply::Moved { .. } => true,

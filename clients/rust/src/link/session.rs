@@ -1,4 +1,4 @@
-//! The bytes of one connection: many replies to a read, many requests to a write.
+//! Batched reads and writes on one socket.
 
 use std::future::Future;
 use std::pin::Pin;
@@ -16,12 +16,12 @@ use super::connect::{Stream, io_error};
 use super::table::Effects;
 use crate::client::Shared;
 use crate::error::{Fault, LinkError};
-use crate::limits::{PROGRESS_WITHIN, READ_BUFFER, WRITE_CHUNK};
+use crate::limits::{PROGRESS_TIMEOUT, READ_BUFFER, WRITE_CHUNK};
 
-/// Reads in a row before it is the writes' turn.
+/// Consecutive reads before writes get a turn.
 const READS_IN_A_ROW: usize = 8;
-/// How often others have their turn before a write.
-const TURNS_GIVEN: u8 = 2;
+/// Yields before each write, so that other tasks can add requests to it.
+const YIELDS_PER_WRITE: u8 = 2;
 
 pub(crate) struct Session<'a> {
     link: &'a Link,
@@ -29,27 +29,27 @@ pub(crate) struct Session<'a> {
     stream: Stream,
     read: Box<[u8]>,
     filled: usize,
-    /// Since when the last frame is incomplete.
+    /// When the incomplete frame in `read` last grew.
     partial_since: Option<Instant>,
     write: Vec<u8>,
     /// Bytes of `write` that the socket has taken.
     taken: usize,
     /// Bytes that the socket has taken on this connection.
     written: u64,
-    /// Bytes that may have been sent, at most.
-    handed: u64,
+    /// An upper bound on the bytes that may have reached the network.
+    sent_bytes_max: u64,
     blocked_since: Option<Instant>,
     needs_flush: bool,
-    /// How often other tasks had their turn since there was something to write.
-    turns_given: u8,
-    /// Whether who waits for the runtime's next look at its sockets is sure to be run soon after it. With several
-    /// threads it would wait for this one, whatever that does meanwhile.
+    /// Yields since a request was queued.
+    yields: u8,
+    /// Whether to use `yield_now`. On a multi-threaded runtime that would defer this task until its
+    /// worker is idle, which can take long.
     may_yield: bool,
     timer: Pin<Box<Sleep>>,
     armed: Option<Instant>,
     effects: Effects,
     has_heard: bool,
-    has_said_goodbye: bool,
+    is_half_closed: bool,
     has_ended: bool,
 }
 
@@ -65,16 +65,16 @@ impl<'a> Session<'a> {
             write: Vec::with_capacity(WRITE_CHUNK),
             taken: 0,
             written: 0,
-            handed: 0,
+            sent_bytes_max: 0,
             blocked_since: None,
             needs_flush: false,
-            turns_given: 0,
+            yields: 0,
             may_yield: Handle::current().runtime_flavor() == RuntimeFlavor::CurrentThread,
             timer: Box::pin(tokio::time::sleep_until(Instant::now())),
             armed: None,
             effects: Effects::default(),
             has_heard: false,
-            has_said_goodbye: false,
+            is_half_closed: false,
             has_ended: false,
         }
     }
@@ -83,10 +83,10 @@ impl<'a> Session<'a> {
         self.has_heard
     }
 
-    /// Settles every request of this connection.
+    /// Fails or requeues all of this connection's requests.
     pub(crate) fn end(&mut self, why: &LinkError) {
         if !std::mem::replace(&mut self.has_ended, true) {
-            self.link.went_down(self.handed, why);
+            self.link.on_disconnected(self.sent_bytes_max, why);
         }
     }
 
@@ -101,20 +101,20 @@ impl<'a> Session<'a> {
     fn advance(&mut self, cx: &mut Context<'_>) -> Result<(), LinkError> {
         self.read_all(cx)?;
         self.write_all(cx)?;
-        self.say_goodbye(cx)?;
-        self.keep_time(cx)
+        self.half_close(cx)?;
+        self.poll_timers(cx)
     }
 
-    /// Ends this direction once that is wanted, so that the server ends the other one behind its last grant.
-    fn say_goodbye(&mut self, cx: &mut Context<'_>) -> Result<(), LinkError> {
+    /// Shuts down the write side once the client is closing and everything is written.
+    fn half_close(&mut self, cx: &mut Context<'_>) -> Result<(), LinkError> {
         let has_written = self.taken == self.write.len() && !self.needs_flush;
-        if self.has_said_goodbye || !has_written || !self.link.table().says_goodbye() {
+        if self.is_half_closed || !has_written || !self.link.table().should_half_close() {
             return Ok(());
         }
         match Pin::new(&mut self.stream).poll_shutdown(cx) {
             Poll::Pending => Ok(()),
             Poll::Ready(Ok(())) => {
-                self.has_said_goodbye = true;
+                self.is_half_closed = true;
                 Ok(())
             }
             Poll::Ready(Err(error)) => Err(io_error(&self.link.endpoint, &error)),
@@ -142,7 +142,7 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Hands every whole frame to the table, under one lock.
+    /// Passes all complete frames to the table, locking it once.
     fn take_replies(&mut self) -> Result<(), LinkError> {
         let now = Instant::now();
         let mut at = 0;
@@ -154,7 +154,7 @@ impl<'a> Session<'a> {
             match parse_reply(&self.read[at..self.filled]) {
                 ParsedReply::Frame { reply, consumed } => {
                     at += consumed;
-                    if let Err(found) = table.answer(reply, now, &mut self.effects) {
+                    if let Err(found) = table.on_reply(reply, now, &mut self.effects) {
                         fault = Some(found);
                         break;
                     }
@@ -172,7 +172,7 @@ impl<'a> Session<'a> {
         self.read.copy_within(at..self.filled, 0);
         self.filled -= at;
         self.partial_since = (self.filled > 0).then_some(now);
-        self.carry_out(now);
+        self.run_effects(now);
         match fault {
             None => Ok(()),
             Some(fault) => Err(LinkError::Protocol {
@@ -182,9 +182,9 @@ impl<'a> Session<'a> {
         }
     }
 
-    fn carry_out(&mut self, now: Instant) {
+    fn run_effects(&mut self, now: Instant) {
         if let Some(slot) = self.effects.leader.take() {
-            self.shared.leads(slot);
+            self.shared.set_leader(slot);
         }
         if !self.effects.jobs.is_empty() {
             self.link.jobs.retry(self.effects.jobs.drain(..), now);
@@ -205,7 +205,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Puts the next requests together; false if there are none, or if others come first.
+    /// Encodes the next batch. Returns `false` if nothing is queued or the task should yield first.
     fn fill(&mut self, cx: &mut Context<'_>) -> bool {
         if self.needs_flush {
             return true;
@@ -213,15 +213,15 @@ impl<'a> Session<'a> {
         let mut table = self.link.table();
         if !table.has_queued() {
             park(&mut table.writer, cx);
-            self.turns_given = 0;
+            self.yields = 0;
             return false;
         }
-        // One write for all who have a request now (`docs/adr/0014-fewer-writes.md`): first for who is ready to run, then
-        // for who had yielded, too. The runtime wakes those after this task.
-        if self.turns_given < TURNS_GIVEN {
-            self.turns_given += 1;
+        // Yield twice, so that runnable tasks and tasks that had yielded can join this write
+        // (`docs/adr/0014-fewer-writes.md`).
+        if self.yields < YIELDS_PER_WRITE {
+            self.yields += 1;
             drop(table);
-            if self.turns_given == 1 && self.may_yield {
+            if self.yields == 1 && self.may_yield {
                 let _ = std::pin::pin!(tokio::task::yield_now()).poll(cx);
             } else {
                 cx.waker().wake_by_ref();
@@ -235,11 +235,11 @@ impl<'a> Session<'a> {
         true
     }
 
-    /// False if the socket takes no more now.
+    /// Returns `false` if the socket is full.
     fn write_some(&mut self, cx: &mut Context<'_>) -> Result<bool, LinkError> {
         while self.taken < self.write.len() {
             let rest = &self.write[self.taken..];
-            self.handed = self.written + rest.len() as u64;
+            self.sent_bytes_max = self.written + rest.len() as u64;
             match Pin::new(&mut self.stream).poll_write(cx, rest) {
                 Poll::Ready(Ok(count)) if count > 0 => {
                     self.taken += count;
@@ -247,32 +247,32 @@ impl<'a> Session<'a> {
                     self.blocked_since = None;
                     self.needs_flush = !self.stream.is_plain();
                     if self.stream.is_plain() {
-                        self.handed = self.written;
+                        self.sent_bytes_max = self.written;
                     }
                 }
                 other => {
                     if self.stream.is_plain() {
-                        self.handed = self.written;
+                        self.sent_bytes_max = self.written;
                     }
-                    return self.not_taken(cx, other);
+                    return self.write_failed(cx, other);
                 }
             }
         }
         if self.needs_flush {
             match Pin::new(&mut self.stream).poll_flush(cx) {
                 Poll::Ready(Ok(())) => self.needs_flush = false,
-                other => return self.not_taken(cx, other.map_ok(|()| 1)),
+                other => return self.write_failed(cx, other.map_ok(|()| 1)),
             }
         }
         self.blocked_since = None;
-        // More than a write takes has waited long enough.
+        // After a full batch, write the backlog without yielding again.
         if self.write.len() < WRITE_CHUNK {
-            self.turns_given = 0;
+            self.yields = 0;
         }
         Ok(true)
     }
 
-    fn not_taken(
+    fn write_failed(
         &mut self,
         cx: &mut Context<'_>,
         outcome: Poll<std::io::Result<usize>>,
@@ -280,7 +280,7 @@ impl<'a> Session<'a> {
         match outcome {
             Poll::Pending => {
                 self.blocked_since.get_or_insert_with(Instant::now);
-                // A new request may have an earlier deadline than those that are known.
+                // Wake on new requests too, since one may have an earlier deadline.
                 park(&mut self.link.table().writer, cx);
                 Ok(false)
             }
@@ -292,13 +292,13 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Looks after deadlines with one timer, which is set again only when it must go off earlier.
-    fn keep_time(&mut self, cx: &mut Context<'_>) -> Result<(), LinkError> {
+    /// Checks deadlines with a single timer, which is re-armed only to fire earlier.
+    fn poll_timers(&mut self, cx: &mut Context<'_>) -> Result<(), LinkError> {
         loop {
             let stalls_at = [self.partial_since, self.blocked_since]
                 .into_iter()
                 .flatten()
-                .map(|since| since + PROGRESS_WITHIN)
+                .map(|since| since + PROGRESS_TIMEOUT)
                 .min();
             let sweep_at = self.link.table().sweep_at();
             let Some(next) = [stalls_at, sweep_at].into_iter().flatten().min() else {
@@ -324,11 +324,11 @@ impl<'a> Session<'a> {
 
     fn sweep(&mut self, now: Instant) -> Result<(), LinkError> {
         let swept = self.link.table().sweep(now, &mut self.effects);
-        // Before its callers hear of it, and choose a connection anew.
+        // Mark the link before waking the callers, so that their retries avoid it.
         if let Ok(true) = swept {
             self.link.is_suspect.store(true, Ordering::Relaxed);
         }
-        self.carry_out(now);
+        self.run_effects(now);
         match swept {
             Ok(_) => Ok(()),
             Err(_) => Err(LinkError::Silent {
@@ -338,7 +338,7 @@ impl<'a> Session<'a> {
     }
 }
 
-/// Has this task woken by the next request.
+/// Registers this task to be woken by the next request.
 fn park(writer: &mut Option<std::task::Waker>, cx: &Context<'_>) {
     match writer {
         Some(known) if known.will_wake(cx.waker()) => {}
@@ -347,7 +347,7 @@ fn park(writer: &mut Option<std::task::Waker>, cx: &Context<'_>) {
 }
 
 impl Drop for Session<'_> {
-    /// The runtime has ended under it.
+    /// Fails pending requests if the runtime shuts down.
     fn drop(&mut self) {
         self.end(&LinkError::Closed {
             address: Arc::clone(&self.link.endpoint.address),

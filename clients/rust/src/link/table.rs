@@ -1,10 +1,9 @@
-//! The requests of one connection, from the call to the answer. A plain function of state and
-//! input: no socket, no clock.
+//! The requests of one connection, as a state machine without I/O or clocks.
 //!
-//! Each request is one slot of a slab; its id names the slot and which use of it, so that an
-//! answer is matched without a search and an answer to an earlier use is seen to be wrong.
+//! A request ID combines a slab index with a generation tag, so replies are matched in O(1) and
+//! stale ones are detected.
 
-mod endings;
+mod timeouts;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -16,34 +15,34 @@ use ticketing_protocol::handshake::Mode;
 use tokio::time::Instant;
 
 use super::counters::Counters;
-use super::request::{Answer, Body, id_of, is_retried, slot_of, tag_of, token_of};
+use super::request::{Body, CallResult, id_of, is_retried, slot_of, tag_of, token_of};
 use crate::error::Fault;
 use crate::key::Keys;
-use crate::limits::{ABANDONED_MAX, RELEASE_ATTEMPT, RELEASE_WITHIN, WRITE_CHUNK};
-use crate::release::{Job, Permit, Room};
+use crate::limits::{ABANDONED_MAX, RELEASE_ATTEMPT, RELEASE_TIMEOUT, WRITE_CHUNK};
+use crate::release::{Job, Permit, ReleaseBudget};
 
-/// Who wants the answer.
+/// The party waiting for a request's reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Owner {
-    /// A call waits for it.
+    /// An application call.
     Caller,
-    /// The library sees a release through.
+    /// The client itself, for a background release.
     Library,
-    /// Nobody any more; a grant is given back.
-    Nobody,
+    /// The call was canceled or timed out, so a grant must be released.
+    Abandoned,
 }
 
 #[derive(Debug)]
 enum Stage {
     Queued,
     Sent {
-        /// Where its first byte lies in the connection's stream.
+        /// The offset of the request's first byte in the output stream.
         position: u64,
         sent_at: Instant,
-        /// When the server has promised an answer.
+        /// The server's reply deadline.
         due: Instant,
     },
-    Done(Answer),
+    Done(CallResult),
 }
 
 #[derive(Debug)]
@@ -57,18 +56,18 @@ struct Entry {
     is_expired: bool,
 }
 
-/// What is to be done once the table is unlocked.
+/// Actions to run after unlocking the table.
 #[derive(Debug, Default)]
 pub(crate) struct Effects {
     /// Calls to wake.
     pub(crate) wakers: Vec<Waker>,
     /// Releases to try again.
     pub(crate) jobs: Vec<Job>,
-    /// The leader's slot, as last named.
+    /// The most recently reported leader slot.
     pub(crate) leader: Option<u8>,
 }
 
-/// Why a connection is taken for dead.
+/// The connection must be closed because replies are overdue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Dead;
 
@@ -76,38 +75,38 @@ pub(crate) struct Dead;
 pub(crate) struct Table {
     mode: Mode,
     voters: u8,
-    room: Arc<Room>,
+    budget: Arc<ReleaseBudget>,
     entries: Slab<Entry>,
     acquires: VecDeque<u64>,
     releases: VecDeque<u64>,
-    /// Ids in the queues whose requests are gone.
+    /// The number of queued IDs whose requests were canceled.
     stale: usize,
     last_tag: u32,
     is_up: bool,
-    /// The client ends: nothing more is sent, and what the server has sent is read to its end.
-    is_leaving: bool,
+    /// The client is closing: accept no more requests, but read until EOF.
+    is_closing: bool,
     abandoned: usize,
     last_heard: Option<Instant>,
     /// No deadline is earlier than this.
     sweep_at: Option<Instant>,
-    /// Wakes whoever writes, while nobody does.
+    /// The connection task's waker, set while it is idle or blocked.
     pub(crate) writer: Option<Waker>,
     pub(crate) counters: Counters,
 }
 
 impl Table {
-    pub(crate) fn new(mode: Mode, voters: u8, room: Arc<Room>) -> Self {
+    pub(crate) fn new(mode: Mode, voters: u8, budget: Arc<ReleaseBudget>) -> Self {
         Self {
             mode,
             voters,
-            room,
+            budget,
             entries: Slab::new(),
             acquires: VecDeque::new(),
             releases: VecDeque::new(),
             stale: 0,
             last_tag: 0,
             is_up: false,
-            is_leaving: false,
+            is_closing: false,
             abandoned: 0,
             last_heard: None,
             sweep_at: None,
@@ -117,59 +116,59 @@ impl Table {
     }
 
     /// A connection is ready for requests.
-    pub(crate) fn came_up(&mut self, now: Instant) {
+    pub(crate) fn on_connected(&mut self, now: Instant) {
         self.is_up = true;
         self.last_heard = Some(now);
         self.counters.connected += 1;
     }
 
-    /// Takes a request whose answer `waker` will be woken for.
+    /// Queues a request and returns its ID. `waker` is woken when it completes.
     pub(crate) fn call(
         &mut self,
         body: Body,
         deadline: Instant,
         waker: &Waker,
-    ) -> Result<u64, Answer> {
+    ) -> Result<u64, CallResult> {
         if !self.is_up {
-            return Err(Answer::NotSent);
+            return Err(CallResult::NotSent);
         }
         if body.kind().is_acquire() && self.abandoned >= ABANDONED_MAX {
-            return Err(Answer::Full);
+            return Err(CallResult::Full);
         }
         Ok(self.insert(body, Owner::Caller, deadline, Some(waker.clone())))
     }
 
-    /// Takes a release that nobody waits for; hands it back if there is no connection.
+    /// Queues a background release, or returns it if the connection is down.
     pub(crate) fn release(&mut self, job: Job, now: Instant) -> Result<(), Job> {
         if !self.is_up {
             return Err(job);
         }
-        let deadline = job.give_up.min(now + RELEASE_ATTEMPT);
+        let deadline = job.retry_until.min(now + RELEASE_ATTEMPT);
         self.insert(Body::Release(job), Owner::Library, deadline, None);
         Ok(())
     }
 
-    /// The answer to a call, if it is there; then the call is over.
-    pub(crate) fn poll(&mut self, id: u64, waker: &Waker) -> Poll<Answer> {
+    /// Takes a call's result, or registers `waker`.
+    pub(crate) fn poll(&mut self, id: u64, waker: &Waker) -> Poll<CallResult> {
         let Some(entry) = self.entry(id) else {
-            // Never so; taken for the worst case all the same.
-            return Poll::Ready(Answer::Expired { sent: true });
+            // Should be unreachable. Assume the worst case, that the request was sent.
+            return Poll::Ready(CallResult::Expired { sent: true });
         };
         match entry.stage {
             Stage::Done(_) => {
                 let entry = self.remove(id);
                 match entry.map(|entry| entry.stage) {
-                    Some(Stage::Done(answer)) => Poll::Ready(answer),
-                    _ => Poll::Ready(Answer::Expired { sent: true }),
+                    Some(Stage::Done(result)) => Poll::Ready(result),
+                    _ => Poll::Ready(CallResult::Expired { sent: true }),
                 }
             }
             Stage::Queued if entry.is_expired => {
                 self.remove(id);
-                Poll::Ready(Answer::Expired { sent: false })
+                Poll::Ready(CallResult::Expired { sent: false })
             }
             Stage::Sent { .. } if entry.is_expired => {
                 self.abandon(id);
-                Poll::Ready(Answer::Expired { sent: true })
+                Poll::Ready(CallResult::Expired { sent: true })
             }
             _ => {
                 match &mut entry.waker {
@@ -181,8 +180,8 @@ impl Table {
         }
     }
 
-    /// The caller has gone before the answer was taken.
-    pub(crate) fn leave(&mut self, id: u64, now: Instant, effects: &mut Effects) {
+    /// Handles a call that was dropped before it took its result.
+    pub(crate) fn cancel(&mut self, id: u64, now: Instant, effects: &mut Effects) {
         let Some(entry) = self.entry(id) else { return };
         entry.waker = None;
         match (&entry.stage, entry.body.kind().is_acquire()) {
@@ -197,11 +196,11 @@ impl Table {
             (Stage::Done(_), true) => {
                 self.counters.cancelled += 1;
                 if let Some(entry) = self.remove(id) {
-                    self.give_back_unclaimed(entry, now, effects);
+                    self.release_unclaimed(entry, now, effects);
                 }
             }
-            (Stage::Done(answer), false) => {
-                let is_settled = answer.settles_release();
+            (Stage::Done(result), false) => {
+                let is_settled = result.settles_release();
                 if let Some(Entry {
                     body: Body::Release(job),
                     ..
@@ -220,8 +219,8 @@ impl Table {
         self.acquires.len() + self.releases.len() > self.stale
     }
 
-    /// Appends queued requests to `out`, releases first, until it holds a chunk. `position` is
-    /// where `out` lies in the connection's stream.
+    /// Appends about one chunk of queued requests to `out`, releases first. `out` starts at stream
+    /// offset `position`.
     pub(crate) fn encode(&mut self, now: Instant, position: u64, out: &mut Vec<u8>) {
         while out.len() < WRITE_CHUNK {
             let Some(id) = self
@@ -250,8 +249,8 @@ impl Table {
         }
     }
 
-    /// Takes a reply.
-    pub(crate) fn answer(
+    /// Matches a reply to its request.
+    pub(crate) fn on_reply(
         &mut self,
         reply: Reply,
         now: Instant,
@@ -283,10 +282,10 @@ impl Table {
         self.counters.count(&reply);
         match entry.owner {
             Owner::Caller => {
-                entry.stage = Stage::Done(Answer::Reply { reply, sent_at });
+                entry.stage = Stage::Done(CallResult::Reply { reply, sent_at });
                 effects.wakers.extend(entry.waker.take());
             }
-            Owner::Nobody => {
+            Owner::Abandoned => {
                 self.abandoned -= 1;
                 if let Some(Entry {
                     body: Body::Acquire { keys, .. },
@@ -295,7 +294,7 @@ impl Table {
                     && let Some(token) = token_of(&reply)
                 {
                     self.counters.unwanted_grants += 1;
-                    self.give_back(keys, token, now, effects);
+                    self.release_grant(keys, token, now, effects);
                 }
             }
             Owner::Library => {
@@ -312,7 +311,7 @@ impl Table {
         Ok(())
     }
 
-    /// Bytes have arrived.
+    /// Records that bytes were received.
     pub(crate) fn heard(&mut self, now: Instant) {
         self.last_heard = Some(now);
     }
@@ -322,18 +321,18 @@ impl Table {
         self.entries.len()
     }
 
-    /// Ids in flight that nobody waits for.
+    /// The number of in-flight requests whose call was canceled or timed out.
     pub(crate) fn abandoned(&self) -> usize {
         self.abandoned
     }
 
-    /// Whether the connection's direction to the server is to be ended: everything has been written that is to be.
-    pub(crate) fn says_goodbye(&self) -> bool {
-        self.is_leaving && !self.has_queued()
+    /// Whether the client is closing and all requests are encoded.
+    pub(crate) fn should_half_close(&self) -> bool {
+        self.is_closing && !self.has_queued()
     }
 
     fn insert(&mut self, body: Body, owner: Owner, deadline: Instant, waker: Option<Waker>) -> u64 {
-        // 0 would make the id of slot 0 the one that is never used.
+        // Skip tag 0, which would give slot 0 the reserved request ID 0.
         self.last_tag = self.last_tag.checked_add(1).unwrap_or(1);
         let tag = self.last_tag;
         let is_acquire = body.kind().is_acquire();
@@ -372,7 +371,7 @@ impl Table {
         Some(entry)
     }
 
-    /// Keeps the queues from filling up with what was cancelled while nothing can be written.
+    /// Compacts the queues, so that canceled requests cannot pile up while writes are blocked.
     fn forget_stale(&mut self) {
         if self.stale < 64 || self.stale * 2 < self.acquires.len() + self.releases.len() {
             return;
@@ -388,10 +387,10 @@ impl Table {
         self.stale = 0;
     }
 
-    /// A request in flight loses its caller.
+    /// Marks an in-flight request as having no caller.
     fn abandon(&mut self, id: u64) {
         if let Some(entry) = self.entry(id) {
-            entry.owner = Owner::Nobody;
+            entry.owner = Owner::Abandoned;
             entry.is_expired = true;
             entry.waker = None;
             self.abandoned += 1;
@@ -399,21 +398,21 @@ impl Table {
         }
     }
 
-    fn give_back_unclaimed(&mut self, entry: Entry, now: Instant, effects: &mut Effects) {
-        if let (Body::Acquire { keys, .. }, Stage::Done(Answer::Reply { reply, .. })) =
+    fn release_unclaimed(&mut self, entry: Entry, now: Instant, effects: &mut Effects) {
+        if let (Body::Acquire { keys, .. }, Stage::Done(CallResult::Reply { reply, .. })) =
             (entry.body, entry.stage)
             && let Some(token) = token_of(&reply)
         {
             self.counters.unwanted_grants += 1;
-            self.give_back(keys, token, now, effects);
+            self.release_grant(keys, token, now, effects);
         }
     }
 
-    fn give_back(&mut self, keys: Keys, token: u64, now: Instant, effects: &mut Effects) {
-        let Some(permit) = Permit::take(&self.room) else {
+    fn release_grant(&mut self, keys: Keys, token: u64, now: Instant, effects: &mut Effects) {
+        let Some(permit) = Permit::take(&self.budget) else {
             return;
         };
-        let job = Job::new(keys, token, now + RELEASE_WITHIN, permit);
+        let job = Job::new(keys, token, now + RELEASE_TIMEOUT, permit);
         if let Err(job) = self.release(job, now) {
             effects.jobs.push(job);
         }

@@ -1,4 +1,4 @@
-//! Calls that are dropped: what they leave behind goes on at once.
+//! Tests that dropping a call triggers its cleanup immediately.
 
 use std::sync::atomic::AtomicUsize;
 use std::task::{Wake, Waker};
@@ -20,14 +20,14 @@ impl Wake for Woken {
     }
 }
 
-fn link(jobs: &Arc<Jobs>, room: &Arc<Room>) -> Link {
+fn link(jobs: &Arc<Jobs>, budget: &Arc<ReleaseBudget>) -> Link {
     let endpoint = Endpoint {
         address: "localhost:5225".into(),
         slot: None,
         server_name: ServerName::try_from("localhost").expect("a name"),
     };
-    let link = Link::new(endpoint, 1, Arc::clone(room), Arc::clone(jobs));
-    link.table().came_up(Instant::now());
+    let link = Link::new(endpoint, 1, Arc::clone(budget), Arc::clone(jobs));
+    link.table().on_connected(Instant::now());
     link
 }
 
@@ -36,32 +36,32 @@ fn keys() -> Keys {
 }
 
 fn acquire() -> Body {
-    let asked = Instant::now();
+    let attempt_started = Instant::now();
     Body::Acquire {
         keys: keys(),
         wait_s: 5,
         lease_s: 9,
-        asked,
-        ends: asked + Duration::from_secs(5),
+        attempt_started,
+        ends: attempt_started + Duration::from_secs(5),
     }
 }
 
-/// Polls a call once, has it written, and returns its request id.
+/// Polls a call once, encodes it, and returns its request ID.
 fn written(link: &Link, call: &mut Call<'_>) -> u64 {
     let mut cx = Context::from_waker(Waker::noop());
     assert!(Pin::new(&mut *call).poll(&mut cx).is_pending());
     link.table().encode(Instant::now(), 0, &mut Vec::new());
     match call.state {
         CallState::Waiting(id) => id,
-        _ => panic!("it waits"),
+        _ => panic!("the call is not pending"),
     }
 }
 
-fn answer(link: &Link, reply: Reply) {
-    let answered = link
+fn deliver(link: &Link, reply: Reply) {
+    let handled = link
         .table()
-        .answer(reply, Instant::now(), &mut Effects::default());
-    assert_eq!(answered, Ok(()));
+        .on_reply(reply, Instant::now(), &mut Effects::default());
+    assert_eq!(handled, Ok(()));
 }
 
 /// The tokens of the releases that wait for another try.
@@ -71,14 +71,14 @@ fn retried(jobs: &Jobs) -> Vec<u64> {
 }
 
 #[tokio::test]
-async fn a_dropped_calls_grant_goes_back_on_its_connection_which_is_woken_for_it() {
-    let (jobs, room) = (Arc::default(), Arc::default());
-    let link = link(&jobs, &room);
+async fn dropped_grant_wakes_the_writer() {
+    let (jobs, budget) = (Arc::default(), Arc::default());
+    let link = link(&jobs, &budget);
     let mut call = link.call(acquire(), Instant::now() + Duration::from_secs(5));
     let request_id = written(&link, &mut call);
     let writer = Arc::new(Woken::default());
     link.table().writer = Some(Waker::from(Arc::clone(&writer)));
-    answer(
+    deliver(
         &link,
         Reply::Acquired {
             request_id,
@@ -92,41 +92,41 @@ async fn a_dropped_calls_grant_goes_back_on_its_connection_which_is_woken_for_it
 }
 
 #[tokio::test]
-async fn a_dropped_calls_grant_goes_back_elsewhere_if_its_connection_has_ended() {
-    let (jobs, room) = (Arc::default(), Arc::default());
-    let link = link(&jobs, &room);
+async fn dropped_grant_is_requeued_if_the_link_is_down() {
+    let (jobs, budget) = (Arc::default(), Arc::default());
+    let link = link(&jobs, &budget);
     let mut call = link.call(acquire(), Instant::now() + Duration::from_secs(5));
     let request_id = written(&link, &mut call);
-    answer(
+    deliver(
         &link,
         Reply::Acquired {
             request_id,
             token: 7,
         },
     );
-    link.went_down(1_000, &link.last_problem());
+    link.on_disconnected(1_000, &link.last_problem());
     drop(call);
     assert_eq!(retried(&jobs), [7]);
 }
 
 #[tokio::test]
-async fn a_dropped_release_that_was_not_settled_is_tried_again() {
-    let (jobs, room) = (Arc::default(), Arc::default());
-    let link = link(&jobs, &room);
+async fn dropped_release_is_retried() {
+    let (jobs, budget) = (Arc::default(), Arc::default());
+    let link = link(&jobs, &budget);
     let now = Instant::now();
-    let permit = Permit::take(&room).expect("room");
+    let permit = Permit::take(&budget).expect("below the limit");
     let job = Job::new(keys(), 7, now + Duration::from_secs(5), permit);
     let mut call = link.call(Body::Release(job), now + Duration::from_secs(2));
     let request_id = written(&link, &mut call);
-    answer(&link, Reply::Indeterminate { request_id });
+    deliver(&link, Reply::Indeterminate { request_id });
     drop(call);
     assert_eq!(retried(&jobs), [7]);
-    // And one whose connection ends under it.
-    let permit = Permit::take(&room).expect("room");
+    // A release is also retried if its connection fails.
+    let permit = Permit::take(&budget).expect("below the limit");
     let job = Job::new(keys(), 8, now + Duration::from_secs(5), permit);
     let mut call = link.call(Body::Release(job), now + Duration::from_secs(2));
     written(&link, &mut call);
     drop(call);
-    link.went_down(1_000, &link.last_problem());
+    link.on_disconnected(1_000, &link.last_problem());
     assert_eq!(retried(&jobs), [8]);
 }

@@ -33,7 +33,7 @@ async fn local_timeout_affects_only_its_own_request() {
     let result = client.acquire("ignored", secs(1), secs(30), secs(1)).await;
     assert_eq!(
         result.err(),
-        Some(AcquireError::Indeterminate(Unknown::NoAnswer))
+        Some(AcquireError::Indeterminate(Unknown::NoReply))
     );
     let elapsed = started.elapsed();
     assert!(

@@ -3,7 +3,7 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-use ticketing_client::{AcquireError, ErrorCode, Mistake, NotAcquired, Unknown};
+use ticketing_client::{AcquireError, ErrorCode, InvalidArgument, NotAcquired, Unknown};
 use ticketing_harness::fake::{Action, FakeServer, Received, grant_all};
 use ticketing_harness::{eventually, millis, secs, time_limit};
 use ticketing_protocol::{Reply, RequestKind};
@@ -220,7 +220,9 @@ async fn invalid_argument_replies_are_not_retried() {
         let result = acquire(&client, "k").await;
         assert_eq!(
             result.err(),
-            Some(AcquireError::Mistake(Mistake::Rejected(code)))
+            Some(AcquireError::InvalidArgument(InvalidArgument::Rejected(
+                code
+            )))
         );
         assert_eq!(fake.received().len(), 1);
     }
@@ -443,13 +445,13 @@ async fn rounds_durations_up_and_rejects_invalid_arguments() {
     for (wait, lease, work) in bad {
         let refused = attempt(wait, lease, work).await;
         assert!(
-            matches!(refused, Err(AcquireError::Mistake(_))),
+            matches!(refused, Err(AcquireError::InvalidArgument(_))),
             "{refused:?}"
         );
     }
     assert!(matches!(
         client.acquire("no key", secs(1), secs(1), secs(0)).await,
-        Err(AcquireError::Mistake(Mistake::Key(_)))
+        Err(AcquireError::InvalidArgument(InvalidArgument::Key(_)))
     ));
     assert_eq!(
         fake.received_of(ACQUIRE).len(),

@@ -115,7 +115,7 @@ async fn deadlines_and_limits_hold_while_stalled() {
     let (mut unknown, mut unsent) = (HashSet::new(), HashSet::new());
     for (number, outcome) in outcomes {
         match outcome {
-            Err(AcquireError::Indeterminate(Unknown::NoAnswer)) => {
+            Err(AcquireError::Indeterminate(Unknown::NoReply)) => {
                 unknown.insert(number);
             }
             Err(AcquireError::NotAcquired(NotAcquired::NotConnected { last })) => {

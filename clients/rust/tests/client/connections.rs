@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use ticketing_client::{
-    AcquireError, Client, ErrorCode, Fault, Fingerprint, LinkError, Mistake, Unknown,
+    AcquireError, Client, ErrorCode, Fault, Fingerprint, InvalidArgument, LinkError, Unknown,
 };
 use ticketing_harness::fake::{Action, FINGERPRINT, FakeServer, Handshake, encoded, grant_all};
 use ticketing_harness::{eventually, millis, secs, time_limit};
@@ -153,7 +153,7 @@ async fn rejected_token_fails_fast_and_retries_slowly() {
     assert!(matches!(problem(&client).await, LinkError::Refused { .. }));
     let started = Instant::now();
     let result = acquire(&client, "k").await;
-    let Err(AcquireError::Mistake(Mistake::Refused(error))) = result else {
+    let Err(AcquireError::InvalidArgument(InvalidArgument::Refused(error))) = result else {
         panic!("{result:?}");
     };
     assert!(error.to_string().contains("client token"), "{error}");

@@ -123,7 +123,7 @@ async fn at_most_once(mut server: Server, proxy: &FaultProxy, client: &Client, b
                 unknown += 1;
                 assert!(times <= 1, "{key} was granted {times} times");
             }
-            Err(AcquireError::Mistake(error)) => panic!("{key}: {error}"),
+            Err(AcquireError::InvalidArgument(error)) => panic!("{key}: {error}"),
         }
     }
     println!(
@@ -265,7 +265,7 @@ async fn lock_survives_leader_failover() -> Result {
     // The lock stays held after failover, and the new leader accepts its release.
     let attempt = client.acquire("k", secs(1), secs(60), secs(1)).await;
     assert!(
-        !matches!(attempt, Ok(_) | Err(AcquireError::Mistake(_))),
+        !matches!(attempt, Ok(_) | Err(AcquireError::InvalidArgument(_))),
         "{attempt:?}"
     );
     let token = first.token();

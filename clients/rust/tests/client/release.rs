@@ -129,10 +129,7 @@ async fn unconfirmed_after_five_seconds_without_reply() {
     let ticket = ticket(&client).await;
     let started = Instant::now();
     let result = ticket.release().await;
-    assert_eq!(
-        result,
-        Err(ReleaseError::Unconfirmed(Unconfirmed::NoAnswer))
-    );
+    assert_eq!(result, Err(ReleaseError::Unconfirmed(Unconfirmed::NoReply)));
     let elapsed = started.elapsed();
     assert!(
         elapsed >= millis(4_500) && elapsed < time_limit(millis(5_500)),

@@ -1,5 +1,4 @@
-//! What becomes of requests whose callers have gone, and what callers are told of requests that
-//! were never answered.
+//! Tests for canceled requests and requests that get no reply.
 
 use std::task::Waker;
 use std::time::Duration;
@@ -9,7 +8,7 @@ use super::*;
 use crate::error::LinkError;
 use crate::limits::RELEASE_ATTEMPT;
 
-/// The reply to a request of this id.
+/// Builds a reply for a request ID.
 type Replies = Box<dyn Fn(u64) -> Reply>;
 /// A reply, and the tokens whose releases are to be tried again.
 type Case = (fn(u64) -> Reply, &'static [u64]);
@@ -23,8 +22,8 @@ fn gone() -> LinkError {
 /// A release that a caller waits for.
 fn called_release(table: &mut Table, token: u64) -> u64 {
     let now = Instant::now();
-    let permit = Permit::take(&table.room).expect("room");
-    let job = Job::new(keys("k"), token, now + RELEASE_WITHIN, permit);
+    let permit = Permit::take(&table.budget).expect("below the limit");
+    let job = Job::new(keys("k"), token, now + RELEASE_TIMEOUT, permit);
     let by = now + RELEASE_ATTEMPT;
     let called = table.call(Body::Release(job), by, Waker::noop());
     called.expect("it is up")
@@ -35,20 +34,20 @@ fn retried(effects: &Effects) -> Vec<u64> {
     effects.jobs.iter().map(|job| job.token).collect()
 }
 
-fn leave(table: &mut Table, id: u64) -> Effects {
+fn cancel(table: &mut Table, id: u64) -> Effects {
     let mut effects = Effects::default();
-    table.leave(id, Instant::now(), &mut effects);
+    table.cancel(id, Instant::now(), &mut effects);
     effects
 }
 
-fn answer(table: &mut Table, reply: Reply) -> Effects {
+fn deliver(table: &mut Table, reply: Reply) -> Effects {
     let mut effects = Effects::default();
-    let answered = table.answer(reply, Instant::now(), &mut effects);
-    assert_eq!(answered, Ok(()));
+    let handled = table.on_reply(reply, Instant::now(), &mut effects);
+    assert_eq!(handled, Ok(()));
     effects
 }
 
-/// The release that stands in the queue, by its token.
+/// The token of the first queued release.
 fn queued_release(table: &mut Table) -> Option<u64> {
     let id = *table.releases.front()?;
     match &table.entry(id)?.body {
@@ -57,17 +56,17 @@ fn queued_release(table: &mut Table) -> Option<u64> {
     }
 }
 
-fn polled(table: &mut Table, id: u64) -> Answer {
+fn polled(table: &mut Table, id: u64) -> CallResult {
     match table.poll(id, Waker::noop()) {
-        Poll::Ready(answer) => answer,
-        Poll::Pending => panic!("it has ended"),
+        Poll::Ready(result) => result,
+        Poll::Pending => panic!("the call is still pending"),
     }
 }
 
 #[test]
-fn a_grant_is_given_back_whenever_its_caller_goes_before_taking_it() {
-    // Before the answer, and between the answer and taking it.
-    for leaves_first in [true, false] {
+fn cancellation_releases_the_grant() {
+    // Cancel before the reply arrives, and after it arrives but before it is polled.
+    for cancels_first in [true, false] {
         let mut table = table();
         let request_id = acquire(&mut table, "k", 5).expect("taken");
         written(&mut table);
@@ -75,60 +74,64 @@ fn a_grant_is_given_back_whenever_its_caller_goes_before_taking_it() {
             request_id,
             token: 7,
         };
-        if leaves_first {
-            leave(&mut table, request_id);
-            answer(&mut table, granted);
+        if cancels_first {
+            cancel(&mut table, request_id);
+            deliver(&mut table, granted);
         } else {
-            answer(&mut table, granted);
-            leave(&mut table, request_id);
+            deliver(&mut table, granted);
+            cancel(&mut table, request_id);
         }
         assert_eq!(queued_release(&mut table), Some(7));
         assert_eq!((table.len(), table.abandoned()), (1, 0));
         assert_eq!(table.counters.unwanted_grants, 1);
     }
-    // Without a connection by then, the release goes elsewhere.
+    // If the connection is down, the release is retried on another one.
     let mut table = table();
     let request_id = acquire(&mut table, "k", 5).expect("taken");
     written(&mut table);
-    answer(
+    deliver(
         &mut table,
         Reply::Acquired {
             request_id,
             token: 7,
         },
     );
-    table.went_down(1_000, &gone(), &mut Effects::default());
-    assert_eq!(retried(&leave(&mut table, request_id)), [7]);
+    table.on_disconnected(1_000, &gone(), &mut Effects::default());
+    assert_eq!(retried(&cancel(&mut table, request_id)), [7]);
     assert_eq!(table.len(), 0);
 }
 
 #[test]
-fn what_was_not_granted_is_not_given_back() {
+fn cancellation_without_a_grant_releases_nothing() {
     let mut table = table();
     let request_id = acquire(&mut table, "k", 5).expect("taken");
     written(&mut table);
-    answer(&mut table, Reply::Busy { request_id });
-    assert!(retried(&leave(&mut table, request_id)).is_empty());
+    deliver(&mut table, Reply::Busy { request_id });
+    assert!(retried(&cancel(&mut table, request_id)).is_empty());
     assert_eq!((table.len(), table.has_queued()), (0, false));
 }
 
 #[test]
-fn a_cancelled_release_is_still_sent_and_seen_through() {
+fn canceled_release_continues_in_the_background() {
     let mut table = table();
-    // Before it is written: it is written all the same.
+    // A release canceled before it is written is still sent.
     let id = called_release(&mut table, 7);
-    assert!(retried(&leave(&mut table, id)).is_empty());
+    assert!(retried(&cancel(&mut table, id)).is_empty());
     assert_eq!(written(&mut table), [id]);
-    // An answer that settles nothing has it tried again, and one that does ends it.
-    let effects = answer(&mut table, Reply::Indeterminate { request_id: id });
+    // Indeterminate causes a retry; Released does not.
+    let effects = deliver(&mut table, Reply::Indeterminate { request_id: id });
     assert_eq!(retried(&effects), [7]);
     assert_eq!(table.len(), 0);
     let id = called_release(&mut table, 8);
     written(&mut table);
-    leave(&mut table, id);
-    let effects = answer(&mut table, Reply::Released { request_id: id });
+    cancel(&mut table, id);
+    let effects = deliver(&mut table, Reply::Released { request_id: id });
     assert!(retried(&effects).is_empty() && table.len() == 0);
-    assert_eq!(table.room.used(), 1, "the first is still to be tried");
+    assert_eq!(
+        table.budget.used(),
+        1,
+        "the first release is awaiting its retry"
+    );
 }
 
 #[test]
@@ -139,15 +142,15 @@ fn a_cancelled_release_outlives_its_connection() {
         if is_written {
             written(&mut table);
         }
-        leave(&mut table, id);
+        cancel(&mut table, id);
         let mut effects = Effects::default();
-        table.went_down(1_000, &gone(), &mut effects);
+        table.on_disconnected(1_000, &gone(), &mut effects);
         assert_eq!((retried(&effects), table.len()), (vec![7], 0));
     }
 }
 
 #[test]
-fn a_release_that_is_cancelled_behind_its_answer_is_tried_again_unless_that_settled_it() {
+fn release_canceled_after_its_reply_retries_if_needed() {
     let replies: [Case; 4] = [
         (|request_id| Reply::Indeterminate { request_id }, &[7]),
         (
@@ -164,20 +167,20 @@ fn a_release_that_is_cancelled_behind_its_answer_is_tried_again_unless_that_sett
         let mut table = table();
         let id = called_release(&mut table, 7);
         written(&mut table);
-        answer(&mut table, reply(id));
-        assert_eq!(retried(&leave(&mut table, id)), expected);
+        deliver(&mut table, reply(id));
+        assert_eq!(retried(&cancel(&mut table, id)), expected);
         assert_eq!(table.len(), 0);
     }
-    // The end of the connection is no answer.
+    // A lost connection also causes a retry.
     let mut table = table();
     let id = called_release(&mut table, 7);
     written(&mut table);
-    table.went_down(1_000, &gone(), &mut Effects::default());
-    assert_eq!(retried(&leave(&mut table, id)), [7]);
+    table.on_disconnected(1_000, &gone(), &mut Effects::default());
+    assert_eq!(retried(&cancel(&mut table, id)), [7]);
 }
 
 #[test]
-fn a_release_without_an_answer_goes_elsewhere_and_keeps_its_room() {
+fn timed_out_release_is_retried_with_its_permit() {
     for is_written in [true, false] {
         let mut table = table();
         release(&mut table, 7);
@@ -189,14 +192,14 @@ fn a_release_without_an_answer_goes_elsewhere_and_keeps_its_room() {
         assert!(table.sweep(later, &mut effects).is_ok());
         assert_eq!(retried(&effects), [7]);
         assert_eq!(table.abandoned(), usize::from(is_written));
-        assert_eq!(table.room.used(), 1);
+        assert_eq!(table.budget.used(), 1);
         drop(effects);
-        assert_eq!(table.room.used(), 0);
+        assert_eq!(table.budget.used(), 0);
     }
 }
 
 #[test]
-fn at_the_deadline_a_request_is_unknown_if_it_was_handed_on_and_unsent_if_it_was_queued() {
+fn timeout_reports_whether_the_request_was_sent() {
     for is_written in [true, false] {
         let mut table = table();
         let id = acquire(&mut table, "k", 1).expect("taken");
@@ -205,15 +208,18 @@ fn at_the_deadline_a_request_is_unknown_if_it_was_handed_on_and_unsent_if_it_was
         }
         let later = Instant::now() + Duration::from_secs(1);
         assert!(table.sweep(later, &mut Effects::default()).is_ok());
-        assert_eq!(polled(&mut table, id), Answer::Expired { sent: is_written });
-        // What was queued is gone: it is not sent behind its caller's back.
+        assert_eq!(
+            polled(&mut table, id),
+            CallResult::Expired { sent: is_written }
+        );
+        // A request reported as unsent must never be written later.
         assert_eq!(table.len(), usize::from(is_written));
         assert!(written(&mut table).is_empty());
     }
 }
 
 #[test]
-fn when_the_client_closes_a_queued_request_is_unsent_and_a_written_one_unknown() {
+fn close_reports_whether_the_request_was_sent() {
     for is_written in [true, false] {
         let mut table = table();
         let id = acquire(&mut table, "k", 9).expect("taken");
@@ -221,33 +227,36 @@ fn when_the_client_closes_a_queued_request_is_unsent_and_a_written_one_unknown()
             written(&mut table);
         }
         table.expire_acquires(&mut Effects::default());
-        assert_eq!(polled(&mut table, id), Answer::Expired { sent: is_written });
+        assert_eq!(
+            polled(&mut table, id),
+            CallResult::Expired { sent: is_written }
+        );
     }
 }
 
 #[test]
-fn one_byte_of_a_frame_makes_it_sent_and_the_frame_behind_it_is_not() {
+fn partly_written_request_counts_as_sent() {
     let frame = 14;
-    for (handed, lost) in [(0, 0), (1, 1), (frame, 1), (frame + 1, 2), (2 * frame, 2)] {
+    for (sent_bytes_max, lost) in [(0, 0), (1, 1), (frame, 1), (frame + 1, 2), (2 * frame, 2)] {
         let mut table = table();
         let ids = [(); 3].map(|()| acquire(&mut table, "k", 5).expect("taken"));
         written(&mut table);
-        table.went_down(handed, &gone(), &mut Effects::default());
-        let answers = ids.map(|id| polled(&mut table, id));
-        for (turn, answer) in answers.into_iter().enumerate() {
+        table.on_disconnected(sent_bytes_max, &gone(), &mut Effects::default());
+        let results = ids.map(|id| polled(&mut table, id));
+        for (turn, result) in results.into_iter().enumerate() {
             let expected = match turn < lost {
-                true => Answer::Lost(gone()),
-                false => Answer::NotSent,
+                true => CallResult::Lost(gone()),
+                false => CallResult::NotSent,
             };
-            assert_eq!(answer, expected, "{handed} bytes, request {turn}");
+            assert_eq!(result, expected, "{sent_bytes_max} bytes, request {turn}");
         }
         assert_eq!(table.counters.lost, lost as u64);
     }
 }
 
-/// Each kind of request, with each reply: what the protocol's document allows, and nothing else.
+/// Checks every request and reply combination against the protocol reference.
 #[test]
-fn each_request_takes_the_replies_of_its_kind_and_no_others() {
+fn rejects_replies_of_the_wrong_kind() {
     let replies: Vec<(&str, Replies)> = {
         use ticketing_protocol::ErrorCode::*;
         let error =
@@ -302,8 +311,8 @@ fn each_request_takes_the_replies_of_its_kind_and_no_others() {
         (true, true, "GNMI134567"),
     ];
     for (is_set, is_release, allowed) in allowed {
-        // Whoever waits for the answer: its caller, the library, nobody.
-        for owner in [Owner::Caller, Owner::Library, Owner::Nobody] {
+        // The check must not depend on whether a caller is still waiting.
+        for owner in [Owner::Caller, Owner::Library, Owner::Abandoned] {
             for (name, reply) in &replies {
                 let mut table = table();
                 let keys = match is_set {
@@ -312,14 +321,14 @@ fn each_request_takes_the_replies_of_its_kind_and_no_others() {
                 };
                 let now = Instant::now();
                 let body = if is_release {
-                    let permit = Permit::take(&table.room).expect("room");
-                    Body::Release(Job::new(keys, 5, now + RELEASE_WITHIN, permit))
+                    let permit = Permit::take(&table.budget).expect("below the limit");
+                    Body::Release(Job::new(keys, 5, now + RELEASE_TIMEOUT, permit))
                 } else {
                     Body::Acquire {
                         keys,
                         wait_s: 5,
                         lease_s: 9,
-                        asked: now,
+                        attempt_started: now,
                         ends: now + Duration::from_secs(5),
                     }
                 };
@@ -329,9 +338,9 @@ fn each_request_takes_the_replies_of_its_kind_and_no_others() {
                 match owner {
                     Owner::Caller => {}
                     Owner::Library => table.entry(id).expect("there").owner = owner,
-                    Owner::Nobody => table.abandon(id),
+                    Owner::Abandoned => table.abandon(id),
                 }
-                let taken = table.answer(reply(id), now, &mut Effects::default());
+                let taken = table.on_reply(reply(id), now, &mut Effects::default());
                 let expected = match allowed.contains(name) {
                     true => Ok(()),
                     false => Err(Fault::WrongKind(id)),

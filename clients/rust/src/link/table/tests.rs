@@ -5,12 +5,12 @@ use ticketing_protocol::{Parsed, parse_request};
 
 use super::*;
 use crate::error::LinkError;
-use crate::limits::{OVERDUE_FOR, RELEASES_MAX, SILENT_FOR, WRITE_CHUNK};
+use crate::limits::{OVERDUE_TIMEOUT, RELEASES_MAX, SILENCE_TIMEOUT, WRITE_CHUNK};
 use crate::link::request::wait_to_send;
 
 pub(super) fn table() -> Table {
-    let mut table = Table::new(Mode::Single, 1, Arc::new(Room::default()));
-    table.came_up(Instant::now());
+    let mut table = Table::new(Mode::Single, 1, Arc::new(ReleaseBudget::default()));
+    table.on_connected(Instant::now());
     table
 }
 
@@ -18,14 +18,14 @@ pub(super) fn keys(key: &str) -> Keys {
     Keys::one(key.into()).expect("a key")
 }
 
-pub(super) fn acquire(table: &mut Table, key: &str, wait_s: u8) -> Result<u64, Answer> {
-    let asked = Instant::now();
-    let ends = asked + Duration::from_secs(u64::from(wait_s));
+pub(super) fn acquire(table: &mut Table, key: &str, wait_s: u8) -> Result<u64, CallResult> {
+    let attempt_started = Instant::now();
+    let ends = attempt_started + Duration::from_secs(u64::from(wait_s));
     let body = Body::Acquire {
         keys: keys(key),
         wait_s,
         lease_s: 9,
-        asked,
+        attempt_started,
         ends,
     };
     table.call(body, ends, Waker::noop())
@@ -33,12 +33,12 @@ pub(super) fn acquire(table: &mut Table, key: &str, wait_s: u8) -> Result<u64, A
 
 pub(super) fn release(table: &mut Table, token: u64) {
     let now = Instant::now();
-    let permit = Permit::take(&table.room).expect("room");
-    let job = Job::new(keys("k"), token, now + RELEASE_WITHIN, permit);
+    let permit = Permit::take(&table.budget).expect("below the limit");
+    let job = Job::new(keys("k"), token, now + RELEASE_TIMEOUT, permit);
     table.release(job, now).expect("it is up");
 }
 
-/// What is written now, by request id.
+/// Encodes the queued requests and returns their IDs.
 pub(super) fn written(table: &mut Table) -> Vec<u64> {
     let mut bytes = Vec::new();
     table.encode(Instant::now(), 0, &mut bytes);
@@ -63,23 +63,27 @@ fn releases_are_written_before_acquires_and_each_in_order() {
 }
 
 #[test]
-fn an_id_is_never_used_again_for_another_request_of_its_slot() {
+fn reused_slot_gets_a_new_id() {
     let mut table = table();
     let mut effects = Effects::default();
     let first = acquire(&mut table, "k", 5).expect("taken");
     written(&mut table);
     let busy = |request_id| Reply::Busy { request_id };
     let now = Instant::now();
-    assert_eq!(table.answer(busy(first), now, &mut effects), Ok(()));
-    let again = table.answer(busy(first), now, &mut effects);
-    assert_eq!(again, Err(Fault::UnknownRequest(first)), "it is answered");
+    assert_eq!(table.on_reply(busy(first), now, &mut effects), Ok(()));
+    let again = table.on_reply(busy(first), now, &mut effects);
+    assert_eq!(again, Err(Fault::UnknownRequest(first)), "duplicate reply");
     assert!(table.poll(first, Waker::noop()).is_ready());
     let second = acquire(&mut table, "k", 5).expect("taken");
     assert!(slot_of(first) == slot_of(second) && first != second);
-    let early = table.answer(busy(second), now, &mut effects);
-    assert_eq!(early, Err(Fault::UnknownRequest(second)), "it is not sent");
+    let early = table.on_reply(busy(second), now, &mut effects);
+    assert_eq!(
+        early,
+        Err(Fault::UnknownRequest(second)),
+        "reply to an unsent request"
+    );
     written(&mut table);
-    let late = table.answer(busy(first), now, &mut effects);
+    let late = table.on_reply(busy(first), now, &mut effects);
     assert_eq!(late, Err(Fault::UnknownRequest(first)));
 }
 
@@ -93,47 +97,47 @@ fn tags_skip_zero_when_they_wrap() {
 }
 
 #[test]
-fn abandoned_ids_are_bounded_and_answers_make_room() {
+fn limits_abandoned_requests() {
     let mut table = table();
     let mut effects = Effects::default();
     let mut ids = Vec::new();
     for _ in 0..ABANDONED_MAX {
         let id = acquire(&mut table, "k", 5).expect("below the bound");
         written(&mut table);
-        table.leave(id, Instant::now(), &mut effects);
+        table.cancel(id, Instant::now(), &mut effects);
         ids.push(id);
     }
     assert_eq!(table.abandoned(), ABANDONED_MAX);
-    assert_eq!(acquire(&mut table, "k", 5), Err(Answer::Full));
-    // A release is taken all the same.
+    assert_eq!(acquire(&mut table, "k", 5), Err(CallResult::Full));
+    // Releases are exempt from the limit.
     release(&mut table, 7);
     let timed_out = Reply::TimedOut { request_id: ids[0] };
     table
-        .answer(timed_out, Instant::now(), &mut effects)
+        .on_reply(timed_out, Instant::now(), &mut effects)
         .expect("fits");
     assert!(acquire(&mut table, "k", 5).is_ok());
 }
 
 #[test]
-fn releases_are_bounded_and_one_past_the_bound_is_counted() {
-    let room = Arc::new(Room::default());
+fn limits_pending_releases() {
+    let budget = Arc::new(ReleaseBudget::default());
     let held: Vec<_> = (0..RELEASES_MAX)
-        .map(|_| Permit::take(&room).expect("below the bound"))
+        .map(|_| Permit::take(&budget).expect("below the bound"))
         .collect();
-    assert!(Permit::take(&room).is_none());
-    assert_eq!((room.used(), room.dropped()), (RELEASES_MAX, 1));
+    assert!(Permit::take(&budget).is_none());
+    assert_eq!((budget.used(), budget.dropped()), (RELEASES_MAX, 1));
     drop(held);
-    assert!(Permit::take(&room).is_some() && room.used() == 0);
+    assert!(Permit::take(&budget).is_some() && budget.used() == 0);
 }
 
 #[test]
-fn cancelled_requests_leave_the_queue_even_if_nothing_is_written() {
+fn canceled_requests_do_not_pile_up() {
     let mut table = table();
     let mut effects = Effects::default();
     let kept = acquire(&mut table, "kept", 5).expect("taken");
     for _ in 0..100_000 {
         let id = acquire(&mut table, "k", 5).expect("taken");
-        table.leave(id, Instant::now(), &mut effects);
+        table.cancel(id, Instant::now(), &mut effects);
     }
     assert!(table.acquires.len() < 256, "{}", table.acquires.len());
     assert_eq!((table.len(), table.abandoned()), (1, 0));
@@ -141,7 +145,7 @@ fn cancelled_requests_leave_the_queue_even_if_nothing_is_written() {
 }
 
 #[test]
-fn one_write_is_bounded_and_the_rest_comes_with_the_next() {
+fn limits_write_size() {
     let mut table = table();
     let count = WRITE_CHUNK / 16;
     for _ in 0..count {
@@ -154,7 +158,7 @@ fn one_write_is_bounded_and_the_rest_comes_with_the_next() {
 }
 
 #[test]
-fn what_lies_behind_the_sent_bytes_was_not_sent() {
+fn disconnect_separates_sent_from_unsent() {
     let mut table = table();
     let ids: Vec<u64> = (0..4)
         .map(|_| acquire(&mut table, "k", 5).expect("taken"))
@@ -166,29 +170,36 @@ fn what_lies_behind_the_sent_bytes_was_not_sent() {
         address: "here".into(),
     };
     // The first was sent, and one byte of the second.
-    table.went_down(frame + 1, &why, &mut Effects::default());
-    let mut answer = |id| match table.poll(id, Waker::noop()) {
-        Poll::Ready(answer) => answer,
+    table.on_disconnected(frame + 1, &why, &mut Effects::default());
+    let mut result = |id| match table.poll(id, Waker::noop()) {
+        Poll::Ready(result) => result,
         Poll::Pending => panic!("settled"),
     };
-    assert_eq!(answer(ids[0]), Answer::Lost(why.clone()));
-    assert_eq!(answer(ids[1]), Answer::Lost(why.clone()));
+    assert_eq!(result(ids[0]), CallResult::Lost(why.clone()));
+    assert_eq!(result(ids[1]), CallResult::Lost(why.clone()));
     for id in [ids[2], ids[3], queued] {
-        assert_eq!(answer(id), Answer::NotSent);
+        assert_eq!(result(id), CallResult::NotSent);
     }
 }
 
 #[test]
 fn a_wait_held_up_locally_is_rounded_down() {
-    let asked = Instant::now();
-    let ends = asked + Duration::from_secs(5);
-    let after = |millis| wait_to_send(5, asked, ends, asked + Duration::from_millis(millis));
+    let attempt_started = Instant::now();
+    let ends = attempt_started + Duration::from_secs(5);
+    let after = |millis| {
+        wait_to_send(
+            5,
+            attempt_started,
+            ends,
+            attempt_started + Duration::from_millis(millis),
+        )
+    };
     assert_eq!([after(0), after(25), after(26), after(1_000)], [5, 5, 4, 4]);
     assert_eq!([after(1_001), after(4_001), after(9_000)], [3, 0, 0]);
 }
 
 #[test]
-fn a_connection_is_dead_when_it_is_silent_past_a_due_answer_or_never_gives_it() {
+fn overdue_reply_closes_the_connection() {
     let start = Instant::now();
     let sent = |heard_until: Duration| {
         let mut table = table();
@@ -197,12 +208,12 @@ fn a_connection_is_dead_when_it_is_silent_past_a_due_answer_or_never_gives_it() 
             keys: keys("k"),
             wait_s: 1,
             lease_s: 9,
-            asked: start,
+            attempt_started: start,
             ends,
         };
         let id = table.call(body, ends, Waker::noop()).expect("taken");
         table.encode(start, 0, &mut Vec::new());
-        table.leave(id, start, &mut Effects::default());
+        table.cancel(id, start, &mut Effects::default());
         table.heard(start + heard_until);
         table
     };
@@ -213,13 +224,19 @@ fn a_connection_is_dead_when_it_is_silent_past_a_due_answer_or_never_gives_it() 
     let due = Duration::from_secs(1);
     let tick = Duration::from_millis(1);
     let mut silent = sent(Duration::ZERO);
-    assert_eq!(sweep(&mut silent, due + SILENT_FOR - tick), Ok(false));
-    assert_eq!(sweep(&mut silent, due + SILENT_FOR), Err(Dead));
-    // One that has spoken is given time from then on, but not for ever.
-    let mut speaking = sent(due + SILENT_FOR);
-    assert_eq!(sweep(&mut speaking, due + SILENT_FOR * 2 - tick), Ok(false));
-    assert_eq!(sweep(&mut speaking, due + SILENT_FOR * 2), Err(Dead));
-    let mut forgetful = sent(due + OVERDUE_FOR);
-    assert_eq!(sweep(&mut forgetful, due + OVERDUE_FOR - tick), Ok(false));
-    assert_eq!(sweep(&mut forgetful, due + OVERDUE_FOR), Err(Dead));
+    assert_eq!(sweep(&mut silent, due + SILENCE_TIMEOUT - tick), Ok(false));
+    assert_eq!(sweep(&mut silent, due + SILENCE_TIMEOUT), Err(Dead));
+    // Received bytes extend the deadline, but only up to `OVERDUE_TIMEOUT`.
+    let mut speaking = sent(due + SILENCE_TIMEOUT);
+    assert_eq!(
+        sweep(&mut speaking, due + SILENCE_TIMEOUT * 2 - tick),
+        Ok(false)
+    );
+    assert_eq!(sweep(&mut speaking, due + SILENCE_TIMEOUT * 2), Err(Dead));
+    let mut forgetful = sent(due + OVERDUE_TIMEOUT);
+    assert_eq!(
+        sweep(&mut forgetful, due + OVERDUE_TIMEOUT - tick),
+        Ok(false)
+    );
+    assert_eq!(sweep(&mut forgetful, due + OVERDUE_TIMEOUT), Err(Dead));
 }

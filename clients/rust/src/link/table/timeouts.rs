@@ -1,11 +1,11 @@
-//! How requests end without an answer: deadlines, silence, the end of the connection.
+//! Ends requests that get no reply: timeouts and connection loss.
 
 use tokio::time::Instant;
 
 use super::{Dead, Effects, Entry, Owner, Stage, Table, earliest};
 use crate::error::LinkError;
-use crate::limits::{OVERDUE_FOR, SILENT_FOR, SWEEP_EVERY};
-use crate::link::request::{Answer, Body, id_of};
+use crate::limits::{OVERDUE_TIMEOUT, SILENCE_TIMEOUT, SWEEP_INTERVAL};
+use crate::link::request::{Body, CallResult, id_of};
 use crate::release::Job;
 
 impl Table {
@@ -14,8 +14,8 @@ impl Table {
         self.sweep_at
     }
 
-    /// Ends what is past its deadline. True if callers gave up on a connection that has been
-    /// silent since they sent; Dead if it is to be closed.
+    /// Times out overdue requests. Returns `true` if one timed out on a silent connection, or
+    /// `Dead` if the connection must be closed.
     pub(crate) fn sweep(&mut self, now: Instant, effects: &mut Effects) -> Result<bool, Dead> {
         if self.sweep_at.is_none_or(|at| at > now) {
             return Ok(false);
@@ -38,7 +38,7 @@ impl Table {
             let check_at = match entry.stage {
                 Stage::Sent { due, .. } => {
                     let quiet_from = last_heard.map_or(due, |heard| heard.max(due));
-                    let dead_at = (quiet_from + SILENT_FOR).min(due + OVERDUE_FOR);
+                    let dead_at = (quiet_from + SILENCE_TIMEOUT).min(due + OVERDUE_TIMEOUT);
                     if dead_at <= now {
                         return Err(Dead);
                     }
@@ -54,13 +54,13 @@ impl Table {
             next = earliest(next, check_at);
         }
         for id in expired_jobs {
-            self.take_over(id, effects);
+            self.requeue_release(id, effects);
         }
-        self.sweep_at = next.map(|at| at.max(now + SWEEP_EVERY));
+        self.sweep_at = next.map(|at| at.max(now + SWEEP_INTERVAL));
         Ok(is_suspect)
     }
 
-    /// Has every acquire's caller told that its time is up.
+    /// Times out all pending acquires.
     pub(crate) fn expire_acquires(&mut self, effects: &mut Effects) {
         for (_, entry) in &mut self.entries {
             if entry.body.kind().is_acquire() && !entry.is_done() {
@@ -70,24 +70,29 @@ impl Table {
         }
     }
 
-    /// Takes no more requests if an acquire is still unanswered, whose grant may be on its way: the connection is to be
-    /// ended so that none is lost. False if there is none.
-    pub(crate) fn leave_with_grants_due(&mut self) -> bool {
+    /// If an acquire is in flight, starts a half-close so that its grant can still be read, and
+    /// returns `true`.
+    pub(crate) fn half_close_if_acquiring(&mut self) -> bool {
         let is_due = |entry: &Entry| {
             entry.body.kind().is_acquire() && matches!(entry.stage, Stage::Sent { .. })
         };
         let are_due = self.entries.iter().any(|(_, entry)| is_due(entry));
         if are_due {
-            self.is_leaving = true;
+            self.is_closing = true;
             self.is_up = false;
         }
         are_due
     }
 
-    /// The connection has ended. What lies at `handed` of its stream or beyond was never sent.
-    pub(crate) fn went_down(&mut self, handed: u64, why: &LinkError, effects: &mut Effects) {
+    /// Handles connection loss. Bytes at stream offset `sent_bytes_max` and later were never sent.
+    pub(crate) fn on_disconnected(
+        &mut self,
+        sent_bytes_max: u64,
+        why: &LinkError,
+        effects: &mut Effects,
+    ) {
         self.is_up = false;
-        self.is_leaving = false;
+        self.is_closing = false;
         self.abandoned = 0;
         self.stale = 0;
         self.sweep_at = None;
@@ -100,21 +105,21 @@ impl Table {
             let is_sent = match entry.stage {
                 Stage::Done(_) => continue,
                 Stage::Queued => false,
-                Stage::Sent { position, .. } => position < handed,
+                Stage::Sent { position, .. } => position < sent_bytes_max,
             };
             if entry.owner != Owner::Caller {
                 left.push(slot);
                 continue;
             }
-            let answer = if is_sent {
-                Answer::Lost(why.clone())
+            let result = if is_sent {
+                CallResult::Lost(why.clone())
             } else {
-                Answer::NotSent
+                CallResult::NotSent
             };
             if is_sent && entry.body.kind().is_acquire() {
                 self.counters.lost += 1;
             }
-            entry.stage = Stage::Done(answer);
+            entry.stage = Stage::Done(result);
             effects.wakers.extend(entry.waker.take());
         }
         for slot in left {
@@ -125,8 +130,8 @@ impl Table {
         }
     }
 
-    /// A try of the library's own release took too long: it goes on elsewhere.
-    fn take_over(&mut self, id: u64, effects: &mut Effects) {
+    /// Requeues a background release whose attempt timed out.
+    fn requeue_release(&mut self, id: u64, effects: &mut Effects) {
         let Some(entry) = self.entry(id) else { return };
         let Body::Release(job) = &mut entry.body else {
             return;
@@ -142,7 +147,7 @@ impl Table {
             return;
         }
         let next = job.clone_without_permit();
-        // The room goes with the work; the id that is still in flight is bounded by itself.
+        // The permit moves to the retry. The old request counts as abandoned instead.
         let permit = job.permit.take();
         effects.jobs.push(Job { permit, ..next });
         self.abandon(id);

@@ -7,11 +7,11 @@ fn hex() -> String {
 }
 
 fn refusal(builder: Builder) -> ConfigError {
-    builder.connect().expect_err("it is wrong")
+    builder.connect().expect_err("invalid config")
 }
 
 #[test]
-fn addresses_are_refused_for_what_is_wrong_with_them() {
+fn validates_addresses() {
     for good in [
         "127.0.0.1:5225",
         "localhost:1",
@@ -47,7 +47,7 @@ fn addresses_are_refused_for_what_is_wrong_with_them() {
 }
 
 #[test]
-fn a_cluster_has_3_or_5_different_addresses_and_a_fingerprint() {
+fn validates_cluster_addresses_and_fingerprint() {
     let addresses = |count: usize| (0..count).map(|n| format!("127.0.0.1:{}", 5225 + n));
     for count in [0, 1, 2, 4, 6] {
         let refused = refusal(Client::cluster(addresses(count), hex()));
@@ -66,14 +66,14 @@ fn a_cluster_has_3_or_5_different_addresses_and_a_fingerprint() {
         assert!(matches!(refused, ConfigError::Fingerprint));
     }
     for count in [3, 5] {
-        // All that is missing is the runtime.
+        // `NoRuntime` is checked last, so the rest of the config is valid.
         let refused = refusal(Client::cluster(addresses(count), hex()));
         assert!(matches!(refused, ConfigError::NoRuntime), "{refused}");
     }
 }
 
 #[test]
-fn a_token_has_16_bytes_or_is_empty_on_loopback() {
+fn validates_the_token() {
     let here = || Client::single("127.0.0.1:5225");
     assert!(matches!(refusal(here()), ConfigError::NoRuntime));
     assert!(matches!(
@@ -84,8 +84,8 @@ fn a_token_has_16_bytes_or_is_empty_on_loopback() {
     assert!(matches!(refused, ConfigError::TokenTooShort { bytes: 15 }));
     let refused = refusal(Client::single("10.0.0.1:5225"));
     assert!(matches!(refused, ConfigError::TokenMissing { .. }));
-    let folder = tempfile::tempdir().expect("a folder");
-    let file = folder.path().join("token");
+    let dir = tempfile::tempdir().expect("temp dir");
+    let file = dir.path().join("token");
     let refused = refusal(here().token_file(&file));
     assert!(matches!(refused, ConfigError::File { .. }));
     for (text, is_good) in [
@@ -104,7 +104,7 @@ fn a_token_has_16_bytes_or_is_empty_on_loopback() {
 }
 
 #[test]
-fn pending_acquires_are_bounded_at_1_and_16384() {
+fn validates_max_pending() {
     let with = |count| refusal(Client::single("127.0.0.1:1").max_pending(count));
     for bad in [0, MAX_PENDING_MAX + 1] {
         assert!(matches!(with(bad), ConfigError::MaxPending(_)));
@@ -115,9 +115,9 @@ fn pending_acquires_are_bounded_at_1_and_16384() {
 }
 
 #[test]
-fn tls_is_refused_without_certificates_or_with_an_impossible_name() {
-    let folder = tempfile::tempdir().expect("a folder");
-    let file = folder.path().join("ca.pem");
+fn validates_tls_settings() {
+    let dir = tempfile::tempdir().expect("temp dir");
+    let file = dir.path().join("ca.pem");
     let here = || Client::single("127.0.0.1:5225").tls_ca_file(&file);
     assert!(matches!(refusal(here()), ConfigError::CaFile { .. }));
     std::fs::write(&file, "no certificate").expect("written");
@@ -130,13 +130,13 @@ fn tls_is_refused_without_certificates_or_with_an_impossible_name() {
 }
 
 #[test]
-fn nothing_prints_the_token() {
+fn debug_output_hides_the_token() {
     let builder = Client::single("127.0.0.1:5225").token("a-very-secret-token");
     assert!(!format!("{builder:?}").contains("secret"));
 }
 
 #[test]
-fn a_fingerprint_is_read_as_it_is_printed() {
+fn fingerprint_round_trips() {
     let fingerprint: Fingerprint = hex().parse().expect("32 bytes");
     assert_eq!(fingerprint.to_string(), hex());
     assert_eq!(*fingerprint.bytes(), single_fingerprint());
