@@ -355,10 +355,8 @@ impl Sim {
         }
         let (from_us, to_us) = REFUSED_RETRY_US;
         let retry_us = self.members_rng.range(from_us, to_us);
-        self.events.after(
-            retry_us,
-            Event::SocketEvent(by, node, SocketEvent::Connected),
-        );
+        self.events
+            .after(retry_us, Event::Socket(by, node, SocketEvent::Connected));
     }
 
     /// Ends a process whose data directory was refused by its peers.

@@ -125,12 +125,10 @@ impl Sim {
             Fault::Heal => self.heal(),
             Fault::Reconnect => {
                 self.events
-                    .after(0, Event::SocketEvent(node, other, SocketEvent::Lost));
+                    .after(0, Event::Socket(node, other, SocketEvent::Lost));
                 let back_us = self.injector.rng.range(1, 30) * MS;
-                self.events.after(
-                    back_us,
-                    Event::SocketEvent(node, other, SocketEvent::Connected),
-                );
+                self.events
+                    .after(back_us, Event::Socket(node, other, SocketEvent::Connected));
             }
             Fault::DiskHang => {
                 let for_us = self.injector.rng.range(50, 4_000) * MS;
@@ -260,9 +258,9 @@ impl Sim {
         if self.injector.rng.chance(300) {
             let seen_us = self.injector.rng.range(100, 2_000) * MS;
             self.events
-                .after(seen_us, Event::SocketEvent(a, b, SocketEvent::Lost));
+                .after(seen_us, Event::Socket(a, b, SocketEvent::Lost));
             self.events
-                .after(seen_us, Event::SocketEvent(b, a, SocketEvent::Lost));
+                .after(seen_us, Event::Socket(b, a, SocketEvent::Lost));
         }
     }
 
@@ -273,7 +271,7 @@ impl Sim {
                 if a != b {
                     let after_us = self.injector.rng.range(1, 50) * MS;
                     self.events
-                        .after(after_us, Event::SocketEvent(a, b, SocketEvent::Connected));
+                        .after(after_us, Event::Socket(a, b, SocketEvent::Connected));
                 }
             }
         }

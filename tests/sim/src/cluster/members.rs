@@ -108,7 +108,7 @@ impl Sim {
         for member in before.config.members().filter(retired) {
             let (from_us, to_us) = REMOVED_PEER_CLOSE_US;
             let closes_us = self.members_rng.range(from_us, to_us);
-            let again = Event::SocketEvent(node, host_of(member), SocketEvent::Connected);
+            let again = Event::Socket(node, host_of(member), SocketEvent::Connected);
             self.events.after(closes_us, again);
         }
         let index = now.index.0;

@@ -77,14 +77,10 @@ impl Sim {
                 && self.net.reaches(peer, node);
             if connects {
                 let delay_us = self.net_rng.range(100, 5_000);
-                self.events.after(
-                    delay_us,
-                    Event::SocketEvent(node, peer, SocketEvent::Connected),
-                );
-                self.events.after(
-                    delay_us,
-                    Event::SocketEvent(peer, node, SocketEvent::Connected),
-                );
+                self.events
+                    .after(delay_us, Event::Socket(node, peer, SocketEvent::Connected));
+                self.events
+                    .after(delay_us, Event::Socket(peer, node, SocketEvent::Connected));
             }
         }
         self.wake_replica(node);
@@ -137,10 +133,10 @@ impl Sim {
             if peer != node && self.net.reaches(node, peer) {
                 let lost_us = self.net_rng.range(1_000, 12_000);
                 self.events
-                    .after(lost_us, Event::SocketEvent(peer, node, SocketEvent::Lost));
+                    .after(lost_us, Event::Socket(peer, node, SocketEvent::Lost));
                 self.events.after(
                     lost_us + 800,
-                    Event::SocketEvent(peer, node, SocketEvent::Refused),
+                    Event::Socket(peer, node, SocketEvent::Refused),
                 );
             }
         }
@@ -172,7 +168,7 @@ impl Sim {
 
     pub(super) fn socket_event(&mut self, node: usize, peer: usize, socket_event: SocketEvent) {
         if self.hosts[node].frozen {
-            self.deferred[node].push(Event::SocketEvent(node, peer, socket_event));
+            self.deferred[node].push(Event::Socket(node, peer, socket_event));
             return;
         }
         // Drop stale events: `Refused` if the peer has restarted, or `Connected` if it is down.

@@ -46,7 +46,7 @@ pub enum Event {
         frame: PeerFrame,
     },
     /// The first host sees a change in its connection to the second.
-    SocketEvent(usize, usize, SocketEvent),
+    Socket(usize, usize, SocketEvent),
     /// `node` learns that the peer `by` refused its handshake.
     Refused {
         node: usize,
@@ -419,9 +419,7 @@ impl Sim {
                     self.wake_replica(to);
                 }
             }
-            Event::SocketEvent(node, peer, socket_event) => {
-                self.socket_event(node, peer, socket_event)
-            }
+            Event::Socket(node, peer, socket_event) => self.socket_event(node, peer, socket_event),
             Event::Refused { node, by, reason } => self.refused(node, by, reason),
             Event::Operator => self.operate(),
             Event::ToNode(connection, incoming) => self.deliver_to_node(connection, incoming),
@@ -453,10 +451,8 @@ impl Sim {
             self.hosts[node].disk.remove_filler();
             for peer in 0..self.hosts.len() {
                 if peer != node {
-                    self.events.after(
-                        20 * MS,
-                        Event::SocketEvent(node, peer, SocketEvent::Connected),
-                    );
+                    self.events
+                        .after(20 * MS, Event::Socket(node, peer, SocketEvent::Connected));
                 }
             }
         }
