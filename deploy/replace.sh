@@ -6,102 +6,102 @@ set -euo pipefail
 # shellcheck source=lib/all.sh
 source "$(dirname "$0")/lib/all.sh"
 
-# A member's order waits for a minute each for the new node to have caught up, and for the change to be committed.
-ORDER_S=130
-ORDER_TRIES=5
+# A member's member_command waits for a minute each for the new node to have caught up, and for the change to be committed.
+MEMBER_TIMEOUT_S=130
+MEMBER_ATTEMPTS=5
 
-# order WORD...: an order about members, to whoever leads.
-order() {
+# member_command WORD...: an member_command about members, to whoever leads.
+member_command() {
 	local tries
-	for ((tries = 0; tries < ORDER_TRIES; tries++)); do
-		ask_cluster
-		[[ -z $LEADER ]] || ! as_root "$LEADER" "$ORDER_S" /opt/ticketing/current/ticketing member "$@" \
+	for ((tries = 0; tries < MEMBER_ATTEMPTS; tries++)); do
+		poll_cluster
+		[[ -z $LEADER ]] || ! as_root "$LEADER" "$MEMBER_TIMEOUT_S" /opt/ticketing/current/ticketing member "$@" \
 			--config /etc/ticketing/ticketing.toml || return 0
-		sleep "$LOOK_EVERY_S"
+		sleep "$POLL_INTERVAL_S"
 	done
 	return 1
 }
 
-# What a run that was cut short leaves in STATE/slot-K.next, until nothing is left to be done: the folder of the new node
+# What a run that was cut short leaves in STATE/slot-K.next, until nothing is left to be done: the dir of the new node
 # there, its host, and how the old node's host is reached.
-begun() {
-	local folder='' host=''
-	[[ ! -f $STATE/slot-$1.next ]] || read -r folder host _ < "$STATE/slot-$1.next"
-	[[ $host != "${HOST[$1]}" ]] || echo "$folder"
+pending_dir() {
+	local dir='' host=''
+	[[ ! -f $STATE/slot-$1.next ]] || read -r dir host _ < "$STATE/slot-$1.next"
+	[[ $host != "${HOST[$1]}" ]] || echo "$dir"
 }
 
-# Forgets the node that a run before began with, on another host or on one that has lost it since.
-give_up() {
-	local folder host id
-	read -r folder host _ < "$STATE/slot-$1.next"
+# Forgets the node that a run fallback began with, on another host or on one that has lost it since.
+abandon_pending() {
+	local dir host id
+	read -r dir host _ < "$STATE/slot-$1.next"
 	rm "$STATE/slot-$1.next"
-	[[ $folder != "$(folder_of "$1")" ]] || return 0
-	id=$(node_id "$1" "$folder")
-	echo "node $id, which a run before began with on $host, is given up"
+	[[ $dir != "$(slot_dir "$1")" ]] || return 0
+	id=$(node_id "$1" "$dir")
+	echo "node $id, which a run fallback began with on $host, is given up"
 }
 
 # Takes those out of the cluster that were to have the slot and never got it.
 remove_learners() {
-	local folder id
-	ask_cluster
-	for folder in "$STATE/slot-$1"-*/; do
-		[[ -d $folder ]] || continue
-		id=$(node_id "$1" "$(basename "$folder")")
-		! is_learner "$id" || order remove --node-id "$id"
+	local dir id
+	poll_cluster
+	for dir in "$STATE/slot-$1"-*/; do
+		[[ -d $dir ]] || continue
+		id=$(node_id "$1" "$(basename "$dir")")
+		! is_learner "$id" || member_command remove --node-id "$id"
 	done
 }
 
-# The new node's folder: that of a run before, or a new one.
-new_folder() {
-	local slot=$1 said folder
-	folder=$(begun "$slot")
-	if [[ -z $folder ]]; then
-		said=$("$BINARY" cluster add-node --dir "$STATE" --slot "$slot" --host "$(ip_of "${PEER[slot]}")" \
+# The new node's dir: that of a run fallback, or a new one.
+prepare_node_dir() {
+	local slot=$1 output dir
+	dir=$(pending_dir "$slot")
+	if [[ -z $dir ]]; then
+		output=$("$BINARY" cluster add-node --dir "$STATE" --slot "$slot" --host "$(ip_of "${PEER[slot]}")" \
 			--peer-port "${PEER[slot]##*:}" --admin-port "${ADMIN[slot]##*:}")
-		[[ $said =~ (slot-$slot-[0-9a-f]{8}) ]]
-		folder=${BASH_REMATCH[1]}
-		echo "$folder ${HOST[slot]} ${HOST[NODES]} ${SSH_PORT[NODES]} ${SSH_USER[NODES]}" > "$STATE/slot-$slot.next"
+		[[ $output =~ (slot-$slot-[0-9a-f]{8}) ]]
+		dir=${BASH_REMATCH[1]}
+		echo "$dir ${HOST[slot]} ${HOST[NODES]} ${SSH_PORT[NODES]} ${SSH_USER[NODES]}" > "$STATE/slot-$slot.next"
 	fi
-	if [[ $folder != "$(folder_of "$slot")" ]]; then
-		# Those that the slot's node has now: they may have been changed since the cluster was made, or since a run before.
-		rm -f "$STATE/$folder"/*.token
-		cp -p "$STATE/$(folder_of "$slot")"/*.token "$STATE/$folder/"
+	if [[ $dir != "$(slot_dir "$slot")" ]]; then
+		# Those that the slot's node has now: they may have been changed since the cluster was made, or since a run fallback.
+		rm -f "$STATE/$dir"/*.token
+		cp -p "$STATE/$(slot_dir "$slot")"/*.token "$STATE/$dir/"
 	fi
-	echo "$folder"
+	echo "$dir"
 }
 
 # Puts the new host into the slot. The old node's stays within reach, behind the slots.
-fill_anew() {
-	local slot=$1 way=("${HOST[$1]}" "${SSH_PORT[$1]}" "${SSH_USER[$1]}") next=()
-	fill_slot "$@"
+assign_new_host() {
+	local slot=$1 old_ssh=("${HOST[$1]}" "${SSH_PORT[$1]}" "${SSH_USER[$1]}") next=()
+	override_slot "$@"
 	# Behind a run that was cut short, the inventory may have the new one already.
-	[[ -z $(begun "$slot") ]] || read -ra next < "$STATE/slot-$slot.next"
-	[[ ${#next[@]} -ne 5 ]] || way=("${next[@]:2}")
-	HOST[NODES]=${way[0]} SSH_PORT[NODES]=${way[1]} SSH_USER[NODES]=${way[2]}
+	[[ -z $(pending_dir "$slot") ]] || read -ra next < "$STATE/slot-$slot.next"
+	[[ ${#next[@]} -ne 5 ]] || old_ssh=("${next[@]:2}")
+	HOST[NODES]=${old_ssh[0]} SSH_PORT[NODES]=${old_ssh[1]} SSH_USER[NODES]=${old_ssh[2]}
 }
 
 # Has the slot mean its other host: the old one instead of the new, or back.
 swap_hosts() {
-	local slot=$1 of other
-	for of in HOST SSH_PORT SSH_USER; do
-		local -n list=$of
+	local slot=$1 array other
+	for array in HOST SSH_PORT SSH_USER; do
+		local -n list=$array
 		other=${list[slot]}
 		list[slot]=${list[NODES]}
 		list[NODES]=$other
 	done
 }
 
-# check_others SLOT: ends the script unless the other nodes are well. The old node may lead, or, behind a run that was cut
+# check_peers SLOT: ends the script unless the other nodes are well. The old node may lead, or, behind a run that was cut
 # short, the new one.
-check_others() {
+check_peers() {
 	swap_hosts "$1"
-	ask_cluster
+	poll_cluster
 	if [[ $LEADER == "$1" ]]; then
-		others_well "$1"
+		require_healthy_peers "$1"
 		swap_hosts "$1"
 	else
 		swap_hosts "$1"
-		others_well "$1"
+		require_healthy_peers "$1"
 	fi
 }
 
@@ -109,11 +109,11 @@ check_others() {
 # refused.
 drain_old() {
 	swap_hosts "$1"
-	ask_cluster
+	poll_cluster
 	if [[ $LEADER == "$1" ]]; then
-		DOING="$(name_of "$1"): hand leadership over"
-		hand_over "$1"
-		DOING=''
+		CURRENT_STEP="$(name_of "$1"): hand leadership over"
+		transfer_leadership "$1"
+		CURRENT_STEP=''
 	fi
 	swap_hosts "$1"
 }
@@ -123,106 +123,106 @@ fetch_binary() {
 	local slot
 	for ((slot = 0; slot < NODES; slot++)); do
 		[[ $slot != "$1" ]] || continue
-		as_root "$slot" "$COPY_S" cat /opt/ticketing/current/ticketing > "$WORK/ticketing" || continue
+		as_root "$slot" "$COPY_TIMEOUT_S" cat /opt/ticketing/current/ticketing > "$WORK/ticketing" || continue
 		chmod +x "$WORK/ticketing"
 		return
 	done
 	return 1
 }
 
-others_well() {
+require_healthy_peers() {
 	wait_healthy "$HEALTHY_S" "$1" || { echo 'refused: the other nodes have to be well first' >&2; exit 1; }
 }
 
 # The old node has lost its slot, and ends by itself if it still runs; its machine need not start it again.
 retire() {
 	local old=${HOST[NODES]}
-	if as_root "$NODES" "$ASK_S" systemctl disable --now --quiet ticketing.service 2> /dev/null; then
-		echo "$old: the old node is stopped for good; its data folder can be removed"
+	if as_root "$NODES" "$SSH_TIMEOUT_S" systemctl disable --now --quiet ticketing.service 2> /dev/null; then
+		echo "$old: the old node is stopped for good; its data dir can be removed"
 	else
 		echo "$old: not reached; if its node comes back it ends by itself with exit code 18"
 	fi
 }
 
 main() {
-	local inventory=$1 slot=$2 line="node ${*:3}" other folder id old before
+	local inventory=$1 slot=$2 line="node ${*:3}" other dir id old fallback
 	read_inventory "$inventory"
 	[[ -n $(cluster_id) ]] || { echo "no cluster in $STATE: make deploy first" >&2; exit 1; }
 	[[ $slot =~ ^[0-4]$ && $slot -lt $NODES ]] || { echo "SLOT=$slot: this cluster has slots 0 to $((NODES - 1))" >&2; exit 1; }
-	alone
-	fill_anew "$slot" "${@:3}"
+	lock_cluster
+	assign_new_host "$slot" "${@:3}"
 	old=${HOST[NODES]}
-	need_same_tokens
+	require_same_tokens
 
-	# Before the new node has a folder here, its host is judged.
-	folder=$(begun "$slot")
-	if [[ -n $folder ]] && look "$slot" "$folder" > "$WORK/wrong" && is_lost "$slot" "$(placed "$folder")"; then
-		echo "$(name_of "$slot"): the node that a run before brought there is lost; another one is made"
-		folder=''
+	# Before the new node has a dir here, its host is judged.
+	dir=$(pending_dir "$slot")
+	if [[ -n $dir ]] && probe "$slot" "$dir" > "$WORK/problems" && is_lost "$slot" "$(placed "$dir")"; then
+		echo "$(name_of "$slot"): the node that a run fallback brought there is lost; another one is made"
+		dir=''
 	fi
 	# Whether a disk that fails can be mended only the operator knows.
-	[[ -z $folder ]] || echo "$(name_of "$slot"): goes on with node $(node_id "$slot" "$folder"), which a run before began" \
+	[[ -z $dir ]] || echo "$(name_of "$slot"): goes on with node $(node_id "$slot" "$dir"), which a run fallback began" \
 		"with; to have another one made instead, remove $STATE/slot-$slot.next first"
-	look_at "$slot" "$folder" || { echo 'refused: nothing was changed' >&2; exit 1; }
-	check_others "$slot"
-	DOING='fetch the binary that the cluster uses'
+	check_host "$slot" "$dir" || { echo 'refused: nothing was changed' >&2; exit 1; }
+	check_peers "$slot"
+	CURRENT_STEP='fetch the binary that the cluster uses'
 	fetch_binary "$slot"
 	BINARY=$WORK/ticketing
 	VERSION=$(version_of "$BINARY")
-	DOING='make the new node in the folder of the cluster'
-	[[ -n $folder || ! -f $STATE/slot-$slot.next ]] || give_up "$slot"
-	folder=$(new_folder "$slot")
-	id=$(node_id "$slot" "$folder")
-	DOING=''
-	check_config "$slot" "$folder" || {
-		echo "the new node needs what is missing (its host's certificate and key, say) in $STATE/$folder; then run the same again" >&2
+	CURRENT_STEP='make the new node in the dir of the cluster'
+	[[ -n $dir || ! -f $STATE/slot-$slot.next ]] || abandon_pending "$slot"
+	dir=$(prepare_node_dir "$slot")
+	id=$(node_id "$slot" "$dir")
+	CURRENT_STEP=''
+	check_config "$slot" "$dir" || {
+		echo "the new node needs what is missing (its host's certificate and key, say) in $STATE/$dir; then run the same again" >&2
 		exit 1
 	}
 
-	# On the old host the new node may run already, from a run before.
+	# On the old host the new node may run already, from a run fallback.
 	[[ $old == "${HOST[slot]}" && $(fact "$slot" node) == "$id" ]] || drain_old "$slot"
-	others_well "$slot"
-	look_at "$slot" "$folder"
+	require_healthy_peers "$slot"
+	check_host "$slot" "$dir"
 	if [[ $(fact "$slot" node) != "$id" && $(fact "$slot" active) == active ]]; then
-		DOING="$(name_of "$slot"): stop the old node"
-		as_root "$slot" "$ASK_S" systemctl stop ticketing.service
+		CURRENT_STEP="$(name_of "$slot"): stop the old node"
+		as_root "$slot" "$SSH_TIMEOUT_S" systemctl stop ticketing.service
 		FACT[$slot.active]=inactive
 	fi
-	bring "$slot" "$folder"
-	read_again
+	sync_host "$slot" "$dir"
+	reload_nodes
 
-	if [[ $folder != "$(folder_of "$slot")" ]]; then
-		# A run before may have ended while it waited for the slot: then the node has it, and is no learner to be.
-		DOING="node $id: become a learner"
-		is_member "$id" || order add-learner --node-id "$id" --peer-addr "${PEER[slot]}"
-		DOING="node $id: take slot $slot"
-		order replace --slot "$slot" --node-id "$id"
+	if [[ $dir != "$(slot_dir "$slot")" ]]; then
+		# A run fallback may have ended while it waited for the slot: then the node has it, and is no learner to be.
+		CURRENT_STEP="node $id: become a learner"
+		is_member "$id" || member_command add-learner --node-id "$id" --peer-addr "${PEER[slot]}"
+		CURRENT_STEP="node $id: take slot $slot"
+		member_command replace --slot "$slot" --node-id "$id"
 	fi
-	DOING='note who fills the slot now'
-	echo "$folder" > "$STATE/slot-$slot.now"
+	CURRENT_STEP='note who fills the slot now'
+	echo "$dir" > "$STATE/slot-$slot.now"
 	cp -p "$inventory" "$inventory.new"
 	sed "${LINE[slot]}s|.*|$line|" "$inventory" > "$inventory.new"
 	mv "$inventory.new" "$inventory"
 	write_client_config
 	echo "$inventory has $line for slot $slot now"
-	DOING='take out learners that were given up'
+	CURRENT_STEP='take out learners that were given up'
 	remove_learners "$slot"
-	DOING=''
+	CURRENT_STEP=''
 
 	# They find the new node without it; it is for a start after all have been down.
 	for ((other = 0; other < NODES; other++)); do
 		[[ $other -ne $slot ]] || continue
-		look_at "$other" "$(folder_of "$other")"
-		bring "$other" "$(folder_of "$other")" file
+		check_host "$other" "$(slot_dir "$other")"
+		sync_host "$other" "$(slot_dir "$other")" file
 	done
-	read_again
-	DOING="$(name_of "$slot"): note what the others would go back to"
-	# What this host had before is none of this cluster's affair.
+	reload_nodes
+	CURRENT_STEP="$(name_of "$slot"): note what the others would go back to"
+	# What this host had fallback is none of this cluster's affair.
 	FACT[$slot.previous]=''
-	before=$(earlier)
-	[[ -z $before ]] || hand_on "$slot" "$before"
-	run "$slot" "$ASK_S" host remember "$before"
-	DOING=''
+	fallback=$(cluster_previous_version)
+	[[ -z $fallback ]] || copy_from_peer "$slot" "$fallback"
+	run_remote "$slot" "$SSH_TIMEOUT_S" host set_previous "$fallback"
+	CURRENT_STEP=''
 	wait_healthy "$HEALTHY_S" || { echo "not healthy within $HEALTHY_S s: make cluster-status INVENTORY=$inventory" >&2; exit 1; }
 	show_cluster
 	[[ $old == "${HOST[slot]}" ]] || retire

@@ -11,7 +11,7 @@ case $1 in
 		ln -sfn "versions/$2" /opt/ticketing/current.new
 		mv -T /opt/ticketing/current.new /opt/ticketing/current
 		;;
-	remember)
+	set_previous)
 		# The version that `make rollback` goes back to; without one it has none.
 		if [[ -z ${2-} ]]; then
 			rm -f /opt/ticketing/previous
@@ -20,13 +20,13 @@ case $1 in
 			mv -T /opt/ticketing/previous.new /opt/ticketing/previous
 		fi
 		;;
-	tidy)
+	prune)
 		# Binaries that are neither in use nor to go back to.
 		for version in /opt/ticketing/versions/*; do
 			[[ $version -ef /opt/ticketing/current || $version -ef /opt/ticketing/previous ]] || rm -r "$version"
 		done
 		;;
-	incoming)
+	stage_data)
 		[[ ! -e $2/$3 ]] || { echo "$2/$3 is there already: nothing is put over it" >&2; exit 1; }
 		mkdir -p "$2"
 		chown ticketing:ticketing "$2"
@@ -36,7 +36,7 @@ case $1 in
 		mkdir -m 700 "$2/incoming-$3" "$2/incoming-$3/log" "$2/incoming-$3/snapshots"
 		chown -R ticketing:ticketing "$2/incoming-$3"
 		;;
-	arrived)
+	commit_data)
 		sync "$2/incoming-$3/log" "$2/incoming-$3/snapshots" "$2/incoming-$3"
 		mv -T --no-clobber "$2/incoming-$3" "$2/$3"
 		[[ ! -e $2/incoming-$3 ]] || { echo "$2/$3 is there already: nothing is put over it" >&2; exit 1; }

@@ -1,12 +1,12 @@
 #!/usr/bin/env bash
 # Boots one test host: this machine's files under a layer of its own, with a systemd and an sshd of its own. It is
-# called in fresh namespaces, as their first process: boot.sh FOLDER ADDRESS KEY IPV6_ADDRESS
+# called in fresh namespaces, as their first process: boot.sh TEST_DIR ADDRESS KEY IPV6_ADDRESS
 set -euo pipefail
-folder=$1 address=$2 key=$3 address6=$4
-root=$folder/root
+dir=$1 address=$2 key=$3 address6=$4
+root=$dir/root
 
-mkdir -p "$folder/layer" "$folder/work" "$folder/disk" "$root"
-mount -t overlay overlay -o "lowerdir=/,upperdir=$folder/layer,workdir=$folder/work" "$root"
+mkdir -p "$dir/layer" "$dir/work" "$dir/disk" "$root"
+mount -t overlay overlay -o "lowerdir=/,upperdir=$dir/layer,workdir=$dir/work" "$root"
 mount -t proc proc "$root/proc"
 # Read-only, so that nothing in there sets anything on the machine.
 mount -o bind,ro "$root/proc/sys" "$root/proc/sys"
@@ -22,13 +22,13 @@ ln -s /proc/self/fd "$root/dev/fd"
 # A disk for data, on a real file system.
 rm -rf "$root/opt/ticketing" "$root/etc/ticketing" "$root/var/lib/ticketing"
 mkdir -p "$root/var/lib/ticketing"
-mount --bind "$folder/disk" "$root/var/lib/ticketing"
+mount --bind "$dir/disk" "$root/var/lib/ticketing"
 
 # None of this machine's own services.
 rm -rf "$root"/etc/systemd/system/*.wants "$root"/etc/systemd/system/ticketing.service
 sed -i '/^ticketing:/d' "$root"/etc/passwd "$root"/etc/group "$root"/etc/shadow "$root"/etc/gshadow
-basename "$folder" > "$root/etc/hostname"
-echo "127.0.0.1 localhost $(basename "$folder")" > "$root/etc/hosts"
+basename "$dir" > "$root/etc/hostname"
+echo "127.0.0.1 localhost $(basename "$dir")" > "$root/etc/hosts"
 tr -d - < /proc/sys/kernel/random/uuid > "$root/etc/machine-id"
 cp "$key.pub" "$root/etc/ssh/test-key.pub"
 ssh-keygen -q -t ed25519 -N '' -f "$root/etc/ssh/test-host-key"

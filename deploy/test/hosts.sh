@@ -1,18 +1,18 @@
 # shellcheck shell=bash
 # Test hosts on a network of their own. Everything is in the namespaces of the script that sources this, and ends
-# with it. FOLDER is on ext4 or XFS. GROUP names their control groups, TESTS the folder of this file.
+# with it. TEST_DIR is on ext4 or XFS. GROUP names their control groups, TESTS the dir of this file.
 
-UP_WITHIN_S=30
+BOOT_TIMEOUT_S=30
 
-# start_hosts FOLDER COUNT: host K is 10.99.0.1K and fd99::1K; $FOLDER/ssh.conf has the way in.
+# start_hosts TEST_DIR COUNT: host K is 10.99.0.1K and fd99::1K; $TEST_DIR/ssh.conf has the way in.
 start_hosts() {
-	local folder=$1 host address pid until=$((SECONDS + UP_WITHIN_S))
-	ssh-keygen -q -t ed25519 -N '' -f "$folder/key"
-	cat > "$folder/ssh.conf" <<-END
+	local dir=$1 host address pid deadline=$((SECONDS + BOOT_TIMEOUT_S))
+	ssh-keygen -q -t ed25519 -N '' -f "$dir/key"
+	cat > "$dir/ssh.conf" <<-END
 		Host *
-		IdentityFile $folder/key
+		IdentityFile $dir/key
 		IdentitiesOnly yes
-		UserKnownHostsFile $folder/known
+		UserKnownHostsFile $dir/known
 		StrictHostKeyChecking accept-new
 	END
 	ip link set lo up
@@ -20,19 +20,19 @@ start_hosts() {
 	ip address add 10.99.0.1/24 dev hosts
 	ip address add fd99::1/64 dev hosts nodad
 	ip link set hosts up
-	mkdir "$folder/cgroup"
-	mount -t cgroup2 cgroup2 "$folder/cgroup"
+	mkdir "$dir/cgroup"
+	mount -t cgroup2 cgroup2 "$dir/cgroup"
 	for ((host = 0; host < $2; host++)); do
 		address=10.99.0.1$host
-		mkdir -p "$folder/host-$host"
-		start_host "$folder" "$host" "$address" &
-		until pid=$(cat "$folder/host-$host/pid" 2> /dev/null) && [[ -n $pid ]]; do sleep 0.05; done
+		mkdir -p "$dir/host-$host"
+		start_host "$dir" "$host" "$address" &
+		until pid=$(cat "$dir/host-$host/pid" 2> /dev/null) && [[ -n $pid ]]; do sleep 0.05; done
 		ip link add "host-$host" type veth peer name eth0 netns "$pid"
 		ip link set "host-$host" master hosts up
 	done
 	for ((host = 0; host < $2; host++)); do
-		until on_host "$folder" "$host" true 2> "$folder/why"; do
-			((SECONDS < until)) || { cat "$folder/why" "$folder/host-$host/log" >&2; return 1; }
+		until on_host "$dir" "$host" true 2> "$dir/stderr"; do
+			((SECONDS < deadline)) || { cat "$dir/stderr" "$dir/host-$host/log" >&2; return 1; }
 			sleep 0.5
 		done
 	done
@@ -48,5 +48,5 @@ start_host() {
 		host "$1/host-$2" "host-$2" "$3" "$TESTS" "$1/key" "fd99::1$2" > "$1/host-$2/log" 2>&1 < /dev/null
 }
 
-# on_host FOLDER HOST COMMAND: as root there, as any operator could.
+# on_host TEST_DIR HOST COMMAND: as root there, as any operator could.
 on_host() { timeout 30 ssh -n -F "$1/ssh.conf" -o ConnectTimeout=5 -o LogLevel=ERROR "root@10.99.0.1$2" "$3"; }

@@ -1,18 +1,18 @@
 #!/usr/bin/env bash
 # What a host is like, as lines NAME=VALUE. Changes nothing.
-# look.sh DATA NODE_FOLDER CLIENT PEER ADMIN: the data path, the name of the node's folder in it, its addresses.
+# probe.sh DATA NODE_FOLDER CLIENT PEER ADMIN: the data path, the name of the node's dir in it, its addresses.
 set -euo pipefail
-data=$1 node_folder=$2 addresses=("$3" "$4" "$5")
+data=$1 node_dir=$2 addresses=("$3" "$4" "$5")
 # What the unit asks for.
 MEMLOCK_KIB=131072
 OPEN_FILES=262144
-# What systemd says of a process that ended by itself; a signal's number is no exit code.
+# What systemd says of a process that exit_code by itself; a signal's number is no exit code.
 CLD_EXITED=1
 
 first_line() { local line=''; [[ ! -r $1 ]] || IFS= read -r line < "$1" || true; echo "$line"; }
 
-# The nearest folder above a path that is there.
-existing() { local path=$1; while [[ ! -d $path ]]; do path=$(dirname "$path"); done; echo "$path"; }
+# The nearest dir above a path that is there.
+existing_ancestor() { local path=$1; while [[ ! -d $path ]]; do path=$(dirname "$path"); done; echo "$path"; }
 
 # The kernel's own way to write an IPv4 address and a port, as in /proc/net/tcp.
 in_hex() {
@@ -35,7 +35,7 @@ port() {
 	echo "$found"
 }
 
-# Whether the host has an IPv4 address; others are the server's to judge.
+# Whether the host has an IPv4 address; others are the server's to preflight.
 has_address() {
 	local ip=${1%:*} line last=''
 	[[ $1 != \[* && $ip != 127.* ]] || { echo yes; return; }
@@ -54,18 +54,18 @@ if [[ -d /run/systemd/system ]]; then echo systemd=yes; else echo systemd=no; fi
 # Where a limit cannot be raised so far, systemd gives what can be had.
 if (ulimit -l "$MEMLOCK_KIB") 2> /dev/null; then echo "memlock_kib=$MEMLOCK_KIB"; else echo "memlock_kib=$(ulimit -Hl)"; fi
 if (ulimit -n "$OPEN_FILES") 2> /dev/null; then echo "open_files=$OPEN_FILES"; else echo "open_files=$(ulimit -Hn)"; fi
-echo "file_system=$(stat -f -c %T "$(existing "$data")")"
-echo "room_mib=$(df --output=avail -B1M "$(existing "$data")" | tail -n 1 | tr -d ' ')"
-echo "binary_room_mib=$(df --output=avail -B1M "$(existing /opt/ticketing)" | tail -n 1 | tr -d ' ')"
+echo "file_system=$(stat -f -c %T "$(existing_ancestor "$data")")"
+echo "free_mib=$(df --output=avail -B1M "$(existing_ancestor "$data")" | tail -n 1 | tr -d ' ')"
+echo "binary_free_mib=$(df --output=avail -B1M "$(existing_ancestor /opt/ticketing)" | tail -n 1 | tr -d ' ')"
 
 unit() { systemctl show --property "$1" --value ticketing.service 2> /dev/null || true; }
 pid=$(unit MainPID)
 sockets=''
 [[ ${pid:-0} -eq 0 ]] || sockets=$(for file in /proc/"$pid"/fd/*; do readlink "$file" || true; done | tr '\n' ' ')
-for at in 0 1 2; do
+for index in 0 1 2; do
 	kind=(client peer admin)
-	echo "port_${kind[at]}=$(port "${addresses[at]}")"
-	echo "address_${kind[at]}=$(has_address "${addresses[at]}")"
+	echo "port_${kind[index]}=$(port "${addresses[index]}")"
+	echo "address_${kind[index]}=$(has_address "${addresses[index]}")"
 done
 echo "active=$(systemctl is-active ticketing.service 2> /dev/null || true)"
 echo "enabled=$(systemctl is-enabled ticketing.service 2> /dev/null || true)"
@@ -92,25 +92,25 @@ fi
 echo "cluster=$cluster"
 echo "node=$node"
 echo "settings=${settings%% *}"
-folder=$data/$node_folder
+dir=$data/$node_dir
 
-# The exit code with which the node of this folder has ended; nothing if it runs, was killed, or has not been started since
-# the machine was. The host may have had another node before, so its process has to be the last one that took the folder.
-ended() {
-	[[ ${pid:-0} -ne 0 || $(unit ExecMainCode) != "$CLD_EXITED" || $(first_line "$folder/lock") != "$(unit ExecMainPID)" ]] \
+# The exit code with which the node of this dir has exit_code; nothing if it runs, was killed, or has not been started since
+# the machine was. The host may have had another node before, so its process has to be the last one that took the dir.
+exit_code() {
+	[[ ${pid:-0} -ne 0 || $(unit ExecMainCode) != "$CLD_EXITED" || $(first_line "$dir/lock") != "$(unit ExecMainPID)" ]] \
 		|| unit ExecMainStatus
 }
 
-# Code 12 has many reasons, and this one alone is for good: raftlog/src/error.rs has the words.
+# Code 12 has many reasons, and this one lock_cluster is for good: raftlog/src/error.rs has the words.
 has_lost_memory() {
 	journalctl --quiet --output cat "_SYSTEMD_INVOCATION_ID=$(unit InvocationID)" 2> /dev/null \
 		| grep -F 'this node kept its log in memory only' > /dev/null
 }
 
-ended=$(ended)
-if [[ -e $folder/retired ]]; then echo data=retired
-elif [[ $ended == 13 ]]; then echo data=damaged
-elif [[ $ended == 12 ]] && has_lost_memory; then echo data=forgotten
-elif [[ -e $folder/identity ]]; then echo data=there
-elif [[ -e $folder ]]; then echo data=odd
+exit_code=$(exit_code)
+if [[ -e $dir/retired ]]; then echo data=retired
+elif [[ $exit_code == 13 ]]; then echo data=damaged
+elif [[ $exit_code == 12 ]] && has_lost_memory; then echo data=memory_lost
+elif [[ -e $dir/identity ]]; then echo data=present
+elif [[ -e $dir ]]; then echo data=no_identity
 else echo data=none; fi

@@ -1,0 +1,101 @@
+# shellcheck shell=bash
+# Five nodes that know each other by IPv6 addresses, with TLS to clients and between nodes; and a change of tokens.
+
+# issue_certificate SLOT: a certificate for its address, signed by the authority, into its dir on this machine.
+issue_certificate() {
+	local dest=$INVENTORY.cluster/slot-$1
+	openssl req -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj "/CN=node-$1" -keyout "$dest/node.key" \
+		-out "$TEST_DIR/request" 2> /dev/null
+	openssl x509 -req -in "$TEST_DIR/request" -CA "$TEST_DIR/authority.pem" -CAkey "$TEST_DIR/authority.key" -days 2 \
+		-extfile <(echo "subjectAltName=IP:fd99::1$1") -out "$dest/node.pem" 2> /dev/null
+	cp "$TEST_DIR/authority.pem" "$dest/"
+}
+
+pids() {
+	local host
+	for host in 0 1 2 3 4; do on_host "$TEST_DIR" "$host" 'systemctl show --property MainPID --value ticketing.service'; done
+}
+
+# accepts_token TOKEN_FILE: whether a client with that token gets a lock.
+accepts_token() {
+	"$BINARY" lock expect_exit --wait 10 --connect "$LOAD_ADDRESSES" --tls-ca "$TEST_DIR/authority.pem" --token-file "$1" \
+		--identity "$("$BINARY" cluster fingerprint --dir "$INVENTORY.cluster")" -- true
+}
+
+# As docs/guide/deploying.md has it: both tokens let in on all nodes before the old ones go.
+change_tokens() {
+	local slot kind new_client new_peer
+	new_client=$(openssl rand -hex 32) new_peer=$(openssl rand -hex 32)
+	for slot in 0 1 2 3 4; do
+		for kind in client peer; do
+			mv "$INVENTORY.cluster/slot-$slot/$kind.token" "$INVENTORY.cluster/slot-$slot/$kind-previous.token"
+		done
+		(umask 077; echo "$new_client" > "$INVENTORY.cluster/slot-$slot/client.token"
+			echo "$new_peer" > "$INVENTORY.cluster/slot-$slot/peer.token")
+	done
+	"$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
+	accepts_token "$TEST_DIR/old.token"
+	accepts_token "$INVENTORY.cluster/slot-0/client.token"
+	rm "$INVENTORY.cluster"/slot-*/*-previous.token
+	"$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
+}
+
+# As docs/guide/runbook.md has it for tokens that others have got hold of: the old ones go at once.
+replace_tokens() {
+	local kind slot token
+	for kind in admin peer; do
+		token=$(openssl rand -hex 32)
+		for slot in 0 1 2 3 4; do echo "$token" > "$INVENTORY.cluster/slot-$slot/$kind.token"; done
+	done
+}
+
+# expect_reloads TIMES: the last command had each node read its tokens again so often, and asked for no start.
+expect_reloads() {
+	[[ $(grep -c 'have the node read its tokens' "$TEST_DIR/output") -eq $((5 * $1)) ]] || fail 'not all nodes read their tokens'
+	! grep -q 'make rolling-restart' "$TEST_DIR/output" || fail 'a start was asked for'
+}
+
+begin_case 'five nodes, by IPv6, with TLS: deploy stops where certificates are missing, and goes on when they are there'
+wipe_hosts
+INVENTORY=$TEST_DIR/five.inventory
+printf 'node fd99::1%s\n' 0 1 2 3 4 > "$INVENTORY"
+printf 'settings five.toml\nssh_config ssh.conf\n' >> "$INVENTORY"
+cat > "$TEST_DIR/five.toml" <<END
+cores = "any"
+[tls]
+certificate_file = "node.pem"
+key_file = "node.key"
+[peers.tls]
+certificate_file = "node.pem"
+key_file = "node.key"
+authority_file = "authority.pem"
+mutual = true
+END
+expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
+expect_output 'node.pem'
+expect_output 'no node was changed'
+openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj /CN=authority -days 2 \
+	-keyout "$TEST_DIR/authority.key" -out "$TEST_DIR/authority.pem" 2> /dev/null
+for slot in 0 1 2 3 4; do issue_certificate "$slot"; done
+expect_exit 0 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
+[[ $(grep -cE '\): (leads|follows),' "$TEST_DIR/output") -eq 5 ]] || fail 'not all five serve'
+
+begin_case 'tokens are changed under load, and nothing is started anew'
+LOAD_ADDRESSES=$(printf '[fd99::1%s]:5225,' 0 1 2 3 4)
+LOAD_ADDRESSES=${LOAD_ADDRESSES%,}
+LOAD_ARGS=(--tls-ca "$TEST_DIR/authority.pem")
+cp -p "$INVENTORY.cluster/slot-0/client.token" "$TEST_DIR/old.token"
+pids > "$TEST_DIR/before"
+under_load change_tokens
+expect_reloads 2
+pids | diff "$TEST_DIR/before" - || fail 'a node was started anew'
+accepts_token "$INVENTORY.cluster/slot-0/client.token" || fail 'the new token does not let in'
+! accepts_token "$TEST_DIR/old.token" || fail 'the old token still lets in'
+on_host "$TEST_DIR" 0 'ls /etc/ticketing' > "$TEST_DIR/left"
+! grep -E 'previous|due' "$TEST_DIR/left" || fail 'something of the change is still on a host'
+
+begin_case 'tokens that others know are changed at once, and all connections made anew with them'
+replace_tokens
+expect_exit 0 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
+expect_reloads 1
+expect_exit 0 "$DEPLOY/roll.sh" restart "$INVENTORY"
