@@ -1,6 +1,6 @@
 #!/usr/bin/env bash
-# make deploy: brings a cluster to its hosts, or what of it is missing there.
-# deploy.sh INVENTORY BINARY; DRY_RUN=1 only says what it would do.
+# make deploy: installs a cluster, or brings its hosts up to date.
+# Usage: deploy.sh INVENTORY BINARY. DRY_RUN=1 only prints the plan.
 set -euo pipefail
 # shellcheck source=lib/all.sh
 source "$(dirname "$0")/lib/all.sh"
@@ -11,20 +11,20 @@ DRY_RUN=${DRY_RUN:-}
 main() {
 	local slot
 	read_inventory "$1"
-	VERSION=$(version_of "$BINARY") || { echo "$BINARY does not run here: name a release binary" >&2; exit 1; }
+	VERSION=$(version_of "$BINARY") || { echo "cannot run $BINARY on this machine; set BINARY to a release build" >&2; exit 1; }
 	check_hosts
 	if [[ -z $(cluster_id) ]]; then
 		CHANGED=1
 		if [[ -n $DRY_RUN ]]; then
-			echo "would make a new cluster in $STATE"
+			echo "would create a new cluster in $STATE"
 			STATE=$WORK/cluster
 			init_cluster "$STATE"
 		else
-			# Whole or not at all.
+			# Create the state directory atomically.
 			rm -rf "$STATE.new"
 			init_cluster "$STATE.new"
 			mv -T "$STATE.new" "$STATE"
-			echo "new cluster $(cluster_id), kept in $STATE: keep it, nodes are replaced with it"
+			echo "created cluster $(cluster_id) in $STATE; keep this directory, it is needed to replace nodes"
 		fi
 	fi
 	lock_cluster
@@ -36,15 +36,15 @@ main() {
 	done
 	reload_nodes
 	[[ -z $DRY_RUN ]] || { echo 'dry run: nothing was changed'; return; }
-	wait_healthy "$HEALTHY_S" || { echo "not healthy within $HEALTHY_S s: journalctl -u ticketing on the host says why" >&2; exit 1; }
+	wait_healthy "$HEALTHY_S" || { echo "not healthy within $HEALTHY_S s; see journalctl -u ticketing on the host" >&2; exit 1; }
 	[[ $CHANGED -eq 1 ]] || echo 'nothing to change'
 	show_cluster
 	[[ $CHANGED -eq 0 ]] || echo "clients: $STATE/client.toml"
-	! lacks_tls_ca || echo "clients speak TLS: $STATE/client.toml needs a line tls_ca = \"FILE\", the authority that they are to trust"
-	[[ $RESTART_NEEDED -eq 0 ]] || echo "new settings are used from the next start on: make rolling-restart INVENTORY=$1"
+	! lacks_tls_ca || echo "TLS is enabled; add tls_ca = \"FILE\" to $STATE/client.toml, naming the CA certificate"
+	[[ $RESTART_NEEDED -eq 0 ]] || echo "the new settings need a restart; run make rolling-restart INVENTORY=$1"
 	for ((slot = 0; slot < NODES; slot++)); do
 		[[ -z $(current_version "$slot") || $(current_version "$slot") == "$VERSION" ]] || {
-			echo "$BINARY is $VERSION, which not all nodes use: make upgrade INVENTORY=$1"; break; }
+			echo "not all nodes use $BINARY ($VERSION); run make upgrade INVENTORY=$1"; break; }
 	done
 }
 

@@ -1,16 +1,16 @@
 #!/usr/bin/env bash
-# make replace-node: has a new node, on another host or on the same one, take the place of slot SLOT's while the
-# cluster serves. A run that was cut short is taken up again by the same command.
-# replace.sh INVENTORY SLOT HOST [NAME=VALUE...]
+# make replace-node: replaces the node in SLOT with a new one, on the same or another host, while the cluster
+# keeps serving. Rerunning the command resumes an interrupted replacement.
+# Usage: replace.sh INVENTORY SLOT HOST [NAME=VALUE...]
 set -euo pipefail
 # shellcheck source=lib/all.sh
 source "$(dirname "$0")/lib/all.sh"
 
-# A member's member_command waits for a minute each for the new node to have caught up, and for the change to be committed.
+# `ticketing member` waits up to a minute for the new node to catch up, and another for the change to commit.
 MEMBER_TIMEOUT_S=130
 MEMBER_ATTEMPTS=5
 
-# member_command WORD...: an member_command about members, to whoever leads.
+# member_command ARG...: runs `ticketing member` on the current leader, with retries.
 member_command() {
 	local tries
 	for ((tries = 0; tries < MEMBER_ATTEMPTS; tries++)); do
@@ -22,25 +22,25 @@ member_command() {
 	return 1
 }
 
-# What a run that was cut short leaves in STATE/slot-K.next, until nothing is left to be done: the dir of the new node
-# there, its host, and how the old node's host is reached.
+# Prints the new node's directory if a replacement onto this host is unfinished. Until a replacement completes,
+# STATE/slot-K.next holds `NEW_DIR NEW_HOST OLD_HOST OLD_SSH_PORT OLD_SSH_USER`.
 pending_dir() {
 	local dir='' host=''
 	[[ ! -f $STATE/slot-$1.next ]] || read -r dir host _ < "$STATE/slot-$1.next"
 	[[ $host != "${HOST[$1]}" ]] || echo "$dir"
 }
 
-# Forgets the node that a run fallback began with, on another host or on one that has lost it since.
+# Abandons an unfinished replacement whose node is lost or is on a different host.
 abandon_pending() {
 	local dir host id
 	read -r dir host _ < "$STATE/slot-$1.next"
 	rm "$STATE/slot-$1.next"
 	[[ $dir != "$(slot_dir "$1")" ]] || return 0
 	id=$(node_id "$1" "$dir")
-	echo "node $id, which a run fallback began with on $host, is given up"
+	echo "abandoning node $id on $host, left by an earlier run"
 }
 
-# Takes those out of the cluster that were to have the slot and never got it.
+# Removes the learners left by abandoned replacements of this slot.
 remove_learners() {
 	local dir id
 	poll_cluster
@@ -51,7 +51,7 @@ remove_learners() {
 	done
 }
 
-# The new node's dir: that of a run fallback, or a new one.
+# Prints the new node's directory, creating it unless an earlier run did.
 prepare_node_dir() {
 	local slot=$1 output dir
 	dir=$(pending_dir "$slot")
@@ -63,24 +63,24 @@ prepare_node_dir() {
 		echo "$dir ${HOST[slot]} ${HOST[NODES]} ${SSH_PORT[NODES]} ${SSH_USER[NODES]}" > "$STATE/slot-$slot.next"
 	fi
 	if [[ $dir != "$(slot_dir "$slot")" ]]; then
-		# Those that the slot's node has now: they may have been changed since the cluster was made, or since a run fallback.
+		# Copy the slot's current tokens, which may have been rotated since `cluster init` or the earlier run.
 		rm -f "$STATE/$dir"/*.token
 		cp -p "$STATE/$(slot_dir "$slot")"/*.token "$STATE/$dir/"
 	fi
 	echo "$dir"
 }
 
-# Puts the new host into the slot. The old node's stays within reach, behind the slots.
+# Assigns the new host to the slot, and keeps the old host's ssh settings at index NODES.
 assign_new_host() {
 	local slot=$1 old_ssh=("${HOST[$1]}" "${SSH_PORT[$1]}" "${SSH_USER[$1]}") next=()
 	override_slot "$@"
-	# Behind a run that was cut short, the inventory may have the new one already.
+	# After an interrupted run, the inventory may already list the new host.
 	[[ -z $(pending_dir "$slot") ]] || read -ra next < "$STATE/slot-$slot.next"
 	[[ ${#next[@]} -ne 5 ]] || old_ssh=("${next[@]:2}")
 	HOST[NODES]=${old_ssh[0]} SSH_PORT[NODES]=${old_ssh[1]} SSH_USER[NODES]=${old_ssh[2]}
 }
 
-# Has the slot mean its other host: the old one instead of the new, or back.
+# Switches the slot between its old and new host.
 swap_hosts() {
 	local slot=$1 array other
 	for array in HOST SSH_PORT SSH_USER; do
@@ -91,8 +91,8 @@ swap_hosts() {
 	done
 }
 
-# check_peers SLOT: ends the script unless the other nodes are well. The old node may lead, or, behind a run that was cut
-# short, the new one.
+# check_peers SLOT: exits unless the other nodes are healthy. The leader may be the slot's old node or, after an
+# interrupted run, its new node.
 check_peers() {
 	swap_hosts "$1"
 	poll_cluster
@@ -105,20 +105,20 @@ check_peers() {
 	fi
 }
 
-# If the old node leads, it hands leadership over first. From then on it takes none, so this comes behind all that can be
-# refused.
+# Transfers leadership away from the old node. A drained node stays drained, so call this only after the checks
+# that can reject the replacement.
 drain_old() {
 	swap_hosts "$1"
 	poll_cluster
 	if [[ $LEADER == "$1" ]]; then
-		CURRENT_STEP="$(name_of "$1"): hand leadership over"
+		CURRENT_STEP="$(name_of "$1"): transfer leadership"
 		transfer_leadership "$1"
 		CURRENT_STEP=''
 	fi
 	swap_hosts "$1"
 }
 
-# The binary that the cluster uses, from a host that has it.
+# Downloads the cluster's current binary from one of the other hosts.
 fetch_binary() {
 	local slot
 	for ((slot = 0; slot < NODES; slot++)); do
@@ -131,55 +131,55 @@ fetch_binary() {
 }
 
 require_healthy_peers() {
-	wait_healthy "$HEALTHY_S" "$1" || { echo 'refused: the other nodes have to be well first' >&2; exit 1; }
+	wait_healthy "$HEALTHY_S" "$1" || { echo 'refused: the other nodes must be healthy first' >&2; exit 1; }
 }
 
-# The old node has lost its slot, and ends by itself if it still runs; its machine need not start it again.
+# A replaced node exits by itself. Disable its service so that it does not start again at boot.
 retire() {
 	local old=${HOST[NODES]}
 	if as_root "$NODES" "$SSH_TIMEOUT_S" systemctl disable --now --quiet ticketing.service 2> /dev/null; then
-		echo "$old: the old node is stopped for good; its data dir can be removed"
+		echo "$old: the old node is stopped and disabled; its data directory can be removed"
 	else
-		echo "$old: not reached; if its node comes back it ends by itself with exit code 18"
+		echo "$old: unreachable; if the old node comes back, it will exit with code 18"
 	fi
 }
 
 main() {
 	local inventory=$1 slot=$2 line="node ${*:3}" other dir id old fallback
 	read_inventory "$inventory"
-	[[ -n $(cluster_id) ]] || { echo "no cluster in $STATE: make deploy first" >&2; exit 1; }
+	[[ -n $(cluster_id) ]] || { echo "no cluster in $STATE; run make deploy first" >&2; exit 1; }
 	[[ $slot =~ ^[0-4]$ && $slot -lt $NODES ]] || { echo "SLOT=$slot: this cluster has slots 0 to $((NODES - 1))" >&2; exit 1; }
 	lock_cluster
 	assign_new_host "$slot" "${@:3}"
 	old=${HOST[NODES]}
 	require_same_tokens
 
-	# Before the new node has a dir here, its host is judged.
+	# Check the host before creating the new node.
 	dir=$(pending_dir "$slot")
 	if [[ -n $dir ]] && probe "$slot" "$dir" > "$WORK/problems" && is_lost "$slot" "$(placed "$dir")"; then
-		echo "$(name_of "$slot"): the node that a run fallback brought there is lost; another one is made"
+		echo "$(name_of "$slot"): the node from an earlier run is lost; creating another"
 		dir=''
 	fi
-	# Whether a disk that fails can be mended only the operator knows.
-	[[ -z $dir ]] || echo "$(name_of "$slot"): goes on with node $(node_id "$slot" "$dir"), which a run fallback began" \
-		"with; to have another one made instead, remove $STATE/slot-$slot.next first"
+	# Resume by default: only the operator can tell whether a failing disk is repairable.
+	[[ -z $dir ]] || echo "$(name_of "$slot"): resuming with node $(node_id "$slot" "$dir") from an earlier run;" \
+		"to create a new node instead, remove $STATE/slot-$slot.next first"
 	check_host "$slot" "$dir" || { echo 'refused: nothing was changed' >&2; exit 1; }
 	check_peers "$slot"
 	CURRENT_STEP='fetch the binary that the cluster uses'
 	fetch_binary "$slot"
 	BINARY=$WORK/ticketing
 	VERSION=$(version_of "$BINARY")
-	CURRENT_STEP='make the new node in the dir of the cluster'
+	CURRENT_STEP='create the new node in the state directory'
 	[[ -n $dir || ! -f $STATE/slot-$slot.next ]] || abandon_pending "$slot"
 	dir=$(prepare_node_dir "$slot")
 	id=$(node_id "$slot" "$dir")
 	CURRENT_STEP=''
 	check_config "$slot" "$dir" || {
-		echo "the new node needs what is missing (its host's certificate and key, say) in $STATE/$dir; then run the same again" >&2
+		echo "put the missing files (such as the host's certificate and key) in $STATE/$dir, then rerun the command" >&2
 		exit 1
 	}
 
-	# On the old host the new node may run already, from a run fallback.
+	# In a same-host replacement, an earlier run may already have started the new node.
 	[[ $old == "${HOST[slot]}" && $(fact "$slot" node) == "$id" ]] || drain_old "$slot"
 	require_healthy_peers "$slot"
 	check_host "$slot" "$dir"
@@ -192,38 +192,38 @@ main() {
 	reload_nodes
 
 	if [[ $dir != "$(slot_dir "$slot")" ]]; then
-		# A run fallback may have ended while it waited for the slot: then the node has it, and is no learner to be.
+		# An interrupted run may already have added or even promoted the node.
 		CURRENT_STEP="node $id: become a learner"
 		is_member "$id" || member_command add-learner --node-id "$id" --peer-addr "${PEER[slot]}"
 		CURRENT_STEP="node $id: take slot $slot"
 		member_command replace --slot "$slot" --node-id "$id"
 	fi
-	CURRENT_STEP='note who fills the slot now'
+	CURRENT_STEP='record the new node of the slot'
 	echo "$dir" > "$STATE/slot-$slot.now"
 	cp -p "$inventory" "$inventory.new"
 	sed "${LINE[slot]}s|.*|$line|" "$inventory" > "$inventory.new"
 	mv "$inventory.new" "$inventory"
 	write_client_config
-	echo "$inventory has $line for slot $slot now"
-	CURRENT_STEP='take out learners that were given up'
+	echo "updated slot $slot in $inventory: $line"
+	CURRENT_STEP='remove abandoned learners'
 	remove_learners "$slot"
 	CURRENT_STEP=''
 
-	# They find the new node without it; it is for a start after all have been down.
+	# The running nodes already know the new address. Their configs need it for a restart of the whole cluster.
 	for ((other = 0; other < NODES; other++)); do
 		[[ $other -ne $slot ]] || continue
 		check_host "$other" "$(slot_dir "$other")"
 		sync_host "$other" "$(slot_dir "$other")" file
 	done
 	reload_nodes
-	CURRENT_STEP="$(name_of "$slot"): note what the others would go back to"
-	# What this host had fallback is none of this cluster's affair.
+	CURRENT_STEP="$(name_of "$slot"): record the rollback version"
+	# Ignore any `previous` link from before the host joined this cluster.
 	FACT[$slot.previous]=''
 	fallback=$(cluster_previous_version)
 	[[ -z $fallback ]] || copy_from_peer "$slot" "$fallback"
 	run_remote "$slot" "$SSH_TIMEOUT_S" host set_previous "$fallback"
 	CURRENT_STEP=''
-	wait_healthy "$HEALTHY_S" || { echo "not healthy within $HEALTHY_S s: make cluster-status INVENTORY=$inventory" >&2; exit 1; }
+	wait_healthy "$HEALTHY_S" || { echo "not healthy within $HEALTHY_S s; see make cluster-status INVENTORY=$inventory" >&2; exit 1; }
 	show_cluster
 	[[ $old == "${HOST[slot]}" ]] || retire
 	rm "$STATE/slot-$slot.next"

@@ -1,24 +1,24 @@
 #!/usr/bin/env bash
-# make rolling-restart, upgrade, rollback: every node is started anew, one at a time, the leader last, each only while
-# all others are well. Those that serve nobody anyway come first, and all at once: the others may not be well without them.
-# Stops at the first trouble. What is done already is not done again.
-# roll.sh restart|upgrade|rollback INVENTORY [BINARY]
+# make rolling-restart, upgrade and rollback. Restarts one node at a time, leader last, and only while the others
+# are healthy. Unavailable nodes are restarted first, together, because the quorum may depend on them. Stops at
+# the first failure. Upgrades and rollbacks skip nodes that already run the target version.
+# Usage: roll.sh restart|upgrade|rollback INVENTORY [BINARY]
 set -euo pipefail
 # shellcheck source=lib/all.sh
 source "$(dirname "$0")/lib/all.sh"
 
 RESTART_TIMEOUT_S=60
-# Elections are over within a second: a cluster that has had no leader for so long serves nobody.
+# An election takes under a second, so a cluster without a leader for this long is considered down.
 LEADERLESS_S=10
 
-# The version that each slot is to run, and the slots still to be done.
+# The target version of each slot, and the slots that still need a restart.
 TARGET=()
 PENDING=()
 
-# Copies the new binary to all hosts, and has them set_previous what they use now.
+# Copies the new binary to all hosts and records the rollback version.
 prepare_upgrade() {
 	local binary=$1 version slot fallback
-	version=$(version_of "$binary") || { echo "$binary does not run here: name a release binary" >&2; return 1; }
+	version=$(version_of "$binary") || { echo "cannot run $binary on this machine; set BINARY to a release build" >&2; return 1; }
 	check_hosts
 	for ((slot = 0; slot < NODES; slot++)); do
 		TARGET[slot]=$version
@@ -31,14 +31,14 @@ prepare_upgrade() {
 	fallback=$(rollback_target "$version")
 	for ((slot = 0; slot < NODES; slot++)); do
 		[[ -n $fallback && $(previous_version "$slot") != "$fallback" ]] || continue
-		CURRENT_STEP="$(name_of "$slot"): note what to go back to"
+		CURRENT_STEP="$(name_of "$slot"): record the rollback version"
 		run_remote "$slot" "$SSH_TIMEOUT_S" host set_previous "$fallback"
 	done
 	CURRENT_STEP=''
 }
 
-# probe_node SLOT: 1, with the reason, if its host cannot be reached, or has a node that must not be started. Hosts are
-# not judged: one that has become bad must not stand in the way.
+# probe_node SLOT: prints the reason and returns 1 if the host is unreachable or its node is lost. Skips the
+# preflight checks, so that a degraded host cannot block a restart or rollback.
 probe_node() {
 	local dir
 	dir=$(slot_dir "$1")
@@ -54,24 +54,24 @@ probe_nodes() {
 	done
 }
 
-# A host that cannot be reached, or a node that is lost, does not keep the others from going back, as long as most are there.
+# Marks unreachable and lost nodes as SKIPPED, and fails unless a majority remains.
 probe_majority() {
 	local slot
 	for ((slot = 0; slot < NODES; slot++)); do
 		probe_node "$slot" > "$WORK/problems" || {
-			echo "$(name_of "$slot") is left out: $(cat "$WORK/problems"); run the same again once it is there" >&2
+			echo "$(name_of "$slot") is skipped: $(cat "$WORK/problems"); rerun the command once it is back" >&2
 			SKIPPED[slot]=1
 		}
 	done
 	((2 * ${#SKIPPED[@]} < NODES)) || {
-		echo 'most of the nodes have to be there: nothing was changed' >&2; return 1; }
+		echo 'a majority of the nodes must be reachable and intact; nothing was changed' >&2; return 1; }
 }
 
 prepare_rollback() {
 	local slot version
 	probe_majority
 	version=$(cluster_previous_version)
-	[[ -n $version ]] || { echo 'the cluster has had no other binary: nothing was changed' >&2; return 1; }
+	[[ -n $version ]] || { echo 'there is no previous version to roll back to; nothing was changed' >&2; return 1; }
 	for ((slot = 0; slot < NODES; slot++)); do
 		TARGET[slot]=$version
 		[[ -n ${SKIPPED[slot]-} ]] || copy_from_peer "$slot" "$version"
@@ -84,7 +84,7 @@ prepare_restart() {
 	for ((slot = 0; slot < NODES; slot++)); do TARGET[slot]=$(current_version "$slot"); done
 }
 
-# Which of PENDING is next_slot: one that is not well, else a follower, else the leader.
+# Picks from PENDING: unresponsive nodes first, then followers, then the leader.
 next_slot() {
 	local slot
 	for slot in "${PENDING[@]}"; do
@@ -96,19 +96,18 @@ next_slot() {
 	echo "${PENDING[0]}"
 }
 
-# Says how things stand, and ends.
 abort() {
 	poll_cluster
 	{
-		echo "stopped: $1. As things stand:"
+		echo "stopped: $1. Current state:"
 		show_cluster
-		echo "journalctl -u ticketing on the host says more. Run the same again once it is mended, or make rollback" \
-			"to go back to the binary fallback"
+		echo "See journalctl -u ticketing on the host. Fix the cause and rerun the command, or run make rollback" \
+			"to return to the previous binary"
 	} >&2
 	exit 1
 }
 
-# Those of PENDING that serve nobody.
+# Prints the pending slots that are not serving, after allowing time for an election.
 unavailable() {
 	local slot deadline=$((SECONDS + LEADERLESS_S))
 	poll_cluster
@@ -123,44 +122,43 @@ unavailable() {
 
 restart_node() {
 	local slot=$1
-	run_remote "$slot" "$SSH_TIMEOUT_S" host use "${TARGET[slot]}" || abort "$(name_of "$slot") could not be given its binary"
-	as_root "$slot" "$RESTART_TIMEOUT_S" systemctl restart ticketing.service || abort "$(name_of "$slot") does not start"
+	run_remote "$slot" "$SSH_TIMEOUT_S" host use "${TARGET[slot]}" || abort "$(name_of "$slot") could not switch binaries"
+	as_root "$slot" "$RESTART_TIMEOUT_S" systemctl restart ticketing.service || abort "$(name_of "$slot") failed to start"
 }
 
-# mark_done SLOT: it is no longer PENDING.
 mark_done() {
 	local other rest=()
-	echo "$(name_of "$1"): restarted with ${TARGET[$1]}, and caught up"
+	echo "$(name_of "$1"): restarted with ${TARGET[$1]} and caught up"
 	for other in "${PENDING[@]}"; do [[ $other == "$1" ]] || rest+=("$other"); done
 	PENDING=("${rest[@]}")
 }
 
-# Nobody misses these: they are all restarted fallback anything is waited for.
+# These nodes are not serving, so restarting them together costs no availability.
 roll_unavailable() {
 	local slot
 	for slot in "$@"; do
-		echo "$(name_of "$slot"): serves nobody, and is restarted whatever the others are like"
+		echo "$(name_of "$slot"): not serving; restarting it without waiting for the other nodes"
 		restart_node "$slot"
 	done
-	wait_healthy "$HEALTHY_S" || abort "nodes that served nobody were restarted and not everything is well within $HEALTHY_S s"
+	wait_healthy "$HEALTHY_S" || abort "the unavailable nodes were restarted, but the cluster was not healthy within $HEALTHY_S s"
 	for slot in "$@"; do mark_done "$slot"; done
 }
 
 roll_one() {
 	local slot=$1
-	wait_healthy "$HEALTHY_S" "$slot" || abort "$(name_of "$slot") was not touched, since another node is not well"
+	wait_healthy "$HEALTHY_S" "$slot" || abort "$(name_of "$slot") was not restarted because another node is unhealthy"
 	if [[ $slot == "$LEADER" ]]; then
-		transfer_leadership "$slot" || abort "$(name_of "$slot") could not hand leadership over, and was not restarted"
+		transfer_leadership "$slot" || abort "$(name_of "$slot") was not restarted because the leadership transfer failed"
 	fi
 	restart_node "$slot"
-	wait_healthy "$HEALTHY_S" || abort "$(name_of "$slot") was restarted and not everything is well within $HEALTHY_S s"
+	wait_healthy "$HEALTHY_S" || abort "$(name_of "$slot") was restarted, but the cluster was not healthy within $HEALTHY_S s"
 	mark_done "$slot"
 }
 
 main() {
 	local mode=$1 slot unavailable
 	read_inventory "$2"
-	[[ -n $(cluster_id) ]] || { echo "no cluster in $STATE: make deploy first" >&2; exit 1; }
+	[[ -n $(cluster_id) ]] || { echo "no cluster in $STATE; run make deploy first" >&2; exit 1; }
 	lock_cluster
 	case $mode in
 		restart) prepare_restart ;;

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# make cluster-status INVENTORY=FILE: how the nodes are; 1 if something is problems.
+# make cluster-status INVENTORY=FILE: shows every node, and exits with code 1 if the cluster is unhealthy.
 set -euo pipefail
 # shellcheck source=lib/all.sh
 source "$(dirname "$0")/lib/all.sh"

@@ -1,5 +1,5 @@
-# Alert rules for Prometheus. What each means and what to do: docs/reference/metrics.md.
-# They take all targets of one `job` for one cluster; scrape every 5 s or more often.
+# Prometheus alert rules; docs/reference/metrics.md explains how to respond to each.
+# Use one `job` per cluster and a scrape interval of at most 5 s.
 groups:
   - name: ticketing
     rules:
@@ -8,7 +8,7 @@ groups:
         for: 10s
         labels: { severity: page }
         annotations:
-          summary: "No node of {{ $labels.job }} grants locks"
+          summary: "Cluster {{ $labels.job }} has no leader and cannot grant locks"
           runbook: "docs/reference/metrics.md#ticketingnoleader"
 
       - alert: TicketingNodeDown
@@ -16,7 +16,7 @@ groups:
         for: 30s
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.instance }} does not answer"
+          summary: "{{ $labels.instance }} is not responding"
           runbook: "docs/reference/metrics.md#ticketingnodedown"
 
       - alert: TicketingLogFull
@@ -24,14 +24,14 @@ groups:
         for: 10s
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.instance }} has no room for its log: acquires are answered Busy"
+          summary: "{{ $labels.instance }} is out of log space and rejects acquires with Busy"
           runbook: "docs/reference/metrics.md#ticketinglogfull"
 
       - alert: TicketingGrantRejected
         expr: increase(ticketing_grants_rejected_total[10m]) > 0
         labels: { severity: page }
         annotations:
-          summary: "{{ $labels.instance }} met a grant of a key that was held"
+          summary: "{{ $labels.instance }} rejected a log entry that granted an already held key"
           runbook: "docs/reference/metrics.md#ticketinggrantrejected"
 
       - alert: TicketingDiskFilling
@@ -39,7 +39,7 @@ groups:
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: "Under 10 % of the disk of {{ $labels.instance }} are free"
+          summary: "{{ $labels.instance }} has less than 10% free disk space"
           runbook: "docs/reference/metrics.md#ticketingdiskfilling"
 
       - alert: TicketingMemberDisconnected
@@ -47,7 +47,7 @@ groups:
         for: 1m
         labels: { severity: ticket }
         annotations:
-          summary: "The leader of {{ $labels.job }} has no connection with slot {{ $labels.slot }}"
+          summary: "The leader of {{ $labels.job }} is disconnected from slot {{ $labels.slot }}"
           runbook: "docs/reference/metrics.md#ticketingmemberdisconnected"
 
       - alert: TicketingMemberLagging
@@ -62,14 +62,14 @@ groups:
         expr: max by (job) (increase(ticketing_leader_changes_total[10m])) > 3
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.job }} changed its leader more than three times in ten minutes"
+          summary: "{{ $labels.job }} had more than 3 leader changes in 10 minutes"
           runbook: "docs/reference/metrics.md#ticketingfrequentleaderchanges"
 
       - alert: TicketingFrequentRestarts
         expr: changes(ticketing_start_time_seconds[15m]) > 2
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.instance }} started more than twice in a quarter of an hour"
+          summary: "{{ $labels.instance }} restarted more than twice in 15 minutes"
           runbook: "docs/reference/metrics.md#ticketingfrequentrestarts"
 
       - alert: TicketingSlowReleases
@@ -77,7 +77,7 @@ groups:
         for: 2m
         labels: { severity: ticket }
         annotations:
-          summary: "One release in a hundred takes {{ $labels.job }} over 100 ms"
+          summary: "p99 release latency of {{ $labels.job }} is above 100 ms"
           runbook: "docs/reference/metrics.md#ticketingslowreleases"
 
       - alert: TicketingSlowDisk
@@ -85,7 +85,7 @@ groups:
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: "One write in a hundred takes the disk of {{ $labels.instance }} over 50 ms"
+          summary: "p99 log write latency on {{ $labels.instance }} is above 50 ms"
           runbook: "docs/reference/metrics.md#ticketingslowdisk"
 
       - alert: TicketingOverloaded
@@ -93,7 +93,7 @@ groups:
         for: 1m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.instance }} turns acquires away because it cannot keep up"
+          summary: "{{ $labels.instance }} is overloaded and is rejecting acquires"
           runbook: "docs/reference/metrics.md#ticketingoverloaded"
 
       - alert: TicketingConnectionsRejected
@@ -101,7 +101,7 @@ groups:
         for: 1m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.instance }} turns connections away"
+          summary: "{{ $labels.instance }} is rejecting connections"
           runbook: "docs/reference/metrics.md#ticketingconnectionsrejected"
 
       - alert: TicketingLeasesExpiring
@@ -109,7 +109,7 @@ groups:
         for: 10m
         labels: { severity: ticket }
         annotations:
-          summary: "More than one lock in a hundred of {{ $labels.job }} is taken back because its lease ran out"
+          summary: "More than 1% of the locks in {{ $labels.job }} expire instead of being released"
           runbook: "docs/reference/metrics.md#ticketingleasesexpiring"
 
       - alert: TicketingAuthenticationFailures
@@ -117,5 +117,5 @@ groups:
         for: 5m
         labels: { severity: ticket }
         annotations:
-          summary: "Somebody shows {{ $labels.instance }} a wrong client token again and again"
+          summary: "Clients repeatedly fail to authenticate to {{ $labels.instance }}"
           runbook: "docs/reference/metrics.md#ticketingauthenticationfailures"

@@ -1,8 +1,8 @@
-# `make alerts-test`: what the rules say of clusters in trouble, and of one that is well.
+# Run with `make system-test SUITE=alert-rules`.
 rule_files: [ticketing.yml]
 evaluation_interval: 5s
 tests:
-  - name: a cluster that is well, whose leader changes once
+  - name: a healthy cluster with one leader change
     interval: 5s
     input_series:
       - { series: 'up{job="ticketing", instance="a"}', values: "1x240" }
@@ -25,7 +25,7 @@ tests:
       - { eval_time: 18m, alertname: TicketingLeasesExpiring }
       - { eval_time: 18m, alertname: TicketingSlowReleases }
 
-  - name: a majority is gone
+  - name: the majority is down
     interval: 5s
     input_series:
       - { series: 'up{job="ticketing", instance="a"}', values: "1x60" }
@@ -38,17 +38,17 @@ tests:
         exp_alerts:
           - exp_labels: { severity: page, job: ticketing }
             exp_annotations:
-              summary: "No node of ticketing grants locks"
+              summary: "Cluster ticketing has no leader and cannot grant locks"
               runbook: "docs/reference/metrics.md#ticketingnoleader"
       - eval_time: 2m30s
         alertname: TicketingNodeDown
         exp_alerts:
           - exp_labels: { severity: page, job: ticketing, instance: b }
             exp_annotations:
-              summary: "b does not answer"
+              summary: "b is not responding"
               runbook: "docs/reference/metrics.md#ticketingnodedown"
 
-  - name: the leader has lost a follower, and is slow
+  - name: a disconnected follower and slow releases
     interval: 5s
     input_series:
       - { series: 'ticketing_leading{job="ticketing", instance="a"}', values: "1x120" }
@@ -64,12 +64,12 @@ tests:
         exp_alerts:
           - exp_labels: { severity: ticket, job: ticketing, instance: a, slot: "2" }
             exp_annotations:
-              summary: "The leader of ticketing has no connection with slot 2"
+              summary: "The leader of ticketing is disconnected from slot 2"
               runbook: "docs/reference/metrics.md#ticketingmemberdisconnected"
       - eval_time: 5m
         alertname: TicketingSlowReleases
         exp_alerts:
           - exp_labels: { severity: ticket, job: ticketing }
             exp_annotations:
-              summary: "One release in a hundred takes ticketing over 100 ms"
+              summary: "p99 release latency of ticketing is above 100 ms"
               runbook: "docs/reference/metrics.md#ticketingslowreleases"

@@ -1,6 +1,5 @@
 # shellcheck shell=bash
-# Everything that the scripts resolve_path this dir are made of. Those that decide: inventory, preflight, cluster, plan.
-# Those that act: ssh, steps, probe, health.
+# Loads the deployment library. Only ssh, steps, probe and health contact the hosts.
 shopt -s inherit_errexit
 lib=$(dirname "${BASH_SOURCE[0]}")
 # shellcheck source=inventory.sh

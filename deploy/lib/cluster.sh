@@ -1,11 +1,11 @@
 # shellcheck shell=bash
-# The cluster's dir on this machine: who the nodes are, their tokens, and what belongs on each host.
+# The local state directory ($STATE): node identities, tokens, and the files to install on each host.
 
-# Of deploy/lib/inventory.sh: STATE, and the addresses by slot.
+# STATE and the per-slot addresses come from inventory.sh.
 
 cluster_json() { [[ ! -f $STATE/cluster.json ]] || cat "$STATE/cluster.json"; }
 
-# The cluster's id; nothing if there is none yet.
+# Prints nothing if the cluster has not been created yet.
 cluster_id() {
 	[[ ! $(cluster_json) =~ \"cluster_id\":\ \"([0-9a-f]{32})\" ]] || echo "${BASH_REMATCH[1]}"
 }
@@ -14,7 +14,7 @@ fingerprint() {
 	[[ ! $(cluster_json) =~ \"identity_fingerprint\":\ \"([0-9a-f]{64})\" ]] || echo "${BASH_REMATCH[1]}"
 }
 
-# The dir, in STATE, of the node that fills a slot: that of `cluster init`, or of the last replacement.
+# The subdirectory of STATE for the slot's current node. It changes when the node is replaced.
 slot_dir() {
 	if [[ -f $STATE/slot-$1.now ]]; then cat "$STATE/slot-$1.now"; else echo "slot-$1"; fi
 }
@@ -33,19 +33,19 @@ node_id() {
 	fi
 }
 
-# The name of a node's data dir on its host: never the same for two nodes.
+# The name of a node's data directory on its host, unique per node.
 data_name() { local id; id=$(node_id "$1" "$2"); echo "node-${id:0:8}"; }
 
-# 1 once the data dir of a node was brought to its host: from then on it exists there lock_cluster.
+# Prints 1 once the node's data directory has been moved to its host, otherwise 0.
 placed() { if [[ -e $STATE/$1/placed ]]; then echo 1; else echo 0; fi; }
 
-# One of these scripts at a time for a cluster: two could each take a node down.
+# Prevents concurrent runs, which could each take a node down and lose the quorum.
 lock_cluster() {
 	exec 9> "$STATE/lock"
-	flock --nonblock 9 || { echo "another deployment, restart or replacement of this cluster runs: wait for it" >&2; return 1; }
+	flock --nonblock 9 || { echo "another deployment, restart or replacement of this cluster is running; wait for it to finish" >&2; return 1; }
 }
 
-# Makes the cluster's identity, in the dir STATE.
+# init_cluster DIR: generates the cluster's identity, tokens and data directories.
 init_cluster() {
 	local hosts=() slot
 	for ((slot = 0; slot < NODES; slot++)); do
@@ -54,7 +54,7 @@ init_cluster() {
 	"$BINARY" cluster init --dir "$1" --nodes "$NODES" --hosts "$(IFS=,; echo "${hosts[*]}")" > /dev/null
 }
 
-# The configuration of a slot's node.
+# node_config SLOT DIR: prints the node's config file. remote/probe.sh parses its first line.
 node_config() {
 	local slot=$1 dir=$2
 	cat <<-END
@@ -70,7 +70,7 @@ node_config() {
 	previous_token "$dir" client previous_client_token_file
 	# A deployed node has its host to itself.
 	grep -qE '^[[:space:]]*cores[[:space:]]*=' "${SETTINGS:-/dev/null}" || echo 'cores = "pinned"'
-	# Its own keys first, then its tables; [peers] may come behind them.
+	# Top-level keys in the settings file must precede every table, including [peers].
 	[[ -z $SETTINGS ]] || cat "$SETTINGS"
 	cat <<-END
 
@@ -82,12 +82,12 @@ node_config() {
 	previous_token "$dir" peer previous_token_file
 }
 
-# previous_token DIR WHOSE KEY: the token that lets in resolve_path the present one, while that is being changed.
+# previous_token DIR KIND KEY: during a token rotation, prints the setting that keeps the old token valid.
 previous_token() {
 	[[ ! -f $STATE/$1/$2-previous.token ]] || echo "$3 = \"$2-previous.token\""
 }
 
-# What `ticketing lock --config` and other clients need. Whatever else an operator wrote there stays: `tls_ca`, say.
+# Prints client.toml, preserving lines that the operator added, such as `tls_ca`.
 client_config() {
 	echo "connect = [$(as_list "${CLIENT[@]}")]"
 	echo "identity = \"$(fingerprint)\""
@@ -100,13 +100,12 @@ write_client_config() {
 	mv "$STATE/client.toml.new" "$STATE/client.toml"
 }
 
-# Whether clients are to speak TLS and client.toml does not say whom they are to trust: only the operator knows that.
+# True if clients need TLS but client.toml names no CA. Only the operator can supply one.
 lacks_tls_ca() {
 	[[ -n $SETTINGS ]] && grep -qE '^ *\[tls\]' "$SETTINGS" && ! grep -qE '^tls_ca *=' "$STATE/client.toml"
 }
 
-# Whether all nodes have the same tokens, without which they let in neither each other nor the same clients. 1, with what
-# differs where. A replaced slot has another dir than it had.
+# Prints each token file that differs between the current nodes, and returns 1 if any does.
 same_tokens() {
 	local slot kind first other same=0
 	first=$STATE/$(slot_dir 0)
@@ -114,7 +113,7 @@ same_tokens() {
 		other=$STATE/$(slot_dir "$slot")
 		for kind in client client-previous peer peer-previous admin; do
 			[[ $(token_in "$first" "$kind") == $(token_in "$other" "$kind") ]] || {
-				echo "$kind.token is not the same in $first and $other"; same=1; }
+				echo "$kind.token differs between $first and $other"; same=1; }
 		done
 	done
 	return "$same"
@@ -122,12 +121,10 @@ same_tokens() {
 
 token_in() { if [[ -f $1/$2.token ]]; then cat "$1/$2.token"; else echo '(none)'; fi; }
 
-# Ends the script if they differ.
 require_same_tokens() {
 	same_tokens >&2 || { echo 'refused: every node needs the same tokens; no node was changed' >&2; exit 1; }
 }
 
-# Has the binary preflight each node's configuration. 1 if one is problems.
 check_configs() {
 	local slot
 	for ((slot = 0; slot < NODES; slot++)); do
@@ -135,7 +132,7 @@ check_configs() {
 	done
 }
 
-# check_config SLOT DIR: has the binary preflight one, resolve_path the files that it names.
+# check_config SLOT DIR: runs `ticketing check-config` on the node's config and the files it refers to.
 check_config() {
 	local slot=$1 dir=$2 dest=$WORK/check-$1 file
 	mkdir -p "$dest"
@@ -143,23 +140,23 @@ check_config() {
 	for file in "$STATE/$dir"/*.token "$STATE/$dir"/*.pem "$STATE/$dir"/*.key; do
 		[[ ! -f $file ]] || ln -sf "$file" "$dest/"
 	done
-	# Which cores there are is the host's affair, not this machine's.
+	# Ignore CPU affinity errors (src/config/cores.rs): they describe this machine, not the target host.
 	"$BINARY" check-config "$dest/ticketing.toml" > "$WORK/stderr" 2>&1 \
 		|| ! grep -v 'this process may' "$WORK/stderr" > "$WORK/problems" || {
-		echo "$(name_of "$slot"): its configuration would be problems${SETTINGS:+ (see $SETTINGS)}; no node was changed:" >&2
-		# What is missing belongs into the dir from which this one was put together.
+		echo "$(name_of "$slot"): invalid config${SETTINGS:+ (see $SETTINGS)}; no node was changed:" >&2
+		# Report paths in the state directory, where the operator has to put any missing file.
 		sed "s|$dest/ticketing.toml|its configuration|g; s|$dest/|$STATE/$dir/|g" "$WORK/problems" >&2
 		return 1
 	}
 }
 
-# wanted_files SLOT DIR TO: puts what belongs on the slot's host into the dir TO, and prints a line each:
-# FILE PATH MODE OWNER.
+# wanted_files SLOT DIR DEST: prints `FILE PATH MODE OWNER` for each file that the host needs. Generated files are
+# written to DEST.
 wanted_files() {
 	local slot=$1 dir=$2 dest=$3 file name
 	mkdir -p "$dest"
-	# Tokens, and what an operator put resolve_path them: certificates and their keys. They come before the configuration that
-	# names them, so that a node that starts in between finds them.
+	# Install tokens, certificates and keys before the config that refers to them, in case the node restarts in
+	# between.
 	for file in "$STATE/$dir"/*.token "$STATE/$dir"/*.pem "$STATE/$dir"/*.key; do
 		name=${file##*/}
 		[[ ! -f $file ]] || echo "$file /etc/ticketing/$name 600 ticketing"

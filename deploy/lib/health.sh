@@ -1,18 +1,18 @@
 # shellcheck shell=bash
-# How the cluster is. `poll_cluster` asks, the rest decides from the answers.
+# Cluster health. The checks use the statuses that `poll_cluster` last fetched.
 
-# What each node output: JSON, or nothing.
+# Each node's `status --json` output; empty if the node did not respond.
 STATUS=()
-# The slot of the node that leads and serves; nothing if none does.
+# The slot of the ready leader; empty if there is none.
 LEADER=''
-# SKIPPED[SLOT] is set for nodes that are left out, lost or out of reach: nobody asks them, or waits for them.
+# SKIPPED[SLOT] is set for lost or unreachable nodes, which are neither polled nor waited for.
 SKIPPED=()
 
-# A follower that is behind by no more than what comes in within a moment is caught up.
+# A follower within this many entries of the leader counts as caught up; under load the lag is rarely zero.
 LAG_MAX=20000
-# How long nodes may take to be well after a start: longer than a follower that was away needs to catch up.
+# How long a restarted node may take to catch up and become healthy.
 HEALTHY_S=${HEALTHY_S:-120}
-# A follower can lead 4 s after its start; then it is a matter of moments.
+# Must exceed the 4 s after startup during which a follower cannot become leader.
 TRANSFER_TIMEOUT_S=15
 TRANSFER_ATTEMPTS=8
 POLL_INTERVAL_S=1
@@ -29,55 +29,55 @@ poll_cluster() {
 	done
 }
 
-# What is problems with the cluster, apart from the node of slot EXCEPT if that is given: a line each.
+# health_problems [EXCEPT]: prints one line per problem, ignoring the node in slot EXCEPT.
 health_problems() {
 	local slot except=${1-}
 	for ((slot = 0; slot < NODES; slot++)); do
 		[[ $slot != "$except" && -z ${SKIPPED[slot]-} ]] || continue
 		if [[ -z ${STATUS[slot]-} ]]; then
-			echo "$(name_of "$slot") does not answer"
+			echo "$(name_of "$slot") is not responding"
 		elif [[ ! ${STATUS[slot]} =~ \"phase\":\ \"([^\"]*)\" || ${BASH_REMATCH[1]} != serving ]]; then
-			echo "$(name_of "$slot") is ${BASH_REMATCH[1]-not to be understood}"
+			echo "$(name_of "$slot") is ${BASH_REMATCH[1]-in an unknown state}"
 		elif [[ -n $LEADER && $slot != "$LEADER" ]]; then
 			replication_problem "$slot"
 		fi
 	done
-	[[ -n $LEADER ]] || echo 'no node leads'
+	[[ -n $LEADER ]] || echo 'the cluster has no leader'
 }
 
-# What is problems with a follower as the leader sees it.
+# replication_problem SLOT: prints the follower's problem, if any, according to the leader's status.
 replication_problem() {
 	local member=${STATUS[LEADER]#*\"members\":} lag
-	[[ $member == *"\"slot\": $1,"* ]] || { echo "$(name_of "$1") is no member"; return; }
+	[[ $member == *"\"slot\": $1,"* ]] || { echo "$(name_of "$1") is not a member"; return; }
 	member=${member#*"\"slot\": $1,"}
 	member=${member%%\}*}
 	if [[ $member != *'"is_connected": true'* ]]; then
-		echo "$(name_of "$1") is not connected with the leader"
+		echo "$(name_of "$1") is not connected to the leader"
 	elif [[ ! $member =~ \"lag\":\ ([0-9]+) ]]; then
-		echo "$(name_of "$1") has not told the leader yet how far it is"
+		echo "$(name_of "$1") has not reported its progress to the leader yet"
 	else
 		lag=${BASH_REMATCH[1]}
 		((lag <= LAG_MAX)) || echo "$(name_of "$1") is $lag entries behind"
 	fi
 }
 
-# Whether no node leads, nor knows of one that does: the leader may be out of our reach lock_cluster.
+# True if no node knows of a leader. An empty LEADER may only mean that this machine cannot reach the leader.
 is_leaderless() { [[ -z $LEADER && ${STATUS[*]} != *'"leader_slot": '[0-9]* ]]; }
 
-# Whether a node serves nobody: no node leads, or it does not answer and the leader has no connection with it.
+# True if the node cannot be serving: there is no leader, or neither this machine nor the leader can reach it.
 is_unavailable() {
 	is_leaderless || [[ -z ${STATUS[$1]-} && -n $LEADER && $(replication_problem "$1") == *'is not connected'* ]]
 }
 
-# is_member NODE_ID: whether the leader has it among the members, with a vote or without.
+# is_member NODE_ID: true if the leader lists the node as a voter or learner.
 is_member() { [[ -n $LEADER && ${STATUS[LEADER]#*\"members\":} == *"\"node_id\": \"$1\""* ]]; }
 
-# is_learner NODE_ID: whether the leader has it among the members without a vote.
+# is_learner NODE_ID
 is_learner() {
 	[[ -n $LEADER && ${STATUS[LEADER]//[[:space:]]/} == *"\"node_id\":\"$1\",\"role\":\"learner\""* ]]
 }
 
-# wait_healthy SECONDS [EXCEPT]: waits until nothing is problems, and prints what still is if that takes longer.
+# wait_healthy SECONDS [EXCEPT]: on timeout, prints the remaining problems and returns 1.
 wait_healthy() {
 	local deadline=$((SECONDS + $1)) problems
 	while :; do
@@ -89,31 +89,30 @@ wait_healthy() {
 	done
 }
 
-# Has a node that leads hand leadership over. A successor can lose its election to the node that stepped down for it,
-# which then leads on until it is told again.
+# transfer_leadership SLOT: retries, because the old leader can win the election that follows a transfer.
 transfer_leadership() {
 	local tries
 	for ((tries = 0; tries < TRANSFER_ATTEMPTS; tries++)); do
 		if as_root "$1" "$SSH_TIMEOUT_S" timeout "$TRANSFER_TIMEOUT_S" /opt/ticketing/current/ticketing drain \
 			--config /etc/ticketing/ticketing.toml > /dev/null; then
-			echo "$(name_of "$1"): has handed leadership over"
+			echo "$(name_of "$1"): transferred leadership"
 			return 0
 		fi
 	done
 	return 1
 }
 
-# A line for each node: what it runs, and how it is.
+# Prints each node's role and binary version.
 show_cluster() {
 	local slot role version
 	for ((slot = 0; slot < NODES; slot++)); do
-		role='does not answer'
+		role='not responding'
 		if [[ -n ${STATUS[slot]-} ]]; then
-			role='follows'
-			[[ $slot != "$LEADER" ]] || role='leads'
+			role='follower'
+			[[ $slot != "$LEADER" ]] || role='leader'
 		fi
-		[[ -z ${SKIPPED[slot]-} ]] || { echo "$(name_of "$slot"): was left out"; continue; }
-		version=$(as_root "$slot" "$SSH_TIMEOUT_S" readlink /opt/ticketing/current 2> /dev/null) || version='not known'
+		[[ -z ${SKIPPED[slot]-} ]] || { echo "$(name_of "$slot"): skipped"; continue; }
+		version=$(as_root "$slot" "$SSH_TIMEOUT_S" readlink /opt/ticketing/current 2> /dev/null) || version='unknown'
 		echo "$(name_of "$slot"): $role, binary ${version##*/}"
 	done
 }

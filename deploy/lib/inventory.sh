@@ -1,17 +1,17 @@
 # shellcheck shell=bash
-# Reads an inventory into arrays by slot. Decides, touches nothing.
+# Parses an inventory into arrays indexed by slot.
 
 NODES=0
 HOST=() SSH_PORT=() SSH_USER=() DATA=() CLIENT=() PEER=() ADMIN=()
-# The line of the file that has each slot's node.
+# The line number of each slot's `node` entry.
 LINE=()
 STATE='' SETTINGS='' SSH_CONFIG=''
 
-# Reads FILE. Prints every mistake with its line to stderr; 1 if there was one.
+# read_inventory FILE: prints every error with its line number to stderr, and returns 1 if there was any.
 read_inventory() {
 	local file=$1 dir line number=0 bad=0 words
 	NODES=0 HOST=() SSH_PORT=() SSH_USER=() DATA=() CLIENT=() PEER=() ADMIN=() SETTINGS='' SSH_CONFIG=''
-	[[ -f $file && -r $file ]] || { echo "$file cannot be read: name an inventory; deploy/example.inventory is one" >&2; return 1; }
+	[[ -f $file && -r $file ]] || { echo "cannot read the inventory $file; see deploy/example.inventory for an example" >&2; return 1; }
 	dir=$(cd "$(dirname "$file")" && pwd)
 	STATE=$dir/$(basename "$file").cluster
 	while IFS= read -r line || [[ -n $line ]]; do
@@ -24,25 +24,25 @@ read_inventory() {
 			settings) SETTINGS=$(resolve_path "$dir" "${words[1]-}") ;;
 			ssh_config) SSH_CONFIG=$(resolve_path "$dir" "${words[1]-}") ;;
 			*) false ;;
-		esac || { echo "$file line $number: not understood: $line${PARSE_ERROR:+ ($PARSE_ERROR)}" >&2; bad=1; PARSE_ERROR=''; }
+		esac || { echo "$file line $number: invalid entry: $line${PARSE_ERROR:+ ($PARSE_ERROR)}" >&2; bad=1; PARSE_ERROR=''; }
 	done < "$file"
 	[[ $bad -eq 0 ]] || return 1
 	[[ $NODES -eq 3 || $NODES -eq 5 ]] || {
-		echo "$file names $NODES nodes: a cluster has 3 or 5" >&2; return 1; }
+		echo "$file lists $NODES nodes; a cluster needs 3 or 5" >&2; return 1; }
 	check_duplicates "$file"
 }
 
-# A path as it is meant in a file in DIR.
+# resolve_path DIR PATH: resolves a relative PATH against DIR.
 resolve_path() {
-	[[ -n $2 ]] || { PARSE_ERROR='a path is missing'; return 1; }
+	[[ -n $2 ]] || { PARSE_ERROR='missing path'; return 1; }
 	if [[ $2 == /* ]]; then echo "$2"; else echo "$1/$2"; fi
 }
 
-# One line `node`, as the next slot.
+# read_node HOST [NAME=VALUE...]: appends a slot, or sets PARSE_ERROR and returns 1.
 read_node() {
 	local host=${1-} port=22 user=root data=/var/lib/ticketing admin=127.0.0.1:7225 client peer word
 	PARSE_ERROR=''
-	[[ $host =~ ^[A-Za-z0-9][A-Za-z0-9.:-]*$ ]] || { PARSE_ERROR='a host is missing'; return 1; }
+	[[ $host =~ ^[A-Za-z0-9][A-Za-z0-9.:-]*$ ]] || { PARSE_ERROR='missing or invalid host'; return 1; }
 	local in_url=$host
 	[[ $host != *:* ]] || in_url="[$host]"
 	client=$in_url:5225 peer=$in_url:6225
@@ -54,31 +54,31 @@ read_node() {
 			client=*) client=${word#*=} ;;
 			peer=*) peer=${word#*=} ;;
 			admin=*) admin=${word#*=} ;;
-			*) PARSE_ERROR="no such setting: $word"; return 1 ;;
+			*) PARSE_ERROR="unknown setting: $word"; return 1 ;;
 		esac
 	done
-	[[ $port =~ ^[0-9]{1,5}$ ]] || { PARSE_ERROR="port=$port is no port"; return 1; }
-	[[ $user =~ ^[a-z_][a-z0-9_-]*$ ]] || { PARSE_ERROR="user=$user is no user"; return 1; }
-	# These go into the unit and the configuration as they are.
+	[[ $port =~ ^[0-9]{1,5}$ ]] || { PARSE_ERROR="invalid port: $port"; return 1; }
+	[[ $user =~ ^[a-z_][a-z0-9_-]*$ ]] || { PARSE_ERROR="invalid user name: $user"; return 1; }
+	# These values are inserted into the unit and the config without escaping.
 	[[ $data =~ ^(/[A-Za-z0-9._-]+)+$ && $data != */..* ]] || {
-		PARSE_ERROR="data=$data: a full path of letters, digits, dots, dashes"; return 1; }
+		PARSE_ERROR="data=$data: expected an absolute path of letters, digits, dots, dashes and underscores"; return 1; }
 	case $data/ in
 		/home/* | /root/* | /tmp/* | /var/tmp/* | /run/* | /dev/* | /proc/* | /sys/* | /etc/*)
-			PARSE_ERROR="data=$data: the service is kept out of there; /var/lib/ticketing or /srv/... will do"; return 1 ;;
+			PARSE_ERROR="data=$data: not allowed by the service's sandbox; use /var/lib/ticketing or /srv/..."; return 1 ;;
 	esac
 	for word in "$client" "$peer" "$admin"; do
 		[[ $word =~ ^([0-9]+\.[0-9]+\.[0-9]+\.[0-9]+|\[[0-9a-f:]+\]):[0-9]{1,5}$ ]] || {
-			PARSE_ERROR="$word is no address in numbers with a port: give client= and peer= when the host is a name"; return 1; }
+			PARSE_ERROR="$word is not a numeric IP:PORT; set client= and peer= when using a host name"; return 1; }
 	done
 	HOST+=("$host") SSH_PORT+=("$port") SSH_USER+=("$user") DATA+=("$data")
 	CLIENT+=("$client") PEER+=("$peer") ADMIN+=("$admin")
 	NODES=$((NODES + 1))
 }
 
-# override_slot SLOT HOST [NAME=VALUE...]: has another host in a slot than the inventory says.
+# override_slot SLOT HOST [NAME=VALUE...]: replaces the slot's inventory entry in memory.
 override_slot() {
 	local slot=$1 array
-	read_node "${@:2}" || { echo "HOST=${*:2} is not understood: $PARSE_ERROR" >&2; return 1; }
+	read_node "${@:2}" || { echo "invalid HOST=${*:2}: $PARSE_ERROR" >&2; return 1; }
 	NODES=$((NODES - 1))
 	for array in HOST SSH_PORT SSH_USER DATA CLIENT PEER ADMIN; do
 		local -n list=$array
@@ -91,13 +91,13 @@ override_slot() {
 check_duplicates() {
 	local seen=' ' address
 	for address in "${CLIENT[@]}" "${PEER[@]}"; do
-		[[ $seen != *" $address "* ]] || { echo "$1: $address is given twice" >&2; return 1; }
+		[[ $seen != *" $address "* ]] || { echo "$1: $address is listed twice" >&2; return 1; }
 		seen+="$address "
 	done
 	local slot host
 	for ((slot = 0; slot < NODES; slot++)); do
 		host=${HOST[slot]}/${SSH_PORT[slot]}
-		[[ $seen != *" $host "* ]] || { echo "$1: ${HOST[slot]} is given twice: a host has one node" >&2; return 1; }
+		[[ $seen != *" $host "* ]] || { echo "$1: ${HOST[slot]} is listed twice; only one node per host is allowed" >&2; return 1; }
 		seen+="$host "
 	done
 }
@@ -109,8 +109,8 @@ as_list() {
 	echo "${text%, }"
 }
 
-# The address lock_cluster of ADDRESS:PORT.
+# Strips the port and any IPv6 brackets.
 ip_of() { local ip=${1%:*}; ip=${ip#[}; echo "${ip%]}"; }
 
-# How a slot is called in what is printed.
+# The label of a slot in messages.
 name_of() { echo "slot $1 (${HOST[$1]})"; }

@@ -1,30 +1,29 @@
 # shellcheck shell=bash
-# What a host lacks, from its facts. Decides, touches nothing.
+# Derives the steps that bring a host up to date from its facts, without contacting the host.
 
 VERSIONS=/opt/ticketing/versions
 
-# The versioned name of a binary: what it says it is, and what it is made of.
+# Prints VERSION-CHECKSUM for a binary.
 version_of() {
 	local output sum
 	output=$("$1" --version) && sum=$(sha256sum "$1") || return 1
 	echo "${output##* }-${sum:0:12}"
 }
 
-# The version that a node runs, or is to run at its next start; nothing if there is none.
+# The versions of the running process and of the `current` and `previous` links; empty if absent.
 running_version() { local path; path=$(fact "$1" running); path=${path%/ticketing*}; echo "${path##*/}"; }
 current_version() { local path; path=$(fact "$1" current); echo "${path##*/}"; }
 previous_version() { local path; path=$(fact "$1" previous); echo "${path##*/}"; }
 
-# The version that the whole cluster ran before; nothing if there was none. It is what most hosts note: one that came by a
-# replacement may have nothing to note, or something of a time before.
+# The most common `previous` version, if any. The link on a replacement host may be missing or stale.
 cluster_previous_version() {
 	local slot
 	for ((slot = 0; slot < NODES; slot++)); do previous_version "$slot"; done \
 		| sed '/^$/d' | sort | uniq -c | sort -rn | sed -n '1s/^ *[0-9]* //p'
 }
 
-# rollback_target VERSION: what all hosts are to note before an upgrade to VERSION: what the whole cluster runs now. An
-# upgrade that was left half-way is no version to go back to: then it is what the cluster ran before that.
+# rollback_target VERSION: the version to record as `previous` before an upgrade to VERSION. This is the last
+# other version that the whole cluster ran, so a partial upgrade never becomes a rollback target.
 rollback_target() {
 	local slot now
 	now=$(current_version 0)
@@ -34,7 +33,7 @@ rollback_target() {
 	if [[ $now == "$1" ]]; then cluster_previous_version; else echo "$now"; fi
 }
 
-# has_file SLOT FILE PATH MODE OWNER: whether the host has it like that.
+# has_file SLOT FILE PATH MODE OWNER: true if the contents, mode and owner on the host all match.
 has_file() {
 	local sum
 	sum=$(sha256sum "$2")
@@ -44,25 +43,25 @@ has_file() {
 # has_binary SLOT VERSION BINARY
 has_binary() { has_file "$1" "$3" "$VERSIONS/$2/ticketing" 755 root; }
 
-# Tokens that let in while they were being changed, and do no more.
+# Removed from the hosts when a token rotation ends.
 PREVIOUS_TOKENS=(/etc/ticketing/client-previous.token /etc/ticketing/peer-previous.token)
 
-# Is on a host while its node has not read its newest tokens and certificates yet: a run that was cut short is taken up.
+# Exists on a host until its node has reloaded new tokens and certificates, so that an interrupted run can resume.
 RELOAD_MARKER=/etc/ticketing/reload-due
 
-# What a node that runs takes without a start: `systemctl reload`.
+# True for files that `systemctl reload` applies without a restart.
 is_reloadable() { [[ $1 == *.token || $1 == *.pem || $1 == *.key ]]; }
 
-# What a configuration comes to that a node only reads at its start; deploy/remote/probe.sh says it of the host's.
+# Checksum of the settings that need a restart. Must match the computation in remote/probe.sh.
 settings_sum() { local sum; sum=$(sed '/^previous_/d' | sha256sum); echo "${sum%% *}"; }
 
-# plan SLOT PLACED VERSION BINARY < wanted files: what is to be done, a step a line, in order.
+# plan SLOT PLACED VERSION BINARY: reads the output of `wanted_files` and prints the steps in order, one per line.
 plan() {
 	local slot=$1 placed=$2 version=$3 binary=$4 file path mode owner reload=0 reread=0 wanted=' '
 	[[ -z $(fact "$slot" "file $RELOAD_MARKER") ]] || reread=1
 	[[ $(fact "$slot" user) == yes ]] || echo 'user'
-	# One that has run gets its binary with `make upgrade`, one node after the other. What a host has without this node is
-	# left from another one.
+	# Existing nodes change binaries only through `make upgrade`. On a host without this node's data, any installed
+	# binary is left over from another node.
 	if [[ -z $(current_version "$slot") || ($(fact "$slot" data) == none && $(current_version "$slot") != "$version") ]]; then
 		has_binary "$slot" "$version" "$binary" || echo "binary $version"
 		echo "use $version"
@@ -87,19 +86,19 @@ plan() {
 	elif [[ $reread -eq 1 ]]; then echo 'reread'; fi
 }
 
-# What a step is called; with `to` in front when it is only planned.
+# Describes a step in the imperative, so that a dry run can prefix it with "would".
 describe() {
 	case $1 in
-		user) echo 'make the user ticketing' ;;
+		user) echo 'create the user ticketing' ;;
 		binary) echo "copy the binary $2" ;;
 		use) echo "use the binary $2" ;;
 		file) echo "write $3" ;;
 		remove) echo "remove $2" ;;
-		reload) echo 'have systemd read the unit' ;;
-		data) echo 'sync_host the data dir, once and for all' ;;
-		remove_local_data) echo 'remove the copy here of a data dir that is there' ;;
-		enable) echo 'start the node with the machine' ;;
+		reload) echo 'reload the systemd unit' ;;
+		data) echo 'move the data directory to the host' ;;
+		remove_local_data) echo 'remove the local copy of the data directory' ;;
+		enable) echo 'enable the service' ;;
 		start) echo 'start the node' ;;
-		reread) echo 'have the node read its tokens and certificates again' ;;
+		reread) echo 'reload tokens and certificates' ;;
 	esac
 }

@@ -1,19 +1,19 @@
 # shellcheck shell=bash
-# The steps of a plan, carried out. Each can be done again after a run that was cut short.
+# Executes a plan. Every step is safe to retry after an interrupted run.
 
-# Whether `sync_host` had anything to do, and whether a node runs that does not know its new settings yet.
+# Set by `sync_host` if a host needed any change, and if a running node needs a restart to apply one.
 CHANGED=0 RESTART_NEEDED=0
-# The slots whose nodes are to read their tokens and certificates again.
+# The slots whose nodes must reload their tokens and certificates.
 RELOAD_SLOTS=()
 
-# sync_host SLOT DIR [STEP]: does, and says, what the slot's host lacks, or says it if DRY_RUN is set; with STEP, only
-# steps of that name. DIR is the node's, in the cluster's dir on this machine. `reload_nodes` comes behind the last.
+# sync_host SLOT DIR [STEP]: runs and prints the host's plan, or only prints it if DRY_RUN is set. STEP limits it
+# to one kind of step. DIR is the node's subdirectory of STATE. Call `reload_nodes` after the last host.
 sync_host() {
 	local slot=$1 dir=$2 only=${3-} words line
 	wanted_files "$slot" "$dir" "$WORK/$slot" > "$WORK/wanted"
 	plan "$slot" "$(placed "$dir")" "$VERSION" "$BINARY" < "$WORK/wanted" > "$WORK/steps"
 	if [[ -z ${DRY_RUN-} ]] && grep -qx reread "$WORK/steps"; then
-		CURRENT_STEP="$(name_of "$slot"): note that its tokens or certificates change"
+		CURRENT_STEP="$(name_of "$slot"): mark a reload as pending"
 		as_root "$slot" "$SSH_TIMEOUT_S" touch "$RELOAD_MARKER"
 	fi
 	while read -ra words <&3; do
@@ -31,14 +31,13 @@ sync_host() {
 	CURRENT_STEP=''
 }
 
-# needs_restart SLOT STEP...: whether a node runs that does not know what this step brought before its next start.
+# needs_restart SLOT STEP...: true if the node is running and the step takes effect only after a restart.
 needs_restart() {
 	[[ $2 == file && $(fact "$1" active) == active ]] && ! is_reloadable "$4" || return 1
 	[[ $4 != */ticketing.toml ]] || [[ $(settings_sum < "$3") != "$(fact "$1" settings)" ]]
 }
 
-# Has the nodes take the tokens and certificates that `sync_host` brought. All at once, and only when all have them: a
-# connection between two nodes is made only if both know its token.
+# Call only once all hosts have the new files: two nodes can connect only if both know the token.
 reload_nodes() {
 	local slot
 	for slot in "${RELOAD_SLOTS[@]}"; do
@@ -50,7 +49,7 @@ reload_nodes() {
 	RELOAD_SLOTS=() CURRENT_STEP=''
 }
 
-# step SLOT DIR BINARY STEP...:
+# step SLOT DIR BINARY STEP...
 step() {
 	local slot=$1 dir=$2 binary=$3
 	shift 3
@@ -68,7 +67,7 @@ step() {
 		remove_local_data) remove_local_data "$dir" ;;
 		enable) as_root "$slot" "$SSH_TIMEOUT_S" systemctl enable --quiet ticketing.service ;;
 		start)
-			# A start reads everything.
+			# Starting the node makes a pending reload unnecessary.
 			as_root "$slot" "$SSH_TIMEOUT_S" rm -f "$RELOAD_MARKER"
 			as_root "$slot" "$SSH_TIMEOUT_S" systemctl start ticketing.service
 			;;
@@ -81,7 +80,7 @@ copy_binary() {
 	put "$1" "$3" "$VERSIONS/$2/ticketing" 755 root
 }
 
-# copy_from_peer SLOT VERSION: has a slot's host get a version that it lacks from one of the others, which were all looked at.
+# copy_from_peer SLOT VERSION: copies a missing binary from another host. The hosts must have been probed.
 copy_from_peer() {
 	local slot=$1 version=$2 from path=$VERSIONS/$2/ticketing
 	[[ -z $(fact "$slot" "file $path") ]] || return 0
@@ -89,20 +88,20 @@ copy_from_peer() {
 		[[ $from != "$slot" && -n $(fact "$from" "file $path") ]] || continue
 		as_root "$from" "$COPY_TIMEOUT_S" cat "$path" > "$WORK/$version"
 		copy_binary "$slot" "$version" "$WORK/$version"
-		echo "$(name_of "$slot"): copy the binary $version, from $(name_of "$from")"
+		echo "$(name_of "$slot"): copy the binary $version from $(name_of "$from")"
 		return
 	done
-	echo "$(name_of "$slot") lacks the binary $version, and so do the others: make upgrade BINARY=PATH brings one" >&2
+	echo "$(name_of "$slot") needs the binary $version, but no host has it; install it with make upgrade BINARY=PATH" >&2
 	return 1
 }
 
-# A data dir is never in two places where it could be started: it is put together under another name, gets its own
-# in one step, and the copy here is gone before the node starts.
+# Two copies of a data directory must never both be started. The upload is staged under a temporary name and
+# renamed atomically, and the local copy is removed before the node starts.
 upload_data() {
 	local slot=$1 dir=$2 name file
 	name=$(data_name "$slot" "$dir")
 	[[ -d $STATE/$dir/data ]] || {
-		echo "$STATE/$dir/data is not there, nor on $(name_of "$slot"): make replace-node SLOT=$slot" >&2; return 1; }
+		echo "$STATE/$dir/data exists neither locally nor on $(name_of "$slot"); run make replace-node SLOT=$slot" >&2; return 1; }
 	run_remote "$slot" "$SSH_TIMEOUT_S" host stage_data "${DATA[slot]}" "$name"
 	while IFS= read -r file; do
 		put "$slot" "$STATE/$dir/data/$file" "${DATA[slot]}/incoming-$name/$file" 600 ticketing

@@ -1,27 +1,26 @@
 #!/usr/bin/env bash
-# What a host is like, as lines NAME=VALUE. Changes nothing.
-# probe.sh DATA NODE_FOLDER CLIENT PEER ADMIN: the data path, the name of the node's dir in it, its addresses.
+# Prints facts about this host as NAME=VALUE lines, without changing it.
+# Usage: probe.sh DATA NODE_DIR CLIENT PEER ADMIN (NODE_DIR is relative to DATA; the rest are listen addresses)
 set -euo pipefail
 data=$1 node_dir=$2 addresses=("$3" "$4" "$5")
-# What the unit asks for.
+# The limits requested in ticketing.service.
 MEMLOCK_KIB=131072
 OPEN_FILES=262144
-# What systemd says of a process that exit_code by itself; a signal's number is no exit code.
+# ExecMainCode after a normal exit. Otherwise ExecMainStatus is a signal number, not an exit code.
 CLD_EXITED=1
 
 first_line() { local line=''; [[ ! -r $1 ]] || IFS= read -r line < "$1" || true; echo "$line"; }
 
-# The nearest dir above a path that is there.
 existing_ancestor() { local path=$1; while [[ ! -d $path ]]; do path=$(dirname "$path"); done; echo "$path"; }
 
-# The kernel's own way to write an IPv4 address and a port, as in /proc/net/tcp.
+# Formats an IPv4 address and port as in /proc/net/tcp.
 in_hex() {
 	local a b c d
 	IFS=. read -r a b c d <<< "${1%:*}"
 	printf '%02X%02X%02X%02X:%04X' "$d" "$c" "$b" "$a" "${1##*:}"
 }
 
-# free, ours, or taken: whether somebody listens on an address, or on all of the host's.
+# Prints `free`, `ours` (the node listens on the address) or `taken`. Wildcard listeners count too.
 port() {
 	local address=$1 number local_address state inode rest found=free wanted=''
 	number=$(printf '%04X' "${address##*:}")
@@ -35,7 +34,7 @@ port() {
 	echo "$found"
 }
 
-# Whether the host has an IPv4 address; others are the server's to preflight.
+# Prints whether an IPv4 address is assigned to this host. IPv6 and loopback addresses are not checked.
 has_address() {
 	local ip=${1%:*} line last=''
 	[[ $1 != \[* && $ip != 127.* ]] || { echo yes; return; }
@@ -51,7 +50,7 @@ echo "kernel=$(uname -r)"
 echo "io_uring_disabled=$(first_line /proc/sys/kernel/io_uring_disabled)"
 echo "cores=$(nproc)"
 if [[ -d /run/systemd/system ]]; then echo systemd=yes; else echo systemd=no; fi
-# Where a limit cannot be raised so far, systemd gives what can be had.
+# If a limit cannot be raised as far as the unit requests, systemd uses the hard limit.
 if (ulimit -l "$MEMLOCK_KIB") 2> /dev/null; then echo "memlock_kib=$MEMLOCK_KIB"; else echo "memlock_kib=$(ulimit -Hl)"; fi
 if (ulimit -n "$OPEN_FILES") 2> /dev/null; then echo "open_files=$OPEN_FILES"; else echo "open_files=$(ulimit -Hn)"; fi
 echo "file_system=$(stat -f -c %T "$(existing_ancestor "$data")")"
@@ -84,7 +83,7 @@ done
 cluster='' node='' settings=''
 if [[ -f /etc/ticketing/ticketing.toml ]]; then
 	cluster=unknown
-	# Without the lines that a node reads again when it is told to.
+	# Excludes the settings that a config reload applies.
 	settings=$(sed '/^previous_/d' /etc/ticketing/ticketing.toml | sha256sum)
 	[[ ! $(head -n 1 /etc/ticketing/ticketing.toml) =~ Node\ ([0-9a-f]{32})\ of\ cluster\ ([0-9a-f]{32}) ]] || {
 		node=${BASH_REMATCH[1]} cluster=${BASH_REMATCH[2]}; }
@@ -94,14 +93,14 @@ echo "node=$node"
 echo "settings=${settings%% *}"
 dir=$data/$node_dir
 
-# The exit code with which the node of this dir has exit_code; nothing if it runs, was killed, or has not been started since
-# the machine was. The host may have had another node before, so its process has to be the last one that took the dir.
+# Prints the node's exit code, or nothing if it is running, was killed, or has not run since boot. The pid must
+# match the lock file, because the unit's last process may have been an earlier node on this host.
 exit_code() {
 	[[ ${pid:-0} -ne 0 || $(unit ExecMainCode) != "$CLD_EXITED" || $(first_line "$dir/lock") != "$(unit ExecMainPID)" ]] \
 		|| unit ExecMainStatus
 }
 
-# Code 12 has many reasons, and this one lock_cluster is for good: raftlog/src/error.rs has the words.
+# Of the causes of exit code 12, only this one is permanent. The message comes from raftlog/src/error.rs.
 has_lost_memory() {
 	journalctl --quiet --output cat "_SYSTEMD_INVOCATION_ID=$(unit InvocationID)" 2> /dev/null \
 		| grep -F 'this node kept its log in memory only' > /dev/null

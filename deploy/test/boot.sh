@@ -1,6 +1,7 @@
 #!/usr/bin/env bash
-# Boots one test host: this machine's files under a layer of its own, with a systemd and an sshd of its own. It is
-# called in fresh namespaces, as their first process: boot.sh TEST_DIR ADDRESS KEY IPV6_ADDRESS
+# Boots a test host with its own systemd and sshd, on an overlay of this machine's root file system. Runs as PID 1
+# in new namespaces.
+# Usage: boot.sh DIR ADDRESS KEY IPV6_ADDRESS
 set -euo pipefail
 dir=$1 address=$2 key=$3 address6=$4
 root=$dir/root
@@ -8,7 +9,7 @@ root=$dir/root
 mkdir -p "$dir/layer" "$dir/work" "$dir/disk" "$root"
 mount -t overlay overlay -o "lowerdir=/,upperdir=$dir/layer,workdir=$dir/work" "$root"
 mount -t proc proc "$root/proc"
-# Read-only, so that nothing in there sets anything on the machine.
+# Read-only, so that the test host cannot change this machine's sysctls.
 mount -o bind,ro "$root/proc/sys" "$root/proc/sys"
 mount -t sysfs -o ro sysfs "$root/sys"
 mount -t cgroup2 cgroup2 "$root/sys/fs/cgroup"
@@ -19,12 +20,12 @@ mount -t devpts -o newinstance,ptmxmode=0666 devpts "$root/dev/pts"
 ln -s pts/ptmx "$root/dev/ptmx"
 ln -s /proc/self/fd "$root/dev/fd"
 
-# A disk for data, on a real file system.
+# The data directory needs a real file system, not the overlay.
 rm -rf "$root/opt/ticketing" "$root/etc/ticketing" "$root/var/lib/ticketing"
 mkdir -p "$root/var/lib/ticketing"
 mount --bind "$dir/disk" "$root/var/lib/ticketing"
 
-# None of this machine's own services.
+# Disable the services inherited from this machine.
 rm -rf "$root"/etc/systemd/system/*.wants "$root"/etc/systemd/system/ticketing.service
 sed -i '/^ticketing:/d' "$root"/etc/passwd "$root"/etc/group "$root"/etc/shadow "$root"/etc/gshadow
 basename "$dir" > "$root/etc/hostname"
@@ -32,7 +33,7 @@ echo "127.0.0.1 localhost $(basename "$dir")" > "$root/etc/hosts"
 tr -d - < /proc/sys/kernel/random/uuid > "$root/etc/machine-id"
 cp "$key.pub" "$root/etc/ssh/test-key.pub"
 ssh-keygen -q -t ed25519 -N '' -f "$root/etc/ssh/test-host-key"
-# Another way in than root's, on another port.
+# For testing deployment through sudo.
 chroot "$root" useradd --create-home --password '*' deployer
 echo 'deployer ALL=(ALL) NOPASSWD: ALL' > "$root/etc/sudoers.d/deployer"
 cat > "$root/etc/ssh/test.conf" <<END

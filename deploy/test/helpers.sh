@@ -1,14 +1,14 @@
 # shellcheck shell=bash
-# What the cases of the test are told with.
+# Assertions and fixtures for the deployment tests.
 
 begin_case() { printf '\n== %s (%s s)\n' "$1" "$SECONDS"; }
-fail() { echo "deploy-test: FAILED: $1" >&2; exit 1; }
+fail() { echo "deploy: FAILED: $1" >&2; exit 1; }
 
-# expect_output TEXT: the last command that was tried output so.
-expect_output() { grep -qF -- "$1" "$TEST_DIR/output" || fail "it did not begin_case: $1"; }
+# expect_output TEXT: the last command printed TEXT.
+expect_output() { grep -qF -- "$1" "$TEST_DIR/output" || fail "missing from the output: $1"; }
 
-# expect_exit CODE COMMAND...: runs it, shows and keeps what it says; it has to end with CODE. A function ends at the first
-# step that fails, which it would not with `||` behind it.
+# expect_exit CODE COMMAND...: runs COMMAND, prints and saves its output, and checks its exit code. Avoids `||`,
+# which would disable `set -e` if COMMAND is a function.
 expect_exit() {
 	local code
 	set +e
@@ -19,13 +19,13 @@ expect_exit() {
 	[[ $code -eq $1 ]] || fail "exit code $code instead of $1: ${*:2}"
 }
 
-# kill_on_output TEXT COMMAND...: kills it, with all that it has begun, as soon as it says that.
+# kill_on_output TEXT COMMAND...: kills the command's process group as soon as it prints TEXT.
 kill_on_output() {
 	local pid
 	setsid "${@:2}" > "$TEST_DIR/output" 2>&1 &
 	pid=$!
 	until grep -qF -- "$1" "$TEST_DIR/output"; do
-		kill -0 "$pid" || { cat "$TEST_DIR/output"; fail "it ended before it output: $1"; }
+		kill -0 "$pid" || { cat "$TEST_DIR/output"; fail "the command exited before printing: $1"; }
 		sleep 0.05
 	done
 	kill -KILL -- "-$pid"
@@ -33,7 +33,6 @@ kill_on_output() {
 	cat "$TEST_DIR/output"
 }
 
-# Hosts as they come: nothing of an cluster_previous_version case is left on them.
 wipe_hosts() {
 	local host
 	for host in 0 1 2 3 4; do
@@ -43,7 +42,7 @@ wipe_hosts() {
 	done
 }
 
-# All that a deployment could change on hosts 0 to 2: files with their times and owners, and the service's process.
+# Prints everything a deployment could change on hosts 0 to 2: file metadata, the user and the service's pid.
 state_of_hosts() {
 	local host
 	for host in 0 1 2; do
@@ -53,12 +52,11 @@ state_of_hosts() {
 	done
 }
 
-# Where the load goes, and what else it needs.
 LOAD_ADDRESSES=10.99.0.10:5225,10.99.0.11:5225,10.99.0.12:5225
 LOAD_ARGS=()
 
-# under_load COMMAND...: runs it while locks are taken and given back all the time. Each acquire has to be granted,
-# and all that was answered has to fit together.
+# under_load COMMAND...: runs COMMAND during a loadgen run. Every acquire must be granted, and the history checker
+# must pass.
 under_load() {
 	local load code=0
 	cp "$INVENTORY.cluster/slot-0/client.token" "$TEST_DIR/load.token"
@@ -72,12 +70,12 @@ under_load() {
 	kill -INT "$load"
 	wait "$load" || code=$?
 	cat "$TEST_DIR/load"
-	[[ $code -eq 0 ]] || { tail -n 20 "$TEST_DIR/load.log"; fail "the load found something problems (exit code $code)"; }
-	# A release whose answer was lost with its connection is sent again, and finds the key given back already.
+	[[ $code -eq 0 ]] || { tail -n 20 "$TEST_DIR/load.log"; fail "loadgen failed with exit code $code"; }
+	# A release is retried if its reply is lost, and the retry reports "not current".
 	grep -qxE 'acquires: [0-9]+ granted(, [0-9]+ release: not current)?' "$TEST_DIR/load" || fail 'not every acquire was granted'
 }
 
-# expect_version VERSION: by what the service's process is.
+# expect_version VERSION: checks the running executable on hosts 0 to 2.
 expect_version() {
 	local host
 	for host in 0 1 2; do

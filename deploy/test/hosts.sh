@@ -1,10 +1,11 @@
 # shellcheck shell=bash
-# Test hosts on a network of their own. Everything is in the namespaces of the script that sources this, and ends
-# with it. TEST_DIR is on ext4 or XFS. GROUP names their control groups, TESTS the dir of this file.
+# Test hosts on a private network. They live in the calling script's namespaces and exit with it. The caller sets
+# GROUP (the parent cgroup) and TESTS (this directory).
 
 BOOT_TIMEOUT_S=30
 
-# start_hosts TEST_DIR COUNT: host K is 10.99.0.1K and fd99::1K; $TEST_DIR/ssh.conf has the way in.
+# start_hosts DIR COUNT: host K is 10.99.0.1K and fd99::1K, reachable with DIR/ssh.conf. DIR must be on ext4 or
+# XFS.
 start_hosts() {
 	local dir=$1 host address pid deadline=$((SECONDS + BOOT_TIMEOUT_S))
 	ssh-keygen -q -t ed25519 -N '' -f "$dir/key"
@@ -38,7 +39,7 @@ start_hosts() {
 	done
 }
 
-# In a control group of its own, which becomes the root of the host's. The pid that is noted has its network.
+# Each host gets its own root cgroup. The recorded pid identifies its network namespace.
 start_host() {
 	local group=$1/cgroup/$GROUP/host-$2
 	mkdir -p "$group"
@@ -48,5 +49,5 @@ start_host() {
 		host "$1/host-$2" "host-$2" "$3" "$TESTS" "$1/key" "fd99::1$2" > "$1/host-$2/log" 2>&1 < /dev/null
 }
 
-# on_host TEST_DIR HOST COMMAND: as root there, as any operator could.
+# on_host DIR HOST COMMAND: runs COMMAND as root over ssh.
 on_host() { timeout 30 ssh -n -F "$1/ssh.conf" -o ConnectTimeout=5 -o LogLevel=ERROR "root@10.99.0.1$2" "$3"; }

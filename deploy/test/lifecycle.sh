@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# What is tried, in order: each goes on from what the one before left.
+# The life cycle of a three-node cluster. Each case builds on the state left by the previous one.
 
 cat > "$INVENTORY" <<END
 node 10.99.0.10
@@ -11,22 +11,22 @@ END
 # The defaults, so that pinning is tested inside the service's sandbox.
 : > "$TEST_DIR/settings.toml"
 
-begin_case 'a bad host is refused, and no host is touched'
+begin_case 'a failed preflight check leaves all hosts unchanged'
 state_of_hosts > "$TEST_DIR/before"
 on_host "$TEST_DIR" 2 'systemd-run --quiet --unit=squatter /usr/sbin/sshd -D -f /etc/ssh/test.conf -o ListenAddress=10.99.0.12:6225'
 sleep 0.5
 expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
-expect_output 'slot 2 (10.99.0.12): another program listens on 10.99.0.12:6225'
+expect_output 'slot 2 (10.99.0.12): the peer address 10.99.0.12:6225 is in use by another process'
 expect_output 'nothing was changed on any host'
 on_host "$TEST_DIR" 2 'systemctl stop squatter'
 state_of_hosts | diff "$TEST_DIR/before" - || fail 'a host was changed'
-[[ ! -e $INVENTORY.cluster ]] || fail 'a cluster was made'
+[[ ! -e $INVENTORY.cluster ]] || fail 'a cluster was created'
 
 begin_case 'a dry run changes nothing'
 DRY_RUN=1 expect_exit 0 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
 state_of_hosts | diff "$TEST_DIR/before" - || fail 'a host was changed'
 
-begin_case 'deploy, cut short by a kill, and again'
+begin_case 'a killed deployment resumes'
 timeout --signal KILL 12 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY" || true
 expect_exit 0 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
 on_host "$TEST_DIR" 0 'systemd-analyze verify ticketing.service && systemd-analyze security --no-pager ticketing.service | tail -n 1'
@@ -37,18 +37,18 @@ expect_exit 0 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
 expect_output 'nothing to change'
 state_of_hosts | diff "$TEST_DIR/before" - || fail 'a host was changed'
 
-begin_case 'the service is shut in, and io_uring works in there'
+begin_case 'the service runs in its sandbox'
 on_host "$TEST_DIR" 0 'cat /proc/$(systemctl show --property MainPID --value ticketing.service)/status' > "$TEST_DIR/process"
-grep -qP '^Seccomp:\t2$' "$TEST_DIR/process" || fail 'its system calls are not filtered'
-grep -qP '^CapBnd:\t0+$' "$TEST_DIR/process" || fail 'it has capabilities'
-grep -qP '^Uid:\t[1-9]' "$TEST_DIR/process" || fail 'it runs as root'
+grep -qP '^Seccomp:\t2$' "$TEST_DIR/process" || fail 'system calls are not filtered'
+grep -qP '^CapBnd:\t0+$' "$TEST_DIR/process" || fail 'the server has capabilities'
+grep -qP '^Uid:\t[1-9]' "$TEST_DIR/process" || fail 'the server runs as root'
 grep -E '^(Uid|CapBnd|Seccomp|NoNewPrivs):' "$TEST_DIR/process"
 
 begin_case 'a rolling restart under load'
 under_load "$DEPLOY/roll.sh" restart "$INVENTORY"
 
 begin_case 'an upgrade under load'
-# Another binary that does the same.
+# The same binary with a different checksum.
 { cat "$BINARY"; echo next; } > "$TEST_DIR/next"
 chmod +x "$TEST_DIR/next"
 under_load "$DEPLOY/roll.sh" upgrade "$INVENTORY" "$TEST_DIR/next"
@@ -57,34 +57,34 @@ expect_exit 0 "$DEPLOY/roll.sh" upgrade "$INVENTORY" "$TEST_DIR/next"
 expect_output 'nothing to change'
 
 
-begin_case 'the way back, under load'
+begin_case 'a rollback under load'
 under_load "$DEPLOY/roll.sh" rollback "$INVENTORY"
 expect_version "$(short_checksum "$BINARY")"
 expect_exit 0 "$DEPLOY/roll.sh" rollback "$INVENTORY"
 expect_output 'nothing to change'
 
-begin_case 'a binary that does not serve stops the upgrade at its first node, and rollback mends it'
-# It says what the good one says, and cannot serve.
+begin_case 'a broken binary stops the upgrade at the first node, and a rollback recovers'
+# Supports --version and fails on every other command.
 printf '#!/bin/sh\n[ "$1" != --version ] || exec echo ticketing 9.9.9\nexit 3\n' > "$TEST_DIR/broken"
 chmod +x "$TEST_DIR/broken"
 HEALTHY_S=15 expect_exit 1 "$DEPLOY/roll.sh" upgrade "$INVENTORY" "$TEST_DIR/broken"
-expect_output 'was restarted and not everything is well within 15 s'
-[[ $(grep -c 'does not answer, binary 9.9.9' "$TEST_DIR/output") -eq 1 ]] || fail 'more than one node has the broken binary'
+expect_output 'was restarted, but the cluster was not healthy within 15 s'
+[[ $(grep -c 'not responding, binary 9.9.9' "$TEST_DIR/output") -eq 1 ]] || fail 'more than one node has the broken binary'
 expect_exit 0 "$DEPLOY/roll.sh" rollback "$INVENTORY"
 expect_version "$(short_checksum "$BINARY")"
 
-begin_case 'a node is replaced by one on another host, under load, by a run that goes on from one that was killed'
+begin_case 'a killed replacement onto another host resumes under load'
 expect_exit 1 "$DEPLOY/replace.sh" "$INVENTORY" 1 10.99.0.13 data=/tmp/ticketing
-kill_on_output 'start the node with the machine' "$DEPLOY/replace.sh" "$INVENTORY" 1 10.99.0.13
+kill_on_output 'enable the service' "$DEPLOY/replace.sh" "$INVENTORY" 1 10.99.0.13
 under_load "$DEPLOY/replace.sh" "$INVENTORY" 1 10.99.0.13
 grep -qx 'node 10.99.0.13' "$INVENTORY" || fail 'the inventory still has the old host'
 on_host "$TEST_DIR" 1 '! systemctl is-active --quiet ticketing.service' || fail 'the old node still runs'
 expect_exit 0 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
 expect_output 'nothing to change'
 
-begin_case 'a node whose data is lost: not made again, but replaced on the same host'
+begin_case 'a node that lost its data is refused by deploy and replaced on the same host'
 on_host "$TEST_DIR" 2 'systemctl stop ticketing.service && rm -r /var/lib/ticketing/node-*'
 expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
-expect_output 'its data dir is gone, and must not be made again'
+expect_output 'the data directory is missing and must not be recreated'
 expect_exit 0 "$DEPLOY/replace.sh" "$INVENTORY" 2 10.99.0.12 user=deployer port=2222
 expect_exit 0 "$DEPLOY/status.sh" "$INVENTORY"

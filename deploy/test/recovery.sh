@@ -1,6 +1,5 @@
 # shellcheck shell=bash
-# What goes problems while a cluster is looked after: upgrades, rollbacks and replacements that were left half-way, by a cut,
-# by nodes that are down, by a host that is gone.
+# Recovery from interrupted upgrades, rollbacks and replacements, with stopped nodes and unreachable hosts.
 
 wipe_hosts
 INVENTORY=$TEST_DIR/recovery.inventory
@@ -11,48 +10,48 @@ echo 'cores = "any"' > "$TEST_DIR/settings.toml"
 printf '#!/bin/sh\n[ "$1" != --version ] || exec echo ticketing 9.9.9\nexit 3\n' > "$TEST_DIR/broken"
 chmod +x "$TEST_DIR/fixed" "$TEST_DIR/broken"
 
-# runs HOST VERSION: by what the service's process is.
+# expect_version_on HOST VERSION: checks the running executable.
 expect_version_on() {
 	on_host "$TEST_DIR" "$1" 'readlink /proc/$(systemctl show --property MainPID --value ticketing.service)/exe' \
 		| grep -qF -- "$2" || fail "host $1 does not run $2"
 }
 pid_on() { on_host "$TEST_DIR" "$1" 'systemctl show --property MainPID --value ticketing.service'; }
-leader() { "$DEPLOY/status.sh" "$INVENTORY" | sed -n 's/^slot \([0-9]\) .* leads,.*/\1/p'; }
+leader() { "$DEPLOY/status.sh" "$INVENTORY" | sed -n 's/^slot \([0-9]\) .* leader,.*/\1/p'; }
 
-begin_case 'an upgrade that broke a node, and a fixed one'
+begin_case 'a broken upgrade followed by a fixed one'
 expect_exit 0 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
 HEALTHY_S=10 expect_exit 1 "$DEPLOY/roll.sh" upgrade "$INVENTORY" "$TEST_DIR/broken"
 expect_exit 0 "$DEPLOY/roll.sh" upgrade "$INVENTORY" "$TEST_DIR/fixed"
 
-begin_case 'a replacement that is refused leaves the leader in peace'
+begin_case 'a refused replacement does not transfer leadership'
 LEADER_SLOT=$(leader)
 expect_exit 1 "$DEPLOY/replace.sh" "$INVENTORY" "$LEADER_SLOT"
-expect_output 'a host is missing'
+expect_output 'missing or invalid host'
 expect_exit 1 "$DEPLOY/replace.sh" "$INVENTORY" "$LEADER_SLOT" 10.99.0.13 peer=10.99.0.13:22
 expect_output 'nothing was changed'
-[[ $(leader) == "$LEADER_SLOT" ]] || fail 'the leader had to hand over'
+[[ $(leader) == "$LEADER_SLOT" ]] || fail 'the leader changed'
 
-begin_case 'the leader is replaced by a node on a used host; cut behind its last order, and again in its last wait'
+begin_case 'replacing the leader onto a reused host, interrupted after the membership change and in the final health check'
 on_host "$TEST_DIR" 3 'mkdir -p /opt/ticketing/versions/old && printf "#!/bin/sh\nexit 3\n" > /opt/ticketing/versions/old/ticketing
 	chmod +x /opt/ticketing/versions/old/ticketing; ln -s versions/old /opt/ticketing/current; ln -s versions/old /opt/ticketing/previous'
-# What comes right behind the order cannot be done.
+# Make the step after the membership change fail.
 mkdir "$INVENTORY.cluster/slot-$LEADER_SLOT.now"
 expect_exit 1 "$DEPLOY/replace.sh" "$INVENTORY" "$LEADER_SLOT" 10.99.0.13
-expect_output 'failed: note who fills the slot now'
+expect_output 'failed: record the new node of the slot'
 rmdir "$INVENTORY.cluster/slot-$LEADER_SLOT.now"
 PID=$(pid_on 3)
-# The new node stands still as soon as the inventory has it.
+# Pause the new node as soon as the inventory lists it.
 (until grep -q '^node 10.99.0.13' "$INVENTORY"; do sleep 0.1; done; on_host "$TEST_DIR" 3 "kill -STOP $PID") &
 HEALTHY_S=15 expect_exit 1 "$DEPLOY/replace.sh" "$INVENTORY" "$LEADER_SLOT" 10.99.0.13
 expect_output 'not healthy within 15 s'
 on_host "$TEST_DIR" 3 "kill -CONT $PID"
 expect_exit 0 "$DEPLOY/replace.sh" "$INVENTORY" "$LEADER_SLOT" 10.99.0.13
-expect_output 'goes on with node'
-expect_output "10.99.0.1$LEADER_SLOT: the old node is stopped for good"
-[[ $(pid_on 3) == "$PID" ]] || fail 'the new node was started anew, or replaced'
+expect_output 'resuming with node'
+expect_output "10.99.0.1$LEADER_SLOT: the old node is stopped and disabled"
+[[ $(pid_on 3) == "$PID" ]] || fail 'the new node was restarted or replaced'
 expect_version_on 3 "$(short_checksum "$TEST_DIR/fixed")"
 
-begin_case 'a node whose replacement never came to its end, and whose data is damaged since, is replaced on the same host'
+begin_case 'a node damaged during an unfinished replacement is replaced on the same host'
 NODE_DIR=$(cat "$INVENTORY.cluster/slot-$LEADER_SLOT.now")
 echo "$NODE_DIR 10.99.0.13 10.99.0.1$LEADER_SLOT 22 root" > "$INVENTORY.cluster/slot-$LEADER_SLOT.next"
 on_host "$TEST_DIR" 3 'systemctl stop ticketing.service
@@ -61,39 +60,39 @@ on_host "$TEST_DIR" 3 'systemctl stop ticketing.service
 	journalctl --quiet --output cat "_SYSTEMD_INVOCATION_ID=$(systemctl show --property InvocationID --value ticketing.service)"' \
 	> "$TEST_DIR/output"
 expect_output ExecMainStatus=13
-# By which a log that was in memory only is known.
+# probe.sh reads the fatal error from the journal in the same way.
 expect_output 'ticketing: '
 expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
-expect_output 'must not be started on again'
+expect_output 'must not be reused'
 expect_exit 1 "$DEPLOY/roll.sh" restart "$INVENTORY"
-expect_output 'must not be started on again'
-# One that was to have the slot before, and was given up.
+expect_output 'must not be reused'
+# Simulate a learner left by an abandoned replacement.
 ABANDONED_ID=$("$BINARY" cluster add-node --dir "$INVENTORY.cluster" --slot "$LEADER_SLOT" --host 10.99.0.14 \
 	| sed -n 's/^ticketing member add-learner --node-id \([0-9a-f]*\) .*/\1/p')
 on_host "$TEST_DIR" "$(leader)" "/opt/ticketing/current/ticketing member add-learner --node-id $ABANDONED_ID \
 	--peer-addr 10.99.0.14:6225 --config /etc/ticketing/ticketing.toml"
 expect_exit 0 "$DEPLOY/replace.sh" "$INVENTORY" "$LEADER_SLOT" 10.99.0.13
-expect_output 'is lost; another one is made'
-expect_output "node $ABANDONED_ID is no member any more"
-[[ $(cat "$INVENTORY.cluster/slot-$LEADER_SLOT.now") != "$NODE_DIR" ]] || fail 'it has the damaged node still'
+expect_output 'is lost; creating another'
+expect_output "node $ABANDONED_ID was removed"
+[[ $(cat "$INVENTORY.cluster/slot-$LEADER_SLOT.now") != "$NODE_DIR" ]] || fail 'the damaged node still has the slot'
 
-begin_case 'tokens that were changed in the dir of the node that was replaced'
+begin_case 'deploy detects a token changed in the directory of a replaced node'
 for slot in 0 1 2; do echo another-token-of-clients > "$INVENTORY.cluster/slot-$slot/client.token"; done
 expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
-expect_output 'client.token is not the same in'
+expect_output 'client.token differs between'
 cp "$INVENTORY.cluster/$(cat "$INVENTORY.cluster/slot-$LEADER_SLOT.now")/client.token" "$TEST_DIR/right.token"
 for slot in 0 1 2; do cp "$TEST_DIR/right.token" "$INVENTORY.cluster/slot-$slot/client.token"; done
 
-begin_case 'the way back from the fixed one, while a host is gone'
+begin_case 'a rollback with one host unreachable'
 OTHERS=()
 for host in 0 1 2; do [[ $host == "$LEADER_SLOT" ]] || OTHERS+=("$host"); done
 ip link set "host-${OTHERS[0]}" down
 expect_exit 0 "$DEPLOY/roll.sh" rollback "$INVENTORY"
-expect_output "(10.99.0.1${OTHERS[0]}) is left out"
+expect_output "(10.99.0.1${OTHERS[0]}) is skipped"
 expect_version_on 3 "$(short_checksum "$BINARY")"
 expect_version_on "${OTHERS[1]}" "$(short_checksum "$BINARY")"
 
-begin_case 'the way back while two of three nodes are down'
+begin_case 'a rollback with two of three nodes down'
 ip link set "host-${OTHERS[0]}" up
 for host in "${OTHERS[@]}"; do on_host "$TEST_DIR" "$host" 'systemctl stop ticketing.service'; done
 expect_exit 0 "$DEPLOY/roll.sh" rollback "$INVENTORY"

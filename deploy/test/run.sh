@@ -1,18 +1,18 @@
 #!/usr/bin/env bash
-# make deploy-test: deploys to hosts that it makes itself. Needs root, systemd, sshd, ip.
-# run.sh BINARY LOADGEN [TEST_DIR]; CASES='five' runs the cases in that file.
+# make system-test SUITE=deploy: deploys to simulated hosts. Needs root, systemd, sshd and ip.
+# Usage: run.sh BINARY LOADGEN [DIR]. CASES selects lifecycle (default), tls or recovery.
 set -euo pipefail
 TESTS=$(cd "$(dirname "$0")" && pwd)
 GROUP=ticketing-deploy-test-$PPID
-# Half of it is enough on a machine that does nothing else.
+# An idle machine needs less than half of this.
 TIMEOUT_S=900
 
-# Outside: namespaces in which everything ends with this script, and what is left to cleanup behind them.
+# Rerun this script in new namespaces, so that all its processes exit with it, then clean up.
 if [[ -z ${INNER_GROUP-} ]]; then
-	[[ $(id -u) -eq 0 ]] || { echo 'deploy-test needs root: it makes hosts of its own' >&2; exit 2; }
+	[[ $(id -u) -eq 0 ]] || { echo 'the deploy suite needs root to create its hosts' >&2; exit 2; }
 	for program in ssh sshd sudo ip unshare systemd-analyze openssl; do
 		PATH=$PATH:/usr/sbin command -v "$program" > /dev/null || {
-			echo "deploy-test needs $program: apt-get install openssh-server sudo iproute2 util-linux systemd openssl" >&2; exit 2; }
+			echo "the deploy suite needs $program: apt-get install openssh-server sudo iproute2 util-linux systemd openssl" >&2; exit 2; }
 	done
 	dir=$(mktemp -d -p "${3:-/var/tmp}" ticketing-deploy-test.XXXXXX)
 	# shellcheck disable=SC2317 # Called by the trap.
@@ -39,10 +39,10 @@ source "$TESTS/hosts.sh"
 # shellcheck source=helpers.sh
 source "$TESTS/helpers.sh"
 
-begin_case 'hosts'
+begin_case 'starting the hosts'
 start_hosts "$TEST_DIR" 5
 for cases in ${CASES:-lifecycle}; do
 	# shellcheck source=lifecycle.sh
 	source "$TESTS/$cases.sh"
 done
-echo "deploy-test: passed in $SECONDS s"
+echo "deploy: passed in $SECONDS s"

@@ -1,7 +1,7 @@
 # shellcheck shell=bash
-# Five nodes that know each other by IPv6 addresses, with TLS to clients and between nodes; and a change of tokens.
+# Five nodes on IPv6 with client and peer TLS, and token rotation.
 
-# issue_certificate SLOT: a certificate for its address, signed by the authority, into its dir on this machine.
+# issue_certificate SLOT: writes a CA-signed certificate for the slot's address to the state directory.
 issue_certificate() {
 	local dest=$INVENTORY.cluster/slot-$1
 	openssl req -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj "/CN=node-$1" -keyout "$dest/node.key" \
@@ -22,7 +22,7 @@ accepts_token() {
 		--identity "$("$BINARY" cluster fingerprint --dir "$INVENTORY.cluster")" -- true
 }
 
-# As docs/guide/deploying.md has it: both tokens let in on all nodes before the old ones go.
+# Follows docs/guide/deploying.md: all nodes accept both tokens before the old one is removed.
 change_tokens() {
 	local slot kind new_client new_peer
 	new_client=$(openssl rand -hex 32) new_peer=$(openssl rand -hex 32)
@@ -40,7 +40,7 @@ change_tokens() {
 	"$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
 }
 
-# As docs/guide/runbook.md has it for tokens that others have got hold of: the old ones go at once.
+# Follows docs/guide/runbook.md for leaked tokens: the old ones are revoked immediately.
 replace_tokens() {
 	local kind slot token
 	for kind in admin peer; do
@@ -49,13 +49,13 @@ replace_tokens() {
 	done
 }
 
-# expect_reloads TIMES: the last command had each node read its tokens again so often, and asked for no start.
+# expect_reloads COUNT: the last command reloaded each node COUNT times and requested no restart.
 expect_reloads() {
-	[[ $(grep -c 'have the node read its tokens' "$TEST_DIR/output") -eq $((5 * $1)) ]] || fail 'not all nodes read their tokens'
-	! grep -q 'make rolling-restart' "$TEST_DIR/output" || fail 'a start was asked for'
+	[[ $(grep -c 'reload tokens and certificates' "$TEST_DIR/output") -eq $((5 * $1)) ]] || fail 'not all nodes reloaded their tokens'
+	! grep -q 'make rolling-restart' "$TEST_DIR/output" || fail 'a restart was requested'
 }
 
-begin_case 'five nodes, by IPv6, with TLS: deploy stops where certificates are missing, and goes on when they are there'
+begin_case 'deploy stops on missing certificates and resumes once they exist'
 wipe_hosts
 INVENTORY=$TEST_DIR/five.inventory
 printf 'node fd99::1%s\n' 0 1 2 3 4 > "$INVENTORY"
@@ -78,9 +78,9 @@ openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:prime256v1 -nodes -subj 
 	-keyout "$TEST_DIR/authority.key" -out "$TEST_DIR/authority.pem" 2> /dev/null
 for slot in 0 1 2 3 4; do issue_certificate "$slot"; done
 expect_exit 0 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
-[[ $(grep -cE '\): (leads|follows),' "$TEST_DIR/output") -eq 5 ]] || fail 'not all five serve'
+[[ $(grep -cE '\): (leader|follower),' "$TEST_DIR/output") -eq 5 ]] || fail 'not all five nodes are serving'
 
-begin_case 'tokens are changed under load, and nothing is started anew'
+begin_case 'tokens are rotated under load without a restart'
 LOAD_ADDRESSES=$(printf '[fd99::1%s]:5225,' 0 1 2 3 4)
 LOAD_ADDRESSES=${LOAD_ADDRESSES%,}
 LOAD_ARGS=(--tls-ca "$TEST_DIR/authority.pem")
@@ -88,13 +88,13 @@ cp -p "$INVENTORY.cluster/slot-0/client.token" "$TEST_DIR/old.token"
 pids > "$TEST_DIR/before"
 under_load change_tokens
 expect_reloads 2
-pids | diff "$TEST_DIR/before" - || fail 'a node was started anew'
-accepts_token "$INVENTORY.cluster/slot-0/client.token" || fail 'the new token does not let in'
-! accepts_token "$TEST_DIR/old.token" || fail 'the old token still lets in'
+pids | diff "$TEST_DIR/before" - || fail 'a node was restarted'
+accepts_token "$INVENTORY.cluster/slot-0/client.token" || fail 'the new token is rejected'
+! accepts_token "$TEST_DIR/old.token" || fail 'the old token is still accepted'
 on_host "$TEST_DIR" 0 'ls /etc/ticketing' > "$TEST_DIR/left"
-! grep -E 'previous|due' "$TEST_DIR/left" || fail 'something of the change is still on a host'
+! grep -E 'previous|due' "$TEST_DIR/left" || fail 'the rotation left files on a host'
 
-begin_case 'tokens that others know are changed at once, and all connections made anew with them'
+begin_case 'leaked tokens are replaced immediately, and the nodes reconnect with the new ones'
 replace_tokens
 expect_exit 0 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
 expect_reloads 1
