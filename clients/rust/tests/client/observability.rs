@@ -44,7 +44,7 @@ async fn warns_once_about_a_short_lease() {
     let _guard = tracing::subscriber::set_default(subscriber);
     let fake = FakeServer::single(grant_all()).await;
     let client = connect(fake.address).await;
-    let warnings = || log.text().matches("shorter than wait + work").count();
+    let warnings = || log.text().matches("shorter than wait + min_work").count();
     let attempt = async |wait, lease, work| client.acquire("k", wait, lease, work).await.map(drop);
     for (wait, lease, work) in [
         (secs(2), secs(3), secs(1)),
