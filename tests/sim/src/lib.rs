@@ -8,6 +8,7 @@
 mod checkers;
 mod clients;
 mod cluster;
+mod host;
 mod memlog;
 mod mutants;
 mod node;
@@ -15,8 +16,8 @@ mod plan;
 mod world;
 
 pub use checkers::Failure;
-pub use cluster::host::DiskBug;
 pub use cluster::sim::{Coverage, Outcome, run, run_without_bug};
+pub use host::DiskBug;
 pub use mutants::Mutant;
 pub use node::bugs::NodeBug;
 pub use world::event_log::Keep;

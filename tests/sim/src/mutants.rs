@@ -5,7 +5,7 @@ use ticketing::locks::TableBug;
 #[cfg(feature = "bugs")]
 use ticketing_raftlog::raft::Bug;
 
-use crate::cluster::host::DiskBug;
+use crate::host::DiskBug;
 use crate::node::bugs::NodeBug;
 use crate::plan::{Fault, MS, Plan, SECOND};
 

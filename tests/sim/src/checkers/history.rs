@@ -8,7 +8,7 @@ use ticketing_raftlog::LogIndex;
 use ticketing_raftlog::raft::{AppendKind, ConfigEntry};
 use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
 
-use crate::cluster::host::{GENESIS, HASH_EVERY};
+use crate::host::{GENESIS, HASH_EVERY};
 use crate::node::journal::Entry;
 use crate::node::messages::keys_of;
 use crate::world::events::Us;

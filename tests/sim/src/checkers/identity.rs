@@ -11,7 +11,7 @@ use ticketing_raftlog::peers::{Claim, Incarnation, Reason};
 use ticketing_raftlog::raft::Role;
 
 use super::Check;
-use crate::cluster::wrong_dirs::Kind;
+use crate::host::WrongDir;
 
 /// Tracks the incarnation and start counter that each node last admitted for each peer.
 #[derive(Debug, Default)]
@@ -50,7 +50,7 @@ impl Identity {
         &mut self,
         (acceptor, node): (usize, usize),
         claim: &Claim,
-        kind: Option<Kind>,
+        kind: Option<WrongDir>,
         verdict: Result<(), Reason>,
     ) -> Check {
         let expected: &[Reason] = match kind {
@@ -59,12 +59,12 @@ impl Identity {
                 Reason::NotAMember,
                 Reason::Replaced,
             ],
-            Some(Kind::Empty) => &[Reason::IncarnationMismatch],
+            Some(WrongDir::Empty) => &[Reason::IncarnationMismatch],
             // The previous process may briefly still appear connected. The refusal must not rely on
             // missing log entries, which only a former leader could detect.
-            Some(Kind::Stale) => &[Reason::StaleStartCounter, Reason::DuplicateProcess],
-            Some(Kind::Copy) => &[Reason::DuplicateProcess],
-            Some(Kind::Foreign) => &[Reason::OtherCluster],
+            Some(WrongDir::Stale) => &[Reason::StaleStartCounter, Reason::DuplicateProcess],
+            Some(WrongDir::Copy) => &[Reason::DuplicateProcess],
+            Some(WrongDir::Foreign) => &[Reason::OtherCluster],
         };
         match verdict {
             Ok(()) if kind.is_none() => {
@@ -84,7 +84,7 @@ impl Identity {
     }
 
     /// Called when a process exits because a majority refused it.
-    pub fn exits(&mut self, node: usize, kind: Option<Kind>) -> Check {
+    pub fn exits(&mut self, node: usize, kind: Option<WrongDir>) -> Check {
         self.counts[2] += 1;
         match kind {
             Some(_) => Ok(()),
@@ -96,7 +96,7 @@ impl Identity {
 }
 
 /// Called when a peer frame is allowed through to the Raft core of `to`.
-pub fn frame_delivered(from: usize, to: usize, kind: Option<Kind>) -> Check {
+pub fn frame_delivered(from: usize, to: usize, kind: Option<WrongDir>) -> Check {
     match kind {
         None => Ok(()),
         Some(kind) => Err(format!(
@@ -107,7 +107,7 @@ pub fn frame_delivered(from: usize, to: usize, kind: Option<Kind>) -> Check {
 }
 
 /// Checks a role change of a process that runs on a wrong data directory.
-pub fn role_changed(machine: usize, role: Role, kind: Kind) -> Check {
+pub fn role_changed(machine: usize, role: Role, kind: WrongDir) -> Check {
     match role {
         Role::Follower | Role::PreCandidate => Ok(()),
         Role::Candidate | Role::Leader => Err(format!(

@@ -3,7 +3,7 @@
 
 use super::Check;
 use super::history::History;
-use crate::cluster::host::node_id;
+use crate::host::node_id;
 
 /// Called when `node`, with commit index `known`, opens its client port or replies to a client.
 pub fn serves(node: usize, known: u64, history: &History) -> Check {

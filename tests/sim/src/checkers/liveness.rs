@@ -2,7 +2,7 @@
 //! paper, section 5.6).
 
 use super::Check;
-use crate::cluster::host::Process;
+use crate::host::Process;
 use crate::plan::{MS, SECOND};
 use crate::world::events::Us;
 

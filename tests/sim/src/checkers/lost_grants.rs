@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use super::Check;
 use super::history::{Granted, History};
-use crate::cluster::host::Process;
+use crate::host::Process;
 use crate::node::messages::display_name;
 
 /// Tracks the tokens that were sent to clients.

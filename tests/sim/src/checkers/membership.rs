@@ -7,7 +7,7 @@ use ticketing_raftlog::raft::{Config, ConfigEntry, Replacement, Role};
 use super::Check;
 use super::history::History;
 use super::logs::ShadowLog;
-use crate::cluster::host::{Process, node_id};
+use crate::host::{Process, node_id};
 
 /// Checks the newly committed configuration against its predecessor.
 pub fn committed(history: &History) -> Check {
@@ -139,7 +139,7 @@ mod tests {
     }
 
     fn step(from: Config, to: Config) -> Check {
-        let index = crate::cluster::host::GENESIS.index;
+        let index = crate::host::GENESIS.index;
         let mut history = History::new(ConfigEntry {
             index,
             config: from,

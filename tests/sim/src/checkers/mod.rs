@@ -57,8 +57,7 @@ use self::replaced::Replaced;
 use self::sets::Sets;
 use self::tokens::Tokens;
 use crate::clients::ClientView;
-use crate::cluster::host::{Process, genesis, node_id};
-use crate::cluster::wrong_dirs::Kind;
+use crate::host::{Process, WrongDir, genesis, node_id};
 use crate::memlog::MemLog;
 use crate::node::journal::Journal;
 use crate::node::messages::{Observation, Request, Verdict};
@@ -186,7 +185,7 @@ impl Checkers {
             "{} terms, {} configurations, {} entries, {} grants ({expired} expired); {}",
             self.election_safety.terms(),
             self.history.configs().len(),
-            self.history.last() - crate::cluster::host::GENESIS.index.0,
+            self.history.last() - crate::host::GENESIS.index.0,
             self.history.grants().len(),
             replies.join(", ")
         )
@@ -612,7 +611,7 @@ impl Checkers {
         now_us: Us,
         pair: (usize, usize),
         claim: &Claim,
-        kind: Option<Kind>,
+        kind: Option<WrongDir>,
         verdict: Result<(), Reason>,
     ) {
         self.now_us = now_us;
@@ -620,7 +619,7 @@ impl Checkers {
         self.check("identity", check);
     }
 
-    pub fn frame_delivered(&mut self, now_us: Us, from: usize, to: usize, kind: Option<Kind>) {
+    pub fn frame_delivered(&mut self, now_us: Us, from: usize, to: usize, kind: Option<WrongDir>) {
         self.now_us = now_us;
         self.check("identity", identity::frame_delivered(from, to, kind));
     }
@@ -630,7 +629,7 @@ impl Checkers {
         now_us: Us,
         machine: usize,
         observation: &Observation,
-        kind: Kind,
+        kind: WrongDir,
     ) {
         self.now_us = now_us;
         if let Observation::Role { role, .. } = observation {
@@ -638,7 +637,7 @@ impl Checkers {
         }
     }
 
-    pub fn exited_after_refusal(&mut self, now_us: Us, node: usize, kind: Option<Kind>) {
+    pub fn exited_after_refusal(&mut self, now_us: Us, node: usize, kind: Option<WrongDir>) {
         self.now_us = now_us;
         let check = self.identity.exits(node, kind);
         self.check("identity", check);

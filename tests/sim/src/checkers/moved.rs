@@ -7,7 +7,7 @@ use ticketing_raftlog::NodeId;
 
 use super::Check;
 use super::logs::ShadowLog;
-use crate::cluster::host::node_id;
+use crate::host::node_id;
 use crate::node::messages::Verdict;
 use crate::plan::SECOND;
 use crate::world::events::Us;

@@ -9,7 +9,7 @@ use ticketing_raftlog::{HardState, NodeId};
 
 use super::Check;
 use super::logs::Logs;
-use crate::cluster::host::{host_of, node_id};
+use crate::host::{host_of, node_id};
 
 /// Tracks durable votes by term and voter.
 #[derive(Debug, Default)]

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use super::Check;
 use super::history::History;
-use crate::cluster::host::node_id;
+use crate::host::node_id;
 use crate::plan::{MS, SECOND};
 use crate::world::events::Us;
 

@@ -8,7 +8,7 @@ use ticketing::locks::Reservation;
 
 use super::Check;
 use super::history::History;
-use crate::cluster::host::Process;
+use crate::host::Process;
 use crate::node::messages::{Request, display_name, keys_of};
 
 #[derive(Debug, Default)]

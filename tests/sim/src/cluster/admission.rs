@@ -10,8 +10,8 @@ use ticketing_raftlog::peers::{
 };
 use ticketing_raftlog::raft::{Body, Role};
 
-use super::host::Host;
 use super::sim::{Event, Sim, SocketEvent};
+use crate::host::Host;
 use crate::node::bugs::NodeBug;
 use crate::node::messages::PeerFrame;
 use crate::plan::MS;

@@ -2,8 +2,8 @@
 
 use ticketing_raftlog::raft::Input;
 
-use super::host::{ActiveJob, DiskBug, Host, Job, ReplicaInput, SyncedBatch};
 use super::sim::{Event, IDLE_MARK_US, ProcessEvent, Sim};
+use crate::host::{ActiveJob, DiskBug, Host, Job, ReplicaInput, SyncedBatch};
 use crate::memlog::Write;
 use crate::node::messages::SnapshotFile;
 use crate::plan::MS;

@@ -2,8 +2,8 @@
 
 use ticketing_raftlog::raft::Input;
 
-use super::host::{Job, Process, ReplicaInput};
 use super::sim::{Event, NodeMessage, ProcessEvent, Sim};
+use crate::host::{Job, Process, ReplicaInput};
 use crate::node::messages::{Effect, Observation};
 use crate::plan::{MS, SECOND};
 use crate::world::events::Us;

@@ -4,8 +4,8 @@
 use ticketing_raftlog::peers::Reason;
 use ticketing_raftlog::raft::{ConfigEntry, Input};
 
-use super::host::{Process, host_of};
 use super::sim::{Event, ProcessEvent, Sim, SocketEvent};
+use crate::host::{Process, host_of};
 use crate::node::messages::ToShard;
 use crate::plan::{MS, SECOND};
 use crate::world::events::Us;

@@ -4,7 +4,6 @@ pub mod admission;
 mod disk;
 mod dispatch;
 pub mod faults;
-pub mod host;
 mod members;
 pub mod operator;
 mod processes;

@@ -5,8 +5,8 @@ use std::collections::VecDeque;
 use ticketing_raftlog::NodeId;
 use ticketing_raftlog::raft::{Change, ChangeRefusal, ConfigEntry, Input, Slot};
 
-use super::host::host_of;
 use super::sim::{Event, Sim};
+use crate::host::host_of;
 use crate::plan::{MS, SECOND};
 use crate::world::events::Us;
 use crate::world::rng::Rng;
@@ -189,7 +189,7 @@ impl Sim {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cluster::host::{genesis, node_id};
+    use crate::host::{genesis, node_id};
     use ticketing_raftlog::LogIndex;
     use ticketing_raftlog::raft::{Config, Replacement};
 

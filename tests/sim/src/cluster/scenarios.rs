@@ -4,8 +4,8 @@
 use ticketing_raftlog::raft::{Body, Input, Role};
 use ticketing_raftlog::{LogIndex, Term};
 
-use super::host::host_of;
 use super::sim::{Event, Sim};
+use crate::host::host_of;
 use crate::node::messages::{Observation, PeerFrame};
 use crate::plan::MS;
 use crate::world::events::Us;

@@ -11,13 +11,13 @@ use ticketing_raftlog::peers::Reason;
 
 use super::admission::Link;
 use super::faults::FaultInjector;
-use super::host::{Host, HostSetup, Process, ReplicaInput, genesis, host_of, node_id};
 use super::members::Address;
 use super::operator::Operator;
 use super::scenarios::Scenarios;
 use super::wrong_dirs::WrongDirs;
 use crate::checkers::{Checkers, Failure};
 use crate::clients::{Client, ClientEvent, KeyGenerator};
+use crate::host::{Host, HostSetup, Process, ReplicaInput, genesis, host_of, node_id};
 use crate::mutants::Mutant;
 use crate::node::messages::{PeerFrame, Reply, Request, SnapshotFile};
 use crate::plan::{MS, Plan, SECOND};

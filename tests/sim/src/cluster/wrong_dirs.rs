@@ -10,8 +10,8 @@ use ticketing_raftlog::peers::{Incarnation, PeerRegistry};
 use ticketing_raftlog::raft::ConfigEntry;
 use ticketing_raftlog::{ClusterId, HardState};
 
-use super::host::{Host, genesis, host_of};
 use super::sim::{Event, Sim};
+use crate::host::{Host, WrongDir, genesis, host_of};
 use crate::node::messages::SnapshotFile;
 use crate::plan::{MS, SECOND};
 use crate::world::disk::Disk;
@@ -21,18 +21,6 @@ use crate::world::rng::Rng;
 const OTHER_CLUSTER: ClusterId = ClusterId([8; 16]);
 /// Minimum and maximum time for which a wrong directory stays in place.
 const DURATION_US: (Us, Us) = (500 * MS, 6 * SECOND);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
-    /// A newly initialized directory with the ID of an existing node.
-    Empty,
-    /// A backup taken before the node's last start.
-    Stale,
-    /// A clone of a running node, started on another host.
-    Copy,
-    /// A directory from another cluster.
-    Foreign,
-}
 
 #[derive(Clone, Debug)]
 pub struct DataDir {
@@ -49,7 +37,7 @@ pub struct DataDir {
 
 #[derive(Debug)]
 struct Injection {
-    kind: Kind,
+    kind: WrongDir,
     machine: usize,
     started: bool,
     /// The directory to restore afterward.
@@ -78,7 +66,7 @@ impl WrongDirs {
 
     /// The kind of wrong directory on `machine`, or `None` if it has its own.
     #[must_use]
-    pub fn kind_of(&self, machine: usize) -> Option<Kind> {
+    pub fn kind_of(&self, machine: usize) -> Option<WrongDir> {
         let active = self
             .active
             .as_ref()
@@ -103,7 +91,7 @@ impl WrongDirs {
             .active
             .as_mut()
             .filter(|active| active.machine == machine);
-        let old = active.filter(|active| active.kind == Kind::Stale);
+        let old = active.filter(|active| active.kind == WrongDir::Stale);
         old.is_some_and(|active| std::mem::replace(&mut active.started, true))
     }
 
@@ -188,14 +176,15 @@ impl Sim {
             return false;
         }
         let host = &self.hosts[node];
-        let kind =
-            *self
-                .wrong_dirs
-                .rng
-                .pick(&[Kind::Empty, Kind::Stale, Kind::Copy, Kind::Foreign]);
+        let kind = *self.wrong_dirs.rng.pick(&[
+            WrongDir::Empty,
+            WrongDir::Stale,
+            WrongDir::Copy,
+            WrongDir::Foreign,
+        ]);
         let copied = self.wrong_dirs.copies.get(&node).cloned();
         let starts = match kind {
-            Kind::Stale => copied.as_ref().map_or(u64::MAX, |copy| copy.starts + 1),
+            WrongDir::Stale => copied.as_ref().map_or(u64::MAX, |copy| copy.starts + 1),
             _ => 1,
         };
         // Detection requires that every other member has admitted the real directory.
@@ -212,17 +201,17 @@ impl Sim {
         );
         let spare = self.hosts.len() - 1;
         let (machine, data_dir) = match kind {
-            Kind::Empty if known_to_peers => (node, new.data_dir()),
-            Kind::Stale if known_to_peers => match copied {
+            WrongDir::Empty if known_to_peers => (node, new.data_dir()),
+            WrongDir::Stale if known_to_peers => match copied {
                 Some(copy) if copy.incarnation == incarnation => (node, copy),
                 _ => return false,
             },
-            Kind::Copy if known_to_peers && self.is_connected_to_all(node, &members) => {
+            WrongDir::Copy if known_to_peers && self.is_connected_to_all(node, &members) => {
                 let mut copy = host.data_dir();
                 copy.disk.sync_all();
                 (spare, copy)
             }
-            Kind::Foreign => {
+            WrongDir::Foreign => {
                 let mut data_dir = new.data_dir();
                 data_dir.cluster_id = OTHER_CLUSTER;
                 (spare, data_dir)
@@ -278,7 +267,7 @@ impl Sim {
     /// Stops a running clone before any other fault. If the original became unreachable, peers
     /// could not distinguish the clone from a restart.
     pub(super) fn stop_cloned_node(&mut self) {
-        let copy = |active: &Injection| active.kind == Kind::Copy;
+        let copy = |active: &Injection| active.kind == WrongDir::Copy;
         if self.wrong_dirs.active.as_ref().is_some_and(copy) {
             self.restore_data_dir();
         }

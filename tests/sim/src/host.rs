@@ -405,3 +405,16 @@ fn table_limits() -> TableLimits {
         ..TableLimits::default()
     }
 }
+
+/// A data directory on which a node must not be admitted.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum WrongDir {
+    /// A newly initialized directory with the ID of an existing node.
+    Empty,
+    /// A backup taken before the node's last start.
+    Stale,
+    /// A clone of a running node, started on another host.
+    Copy,
+    /// A directory from another cluster.
+    Foreign,
+}
