@@ -221,7 +221,12 @@ impl Client {
         });
         for index in 0..shared.links.len() {
             let stop = shared.stop.subscribe();
-            runtime.spawn(link::run(Arc::clone(&shared), index, stop));
+            let shared = Arc::clone(&shared);
+            runtime.spawn(async move {
+                let link = &shared.links[index];
+                let on_leader = |slot| shared.set_leader(slot);
+                link::run(link, &shared.settings, &shared.changed, &on_leader, stop).await;
+            });
         }
         runtime.spawn(run_releases(Arc::clone(&shared)));
         Self {
@@ -352,7 +357,7 @@ impl From<NoLink> for AcquireError {
 
 impl Shared {
     /// Records the leader's slot from a redirect or notification.
-    pub(crate) fn set_leader(&self, slot: u8) {
+    fn set_leader(&self, slot: u8) {
         // `SLOT_UNKNOWN` is out of range, which means an unknown leader here too.
         let slot = usize::from(slot);
         if self.leader.swap(slot, Ordering::Relaxed) != slot {

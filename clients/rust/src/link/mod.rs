@@ -12,12 +12,11 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::{Context, Poll};
 
 use ticketing_protocol::handshake::Mode;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::Instant;
 
 use crate::backoff::{Reconnect, random};
-use crate::client::Shared;
-use crate::config::Endpoint;
+use crate::config::{Endpoint, Settings};
 use crate::error::LinkError;
 use crate::limits::RECONNECT_MAX;
 use crate::release::{Job, Jobs, ReleaseBudget};
@@ -221,15 +220,19 @@ impl Drop for Call<'_> {
     }
 }
 
-/// Keeps one link connected until the client stops.
-pub(crate) async fn run(shared: Arc<Shared>, index: usize, mut stop: watch::Receiver<bool>) {
-    let Some(link) = shared.links.get(index) else {
-        return;
-    };
+/// Keeps one link connected until the client stops. Notifies `changed` after every connection
+/// attempt, and calls `on_leader` with each leader slot that the server announces.
+pub(crate) async fn run(
+    link: &Link,
+    settings: &Settings,
+    changed: &Notify,
+    on_leader: &(dyn Fn(u8) + Sync),
+    mut stop: watch::Receiver<bool>,
+) {
     let mut backoff = Reconnect::new();
     loop {
         let connected = tokio::select! {
-            connected = connect::connect(&shared.settings, &link.endpoint) => connected,
+            connected = connect::connect(settings, &link.endpoint) => connected,
             () = stopped(&mut stop) => return,
         };
         let pause = match connected {
@@ -238,8 +241,8 @@ pub(crate) async fn run(shared: Arc<Shared>, index: usize, mut stop: watch::Rece
                 link.table().on_connected(began);
                 link.is_up.store(true, Ordering::Release);
                 tracing::debug!(address = %link.endpoint.address, slot = link.endpoint.slot, "connected");
-                shared.changed.notify_waiters();
-                let mut session = Session::new(link, &shared, stream);
+                changed.notify_waiters();
+                let mut session = Session::new(link, on_leader, stream);
                 let why = tokio::select! {
                     why = std::future::poll_fn(|cx| session.poll(cx)) => why,
                     () = stopped(&mut stop) => LinkError::Closed { address: Arc::clone(&link.endpoint.address) },
@@ -262,7 +265,7 @@ pub(crate) async fn run(shared: Arc<Shared>, index: usize, mut stop: watch::Rece
                     backoff.pause(random())
                 };
                 *lock(&link.problem) = why;
-                shared.changed.notify_waiters();
+                changed.notify_waiters();
                 pause
             }
         };

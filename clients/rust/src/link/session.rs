@@ -14,7 +14,6 @@ use tokio::time::{Instant, Sleep};
 use super::Link;
 use super::connect::{Stream, io_error};
 use super::table::Effects;
-use crate::client::Shared;
 use crate::error::{Fault, LinkError};
 use crate::limits::{PROGRESS_TIMEOUT, READ_BUFFER, WRITE_CHUNK};
 
@@ -25,7 +24,7 @@ const YIELDS_PER_WRITE: u8 = 2;
 
 pub(crate) struct Session<'a> {
     link: &'a Link,
-    shared: &'a Shared,
+    on_leader: &'a (dyn Fn(u8) + Sync),
     stream: Stream,
     read: Box<[u8]>,
     filled: usize,
@@ -54,10 +53,10 @@ pub(crate) struct Session<'a> {
 }
 
 impl<'a> Session<'a> {
-    pub(crate) fn new(link: &'a Link, shared: &'a Shared, stream: Stream) -> Self {
+    pub(crate) fn new(link: &'a Link, on_leader: &'a (dyn Fn(u8) + Sync), stream: Stream) -> Self {
         Self {
             link,
-            shared,
+            on_leader,
             stream,
             read: vec![0; READ_BUFFER].into_boxed_slice(),
             filled: 0,
@@ -184,7 +183,7 @@ impl<'a> Session<'a> {
 
     fn run_effects(&mut self, now: Instant) {
         if let Some(slot) = self.effects.leader.take() {
-            self.shared.set_leader(slot);
+            (self.on_leader)(slot);
         }
         if !self.effects.jobs.is_empty() {
             self.link.jobs.retry(self.effects.jobs.drain(..), now);
