@@ -126,14 +126,14 @@ pub fn parse_reply(buf: &[u8]) -> ParsedReply {
     let (opcode, body) = match frame::split(buf, body_bounds) {
         Split::Body { opcode, body } => (opcode, body),
         Split::Incomplete { need } => return ParsedReply::Incomplete { need },
-        Split::Malformed(why) => return ParsedReply::Malformed(why),
+        Split::Malformed(reason) => return ParsedReply::Malformed(reason),
     };
     match parse_body(opcode, body) {
         Ok(reply) => ParsedReply::Frame {
             reply,
             consumed: HEADER_BYTES + body.len(),
         },
-        Err(why) => ParsedReply::Malformed(why),
+        Err(reason) => ParsedReply::Malformed(reason),
     }
 }
 

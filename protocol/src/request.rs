@@ -160,7 +160,7 @@ pub fn parse_request(buf: &[u8]) -> Parsed<'_> {
     let (opcode, body) = match frame::split(buf, body_bounds) {
         Split::Body { opcode, body } => (opcode, body),
         Split::Incomplete { need } => return Parsed::Incomplete { need },
-        Split::Malformed(why) => return Parsed::Malformed(why),
+        Split::Malformed(reason) => return Parsed::Malformed(reason),
     };
     // The `else` is unreachable: `body_bounds` already checked the opcode and minimum length.
     let (Some(kind), Some((id, rest))) = (RequestKind::from_opcode(opcode), split_u64(body)) else {

@@ -56,7 +56,7 @@ pub enum OpenError {
     },
     /// The directory is neither empty nor a data directory.
     #[error(
-        "{}: not a Ticketing data directory ({why}); use an empty or new directory for a new \
+        "{}: not a Ticketing data directory ({reason}); use an empty or new directory for a new \
          node, or restore the complete directory",
         dir.display()
     )]
@@ -64,7 +64,7 @@ pub enum OpenError {
         /// The data directory.
         dir: PathBuf,
         /// The unexpected or missing file.
-        why: String,
+        reason: String,
     },
     /// The directory was created for the other mode (single or cluster).
     #[error(
@@ -106,7 +106,7 @@ pub enum OpenError {
     },
     /// The node was permanently retired by [`crate::retire`].
     #[error(
-        "{}: this data directory is retired: {why}; replace this node (`ticketing cluster \
+        "{}: this data directory is retired: {reason}; replace this node (`ticketing cluster \
          add-node`); do not delete the `retired` file to restart it, as that can violate the \
          cluster's safety guarantees",
         dir.display()
@@ -117,11 +117,11 @@ pub enum OpenError {
         /// The node's exit code when it was retired.
         code: Option<u8>,
         /// The reason for retiring the node.
-        why: String,
+        reason: String,
     },
     /// Acknowledged data is corrupt.
     #[error(
-        "{}: corrupt at offset {offset}: {why}; keep the data directory for inspection and \
+        "{}: corrupt at offset {offset}: {reason}; keep the data directory for inspection and \
          replace this node",
         file.display()
     )]
@@ -131,7 +131,7 @@ pub enum OpenError {
         /// The byte offset in the file.
         offset: u64,
         /// A description of the corruption.
-        why: String,
+        reason: String,
     },
     /// The path or one of its parents is not a directory.
     #[error(
@@ -176,10 +176,10 @@ pub enum OpenError {
         source: io::Error,
     },
     /// An option is out of range.
-    #[error("invalid log option: {why}; change the configuration")]
+    #[error("invalid log option: {reason}; change the configuration")]
     BadOption {
         /// The option and its valid range.
-        why: String,
+        reason: String,
     },
     /// Any other I/O error.
     #[error("{}: cannot {action}: {source}; check the disk and the kernel log, then restart", path.display())]
@@ -213,11 +213,11 @@ impl OpenError {
         }
     }
 
-    pub(crate) fn corrupt(file: &Path, offset: u64, why: impl Into<String>) -> Self {
+    pub(crate) fn corrupt(file: &Path, offset: u64, reason: impl Into<String>) -> Self {
         Self::Corrupt {
             file: file.to_path_buf(),
             offset,
-            why: why.into(),
+            reason: reason.into(),
         }
     }
 
@@ -229,7 +229,7 @@ impl OpenError {
             BlockFault::Damaged => Self::Corrupt {
                 file,
                 offset: 0,
-                why: "header checksum mismatch".into(),
+                reason: "header checksum mismatch".into(),
             },
             BlockFault::Version { found, kind } => Self::UnsupportedVersion {
                 file,

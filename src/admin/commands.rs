@@ -150,24 +150,24 @@ pub(super) async fn handle(
     Json(submission): Json<Submission>,
 ) -> Response {
     if command_handler.token.get().is_none() {
-        let why = "admin commands are disabled because this node has no admin token; set \
+        let message = "admin commands are disabled because this node has no admin token; set \
              admin_token_file and send SIGHUP, or start it with TICKETING_ADMIN_TOKEN";
-        return (StatusCode::UNAUTHORIZED, why).into_response();
+        return (StatusCode::UNAUTHORIZED, message).into_response();
     }
     if !has_token(&headers, &command_handler.token) {
-        let why = "admin commands require the admin token; pass --config FILE or set \
+        let message = "admin commands require the admin token; pass --config FILE or set \
              TICKETING_ADMIN_TOKEN";
-        return (StatusCode::UNAUTHORIZED, why).into_response();
+        return (StatusCode::UNAUTHORIZED, message).into_response();
     }
     let command = match submission.command.parse() {
         Ok(command) => command,
-        Err(why) => return (StatusCode::BAD_REQUEST, why).into_response(),
+        Err(message) => return (StatusCode::BAD_REQUEST, message).into_response(),
     };
     let done = tokio::task::spawn_blocking(move || {
         // Never run a command that is missing from the audit log.
         if let Err(error) = command_handler.audit.write(&submission, from, None) {
-            let why = format!("cannot write the audit log ({error}); the command was not run");
-            return AdminResult::Refused { why };
+            let message = format!("cannot write the audit log ({error}); the command was not run");
+            return AdminResult::Refused { message };
         }
         let done = command_handler.execute(command);
         if let Err(error) = command_handler.audit.write(&submission, from, Some(&done)) {
@@ -203,13 +203,13 @@ impl CommandHandler {
             Target::Shards { key, token } => self.force_release(key, token),
         };
         done.unwrap_or_else(|| AdminResult::Later {
-            why: "the node did not process the command in time".to_owned(),
+            message: "the node did not process the command in time".to_owned(),
         })
     }
 
     fn force_release(&self, key: Box<[u8]>, token: u64) -> Option<AdminResult> {
-        let refused = |why: &str| AdminResult::Refused {
-            why: why.to_owned(),
+        let refused = |message: &str| AdminResult::Refused {
+            message: message.to_owned(),
         };
         Some(
             match self
@@ -228,7 +228,7 @@ impl CommandHandler {
                     leader_slot: self.shards.leader_slot(),
                 },
                 ForceReleaseResult::Unknown => AdminResult::Later {
-                    why: "the release was proposed but has not committed yet".to_owned(),
+                    message: "the release was proposed but has not committed yet".to_owned(),
                 },
             },
         )

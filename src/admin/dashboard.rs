@@ -15,8 +15,8 @@ const NONCE: &str = "{NONCE}";
 pub(super) async fn page() -> Response {
     let mut random = [0; 16];
     if let Err(error) = getrandom::fill(&mut random) {
-        let why = format!("cannot get random bytes from the kernel: {error}\n");
-        return (StatusCode::INTERNAL_SERVER_ERROR, why).into_response();
+        let reason = format!("cannot get random bytes from the kernel: {error}\n");
+        return (StatusCode::INTERNAL_SERVER_ERROR, reason).into_response();
     }
     let nonce = format!("{:032x}", u128::from_ne_bytes(random));
     // Keys are untrusted input. This policy stops script injection and data exfiltration even if
@@ -41,8 +41,8 @@ pub(super) async fn only_local_names(request: Request, next: Next) -> Response {
     if is_local_name(request.headers()) {
         return next.run(request).await;
     }
-    let why = "the Host header must be an IP address or localhost\n";
-    (StatusCode::FORBIDDEN, why).into_response()
+    let reason = "the Host header must be an IP address or localhost\n";
+    (StatusCode::FORBIDDEN, reason).into_response()
 }
 
 /// Whether every Host header is an IP address or `localhost`. A missing header passes, because

@@ -209,7 +209,7 @@ async fn exposition(State(view): State<Arc<NodeView>>) -> impl IntoResponse {
     const TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
     // Encoding calls statvfs, which can block on a hung disk.
     let encoded = tokio::task::spawn_blocking(move || metrics::encode(&view)).await;
-    let why = match encoded {
+    let reason = match encoded {
         Ok(Ok(text)) => return (StatusCode::OK, [(header::CONTENT_TYPE, TYPE)], text),
         Ok(Err(error)) => error.to_string(),
         Err(error) => error.to_string(),
@@ -217,7 +217,7 @@ async fn exposition(State(view): State<Arc<NodeView>>) -> impl IntoResponse {
     (
         StatusCode::INTERNAL_SERVER_ERROR,
         [(header::CONTENT_TYPE, "text/plain")],
-        why,
+        reason,
     )
 }
 
@@ -295,7 +295,7 @@ mod tests {
 
     #[test]
     fn loopback_rejects_other_host_names() {
-        let here = serve([127, 0, 0, 1], true);
+        let loopback = serve([127, 0, 0, 1], true);
         for path in [
             "/",
             "/status",
@@ -305,10 +305,10 @@ mod tests {
             "/commands",
             "/readyz",
         ] {
-            let response = fetch(here, path, &[("Host", "evil.example:7225")]);
+            let response = fetch(loopback, path, &[("Host", "evil.example:7225")]);
             assert_eq!(response.status().as_u16(), 403, "{path}");
         }
-        let response = fetch(here, "/status", &[("Host", "localhost:7225")]);
+        let response = fetch(loopback, "/status", &[("Host", "localhost:7225")]);
         assert_eq!(response.status().as_u16(), 200);
         // On a public address host names are allowed, because the token protects the data.
         let everywhere = serve([0, 0, 0, 0], true);
@@ -318,9 +318,9 @@ mod tests {
 
     #[test]
     fn public_address_requires_token_except_for_probes() {
-        let here = serve([127, 0, 0, 1], true);
+        let loopback = serve([127, 0, 0, 1], true);
         for path in ["/status", "/metrics", "/locks", "/events"] {
-            assert_eq!(code(here, path, None), 200, "{path} on loopback");
+            assert_eq!(code(loopback, path, None), 200, "{path} on loopback");
         }
         for (has_token, right) in [(true, 200), (false, 401)] {
             let everywhere = serve([0, 0, 0, 0], has_token);

@@ -41,7 +41,7 @@ pub enum AdminResult {
     /// A temporary failure; retry shortly.
     Later {
         /// The reason, for the operator.
-        why: String,
+        message: String,
     },
     /// This node is not the leader.
     NotLeader {
@@ -51,7 +51,7 @@ pub enum AdminResult {
     /// A permanent failure.
     Refused {
         /// The reason and the remedy, for the operator.
-        why: String,
+        message: String,
     },
 }
 
@@ -60,7 +60,7 @@ impl fmt::Display for AdminResult {
         f.write_str(match self {
             Self::Accepted => "accepted",
             Self::NotLeader { .. } => "not the leader",
-            Self::Later { why } | Self::Refused { why } => why,
+            Self::Later { message } | Self::Refused { message } => message,
         })
     }
 }

@@ -158,16 +158,16 @@ impl AdminClient {
             for &address in &self.addresses {
                 match self.send(address, token, command) {
                     Ok(AdminResult::Accepted) => return Ok(()),
-                    Ok(AdminResult::Refused { why }) if may_be_done => {
+                    Ok(AdminResult::Refused { message }) if may_be_done => {
                         return Err(Failure::failed(format!(
-                            "{why}; an earlier attempt may have succeeded"
+                            "{message}; an earlier attempt may have succeeded"
                         )));
                     }
-                    Ok(AdminResult::Refused { why }) => return Err(Failure::failed(why)),
-                    Ok(AdminResult::Later { why }) => {
+                    Ok(AdminResult::Refused { message }) => return Err(Failure::failed(message)),
+                    Ok(AdminResult::Later { message }) => {
                         may_be_done = true;
-                        progress(&why);
-                        last = Failure::failed(format!("timed out after {within:?}: {why}"));
+                        progress(&message);
+                        last = Failure::failed(format!("timed out after {within:?}: {message}"));
                     }
                     Ok(AdminResult::NotLeader { leader_slot }) => {
                         last = Failure::failed(match leader_slot {
@@ -231,11 +231,11 @@ impl AdminClient {
         let text = response.body_mut().read_to_string().map_err(failed)?;
         if status.is_client_error() {
             // Retrying cannot fix a 4xx error.
-            let why = match text.trim() {
+            let message = match text.trim() {
                 "" => format!("http://{admin}/commands: {status}: is that a node's admin address?"),
-                why => why.to_owned(),
+                message => message.to_owned(),
             };
-            return Ok(AdminResult::Refused { why });
+            return Ok(AdminResult::Refused { message });
         }
         if !status.is_success() {
             return Err(Failure::failed(format!(

@@ -64,13 +64,13 @@ fn verify(args: &VerifyArgs) -> Result<(), Failure> {
     let (reader, report) = open(&args.dir)?;
     let (verdict, at) = match &report.verdict {
         Verdict::Clean => ("clean", None),
-        Verdict::TornTail { at, why } => ("torn tail", Some((*at, *why))),
-        Verdict::Corrupt { at, why } => ("corrupt", Some((*at, *why))),
+        Verdict::TornTail { at, reason } => ("torn tail", Some((*at, *reason))),
+        Verdict::Corrupt { at, reason } => ("corrupt", Some((*at, *reason))),
     };
-    let location = at.map(|(at, why)| (reader.path_of(at), at.offset(), why));
+    let location = at.map(|(at, reason)| (reader.path_of(at), at.offset(), reason));
     if args.json {
         let location = location.as_ref().map(
-            |(file, offset, why)| json!({ "file": file.display().to_string(), "offset": offset, "why": why }),
+            |(file, offset, reason)| json!({ "file": file.display().to_string(), "offset": offset, "reason": reason }),
         );
         println!(
             "{}",
@@ -116,8 +116,8 @@ fn verify(args: &VerifyArgs) -> Result<(), Failure> {
         if let Some(damaged) = &report.damaged_snapshot {
             println!("a newer snapshot is damaged but not needed for recovery: {damaged}");
         }
-        if let Some((file, offset, why)) = &location {
-            println!("{} at offset {offset}: {why}", file.display());
+        if let Some((file, offset, reason)) = &location {
+            println!("{} at offset {offset}: {reason}", file.display());
         }
     }
     match report.verdict {

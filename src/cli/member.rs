@@ -156,12 +156,12 @@ fn list(args: &List) -> Result<(), Failure> {
 
 pub(super) fn transfer(args: &TransferLeader) -> Result<(), Failure> {
     let command = CommandBody::Transfer { slot: args.to };
-    let what = format!("slot {} is the leader", args.to);
-    submit_and_wait(&args.nodes.find()?, &command, &what, |status| {
+    let condition = format!("slot {} is the leader", args.to);
+    submit_and_wait(&args.nodes.find()?, &command, &condition, |status| {
         let cluster = status.cluster.as_ref();
         cluster.is_some_and(|cluster| cluster.leader_slot == Some(args.to))
     })?;
-    println!("{what}");
+    println!("{condition}");
     Ok(())
 }
 
@@ -199,8 +199,8 @@ fn change(
         |status| {
             let committed = status.cluster.as_ref().is_some_and(|c| c.config_committed);
             // A node that has not joined yet has an empty configuration.
-            let knows = status.members.iter().any(|member| member.slot.is_some());
-            committed && knows && is_done(status)
+            let has_config = status.members.iter().any(|member| member.slot.is_some());
+            committed && has_config && is_done(status)
         },
     )
 }
@@ -209,7 +209,7 @@ fn change(
 fn submit_and_wait(
     client: &AdminClient,
     command: &CommandBody,
-    what: &str,
+    condition: &str,
     holds: impl Fn(&NodeStatus) -> bool,
 ) -> Result<(), Failure> {
     let deadline = Instant::now() + TIMEOUT;
@@ -231,7 +231,7 @@ fn submit_and_wait(
         if Instant::now() >= deadline {
             return Err(failure.unwrap_or_else(|| {
                 Failure::failed(format!(
-                    "timed out after {TIMEOUT:?} waiting until {what}; check `ticketing status`"
+                    "timed out after {TIMEOUT:?} waiting until {condition}; check `ticketing status`"
                 ))
             }));
         }
@@ -268,10 +268,10 @@ pub(super) fn is_leader(status: &NodeStatus) -> bool {
 /// Returns a callback that prints retry reasons, skipping repeats.
 pub(super) fn retry_printer() -> impl FnMut(&str) {
     let mut last_reason = String::new();
-    move |why| {
-        if why != last_reason {
-            ticketing_diagnostics::report(format_args!("waiting: {why}"));
-            last_reason = why.to_owned();
+    move |reason| {
+        if reason != last_reason {
+            ticketing_diagnostics::report(format_args!("waiting: {reason}"));
+            last_reason = reason.to_owned();
         }
     }
 }

@@ -120,8 +120,8 @@ impl ClusterConfig {
             ));
         }
         for (slot, address) in self.addresses.iter().enumerate() {
-            if let Err(why) = reachable(&address.to_string()) {
-                problems.push(format!("peers.addresses, slot {slot}: {why}"));
+            if let Err(reason) = reachable(&address.to_string()) {
+                problems.push(format!("peers.addresses, slot {slot}: {reason}"));
             }
             if self.addresses[..slot].contains(address) {
                 problems.push(format!(

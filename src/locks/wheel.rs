@@ -186,12 +186,12 @@ impl TimerWheel {
 
     /// The next occupied bucket and its deadline.
     fn next_bucket(&self) -> Option<(usize, u64)> {
-        let here = slot_of(self.elapsed_ms);
+        let current_slot = slot_of(self.elapsed_ms);
         let slot = self
             .occupied
-            .first_from(here)
+            .first_from(current_slot)
             .or_else(|| self.occupied.first_from(0))?;
-        let ahead = (slot + SLOTS - here) % SLOTS;
+        let ahead = (slot + SLOTS - current_slot) % SLOTS;
         Some((slot, self.elapsed_ms + ahead as u64))
     }
 

@@ -126,13 +126,13 @@ pub(super) async fn run(inner: &Rc<RefCell<Inner>>, connection: Rc<Connection>) 
         }
     });
     spawn_local(send_keepalives(Rc::clone(inner), Rc::clone(&connection)));
-    let why = read_frames(inner, &connection).await;
+    let reason = read_frames(inner, &connection).await;
     connection.close();
     // Lets the sender's task end.
     connection.finish();
     inner.borrow_mut().remove(&connection);
-    if let Err(why) = why {
-        tracing::warn!(node = %connection.node, "peer connection closed: {why}");
+    if let Err(reason) = reason {
+        tracing::warn!(node = %connection.node, "peer connection closed: {reason}");
     }
 }
 
@@ -177,7 +177,7 @@ async fn read_frames(inner: &Rc<RefCell<Inner>>, connection: &Connection) -> Res
                         need = bytes;
                         break;
                     }
-                    Parsed::Malformed(why) => return Err(why.to_string()),
+                    Parsed::Malformed(reason) => return Err(reason.to_string()),
                     Parsed::Frame {
                         frame:
                             Frame {

@@ -48,8 +48,8 @@ pub(super) async fn accept(inner: Rc<RefCell<Inner>>, listener: ThreadedListener
             match result {
                 Ok(None) => tracing::debug!("evicted an unauthenticated peer connection"),
                 Ok(Some(Ok(connection))) => run(&inner, connection).await,
-                Ok(Some(Err(why))) => {
-                    tracing::info!("inbound peer handshake failed: {why}")
+                Ok(Some(Err(reason))) => {
+                    tracing::info!("inbound peer handshake failed: {reason}")
                 }
                 Err(_) => tracing::debug!("inbound peer handshake timed out"),
             }
@@ -118,10 +118,10 @@ pub(super) async fn dial(inner: Rc<RefCell<Inner>>, address: SocketAddr) {
                 // Redial immediately: a refused connection shows that the peer's process has died.
                 pause_ms = 0;
             }
-            Ok(Err(HandshakeError::Rejected(why))) => {
-                if why != last_error {
-                    tracing::warn!(%address, "outbound peer handshake failed: {why}");
-                    last_error = why;
+            Ok(Err(HandshakeError::Rejected(reason))) => {
+                if reason != last_error {
+                    tracing::warn!(%address, "outbound peer handshake failed: {reason}");
+                    last_error = reason;
                 }
                 pause_ms = PEER_REDIAL_MAX_MS;
             }

@@ -40,20 +40,20 @@ impl fmt::Display for HandshakeError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Io(error) => write!(f, "connection failed: {error}"),
-            Self::Rejected(why) => f.write_str(why),
+            Self::Rejected(cause) => f.write_str(cause),
         }
     }
 }
 
 impl From<String> for HandshakeError {
-    fn from(why: String) -> Self {
-        Self::Rejected(why)
+    fn from(cause: String) -> Self {
+        Self::Rejected(cause)
     }
 }
 
 impl From<&str> for HandshakeError {
-    fn from(why: &str) -> Self {
-        Self::Rejected(why.to_owned())
+    fn from(cause: &str) -> Self {
+        Self::Rejected(cause.to_owned())
     }
 }
 

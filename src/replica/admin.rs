@@ -39,7 +39,8 @@ impl Replica {
     pub(super) fn handle_admin(&mut self, request: AdminRequest) {
         if self.cluster.is_none() {
             return request.done(AdminResult::Refused {
-                why: "this command requires a cluster, but the node runs in single mode".to_owned(),
+                message: "this command requires a cluster, but the node runs in single mode"
+                    .to_owned(),
             });
         }
         let config = self.core.config().config;
@@ -61,7 +62,7 @@ impl Replica {
             return request.done(done);
         }
         let no_such_slot = || AdminResult::Refused {
-            why: format!(
+            message: format!(
                 "no such slot: this cluster has {} slots, numbered from 0",
                 config.voters().len()
             ),
@@ -82,8 +83,9 @@ impl Replica {
                     // The CLI retries the command on the new leader.
                     self.step(Input::Transfer { to: None });
                     return request.done(AdminResult::Later {
-                        why: "the node being replaced is the leader; transferring leadership first"
-                            .to_owned(),
+                        message:
+                            "the node being replaced is the leader; transferring leadership first"
+                                .to_owned(),
                     });
                 }
                 self.change(&request, Change::Replace { slot, old, new });
@@ -115,7 +117,7 @@ impl Replica {
         if let Some(cluster) = &mut self.cluster {
             if cluster.admin.transfer.is_some() {
                 return request.done(AdminResult::Later {
-                    why: "a leadership transfer is in progress".to_owned(),
+                    message: "a leadership transfer is in progress".to_owned(),
                 });
             }
             cluster.admin.transfer = Some(request);
@@ -130,13 +132,13 @@ impl Replica {
             TransferResult::SteppedDown => AdminResult::Accepted,
             TransferResult::NotLeader => AdminResult::NotLeader { leader_slot },
             TransferResult::TimedOut => AdminResult::Later {
-                why: "the leadership transfer timed out".to_owned(),
+                message: "the leadership transfer timed out".to_owned(),
             },
             TransferResult::Busy => AdminResult::Later {
-                why: "a leadership transfer is in progress".to_owned(),
+                message: "a leadership transfer is in progress".to_owned(),
             },
             TransferResult::NoTarget => AdminResult::Later {
-                why: "no eligible target: it must be reachable, not drained, have free disk \
+                message: "no eligible target: it must be reachable, not drained, have free disk \
                      space, and have accepted clients for 4 s"
                     .to_owned(),
             },
@@ -154,11 +156,11 @@ impl Replica {
         self.step(Input::Change(change));
         let refused = self.cluster.as_mut().and_then(|c| c.admin.refused.take());
         let leader_slot = self.leader_slot();
-        let later = |why: &str| AdminResult::Later {
-            why: why.to_owned(),
+        let later = |message: &str| AdminResult::Later {
+            message: message.to_owned(),
         };
-        let refuse = |why: &str| AdminResult::Refused {
-            why: why.to_owned(),
+        let refuse = |message: &str| AdminResult::Refused {
+            message: message.to_owned(),
         };
         request.done(match refused {
             None => AdminResult::Accepted,
@@ -277,7 +279,7 @@ fn precheck(
     command: AdminCommand,
     was_removed: impl Fn(NodeId) -> Option<bool>,
 ) -> Option<AdminResult> {
-    let refused = |why: String| Some(AdminResult::Refused { why });
+    let refused = |message: String| Some(AdminResult::Refused { message });
     match command {
         AdminCommand::AddLearner { node, .. } => {
             if config.learners().contains(&node) {
@@ -302,7 +304,7 @@ fn precheck(
                     "node {node} has never been a member; see `ticketing member list`"
                 )),
                 None => Some(AdminResult::Later {
-                    why: "the list of former members is being updated".to_owned(),
+                    message: "the list of former members is being updated".to_owned(),
                 }),
             }
         }
@@ -349,7 +351,7 @@ mod tests {
 
     fn refusal(command: AdminCommand) -> String {
         match result_of(command) {
-            Some(AdminResult::Refused { why }) => why,
+            Some(AdminResult::Refused { message }) => message,
             other => panic!("{other:?}"),
         }
     }
@@ -382,8 +384,8 @@ mod tests {
         );
         assert!(refusal(AdminCommand::RemoveLearner(node)).contains("member replace --slot 2"));
         for slot in [0, 9] {
-            let why = refusal(AdminCommand::Replace { slot, new: node });
-            assert!(why.contains("the voter of slot 2"), "{why}");
+            let message = refusal(AdminCommand::Replace { slot, new: node });
+            assert!(message.contains("the voter of slot 2"), "{message}");
         }
     }
 

@@ -61,15 +61,15 @@ impl Fatal {
     }
 
     /// Marks the data directory so that later starts fail, then calls [`Fatal::exit`].
-    pub fn retire(self, data_dir: &Path, why: impl Display) -> ! {
-        let why = why.to_string();
-        if let Err(error) = ticketing_raftlog::retire(data_dir, self as u8, &why) {
+    pub fn retire(self, data_dir: &Path, reason: impl Display) -> ! {
+        let reason = reason.to_string();
+        if let Err(error) = ticketing_raftlog::retire(data_dir, self as u8, &reason) {
             tracing::error!(
                 "cannot mark {} as retired ({error}); make sure that no node is started on it",
                 data_dir.display()
             );
         }
-        self.exit(why)
+        self.exit(reason)
     }
 
     /// Looks up a variant by exit code.
@@ -82,9 +82,9 @@ impl Fatal {
     ///
     /// No destructors run. Acknowledged entries are already persisted, and no others may be written
     /// now.
-    pub fn exit(self, why: impl Display) -> ! {
-        tracing::error!(code = self.code(), "stopping: {why}");
-        ticketing_diagnostics::report_fatal(format_args!("ticketing: {why}"));
+    pub fn exit(self, reason: impl Display) -> ! {
+        tracing::error!(code = self.code(), "stopping: {reason}");
+        ticketing_diagnostics::report_fatal(format_args!("ticketing: {reason}"));
         std::process::exit(self.code());
     }
 }

@@ -179,7 +179,7 @@ mod tests {
             let port = claim(loopback(0)).expect("a free port").address().port();
             let start = std::sync::Barrier::new(6);
             let claims: Vec<_> = std::thread::scope(|scope| {
-                let coming =
+                let threads =
                     ["0.0.0.0", "127.0.0.1", "::", "127.0.0.2", "0.0.0.0", "::"].map(|address| {
                         let start = &start;
                         scope.spawn(move || {
@@ -187,7 +187,7 @@ mod tests {
                             claim(at(address, port)).ok()
                         })
                     });
-                coming
+                threads
                     .into_iter()
                     .filter_map(|claim| claim.join().expect("no panic"))
                     .collect()

@@ -71,8 +71,8 @@ pub fn serve(config: &Config) {
     });
     let doorbells = wiring.doorbells();
     let cores = cores_of(config);
-    let (running, pulses) = wiring.start(config, recovered, &cores);
-    watchdog::start(pulses, Arc::clone(&view.stalls));
+    let (running, probes) = wiring.start(config, recovered, &cores);
+    watchdog::start(probes, Arc::clone(&view.stalls));
 
     let mut warned = false;
     while flags.shards_listening() < config.shards {

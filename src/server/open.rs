@@ -139,7 +139,7 @@ fn report(recovery: &RecoveryReport, data_dir: &Path) {
         tracing::warn!(
             "removed an unacknowledged torn write at segment offset {} ({})",
             trimmed.at.offset(),
-            trimmed.why
+            trimmed.reason
         );
     }
     if let Some((from, to)) = recovery.gap {

@@ -144,11 +144,11 @@ fn check(
     if connections.is_none() && fit >= CONNECTIONS_MIN {
         return Ok(Capacity { connections: fit });
     }
-    let least = connections.unwrap_or(CONNECTIONS_MIN);
+    let connections_min = connections.unwrap_or(CONNECTIONS_MIN);
     Err(format!(
-        "the open-files limit is {open_files}, but {least} connections need {}; raise \
+        "the open-files limit is {open_files}, but {connections_min} connections need {}; raise \
          LimitNOFILE (ulimit -Hn), or lower limits.connections",
-        u64::from(least) + reserved
+        u64::from(connections_min) + reserved
     ))
 }
 

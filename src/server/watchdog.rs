@@ -31,7 +31,7 @@ impl Rounds for ReplicaCounters {
 }
 
 /// The main loop of a shard or of consensus, as the watchdog sees it.
-pub struct Pulse {
+pub struct ExecutorProbe {
     name: String,
     executor: Waker,
     doorbell: Arc<Doorbell>,
@@ -41,7 +41,7 @@ pub struct Pulse {
     missed_checks: u32,
 }
 
-impl Pulse {
+impl ExecutorProbe {
     /// Watches the loop that waits on `doorbell` and runs on the executor that `executor` wakes.
     pub fn new(
         name: &str,
@@ -92,8 +92,8 @@ impl Pulse {
     }
 }
 
-/// Watches `pulses` for as long as the process lives, and reports lost log lines.
-pub fn start(mut pulses: Vec<Pulse>, stalls: Arc<StallCounters>) {
+/// Watches `probes` for as long as the process lives, and reports lost log lines.
+pub fn start(mut probes: Vec<ExecutorProbe>, stalls: Arc<StallCounters>) {
     std::thread::Builder::new()
         .name("watchdog".into())
         .spawn(move || {
@@ -101,7 +101,7 @@ pub fn start(mut pulses: Vec<Pulse>, stalls: Arc<StallCounters>) {
             loop {
                 for _ in 0..LOG_LOSS_REPORT_CHECKS {
                     std::thread::sleep(WATCHDOG_INTERVAL);
-                    pulses.iter_mut().for_each(|pulse| pulse.check(&stalls));
+                    probes.iter_mut().for_each(|probe| probe.check(&stalls));
                 }
                 lost_lines.report();
             }
@@ -130,10 +130,11 @@ mod tests {
         let shard = Arc::new(ShardCounters::default());
         let wakes = Arc::new(Wakes::default());
         let waker = Waker::from(Arc::clone(&wakes));
-        let mut pulse = Pulse::new("shard-0", &waker, Doorbell::new(), Arc::clone(&shard) as _);
+        let mut probe =
+            ExecutorProbe::new("shard-0", &waker, Doorbell::new(), Arc::clone(&shard) as _);
         let stalls = StallCounters::default();
         let mut check = |times| {
-            (0..times).for_each(|_| pulse.check(&stalls));
+            (0..times).for_each(|_| probe.check(&stalls));
             (stalls.current.get(), stalls.total.get())
         };
         assert_eq!(check(WATCHDOG_STALL_CHECKS - 1), (0, 0));

@@ -27,7 +27,7 @@ use crate::runtime::fatal::Fatal;
 use crate::runtime::{self, Clock, Executor};
 use crate::security::handshake::HandshakeConfig;
 use crate::server::preflight;
-use crate::server::watchdog::Pulse;
+use crate::server::watchdog::ExecutorProbe;
 use crate::shard::{self, ConnectionLimits};
 
 use super::open::{Member, Recovered};
@@ -164,11 +164,11 @@ impl Wiring {
         config: &Config,
         recovered: Recovered,
         cores: &[usize],
-    ) -> (Vec<Executor>, Vec<Pulse>) {
+    ) -> (Vec<Executor>, Vec<ExecutorProbe>) {
         let gate = gate(config, &self.secrets, &recovered.opened);
         let cluster = self.cluster_setup(config, &recovered.opened, recovered.member);
         let opened = recovered.opened;
-        let mut pulses = Vec::new();
+        let mut probes = Vec::new();
         let consensus = replica::Setup {
             clock: self.clock,
             key_seed: self.key_seed,
@@ -235,7 +235,7 @@ impl Wiring {
                     consensus.await;
                 }
             });
-            pulses.push(Pulse::new(
+            probes.push(ExecutorProbe::new(
                 &name,
                 shard.waker(),
                 part.doorbell,
@@ -244,13 +244,13 @@ impl Wiring {
             running.push(shard);
         }
         // Consensus runs on the first executor, whether or not it shares it.
-        pulses.push(Pulse::new(
+        probes.push(ExecutorProbe::new(
             "consensus",
             running[0].waker(),
             self.replica_doorbell,
             self.replica_counters,
         ));
-        (running, pulses)
+        (running, probes)
     }
 
     /// The replica's cluster parameters; `None` in single mode.

@@ -56,12 +56,12 @@ fn mentions(code: &str, word: &str) -> bool {
     })
 }
 
-fn forbid(path: &str, words: &[&str], why: &str) {
+fn forbid(path: &str, words: &[&str], reason: &str) {
     for (file, code) in code_of(path) {
         for word in words {
             assert!(
                 !mentions(&code, word),
-                "{} mentions `{word}`: {why}",
+                "{} mentions `{word}`: {reason}",
                 file.display()
             );
         }

@@ -138,7 +138,7 @@ impl Client {
         let shared = &self.handle.shared;
         match shared.link_until(Instant::now() + timeout).await {
             Ok(_) => Ok(()),
-            Err(NoLink::Refused(why) | NoLink::Down(why)) => Err(why),
+            Err(NoLink::Refused(reason) | NoLink::Down(reason)) => Err(reason),
             Err(NoLink::Closed) => Err(LinkError::Closed {
                 address: Arc::clone(&shared.links[0].endpoint.address),
             }),
@@ -299,8 +299,8 @@ impl Client {
                 CallResult::NotSent => NotAcquired::NotConnected {
                     last: link.last_problem(),
                 },
-                CallResult::Lost(why) => {
-                    return Err(AcquireError::Indeterminate(Unknown::ConnectionLost(why)));
+                CallResult::Lost(reason) => {
+                    return Err(AcquireError::Indeterminate(Unknown::ConnectionLost(reason)));
                 }
                 CallResult::Expired { sent } => return Err(shared.expired(link, sent)),
             };
@@ -349,7 +349,7 @@ impl From<NoLink> for AcquireError {
     fn from(no_link: NoLink) -> Self {
         match no_link {
             NoLink::Closed => Self::NotAcquired(NotAcquired::Closed),
-            NoLink::Refused(why) => Self::InvalidArgument(InvalidArgument::Refused(why)),
+            NoLink::Refused(reason) => Self::InvalidArgument(InvalidArgument::Refused(reason)),
             NoLink::Down(last) => Self::NotAcquired(NotAcquired::NotConnected { last }),
         }
     }
@@ -369,9 +369,9 @@ impl Shared {
     /// server it sticks to one connection, which batches writes and preserves order
     /// (`docs/adr/0014-fewer-writes.md`).
     pub(crate) fn pick(&self) -> Option<&Link> {
-        let is_good = |link: &Link| link.is_up() && !link.is_suspect();
+        let is_healthy = |link: &Link| link.is_up() && !link.is_suspect();
         if let Some(link) = self.links.get(self.leader.load(Ordering::Relaxed))
-            && is_good(link)
+            && is_healthy(link)
         {
             return Some(link);
         }
@@ -379,7 +379,7 @@ impl Shared {
         let first = self.cursor.load(Ordering::Relaxed);
         let round_robin = || (0..count).map(|step| first.wrapping_add(step) % count);
         let index = round_robin()
-            .find(|&index| is_good(&self.links[index]))
+            .find(|&index| is_healthy(&self.links[index]))
             .or_else(|| round_robin().find(|&index| self.links[index].is_up()))?;
         let is_single = self.links[index].endpoint.slot.is_none();
         let next = if is_single { index } else { index + 1 };
@@ -442,12 +442,12 @@ impl Shared {
     }
 
     fn send_or_retry(&self, job: Job, now: Instant) {
-        let back = match self.pick() {
+        let unsent = match self.pick() {
             Some(link) => link.release(job, now).err(),
             None => Some(job),
         };
-        if back.is_some() {
-            self.jobs.retry(back.into_iter(), now);
+        if unsent.is_some() {
+            self.jobs.retry(unsent.into_iter(), now);
         }
     }
 

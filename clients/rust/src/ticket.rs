@@ -172,16 +172,16 @@ impl Held {
         let retry_until = Instant::now() + RELEASE_TIMEOUT;
         let mut tries = 0;
         loop {
-            let why = match self.try_release(retry_until).await {
+            let reason = match self.try_release(retry_until).await {
                 Try::Done(result) => return result,
-                Try::Again(why) => why,
+                Try::Again(reason) => reason,
             };
             let pause = retry_pause(tries, RELEASE_RETRY_MAX);
             tries += 1;
             if Instant::now() + pause >= retry_until || self.handle.shared.has_stopped() {
                 // The retry period is over, so keep `Drop` from starting another.
                 self.is_armed = false;
-                return Err(ReleaseError::Unconfirmed(why));
+                return Err(ReleaseError::Unconfirmed(reason));
             }
             tokio::time::sleep(pause).await;
         }

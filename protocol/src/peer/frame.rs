@@ -133,6 +133,6 @@ pub fn parse(buffer: &[u8]) -> Parsed<'_> {
             },
             consumed,
         },
-        Err(why) => Parsed::Malformed(why),
+        Err(reason) => Parsed::Malformed(reason),
     }
 }

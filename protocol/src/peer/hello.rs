@@ -162,7 +162,7 @@ impl Verdict {
     fn to_byte(self) -> u8 {
         match self {
             Self::Accepted => Self::ACCEPTED,
-            Self::Refused(why) => why as u8,
+            Self::Refused(reason) => reason as u8,
         }
     }
 
@@ -170,8 +170,10 @@ impl Verdict {
         if byte == Self::ACCEPTED {
             return Some(Self::Accepted);
         }
-        let why = Refusal::ALL.into_iter().find(|why| *why as u8 == byte);
-        why.map(Self::Refused)
+        let reason = Refusal::ALL
+            .into_iter()
+            .find(|reason| *reason as u8 == byte);
+        reason.map(Self::Refused)
     }
 }
 

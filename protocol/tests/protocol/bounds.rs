@@ -47,7 +47,7 @@ fn expect(frame: &[u8], verdict: Verdict) {
             });
             assert_eq!(parsed, Parsed::Frame { request, consumed }, "{frame:02x?}");
         }
-        Closed(why) => assert_eq!(parsed, Parsed::Malformed(why), "{frame:02x?}"),
+        Closed(reason) => assert_eq!(parsed, Parsed::Malformed(reason), "{frame:02x?}"),
     }
 }
 
@@ -103,12 +103,12 @@ fn single_keys() {
 fn fixed_parts() {
     for (opcode, min) in [(b'A', 10), (b'R', 16), (b'S', 11), (b'G', 17)] {
         let short = vec![1; min - 1];
-        let why = Malformed::BodyTooShort {
+        let reason = Malformed::BodyTooShort {
             opcode,
             body: min - 1,
             min,
         };
-        expect(&raw(opcode, &short), Closed(why));
+        expect(&raw(opcode, &short), Closed(reason));
     }
     // Only the fixed fields: framing is valid, but the key or key set is empty.
     expect(
@@ -178,19 +178,19 @@ fn set_counts() {
     // 17 full-length keys exceed the body limit.
     let full = records(&slices(&keys_of_full_length(17)));
     let frame = raw(b'S', &body(ID, TIMES, &full));
-    let why = Malformed::BodyTooLong {
+    let reason = Malformed::BodyTooLong {
         opcode: b'S',
         body: 2204,
         max: 2075,
     };
-    expect(&frame, Closed(why));
+    expect(&frame, Closed(reason));
     let frame = raw(b'G', &body(ID, TOKEN, &full));
-    let why = Malformed::BodyTooLong {
+    let reason = Malformed::BodyTooLong {
         opcode: b'G',
         body: 2210,
         max: 2081,
     };
-    expect(&frame, Closed(why));
+    expect(&frame, Closed(reason));
 }
 
 #[test]
@@ -206,12 +206,12 @@ fn largest_request_matches_frame_max() {
     // One trailing byte exceeds the maximum.
     let mut body = encoded(&largest)[3..].to_vec();
     body.push(b'x');
-    let why = Malformed::BodyTooLong {
+    let reason = Malformed::BodyTooLong {
         opcode: b'G',
         body: 2082,
         max: 2081,
     };
-    expect(&raw(b'G', &body), Closed(why));
+    expect(&raw(b'G', &body), Closed(reason));
 }
 
 #[test]
@@ -322,7 +322,8 @@ fn key_set_buf_sorts_and_validates() {
 
 #[test]
 fn rejects_invalid_reply_values() {
-    let closes = |frame: &[u8], why| assert_eq!(parse_reply(frame), ParsedReply::Malformed(why));
+    let closes =
+        |frame: &[u8], reason| assert_eq!(parse_reply(frame), ParsedReply::Malformed(reason));
     for opcode in *b"AS" {
         closes(&raw(opcode, &[0; 16]), Malformed::ZeroRequestId);
         closes(&raw(opcode, &body(ID, &[0; 8], b"")), Malformed::ZeroToken);

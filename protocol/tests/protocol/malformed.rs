@@ -19,9 +19,9 @@ fn request_bounds(opcode: u8) -> (usize, usize) {
     }
 }
 
-fn is_length_fault(why: Malformed) -> bool {
+fn is_length_fault(reason: Malformed) -> bool {
     matches!(
-        why,
+        reason,
         Malformed::BodyTooShort { .. } | Malformed::BodyTooLong { .. }
     )
 }
@@ -77,16 +77,16 @@ fn validates_opcode_from_first_byte() {
         let known = b"ARSG".contains(&opcode);
         match parse_request(&[opcode]) {
             Parsed::Incomplete { need: 3 } => assert!(known, "{opcode}"),
-            Parsed::Malformed(why) => {
-                assert_eq!((why, known), (Malformed::UnknownOpcode(opcode), false));
+            Parsed::Malformed(reason) => {
+                assert_eq!((reason, known), (Malformed::UnknownOpcode(opcode), false));
             }
             other => panic!("{opcode}: {other:?}"),
         }
         let known = b"ASRGNTBMIEL".contains(&opcode);
         match parse_reply(&[opcode]) {
             ParsedReply::Incomplete { need: 3 } => assert!(known, "{opcode}"),
-            ParsedReply::Malformed(why) => {
-                assert_eq!((why, known), (Malformed::UnknownOpcode(opcode), false));
+            ParsedReply::Malformed(reason) => {
+                assert_eq!((reason, known), (Malformed::UnknownOpcode(opcode), false));
             }
             other => panic!("{opcode}: {other:?}"),
         }
@@ -106,8 +106,8 @@ fn validates_length_from_header() {
                     assert_eq!(need, 3 + len);
                     assert!(need <= REQUEST_FRAME_MAX);
                 }
-                Parsed::Malformed(why) => {
-                    assert!(is_length_fault(why));
+                Parsed::Malformed(reason) => {
+                    assert!(is_length_fault(reason));
                     assert!(!(min..=max).contains(&len));
                 }
                 other => panic!("{other:?}"),
@@ -123,7 +123,7 @@ fn validates_length_from_header() {
                 ParsedReply::Incomplete { need } => {
                     assert!(valid && need == frame.len() && need <= REPLY_FRAME_MAX);
                 }
-                ParsedReply::Malformed(why) => assert!(is_length_fault(why) && !valid),
+                ParsedReply::Malformed(reason) => assert!(is_length_fault(reason) && !valid),
                 other => panic!("{other:?}"),
             }
         }
@@ -142,8 +142,8 @@ fn handles_mutated_request_length() {
                 frame[at] = value;
                 let len = usize::from(u16::from_be_bytes([frame[1], frame[2]]));
                 match parse_request(&frame) {
-                    Parsed::Malformed(why) => {
-                        assert!(is_length_fault(why) && !(min..=max).contains(&len));
+                    Parsed::Malformed(reason) => {
+                        assert!(is_length_fault(reason) && !(min..=max).contains(&len));
                     }
                     Parsed::Incomplete { need } => {
                         assert!(len <= max && need == 3 + len && need > frame.len());
@@ -187,10 +187,10 @@ fn rejects_mutated_reply_length() {
             for value in (0..=255).filter(|&value| value != good[at]) {
                 let mut frame = good.clone();
                 frame[at] = value;
-                let ParsedReply::Malformed(why) = parse_reply(&frame) else {
+                let ParsedReply::Malformed(reason) = parse_reply(&frame) else {
                     panic!("{frame:02x?}");
                 };
-                assert!(is_length_fault(why));
+                assert!(is_length_fault(reason));
             }
         }
     }

@@ -383,7 +383,7 @@ impl OpenOptions {
             || !(bytes as usize).is_multiple_of(BLOCK_BYTES)
         {
             return Err(OpenError::BadOption {
-                why: format!(
+                reason: format!(
                     "segment size {bytes} must be a multiple of {BLOCK_BYTES} between \
                      {MIN_SEGMENT_BYTES} and {MAX_SEGMENT_BYTES}"
                 ),
@@ -391,7 +391,7 @@ impl OpenOptions {
         }
         if self.retired_segments > MAX_RETIRED_SEGMENTS {
             return Err(OpenError::BadOption {
-                why: format!(
+                reason: format!(
                     "cannot keep {} segments for reuse: the limit is {MAX_RETIRED_SEGMENTS}",
                     self.retired_segments
                 ),
@@ -399,7 +399,7 @@ impl OpenOptions {
         }
         if self.now_unix_s >= MAX_INDEX / INDEXES_PER_SECOND / 2 {
             return Err(OpenError::BadOption {
-                why: format!(
+                reason: format!(
                     "the system clock (Unix time {}) is too far in the future",
                     self.now_unix_s
                 ),
@@ -442,10 +442,10 @@ pub(crate) fn remove_temp_files(log_dir: &Path) -> io::Result<()> {
     Ok(())
 }
 
-pub(crate) fn foreign(dir: &Path, why: &str) -> OpenError {
+pub(crate) fn foreign(dir: &Path, reason: &str) -> OpenError {
     OpenError::Foreign {
         dir: dir.to_path_buf(),
-        why: why.to_owned(),
+        reason: reason.to_owned(),
     }
 }
 

@@ -174,17 +174,17 @@ fn decode(
     let layout: PeersLayout =
         open_block(bytes, &PEERS).map_err(|fault| OpenError::block(path, fault))?;
     if (layout.cluster_id, layout.node_id) != (cluster_id.0, node_id.0) {
-        let why = "the file belongs to another node: its ids do not match the identity file";
-        return Err(OpenError::corrupt(path, 16, why));
+        let reason = "the file belongs to another node: its ids do not match the identity file";
+        return Err(OpenError::corrupt(path, 16, reason));
     }
     let body = &bytes[BLOCK_BYTES..];
     if crc32c::crc32c(body) != layout.body_crc {
-        let why = "peer registry checksum mismatch";
-        return Err(OpenError::corrupt(path, BLOCK_BYTES as u64, why));
+        let reason = "peer registry checksum mismatch";
+        return Err(OpenError::corrupt(path, BLOCK_BYTES as u64, reason));
     }
     PeerRegistry::decode(layout.records as usize, layout.removed as usize, body).ok_or_else(|| {
-        let why = "peer registry has wrong counts or duplicate nodes";
-        OpenError::corrupt(path, BLOCK_BYTES as u64, why)
+        let reason = "peer registry has wrong counts or duplicate nodes";
+        OpenError::corrupt(path, BLOCK_BYTES as u64, reason)
     })
 }
 
@@ -329,9 +329,9 @@ mod tests {
         for at in 0..good.len() {
             let mut flipped = good.clone();
             flipped[at] ^= 0x10;
-            let why = refused(&flipped);
-            assert!(why.contains("replace this node"), "byte {at}: {why}");
-            assert!(why.contains("peers"), "byte {at}: {why}");
+            let reason = refused(&flipped);
+            assert!(reason.contains("replace this node"), "byte {at}: {reason}");
+            assert!(reason.contains("peers"), "byte {at}: {reason}");
         }
         for length in 0..good.len() {
             refused(&good[..length]);

@@ -17,12 +17,12 @@ pub(crate) const RETIRED_FILE: &str = "retired";
 ///
 /// # Errors
 /// Any I/O error. The directory may then remain usable.
-pub fn retire(dir: &Path, code: u8, why: &str) -> io::Result<()> {
+pub fn retire(dir: &Path, code: u8, reason: &str) -> io::Result<()> {
     let path = dir.join(RETIRED_FILE);
     if fs::exists(&path)? {
         return Ok(());
     }
-    fs::replace_synced(&path, format!("{code} {why}\n").as_bytes())
+    fs::replace_synced(&path, format!("{code} {reason}\n").as_bytes())
 }
 
 /// Fails if the directory is retired.
@@ -35,11 +35,11 @@ pub(crate) fn check(dir: &Path) -> Result<(), OpenError> {
     let file = fs::open(&path).map_err(io_error)?;
     let bytes = fs::read_at_most(&file, MAX_RETIRED_BYTES).map_err(io_error)?;
     let text = String::from_utf8_lossy(&bytes);
-    let (code, why) = text.trim_end().split_once(' ').unwrap_or_default();
+    let (code, reason) = text.trim_end().split_once(' ').unwrap_or_default();
     Err(OpenError::Retired {
         dir: dir.to_path_buf(),
         // The marker applies even if its content is unparsable.
         code: code.parse().ok(),
-        why: why.to_owned(),
+        reason: reason.to_owned(),
     })
 }

@@ -75,7 +75,7 @@ pub struct Trimmed {
     /// The position of the first invalid data.
     pub at: Position,
     /// A description of the invalid data.
-    pub why: &'static str,
+    pub reason: &'static str,
     /// How many later segments were dropped.
     pub segments_dropped: usize,
 }
@@ -242,16 +242,16 @@ pub(crate) fn recover(
         }
     }
     if let Some(first) = find_missing_snapshot(&scan, covered, identity) {
-        let why = "the snapshot that precedes the log is missing";
-        return Err(damaged_snapshot.unwrap_or_else(|| corrupt(log_dir, first, why)));
+        let reason = "the snapshot that precedes the log is missing";
+        return Err(damaged_snapshot.unwrap_or_else(|| corrupt(log_dir, first, reason)));
     }
     let trimmed = match scan.verdict(same_boot) {
         Verdict::Clean => None,
         // If a snapshot is corrupt, report it as the root cause.
-        Verdict::Corrupt { at, why } => {
-            return Err(damaged_snapshot.unwrap_or_else(|| corrupt(log_dir, at, why)));
+        Verdict::Corrupt { at, reason } => {
+            return Err(damaged_snapshot.unwrap_or_else(|| corrupt(log_dir, at, reason)));
         }
-        Verdict::TornTail { at, why } => {
+        Verdict::TornTail { at, reason } => {
             // Persist the index gap before trimming, so it survives a crash. A cluster needs no
             // gap, because a majority holds every acknowledged entry.
             if identity.mode == Mode::Single {
@@ -264,7 +264,7 @@ pub(crate) fn recover(
             segments.retain(|segment| segment.segment_id() <= scan.end().segment_id());
             Some(Trimmed {
                 at,
-                why,
+                reason,
                 segments_dropped,
             })
         }
@@ -379,8 +379,8 @@ fn open_segments(log_dir: &Path, identity: &Identity) -> Result<Vec<Segment>, Op
         ));
     }
     if ids.len() > MAX_SEGMENTS {
-        let why = format!("{} segments exceed the limit of {MAX_SEGMENTS}", ids.len());
-        return Err(OpenError::corrupt(log_dir, 0, why));
+        let reason = format!("{} segments exceed the limit of {MAX_SEGMENTS}", ids.len());
+        return Err(OpenError::corrupt(log_dir, 0, reason));
     }
     ids.into_iter()
         .map(|number| Segment::open(log_dir, identity.cluster_id, number))
@@ -541,7 +541,7 @@ fn next_segment_id(log_dir: &Path, ids: &[SegmentId]) -> Result<SegmentId, OpenE
     }
 }
 
-fn corrupt(log_dir: &Path, at: Position, why: &str) -> OpenError {
+fn corrupt(log_dir: &Path, at: Position, reason: &str) -> OpenError {
     let file = log_dir.join(segment::file_name(at.segment_id()));
-    OpenError::corrupt(&file, u64::from(at.offset()), why)
+    OpenError::corrupt(&file, u64::from(at.offset()), reason)
 }

@@ -41,14 +41,14 @@ pub enum Verdict {
         /// The position of the first invalid data.
         at: Position,
         /// A description of the invalid data.
-        why: &'static str,
+        reason: &'static str,
     },
     /// Data that may have been acknowledged is corrupt.
     Corrupt {
         /// The position of the first invalid data.
         at: Position,
         /// A description of the invalid data.
-        why: &'static str,
+        reason: &'static str,
     },
 }
 
@@ -78,7 +78,7 @@ pub struct Scan {
 #[derive(Debug, Clone, Copy)]
 struct Damage {
     at: Position,
-    why: &'static str,
+    reason: &'static str,
     /// Set if a single interrupted write cannot explain the damage.
     beyond_one_batch: Option<&'static str>,
 }
@@ -179,14 +179,14 @@ impl Scan {
     }
 
     fn classify(&self, same_boot: bool, ends_before_snapshot: Option<Verdict>) -> Verdict {
-        if let Some((at, why)) = self.broken {
-            return Verdict::Corrupt { at, why };
+        if let Some((at, reason)) = self.broken {
+            return Verdict::Corrupt { at, reason };
         }
         let Some(damage) = self.damage else {
             if self.batches == 0 {
                 return Verdict::Corrupt {
                     at: self.end,
-                    why: "the log's first batch is missing",
+                    reason: "the log's first batch is missing",
                 };
             }
             return ends_before_snapshot.unwrap_or(Verdict::Clean);
@@ -195,20 +195,20 @@ impl Scan {
         if self.batches == 0 {
             return Verdict::Corrupt {
                 at,
-                why: "the log's first batch is corrupt",
+                reason: "the log's first batch is corrupt",
             };
         }
         if self.end < self.mark {
             return Verdict::Corrupt {
                 at,
-                why: "corruption in data that was already synced",
+                reason: "corruption in data that was already synced",
             };
         }
         match damage.beyond_one_batch {
-            Some(why) if same_boot => Verdict::Corrupt { at, why },
+            Some(reason) if same_boot => Verdict::Corrupt { at, reason },
             _ => ends_before_snapshot.unwrap_or(Verdict::TornTail {
                 at,
-                why: damage.why,
+                reason: damage.reason,
             }),
         }
     }
@@ -219,7 +219,7 @@ impl Scan {
         (self.end < covered.position || self.index.next_index() <= covered.index).then_some(
             Verdict::Corrupt {
                 at: self.end,
-                why: "the log ends before its snapshot",
+                reason: "the log ends before its snapshot",
             },
         )
     }
@@ -304,8 +304,8 @@ impl Scan {
                 true
             }
             // The checksum matches, so a torn write cannot explain this.
-            Err(why) => {
-                self.broken = Some((batch.position(), why));
+            Err(reason) => {
+                self.broken = Some((batch.position(), reason));
                 false
             }
         }
@@ -420,19 +420,19 @@ impl Scan {
         found
     }
 
-    fn record_damage(&mut self, at: Position, why: &'static str) {
+    fn record_damage(&mut self, at: Position, reason: &'static str) {
         if self.damage.is_none() {
             self.damage = Some(Damage {
                 at,
-                why,
+                reason,
                 beyond_one_batch: None,
             });
         }
     }
 
-    fn rule_out_torn_write(&mut self, why: &'static str) {
+    fn rule_out_torn_write(&mut self, reason: &'static str) {
         if let Some(damage) = &mut self.damage {
-            damage.beyond_one_batch.get_or_insert(why);
+            damage.beyond_one_batch.get_or_insert(reason);
         }
     }
 }

@@ -105,7 +105,7 @@ pub enum Fault {
         /// The byte offset in the file.
         offset: u64,
         /// A description of the corruption.
-        why: &'static str,
+        reason: &'static str,
     },
 }
 
@@ -264,7 +264,7 @@ impl Decoder {
         };
         Ok(Self {
             meta,
-            config: read_config(&header).map_err(|why| damaged(56, why))?,
+            config: read_config(&header).map_err(|reason| damaged(56, reason))?,
             seed: seed_of(cluster_id, meta.index),
             file_bytes,
             chunks_crc: 0,
@@ -412,8 +412,8 @@ const fn smallest_file_bytes() -> u64 {
     (BLOCK_BYTES + SNAPSHOT_TRAILER_BYTES) as u64
 }
 
-fn damaged(offset: u64, why: &'static str) -> Fault {
-    Fault::Damaged { offset, why }
+fn damaged(offset: u64, reason: &'static str) -> Fault {
+    Fault::Damaged { offset, reason }
 }
 
 fn seed_of(cluster_id: ClusterId, index: LogIndex) -> u32 {

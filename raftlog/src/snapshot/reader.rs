@@ -53,8 +53,8 @@ impl SnapshotReader {
         let mut file = BufReader::with_capacity(READ_BYTES, file);
         let decoder = begin(&path, &mut file, file_bytes, cluster_id)?;
         if decoder.meta().index != index {
-            let why = "the snapshot index does not match the file name";
-            return Err(OpenError::corrupt(&path, 32, why));
+            let reason = "the snapshot index does not match the file name";
+            return Err(OpenError::corrupt(&path, 32, reason));
         }
         let mut reader = Self {
             path,
@@ -138,6 +138,6 @@ fn begin(
 fn to_open_error(path: &Path, fault: Fault) -> OpenError {
     match fault {
         Fault::Header(fault) => OpenError::block(path, fault),
-        Fault::Damaged { offset, why } => OpenError::corrupt(path, offset, why),
+        Fault::Damaged { offset, reason } => OpenError::corrupt(path, offset, reason),
     }
 }

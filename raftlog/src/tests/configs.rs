@@ -201,11 +201,11 @@ fn invalid_config_is_corruption() {
         );
         assert!(scan.end() == batch.position && scan.end() < next.position);
         for same_boot in [false, true] {
-            let Verdict::Corrupt { at, why } = scan.verdict(same_boot) else {
+            let Verdict::Corrupt { at, reason } = scan.verdict(same_boot) else {
                 panic!("not rejected: {case}");
             };
             assert_eq!(at, Position::new(SegmentId(1), batch.position.offset()));
-            assert!(why.contains("configuration"), "{case}: {why}");
+            assert!(reason.contains("configuration"), "{case}: {reason}");
         }
     }
 }

@@ -287,7 +287,7 @@ fn rejects_retired_directory() {
         let refused = refusal(&dir);
         let is_expected = matches!(
             &refused,
-            OpenError::Retired { code: Some(19), why, .. } if why == "an old backup"
+            OpenError::Retired { code: Some(19), reason, .. } if reason == "an old backup"
         );
         assert!(is_expected, "{refused}");
     }

@@ -145,12 +145,12 @@ fn rejects_invalid_config() {
     ];
     for (case, forge) in forgeries {
         let fault = decode(&forged(forge)).expect_err(case);
-        let Fault::Damaged { offset, why } = fault else {
+        let Fault::Damaged { offset, reason } = fault else {
             panic!("{case}: {fault:?}");
         };
         assert!(
-            offset == 56 && why.contains("configuration"),
-            "{case}: {why}"
+            offset == 56 && reason.contains("configuration"),
+            "{case}: {reason}"
         );
     }
     let empty = forged(|header| {
@@ -223,8 +223,8 @@ fn rejects_reordered_or_foreign_chunks() {
     swapped[first.clone()].copy_from_slice(&intact[second.clone()]);
     swapped[second.clone()].copy_from_slice(&intact[first.clone()]);
     let wrong = |offset| {
-        let why = "chunk checksum mismatch";
-        Err(Fault::Damaged { offset, why })
+        let reason = "chunk checksum mismatch";
+        Err(Fault::Damaged { offset, reason })
     };
     assert_eq!(decode(&swapped), wrong(BLOCK_BYTES as u64));
 

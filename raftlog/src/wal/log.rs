@@ -232,9 +232,9 @@ impl Log {
     pub fn written(&mut self, write: &PendingWrite) {
         self.planner.written(&write.summary);
         write.segment.set_written(write.position_end.offset());
-        if let Err(why) = self.index.apply(&write.summary) {
+        if let Err(reason) = self.index.apply(&write.summary) {
             panic!(
-                "batch written at {:?} does not continue the log: {why}",
+                "batch written at {:?} does not continue the log: {reason}",
                 write.summary.position
             );
         }

@@ -356,7 +356,7 @@ mod tests {
         };
         let (accepted, refused) = (
             r#","done":{"result":"accepted"}"#,
-            r#","done":{"result":"refused","why":"gone"}"#,
+            r#","done":{"result":"refused","message":"gone"}"#,
         );
         for line in [
             line(1, "done", ""),

@@ -123,16 +123,16 @@ impl Link {
         true
     }
 
-    fn on_disconnected(&self, sent_bytes_max: u64, why: &LinkError) {
+    fn on_disconnected(&self, sent_bytes_max: u64, reason: &LinkError) {
         let mut effects = Effects::default();
-        *lock(&self.problem) = why.clone();
+        *lock(&self.problem) = reason.clone();
         self.is_up.store(false, Ordering::Release);
         self.is_suspect.store(false, Ordering::Relaxed);
         let mut table = self.table();
-        if matches!(why, LinkError::Protocol { .. }) {
+        if matches!(reason, LinkError::Protocol { .. }) {
             table.counters.protocol_errors += 1;
         }
-        table.on_disconnected(sent_bytes_max, why, &mut effects);
+        table.on_disconnected(sent_bytes_max, reason, &mut effects);
         drop(table);
         if !effects.jobs.is_empty() {
             self.jobs.retry(effects.jobs.into_iter(), Instant::now());
@@ -243,28 +243,28 @@ pub(crate) async fn run(
                 tracing::debug!(address = %link.endpoint.address, slot = link.endpoint.slot, "connected");
                 changed.notify_waiters();
                 let mut session = Session::new(link, on_leader, stream);
-                let why = tokio::select! {
-                    why = std::future::poll_fn(|cx| session.poll(cx)) => why,
+                let reason = tokio::select! {
+                    reason = std::future::poll_fn(|cx| session.poll(cx)) => reason,
                     () = stopped(&mut stop) => LinkError::Closed { address: Arc::clone(&link.endpoint.address) },
                 };
-                tracing::debug!(address = %link.endpoint.address, %why, "disconnected");
-                let is_good = session.has_heard() || began.elapsed() >= RECONNECT_MAX;
-                session.end(&why);
-                if is_good {
+                tracing::debug!(address = %link.endpoint.address, %reason, "disconnected");
+                let was_healthy = session.has_heard() || began.elapsed() >= RECONNECT_MAX;
+                session.end(&reason);
+                if was_healthy {
                     backoff.reset();
                 }
                 backoff.pause(random())
             }
-            Err(why) => {
-                let pause = if why.is_refusal() {
-                    tracing::warn!(address = %link.endpoint.address, %why, "handshake rejected; retrying in 15 to 30 s");
+            Err(reason) => {
+                let pause = if reason.is_refusal() {
+                    tracing::warn!(address = %link.endpoint.address, %reason, "handshake rejected; retrying in 15 to 30 s");
                     link.table().counters.refused += 1;
                     backoff.refused_pause(random())
                 } else {
-                    tracing::debug!(address = %link.endpoint.address, %why, "cannot connect");
+                    tracing::debug!(address = %link.endpoint.address, %reason, "cannot connect");
                     backoff.pause(random())
                 };
-                *lock(&link.problem) = why;
+                *lock(&link.problem) = reason;
                 changed.notify_waiters();
                 pause
             }

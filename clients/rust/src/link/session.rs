@@ -83,9 +83,9 @@ impl<'a> Session<'a> {
     }
 
     /// Fails or requeues all of this connection's requests.
-    pub(crate) fn end(&mut self, why: &LinkError) {
+    pub(crate) fn end(&mut self, reason: &LinkError) {
         if !std::mem::replace(&mut self.has_ended, true) {
-            self.link.on_disconnected(self.sent_bytes_max, why);
+            self.link.on_disconnected(self.sent_bytes_max, reason);
         }
     }
 
@@ -93,7 +93,7 @@ impl<'a> Session<'a> {
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<LinkError> {
         match self.advance(cx) {
             Ok(()) => Poll::Pending,
-            Err(why) => Poll::Ready(why),
+            Err(reason) => Poll::Ready(reason),
         }
     }
 

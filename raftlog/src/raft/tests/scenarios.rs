@@ -79,7 +79,7 @@ fn run(path: &Path, bug: Option<&str>) -> Result<(), String> {
         let call = std::panic::AssertUnwindSafe(|| script.command(&words));
         match std::panic::catch_unwind(call) {
             Ok(Ok(())) => {}
-            Ok(Err(why)) => return Err(format!("{at}: {why}")),
+            Ok(Err(reason)) => return Err(format!("{at}: {reason}")),
             Err(_) => return Err(format!("{at}: panicked (see the message above)")),
         }
     }

@@ -59,11 +59,11 @@ impl Sim {
             Err(_) if has_wrong_dir => return,
             Err(verdict) => {
                 self.hosts[node].broken = true;
-                let LogVerdict::Corrupt { at, why } = verdict else {
+                let LogVerdict::Corrupt { at, reason } = verdict else {
                     return;
                 };
-                self.trace(|| format!("node {node} finds its log corrupt at {at:?}: {why}"));
-                self.checkers.refused(now_us, node, why);
+                self.trace(|| format!("node {node} finds its log corrupt at {at:?}: {reason}"));
+                self.checkers.refused(now_us, node, reason);
                 return;
             }
         }

@@ -166,17 +166,17 @@ fn disconnect_separates_sent_from_unsent() {
     written(&mut table);
     let queued = acquire(&mut table, "k", 5).expect("taken");
     let frame = 14;
-    let why = LinkError::Closed {
+    let reason = LinkError::Closed {
         address: "here".into(),
     };
     // The first was sent, and one byte of the second.
-    table.on_disconnected(frame + 1, &why, &mut Effects::default());
+    table.on_disconnected(frame + 1, &reason, &mut Effects::default());
     let mut result = |id| match table.poll(id, Waker::noop()) {
         Poll::Ready(result) => result,
         Poll::Pending => panic!("settled"),
     };
-    assert_eq!(result(ids[0]), CallResult::Lost(why.clone()));
-    assert_eq!(result(ids[1]), CallResult::Lost(why.clone()));
+    assert_eq!(result(ids[0]), CallResult::Lost(reason.clone()));
+    assert_eq!(result(ids[1]), CallResult::Lost(reason.clone()));
     for id in [ids[2], ids[3], queued] {
         assert_eq!(result(id), CallResult::NotSent);
     }

@@ -88,7 +88,7 @@ impl Table {
     pub(crate) fn on_disconnected(
         &mut self,
         sent_bytes_max: u64,
-        why: &LinkError,
+        reason: &LinkError,
         effects: &mut Effects,
     ) {
         self.is_up = false;
@@ -112,7 +112,7 @@ impl Table {
                 continue;
             }
             let result = if is_sent {
-                CallResult::Lost(why.clone())
+                CallResult::Lost(reason.clone())
             } else {
                 CallResult::NotSent
             };
