@@ -87,7 +87,8 @@ fn top() -> Section {
                 1,
                 &limits::SHARDS,
                 &format!(
-                    "Executors that serve connections and keys. The default is the number of \
+                    "Number of shards: threads that each serve part of the connections and keys. \
+                The default is the number of \
                      cores minus one, capped at {}.",
                     limits::SHARDS_DEFAULT_MAX
                 ),
@@ -130,7 +131,8 @@ fn top() -> Section {
                 "cores",
                 "\"any\"",
                 "CPU pinning of the executors. \"any\": unpinned; \"pinned\": the highest-numbered cores this \
-                 process may use; or a list, the consensus executor first: [3, 1, 2]. Pin only to cores that \
+                 process may use; or a list of cores, the first for Raft and \
+               then one per shard: [3, 1, 2]. Pin only to cores that \
                  no other busy process uses.",
             ),
             optional(
