@@ -8,7 +8,9 @@ use rustix::process::Signal;
 use ticketing::locks::Command;
 use ticketing_harness::cluster::edit_config;
 use ticketing_harness::raw::{acquire, release};
-use ticketing_harness::{Cluster, Options, RawClient, Result, Server, time_limit, wait_for};
+use ticketing_harness::{
+    Cluster, Options, RawClient, Result, Server, strict_timing, time_limit, wait_for,
+};
 use ticketing_protocol::Reply;
 use ticketing_raftlog::{EntryKind, blocking};
 
@@ -201,7 +203,7 @@ fn leader_transfers_even_to_newly_started_followers() -> Result {
 
 #[test]
 fn leader_transfers_under_continuous_releases() -> Result {
-    const KEYS: usize = 3_000;
+    let keys = if strict_timing() { 3_500 } else { 8_000 };
     /// Shorter than the commit latency, so that a release is always uncommitted.
     const RELEASE_INTERVAL: Duration = Duration::from_micros(300);
     let key = |number: usize| format!("row-{number}");
@@ -211,16 +213,22 @@ fn leader_transfers_under_continuous_releases() -> Result {
     }
     cluster.start_all()?;
     let (leader, mut client) = granted_by(&cluster, "first", &[0, 1, 2]);
-    let tokens = client.hold_all(&(0..KEYS).map(key).collect::<Vec<_>>(), 250);
+    let names: Vec<String> = (0..keys).map(key).collect();
+    let tokens: Vec<u64> = names
+        .chunks(250)
+        .flat_map(|names| client.hold_all(names, 250))
+        .collect();
 
     cluster.signal(leader, Signal::TERM)?;
-    let mut last = 0;
+    let (mut last, mut due) = (0, Instant::now());
     for (number, token) in tokens.iter().enumerate() {
         last = client.send_release(&key(number), *token);
-        std::thread::sleep(RELEASE_INTERVAL);
+        // Keep to a schedule: accumulated oversleeping could outlast the 5 s drain period.
+        due += RELEASE_INTERVAL;
+        std::thread::sleep(due.saturating_duration_since(Instant::now()));
     }
     let (mut released, mut last_moved) = (0, false);
-    for _ in 0..KEYS {
+    for _ in 0..keys {
         match client.reply() {
             Reply::Released { .. } => released += 1,
             Reply::Moved { request_id, .. } => last_moved |= request_id == last,

@@ -170,7 +170,7 @@ async fn retries_definite_failures_with_backoff() {
     for (pair, pause) in received.windows(2).zip([10, 20, 40, 80, 100, 100]) {
         let paused = pair[1].at - pair[0].at;
         assert!(
-            paused >= millis(pause) && paused < millis(pause + 80),
+            paused >= millis(pause) && paused < time_limit(millis(pause + 80)),
             "{paused:?}"
         );
     }

@@ -7,13 +7,11 @@ use std::time::Instant;
 
 use ticketing_client::{AcquireError, Client, LinkError, NotAcquired, TicketSet, Unknown, limits};
 use ticketing_harness::fake::{Action, FakeServer, Handshake, Received, grant_all};
-use ticketing_harness::{FaultProxy, NetworkFault, eventually, millis, secs, time_limit};
+use ticketing_harness::{FaultProxy, NetworkFault, TIMEOUT, eventually, millis, secs, time_limit};
 use ticketing_protocol::{Reply, RequestKind};
 use tokio::task::JoinSet;
 
-use crate::support::{
-    connect_cluster, not_acquired, use_load_independent_clock, wait_connected, wait_stats,
-};
+use crate::support::{connect_cluster, not_acquired, wait_connected, wait_stats};
 
 /// More requests than fit in a connection's socket buffers.
 const PENDING: usize = 8_192;
@@ -85,7 +83,6 @@ async fn arrived_after_drain(fake: &FakeServer) -> HashSet<usize> {
 
 #[tokio::test]
 async fn deadlines_and_limits_hold_while_stalled() {
-    use_load_independent_clock();
     let fake = FakeServer::single(silent()).await;
     let proxy = FaultProxy::to(fake.address).await;
     let client = Client::single(proxy.address.to_string()).max_pending(PENDING);
@@ -93,14 +90,21 @@ async fn deadlines_and_limits_hold_while_stalled() {
     wait_connected(&client, 2).await;
     proxy.set(NetworkFault::Stall);
     let started = Instant::now();
+    // Submitting takes a lot of CPU time. Stop the clock, so that all calls get the same deadline.
+    tokio::time::pause();
     let calls = {
         let client = client.clone();
         tokio::spawn(async move { acquire_all(&client, 0..PENDING, 2).await })
     };
-    wait_stats(&client, "the pending limit is reached", |stats| {
-        stats.in_flight == PENDING
-    })
-    .await;
+    while client.stats().in_flight < PENDING {
+        assert!(
+            started.elapsed() < TIMEOUT,
+            "the pending limit was never reached"
+        );
+        tokio::task::yield_now().await;
+    }
+    let started = tokio::time::Instant::now();
+    tokio::time::resume();
     // Further calls wait for capacity and then fail.
     for (_, outcome) in acquire_all(&client, PENDING..PENDING + 500, 1).await {
         assert_eq!(not_acquired(outcome), NotAcquired::ClientFull);
@@ -153,9 +157,8 @@ async fn deadlines_and_limits_hold_while_stalled() {
     next.expect("acquired").release().await.expect("released");
 }
 
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn unsent_requests_fail_over_after_three_seconds() {
-    use_load_independent_clock();
     let mut fakes = vec![FakeServer::start(Handshake::slot(0), silent()).await];
     for slot in 1..3 {
         fakes.push(FakeServer::start(Handshake::slot(slot), grant_all()).await);
