@@ -88,8 +88,7 @@ fn top() -> Section {
                 &limits::SHARDS,
                 &format!(
                     "Number of shards: threads that each serve part of the connections and keys. \
-                The default is the number of \
-                     cores minus one, capped at {}.",
+                     The default is the number of cores minus one, capped at {}.",
                     limits::SHARDS_DEFAULT_MAX
                 ),
             ),
@@ -130,10 +129,9 @@ fn top() -> Section {
             optional(
                 "cores",
                 "\"any\"",
-                "CPU pinning of the executors. \"any\": unpinned; \"pinned\": the highest-numbered cores this \
-                 process may use; or a list of cores, the first for Raft and \
-               then one per shard: [3, 1, 2]. Pin only to cores that \
-                 no other busy process uses.",
+                "CPU pinning of the executors. \"any\": unpinned; \"pinned\": the highest-numbered \
+                 cores this process may use; or a list of cores, the first for Raft and then one \
+                 per shard: [3, 1, 2]. Pin only to cores that no other busy process uses.",
             ),
             optional(
                 "consensus_core",
