@@ -18,7 +18,7 @@ pids() {
 
 # accepts_token TOKEN_FILE: whether a client with that token gets a lock.
 accepts_token() {
-	"$BINARY" lock expect_exit --wait 10 --connect "$LOAD_ADDRESSES" --tls-ca "$TEST_DIR/authority.pem" --token-file "$1" \
+	"$BINARY" lock probe --wait 10 --connect "$LOAD_ADDRESSES" --tls-ca "$TEST_DIR/authority.pem" --token-file "$1" \
 		--identity "$("$BINARY" cluster fingerprint --dir "$INVENTORY.cluster")" -- true
 }
 
