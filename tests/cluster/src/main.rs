@@ -29,10 +29,11 @@ const QUICK: [&str; 10] = [
     "chaos --seconds 30 --seed 2 --sets --shards 4",
     "large-snapshot",
     "upgrade",
-    "failover --rounds 3 --slack 5",
+    // Only a hang limit: undelivered grants can block every key for one 10 s lease.
+    "failover --rounds 3 --slack 25",
 ];
 
-// Run a fault-injection scenario against a real cluster. Requires root.
+/// Run a fault-injection scenario against a real cluster. Requires root.
 #[derive(Parser)]
 #[command(version, args_override_self = true)]
 struct Cli {
