@@ -10,8 +10,8 @@ use std::time::Duration;
 /// Shards per node.
 pub const SHARDS: RangeInclusive<usize> = 1..=64;
 
-/// Upper bound of the default shard count. It lets an ordinary user run a local cluster within
-/// [`MEMLOCK_USUAL_BYTES`] however many cores the machine has.
+/// Upper bound of the default shard count. It keeps a local cluster within the default memlock
+/// limit ([`MEMLOCK_USUAL_BYTES`]) even on a machine with many cores.
 pub const SHARDS_DEFAULT_MAX: usize = 4;
 
 /// With at most this many cores the replica shares the first shard's executor by default, because
@@ -22,9 +22,10 @@ pub const SHARED_CORES_MAX: usize = 2;
 pub const ADMIN_CONNECTIONS: usize = 64;
 /// Idle timeout of an admin connection. Longer than any response takes.
 pub const ADMIN_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
-/// Helper threads for the admin server's blocking work.
+/// Size of the admin server's blocking thread pool.
 pub const ADMIN_HELPERS: usize = 8;
-/// Idle admin helper threads are kept indefinitely, because failing to start one later would panic.
+/// The admin server keeps idle blocking threads indefinitely: tokio panics if it has none and the
+/// OS refuses to create one.
 pub const ADMIN_HELPER_KEEP_ALIVE: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 /// Locks that a shard scans per loop iteration for an admin listing: tens of microseconds.
@@ -59,15 +60,15 @@ pub const PEER_YIELD_BYTES: usize = 1 << 20;
 /// Peer events per replica loop iteration, so that a flood cannot starve appends and replies.
 pub const PEER_EVENTS_PER_TURN: usize = 256;
 
-/// A node accepts leadership transfers only after listening for this long. Until then clients may
-/// still be in their reconnect backoff.
+/// A node accepts leadership transfers only after its client port has been open this long. Until
+/// then clients may still be in their reconnect backoff.
 pub const FIT_TO_LEAD_AFTER_MS: u64 = 4_000;
 
 /// Unauthenticated connections on the peer port. A further one evicts the oldest.
 pub const PEER_UNAUTHENTICATED_MAX: usize = 64;
 
-/// Concurrent identity checks per peer: inbound and outbound, for an old and a new process. Each
-/// may write to disk, so a hung disk would let them pile up.
+/// Concurrent identity checks per peer: one inbound and one outbound, both before and after the
+/// peer restarts. Checks may write to disk, so without a limit they would pile up on a hung disk.
 pub const PEER_IDENTITY_CHECKS_MAX: usize = 4;
 
 /// Timeout of the peer handshake.
@@ -123,10 +124,10 @@ pub const PARKED_MS: u64 = 300;
 /// Requests held back per shard (see [`PARKED_MS`]). Further ones are rejected immediately.
 pub const PARKED_MAX: usize = 16_384;
 
-/// Interval between requests to the leader to release an orphaned grant.
+/// How often a former leader asks the new one to release an orphaned (unwanted) grant.
 pub const ORPHAN_RETRY_MS: u64 = 150;
 
-/// Orphaned grants tracked per shard. Further ones are left to expire.
+/// Orphaned (unwanted) grants that a shard tracks for release. Further ones are left to expire.
 pub const ORPHANS_MAX: usize = 4_096;
 
 /// Submission queue entries in each of an executor's three io_uring instances. Further requests
@@ -137,7 +138,8 @@ pub const RING_DEPTH: usize = 128;
 /// executor. Deeper rings get a larger kernel hash table of pending polls. That table is searched
 /// on every wake-up, and a small one is slow with thousands of connections.
 pub const RING_DEPTH_LARGE: usize = 4_096;
-/// See [`RING_DEPTH_LARGE`]. Enough for the maximum shard count, and what `make deploy` sets.
+/// The memlock limit from which [`RING_DEPTH_LARGE`] is used. It is enough for the maximum shard
+/// count, and `make deploy` sets it.
 pub const MEMLOCK_LARGE_BYTES: u64 = 128 << 20;
 
 /// An executor's registered I/O buffers: glommio's minimum. Larger appends use the heap.
@@ -157,14 +159,15 @@ pub const MEMLOCK_WAIT: Duration = Duration::from_secs(2);
 /// See [`MEMLOCK_WAIT`].
 pub const MEMLOCK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
-// Two three-node clusters with default settings fit, which `make test` relies on.
+// `make test` needs two default three-node clusters to fit within the default memlock limit.
 const _: () = assert!(
     2 * 3 * (SHARDS_DEFAULT_MAX as u64 + 1) * MEMLOCK_PER_EXECUTOR_BYTES <= MEMLOCK_USUAL_BYTES
 );
 
 /// Threads per executor: its own, and glommio's blocking thread.
 pub const THREADS_PER_EXECUTOR: usize = 2;
-/// Further threads a node must be able to start: helpers, io_uring workers, admin and watchdog.
+/// Further threads a node must be able to start: blocking pools, io_uring workers, admin and
+/// watchdog.
 pub const THREADS_RESERVE: usize = 16 + ADMIN_HELPERS;
 
 /// Open files reserved for log segments, peers and the admin address.
@@ -252,8 +255,8 @@ pub const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// Capacity of the channel from other shards to a shard. Each message is a batch.
 pub const SHARD_CHANNEL_MESSAGES: usize = 1_024;
 
-/// Capacity of the channel to the replica. Each message holds up to about
-/// [`PROPOSAL_BYTES_WAITING`], so the product bounds the backlog when the disk hangs.
+/// Capacity of the channel to the replica. It bounds the backlog when the disk hangs, since each
+/// message holds at most about [`PROPOSAL_BYTES_WAITING`].
 pub const PROPOSAL_MESSAGES: usize = 64;
 
 /// Acquires buffered while the channel to another shard is full. Further ones get Busy.
@@ -270,13 +273,13 @@ pub const CONSENSUS_BYTES_WAITING: usize = 4 * 1024 * 1024;
 /// Proposal batches that a leader replicates while its own disk is busy with an earlier write.
 pub const PROPOSALS_AHEAD: usize = 4;
 
-/// Size at which one of the [`PROPOSALS_AHEAD`] batches is closed.
+/// Approximate maximum size of each of the [`PROPOSALS_AHEAD`] batches.
 pub const PROPOSAL_AHEAD_BYTES: usize = 64 * 1024;
 
 /// Size of the cache of recent log entries, which saves disk reads for peers and shards.
 pub const RECENT_BYTES: usize = 16 << 20;
 
-/// Bookkeeping bytes charged for each run of entries in the [`RECENT_BYTES`] cache.
+/// Bookkeeping bytes charged for each batch of entries in the [`RECENT_BYTES`] cache.
 pub const RECENT_OVERHEAD_BYTES: usize = 128;
 
 /// Records in one message of committed entries to a shard.
@@ -328,7 +331,7 @@ pub const SPARE_RETRY_MS: u64 = 100;
 /// start during a short lull in a sale.
 pub const SPARES_AHEAD_IDLE_MS: u64 = 3_000;
 
-/// Extra segments are preallocated only while there is free space for this many.
+/// Extra segments are preallocated only while the disk has space for this many segments.
 pub const SPARES_AHEAD_FREE: u64 = 16;
 
 /// Delay before retrying preallocation after finding too little free space.

@@ -41,7 +41,7 @@ pub fn stderr() -> Stderr {
             .buffered_lines_limit(QUEUE_LINES_MAX)
             .thread_name("stderr")
             .finish(Sink);
-        // Dropping the guard while the queue is full would print to stdout, which may block too.
+        // Leak the guard: dropping it while the queue is full prints to stdout, which may block.
         std::mem::forget(guard);
         queue
     };
@@ -84,7 +84,8 @@ pub fn write_with_timeout<S: AsFd + 'static>(stream: fn() -> S, line: impl Displ
     if writer.is_ok() {
         let _ = wait.recv_timeout(WRITE_TIMEOUT);
     } else if wait_writable(stream(), Some(&Timespec::default())) {
-        // The process is out of threads, and this line may be the one that says so.
+        // No thread could be started. Write from this one, since the line may report that very
+        // failure.
         let _ = write_blocking(stream(), line.as_bytes());
     }
 }
@@ -148,9 +149,11 @@ impl Write for Sink {
     }
 }
 
-/// Writes to the descriptor directly, so that a stuck thread holds no standard stream's lock.
+/// Writes to the descriptor directly, so that a blocked write does not hold std's stdout or stderr
+/// lock.
 fn write_blocking(stream: impl AsFd, mut bytes: &[u8]) -> io::Result<()> {
-    // A write raises these on a closed pipe, at the file size limit, and in a background job.
+    // Block the signals that a write can raise: on a closed pipe, at the file size limit, and on a
+    // terminal from a background job.
     SigSet::from_iter([Signal::SIGPIPE, Signal::SIGXFSZ, Signal::SIGTTOU]).thread_block()?;
     while !bytes.is_empty() {
         match rustix::io::write(&stream, bytes) {

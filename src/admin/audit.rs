@@ -149,7 +149,10 @@ mod tests {
         audit.write(&submission, from, None).expect("written");
         let path = dir.path().join(AUDIT_FILE);
         let grow = |bytes| {
-            let file = OpenOptions::new().write(true).open(&path).expect("there");
+            let file = OpenOptions::new()
+                .write(true)
+                .open(&path)
+                .expect("the audit log should exist");
             file.set_len(bytes).expect("grown");
         };
         grow(AUDIT_LOG_BYTES - 1);

@@ -139,7 +139,10 @@ mod tests {
                 std::net::TcpStream::connect(address).expect("queued in the listen backlog");
             let soon = std::time::Duration::from_millis(50);
             let refused = tokio::time::timeout(soon, bounded.accept()).await;
-            assert!(refused.is_err(), "accepted beyond the limit");
+            assert!(
+                refused.is_err(),
+                "a connection beyond the limit should not be accepted"
+            );
 
             // An idle connection fails its read, and dropping it frees its permit.
             let mut silent = accepted.swap_remove(0);
@@ -147,11 +150,11 @@ mod tests {
             let mut byte = [0];
             let mut buffer = ReadBuf::new(&mut byte);
             let read = std::future::poll_fn(|cx| Pin::new(&mut silent).poll_read(cx, &mut buffer));
-            let ended = read.await.expect_err("idle timeout");
+            let ended = read.await.expect_err("the idle connection should time out");
             assert_eq!(ended.kind(), io::ErrorKind::TimedOut);
             drop(silent);
             let waited = tokio::time::timeout(ADMIN_IDLE_TIMEOUT, bounded.accept()).await;
-            drop(waited.expect("a permit is free"));
+            drop(waited.expect("the waiting connection should now be accepted"));
             assert_eq!(next.read(&mut [0]).expect("closed"), 0);
         });
     }

@@ -361,7 +361,7 @@ impl Collector for Snapshot {
             counter.encode(metric)?;
         }
         for &(name, help, value) in &self.gauges {
-            // Indexes stay below 2^53, so the sign bit is never reached.
+            // The conversion never saturates: even log indexes stay below 2^53.
             let gauge = ConstGauge::new(i64::try_from(value).unwrap_or(i64::MAX));
             let metric = encoder.encode_descriptor(name, help, None, gauge.metric_type())?;
             gauge.encode(metric)?;

@@ -60,7 +60,7 @@ pub fn start(
         .max_blocking_threads(ADMIN_HELPERS)
         .thread_keep_alive(ADMIN_HELPER_KEEP_ALIVE)
         .build()?;
-    // Start one helper thread now, in case the thread limit is reached later.
+    // Start one blocking thread now: tokio panics if it has none and the OS refuses to create one.
     drop(runtime.spawn_blocking(|| ()));
     std::thread::Builder::new()
         .name("admin".into())
@@ -310,7 +310,7 @@ mod tests {
         }
         let response = fetch(loopback, "/status", &[("Host", "localhost:7225")]);
         assert_eq!(response.status().as_u16(), 200);
-        // On a public address host names are allowed, because the token protects the data.
+        // A public address accepts any Host header, because the admin token protects the data.
         let everywhere = serve([0, 0, 0, 0], true);
         let response = fetch(everywhere, "/", &[("Host", "node-1.example")]);
         assert_eq!(response.status().as_u16(), 200);
@@ -328,7 +328,7 @@ mod tests {
             assert_eq!(
                 code(everywhere, "/readyz", None),
                 503,
-                "the node is still starting"
+                "/readyz should fail while the node is starting"
             );
             for path in ["/status", "/metrics", "/locks", "/events"] {
                 assert_eq!(code(everywhere, path, None), 401, "{path}");

@@ -18,7 +18,7 @@ use crate::metrics::cluster_view::ClusterView;
 pub struct Shards {
     /// One channel per shard, indexed by shard ID.
     pub to_shards: Vec<Sender<ToShard>>,
-    /// Seed of the hash that spreads keys over them.
+    /// Seed of the hash that assigns keys to shards.
     pub key_seed: u64,
     /// The published cluster state; `None` in single mode.
     pub cluster: Option<Arc<ClusterView>>,
@@ -45,7 +45,7 @@ impl Shards {
     pub fn expiries(&self, within: Duration) -> Option<Vec<Expiry>> {
         let mut all = self.query_all(|reply| ShardQuery::Expiries { reply }, within)?;
         all.sort_by_key(|expiry| (Reverse(expiry.at_ms), Reverse(expiry.token)));
-        // Every shard that owns a key of a key set reports its expiry, so deduplicate by token.
+        // An expired key set is reported by each of its shards, so deduplicate by fencing token.
         let mut seen = HashSet::new();
         all.retain(|expiry| seen.insert(expiry.token));
         all.truncate(EVENTS_KEPT);

@@ -125,9 +125,15 @@ mod tests {
         let signals = NodeFlags::default();
         assert!(signals.admit(2, 2));
         assert!(signals.admit(2, 2));
-        assert!(!signals.admit(2, 2), "connection limit");
+        assert!(
+            !signals.admit(2, 2),
+            "the connection limit should be enforced"
+        );
         signals.connection_closed();
-        assert!(!signals.admit(2, 2), "unauthenticated connection limit");
+        assert!(
+            !signals.admit(2, 2),
+            "the unauthenticated connection limit should be enforced"
+        );
         signals.handshake_finished();
         assert!(signals.admit(2, 2));
     }

@@ -147,7 +147,7 @@ pub enum ToReplica {
         /// An ID that the reply echoes.
         request: u64,
     },
-    /// Request that the leader release an orphaned grant (see [`crate::locks::Orphan`]).
+    /// Ask the leader to release a grant that no client is using (see [`crate::locks::Orphan`]).
     Orphan {
         /// The lock's key, or the first key of a key set.
         key: Box<[u8]>,
@@ -173,7 +173,7 @@ pub enum ToReplica {
     /// Shutdown: the shard has stopped proposing and has no commands in flight, so leadership can
     /// be transferred.
     Drained,
-    /// This shard has applied everything up to the barrier.
+    /// The shard has applied every entry before the new leader's no-op (the barrier).
     BarrierReached {
         /// The barrier's log index.
         index: LogIndex,
@@ -230,7 +230,7 @@ pub enum FromReplica {
         /// Whether a majority acknowledged this node as leader.
         is_leader: bool,
     },
-    /// A former leader requests the release of an orphaned grant.
+    /// A former leader requests the release of an orphaned grant, which no client is using.
     PeerRelease {
         /// The requesting peer.
         peer: NodeId,
@@ -241,7 +241,7 @@ pub enum FromReplica {
         /// The grant's token.
         token: u64,
     },
-    /// The leader reports that an orphaned grant is no longer held.
+    /// The leader reports that the grant sent in [`ToReplica::Orphan`] is no longer held.
     OrphanDone {
         /// The grant's token.
         token: u64,
@@ -292,12 +292,12 @@ pub struct SnapshotChunk {
     pub more: bool,
 }
 
-/// Committed commands, read in place.
+/// Committed commands, which the shard reads from a shared buffer without copying.
 #[derive(Debug)]
 pub struct Committed {
     /// The buffer that `records` point into.
     pub buffer: Records,
-    /// Whether this process proposed the commands, so that requests may be waiting for them.
+    /// Whether this process proposed the commands. If so, clients may be waiting for them.
     pub own: bool,
     /// Dispatch time on the process clock, in wrapping microseconds.
     pub since_us: u32,

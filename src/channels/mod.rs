@@ -197,14 +197,18 @@ mod tests {
         assert_eq!(
             counter.0.load(Ordering::SeqCst),
             0,
-            "no waker was registered"
+            "a receiver that is not waiting should not be woken"
         );
         assert!(doorbell.poll_rung(&mut cx).is_ready());
         assert!(doorbell.poll_rung(&mut cx).is_pending());
 
         assert!(sender.try_send(1).is_ok());
         assert!(sender.try_send(2).is_ok());
-        assert_eq!(counter.0.load(Ordering::SeqCst), 1, "one wake-up for both");
+        assert_eq!(
+            counter.0.load(Ordering::SeqCst),
+            1,
+            "two sends should cause one wake-up"
+        );
         assert!(doorbell.poll_rung(&mut cx).is_ready());
     }
 
@@ -225,7 +229,11 @@ mod tests {
         for next in 0..ITEMS {
             assert_eq!(receiver.recv_parked(&doorbell), Some(next));
         }
-        assert_eq!(receiver.recv_parked(&doorbell), None, "the sender is gone");
+        assert_eq!(
+            receiver.recv_parked(&doorbell),
+            None,
+            "recv should return None once the sender is dropped"
+        );
         assert!(producer.join().is_ok());
     }
 

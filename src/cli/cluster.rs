@@ -178,7 +178,7 @@ fn init(args: &Init) -> Result<(), Failure> {
         client_file(&file).as_bytes(),
         0o644,
     )?;
-    // Written last, so that its presence shows that initialization completed.
+    // Write `cluster.json` last: its presence shows that initialization completed.
     file.store(dir)?;
     println!(
         "cluster {} of {nodes} nodes in {}",
@@ -210,7 +210,7 @@ fn client_file(cluster: &ClusterFile) -> String {
 }
 
 fn add_node(args: &AddNode) -> Result<(), Failure> {
-    // Serialize concurrent runs, so that they do not pick the same ports.
+    // Lock the directory, so that concurrent `add-node` commands do not pick the same ports.
     let locked_dir = fs::File::open(&args.dir).and_then(|dir| dir.lock().map(|()| dir));
     let _locked =
         locked_dir.map_err(|error| Failure::failed(format!("{}: {error}", args.dir.display())))?;
@@ -300,7 +300,7 @@ impl Addresses {
         let on_one_host = args.hosts.is_empty();
         let location = |slot: usize, port: u16| {
             let host = args.hosts.get(slot).copied().unwrap_or(local);
-            // `init` has checked that port + slot fits.
+            // `init` has checked that `port + slot` does not overflow.
             let offset = if on_one_host { slot as u16 } else { 0 };
             SocketAddr::new(host, port + offset)
         };
@@ -477,7 +477,7 @@ mod tests {
         let hosts = ["10.0.0.1", "10.0.0.2", "10.0.0.3"];
         assert!(
             check(&hosts, 6225, 7225),
-            "each host has its own loopback address"
+            "separate hosts should be allowed the same loopback admin address"
         );
         assert!(check(&hosts, 6225, 5226));
         assert!(!check(&hosts, 5225, 7225));

@@ -96,7 +96,8 @@ async fn hold_and_run(args: &Args, client: &Client) -> Result<u8, Failure> {
     let mut signals = Signals::new().map_err(Failure::failed)?;
     let seconds = |s: u8| Duration::from_secs(s.into());
     let lease = seconds(args.lease);
-    // With less of the lease left, the command could be stopped as soon as it starts.
+    // Require a quarter of the lease to remain, or the command could be stopped as soon as it
+    // starts.
     let min_work = lease / 4;
     let acquire = client.acquire(&*args.key, seconds(args.wait), lease, min_work);
     let ticket = tokio::select! {
@@ -199,7 +200,7 @@ impl Signals {
             SignalKind::terminate(),
         ];
         let listen = |kind: SignalKind| {
-            // Signals have numbers up to 64.
+            // The cast is lossless: signal numbers are at most 64.
             Ok((kind.as_raw_value() as u8, signal(kind)?))
         };
         kinds

@@ -186,7 +186,7 @@ pub(super) fn drain(args: &Drain) -> Result<(), Failure> {
 }
 
 /// Requests a membership change and waits for it to commit. `is_done` is checked only after the
-/// leader has accepted the command, which it also does for a repeated one.
+/// leader has accepted the command. Repeating a completed change succeeds.
 fn change(
     nodes: &Nodes,
     command: &CommandBody,
@@ -235,7 +235,8 @@ fn submit_and_wait(
                 ))
             }));
         }
-        // Keep waiting on failure: the node may have stepped down while the change still completes.
+        // If the resend fails, keep waiting: the change can still commit after the leader steps
+        // down.
         failure = client
             .submit(command, RESEND_INTERVAL, &mut retry_printer)
             .err();

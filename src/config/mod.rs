@@ -413,7 +413,7 @@ impl Config {
         self.check(Vec::new())
     }
 
-    /// The number of executors: one per shard, plus one for the replica unless it shares.
+    /// The number of executors: one per shard, plus one if the replica has its own.
     #[must_use]
     pub fn executors(&self) -> usize {
         usize::from(self.shards) + usize::from(!self.consensus_shared)

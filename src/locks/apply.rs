@@ -11,8 +11,8 @@ use super::wheel::NIL;
 impl LockTable {
     /// Applies the committed entry at `index`. Never fails.
     ///
-    /// Set `own` if this table proposed the command; it then matches the oldest in-flight command
-    /// of its kind for the key. Entries must arrive in log order. Those at or below
+    /// Set `own` if this table proposed the command, so that it completes the key's in-flight
+    /// proposal of the same kind. Entries must arrive in log order. Those at or below
     /// [`LockTable::applied_index`] are ignored.
     pub fn apply(
         &mut self,
@@ -89,7 +89,7 @@ impl LockTable {
         }
 
         let lock = found.unwrap_or_else(|| self.locks.insert(key_hash, key, self.epoch));
-        // Decoding already rejects longer leases, but the timer wheel would panic on one.
+        // Clamp defensively: decoding rejects longer leases, and one would panic the timer wheel.
         let lease_ms = lease_ms.min(LEASE_MS_MAX);
         self.take_lock(lock, index, lease_ms, false);
         let lease_end_ms = lease_end_ms(self.now_ms, lease_ms);
@@ -129,8 +129,8 @@ impl LockTable {
     /// Sends a new grant to its requester, or releases it if the requester has stopped waiting.
     fn deliver_grant(&mut self, lock: u32, pending: PendingGrant, out: &mut Outputs) {
         match pending {
-            // Proposed by another leader or before a restart. A client may hold it, so its lease
-            // runs in full.
+            // The Grant was proposed by another leader or before a restart. A client may hold it,
+            // so do not release it.
             PendingGrant::None | PendingGrant::Reserved(_) => return,
             PendingGrant::For(request) => {
                 self.waits.cancel(&mut self.requests, request);
@@ -157,14 +157,14 @@ impl LockTable {
             // This node has stepped down, and only the leader can release the grant.
             return self.orphan(lock, out);
         }
-        // Only one removal may be in flight per lock. If an older one still is, leave this grant to
-        // expire.
+        // Only one Release or Expire may be in flight per lock. If there already is one, leave this
+        // grant to expire.
         if self.locks.get(lock).removal == Removal::None {
             self.propose_removal(lock, Removal::Release, NIL, out);
         }
     }
 
-    /// Outputs the current grant of `lock` as an [`Orphan`].
+    /// Reports the current grant of `lock` as an [`Orphan`], for the new leader to release.
     pub(super) fn orphan(&mut self, lock: u32, out: &mut Outputs) {
         let entry = self.locks.get(lock);
         out.orphans.push(Orphan {
@@ -257,7 +257,7 @@ impl LockTable {
         grant
     }
 
-    /// Clears the lock's in-flight removal. Returns the request waiting for it, or `NIL`.
+    /// Clears the lock's in-flight Release or Expire. Returns the request waiting for it, or `NIL`.
     pub(super) fn take_removal(&mut self, lock: u32, kind: Removal, token: u64) -> u32 {
         let entry = self.locks.get_mut(lock);
         if entry.removal != kind || entry.removal_token != token {
@@ -285,8 +285,8 @@ impl LockTable {
         }
     }
 
-    /// Retries a parked release or re-arms the lease. Needed only after a leader change made an
-    /// in-flight removal miss or get dropped.
+    /// Proposes a waiting duplicate release, or else re-arms the lease timer. Needed only after a
+    /// leader change, when the lock's in-flight Release or Expire was dropped or had a stale token.
     fn settle_held(&mut self, lock: u32, out: &mut Outputs) {
         let entry = self.locks.get_mut(lock);
         if let Some(request) = entry.parked.head() {

@@ -224,7 +224,8 @@ impl Capture {
 
 fn held(lock: &Lock, at_ms: u64) -> HeldLock<'_> {
     let (shape, end_ms) = match lock.is_set_member {
-        // The key set owns the lease timer. This value is only used for lock listings.
+        // A member of a key set has no lease timer, so compute its deadline. It is only used for
+        // lock listings.
         true => (
             Shape::SetMember,
             lease_end_ms(lock.granted_ms, lock.lease_ms),

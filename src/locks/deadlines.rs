@@ -27,8 +27,7 @@ impl LockTable {
             self.time_out_set(number, out);
         }
         self.flush_set_messages(out);
-        // Only the leader expires leases. On other nodes they stay due until the table becomes
-        // ready.
+        // Only the leader expires leases. Other nodes keep overdue leases until they become leader.
         if self.role != Role::Serving {
             return;
         }
@@ -76,8 +75,8 @@ impl LockTable {
     }
 
     fn expire_lease(&mut self, lock: u32, out: &mut Outputs) {
-        // A removal can be in flight here only if another leader's Grant overtook it. `settle`
-        // re-arms the lease when that removal misses.
+        // A Release or Expire in flight here targets an older grant, since replaced by another
+        // leader. When it applies without effect, `settle` re-arms this lease.
         if self.locks.get(lock).removal == Removal::None {
             self.propose_removal(lock, Removal::Expire, NIL, out);
         }

@@ -9,8 +9,8 @@ use super::requests::RequestQueue;
 use super::reservations::Reservation;
 use super::wheel::{NIL, TimerArena, TimerNode};
 
-/// Shard selection may fix the lowest or highest bits of a key's hash. Rotating lets the hash table
-/// use the middle bits.
+/// The keys of one shard may share their lowest or highest hash bits. Rotating the hash makes the
+/// hash table use the middle bits instead.
 const INDEX_ROTATION: u32 = 20;
 
 /// A Release or Expire that is proposed but not yet applied.
@@ -42,7 +42,7 @@ pub(super) struct Lock {
     pub(super) token: u64,
     /// When the current grant was applied.
     pub(super) granted_ms: u64,
-    /// Fires at [`lease_end_ms`]. Disarmed while a removal is in flight.
+    /// Fires at [`lease_end_ms`]. Disarmed while a Release or Expire is in flight.
     pub(super) lease_timer: TimerNode,
     pub(super) lease_ms: u32,
     /// Whether the key is held as part of a key set, which then owns the lease timer.
@@ -59,7 +59,7 @@ pub(super) struct Lock {
     pub(super) grant: PendingGrant,
     /// The FIFO queue of acquires.
     pub(super) waiters: RequestQueue,
-    /// Duplicate releases that arrived while a removal was in flight.
+    /// Duplicate releases that arrived while a Release or Expire was in flight.
     pub(super) parked: RequestQueue,
 }
 
@@ -172,14 +172,14 @@ impl Locks {
         );
         assert!(
             lock.parked.is_empty(),
-            "a lock was removed with releases parked"
+            "a lock was removed while duplicate releases were waiting on it"
         );
         match self
             .index
             .find_entry(index_hash(lock.key_hash), |&other| other == id)
         {
             Ok(entry) => drop(entry.remove()),
-            Err(_) => unreachable!("every lock is in the index"),
+            Err(_) => unreachable!("the lock is missing from the hash index"),
         }
     }
 

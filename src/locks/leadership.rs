@@ -16,7 +16,7 @@ pub enum ProposalOutcome {
 }
 
 impl LockTable {
-    /// Stops serving after a loss of leadership. Does nothing on a follower.
+    /// Stops accepting requests after a loss of leadership. Does nothing on a follower.
     ///
     /// Waiters get NotActive. In-flight releases get Indeterminate, since retrying them is
     /// harmless. An acquire whose Grant is in flight keeps waiting for [`LockTable::apply`],
@@ -27,7 +27,8 @@ impl LockTable {
             return;
         }
         self.role = Role::Following;
-        // Collect the IDs because the loop mutates the store. Stepping down is rare.
+        // Collect the IDs because the loop mutates `self.locks`. Stepping down is rare, so
+        // allocating is fine.
         let locks: Vec<u32> = self.locks.ids().collect();
         for lock in locks {
             while let Some(waiter) = self.locks.get(lock).waiters.head() {

@@ -33,7 +33,8 @@ pub const FRESH_LEADER_SHORTEN_MS: u64 = 1_000;
 /// Waits below this many seconds are never shortened.
 pub const FRESH_LEADER_WAIT_S_MIN: u8 = 2;
 
-/// Default of [`TableLimits::set_bytes_total`]: 32,000 of the largest sets, half a million of four short keys.
+/// Default of [`TableLimits::set_bytes_total`]: enough for 32,000 maximum-size key sets, or 500,000
+/// sets of four short keys.
 pub const SET_BYTES_TOTAL_DEFAULT: usize = 64 << 20;
 
 /// Default of [`TableLimits::wait_margin_ms`].
@@ -58,7 +59,7 @@ pub const COUNT_MAX: usize = 1 << 28;
 const _: () = assert!(WAIT_MARGIN_MS_MAX < 1_000);
 const _: () =
     assert!(FRESH_LEADER_WAIT_S_MIN as u64 * 1_000 > FRESH_LEADER_SHORTEN_MS + WAIT_MARGIN_MS_MAX);
-// Waiting, granting, releasing and parked requests together stay below the 32-bit index space.
+// Requests in all four phases share one slab, so their total must fit a 32-bit index.
 const _: () = assert!(4 * COUNT_MAX < u32::MAX as usize);
 const _: () = assert!(KEY_BYTES_MAX <= u8::MAX as usize);
 // The timer wheel must cover the longest lease and the longest wait.
@@ -77,8 +78,8 @@ pub struct TableLimits {
     pub set_bytes_total: usize,
     /// Keys that are held or have a command in flight. Acquires of further keys get Busy.
     pub locks_total: usize,
-    /// Duplicate releases waiting for an in-flight removal. Further ones get Indeterminate, which
-    /// is always safe for a release.
+    /// Duplicate releases waiting for an in-flight Release or Expire. Further ones get
+    /// Indeterminate, which is always safe for a release.
     pub parked_releases: usize,
     /// How long before its deadline a waiter is sent TimedOut, in milliseconds.
     pub wait_margin_ms: u64,

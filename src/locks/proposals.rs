@@ -70,13 +70,13 @@ impl Proposals {
         Units { bytes: &self.bytes }
     }
 
-    /// The payloads, in order, without the units' boundaries.
+    /// The payloads of all commands, in order, not grouped into units.
     pub fn payloads(&self) -> impl Iterator<Item = &[u8]> {
         Frames { bytes: &self.bytes }.map(|(payload, _)| payload)
     }
 
     fn frame(&mut self, command: Command<'_>, following: u32) {
-        // A command is at most `COMMAND_BYTES_MAX` long, so its length fits.
+        // The cast is lossless: a command is at most `COMMAND_BYTES_MAX` long.
         self.bytes
             .extend_from_slice(&(command.encoded_len() as u32).to_le_bytes());
         self.bytes.extend_from_slice(&following.to_le_bytes());

@@ -16,7 +16,7 @@ pub(super) enum Phase {
     Granting,
     /// A release whose command is in flight.
     Releasing,
-    /// A duplicate release, waiting for an in-flight removal of the same token.
+    /// A duplicate release, waiting for an in-flight Release or Expire of the same grant.
     Parked,
 }
 
@@ -184,7 +184,7 @@ impl Requests {
                 other == id
             }) {
             Ok(entry) => drop(entry.remove()),
-            Err(_) => unreachable!("every request is in the index"),
+            Err(_) => unreachable!("the request is missing from the hash index"),
         }
         request
     }

@@ -16,7 +16,8 @@ const RESERVATION_CONNECTION: u32 = u32::MAX;
 pub struct Reservation {
     /// The shard that coordinates the set.
     pub home: u16,
-    /// The request's number on its home shard. Numbers wrap far more slowly than requests complete.
+    /// The request's number on the coordinating shard. Numbers wrap, but only long after a request
+    /// has completed.
     pub set: u32,
     /// The key's index within the set.
     pub key_index: u8,
@@ -57,7 +58,8 @@ pub(super) enum ReserveResult {
 /// A message about a key set between two lock tables of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SetMessage {
-    /// To a key's owner: queue for the key, and reserve it on reaching the head.
+    /// To the shard that owns a key: join its wait queue, and reserve the key at the head of the
+    /// queue.
     Reserve {
         /// Identifies the key set and the key's index in it.
         reservation: Reservation,
@@ -66,14 +68,14 @@ pub enum SetMessage {
         /// Fail instead of queueing if the key is busy.
         try_once: bool,
     },
-    /// To a key's owner: cancel a reservation.
+    /// To the shard that owns a key: cancel a reservation.
     Withdraw {
         /// The reservation to cancel.
         reservation: Reservation,
         /// The lock's name.
         key: Box<[u8]>,
     },
-    /// To a key's owner: check whether the key is held with `token`.
+    /// To the shard that owns a key: check whether it is held with `token`.
     Check {
         /// Identifies the key set and the key's index in it.
         reservation: Reservation,
@@ -82,26 +84,27 @@ pub enum SetMessage {
         /// The fencing token to check.
         token: u64,
     },
-    /// To the home shard: the key is reserved.
+    /// To the set's coordinating shard: the key is reserved.
     Reserved {
         /// The reservation that succeeded.
         reservation: Reservation,
     },
-    /// To the home shard: the key cannot be reserved.
+    /// To the set's coordinating shard: the key cannot be reserved.
     Refused {
         /// The reservation that failed.
         reservation: Reservation,
         /// The reply for the client.
         reply: LockReply,
     },
-    /// To the home shard: the result of a `Check`.
+    /// To the set's coordinating shard: the result of a `Check`.
     Checked {
         /// Identifies the key that was checked.
         reservation: Reservation,
         /// Whether the key is held with the token.
         is_current: bool,
     },
-    /// To the home shard: the sender has applied a key set command that this node proposed.
+    /// To the set's coordinating shard: the sender has applied a key set command that this node
+    /// proposed.
     Applied {
         /// The command's log index.
         index: u64,
@@ -136,7 +139,8 @@ impl LockTable {
 
     fn process_set_message(&mut self, message: SetMessage, out: &mut Outputs) {
         match message {
-            // The sender learned before this shard that the node is the leader. Defer until ready.
+            // The sending shard knows that this node is the leader, but this shard does not yet.
+            // Defer the message until it does.
             SetMessage::Reserve { .. } | SetMessage::Check { .. }
                 if self.role == Role::Following =>
             {
@@ -228,8 +232,9 @@ impl LockTable {
         ReserveResult::Queued
     }
 
-    /// Whether the key can be reserved now. While a removal is in flight only a local set may
-    /// reserve it, because another shard's GrantSet could overtake the removal in the log.
+    /// Whether the key can be reserved now. While its Release or Expire is in flight, only a set
+    /// coordinated by this shard may reserve it: another shard's GrantSet could reach the log
+    /// first.
     fn can_reserve(&self, lock: u32, reservation: Reservation) -> bool {
         let entry = self.locks.get(lock);
         let is_own = reservation.home == self.owners.shard;
@@ -276,7 +281,7 @@ impl LockTable {
     }
 
     /// Drops the lock's reservation at step-down. The first key of an in-flight GrantSet stays
-    /// reserved, because the request is looked up through it.
+    /// reserved, because that reservation links the GrantSet to its request.
     pub(super) fn drop_reservation(&mut self, lock: u32, out: &mut Outputs) {
         let Some(reservation) = self.reserved_for(lock) else {
             return;

@@ -20,12 +20,12 @@ use super::wheel::{NIL, TimerArena, TimerNode, TimerWheel};
 pub(super) struct HeldSet {
     pub(super) token: u64,
     lease_ms: u32,
-    /// This table's in-flight removal of the set.
+    /// The ReleaseSet or ExpireSet that this table has proposed but not yet applied.
     removal: Removal,
     /// The request waiting for `removal` to apply. `parked` lists its duplicates.
     releaser: Option<u32>,
     parked: Vec<u32>,
-    /// The set is no longer held, and is kept only until `removal` resolves.
+    /// The set is no longer held, and is kept only until `removal` is applied or dropped.
     is_removed: bool,
     lease_timer: TimerNode,
     keys: Box<[u8]>,
@@ -103,13 +103,13 @@ impl HeldSets {
         self.get(token).map(HeldSet::keys)
     }
 
-    /// Whether the set is held and has no removal in flight.
+    /// Whether the set is held and has no ReleaseSet or ExpireSet in flight.
     pub(super) fn is_releasable(&self, token: u64) -> bool {
         self.get(token)
             .is_some_and(|set| set.removal == Removal::None)
     }
 
-    /// Makes release request `number` wait for the in-flight removal.
+    /// Makes release request `number` wait for the in-flight ReleaseSet or ExpireSet.
     pub(super) fn park(&mut self, token: u64, number: u32) {
         if let Some(id) = self.id(token) {
             self.get_mut(id).parked.push(number);
@@ -157,7 +157,7 @@ impl HeldSets {
         &mut self.sets.0[id as usize]
     }
 
-    /// Deletes the set if it is no longer held and has no removal in flight.
+    /// Deletes the set if it is no longer held and has no ReleaseSet or ExpireSet in flight.
     fn settle(&mut self, id: u32) {
         let set = &self.sets.0[id as usize];
         if !set.is_removed || set.removal != Removal::None {
@@ -170,8 +170,8 @@ impl HeldSets {
 }
 
 impl LockTable {
-    /// Applies a key set command to the keys that this table owns and, on the home shard, to the
-    /// set itself.
+    /// Applies a key set command to the keys that this table owns. The owner of the first key also
+    /// updates the record of the set.
     pub(super) fn apply_set(
         &mut self,
         index: u64,
@@ -189,7 +189,8 @@ impl LockTable {
             .filter_map(|key| Some((owners.hash_if_owned(key)?, key)));
         let applied = match command {
             Command::GrantSet { lease_ms, .. } => {
-                // Decoding already rejects longer leases, but the timer wheel would panic on one.
+                // Clamp defensively: decoding rejects longer leases, and one would panic the timer
+                // wheel.
                 let lease_ms = lease_ms.min(LEASE_MS_MAX);
                 let mut all = true;
                 for (hash, key) in owned {
@@ -198,7 +199,7 @@ impl LockTable {
                 if is_home {
                     let end_ms = lease_end_ms(self.now_ms, lease_ms);
                     let is_new = self.sets.insert(index, lease_ms, keys, end_ms);
-                    debug_assert!(is_new, "an index is applied once");
+                    debug_assert!(is_new, "a GrantSet was applied twice");
                 }
                 match own {
                     true if is_home => self.set_granted(index, keys, all, out),
@@ -287,13 +288,14 @@ impl LockTable {
         any
     }
 
-    /// Notifies the home shard that this table has applied the entry.
+    /// Notifies the shard that owns the set's first key that this table has applied the entry.
     fn notify_home(&mut self, index: u64, keys: KeySet<'_>, all: bool) {
         let home = self.owners.owner(keys.first());
         self.send_set_message(home, SetMessage::Applied { index, all });
     }
 
-    /// Removes the set and returns whether it was held. Always `false` except on the home shard.
+    /// Removes the set and returns whether it was held. Returns `false` if another shard owns its
+    /// first key.
     fn remove_set(
         &mut self,
         index: u64,
@@ -353,8 +355,8 @@ impl LockTable {
         }
     }
 
-    /// Proposes the next grants of a set's local keys directly after its removal. Other shards must
-    /// apply the removal first.
+    /// Proposes the next Grant for each of the set's keys on this shard, right after the ReleaseSet
+    /// or ExpireSet. Other shards propose theirs only after applying that command.
     fn hand_off_members(&mut self, token: u64, kind: Removal, out: &mut Outputs) {
         for lock in self.local_members(token) {
             let entry = self.locks.get_mut(lock);
@@ -375,7 +377,7 @@ impl LockTable {
         own.collect()
     }
 
-    /// Outputs the set as an [`Orphan`].
+    /// Reports the set as an [`Orphan`], for the new leader to release.
     pub(super) fn orphan_set(&mut self, token: u64, out: &mut Outputs) {
         if let Some(keys) = self.sets.keys_of(token) {
             out.orphans.push(Orphan {
@@ -387,7 +389,11 @@ impl LockTable {
 
     /// Proposes an ExpireSet for a set whose lease has ended.
     pub(super) fn expire_set_lease(&mut self, token: u64, out: &mut Outputs) {
-        debug_assert_eq!(self.role, Role::Serving, "only the leader expires leases");
+        debug_assert_eq!(
+            self.role,
+            Role::Serving,
+            "only the leader may expire leases"
+        );
         let Some(id) = self.sets.id(token) else {
             return;
         };

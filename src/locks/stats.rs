@@ -11,11 +11,11 @@ pub struct TableStats {
     pub waiting: u64,
     /// Gauge: requests awaiting a reply, including waiters.
     pub requests: u64,
-    /// Gauge: duplicate releases waiting for an in-flight removal.
+    /// Gauge: duplicate releases waiting for an in-flight Release or Expire.
     pub parked_releases: u64,
     /// Gauge: own commands proposed and not yet applied.
     pub in_flight: u64,
-    /// Gauge: timers set.
+    /// Gauge: armed timers.
     pub timers: u64,
     /// Acquired replies.
     pub acquired: u64,
@@ -43,9 +43,9 @@ pub struct TableStats {
     pub releases: u64,
     /// Releases whose token was not current.
     pub releases_missed: u64,
-    /// Expires that freed a lock.
+    /// Expire commands that freed a lock.
     pub expires: u64,
-    /// Expires whose token was not current.
+    /// Expire commands whose token was not current.
     pub expires_missed: u64,
     /// Grants released because the client had disconnected or timed out.
     pub grants_abandoned: u64,
@@ -58,7 +58,7 @@ pub struct TableStats {
 pub enum LockState {
     /// A Grant is in flight.
     Granting,
-    /// Held, with no removal in flight.
+    /// Held, with no Release or Expire in flight.
     Held,
     /// A Release is in flight.
     Releasing {

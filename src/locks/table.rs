@@ -31,8 +31,9 @@ pub(super) enum Role {
 
 /// The lock table of one shard.
 ///
-/// A new table only applies entries until [`LockTable::set_ready`] is called. Times are monotonic
-/// milliseconds; an earlier time than one already seen is treated as that later time.
+/// Until [`LockTable::set_ready`] is called, a new table applies entries but rejects requests.
+/// Times are monotonic milliseconds. If the caller's time goes backwards, the table keeps the
+/// latest time it has seen.
 pub struct LockTable {
     pub(super) limits: TableLimits,
     pub(super) role: Role,
@@ -120,7 +121,8 @@ impl LockTable {
             bug: self.bug,
             ..fresh
         };
-        // Keep the numbering, so that late messages about old requests cannot match new ones.
+        // Continue the request numbers, so that late messages about old requests cannot match new
+        // ones.
         let set_requests = self.set_requests.renewed();
         *self = Self {
             set_requests,
@@ -128,7 +130,8 @@ impl LockTable {
         };
     }
 
-    /// Starts or resumes serving. The next [`LockTable::advance`] expires overdue leases.
+    /// Starts or resumes accepting requests. The next [`LockTable::advance`] expires overdue
+    /// leases.
     pub fn set_ready(&mut self, now_ms: u64) {
         self.ready_ms = self.observe(now_ms);
         self.role = Role::Serving;
@@ -146,7 +149,8 @@ impl LockTable {
             return;
         }
         self.role = Role::Stopping;
-        // Collect the IDs because the loop mutates the store. Shutdown happens only once.
+        // Collect the IDs because the loop mutates `self.locks`. Shutdown is rare, so allocating is
+        // fine.
         let locks: Vec<u32> = self.locks.ids().collect();
         for lock in locks {
             while let Some(waiter) = self.locks.get(lock).waiters.head() {
@@ -207,15 +211,15 @@ impl LockTable {
         }
 
         let found = self.locks.find(key_hash, key);
-        // A lock being freed can still have waiters: another shard's key set may be waiting for the
-        // removal to apply.
+        // Grant immediately only if the queue is empty: even while a lock is being freed, another
+        // shard's key set may be queued for it.
         let immediate = found.is_none_or(|lock| {
             let lock = self.locks.get(lock);
             !try_once && lock.awaits_grant() && lock.waiters.is_empty()
         });
         let full = if immediate {
-            // The limit also applies to a key whose removal is in flight, since it would otherwise
-            // leave the table.
+            // Apply the lock limit even to a key that is being freed: granting it would keep it in
+            // the table.
             self.locks.len() >= self.limits.locks_total
         } else {
             let queued = found.map_or(0, |lock| self.locks.get(lock).waiters.len());
@@ -289,7 +293,8 @@ impl LockTable {
             self.propose_removal(lock, Removal::Release, request, out);
             self.flush_set_messages(out);
         } else if self.stats.parked_releases >= self.limits.parked_releases as u64 {
-            // The outcome of the in-flight removal is unknown, and a retry is harmless.
+            // Too many duplicate releases are waiting. Indeterminate is safe, because retrying a
+            // release is harmless.
             self.reply(origin, LockReply::Indeterminate, out);
         } else {
             let request = self
@@ -439,8 +444,8 @@ impl LockTable {
         self.limits.wait_margin_ms - self.limits.wait_margin_ms / 2
     }
 
-    /// Proposes the removal of the current grant, paired with the next waiter's Grant so that the
-    /// handoff takes one commit. `releaser` gets the reply, unless it is `NIL`.
+    /// Proposes a Release or Expire of the current grant, paired with the next waiter's Grant so
+    /// that the handoff takes one commit. `releaser` gets the reply, unless it is `NIL`.
     pub(super) fn propose_removal(
         &mut self,
         lock: u32,
@@ -452,7 +457,7 @@ impl LockTable {
         let entry = self.locks.get_mut(lock);
         assert!(
             entry.is_held() && entry.removal == Removal::None,
-            "removal of a lock proposed twice"
+            "the lock must be held, with no Release or Expire in flight"
         );
         entry.removal = kind;
         entry.removal_token = entry.token;

@@ -27,7 +27,7 @@ pub struct Owners {
     pub shard: u16,
     /// How many shards the node has.
     pub shards: usize,
-    /// Seed of the hash that spreads the keys over them (see [`key_hash`]).
+    /// Seed of the hash that assigns keys to shards (see [`key_hash`]).
     pub key_seed: u64,
 }
 
@@ -110,9 +110,10 @@ pub enum LockReply {
     Busy,
     /// The command was proposed, and it is unknown whether it will commit.
     Indeterminate,
-    /// Not executed: this table is not serving.
+    /// Not executed: this node is not a ready leader, or is shutting down.
     NotActive,
-    /// The token is current but the keys differ from its grant, such as one key of a key set.
+    /// The token is current but was granted for different keys, as when releasing one key of a key
+    /// set.
     GroupMismatch,
 }
 
@@ -146,7 +147,7 @@ pub struct Outputs {
     pub replies: Vec<(Origin, LockReply)>,
     /// Commands to append to the log, in order.
     pub proposals: Proposals,
-    /// Grants that the caller must have the leader release, retrying until it replies.
+    /// Unwanted grants. The caller must ask the leader to release them, retrying until it replies.
     pub orphans: Vec<Orphan>,
     /// Key set messages with their destination shards, in order.
     pub set_messages: Vec<(u16, SetMessage)>,

@@ -87,7 +87,10 @@ impl TimerWheel {
     /// deadline is beyond the horizon.
     pub(super) fn arm(&mut self, arena: &mut impl TimerArena, id: u32, deadline_ms: u64) {
         let ahead_ms = deadline_ms.saturating_sub(self.elapsed_ms);
-        assert!(ahead_ms < HORIZON_MS, "a deadline beyond the horizon");
+        assert!(
+            ahead_ms < HORIZON_MS,
+            "the deadline is beyond the timer wheel's horizon"
+        );
         let node = arena.timer_mut(id);
         assert!(!node.armed, "timer set twice");
         *node = TimerNode {
@@ -126,7 +129,8 @@ impl TimerWheel {
         };
         self.armed -= 1;
 
-        // Which list the timer is in matters only if it is the head or the tail.
+        // The timer is in a bucket or in the due list. That list needs updating only if the timer
+        // is its head or tail.
         let slot = slot_of(deadline_ms);
         let in_bucket = |end: usize| self.occupied.contains(slot) && self.buckets[slot][end] == id;
         let (first, last) = (in_bucket(0), in_bucket(1));
@@ -278,7 +282,7 @@ fn bit(position: usize) -> u64 {
     1 << (position % 64)
 }
 
-/// A mask of the bits above `place % 64`.
+/// A mask of the bits above `position % 64`.
 fn above(position: usize) -> u64 {
     (u64::MAX << (position % 64)) << 1
 }

@@ -216,7 +216,7 @@ pub struct ReplicaCounters {
     pub commit_us: DurationHistogram,
     /// Bytes of proposals that wait for the next batch.
     pub waiting_bytes: Counter,
-    /// Segment files, including spares.
+    /// Segment files, including preallocated ones.
     pub segments: Counter,
     /// 1 while the disk is too full for a new segment.
     pub log_full: Counter,
@@ -301,7 +301,11 @@ mod tests {
     #[test]
     fn elapsed_time_wraps_and_clamps_at_zero() {
         assert_eq!(between_us(7, 9), 2);
-        assert_eq!(between_us(u32::MAX, 1), 2, "it wraps around");
+        assert_eq!(
+            between_us(u32::MAX, 1),
+            2,
+            "the timestamp should wrap around"
+        );
         assert_eq!(between_us(8, 7), 0);
         assert_eq!(between_us(0, u32::MAX), 0);
     }
@@ -322,7 +326,7 @@ mod tests {
         assert_eq!(
             counters.applied_index(&shards),
             9,
-            "no shard has to apply the no-op"
+            "the no-op should count as applied although no shard receives it"
         );
     }
 }

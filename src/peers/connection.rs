@@ -165,7 +165,7 @@ async fn read_frames(inner: &Rc<RefCell<Inner>>, connection: &Connection) -> Res
                 end += count;
                 bytes_since_yield += count;
             }
-            // A reset is normal when the peer exits.
+            // Not worth logging: a TCP reset is normal when the peer exits.
             Err(_) => return Ok(()),
         }
         let mut need = 1;

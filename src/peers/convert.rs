@@ -20,7 +20,7 @@ pub enum Received {
         /// The payload: log records or a snapshot chunk.
         bytes: Vec<u8>,
     },
-    /// A former leader requests the release of an orphaned grant.
+    /// A former leader requests the release of an orphaned grant, which no client is using.
     Release {
         /// An ID that the reply echoes.
         number: u64,
@@ -29,7 +29,7 @@ pub enum Received {
         /// The lock's name.
         key: Vec<u8>,
     },
-    /// The orphaned grant is no longer held.
+    /// The reply to `Release`: the grant is no longer held.
     ReleaseReply {
         /// The request's number.
         number: u64,
@@ -173,8 +173,8 @@ pub fn received(frame: &peer::Frame<'_>) -> Option<Received> {
     Some(Received::Raft { message, bytes })
 }
 
-/// Returns the kind of the entries, after checking that they are consecutive and match the run's
-/// term, kind and count.
+/// Returns the kind of an Append's entries, or `None` unless they are consecutive and have the
+/// term, kind and count that `run` declares.
 fn run_kind(previous: LogIndex, run: &peer::Run<'_>) -> Option<AppendKind> {
     let mut rest = run.records;
     let mut next = previous.next();
@@ -204,7 +204,7 @@ fn run_kind(previous: LogIndex, run: &peer::Run<'_>) -> Option<AppendKind> {
         (Kind::Noop, _) => AppendKind::Noop,
         (Kind::Commands, _) => AppendKind::Commands,
         (Kind::Config, Some(config)) => AppendKind::Config(config),
-        // An empty run is a probe, so its kind does not matter.
+        // An Append without entries is a probe, so its kind does not matter.
         (Kind::Config, None) => AppendKind::Commands,
     })
 }

@@ -97,7 +97,8 @@ pub(super) async fn dial(inner: Rc<RefCell<Inner>>, address: SocketAddr) {
         let stream = stream.unwrap_or_else(|error| {
             Fatal::Panic.exit(format_args!("cannot create a TLS session: {error}"))
         });
-        // During token rotation the peer may only know the previous token, so alternate.
+        // During secret rotation the peer may know only the previous token, so alternate between
+        // the two.
         let tokens = inner.borrow().setup.tokens.get();
         let token = match &tokens.previous {
             Some(previous) if tries % 2 == 1 => previous.clone(),
@@ -115,7 +116,8 @@ pub(super) async fn dial(inner: Rc<RefCell<Inner>>, address: SocketAddr) {
                 tries = 0;
                 last_error.clear();
                 run(&inner, connection).await;
-                // Redial immediately: a refused connection shows that the peer's process has died.
+                // Redial immediately: if the connection is refused, Raft learns early that the peer
+                // has died.
                 pause_ms = 0;
             }
             Ok(Err(HandshakeError::Rejected(reason))) => {

@@ -396,7 +396,10 @@ mod tests {
         let mut checks = IdentityChecks::default();
         assert!((0..PEER_IDENTITY_CHECKS_MAX).all(|_| checks.begin(one)));
         assert!(!checks.begin(one));
-        assert!(checks.begin(other), "the limit is per node");
+        assert!(
+            checks.begin(other),
+            "another node should have its own limit"
+        );
         checks.end(one);
         assert!(checks.begin(one) && !checks.begin(one));
     }

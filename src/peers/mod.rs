@@ -51,7 +51,7 @@ pub struct Setup {
     pub incarnation: Incarnation,
     /// How many times a node has started on the data directory.
     pub starts: u64,
-    /// A random ID of this process.
+    /// A random ID chosen at startup (not the PID).
     pub process: ProcessId,
     /// This node's peer address.
     pub listen: SocketAddr,
@@ -112,7 +112,7 @@ pub struct RaftState {
 pub(crate) struct Inner {
     setup: Setup,
     known: RaftState,
-    // `None` while a helper thread is writing it.
+    // `None` while a background thread is writing the file.
     file: Option<PeersFile>,
     // Reserved disk space, so that a peer can be admitted on a full disk.
     reserve: Reserve,

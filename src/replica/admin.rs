@@ -80,7 +80,8 @@ impl Replica {
                     return request.done(no_such_slot());
                 };
                 if old == self.node_id {
-                    // The CLI retries the command on the new leader.
+                    // Transfer leadership first. The CLI then retries the command on the new
+                    // leader.
                     self.step(Input::Transfer { to: None });
                     return request.done(AdminResult::Later {
                         message:
@@ -261,7 +262,8 @@ impl Replica {
         cluster.view.set(runtime::unix_ms(), state);
         let transfer_due = self.ready && cluster.admin.should_transfer(now_ms);
         if changed {
-            // The state hash verdict depends on which node is the leader.
+            // Compare the state hashes again, because the result depends on which node is the
+            // leader.
             self.compare_hashes();
         }
         if transfer_due {
@@ -329,7 +331,10 @@ mod tests {
     #[test]
     fn drained_leader_retries_transfer_periodically() {
         let mut admin = AdminState::default();
-        assert!(!admin.should_transfer(10), "it is not drained");
+        assert!(
+            !admin.should_transfer(10),
+            "a node that is not drained should keep leadership"
+        );
         admin.drained = true;
         assert!(admin.should_transfer(10));
         assert!(!admin.should_transfer(10 + DRAIN_RETRY_MS - 1));

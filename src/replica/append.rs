@@ -57,7 +57,8 @@ impl Replica {
         self.tail.is_empty() && (self.proposals.is_empty() || !may_propose)
     }
 
-    /// Whether the next step needs the state file while its second copy is still being written.
+    /// Whether the next step must wait for the state file, where the second copy of term and vote
+    /// is still being written.
     fn waits_for_store(&self) -> bool {
         let needed = self.hard_state_due.is_some()
             || self.ceiling_due().is_some()
@@ -65,8 +66,8 @@ impl Replica {
         self.store.is_none() && needed
     }
 
-    /// With memory durability: the new durable bound on log indexes that must be written before the
-    /// next append.
+    /// The new upper bound on log indexes to persist before the next append, if one is due. Only
+    /// memory durability uses it.
     fn ceiling_due(&self) -> Option<LogIndex> {
         self.log
             .ceiling_due(self.tail.pending_reset().map(LogIndex::next))
@@ -85,8 +86,8 @@ impl Replica {
             return Some(jobs::ceiling(store, ceiling));
         }
         if self.stop == ShutdownPhase::Closing && !self.log.has_spare() {
-            // Shutdown must not wait for disk space. The blocked batch was never written, and all
-            // clients have disconnected.
+            // Drop the blocked batch instead of waiting for disk space. It was never written, and
+            // all clients have disconnected.
             if let Some(batch) = self.blocked.take() {
                 tracing::warn!(
                     entries = batch.entries(),
@@ -130,8 +131,8 @@ impl Replica {
             return None;
         }
         let count = batch.entries();
-        // Copy the records only for peers or the cache. Otherwise they are read back from the page
-        // cache.
+        // Copy the records only if replication or the entry cache needs them. Otherwise shards read
+        // them from the mapped segment.
         let is_read = self.cluster.is_some() || self.tail.keeps_recent();
         self.proposing = is_read.then(|| {
             Proposing::Batch(Entries {
@@ -237,7 +238,8 @@ impl Replica {
                 if let Some(index) = self.tail.pending_reset() {
                     self.log.discard_if_superseded(index);
                 }
-                // An empty batch is only a sync mark, which is recreated later.
+                // Drop an empty batch: it only records that the log is synced, and is recreated
+                // later.
                 self.blocked = (!batch.is_empty()).then_some(batch);
             }
         }
@@ -347,7 +349,8 @@ impl Replica {
         let since_ms = *self.full_since_ms.get_or_insert(now_ms);
         self.step(Input::DiskSpace { has_space: false });
         self.update_admission();
-        // Rate-limit across episodes: each snapshot may free space only briefly.
+        // Rate-limit the warning even if space was freed in between: the disk may fill up again
+        // after each snapshot.
         let warned_ms = self.full_warned_ms;
         if warned_ms.is_none_or(|warned_ms| now_ms >= warned_ms + FULL_REMINDER_MS) {
             self.full_warned_ms = Some(now_ms);

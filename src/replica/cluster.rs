@@ -58,8 +58,8 @@ pub(super) struct Cluster {
     pub(super) data_dir: PathBuf,
     pub(super) cluster_id: ClusterId,
     pub(super) view: Arc<ClusterView>,
-    // The last publication's time and `(ready, leader slot)`. A change of the latter is published
-    // immediately.
+    // When the cluster state was last published, and its `(ready, leader slot)`. A change to either
+    // is published immediately.
     pub(super) published: (u64, (bool, Option<u8>)),
     pub(super) admin: AdminState,
     pub(super) hashes: Hashes,
@@ -104,7 +104,7 @@ fn extents(log: &Log) -> Vec<Extent> {
     let mut extents: Vec<Extent> = Vec::new();
     let mut encoded = Vec::new();
     for location in log.batches() {
-        // Extents never span batches, which bounds their size.
+        // Start a new extent for each batch, to bound the size of extents.
         let mut in_batch = false;
         for (_, record) in location.entries() {
             let kind = match record.kind {
@@ -300,8 +300,8 @@ impl Replica {
         cluster.refusals.refused(&config, by, reason, now_ms);
         if let Outcome::Exit(reason) = cluster.refusals.outcome(&config) {
             match reason {
-                // Do not retire the data directory: this process may have the original, and the
-                // other one the copy.
+                // Exit without marking the data directory as unusable: the other process may be the
+                // one running on a copy.
                 Reason::DuplicateProcess => Fatal::Rejected.exit(reason),
                 Reason::Replaced => Fatal::Replaced.retire(&cluster.data_dir, reason),
                 _ => Fatal::Rejected.retire(&cluster.data_dir, reason),
@@ -322,7 +322,7 @@ impl Replica {
     /// Sends a Raft message with its payload.
     pub(super) fn send(&mut self, to: NodeId, message: &Message) {
         let Some(cluster) = &self.cluster else {
-            unreachable!("a single node sends nothing");
+            unreachable!("a node in single mode must not send Raft messages");
         };
         if !cluster.peers.is_connected(to) {
             return;
@@ -358,7 +358,8 @@ impl Replica {
             return;
         };
         let first = self.dispatcher.next();
-        // Not `core.last_index()`, which already reflects outputs that are still being handled.
+        // `core.last_index()` would be wrong here: it already includes log changes that the replica
+        // has not handled yet.
         let last = self.last;
         if first <= last {
             // Entries missing from the log were never appended and need no tracking.
@@ -392,7 +393,7 @@ impl Replica {
 
     pub(super) fn read_index(&mut self, shard: u16, request: u64) {
         let Some(cluster) = &mut self.cluster else {
-            unreachable!("a single node does not use ReadIndex");
+            unreachable!("a node in single mode must not request ReadIndex");
         };
         cluster.last_read_id += 1;
         let name = cluster.last_read_id;
@@ -475,8 +476,8 @@ impl Replica {
             self.dispatcher
                 .send_to(shard, FromReplica::ReadIndexResult { request, is_leader });
         }
-        // Listen even without a leader, to redirect clients. A joining node waits until it is a
-        // committed voter, because the node it replaces may still serve the slot.
+        // Open the client port once this node is a committed voter, even if there is no leader.
+        // Before that, the node it replaces may still be serving this slot's clients.
         let is_voter = cluster.committed.voters().contains(&self.node_id);
         if cluster.listening_since_ms.is_none() && is_voter && self.restore.is_none() {
             cluster.listening_since_ms = Some(now_ms);

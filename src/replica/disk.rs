@@ -59,7 +59,7 @@ impl Disk {
     /// # Panics
     /// If another append is in progress.
     pub(super) fn append(&mut self, append: Append) -> Option<Appended> {
-        assert!(!self.is_busy(), "one append at a time");
+        assert!(!self.is_busy(), "another append is already in progress");
         let began = Instant::now();
         if !append.sync {
             let result = write_buffered(&append);
@@ -195,8 +195,11 @@ mod tests {
                     Some(appended) => appended,
                     None => {
                         poll_fn(|cx| disk.poll(cx)).await;
-                        assert!(disk.is_busy(), "busy until the result is taken");
-                        disk.take_done().expect("it is done")
+                        assert!(
+                            disk.is_busy(),
+                            "the disk should stay busy until the result is taken"
+                        );
+                        disk.take_done().expect("the append should have completed")
                     }
                 };
                 assert!(appended.result.is_ok() && appended.bytes.len() == length);
@@ -207,7 +210,10 @@ mod tests {
                 assert_eq!(read, vec![at as u8; length]);
             }
         });
-        executor.expect("it starts").join().expect("no panic");
+        executor
+            .expect("the executor should start")
+            .join()
+            .expect("the executor should not panic");
     }
 
     #[test]

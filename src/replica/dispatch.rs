@@ -100,7 +100,7 @@ impl Dispatcher {
         self.parked.iter().any(|messages| !messages.is_empty())
     }
 
-    /// The last entry dispatched, including parked ones.
+    /// The last entry dispatched, even if its message is still waiting for channel capacity.
     pub(super) fn dispatched(&self) -> Option<LogIndex> {
         self.dispatched
     }
@@ -144,7 +144,7 @@ impl Dispatcher {
         }
     }
 
-    /// Sends `End` as the last message to every shard, discarding parked messages.
+    /// Sends `End` as the last message to every shard, discarding unsent messages.
     pub(super) fn end(&mut self) {
         for parked in &mut self.parked {
             parked.clear();
@@ -209,7 +209,7 @@ impl Dispatcher {
         self.is_parked()
     }
 
-    /// Notifies the shards of proposals that the committed entry proves to be lost.
+    /// Notifies the shards of proposals that can no longer commit now that this entry has.
     fn resolve_outcomes(&mut self, outcomes: &mut PendingOutcomes, index: LogIndex, term: Term) {
         for pending in outcomes.committed(index, term) {
             let Ok(command) = Command::decode(&pending.payload) else {
@@ -222,8 +222,8 @@ impl Dispatcher {
         }
     }
 
-    /// Dispatches a prefix of `all`, whose offsets refer to the buffer from `buffer`. Returns
-    /// whether the cursor advanced.
+    /// Dispatches a prefix of `all`. Its offsets point into the buffer that `buffer()` returns.
+    /// Returns whether the cursor advanced.
     fn dispatch<'a>(
         &mut self,
         all: impl Iterator<Item = (u32, RecordRef<'a>)>,
@@ -317,7 +317,8 @@ impl Dispatcher {
             self.broadcast(|| FromReplica::StateSum { index });
         }
         if let Some(index) = barrier {
-            // The loop stopped at the barrier, so it follows exactly the entries before it.
+            // The loop stopped at the leader's no-op, so shards receive the barrier after all
+            // earlier entries and before any later one.
             self.barrier_sent = Some(index);
             self.broadcast(|| FromReplica::Barrier { index });
         }
@@ -335,7 +336,7 @@ impl Dispatcher {
         }
     }
 
-    /// Retries the parked messages.
+    /// Retries the messages that did not fit their channels.
     pub(super) fn unpark(&mut self) {
         for (shard, parked) in self.parked.iter_mut().enumerate() {
             let mut messages = std::mem::take(parked).into_iter();

@@ -115,8 +115,8 @@ impl Hashes {
                         others: hash,
                     };
                 }
-                // The leader transfers leadership first, and exits once a node of the majority has
-                // taken over.
+                // A diverged leader first transfers leadership, and exits once the new leader has
+                // the majority's hash.
                 Some(_) if leader == Some(own) => return Verdict::LeaderDiverged { index },
                 // Wait until the leader is known to agree with the majority.
                 Some(_) => {}
@@ -228,7 +228,8 @@ mod tests {
             decided(2, Some(2), &[(1, 8), (2, 7), (3, 7)]),
             Verdict::Continue
         );
-        // One other voter is not a majority, learners do not count, and the leader must be known.
+        // No divergence is reported without a majority of voters (learners do not count) and a
+        // known leader.
         assert_eq!(decided(1, Some(2), &[(1, 8), (2, 7)]), Verdict::Continue);
         assert_eq!(
             decided(1, Some(2), &[(1, 8), (2, 7), (4, 7)]),
@@ -307,12 +308,12 @@ mod tests {
         assert_eq!(
             hashes.shard(AT, 5, 2),
             None,
-            "a late sum from before the snapshot"
+            "one shard's late sum should not complete a hash"
         );
         assert_eq!(hashes.shard(AT.plus(2), 1, 2), None);
         assert_eq!(hashes.shard(AT.plus(1), 1, 2), None);
         assert_eq!(hashes.shard(AT.plus(1), 2, 2), Some(3));
-        assert_eq!(hashes.own.len(), 1, "only the later index remains");
+        assert_eq!(hashes.own.len(), 1, "only the later index should remain");
         assert_eq!(hashes.shard(AT.plus(2), 2, 2), Some(3));
         assert!(hashes.own.is_empty());
     }

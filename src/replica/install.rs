@@ -116,7 +116,7 @@ impl Incoming {
             self.receiving = Some((snapshot, file));
         }
         let Some((_, file)) = &self.receiving else {
-            unreachable!("it was opened above");
+            unreachable!("the snapshot file was opened above");
         };
         file.write_all_at(chunk, offset)
     }
@@ -250,7 +250,8 @@ impl Replica {
             }
             _ => {}
         }
-        // A local snapshot may be using the reserve's space, and will restore the reserve itself.
+        // Restore the disk reserve, unless a local snapshot is using its space and will restore it
+        // later.
         if !self.snapshots.is_freeing_space() {
             runtime::spawn_local(async move {
                 runtime::blocking(move || restore_reserve(&reserve)).await;
@@ -275,7 +276,7 @@ impl Replica {
         }
     }
 
-    /// Validates a received snapshot and makes it the current one, on a helper thread.
+    /// Validates a received snapshot and makes it the current one, on a background thread.
     pub(super) fn install(&mut self, snapshot: Snapshot, config: ConfigEntry) {
         let spec = self.log.install_spec();
         let reserve = self.log.reserve();
@@ -306,8 +307,8 @@ impl Replica {
             let opened = runtime::blocking(move || {
                 let opened = with_reserve(&reserve, install);
                 if opened.is_ok() {
-                    // The temporary file and the older snapshot are deleted, so the reserve should
-                    // fit again.
+                    // Installing deleted the older snapshot, so there should be space for the disk
+                    // reserve again.
                     restore_reserve(&reserve);
                 }
                 opened

@@ -1,4 +1,4 @@
-//! Blocking disk operations other than appends. Each runs on a helper thread.
+//! Blocking disk operations other than appends. Each runs on a background thread.
 
 use std::future::Future;
 use std::io;
@@ -29,7 +29,7 @@ pub(super) enum Done {
         store: HardStateStore,
         result: io::Result<()>,
     },
-    /// The log index ceiling is on the disk.
+    /// The new upper bound on log indexes is on the disk.
     Ceiling {
         store: HardStateStore,
         ceiling: LogIndex,

@@ -90,7 +90,7 @@ pub async fn run(setup: Setup) {
     let mut is_busy = false;
     loop {
         if is_busy {
-            // Otherwise a busy loop would never submit its writes or read its sockets.
+            // Without this yield, a busy loop would never submit its writes or read its sockets.
             runtime::yield_to_reactor().await;
         }
         if replica.turn() {

@@ -31,7 +31,7 @@ impl PendingOutcomes {
         self.pending.push_back(pending);
     }
 
-    /// Handles a committed entry and returns the proposals that it proves lost.
+    /// Handles a committed entry and returns the proposals that can no longer commit.
     pub(super) fn committed(&mut self, index: LogIndex, term: Term) -> Vec<Pending> {
         let mut dropped = Vec::new();
         while let Some(first) = self.pending.front() {
@@ -46,7 +46,7 @@ impl PendingOutcomes {
         dropped
     }
 
-    /// Whether committing an entry of `term` would prove any proposal lost.
+    /// Whether committing an entry of `term` would rule out any pending proposal.
     pub(super) fn would_drop(&self, term: Term) -> bool {
         self.pending.front().is_some_and(|first| first.term < term)
     }
@@ -96,7 +96,7 @@ mod tests {
         assert_eq!(
             commit(&mut outcomes, 10, 3),
             [0; 0],
-            "the proposal itself committed"
+            "a committed proposal should not be reported as dropped"
         );
         assert!(outcomes.would_drop(Term(4)) && !outcomes.would_drop(Term(3)));
         assert_eq!(commit(&mut outcomes, 11, 4), [11, 12]);

@@ -23,7 +23,7 @@ struct Message {
 #[derive(Debug, Default)]
 pub(super) struct ProposalQueue {
     messages: VecDeque<Message>,
-    // Units of the first message that are already appended.
+    // How many units (commands or command pairs) of the first message are already appended.
     units_done: usize,
     pub(super) bytes: usize,
 }
@@ -67,7 +67,10 @@ impl ProposalQueue {
                 }
                 for payload in unit.payloads() {
                     let pushed = batch.push(EntryKind::Command, term, payload);
-                    assert!(pushed.is_ok(), "capacity was checked above");
+                    assert!(
+                        pushed.is_ok(),
+                        "the command should fit: capacity was checked above"
+                    );
                 }
                 filled.units += 1;
             }
@@ -122,7 +125,8 @@ impl ProposalQueue {
         self.units_done = filled.units;
     }
 
-    /// Removes the leading proposals that are not from `term`, and returns them with their shards.
+    /// Pops proposals from the front of the queue until one is from `term`, and returns them with
+    /// their shards.
     pub(super) fn drop_stale(&mut self, term: Option<Term>) -> Vec<(u16, Proposals)> {
         let mut stale = Vec::new();
         while let Some(message) = self.messages.pop_front() {
@@ -215,7 +219,7 @@ mod tests {
         let (records, count, _) = queue.encode(FIRST, TERM);
         assert!(
             records.is_empty() && count == 0,
-            "a stale proposal blocks the queue"
+            "nothing should be encoded until the stale proposal is dropped"
         );
         assert_eq!(queue.drop_stale(Some(TERM)).len(), 1);
         assert_eq!(queue.encode(FIRST, TERM).1, 2);
@@ -229,12 +233,16 @@ mod tests {
             one.encode(FIRST, TERM)
         };
         let units = PROPOSAL_AHEAD_BYTES.div_ceil(records.len()) as u64;
-        // Exactly at the limit everything fits; one more unit stays queued.
+        // `units` command pairs fill the batch exactly, so one more pair must stay queued.
         for more in [0, 1] {
             let mut queue = ProposalQueue::default();
             queue.add(0, TERM, handoffs(units + more), 0);
             let (encoded, count, filled) = queue.encode(FIRST, TERM);
-            assert_eq!(u64::from(count), 2 * units, "pairs are never split");
+            assert_eq!(
+                u64::from(count),
+                2 * units,
+                "the batch should contain only whole pairs"
+            );
             assert!(encoded.len() < PROPOSAL_AHEAD_BYTES + records.len());
             queue.taken(filled, 0, &DurationHistogram::default());
             assert_eq!(queue.is_empty(), more == 0);

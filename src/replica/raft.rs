@@ -46,8 +46,8 @@ impl Replica {
                 self.last = from.previous();
             }
             Output::Reset { index, term, epoch } => {
-                // Drop a batch that is waiting for disk space. It is obsolete and would block the
-                // reset.
+                // Drop a batch that is waiting for disk space. The installed snapshot makes it
+                // obsolete, and it would block the log reset.
                 if self.blocked.take().is_some() {
                     self.starved = false;
                 }
@@ -114,10 +114,14 @@ impl Replica {
                 self.accepted = true;
                 match self.proposing.take() {
                     Some(Proposing::Ahead(entries)) => {
-                        debug_assert_eq!(entries.first, first, "proposals must continue the log");
+                        debug_assert_eq!(
+                            entries.first, first,
+                            "proposals must start at the next log index"
+                        );
                         entries
                     }
-                    // The caller writes the batch. Only make its entries readable for replication.
+                    // `build_batch` already has these entries in its batch. Register them only so
+                    // that replication can read them.
                     Some(Proposing::Batch(entries)) => {
                         return self.tail.writes_own(Some(entries), epoch);
                     }
@@ -194,7 +198,10 @@ impl Replica {
                 let first = previous.index.next();
                 let count = u64::from(run.count);
                 let all = self.tail.read(&self.log, first, count, |record| {
-                    debug_assert_eq!(record.term, run.term, "a run has one term");
+                    debug_assert_eq!(
+                        record.term, run.term,
+                        "all entries of an Append must have the same term"
+                    );
                     record.encode(out);
                 });
                 all.then_some(())
@@ -216,7 +223,7 @@ fn received_entries(received: &[u8], skip: u32, first: LogIndex, count: u32) -> 
     let mut skipped = 0;
     while skipped < skip {
         let Some((_, bytes)) = RecordRef::read(rest) else {
-            unreachable!("the core appends no more than was received");
+            unreachable!("the Raft core skipped more entries than were received");
         };
         rest = &rest[bytes..];
         skipped += 1;
@@ -224,7 +231,7 @@ fn received_entries(received: &[u8], skip: u32, first: LogIndex, count: u32) -> 
     let mut end = 0;
     for _ in 0..count {
         let Some((_, bytes)) = RecordRef::read(&rest[end..]) else {
-            unreachable!("the core appends no more than was received");
+            unreachable!("the Raft core appended more entries than were received");
         };
         end += bytes;
     }

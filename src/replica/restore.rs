@@ -12,7 +12,7 @@ use crate::runtime::fatal::Fatal;
 use super::dispatch::Dispatcher;
 
 pub(super) struct Restore {
-    // `None` while a helper thread is reading.
+    // `None` while a background thread is reading the next chunk.
     reader: Option<SnapshotReader>,
     job: Option<Job>,
 }

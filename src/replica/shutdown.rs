@@ -17,7 +17,7 @@ pub(super) enum ShutdownPhase {
     Closing,
     /// Everything written is being synced.
     Syncing,
-    /// The final sync mark is being written to the log.
+    /// A final empty batch is being written, to record that the whole log is synced.
     Marking,
     /// The clean shutdown is being recorded in the state file.
     Recording,
@@ -27,7 +27,7 @@ pub(super) enum ShutdownPhase {
 /// The state of the leadership transfer during shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TransferState {
-    /// Starts once every shard has drained.
+    /// The transfer starts once no shard has proposals in flight.
     Due,
     Tried,
     /// The attempt failed. Shards process releases until the retry.

@@ -45,7 +45,7 @@ pub(super) struct Snapshots {
     reserve: Reserve,
     // The next segment could not be allocated.
     disk_full: bool,
-    // The last snapshot did not fit even with the reserve.
+    // The last snapshot ran out of space even after releasing the disk reserve.
     out_of_space: bool,
     retry_ms: u64,
     // A lagging peer needs a snapshot.
@@ -63,7 +63,7 @@ enum State {
 
 struct InProgress {
     meta: SnapshotMeta,
-    // `None` while a helper thread is writing.
+    // `None` while a background thread is writing the snapshot.
     writer: Option<SnapshotWriter>,
     // Whether the disk reserve was released for this snapshot.
     has_reserve: bool,
@@ -121,7 +121,7 @@ impl Snapshots {
     /// Reports a full disk, so that a snapshot is taken to free segments.
     pub(super) fn on_disk_full(&mut self) {
         if !self.disk_full && !self.out_of_space {
-            // Retry immediately: the last attempt did not use the reserve.
+            // Skip the retry delay: unlike the last attempt, the next one can use the disk reserve.
             self.retry_ms = 0;
         }
         self.disk_full = true;
@@ -158,7 +158,7 @@ impl Snapshots {
         self.out_of_space || !log.could_recycle()
     }
 
-    /// Whether a helper thread is writing.
+    /// Whether a background thread is writing a snapshot.
     pub(super) fn is_busy(&self) -> bool {
         self.job.is_some()
     }
@@ -231,7 +231,7 @@ impl Snapshots {
         }
     }
 
-    /// Polls the helper thread. Returns `Ready(Some(_))` when a snapshot is complete.
+    /// Polls the background write. Returns `Ready(Some(_))` when a snapshot is complete.
     pub(super) fn poll_job(
         &mut self,
         cx: &mut Context<'_>,
@@ -276,8 +276,8 @@ impl Snapshots {
             }
             Done::Written(Err(error)) | Done::Finished(Err(error)) if is_full(&error) => {
                 tracing::warn!("cannot write a snapshot: {error}; will retry");
-                // Only a failure with the reserve shows that snapshots cannot help, which allows
-                // spending the reserve on a segment.
+                // If the snapshot failed even with the disk reserve, snapshots cannot free space.
+                // The reserve may then be spent on a log segment instead.
                 self.out_of_space = current.has_reserve;
                 if current.has_reserve || !self.disk_full {
                     self.retry_ms = now_ms + SNAPSHOT_RETRY_MS;
@@ -328,8 +328,9 @@ impl Snapshots {
 
 /// The index up to which the log can be compacted after a snapshot at `index`.
 ///
-/// Each reachable peer needs the entries after its index in `needed`. Peers that need more than
-/// `max_bytes` are ignored, so that one with a hung disk cannot fill this node's disk.
+/// `needed` has one index per reachable peer, which still needs the entries after it. Peers that
+/// need more than `max_bytes` are ignored, so that one with a hung disk cannot fill this node's
+/// disk.
 pub(super) fn compaction_index(
     log: &Log,
     index: LogIndex,
@@ -361,7 +362,10 @@ fn receive_chunks(
     while chunks.len() < SNAPSHOT_CHUNKS_WAITING
         && let Some(chunk) = from_shards.try_recv()
     {
-        assert_eq!(chunk.index, index, "a chunk of another snapshot");
+        assert_eq!(
+            chunk.index, index,
+            "received a chunk of a different snapshot"
+        );
         *shards_left -= usize::from(!chunk.more);
         chunks.push(chunk);
     }

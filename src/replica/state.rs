@@ -52,9 +52,10 @@ pub(super) struct Replica {
     pub(super) accepted: bool,
     pub(super) log: Log,
     pub(super) tail: Tail,
-    // The last index among the core's outputs handled so far. It may not be written yet.
+    // The last log index according to the Raft outputs handled so far. That entry may not be
+    // written yet.
     pub(super) last: LogIndex,
-    // `None` while a helper thread is writing it.
+    // `None` while a background thread is writing the state file.
     pub(super) store: Option<HardStateStore>,
     pub(super) second_slot: Option<Job>,
     // Keeps the data directory locked.
@@ -65,7 +66,7 @@ pub(super) struct Replica {
     pub(super) snapshots: Snapshots,
     pub(super) proposals: ProposalQueue,
     pub(super) hard_state_due: Option<HardState>,
-    // A batch that waits for a segment.
+    // A batch that cannot be written until a new segment is allocated.
     pub(super) blocked: Option<BatchBuilder>,
     pub(super) job: Option<Job>,
     pub(super) spare_job: Option<Job>,
@@ -199,7 +200,8 @@ impl Replica {
             self.next_work(now_ms);
         }
         if self.proposals.bytes < CONSENSUS_BYTES_WAITING && self.from_shards.depth() > 0 {
-            // Backpressure left messages in the channel, and they will not ring the doorbell again.
+            // Schedule another iteration: messages left in the channel by backpressure will not
+            // trigger a wake-up.
             self.doorbell.ring();
         }
         self.want_spare(now_ms);
@@ -208,8 +210,8 @@ impl Replica {
             Some(restore) => restore.turn(&mut self.dispatcher),
             None => {
                 let outcomes = self.cluster.as_mut().map(|cluster| &mut cluster.outcomes);
-                // A snapshot can cover only persisted entries. Do not apply unpersisted ones when a
-                // snapshot is due or disk space is low: they would block it.
+                // A snapshot cannot start while unpersisted entries are applied. So apply only
+                // persisted ones when a snapshot is due or disk space is low.
                 let ahead = !self.snapshots.is_waiting(now_ms, &self.log)
                     && self.blocked.is_none()
                     && self.tail.has_space(&self.log);
@@ -222,7 +224,8 @@ impl Replica {
         }
         let replayed = self.restore.is_none()
             && (self.cluster.is_some() || self.reached == self.shards && self.ready);
-        // A concurrent segment allocation would take the reserve space released for the snapshot.
+        // On a full disk, wait for any segment allocation to finish: it would take the space that
+        // the disk reserve frees for the snapshot.
         let no_allocation_conflict = !self.snapshots.is_disk_full() || self.spare_job.is_none();
         if replayed && self.stop == ShutdownPhase::Serving && no_allocation_conflict {
             let persisted = self.core.persisted();
@@ -324,7 +327,8 @@ impl Replica {
         let stuck_in_stop = self.blocked.is_some() && self.flags.shutdown_requested();
         while stuck_in_stop || self.proposals.bytes < CONSENSUS_BYTES_WAITING {
             match self.from_shards.try_recv() {
-                // This happens only after the shutdown deadline, when no client is left to notify.
+                // Drop proposals while the log is closing. They arrive only after the shutdown
+                // deadline, when no client is left to notify.
                 Some(ToReplica::Proposals { .. }) if self.stop != ShutdownPhase::Serving => {}
                 Some(ToReplica::Proposals {
                     shard,

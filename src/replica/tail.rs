@@ -125,7 +125,7 @@ impl Tail {
     }
 
     /// Queues a log reset for an installed snapshot and discards the obsolete queued changes. The
-    /// current batch is kept only if `is_written`.
+    /// current batch is kept only if its write has started (`is_written`).
     pub(super) fn reset(&mut self, index: LogIndex, term: Term, epoch: Epoch, is_written: bool) {
         self.queue.clear();
         if !is_written {
@@ -186,8 +186,8 @@ impl Tail {
                 let is_reset = matches!(control, Control::Reset { .. });
                 self.queue.pop_front();
                 if is_reset {
-                    // Write a reset alone: the smallest batch is the likeliest to fit, and it frees
-                    // all older segments.
+                    // Give a log reset its own batch: a small batch is more likely to fit on a full
+                    // disk, and the reset frees all older segments.
                     self.writing_epoch = epoch;
                     return Some(batch);
                 }
@@ -203,7 +203,7 @@ impl Tail {
             assert_eq!(
                 entries.first,
                 batch.next_index(),
-                "entries are appended at their own indexes"
+                "entries must be appended at their own indexes, with no gap or overlap"
             );
             let (taken, rest) = fill(&mut batch, entries);
             if taken.count > 0 {
@@ -278,8 +278,8 @@ impl Tail {
         first.unwrap_or(LogIndex(u64::MAX))
     }
 
-    /// The in-memory run that contains `index`, and its last index that survives pending
-    /// truncations.
+    /// Finds the in-memory entries that include `index`. Also returns the last of their indexes
+    /// that no pending truncation drops.
     fn find_run(&self, index: LogIndex) -> Option<(&Entries, LogIndex)> {
         let mut last = LogIndex(u64::MAX);
         let holds = |entries: &Entries, last: LogIndex| index >= entries.first && index <= last;
@@ -304,8 +304,8 @@ impl Tail {
             last = last.min(control.next_index().previous());
         }
         if self.is_resetting() {
-            // Cached entries predate the installed snapshot, even if their indexes overlap later
-            // ones.
+            // Ignore the cache: its entries predate the installed snapshot, even if their indexes
+            // match.
             return None;
         }
         let position = self

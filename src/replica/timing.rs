@@ -67,7 +67,7 @@ mod tests {
         assert_eq!(
             timed(&counters),
             (1, 200),
-            "samples are discarded at step-down"
+            "samples should be discarded at step-down"
         );
         for index in 10..1_000 {
             commits.proposed(LogIndex(index), 500);

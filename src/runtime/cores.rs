@@ -1,4 +1,4 @@
-//! CPU affinity of executors and helper threads.
+//! CPU affinity of executors and blocking threads.
 
 use std::sync::OnceLock;
 
@@ -24,10 +24,10 @@ pub(super) fn placement(core: Option<usize>) -> Placement {
     })
 }
 
-/// Drops the affinity that a helper thread inherits from the pinned executor that started it.
+/// Drops the affinity that a blocking thread inherits from the pinned executor that started it.
 pub(super) fn unpin() {
     if let Some(unpinned) = UNPINNED.get() {
-        // On failure the helper shares the executor's core, which is only slower.
+        // Ignore errors: the thread then shares the executor's core, which is slower but correct.
         let _ = sched_setaffinity(None, unpinned);
     }
 }

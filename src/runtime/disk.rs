@@ -17,8 +17,8 @@ pub(crate) fn is_full(error: &io::Error) -> bool {
     has_no_files || is_disk_full(error)
 }
 
-/// Runs a blocking operation and, if the disk is full, retries it after releasing the reserve. The
-/// caller restores the reserve.
+/// Runs a blocking operation. If the disk is full, frees the reserved disk space and retries. The
+/// caller must restore the reserve.
 pub(crate) fn with_reserve<T>(
     reserve: &Reserve,
     mut operation: impl FnMut() -> io::Result<T>,

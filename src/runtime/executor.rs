@@ -48,14 +48,16 @@ impl Executor {
     {
         let placement = cores::placement(core);
         let (started, wait) = mpsc::sync_channel(1);
-        // `LocalExecutorBuilder::spawn` would report a failed start only on `join`.
+        // Spawn the thread by hand: `LocalExecutorBuilder::spawn` reports a failed start only on
+        // `join`.
         let thread = thread::Builder::new().name(name.to_owned());
         let thread = thread.spawn(move || match retry_memlock(|| build(&placement)) {
             Ok(executor) => executor.run(async move {
                 let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
                 let _ = started.send(Ok(waker));
                 main().await;
-                // A dropped file is closed, and its lock released, only when the reactor next runs.
+                // Run the reactor once more, so that it closes dropped files and releases their
+                // locks.
                 yield_to_reactor().await;
             }),
             Err(error) => drop(started.send(Err(error))),
@@ -84,7 +86,7 @@ impl Executor {
 /// Registers for `membarrier(2)`, which glommio calls before parking. Call this while the process
 /// has one thread: later, registration blocks the first executor for tens of milliseconds.
 pub fn register_membarrier() {
-    // glommio has a fallback for kernels that refuse.
+    // Ignore errors: glommio has a fallback for kernels without `membarrier`.
     let _ = membarrier(MembarrierCommand::RegisterPrivateExpedited);
 }
 
@@ -105,7 +107,7 @@ pub fn is_catching_panic() -> bool {
     CATCHING_PANIC.get()
 }
 
-/// Runs a glommio call that panics on a problem with the machine, and returns that as an error.
+/// Runs `call` and converts a panic into an error, because glommio panics on some OS failures.
 pub(super) fn catch_panic<T>(call: impl FnOnce() -> T) -> io::Result<T> {
     CATCHING_PANIC.set(true);
     let result = catch_unwind(AssertUnwindSafe(call));
@@ -136,7 +138,8 @@ pub fn spawn_local<T: 'static>(
 /// Every loop that can stay busy must call this. glommio polls for I/O only when no task is
 /// runnable or its 100 ms preemption timer fires, so a plain yield would starve the sockets.
 pub async fn yield_to_reactor() {
-    // An expired timer completes without involving the reactor. So register it, then expire it.
+    // A zero-length timer would complete without running the reactor. So register a long timer,
+    // then reset it to zero.
     let mut timer = Timer::new(Duration::from_secs(3_600));
     let mut yielded = false;
     poll_fn(|cx| {
@@ -168,8 +171,8 @@ pub(super) fn ring_depth(memlock_bytes: Option<u64>) -> usize {
     }
 }
 
-/// The kernel frees a dead process's rings in the background, so after a restart the locked
-/// memory may still be charged to this user.
+/// Retries `attempt` while it fails for lack of locked memory. The kernel frees a dead process's
+/// rings in the background, so they may still count against the limit after a restart.
 fn retry_memlock<T>(attempt: impl Fn() -> io::Result<T>) -> io::Result<T> {
     let deadline = Instant::now() + MEMLOCK_WAIT;
     loop {

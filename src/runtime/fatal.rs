@@ -80,8 +80,8 @@ impl Fatal {
 
     /// Logs the reason and exits. A blocked stderr delays the exit by at most one second.
     ///
-    /// No destructors run. Acknowledged entries are already persisted, and no others may be written
-    /// now.
+    /// No destructors run: acknowledged entries are already persisted, and nothing more should be
+    /// written after a fatal error.
     pub fn exit(self, reason: impl Display) -> ! {
         tracing::error!(code = self.code(), "stopping: {reason}");
         ticketing_diagnostics::report_fatal(format_args!("ticketing: {reason}"));

@@ -24,10 +24,10 @@ impl DirectFile {
     /// # Errors
     /// The kernel's error; `InvalidInput` if the file system does not support direct I/O.
     pub async fn reopen(file: &File) -> io::Result<Self> {
-        // Unlike the file's name, this path cannot come to mean a different file.
+        // Open through /proc, which refers to the same file even if it has been renamed.
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-        // Write-only, so that glommio's probe for polled I/O (a read) fails. With polled I/O the
-        // executor would spin for as long as the disk takes.
+        // Open write-only to disable polled I/O, which glommio detects with a test read. With
+        // polled I/O the executor would spin during every write.
         let mut options = OpenOptions::new();
         options.write(true).custom_flags(libc::O_DSYNC);
         let mut open = pin!(options.dma_open(path));

@@ -74,7 +74,7 @@ struct RateLimit(DefaultKeyedRateLimiter<Identifier>);
 impl<S: Subscriber> Layer<S> for RateLimit {
     fn event_enabled(&self, event: &Event<'_>, _: Context<'_, S>) -> bool {
         let metadata = event.metadata();
-        // These levels are off by default, and an operator who enables them wants every line.
+        // Do not limit debug and trace lines: an operator who enables them wants all of them.
         let is_verbose = matches!(*metadata.level(), Level::DEBUG | Level::TRACE);
         let allowed = is_verbose || self.0.check_key(&metadata.callsite()).is_ok();
         if !allowed {

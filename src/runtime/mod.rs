@@ -71,8 +71,8 @@ pub fn unix_ms() -> u64 {
     })
 }
 
-/// Starts `work` on an unpinned helper thread. The pool grows on demand; glommio's own has a fixed
-/// size and would queue a vote behind a snapshot.
+/// Starts `work` on an unpinned thread from a pool that grows on demand. With glommio's fixed-size
+/// pool, persisting a vote could have to wait for a snapshot write.
 pub fn blocking<R: Send + 'static>(
     work: impl FnOnce() -> R + Send + 'static,
 ) -> impl Future<Output = R> + Unpin {

@@ -65,8 +65,8 @@ impl Listener {
     }
 }
 
-/// A listener that accepts on a helper thread, so that it closes as soon as the process dies.
-/// io_uring would keep it open for about 200 ms, which delays the peers' failure detection.
+/// A listener that accepts on a blocking thread, so that its socket closes as soon as the process
+/// dies. io_uring would keep it open for about 200 ms, which delays the peers' failure detection.
 #[derive(Debug)]
 pub struct ThreadedListener {
     socket: Arc<socket2::Socket>,
@@ -127,7 +127,8 @@ impl Socket {
             done => done?,
         }
         let socket = Self::new(fd::adopt(socket));
-        // An empty write is pending while the socket connects, then returns the outcome.
+        // Wait for the connection with an empty write, which completes once connecting succeeds or
+        // fails.
         poll_fn(|cx| socket.poll_write(cx, &[])).await?;
         Ok(socket)
     }

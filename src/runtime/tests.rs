@@ -10,8 +10,8 @@ use crate::channels::{Doorbell, channel};
 use crate::limits::{MEMLOCK_LARGE_BYTES, RING_DEPTH, RING_DEPTH_LARGE};
 
 fn run<F: Future<Output = ()> + 'static>(main: impl FnOnce() -> F + Send + 'static) {
-    let executor = Executor::spawn("test", None, main).expect("it starts");
-    executor.join().expect("no panic");
+    let executor = Executor::spawn("test", None, main).expect("the executor should start");
+    executor.join().expect("the executor should not panic");
 }
 
 fn listen() -> (Listener, SocketAddr) {
@@ -65,7 +65,10 @@ fn no_wake_up_from_another_thread_is_lost() {
                     }
                 }
             });
-            assert_eq!(received.await.expect("it is woken"), number);
+            assert_eq!(
+                received.await.expect("the reply should wake the executor"),
+                number
+            );
         }
     });
 }
@@ -90,7 +93,7 @@ fn serves_more_sockets_than_the_ring_depth() {
                 assert_eq!(read(&socket, &mut byte).await, 1);
                 let sent = poll_fn(|cx| socket.poll_write(cx, &byte[..1])).await;
                 assert_eq!(sent.ok(), Some(1));
-                assert_eq!(read(&socket, &mut byte).await, 0, "it is closed");
+                assert_eq!(read(&socket, &mut byte).await, 0, "expected EOF");
                 served.set(served.get() + 1);
             });
         }
@@ -111,7 +114,7 @@ fn serves_more_sockets_than_the_ring_depth() {
                 sleep(Duration::from_millis(1)).await;
             }
         });
-        all.await.expect("every socket sees EOF");
+        all.await.expect("every socket should see EOF");
     });
 }
 
@@ -132,9 +135,13 @@ fn sees_eof_that_arrives_with_the_last_bytes() {
         let end = timeout(Duration::from_secs(20), async {
             assert_eq!(read(&socket, &mut buffer).await, 4);
             assert_eq!(read(&socket, &mut buffer).await, 0);
-            assert_eq!(read(&socket, &mut buffer).await, 0, "EOF repeats");
+            assert_eq!(
+                read(&socket, &mut buffer).await,
+                0,
+                "a read after EOF should return EOF again"
+            );
         });
-        end.await.expect("reads do not hang");
+        end.await.expect("reads should not hang");
     });
 }
 
@@ -160,7 +167,7 @@ fn reads_past_urgent_data() {
                 }
                 received
             });
-            assert_eq!(all.await.expect("reads do not hang"), b"onetwo");
+            assert_eq!(all.await.expect("reads should not hang"), b"onetwo");
         }
     });
 }
@@ -194,7 +201,7 @@ fn writer_survives_backpressure() {
         poll_fn(|cx| {
             while sent < BYTES {
                 match socket.poll_write(cx, &bytes[sent..]) {
-                    Poll::Ready(more) => sent += more.expect("taken"),
+                    Poll::Ready(more) => sent += more.expect("written"),
                     Poll::Pending => {
                         waited += 1;
                         // Start the reader only once the socket is full.
@@ -208,7 +215,7 @@ fn writer_survives_backpressure() {
         .await;
         assert!(waited > 0, "32 MiB must fill the socket buffer");
         socket.finish();
-        let read = blocking(move || reader.join().expect("no panic")).await;
+        let read = blocking(move || reader.join().expect("the reader should not panic")).await;
         let sum = bytes.iter().map(|&byte| u64::from(byte)).sum();
         assert_eq!(read, (sum, BYTES));
     });
@@ -223,12 +230,17 @@ fn dropping_a_polled_socket_closes_it() {
         let mut client = client.await;
         let mut byte = [0];
         let waiting = timeout(Duration::from_millis(5), read(&socket, &mut byte)).await;
-        assert!(waiting.is_err(), "nothing was sent");
+        assert!(
+            waiting.is_err(),
+            "the read should time out: nothing was sent"
+        );
         drop(socket);
         let end = blocking(move || {
             let limit = Duration::from_secs(20);
             client.set_read_timeout(Some(limit)).expect("set");
-            client.read(&mut [0]).expect("EOF before the timeout")
+            client
+                .read(&mut [0])
+                .expect("the client should see EOF before the timeout")
         });
         assert_eq!(end.await, 0);
     });
@@ -243,7 +255,10 @@ fn dropping_a_socket_with_a_pending_event_closes_it() {
         let mut client = client.await;
         let mut byte = [0];
         let waiting = timeout(Duration::from_millis(5), read(&socket, &mut byte)).await;
-        assert!(waiting.is_err(), "nothing was sent");
+        assert!(
+            waiting.is_err(),
+            "the read should time out: nothing was sent"
+        );
         // Drop the socket while its readiness event is in flight.
         client.write_all(&byte).expect("sent");
         drop(socket);
@@ -307,19 +322,27 @@ fn pinning_applies_to_the_executor_but_not_blocking_jobs() {
     let (sender, receiver) = mpsc::channel();
     let executor = Executor::spawn("test", Some(core), move || async move {
         let own = allowed_cores();
-        let thread = std::thread::spawn(allowed_cores).join().expect("it ends");
+        let thread = std::thread::spawn(allowed_cores)
+            .join()
+            .expect("the thread should not panic");
         let job = blocking(allowed_cores).await;
         sender
             .send((own, thread, job))
             .expect("the receiver is alive");
     });
-    executor.expect("it starts").join().expect("no panic");
+    executor
+        .expect("the executor should start")
+        .join()
+        .expect("the executor should not panic");
     let (own, thread, job) = receiver.recv().expect("received");
     assert_eq!((own, thread), (vec![core], vec![core]));
     assert_eq!(job, everywhere);
     let never = rustix::thread::CpuSet::MAX_CPU - 1;
     let refused = Executor::spawn("test", Some(never), || async {});
-    assert!(refused.is_err(), "there is no core {never}");
+    assert!(
+        refused.is_err(),
+        "pinning to nonexistent core {never} should fail"
+    );
 }
 
 #[test]
@@ -375,7 +398,7 @@ fn connect_binds_the_source_address_and_reports_a_refusal() {
         address.set_ip(from);
         let refused = Socket::connect(from, address)
             .await
-            .expect_err("no listener");
+            .expect_err("connecting should fail without a listener");
         assert_eq!(refused.kind(), io::ErrorKind::ConnectionRefused);
     });
 }
@@ -386,7 +409,10 @@ fn a_direct_file_holds_a_shared_lock_until_it_is_dropped() {
     let recovery = file.reopen().expect("opened");
     run(|| async move {
         let direct = DirectFile::reopen(file.as_file()).await.expect("reopened");
-        assert!(file.as_file().try_lock().is_err(), "recovery must wait");
+        assert!(
+            file.as_file().try_lock().is_err(),
+            "the file should be locked while it is open for direct writes"
+        );
         // The second write is larger than the registered buffers.
         for bytes in [vec![1; 4_096], vec![2; 1 << 20]] {
             assert_eq!(direct.write_at(&bytes, 0).await.ok(), Some(bytes.len()));

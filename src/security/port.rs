@@ -80,8 +80,9 @@ pub fn claim(address: SocketAddr) -> io::Result<Claim> {
     })
 }
 
-/// Locks the abstract socket names for `address`. Each port has [`CLAIMS_PER_PORT`] shared names. A
-/// specific address takes one of them plus a name for its IP, and a wildcard takes all of them.
+/// Locks `address` by binding abstract Unix socket names. Each port has a pool of
+/// [`CLAIMS_PER_PORT`] names. A specific address binds one of them, plus a name for its IP. A
+/// wildcard binds the whole pool, so it conflicts with every other claim.
 fn hold_names(address: SocketAddr) -> io::Result<Vec<UnixListener>> {
     let port = address.port();
     let names = (0..CLAIMS_PER_PORT).map(|name| format!("{port}/place-{name}"));
@@ -120,11 +121,11 @@ mod tests {
     #[test]
     fn claim_is_exclusive_until_dropped() {
         let first = claim(loopback(0)).expect("a free port");
-        let taken = claim(first.address()).expect_err("claimed twice");
+        let taken = claim(first.address()).expect_err("a second claim should fail");
         assert_eq!(taken.kind(), io::ErrorKind::AddrInUse);
         let address = first.address();
         drop(first);
-        claim(address).expect("free again");
+        claim(address).expect("the address should be free again");
     }
 
     fn at(address: &str, port: u16) -> SocketAddr {
@@ -149,7 +150,7 @@ mod tests {
                 let taken = claim(at(second, port)).expect_err(second);
                 assert_eq!(taken.kind(), io::ErrorKind::AddrInUse, "{one} {other}");
                 drop(first);
-                claim(at(second, port)).expect("free again");
+                claim(at(second, port)).expect("the address should be free again");
             }
         }
         let first = claim(at("127.0.0.1", 0)).expect("a free port");
@@ -164,13 +165,16 @@ mod tests {
         let port = first.address().port();
         let mut claims = vec![first];
         for host in 2..=CLAIMS_PER_PORT {
-            claims.push(claim(at(&format!("127.0.0.{host}"), port)).expect("within capacity"));
+            claims.push(
+                claim(at(&format!("127.0.0.{host}"), port))
+                    .expect("a claim within the limit should succeed"),
+            );
         }
         let one_more = at(&format!("127.0.0.{}", CLAIMS_PER_PORT + 1), port);
-        let full = claim(one_more).expect_err("over the limit");
+        let full = claim(one_more).expect_err("a claim over the limit should fail");
         assert_eq!(full.kind(), io::ErrorKind::AddrInUse);
         claims.pop();
-        claim(one_more).expect("below the limit again");
+        claim(one_more).expect("dropping a claim should allow another");
     }
 
     #[test]
@@ -203,29 +207,32 @@ mod tests {
         let limit = Duration::from_secs(10);
         let first = claim(loopback(0)).expect("a free port");
         let address = first.address();
-        let taken = claim_within(address, Duration::from_millis(50)).expect_err("still claimed");
+        let taken = claim_within(address, Duration::from_millis(50))
+            .expect_err("the address should still be claimed");
         assert_eq!(taken.kind(), io::ErrorKind::AddrInUse);
         let releaser = std::thread::spawn(move || {
             std::thread::sleep(Duration::from_millis(50));
             drop(first);
         });
-        claim_within(address, limit).expect("released in time");
+        claim_within(address, limit)
+            .expect("the claim should succeed once the address is released");
         releaser.join().expect("ended");
     }
 
     #[test]
     fn detects_a_foreign_reuseport_listener() {
         let foreign = Socket::new(Domain::IPV4, Type::STREAM, None).expect("a socket");
-        foreign.set_reuse_port(true).expect("the option");
-        foreign.set_reuse_address(true).expect("the option");
+        foreign.set_reuse_port(true).expect("set SO_REUSEPORT");
+        foreign.set_reuse_address(true).expect("set SO_REUSEADDR");
         foreign.bind(&loopback(0).into()).expect("a port");
         foreign.listen(1).expect("listening");
         let address = foreign
             .local_addr()
-            .expect("its address")
+            .expect("the bound address")
             .as_socket()
             .expect("an internet address");
-        let taken = claim(address).expect_err("another socket is listening");
+        let taken =
+            claim(address).expect_err("the claim should fail while another socket is listening");
         assert_eq!(taken.kind(), io::ErrorKind::AddrInUse);
     }
 }

@@ -126,7 +126,8 @@ mod tests {
     #[test]
     fn requires_sixteen_bytes() {
         assert!(Token::new(&[b'x'; 16], "a test").is_ok());
-        let short = Token::new(&[b'x'; 15], "a test").expect_err("too short");
+        let short =
+            Token::new(&[b'x'; 15], "a test").expect_err("a 15-byte token should be rejected");
         assert!(short.contains("15 bytes") && short.contains("at least 16"));
     }
 
@@ -144,7 +145,8 @@ mod tests {
         assert!(Token::from_file(&path).is_ok());
         for mode in [0o640, 0o604, 0o660, 0o644] {
             let (_dir, path) = file_with(b"0123456789abcdef", mode);
-            let refused = Token::from_file(&path).expect_err("others can read it");
+            let refused = Token::from_file(&path)
+                .expect_err("a file that others can read should be rejected");
             assert!(refused.contains("chmod 600"), "{refused}");
         }
     }

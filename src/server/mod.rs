@@ -200,7 +200,7 @@ fn announce(config: &Config, listen: SocketAddr, admin: Option<SocketAddr>) {
         "ticketing ready: listening on {listen} ({mode}, {durability}, {shards} shard{}{tls}{admin})",
         if shards == 1 { "" } else { "s" }
     );
-    // Startup warnings come before the ready line.
+    // Flush stderr, so that startup warnings appear before the ready line.
     ticketing_diagnostics::flush();
     ticketing_diagnostics::write_with_timeout(io::stdout, ready);
 }

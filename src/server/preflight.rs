@@ -71,7 +71,8 @@ pub fn explain_executor_failure(error: &io::Error) -> String {
     format!("cannot start an executor: {error}; {remedy}")
 }
 
-/// Helper threads start on demand, and the pool would wait forever for one that cannot start.
+/// Checks that `count` threads can run at once. The blocking pool starts threads on demand, and
+/// would hang if it could not.
 fn probe_threads(count: usize) -> io::Result<()> {
     if count == 0 {
         return Ok(());
@@ -120,7 +121,7 @@ fn check(
             machine.kernel_release, KERNEL_MIN.0, KERNEL_MIN.1
         ));
     }
-    // The kernel does not charge root for rings.
+    // For root, io_uring rings do not count against the memlock limit.
     let charged = if machine.privileged { 0 } else { executors };
     let needed_bytes = MEMLOCK_MIN_BYTES.max(MEMLOCK_PER_EXECUTOR_BYTES * charged as u64);
     if let Some(memlock_bytes) = machine.memlock_bytes
@@ -188,7 +189,7 @@ mod tests {
     fn an_old_kernel_is_refused() {
         let mut machine = good();
         machine.kernel_release = "6.0.19".into();
-        let refused = check(&machine, 1, None).expect_err("too old");
+        let refused = check(&machine, 1, None).expect_err("Linux 6.0 should be rejected");
         assert!(refused.contains("6.1"), "{refused}");
         machine.kernel_release = "6.1.0".into();
         assert!(check(&machine, 1, None).is_ok());
@@ -208,7 +209,8 @@ mod tests {
         let mut machine = good();
         machine.memlock_bytes = Some(2 * MEMLOCK_PER_EXECUTOR_BYTES);
         assert!(check(&machine, 2, None).is_ok());
-        let refused = check(&machine, 3, None).expect_err("too little");
+        let refused = check(&machine, 3, None)
+            .expect_err("the memlock limit should be too low for 3 executors");
         assert!(refused.contains("LimitMEMLOCK"), "{refused}");
         machine.privileged = true;
         assert!(check(&machine, 3, None).is_ok());
@@ -225,10 +227,11 @@ mod tests {
         assert_eq!(
             check(&machine, 1, None),
             Ok(Capacity { connections: 1_000 }),
-            "the default shrinks to fit"
+            "the default connection limit should shrink to fit the open-files limit"
         );
         assert!(check(&machine, 1, Some(1_000)).is_ok());
-        let refused = check(&machine, 1, Some(1_001)).expect_err("one too many");
+        let refused = check(&machine, 1, Some(1_001))
+            .expect_err("1,001 connections should exceed the open-files limit");
         assert!(refused.contains("LimitNOFILE"), "{refused}");
         machine.open_files_hard = Some(reserved + u64::from(CONNECTIONS_MIN) - 1);
         assert!(check(&machine, 1, None).is_err());

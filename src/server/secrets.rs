@@ -134,7 +134,8 @@ mod tests {
         let old = tokens(&secrets);
         write_tokens(dir, "new");
         for lines in [[PRIVATE, ADMIN].join("\n"), [PRIVATE, CLIENT].join("\n")] {
-            // The file is valid by itself, but would leave an open public socket without a token.
+            // The file is valid by itself, but the node is still bound to public addresses, and one
+            // would lose its token.
             let path = write_config(dir, &lines, "10.0.0.1:6225");
             assert!(Config::from_file(&path).is_ok());
             secrets.reload(&config);
@@ -146,7 +147,11 @@ mod tests {
         )
         .expect("written");
         secrets.reload(&config);
-        assert_eq!(tokens(&secrets), old, "a mode change is rejected");
+        assert_eq!(
+            tokens(&secrets),
+            old,
+            "a reload that changes the mode should be rejected"
+        );
         // Changed addresses do not prevent a reload, even if one conflicts with an open socket.
         write_config(dir, &[PRIVATE, CLIENT, ADMIN].join("\n"), "0.0.0.0:5225");
         secrets.reload(&config);

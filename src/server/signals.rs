@@ -71,7 +71,7 @@ impl SignalWatcher {
         match self.receiver.recv_timeout(limit) {
             Ok(request) => Some(request),
             Err(RecvTimeoutError::Timeout) => None,
-            // Without the signal thread the node could never be stopped gracefully.
+            // The signal thread has died. Shut down now, since no later signal would be delivered.
             Err(RecvTimeoutError::Disconnected) => Some(SignalAction::Stop),
         }
     }

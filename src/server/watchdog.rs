@@ -37,12 +37,14 @@ pub struct ExecutorProbe {
     doorbell: Arc<Doorbell>,
     rounds: Arc<dyn Rounds>,
     rounds_seen: u64,
-    // Checks rather than time, so that resuming a suspended process does not look like a stall.
+    // Consecutive checks without progress. Counting checks instead of time keeps a suspended and
+    // resumed process from looking stalled.
     missed_checks: u32,
 }
 
 impl ExecutorProbe {
-    /// Watches the loop that waits on `doorbell` and runs on the executor that `executor` wakes.
+    /// Creates a probe for one main loop. `doorbell` wakes the loop, and `executor` wakes its
+    /// executor.
     pub fn new(
         name: &str,
         executor: &Waker,
@@ -69,7 +71,8 @@ impl ExecutorProbe {
             self.rounds_seen = rounds;
             self.missed_checks = 0;
         } else if self.is_stalled() {
-            // Each undelivered wake-up holds a task reference, and glommio counts those in 16 bits.
+            // Stop waking a stalled executor: each pending wake-up holds a task reference, and
+            // glommio's 16-bit reference count would overflow.
             return;
         } else {
             self.missed_checks += 1;
@@ -83,7 +86,8 @@ impl ExecutorProbe {
             }
         }
         self.doorbell.ring();
-        // Ringing a doorbell that has already been rung does not wake the executor.
+        // Also wake the executor directly, because `ring` does nothing if a ring is already
+        // pending.
         self.executor.wake_by_ref();
     }
 

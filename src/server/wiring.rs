@@ -243,7 +243,7 @@ impl Wiring {
             ));
             running.push(shard);
         }
-        // Consensus runs on the first executor, whether or not it shares it.
+        // The replica always runs on the first executor, either alone or with shard 0.
         probes.push(ExecutorProbe::new(
             "consensus",
             running[0].waker(),

@@ -141,8 +141,8 @@ impl Connection {
     /// The connection has failed.
     pub fn flush(&mut self, now_ms: u64) -> io::Result<()> {
         let result = self.write_out(now_ms);
-        // Do this even after an error: grants already written may have reached the client and must
-        // not be released.
+        // Mark written grants as sent even after an error: they may have reached the client and
+        // must not be released.
         while self
             .unsent
             .front()

@@ -32,7 +32,7 @@ struct Scan {
 }
 
 impl Shard {
-    /// Handles a query. Above the limit it is dropped, which closes its reply channel.
+    /// Handles an admin query. If too many are pending, drops it, which closes its reply channel.
     pub(super) fn handle_query(&mut self, now_ms: u64, query: ShardQuery) {
         match query {
             ShardQuery::Locks {

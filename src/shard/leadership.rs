@@ -13,11 +13,12 @@ use crate::locks::{Command, KeySet, LockReply, Origin, Orphan, ProposalOutcome};
 
 use super::state::{ConnectionRef, Shard};
 
-/// The `Origin::shard` of releases requested by a peer.
+/// Placeholder `Origin::shard` that marks a release requested by a peer.
 const PEER: u16 = u16::MAX;
-/// The `Origin::shard` of releases of this node's orphaned grants.
+/// Placeholder `Origin::shard` that marks a release of one of this node's orphaned (unwanted)
+/// grants.
 const OWN_ORPHAN: u16 = u16::MAX - 1;
-/// The `Origin::shard` of forced releases.
+/// Placeholder `Origin::shard` that marks an operator's forced release.
 pub(super) const OPERATOR: u16 = u16::MAX - 2;
 
 /// A lock operation without its key.
@@ -144,9 +145,9 @@ impl Shard {
         }
     }
 
-    /// Whether a leader that is shutting down holds this request back: always for acquires, and
-    /// during a transfer for releases. Proposing them could end in Indeterminate instead of a
-    /// redirect.
+    /// Whether to hold this request for the next leader during shutdown. Acquires are always held,
+    /// and releases only during the leadership transfer. If proposed, they could end as
+    /// Indeterminate instead of being redirected.
     fn defers_to_successor(&self, operation: Operation) -> bool {
         let stops = match operation.is_acquire() {
             true => self.shutdown.is_requested(),
@@ -196,7 +197,7 @@ impl Shard {
         }
     }
 
-    /// Replies to all parked requests with a redirect or an error.
+    /// Replies to all held-back requests with a redirect or an error.
     pub(super) fn refuse_parked(&mut self) {
         for request in self.leadership.parked.drain(..) {
             self.outputs
@@ -270,7 +271,7 @@ impl Shard {
                 table.release_set(now_ms, origin, arrived_ms, keys_of(key), token, out);
             }
             Operation::Acquire { .. } | Operation::AcquireSet { .. } => {
-                unreachable!("only releases wait for ReadIndex")
+                unreachable!("expected a release, got an acquire")
             }
         }
     }
@@ -365,7 +366,8 @@ impl Shard {
         }
     }
 
-    /// Times out parked requests and ReadIndex waits, and retries orphan releases.
+    /// Times out held-back requests and ReadIndex waits, and retries the release of orphaned
+    /// grants.
     pub(super) fn pump_leadership(&mut self, now_ms: u64) {
         self.disconnect_if_suspended();
         for orphan in self.outputs.orphans.drain(..) {
@@ -395,8 +397,8 @@ impl Shard {
         self.release_orphans(now_ms);
     }
 
-    /// Sends due orphan releases to the leader, or executes them locally if this node was
-    /// re-elected.
+    /// Asks the leader to release each orphaned (unwanted) grant whose retry is due. Releases it
+    /// locally if this node was re-elected.
     fn release_orphans(&mut self, now_ms: u64) {
         let serves = self.leadership.term().is_some();
         let mut due = Vec::new();
@@ -429,7 +431,7 @@ impl Shard {
     ) {
         debug_assert_eq!(
             number, token,
-            "a peer release uses the token as its request ID"
+            "a peer release must use the fencing token as its request ID"
         );
         let known = self.leadership.peers.iter().position(|p| *p == peer);
         let number = known.unwrap_or_else(|| {
@@ -447,13 +449,13 @@ impl Shard {
         );
     }
 
-    /// Stops retrying an orphaned grant that is no longer held.
+    /// Stops trying to release an orphaned grant, because it is no longer held.
     pub(super) fn orphan_done(&mut self, token: u64) {
         self.leadership.orphans.retain(|a| a.orphan.token != token);
     }
 
-    /// Handles the reply to a peer, orphan or admin release. Returns `false` for a client's
-    /// request.
+    /// Handles the reply to a release requested by a peer, an operator or this node itself. Returns
+    /// `false` for a client's request.
     pub(super) fn handle_internal_reply(&mut self, origin: Origin, reply: LockReply) -> bool {
         let done = matches!(
             reply,

@@ -103,7 +103,7 @@ pub async fn run(setup: Setup) {
         })
         .await;
         if !waited {
-            // Other cores can keep this loop busy indefinitely.
+            // Yield to I/O, because messages from other cores can keep this loop busy indefinitely.
             runtime::yield_to_reactor().await;
         }
         let pumped = shard.borrow_mut().pump();

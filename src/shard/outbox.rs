@@ -82,7 +82,7 @@ impl Outbox {
                     return false;
                 }
                 Err(_) => {
-                    unreachable!("try_send returns the rejected message")
+                    unreachable!("try_send returned a different message than it was given")
                 }
             }
         }
@@ -121,12 +121,18 @@ mod tests {
                 lease_s: 1,
             },
         );
-        assert!(!outbox.flush(0, &sender), "the channel is full");
+        assert!(
+            !outbox.flush(0, &sender),
+            "the flush should fail while the channel is full"
+        );
         outbox.reply(origin(4), LockReply::NotFound);
         assert_eq!(outbox.acquires_waiting(), 1);
 
         assert!(matches!(receiver.try_recv(), Some(ToShard::Replies { .. })));
-        assert!(!outbox.flush(0, &sender), "only the replies fit");
+        assert!(
+            !outbox.flush(0, &sender),
+            "only the replies should fit in the channel"
+        );
         match receiver.try_recv() {
             Some(ToShard::Replies { replies, .. }) => assert_eq!(
                 replies,

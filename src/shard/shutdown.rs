@@ -12,8 +12,8 @@ use super::state::{ConnectionRef, Shard, millis};
 /// How often to check for idle connections during shutdown.
 const CHECK_INTERVAL_MS: u64 = 25;
 
-/// Parked requests are rejected this long before the shutdown deadline, so that the reply can pass
-/// through another shard before it closes the connection.
+/// Requests held for the next leader are rejected this long before the shutdown deadline. That
+/// leaves time for the reply to reach the client's shard before the connection closes.
 const REFUSE_AHEAD_MS: u64 = 4 * CHECK_INTERVAL_MS;
 
 #[derive(Debug, Default)]
@@ -50,7 +50,7 @@ impl Shutdown {
         self.drained = false;
     }
 
-    /// True once it is too late to wait for another leader.
+    /// Whether the shutdown deadline is too close to hold requests for the next leader.
     pub(super) fn refuses(&self) -> bool {
         self.refuses
     }
@@ -91,19 +91,21 @@ impl Shard {
         };
         let ends_at_ms = started_ms + millis(SHUTDOWN_TIMEOUT);
         let refuses_at_ms = ends_at_ms - REFUSE_AHEAD_MS;
-        // Requests still in transit from other shards do not matter: they are parked on arrival.
+        // No need to wait for requests in transit from other shards: they are held back on arrival,
+        // not proposed.
         let drained = self.shutdown.is_transferring() && self.table.is_quiet();
         if self.setup.is_cluster && drained && !self.shutdown.drained {
             self.shutdown.drained = true;
             self.send_to_replica(ToReplica::Drained);
         }
         if now_ms >= refuses_at_ms && !self.shutdown.refuses {
-            // Give parked requests a definite error before their connections close.
+            // Reject the requests held for the next leader before their connections close.
             self.shutdown.refuses = true;
             self.refuse_parked();
         }
         if self.shutdown.reported {
-            // Keep the timer: requests from other shards' clients may be parked here.
+            // Keep the timer even when idle: requests forwarded by other shards may still need
+            // rejecting before the deadline.
             self.shutdown.check_at_ms = (!self.shutdown.refuses).then_some(refuses_at_ms);
             return;
         }

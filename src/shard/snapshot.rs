@@ -28,7 +28,7 @@ impl Shard {
     pub(super) fn begin_capture(&mut self, now_ms: u64, index: LogIndex) {
         assert!(
             self.capture.index.is_none() && !self.capture.is_parked(),
-            "one snapshot at a time"
+            "a snapshot capture is already in progress"
         );
         self.table.begin_snapshot(now_ms);
         self.capture.index = Some(index);

@@ -155,7 +155,7 @@ impl Shard {
         let capture_pending = self.pump_capture();
         let scan_pending = self.pump_inspection(now_ms);
         self.setup.counters.rounds.add(1);
-        // Sending may have closed connections.
+        // Publish the metrics again, because sending may have closed connections.
         self.publish();
         PumpResult {
             ready: self.may_listen(),
@@ -296,8 +296,8 @@ impl Shard {
 
     /// Handles queued messages. Returns the last clock reading and whether messages remain.
     ///
-    /// The clock is read after receiving each message. This executor may stall while others
-    /// continue, and a lease counted from before its grant would expire early.
+    /// The clock is read again for each message. Otherwise, after a stall of this executor, a lease
+    /// could be counted from before its grant and expire early.
     fn drain_channels(&mut self, mut now_ms: u64) -> (u64, bool) {
         for _ in 0..MESSAGES_PER_ROUND {
             let Some(message) = self.setup.from_replica.try_recv() else {
@@ -381,7 +381,7 @@ impl Shard {
     }
 
     fn apply(&mut self, now_ms: u64, committed: &Committed) {
-        // Read at most once per batch, which can hold thousands of expiries.
+        // Read the wall clock at most once per batch, which can hold thousands of expiries.
         let unix_ms = LazyCell::new(crate::runtime::unix_ms);
         for record in &committed.records {
             let entry = committed.buffer.record(record.offset);
@@ -478,7 +478,7 @@ impl Shard {
             return;
         };
         let Some(in_flight) = connection.in_flight.remove(&request_id) else {
-            panic!("each request gets exactly one reply");
+            panic!("got a reply for a request that is not in flight");
         };
         let is_set = in_flight.is_set;
         let elapsed_us = between_us(in_flight.arrived_us, now_us);
@@ -530,7 +530,8 @@ impl Shard {
         // Releasing an undeliverable grant can produce further replies.
         while !self.outputs.replies.is_empty() {
             std::mem::swap(&mut replies, &mut self.outputs.replies);
-            // Send grants first, because the whole wait queue is blocked until the new holder acts.
+            // Send grants before other replies, because the key's other waiters are blocked until
+            // the new holder releases it.
             for grants in [true, false] {
                 for &(origin, reply) in &replies {
                     if matches!(reply, LockReply::Acquired { .. }) != grants {
@@ -573,7 +574,7 @@ impl Shard {
             self.read_clock();
             self.setup.counters.reply_us.record(self.since(began_us));
         }
-        // Nothing became dirty meanwhile, so this keeps the allocation.
+        // Put the empty list back to reuse its allocation. Flushing marks no connection as dirty.
         self.dirty = dirty;
     }
 
@@ -621,7 +622,9 @@ impl Shard {
     fn proposing_term(&self) -> Term {
         match self.leadership.term() {
             Some(term) => term,
-            None => unreachable!("a table that does not serve proposes nothing"),
+            None => unreachable!(
+                "the lock table must not propose commands unless this node is a ready leader"
+            ),
         }
     }
 
@@ -631,7 +634,8 @@ impl Shard {
                 break;
             }
             self.stalled.pop_front();
-            // A connection can have both a read and a write stall timer. Count it only once.
+            // Skip a closing connection, so that one with both a read and a write stall is counted
+            // once.
             let Some(connection) = self.connection(at).filter(|c| !c.closing) else {
                 continue;
             };

@@ -132,7 +132,7 @@ impl Fixture {
             .shard
             .table
             .lock(self.clock.now_ms(), key_hash(0, key), key);
-        lock.map(held).expect("it is held")
+        lock.map(held).expect("the lock should be held")
     }
 }
 
@@ -203,8 +203,8 @@ fn lease_starts_when_its_message_is_received() {
     fixture.shard.pump();
     let [third, second, restored, first] =
         [&b"third"[..], b"second", b"restored", b"first"].map(|key| fixture.held_for_ms(key));
-    // Leases received after a stall must not include it: they may have been granted during the
-    // stall.
+    // A lease received after a stall must start after the stall, since it may have been granted
+    // during it.
     assert!(restored + stall_ms <= first, "{restored} {first}");
     assert!(second + stall_ms <= first, "{second} {first}");
     assert!(third + stall_ms <= second, "{third} {second}");
@@ -239,7 +239,7 @@ fn proposes_nothing_during_the_shutdown_transfer() {
     assert_eq!(
         fixture.take_replies(),
         [],
-        "requests stay parked until the new leader is known"
+        "requests should get no reply until the new leader is known"
     );
     fixture.send(FromReplica::LeaderState(LeaderState::Follower(Some(1))));
     fixture.shard.pump();
@@ -278,7 +278,7 @@ fn new_releases_do_not_delay_draining() {
     fixture.shard.pump();
     assert!(
         !has_drained(&fixture.messages()),
-        "the first release is in flight"
+        "the shard should not report Drained while a release is in flight"
     );
     fixture.release(8, b"second", 2);
     fixture.send(released(3, b"first", 1));
@@ -305,7 +305,7 @@ fn commits_releases_between_transfer_attempts() {
     fixture.shard.pump();
     assert!(
         !proposes(&fixture.messages()),
-        "releases are parked during the transfer"
+        "releases should not be proposed during the leadership transfer"
     );
     fixture.send(FromReplica::TransferFailed);
     fixture.shard.pump();
@@ -328,7 +328,7 @@ fn commits_releases_between_transfer_attempts() {
     assert_eq!(
         fixture.take_replies(),
         [],
-        "the request stays parked until the new leader is known"
+        "the request should get no reply until the new leader is known"
     );
     fixture.send(FromReplica::LeaderState(LeaderState::Follower(Some(1))));
     fixture.shard.pump();

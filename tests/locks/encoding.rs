@@ -74,7 +74,7 @@ fn reports_malformed_key_set_commands() {
     assert_eq!(
         changed(10, b'c'),
         Err(CommandError::KeySet),
-        "not ascending"
+        "keys out of order should be rejected"
     );
     assert_eq!(changed(15, 1), Err(CommandError::Padding));
     let longer = [&grant[..], &[0; 8]].concat();

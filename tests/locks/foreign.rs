@@ -327,7 +327,10 @@ impl Mixed {
             }
             Step::ApplyOwn => {
                 if let Some(payload) = self.log.pop_front() {
-                    self.apply(Command::decode(&payload).expect("a proposal decodes"), true);
+                    self.apply(
+                        Command::decode(&payload).expect("the proposal should decode"),
+                        true,
+                    );
                 }
             }
             Step::Foreign {

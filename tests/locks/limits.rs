@@ -57,18 +57,18 @@ fn enforces_each_limit() {
             ("apply", "a=A1"),
             ("apply", "b=A2"),
             ("acquire c@m 9", "c=B"),
-            // `waiters_per_key` is 2.
+            // The third waiter for `k` exceeds `waiters_per_key` and gets Busy.
             ("acquire k1@k 9", ""),
             ("acquire k2@k 9", ""),
             ("acquire k3@k 9", "k3=B"),
-            // `waiters_total` is 3.
+            // The fourth waiter overall exceeds `waiters_total` and gets Busy.
             ("acquire l1@l 9", ""),
             ("acquire l2@l 9", "l2=B"),
             // A release dequeues the next waiter immediately, which frees capacity.
             ("release r@k 1", "[R1 G]"),
             ("acquire l2@l 9", ""),
             ("acquire k3@k 9", "k3=B"),
-            // `parked_releases` is 1.
+            // The second duplicate release exceeds `parked_releases` and gets Indeterminate.
             ("release s@k 1", ""),
             ("release t@k 1", "t=I"),
             ("apply", "r=R s=N"),
@@ -172,7 +172,7 @@ fn clamps_excessive_lease_on_apply() {
             false,
             &mut out,
         );
-        let view = table.lock(0, hash, key).expect("it is held");
+        let view = table.lock(0, hash, key).expect("the lock should be held");
         assert_eq!(view.lease_ms, LEASE_MS_MAX);
     }
     assert_eq!(table.next_deadline_ms(), Some(250_270));

@@ -168,7 +168,7 @@ const CASES: &[Case] = &[
     case(AcquireWait, NoNext, "expiring", EXPIRING,
         &[("acquire x 5", "[G]"), ("acquire y 5", ""), ("apply", ""), ("apply", "x=A3")], "held 3, waiters 1"),
 
-    // These cases allow one lock and one waiter.
+    // These cases run with limits of one lock, and one waiter per key.
     case(AcquireFull, Free, "no lock left", FREE,
         &[("acquire o@other 5", "[G]"), ("acquire x 5", "x=B"), ("acquire y 0", "y=B")], "free"),
     case(AcquireFull, Taken, "granting", GRANTING, &[("acquire x 5", ""), ("acquire y 5", "y=B")], "granting, waiters 1"),

@@ -62,7 +62,7 @@ struct InLog {
     requester: Option<Origin>,
 }
 
-/// A key's observable state: (token, waiters, Grant in flight, removal in flight).
+/// A key's observable state: (token, waiters, Grant in flight, Release or Expire in flight).
 pub type View = (Option<u64>, usize, bool, bool);
 
 pub struct Model {
@@ -223,7 +223,10 @@ impl Model {
         };
         match change {
             Change::Grant { lease_ms } => {
-                assert!(self.holders[key].is_none(), "granted while held");
+                assert!(
+                    self.holders[key].is_none(),
+                    "granted a key that is already held"
+                );
                 let lease_end_ms = now + (lease_ms * 1_001).div_ceil(1_000) + 20;
                 self.holders[key] = Some(Holder {
                     token: index,

@@ -20,7 +20,8 @@ enum Step {
         lease_s: u8,
         ago_ms: u64,
     },
-    /// Releases the current token plus `off`.
+    /// Releases with the holder's fencing token plus `off`, so a non-zero `off` gives a wrong
+    /// token.
     Release {
         key: Key,
         off: u64,
@@ -253,18 +254,23 @@ impl World {
 
     /// Checks that the snapshot matches the state when its capture began, and can be restored.
     fn check_capture(&mut self) {
-        let mut expected = self.captured.take().expect("a capture is in progress");
+        let mut expected = self
+            .captured
+            .take()
+            .expect("a capture should be in progress");
         let mut restored = LockTable::new(TableLimits::default(), 0);
         let mut written: Vec<Held> = held_locks(&self.written)
             .map(|lock| {
-                let lock = lock.expect("it decodes");
+                let lock = lock.expect("the captured lock should decode");
                 let hash = key_hash(0, lock.key);
                 assert!(restored.restore_lock(5, hash, &lock));
                 assert!(
                     !restored.restore_lock(5, hash, &lock),
                     "restored a duplicate key"
                 );
-                let view = restored.lock(5, hash, lock.key).expect("it is there");
+                let view = restored
+                    .lock(5, hash, lock.key)
+                    .expect("the restored lock should exist");
                 assert_eq!(
                     (view.token, view.lease_ms),
                     (Some(lock.token), lock.lease_ms)
@@ -306,7 +312,7 @@ impl World {
         let Some(payload) = self.log.pop_front() else {
             return;
         };
-        let command = Command::decode(&payload).expect("a proposal decodes");
+        let command = Command::decode(&payload).expect("the proposal should decode");
         let key = number(command.key());
         self.index += gap;
         let (now, index) = (self.now_ms, self.index);
@@ -368,7 +374,10 @@ impl World {
             .collect();
         for &(_, change) in units.iter().flatten() {
             if let Change::Expire { token } = change {
-                assert!(self.now_ms >= self.lease_over_ms[&token], "expired early");
+                assert!(
+                    self.now_ms >= self.lease_over_ms[&token],
+                    "a lease expired early"
+                );
             }
         }
         assert_eq!(units, std::mem::take(&mut self.model.units));
@@ -464,7 +473,7 @@ fn number(name: &[u8]) -> Key {
 }
 
 fn change(payload: &[u8]) -> (Key, Change) {
-    let command = Command::decode(payload).expect("a proposal decodes");
+    let command = Command::decode(payload).expect("the proposal should decode");
     let change = match command {
         Command::Grant { lease_ms, .. } => Change::Grant {
             lease_ms: lease_ms.into(),

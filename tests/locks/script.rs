@@ -40,7 +40,7 @@ pub struct Runner {
 }
 
 impl Runner {
-    /// A table that is ready and past its new-leader period.
+    /// A leader's table, past the initial period in which waits are shortened.
     pub fn new(limits: TableLimits) -> Self {
         let mut runner = Self::not_ready(limits);
         runner.table.set_ready(0);
@@ -82,8 +82,11 @@ impl Runner {
                     .release(now_ms, origin, now_ms, hash, &key, token, &mut self.out);
             }
             ["apply"] => {
-                let payload = self.log.pop_front().expect("something to apply");
-                let command = Command::decode(&payload).expect("a proposal decodes");
+                let payload = self
+                    .log
+                    .pop_front()
+                    .expect("`apply` needs a pending proposal");
+                let command = Command::decode(&payload).expect("the proposal should decode");
                 self.apply(command, true);
             }
             ["foreign", "grant"] => {
@@ -221,7 +224,7 @@ impl Runner {
                 .payloads()
                 .map(|payload| {
                     self.log.push_back(payload.to_vec());
-                    match Command::decode(payload).expect("a proposal decodes") {
+                    match Command::decode(payload).expect("the proposal should decode") {
                         Command::Grant { .. } => "G".into(),
                         Command::Release { token, .. } => format!("R{token}"),
                         Command::Expire { token, .. } => format!("E{token}"),

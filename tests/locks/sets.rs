@@ -64,7 +64,7 @@ impl Node {
         let hash = key_hash(SEED, key.as_bytes());
         let of = |table: &LockTable| table.lock(0, hash, key.as_bytes())?.token;
         let held: Vec<u64> = self.tables.iter().filter_map(of).collect();
-        assert!(held.len() <= 1, "a key has one owner");
+        assert!(held.len() <= 1, "a key should be held on at most one shard");
         held.first().copied()
     }
 
@@ -94,13 +94,13 @@ impl Node {
         let mut node = Self::new(shards);
         node.next_index = index + 1;
         for held in held_locks(snapshot) {
-            let held = held.expect("it was written by a table");
+            let held = held.expect("the snapshot record should decode");
             let hash = key_hash(SEED, held.key);
             let owner = usize::from(ticketing::locks::owner_of(hash, shards));
             assert!(node.tables[owner].restore_lock(now_ms, hash, &held));
             assert!(
                 !node.tables[owner].restore_lock(now_ms, hash, &held),
-                "twice"
+                "restoring a lock twice should fail"
             );
         }
         for table in &mut node.tables {
@@ -195,7 +195,7 @@ fn home_shard_expires_the_set_once() {
         for table in &mut node.tables {
             table.advance(LEASE_END_MS, &mut node.out);
         }
-        assert!(node.out.is_empty(), "only the leader expires leases");
+        assert!(node.out.is_empty(), "a follower should not expire leases");
         node.serve(LEASE_END_MS);
         for _ in 0..2 {
             for table in &mut node.tables {
@@ -259,7 +259,7 @@ fn waiter_for_a_member_is_granted_after_the_set() {
     table.acquire(1, origin(1), 1, hash, b"d", 0, 1, &mut node.out);
     assert_eq!(node.out.replies, [(origin(1), LockReply::Busy)]);
     table.acquire(1, origin(2), 1, hash, b"d", 9, 1, &mut node.out);
-    // One key of a set is not released alone.
+    // Releasing a single key of the set is rejected.
     table.release(1, origin(3), 1, hash, b"d", token, &mut node.out);
     assert_eq!(
         node.out.replies[1..],

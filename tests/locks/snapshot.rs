@@ -84,7 +84,7 @@ fn validates_field_ranges() {
         bytes[at..at + with.len()].copy_from_slice(with);
         HeldLock::decode(&bytes)
             .map(|_| ())
-            .expect_err("out of range")
+            .expect_err("an out-of-range field should be rejected")
     };
     assert_eq!(change(0, &[0; 8]), HeldLockError::ZeroToken);
     assert_eq!(
@@ -100,7 +100,11 @@ fn validates_field_ranges() {
         }
     );
     assert_eq!(change(11, &[3]), HeldLockError::Shape(3));
-    assert_eq!(change(11, &[2]), HeldLockError::KeySet, "invalid key count");
+    assert_eq!(
+        change(11, &[2]),
+        HeldLockError::KeySet,
+        "a key set with an invalid key count should be rejected"
+    );
     assert_eq!(change(16, &[0]), HeldLockError::KeyLength(0));
     let mut too_long = bytes.clone();
     too_long[16] = longer.len() as u8;
@@ -161,7 +165,7 @@ fn chunks_respect_their_size() {
     assert_eq!(
         table.snapshot_chunk(4, &mut out),
         none,
-        "the capture has finished"
+        "a finished capture should produce no more chunks"
     );
     assert!(
         std::panic::catch_unwind(move || {
@@ -204,7 +208,7 @@ fn capture_ignores_concurrent_changes() {
     assert_eq!(locks, KEYS);
     let mut tokens: Vec<u64> = held_locks(&written)
         .map(|lock| {
-            let lock = lock.expect("it decodes");
+            let lock = lock.expect("the captured lock should decode");
             assert_eq!((lock.lease_ms, lock.left_ms), (30_000, 30_050));
             lock.token
         })
@@ -229,12 +233,19 @@ fn restored_lease_resumes_its_remaining_time() {
         table.restored_up_to(12);
         assert_eq!(table.applied_index(), 12);
         table.set_ready(1_000);
-        let due_ms = table.next_deadline_ms().expect("its lease runs");
+        let due_ms = table
+            .next_deadline_ms()
+            .expect("the restored lease should have a timer");
         let mut out = Outputs::default();
         table.advance(due_ms - 1, &mut out);
         assert!(out.proposals.is_empty());
         table.advance(due_ms, &mut out);
-        let payload = out.proposals.payloads().next().expect("an Expire").to_vec();
+        let payload = out
+            .proposals
+            .payloads()
+            .next()
+            .expect("an Expire should be proposed")
+            .to_vec();
         assert_eq!(
             Command::decode(&payload),
             Ok(Command::Expire {

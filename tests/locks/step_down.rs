@@ -42,7 +42,7 @@ impl Table {
         self.out.proposals.clear();
         for payload in payloads {
             self.index += 1;
-            let command = Command::decode(&payload).expect("its own command");
+            let command = Command::decode(&payload).expect("the proposal should decode");
             let hash = key_hash(0, KEY);
             self.table
                 .apply(1, self.index, hash, command, own, &mut self.out);
@@ -54,7 +54,7 @@ impl Table {
         let payloads: Vec<Vec<u8>> = self.out.proposals.payloads().map(Vec::from).collect();
         self.out.proposals.clear();
         for payload in payloads {
-            let command = Command::decode(&payload).expect("its own command");
+            let command = Command::decode(&payload).expect("the proposal should decode");
             let hash = key_hash(0, KEY);
             self.table.dropped(1, hash, command, outcome, &mut self.out);
         }
@@ -156,7 +156,7 @@ fn unwanted_grants_become_orphans() {
     assert_eq!(table.orphans(), [101]);
     assert!(
         table.out.is_empty(),
-        "a table that does not serve proposes nothing"
+        "the lock table must not propose commands after stepping down"
     );
 
     // The reply cannot be delivered.

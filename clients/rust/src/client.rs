@@ -358,7 +358,7 @@ impl From<NoLink> for AcquireError {
 impl Shared {
     /// Records the leader's slot from a redirect or notification.
     fn set_leader(&self, slot: u8) {
-        // `SLOT_UNKNOWN` is out of range, which means an unknown leader here too.
+        // `SLOT_UNKNOWN` needs no special case: any out-of-range index means "leader unknown".
         let slot = usize::from(slot);
         if self.leader.swap(slot, Ordering::Relaxed) != slot {
             tracing::debug!(slot, "leader changed");
@@ -451,10 +451,10 @@ impl Shared {
         }
     }
 
-    /// Half-closes every connection with an acquire in flight. Returns whether there is any.
+    /// Half-closes every connection with an acquire in flight. Returns `true` if there was one.
     fn half_close_if_acquiring(&self) -> bool {
         let due = self.links.iter().map(Link::half_close_if_acquiring);
-        // `any` would short-circuit and skip links.
+        // Use `fold`: `Iterator::any` would stop early and leave the remaining links open.
         due.fold(false, |any, one| any | one)
     }
 

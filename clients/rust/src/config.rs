@@ -46,7 +46,7 @@ pub enum ConfigError {
         /// The token's length.
         bytes: usize,
     },
-    /// No token, and an address that is not loopback.
+    /// No client token was set, but a non-loopback address requires one.
     #[error("no client token, and {address:?} is not a loopback address: set the token")]
     TokenMissing {
         /// The address.
@@ -240,7 +240,7 @@ impl Builder {
         }
     }
 
-    /// The client token: 16 bytes or more. Without one only loopback addresses are accepted.
+    /// Sets the client token, a secret of at least 16 bytes. Required for non-loopback addresses.
     pub fn token(self, token: impl AsRef<[u8]>) -> Self {
         Self {
             token: TokenFrom::Bytes(Token(token.as_ref().into())),

@@ -274,7 +274,7 @@ pub enum Fault {
     /// A reply to a request that is not in flight.
     #[error("a reply to request {0}, which is not in flight")]
     UnknownRequest(u64),
-    /// A reply of a kind that its request does not allow.
+    /// A reply whose type does not match its request, such as Released for an acquire.
     #[error("the wrong kind of reply to request {0}")]
     WrongKind(u64),
     /// A leader slot that is out of range, or that was sent by a single server.

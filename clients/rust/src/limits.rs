@@ -50,8 +50,9 @@ pub const TRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Extra time allowed for a reply after the wait, so that a delayed TimedOut is not reported as
 /// Indeterminate.
 pub const REPLY_GRACE: Duration = Duration::from_millis(250);
-/// If sending is delayed by more than this, the request carries only the remaining wait, rounded
-/// down. The server's wait margin absorbs shorter delays.
+/// If an acquire is queued in the client for longer than this, it is sent with only its remaining
+/// wait, rounded down. Shorter delays are harmless, because the server sends TimedOut slightly
+/// early.
 pub const SEND_GRACE: Duration = Duration::from_millis(25);
 
 /// The server's reply deadline for a release.

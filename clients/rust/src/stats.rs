@@ -94,7 +94,7 @@ pub struct LinkStatus {
     pub address: Arc<str>,
     /// The slot of that address, in a cluster.
     pub slot: Option<u8>,
-    /// Whether the leader is there, as far as this client knows.
+    /// Whether this client believes that this server is the leader.
     pub is_leader: bool,
     /// The last error, or `None` while connected.
     pub problem: Option<LinkError>,

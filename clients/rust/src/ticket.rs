@@ -179,7 +179,8 @@ impl Held {
             let pause = retry_pause(tries, RELEASE_RETRY_MAX);
             tries += 1;
             if Instant::now() + pause >= retry_until || self.handle.shared.has_stopped() {
-                // The retry period is over, so keep `Drop` from starting another.
+                // The retry period is over, so stop `Drop` from retrying the release in the
+                // background.
                 self.is_armed = false;
                 return Err(ReleaseError::Unconfirmed(reason));
             }
@@ -204,7 +205,8 @@ impl Held {
         };
         let job = Job::new(self.keys.clone(), self.token, retry_until, permit);
         let call = link.call(Body::Release(job), attempt_by);
-        // Once polled, the call completes the release even if it is dropped.
+        // Disarm `Drop`: once polled, `call` finishes the release in the background if it is
+        // dropped.
         self.is_armed = false;
         let result = call.await;
         let outcome = read(result);

@@ -23,7 +23,7 @@ pub(super) enum Exit {
 
 impl From<ExitStatus> for Exit {
     fn from(status: ExitStatus) -> Self {
-        // Exit codes have 8 bits, signals have numbers up to 64.
+        // The casts are lossless: exit codes have 8 bits, and signal numbers are at most 64.
         match (status.code(), status.signal()) {
             (Some(code), _) => Self::Exited(code as u8),
             (None, signal) => Self::BySignal(signal.unwrap_or(0) as u8),
@@ -35,8 +35,8 @@ impl From<ExitStatus> for Exit {
 pub(super) struct Child {
     process: process::Child,
     pid: Pid,
-    /// Whether the command leads its own process group, so that its children can be signaled too.
-    /// Not on a terminal, where a background group cannot read input.
+    /// Whether the command has its own process group, so that its children can be signaled too.
+    /// False if stdin is a terminal, which a background group could not read.
     has_group: bool,
 }
 

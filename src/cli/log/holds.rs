@@ -17,7 +17,7 @@ use crate::admin::{AUDIT_FILES, CommandBody, Submission};
 use crate::channels::admin::AdminResult;
 use crate::locks::{Command, Shape, held_locks};
 
-/// A running node may replace its snapshot while the directory is being read.
+/// Attempts to open the log. A running node may replace its snapshot during an attempt.
 const MAX_ATTEMPTS: u32 = 5;
 
 /// Prints finished holds in the order they ended, then the current ones.
@@ -68,7 +68,7 @@ struct Replay<'a> {
     args: &'a DumpArgs,
     forced: ForcedReleases,
     ledger: Ledger,
-    /// Kept until the replay passes the snapshot's index.
+    /// Applied to the ledger once the replay passes the snapshot's index.
     snapshot: Option<SnapshotReader>,
 }
 
@@ -167,7 +167,7 @@ impl Truncations {
         Ok(Self::of(found))
     }
 
-    /// Takes each truncation's position in the log and the first index that it drops.
+    /// `found` lists each truncation's position in the log and the first index that it drops.
     fn of(mut found: Vec<(Position, u64)>) -> Self {
         // Store with each truncation the lowest index dropped by it or any later one.
         let mut lowest = u64::MAX;
@@ -178,7 +178,7 @@ impl Truncations {
         Self(found)
     }
 
-    /// The index from which the entries of the batch at `position` were later truncated.
+    /// The lowest index dropped by any truncation written after the batch at `position`.
     fn first_dropped(&self, position: Position) -> Option<u64> {
         let next = self.0.partition_point(|(at, _)| *at <= position);
         self.0.get(next).map(|(_, index)| *index)
@@ -247,7 +247,7 @@ impl ForcedReleases {
             Some(AdminResult::Accepted | AdminResult::Later { .. }) => {
                 self.0.insert(token, release);
             }
-            // Keep the record of an earlier attempt that succeeded.
+            // This attempt failed, so forget it, but keep an earlier attempt that succeeded.
             Some(AdminResult::Refused { .. } | AdminResult::NotLeader { .. }) => {
                 if self
                     .0

@@ -54,7 +54,8 @@ struct Held {
     since: Since,
     set_back_ms: u64,
     in_snapshot: bool,
-    /// The log was reset after this grant, so a skipped entry may have ended it.
+    /// A snapshot was installed after this grant, so an entry missing from this log may have ended
+    /// it.
     is_uncertain: bool,
 }
 
@@ -66,7 +67,8 @@ pub(super) struct Ledger {
     /// Hashes of the keys seen so far. Used only while `is_partial` is set.
     touched: HashSet<u64>,
     hashed_with: RandomState,
-    /// Set until the snapshot is reached, because locks granted before the first entry are unknown.
+    /// True until the replay reaches the snapshot. Until then, locks granted in the compacted part
+    /// of the log are unknown.
     is_partial: bool,
 }
 
@@ -121,7 +123,7 @@ impl Ledger {
             self.touch(key);
             if let Some(held) = self.held.get(key) {
                 if !held.is_uncertain {
-                    // The grant of a held key is rejected.
+                    // Skip the key: the lock table also rejects a grant of a held key.
                     continue;
                 }
                 finished.push((Box::from(key), *held));
@@ -147,7 +149,8 @@ impl Ledger {
                 Some(held) if held.token == token => ended.extend(self.held.remove_entry(key)),
                 Some(held) if !held.is_uncertain => {}
                 None if !is_new => {}
-                // The key's state is unknown, so the grant must predate the available log.
+                // No grant was seen for this token, so assume that it is in the missing part of the
+                // log.
                 _ => {
                     unseen.extend(self.held.remove_entry(key));
                     let held = Held {
@@ -206,7 +209,7 @@ impl Ledger {
         self.holds(finished, End::NotInLog)
     }
 
-    /// Ends the holds that the snapshot lacks. From here on every held lock is known.
+    /// Ends the holds that are not in the snapshot. From here on every held lock is known.
     pub(super) fn snapshot_ends(&mut self) -> Vec<Hold> {
         self.is_partial = false;
         self.touched = HashSet::new();
@@ -374,7 +377,7 @@ mod tests {
         assert_eq!(ledger.reset(), []);
         assert_eq!(ledger.apply(1, grant(KEY)), []);
         assert_eq!(ledger.apply(2, grant(KEY)), []);
-        // A later reset makes earlier grants uncertain until the snapshot lists them.
+        // After another log reset, earlier grants may have ended unless the snapshot lists them.
         assert_eq!(ledger.reset(), []);
         let begun = Since::Granted(None);
         let finished = ledger.apply(10, grant(KEY));

@@ -1,4 +1,4 @@
-//! Key set requests on their home shard, the owner of the first key
+//! Key set requests, coordinated by the shard that owns the set's first key
 //! (`docs/adr/0012-key-sets.md`).
 
 mod acquire;
@@ -13,7 +13,8 @@ use crate::locks::types::{LockReply, Origin, Outputs};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// An acquire that has requested its first `requested` keys and is waiting for the last of them.
+    /// An acquire that is reserving its keys in order. `requested` counts the reserved keys plus
+    /// the one it is waiting for.
     Reserving { requested: usize },
     /// An acquire whose GrantSet is in flight.
     Granting,
@@ -21,7 +22,7 @@ enum State {
     Applying,
     /// A release whose ReleaseSet is not yet applied on every shard.
     Releasing,
-    /// A duplicate release, waiting for an in-flight removal of the same token.
+    /// A duplicate release, waiting for an in-flight ReleaseSet or ExpireSet of the same grant.
     Parked,
     /// A release whose token matches no set. It waits for `left` more keys to be checked, to choose
     /// between NotFound and GroupMismatch.
@@ -51,7 +52,7 @@ impl SetRequest {
 /// Tracks which shards have applied a key set command that this table proposed.
 #[derive(Debug, Default)]
 struct Progress {
-    /// The action once all shards have applied it; `None` until this shard has.
+    /// What to do once all shards have applied the command. `None` until this shard applies it.
     completion: Option<Completion>,
     /// The number of other shards involved. `seen` counts those that have reported.
     needed: usize,
@@ -119,7 +120,7 @@ impl SetRequests {
         request.is_some_and(|r| matches!(r.state, State::Granting | State::Applying))
     }
 
-    /// Returns an empty collection that continues this one's numbering.
+    /// Returns an empty collection whose request numbers continue from this one's.
     pub(in crate::locks) fn renewed(&self) -> Self {
         Self {
             last: self.last,
@@ -127,7 +128,7 @@ impl SetRequests {
         }
     }
 
-    /// Discards other shards' reports about `index` if no request is waiting for them.
+    /// Discards other shards' `Applied` messages for `index` if no request is waiting for them.
     pub(in crate::locks) fn forget_reports(&mut self, index: u64) {
         if self
             .progress
@@ -143,8 +144,8 @@ impl SetRequests {
         self.progress.retain(|at, _| *at > index);
     }
 
-    /// The duplicate releases waiting for other shards to apply the removal of `token`, or `None`
-    /// if no such removal is pending.
+    /// If other shards have yet to apply the ReleaseSet or ExpireSet of `token`, returns the
+    /// duplicate releases that wait for it.
     fn parked_on_removal(&mut self, token: u64) -> Option<&mut Vec<u32>> {
         let mut pending = self.progress.values_mut();
         pending.find_map(|progress| match &mut progress.completion {
@@ -209,8 +210,8 @@ impl LockTable {
         self.remove_set_request(number, Some(out));
     }
 
-    /// Removes a request and cancels its reservations. Without `out`, even local cancellations are
-    /// queued as messages.
+    /// Removes a request and cancels its reservations. If `out` is `None`, reservations on this
+    /// shard are canceled later, through queued messages.
     fn remove_set_request(&mut self, number: u32, mut out: Option<&mut Outputs>) {
         let Some(request) = self.set_requests.remove(number) else {
             return;

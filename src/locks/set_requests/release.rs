@@ -37,7 +37,8 @@ impl LockTable {
         };
         match self.sets.keys_of(token) {
             Some(of) if of != keys => {
-                // Tokens are unique, so only keys of that set can be held with this one.
+                // The token belongs to a different set. That is a mismatch only if the two sets
+                // share a key.
                 let shares = of.iter().any(|key| keys.iter().any(|other| other == key));
                 let reply = match shares {
                     true => LockReply::GroupMismatch,
@@ -50,13 +51,14 @@ impl LockTable {
                 self.propose_set_release(token, Some(number), out);
                 self.flush_set_messages(out);
             }
-            // Do not check while the set's removal is partly applied: a lagging shard would report
-            // the token as current.
+            // Check the token with the keys' shards, unless some are still applying the set's
+            // release or expiry: they would report it as current.
             None if self.set_requests.parked_on_removal(token).is_none() => {
                 self.check_token(request, token, out);
             }
             _ if self.stats.parked_releases >= self.limits.parked_releases as u64 => {
-                // The outcome of the in-flight removal is unknown, and a retry is harmless.
+                // Too many duplicate releases are waiting. Indeterminate is safe, because retrying
+                // a release is harmless.
                 self.reply(origin, LockReply::Indeterminate, out);
             }
             _ => {
@@ -71,8 +73,8 @@ impl LockTable {
         }
     }
 
-    /// Checks with each key's owner whether the key is held with `token`, which matches no local
-    /// set.
+    /// Asks each key's shard whether the key is held with `token`. Used when no set on this shard
+    /// has that token.
     fn check_token(&mut self, mut request: SetRequest, token: u64, out: &mut Outputs) {
         let encoded = request.keys.clone();
         let keys = KeySet::known(&encoded);
@@ -152,7 +154,7 @@ impl LockTable {
         }
     }
 
-    /// Records that this table has applied its own removal of a key set.
+    /// Records that this table has applied a ReleaseSet or ExpireSet that it proposed.
     pub(in crate::locks) fn set_removed(
         &mut self,
         index: u64,

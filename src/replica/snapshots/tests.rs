@@ -21,11 +21,13 @@ fn log() -> (tempfile::TempDir, DataDir, Log, Vec<LogIndex>) {
     let mut log = opened.log;
     let mut batches = Vec::new();
     for _ in 0..12 {
-        blocking::ensure_spare(&mut log).expect("within capacity");
+        blocking::ensure_spare(&mut log).expect("the next segment should be allocated");
         let mut batch = log.begin(Vec::new());
         let pushed = batch.push(EntryKind::Command, Term(1), &[1; 12_000]);
-        batches.push(pushed.expect("fits an empty batch"));
-        let write = log.finish(batch).expect("there is a spare");
+        batches.push(pushed.expect("the entry should fit in an empty batch"));
+        let write = log
+            .finish(batch)
+            .expect("a preallocated segment should be available");
         blocking::append(&mut log, write).expect("appended");
     }
     assert!(log.could_recycle());
@@ -74,15 +76,18 @@ fn gives_up_only_after_failing_with_the_reserve() {
         fails(&mut snapshots, &log, last, fills_meanwhile);
         assert!(
             !snapshots.cannot_free_space(&log),
-            "the reserve has not been tried"
+            "snapshots should not give up before trying the disk reserve"
         );
         if !fills_meanwhile {
-            assert!(!snapshots.is_waiting(NOW_MS, &log), "the retry is delayed");
+            assert!(
+                !snapshots.is_waiting(NOW_MS, &log),
+                "the retry should be delayed"
+            );
             snapshots.on_disk_full();
         }
         assert!(
             snapshots.is_waiting(NOW_MS, &log),
-            "a full disk retries immediately with the reserve"
+            "a full disk should trigger an immediate retry with the reserve"
         );
         fails(&mut snapshots, &log, last, false);
         assert!(snapshots.cannot_free_space(&log));

@@ -17,7 +17,7 @@ fn log() -> (tempfile::TempDir, DataDir, Log, LogIndex) {
     let first = batch.first_index();
     for entry in 0..5 {
         let pushed = batch.push(EntryKind::Command, Term(1), &[entry]);
-        assert!(pushed.is_ok(), "the entry fits");
+        assert!(pushed.is_ok(), "the entry should fit in the batch");
     }
     let write = sealed(&mut log, batch);
     blocking::append(&mut log, write).expect("appended");
@@ -39,7 +39,7 @@ fn entries(first: LogIndex, term: u64, count: u64) -> Entries {
     }
     Entries {
         first,
-        count: u32::try_from(count).expect("few"),
+        count: u32::try_from(count).expect("the count should fit in u32"),
         records: records.into(),
     }
 }
@@ -66,12 +66,20 @@ fn truncation_is_visible_before_it_is_written() {
     tail.push(Op::Control(control), Epoch(1));
     assert_eq!(tail.stale_from(), from);
     assert_eq!(terms(&tail, &log, first, 2), Some(vec![1; 2]));
-    assert_eq!(terms(&tail, &log, first, 3), None, "the third is dropped");
+    assert_eq!(
+        terms(&tail, &log, first, 3),
+        None,
+        "the third entry should be truncated"
+    );
     assert_eq!(terms(&tail, &log, from, 1), None);
 
     tail.push(Op::Entries(entries(from, 2, 2)), Epoch(1));
     assert_eq!(terms(&tail, &log, first, 4), Some(vec![1, 1, 2, 2]));
-    assert_eq!(terms(&tail, &log, first, 5), None, "the fifth is dropped");
+    assert_eq!(
+        terms(&tail, &log, first, 5),
+        None,
+        "the fifth entry should be truncated"
+    );
 
     // Only the new entries are in memory; the older ones are only in the file.
     let held = |tail: &Tail, first: LogIndex, last: LogIndex| {
@@ -166,7 +174,7 @@ fn reset_is_written_first_and_alone() {
         assert_eq!(
             tail.pending_reset(),
             Some(index),
-            "the reset is pending until written"
+            "the log reset should stay pending until it is written"
         );
         let write = sealed(&mut log, reset);
         blocking::append(&mut log, write).expect("appended");
@@ -179,8 +187,8 @@ fn reset_is_written_first_and_alone() {
     }
 }
 
-/// Entries applied before they are persisted must fit even on a full disk, or no snapshot could be
-/// taken.
+/// If `has_space` is true, the queued entries may be applied before they are written. They must
+/// then be writable even on a full disk, or no snapshot could be taken.
 #[test]
 fn entries_that_fit_still_fit_after_more_are_queued() {
     const PAYLOAD: [u8; 100] = [7; 100];
@@ -192,7 +200,7 @@ fn entries_that_fit_still_fit_after_more_are_queued() {
         }
         Entries {
             first,
-            count: u32::try_from(count).expect("few"),
+            count: u32::try_from(count).expect("the count should fit in u32"),
             records: records.into(),
         }
     };
@@ -207,7 +215,7 @@ fn entries_that_fit_still_fit_after_more_are_queued() {
                     write_next(&mut tail, &mut log);
                 }
                 if has_spare {
-                    blocking::ensure_spare(&mut log).expect("within capacity");
+                    blocking::ensure_spare(&mut log).expect("the next segment should be allocated");
                 }
                 let mut tail = Tail::new(false);
                 let waits = log.next_index();
@@ -224,7 +232,10 @@ fn entries_that_fit_still_fit_after_more_are_queued() {
             }
         }
     }
-    assert!(fitted > 20 && did_not_fit > 20, "{fitted}, {did_not_fit}");
+    assert!(
+        fitted > 20 && did_not_fit > 20,
+        "both cases should be common: {fitted} fit, {did_not_fit} did not"
+    );
 }
 
 #[test]
@@ -276,7 +287,7 @@ fn caches_recent_entries_until_truncated() {
     assert_eq!(
         held(&tail, first, next),
         None,
-        "written before the cache existed"
+        "entries written before the cache existed should not be cached"
     );
     assert_eq!(
         held(&tail, next, next.plus(9)),
@@ -308,7 +319,7 @@ fn caches_recent_entries_until_truncated() {
         assert_eq!(terms(&tail, &log, first, 8), None);
     }
 
-    // A reset clears the whole cache, even if the snapshot's index is within it.
+    // A log reset clears the whole cache, even if the snapshot ends at a cached entry.
     let control = Control::Reset {
         index: next.plus(1),
         term: Term(3),
@@ -339,7 +350,7 @@ fn cache_respects_its_limit() {
         tail.written();
         (tail.recent.len(), tail.recent_bytes)
     };
-    // Exactly at the limit nothing is evicted; above it the oldest run is.
+    // At the limit nothing is evicted. Above it, the oldest batch is evicted.
     let half = RECENT_BYTES / 2 - RECENT_OVERHEAD_BYTES;
     assert_eq!(write(1, half), (1, RECENT_BYTES / 2));
     assert_eq!(write(2, half), (2, RECENT_BYTES));

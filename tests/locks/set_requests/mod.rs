@@ -24,13 +24,20 @@ fn replies_after_all_shards_have_applied() {
     let (mut node, keys) = three();
     let set = node.acquire(&keys, 5, 10);
     while node.deliver_all() {}
-    assert!(node.commit(), "its keys are reserved");
+    assert!(
+        node.commit(),
+        "the GrantSet should be proposed once all keys are reserved"
+    );
     assert_eq!(node.reply(set), "-");
     for shard in [1, 0] {
         assert!(node.receive(shard));
     }
     while node.deliver(0, 1) {}
-    assert_eq!(node.reply(set), "-", "shard 2 has not applied it");
+    assert_eq!(
+        node.reply(set),
+        "-",
+        "no reply is expected until shard 2 applies the grant"
+    );
     assert!(node.receive(2) && node.deliver(2, 1));
     assert_eq!(node.reply(set), "A");
     let token = node.token(set);
@@ -53,7 +60,7 @@ fn replies_after_all_shards_have_applied() {
     assert_eq!(
         node.reply(release),
         "-",
-        "two shards have not applied the release"
+        "no reply is expected until all shards apply the release"
     );
     node.settle();
     assert_eq!(node.reply(release), "R");
@@ -73,7 +80,11 @@ fn one_try_takes_all_or_nothing() {
     assert_eq!((node.reply(last), node.reply(set)), ("A", "B"));
     let first = node.acquire(&keys[..1], 0, 5);
     node.settle();
-    assert_eq!(node.reply(first), "A", "nothing stays reserved");
+    assert_eq!(
+        node.reply(first),
+        "A",
+        "the failed set should leave no key reserved"
+    );
     for (id, key) in [(last, &keys[2..]), (first, &keys[..1])] {
         node.release(key, node.token(id));
     }
@@ -99,8 +110,16 @@ fn waits_in_one_queue_at_a_time() {
         node.acquire(&keys[2..], 0, 5),
     );
     node.settle();
-    assert_eq!(node.reply(kept), "B", "earlier keys are reserved");
-    assert_eq!(node.reply(free), "A", "later keys are not reserved yet");
+    assert_eq!(
+        node.reply(kept),
+        "B",
+        "the waiting set should have reserved its first key"
+    );
+    assert_eq!(
+        node.reply(free),
+        "A",
+        "the waiting set should not have reserved its last key yet"
+    );
     node.release(&keys[2..], node.token(free));
     node.release(&keys[1..2], node.token(holder));
     node.settle();
@@ -110,13 +129,13 @@ fn waits_in_one_queue_at_a_time() {
     assert_eq!(node.reply(later), "A");
     node.release(&keys[1..2], node.token(later));
     node.settle();
-    node.assert_empty("all are served");
+    node.assert_empty("all locks released");
 }
 
 #[test]
 fn acquire_during_a_release_does_not_overtake_the_set() {
-    // The home shard reserves key 0 while the release is in flight. For key 2, on another shard,
-    // the set stays queued.
+    // Key 0 is on the set's coordinating shard, so the set reserves it while the release is in
+    // flight. Key 2 is on another shard, so the set stays in its queue.
     for (at, queued) in [(0, 1), (2, 2)] {
         let (mut node, keys) = three();
         let key = &keys[at..=at];
@@ -136,7 +155,7 @@ fn acquire_during_a_release_does_not_overtake_the_set() {
         node.settle();
         node.release(key, node.token(late));
         node.settle();
-        node.assert_empty("all are served");
+        node.assert_empty("all locks released");
         assert_eq!(node.rejected, 0);
     }
 }
@@ -153,7 +172,7 @@ fn handoff_on_one_shard_takes_one_commit() {
     assert_eq!(
         node.waiting_to_commit(),
         2,
-        "the release and the next grant"
+        "the release and the next grant should be proposed together"
     );
     node.settle();
     assert_eq!((node.reply(second), node.reply(single)), ("A", "-"));
@@ -169,12 +188,16 @@ fn handoff_on_one_shard_takes_one_commit() {
     node.settle();
     assert_eq!((node.reply(third), node.reply(fourth)), ("A", "-"));
     node.pass(1_021);
-    assert_eq!(node.waiting_to_commit(), 2, "its lease ended");
+    assert_eq!(
+        node.waiting_to_commit(),
+        2,
+        "the expiry and the next grant should be proposed together"
+    );
     node.settle();
     assert_eq!(node.reply(fourth), "A");
     node.release(&all, node.token(fourth));
     node.settle();
-    node.assert_empty("all are served");
+    node.assert_empty("all locks released");
     assert_eq!(node.rejected, 0);
 }
 
@@ -184,11 +207,11 @@ fn identical_sets_do_not_deadlock() {
     let sets: Vec<u64> = (0..6).map(|_| node.acquire(&keys, 60, 50)).collect();
     for &set in &sets {
         node.settle();
-        assert_eq!(node.reply(set), "A", "FIFO order");
+        assert_eq!(node.reply(set), "A", "sets should be granted in FIFO order");
         node.release(&keys, node.token(set));
     }
     node.settle();
-    node.assert_empty("all are served");
+    node.assert_empty("all locks released");
     assert_eq!(node.rejected, 0);
 }
 
@@ -217,7 +240,7 @@ fn releases_abandoned_sets() {
     assert!(node.commit() && node.receive(1));
     node.gone(half);
     node.settle();
-    node.assert_empty("disconnected after the home shard applied it");
+    node.assert_empty("disconnected after one shard applied the GrantSet");
 
     let lost = node.acquire(&keys, 30, 50);
     node.settle();
@@ -269,7 +292,11 @@ fn expiry_frees_all_keys() {
     assert_eq!(node.reply(waiter), "-");
     node.pass(1);
     let late = node.release(&keys, token);
-    assert_eq!(node.reply(late), "-", "its Expire is in the log");
+    assert_eq!(
+        node.reply(late),
+        "-",
+        "the release should wait for the in-flight ExpireSet"
+    );
     node.settle();
     assert_eq!((node.reply(waiter), node.reply(late)), ("A", "N"));
     node.release(&keys[2..], node.token(waiter));
@@ -293,7 +320,7 @@ fn a_second_release_waits_for_the_first() {
     assert_eq!(
         replies(&node),
         ["-", "-", "I"],
-        "only one duplicate may be parked"
+        "only one duplicate release should be allowed to wait"
     );
     node.settle();
     assert_eq!(replies(&node), ["R", "N", "I"]);
@@ -324,7 +351,7 @@ fn release_during_partly_applied_removal_is_not_found() {
         while node.deliver_all() {}
         assert!(
             node.commit() && node.receive(1),
-            "applied on the home shard"
+            "the first key's shard should apply the release or expiry"
         );
         // The other two shards still hold their keys, and would report the token as current.
         let late = [node.release(&keys, token), node.release(&keys[..2], token)];
@@ -351,7 +378,8 @@ fn wrong_keys_with_current_token_are_a_mismatch() {
     node.settle();
     assert_eq!(node.reply(as_set), "N");
 
-    // Disjoint keys get NotFound and overlapping keys GroupMismatch, on any home shard.
+    // Releasing other keys with the set's token gets NotFound, or GroupMismatch if they overlap the
+    // set, whichever shard handles it.
     let set = node.acquire(&keys, 5, 50);
     node.settle();
     let token = node.token(set);
@@ -380,7 +408,7 @@ fn shutdown_fails_queued_sets_and_finishes_proposed_ones() {
     let pair = [node.key_of("p", 0), node.key_of("q", 2)];
     let in_log = node.acquire(&pair, 30, 50);
     node.deliver_all();
-    // Stop the shard where the first set is queued before that set's home shard.
+    // Stop shard 2, where `waits` is queued, before shard 0, which coordinates it.
     for shard in [2, 1, 0] {
         node.stop(shard);
     }
@@ -448,9 +476,9 @@ fn unwanted_set_becomes_an_orphan_after_step_down() {
     node.settle();
     node.release_orphans();
     node.settle();
-    node.assert_empty("the orphan is released");
+    node.assert_empty("orphaned grant released");
 
-    // A dropped release also leaves an orphan.
+    // If its ReleaseSet is dropped, the set is also left for the next leader to release.
     let set = node.acquire(&keys, 5, 50);
     node.settle();
     let release = node.release(&keys, node.token(set));
@@ -465,7 +493,7 @@ fn unwanted_set_becomes_an_orphan_after_step_down() {
     node.settle();
     node.release_orphans();
     node.settle();
-    node.assert_empty("the orphan is released");
+    node.assert_empty("orphaned grant released");
 }
 
 #[test]
@@ -508,7 +536,7 @@ fn limits_pending_key_bytes() {
     node.gone(as_long);
     node.release(&["a"], node.token(holder));
     node.settle();
-    node.assert_empty("within the bound");
+    node.assert_empty("all requests finished");
 }
 
 #[test]
@@ -529,12 +557,20 @@ fn limits_waiters_and_locks() {
     ];
     node.settle();
     let replies = sets.map(|id| node.reply(id));
-    assert_eq!(replies, ["-", "-", "B"], "two sets may wait");
+    assert_eq!(
+        replies,
+        ["-", "-", "B"],
+        "the third set should exceed waiters_total"
+    );
     node.gone(sets[1]);
     node.settle();
     let full_queue = node.acquire(&["b", "c"], 30, 50);
     node.settle();
-    assert_eq!(node.reply(full_queue), "B", "the key's queue is full");
+    assert_eq!(
+        node.reply(full_queue),
+        "B",
+        "the set should get Busy: the queue of `b` is full"
+    );
     // `a` is reserved and `b` is held, so only one more key fits in `locks_total`.
     let two = node.acquire(&["c", "d"], 30, 50);
     node.settle();
@@ -547,5 +583,5 @@ fn limits_waiters_and_locks() {
     node.release(&["c", "d"], node.token(two));
     node.release(&["b"], node.token(holder));
     node.settle();
-    node.assert_empty("within the bounds");
+    node.assert_empty("all requests finished");
 }

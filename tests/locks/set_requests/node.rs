@@ -42,7 +42,7 @@ pub struct Node {
     pub requests: BTreeMap<u64, Request>,
     /// The token of each held key according to the committed log.
     pub held: BTreeMap<String, u64>,
-    /// Keys that a GrantSet did not find free.
+    /// How many keys were already held when a grant of them committed.
     pub rejected: usize,
     pub orphans: Vec<Orphan>,
     pub grants: BTreeMap<u64, (u16, GrantRef)>,
@@ -101,7 +101,7 @@ impl Node {
     pub fn key_of(&self, letters: &str, shard: u16) -> String {
         let mut keys = (0..).map(|number| format!("{letters}{number}"));
         keys.find(|key| self.owner(key) == shard)
-            .expect("some suffix matches")
+            .expect("some key should hash to the shard")
     }
 
     pub fn token_of(&self, key: &str) -> Option<u64> {
@@ -265,7 +265,7 @@ impl Node {
     fn committed(&mut self, payload: &[u8]) {
         let index = self.next_index;
         self.next_index += 1;
-        let command = Command::decode(payload).expect("a proposal decodes");
+        let command = Command::decode(payload).expect("the proposal should decode");
         let keys: Vec<&[u8]> = match command.keys() {
             Some(keys) => keys.iter().collect(),
             None => vec![command.key()],
@@ -306,12 +306,12 @@ impl Node {
         let table = &mut self.tables[at];
         match message {
             FromReplica::Apply(index, payload) => {
-                let command = Command::decode(&payload).expect("it decoded before");
+                let command = Command::decode(&payload).expect("the proposal should decode");
                 let hash = key_hash(SEED, command.key());
                 table.apply(self.now_ms, index, hash, command, true, &mut self.out);
             }
             FromReplica::Dropped(payload, outcome) => {
-                let command = Command::decode(&payload).expect("it decoded before");
+                let command = Command::decode(&payload).expect("the proposal should decode");
                 let hash = key_hash(SEED, command.key());
                 table.dropped(self.now_ms, hash, command, outcome, &mut self.out);
             }
@@ -330,7 +330,7 @@ impl Node {
     }
 
     fn report_dropped(&mut self, payload: Vec<u8>, outcome: ProposalOutcome) {
-        let command = Command::decode(&payload).expect("a proposal decodes");
+        let command = Command::decode(&payload).expect("the proposal should decode");
         let owner = owner_of(key_hash(SEED, command.key()), self.tables.len());
         self.from_replica[usize::from(owner)].push_back(FromReplica::Dropped(payload, outcome));
     }
@@ -433,12 +433,16 @@ impl Node {
                 self.grants.insert(id, (shard, grant));
                 for key in self.requests[&id].keys.clone() {
                     let here = self.token_of(&key);
-                    assert_eq!(here, Some(token), "request {id}: {key} is not applied");
+                    assert_eq!(
+                        here,
+                        Some(token),
+                        "request {id} was acknowledged before the grant of {key} was applied"
+                    );
                 }
             }
         }
         for (to, part) in out.set_messages.drain(..) {
-            assert_ne!(to, shard, "a table output a message to itself");
+            assert_ne!(to, shard, "a shard should not send a message to itself");
             self.channels
                 .entry((shard, to))
                 .or_default()

@@ -108,11 +108,11 @@ fn run(seed: u64, changes_leader: bool) -> usize {
 #[test]
 fn all_requests_finish_with_a_stable_leader() {
     let granted: usize = (0..400).map(|seed| run(seed, false)).sum();
-    assert!(granted > 2_000, "{granted} sets were granted");
+    assert!(granted > 2_000, "only {granted} sets were granted");
 }
 
 #[test]
 fn all_requests_finish_across_leader_changes() {
     let granted: usize = (0..600).map(|seed| run(seed, true)).sum();
-    assert!(granted > 1_000, "{granted} sets were granted");
+    assert!(granted > 1_000, "only {granted} sets were granted");
 }

@@ -7,7 +7,7 @@ fn hex() -> String {
 }
 
 fn refusal(builder: Builder) -> ConfigError {
-    builder.connect().expect_err("invalid config")
+    builder.connect().expect_err("connect() should fail")
 }
 
 #[test]
@@ -66,7 +66,7 @@ fn validates_cluster_addresses_and_fingerprint() {
         assert!(matches!(refused, ConfigError::Fingerprint));
     }
     for count in [3, 5] {
-        // `NoRuntime` is checked last, so the rest of the config is valid.
+        // `NoRuntime` is checked last, so getting it shows that the config is valid.
         let refused = refusal(Client::cluster(addresses(count), hex()));
         assert!(matches!(refused, ConfigError::NoRuntime), "{refused}");
     }

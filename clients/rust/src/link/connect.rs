@@ -23,7 +23,8 @@ pub(crate) enum Stream {
 }
 
 impl Stream {
-    /// Without TLS, bytes that a write did not accept were certainly not sent.
+    /// Whether the stream is plain TCP. Only then is it certain that bytes which a write did not
+    /// accept were not sent.
     pub(crate) fn is_plain(&self) -> bool {
         matches!(self, Self::Plain(_))
     }

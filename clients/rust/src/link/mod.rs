@@ -88,7 +88,7 @@ impl Link {
         }
     }
 
-    /// Queues a background release, or returns it if the link is down.
+    /// Queues a background release, or returns the job as `Err` if the link is down.
     pub(crate) fn release(&self, job: Job, now: Instant) -> Result<(), Job> {
         let mut table = self.table();
         table.release(job, now)?;
@@ -107,8 +107,8 @@ impl Link {
         effects.wakers.into_iter().for_each(std::task::Waker::wake);
     }
 
-    /// If acquires are in flight, shuts down the write side and returns `true`. Grants already sent
-    /// can still be read, and the server releases the rest.
+    /// If acquires are in flight, shuts down the write side and returns `true`. The client can
+    /// still read grants that the server has sent, and the server releases those it has not.
     pub(crate) fn half_close_if_acquiring(&self) -> bool {
         let mut table = self.table();
         if !table.half_close_if_acquiring() {

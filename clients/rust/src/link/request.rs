@@ -152,7 +152,7 @@ fn encode_release(keys: &Keys, request_id: u64, token: u64, out: &mut Vec<u8>) {
 }
 
 impl CallResult {
-    /// Whether this result is final for a release.
+    /// Whether a release with this result needs no retry.
     pub(super) fn settles_release(&self) -> bool {
         matches!(self, Self::Reply { reply, .. } if !is_retried(reply))
     }

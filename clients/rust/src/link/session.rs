@@ -19,7 +19,8 @@ use crate::limits::{PROGRESS_TIMEOUT, READ_BUFFER, WRITE_CHUNK};
 
 /// Consecutive reads before writes get a turn.
 const READS_IN_A_ROW: usize = 8;
-/// Yields before each write, so that other tasks can add requests to it.
+/// How many times the task yields before a write, so that other tasks can add requests to the
+/// batch.
 const YIELDS_PER_WRITE: u8 = 2;
 
 pub(crate) struct Session<'a> {
@@ -39,7 +40,7 @@ pub(crate) struct Session<'a> {
     sent_bytes_max: u64,
     blocked_since: Option<Instant>,
     needs_flush: bool,
-    /// Yields since a request was queued.
+    /// How many times this task has yielded before the upcoming write.
     yields: u8,
     /// Whether to use `yield_now`. On a multi-threaded runtime that would defer this task until its
     /// worker is idle, which can take long.
@@ -215,8 +216,8 @@ impl<'a> Session<'a> {
             self.yields = 0;
             return false;
         }
-        // Yield twice, so that runnable tasks and tasks that had yielded can join this write
-        // (`docs/adr/0014-fewer-writes.md`).
+        // Yield twice, so that other tasks can add their requests to this write, including tasks
+        // that have just yielded themselves (`docs/adr/0014-fewer-writes.md`).
         if self.yields < YIELDS_PER_WRITE {
             self.yields += 1;
             drop(table);
@@ -323,7 +324,7 @@ impl<'a> Session<'a> {
 
     fn sweep(&mut self, now: Instant) -> Result<(), LinkError> {
         let swept = self.link.table().sweep(now, &mut self.effects);
-        // Mark the link before waking the callers, so that their retries avoid it.
+        // Mark the link as suspect before waking the callers, so that their retries avoid it.
         if let Ok(true) = swept {
             self.link.is_suspect.store(true, Ordering::Relaxed);
         }

@@ -87,7 +87,7 @@ pub(crate) struct Table {
     is_closing: bool,
     abandoned: usize,
     last_heard: Option<Instant>,
-    /// No deadline is earlier than this.
+    /// When to check for timeouts next. No request's deadline is earlier.
     sweep_at: Option<Instant>,
     /// The connection task's waker, set while it is idle or blocked.
     pub(crate) writer: Option<Waker>,
@@ -138,7 +138,7 @@ impl Table {
         Ok(self.insert(body, Owner::Caller, deadline, Some(waker.clone())))
     }
 
-    /// Queues a background release, or returns it if the connection is down.
+    /// Queues a background release, or returns the job as `Err` if the connection is down.
     pub(crate) fn release(&mut self, job: Job, now: Instant) -> Result<(), Job> {
         if !self.is_up {
             return Err(job);
@@ -316,7 +316,7 @@ impl Table {
         self.last_heard = Some(now);
     }
 
-    /// Requests in any stage.
+    /// The number of requests that are queued, in flight, or completed but not yet polled.
     pub(crate) fn len(&self) -> usize {
         self.entries.len()
     }
@@ -332,7 +332,7 @@ impl Table {
     }
 
     fn insert(&mut self, body: Body, owner: Owner, deadline: Instant, waker: Option<Waker>) -> u64 {
-        // Skip tag 0, which would give slot 0 the reserved request ID 0.
+        // Skip tag 0: combined with slab index 0 it would form request ID 0, which is reserved.
         self.last_tag = self.last_tag.checked_add(1).unwrap_or(1);
         let tag = self.last_tag;
         let is_acquire = body.kind().is_acquire();

@@ -114,7 +114,7 @@ async fn dropped_release_is_retried() {
     let (jobs, budget) = (Arc::default(), Arc::default());
     let link = link(&jobs, &budget);
     let now = Instant::now();
-    let permit = Permit::take(&budget).expect("below the limit");
+    let permit = Permit::take(&budget).expect("a release permit should be available");
     let job = Job::new(keys(), 7, now + Duration::from_secs(5), permit);
     let mut call = link.call(Body::Release(job), now + Duration::from_secs(2));
     let request_id = written(&link, &mut call);
@@ -122,7 +122,7 @@ async fn dropped_release_is_retried() {
     drop(call);
     assert_eq!(retried(&jobs), [7]);
     // A release is also retried if its connection fails.
-    let permit = Permit::take(&budget).expect("below the limit");
+    let permit = Permit::take(&budget).expect("a release permit should be available");
     let job = Job::new(keys(), 8, now + Duration::from_secs(5), permit);
     let mut call = link.call(Body::Release(job), now + Duration::from_secs(2));
     written(&link, &mut call);

@@ -19,14 +19,14 @@ fn gone() -> LinkError {
     }
 }
 
-/// A release that a caller waits for.
+/// Queues a release that has a waiting caller, and returns its request ID.
 fn called_release(table: &mut Table, token: u64) -> u64 {
     let now = Instant::now();
-    let permit = Permit::take(&table.budget).expect("below the limit");
+    let permit = Permit::take(&table.budget).expect("a release permit should be available");
     let job = Job::new(keys("k"), token, now + RELEASE_TIMEOUT, permit);
     let by = now + RELEASE_ATTEMPT;
     let called = table.call(Body::Release(job), by, Waker::noop());
-    called.expect("it is up")
+    called.expect("the connection should be up")
 }
 
 /// The tokens of the releases that are to be tried again.
@@ -68,7 +68,7 @@ fn cancellation_releases_the_grant() {
     // Cancel before the reply arrives, and after it arrives but before it is polled.
     for cancels_first in [true, false] {
         let mut table = table();
-        let request_id = acquire(&mut table, "k", 5).expect("taken");
+        let request_id = acquire(&mut table, "k", 5).expect("request queued");
         written(&mut table);
         let granted = Reply::Acquired {
             request_id,
@@ -87,7 +87,7 @@ fn cancellation_releases_the_grant() {
     }
     // If the connection is down, the release is retried on another one.
     let mut table = table();
-    let request_id = acquire(&mut table, "k", 5).expect("taken");
+    let request_id = acquire(&mut table, "k", 5).expect("request queued");
     written(&mut table);
     deliver(
         &mut table,
@@ -104,7 +104,7 @@ fn cancellation_releases_the_grant() {
 #[test]
 fn cancellation_without_a_grant_releases_nothing() {
     let mut table = table();
-    let request_id = acquire(&mut table, "k", 5).expect("taken");
+    let request_id = acquire(&mut table, "k", 5).expect("request queued");
     written(&mut table);
     deliver(&mut table, Reply::Busy { request_id });
     assert!(retried(&cancel(&mut table, request_id)).is_empty());
@@ -130,7 +130,7 @@ fn canceled_release_continues_in_the_background() {
     assert_eq!(
         table.budget.used(),
         1,
-        "the first release is awaiting its retry"
+        "only the first release, which awaits a retry, should hold a permit"
     );
 }
 
@@ -202,7 +202,7 @@ fn timed_out_release_is_retried_with_its_permit() {
 fn timeout_reports_whether_the_request_was_sent() {
     for is_written in [true, false] {
         let mut table = table();
-        let id = acquire(&mut table, "k", 1).expect("taken");
+        let id = acquire(&mut table, "k", 1).expect("request queued");
         if is_written {
             written(&mut table);
         }
@@ -222,7 +222,7 @@ fn timeout_reports_whether_the_request_was_sent() {
 fn close_reports_whether_the_request_was_sent() {
     for is_written in [true, false] {
         let mut table = table();
-        let id = acquire(&mut table, "k", 9).expect("taken");
+        let id = acquire(&mut table, "k", 9).expect("request queued");
         if is_written {
             written(&mut table);
         }
@@ -239,7 +239,7 @@ fn partly_written_request_counts_as_sent() {
     let frame = 14;
     for (sent_bytes_max, lost) in [(0, 0), (1, 1), (frame, 1), (frame + 1, 2), (2 * frame, 2)] {
         let mut table = table();
-        let ids = [(); 3].map(|()| acquire(&mut table, "k", 5).expect("taken"));
+        let ids = [(); 3].map(|()| acquire(&mut table, "k", 5).expect("request queued"));
         written(&mut table);
         table.on_disconnected(sent_bytes_max, &gone(), &mut Effects::default());
         let results = ids.map(|id| polled(&mut table, id));
@@ -321,7 +321,8 @@ fn rejects_replies_of_the_wrong_kind() {
                 };
                 let now = Instant::now();
                 let body = if is_release {
-                    let permit = Permit::take(&table.budget).expect("below the limit");
+                    let permit =
+                        Permit::take(&table.budget).expect("a release permit should be available");
                     Body::Release(Job::new(keys, 5, now + RELEASE_TIMEOUT, permit))
                 } else {
                     Body::Acquire {
@@ -333,11 +334,15 @@ fn rejects_replies_of_the_wrong_kind() {
                     }
                 };
                 let by = now + Duration::from_secs(5);
-                let id = table.call(body, by, Waker::noop()).expect("it is up");
+                let id = table
+                    .call(body, by, Waker::noop())
+                    .expect("the connection should be up");
                 written(&mut table);
                 match owner {
                     Owner::Caller => {}
-                    Owner::Library => table.entry(id).expect("there").owner = owner,
+                    Owner::Library => {
+                        table.entry(id).expect("the request should exist").owner = owner
+                    }
                     Owner::Abandoned => table.abandon(id),
                 }
                 let taken = table.on_reply(reply(id), now, &mut Effects::default());

@@ -33,9 +33,11 @@ pub(super) fn acquire(table: &mut Table, key: &str, wait_s: u8) -> Result<u64, C
 
 pub(super) fn release(table: &mut Table, token: u64) {
     let now = Instant::now();
-    let permit = Permit::take(&table.budget).expect("below the limit");
+    let permit = Permit::take(&table.budget).expect("a release permit should be available");
     let job = Job::new(keys("k"), token, now + RELEASE_TIMEOUT, permit);
-    table.release(job, now).expect("it is up");
+    table
+        .release(job, now)
+        .expect("the connection should be up");
 }
 
 /// Encodes the queued requests and returns their IDs.
@@ -53,9 +55,9 @@ pub(super) fn written(table: &mut Table) -> Vec<u64> {
 #[test]
 fn releases_are_written_before_acquires_and_each_in_order() {
     let mut table = table();
-    let a = acquire(&mut table, "a", 5).expect("taken");
+    let a = acquire(&mut table, "a", 5).expect("request queued");
     release(&mut table, 7);
-    let b = acquire(&mut table, "b", 5).expect("taken");
+    let b = acquire(&mut table, "b", 5).expect("request queued");
     release(&mut table, 8);
     let ids = written(&mut table);
     assert_eq!((ids.len(), &ids[2..]), (4, &[a, b][..]));
@@ -66,21 +68,25 @@ fn releases_are_written_before_acquires_and_each_in_order() {
 fn reused_slot_gets_a_new_id() {
     let mut table = table();
     let mut effects = Effects::default();
-    let first = acquire(&mut table, "k", 5).expect("taken");
+    let first = acquire(&mut table, "k", 5).expect("request queued");
     written(&mut table);
     let busy = |request_id| Reply::Busy { request_id };
     let now = Instant::now();
     assert_eq!(table.on_reply(busy(first), now, &mut effects), Ok(()));
     let again = table.on_reply(busy(first), now, &mut effects);
-    assert_eq!(again, Err(Fault::UnknownRequest(first)), "duplicate reply");
+    assert_eq!(
+        again,
+        Err(Fault::UnknownRequest(first)),
+        "a duplicate reply should be rejected"
+    );
     assert!(table.poll(first, Waker::noop()).is_ready());
-    let second = acquire(&mut table, "k", 5).expect("taken");
+    let second = acquire(&mut table, "k", 5).expect("request queued");
     assert!(slot_of(first) == slot_of(second) && first != second);
     let early = table.on_reply(busy(second), now, &mut effects);
     assert_eq!(
         early,
         Err(Fault::UnknownRequest(second)),
-        "reply to an unsent request"
+        "a reply to an unsent request should be rejected"
     );
     written(&mut table);
     let late = table.on_reply(busy(first), now, &mut effects);
@@ -91,8 +97,8 @@ fn reused_slot_gets_a_new_id() {
 fn tags_skip_zero_when_they_wrap() {
     let mut table = table();
     table.last_tag = u32::MAX - 1;
-    let last = acquire(&mut table, "k", 5).expect("taken");
-    let wrapped = acquire(&mut table, "k", 5).expect("taken");
+    let last = acquire(&mut table, "k", 5).expect("request queued");
+    let wrapped = acquire(&mut table, "k", 5).expect("request queued");
     assert_eq!((tag_of(last), tag_of(wrapped)), (u32::MAX, 1));
 }
 
@@ -102,7 +108,7 @@ fn limits_abandoned_requests() {
     let mut effects = Effects::default();
     let mut ids = Vec::new();
     for _ in 0..ABANDONED_MAX {
-        let id = acquire(&mut table, "k", 5).expect("below the bound");
+        let id = acquire(&mut table, "k", 5).expect("acquires should be accepted below the limit");
         written(&mut table);
         table.cancel(id, Instant::now(), &mut effects);
         ids.push(id);
@@ -114,7 +120,7 @@ fn limits_abandoned_requests() {
     let timed_out = Reply::TimedOut { request_id: ids[0] };
     table
         .on_reply(timed_out, Instant::now(), &mut effects)
-        .expect("fits");
+        .expect("the reply should match its request");
     assert!(acquire(&mut table, "k", 5).is_ok());
 }
 
@@ -122,7 +128,7 @@ fn limits_abandoned_requests() {
 fn limits_pending_releases() {
     let budget = Arc::new(ReleaseBudget::default());
     let held: Vec<_> = (0..RELEASES_MAX)
-        .map(|_| Permit::take(&budget).expect("below the bound"))
+        .map(|_| Permit::take(&budget).expect("a release permit should be available"))
         .collect();
     assert!(Permit::take(&budget).is_none());
     assert_eq!((budget.used(), budget.dropped()), (RELEASES_MAX, 1));
@@ -134,9 +140,9 @@ fn limits_pending_releases() {
 fn canceled_requests_do_not_pile_up() {
     let mut table = table();
     let mut effects = Effects::default();
-    let kept = acquire(&mut table, "kept", 5).expect("taken");
+    let kept = acquire(&mut table, "kept", 5).expect("request queued");
     for _ in 0..100_000 {
-        let id = acquire(&mut table, "k", 5).expect("taken");
+        let id = acquire(&mut table, "k", 5).expect("request queued");
         table.cancel(id, Instant::now(), &mut effects);
     }
     assert!(table.acquires.len() < 256, "{}", table.acquires.len());
@@ -149,7 +155,7 @@ fn limits_write_size() {
     let mut table = table();
     let count = WRITE_CHUNK / 16;
     for _ in 0..count {
-        acquire(&mut table, "a-key-of-some-length", 5).expect("taken");
+        acquire(&mut table, "a-key-of-some-length", 5).expect("request queued");
     }
     let mut bytes = Vec::new();
     table.encode(Instant::now(), 0, &mut bytes);
@@ -161,19 +167,19 @@ fn limits_write_size() {
 fn disconnect_separates_sent_from_unsent() {
     let mut table = table();
     let ids: Vec<u64> = (0..4)
-        .map(|_| acquire(&mut table, "k", 5).expect("taken"))
+        .map(|_| acquire(&mut table, "k", 5).expect("request queued"))
         .collect();
     written(&mut table);
-    let queued = acquire(&mut table, "k", 5).expect("taken");
+    let queued = acquire(&mut table, "k", 5).expect("request queued");
     let frame = 14;
     let reason = LinkError::Closed {
         address: "here".into(),
     };
-    // The first was sent, and one byte of the second.
+    // Disconnect after sending all of the first request and one byte of the second.
     table.on_disconnected(frame + 1, &reason, &mut Effects::default());
     let mut result = |id| match table.poll(id, Waker::noop()) {
         Poll::Ready(result) => result,
-        Poll::Pending => panic!("settled"),
+        Poll::Pending => panic!("the disconnect should have completed the call"),
     };
     assert_eq!(result(ids[0]), CallResult::Lost(reason.clone()));
     assert_eq!(result(ids[1]), CallResult::Lost(reason.clone()));
@@ -211,7 +217,9 @@ fn overdue_reply_closes_the_connection() {
             attempt_started: start,
             ends,
         };
-        let id = table.call(body, ends, Waker::noop()).expect("taken");
+        let id = table
+            .call(body, ends, Waker::noop())
+            .expect("request queued");
         table.encode(start, 0, &mut Vec::new());
         table.cancel(id, start, &mut Effects::default());
         table.heard(start + heard_until);

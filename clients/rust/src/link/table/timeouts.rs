@@ -9,7 +9,7 @@ use crate::link::request::{Body, CallResult, id_of};
 use crate::release::Job;
 
 impl Table {
-    /// When to sweep next.
+    /// When to check for timeouts next.
     pub(crate) fn sweep_at(&self) -> Option<Instant> {
         self.sweep_at
     }
@@ -147,7 +147,8 @@ impl Table {
             return;
         }
         let next = job.clone_without_permit();
-        // The permit moves to the retry. The old request counts as abandoned instead.
+        // Move the release permit to the retry. The timed-out request now counts towards the limit
+        // on abandoned requests.
         let permit = job.permit.take();
         effects.jobs.push(Job { permit, ..next });
         self.abandon(id);
