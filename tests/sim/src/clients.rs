@@ -18,7 +18,8 @@ use crate::world::events::Us;
 use crate::world::rng::Rng;
 
 const RELEASE_RETRY_US: Us = 5 * SECOND;
-/// The number of distinct leases. A key is renamed once it has used them all.
+/// The number of distinct lease durations. Each acquire of a key uses a different one, and the key
+/// is renamed once all are used.
 const LEASES_PER_NAME: u64 = 40;
 /// Minimum and maximum reconnect delay.
 const BACKOFF_US: (Us, Us) = (100 * MS, 3_200 * MS);
@@ -28,9 +29,9 @@ const RELEASE_TIMEOUT_US: Us = 2_500 * MS;
 const ACQUIRE_GRACE_US: Us = SECOND;
 /// The client closes the connection if a try-acquire gets no reply within this time.
 const TRY_TIMEOUT_US: Us = 5 * SECOND;
-/// The ID of a reconnect timer is this value plus the slot.
+/// The ID of a reconnect timer is this value plus the server's position in the address list.
 const CONNECT_TIMER: u64 = 1 << 60;
-/// Replaces the request ID in the timer that makes a task cancel or disconnect.
+/// Stored in a timer ID, in place of a request ID, to make the task cancel or disconnect.
 const ABANDON_TIMER: u64 = 1;
 
 /// An input to a client. Connections are identified by slot and connection ID.
@@ -125,8 +126,8 @@ impl KeyGenerator {
             if *attempts <= LEASES_PER_NAME {
                 return (set, lease(*attempts - 1));
             }
-            // The set has used all leases, so rename its first key. Single-key requests use the new
-            // name too.
+            // The set has used every lease duration, so rename its first key. Single-key requests
+            // use the new name too.
             let first = self.attempts.entry(keys[0]).or_default();
             *first = (*first / LEASES_PER_NAME + 1) * LEASES_PER_NAME;
         }

@@ -22,7 +22,7 @@ use crate::world::disk::{Disk, Sync};
 use crate::world::events::Us;
 use crate::world::rng::Rng;
 
-/// The log base of every initial voter, as written by `cluster init`.
+/// The entry just before the first in every initial voter's log, as set by `cluster init`.
 pub const GENESIS: EntryId = EntryId {
     term: Term(0),
     index: LogIndex(1 << 20),
@@ -54,7 +54,7 @@ pub fn genesis(voters: usize) -> ConfigEntry {
 /// The length of a batch prefix that is always covered by the checksum.
 const HEADER_BYTES: u64 = 64;
 
-/// State hashes are compared at multiples of this index.
+/// State hashes are compared at log indexes that are multiples of this value.
 pub const HASH_EVERY: u64 = 16;
 
 #[derive(Debug)]
@@ -109,7 +109,7 @@ pub struct Process {
     pub timers_us: Vec<Us>,
     pub jobs: VecDeque<Job>,
     pub active_job: Option<ActiveJob>,
-    /// Whether allocation of a spare segment is scheduled.
+    /// Whether preallocation of the next log segment is scheduled.
     pub spare_due: bool,
     /// The last segment allocation failed for lack of disk space.
     pub full: bool,
@@ -167,7 +167,7 @@ pub struct Host {
     /// The durable term and vote.
     pub hard: HardState,
     pub snapshot: Option<SnapshotFile>,
-    /// A snapshot from the leader whose log reset is not yet durable.
+    /// A snapshot from the leader that is saved, but has not yet durably replaced the log.
     pub installing: Option<SnapshotFile>,
     /// The host has not lost power since the process last ran.
     pub same_boot: bool,
@@ -267,7 +267,7 @@ impl Host {
             accepts_stale_bytes: setup.disk_bug == Some(DiskBug::AcceptsStaleBytes),
         };
         let same_boot = self.same_boot;
-        // Use the newest snapshot, even if its log reset was never written.
+        // Use the newest snapshot, even if the node crashed before resetting its log to it.
         self.snapshot = self.installing.take().or(self.snapshot.take());
         let newest = self.snapshot.as_ref().map(SnapshotFile::meta);
         let recovered = MemLog::recover(&mut self.disk, newest, same_boot, bugs)?;
@@ -353,7 +353,7 @@ impl Host {
         self.frozen = false;
     }
 
-    /// Completes the installation of the snapshot at `index` once its log reset is synced.
+    /// Completes the installation of the snapshot at `index` once the log's Reset record is synced.
     pub fn reset_is_durable(&mut self, index: LogIndex) {
         if self
             .installing

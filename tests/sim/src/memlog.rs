@@ -49,7 +49,7 @@ pub struct MemLog {
     retired: VecDeque<SegmentId>,
     spare: Option<SegmentInfo>,
     pending: VecDeque<PendingWrite>,
-    /// A batch that is waiting for a spare segment.
+    /// A batch that is waiting for the next segment to be allocated.
     blocked: Option<Batch>,
     compacted: LogIndex,
     forgets_truncations: bool,
@@ -188,7 +188,7 @@ impl MemLog {
         self.base
     }
 
-    /// The last entry, or the base if the log is empty.
+    /// The last entry or, if the log is empty, the entry just before it.
     #[must_use]
     pub fn last(&self) -> EntryId {
         EntryId {

@@ -25,7 +25,7 @@ pub enum Mutant {
 }
 
 impl Mutant {
-    /// Each injected bug, with the highest seed by which it must be caught.
+    /// Each injected bug, with the number of seeds within which the checkers must catch it.
     #[cfg(feature = "bugs")]
     pub const ALL: &[(Self, u64)] = &[
         (Self::Core(Bug::VotesTwice), 200),

@@ -11,7 +11,7 @@ pub const SECOND: Us = 1_000_000;
 /// Microseconds in a millisecond.
 pub const MS: Us = 1_000;
 
-/// Maximum number of spare hosts in a run.
+/// Maximum number of hosts available to replace voters.
 pub const SPARES_MAX: u64 = 2;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -114,11 +114,12 @@ pub struct Plan {
     pub late_expire_interval_us: Option<Us>,
     /// Whether peers run admission checks when they connect.
     pub checks_identity: bool,
-    /// Mean time between wrong data directories, if enabled. Requires `checks_identity`.
+    /// Mean time between starts of a node on a wrong data directory, if enabled. Requires
+    /// `checks_identity`.
     pub wrong_dir_interval_us: Option<Us>,
     /// The share of releases sent to a random node instead of the leader.
     pub misroute_per_mille: u32,
-    /// The share of acquires of even-numbered keys that request a key set.
+    /// How often an acquire requests a key set. Applies only to even-numbered keys.
     pub sets_per_mille: u32,
 }
 

@@ -86,7 +86,7 @@ pub fn release(
             ))
         }
         Verdict::Released if granted.is_none_or(|g| g.ended.is_none()) => Err(format!(
-            "release of {key} got Released, but no removal of token {token} is committed"
+            "release of {key} got Released, but no Release or Expire of token {token} is committed"
         )),
         _ => Ok(()),
     }

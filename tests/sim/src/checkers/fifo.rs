@@ -10,14 +10,15 @@ use super::Check;
 
 type QueueId = (usize, u64, u64, Rc<[u8]>);
 
-/// Compares the order in which requests reach a lock table with the order in which they are served.
+/// Checks that requests get a key in the order in which they reached the lock table.
 #[derive(Debug, Default)]
 pub struct Fifo {
     arrivals: u64,
     requests: BTreeMap<(u32, u64), (QueueId, u64)>,
     sets: BTreeMap<(usize, u16, u32, u8), (QueueId, u64)>,
-    /// For each wait queue, maps arrival order to a serve position: `2 * index` for a Grant at
-    /// `index`, or `2 * index + 1` for a reservation made after `index` was applied.
+    /// For each wait queue, maps a request's arrival number to when it got the key. That time is `2
+    /// * index` for a Grant at log `index`, or `2 * index + 1` if a key set reserved the key after
+    /// `index` was applied.
     granted: BTreeMap<QueueId, BTreeMap<u64, u64>>,
 }
 
@@ -78,7 +79,7 @@ impl Fifo {
         self.sets.insert(id_of(id), (queue, self.arrivals));
     }
 
-    /// Checks a reservation made when the shard's applied index was `applied`.
+    /// Checks that a key set reserved a key in its turn. `applied` is the shard's applied index.
     pub fn set_reserved(&mut self, id: (usize, Reservation), applied: u64) -> Check {
         let Some((queue, arrival_order)) = self.sets.remove(&id_of(id)) else {
             return Ok(());
@@ -86,7 +87,7 @@ impl Fifo {
         self.served(queue, arrival_order, 2 * applied + 1)
             .map_err(|others| {
                 format!(
-                    "{:?} was served out of order after index {applied}: {others}",
+                    "{:?} got its key out of FIFO order after index {applied}: {others}",
                     id.1
                 )
             })

@@ -1,13 +1,13 @@
-//! A lock handoff is two adjacent log entries. If a request is waiting when a removal (Release or
-//! Expire) is proposed, and gets the key next in the same term, its Grant directly follows the
-//! removal.
+//! A lock handoff is two adjacent log entries. If a request is already waiting when a Release or
+//! Expire is proposed, and gets the key next in the same term, its Grant must be the very next
+//! entry.
 
 use std::collections::BTreeMap;
 
 use super::Check;
 use crate::node::journal::Payload;
 
-/// Tracks how many requests had reached the lock tables when each removal was proposed.
+/// Tracks how many requests had reached the lock tables when each Release or Expire was proposed.
 #[derive(Debug, Default)]
 pub struct Handoff {
     proposed: BTreeMap<(u64, Payload), u64>,
@@ -21,19 +21,20 @@ impl Handoff {
             .or_insert(arrivals);
     }
 
-    /// Records that a removal was committed at `index`.
+    /// Records that a Release or Expire was committed at `index`.
     pub fn removed(&mut self, index: u64, term: u64, payload: &Payload) {
         if let Some(arrivals) = self.proposed.remove(&(term, payload.clone())) {
             self.removals.insert(index, arrivals);
         }
     }
 
-    /// Checks the Grant at `index` against the previous `removal` of its key in the same term.
-    /// `arrivals` is the arrival number of the granted request.
+    /// Checks the Grant at `index`. `removal` is the index of the key's previous Release or Expire
+    /// in the same term, and `arrivals` is the arrival number of the granted request.
     pub fn granted(&self, index: u64, removal: u64, arrivals: u64) -> Check {
         match self.removals.get(&removal) {
             Some(before) if arrivals <= *before && index != removal + 1 => Err(format!(
-                "the Grant at index {index} should directly follow the removal at index {removal}"
+                "the Grant at index {index} should directly follow the Release or Expire at \
+                 index {removal}"
             )),
             _ => Ok(()),
         }

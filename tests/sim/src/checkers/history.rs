@@ -38,9 +38,9 @@ pub struct Granted {
     pub term: u64,
     /// When a node first saw the Grant committed.
     pub at_us: Us,
-    /// The index and time of the removal, and whether it was an Expire.
+    /// The log index and time at which the grant ended, and whether it expired.
     pub ended: Option<(u64, Us, bool)>,
-    /// The index of the previous single-key removal of this key.
+    /// The index of the single-key Release or Expire that last freed this key.
     pub after_removal: Option<u64>,
 }
 
@@ -202,7 +202,7 @@ impl History {
             }
             existed = true;
             self.held.remove(&key);
-            // Lock handoff applies only to the removal of a single key.
+            // Expect a lock handoff only after a single key is freed, not a key set.
             match is_set {
                 true => self.last_removal.remove(&key),
                 false => self.last_removal.insert(key, index),
@@ -269,7 +269,7 @@ impl History {
         let applied = Applied::Granted { token: index };
         let change = match is_complete {
             true => Change::Granted(index),
-            // A partial grant must be released without being reported to a client.
+            // No client is told of a partial grant, so there is nothing to check yet.
             false => Change::None,
         };
         (Some(applied), !is_complete, change)

@@ -25,7 +25,8 @@ impl Identity {
         self.counts[0] += 1;
     }
 
-    /// The numbers of wrong directories injected, refusals of them, and resulting exits.
+    /// Three counts: wrong data directories injected, handshakes refused because of them, and
+    /// processes that exited as a result.
     #[must_use]
     pub fn counts(&self) -> [u64; 3] {
         self.counts
@@ -60,8 +61,8 @@ impl Identity {
                 Reason::Replaced,
             ],
             Some(WrongDir::Empty) => &[Reason::IncarnationMismatch],
-            // The previous process may briefly still appear connected. The refusal must not rely on
-            // missing log entries, which only a former leader could detect.
+            // `DuplicateProcess` is allowed because the previous process may still appear
+            // connected. `LogLost` is not: only a former leader could detect missing entries.
             Some(WrongDir::Stale) => &[Reason::StaleStartCounter, Reason::DuplicateProcess],
             Some(WrongDir::Copy) => &[Reason::DuplicateProcess],
             Some(WrongDir::Foreign) => &[Reason::OtherCluster],

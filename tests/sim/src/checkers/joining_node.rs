@@ -10,7 +10,7 @@ pub fn serves(node: usize, known: u64, history: &History) -> Check {
     let mut configs = history.configs().iter();
     let had_slot = configs
         .any(|entry| entry.index.0 <= known && entry.config.voters().contains(&node_id(node)));
-    // The `replaced` checker covers nodes that have since lost their slot.
+    // The `replaced` checker covers nodes that were voters but have since been replaced.
     if had_slot {
         return Ok(());
     }

@@ -29,7 +29,7 @@ pub fn leads(node: usize, term: u64, log: &ShadowLog, history: &History) -> Chec
             "node {node} became leader in term {term}, but its log differs from the committed \
              log at index {index}"
         )),
-        // A missing entry is covered by a snapshot, which holds only committed state.
+        // The entry matches, or was compacted into a snapshot, which holds only committed state.
         _ => Ok(()),
     }
 }

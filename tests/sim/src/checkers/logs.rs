@@ -16,7 +16,7 @@ pub struct ShadowLog {
     entries: VecDeque<(u64, u64)>,
     /// The last durable index.
     durable: u64,
-    /// The configuration at the base, followed by those in the log.
+    /// The configuration in effect at the start of the log, followed by those in the log.
     configs: Vec<ConfigEntry>,
 }
 
@@ -54,7 +54,7 @@ impl ShadowLog {
         index <= self.durable && (index < self.base || known == Some(chain))
     }
 
-    /// Hash of the log up to `index`, which may be the base.
+    /// Hash of the log up to `index`, which may be the index just before its first entry.
     #[must_use]
     pub fn chain(&self, index: u64) -> Option<u64> {
         if index == self.base {
@@ -100,7 +100,7 @@ impl Logs {
     pub fn reset(&mut self, node: usize, base: EntryId, config: ConfigEntry, history: &History) {
         let shadow = ShadowLog {
             base: base.index.0,
-            // A base outside the committed history has no hash to compare with.
+            // Use 0 if `base` is not in the committed history, as on a newly joined node.
             base_chain: history.chain(base.index.0).unwrap_or(0),
             entries: VecDeque::new(),
             durable: base.index.0,

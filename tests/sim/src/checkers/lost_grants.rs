@@ -1,5 +1,6 @@
-//! No grant leaks. If a grant never reaches its client, the node that proposed it has it released
-//! before the lease expires, even after stepping down. A run ends with no holders or waiters.
+//! Grants must not leak. If a grant never reaches its client, the node that proposed it must get it
+//! released before the lease expires, even after stepping down. A simulation must end with no
+//! holders or waiters.
 
 use std::collections::BTreeSet;
 
@@ -19,8 +20,8 @@ impl LostGrants {
         self.replied.insert(token);
     }
 
-    /// Checks an expired grant. `alive` means that its proposer has run ever since and that faults
-    /// stopped long ago, so the grant could have been released.
+    /// Checks an expired grant. `alive` means that it could have been released instead: the node
+    /// that proposed it has not restarted, and faults stopped long ago.
     pub fn expired(&self, token: u64, granted: &Granted, alive: bool) -> Check {
         if alive && !self.replied.contains(&token) {
             return Err(format!(

@@ -1,4 +1,4 @@
-//! Membership changes one valid step at a time, and only voters campaign (Raft paper, section 6;
+//! Each membership change is a single valid step, and only voters campaign (Raft paper, section 6;
 //! Ongaro's thesis, chapter 4).
 
 use ticketing_raftlog::NodeId;
@@ -86,8 +86,8 @@ pub fn role_changed(node: usize, id: NodeId, role: Role, config: Option<&ConfigE
     ))
 }
 
-/// Checks that the last change completed and that removed nodes exited. A removed node may keep
-/// running if no majority of the voters it knows can report its removal.
+/// Checks that the last membership change completed and that removed nodes exited. A removed node
+/// must exit only if a majority of the voters it knows can tell it that it was removed.
 ///
 /// `knows_removed(voter, node)` says whether `voter` is running and knows that `node` was removed.
 pub fn finish(
@@ -166,7 +166,10 @@ mod tests {
         let learner = stable(&three, &ids([4]));
         assert_eq!(step(learner, joint(&three, 1, 4, &[])), Ok(()));
         let non_learner = step(stable(&three, &[]), joint(&three, 1, 4, &[]));
-        assert!(non_learner.is_err(), "only a learner can be promoted");
+        assert!(
+            non_learner.is_err(),
+            "promoting a node that is not a learner should be rejected"
+        );
         assert!(step(learner, stable(&ids([1, 4, 3]), &[])).is_err());
         let half_way = joint(&three, 1, 4, &[]);
         assert_eq!(step(half_way, stable(&ids([1, 4, 3]), &[])), Ok(()));

@@ -571,7 +571,8 @@ impl Checkers {
                     let check = self.leases.expired(*token, &granted, self.now_us, leader);
                     self.check("early expiry", check);
                 }
-                // A removed node cannot release its orphaned grants.
+                // Exempt a proposer that has left the cluster: it cannot release undelivered
+                // grants.
                 let proposer = self.election_safety.leader(granted.term);
                 let proposer = proposer.filter(|node| self.is_member(*node));
                 let since_us = proposer.and_then(|node| self.since_us.get(&node));
@@ -795,7 +796,7 @@ impl Checkers {
     }
 }
 
-/// The commit index of a process, which is at least the base of its log.
+/// The commit index of a process, counting compacted entries as committed.
 fn commit_index_of(process: &Process) -> u64 {
     let commit = process.replica.core().commit();
     commit.max(process.log.base().index).0

@@ -10,8 +10,8 @@ use crate::world::events::Us;
 #[derive(Debug, Default)]
 pub struct OneHolder {
     holders: BTreeMap<Rc<[u8]>, BTreeMap<u64, Us>>,
-    /// Tokens named in any release request. A forged release can end a grant without its holder
-    /// knowing.
+    /// Tokens named in any release request. Their holders are exempt from the check, because
+    /// another client's forged release can end a grant without the holder knowing.
     release_requested: BTreeSet<u64>,
 }
 

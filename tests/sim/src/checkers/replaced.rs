@@ -1,5 +1,5 @@
-//! Once a node learns that it was replaced or removed, it neither becomes leader nor serves as a
-//! follower, and it exits promptly. A leader first transfers leadership.
+//! Once a node learns that it was replaced or removed, it must exit promptly, and must not become
+//! leader or reply to clients as a follower. A leader first transfers leadership.
 
 use std::collections::BTreeMap;
 
@@ -18,9 +18,9 @@ struct Node {
     /// The node's last observed commit index.
     known: u64,
     was_member: bool,
-    /// The node's commit index covers its removal.
+    /// The node has committed the configuration that removes it from the cluster.
     removed: bool,
-    /// When the exit timeout started. A pause clears it.
+    /// When the node learned that it must exit. Cleared if the process pauses.
     since_us: Option<Us>,
 }
 
@@ -51,7 +51,8 @@ impl Replaced {
         }
     }
 
-    /// Advances the commit index of `node`. A snapshot reveals only its last configuration.
+    /// Advances the commit index of `node`. If it advanced by a snapshot, the node has seen only
+    /// that snapshot's configuration, not the ones before it.
     pub fn committed(
         &mut self,
         node: usize,
@@ -84,18 +85,18 @@ impl Replaced {
         let known = self.nodes.get(&node);
         match known.and_then(|known| known.since_us) {
             Some(since_us) if now_us > since_us + EXIT_TIMEOUT_US => Err(format!(
-                "node {node} is still running {} ms after learning of its removal",
+                "node {node} is still running {} ms after learning that it was removed",
                 (now_us - since_us) / MS
             )),
             _ => Ok(()),
         }
     }
 
-    /// Fails if `node` performs `action` after learning of its removal.
+    /// Fails if `node` performs `action` after learning that it was removed from the cluster.
     pub fn acts(&self, node: usize, action: &str) -> Check {
         if self.nodes.get(&node).is_some_and(|known| known.removed) {
             return Err(format!(
-                "node {node} {action} after learning of its removal"
+                "node {node} {action} after learning that it was removed from the cluster"
             ));
         }
         Ok(())

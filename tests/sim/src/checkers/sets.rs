@@ -13,7 +13,8 @@ use crate::node::messages::{Request, display_name, keys_of};
 
 #[derive(Debug, Default)]
 pub struct Sets {
-    /// The last key that each set requested from another shard, by node, home shard and set ID.
+    /// The position of the last key that each set requested from another shard. Keyed by node,
+    /// coordinating shard and set ID.
     last_key_index: BTreeMap<(usize, u16, u32), u8>,
     /// Keys that have been requested as part of a set.
     keys: BTreeSet<Rc<[u8]>>,
@@ -35,7 +36,8 @@ impl Sets {
     pub fn reserves(&mut self, node: usize, reservation: Reservation) -> Check {
         if reservation.key_index == 0 {
             return Err(format!(
-                "{reservation:?}: the first key of a set must be reserved on its home shard"
+                "{reservation:?}: a set's first key must be reserved by the shard that \
+                 coordinates the set"
             ));
         }
         let set = (node, reservation.home, reservation.set);
@@ -72,8 +74,7 @@ pub fn acknowledged(process: &Process, token: u64, history: &History) -> Check {
         })
     };
     match granted.keys.iter().find(|key| !is_held(key)) {
-        // While a node catches up, one shard may apply the removal before another applies the
-        // grant.
+        // The grant has already ended, so another shard may have freed its key by now.
         Some(_) if granted.ended.is_some() => Ok(()),
         Some(key) => Err(format!(
             "{name} was acknowledged with token {token} before the grant of {} was applied",

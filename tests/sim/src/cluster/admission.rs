@@ -25,7 +25,7 @@ const SAVE_US: Us = ticketing_raftlog::limits::PEERS_SAVE_MS * MS;
 /// A connection between two processes.
 #[derive(Clone, Copy, Debug)]
 pub struct Link {
-    /// The generation of each process, lower host index first.
+    /// Each host's process generation (its start count), lower host index first.
     generations: [u64; 2],
     /// When each process last received a frame from the other.
     heard_us: [Us; 2],
@@ -49,7 +49,7 @@ impl Sim {
         if !self.plan.checks_identity || from == to {
             return true;
         }
-        // Send anyway, because the receiver may restart before the frame arrives.
+        // The receiver is down, but send anyway: it may restart before the frame arrives.
         if !self.hosts[to].is_up() {
             return self.wrong_dirs.kind_of(from).is_none();
         }
@@ -81,8 +81,8 @@ impl Sim {
             .is_some_and(|link| link.generations == generations)
     }
 
-    /// Records an arriving frame. Returns false if it was sent to an earlier process and the
-    /// receiver now runs on a wrong data directory.
+    /// Records an arriving frame. Returns false, to drop the frame, if the receiver has since
+    /// restarted on a wrong data directory.
     pub(super) fn accepts_frame(&mut self, to: usize, from: usize, frame: &PeerFrame) -> bool {
         if !self.plan.checks_identity || from == to {
             return true;
@@ -164,8 +164,8 @@ impl Sim {
     fn handshake(&mut self, from: usize, to: usize) -> bool {
         let now_us = self.events.now_us();
         let reach = self.net.reaches(from, to) && self.net.reaches(to, from);
-        // Skip connections between copies of one node, and those to a peer that cannot detect the
-        // wrong directory.
+        // Never connect two copies of one node, or a node on a wrong data directory to a peer that
+        // cannot detect it.
         if self.ids[from] == self.ids[to]
             || self.wrong_dirs.is_undetectable(from, to)
             || self.wrong_dirs.is_undetectable(to, from)

@@ -9,7 +9,7 @@ use crate::node::messages::SnapshotFile;
 use crate::plan::MS;
 use crate::world::events::Us;
 
-/// Maximum time to prepare a spare segment.
+/// Maximum time to preallocate the next log segment.
 const SPARE_US: Us = 20 * MS;
 const SPARE_RETRY_US: Us = ticketing::limits::SPARE_RETRY_MS * MS;
 const SNAPSHOT_RETRY_US: Us = ticketing::limits::SNAPSHOT_RETRY_MS * MS;
@@ -46,8 +46,8 @@ impl Sim {
         }
     }
 
-    /// Allocates the spare segment. On a full disk, the node refuses acquires and takes a snapshot
-    /// to free space.
+    /// Preallocates the next log segment. On a full disk, the node refuses acquires and takes a
+    /// snapshot to free space.
     pub(super) fn make_spare(&mut self, node: usize) {
         let Host {
             process,

@@ -162,7 +162,8 @@ impl Sim {
                     replica.snapshot_failed(&file, installed, log, &mut effects);
                 }
             }
-            // Execute effects before the next input changes the log, because the checkers read it.
+            // Stop and execute the effects now: the checkers must see the log before the next input
+            // changes it.
             if !effects.is_empty() {
                 break;
             }

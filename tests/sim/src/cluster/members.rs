@@ -15,11 +15,11 @@ const BIND_RETRY_US: Us = 50 * MS;
 /// How long a new node's client port must be open before it accepts a leadership transfer. Clients
 /// may still be in reconnect backoff until then.
 const FIT_TO_LEAD_US: Us = 4 * SECOND;
-/// Minimum and maximum delay before closing the connection to a removed peer. The minimum lets the
-/// leader finish replicating the removal to it.
+/// Minimum and maximum delay before closing the connection to a removed peer. The minimum gives the
+/// leader time to send that peer the configuration that removes it.
 const REMOVED_PEER_CLOSE_US: (Us, Us) = (1_100 * MS, 2_000 * MS);
 
-/// The host at which clients reach a slot.
+/// The host behind one entry (slot) of the clients' address list.
 #[derive(Clone, Copy, Debug)]
 pub struct Address {
     pub node: usize,
@@ -28,8 +28,8 @@ pub struct Address {
 }
 
 impl Sim {
-    /// Opens the client port if the node owns a slot. With shared addresses, waits until the
-    /// previous owner has closed the port.
+    /// Opens the client port if the node is a voter. If it reuses the address of the voter it
+    /// replaced, waits until that node has closed the port.
     pub(super) fn open_client_port(&mut self, node: usize) {
         let Some(process) = &mut self.hosts[node].process else {
             return;
@@ -145,8 +145,8 @@ impl Sim {
         false
     }
 
-    /// Closes the client port of a leaderless node that a minority of peers report as replaced.
-    /// Otherwise its clients might never move to the slot's new owner.
+    /// Closes the client port when a peer reports that this node was replaced and it knows no
+    /// leader. Otherwise its clients might never move to its replacement.
     pub(super) fn close_client_port(&mut self, node: usize) {
         let Some(process) = &mut self.hosts[node].process else {
             return;

@@ -12,9 +12,9 @@ use crate::world::events::Us;
 use crate::world::rng::Rng;
 
 const POLL_INTERVAL_US: (Us, Us) = (50 * MS, 1_500 * MS);
-/// Maximum delay between a replacement request and the fault aimed at it.
+/// Maximum delay between a request to replace a voter and the fault injected to disrupt it.
 const EXTRA_FAULT_DELAY_US: Us = 20 * MS;
-/// The operator starts no new job once faults have been stopped for this long.
+/// The operator starts no new membership change this long after faults stop.
 const LAST_BEGIN_US: Us = 5 * SECOND;
 /// A learner is removed after this many `NotCaughtUp` refusals.
 const CATCH_UP_ATTEMPTS_MAX: u32 = 25;
@@ -31,7 +31,7 @@ pub struct Operator {
 #[derive(Debug)]
 struct Job {
     spare: usize,
-    /// The spare is added as a learner and then removed, without being promoted.
+    /// The new host is added as a learner and then removed, without being promoted.
     learner_only: bool,
     slot: Option<Slot>,
     was_learner: bool,
@@ -64,13 +64,13 @@ impl Operator {
         }
     }
 
-    /// The spare host of the job in progress.
+    /// The host that is currently being added to the cluster.
     #[must_use]
     pub fn current_spare(&self) -> Option<usize> {
         self.job.as_ref().map(|job| job.spare)
     }
 
-    /// Starts a job for the next spare host, if any.
+    /// Starts adding the next unused host to the cluster, if there is one.
     fn begin(&mut self) -> Option<usize> {
         let spare = self.spares.pop_front()?;
         self.job = Some(Job {
@@ -83,8 +83,8 @@ impl Operator {
         Some(spare)
     }
 
-    /// Chooses the next step for the spare `id`, given the leader's committed configuration.
-    /// Replaces the `preferred` slot, or else a random one.
+    /// Chooses the next step in adding node `id`, given the leader's committed configuration. The
+    /// node replaces the voter in the `preferred` slot, or else a random voter.
     fn next(&mut self, committed: &ConfigEntry, id: NodeId, preferred: Option<Slot>) -> Next {
         let Some(job) = &mut self.job else {
             return Next::Done;
@@ -178,7 +178,7 @@ impl Sim {
         if !self.hosts[target].frozen {
             self.core_input(target, Input::Change(change));
         }
-        // A replacement takes only milliseconds, so random faults would rarely overlap with it.
+        // Inject a fault on purpose: a replacement is too brief for random faults to hit often.
         if matches!(change, Change::Replace { .. }) && self.operator.rng.chance(600) {
             let fault_us = self.operator.rng.below(EXTRA_FAULT_DELAY_US);
             self.events.after(fault_us, Event::ExtraFault);
@@ -209,7 +209,11 @@ mod tests {
     fn operator(learner_only: bool) -> Operator {
         let mut operator = Operator::new(Rng::new(1), SPARE..SPARE + 1);
         assert_eq!(operator.begin(), Some(SPARE));
-        operator.job.as_mut().expect("job started").learner_only = learner_only;
+        operator
+            .job
+            .as_mut()
+            .expect("`begin` should have started a job")
+            .learner_only = learner_only;
         operator
     }
 
@@ -226,7 +230,7 @@ mod tests {
         assert_eq!(
             next(older),
             Next::Wait,
-            "a stale leader's configuration is ignored"
+            "the operator should ignore a stale leader's configuration"
         );
         assert_eq!(next(committed(2, [0, 1, 2], true, false)), Next::Wait);
         assert_eq!(next(committed(3, [0, SPARE, 2], false, false)), Next::Done);

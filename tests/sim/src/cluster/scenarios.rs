@@ -23,7 +23,8 @@ const SETTLE_US: Us = 60 * MS;
 enum Kind {
     /// Figure 8, (a) to (d): entries of an earlier term reach a majority and are then overwritten.
     Figure8,
-    /// With five voters, an entry is truncated on its proposer but later committed by another node.
+    /// With five voters, the node that proposed an entry truncates it, but another node later
+    /// commits it.
     TruncatedThenCommitted,
     /// The leader is isolated during a leadership transfer and does not learn of the new term.
     /// Clients can reach both leaders.
@@ -34,10 +35,11 @@ enum Kind {
 enum Phase {
     /// The old leader is in a minority partition while the majority holds an election.
     Partitioned,
-    /// The new leader cannot replicate to its voters. In [`Kind::TruncatedThenCommitted`] it
-    /// reaches only the old leader.
+    /// The new leader is cut off from the nodes that elected it. In
+    /// [`Kind::TruncatedThenCommitted`] it reaches only the old leader.
     NewLeaderIsolated,
-    /// A minority node wins an election and replicates its old entries to the helper.
+    /// A node from the minority partition wins an election and replicates its old entries to one
+    /// node from the majority.
     MinorityReelected,
     Transferring,
     /// The transfer target campaigns without the old leader's knowledge.
@@ -284,8 +286,8 @@ impl Sim {
         self.trace(|| format!("scenario: node {node} became leader without {entry:?}"));
     }
 
-    /// Whether to drop `frame`. The helper must receive the old entries, but none from the leader's
-    /// current term.
+    /// Whether to drop `frame`. To reproduce figure 8, the node `scenario.helper` must receive the
+    /// reelected leader's old entries, but none from its current term.
     pub(super) fn scenario_drops(&self, to: usize, frame: &PeerFrame) -> bool {
         let Some(scenario) = &self.scenarios.active else {
             return false;
@@ -296,7 +298,7 @@ impl Sim {
         let Body::Append { previous, run, .. } = message.body else {
             return false;
         };
-        // Deliver appends that the helper will reject, so that the leader can find the match index.
+        // Deliver appends that the receiver will reject, so the leader can find the match index.
         let process = self.hosts[to].process.as_ref();
         let fits = process.is_some_and(|process| process.log.last().index >= previous.index);
         scenario.phase == Phase::MinorityReelected

@@ -84,9 +84,9 @@ pub enum ProcessEvent {
     SnapshotFailed(SnapshotFile, bool),
     /// The retry delay for a snapshot chunk that did not fit on the disk has elapsed.
     ChunkNotStored,
-    /// A spare segment is allocated.
+    /// The next log segment is preallocated.
     Spare,
-    /// The log may have been idle for [`IDLE_MARK_US`].
+    /// The log records its synced position if it is still idle after [`IDLE_MARK_US`].
     Mark,
     /// Graceful shutdown begins.
     Stop,
@@ -118,14 +118,14 @@ pub enum NodeMessage {
     Closed,
 }
 
-/// Counts of rare situations, which let tests check that runs reach them.
+/// Counts of rare situations, so tests can check that the simulation reaches them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Coverage {
     /// Completed scripted scenarios: figure 8, truncated then committed, and stale leader.
     pub scenarios: [u64; 3],
     /// Committed Expires that matched no grant.
     pub noop_expires: usize,
-    /// Wrong data directories injected, refusals of them, and resulting exits.
+    /// Wrong data directories injected, handshakes refused because of them, and resulting exits.
     pub wrong_dirs: [u64; 3],
     /// Key sets granted, key sets expired, and `GroupMismatch` replies.
     pub sets: [u64; 3],
@@ -209,7 +209,7 @@ pub struct Sim {
     pub(super) deferred: Vec<Vec<Event>>,
     pub(super) connection_count: u32,
     pub(super) injector: FaultInjector,
-    /// Indexed by slot.
+    /// The clients' address list, with one entry per voter.
     pub(super) addresses: Vec<Address>,
     pub(super) operator: Operator,
     pub(super) scenarios: Scenarios,
@@ -283,7 +283,7 @@ impl Sim {
             tuned_for.tune_plan(&mut plan);
         }
         let spares = plan.nodes..plan.nodes + plan.spares;
-        // One extra host runs cloned and foreign data directories.
+        // One extra host runs nodes from cloned data directories or those of another cluster.
         let host_count = spares.end + usize::from(plan.wrong_dir_interval_us.is_some());
         let ids: Vec<NodeId> = (0..host_count).map(node_id).collect();
         let first = genesis(plan.nodes);

@@ -42,8 +42,8 @@ struct Injection {
     started: bool,
     /// The directory to restore afterward.
     original: Option<DataDir>,
-    /// The hosts that can detect the wrong directory. A replaced node that still runs may be unable
-    /// to.
+    /// The hosts that can detect the wrong directory. Excludes replaced nodes that are still
+    /// running.
     members: Vec<usize>,
 }
 
@@ -84,8 +84,9 @@ impl WrongDirs {
         active.is_some_and(|active| !active.members.contains(&other))
     }
 
-    /// Records a process start, and returns whether it is a second start on a stale directory. Each
-    /// start increments the start counter, which could then pass the value that peers remember.
+    /// Records a process start, and returns whether it is the second one on a restored backup. The
+    /// caller must prevent that: each start raises the start counter, until peers can no longer
+    /// tell that the directory is stale.
     pub(super) fn restarts_stale_dir(&mut self, machine: usize) -> bool {
         let active = self
             .active

@@ -80,7 +80,9 @@ impl ScannedLog {
                         RecordKind::Command => AppendKind::Commands,
                         RecordKind::Config => match record.config() {
                             Some(entry) => AppendKind::Config(entry.config),
-                            None => unreachable!("the scan validated this configuration record"),
+                            None => unreachable!(
+                                "the scan should have validated this configuration record"
+                            ),
                         },
                     };
                     let payload = match kind {
@@ -210,7 +212,7 @@ impl MemLog {
         if let Some(covered) = snapshot
             && covered.index > base.index
         {
-            // The term of the log's own base is unknown, so use the snapshot as the base.
+            // Start the log at the snapshot: the term before its oldest entry is unknown.
             log.forget(EntryId {
                 term: covered.term,
                 index: covered.index,

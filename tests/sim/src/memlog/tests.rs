@@ -17,7 +17,7 @@ fn write_all(log: &mut MemLog, disk: &mut Disk) {
         if !log.wants_spare() {
             return;
         }
-        log.make_spare(disk).expect("free space");
+        log.make_spare(disk).expect("the disk should have space");
     }
 }
 
@@ -52,7 +52,7 @@ fn recovers_configurations() {
     }
     write_all(&mut log, &mut disk);
     let bugs = RecoveryBugs::default();
-    let recovered = MemLog::recover(&mut disk, None, true, bugs).expect("no corruption");
+    let recovered = MemLog::recover(&mut disk, None, true, bugs).expect("recovery should succeed");
     assert_eq!(recovered.configs, expected);
 }
 
@@ -67,7 +67,9 @@ fn synced_entries_survive_crashes() {
             append(&mut log, 1 + step / 20, &format!("entry {step}"));
             if rng.chance(100) && log.last().index > synced.next() {
                 let from = synced.next();
-                let term = log.term_at(synced).expect("entry exists");
+                let term = log
+                    .term_at(synced)
+                    .expect("the last synced entry should exist");
                 log.truncate(from, term, Epoch(0));
                 append(&mut log, 1 + step / 20, "another");
             }
@@ -85,7 +87,7 @@ fn synced_entries_survive_crashes() {
             continue;
         }
         let recovered = MemLog::recover(&mut disk, None, !power_lost, RecoveryBugs::default())
-            .expect("no corruption");
+            .expect("recovery should succeed");
         assert_eq!(recovered.log.base(), BASE);
         for index in BASE.index.0 + 1..=synced.0 {
             let (now, then) = (
@@ -95,7 +97,7 @@ fn synced_entries_survive_crashes() {
             let same = now.is_some_and(|now| then.is_some_and(|t| t.payload == now.payload));
             intact &= same;
         }
-        assert!(intact, "seed {seed}");
+        assert!(intact, "seed {seed}: a synced entry was lost or changed");
         assert!(
             power_lost || recovered.log.last() == log.last(),
             "seed {seed}: a crash without power loss must keep all writes"
@@ -133,7 +135,8 @@ fn recovers_from_recycled_segments() {
         term: snapshot.term,
         position: log.synced_end(),
     };
-    let recovered = MemLog::recover(&mut disk, Some(meta), true, bugs).expect("no corruption");
+    let recovered =
+        MemLog::recover(&mut disk, Some(meta), true, bugs).expect("recovery should succeed");
     assert_eq!(
         (recovered.log.base(), recovered.log.last()),
         (snapshot, log.last())
@@ -158,8 +161,8 @@ fn installed_snapshot_discards_conflicting_log() {
             position: Position::ZERO,
         };
         let bugs = RecoveryBugs::default();
-        let recovered =
-            MemLog::recover(&mut disk, Some(snapshot), true, bugs).expect("no corruption");
+        let recovered = MemLog::recover(&mut disk, Some(snapshot), true, bugs)
+            .expect("recovery should succeed");
         let base = EntryId {
             term: snapshot.term,
             index: snapshot.index,
@@ -186,7 +189,10 @@ fn resumes_writes_in_order_after_full_disk() {
     }
     assert!(log.wants_spare() && log.make_spare(&mut disk) == Err(NoSpace));
     log.mark_if_needed(Epoch(0));
-    assert!(!log.has_writes(), "no write may overtake the blocked batch");
+    assert!(
+        !log.has_writes(),
+        "nothing should be written while an earlier batch waits for disk space"
+    );
     let from = LogIndex(log.last().index.0 - 3);
     log.truncate(from, Term(1), Epoch(1));
     append(&mut log, 2, "another");
@@ -194,7 +200,7 @@ fn resumes_writes_in_order_after_full_disk() {
     write_all(&mut log, &mut disk);
     sync(&mut log, &mut disk);
     let bugs = RecoveryBugs::default();
-    let recovered = MemLog::recover(&mut disk, None, true, bugs).expect("no corruption");
+    let recovered = MemLog::recover(&mut disk, None, true, bugs).expect("recovery should succeed");
     assert_eq!(recovered.log.last(), log.last());
     for index in BASE.index.0 + 1..=from.0 {
         let payload = |log: &MemLog| log.entry(LogIndex(index)).map(|e| e.payload.clone());

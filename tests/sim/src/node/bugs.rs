@@ -3,7 +3,7 @@
 /// A bug that can be injected into the replica, the shards or peer admission.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum NodeBug {
-    /// A leader serves before the no-op of its term is applied on every shard.
+    /// A leader handles requests before every shard has applied the no-op of its term.
     ServesBeforeApplied,
     /// An acquire is refused as soon as its entry is truncated, although it may still commit.
     MovedAtTruncation,
@@ -13,7 +13,7 @@ pub enum NodeBug {
     ExpireWithoutToken,
     /// A release of a token above the applied index gets `NotFound` without a ReadIndex.
     NotFoundUnapplied,
-    /// The removal and the Grant of a lock handoff are proposed separately.
+    /// A lock handoff's Release (or Expire) and Grant are proposed separately.
     SplitsHandoff,
     /// A former leader does not release grants whose clients have gone.
     OrphansForgotten,

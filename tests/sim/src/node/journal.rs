@@ -26,8 +26,8 @@ pub trait Journal {
     /// Allows entries up to `last` to be discarded, because a durable snapshot covers them.
     fn compact(&mut self, last: EntryId);
     fn entry(&self, index: LogIndex) -> Option<&Entry>;
-    /// The index after the log's base, even if the log is empty.
+    /// The index of the first entry, or of the next one if the log is empty.
     fn first_index(&self) -> LogIndex;
-    /// The term at `index`, which may be the log's base.
+    /// The term at `index`, which may be the index just before the first entry.
     fn term_at(&self, index: LogIndex) -> Option<Term>;
 }

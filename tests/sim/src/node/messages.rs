@@ -179,11 +179,11 @@ pub enum PeerFrame {
         /// The data, if the message is a snapshot chunk.
         chunk: Rc<[u8]>,
     },
-    /// The sender is the leader and is ready to serve.
+    /// The sender is the leader and is ready for client requests.
     Ready { term: Term },
-    /// A former leader requests the release of an orphaned grant.
+    /// A former leader asks the new one to release a grant whose client is gone.
     ReleaseRequest { key: Rc<[u8]>, token: u64 },
-    /// Confirms that the orphaned grant has ended.
+    /// Confirms that the grant named in a `ReleaseRequest` has ended.
     ReleaseReply { token: u64 },
 }
 
@@ -270,9 +270,9 @@ pub enum ToShard {
     /// The read with this ID may proceed once the index is applied.
     ReadIndexReady(u64, LogIndex),
     ReadIndexFailed(u64),
-    /// A peer requests the release of an orphaned grant, by key and token.
+    /// A former leader asks to release a grant whose client is gone: peer, key and fencing token.
     PeerRelease(u32, Rc<[u8]>, u64),
-    /// The leader confirmed that the orphaned grant with this token has ended.
+    /// The leader confirmed that the undelivered grant with this fencing token has ended.
     OrphanDone(u64),
     /// Begins graceful shutdown.
     Stop,
@@ -288,7 +288,7 @@ pub enum ToReplica {
     /// The reply to [`ToShard::Capture`], with the shard's encoded locks.
     Captured(u16, LogIndex, Vec<u8>),
     ReadIndex(u16, u64),
-    /// Forwards the release of an orphaned grant to the leader.
+    /// Asks the leader to release a grant whose client is gone.
     Orphan(Rc<[u8]>, u64),
     /// The reply to [`ToShard::PeerRelease`].
     PeerReleased(u32, u64),
@@ -361,13 +361,13 @@ pub enum Observation {
     ChangeRefused(Change, ChangeRefusal),
     StateHash(LogIndex, u128),
     Applied(LogIndex, Applied),
-    /// A ready leader began to serve a request on the shard that owns its key.
+    /// On a ready leader, a request reached the lock table that owns its key.
     ReachedTable {
         origin: Origin,
         term: Term,
         request: Request,
     },
-    /// A key set requested a key from a shard other than its home shard.
+    /// The shard that coordinates a key set requested one of its keys from another shard.
     ReserveRequested {
         reservation: Reservation,
         key: Rc<[u8]>,

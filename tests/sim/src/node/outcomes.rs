@@ -1,6 +1,6 @@
 //! Tracks the outcomes of this node's proposals.
 //!
-//! A proposal succeeds if the entry committed at its index has its term. It is dropped once an
+//! A proposal succeeds if an entry with the same index and term commits. It is dropped once an
 //! entry of a later term commits at or before its index, because terms never decrease along a log.
 //! Truncation alone proves nothing: another node may still commit the entry.
 
@@ -38,8 +38,8 @@ impl PendingOutcomes {
         self.pending.push_back(pending);
     }
 
-    /// Handles a committed entry, passing the proposals that it rules out to `dropped`. Returns the
-    /// proposing shard if the entry is one of this node's proposals.
+    /// Handles a committed entry. Calls `dropped` for each proposal that can no longer commit.
+    /// Returns the proposing shard if the entry is one of this node's proposals.
     pub fn committed(
         &mut self,
         index: LogIndex,
@@ -57,7 +57,8 @@ impl PendingOutcomes {
     }
 
     /// Handles an installed snapshot that ends at `index` and `term`. Calls `decided` with true for
-    /// each dropped proposal, and with false if the snapshot hides the outcome.
+    /// each proposal that can no longer commit, and with false for each that the snapshot covers,
+    /// whose outcome is unknown.
     pub fn covered(&mut self, index: LogIndex, term: Term, mut decided: impl FnMut(Pending, bool)) {
         let all = std::mem::take(&mut self.pending);
         for pending in all {

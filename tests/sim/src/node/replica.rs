@@ -31,7 +31,7 @@ pub struct ReplicaSetup {
     pub key_seed: u64,
     /// The number of applied entries between snapshots.
     pub snapshot_every: u64,
-    /// State hashes are reported at multiples of this index.
+    /// State hashes are reported at log indexes that are multiples of this value.
     pub hash_every: u64,
     pub snapshot: Option<SnapshotFile>,
     pub bug: Option<NodeBug>,
@@ -122,7 +122,7 @@ impl Replica {
         let node_id = setup.start.node_id;
         let core = Core::new(setup.start)?;
         let Some(committed) = core.config_at(first) else {
-            unreachable!("the log base always has a configuration");
+            unreachable!("the core should know the configuration at the start of the log");
         };
         let mut replica = Self {
             core,

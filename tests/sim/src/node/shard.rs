@@ -25,13 +25,13 @@ pub const PARK_TIMEOUT_MS: u64 = 300;
 pub const PARKED_MAX: usize = 4_096;
 /// The reply deadline of a release, measured from its arrival.
 pub const RELEASE_REPLY_MS: u64 = 1_500;
-/// Retry interval for releasing an orphaned grant, whose client is gone.
+/// Retry interval for releasing a grant whose client is gone (an orphaned grant).
 pub const ORPHAN_RETRY_MS: u64 = 150;
-/// Orphaned grants beyond this limit are left to expire.
+/// Maximum undelivered grants awaiting release. Any more are left to expire.
 pub const ORPHANS_MAX: usize = 4_096;
 /// The `Origin::shard` of releases requested by a peer.
 const PEER: u16 = u16::MAX;
-/// The `Origin::shard` of releases of this node's own orphaned grants.
+/// The `Origin::shard` used when this node releases its own undelivered grants.
 const OWN_ORPHAN: u16 = u16::MAX - 1;
 
 #[derive(Clone, Debug)]
@@ -423,7 +423,7 @@ impl Shard {
         }
         let hash = key_hash(self.setup.key_seed, name);
         if origin.shard >= OWN_ORPHAN {
-            // Releases of orphaned grants identify a key set by its first key.
+            // A release issued by a node, not a client, names only the first key of a key set.
             table.release_grant(now_ms, origin, arrived_ms, hash, name, token, out);
         } else {
             table.release(now_ms, origin, arrived_ms, hash, name, token, out);
@@ -518,8 +518,8 @@ impl Shard {
         }
     }
 
-    /// Releases the orphaned grants that are due, locally if this node is leader and otherwise
-    /// through the leader.
+    /// Releases the grants whose clients are gone, once their retry time is due. A follower
+    /// forwards the releases to the leader.
     fn release_orphans(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
         let ready = matches!(self.leader_state, LeaderState::Ready(_));
         let mut own = Vec::new();
@@ -734,7 +734,7 @@ mod tests {
             Effect::ToReplica(ToReplica::Proposals(_, _, units)) => Some(units[0][0].clone()),
             _ => None,
         });
-        let payload = proposed.expect("acquiring a free key proposes a Grant");
+        let payload = proposed.expect("acquiring a free key should propose a Grant");
         effects.clear();
         shard.handle(
             1,

@@ -271,7 +271,7 @@ mod tests {
     fn written() -> Disk {
         let mut disk = Disk::default();
         disk.add(SegmentId(1), 16 * BLOCK_BYTES as u32)
-            .expect("free space");
+            .expect("the disk should have space");
         disk.write(SegmentId(1), 0, &[1; 4 * BLOCK_BYTES]);
         disk
     }
@@ -355,7 +355,7 @@ mod tests {
         assert_eq!(
             disk.save_snapshot(RESERVE_BYTES, true),
             Err(NoSpace),
-            "the disk reserve is partly used"
+            "a second snapshot should not fit: the first used part of the disk reserve"
         );
         disk.reuse_oldest(SegmentId(2));
         disk.remove_oldest();

@@ -1,5 +1,5 @@
 //! A seeded random number generator. It is implemented here so that dependency upgrades cannot
-//! change the regression seeds.
+//! change how a saved seed replays.
 
 /// xoshiro256**, seeded by splitmix64 (Blackman and Vigna).
 #[derive(Clone, Debug)]

@@ -178,7 +178,7 @@ impl Replica {
                 bytes,
             } => {
                 let Some(chunk) = &source.chunk else {
-                    unreachable!("the core stores a chunk only in the step that receives it");
+                    unreachable!("the core should store a chunk only in the step that receives it");
                 };
                 // The transfer has restarted, so the pending retry is obsolete.
                 self.snapshot_awaiting_space = None;
