@@ -60,7 +60,8 @@ impl Mode {
 pub struct ServerHello {
     /// Single or cluster.
     pub mode: Mode,
-    /// The server's own slot: 0 to [`SLOT_MAX`] in a cluster, [`SLOT_UNKNOWN`] in single mode.
+    /// The server's position in the clients' address list: 0 to [`SLOT_MAX`] in a cluster,
+    /// [`SLOT_UNKNOWN`] in single mode.
     pub slot: u8,
     /// A random value, unique to this connection.
     pub nonce: [u8; NONCE_LEN],
@@ -174,7 +175,8 @@ pub fn client_auth(
     fingerprint: &[u8; FINGERPRINT_LEN],
     hello: &ServerHello,
 ) -> [u8; AUTH_LEN] {
-    let mut mac = Hmac::<Sha256>::new_from_slice(token).expect("HMAC takes any key length");
+    let mut mac =
+        Hmac::<Sha256>::new_from_slice(token).expect("HMAC should accept a key of any length");
     mac.update(&AUTH_DOMAIN);
     mac.update(&WIRE_VERSION.to_be_bytes());
     mac.update(&[hello.mode.to_byte()]);

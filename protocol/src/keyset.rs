@@ -58,7 +58,7 @@ impl<'a> KeySetRef<'a> {
         if !(SET_KEYS_MIN..=SET_KEYS_MAX).contains(&count) {
             return Err(KeySetError::Count(count));
         }
-        // Keys are non-empty, so the first key always sorts after this.
+        // Keys are never empty, so the first key always passes the order check.
         let mut previous: &[u8] = &[];
         for index in 0..count {
             let (key, tail) = split_record(rest).ok_or(KeySetError::Overrun { index })?;

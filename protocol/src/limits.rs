@@ -23,7 +23,7 @@ pub const SET_KEYS_MIN: usize = 2;
 /// Maximum keys in a key set.
 pub const SET_KEYS_MAX: usize = 16;
 
-/// Minimum length of a client token, in bytes, when one is required.
+/// Minimum length of the clients' shared secret, in bytes, when one is required.
 pub const CLIENT_TOKEN_MIN_BYTES: usize = 16;
 
 /// Default limit on in-flight requests per connection. Further acquires get Busy.
@@ -39,7 +39,7 @@ pub const SLOT_UNKNOWN: u8 = u8::MAX;
 /// Opcode (1 byte) and body length (2 bytes) in front of every body.
 pub const HEADER_BYTES: usize = 3;
 
-/// A request id or a token on the wire.
+/// Size of a request id or a fencing token on the wire.
 pub(crate) const U64_BYTES: usize = 8;
 /// The wait and lease fields.
 const TIMES_BYTES: usize = 2;
@@ -71,13 +71,13 @@ pub const RELEASE_SET_BODY_MAX: usize = RELEASE_SET_FIXED_BYTES + SET_RECORDS_MA
 /// Longest request frame, including the header. Read buffers must hold at least this much.
 pub const REQUEST_FRAME_MAX: usize = HEADER_BYTES + RELEASE_SET_BODY_MAX;
 
-/// Reply body of a request id and a token.
+/// Size of a reply body that holds a request id and a fencing token.
 pub const REPLY_TOKEN_BODY: usize = U64_BYTES + U64_BYTES;
-/// Reply body of a request id alone.
+/// Size of a reply body that holds only a request id.
 pub const REPLY_ID_BODY: usize = U64_BYTES;
-/// Reply body of a request id and one byte (slot or error code).
+/// Size of a reply body that holds a request id and one byte (leader slot or error code).
 pub const REPLY_ID_BYTE_BODY: usize = U64_BYTES + 1;
-/// Body of a Leader notification: one slot.
+/// Size of a Leader notification's body, which holds the leader's slot.
 pub const REPLY_LEADER_BODY: usize = 1;
 /// Longest reply body.
 pub const REPLY_BODY_MAX: usize = REPLY_TOKEN_BODY;
@@ -106,16 +106,16 @@ const _: () = assert!(ACQUIRE_SET_BODY_MAX == 11 + 16 + 2048);
 const _: () = assert!(RELEASE_SET_BODY_MAX == 17 + 16 + 2048);
 const _: () = assert!(REPLY_BODY_MAX == 16);
 
-// No kind of reply body is longer than the maximum a client reads.
+// Every reply body fits in the maximum that a client reads.
 const _: () = assert!(REPLY_ID_BODY <= REPLY_BODY_MAX);
 const _: () = assert!(REPLY_ID_BYTE_BODY <= REPLY_BODY_MAX);
 const _: () = assert!(REPLY_LEADER_BODY <= REPLY_BODY_MAX);
 
-// The largest request is the release of the largest set, so one buffer size fits all.
+// ReleaseSet is the largest request, so a buffer sized for it holds any request.
 const _: () = assert!(RELEASE_SET_BODY_MAX >= ACQUIRE_SET_BODY_MAX);
 const _: () = assert!(RELEASE_SET_BODY_MAX >= RELEASE_BODY_MAX);
 const _: () = assert!(RELEASE_SET_BODY_MAX >= ACQUIRE_BODY_MAX);
-// Every body length fits its two bytes, every key length and count its one byte.
+// Body lengths must fit in a u16; key lengths and key counts must fit in a u8.
 const _: () = assert!(RELEASE_SET_BODY_MAX <= u16::MAX as usize);
 const _: () = assert!(KEY_MAX_BYTES <= u8::MAX as usize);
 const _: () = assert!(SET_KEYS_MAX <= u8::MAX as usize);

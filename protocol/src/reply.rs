@@ -16,7 +16,7 @@ pub enum ErrorCode {
     BadKey = 1,
     /// The lease is outside 1 to 250 s. Applies to acquires.
     BadLease = 2,
-    /// The node is not serving yet, or no longer. Applies to any request.
+    /// The node is not accepting lock requests at the moment. Applies to any request.
     NotActive = 3,
     /// No leader is known. Applies to any request.
     NoLeader = 4,
@@ -82,7 +82,7 @@ pub enum Reply {
     Released { request_id: u64 },
     /// `G`: all the keys were released.
     SetReleased { request_id: u64 },
-    /// `N`: the token does not hold the lock, so nothing was released.
+    /// `N`: the lock is not held under this fencing token, so nothing was released.
     NotFound { request_id: u64 },
     /// `T`: the wait time elapsed without a grant.
     TimedOut { request_id: u64 },
@@ -230,7 +230,7 @@ fn parse_body(opcode: u8, body: &[u8]) -> Result<Reply, Malformed> {
     if let (b'L', &[slot]) = (opcode, body) {
         return Ok(Reply::Leader { slot });
     }
-    // Every other body starts with the id, so the `else` is never taken.
+    // The `else` is unreachable: all bodies except Leader's start with a request id.
     let Some((id, tail)) = body.split_first_chunk::<U64_BYTES>() else {
         return Err(Malformed::UnknownOpcode(opcode));
     };

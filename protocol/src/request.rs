@@ -41,7 +41,7 @@ pub enum Request<'a> {
     Release {
         /// Identifies the request on its connection; never 0.
         request_id: u64,
-        /// The grant's token; never 0.
+        /// The grant's fencing token; never 0.
         token: u64,
         /// A valid key.
         key: &'a [u8],
@@ -61,7 +61,7 @@ pub enum Request<'a> {
     ReleaseSet {
         /// Identifies the request on its connection; never 0.
         request_id: u64,
-        /// The grant's token; never 0.
+        /// The grant's fencing token; never 0.
         token: u64,
         /// The keys.
         keys: KeySetRef<'a>,

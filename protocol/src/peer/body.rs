@@ -38,7 +38,7 @@ pub enum Kind {
 pub struct Run<'a> {
     /// The entries' term.
     pub term: u64,
-    /// The number of entries; 0 for a probe.
+    /// The number of entries; 0 if the leader is only probing for where the logs match.
     pub count: u32,
     /// The type of the entries in a [`Run`].
     pub kind: Kind,
@@ -140,7 +140,7 @@ pub enum Body<'a> {
     },
     /// Kind 7: AppendEntries failed its consistency check. Layout: index u64, hint.
     Conflict {
-        /// The rejected append's previous index.
+        /// The index of `previous` in the rejected append.
         refused: u64,
         /// The sender's last entry that could match the leader's log.
         hint: EntryId,
@@ -194,24 +194,25 @@ pub enum Body<'a> {
     StaleTerm,
     /// Kind 16: the sender has no configuration and needs an initial snapshot. No body.
     NeedsSnapshot,
-    /// Kind 32: a former leader requests the release of an orphaned grant. Layout: number u64,
-    /// token u64, key.
+    /// Kind 32: a former leader asks the new one to release a lock whose client disconnected before
+    /// getting the grant. Layout: number u64, token u64, key.
     Release {
         /// A request number chosen by the sender.
         number: u64,
-        /// The grant's token; not 0.
+        /// The grant's fencing token; never 0.
         token: u64,
         /// The lock's key.
         key: &'a [u8],
     },
-    /// Kind 33: the grant was released or no longer existed. Layout: number u64.
+    /// Kind 33: reply to `Release`; the lock was released or was no longer held. Layout: number
+    /// u64.
     ReleaseReply {
         /// The request's number.
         number: u64,
     },
-    /// Kind 34: The hash of the lock state applied up to an index: index u64, hash u128.
+    /// Kind 34: a hash of the lock state at a log index. Layout: index u64, hash u128.
     StateHash {
-        /// The index.
+        /// The last applied index included in the hash.
         index: u64,
         /// The sum of the locks' hashes.
         hash: u128,
@@ -310,7 +311,10 @@ impl<'a> Body<'a> {
                 snapshot.encode(out);
                 put_u64(out, offset);
                 put_u64(out, config_index);
-                assert!(config.len() <= PEER_CONFIG_MAX_BYTES, "too many members");
+                assert!(
+                    config.len() <= PEER_CONFIG_MAX_BYTES,
+                    "the encoded configuration is too large for a peer frame"
+                );
                 out.extend_from_slice(&[config.len() as u8, 0, 0, 0]);
                 out.extend_from_slice(config);
                 out.extend_from_slice(bytes);

@@ -76,7 +76,7 @@ impl fmt::Display for Versions {
 pub struct Hello {
     /// The supported protocol versions.
     pub versions: Versions,
-    /// The node's slot, or [`SLOT_UNKNOWN`] for a learner.
+    /// The node's position among the voters, or [`SLOT_UNKNOWN`] for a learner.
     pub slot: u8,
     /// The cluster id.
     pub cluster_id: [u8; 16],
@@ -124,7 +124,7 @@ pub enum Refusal {
     NotAMember = 3,
     /// The node's data directory was recreated.
     IncarnationMismatch = 4,
-    /// A new process has a start counter that was already seen.
+    /// The node's start counter did not advance, so its data directory is a copy or a backup.
     StaleStartCounter = 5,
     /// The node's log lacks entries that it acknowledged.
     LogLost = 6,
@@ -311,7 +311,8 @@ fn proof(
     dialer: &Hello,
     verdict: &[u8],
 ) -> [u8; PROOF_LEN] {
-    let mut mac = Hmac::<Sha256>::new_from_slice(token).expect("HMAC takes any key length");
+    let mut mac =
+        Hmac::<Sha256>::new_from_slice(token).expect("HMAC should accept a key of any length");
     mac.update(domain);
     mac.update(&acceptor.encode());
     mac.update(&dialer.encode());

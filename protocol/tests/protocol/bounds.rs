@@ -76,7 +76,7 @@ fn single_keys() {
     let longest = [b'k'; KEY_MAX_BYTES];
     expect(&raw(b'A', &body(ID, TIMES, &longest)), Accepted);
     expect(&raw(b'R', &body(ID, TOKEN, &longest)), Accepted);
-    // A longer key exceeds the body limit, so the header alone is rejected.
+    // A longer key exceeds the body limit, so the frame is rejected from its header alone.
     let too_long = |opcode, body, max| Closed(Malformed::BodyTooLong { opcode, body, max });
     let over = [b'k'; KEY_MAX_BYTES + 1];
     expect(
@@ -170,7 +170,7 @@ fn set_counts() {
             _ => Accepted,
         });
     }
-    // 17 short keys fit the body: a bad set, not bad framing.
+    // 17 short keys are within the body limit, so the frame is valid but the key set is not.
     let keys: Vec<Vec<u8>> = (b'a'..b'a' + 17).map(|byte| vec![byte]).collect();
     expect_set(&records(&slices(&keys)), || {
         Verdict::Refused(ErrorCode::BadKeySet)
@@ -261,7 +261,7 @@ fn first_invalid_field_determines_error() {
         &raw(b'G', &body(ID, &[0; 8], b"\x00")),
         refused(ErrorCode::BadToken),
     );
-    // An invalid key before, and then after, an error in the set's structure.
+    // When both a key and the set's structure are invalid, the first error in wire order wins.
     expect_set(b"\x02\x01 \x09x", || Verdict::Refused(ErrorCode::BadKey));
     expect_set(b"\x03\x01b\x01a\x01 ", || {
         Verdict::Refused(ErrorCode::BadKeySet)

@@ -96,13 +96,13 @@ fn hmac_binds_token_identity_and_hello() {
             other[bit / 8] ^= 1 << (bit % 8);
             assert!(
                 !verify_client_auth(token, &fingerprint, &hello, &other),
-                "HMAC bit {bit}"
+                "verification should fail with HMAC bit {bit} flipped"
             );
             let mut other = fingerprint;
             other[bit / 8] ^= 1 << (bit % 8);
             assert!(
                 !verify_client_auth(token, &other, &hello, &hmac),
-                "identity bit {bit}"
+                "verification should fail with fingerprint bit {bit} flipped"
             );
         }
         for bit in 0..128 {
@@ -110,14 +110,14 @@ fn hmac_binds_token_identity_and_hello() {
             other.nonce[bit / 8] ^= 1 << (bit % 8);
             assert!(
                 !verify_client_auth(token, &fingerprint, &other, &hmac),
-                "nonce bit {bit}"
+                "verification should fail with nonce bit {bit} flipped"
             );
         }
         for slot in (0..=255).filter(|&slot| slot != hello.slot) {
             let other = ServerHello { slot, ..hello };
             assert!(
                 !verify_client_auth(token, &fingerprint, &other, &hmac),
-                "slot {slot}"
+                "verification should fail with the slot changed to {slot}"
             );
         }
         let mode = match hello.mode {
@@ -147,7 +147,7 @@ fn parses_or_rejects_every_mutated_hello() {
                     0..8 => Err(HelloError::Magic),
                     8..10 => Err(HelloError::Version(version)),
                     10 if value > 1 => Err(HelloError::Mode(value)),
-                    // No slot is valid in both modes.
+                    // Changing the mode invalidates the slot: no slot is valid in both modes.
                     10 => Err(HelloError::Slot {
                         mode: other(mode),
                         slot: good.slot,

@@ -161,7 +161,8 @@ fn handles_mutated_request_length() {
     }
 }
 
-/// With a shortened length, a key is truncated and a key set becomes invalid.
+/// Checks a request whose length field was reduced: a single key must come out truncated, and a key
+/// set must be rejected.
 fn check_shorter(original: &Request<'_>, shorter: Result<Request<'_>, ErrorCode>, key_len: usize) {
     let original_key = match original {
         Request::Acquire { key, .. } | Request::Release { key, .. } => key,
@@ -232,9 +233,9 @@ fn rejects_mutated_key_set_lengths() {
 fn nearly_a_request() -> impl Strategy<Value = Vec<u8>> {
     let body = prop_oneof![
         prop::collection::vec(any::<u8>(), 0..200),
-        // Small bytes look like counts and lengths.
+        // Small byte values are plausible key counts and key lengths.
         prop::collection::vec(0..5_u8, 0..60),
-        // A good id and times or token, then a count and small records.
+        // Nonzero bytes make the fixed fields valid, and often form a key set of short keys.
         prop::collection::vec(prop_oneof![1..4_u8, b'a'..b'd'], 8..40),
     ];
     (prop::sample::select(b"ARSG".to_vec()), body)

@@ -162,7 +162,7 @@ fn detects_every_bit_flip() {
     let (config, address_list) = (members(), address_list(2));
     for body in bodies(&config, &address_list) {
         let bytes = encoded(&Frame { term: 9, body });
-        // Pad the buffer so that an inflated length reaches the checksum check.
+        // Pad the buffer, or a flip that increases the length would just give `Incomplete`.
         let mut padded = vec![0; PEER_BODY_MAX + PEER_HEADER_BYTES];
         padded[..bytes.len()].copy_from_slice(&bytes);
         for bit in 0..bytes.len() * 8 {
@@ -418,7 +418,7 @@ fn hello_round_trips_and_validates() {
         match at {
             0..8 => assert_eq!(parsed, Err(HelloError::Magic)),
             8 | 9 => assert!(matches!(parsed, Err(HelloError::Version(_)))),
-            // This byte only extends the version range.
+            // Byte 11 only widens the supported version range, so the hello stays valid.
             11 => assert_eq!(parsed.map(|hello| hello.encode()), Ok(changed)),
             10 | 12..16 => assert_eq!(parsed, Err(HelloError::Field)),
             _ => assert_ne!(parsed, Ok(hello(1))),
@@ -467,7 +467,7 @@ fn proofs_bind_token_direction_and_hellos() {
                 "a tampered verdict must be rejected"
             );
         }
-        // The dialer's proof cannot be reflected as the acceptor's.
+        // Echoing the dialer's proof back must not pass as the acceptor's proof.
         let mut reflected = bytes;
         reflected[1..].copy_from_slice(&proof);
         assert_eq!(parse_verdict(TOKEN, &acceptor, &dialer, &reflected), None);

@@ -28,7 +28,7 @@ pub fn raw(opcode: u8, body: &[u8]) -> Vec<u8> {
     frame
 }
 
-/// The body of a frame that begins with an id, then `middle`, then the rest.
+/// Builds a frame body: the request id, then `middle`, then `rest`.
 pub fn body(id: u64, middle: &[u8], rest: &[u8]) -> Vec<u8> {
     [&id.to_be_bytes(), middle, rest].concat()
 }
@@ -55,7 +55,7 @@ pub fn encoded_reply(reply: &Reply) -> Vec<u8> {
     out
 }
 
-/// Three keys whose bytes, read as lengths, all run past their body.
+/// A set of three keys. Any key byte, if misread as a length, points past the end of the frame.
 pub fn small_set() -> KeySetBuf {
     KeySetBuf::from_unsorted(&["aa", "bb", "cc"]).unwrap()
 }
