@@ -21,7 +21,7 @@ const CLUSTER: ClusterId = ClusterId([7; 16]);
 const BATCHES: usize = 6;
 const EDIT_BYTES: usize = 5;
 
-/// The bytes of a log's first segment, with a few batches in it.
+/// The first segment of a valid log, holding a few batches.
 static IMAGE: LazyLock<Vec<u8>> = LazyLock::new(|| {
     let dir = tempfile::tempdir().unwrap();
     let options = OpenOptions {

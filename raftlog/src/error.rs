@@ -104,7 +104,7 @@ pub enum OpenError {
         /// The data directory.
         dir: PathBuf,
     },
-    /// The node was permanently retired by [`crate::retire`].
+    /// [`crate::retire`] permanently barred this node from starting.
     #[error(
         "{}: this data directory is retired: {reason}; replace this node (`ticketing cluster \
          add-node`); do not delete the `retired` file to restart it, as that can violate the \
@@ -194,7 +194,7 @@ pub enum OpenError {
 }
 
 impl OpenError {
-    /// Classifies an I/O error by its remedy.
+    /// Maps an I/O error to the variant whose message suggests the right remedy.
     pub(crate) fn io(path: &Path, action: &'static str, source: io::Error) -> Self {
         let path = path.to_path_buf();
         match source.kind() {

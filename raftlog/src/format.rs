@@ -33,7 +33,7 @@ pub const SEGMENT: FileKind = FileKind {
 
 /// The identity file.
 pub const IDENTITY: FileKind = FileKind::v1(*b"TCKIDN\xff\0");
-/// Each slot of the state file.
+/// Each of the two copies in the state file.
 pub const STATE: FileKind = FileKind::v1(*b"TCKSTA\xff\0");
 /// The peers file.
 pub const PEERS: FileKind = FileKind::v1(*b"TCKPRS\xff\0");
@@ -49,7 +49,7 @@ impl FileKind {
     }
 }
 
-/// The magic number of a batch. 0xff cannot occur in UTF-8, so a key cannot imitate it.
+/// The magic number of a batch. Lock keys cannot contain it, because 0xff is not valid UTF-8.
 pub const BATCH_MAGIC: [u8; 8] = *b"TCKBAT\xff\0";
 
 /// Size of a batch header.
@@ -63,7 +63,7 @@ pub const RECORD_ALIGN: usize = 8;
 
 /// Flags a sync mark: an empty batch that only records the synced position.
 pub const FLAG_MARK: u32 = 1;
-/// Flags the last sync mark of a graceful shutdown. Set together with [`FLAG_MARK`].
+/// Flags the final batch of a graceful shutdown. Always set together with [`FLAG_MARK`].
 pub const FLAG_CLEAN_STOP: u32 = 2;
 
 /// The header in a segment's first block, zero-padded.
@@ -213,7 +213,7 @@ pub struct IdentityLayout {
     pub reserved: u32,
 }
 
-/// One slot of the state file: a zero-padded block.
+/// One of the two copies in the state file: a zero-padded block.
 #[derive(Debug, Clone, Copy, Pod, Zeroable)]
 #[repr(C)]
 pub struct StateLayout {
@@ -223,7 +223,7 @@ pub struct StateLayout {
     pub version: u32,
     /// See [`seal_block`].
     pub crc: u32,
-    /// Incremented on every write. The valid slot with the higher value is current.
+    /// Incremented on every write. The valid copy with the higher value is current.
     pub sequence: u64,
     /// Current term.
     pub term: u64,
@@ -233,15 +233,15 @@ pub struct StateLayout {
     pub boot_id: [u8; 16],
     /// Exclusive upper bound on indexes issued under memory durability; 0 if never used.
     pub ceiling: u64,
-    /// Lower bound on the log's next index.
+    /// Recovery skips the log ahead to this index, so lost fencing tokens are not reissued.
     pub next_index_floor: u64,
     /// The number of times the directory was opened for writing.
     pub starts: u64,
     /// 1 or 0.
     pub has_vote: u8,
-    /// The last run's durability: 1 sync, 2 memory.
+    /// The durability mode that the node last ran with: 1 sync, 2 memory.
     pub durability: u8,
-    /// 1 if the last run shut down gracefully.
+    /// 1 if the node's last shutdown was graceful.
     pub clean_stop: u8,
     /// Zero.
     pub reserved: [u8; 5],
@@ -280,7 +280,7 @@ pub struct PeerRecord {
     pub node_id: [u8; 16],
     /// The incarnation of the peer's data directory.
     pub incarnation: [u8; 16],
-    /// The last process id seen.
+    /// The random id of the peer's most recently seen process.
     pub process: [u8; 16],
     /// The largest start counter seen.
     pub starts: u64,
@@ -309,8 +309,8 @@ pub fn batch_crc(seed: u32, batch: &[u8]) -> u32 {
     crc32c::crc32c_append(crc, &batch[12..])
 }
 
-/// A batch's last 8 bytes: the complement of its position. Positions are block-aligned, so the low
-/// byte is 0xff, which cannot occur in a UTF-8 key.
+/// A batch's last 8 bytes: the bitwise complement of its position. A lock key cannot be mistaken
+/// for it: positions are block-aligned, so the low byte is 0xff, which is not valid UTF-8.
 #[must_use]
 pub const fn trailer(position: Position) -> u64 {
     !position.as_u64()

@@ -26,7 +26,8 @@ pub const MAX_RECORDS_PER_BATCH: u32 = 16 << 10;
 /// Maximum payload size of an entry.
 pub const MAX_PAYLOAD_BYTES: usize = 16 << 10;
 
-/// Maximum segment files per log, including spares. Each needs a file descriptor and a mapping.
+/// Maximum segment files per log, including preallocated ones. Each needs a file descriptor and a
+/// memory mapping.
 pub const MAX_SEGMENTS: usize = 4 << 10;
 
 /// Maximum number of compacted segments kept for reuse. Older ones are deleted.
@@ -45,7 +46,7 @@ pub const SNAPSHOT_SYNC_BYTES: u64 = 8 << 20;
 /// bytes is never reissued.
 pub const GAP_INDEXES: u64 = 1 << 20;
 
-/// A new log's first index is the Unix time in seconds times this.
+/// A new log's first index is its creation time, in Unix seconds, multiplied by this value.
 pub const INDEXES_PER_SECOND: u64 = 1 << 20;
 
 /// Increment of the index ceiling ([`crate::NodeState::ceiling`]) under memory durability.
@@ -120,12 +121,12 @@ pub const PEER_PING_MS: u64 = 200;
 
 /// Idle time after which a peer process is presumed dead and another process may use its node id.
 /// This matters only for a partitioned or frozen machine, since sockets close when a process exits.
-/// A shorter timeout would let a copy displace a stalled process; a longer one would delay
+/// A shorter timeout would let a cloned node displace a stalled one; a longer one would delay
 /// restarts.
 pub const PEER_SILENT_MS: u64 = 1_000;
 
-/// How long a process keeps retrying while peers report a duplicate process, before it exits. Much
-/// longer than [`PEER_SILENT_MS`], so a normal restart succeeds.
+/// How long a process retries, before exiting, while peers report that its node id is already
+/// connected. Much longer than [`PEER_SILENT_MS`], so a normal restart succeeds.
 pub const DUPLICATE_PROCESS_RETRY_MS: u64 = 10_000;
 
 /// Maximum nodes in the peer registry. The oldest non-member is evicted first.
@@ -140,7 +141,7 @@ pub const PEERS_SAVE_MS: u64 = 1_000;
 /// How long startup waits for a previous process's in-flight writes.
 pub const AWAIT_WRITES_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Polling interval while waiting for those writes.
+/// Polling interval while waiting for a previous process's in-flight writes.
 pub const AWAIT_WRITES_INTERVAL: Duration = Duration::from_millis(5);
 
 const _: () = {
@@ -160,11 +161,11 @@ const _: () = {
     );
     assert!(MAX_SNAPSHOT_CHUNK_BYTES as u64 <= SNAPSHOT_SYNC_BYTES);
     assert!(MAX_SNAPSHOT_CHUNK_BYTES <= u32::MAX as usize);
-    // The gap after a trimmed tail fits below the index ceiling.
+    // Skipping GAP_INDEXES after a torn write must not take the log past the index ceiling.
     assert!(GAP_INDEXES < CEILING_MARGIN && CEILING_MARGIN < CEILING_STEP);
     assert!(MAX_RECORDS_PER_BATCH as u64 <= MAX_UNCOMMITTED_ENTRIES);
     assert!(MAX_RECORDS_PER_BATCH as u64 <= CEILING_MARGIN);
-    // A message fits in a window, and a promoted learner catches up within one window.
+    // One flow control window must hold a whole message, and a promoted learner's whole backlog.
     assert!(MAX_APPEND_ENTRIES as u64 <= WINDOW_ENTRIES && MAX_APPEND_BYTES <= WINDOW_BYTES);
     assert!(WINDOW_ENTRIES <= MAX_UNCOMMITTED_ENTRIES && WINDOW_BYTES <= MAX_UNCOMMITTED_BYTES);
     assert!(PROMOTION_LAG_ENTRIES <= WINDOW_ENTRIES);
@@ -172,7 +173,8 @@ const _: () = {
     assert!(LEARNER_APPEND_ENTRIES <= MAX_APPEND_ENTRIES as u64);
     assert!(MAX_PROPOSAL_BYTES <= MAX_APPEND_BYTES && MAX_RECORDS_PER_BATCH <= MAX_APPEND_ENTRIES);
     assert!(MAX_VOTERS + MAX_LEARNERS < u8::MAX as usize);
-    // A live peer gets several keepalives before timing out, and a restarted one several retries.
+    // Several keepalives fit in the idle timeout, and a restarted node retries for long enough that
+    // its old connection times out.
     assert!(PEER_PING_MS * 4 <= PEER_SILENT_MS && PEER_SILENT_MS * 4 <= DUPLICATE_PROCESS_RETRY_MS);
     // A full registry always has a non-member to evict.
     assert!(MAX_VOTERS + 1 + MAX_LEARNERS < MAX_REMEMBERED_NODES);

@@ -43,7 +43,7 @@ impl LogIndex {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct NodeId(pub [u8; 16]);
 
-/// A cluster's id: 128 random bits. A single node has its own.
+/// A cluster's id: 128 random bits. A node in single mode has one too.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct ClusterId(pub [u8; 16]);
 

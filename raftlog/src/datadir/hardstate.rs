@@ -1,4 +1,4 @@
-//! The state file: Raft hard state, stored in two checksummed slots.
+//! The state file: Raft hard state, stored as two checksummed copies, called slots.
 //!
 //! Every update is written and synced to one slot and then the other, so the state survives a torn
 //! write or a bad block. If updates merely alternated between slots, losing the newer slot would
@@ -23,13 +23,13 @@ pub struct NodeState {
     pub hard: HardState,
     /// The kernel's boot id at the last successful recovery.
     pub boot_id: BootId,
-    /// The last run's durability mode.
+    /// The durability mode that the node last ran with.
     pub durability: Durability,
-    /// Whether the last run shut down gracefully.
+    /// Whether the node's last shutdown was graceful.
     pub clean_stop: bool,
     /// Exclusive upper bound on indexes issued under [`Durability::Memory`]; 0 if never used.
     pub ceiling: LogIndex,
-    /// Lower bound on the log's next index.
+    /// Recovery skips the log ahead to this index, so lost fencing tokens are not reissued.
     pub next_index_floor: LogIndex,
     /// The number of times the directory was opened for writing.
     pub starts: u64,
@@ -43,7 +43,7 @@ pub struct HardStateStore {
 }
 
 impl HardStateStore {
-    /// Durably stores term and vote in both slots. Blocks.
+    /// Durably stores term and vote in both on-disk copies. Blocks.
     ///
     /// # Errors
     /// Any I/O error. The caller must treat it as fatal.
@@ -55,8 +55,9 @@ impl HardStateStore {
         self.write_second()
     }
 
-    /// Durably stores term and vote in one slot, which is enough to survive a crash. Call
-    /// [`HardStateStore::write_second`] right afterward to also survive a bad block. Blocks.
+    /// Durably stores term and vote in one of the two on-disk copies, which is enough to survive a
+    /// crash. Call [`HardStateStore::write_second`] right afterward to also survive a bad block.
+    /// Blocks.
     ///
     /// # Errors
     /// See [`HardStateStore::write`].
@@ -79,7 +80,7 @@ impl HardStateStore {
         self.update_first(|state| state.hard = *hard)
     }
 
-    /// Copies the current state to the other slot and syncs it. Blocks.
+    /// Brings the second on-disk copy up to date and syncs it. Blocks.
     ///
     /// # Errors
     /// See [`HardStateStore::write`].
@@ -123,7 +124,7 @@ impl HardStateStore {
         self.write_second()
     }
 
-    /// Writes to the other slot, so a torn write cannot damage the current one.
+    /// Overwrites the non-current copy, so a torn write cannot damage the current one.
     fn update_first(&mut self, change: impl FnOnce(&mut NodeState)) -> io::Result<()> {
         let mut next = self.newest;
         change(&mut next.state);
@@ -159,7 +160,7 @@ pub(crate) fn read_only(dir: &Path) -> Result<NodeState, OpenError> {
     Ok(select_slot(&read_slots(&file, &path)?, &path)?.state)
 }
 
-/// The valid slot with the highest sequence number.
+/// The valid copy of the state with the highest sequence number.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Newest {
     pub state: NodeState,
@@ -167,10 +168,10 @@ pub(crate) struct Newest {
     slot: usize,
 }
 
-/// Picks the current slot from the file's bytes.
+/// Picks the newer of the two copies of the state in the file's bytes.
 ///
 /// # Errors
-/// If neither slot is valid, or either has an unsupported version.
+/// If neither copy is valid, or either has an unsupported version.
 pub(crate) fn select_slot(bytes: &[u8], path: &Path) -> Result<Newest, OpenError> {
     let mut newest: Option<Newest> = None;
     let mut worst = BlockFault::WrongMagic;
@@ -289,7 +290,7 @@ mod tests {
 
     #[test]
     fn torn_write_leaves_old_or_new_state() {
-        // Also cover a slot that was already corrupt.
+        // Also test with one of the two copies already corrupt before the write.
         for damaged in [None, Some(0), Some(1)] {
             let mut bytes = [encode(&in_term(1), 4), encode(&in_term(1), 4)].concat();
             if let Some(slot) = damaged {
@@ -309,7 +310,7 @@ mod tests {
                 assert_eq!(
                     selected(&bytes).state,
                     in_term(2),
-                    "the newer slot must win"
+                    "the newly written copy should be selected"
                 );
             }
         }
@@ -328,7 +329,7 @@ mod tests {
                 selected(&bytes).state.hard.term.0
             })
         };
-        // If the second write is skipped, the next update goes to the stale slot.
+        // Without `write_second`, each update must leave the previous term in the other copy.
         for term in [2, 3] {
             store.write_first(&in_term(term).hard).unwrap();
             assert_eq!(selected(&file_bytes()).state.hard.term, Term(term));
@@ -356,7 +357,7 @@ mod tests {
         };
         let bytes = [encode(&state, 1), vec![0; BLOCK_BYTES]].concat();
         assert_eq!(selected(&bytes).state, state);
-        // A slot with a valid checksum but an invalid vote or durability byte is ignored.
+        // A copy with a valid checksum but an invalid vote or durability byte is ignored.
         for offset in [88, 89] {
             let mut forged = encode(&in_term(8), 2);
             forged[offset] = 3;
@@ -369,7 +370,7 @@ mod tests {
         assert_eq!(
             selected(&bytes[..BLOCK_BYTES]).state,
             state,
-            "file truncated to one slot"
+            "a file truncated to its first copy should still be readable"
         );
     }
 }

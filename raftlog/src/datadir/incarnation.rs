@@ -35,8 +35,8 @@ pub(crate) fn load_or_create(
             }
             Ok(Incarnation(layout.incarnation))
         }
-        // Detect the first start by the log's term: the start counter also counts interrupted
-        // starts.
+        // The file may be missing only at the first start, when the log's term is still 0. The
+        // start counter cannot be used for this, because it also counts interrupted starts.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             if last_term.0 > 0 {
                 return Err(OpenError::corrupt(

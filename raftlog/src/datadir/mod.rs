@@ -48,13 +48,13 @@ use crate::wal::segment::{self, Segment, SegmentSpec};
 pub(crate) const LOG_DIR: &str = "log";
 const LOCK_FILE: &str = "lock";
 const CREATING_FILE: &str = "creating";
-/// Tolerated in an otherwise empty directory, which may be a mount point.
+/// Ignored when checking that a directory is empty, since it may be a mount point.
 const LOST_AND_FOUND: &str = "lost+found";
 
 /// Options for opening a data directory. The caller supplies time and randomness.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OpenOptions {
-    /// The durability mode of this run.
+    /// The durability mode to run with.
     pub durability: Durability,
     /// The kernel's current boot id.
     pub boot_id: BootId,
@@ -132,7 +132,8 @@ pub struct DataDir {
 }
 
 impl DataDir {
-    /// Locks a single node's directory, creating it if needed. The flag is true if it was created.
+    /// Locks a single node's directory, creating it if needed. The returned `bool` is true if it
+    /// was created.
     pub(crate) fn lock_single(
         dir: &Path,
         options: &OpenOptions,
@@ -144,14 +145,14 @@ impl DataDir {
             },
             _ => OpenError::io(dir, "create the directory", error),
         })?;
-        // Check first, so that no lock file is left in an unrelated directory.
+        // Check before locking, so that no lock file is left in an unrelated directory.
         refuse_foreign(dir)?;
         let data_dir = Self::lock(dir)?;
         let new = Identity {
             mode: Mode::Single,
             cluster_id: options.new_cluster_id,
             node_id: options.new_node_id,
-            // Never 0, which is not a valid fencing token.
+            // The first index is never 0, because 0 is not a valid fencing token.
             first_index: NewMember::first_index_at(options.now_unix_s),
             created_unix_s: options.now_unix_s,
         };
@@ -233,7 +234,7 @@ impl DataDir {
         }
     }
 
-    /// Locks a cluster node's directory and checks that it is initialized and not retired.
+    /// Locks a cluster node's directory. Fails if it is uninitialized or has a `retired` marker.
     pub(crate) fn lock_member(
         dir: &Path,
         options: &OpenOptions,
@@ -425,7 +426,7 @@ pub(crate) fn begin_log(spec: &SegmentSpec, first_index: LogIndex, term: Term) -
     });
     let batch = planner.begin(Vec::new(), Some(Control::Reset { index, term }));
     let Ok(planned) = planner.plan(batch, None, false) else {
-        unreachable!("one record fits an empty segment of the smallest size");
+        unreachable!("one record should always fit in an empty segment");
     };
     let offset = u64::from(planned.summary.position.offset());
     fs::write_at(segment.file(), &planned.bytes, offset)?;

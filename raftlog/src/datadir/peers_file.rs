@@ -17,9 +17,9 @@ pub(crate) const PEERS_TEMP_FILE: &str = "peers.new";
 
 /// The peer registry and its backing file.
 ///
-/// Admissions and removals are synced before they take effect. Acknowledgments are saved
-/// [`PEERS_SAVE_MS`] later to keep the file off the replication path; they are lost only if this
-/// node crashes in between.
+/// Admitting a peer or removing a member is synced before it takes effect. Peers' acknowledged
+/// indexes are saved [`PEERS_SAVE_MS`] later to keep the file off the replication path; they are
+/// lost only if this node crashes in between.
 ///
 /// After an error, the file has either its old or its new content. [`PeersFile::save`] may be
 /// retried after running out of disk space or file descriptors. Other errors are fatal.
@@ -264,7 +264,10 @@ mod tests {
         let known = history(node(2), 3);
         file.record_admission(&members(), node(2), known).unwrap();
         file.acknowledged(node(3), Term(1), LogIndex(20), LogIndex(20), 0);
-        assert!(!file.is_save_due(u64::MAX), "unknown peers are ignored");
+        assert!(
+            !file.is_save_due(u64::MAX),
+            "an acknowledgment from an unknown peer should not trigger a save"
+        );
         for now_ms in [5_000, 5_500] {
             file.acknowledged(node(2), Term(1), LogIndex(20), LogIndex(10), now_ms);
         }
@@ -280,7 +283,7 @@ mod tests {
         file.acknowledged(node(2), Term(1), LogIndex(19), LogIndex(10), 9_000);
         assert!(
             !file.is_save_due(u64::MAX),
-            "a stale acknowledgment needs no save"
+            "a stale acknowledgment should not trigger a save"
         );
     }
 
@@ -303,7 +306,8 @@ mod tests {
                     assert_eq!((&found, &file.registry), (&after, &after));
                     assert!(
                         steps >= 5,
-                        "expected at least create, write, sync, rename and sync"
+                        "a save should take at least 5 operations: create, write, sync, rename, \
+                         sync"
                     );
                     break;
                 }

@@ -25,7 +25,7 @@ pub fn retire(dir: &Path, code: u8, reason: &str) -> io::Result<()> {
     fs::replace_synced(&path, format!("{code} {reason}\n").as_bytes())
 }
 
-/// Fails if the directory is retired.
+/// Fails if the directory contains the `retired` marker file.
 pub(crate) fn check(dir: &Path) -> Result<(), OpenError> {
     let path = dir.join(RETIRED_FILE);
     let io_error = |error| OpenError::io(&path, "read the retirement marker", error);
@@ -38,7 +38,7 @@ pub(crate) fn check(dir: &Path) -> Result<(), OpenError> {
     let (code, reason) = text.trim_end().split_once(' ').unwrap_or_default();
     Err(OpenError::Retired {
         dir: dir.to_path_buf(),
-        // The marker applies even if its content is unparsable.
+        // The marker blocks startup even if its exit code cannot be parsed.
         code: code.parse().ok(),
         reason: reason.to_owned(),
     })

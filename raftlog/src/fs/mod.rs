@@ -8,7 +8,7 @@ use std::io::{self, Read, Seek};
 use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// Owner-only, because the files contain client keys.
+/// Owner-only, because the files contain the names of clients' locks.
 const FILE_MODE: u32 = 0o600;
 
 const DIR_MODE: u32 = 0o700;

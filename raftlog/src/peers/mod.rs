@@ -38,7 +38,7 @@ pub struct Claim {
     pub incarnation: Incarnation,
     /// The peer's start counter, including this start. Persisted before it is sent.
     pub starts: u64,
-    /// The peer's process id.
+    /// The random id that the peer's process chose at startup.
     pub process: ProcessId,
     /// The peer's current term.
     pub term: Term,
@@ -52,7 +52,7 @@ pub struct Claim {
 /// is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LiveConnection {
-    /// The peer's process id.
+    /// The random id that the peer's process chose at startup.
     pub process: ProcessId,
     /// Milliseconds since data was last received.
     pub silent_ms: u64,
@@ -263,7 +263,7 @@ impl PeerHistory {
         if claim.incarnation != self.incarnation {
             return Err(Refusal::IncarnationMismatch(node));
         }
-        // Check this first: starting a copy also increments the start counter.
+        // Check for a duplicate first: a clone's start counter can look like a normal restart's.
         if live.is_some_and(|live| live.is_alive() && live.process != claim.process) {
             return Err(Refusal::DuplicateProcess(node));
         }
@@ -275,12 +275,13 @@ impl PeerHistory {
                 seen: self.starts,
             });
         }
-        // A running process cannot lose entries. Its claim may simply be older than acknowledgments
-        // sent on another connection.
+        // Skip the log check: a running process cannot lose entries, and its handshake may predate
+        // acknowledgments that it sent on another connection.
         if same_process {
             return Ok(*self);
         }
-        // Entries acknowledged in the peer's current term cannot have been truncated.
+        // A peer still in the same term must have every entry that it acknowledged. In a later
+        // term, a new leader may have truncated the uncommitted ones.
         let (term, last) = self.acknowledged;
         let needs = match claim.term == term {
             true => last.max(self.committed),

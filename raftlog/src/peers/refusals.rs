@@ -1,4 +1,4 @@
-//! Decides when a node that its peers refuse must exit.
+//! Decides whether this node must exit when its peers refuse to admit it.
 
 use super::{Consequence, Reason};
 use crate::limits::DUPLICATE_PROCESS_RETRY_MS;
@@ -88,7 +88,7 @@ impl RefusalTracker {
         let refusal = self.refusals.iter().find(|refusal| refusal.by == voter)?;
         let is_final = match refusal.reason.consequence() {
             Consequence::Retry => false,
-            // Measure up to the latest refusal, since silence afterward proves nothing.
+            // Count time only up to the latest refusal: the duplicate may have stopped since.
             Consequence::RetryForAWhile => {
                 refusal.last_ms - refusal.since_ms >= DUPLICATE_PROCESS_RETRY_MS
             }
@@ -109,7 +109,7 @@ mod tests {
         NodeId([n; 16])
     }
 
-    /// Voters 1 to `others`, and this node last.
+    /// A configuration whose voters are nodes 1 to `others`, followed by this node.
     fn cluster(others: u8) -> Config {
         let voters: Vec<NodeId> = (1..=others).map(node).chain([SELF]).collect();
         Config::new(&voters, &[]).unwrap()
@@ -143,7 +143,7 @@ mod tests {
                 assert_eq!(
                     changed.outcome(&config),
                     Outcome::Continue,
-                    "an admission clears the refusal"
+                    "being admitted by node 1 should clear its earlier refusal"
                 );
             }
         }
@@ -178,7 +178,7 @@ mod tests {
         assert_eq!(
             tracker.refusals.len(),
             2,
-            "refusals from former voters are dropped"
+            "refusals from former voters should be dropped"
         );
     }
 
@@ -194,11 +194,11 @@ mod tests {
         assert_eq!(
             outcome(&[1, 2]),
             Outcome::Continue,
-            "only one of the new voters refuses"
+            "the node should keep running: only one voter in the new set refused it"
         );
         assert_eq!(outcome(&[2, 4]), Outcome::Continue);
         assert_eq!(outcome(&[1, 2, 4]), Outcome::Exit(Reason::LogLost));
-        // For the outgoing node, the two remaining voters form both majorities.
+        // If this node is the one being replaced, nodes 1 and 2 are a majority of both voter sets.
         let replacement = replacement.map(|r| Replacement { slot: Slot(2), ..r });
         let leaving = Config::joint(&voters, replacement, &[]).unwrap();
         let both = refused_by(&leaving, &[1, 2], Reason::Replaced);
@@ -233,7 +233,7 @@ mod tests {
         assert_eq!(
             again.outcome(&config),
             Outcome::Continue,
-            "an admission restarts the retry period"
+            "being admitted should restart the retry period"
         );
     }
 

@@ -58,7 +58,7 @@ impl PeerHistory {
 pub struct PeerRegistry {
     /// In order of first contact.
     nodes: Vec<(NodeId, PeerHistory)>,
-    /// In order of removal.
+    /// Nodes removed from the cluster, oldest first.
     removed: Vec<NodeId>,
 }
 

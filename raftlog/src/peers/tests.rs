@@ -33,7 +33,8 @@ fn claim(incarnation: u8, starts: u64, process: u8, term: u64, last_index: u64) 
     }
 }
 
-/// Incarnation 1, third start, process 30. Acknowledged index 50 in term 4; 40 is committed.
+/// A peer with incarnation 1, start counter 3 and process id 30. It acknowledged index 50 in term
+/// 4, and index 40 is committed.
 fn history() -> PeerHistory {
     let mut history = PeerHistory::first(&claim(1, 3, 30, 4, 20));
     history.record_ack(Term(4), LogIndex(50));
@@ -75,14 +76,18 @@ fn admits_new_peer() {
     assert_eq!(
         checked(&registry, None, &first),
         Ok(history),
-        "the same process may reconnect"
+        "the same process should be admitted when it reconnects"
     );
 }
 
 #[test]
 fn admits_restarted_peer() {
     assert_eq!(verdict(&claim(1, 4, 40, 4, 50)), Ok(()));
-    assert_eq!(verdict(&claim(1, 3, 30, 4, 50)), Ok(()), "the same process");
+    assert_eq!(
+        verdict(&claim(1, 3, 30, 4, 50)),
+        Ok(()),
+        "the same process should be admitted when it reconnects"
+    );
     let next = checked(&sample_registry(), None, &claim(1, 9, 90, 5, 40)).unwrap();
     assert_eq!((next.starts, next.process), (9, ProcessId([90; 16])));
     assert_eq!(next.committed, LogIndex(40));
@@ -104,13 +109,13 @@ fn refuses_copied_or_restored_data_dir() {
     assert_eq!(
         verdict(&claim(1, 3, 40, 4, 50)),
         Err(stale_counter(3)),
-        "same start counter from a different process"
+        "a new process with an unchanged start counter should be refused"
     );
     assert_eq!(verdict(&claim(1, 2, 20, 4, 50)), Err(stale_counter(2)));
     assert_eq!(
         verdict(&claim(1, 4, 30, 4, 50)),
         Err(stale_counter(4)),
-        "a process cannot change its start counter"
+        "the same process with a different start counter should be refused"
     );
 }
 
@@ -122,19 +127,19 @@ fn refuses_duplicate_of_live_process() {
         silent_ms,
     };
     for silent_ms in [0, PEER_SILENT_MS - 1] {
-        // Starting a copy increments the counter just like a restart.
+        // A copied data directory may have any start counter, even one that looks like a restart.
         for starts in [2, 3, 4, 400] {
             let second = claim(1, starts, 40, 4, 50);
             assert_eq!(
                 checked(&registry, Some(&live(silent_ms)), &second),
                 Err(Refusal::DuplicateProcess(NODE)),
-                "start {starts}"
+                "a second process with start counter {starts} should be refused"
             );
         }
         let same = claim(1, 3, 30, 4, 50);
         assert!(
             checked(&registry, Some(&live(silent_ms)), &same).is_ok(),
-            "the same process may reconnect"
+            "the same process should be admitted when it reconnects"
         );
     }
 }
@@ -152,7 +157,7 @@ fn silent_process_is_displaced() {
             checked(&registry, Some(&silent), &stale),
             Err(Refusal::StaleStartCounter { .. })
         ),
-        "a stale start counter is refused even if the old process is silent"
+        "a stale start counter should be refused even if the old process is silent"
     );
     let newcomer = claim(1, 4, 40, 4, 50);
     let next = checked(&registry, Some(&silent), &newcomer).unwrap();
@@ -171,7 +176,7 @@ fn silent_process_is_displaced() {
     assert_eq!(
         checked(&registry, Some(&live), &earlier),
         Err(Refusal::DuplicateProcess(NODE)),
-        "the old process is a duplicate while the new one is alive"
+        "the old process should be refused as a duplicate while the new one is alive"
     );
 }
 
@@ -197,24 +202,29 @@ fn refuses_log_missing_acknowledged_entries() {
     assert_eq!(
         verdict(&claim(1, 4, 40, 4, 49)),
         lost(49, 50),
-        "entry acknowledged in the current term is missing"
+        "the peer should be refused: it lost an entry acknowledged in its current term"
     );
-    assert_eq!(verdict(&claim(1, 4, 40, 5, 39)), lost(39, 40), "committed");
+    assert_eq!(
+        verdict(&claim(1, 4, 40, 5, 39)),
+        lost(39, 40),
+        "the peer should be refused: it lost a committed entry"
+    );
     assert_eq!(
         verdict(&claim(1, 4, 40, 5, 40)),
         Ok(()),
-        "a later leader may have truncated"
+        "the peer should be admitted: a later leader may have truncated its entries"
     );
     assert_eq!(
         verdict(&claim(1, 4, 40, 3, 60)),
         lost(60, 40),
-        "the peer's term decreased"
+        "the peer should be refused: its term decreased"
     );
 }
 
 #[test]
 fn admits_outdated_claim_from_same_process() {
-    // After sending its hello, the peer acknowledged more entries on another connection.
+    // The claim is out of date, as if the peer had since acknowledged more entries on another
+    // connection.
     for (term, last_index) in [(4, 45), (4, 0), (3, 60)] {
         let claim = claim(1, 3, 30, term, last_index);
         let checked = checked(&sample_registry(), None, &claim);
@@ -253,11 +263,14 @@ fn refuses_removed_and_unknown_nodes() {
     let (before, now) = (config([1, 2, 3], &[5]), config([4, 2, 3], &[]));
     let mut registry = sample_registry();
     assert!(registry.committed(&before, &now));
-    assert!(!registry.committed(&now, &now), "no member was removed");
+    assert!(
+        !registry.committed(&now, &now),
+        "an unchanged configuration should report no removed members"
+    );
     assert_eq!(
         registry.of(NODE),
         None,
-        "a removed node's history is dropped"
+        "a removed node's history should be dropped"
     );
     let admit = |config: &Config, leads, node_id| {
         let admission = Admission {
@@ -282,7 +295,7 @@ fn refuses_removed_and_unknown_nodes() {
         assert_eq!(
             admit(&unknown, false, node(6)),
             Ok(()),
-            "a node without a configuration admits unknown peers"
+            "a node without a configuration should admit unknown peers"
         );
     }
     let non_member = node(6);
@@ -293,12 +306,12 @@ fn refuses_removed_and_unknown_nodes() {
     assert_eq!(
         admit(&now, false, non_member),
         Ok(()),
-        "a follower admits unknown peers, which may be new members"
+        "a follower should admit unknown peers, which may be new members"
     );
     assert_eq!(
         admit(&before, true, NODE),
         Ok(()),
-        "current membership overrides a recorded removal"
+        "a current member should be admitted even if it is recorded as removed"
     );
 }
 
@@ -344,7 +357,7 @@ fn evicts_non_members_first() {
     registry.remember(&members, numbered(2), history);
     assert!(
         registry.of(numbered(1)).is_some(),
-        "updating a known peer evicts nothing"
+        "updating a known peer should not evict another"
     );
     registry.remember(&members, numbered(900), history);
     assert_eq!(registry.counts().0, MAX_REMEMBERED_NODES);
@@ -368,7 +381,7 @@ fn keeps_most_recently_removed_nodes() {
     assert_eq!(
         registry.counts().1,
         MAX_REMOVED_NODES,
-        "removed nodes are not duplicated"
+        "a node that is removed twice should be listed once"
     );
     assert!(registry.committed(&with(901), &without));
     assert!(registry.was_removed(numbered(1)) && !registry.was_removed(numbered(2)));
@@ -396,12 +409,12 @@ fn registry_round_trips_and_rejects_invalid_bytes() {
     assert_eq!(
         PeerRegistry::decode(2, 0, &twice),
         None,
-        "duplicate peer record"
+        "a duplicate peer record should be rejected"
     );
     assert_eq!(
         PeerRegistry::decode(0, 2, &[1; 32]),
         None,
-        "duplicate removed node"
+        "a duplicate in the list of removed nodes should be rejected"
     );
 
     let mut full = PeerRegistry::default();

@@ -9,7 +9,7 @@ pub enum Bug {
     VotesTwice,
     /// A node votes and acknowledges before persisting (violates paper figure 2).
     RepliesBeforePersisting,
-    /// A leader counts itself before its own copy is persisted.
+    /// A leader counts itself toward the commit quorum before it has persisted the entry.
     LeaderCountsUnpersisted,
     /// A new leader appends no no-op and serves ReadIndex anyway (violates paper section 8).
     NoNoop,

@@ -23,7 +23,7 @@ pub struct Config {
 /// A voter being replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Replacement {
-    /// The slot being reassigned.
+    /// The voter position that changes hands.
     pub slot: Slot,
     /// The incoming voter.
     pub new: NodeId,
@@ -62,9 +62,9 @@ pub enum Change {
         /// The learner's id.
         node: NodeId,
     },
-    /// Promotes a learner into a voter's slot and removes that voter.
+    /// Replaces a voter with a learner, which takes over its position.
     Replace {
-        /// The slot being reassigned.
+        /// The voter position that changes hands.
         slot: Slot,
         /// The outgoing voter.
         old: NodeId,
@@ -88,7 +88,7 @@ pub enum ChangeRefusal {
     AlreadyMember,
     /// The node is not a learner.
     NotLearner,
-    /// The outgoing voter does not hold that slot.
+    /// The voter to replace is not in the given slot.
     NotInSlot,
     /// There are [`MAX_LEARNERS`] already.
     TooManyLearners,
@@ -208,7 +208,7 @@ impl Config {
         self.members().any(|member| member == node)
     }
 
-    /// The slot of a voter; both the replaced and the replacing node have the slot.
+    /// A voter's position. During a replacement, the outgoing and incoming voters share one.
     #[must_use]
     pub fn slot_of(&self, node: NodeId) -> Option<Slot> {
         let pos = self.voters().iter().position(|voter| *voter == node);
@@ -287,7 +287,7 @@ impl Config {
     }
 }
 
-/// The log's configuration entries, starting with the one in effect at its base.
+/// The configuration in effect at the start of the log, followed by those in the log.
 #[derive(Debug)]
 pub(super) struct Configs {
     /// Never empty; in the log's order.
@@ -443,7 +443,7 @@ mod tests {
         assert_eq!(
             remove(node(7)),
             Ok(same),
-            "removal must clear the unused array element"
+            "removing a learner should give the same configuration as never adding it"
         );
     }
 }

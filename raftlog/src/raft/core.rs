@@ -247,8 +247,8 @@ impl Core {
         })
     }
 
-    /// The index of this leader's no-op, which must be applied before serving. `None` if not the
-    /// leader.
+    /// The index of this leader's no-op, which must be applied before it handles client requests.
+    /// `None` if not the leader.
     #[must_use]
     pub fn term_start(&self) -> Option<LogIndex> {
         (self.role == Role::Leader).then_some(self.term_start)
@@ -272,7 +272,7 @@ impl Core {
         self.epoch
     }
 
-    /// The term at `index`, if that is a log entry or the log's base.
+    /// The term at `index`, if that entry is in the log or immediately precedes it.
     #[must_use]
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         self.log.term_at(index)
@@ -295,7 +295,7 @@ impl Core {
         let hung = self.writing_since_ms.map_or(u64::MAX, |since_ms| {
             since_ms.saturating_add(self.timing.disk_hung_ms)
         });
-        // A disk that is already hung needs no further tick.
+        // Ignore the hung-disk deadline once it has passed.
         let hung = if hung > self.now_ms { hung } else { u64::MAX };
         deadline.min(hung)
     }

@@ -35,7 +35,7 @@ impl Core {
         }
         self.role = Role::PreCandidate;
         self.by_transfer = false;
-        // Forget the old leader, or two pre-candidates could refuse each other on its account.
+        // Forget the old leader: a node that believes in a live leader refuses others' pre-votes.
         self.leader = None;
         self.reset_peers();
         let retry_ms = self.pre_vote_retry_ms();
@@ -88,7 +88,7 @@ impl Core {
         if self.has_live_leader() || last < self.last_for_votes() {
             return self.send(from, Body::PreVoteReply { granted: false }, outputs);
         }
-        // Yield, since two simultaneous candidates would split the vote.
+        // Abandon this node's own pre-vote: two simultaneous candidates would split the vote.
         if self.role == Role::PreCandidate {
             self.role = Role::Follower;
         }
@@ -112,7 +112,7 @@ impl Core {
         if self.role == Role::PreCandidate {
             self.record_vote(from, false);
         } else if self.leader.is_none() && self.role == Role::Follower {
-            // The refusal carried a higher term; retry soon in that term.
+            // The refusal's higher term made this node a follower; retry the pre-vote soon.
             let retry_ms = self.pre_vote_retry_ms();
             let at_ms = self.now_ms.saturating_add(retry_ms);
             self.election_at_ms = self.election_at_ms.min(at_ms);
@@ -178,7 +178,7 @@ impl Core {
         if self.has_won() {
             self.become_leader(outputs);
         } else if !granted {
-            // The vote is split or this log is stale; retry before the full timeout.
+            // The vote is split or this node's log is behind; retry before the full timeout.
             let retry_ms = self.split_vote_retry_ms();
             let at_ms = self.now_ms.saturating_add(retry_ms);
             self.election_at_ms = self.election_at_ms.min(at_ms);
@@ -213,7 +213,7 @@ impl Core {
 
     fn record_vote(&mut self, from: NodeId, granted: bool) {
         if let Some(peer) = self.peers.iter_mut().find(|peer| peer.id == from) {
-            // A reordered refusal must not override a granted vote.
+            // A refusal that arrives out of order must not override a granted vote.
             peer.vote = Some(granted || peer.vote == Some(true));
         }
     }

@@ -14,7 +14,7 @@ const MERGE_BYTES: u64 = 64 << 10;
 /// Most lookups are near the end, so this many extents are checked before a binary search.
 const NEAR_END: usize = 4;
 
-/// The live log as runs of one term and kind.
+/// The uncompacted log as a list of extents: consecutive entries of the same term and kind.
 #[derive(Debug)]
 pub(super) struct Extents {
     base: EntryId,
@@ -32,7 +32,8 @@ struct StoredExtent {
     end_bytes: u64,
 }
 
-/// A [`super::message::Run`] before its configuration is looked up.
+/// The entries for one append message: a [`super::message::Run`] without the content of a
+/// configuration entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Piece {
     pub(super) term: Term,
@@ -89,7 +90,8 @@ impl Extents {
         self.term_at(entry.index) == Some(entry.term)
     }
 
-    /// The last entry at or below `index` whose term is not above `term`; the base if none is.
+    /// The last entry at or below `index` whose term is at most `term`. Falls back to the entry
+    /// just before the log's first.
     pub(super) fn floor(&self, index: LogIndex, term: Term) -> EntryId {
         let in_term = self.list.partition_point(|extent| extent.term <= term);
         let Some(extent) = in_term.checked_sub(1).map(|pos| self.list[pos]) else {
@@ -288,18 +290,22 @@ mod tests {
         assert_eq!(
             piece(&log, 17),
             commands(2, 3, 200),
-            "the byte count is an upper bound"
+            "part of an extent should report the whole extent's byte count"
         );
         assert_eq!(piece(&log, 20), commands(3, 3, 100));
         assert_eq!(piece(&log, 23), None);
-        assert_eq!(piece(&log, 9), None, "the entry is compacted");
+        assert_eq!(
+            piece(&log, 9),
+            None,
+            "compacted entries should not be returned"
+        );
         log.push(1, Term(3), ExtentKind::Config, 7);
         log.push(1, Term(3), ExtentKind::Commands, MAX_APPEND_BYTES);
         log.push(1, Term(3), ExtentKind::Commands, 1);
         assert_eq!(
             piece(&log, 20),
             commands(3, 3, 100),
-            "a configuration is sent separately"
+            "the commands should not be combined with the configuration after them"
         );
         assert_eq!(piece(&log, 23).map(|p| (p.count, p.bytes)), Some((1, 7)));
         assert_eq!(piece(&log, 24), commands(3, 1, MAX_APPEND_BYTES));

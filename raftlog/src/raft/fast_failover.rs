@@ -9,7 +9,8 @@ use super::message::Body;
 use super::types::{Output, Role};
 use crate::types::NodeId;
 
-/// Extra delay per rank, so that the most up-to-date follower campaigns first.
+/// Extra election delay for each follower that is ranked ahead of this one, so that the most
+/// up-to-date follower campaigns first.
 const RANK_STEP_MS: u64 = 5;
 /// Jitter added to the initial delay.
 const FIRST_JITTER_MS: u64 = 5;
@@ -24,7 +25,7 @@ pub(super) struct FastFailover {
     suspect: Option<NodeId>,
     /// The end of the period with shortened election delays.
     until_ms: Option<u64>,
-    /// This node's rank in the last heartbeat.
+    /// This node's rank among the followers (0 is the most up to date), from the last heartbeat.
     pub(super) rank: u8,
 }
 
@@ -39,7 +40,7 @@ impl FastFailover {
 impl Core {
     pub(super) fn peer_lost(&mut self, peer: NodeId) {
         if self.role == Role::Leader {
-            // In-flight messages may be lost.
+            // In-flight appends may be lost, so go back to probing the peer.
             if let Some(pos) = self.peer_position(peer) {
                 self.peers[pos].connection_changed();
             }

@@ -17,11 +17,13 @@ impl Core {
         commit: LogIndex,
         outputs: &mut Vec<Output>,
     ) {
-        // A snapshot install is about to replace the log. The leader will resend.
+        // Drop the append if it is invalid or a snapshot is about to replace the log. The leader
+        // will resend.
         if self.is_installing() || !self.is_valid_append(previous, &run) {
             return;
         }
-        // Backpressure: the leader's window does not account for entries from earlier leaders.
+        // Drop the append if too much is waiting for the disk. The leader's flow control cannot
+        // prevent this, because it does not count entries sent by earlier leaders.
         if self.log.total_bytes() - self.log.bytes_through(self.persisted) >= MAX_UNPERSISTED_BYTES
         {
             return;
@@ -44,7 +46,7 @@ impl Core {
         let first = self.log.first_unknown(known, remaining, run.term);
         if first <= end {
             if first <= self.last().index {
-                // A correct leader never overwrites its own entries or committed ones.
+                // Never truncate entries already known to match: no correct leader asks for that.
                 if first <= self.verified {
                     return;
                 }
@@ -60,7 +62,7 @@ impl Core {
         self.reply_to_append(outputs);
     }
 
-    /// Checks the relations between fields, which frame parsing does not.
+    /// Checks that an append's fields are consistent with each other; the frame parser does not.
     fn is_valid_append(&self, previous: EntryId, run: &Run) -> bool {
         let config_is_alone = match run.kind {
             AppendKind::Config(config) => run.count == 1 && config != Config::unknown(),

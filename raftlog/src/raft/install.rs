@@ -130,7 +130,7 @@ impl Core {
             return;
         }
         if snapshot.last.index <= self.commit || self.log.has(snapshot.last) {
-            // The log caught up during the transfer.
+            // The log caught up during the transfer, so the snapshot is no longer needed.
             self.incoming = None;
             return;
         }

@@ -37,8 +37,8 @@ impl Core {
         }
         let config = current.config.changed(change)?;
         if let Change::Replace { new, .. } = change {
-            // The new voter counts as soon as the change is appended, so it must already be caught
-            // up or it could stall commits (thesis 4.2.1).
+            // The new voter counts toward quorums as soon as the change is appended, so it must
+            // already be caught up or it could stall commits (thesis 4.2.1).
             let learner = self.peers.iter().find(|peer| peer.id == new);
             let caught_up = learner.is_some_and(|peer| {
                 let heard = self.now_ms.saturating_sub(peer.heard_ms) < self.timing.election_ms;
@@ -53,11 +53,11 @@ impl Core {
         Ok(AppendKind::Config(config))
     }
 
-    /// Continues a membership change after the commit index advances: leaves a committed joint
-    /// configuration, or steps down if this leader was removed.
+    /// Continues a membership change after the commit index advances: exits joint consensus once it
+    /// is committed, or steps down if this leader was removed.
     ///
-    /// Committing an entry of the current term also commits an inherited joint configuration under
-    /// both majorities.
+    /// A joint configuration inherited from an earlier leader commits with this leader's no-op,
+    /// which needs both majorities.
     pub(super) fn advance_membership_change(&mut self, outputs: &mut Vec<Output>) {
         let current = *self.configs.current();
         if current.index > self.commit || self.commit < self.term_start {

@@ -96,7 +96,7 @@ pub enum Body {
     },
     /// AppendEntries failed its consistency check.
     Conflict {
-        /// The rejected append's previous index.
+        /// The index of `previous` in the rejected append.
         refused: LogIndex,
         /// The sender's last entry whose index and term do not exceed those of `previous`. Lets the
         /// leader skip conflicting entries (end of paper 5.3).

@@ -12,26 +12,28 @@ pub(super) struct Progress {
     pub(super) matched: LogIndex,
     /// The next index to send (`nextIndex`).
     pub(super) next: LogIndex,
-    /// The start of the flow control window until the first acknowledgment; logs do not start at 0.
-    /// It never increases, or each reconnect would queue another window on a hung disk.
+    /// Stands in for `matched` as the start of the flow control window while `matched` is still 0.
+    /// It never increases; otherwise each reconnect would send another full window to a peer whose
+    /// disk is hung.
     pub(super) streamed_from: Option<LogIndex>,
     pub(super) state: State,
     /// The time of the peer's last reply in this term.
     pub(super) heard_ms: u64,
     /// The latest heartbeat round that the peer acknowledged.
     pub(super) acked_round: u64,
-    /// `next` at the last heartbeat. Earlier entries should arrive before that heartbeat does.
+    /// The value of `next` when the last heartbeat was sent. Entries below it that the peer lacks
+    /// when it replies were lost.
     pub(super) next_at_round: LogIndex,
     /// The peer's vote or pre-vote.
     pub(super) vote: Option<bool>,
     pub(super) report: Option<Report>,
-    /// For a removed peer: the deadline for replicating its removal to it.
+    /// For a peer removed from the cluster: when to stop replicating to it.
     pub(super) leaving_until_ms: Option<u64>,
 }
 
 /// The replication mode for a peer.
 #[derive(Debug, Clone, Copy)]
-#[allow(clippy::large_enum_variant)] // There are at most ten peers.
+#[allow(clippy::large_enum_variant)] // Size is no concern with at most ten peers.
 pub(super) enum State {
     /// The match point is unknown: send one append at a time until one is accepted.
     Probe {
@@ -40,7 +42,7 @@ pub(super) enum State {
     },
     /// Pipeline appends, up to the flow control window.
     Stream,
-    /// The entries that the peer needs were compacted.
+    /// Send a snapshot, because the entries that the peer needs were compacted.
     Snapshot(SnapshotSend),
 }
 

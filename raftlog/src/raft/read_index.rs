@@ -42,8 +42,8 @@ impl Core {
         if self.role != Role::Leader || self.reads.waiting.len() == MAX_PENDING_READS {
             return outputs.push(Output::ReadIndexFailed { request });
         }
-        // A new leader's commit index may be stale, but every committed entry precedes its no-op
-        // (paper section 8).
+        // Wait for at least the no-op: a new leader's commit index may be stale, but all entries
+        // committed by earlier leaders precede its no-op (paper section 8).
         let index = match self.has_bug(Bug::NoNoop) {
             true => self.commit,
             false => self.commit.max(self.term_start),

@@ -120,7 +120,7 @@ impl Core {
         let now_ms = self.now_ms;
         let drop_at_ms = now_ms.saturating_add(2 * self.timing.election_ms);
         for peer in &mut self.peers {
-            // Keep replicating to a removed peer for a while, so that it learns of its removal.
+            // Keep replicating to a removed peer for a while, so it learns that it was removed.
             peer.leaving_until_ms = match config.is_member(peer.id) {
                 true => None,
                 false => peer.leaving_until_ms.or(Some(drop_at_ms)),
@@ -214,7 +214,7 @@ impl Core {
             ExtentKind::Commands => AppendKind::Commands,
             ExtentKind::Config => match self.configs.at(previous.next()) {
                 Some(entry) => AppendKind::Config(entry.config),
-                None => unreachable!("every configuration in the log is known"),
+                None => unreachable!("every configuration entry in the log should be in `configs`"),
             },
         };
         Run {
@@ -243,8 +243,8 @@ impl Core {
         peer.matched = peer.matched.max(up_to);
         match peer.state {
             State::Probe { .. } if up_to.next() >= peer.next => peer.stream_from(up_to.next()),
-            // The peer installed the snapshot or otherwise reached the log's base. If the log was
-            // compacted further, probing starts another snapshot.
+            // The peer no longer needs this snapshot, so go back to probing. If the log has been
+            // compacted further in the meantime, probing starts another snapshot.
             State::Snapshot(sending) if up_to >= sending.snapshot.last.index.min(base) => {
                 peer.probe_from(up_to.next());
             }
@@ -291,8 +291,8 @@ impl Core {
         self.send_entries(pos, outputs);
     }
 
-    /// Records a reply from a peer and returns its position. `None` if not leading or the peer is
-    /// unknown.
+    /// Records a reply from a peer and returns its position in `peers`. `None` if this node is not
+    /// the leader or the peer is unknown.
     pub(super) fn heard_from(&mut self, from: NodeId) -> Option<usize> {
         if self.role != Role::Leader {
             return None;

@@ -17,7 +17,7 @@ impl Core {
         let newest = self.snapshot.map_or(LogIndex(0), |s| s.last.index);
         let base = self.log.base().index;
         if snapshot.last.index < newest.max(base) {
-            // A newer snapshot was installed while this one was being written.
+            // Ignore this snapshot: a newer one was installed while it was being written.
             return;
         }
         assert!(
@@ -34,8 +34,7 @@ impl Core {
         self.snapshot = Some(snapshot);
         self.snapshot_wanted = false;
         self.log.compact(first_index.previous());
-        // This keeps the snapshot's configuration, since the snapshot is at or after the log's
-        // base.
+        // The snapshot's configuration survives, since compaction never goes past the snapshot.
         self.configs.compact(first_index.previous());
         if self.role == Role::Leader {
             for pos in 0..self.peers.len() {
@@ -91,7 +90,7 @@ impl Core {
             return;
         };
         let Some(entry) = self.configs.at(snapshot.last.index) else {
-            unreachable!("the configuration of the newest snapshot is kept");
+            unreachable!("compaction should keep the newest snapshot's configuration");
         };
         self.peers[pos].state = State::Snapshot(SnapshotSend {
             snapshot,

@@ -22,7 +22,7 @@ pub struct Start {
     pub configs: Vec<ConfigEntry>,
     /// Timeouts and intervals.
     pub timing: Timing,
-    /// The seed for timeout jitter. Use a different one for each node and run.
+    /// The seed for timeout jitter. Use a different one on each node and at each start.
     pub seed: u64,
     /// A bug to inject, for testing the checkers.
     #[cfg(feature = "bugs")]

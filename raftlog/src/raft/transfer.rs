@@ -51,7 +51,8 @@ impl Core {
         self.advance_transfer(outputs);
     }
 
-    /// The most up-to-date responsive voter that is fit to lead, restricted to `wanted` if given.
+    /// The most up-to-date responsive voter that reports it can accept leadership. If `wanted` is
+    /// given, only that voter is considered.
     pub(super) fn fit_successor(&self, wanted: Option<NodeId>) -> Option<NodeId> {
         self.best_successor(|peer| peer.is_fit() && wanted.is_none_or(|wanted| wanted == peer.id))
     }
@@ -135,15 +136,15 @@ impl Core {
         }
     }
 
-    /// Skips the pre-vote, which voters would refuse while the leader is alive.
+    /// Campaigns without a pre-vote, which voters would refuse while the leader is alive.
     pub(super) fn handle_timeout_now(&mut self, from: NodeId, outputs: &mut Vec<Output>) {
         if self.role == Role::Follower && self.leader == Some(from) && self.may_campaign() {
             self.campaign(true, outputs);
         }
     }
 
-    /// Whether a majority of voters has free disk space. Peers that have not reported yet are
-    /// assumed to.
+    /// Whether a majority of voters has free disk space. A peer that has not reported yet counts as
+    /// having space.
     #[must_use]
     pub fn quorum_has_space(&self) -> bool {
         let own = u64::from(self.report.has_space);

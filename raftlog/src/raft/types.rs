@@ -75,8 +75,8 @@ pub enum Input {
         /// The target voter, or `None` for the most up-to-date one.
         to: Option<NodeId>,
     },
-    /// Like [`Input::Transfer`], but falls back to a voter that is not fit to lead, since this node
-    /// is shutting down.
+    /// Like [`Input::Transfer`], but since this node is shutting down, it may pick a voter that has
+    /// not reported being ready to lead.
     TransferForShutdown,
     /// Starts a membership change. Results in [`Output::ChangeRefused`], or in
     /// [`Output::ConfigChanged`] and later [`Output::ConfigCommitted`].
@@ -240,8 +240,9 @@ pub enum Output {
         /// The outcome.
         result: TransferResult,
     },
-    /// Store the chunk just received, then report [`Input::SnapshotChunkStored`], or an invalid
-    /// [`Input::SnapshotInstalled`] if the disk is full. Offset 0 discards any partial snapshot.
+    /// Store the chunk just received, then report [`Input::SnapshotChunkStored`]. If the disk is
+    /// full, report [`Input::SnapshotInstalled`] with `valid: false` instead. Offset 0 discards any
+    /// partial snapshot.
     StoreSnapshotChunk {
         /// The snapshot being received.
         snapshot: Snapshot,
@@ -320,6 +321,6 @@ pub enum TransferResult {
     NotLeader,
     /// Another transfer is in progress.
     Busy,
-    /// No matching voter is responsive, has free disk space and is fit to lead.
+    /// There is no eligible voter: one that responds, has free disk space and is ready to lead.
     NoTarget,
 }

@@ -1,4 +1,4 @@
-//! Read-only, lock-free access to the log of a stopped or running node.
+//! Reads the log of a stopped or running node without locking its data directory.
 
 use std::io;
 use std::path::{Path, PathBuf};
@@ -17,7 +17,7 @@ use crate::types::{BootId, LogIndex, Position, SegmentId, Term};
 use crate::wal::parse::BatchRef;
 use crate::wal::segment::{self, read_header};
 
-/// Maximum scans of a log that looks corrupt, in case the node is writing concurrently.
+/// How many times to scan a log that looks corrupt; a concurrent write can make it look so.
 const MAX_ATTEMPTS: u32 = 5;
 const RETRY_AFTER: Duration = Duration::from_millis(20);
 
@@ -165,7 +165,7 @@ impl LogReader {
         let index = scan.index();
         let verdict = scan.verdict(same_boot);
         let damaged_snapshot = match (verdict, damaged) {
-            // The log is unusable without the corrupt snapshot, so report the snapshot.
+            // The log looks corrupt because its snapshot is, so report the snapshot's error.
             (Verdict::Corrupt { .. }, Some(error)) => return Err(error),
             (_, damaged) => damaged.map(|error| error.to_string()),
         };

@@ -33,12 +33,12 @@ const CHUNK_BYTES: usize = 1 << 20;
 pub struct RecoveryReport {
     /// Whether the data directory was just created.
     pub created: bool,
-    /// Whether the machine has stayed up since the last run.
+    /// Whether the machine has not rebooted since the node last started.
     pub same_boot: bool,
-    /// Whether the last run shut down gracefully.
+    /// Whether the node's last shutdown was graceful.
     pub clean_stop: bool,
-    /// Set if a machine crash lost a log with memory durability. The log restarts empty at this
-    /// index, above every fencing token issued. The caller should log a warning.
+    /// Set if the machine crashed under memory durability and the log was lost. The log restarts
+    /// empty at this index, above every fencing token issued. The caller should log a warning.
     pub lost_memory_log: Option<LogIndex>,
     /// The unacknowledged torn tail that was removed, if any.
     pub trimmed: Option<Trimmed>,
@@ -64,8 +64,8 @@ pub struct RecoveryReport {
     pub starts: u64,
     /// The snapshot that precedes the log.
     pub snapshot: Option<SnapshotMeta>,
-    /// The error for a corrupt newest snapshot, if an older snapshot or the log made up for it. The
-    /// caller should log a warning.
+    /// Set if the newest snapshot was corrupt and recovery used an older snapshot or the log
+    /// instead. The caller should log this error as a warning.
     pub damaged_snapshot: Option<String>,
 }
 
@@ -92,8 +92,8 @@ fn scan_segments(covered: Option<SnapshotMeta>, identity: &Identity, segments: &
 }
 
 /// Finds the new log's first segment if an earlier recovery crashed in [`restart_log`] before
-/// deleting the old segments. That segment starts with a reset to the snapshot and has no
-/// predecessor.
+/// deleting the old segments. Its first batch holds a Reset record for the snapshot's last entry
+/// and has a `previous_crc` of 0.
 fn find_restarted_log<'a>(
     covered: &SnapshotMeta,
     identity: &Identity,
@@ -119,9 +119,9 @@ fn find_restarted_log<'a>(
     newer.find(|segment| starts_new_log(segment))
 }
 
-/// Returns the log's start if the log was reset to a snapshot that is now missing. Such a log looks
-/// valid but has lost state. Cluster mode only: a single node resets its log only when its state is
-/// already lost.
+/// Detects a log that continues from a snapshot that is now missing, and returns the log's start
+/// position. Such a log looks valid but has lost state. Cluster mode only: a single node resets its
+/// log only when its state is already lost.
 fn find_missing_snapshot(
     scan: &Scan,
     covered: Option<SnapshotMeta>,
@@ -171,9 +171,9 @@ fn restart_log(
     segment::remove_oldest_first(log_dir, &old).map_err(io_error)
 }
 
-/// Frees space for a new log: first the disk reserve, then old segments. The newest goes first, so
-/// the remainder is still a valid prefix after a crash. Returns false when only one segment is
-/// left.
+/// Frees space for a new log by deleting the disk reserve or, failing that, one old segment.
+/// Segments are deleted newest first, so a crash still leaves a valid log prefix. Returns false
+/// when only one segment is left.
 fn free_space(log_dir: &Path, reserve: &Reserve, old: &mut Vec<SegmentId>) -> io::Result<bool> {
     if reserve.is_held() {
         reserve.release()?;
@@ -186,7 +186,7 @@ fn free_space(log_dir: &Path, reserve: &Reserve, old: &mut Vec<SegmentId>) -> io
     Ok(true)
 }
 
-/// Whether the machine crashed while the last run used memory durability.
+/// Whether the machine crashed while the node was running with memory durability.
 pub(crate) fn memory_log_was_lost(store: &HardStateStore, options: &OpenOptions) -> bool {
     let before = store.state();
     is_lost(before, before.boot_id == options.boot_id)
@@ -252,8 +252,9 @@ pub(crate) fn recover(
             return Err(damaged_snapshot.unwrap_or_else(|| corrupt(log_dir, at, reason)));
         }
         Verdict::TornTail { at, reason } => {
-            // Persist the index gap before trimming, so it survives a crash. A cluster needs no
-            // gap, because a majority holds every acknowledged entry.
+            // Skip indexes so that fencing tokens in the torn tail are never reissued, and persist
+            // that before trimming in case of a crash. A cluster skips none, because a majority
+            // holds every acknowledged entry.
             if identity.mode == Mode::Single {
                 let floor = scan.index().next_index().plus(GAP_INDEXES);
                 store
@@ -340,7 +341,8 @@ fn is_lost(before: &NodeState, same_boot: bool) -> bool {
     before.durability == Durability::Memory && !same_boot && !before.clean_stop
 }
 
-/// The index ceiling for this run, raised if the log is close to the current one.
+/// The upper bound on indexes to issue under memory durability: `current`, raised if the log is
+/// close to it.
 fn ceiling_for(durability: Durability, current: LogIndex, next: LogIndex) -> Option<LogIndex> {
     match durability {
         Durability::Sync => None,
@@ -349,7 +351,7 @@ fn ceiling_for(durability: Durability, current: LogIndex, next: LogIndex) -> Opt
     }
 }
 
-/// Replaces a lost log with an empty one that starts at the index ceiling.
+/// Replaces a lost log with an empty one that starts above every index issued so far.
 fn replace_log(
     log_dir: &Path,
     reserve: &Reserve,
@@ -418,8 +420,9 @@ fn trim(log_dir: &Path, segments: &[Segment], end: Position) -> io::Result<usize
     Ok(dropped)
 }
 
-/// Rewrites and syncs the data past the highest recorded sync position. After a failed writeback, a
-/// page can look clean without being on disk, and only the previous process saw the error.
+/// Rewrites and syncs the data that is not known to be synced. A sync alone is not enough: after a
+/// failed writeback, a page can look clean without being on disk, and only the previous process saw
+/// the error.
 fn rewrite_above_mark(segments: &[Segment], scan: &Scan) -> io::Result<u64> {
     let mark = scan.mark();
     let mut rewritten = 0;
@@ -429,7 +432,7 @@ fn rewrite_above_mark(segments: &[Segment], scan: &Scan) -> io::Result<u64> {
         .filter(|kept| kept.segment_id >= mark.segment_id())
     {
         let Some(segment) = segments.iter().find(|s| s.segment_id() == kept.segment_id) else {
-            unreachable!("segments with valid batches are never dropped");
+            unreachable!("a segment with valid batches should not have been dropped");
         };
         let mut at = SEGMENT_HEADER_BYTES as u32;
         if kept.segment_id == mark.segment_id() {
@@ -479,7 +482,7 @@ fn assemble(
         }
     }
     let Some(active) = used.back() else {
-        unreachable!("a log without a valid batch is rejected as corrupt");
+        unreachable!("a log without a valid batch should have been rejected as corrupt");
     };
     let planner = Planner::new(Start {
         cluster_id: identity.cluster_id,

@@ -224,7 +224,7 @@ impl Scan {
         )
     }
 
-    /// The index of the valid batches.
+    /// The lookup table from log indexes to valid batches.
     #[must_use]
     pub fn index(&self) -> &BatchIndex {
         &self.index
@@ -303,7 +303,7 @@ impl Scan {
                 }
                 true
             }
-            // The checksum matches, so a torn write cannot explain this.
+            // The checksum matches, so this is corruption and not a torn write.
             Err(reason) => {
                 self.broken = Some((batch.position(), reason));
                 false
@@ -370,7 +370,7 @@ impl Scan {
                     }
                     match size {
                         None => self.rule_out_torn_write("invalid batch length"),
-                        // An interrupted write would have left the last byte zero.
+                        // The last byte was written, so the write was not interrupted.
                         Some(size) if zero_filled && segment.bytes[at + size - 1] != 0 => {
                             self.rule_out_torn_write(COMPLETE_BUT_CORRUPT);
                         }

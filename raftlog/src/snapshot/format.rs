@@ -160,7 +160,7 @@ impl Encoder {
             term: meta.term.0,
             position: meta.position.as_u64(),
             config_index: config.index.0,
-            // Bounded by CONFIG_BYTES.
+            // The cast is safe: the length is at most CONFIG_BYTES.
             config_bytes: members.len() as u32,
             reserved: 0,
             config: padded,
@@ -327,7 +327,7 @@ impl Decoder {
 
     fn chunk_header(&mut self, piece: &[u8]) -> Result<(), Fault> {
         let Some(header) = read::<ChunkHeader>(piece) else {
-            unreachable!("`feed` checked the input size");
+            unreachable!("`feed` should have checked the input size");
         };
         let size = padded_chunk_bytes(header.body_bytes as usize) as u64;
         if header.body_bytes as usize > MAX_SNAPSHOT_CHUNK_BYTES
@@ -361,7 +361,7 @@ impl Decoder {
 
     fn trailer(&mut self, piece: &[u8]) -> Result<(), Fault> {
         let Some(trailer) = read::<SnapshotTrailer>(piece) else {
-            unreachable!("`feed` checked the input size");
+            unreachable!("`feed` should have checked the input size");
         };
         if trailer.magic != TRAILER_MAGIC || trailer_crc(self.seed, &trailer) != trailer.crc {
             return Err(damaged(self.at, "missing or corrupt trailer"));

@@ -66,7 +66,7 @@ impl InstallSpec {
         };
         while let Some(items) = received.next_chunk(&mut body).map_err(to_io_error)? {
             if let Err(error) = writer.chunk(items, &body) {
-                // Best effort: report the original error. Startup removes leftover files.
+                // Ignore a failed cleanup: startup removes leftover files.
                 let _ = writer.abandon();
                 return Err(error);
             }

@@ -44,7 +44,7 @@ impl Reserve {
         let file = fs::create(&self.path)?;
         let result = allocate(&file, self.bytes);
         if result.is_err() {
-            // Best effort: report the original error. `is_held` ignores a partial file.
+            // Ignore a failed cleanup: `is_held` does not count a partial file.
             let _ = self.release();
         }
         result
@@ -103,13 +103,19 @@ mod tests {
             .open(dir.path().join(RESERVE_FILE))
             .unwrap();
         file.set_len(4 << 10).unwrap();
-        assert!(!reserve.is_held(), "a truncated file is not a full reserve");
+        assert!(
+            !reserve.is_held(),
+            "a truncated file should not count as a reserve"
+        );
         reserve.hold().unwrap();
         assert!(reserve.is_held());
         // A sparse file of the right length.
         file.set_len(0).unwrap();
         file.set_len(64 << 10).unwrap();
-        assert!(!reserve.is_held(), "a sparse file reserves no space");
+        assert!(
+            !reserve.is_held(),
+            "a sparse file should not count as a reserve"
+        );
         reserve.release().unwrap();
         reserve.release().unwrap();
         assert!(!reserve.is_held());

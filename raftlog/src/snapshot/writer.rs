@@ -64,7 +64,7 @@ impl SnapshotWriter {
             synced: 0,
         };
         if let Err(error) = writer.flush() {
-            // Best effort: report the original error. Startup removes leftover files.
+            // Ignore a failed cleanup: startup removes leftover files.
             let _ = writer.abandon();
             return Err(error);
         }
@@ -107,7 +107,7 @@ impl SnapshotWriter {
         let result = fs::write_at(&self.file, &self.buffer, self.written)
             .and_then(|()| fs::sync(&self.file));
         if let Err(error) = result {
-            // Best effort: report the original error. Startup removes leftover files.
+            // Ignore a failed cleanup: startup removes leftover files.
             let _ = fs::remove_if_present(&temp_path_of(dir, index));
             return Err(error);
         }

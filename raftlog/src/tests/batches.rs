@@ -212,7 +212,7 @@ fn push_panics_on_invalid_config() {
     }
 }
 
-/// A batch with a gap and three commands, modified and then given a valid checksum.
+/// Builds a batch with a Gap record and three commands, applies `change`, and fixes the checksum.
 fn forged(change: impl FnOnce(&mut [u8])) -> (Vec<u8>, Position) {
     let mut log = MemLog::new();
     let gap = Control::Gap {
@@ -235,7 +235,7 @@ fn forged(change: impl FnOnce(&mut [u8])) -> (Vec<u8>, Position) {
 
 #[test]
 fn rejects_invalid_content() {
-    // Offsets in the batch: the gap's record at 64, the commands' at 88, 120 and 152.
+    // The Gap record is at byte 64 of the batch, and the commands are at 88, 120 and 152.
     type Forgery = (&'static str, fn(&mut [u8]));
     let forgeries: [Forgery; 13] = [
         ("decreasing term", |b| b[120 + 8] = 4),
@@ -257,7 +257,8 @@ fn rejects_invalid_content() {
     for (case, change) in forgeries {
         let (bytes, position) = forged(change);
         let batch = valid(&bytes, position).expect(case);
-        // The log's last term is 0, so only the index can reject the gap's forged term 1.
+        // Also apply the batch to a `BatchIndex`: `summarize` alone accepts a Gap record whose term
+        // is too high.
         let summary = batch.summarize(Term(0));
         let mut index = crate::BatchIndex::default();
         let reset = Control::Reset {
@@ -306,7 +307,11 @@ fn capacity_check_matches_push() {
     let record = batch.byte_len();
     while batch.has_capacity_for(1, payload.len()) {
         let pushed = batch.push(EntryKind::Command, Term(5), &payload);
-        assert!(pushed.is_ok(), "{} bytes so far", batch.byte_len());
+        assert!(
+            pushed.is_ok(),
+            "the push should succeed with {} bytes in the batch",
+            batch.byte_len()
+        );
     }
     assert_eq!(batch.push(EntryKind::Command, Term(5), &payload), Err(Full));
     let (entries, bytes) = (batch.entries() as usize, batch.byte_len() - record);

@@ -14,7 +14,7 @@ fn at(index: LogIndex, n: u8) -> ConfigEntry {
     ConfigEntry { index, config }
 }
 
-/// The indexes of a batch's configurations, which follow one command.
+/// The log indexes of a batch's configurations: all of its entries except the first, a command.
 fn config_indexes(batch: &BatchSummary) -> impl Iterator<Item = LogIndex> + use<> {
     let first = batch.first_index;
     (1..u64::from(batch.entries)).map(move |n| first.plus(n))
@@ -148,7 +148,7 @@ fn bit_flip_never_alters_config() {
     let (log, expected) = log_with_configs();
     for (from_end, batch) in log.batches.iter().rev().take(3).enumerate() {
         for bit in 0..batch.bytes as usize * 8 {
-            // Every bit of the records, and some of the padding.
+            // Flip every bit of the records, but only a sample of the padding.
             if bit / 8 > 700 && bit % 61 != 0 && bit / 8 < BLOCK_BYTES - 8 {
                 continue;
             }
@@ -158,7 +158,8 @@ fn bit_flip_never_alters_config() {
             assert_eq!(scan.configs(), within(&expected, &scan), "bit {bit}");
             assert_eq!(scan.end(), batch.position, "bit {bit}");
             assert!(is_corrupt(scan.verdict(true)), "bit {bit}");
-            // After a power loss, the last two batches count as torn: no header records their sync.
+            // After a power loss, damage to the last two batches counts as a torn write, because no
+            // later batch records that they were synced.
             let after_power_loss = scan.verdict(false);
             assert_eq!(
                 is_corrupt(after_power_loss),

@@ -89,7 +89,8 @@ fn content(opened: &Opened) -> (Vec<Vec<u8>>, bool) {
     (entries.collect(), opened.snapshot.is_some())
 }
 
-/// Opens copies of `template`, failing one operation later each time. Returns the operation count.
+/// Opens copies of `template`, failing the first I/O operation, then the second, and so on. Returns
+/// the number of operations.
 fn fail_each_step(template: &Path, options: &OpenOptions) -> usize {
     let temp = tempfile::tempdir().unwrap();
     let dir = temp.path().join("whole");
@@ -121,7 +122,7 @@ fn fail_each_step(template: &Path, options: &OpenOptions) -> usize {
                 unsynced.lose_power(|_, _| false);
                 next.boot_id = LAST_BOOT;
             } else {
-                // The undo log holds the lock file open.
+                // `unsynced` holds the lock file open; drop it to unlock the directory.
                 drop(unsynced);
             }
             let retried = DataDir::open_single(&dir, &next).unwrap();
@@ -129,7 +130,7 @@ fn fail_each_step(template: &Path, options: &OpenOptions) -> usize {
             assert!(retried.log.next_index() >= next_index, "step {step}");
         }
     }
-    unreachable!("startup takes a finite number of steps");
+    unreachable!("the loop should return once startup succeeds");
 }
 
 #[test]
@@ -144,7 +145,10 @@ fn creating_data_dir() {
     fs::write(template.path().join("log/00000002.new"), b"begun").unwrap();
     fs::write(template.path().join("snapshots/1.new"), b"begun").unwrap();
     let retried = fail_each_step(template.path(), &options(BOOT));
-    assert!(retried > steps, "{retried} steps, {steps} before");
+    assert!(
+        retried > steps,
+        "redoing a creation took {retried} steps; expected more than a fresh one's {steps}"
+    );
 }
 
 #[test]
@@ -238,7 +242,7 @@ fn reading_live_log() {
         match result {
             Ok(payloads) => {
                 assert_eq!(payloads, expected);
-                assert!(step > 20, "{step} steps");
+                assert!(step > 20, "only {step} steps were tested");
                 return;
             }
             Err(OpenError::Io { path, .. }) => assert!(path.starts_with(dir.path())),

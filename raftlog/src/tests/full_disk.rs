@@ -21,8 +21,8 @@ use crate::{DataDir, OpenedMember};
 const FREE_BYTES: u64 = 16 << 10;
 const _: () = assert!(FREE_BYTES < crate::limits::MIN_SEGMENT_BYTES as u64);
 
-/// Creates a multi-segment log superseded by an installed snapshot, with the reset not yet written.
-/// Depending on `ahead`, the log ends before the snapshot or conflicts with it.
+/// Creates a multi-segment log and installs a snapshot that replaces it, but does not reset the
+/// log. Depending on `ahead`, the log ends before the snapshot or conflicts with it.
 fn create_superseded_log(data: &Path, ahead: u64, is_held: bool) {
     DataDir::create_member(data, &new_member(true)).unwrap();
     let mut opened = open(data);
@@ -50,14 +50,15 @@ fn reset_reclaims_space_from_old_log() {
             faults::limit_space(Some((FREE_BYTES, error)));
             let result = DataDir::open_member(&data, &options(BOOT));
             faults::limit_space(None);
-            let opened = result.unwrap_or_else(|error| panic!("{ahead}, {is_held}: {error}"));
+            let opened =
+                result.unwrap_or_else(|error| panic!("ahead={ahead}, is_held={is_held}: {error}"));
             let log = &opened.opened.log;
             assert_eq!(log.index().base(), last_at(ahead, 3).index);
             assert!(entries(&opened).is_empty());
             assert_eq!(log.segment_files(), 1);
             assert!(
                 !log.reserve().is_held(),
-                "the disk reserve must be released first"
+                "recovery should have released the disk reserve"
             );
         }
     }
@@ -86,14 +87,14 @@ fn reset_on_full_disk_is_crash_safe() {
                     NEXT_BOOT
                 }
                 _ => {
-                    // The undo log holds the lock file open.
+                    // `unsynced` holds the lock file open; drop it to unlock the directory.
                     drop(unsynced);
                     BOOT
                 }
             };
             let retry = DataDir::open_member(&dir, &options(next));
             faults::limit_space(None);
-            let retry = retry.unwrap_or_else(|error| panic!("{ahead}, step {step}: {error}"));
+            let retry = retry.unwrap_or_else(|error| panic!("ahead={ahead}, step {step}: {error}"));
             let base = retry.opened.log.index().base();
             assert_eq!(base, last_at(ahead, 3).index, "step {step}");
             if succeeded && step > 20 {
@@ -120,12 +121,13 @@ fn fill_log(log: &mut Log) -> BatchBuilder {
             }
         }
     }
-    unreachable!("the small-entry pass always returns")
+    unreachable!("the loop should return once a small entry does not fit")
 }
 
 #[test]
 fn full_log_is_recycled_for_snapshot() {
-    // Crash after each stage: snapshot installed, segments freed, spare created, reset written.
+    // Crash after each stage: snapshot installed, old segments freed, next segment created, Reset
+    // record written.
     for done in 0..4 {
         let temp = tempfile::tempdir().unwrap();
         let data = temp.path().join("data");
@@ -154,7 +156,7 @@ fn full_log_is_recycled_for_snapshot() {
             let spec = log.wants_spare().unwrap();
             assert!(
                 spec.reuse.is_some(),
-                "the spare must reuse a segment on a full disk"
+                "on a full disk, the next segment must reuse an old file"
             );
             log.add_spare(Segment::create(&spec).unwrap());
         }
@@ -192,8 +194,8 @@ fn log_past_snapshot_keeps_its_segments() {
         append(&mut opened, 2, &[1; 12_000]);
     }
     let log = &mut opened.opened.log;
-    // The log conflicts with the snapshot. Without its head, its tail would seem to follow the
-    // snapshot.
+    // The log extends past the snapshot and conflicts with it. No segment may be discarded, or the
+    // rest would look like a valid continuation of the snapshot.
     log.discard_if_superseded(last_at(5, 3).index);
     assert_eq!(log.segments().count(), 4);
 }

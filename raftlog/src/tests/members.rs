@@ -256,7 +256,7 @@ fn rejects_lost_incarnation_or_memory_log() {
     fs::write(&file, &kept).unwrap();
     drop(open(&dir));
 
-    // A reboot loses a log with memory durability.
+    // Under memory durability, a reboot loses the log.
     let memory = |boot_id| OpenOptions {
         durability: Durability::Memory,
         ..options(boot_id)
@@ -294,9 +294,9 @@ fn rejects_retired_directory() {
     assert_eq!(
         starts(),
         before,
-        "a rejected start must not increment the counter"
+        "a rejected start must not increment the start counter"
     );
-    // The marker applies even if its content is corrupt.
+    // The `retired` file blocks startup even if its content is corrupt.
     for content in [&b""[..], b"\xff\xff", b"300 what", &[b'x'; 10_000]] {
         fs::write(dir.join("retired"), content).unwrap();
         let refused = refusal(&dir);
@@ -319,7 +319,7 @@ fn interrupted_creation_can_be_retried() {
         }
         failures += 1;
         match DataDir::open_member(&dir, &options(BOOT)) {
-            // Only the final directory sync failed.
+            // The directory is usable if only the final directory sync failed.
             Ok(opened) => assert_eq!(opened.configs[0].config, members()),
             Err(error) => {
                 assert!(
@@ -361,7 +361,7 @@ fn trims_torn_tail_without_index_gap() {
     let mut opened = DataDir::open_member(&dir, &options(NEXT_BOOT)).unwrap();
     let trimmed = opened.opened.recovery.trimmed;
     assert_eq!(trimmed.map(|trimmed| trimmed.at), Some(torn));
-    // A cluster needs no gap, because a majority holds every acknowledged entry.
+    // A cluster node skips no indexes, because a majority holds every acknowledged entry.
     assert_eq!(opened.opened.recovery.gap, None);
     assert_eq!(append(&mut opened, 2, b"from the leader"), kept.next());
 }
@@ -462,8 +462,8 @@ fn recovers_installed_snapshot_with_or_without_reset() {
 #[test]
 fn keeps_log_only_if_it_matches_snapshot() {
     let last = last_at(50, 3);
-    // The snapshot ends at entry 51, term 3. In the log, that entry is from term 2, is the first of
-    // term 3, or is a later one of term 3.
+    // The snapshot ends at entry 51, term 3. Three cases for the log's entry 51: it is from term 2
+    // (a conflict), it starts term 3, or it is in the middle of term 3.
     for (earlier, kept) in [(80, 0), (50, 30), (20, 60)] {
         let temp = tempfile::tempdir().unwrap();
         let dir = temp.path().join("data");
@@ -556,7 +556,8 @@ fn every_step_fails_once(stale_entries: u64) {
             let result = DataDir::open_member(&dir, &options(BOOT));
             let unsynced = faults::disarm();
             match result {
-                // Startup tolerates a failure of its first check for the identity file.
+                // Startup can succeed despite the fault: it ignores an error from its first check
+                // for the identity file.
                 Ok(opened) => {
                     drop(opened);
                     succeeded += 1;
@@ -582,8 +583,9 @@ fn every_step_fails_once(stale_entries: u64) {
                 }
             };
             let reopened = DataDir::open_member(&dir, &options(next));
-            let reopened =
-                reopened.unwrap_or_else(|error| panic!("step {step}, {power_fails}: {error:?}"));
+            let reopened = reopened.unwrap_or_else(|error| {
+                panic!("step {step}, power_fails={power_fails}: {error:?}")
+            });
             assert_eq!(
                 reopened.opened.log.index().base(),
                 last.index,
@@ -599,7 +601,10 @@ fn every_step_fails_once(stale_entries: u64) {
             break;
         }
     }
-    assert!(failed > 60, "only {failed} starts failed");
+    assert!(
+        failed > 60,
+        "expected more than 60 starts to hit an injected fault, got {failed}"
+    );
 }
 
 #[test]
@@ -634,7 +639,7 @@ fn install_is_atomic_under_power_loss() {
     }
     assert!(
         before > 3,
-        "{before} runs recovered the old state, {after} the new"
+        "too few runs recovered the old state: {before} old, {after} new"
     );
 }
 

@@ -163,7 +163,7 @@ fn sync_mark_exposes_corruption() {
     log.sync();
     assert!(
         !log.planner.needs_mark(),
-        "a sync mark must not require another"
+        "writing a sync mark must not make another one necessary"
     );
     let with_mark = tear(&log, &content, BLOCK_BYTES);
     assert!(is_corrupt(scan_outcome(&with_mark, false).verdict));
@@ -182,7 +182,7 @@ fn append_clears_clean_stop() {
 
 #[test]
 fn ignores_stale_data_in_recycled_segment() {
-    // Fill the segment with valid batches under an earlier id.
+    // Fill the file with valid batches under an earlier segment id.
     let mut earlier = MemLog::with_segment_id(3);
     while earlier.disks.len() == 1 {
         earlier.append_bytes(BLOCK_BYTES);
@@ -210,7 +210,7 @@ fn ignores_stale_data_in_recycled_segment() {
         let mut disks = log.disks.clone();
         disks[0].bytes[at + keep..written].copy_from_slice(&stale[at + keep..written]);
         if disks == log.disks {
-            // The stale and new trailers end in the same bytes, so the batch is intact.
+            // The unwritten bytes happen to equal the stale ones, so nothing is torn.
             continue;
         }
         for same_boot in [false, true] {
@@ -327,7 +327,7 @@ fn detects_corruption_in_earlier_segment() {
 fn invalid_content_is_always_corruption() {
     let mut log = MemLog::new();
     log.append(&[b"a"]);
-    // A backward gap, which a correct writer never produces.
+    // A Gap record that moves the index backward, which a correct writer never produces.
     let wrong = Control::Gap {
         next: BASE,
         last_term: Term(1),
@@ -397,7 +397,7 @@ proptest! {
         let end = log.batches[..batches].last().map_or(Position::ZERO, BatchSummary::end);
         prop_assert_eq!(scan.end(), end);
         match scan.verdict(same_boot) {
-            // The damage may have rewritten the same bytes.
+            // The log can still be clean: the damage may have left the bytes unchanged.
             Verdict::Clean => prop_assert!(batches == log.batches.len() || scan.mark() <= end),
             Verdict::TornTail { at, .. } => prop_assert!(at >= end && scan.mark() <= end),
             Verdict::Corrupt { at, .. } => prop_assert!(at >= end),

@@ -181,7 +181,7 @@ fn recycling_is_crash_safe() {
 
             run(&mut opened, &mut state).unwrap();
             let log = dir.path().join("log");
-            // Live segments, one spare, and those kept for reuse.
+            // At most four segments in use, one preallocated, and those kept for reuse.
             assert!(files(&log, ".seg") <= 4 + 1 + RETIRED, "{context}");
             assert_eq!(
                 files(&dir.path().join("snapshots"), ".snap"),
@@ -196,7 +196,7 @@ fn recycling_is_crash_safe() {
 
 #[test]
 fn failed_segment_reuse_is_recoverable() {
-    // Fail each step of creating the spare, then retry.
+    // Fail the first I/O operation of segment creation, then the second, and so on.
     for failing in 0..6 {
         let dir = temp_dir();
         let mut opened = open(dir.path(), 1);
@@ -226,13 +226,13 @@ fn failed_segment_reuse_is_recoverable() {
     }
 }
 
-/// Preallocates all extra spares and returns their number.
+/// Preallocates as many extra segments as the log asks for, and returns their number.
 fn preallocate(opened: &mut Opened) -> usize {
     let mut created = 0;
     while let Some(spec) = opened.log.wants_spare_ahead() {
         assert!(
             !opened.log.could_use_spare_ahead(),
-            "only one spare may be requested at a time"
+            "the log should request only one spare segment at a time"
         );
         let segment = Segment::create(&spec).unwrap();
         opened.log.add_spare(segment);
@@ -249,7 +249,7 @@ fn preallocated_spares_are_bounded_and_reused() {
     assert_eq!(
         preallocate(&mut opened),
         0,
-        "extra spares require a first spare"
+        "no extra segments should be requested before the first spare segment exists"
     );
     append(&mut opened, &mut state).unwrap();
     assert_eq!(preallocate(&mut opened), RETIRED - 1);
@@ -261,14 +261,14 @@ fn preallocated_spares_are_bounded_and_reused() {
     for _ in 0..ENTRIES_PER_ROUND[0] {
         append(&mut opened, &mut state).unwrap();
     }
-    // The log rolled over into a preallocated spare without creating a file.
+    // The log rolled over into a preallocated segment without creating a file.
     assert_eq!(opened.log.segments().count(), 2);
     assert_eq!(opened.log.segment_files(), RETIRED + 1);
     snapshot(&mut opened, state).unwrap();
     assert_eq!(
         preallocate(&mut opened),
         0,
-        "a retired segment makes extra spares unnecessary"
+        "no extra segments should be requested while a compacted one can be reused"
     );
     run(&mut opened, &mut state).unwrap();
     drop(opened);

@@ -127,7 +127,7 @@ fn rejects_invalid_config() {
     let at_the_end = forged(|header| header.config_index = 1_000);
     assert!(
         decode(&at_the_end).is_ok(),
-        "the configuration may be at the snapshot index"
+        "a configuration at the snapshot's last index should be accepted"
     );
     type Forgery = (&'static str, fn(&mut SnapshotHeader));
     let forgeries: [Forgery; 9] = [

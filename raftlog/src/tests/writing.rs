@@ -67,7 +67,7 @@ fn batches_record_synced_position() {
     assert_eq!(scan(&log.disks).mark(), first.end());
     assert!(
         !log.planner.needs_mark(),
-        "no sync mark is due while records are unsynced"
+        "no sync mark should be needed while records are unsynced"
     );
     log.sync();
     assert!(log.planner.needs_mark());

@@ -288,7 +288,7 @@ impl BatchBuilder {
             position: placement.position.as_u64(),
             synced: placement.synced.as_u64(),
             first_index: self.first_index.0,
-            // Bounded by MAX_BATCH_BYTES.
+            // The cast is safe: the size is at most MAX_BATCH_BYTES.
             body_bytes: body_bytes as u32,
             records: self.records,
             entries: self.entries,

@@ -36,7 +36,7 @@ pub fn write_only(log: &mut Log, write: &PendingWrite) -> io::Result<()> {
     Ok(())
 }
 
-/// Creates a spare segment if the log needs one.
+/// Preallocates the next segment if the log needs one.
 ///
 /// # Errors
 /// See [`Segment::create`]. The call can be retried.

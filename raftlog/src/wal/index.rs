@@ -24,8 +24,9 @@ pub struct BatchIndex {
     next: LogIndex,
     last_term: Term,
     initialized: bool,
-    // Only sync marks have been applied, so the terms come from the snapshot. The following batches
-    // may hold entries from an earlier term that were later truncated.
+    // True while every batch applied so far was empty, so `last_term` is only the snapshot's term.
+    // The next batch may then have a lower term: it can hold old entries that a later batch
+    // truncates.
     only_marks: bool,
     // The snapshot's last index and term, if the log's oldest batches may be compacted.
     covered: Option<(LogIndex, Term)>,
@@ -45,7 +46,7 @@ impl BatchIndex {
     /// Applies the next batch.
     ///
     /// # Errors
-    /// A description, if the batch does not continue the log. The index is unchanged.
+    /// The reason, if the batch does not continue the log. `self` is then unchanged.
     pub fn apply(&mut self, batch: &BatchSummary) -> Result<(), &'static str> {
         self.check(batch)?;
         if !self.initialized {
@@ -64,7 +65,7 @@ impl BatchIndex {
                 self.base = index;
                 self.base_term = term;
             }
-            // The truncation reaches back to or before the oldest remaining batch.
+            // The truncation starts in the compacted part of the log, so no entry remains.
             Some(Control::Truncate {
                 from,
                 previous_term,
@@ -84,7 +85,7 @@ impl BatchIndex {
             });
         }
         self.next = batch.next_index();
-        // If the oldest remaining batch is a sync mark, it carries no term; keep the snapshot's.
+        // Use `max`, or a leading empty batch (term 0) would erase the snapshot's term.
         self.last_term = self.last_term.max(batch.last_term);
         if batch.control.is_some() {
             self.last_term = batch.last_term;
@@ -166,7 +167,7 @@ impl BatchIndex {
         self.last_term
     }
 
-    /// The lowest valid term for the next entry, ignoring the snapshot.
+    /// The lowest term that the next entry may have. The snapshot's term does not limit it.
     #[must_use]
     pub fn min_next_term(&self) -> Term {
         if self.only_marks {
@@ -235,14 +236,14 @@ impl BatchIndex {
         self.covered.is_some_and(|(covered, _)| index <= covered)
     }
 
-    /// Initializes the base from the oldest remaining batch.
+    /// Sets the log's starting index and term from the oldest batch on disk.
     fn begin(&mut self, batch: &BatchSummary) {
         self.initialized = true;
         self.base = batch.first_index.previous();
         if let Some((_, term)) = self
             .covered
             .filter(|(index, _)| index.next() == batch.first_index)
-            // Entries older than the snapshot's term were truncated later and do not follow it.
+            // Entries with a lower term than the snapshot are stale; a later batch truncates them.
             .filter(|(_, term)| batch.entries == 0 || batch.first_term >= *term)
         {
             self.base_term = term;
@@ -281,7 +282,7 @@ mod tests {
         }
     }
 
-    /// Base 10 of term 2, then 11 to 13 in term 5.
+    /// A log that starts after index 10 (term 2) and holds entries 11 to 13 of term 5.
     fn index() -> BatchIndex {
         let mut index = BatchIndex::default();
         let reset = Control::Reset {
@@ -301,7 +302,7 @@ mod tests {
             };
             batch(Some(control), from, 0, 4)
         };
-        // Entries 10 to 13 were truncated from 11 on; the batch holding 10 and 11 was recycled.
+        // The oldest batch on disk holds entries 12 and 13. A later batch truncates from `from`.
         for (covered, from, fits) in [
             (15, 11, true),
             (15, 12, true),
@@ -311,13 +312,16 @@ mod tests {
             let mut index = BatchIndex::after_snapshot(LogIndex(covered), Term(6));
             let oldest = batch(None, 12, 2, 5);
             if index.apply(&oldest).is_err() {
-                assert!(!fits, "only a gap after the snapshot may be rejected");
+                assert!(
+                    !fits,
+                    "the batch should be accepted unless entries are missing after the snapshot"
+                );
                 continue;
             }
             assert_eq!(
                 index.apply(&truncate(from)).is_ok(),
                 fits,
-                "{covered} {from}"
+                "snapshot at {covered}, truncation from {from}"
             );
             let base = LogIndex(from - 1);
             assert_eq!((index.base(), index.next_index()), (base, LogIndex(from)));
@@ -328,7 +332,7 @@ mod tests {
         let mut without = index();
         assert!(
             without.apply(&truncate(10)).is_err(),
-            "truncating the base requires a snapshot"
+            "without a snapshot, truncating before the first entry should be rejected"
         );
     }
 
@@ -351,7 +355,7 @@ mod tests {
 
     #[test]
     fn earlier_term_may_follow_leading_mark() {
-        // The snapshot ends at index 10, term 6. The log earlier held 10 and 11 from term 4.
+        // The snapshot ends at index 10, term 6. The files still hold a stale entry 11 of term 4.
         let after_snapshot = || BatchIndex::after_snapshot(LogIndex(10), Term(6));
         let mut index = after_snapshot();
         index.apply(&batch(None, 11, 0, 0)).unwrap();
@@ -369,7 +373,7 @@ mod tests {
         assert_eq!((index.last_term(), index.entries()), (Term(6), 2));
         assert!(
             index.apply(&batch(None, 12, 1, 5)).is_err(),
-            "terms must not decrease"
+            "a batch with a lower term should be rejected"
         );
 
         let mut index = after_snapshot();
@@ -378,7 +382,7 @@ mod tests {
         assert_eq!((index.base_term(), index.last_term()), (Term(6), Term(6)));
         assert!(
             index.apply(&batch(None, 12, 1, 5)).is_err(),
-            "terms must not decrease"
+            "a batch with a lower term should be rejected"
         );
     }
 

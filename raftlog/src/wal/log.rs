@@ -11,7 +11,7 @@ use crate::wal::parse::RecordRef;
 use crate::wal::planner::{Planner, SegmentInfo};
 use crate::wal::segment::Segment;
 
-/// The batch fits in no available segment. Create a spare ([`Log::wants_spare`]) and retry.
+/// No segment has space for the batch. Create another ([`Log::wants_spare`]) and retry.
 #[derive(Debug)]
 pub struct NeedSegment {
     /// The batch, unchanged.
@@ -106,9 +106,9 @@ pub struct Log {
     // Compacted segments available for reuse, oldest first. All are newer than `surplus`.
     pub(super) retired: VecDeque<Retired>,
     pub(super) retired_max: usize,
-    // Segments to delete before creating the next spare, oldest first.
+    // Compacted segments to delete before the next segment is created, oldest first.
     pub(super) surplus: Vec<SegmentId>,
-    // The retired segment being recycled into the requested spare.
+    // The compacted segment whose file is being reused for the next segment.
     pub(super) reusing: Option<SegmentId>,
     pub(super) planner: Planner,
     pub(super) index: BatchIndex,
@@ -238,7 +238,7 @@ impl Log {
                 write.summary.position
             );
         }
-        // At run time, a reset always follows an installed snapshot.
+        // A Reset record is written only after a snapshot install, so a snapshot covers `index`.
         if let Some(Control::Reset { index, .. }) = write.summary.control {
             self.covered = self.covered.max(Some(index));
         }
@@ -252,14 +252,14 @@ impl Log {
         self.planner.synced(end);
     }
 
-    /// Whether all records are synced but no batch records that yet. An idle writer should then
+    /// Whether everything is synced but no batch header says so yet. An idle writer should then
     /// append a sync mark, so recovery can distinguish corruption from a torn write.
     #[must_use]
     pub fn needs_mark(&self) -> bool {
         self.planner.needs_mark()
     }
 
-    /// Whether a spare segment is available.
+    /// Whether a preallocated segment is ready for when the active one fills up.
     #[must_use]
     pub fn has_spare(&self) -> bool {
         !self.spares.is_empty()
@@ -300,7 +300,7 @@ impl Log {
         self.index.spans().iter().map(|span| self.location(*span))
     }
 
-    /// The term at `index`, if that is a written entry or the log's base.
+    /// The term at `index`, if that entry is written or immediately precedes the log.
     #[must_use]
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         if index == self.index.base() {
@@ -311,7 +311,7 @@ impl Log {
             .map(|(_, record)| record.term)
     }
 
-    /// The index of written batches.
+    /// The lookup table from log indexes to written batches.
     #[must_use]
     pub fn index(&self) -> &BatchIndex {
         &self.index

@@ -117,7 +117,7 @@ impl<'a> BatchRef<'a> {
     /// The batch's size on disk.
     #[must_use]
     pub fn padded_bytes(&self) -> u32 {
-        // Bounded by a segment's size.
+        // The cast is safe: a batch is smaller than a segment.
         self.bytes.len() as u32
     }
 

@@ -36,7 +36,7 @@ pub struct Planned {
     pub bytes: Vec<u8>,
     /// The batch's position and metadata.
     pub summary: BatchSummary,
-    /// Whether the spare has become the active segment.
+    /// Whether this batch starts a new segment.
     pub rolled: bool,
 }
 
@@ -45,7 +45,7 @@ pub struct Planned {
 pub struct Planner {
     cluster_id: ClusterId,
     active: SegmentInfo,
-    /// May differ from the active segment's size after a config change.
+    /// Differs from the active segment's size if the segment size setting was changed.
     next_segment_bytes: u32,
     offset: u32,
     previous_crc: u32,
@@ -77,7 +77,7 @@ pub struct Start {
     pub last_term: Term,
     /// The highest synced position recorded in a batch header.
     pub carried: Position,
-    /// The index ceiling, under memory durability.
+    /// Under memory durability, the persisted upper bound on log indexes.
     pub ceiling: Option<LogIndex>,
 }
 
@@ -107,7 +107,8 @@ impl Planner {
         }
     }
 
-    /// Sets the size of future segments, so that batches also fit if those are smaller.
+    /// Sets the size of future segments. Batches are limited to fit both this size and the active
+    /// segment's.
     #[must_use]
     pub fn with_segment_bytes(mut self, segment_bytes: u32) -> Self {
         self.next_segment_bytes = segment_bytes;
@@ -146,8 +147,8 @@ impl Planner {
     }
 
     /// Whether `record_bytes` of pending records and `controls` control records are guaranteed to
-    /// fit in the spare or, without one, in the active segment. Assumes worst-case batching
-    /// overhead.
+    /// fit in the spare segment or, if there is none, in the active one. Assumes worst-case
+    /// batching overhead.
     #[must_use]
     pub fn has_capacity_for(
         &self,
@@ -185,7 +186,7 @@ impl Planner {
         assert_eq!(
             batch.start_index(),
             self.next_index,
-            "another batch was finished in between"
+            "another batch was finished after this one began"
         );
         let bytes = batch.padded_bytes();
         let fits = |segment: SegmentInfo, offset: u32| {
@@ -257,13 +258,13 @@ impl Planner {
         self.synced = self.synced.max(end);
     }
 
-    /// Whether all records are synced but no batch header records that yet.
+    /// Whether everything is synced but no batch header says so yet.
     #[must_use]
     pub fn needs_mark(&self) -> bool {
         self.synced >= self.content_end && self.carried < self.content_end
     }
 
-    /// Returns a new index ceiling if the next index, or `reset_to`, is close to the current one.
+    /// Returns a higher index ceiling if the next index, or `reset_to`, is close to the ceiling.
     #[must_use]
     pub fn ceiling_due(&self, reset_to: Option<LogIndex>) -> Option<LogIndex> {
         let ceiling = self.ceiling?;

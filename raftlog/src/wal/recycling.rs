@@ -23,7 +23,7 @@ impl Log {
         self.next_spare()
     }
 
-    /// Like [`Log::wants_spare`], but requests an extra spare while idle, to avoid zero-filling
+    /// Like [`Log::wants_spare`], but requests an extra segment while idle, to avoid zero-filling
     /// under load. Returns `None` once there are enough segments to last between two snapshots.
     pub fn wants_spare_ahead(&mut self) -> Option<SegmentSpec> {
         self.could_use_spare_ahead().then(|| self.next_spare())?
@@ -32,8 +32,7 @@ impl Log {
     /// Whether [`Log::wants_spare_ahead`] would request a segment.
     #[must_use]
     pub fn could_use_spare_ahead(&self) -> bool {
-        // Retired segments can be reused without zero-filling, so they make extra spares
-        // unnecessary.
+        // Do not preallocate while a compacted segment is available: reusing it is cheap.
         self.has_spare()
             && !self.spare_requested
             && self.retired.is_empty()
@@ -51,7 +50,7 @@ impl Log {
             let oldest = self.retired.pop_front().map(|oldest| oldest.segment_id);
             self.surplus.extend(oldest);
         }
-        // Surplus segments do not count toward the limit: they are deleted first.
+        // Segments in `surplus` do not count toward the limit: they are deleted first.
         if self.retired.is_empty() && !may_grow(self.segments.len()) {
             return None;
         }
@@ -83,7 +82,7 @@ impl Log {
         self.spares.push_back(segment);
     }
 
-    /// Reports that creating the spare failed, so that [`Log::wants_spare`] requests it again.
+    /// Reports that creating a segment failed, so that [`Log::wants_spare`] requests it again.
     pub fn spare_failed(&mut self) {
         self.spare_requested = false;
         // The reused file may still exist, and must be deleted before any newer segment.
@@ -166,7 +165,7 @@ impl Log {
         self.retire();
     }
 
-    /// The bytes written to the log from the batch that holds the first entry after `index`.
+    /// The size in bytes of the log after `index`, counted in whole batches.
     #[must_use]
     pub fn bytes_after(&self, index: LogIndex) -> u64 {
         let Some(span) = self.index.at_or_after(index.next()) else {
@@ -187,7 +186,7 @@ impl Log {
             .sum()
     }
 
-    /// The number of segment files, including spares and those awaiting reuse.
+    /// The number of segment files, including preallocated ones and those awaiting reuse.
     #[must_use]
     pub fn segment_files(&self) -> usize {
         self.segments.len()
@@ -197,8 +196,8 @@ impl Log {
             + usize::from(self.spare_requested)
     }
 
-    /// Retires the oldest segments that are fully compacted and have no readers. Without a snapshot
-    /// nothing is retired, because recovery then needs the log's first batch.
+    /// Marks the oldest segments as reusable if they are fully compacted and have no readers. Does
+    /// nothing without a snapshot, because recovery then needs the log's first batch.
     fn retire(&mut self) {
         let Some(covered) = self.covered else {
             return;

@@ -53,7 +53,7 @@ pub struct Segment {
     written: AtomicU32,
 }
 
-// Shards on other cores read records out of shared segments.
+// `Segment` must be `Send + Sync`, because shards on other cores read records from it.
 const fn is_send_and_sync<T: Send + Sync>() {}
 const _: () = is_send_and_sync::<Segment>();
 
@@ -92,7 +92,7 @@ impl Segment {
             Self::map(file, path, &header, SEGMENT_HEADER_BYTES as u32)
         });
         if result.is_err() {
-            // Best effort: report the original error. Startup removes leftover files.
+            // Ignore a failed cleanup: startup removes leftover files.
             let _ = fs::remove_if_present(&temp_path);
             if let Some(old) = spec.reuse {
                 let _ = fs::remove_if_present(&spec.dir.join(file_name(old)));
@@ -256,6 +256,7 @@ impl Segment {
             ));
         }
         // The kernel holds this lock until the last write completes, even after the process exits.
+        // The next process waits for it in `await_writes`.
         flock(&file, FlockOperation::NonBlockingLockShared)?;
         Ok(Self {
             segment_id: SegmentId(header.segment_id),

@@ -66,7 +66,7 @@ pub fn append_unsynced(log: &mut Log, payload: &[u8]) -> LogIndex {
     write.last_index
 }
 
-/// All entries, read as startup replays them.
+/// Reads all entries in log order, as startup does.
 pub fn replay(log: &Log) -> Vec<(LogIndex, Vec<u8>)> {
     let mut entries = Vec::new();
     for location in log.batches() {

@@ -76,7 +76,8 @@ fn interrupted_recovery_is_idempotent() {
     let from = begin.offset() as usize;
     let next = lost.plus(GAP_INDEXES);
     let old_state = fs::read(torn.path().join("state")).unwrap();
-    // Recovery's steps: persist the index floor, zero the tail, record the boot id, write the gap.
+    // Simulate a crash after each step of recovery: persisting the index to skip to, zeroing the
+    // torn tail, recording the boot id, and writing the Gap record.
     for (floor, zeroed, boot, gap) in [
         (true, false, false, false),
         (true, true, false, false),
@@ -229,7 +230,7 @@ fn lost_memory_log_restarts_at_ceiling() {
         opened.store.write(&hard).unwrap();
         let ceiling = opened.recovery.ceiling.unwrap();
         drop(opened);
-        // Recovery must ignore the lost log's remains.
+        // Corrupt the old segments, which recovery must ignore.
         damage(&dir.path().join("log/00000002.seg"), |bytes| {
             bytes[9000..20000].fill(0xff)
         });
@@ -259,7 +260,7 @@ fn interrupted_reset_raises_ceiling_again() {
     let opened = open_memory(dir.path(), BOOT_A);
     let ceiling = opened.recovery.ceiling.unwrap();
     drop(opened);
-    // Take the highest segment id so that creating the new log fails.
+    // Create a segment with the highest possible id, so that creating the new log fails.
     let last = dir.path().join("log/ffffffff.seg");
     fs::write(&last, "").unwrap();
     let refused = DataDir::open_single(dir.path(), &options(BOOT_B, Durability::Memory));
@@ -286,7 +287,7 @@ fn memory_log_survives_graceful_reboot() {
     assert!(opened.recovery.clean_stop && opened.recovery.lost_memory_log.is_none());
     assert_eq!(replay(&opened.log).len(), 1);
     drop(opened);
-    // The second run did not shut down gracefully, so another reboot loses the log.
+    // This time the node did not shut down gracefully, so another reboot loses the log.
     assert!(
         open_memory(dir.path(), BOOT_A)
             .recovery
@@ -386,7 +387,7 @@ fn concurrent_writes_are_not_corruption() {
     });
 }
 
-/// Appends a configuration with that learner.
+/// Appends a configuration that has the given learner.
 fn append_config(opened: &mut Opened, learner: u8) -> ConfigEntry {
     let config = Config::new(&[opened.identity.node_id], &[NodeId([learner; 16])]).unwrap();
     let mut payload = Vec::new();

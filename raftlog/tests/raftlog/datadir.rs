@@ -113,12 +113,16 @@ fn batch_waits_for_spare_segment() {
     batch = log.finish(batch).unwrap_err().batch;
     assert_eq!(log.written_end(), end);
     let spec = log.wants_spare().unwrap();
-    assert_eq!(log.wants_spare(), None, "the spare is requested only once");
+    assert_eq!(
+        log.wants_spare(),
+        None,
+        "a spare segment should be requested only once"
+    );
     log.spare_failed();
     assert_eq!(
         log.wants_spare(),
         Some(spec),
-        "the request is repeated after a failure"
+        "the segment should be requested again after a failure"
     );
     log.spare_failed();
     blocking::ensure_spare(log).unwrap();
@@ -412,7 +416,7 @@ fn hard_state_survives_one_corrupt_slot() {
             damage(&state, |bytes| bytes[slot + at] ^= 4);
             let mut opened = open(dir.path(), BOOT_A);
             assert_eq!(opened.hard_state, hard);
-            // The next write repairs the corrupt slot.
+            // After a write, both copies of the state must be valid again.
             opened.store.write(&hard).unwrap();
             let bytes = fs::read(&state).unwrap();
             assert!(

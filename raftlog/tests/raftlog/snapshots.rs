@@ -12,7 +12,7 @@ use ticketing_raftlog::{
     SnapshotMeta, SnapshotWriter, Term, Verdict, blocking,
 };
 
-/// Five of these fill a segment.
+/// Five entries with this payload fill a segment.
 const PAYLOAD: [u8; 12_000] = [b'x'; 12_000];
 
 /// A configuration from a few entries before the snapshot.
@@ -104,7 +104,7 @@ fn compaction_bounds_files_and_index() {
     for round in 0..40 {
         let last = fill(&mut opened.log, 6);
         snapshot(&mut opened.log, last);
-        // The bound covers the live segments, the spare and two kept for reuse.
+        // The limit allows for the segments in use, one preallocated and two kept for reuse.
         assert!(segment_files(dir.path()).len() <= 6, "round {round}");
         assert_eq!(segment_files(dir.path()).len(), opened.log.segment_files());
         assert!(opened.log.index().spans().is_empty());
@@ -132,10 +132,10 @@ fn keeps_configured_number_of_retired_segments() {
         assert_eq!(opened.log.segments().count(), 7);
         snapshot(&mut opened.log, last);
         assert_eq!(opened.log.segments().count(), 1);
-        // Use up the current spare; surplus segments are deleted when the next is created.
+        // Roll over to a new segment: excess files are deleted only when the next one is created.
         fill(&mut opened.log, 5);
         blocking::ensure_spare(&mut opened.log).unwrap();
-        // Two live segments, the spare, and the retired ones minus the one reused.
+        // Two segments in use, one preallocated, and `keep` compacted ones minus the one reused.
         assert_eq!(
             segment_files(dir.path()).len(),
             3 + keep.saturating_sub(1),
@@ -166,11 +166,11 @@ fn reader_delays_segment_recycling() {
     assert_eq!(
         opened.log.segments().count(),
         before,
-        "a reader of the oldest segment blocks all recycling"
+        "no segment should be recycled while the oldest one has a reader"
     );
     assert!(read.batch(4096).padded_bytes() > 0);
     drop(read);
-    // Recycling is retried when the next spare is requested.
+    // Recycling is retried when the log next needs a segment.
     fill(&mut opened.log, 6);
     blocking::ensure_spare(&mut opened.log).unwrap();
     assert!(opened.log.segments().count() <= 3);
@@ -323,7 +323,7 @@ fn log_ending_before_snapshot_is_corruption() {
             fs::write(&file, &intact).unwrap();
         }
     }
-    // Without the snapshot, there is no proof that the batch was synced.
+    // Without the snapshot, nothing proves that the batch was synced, so recovery succeeds.
     fs::remove_file(snapshot_file(dir.path(), last)).unwrap();
     damage(&file, |bytes| bytes[at..at + 4_096].fill(0));
     open(dir.path(), BOOT_B);
@@ -369,7 +369,7 @@ fn trims_torn_tail_after_snapshot() {
         assert!(opened.log.next_index() > lost.plus(1_000_000));
         assert_eq!(replay(&opened.log).len(), 2);
     }
-    // A snapshot taken after the gap must recover too.
+    // Recovery must also work from a snapshot taken after the skipped indexes.
     let mut opened = open(dir.path(), BOOT_B);
     let last = fill(&mut opened.log, 7);
     snapshot(&mut opened.log, last);
@@ -472,7 +472,7 @@ fn concurrent_snapshot_writers_do_not_interfere() {
         let mut opened = open(dir.path(), BOOT_A);
         let older = fill(&mut opened.log, 1);
         let newer = fill(&mut opened.log, 1);
-        // This happens when a node takes a snapshot while installing a received one.
+        // Two writers overlap when a node takes a snapshot while installing a received one.
         let begin = |last| {
             let spec = opened.log.snapshot_spec(last, config_entry(last));
             SnapshotWriter::create(&spec).unwrap()

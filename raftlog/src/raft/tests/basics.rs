@@ -99,7 +99,7 @@ fn early_reconnect_needs_no_snapshot() {
             .contains(&Output::SnapshotWanted);
         assert!(
             !requested,
-            "no entries were compacted, so no snapshot is needed"
+            "the leader should not request a snapshot: no entries were compacted"
         );
     }
     net.blocked_links.clear();
@@ -151,7 +151,7 @@ fn leader_with_hung_disk_steps_down() {
     assert_eq!(
         net.leader(),
         None,
-        "no quorum with one node crashed and one hung"
+        "no leader should be elected with one node crashed and another's disk hung"
     );
     let hung = net.core(node_id(1));
     assert_eq!(
@@ -245,7 +245,7 @@ fn leader_tracks_quorum_disk_space() {
     net.elect(a);
     assert!(
         net.core(a).quorum_has_space(),
-        "free space is assumed until reported otherwise"
+        "peers should be assumed to have free space until they report otherwise"
     );
     net.run(100);
     let mut quorum_has_space = |full: &[NodeId]| {
@@ -257,7 +257,7 @@ fn leader_tracks_quorum_disk_space() {
         assert_eq!(
             net.leader(),
             Some(a),
-            "no follower is fit for a leadership transfer"
+            "the leader should not change: no follower accepts a leadership transfer"
         );
         net.core(a).quorum_has_space()
     };
@@ -266,6 +266,6 @@ fn leader_tracks_quorum_disk_space() {
     assert!(!quorum_has_space(&[b, c]) && !quorum_has_space(&[a, c]));
     assert!(
         quorum_has_space(&[]),
-        "the quorum recovers when space is freed"
+        "the quorum should have space again once the disks are freed"
     );
 }

@@ -119,7 +119,7 @@ fn body(rng: &mut Rng) -> Body {
     }
 }
 
-/// Drives a core correctly, completing disk operations immediately.
+/// A well-behaved caller of the core that completes disk operations immediately.
 struct Driver {
     core: Core,
     now_ms: u64,

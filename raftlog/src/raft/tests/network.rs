@@ -76,9 +76,9 @@ pub struct Node {
     /// The log as written, persisted or not.
     pub log: Log,
     writes: VecDeque<Write>,
-    /// Writes complete only when [`Net::persist`] is called.
+    /// If set, writes complete only when [`Net::persist`] is called.
     pub disk_stalled: bool,
-    /// Only hard state writes complete.
+    /// Simulates a full disk: only hard state writes complete.
     pub is_full: bool,
     pub now_ms: u64,
     pub outputs: Vec<Output>,
@@ -143,7 +143,7 @@ impl Net {
         net
     }
 
-    /// Recreates every node with an empty log whose base is `index`.
+    /// Recreates every node with an empty log that starts after `index`.
     pub fn begin_at(&mut self, index: u64) {
         for pos in 0..self.nodes.len() {
             let id = self.nodes[pos].id;
@@ -225,7 +225,7 @@ impl Net {
         if let Some(snapshot) = disk.snapshot
             && !disk.log.has(snapshot.last)
         {
-            // The crash came between a snapshot's install and the log's reset.
+            // The node crashed after installing a snapshot but before clearing its log.
             disk.log.base = snapshot.last;
             disk.log.entries.clear();
         }
@@ -418,7 +418,7 @@ impl Net {
     /// Elects `id` by letting its election timeout expire first.
     pub fn elect(&mut self, id: NodeId) {
         for _ in 0..40 {
-            // Also advance the other clocks, so those nodes stop deferring to an old leader.
+            // Also advance the other clocks: nodes refuse to vote until their old leader times out.
             let others: Vec<NodeId> = self.nodes.iter().map(|node| node.id).collect();
             self.tick(id, self.timing.election_ms / 4);
             for other in others.into_iter().filter(|other| *other != id) {
@@ -547,7 +547,7 @@ impl Net {
                 self.write(id, Write::Reset(base));
             }
             Output::ConfigChanged { config, .. } => self.node_mut(id).config = config,
-            // Linearizable reads (thesis 6.4).
+            // A read index must cover everything committed before the request (thesis 6.4).
             Output::ReadIndexReady { request, index } => assert!(
                 index.0 >= self.read_floors[&request],
                 "{id} returned read index {index}, but {} was already committed",
@@ -594,13 +594,16 @@ impl Net {
         let node = self.node(from);
         let mut entries = Vec::new();
         match message.body {
-            // Persist before you vote or acknowledge (paper, figure 2).
+            // A node must persist before it votes or acknowledges (paper, figure 2).
             Body::VoteReply { granted: true } => {
                 let vote = HardState {
                     term: message.term,
                     voted_for: Some(to),
                 };
-                assert_eq!(node.disk.hard, vote, "{from} votes before it has persisted");
+                assert_eq!(
+                    node.disk.hard, vote,
+                    "{from} sent its vote before persisting it"
+                );
             }
             Body::Matched { up_to } => {
                 let covered = node.disk.snapshot.map_or(0, |s| s.last.index.0);
@@ -689,7 +692,7 @@ impl Net {
                 assert_eq!(
                     node.log.get(*index),
                     Some(entry),
-                    "{id} leads in term {term} without {index}, which is committed"
+                    "{id} became leader of term {term} without committed entry {index}"
                 );
             }
         }

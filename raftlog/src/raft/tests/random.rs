@@ -13,7 +13,7 @@ fn cluster(voters: u8) -> Net {
     net.timing.heartbeat_ms = 10;
     net.timing.election_ms = 60;
     net.timing.disk_hung_ms = 400;
-    // Real logs start at an index far above the flow control window size.
+    // Start at a large index, as real logs do, to catch flow control that counts from 0.
     net.begin_at(1 << 40);
     for n in voters + 1..=voters + 2 {
         net.add(node_id(n), crate::raft::Config::unknown());
@@ -114,7 +114,7 @@ fn heal_and_converge(net: &mut Net) {
         net.step(*id, Input::DiskSpace { has_space });
     }
     net.run(2_000);
-    // Recovery from lost messages must not depend on new proposals.
+    // The leader must have committed its whole log without needing a new proposal to do so.
     let leader = net.leader().unwrap();
     let core = net.core(leader);
     assert_eq!(
@@ -124,7 +124,7 @@ fn heal_and_converge(net: &mut Net) {
     );
     assert!(core.config().config.replacement().is_none());
     for _ in 0..100 {
-        // Take snapshots, which peers that lag past the compacted log need.
+        // Keep taking snapshots, since a lagging peer may need one to catch up.
         if let Some(leader) = net.leader() {
             net.propose(leader, 1);
             net.settle();

@@ -53,7 +53,10 @@ fn scripts() -> Vec<PathBuf> {
         .map(|entry| entry.unwrap().path())
         .collect();
     scripts.sort();
-    assert!(scripts.len() >= 12, "scripts are missing");
+    assert!(
+        scripts.len() >= 12,
+        "expected at least 12 scenarios in tests/raft"
+    );
     scripts
 }
 
@@ -104,7 +107,11 @@ fn scenarios_detect_injected_bugs() {
         let text = std::fs::read_to_string(&path).unwrap();
         for bug in text.lines().filter_map(|l| l.strip_prefix("broken-by ")) {
             let outcome = run(&path, Some(bug.trim()));
-            assert!(outcome.is_err(), "{} passes with {bug}", path.display());
+            assert!(
+                outcome.is_err(),
+                "{} should fail with the injected bug {bug}",
+                path.display()
+            );
             broken += 1;
         }
     }

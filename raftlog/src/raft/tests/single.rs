@@ -93,7 +93,7 @@ fn persists_vote_before_becoming_leader() {
     assert_eq!(
         step(&mut core, Input::HardStatePersisted(voted(8))),
         [],
-        "a repeated completion has no effect"
+        "reporting the same write twice should produce no output"
     );
 }
 
@@ -146,7 +146,7 @@ fn earlier_terms_commit_with_noop() {
             }
         ),
         [],
-        "a repeated completion has no effect"
+        "reporting the same write twice should produce no output"
     );
 }
 

@@ -14,14 +14,14 @@ fn full_disk_votes_by_persisted_log() {
     let mut net = Net::new(3, 0);
     net.elect(leader);
     net.run(100);
-    // Only the node with the full disk receives the last entry, and cannot persist it.
+    // The last entry reaches only the follower with the full disk, which cannot persist it.
     net.node_mut(full).is_full = true;
     net.step(full, Input::DiskSpace { has_space: false });
     net.drop_if = |envelope| {
         envelope.to == node_id(2) && matches!(envelope.message.body, Body::Append { .. })
     };
     net.propose(leader, 1);
-    // Wait until its disk counts as hung, so that it cannot campaign.
+    // Wait until that follower's disk counts as hung, so that it cannot campaign.
     net.run(2 * net.timing.disk_hung_ms);
     let ends = |net: &Net, id| net.core(id).last_index();
     assert_eq!(ends(&net, full), ends(&net, other).next());
@@ -34,7 +34,7 @@ fn full_disk_votes_by_persisted_log() {
 
 #[test]
 fn reconnects_do_not_grow_disk_backlog() {
-    // Use a learner because its window is smaller.
+    // The hung node is a learner, because a learner's flow control window fills sooner.
     let [leader, other, hung] = [1, 2, 4].map(node_id);
     let mut net = Net::new(3, 1);
     net.elect(leader);
@@ -52,7 +52,10 @@ fn reconnects_do_not_grow_disk_backlog() {
     let core = net.core(hung);
     let waiting = core.last_index().0 - core.persisted().0;
     let window = LEARNER_WINDOW_ENTRIES..LEARNER_WINDOW_ENTRIES + LEARNER_APPEND_ENTRIES;
-    assert!(window.contains(&waiting), "{waiting} unpersisted entries");
+    assert!(
+        window.contains(&waiting),
+        "expected about one flow control window of unpersisted entries, found {waiting}"
+    );
     // The learner catches up once its disk recovers.
     net.node_mut(hung).disk_stalled = false;
     net.persist(hung);
@@ -67,7 +70,7 @@ fn follower_bounds_unpersisted_bytes() {
     net.node_mut(follower).disk_stalled = true;
     let mut previous = EntryId::default();
     let core = net.node_mut(follower).core.as_mut().unwrap();
-    // Each append comes from a new leader, whose flow control window is empty.
+    // Send each append as a new leader, so that no leader's flow control would limit the total.
     for leader in 1.. {
         let run = Run {
             term: Term(leader),

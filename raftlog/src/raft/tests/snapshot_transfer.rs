@@ -47,7 +47,7 @@ fn snapshot_transfer_resumes_and_retries() {
     assert_eq!(
         replies(&too_long),
         [0_u64; 0],
-        "an oversized chunk is ignored"
+        "an oversized chunk should be ignored"
     );
     let outputs = step(&mut core, chunk(7, 10));
     assert_eq!(
@@ -66,7 +66,7 @@ fn snapshot_transfer_resumes_and_retries() {
         assert_eq!(
             step(&mut core, chunk(0, chunk_bytes)),
             [],
-            "a duplicate chunk is ignored while it is being stored"
+            "a chunk should be ignored if it is already being stored"
         );
         let outputs = step(&mut core, stored(u64::from(chunk_bytes)));
         assert_eq!(replies(&outputs), [u64::from(chunk_bytes)]);
@@ -74,7 +74,7 @@ fn snapshot_transfer_resumes_and_retries() {
         assert_eq!(
             replies(&outputs),
             [u64::from(chunk_bytes)],
-            "the transfer resumes at the stored offset"
+            "the follower should ask to resume after the bytes it has stored"
         );
         step(&mut core, chunk(u64::from(chunk_bytes), 1));
         let mut outputs = step(&mut core, stored(snapshot.bytes));
@@ -100,7 +100,11 @@ fn snapshot_transfer_resumes_and_retries() {
             commit: LogIndex(1),
         };
         let outputs = step(&mut core, message_from(node_id(2), 1, append));
-        assert_eq!(outputs, [], "appends are ignored during an install");
+        assert_eq!(
+            outputs,
+            [],
+            "appends should be ignored while a snapshot is being installed"
+        );
         let valid = !damaged;
         let outputs = step(&mut core, Input::SnapshotInstalled { snapshot, valid });
         if damaged {
@@ -117,7 +121,7 @@ fn snapshot_transfer_resumes_and_retries() {
         assert_eq!(
             core.config(),
             config,
-            "the snapshot's configuration takes effect"
+            "the snapshot's configuration should take effect"
         );
         assert_eq!(core.config_at(LogIndex(50)), Some(config));
     }
@@ -133,7 +137,7 @@ fn tracks_entries_needed_by_live_peers() {
     assert_eq!(
         core.needed_from().min(),
         Some(LogIndex(1)),
-        "node 3 has nothing yet"
+        "the whole log should be needed: node 3 has no entries yet"
     );
     matched(&mut core, node_id(3), 4);
     assert_eq!(core.needed_from().min(), Some(LogIndex(5)));
@@ -145,7 +149,7 @@ fn tracks_entries_needed_by_live_peers() {
     assert_eq!(
         core.needed_from().min(),
         Some(LogIndex(11)),
-        "node 3 is silent"
+        "no entries should be kept for node 3 once it stops responding"
     );
     let snapshot = Snapshot {
         last: entry_id(1, 10),
@@ -166,7 +170,7 @@ fn tracks_entries_needed_by_live_peers() {
     assert_eq!(
         core.needed_from().min(),
         Some(LogIndex(11)),
-        "node 3 needs only the entries after the snapshot"
+        "node 3 should need only the entries after the snapshot"
     );
     matched(&mut core, node_id(3), 10);
     assert!(!core.sends_snapshot(&snapshot));
@@ -216,7 +220,7 @@ fn check_interruption(interruption: Interruption) {
     step(&mut core, compacted(newer));
     assert!(
         core.sends_snapshot(&older),
-        "a transfer in progress keeps its snapshot"
+        "a transfer in progress should keep sending the older snapshot"
     );
     let reply = |next_offset| {
         let snapshot = older;

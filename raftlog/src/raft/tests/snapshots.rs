@@ -54,7 +54,7 @@ fn follower() -> Core {
     assert_eq!(
         core.next_deadline_ms(),
         0,
-        "the first tick is due immediately"
+        "the first tick should be due immediately"
     );
     step(&mut core, Input::Tick { now_ms: 7 });
     assert!(core.next_deadline_ms() > 7);
@@ -169,7 +169,7 @@ fn ignores_stale_snapshot_completions() {
     assert_eq!(
         step(&mut core, installed(snapshot(9))),
         [],
-        "the snapshot is not fully stored yet"
+        "the install report should be ignored: the snapshot is not fully stored yet"
     );
     let zero = LogIndex(0);
     assert_eq!((core.commit(), core.last_index()), (zero, zero));

@@ -168,13 +168,13 @@ fn pipelines_up_to_entry_window() {
         assert_eq!(
             sent(&outputs, node_id(3)),
             [0_u32; 0],
-            "node 3's probe is still in flight"
+            "node 3 should get no entries until it replies to the first append"
         );
     }
     assert_eq!(
         sent(&propose(&mut core), node_id(2)),
         [0_u32; 0],
-        "the window is full"
+        "no entries should be sent while the flow control window is full"
     );
     assert_eq!(sent(&matched(&mut core, node_id(2), 1), node_id(2)), [0; 0]);
     let outputs = matched(&mut core, node_id(2), 2);
@@ -208,7 +208,11 @@ fn heartbeat_detects_lost_append() {
         report: core_report(),
     };
     let outputs = step(&mut core, message_from(node_id(2), 1, reply(3)));
-    assert_eq!(sent(&outputs, node_id(2)), [0_u32; 0], "no entry was lost");
+    assert_eq!(
+        sent(&outputs, node_id(2)),
+        [0_u32; 0],
+        "nothing should be resent when no entry was lost"
+    );
     let outputs = step(&mut core, message_from(node_id(2), 1, reply(2)));
     assert_eq!(
         sent(&outputs, node_id(2)),
@@ -219,7 +223,7 @@ fn heartbeat_detects_lost_append() {
         refused: LogIndex(refused),
         hint: entry_id(0, 0),
     };
-    // The current probe follows index 2, so conflicts at other indexes are stale.
+    // The resent append has previous index 2, so rejections of other indexes must be ignored.
     for stale in [0, 1, 3, 9] {
         let outputs = step(&mut core, message_from(node_id(2), 1, conflict(stale)));
         assert_eq!(sent(&outputs, node_id(2)), [0_u32; 0], "{stale}");
@@ -248,7 +252,7 @@ fn backtracks_one_term_per_probe() {
     for n in 1..=3 {
         net.start(node_id(n));
     }
-    // Stop node 3, whose later last term would let it win the election.
+    // Stop node 3 during the election: its last entry has the highest term, so it could win.
     net.crash(node_id(3));
     net.elect(node_id(1));
     net.start(node_id(3));
@@ -273,14 +277,18 @@ fn concurrent_reads_share_a_round() {
         report: core_report(),
     };
     let stale = step(&mut core, message_from(node_id(2), 1, reply(first - 1)));
-    assert_eq!(stale, [], "an earlier round must not complete the read");
+    assert_eq!(
+        stale,
+        [],
+        "a reply to an earlier heartbeat must not complete the read"
+    );
     let outputs = step(&mut core, message_from(node_id(2), 1, reply(first)));
     let index = LogIndex(1);
     assert_eq!(outputs[0], Output::ReadIndexReady { request: 1, index });
     assert_eq!(
         rounds(&outputs),
         [first + 1],
-        "the remaining reads need a new round"
+        "a new heartbeat round should start for the remaining reads"
     );
     let outputs = step(&mut core, message_from(node_id(3), 1, reply(first + 1)));
     let ready: Vec<u64> = outputs.iter().filter_map(ready_request).collect();
@@ -390,13 +398,14 @@ fn fast_failover_is_staggered_by_rank() {
             assert_eq!(
                 core.leader(),
                 Some(peer),
-                "a refusal without a lost connection is ignored"
+                "a refused connection should be ignored unless the leader's connection was lost \
+                 first"
             );
             step(&mut core, Input::PeerLost { peer });
             assert_eq!(
                 core.leader(),
                 Some(peer),
-                "a lost connection alone does not imply a dead leader"
+                "a lost connection alone should not make the follower forget its leader"
             );
             step(&mut core, Input::PeerRefused { peer });
             assert_eq!(core.leader(), None);
@@ -585,7 +594,7 @@ fn commits_only_verified_log_prefix() {
     assert_eq!(
         core.commit(),
         LogIndex(0),
-        "no entry is known to match the leader's log"
+        "nothing should commit until an entry is known to match the leader's log"
     );
     let append = |previous, count| Body::Append {
         previous,
@@ -597,7 +606,7 @@ fn commits_only_verified_log_prefix() {
         },
         commit,
     };
-    // Entries after the matched prefix may come from another leader.
+    // Commit only index 1: entries 2-5 may be left over from an old leader.
     step(
         &mut core,
         message_from(node_id(2), 3, append(entry_id(1, 1), 0)),
@@ -645,7 +654,7 @@ fn ignores_votes_while_leader_is_alive() {
     assert_eq!(
         core.term(),
         Term(5),
-        "vote requests count once the leader has timed out"
+        "a vote request should raise the term after the election timeout"
     );
 }
 
@@ -672,7 +681,7 @@ fn fast_failover_retries_split_vote_early() {
     step(&mut core, Input::HardStatePersisted(vote));
     assert!(
         core.next_deadline_ms() >= 505,
-        "the candidate must allow time for voters to sync"
+        "the candidate should wait a full election timeout for votes"
     );
     let granted = false;
     step(
