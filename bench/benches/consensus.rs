@@ -31,7 +31,7 @@ use ticketing_raftlog::{DataDir, Durability, LogIndex, OpenOptions, Opened, Term
 
 const COMMANDS_PER_S_MIN: f64 = 1_000_000.0;
 const LEASE_MS: u32 = 30_000;
-/// Messages handled before proposals are flushed, as in a shard.
+/// The driver handles up to this many messages before sending its proposals, as a shard does.
 const MESSAGES_PER_ROUND: usize = 256;
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 const THREAD_NAME: &str = "consensus";
@@ -39,8 +39,8 @@ const THREAD_NAME: &str = "consensus";
 /// Measure the replica alone, and fail below 1,000,000 commands/s.
 #[derive(Parser)]
 struct Args {
-    /// Numbers of keys to test, each key with two commands in flight. The floor applies to the
-    /// first.
+    /// Key counts to test; each key has two commands in flight. Only the first count must reach the
+    /// minimum rate.
     #[arg(long, value_delimiter = ',', default_value = "512,64,4096", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     keys: Vec<u32>,
     /// Samples per key count; the median is reported.
@@ -52,7 +52,7 @@ struct Args {
     /// Parent of the temporary data directory.
     #[arg(long, default_value_os_t = std::env::temp_dir())]
     data_root: std::path::PathBuf,
-    /// Do not enforce the floor.
+    /// Do not fail if the rate is below the minimum.
     #[arg(long)]
     no_bound: bool,
     /// Passed by `cargo bench`.
@@ -226,7 +226,7 @@ struct Driver {
     to_snapshot: Sender<SnapshotChunk>,
     term: Term,
     keys: Vec<Vec<u8>>,
-    /// The current token of each key, or 0.
+    /// The current fencing token of each key, or 0 before its first grant.
     tokens: Vec<u64>,
     /// Proposals not yet sent.
     proposals: Proposals,

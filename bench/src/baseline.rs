@@ -25,7 +25,7 @@ const WORKLOADS: [(&str, System, Option<&str>); 6] = [
     ("3 nodes, uncontended", CLUSTER, Some("uncontended")),
     ("3 nodes, hot key", CLUSTER, Some("hot-key")),
 ];
-/// Time for a new server to preallocate its first spare segment.
+/// Time for a new server to preallocate its next log segment.
 const SETTLE: Duration = Duration::from_millis(500);
 
 /// Prints a Markdown table of the median ratios and their geometric mean. `loadgen` must be in

@@ -12,7 +12,8 @@ use crate::{Result, median};
 const ROUNDS: usize = 3;
 const SET_COST_RATIO_MAX: f64 = 2.0;
 
-/// Compares the CPU time of `ticketing-client` and the published client against the ceiling.
+/// Compares the CPU time of `ticketing-client` and the crates.io client, both using the ceiling
+/// server.
 pub async fn client_cpu(launcher: &Launcher, pairs: u64) -> Result<()> {
     let service = System::Ceiling("memory").start(launcher)?;
     let client = connect(&service).await?;

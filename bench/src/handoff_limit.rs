@@ -18,7 +18,7 @@ use crate::Result;
 const BLOCK_BYTES: usize = 4_096;
 /// Roughly the size of a release and the resulting grant.
 const FRAME_BYTES: usize = 32;
-/// Enough to span the stalls that some disks have several times per second.
+/// Enough samples to include the stalls that some disks have several times per second.
 const SAMPLES: usize = 2_000;
 
 /// Aligned for direct I/O.
@@ -27,7 +27,8 @@ struct Block([u8; BLOCK_BYTES]);
 
 static BLOCK: Block = Block([1; BLOCK_BYTES]);
 
-/// The unavoidable costs of a handoff. These are means, because outliers delay handoffs too.
+/// The unavoidable costs of a lock handoff. They are averages rather than medians, because outliers
+/// also reduce throughput.
 #[derive(Clone, Copy, Debug, Default, Serialize, Deserialize)]
 pub struct Limit {
     /// The time to write one block.
@@ -42,7 +43,8 @@ impl Limit {
         1e6 / (self.append_us + self.round_trip_us)
     }
 
-    /// Takes half of the samples before `run` and half after it, using a file in `data_root`.
+    /// Measures the limit using a file in `data_root`, with half of the samples before `run` and
+    /// half after.
     pub fn around<T>(
         data_root: &Path,
         synced: bool,

@@ -13,10 +13,10 @@ use ticketing_loadgen::report::Machine;
 /// written to it.
 const LATENCY_FILE: &str = "/dev/cpu_dma_latency";
 
-/// Without an idle driver, as on some virtual machines, idle cores halt regardless.
+/// Names the cpuidle driver. Without one, as on some virtual machines, cores cannot be kept awake.
 const IDLE_DRIVER_FILE: &str = "/sys/devices/system/cpu/cpuidle/current_driver";
 
-/// Keeps idle cores awake until dropped. Waking a core takes longer than a request, and varies.
+/// Keeps idle cores awake until dropped, because wake-up latency would distort the results.
 pub struct Awake(Option<fs::File>);
 
 impl Awake {

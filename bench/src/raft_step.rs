@@ -13,7 +13,7 @@ pub const BATCH: u32 = 64;
 const BATCH_BYTES: u64 = BATCH as u64 * 48;
 /// Batches between log compactions.
 pub const COMPACT_EVERY: u64 = 1_000;
-/// Production logs start at a large index too.
+/// The log's starting index, which is large, as in production.
 const BASE: LogIndex = LogIndex(1 << 50);
 
 fn node(n: u8) -> NodeId {
@@ -65,7 +65,7 @@ fn leader(outputs: &mut Vec<Output>) -> Core {
         _ => None,
     });
     core.step(
-        Input::HardStatePersisted(hard.expect("the candidate persists its vote")),
+        Input::HardStatePersisted(hard.expect("the candidate should persist its vote")),
         outputs,
     );
     core.step(received(2, Term(1), Body::VoteReply { granted }), outputs);
@@ -90,7 +90,9 @@ fn acknowledge(core: &mut Core, outputs: &mut Vec<Output>) {
 
 fn compact(core: &mut Core, outputs: &mut Vec<Output>) {
     let index = core.commit();
-    let term = core.term_at(index).expect("in the log");
+    let term = core
+        .term_at(index)
+        .expect("the committed entry should be in the log");
     let snapshot = Snapshot {
         last: EntryId { term, index },
         bytes: 1,

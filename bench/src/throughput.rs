@@ -1,4 +1,5 @@
-//! The published client's throughput, relative to the ceiling and to the handoff limit.
+//! Measures throughput with the crates.io client, and compares it with two upper bounds: the
+//! ceiling server and the hardware limit on lock handoffs.
 
 use std::num::NonZeroU64;
 use std::path::PathBuf;
@@ -99,7 +100,7 @@ pub fn run(args: &Args, systems: &[System], launcher: &Launcher, machine: &str) 
             pids.swap(0, service.leader().map_or(0, |(slot, _)| slot));
             let measured = run_published(&service.target, workload, warm_up, pairs, &pids)
                 .map_err(|error| service.with_logs(format!("{label}: {error}")))?;
-            // The ceiling has no graceful shutdown.
+            // The ceiling server has no graceful shutdown, so it is killed on drop.
             if !matches!(system, System::Ceiling(_)) {
                 service.stop()?;
             }
@@ -220,7 +221,7 @@ fn tables_show_medians_of_per_round_ratios() {
         runs(System::Single("sync"), [80.0, 30.0, 54.0], hot_key.into()),
     ]);
     let text = Vec::from_iter(text.split_whitespace()).join(" ");
-    // The ratio of the medians would be 54 / 60.
+    // 0.80 is the median of the per-round ratios. Dividing the medians (54 / 60) would give 0.90.
     assert!(text.contains("1 node, sync 54 30 80 0.80"), "{text}");
     assert!(text.contains("both sync: 0.75"), "{text}");
     assert!(text.contains("sync 2500 5000 0.50 180.0 20.0"), "{text}");

@@ -12,7 +12,7 @@ use crate::progress::Progress;
 use crate::stats::Stats;
 
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Limits only the wait for the "new leader" progress message, not the measurement.
+/// How long to wait for a new leader to announce. It does not limit the measured failover gap.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -93,7 +93,8 @@ impl Killed {
                 let leader = leader(clients).filter(|slot| *slot != self.slot);
                 next = leader.map(|slot| (slot, now_ns()));
             }
-            // Earlier grants may have come from the old leader.
+            // Wait for a grant after the new leader became known: earlier ones may be from the old
+            // leader.
             if let (Some((slot, since_ns)), Some(gaps)) = (next, stats.gaps_since_kill())
                 && gaps.last_ns > since_ns
             {

@@ -51,7 +51,7 @@ impl Target {
         }
     }
 
-    /// Splits about `connections` connections among clients and returns each client's share.
+    /// Returns how many connections each client should open, for a total of about `connections`.
     #[must_use]
     pub fn shares(&self, connections: Option<u32>) -> Vec<usize> {
         let per_client = match self.identity {
@@ -69,7 +69,7 @@ impl Target {
         shares
     }
 
-    /// Connects one client per share.
+    /// Connects one client for each connection count in `shares`.
     ///
     /// # Errors
     ///

@@ -56,7 +56,8 @@ pub struct Params {
     pub min_work: Duration,
     /// How long to hold each lock.
     pub hold: Duration,
-    /// Whether holders yield to other tasks, which exposes overlaps when `hold` is zero.
+    /// Whether a task yields while holding its lock, so that two holders can be detected even when
+    /// `hold` is zero.
     pub yields: bool,
     /// The pause after a failed acquire in a closed loop.
     pub retry_delay: Duration,
@@ -91,7 +92,7 @@ impl<L> Grant<L> {
     }
 }
 
-/// A failed request. Any error converts to one with [`Outcome::Refused`].
+/// A failed request. Converting an error with `From` gives [`Outcome::Refused`].
 #[derive(Debug)]
 pub struct Failure {
     /// The kind of failure.
@@ -168,7 +169,7 @@ pub enum Release {
 /// One acquire and its release. Times come from [`now_ns`], and are 0 for steps not yet reached.
 #[derive(Clone, Debug, Default)]
 pub struct Op {
-    /// The task number. Modulo the number of clients, it selects the client.
+    /// The task number. The task uses client `task % clients.len()`.
     pub task: usize,
     /// The key numbers.
     pub keys: Vec<u32>,
@@ -236,8 +237,8 @@ impl<C: LockClient, O: Observer> Engine<C, O> {
         }
     }
 
-    /// Spawns `tasks` tasks that run pairs back to back on the keys from
-    /// `next_keys(task, iteration)`, until it returns `None` or the engine is stopped.
+    /// Spawns `tasks` tasks. Each repeatedly acquires and releases the keys from `next_keys(task,
+    /// iteration)`, until that returns `None` or the engine is stopped.
     pub fn closed_loop(
         self: &Arc<Self>,
         tasks: usize,
@@ -294,7 +295,8 @@ impl<C: LockClient, O: Observer> Engine<C, O> {
                 (op.outcome, op.token) = (Outcome::Granted, grant.token);
                 op.valid_until_ns = grant.valid_until_ns.unwrap_or(u64::MAX);
                 observer.replied(pending, &op);
-                // If the task is aborted, this guard drops before `grant` releases the lock.
+                // If the task is aborted, this guard notifies the observer before dropping `grant`
+                // releases the lock.
                 let holding = guard(&mut op, |op| {
                     op.release_sent_ns = now_ns();
                     observer.releasing(op);

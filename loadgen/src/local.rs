@@ -24,7 +24,7 @@ const READY_TIMEOUT: Duration = Duration::from_secs(60);
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// Another process can take a port between our probe and the server's bind.
+/// Startup is retried because another process can take a free port before the server binds it.
 const START_ATTEMPTS: usize = 3;
 const LOG_TAIL_LINES: usize = 10;
 
@@ -58,7 +58,7 @@ impl Launcher {
         }
     }
 
-    /// Starts a single node and waits until it serves.
+    /// Starts a single node and waits until it is ready.
     ///
     /// # Errors
     ///
@@ -88,7 +88,7 @@ impl Launcher {
         Ok(())
     }
 
-    /// Starts a cluster and waits until its leader serves.
+    /// Starts a cluster and waits until its leader accepts requests.
     ///
     /// # Errors
     ///
@@ -156,7 +156,7 @@ impl Launcher {
             true => with_death_signal("KILL", &self.binary),
             false => Command::new(&self.binary),
         };
-        // Inherited tokens would override the generated ones.
+        // Secret tokens inherited from the environment would override the generated token files.
         for kind in ["CLIENT", "PEER", "ADMIN"] {
             command.env_remove(format!("TICKETING_{kind}_TOKEN"));
         }
@@ -199,7 +199,8 @@ impl LocalService {
     pub fn spawn(&mut self, mut command: Command) -> Result<()> {
         let log = fs::File::create(self.log_path(self.nodes.len()))?;
         command.stdout(log.try_clone()?).stderr(log);
-        // A separate process group keeps Ctrl-C from stopping the nodes before the load.
+        // Use a separate process group, so that Ctrl-C does not stop the nodes while requests are
+        // still in flight.
         let child = command.stdin(Stdio::null()).process_group(0).spawn();
         let binary = command.get_program().display();
         let child = child.map_err(|error| Error::other(format!("cannot run {binary}: {error}")))?;
@@ -297,7 +298,8 @@ impl LocalService {
     fn terminate(&mut self, signal: Signal) {
         let is_running = |node: &mut Child| matches!(node.try_wait(), Ok(None));
         for node in &mut self.nodes {
-            // The PID of a reaped child may already belong to another process.
+            // Signal only running children: a reaped child's PID may already belong to another
+            // process.
             if is_running(node) {
                 let _ = kill_process(Pid::from_child(node), signal);
             }

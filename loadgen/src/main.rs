@@ -93,7 +93,8 @@ async fn run_against_target(
             // Raise the limit first, so that the nodes inherit it.
             raise_file_limit(common.connections.unwrap_or(0) as usize)?;
             let launcher = Launcher::new(binary);
-            // A second interrupt drops this future, and the blocking task must then clean up.
+            // A second interrupt drops this future. Tell the blocking task then, so that it stops
+            // the nodes.
             let canceled = Arc::clone(&launcher.canceled);
             scopeguard::defer!(canceled.store(true, Ordering::Relaxed));
             let starting = tokio::task::spawn_blocking(move || launcher.cluster());

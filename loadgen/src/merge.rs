@@ -105,7 +105,7 @@ fn combine(reports: &[Report]) -> Result<Report, String> {
         for (outcome, count) in &report.outcomes {
             *all.outcomes.entry(outcome.clone()).or_default() += count;
         }
-        // The service-wide gap cannot exceed the gap that any one process saw.
+        // Take the minimum: the service was not paused while any process was still getting grants.
         all.longest_gap_ms = all.longest_gap_ms.min(report.longest_gap_ms);
         all.unordered_s = all.unordered_s.max(report.unordered_s);
         all.failover = all.failover.or_else(|| report.failover.clone());
@@ -124,10 +124,11 @@ fn combine(reports: &[Report]) -> Result<Report, String> {
     let rates = reports.iter().map(|report| {
         let overall = report.timeline.rate(span(report).0, span(report).1);
         let common = report.timeline.rate(from_ms, until_ms);
-        // Scale the pair rate by the grant rate, since nearly every grant is released.
+        // The timeline counts grants, not acquire/release pairs, so assume that both rates vary in
+        // proportion.
         match (overall, common) {
             (Some(whole), Some(common)) if whole > 0.0 => report.pairs_per_s * common / whole,
-            // The period is shorter than one timeline bucket.
+            // The runs overlap by less than one timeline bucket, so use the whole run's rate.
             _ => report.pairs_per_s,
         }
     });
@@ -203,7 +204,7 @@ mod tests {
     #[test]
     fn sums_rates_over_common_period() {
         let merged = combine(&[report(100, &[10, 10, 40]), report(102, &[200, 900])]);
-        let merged = merged.expect("the runs overlap by one second");
+        let merged = merged.expect("runs that overlap by one second should merge");
         assert_eq!((merged.pairs_per_s, merged.measured_s), (240.0, 1.0));
         assert_eq!(
             (merged.acquire.count(), merged.outcomes["granted"]),

@@ -56,7 +56,7 @@ pub struct Report {
     pub longest_gap_ms: f64,
     /// Connections that were lost.
     pub disconnected: u64,
-    /// How long disturbances suspended the FIFO check.
+    /// How long the FIFO check was suspended by disconnects or local stalls.
     pub unordered_s: f64,
     /// The effect of `--chaos`.
     #[serde(skip_serializing_if = "Option::is_none", default)]

@@ -26,10 +26,11 @@ const SALE_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// How long in-flight operations may continue after an interrupt.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(6);
-/// Long enough to detect any disturbance that could explain a suspected violation.
+/// After the run, how long to wait for a stall or disconnect that would explain a suspected
+/// violation.
 const SETTLE_TIMEOUT: Duration = Duration::from_millis(4_500);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// A poll that is this late means that the process stalled.
+/// If a poll runs this much later than planned, this process is considered to have stalled.
 const STALL_THRESHOLD_NS: u64 = 100_000_000;
 
 /// The raw result of a run.
@@ -42,7 +43,7 @@ pub struct RunResult {
     pub connections: usize,
     /// Connections lost.
     pub disconnected: u64,
-    /// How long disturbances suspended the FIFO check.
+    /// How long the FIFO check was suspended by disconnects or local stalls.
     pub disturbed_ns: u64,
     /// Whether the wait timeout was long enough for the FIFO check.
     pub is_order_checked: bool,
@@ -239,7 +240,8 @@ impl Monitor {
         checker.settle(now_ns);
     }
 
-    /// Ends the measurement, decides the remaining suspects and completes the history file.
+    /// Ends the measurement, confirms or dismisses any suspected violations, and completes the
+    /// history file.
     async fn finish(&self, clients: &[Client]) -> Result<(), String> {
         self.stats.end(now_ns());
         self.stats.end_of_demand(now_ns());

@@ -207,7 +207,8 @@ mod tests {
             ..SaleResult::default()
         };
         assert_eq!(inventory.result(), expected);
-        // A stale token is fenced off, but a concurrent holder with a newer token oversells.
+        // A write with a stale token is rejected, but one with a newer token sells the seat a
+        // second time.
         inventory.sell(seat, 8, 99);
         expected.refused_by_fence = 1;
         assert_eq!(inventory.result(), expected);
@@ -221,7 +222,8 @@ mod tests {
         let inventory = Inventory::new(1, 1);
         inventory.sell(0, 1, 1);
         inventory.sell(0, 2, 2);
-        // Counted once for the seat and once for the negative stock.
+        // The second sale counts twice: the seat was already sold, and the event's stock went
+        // negative.
         assert_eq!(inventory.result().oversold, 2);
     }
 

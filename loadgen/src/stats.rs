@@ -56,7 +56,7 @@ pub struct Recent {
     pub p99_ms: f64,
     /// Failed acquires over the whole run, by outcome.
     pub failed: BTreeMap<&'static str, u64>,
-    /// The error message of each outcome that occurred for the first time.
+    /// An error message for each kind of failure first seen since the previous update.
     pub first_errors: Vec<String>,
 }
 
@@ -161,7 +161,7 @@ impl Stats {
         self.locked().gaps_since_kill.as_ref()?.first_ns
     }
 
-    /// Stops measuring gaps, which are expected once no new requests are generated.
+    /// Stops measuring gaps between grants, because no new requests will be sent.
     pub fn end_of_demand(&self, now_ns: u64) {
         let mut totals = self.locked();
         totals.gaps.close(now_ns);

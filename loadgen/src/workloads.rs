@@ -36,7 +36,8 @@ pub async fn steady(
             continue;
         }
         if running.len() >= IN_FLIGHT_MAX {
-            // A loop that is running late never sleeps, so the set may contain finished tasks.
+            // Finished tasks are normally removed after sleeping, which this loop skips when it is
+            // behind schedule.
             reap(&mut running)?;
             tokio::task::yield_now().await;
         }

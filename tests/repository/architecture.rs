@@ -221,25 +221,25 @@ fn glommio_tokio_and_unsafe_are_confined() {
             .expect("below the root");
         assert!(
             name.starts_with("src/runtime") || !code.contains("glommio::"),
-            "{} uses glommio directly",
+            "{} must not use glommio directly",
             name.display()
         );
         assert!(
             name == Path::new("src/runtime/fd.rs") || !mentions(&code, "unsafe"),
-            "{} is unsafe",
+            "{} must not use `unsafe`",
             name.display()
         );
         let may_use_tokio = name.starts_with("src/cli") || name.starts_with("src/admin");
         assert!(
             may_use_tokio || !mentions(&code, "tokio"),
-            "{} uses tokio",
+            "{} must not use tokio",
             name.display()
         );
     }
     for (file, code) in code_of("raftlog/src") {
         assert!(
             file.ends_with("segment.rs") || !mentions(&code, "unsafe"),
-            "{} is unsafe",
+            "{} must not use `unsafe`",
             file.display()
         );
     }

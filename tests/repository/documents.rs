@@ -10,7 +10,8 @@ fn document(name: &str) -> String {
     fs::read_to_string(&path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
 }
 
-/// The first and last column of each table row in a section that starts with a number.
+/// Returns the first and last column of a section's table rows, skipping rows that do not start
+/// with a number.
 fn numbered_rows(guide: &str, section: &str) -> Vec<(i32, String)> {
     let text = document(guide);
     let section = text.split(section).nth(1).expect("section exists");
@@ -53,7 +54,7 @@ fn config_reference_is_up_to_date() {
     assert_eq!(
         shown.expect("TOML block"),
         ticketing::config::reference(),
-        "regenerate it with `make fix`"
+        "the config reference is out of date; run `make fix`"
     );
 }
 
@@ -137,7 +138,11 @@ fn links_resolve() {
                     .expect("parent directory")
                     .join(target),
             };
-            assert!(linked.exists(), "{} links to {target}", name.display());
+            assert!(
+                linked.exists(),
+                "{} links to missing file {target}",
+                name.display()
+            );
             if let (Some((_, section)), true) = (
                 link.split_once('#'),
                 linked.extension() == Some("md".as_ref()),
@@ -146,7 +151,7 @@ fn links_resolve() {
                 let found = contents
                     .lines()
                     .any(|line| anchor(line).as_deref() == Some(section));
-                assert!(found, "{} links to {link}", name.display());
+                assert!(found, "{} links to missing section {link}", name.display());
             }
         }
     }
@@ -186,7 +191,8 @@ fn raft_page_names_existing_code() {
     let page = document("docs/internals/raft.md");
     let (mut names, mut tests) = (0, 0);
     for row in page.lines().filter(|line| line.starts_with("| ")) {
-        // A test name belongs to the preceding file name. A trailing `...` marks a name prefix.
+        // Each test is looked up in the last file named before it in the row. A name ending in
+        // `...` is a prefix.
         let mut file: Option<&str> = None;
         // Skip the first column, which uses the Raft paper's terms.
         let (_, row) = row.split_once(" | ").expect("columns");
@@ -221,5 +227,8 @@ fn raft_page_names_existing_code() {
             }
         }
     }
-    assert!(names > 100 && tests > 15, "{names} names, {tests} tests");
+    assert!(
+        names > 100 && tests > 15,
+        "the page lists only {names} names and {tests} tests"
+    );
 }

@@ -13,7 +13,7 @@ fn quick_start() -> Vec<(String, Vec<String>)> {
         .split("```console\n")
         .nth(1)
         .and_then(|rest| rest.split("```").next())
-        .expect("the README has a quick start");
+        .expect("the README should have a quick start");
     let mut steps: Vec<(String, Vec<String>)> = Vec::new();
     for line in block.lines() {
         match (line.strip_prefix("$ "), steps.last_mut()) {
@@ -103,6 +103,9 @@ fn quick_start_output_matches() {
     for ((command, expected), printed) in steps[1..].iter().zip(printed) {
         let printed: Vec<String> = printed.lines().map(normalize).collect();
         let expected: Vec<String> = expected.iter().map(|line| normalize(line)).collect();
-        assert_eq!(printed, expected, "after `{command}`\n{stderr}");
+        assert_eq!(
+            printed, expected,
+            "the output of `{command}` differs from the README\n{stderr}"
+        );
     }
 }

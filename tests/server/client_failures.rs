@@ -112,7 +112,7 @@ fn dead_waiter_is_skipped() {
     assert_eq!(
         server.metric("grants_abandoned"),
         0,
-        "a dead waiter was granted the lock"
+        "a disconnected waiter must not be granted the lock"
     );
     assert_eq!(server.metric("expired"), 0);
 }
@@ -132,8 +132,8 @@ struct Race {
     /// Probes whether a key is free.
     checker: RawClient,
     rng: Rng,
-    /// Estimated grant latency for a free key and for a lock handoff. Disconnects are timed around
-    /// the estimate, which adapts to whether they come before or after the reply.
+    /// Estimated grant latency for a free key and for a lock handoff, used to time the disconnects.
+    /// It shrinks when the reply comes first and grows when the disconnect does.
     latency_us: [u64; 2],
     keys: Vec<String>,
     delivered: u64,
@@ -150,7 +150,7 @@ fn disconnect_racing_a_grant_leaks_no_lock() {
         race.disconnect_with_short_lease();
     }
     let (delivered, released) = (race.delivered, race.released);
-    // The race must have gone both ways often enough.
+    // Both orders must be well covered: disconnect before the reply, and after it.
     assert!(
         delivered > 50 && released > 50,
         "{delivered} disconnects after the reply, {released} before"
@@ -213,7 +213,8 @@ impl Race {
         self.expect_released(release);
     }
 
-    /// No reply can be written after a reset, so the server must release any grant that it makes.
+    /// No reply can be written after a TCP reset, so the server must release any lock that it
+    /// grants to this client.
     fn reset_before_handoff(&mut self) {
         let key = self.new_key();
         let (client, token) = self.queue_waiter(&key, LONG_LEASE_S);

@@ -36,7 +36,8 @@ const FAULTS: [Fault; 4] = [
 ];
 
 impl Fault {
-    /// An output with this fault, and the read end that keeps a full pipe open.
+    /// Opens a descriptor on which writes hit this fault. For a full pipe, also returns the read
+    /// end, which must stay open.
     fn open(self) -> (OwnedFd, Option<PipeReader>) {
         let (reader, mut writer) = io::pipe().expect("create pipe");
         match self {
@@ -169,7 +170,7 @@ fn rate_limit_does_not_hide_other_log_lines() -> Result {
     let sustained = u64::from(LOG_LINES_PER_SECOND.get()) * (started.elapsed().as_secs() + 1);
     assert!(
         (burst..=burst + sustained).contains(&logged),
-        "{logged} lines"
+        "unexpected number of handshake log lines: {logged}"
     );
     assert!(logged + metric(cluster.admin(0), "stderr_lines_suppressed") >= 1_000);
     Ok(())
@@ -217,13 +218,15 @@ fn child_panics_in_a_task() {
         }
     })
     .expect("executor");
-    executor.join().expect("never reached");
+    executor
+        .join()
+        .expect("the process should exit before this returns");
 }
 
 #[test]
 fn panic_in_any_task_exits_the_process() {
     let mut command = child("child_panics_in_a_task");
-    let child = command.output().expect("the child ran");
+    let child = command.output().expect("run the child process");
     for fault in FAULTS {
         assert_eq!(
             fault.exit_code(&mut command),

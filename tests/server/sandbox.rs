@@ -34,12 +34,13 @@ fn filtered<T: Send>(
     );
     let program = BpfProgram::try_from(filter.expect("filter")).expect("compile filter");
     on_own_thread(|| {
-        seccompiler::apply_filter(&program).expect("seccomp is available");
+        seccompiler::apply_filter(&program).expect("apply the seccomp filter");
         start()
     })
 }
 
-/// Runs `work` on a new thread, so that per-thread kernel state ends with it.
+/// Runs `work` on a temporary thread, so that seccomp filters and ptrace attachments do not outlive
+/// it.
 pub fn on_own_thread<T: Send>(work: impl FnOnce() -> T + Send) -> T {
     std::thread::scope(|scope| scope.spawn(work).join())
         .unwrap_or_else(|panic| std::panic::resume_unwind(panic))

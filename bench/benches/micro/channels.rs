@@ -40,7 +40,11 @@ fn between_threads(messages: u64) -> Duration {
         begin
     });
     for number in 0..messages {
-        assert_eq!(receiver.recv_parked(&doorbell), Some(number), "in order");
+        assert_eq!(
+            receiver.recv_parked(&doorbell),
+            Some(number),
+            "messages must arrive in order"
+        );
     }
     let end = Instant::now();
     let begin = producer.join().expect("the producer must not panic");

@@ -94,7 +94,7 @@ impl Plan {
         }
         let spare = Some(segment(self.next_use));
         let planned = self.planner.plan(batch, spare, false);
-        let planned = planned.expect("the spare segment is empty");
+        let planned = planned.expect("the batch should fit in the empty spare segment");
         if planned.rolled {
             self.next_use = SegmentId(self.next_use.0 + 1);
         }
@@ -151,7 +151,10 @@ impl Files {
                 let pushed = batch.push(EntryKind::Command, TERM, command);
                 assert!(pushed.is_ok(), "the batch must fit in a segment");
             }
-            let sealed = self.log.finish(batch).expect("a spare segment exists");
+            let sealed = self
+                .log
+                .finish(batch)
+                .expect("a spare segment was allocated above");
             let begin = Instant::now();
             buffer = write(&mut self.log, sealed).expect("write batch");
             elapsed += begin.elapsed();

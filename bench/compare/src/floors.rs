@@ -16,7 +16,7 @@ enum Metric {
     ServerCpu,
 }
 
-/// A ratio to report, with an optional floor for its median over the rounds.
+/// A ratio to report. If `floor` is set, the median over all rounds must reach it.
 struct Bound {
     load: Load,
     metric: Metric,
@@ -60,13 +60,13 @@ const BOUNDS: [Bound; 5] = [
     cpu(TicketingMemory, RedisDefault),
 ];
 
-/// A measured ratio and its floor.
+/// A measured ratio and its required minimum (`floor`).
 #[derive(Clone, Debug, Serialize)]
 pub struct Ratio {
     pub label: String,
     /// The median over the rounds.
     pub value: f64,
-    /// The lowest and the highest round.
+    /// The lowest and highest ratio of any round.
     pub spread: (f64, f64),
     pub floor: Option<f64>,
 }
@@ -191,7 +191,7 @@ mod tests {
         {
             runs.push(run(round, 0, TicketingSync, Load::Contended, ticketing));
             runs.push(run(round, 0, RedisAlways, Load::Contended, competitor));
-            // Paired with a different system, so it must be ignored.
+            // This run belongs to another pairing, so it must not affect the ratio.
             runs.push(run(round, 4, TicketingSync, Load::Contended, 1.0));
         }
         let verdicts = evaluate(&runs);

@@ -29,7 +29,7 @@ struct Probe {
     reply: &'static str,
 }
 
-/// Starts `system` under `data_root` and waits until every node serves.
+/// Starts `system` under `data_root` and waits until every node is ready.
 pub fn start(system: System, data_root: &Path) -> Result<LocalService, Box<dyn Error>> {
     let mut service = LocalService::new(data_root)?;
     // SIGKILL would leak PostgreSQL's shared memory.
@@ -62,7 +62,7 @@ impl Probe {
             Family::Etcd => (b"GET /health HTTP/1.0\r\n\r\n", r#""health":"true""#),
             Family::Zookeeper => (b"srvr", "Mode: "),
             Family::Redis | Family::Ticketing => (b"PING\r\n", "PONG"),
-            // A protocol 3.0 StartupMessage, and AuthenticationOk.
+            // Send a protocol 3.0 StartupMessage and expect AuthenticationOk.
             Family::Postgresql => (
                 b"\0\0\0\x17\0\x03\0\0user\0postgres\0\0",
                 "R\0\0\0\x08\0\0\0\0",
@@ -191,7 +191,7 @@ fn postgres(addr: SocketAddr, root: &Path, node_dir: &Path) -> Result<Command, B
         let stderr = String::from_utf8_lossy(&output.stderr);
         return Err(format!("initdb failed ({}): {stderr}", output.status).into());
     }
-    // SIGKILL would leak its shared memory.
+    // Use SIGINT, because SIGKILL would leak PostgreSQL's shared memory.
     let mut command = with_death_signal("INT", binary("postgres")?);
     as_user(&mut command);
     command

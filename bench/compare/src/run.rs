@@ -1,4 +1,5 @@
-//! Runs the rounds. Each other system is measured right after Ticketing, both freshly started.
+//! Runs the rounds. Each competitor is measured right after Ticketing, both on freshly started
+//! servers.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -43,7 +43,7 @@ impl Load {
     }
 }
 
-/// A product.
+/// A lock service, regardless of its configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Family {
     /// This repository.
@@ -59,7 +59,7 @@ pub enum Family {
     Postgresql,
 }
 
-/// A product in one configuration.
+/// A lock service in one configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum System {
@@ -85,7 +85,7 @@ pub enum System {
     Postgresql,
 }
 
-/// Each other system and the Ticketing configuration measured right before it.
+/// Pairs each competitor with the Ticketing configuration that it is compared against.
 pub const PAIRINGS: [(System, System); 7] = [
     (System::TicketingSync, System::RedisAlways),
     (System::TicketingMemory, System::RedisDefault),
@@ -97,7 +97,7 @@ pub const PAIRINGS: [(System, System); 7] = [
 ];
 
 impl System {
-    /// In table order.
+    /// All systems, in the order of the report's table.
     pub const ALL: [System; 10] = [
         System::TicketingCluster,
         System::EtcdCluster,
@@ -138,7 +138,7 @@ impl System {
         }
     }
 
-    /// Additional first warm-up, for the JVM's JIT compiler.
+    /// Extra warm-up before the first workload, so that the JVM's JIT compiler can finish.
     pub fn extra_warm_up(self) -> Duration {
         match self {
             System::Zookeeper => Duration::from_secs(8),

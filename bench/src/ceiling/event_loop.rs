@@ -1,4 +1,5 @@
-//! The ceiling's epoll loop: read all input, apply it to the table, then write once per connection.
+//! The ceiling server's epoll loop: read all input, apply it to the lock table, then write once per
+//! connection.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr};
@@ -21,16 +22,16 @@ const EVENTS_MAX: usize = 256;
 const READ_MAX: usize = 256 * 1024;
 /// A client with more unread output than this is disconnected.
 const UNSENT_MAX: usize = 4 * 1024 * 1024;
-/// Larger output buffers are freed once they are empty.
+/// An output buffer that grew beyond this size is freed once it is empty.
 const KEPT_OUT_MAX: usize = 256 * 1024;
 
-/// Holds a partial frame followed by one full read.
+/// Size of the read buffer: a partial frame plus one full read.
 const SCRATCH: usize = REQUEST_FRAME_MAX + READ_MAX;
 const _: () = assert!(AUTH_LEN <= REQUEST_FRAME_MAX);
 
 const LISTENER: Token = Token(usize::MAX);
 
-/// The ceiling server.
+/// A minimal lock server that gives an upper bound on a client's throughput.
 pub struct Ceiling {
     poll: Poll,
     listener: TcpListener,
@@ -196,7 +197,8 @@ impl Ceiling {
             let conn = self.conns.get_mut(index).ok_or(Closed)?;
             conn.partial.clear();
             conn.partial.extend_from_slice(&self.scratch[used..filled]);
-            // A short read has drained the socket, as edge-triggered polling requires.
+            // A short read means that the socket is drained, so it is safe to wait for the next
+            // epoll edge.
             if received < spare_len && !until_eof {
                 return Ok(());
             }
@@ -276,7 +278,7 @@ impl Conn {
             match self.stream.write(&self.out[sent..]) {
                 Ok(0) => return Err(Closed),
                 Ok(wrote) => sent += wrote,
-                // A writable event resumes the flush.
+                // The rest is sent when the socket becomes writable.
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
                 Err(_) => return Err(Closed),

@@ -8,7 +8,7 @@ use std::path::Path;
 use rustix::fs::{Mode, OFlags};
 
 const BLOCK_BYTES: usize = 4_096;
-/// The file is fully written in advance, like a log segment.
+/// File size in blocks. All are written in advance, as in a log segment.
 const BLOCKS: u64 = 2_048;
 
 /// An anonymous file written with direct I/O, like Ticketing's log.

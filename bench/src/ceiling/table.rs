@@ -1,4 +1,4 @@
-//! The ceiling's lock table.
+//! The ceiling server's lock table.
 
 use std::collections::VecDeque;
 

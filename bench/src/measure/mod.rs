@@ -43,11 +43,12 @@ pub enum Length {
     Pairs(u64),
     /// After a warm-up and a measurement window.
     Timed {
-        /// Extended, up to fourfold, until every task has completed a pair.
+        /// The warm-up time. It is extended, up to fourfold, until every task has completed an
+        /// acquire/release pair.
         warm_up: Duration,
         /// The measurement time.
         window: Duration,
-        /// Ends the window early.
+        /// The window ends early after this many acquire/release pairs.
         pairs_max: u64,
     },
 }
@@ -88,7 +89,7 @@ pub struct Measured {
     pub client_cpu_us: f64,
     /// CPU time per pair of each server process, followed by their descendants.
     pub server_cpu_us: Vec<f64>,
-    /// Acquires granted after a later acquire of the same key.
+    /// The number of acquires overtaken by a later acquire of the same key.
     pub overtaken: u64,
     /// Acquires overtaken by one sent more than 5 ms later.
     pub overtaken_beyond_margin: u64,
@@ -235,7 +236,7 @@ impl Workload {
     }
 }
 
-/// Keeps its state per task and per key, so that recording adds no lock contention.
+/// Records the measurements. State is split per task and per key to avoid mutex contention.
 struct Recorder {
     checker: ExclusionChecker,
     tasks: Vec<Mutex<Task>>,
@@ -252,7 +253,8 @@ struct Recorder {
 
 #[derive(Default)]
 struct Task {
-    /// A timed run skips each task's first pair: those start together and have no defined order.
+    /// Whether this task's pairs are measured yet. A timed run skips the first pair, because all
+    /// tasks send theirs at once, in no defined order.
     is_warm: bool,
     overtaken_by_ns: u64,
     /// The latency and `overtaken_by_ns` of each measured pair.

@@ -14,9 +14,9 @@ use crate::machine::cpu_time;
 
 const WARM_UP: Duration = Duration::from_secs(1);
 const SEED: u64 = 7;
-/// The log-age axis measures after this many snapshots.
+/// Snapshot counts at which the log-age axis takes a measurement.
 const SNAPSHOTS: [usize; 2] = [2, 5];
-/// It then measures after this many restarts.
+/// Restart counts at which the log-age axis takes a measurement.
 const RESTARTS: [usize; 2] = [1, 3];
 const AGING_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -40,7 +40,8 @@ struct Point {
     at: usize,
     shape: Shape,
     shards: usize,
-    /// Explains an expected drop of more than half from the previous point.
+    /// Set if throughput is expected to fall by more than half from the previous point, and says
+    /// why.
     reason: Option<&'static str>,
 }
 
@@ -70,8 +71,8 @@ impl Axis {
         }
     }
 
-    /// The server's durability. Handoffs of one key are sequential, so on the waiters axis syncs
-    /// would hide all other costs.
+    /// The server's durability mode. The waiters axis uses `memory`: its handoffs are sequential,
+    /// so disk syncs would hide all other costs.
     pub fn durability(self) -> &'static str {
         match self {
             Axis::Waiters => "memory",
@@ -176,7 +177,8 @@ pub fn measure_axis(axis: Axis, settings: &Settings) -> Result<AxisReport> {
     Ok(AxisReport::new(axis, steps, Vec::new()))
 }
 
-/// Measures a step, repeating it once if it looks like a cliff, in case the machine was busy.
+/// Measures a step. After a sharp drop in throughput it measures again, in case the machine was
+/// busy.
 fn push_step(
     axis: Axis,
     steps: &mut Vec<Step>,

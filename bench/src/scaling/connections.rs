@@ -16,7 +16,7 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 const READ_MAX: usize = 256 * 1024;
 const EVENTS_MAX: usize = 1_024;
 
-/// Connections to a single node that requires no token.
+/// Connections to a single node that requires no client token.
 pub struct Connections {
     poll: Poll,
     events: Events,
@@ -99,7 +99,7 @@ impl Connections {
         Ok(())
     }
 
-    /// Writes until the socket is full. A writable event resumes the rest.
+    /// Writes until the socket is full. The rest is sent when it becomes writable again.
     fn write(&mut self, index: usize) -> io::Result<()> {
         let connection = &mut self.connections[index];
         connection.is_dirty = false;
@@ -145,7 +145,8 @@ impl Connections {
             }
             connection.partial.clear();
             connection.partial.extend_from_slice(rest);
-            // A short read has drained the socket, as edge-triggered polling requires.
+            // A short read means that the socket is drained, so it is safe to wait for the next
+            // epoll edge.
             if filled < self.scratch.len() {
                 return Ok(());
             }

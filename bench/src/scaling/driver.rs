@@ -48,7 +48,8 @@ pub struct Sample {
     pub handoffs: u64,
     /// Handoffs per second in the slowest [`SLICE`], which reveals stalls that the mean hides.
     pub slowest_per_s: f64,
-    /// Time from sending the later of the release and the acquire until the grant arrived.
+    /// Time until the grant arrives, counted from when both the release and the acquire have been
+    /// sent.
     pub latency: Latencies,
 }
 
@@ -297,7 +298,7 @@ mod tests {
     use super::*;
     use crate::ceiling::Ceiling;
 
-    /// Starts the workload against an in-process ceiling.
+    /// Starts the workload against an in-process ceiling server.
     fn driver(keys: usize, requesters: usize) -> Driver {
         let ceiling = Ceiling::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let addr = ceiling.local_addr().unwrap();

@@ -9,7 +9,8 @@ use ticketing_loadgen::plot::{self, LinePlot, Mark, Series};
 
 use super::axes::Axis;
 
-/// An unexplained drop below this fraction of the previous step's throughput is a cliff.
+/// A step is a *cliff* if its throughput falls below this fraction of the previous step's for no
+/// known reason.
 pub const CLIFF: f64 = 0.5;
 
 const PLOT_WIDTH: u32 = 520;
@@ -64,7 +65,7 @@ pub struct AxisReport {
     pub steps: Vec<Step>,
     /// The annotations, in axis order.
     pub events: Vec<Event>,
-    /// The axis values at which there is a cliff.
+    /// The axis values at which throughput drops sharply; see [`CLIFF`].
     pub cliffs: Vec<f64>,
 }
 

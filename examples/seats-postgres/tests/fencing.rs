@@ -16,7 +16,8 @@ use seats_postgres::{OPEN, SCHEMA, SELL, Strategy, create_hall};
 use ticketing_harness::{Options, Process, Server, Signal, TIMEOUT};
 
 const SEATS: i64 = 8;
-/// A restart renews every lease, so this must be well above the buyers' lease.
+/// Must be well above the buyers' lease: a server restart renews every lease, so otherwise none
+/// would expire.
 const KILL_INTERVAL: Duration = Duration::from_secs(5);
 /// Every nth buyer is paused with SIGSTOP between its read and its write.
 const STOPPED_EVERY: usize = 3;
@@ -245,15 +246,27 @@ fn fence_rejects_stale_and_foreign_tokens() {
         })
     };
     assert_eq!(open(own, 7), 1);
-    assert_eq!(open(own, 7), 0, "repeated token");
+    assert_eq!(open(own, 7), 0, "a token must not be accepted twice");
     assert_eq!(open(own, 6), 0);
-    assert_eq!(open("single:elsewhere:5225", 8), 0, "wrong domain");
-    assert_eq!(sell("single:elsewhere:5225", 7, 1), 0, "wrong domain");
-    assert_eq!(sell(own, 6, 1), 0, "older");
-    assert_eq!(sell(own, 8, 1), 0, "token never raised the fence");
+    assert_eq!(
+        open("single:elsewhere:5225", 8),
+        0,
+        "a token from another domain must be rejected"
+    );
+    assert_eq!(
+        sell("single:elsewhere:5225", 7, 1),
+        0,
+        "a token from another domain must be rejected"
+    );
+    assert_eq!(sell(own, 6, 1), 0, "an older token must be rejected");
+    assert_eq!(
+        sell(own, 8, 1),
+        0,
+        "a token must raise the fence before it can sell"
+    );
     assert_eq!(sell(own, 7, 1), 1);
     assert_eq!(open(own, 8), 1);
-    assert_eq!(sell(own, 7, 2), 0, "superseded token");
+    assert_eq!(sell(own, 7, 2), 0, "a superseded token must be rejected");
 }
 
 /// The SQL in the fencing guide must be valid and must reject stale tokens.

@@ -73,7 +73,8 @@ fn find_overlaps(entries: &mut [Entry<'_>], histories: &[ProcessHistory], found:
     }
 }
 
-/// Finds tokens lower than one that another process received before the acquire was sent.
+/// Finds grants whose token is too low: another process had already received a higher token when
+/// the acquire was sent.
 fn find_regressions(entries: &mut [Entry<'_>], found: &mut Violations) {
     let mut by_reply = entries.to_vec();
     by_reply.sort_unstable_by_key(|entry| entry.holding.from_ns);
@@ -152,7 +153,8 @@ mod tests {
             kinds(&[first(), held("other", "p", 11, [0, 8, 9])]),
             [""; 0]
         );
-        // An intervening short hold must not hide the long one.
+        // The overlap with the long hold (token 10) must be found even though a short hold starts
+        // in between.
         let long = process("m", "p", &[(1, 10, [0, 1, 90]), (1, 11, [0, 2, 3])]);
         assert_eq!(kinds(&[long, held("m", "p", 12, [0, 8, 9])]), ["overlap"]);
     }

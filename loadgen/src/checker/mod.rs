@@ -33,21 +33,22 @@ pub const REPLY_GRACE_NS: u64 = 250_000_000;
 pub const TRY_TIMEOUT_NS: u64 = 5_000_000_000;
 /// Allowance for scheduling delays on a busy machine.
 pub const SCHEDULING_NS: u64 = 500_000_000;
-/// A key with waiters but no known holder for this long is assumed to have an orphaned grant.
+/// If a key has waiters but no known holder for this long, assume an orphaned grant: one that
+/// committed but never reached its client.
 pub const ORPHAN_THRESHOLD_NS: u64 = 1_000_000_000;
 /// Duplicates are detected among this many of the most recent token values: about 10 minutes under
 /// heavy load, which is longer than any acquire.
 pub const TOKEN_WINDOW: u64 = 1 << 26;
 
 const SHARDS: usize = 64;
-/// Disturbances are detected by polling, so they may be reported this late.
+/// Stalls and disconnects are detected by polling, so they may be reported this late.
 const DETECTION_DELAY_NS: u64 = 300_000_000;
 /// The client drops an unresponsive connection within this time of a missed reply.
 const DISCONNECT_DELAY_NS: u64 = 4_000_000_000;
-/// Longer than any acquire and release, so older disturbances are irrelevant.
+/// How long stalls and disconnects are remembered. This exceeds any acquire plus its release.
 const DISTURBANCE_RETENTION_NS: u64 = 900_000_000_000;
 
-/// An event that can explain an apparent violation.
+/// A stall or disconnect, which can make a correct server appear to violate an invariant.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Disturbance {
     /// This process was not scheduled in time, so its timestamps are late.
@@ -95,7 +96,8 @@ struct Holder {
     valid_until_ns: u64,
 }
 
-/// A violation, unless a disturbance between `from_ns` and `decide_at_ns` explains it.
+/// A suspected violation. It is dismissed if a stall or disconnect between `from_ns` and
+/// `decide_at_ns` explains it.
 struct Suspect {
     violation: Violation,
     from_ns: u64,
@@ -163,7 +165,8 @@ impl HistoryChecker {
         self.detect_orphan(pending, state, now_ns);
         state.remove(pending);
         if now_ns >= valid_until_ns {
-            // The lease has already expired, so other clients may have held the key since.
+            // Skip the checks: the lease has already expired, so other clients may have held the
+            // key since.
             if state.is_idle() {
                 keys.remove(&pending.key);
             }
@@ -187,7 +190,8 @@ impl HistoryChecker {
         } else if !locked(&self.tokens).insert(token) {
             found.push(Violation::DuplicateToken { token });
         }
-        // Compare with the newest overtaken waiter: it is the least likely to have been disturbed.
+        // FIFO check. Of the overtaken waiters, use the newest: a stall or disconnect is least
+        // likely to have affected it.
         let clearly_before_ns = pending.sent_ns.saturating_sub(FIFO_MARGIN_NS);
         if let Some((first_ns, _)) = state.waiters.range(..(clearly_before_ns, 0)).next_back()
             && first_ns + pending.wait_ns > now_ns + EARLY_TIMEOUT_NS
@@ -274,7 +278,8 @@ impl HistoryChecker {
         valid_until_ns: u64,
     ) {
         if now_ns < valid_until_ns {
-            // Only a suspect: a release retried after a lost reply gets the same result.
+            // Not yet a certain violation: a release that is retried after a lost reply is rejected
+            // too.
             locked(&self.findings).suspects.push(Suspect {
                 violation: Violation::EarlyExpiry {
                     key,
@@ -295,7 +300,7 @@ impl HistoryChecker {
             .add(&Violation::Rejected { reason });
     }
 
-    /// Records a disturbance over the given period.
+    /// Records a stall or disconnect over the given period.
     pub fn disturbed(&self, from_ns: u64, until_ns: u64, disturbance: Disturbance) {
         let mut findings = locked(&self.findings);
         findings.disturbed_ns += until_ns.saturating_sub(from_ns.max(findings.disturbed_until_ns));
@@ -322,8 +327,8 @@ impl HistoryChecker {
         }
     }
 
-    /// Confirms or dismisses each suspect that is old enough for all relevant disturbances to be
-    /// known. Pass [`u64::MAX`] at the end of a run.
+    /// Confirms or dismisses suspected violations, once any stall or disconnect that could explain
+    /// them would have been reported. Pass [`u64::MAX`] at the end of a run.
     pub fn settle(&self, now_ns: u64) {
         let mut findings = locked(&self.findings);
         let suspects = std::mem::take(&mut findings.suspects);
@@ -348,7 +353,8 @@ impl HistoryChecker {
         self.recovered_ns.store(now_ns, Ordering::Relaxed);
     }
 
-    /// The number of keys blocked by orphaned grants, and the longest blockage in nanoseconds.
+    /// The number of keys blocked by a grant that never reached its client, and the longest
+    /// blockage in nanoseconds.
     #[must_use]
     pub fn orphaned(&self) -> (u64, u64) {
         let findings = locked(&self.findings);
@@ -359,7 +365,7 @@ impl HistoryChecker {
         )
     }
 
-    /// The total duration of all disturbances.
+    /// The total duration of all stalls and disconnects.
     #[must_use]
     pub fn disturbed_ns(&self) -> u64 {
         locked(&self.findings).disturbed_ns

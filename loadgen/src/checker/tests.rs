@@ -107,7 +107,7 @@ fn detects_duplicates_across_token_window() {
     assert!(tokens.insert(first) && !tokens.insert(first));
     assert!(
         tokens.insert(first - 1),
-        "a slightly older token is not a duplicate"
+        "a slightly older, unseen token should be accepted"
     );
     let last = first + TOKEN_WINDOW - 1;
     assert!(tokens.insert(last) && !tokens.insert(last) && !tokens.insert(first));
@@ -132,7 +132,7 @@ fn detects_reordering_unless_disturbed() {
     assert_eq!(
         overtaken(FIFO_MARGIN_NS, None),
         [""; 0],
-        "within the margin"
+        "reordering within the margin should be allowed"
     );
     assert_eq!(overtaken(FIFO_MARGIN_NS + 1, None), ["out of order"]);
     for kind in [Disturbance::Stalled, Disturbance::Disconnected] {
@@ -196,7 +196,7 @@ fn detects_missing_reply_unless_disconnected() {
         assert_eq!(
             checker.violations().count(),
             0,
-            "the suspect must still be undecided"
+            "the missing reply must not count as a violation yet"
         );
         if let Some(at_ms) = lost_at_ms {
             checker.disturbed(at_ms * MS, (at_ms + 100) * MS, Disturbance::Disconnected);
@@ -215,7 +215,7 @@ fn detects_early_expiry() {
     assert_eq!(violation_kinds(&checker), [""; 0]);
     checker.release_rejected(1, 100, 5 * MS, 10 * MS, 11 * MS);
     assert_eq!(violation_kinds(&checker), ["early expiry"]);
-    // The release may have been retried after a lost reply.
+    // After a disconnect, a rejected release may be a retry, so it adds no violation.
     checker.disturbed(6 * MS, 7 * MS, Disturbance::Disconnected);
     checker.release_rejected(1, 101, 5 * MS, 10 * MS, 11 * MS);
     assert_eq!(violation_kinds(&checker), ["early expiry"]);
@@ -244,7 +244,11 @@ fn counts_orphaned_grants_after_failover() {
         checker.releasing(key, until_ms, until_ms * MS);
     };
     waits(1, 0, 9_000);
-    assert_eq!(checker.orphaned(), (0, 0), "no failover yet");
+    assert_eq!(
+        checker.orphaned(),
+        (0, 0),
+        "orphaned grants must not be counted before a failover"
+    );
     checker.recovered(10_000 * MS);
     waits(2, 9_990, 10_999);
     assert_eq!(checker.orphaned(), (0, 0));

@@ -69,7 +69,7 @@ const DARK_COLORS: [(RGBColor, &str); 10] = [
 const TEXT_PX: i32 = 13;
 const TITLE_PX: i32 = 16;
 const LINE_PX: i32 = 20;
-/// An estimate, because the viewer chooses the font.
+/// Estimated character width. The real width depends on the viewer's font.
 const CHAR_WIDTH_PX: i32 = 7;
 const EDGE_PX: i32 = 12;
 const BAR_PX: usize = 18;

@@ -54,7 +54,7 @@ fn grant_with(request: &Received, token: u64) -> Action {
 fn assert_detects(kind: &str, server: &FakeServer, args: &str) {
     for attempts_left in (0..5).rev() {
         let output = against(server.address, args).output().unwrap();
-        // On an overloaded machine, the checker rightly blames timing violations on local stalls.
+        // Retry if loadgen stalled, as on an overloaded machine: it then ignores timing violations.
         let stalled = output.status.success() && parse(&output, 0)["unordered_s"] != 0.0;
         if !stalled || attempts_left == 0 {
             let report = parse(&output, 1);
@@ -155,7 +155,7 @@ async fn second_signal_exits_immediately() {
     let child = against(server.address, "hot-key").spawn().unwrap();
     server.wait_received(RequestKind::Acquire, 1).await;
     let start = Instant::now();
-    // Two pending signals of the same kind would be merged into one.
+    // Send two different signals, because the kernel may merge two of the same kind.
     send(&child, Signal::INT);
     send(&child, Signal::TERM);
     assert_stderr(&child.wait_with_output().unwrap(), 1, "interrupted twice");

@@ -99,7 +99,8 @@ fn interrupted_run_writes_partial_reports() {
             page.contains("interrupted") && page.contains("</svg>"),
             "{page}"
         );
-        // Browsers do not fetch the SVG namespace URL.
+        // The page must load nothing external. Ignore the SVG namespace URL, which browsers do not
+        // fetch.
         let page = page.replace("http://www.w3.org/2000/svg", "");
         for external in ["<script", "http:", "https:", "src=", "@import"] {
             assert!(!page.contains(external), "{external}");
@@ -111,7 +112,7 @@ fn interrupted_run_writes_partial_reports() {
 fn history_includes_locks_held_at_interrupt() {
     let server = Server::start(Options::in_memory());
     let dir = tempfile::tempdir().unwrap();
-    // The hold outlasts the drain timeout, so the holders are aborted.
+    // Locks are held for longer than loadgen waits after an interrupt, so their tasks are aborted.
     let args = "uncontended --tasks 4 --hold 60000 --lease 200 --seconds 600 --history history";
     let child = against(server.address, args)
         .current_dir(&dir)

@@ -12,7 +12,8 @@ use ticketing_harness::process::stdout_of;
 
 use crate::nodes::{Cluster, copy_dir};
 
-/// A slow disk alternates between this long frozen and [`SLOW_THAWED`] working.
+/// A slow disk is simulated by repeatedly freezing it for this long and thawing it for
+/// [`SLOW_THAWED`].
 pub const SLOW_FROZEN: Duration = Duration::from_millis(150);
 pub const SLOW_THAWED: Duration = Duration::from_millis(50);
 
@@ -101,7 +102,7 @@ impl Disk {
         Ok(names.count())
     }
 
-    /// Whether the node's disk reserve for snapshots exists.
+    /// Whether the file that reserves disk space for snapshots exists.
     pub fn has_reserve(&self) -> bool {
         self.mount.join("data/snapshots/reserve").exists()
     }
@@ -142,7 +143,7 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        // On failure, the mount disappears with the namespace.
+        // If unmounting fails, the mount still disappears with the namespace.
         let _ = stdout_of(Command::new("umount").arg("--lazy").arg(&self.mount));
     }
 }

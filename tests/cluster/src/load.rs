@@ -248,7 +248,8 @@ impl Observer for Recorder {
         state.recent.truncate(RECENT_OPS - 1);
         state.recent.push_front(op.clone());
         match (op.outcome, op.release) {
-            // A release that is retried after a failover finds the lock already released.
+            // `NotCurrent` counts as success: a release retried after a failover may find the lock
+            // already released.
             (_, Release::Released | Release::NotCurrent) => state.pairs += 1,
             (failure, Release::None) | (_, Release::Failed(failure)) => {
                 *state.failures.entry(failure.name()).or_default() += 1;

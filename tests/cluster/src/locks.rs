@@ -6,7 +6,7 @@ use ticketing_protocol::Reply;
 
 use crate::nodes::Cluster;
 
-/// The maximum, so that no lease expires during a scenario.
+/// The longest lease allowed, so that none expires during a scenario.
 const LEASE_S: u8 = 250;
 const PIPELINE_DEPTH: usize = 512;
 

@@ -8,7 +8,8 @@ use crate::nodes::host;
 
 const INSIDE: &str = "TICKETING_TEST_NETWORK";
 
-/// Re-executes this binary in new network and mount namespaces, and returns only there.
+/// Re-executes this binary in new network and mount namespaces. If already inside them, sets up the
+/// network and returns.
 pub fn enter() -> Result<(), String> {
     if std::env::var_os(INSIDE).is_none() {
         if !rustix::process::geteuid().is_root() {
@@ -39,7 +40,7 @@ pub fn enter() -> Result<(), String> {
     )
 }
 
-/// Drops every packet from one slot's node to another's.
+/// Drops every packet that node `from` sends to node `to`.
 pub fn drop_packets(from: usize, to: usize) -> Result<(), String> {
     let (from, to) = (host(from), host(to));
     run(

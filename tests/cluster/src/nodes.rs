@@ -16,7 +16,7 @@ use crate::load::Workload;
 /// If set, every node runs this many shards and a dedicated consensus executor.
 pub static SHARDS: OnceLock<u16> = OnceLock::new();
 
-/// Executor stalls in the logs of all clusters dropped so far.
+/// The number of executor stalls found in node logs. Updated when a `Cluster` is dropped.
 static STALLS: AtomicUsize = AtomicUsize::new(0);
 
 /// Fails if any node of the finished scenario logged an executor stall.

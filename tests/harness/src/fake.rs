@@ -17,7 +17,7 @@ use tokio::task::JoinHandle;
 /// The identity fingerprint of every fake cluster.
 pub const FINGERPRINT: [u8; 32] = [7; 32];
 
-/// A request received by a [`FakeServer`]. Fields that its kind lacks are zero.
+/// A request received by a [`FakeServer`]. Fields that do not apply to its kind are zero.
 #[derive(Clone, Debug, PartialEq)]
 #[expect(missing_docs, reason = "mirrors the protocol's request fields")]
 pub struct Received {
@@ -273,7 +273,7 @@ async fn serve(
             },
         }
         while let Parsed::Frame { request, consumed } = parse_request(&buffer) {
-            let request = request.expect("the client sends valid requests");
+            let request = request.expect("the client should send valid requests");
             let received = to_received(index, request);
             buffer.drain(..consumed);
             state

@@ -17,7 +17,8 @@ pub(crate) struct Ports {
 impl Ports {
     pub(crate) fn reserve() -> Self {
         let bind = |port| TcpListener::bind(("127.0.0.1", port)).ok();
-        // A probing bind could leak into a concurrently forked child and keep the port busy.
+        // Probe by connecting, not binding: a child forked by another thread could inherit the
+        // bound socket and keep the port busy.
         let is_free = |port| std::net::TcpStream::connect(("127.0.0.1", port)).is_err();
         let mut blocks: Vec<u16> = RANGE.step_by(BLOCK_LEN.into()).collect();
         fastrand::shuffle(&mut blocks);

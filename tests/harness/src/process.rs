@@ -19,7 +19,7 @@ pub const EXIT_USAGE: i32 = 2;
 pub const EXIT_LISTEN: i32 = 11;
 /// Exit code for an unusable data directory.
 pub const EXIT_DATA_DIR: i32 = 12;
-/// Exit code of a node whose slot was given to another node.
+/// Exit code of a node that has been replaced by another.
 pub const EXIT_REPLACED: i32 = 18;
 
 /// A child process that is killed and reaped on drop, so that a failing test does not leak it.

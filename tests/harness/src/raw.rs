@@ -22,12 +22,12 @@ pub struct RawClient {
 }
 
 impl RawClient {
-    /// Connects without a token.
+    /// Connects without a client token.
     pub fn connect(address: SocketAddr) -> Self {
         Self::connect_with(address, b"")
     }
 
-    /// Connects with a token.
+    /// Connects with a client token.
     pub fn connect_with(address: SocketAddr, token: &[u8]) -> Self {
         Self::try_connect(address, token).expect("connect and authenticate")
     }
@@ -250,7 +250,9 @@ impl RawClient {
 
     /// Shuts down the write side of the connection.
     pub fn half_close(&mut self) {
-        self.stream.shutdown(Shutdown::Write).expect("half closed");
+        self.stream
+            .shutdown(Shutdown::Write)
+            .expect("shut down the write side");
     }
 
     /// Closes the connection with a TCP reset.

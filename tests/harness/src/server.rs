@@ -89,8 +89,8 @@ impl Options {
         self
     }
 
-    /// Keeps the server's default log settings. If no other setting needs a config file, the
-    /// server is then configured with flags.
+    /// Keeps the server's default log settings. Unless another option requires a config file, the
+    /// server then runs with command-line flags only.
     pub fn default_log(mut self) -> Self {
         self.default_log = true;
         self

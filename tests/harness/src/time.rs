@@ -27,7 +27,8 @@ pub fn strict_timing() -> bool {
     std::env::var_os("STRICT_TIMING").is_some()
 }
 
-/// An upper bound on elapsed time: `expected` under [`strict_timing`], otherwise a hang limit.
+/// An upper bound on elapsed time: `expected` under [`strict_timing`], otherwise a much longer
+/// limit that only catches hangs.
 pub fn time_limit(expected: Duration) -> Duration {
     if strict_timing() {
         expected

@@ -240,7 +240,7 @@ impl Directory {
         for change in &changes[..persisted] {
             change
                 .apply(&mut self.durable)
-                .expect("prefix of the changes applies cleanly");
+                .expect("changes should apply cleanly in their original order");
         }
         self.current.clone_from(&self.durable);
     }

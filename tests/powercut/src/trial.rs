@@ -24,7 +24,8 @@ const STARTUP_LOSS_AT: u64 = 2;
 const LOAD_MIN_MS: u64 = 30;
 const LOAD_SPREAD_MS: u64 = 400;
 const STARTUP_LOSS_MAX_MS: u64 = 120;
-/// Small segments and frequent snapshots, so that power losses hit rotation and compaction.
+/// Small segments and frequent snapshots, so that power is often lost during segment rotation or
+/// compaction.
 const LOG_SMALL: &str =
     "segment_bytes = 65536\nsnapshot_log_bytes = 131072\nsnapshot_log_entries = 300\n";
 const LOG_LARGE: &str = "segment_bytes = 1048576\n";
@@ -200,12 +201,16 @@ impl Trial {
             }
             for (token, key) in &history.released {
                 if log.held.get(key) == Some(token) {
-                    return Err(format!("the release of {key} by {token} is lost; {report}"));
+                    return Err(format!(
+                        "the acknowledged release of {key} (token {token}) was lost; {report}"
+                    ));
                 }
             }
             for (key, token) in &history.holds {
                 if log.held.get(key) != Some(token) {
-                    return Err(format!("{key} is not held by {token} any more; {report}"));
+                    return Err(format!(
+                        "{key} should still be held with token {token}; {report}"
+                    ));
                 }
             }
         }
@@ -247,7 +252,8 @@ impl Trial {
                                 .any(|op| op.explains_held(&key, token));
                         if !is_explained {
                             return Err(format!(
-                                "{key} is held with token {token}, which no request explains"
+                                "{key} is held with token {token}, but no acknowledged or \
+                                 in-flight request accounts for it"
                             ));
                         }
                         self.totals.still_held += usize::from(holder.is_some());
@@ -287,7 +293,9 @@ fn read_log(server: &Server) -> Result<Log, String> {
             }
             (Some("grant"), _) => {
                 if let Some(before) = log.held.insert(key.clone(), index) {
-                    return Err(format!("granted while {before} holds it: {line}"));
+                    return Err(format!(
+                        "the log grants a key still held with token {before}: {line}"
+                    ));
                 }
                 log.grants.insert(index, key);
             }

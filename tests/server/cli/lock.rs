@@ -42,7 +42,7 @@ fn start(mut command: Command) -> Child {
 
 fn signal(child: &Child, signal: Signal) {
     let pid = Pid::from_raw(child.id() as i32).expect("pid");
-    rustix::process::kill_process(pid, signal).expect("run command");
+    rustix::process::kill_process(pid, signal).expect("send signal");
 }
 
 #[test]
@@ -57,7 +57,7 @@ fn passes_on_exit_code_output_and_token() {
         let token: u64 = text(&output.stdout)
             .trim()
             .parse()
-            .expect("stdout is a token");
+            .expect("stdout should be a fencing token");
         assert!(token > last);
         last = token;
         assert!(output.stderr.is_empty(), "{output:?}");
@@ -92,7 +92,8 @@ fn busy_and_timeout_have_distinct_exit_codes() {
     let server = Server::start(Options::shards(1));
     let mut holder = RawClient::connect(server.address);
     let token = holder.hold("k", 60);
-    // A slow connect rounds the wait down, which would turn a 1 s wait into no wait.
+    // Wait 2 s rather than 1 s: the time left after connecting is rounded down, and could otherwise
+    // reach zero.
     for (wait, expected) in [("0", 120), ("2", 121)] {
         let output = lock(server.address, "k", &["--wait", wait, "--", "echo", "ran"]).output();
         let output = output.expect("run command");
@@ -240,7 +241,7 @@ fn distinguishes_usage_and_connection_errors() {
             2,
             "/no/such/file",
         ),
-        // The server requires a token, and none is given.
+        // The server requires a client token, and none is given.
         ("k", &["--wait", "2", "--", "true"], 1, "token"),
     ];
     for (key, args, expected, message) in cases {

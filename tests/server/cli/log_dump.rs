@@ -144,7 +144,7 @@ fn reports_holds_from_a_compacted_log() {
     let expected = released.iter().filter(|(token, _)| *token >= first).count() + 2;
     assert!(
         [expected, expected + 1].contains(&live.len()),
-        "{} of {expected}",
+        "found {} holds, expected {expected} or one more",
         live.len()
     );
 

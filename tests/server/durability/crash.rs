@@ -51,7 +51,7 @@ struct Totals {
 impl Trial {
     fn new(durability: &'static str, shards: u16) -> Self {
         Self {
-            // Cover both placements of the replica.
+            // Cover running the replica both on its own executor and on a shard's.
             server: Server::start(Options::shards(shards).durability(durability).settings(
                 match durability {
                     "sync" => "consensus_core = \"own\"",
@@ -90,14 +90,15 @@ impl Trial {
             let workers: Vec<_> = (0..WORKERS)
                 .map(|worker| scope.spawn(move || work(address, round, worker)))
                 .collect();
-            // A worker sends its second batch only after the first has been granted.
+            // Wait for more acquires than the workers' first batches contain. That proves that some
+            // were granted, since workers wait for replies.
             let first_batches = WORKERS * (BATCH_LEN as u64 + 1);
             let progress = try_wait_for("the workers make progress", || {
                 (self.server.metric("acquires") > acquires + first_batches).then_some(())
             });
             std::thread::sleep(load);
             self.server.kill();
-            progress.expect("load started");
+            progress.expect("the workers should make progress");
             workers
                 .into_iter()
                 .map(|worker| worker.join().expect("join worker"))
@@ -146,13 +147,16 @@ impl Trial {
                 );
             }
             for release in &history.released {
-                assert!(releases.contains(release), "{release:?} is lost");
+                assert!(
+                    releases.contains(release),
+                    "the acknowledged release {release:?} was lost"
+                );
             }
             for (key, token) in &history.holds {
                 assert_eq!(
                     self.held.get(key),
                     Some(token),
-                    "{key} is not held any more"
+                    "{key} should still be held"
                 );
             }
             self.totals.grants += history.granted.len();
@@ -192,7 +196,8 @@ impl Trial {
                         || in_flight.iter().any(|op| op.explains_held(&key, token));
                     assert!(
                         is_explained,
-                        "{key} is held with token {token}, which no request explains"
+                        "{key} is held with token {token}, but no acknowledged or in-flight \
+                         request accounts for it"
                     );
                     client.release_held(&key, token);
                     self.totals.still_held += usize::from(holder.is_some());

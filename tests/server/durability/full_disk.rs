@@ -147,7 +147,7 @@ fn preallocation_leaves_free_space() {
     assert_eq!(
         free_mib(),
         15,
-        "preallocation must stop below 16 MiB of free space"
+        "preallocation must stop once less than 16 MiB is free"
     );
     assert_eq!(server.metric("log_full"), 0);
 }
@@ -187,7 +187,7 @@ fn rejects_acquires_until_space_is_freed() {
     assert_eq!(
         server.metric("snapshots"),
         0,
-        "a snapshot should not have fit"
+        "no snapshot should succeed while the disk is full"
     );
     wait_until("the full disk is logged", || {
         server.stderr().contains("cannot allocate a log segment")
@@ -275,7 +275,8 @@ fn restart_with_a_full_log_uses_the_reserve() {
     let segments = || fs::read_dir(&log).expect("list directory").count();
     let before = segments();
 
-    // Each restart appends one or two blocks, and each release appends one.
+    // Fill the last segment gradually: each restart appends one or two blocks, and each release
+    // one.
     let mut released = 0;
     wait_until("a new segment is allocated", || {
         server.kill();
@@ -285,7 +286,10 @@ fn restart_with_a_full_log_uses_the_reserve() {
         released += 1;
         segments() > before
     });
-    assert!(released > 1, "the last segment was already full");
+    assert!(
+        released > 1,
+        "the last segment should have had free space at first"
+    );
     let mut client = RawClient::connect(server.address);
     release_all(&mut client, released..released + 1, &tokens);
     let reply = client.acquire("free", 0, 10);

@@ -19,11 +19,11 @@ use crate::offline_log::open;
 /// Small enough that a few thousand commands go through many segments.
 const SMALL_LOG: &str = "\n[log]\nsegment_bytes = 65536\nsnapshot_log_bytes = 262144\n\
                      snapshot_log_entries = 2000\n";
-/// Covers two snapshot intervals, a spare, segments kept for recycling, and entries appended while
-/// a snapshot is written.
+/// The most segment files allowed: two snapshot intervals of log, entries appended during a
+/// snapshot, and preallocated or recycled segments.
 const SEGMENTS_MAX: usize = 24;
-/// The current snapshot, one in progress, the disk reserve, and an old snapshot left by a kill just
-/// before its removal.
+/// The most files allowed in the snapshot directory: the current snapshot, one in progress, the
+/// disk reserve, and an old snapshot left by a crash.
 const SNAPSHOT_FILES_MAX: usize = 4;
 const DISK_BYTES_MAX: u64 = SEGMENTS_MAX as u64 * 65_536 + 4 * (1 << 20);
 
@@ -62,7 +62,7 @@ fn burst(rng: &mut Rng, model: &Model) -> Vec<Request> {
         .collect()
 }
 
-/// Every tenth name stands for a set of keys.
+/// Expands a name that ends in 0 into a set of three keys. Other names are single keys.
 fn set_of(name: &str) -> Option<[String; 3]> {
     let is_set = name.ends_with('0');
     is_set.then(|| ["x", "y", "z"].map(|part| format!("{name}.{part}")))
@@ -235,7 +235,7 @@ fn check_recovery(durability: &'static str, seed: u64) {
         let mut client = RawClient::connect(server.address);
         model.reconcile(&mut client, in_flight);
     }
-    assert!(written >= 5, "{written} snapshots");
+    assert!(written >= 5, "only {written} snapshots were written");
     assert_eq!(model.busy, 0, "the disk should never have been full");
     server.terminate();
     let (status, stderr) = server.wait_exit();

@@ -18,14 +18,16 @@ fn hello_has_fixed_prefix_and_fresh_nonce() {
     for _ in 0..20 {
         let mut stream = open(server.address).expect("connect");
         let mut hello = [0; HELLO_LEN];
-        stream.read_exact(&mut hello).expect("28 bytes");
+        stream.read_exact(&mut hello).expect("read server hello");
         assert_eq!(hello[..12], *b"TCKCLI3\0\0\x03\0\xff", "{hello:?}");
         nonces.push(hello[12..].to_vec());
         // The server sends nothing more until it has the client's proof.
         stream
             .set_read_timeout(Some(Duration::from_millis(5)))
             .expect("set socket option");
-        let more = stream.read(&mut [0]).expect_err("no data after the hello");
+        let more = stream
+            .read(&mut [0])
+            .expect_err("the server must not send data after its hello");
         assert!(matches!(
             more.kind(),
             ErrorKind::WouldBlock | ErrorKind::TimedOut
@@ -108,12 +110,16 @@ fn incomplete_handshake_times_out() {
         streams.push((started, sent, stream));
     }
     for (started, sent, stream) in streams {
-        assert_eq!(read_until_closed(stream), b"", "after {sent} bytes");
+        assert_eq!(
+            read_until_closed(stream),
+            b"",
+            "the server should close silently after {sent} bytes of the proof"
+        );
         let elapsed = started.elapsed();
-        assert!(elapsed >= DEADLINE, "closed after {elapsed:?}");
+        assert!(elapsed >= DEADLINE, "closed too early, after {elapsed:?}");
         assert!(
             elapsed < time_limit(DEADLINE + SLACK),
-            "closed only after {elapsed:?}"
+            "closed too late, after {elapsed:?}"
         );
     }
     server.wait_metric("handshakes_dropped", 3);
@@ -136,7 +142,7 @@ fn enforces_connection_limits() {
     assert_eq!(
         read_until_closed(third),
         b"",
-        "a third unauthenticated connection"
+        "a third unauthenticated connection should be rejected"
     );
 
     let proof = client_auth(b"", &single_fingerprint(), &hello);
@@ -144,18 +150,26 @@ fn enforces_connection_limits() {
     let mut verdict = [0];
     first.read_exact(&mut verdict).expect("read verdict");
     let mut third = open(server.address).expect("connect");
-    read_hello(&mut third).expect("authenticating frees capacity for another handshake");
+    read_hello(&mut third).expect("a new handshake should be allowed once another has finished");
     server.wait_metric("connections", 1);
     let fourth = open(server.address).expect("connect");
-    assert_eq!(read_until_closed(fourth), b"", "a fourth connection");
+    assert_eq!(
+        read_until_closed(fourth),
+        b"",
+        "a fourth connection should be rejected"
+    );
 
-    // Closed connections free their capacity.
+    // Closed connections no longer count toward the limits.
     drop((second, third));
     server.wait_metric("unauthenticated", 0);
     let mut clients = [(); 2].map(|()| RawClient::connect(server.address));
     clients.iter_mut().for_each(RawClient::assert_usable);
     server.wait_metric("connections", 3);
     let fourth = open(server.address).expect("connect");
-    assert_eq!(read_until_closed(fourth), b"", "a fourth connection");
+    assert_eq!(
+        read_until_closed(fourth),
+        b"",
+        "a fourth connection should be rejected"
+    );
     assert_eq!(server.metric("connections_rejected"), 3);
 }

@@ -28,7 +28,7 @@ fn in_flight_limit_rejects_acquires_but_not_releases() {
         Reply::Acquired { request_id, .. } => assert_eq!(request_id, waiters[0]),
         other => panic!("{other:?}"),
     }
-    // Two requests remain in flight, so exactly one more fits.
+    // Two requests remain in flight, so the limit allows exactly one more.
     client.send_acquire("held", 60, 60);
     server.wait_metric("waiting", 3);
     let reply = client.acquire("free", 0, 60);
@@ -73,7 +73,7 @@ fn enforces_waiters_and_locks_per_shard() {
     let reply = client.acquire("d", 60, 60);
     assert!(
         matches!(reply, Reply::Busy { .. }),
-        "a fourth lock: {reply:?}"
+        "a fourth lock should be rejected: {reply:?}"
     );
     client.send_acquire("a", 60, 60);
     client.send_acquire("b", 60, 60);
@@ -81,7 +81,7 @@ fn enforces_waiters_and_locks_per_shard() {
     let reply = client.acquire("c", 60, 60);
     assert!(
         matches!(reply, Reply::Busy { .. }),
-        "a third waiter: {reply:?}"
+        "a third waiter should be rejected: {reply:?}"
     );
     client.release_held("c", tokens[2]);
     client.hold("d", 60);
@@ -112,7 +112,8 @@ const MARGIN: Duration = Duration::from_millis(50);
 const MARGIN_LEFT_MIN: Duration = Duration::from_millis(15);
 /// The server's clock has millisecond resolution.
 const ROUNDING: Duration = Duration::from_millis(2);
-/// One late reply may be noise; consistently late replies are a bug.
+/// The test fails only if replies are late in this many attempts, since one late reply may be
+/// noise.
 const ATTEMPTS: u32 = 8;
 
 #[test]
@@ -126,7 +127,7 @@ fn timeout_arrives_just_before_the_wait_ends() {
         timeouts_are_punctual(&server, &expected).then_some(server)
     });
     let server = in_time.unwrap_or_else(|| panic!("timeouts were late in all {ATTEMPTS} attempts"));
-    // Almost 2 s have passed. After the rest of the 5 s, waits are no longer shortened.
+    // Sleep through the rest of the leader's first 5 s, after which waits are no longer shortened.
     std::thread::sleep(Duration::from_millis(3_200));
     let in_time =
         (0..ATTEMPTS).any(|_| timeouts_are_punctual(&server, &[(1, second), (2, 2 * second)]));

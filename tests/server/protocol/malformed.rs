@@ -87,7 +87,11 @@ fn body_length_out_of_range() {
         for length in [shortest, longest] {
             client.send_bytes(&frame(opcode, &body_of(length)));
             let reply = client.reply();
-            assert_eq!(reply.request_id(), Some(1), "{name} of {length}: {reply:?}");
+            assert_eq!(
+                reply.request_id(),
+                Some(1),
+                "{name} with a {length}-byte body should get a reply: {reply:?}"
+            );
         }
         for length in [0, 8, shortest - 1, longest + 1, usize::from(u16::MAX)] {
             // The server must reject the header without waiting for the body.

@@ -34,7 +34,10 @@ fn stalled_reader_is_closed_and_its_unsent_grants_released() {
             assert!(is_closed(&error), "{error}");
             break;
         }
-        assert!(sent < 20_000_000, "the server applies no backpressure");
+        assert!(
+            sent < 20_000_000,
+            "the server should have stopped reading requests"
+        );
     }
     let elapsed = started.elapsed();
     println!("closed after {elapsed:?}, {sent} requests");
@@ -67,7 +70,8 @@ fn releases_beyond_the_reserve_are_delayed_not_rejected() {
     let mut holder = RawClient::connect(server.address);
     holder.hold("held", 250);
     let mut client = RawClient::connect(server.address);
-    // Fill the in-flight limit with waiters, so that only the release reserve is left.
+    // Reach the in-flight limit with waiters, leaving only the extra capacity reserved for
+    // releases.
     for id in 1..=IN_FLIGHT {
         client.send_bytes(&acquire(id, "held", 255, 250));
     }
@@ -106,7 +110,7 @@ fn enables_tcp_keepalive() {
     if timers().is_err() {
         return;
     }
-    // `ss` shows the retransmission timer instead until all data is acknowledged.
+    // Poll, because `ss` shows the keepalive timer only after all sent data is acknowledged.
     wait_until("the kernel's keep-alive timer runs", || {
         timers().is_ok_and(|text| text.contains("timer:(keepalive,"))
     });

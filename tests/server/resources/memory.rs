@@ -53,8 +53,8 @@ fn assert_growth_within(server: &Server, label: &str, before_kib: u64, bound_kib
 /// Waits until the server has finished preallocating segments and is idle.
 fn wait_idle(server: &Server) {
     let deadline = Instant::now() + PREALLOCATION_TIMEOUT;
-    // Preallocation pauses between segments, so low CPU use does not prove that it is done. It
-    // requires 1 GiB of free space.
+    // Count segments first: preallocation pauses between them, so low CPU use does not prove that
+    // it is done. Preallocation needs 1 GiB of free disk space.
     while server.metric("log_segments") < SEGMENTS {
         assert!(Instant::now() < deadline, "too few log segments");
         std::thread::sleep(Duration::from_millis(100));
@@ -66,7 +66,10 @@ fn wait_idle(server: &Server) {
         if used < Duration::from_millis(3) {
             return;
         }
-        assert!(Instant::now() < deadline, "never idle: {used:?} of 300 ms");
+        assert!(
+            Instant::now() < deadline,
+            "the server never became idle: it used {used:?} of CPU in 300 ms"
+        );
     }
 }
 

@@ -18,7 +18,8 @@ fn rings(pid: u32) -> usize {
         .count()
 }
 
-/// Counts distinct thread names, because helper threads inherit their executor's name.
+/// Counts executors by distinct thread name, because threads spawned by an executor inherit its
+/// name.
 fn executors(pid: u32) -> usize {
     threads(pid)
         .into_iter()
@@ -38,7 +39,11 @@ fn executors_have_own_rings_and_segments_are_mapped() {
         let pid = server.pid();
         let (rings, executors) = (rings(pid), executors(pid));
         assert!(executors >= usize::from(shards), "{executors}");
-        assert_eq!(rings, 3 * executors, "glommio has three rings per executor");
+        assert_eq!(
+            rings,
+            3 * executors,
+            "each executor should have three io_uring instances"
+        );
 
         let maps = inspect(pid).maps().expect("read /proc");
         let log = server.data_dir().join("log");
@@ -53,7 +58,7 @@ fn executors_have_own_rings_and_segments_are_mapped() {
         );
         assert!(
             mapped.iter().all(|map| map.perms.as_str() == "r--s"),
-            "segments are mapped shared and read-only: {mapped:?}"
+            "segments should be mapped shared and read-only: {mapped:?}"
         );
     }
 }
@@ -166,7 +171,8 @@ fn probes_fail_while_an_executor_is_stalled() {
             for thread in threads(server.pid()) {
                 if thread.name == name {
                     let id = nix::unistd::Pid::from_raw(thread.pid);
-                    // A new helper thread briefly has its parent's name, and cannot always be traced.
+                    // Ignore failures: a thread just spawned by the executor briefly has the same
+                    // name, and cannot always be traced.
                     stopped += ptrace::seize(id, ptrace::Options::empty())
                         .and_then(|()| ptrace::interrupt(id))
                         .map_or(0, |()| 1);

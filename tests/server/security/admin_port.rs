@@ -55,7 +55,8 @@ fn commands_need_the_token_and_replays_are_harmless() {
     let response = send(server.admin, &recorded);
     assert!(response.contains(r#""result":"accepted""#), "{response}");
     let next = client.hold("seat", 100);
-    // The replay is authenticated, but its fencing token is no longer current.
+    // The replayed command passes authentication, but is rejected because its fencing token is
+    // stale.
     let response = send(server.admin, &recorded);
     assert!(response.contains(r#""result":"refused""#), "{response}");
     assert!(send(other.admin, &recorded).starts_with("HTTP/1.1 401 "));

@@ -50,7 +50,8 @@ fn assert_replay_fails(server: &Server, sent: &[u8], is_tls: bool, context: &str
     let before = granted();
     let received = replay(server.address, sent);
     if is_tls {
-        // The replayed TLS session has different keys, so no hello may appear in plaintext.
+        // The replayed TLS handshake fails, and the server must not fall back to sending its hello
+        // in plaintext.
         assert!(
             !received.windows(7).any(|bytes| bytes == b"TCKCLI3"),
             "{context}"

@@ -1,4 +1,5 @@
-//! A single-mode server must not leak tokens into logs, responses, the audit log or core dumps.
+//! A single-mode server must not leak its secret tokens into logs, responses, the audit log or core
+//! dumps.
 
 use std::os::unix::process::ExitStatusExt;
 use std::process::{Command, ExitStatus};
@@ -20,7 +21,7 @@ fn abort(pid: u32) {
         maximum,
     };
     prlimit(Some(pid), Resource::Core, all).expect("raise the core size limit");
-    kill_process(pid, Signal::ABORT).expect("run command");
+    kill_process(pid, Signal::ABORT).expect("send signal");
 }
 
 /// Aborts an ordinary process, to find out whether this machine produces core dumps at all.
@@ -58,7 +59,8 @@ fn tokens_are_not_in_output_or_core_dumps() {
             .expect("run command");
         captured += &String::from_utf8_lossy(&[output.stdout, output.stderr].concat());
     }
-    // The error for reusing a token must not print the token.
+    // Using one secret as both client and admin token is an error, whose message must not reveal
+    // the secret.
     let output = ticketing()
         .args(["serve", "--data-dir", "/nonexistent"])
         .env("TICKETING_CLIENT_TOKEN", CLIENT_TOKEN)

@@ -30,7 +30,8 @@ fn without_tls(listener: &TcpListener, first: &[u8]) -> Vec<u8> {
     received
 }
 
-/// Accepts a connection with an untrusted certificate and returns the decrypted bytes received.
+/// Accepts a connection, presents an untrusted certificate, and returns the decrypted bytes
+/// received.
 fn with_another_certificate(
     listener: &TcpListener,
     impostor: &Arc<ServerConfig>,
@@ -42,7 +43,7 @@ fn with_another_certificate(
     let result = stream
         .write_all(first)
         .and_then(|()| stream.take(READ_MAX).read_to_end(&mut received));
-    let refused = result.expect_err("the certificate is rejected");
+    let refused = result.expect_err("the victim should reject the certificate");
     // A timeout would not prove that the victim rejected the certificate.
     let is_silent = matches!(refused.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut);
     assert!(!is_silent, "{refused}");
@@ -92,7 +93,11 @@ fn client_sends_no_proof_to_an_impostor() {
     assert_eq!(with_another_certificate(&listener, &impostor, &first), b"");
     drop(listener);
     let code = client.join().expect("join thread");
-    assert_ne!(code, Some(0), "the command was run");
+    assert_ne!(
+        code,
+        Some(0),
+        "`ticketing lock` must fail against an impostor"
+    );
 }
 
 fn lock(address: SocketAddr, ca_file: &Path) -> Option<i32> {

@@ -50,7 +50,7 @@ pub fn handshake(wire: &mut dyn Wire, local: &Hello, token: &[u8]) -> Option<Ver
     let mut verdict = [0; VERDICT_LEN];
     wire.read_exact(&mut verdict).ok()?;
     let verdict = parse_verdict(token, &remote, local, &verdict);
-    Some(verdict.expect("the verdict is authenticated"))
+    Some(verdict.expect("the node's verdict should have a valid proof"))
 }
 
 /// Records a valid handshake and checks that replaying it fails.
@@ -77,7 +77,7 @@ fn check_replays(mut cluster: Cluster, tls: Option<&Arc<ClientConfig>>) -> Resul
     let assert_replay_fails = |cluster: &Cluster, slot: usize, context: &str| {
         let received = replay(cluster.peer(slot), &sent);
         match tls {
-            // The node sends its hello and closes, without a verdict.
+            // The node sends only its hello and then closes the connection.
             None => assert_eq!(received.len(), HELLO_LEN, "{context}"),
             Some(_) => assert!(
                 !received.windows(8).any(|bytes| bytes == b"TCKPEER1"),
@@ -93,7 +93,8 @@ fn check_replays(mut cluster: Cluster, tls: Option<&Arc<ClientConfig>>) -> Resul
     cluster.start_node(0)?;
     assert_replay_fails(&cluster, 0, "after a restart");
 
-    // Also try a wrong token, and reflecting the node's own hello.
+    // Two more attacks must fail: using a wrong peer token, and sending the node's own hello back
+    // to it.
     let mut rest = Vec::new();
     let mut wire = connect(cluster.peer(0), tls, &mut rest);
     assert_eq!(handshake(&mut *wire, &local, b"not-the-nodes'-token"), None);

@@ -42,7 +42,11 @@ fn trace_output_contains_no_secrets() -> Result {
             .filter(|line| !line.starts_with("--"))
             .map(str::to_owned),
     );
-    assert!(secrets.len() >= 5, "{} secrets", secrets.len());
+    assert!(
+        secrets.len() >= 5,
+        "only {} secrets to search for",
+        secrets.len()
+    );
     cluster.start_all()?;
     let config = cluster.node_dir(0).join("ticketing.toml");
     let config = config.to_str().expect("valid string");

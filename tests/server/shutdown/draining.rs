@@ -44,7 +44,7 @@ fn accepts_releases_and_rejects_acquires() {
     server.restart();
     let mut client = RawClient::connect(server.address);
     let next = client.hold("released", 250);
-    assert!(next > kept, "{next} after {kept}");
+    assert!(next > kept, "token {next} should exceed {kept}");
     let reply = client.acquire("kept", 0, 60);
     assert!(matches!(reply, Reply::Busy { .. }), "{reply:?}");
     client.release_held("kept", kept);
@@ -92,11 +92,11 @@ fn active_client_is_rejected_until_the_drain_deadline() {
     let elapsed = started.elapsed();
     assert!(
         elapsed + Duration::from_millis(50) >= DRAIN_MAX,
-        "closed after {elapsed:?}"
+        "closed too early, after {elapsed:?}"
     );
     assert!(
         elapsed < time_limit(DRAIN_MAX + SLACK),
-        "closed only after {elapsed:?}"
+        "closed too late, after {elapsed:?}"
     );
     assert!(refused > 0, "no acquire was rejected");
     let (status, stderr) = server.wait_exit();
@@ -136,8 +136,8 @@ fn forwarded_releases_from_a_closing_connection_are_safe() {
         }
         server.terminate();
         std::thread::sleep(IDLE_TIMEOUT / 4);
-        // The shards that own the keys have already drained when the connection's shard receives
-        // the releases together with the disconnect.
+        // Send the releases and disconnect at once. By now, the shards that own these keys have
+        // already finished draining.
         client.send_bytes(&releases);
         drop(client);
         let (status, stderr) = server.wait_exit();

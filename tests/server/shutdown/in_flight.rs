@@ -14,7 +14,7 @@ use ticketing_harness::{
 use ticketing_protocol::Reply;
 use ticketing_raftlog::{EntryKind, blocking};
 
-/// Many times the capacity of the channels to the shards.
+/// Log batches to replay: far more than the channels to the shards can hold.
 const BATCHES: u32 = 6_000;
 
 /// Appends `count` grants of distinct keys, one per batch.
@@ -60,7 +60,8 @@ fn sigterm_during_replay_exits_cleanly() {
             std::thread::sleep(startup_time * step / 12);
             server.terminate();
             let (status, _) = server.wait_exit();
-            // Death by SIGTERM is fine this early, before the data directory is opened.
+            // A very early SIGTERM may kill the process outright. That is safe, because the data
+            // directory is not open yet.
             assert!(
                 status.success() || status.signal() == Some(Signal::TERM.as_raw()),
                 "after {step}/12 of {startup_time:?}: {status}"
@@ -157,8 +158,8 @@ fn leader_transfers_even_to_newly_started_followers() -> Result {
     let mut cluster = Cluster::start()?;
     let (leader, mut client) = granted_by(&cluster, "first", &[0, 1, 2]);
     let others: Vec<usize> = (0..3).filter(|slot| *slot != leader).collect();
-    // Pipeline the acquires, so that shutdown begins before the followers qualify as preferred
-    // transfer targets.
+    // Pipeline the acquires to save time: shutdown must begin while the followers are still too new
+    // to be preferred as transfer targets.
     let tokens = client.hold_all(&(0..KEYS).map(key).collect::<Vec<_>>(), 250);
 
     let started = Instant::now();
@@ -166,7 +167,7 @@ fn leader_transfers_even_to_newly_started_followers() -> Result {
     // Spread the releases over the time before, during and after the leadership transfer.
     for (number, token) in tokens.iter().enumerate() {
         client.send_release(&key(number), *token);
-        // Some pauses exceed the commit latency, which gives the transfer a chance to start.
+        // Some pauses are long enough for all releases to commit, which lets the transfer start.
         std::thread::sleep(Duration::from_millis(number as u64 % 8));
     }
     for _ in 0..KEYS {
@@ -179,7 +180,8 @@ fn leader_transfers_even_to_newly_started_followers() -> Result {
             "expected a definite outcome, got {reply:?}"
         );
     }
-    // A client that keeps the old leader draining must not delay the new leader.
+    // Keep sending requests to the old leader, which prolongs its shutdown. This must not delay the
+    // new leader.
     let active_client = std::thread::spawn(move || {
         loop {
             let id = client.new_id();
@@ -204,7 +206,7 @@ fn leader_transfers_even_to_newly_started_followers() -> Result {
 #[test]
 fn leader_transfers_under_continuous_releases() -> Result {
     let keys = if strict_timing() { 3_500 } else { 8_000 };
-    /// Shorter than the commit latency, so that a release is always uncommitted.
+    /// Shorter than the commit latency, so that the leader always has an uncommitted release.
     const RELEASE_INTERVAL: Duration = Duration::from_micros(300);
     let key = |number: usize| format!("row-{number}");
     let mut cluster = Cluster::create()?;
@@ -223,7 +225,8 @@ fn leader_transfers_under_continuous_releases() -> Result {
     let (mut last, mut due) = (0, Instant::now());
     for (number, token) in tokens.iter().enumerate() {
         last = client.send_release(&key(number), *token);
-        // Keep to a schedule: accumulated oversleeping could outlast the 5 s drain period.
+        // Sleep until fixed deadlines, so that oversleeping does not add up and exceed the 5 s
+        // shutdown limit.
         due += RELEASE_INTERVAL;
         std::thread::sleep(due.saturating_duration_since(Instant::now()));
     }
@@ -267,7 +270,8 @@ fn leader_accepts_releases_when_the_transfer_target_hangs() -> Result {
         match client.reply() {
             Reply::Released { .. } => released += 1,
             Reply::Moved { request_id, .. } => last_moved |= request_id == last,
-            // On a busy machine the first releases may time out while parked.
+            // On a busy machine, the first releases may time out while the leader holds them back
+            // for the transfer.
             Reply::Error { .. } if released == 0 => {}
             other => panic!("unexpected reply after {released} releases: {other:?}"),
         }

@@ -34,7 +34,8 @@ fn rejects_client_port_in_use() {
         "another process is listening",
     );
 
-    // A foreign listener with SO_REUSEPORT, which the kernel would let the server share.
+    // The server must also refuse a port that another program opened with SO_REUSEPORT, although
+    // the kernel would allow sharing it.
     let sharing = Socket::new(Domain::IPV4, Type::STREAM, None).expect("socket");
     sharing.set_reuse_port(true).expect("set socket option");
     let any_port = SocketAddr::from(([127, 0, 0, 1], 0));

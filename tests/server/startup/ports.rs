@@ -115,7 +115,7 @@ fn only_one_concurrent_start_gets_the_port() {
         });
         running.len() <= 1
     });
-    let mut serving = running.pop().expect("one server survives");
+    let mut serving = running.pop().expect("one server should still be running");
     let mut line = String::new();
     let stdout = serving.0.stdout.take().expect("piped");
     BufReader::new(stdout)

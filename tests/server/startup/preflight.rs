@@ -60,14 +60,15 @@ fn reports_low_memlock_limit() {
 
 #[test]
 fn reports_exhausted_memlock() {
-    // Only some kernels charge rings to the limit, so the error is injected.
+    // Inject the error, because only some kernels count io_uring memory against the memlock limit.
     let injected = denying(libc::SYS_io_uring_setup, libc::ENOMEM, || serve(":"));
     assert_refused(&injected, "LimitMEMLOCK");
 }
 
 #[test]
 fn reports_thread_limit() {
-    // `ulimit -u` does not apply to root, so limit the address space for 256 MiB stacks instead.
+    // `ulimit -u` does not apply to root. Instead, make thread creation fail with 256 MiB stacks
+    // and a limited address space.
     for mib in [512, 4_096] {
         let setup = format!(
             "export RUST_MIN_STACK={}; ulimit -v {}",
@@ -84,7 +85,7 @@ fn glommio_panic_on_open_becomes_an_error() {
         let file = tempfile::NamedTempFile::new().expect("file");
         let error = DirectFile::reopen(file.as_file())
             .await
-            .expect_err("no statfs");
+            .expect_err("reopen should fail when statfs is denied");
         assert!(error.to_string().contains("EACCES"), "{error}");
     };
     let executor = denying(libc::SYS_statfs, libc::EACCES, || {

@@ -26,7 +26,7 @@ pub async fn run(
 ) -> Result<Measured> {
     let (target, pids) = (&service.target, &service.pids());
     let (addrs, tasks) = (&target.addresses, workload.tasks);
-    // The default performed best among 1, 2, 3, 8 and 64 connections.
+    // This default gave the best throughput in trials with 1, 2, 3, 8 and 64 connections.
     let connections = connections.unwrap_or(addrs.len().max(2));
     match family {
         Family::Ticketing => {

@@ -17,7 +17,7 @@ const RETRY_AFTER_US: std::ops::RangeInclusive<u64> = 1_000..=5_000;
 const RELEASE: &str = "if redis.call('get', KEYS[1]) == ARGV[1] then \
                        return redis.call('del', KEYS[1]) else return 0 end";
 
-/// A task's share of a multiplexed connection.
+/// One task's client. Several tasks share each connection.
 pub struct Redis {
     connection: MultiplexedConnection,
     release: Arc<Script>,

@@ -10,7 +10,7 @@ use zookeeper_client::{Acls, Client, CreateMode, Error};
 
 use super::{CONNECT_TIMEOUT, LEASE};
 
-/// A task's share of a session.
+/// One task's client. Several tasks share each session.
 pub struct ZooKeeper {
     client: Client,
     /// Parent znodes known to exist.
@@ -22,7 +22,8 @@ impl ZooKeeper {
     pub async fn connect(addrs: &[String], sessions: usize, tasks: usize) -> Result<Vec<Self>> {
         let mut clients = Vec::new();
         for session in 0..sessions {
-            // A client connects to the first address in its list.
+            // A client connects to its first address, so rotate the list to spread sessions over
+            // the nodes.
             let mut addrs = addrs.to_vec();
             let first = session % addrs.len();
             addrs.rotate_left(first);

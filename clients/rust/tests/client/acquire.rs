@@ -60,10 +60,11 @@ async fn uses_one_connection_and_fails_over_to_the_spare() {
     let second = used(fake.received().len()).await;
     assert!(
         started.elapsed() < time_limit(millis(90)),
-        "failover waited for a reconnect"
+        "failover must not wait for a reconnect"
     );
     assert_ne!(second, first);
-    // The client does not switch back, so later requests cannot overtake queued ones.
+    // The client stays on the second connection: switching back could let new requests overtake
+    // queued ones.
     wait_connected(&client, 2).await;
     assert_eq!(used(fake.received().len()).await, second);
 }
@@ -116,7 +117,7 @@ async fn busy_and_timeout_are_not_retried() {
         let started = Instant::now();
         assert_eq!(not_acquired(acquire(&client, "k").await), expected);
         assert!(started.elapsed() < time_limit(secs(1)));
-        assert_eq!(fake.received().len(), 1, "the request was retried");
+        assert_eq!(fake.received().len(), 1, "the request must not be retried");
     }
 }
 
@@ -335,7 +336,7 @@ async fn tracks_leader_notifications() {
         assert_eq!(
             fake.received_of(ACQUIRE).len(),
             before + 2,
-            "expected round-robin"
+            "with no known leader, requests should be spread evenly"
         );
     }
 }
@@ -361,11 +362,11 @@ async fn lease_is_counted_from_send_time() {
     let ticket = call.await.expect("join task").expect("acquired");
     assert!(
         ticket.valid_until() >= before + secs(5),
-        "the lease started before the call"
+        "the lease must not be counted from before the call"
     );
     assert!(
         ticket.valid_until() <= received[0].at + secs(5),
-        "the lease started after the request was sent"
+        "the lease must be counted from the request, not the reply"
     );
     assert!(ticket.time_left() <= millis(4_300));
     std::mem::forget(ticket);
@@ -456,7 +457,7 @@ async fn rounds_durations_up_and_rejects_invalid_arguments() {
     assert_eq!(
         fake.received_of(ACQUIRE).len(),
         3,
-        "an invalid request was sent"
+        "invalid requests must not be sent"
     );
 }
 

@@ -24,7 +24,8 @@ fn keys(number: usize) -> Vec<String> {
         .collect()
 }
 
-/// A script that ignores key set acquires, since a reply to a closed connection would reset it.
+/// A server script that never replies to key set acquires: replying on a closed connection would
+/// reset it and discard unread requests.
 fn silent() -> impl Fn(&Received) -> Action + Send + Sync + 'static {
     let fallback = grant_all();
     move |received| match received.kind {
@@ -192,11 +193,12 @@ async fn unsent_requests_fail_over_after_three_seconds() {
     assert!(unknown.len() > 100 && granted.len() > 100);
     proxy.set(NetworkFault::None);
     let delivered = arrived_after_drain(&fakes[0]).await;
-    // Only requests that reached the socket are indeterminate, including at most one partial frame.
+    // Every indeterminate request must have reached the server, except at most one that was partly
+    // written.
     assert!(delivered.is_disjoint(&granted) && delivered.is_subset(&unknown));
     assert!(
         unknown.len() - delivered.len() <= 1,
-        "{} of {}",
+        "only {} of {} indeterminate requests arrived",
         delivered.len(),
         unknown.len()
     );

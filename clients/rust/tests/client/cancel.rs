@@ -76,7 +76,7 @@ async fn cancel_many(acquires: u64) {
     );
 }
 
-/// Races a lock handoff against the waiter canceling and shutting down. If the grant is already in
+/// The waiter cancels and shuts down just as the lock is handed to it. If the grant is already in
 /// the socket buffer, only the client can release it.
 #[tokio::test(flavor = "multi_thread")]
 async fn shutdown_after_cancellation_leaks_no_lock() {

@@ -68,7 +68,7 @@ async fn reconnect_backoff_doubles_with_jitter() {
     client
         .ready(secs(10))
         .await
-        .expect("the client keeps reconnecting");
+        .expect("the client should reconnect");
     drop(acquire(&client, "k").await.expect("acquired"));
 }
 
@@ -194,7 +194,8 @@ async fn unexpected_hello_is_reported_in_detail() {
             "{error}"
         );
     }
-    // First a cluster node in place of a single server, then a cluster with two slots swapped.
+    // Connect to the wrong server: first to a cluster node as if it were a single server, then to a
+    // cluster with two addresses swapped.
     let fake = FakeServer::start(Handshake::slot(0), grant_all()).await;
     let error = problem(&connect_without_waiting(fake.address)).await;
     assert!(matches!(error, LinkError::OtherServer { .. }), "{error}");
@@ -275,7 +276,11 @@ async fn protocol_error_for(respond: impl Fn(u64) -> Vec<u8> + Send + Sync + 'st
     // The client reconnects and keeps working.
     wait_connected(&client, 2).await;
     drop(acquire(&client, "next").await.expect("acquired"));
-    assert_eq!(fake.received_of(ACQUIRE).len(), 2, "the request was resent");
+    assert_eq!(
+        fake.received_of(ACQUIRE).len(),
+        2,
+        "the request must not be resent"
+    );
     fault
 }
 
@@ -456,5 +461,5 @@ fn runtime_shutdown_wakes_pending_calls() {
     other.block_on(fake.wait_received(ACQUIRE, 1));
     client_runtime.shutdown_background();
     let result = other.block_on(async { tokio::time::timeout(secs(10), call).await });
-    assert_indeterminate(result.expect("the call returns").expect("join task"));
+    assert_indeterminate(result.expect("the call should return").expect("join task"));
 }

@@ -71,7 +71,7 @@ async fn grants_at_most_once_under_resets_with_tls() {
         .connect()
         .expect("valid config");
     client.ready(secs(10)).await.expect("ready");
-    // TLS adds about 1,500 bytes for the handshake and 22 bytes per frame.
+    // Allow more bytes per connection: TLS adds about 1,500 for the handshake and 22 per frame.
     at_most_once(server, &proxy, &client, 4_500).await;
 }
 
@@ -225,12 +225,13 @@ async fn tls_verifies_the_server_name() {
     while let Some(done) = tasks.join_next().await {
         done.expect("join task");
     }
-    // Connecting by IP address, which the certificate does not name, or without TLS must fail.
+    // Two connections must fail: one by IP address, which the certificate does not list, and one
+    // without TLS.
     let wrong_name = builder().connect().expect("valid config");
     let error = wrong_name
         .ready(secs(1))
         .await
-        .expect_err("not trusted")
+        .expect_err("the certificate should be rejected")
         .to_string();
     assert!(
         error.contains("TLS") && error.contains("server name"),
@@ -260,7 +261,7 @@ async fn lock_survives_leader_failover() -> Result {
     );
     let leader = || client.links().iter().position(|link| link.is_leader);
     eventually("the leader is known", || leader().is_some()).await;
-    let old_leader = leader().expect("known key or slot");
+    let old_leader = leader().expect("the leader should be known");
     cluster.kill(old_leader)?;
     // The lock stays held after failover, and the new leader accepts its release.
     let attempt = client.acquire("k", secs(1), secs(60), secs(1)).await;

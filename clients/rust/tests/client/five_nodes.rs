@@ -16,7 +16,8 @@ fn dead() -> SocketAddr {
     listener.local_addr().expect("local address")
 }
 
-/// Starts slots 0, 2 and 4. Slot 4 is the leader, and the others redirect to slot `redirect`.
+/// Starts fake nodes in slots 0, 2 and 4. Slot 4 is the leader, and the others redirect to slot
+/// `redirect`.
 async fn three_of_five(redirect: u8) -> (Vec<FakeServer>, Vec<SocketAddr>) {
     let mut fakes = Vec::new();
     for slot in [0, 2, 4] {

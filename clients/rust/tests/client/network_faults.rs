@@ -26,7 +26,7 @@ async fn routes_around_a_black_holed_connection() {
     assert_eq!(
         client.stats().disconnected,
         0,
-        "a local timeout closed a connection"
+        "a local timeout must not close the connection"
     );
     proxy.set(NetworkFault::None);
     // Later requests use the other connection.

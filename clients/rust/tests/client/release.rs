@@ -77,7 +77,7 @@ async fn maps_each_reply_to_an_outcome() {
         let token = ticket.token();
         assert_eq!(ticket.release().await, expected);
         let received = fake.received_of(RELEASE);
-        assert_eq!(received.len(), 1, "the release was retried");
+        assert_eq!(received.len(), 1, "the release must not be retried");
         assert_eq!((received[0].token, &*received[0].keys[0]), (token, "k"));
     }
 }
@@ -142,7 +142,7 @@ async fn unconfirmed_after_five_seconds_without_reply() {
         .at;
     assert!(
         last - started < time_limit(secs(5)),
-        "retried after the deadline"
+        "the release must not be retried after its deadline"
     );
 }
 
@@ -258,7 +258,7 @@ async fn ending_resolves_before_the_lease_expires() {
         "{elapsed:?}"
     );
     assert!(held.time_left() <= millis(1_500));
-    // A margin longer than the remaining lease resolves immediately.
+    // `ending` resolves immediately if the margin exceeds the remaining lease.
     held.ending(secs(60)).await;
     held.ending(millis(0)).await;
     assert_eq!(held.time_left(), millis(0));

@@ -25,7 +25,7 @@ async fn acquires_and_releases_a_key() {
     );
     let held = client.acquire("k", secs(2), secs(30), secs(1)).await;
     assert!(
-        held.expect("dropping the ticket released the key")
+        held.expect("dropping the ticket should release the key")
             .time_left()
             > millis(1)
     );

@@ -103,8 +103,8 @@ fn inject_faults(
         let context = |error| format!("after {fault:?} of slot {slot}: {error}");
         let recovery = load.acquire_within(&format!("fresh-{faults}"), RECOVERY_TIMEOUT);
         let recovery = recovery.map_err(context)?;
-        // A grant that committed but was never delivered blocks its key until the lease expires,
-        // and all workers may end up waiting for that key.
+        // Allow one extra lease: a grant that was never delivered blocks its key until it expires,
+        // and all workers may be waiting for that key.
         let after = load
             .wait_for_grant(LEASE + RECOVERY_TIMEOUT)
             .map_err(context)?;

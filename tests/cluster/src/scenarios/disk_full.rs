@@ -18,25 +18,28 @@ const SEGMENT_BYTES: usize = 512 << 10;
 const SNAPSHOT_LOG_BYTES: usize = 1 << 20;
 /// With keys of about 100 bytes, a snapshot of this many locks fills half of the disk reserve.
 const LOCKS_AT_ONCE: usize = 1_500;
-/// Enough for one round to trigger a snapshot.
+/// Batches of locks acquired and released per round: enough to trigger one snapshot.
 const TIMES_PER_ROUND: usize = 4;
-/// Writes more log than the leader retains for a lagging follower.
+/// Rounds that the follower misses. They write more log than the leader retains for it.
 const ROUNDS_MISSED: usize = 4;
 
 const HANG_DURATION: Duration = Duration::from_secs(8);
-/// No round starts this close to the end of the hang.
+/// No new round of writes starts within this time of the disk thawing.
 const THAW_MARGIN: Duration = Duration::from_secs(1);
 /// The minimum number of rounds during the hang for the test to be meaningful.
 const ROUNDS_HUNG: usize = 7;
-/// Three snapshot intervals of retained log, plus the entries appended during a snapshot.
+/// The most segments that the leader may keep: three snapshot intervals of log, plus the entries
+/// appended during a snapshot.
 const SEGMENTS_MAX: usize = 6 * SNAPSHOT_LOG_BYTES / SEGMENT_BYTES;
 
-// Otherwise a leader that never compacts could pass.
+// The test must write more than `SEGMENTS_MAX` segments, or a leader that never compacts would
+// pass.
 const _: () = assert!(ROUNDS_HUNG * SNAPSHOT_LOG_BYTES / SEGMENT_BYTES > SEGMENTS_MAX);
 
 /// A snapshot of this many locks exceeds the disk reserve, which is one segment.
 const MANY_LOCKS: usize = 2 * SEGMENT_BYTES / 100;
-/// Spans several of the once-per-second writes of peer state.
+/// How long disks stay full. Nodes save their peer state once per second, so this spans several
+/// saves.
 const FULL_FOR: Duration = Duration::from_secs(3);
 
 pub fn run(binary: &Path) -> Result<(), String> {
@@ -121,7 +124,8 @@ fn follower_is_full(cluster: &mut Cluster, disks: &[Disk]) -> Result<(), String>
         (Outage::Killed, MANY_LOCKS),
     ] {
         let follower = (cluster.leader()? + 1) % NODES;
-        // If the previous case used the reserve, it is recreated with the next segment.
+        // The previous case may have used up the disk reserve. Write until a new segment is
+        // allocated, which recreates it.
         while !disks[follower].has_reserve() {
             round(cluster)?;
         }

@@ -15,7 +15,7 @@ use crate::nodes::Cluster;
 pub const SLOT: usize = 2;
 /// The key that only the diverged node considers held.
 pub const KEY: &str = "injected-lock";
-/// Outlasts the scenario.
+/// The injected lock's lease, which is longer than the scenario.
 const LEASE_MS: u32 = 250_000;
 
 /// Runs with the diverged node as a follower, then as the leader.

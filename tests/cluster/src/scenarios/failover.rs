@@ -22,7 +22,7 @@ pub enum Event {
     Stopped,
 }
 
-/// Limits on the gap.
+/// Limits on how long grants may pause during a failover.
 struct Bound {
     p50: Option<Duration>,
     worst: Duration,
@@ -129,7 +129,7 @@ fn run_round(
 ) -> Result<(Duration, usize), String> {
     let leader = cluster.leader()?;
     let indeterminate = load.failed(Outcome::Unknown);
-    // Otherwise the gap would include the client's reconnect backoff.
+    // Wait for all client connections, so that the measured gap does not include reconnect backoff.
     let is_connected = |slot| cluster.status(slot).is_some_and(|s| s["connections"] != 0);
     cluster.wait_until("the client is connected to every node", || {
         (0..cluster.slots()).all(is_connected)

@@ -91,8 +91,8 @@ fn stale_backup(binary: &Path) -> Result<(), String> {
     cluster.spawn(slot)?;
     let status = cluster.wait_exit(slot)?;
     expect_exit(status, EXIT_REJECTED, &cluster.node_dir(slot))?;
-    // Repeated restarts must not help, although they would raise the start counter past the value
-    // that the peers remember.
+    // The node must stay rejected, even after enough restarts to raise its start counter above the
+    // value that its peers remember.
     for _ in 0..5 {
         cluster.spawn(slot)?;
         let status = cluster.wait_exit(slot)?;
@@ -119,7 +119,7 @@ fn missing_or_foreign_data_dir(binary: &Path) -> Result<(), String> {
         expect_exit(status, EXIT_DATA_DIR, &cluster.node_dir(0))?;
         expect_log(&cluster, 0, "ticketing cluster add-node")?;
     }
-    // Use another cluster's data directory with this cluster's tokens.
+    // Start the node with its own config and secrets, but another cluster's data directory.
     let other = Cluster::create(binary, 3)?;
     fs::remove_dir(&data).map_err(|error| error.to_string())?;
     copy_dir(&other.node_dir(0).join("data"), &data)?;

@@ -18,8 +18,8 @@ const REPLACE_SLOWDOWN_MAX: f64 = 3.0;
 const DISK_SLOWDOWN_MAX: f64 = 1.5;
 /// A leader whose disk hangs must step down within this time.
 const STEP_DOWN_MAX: Duration = Duration::from_secs(1);
-/// Limit on the gap in grants when the leader's disk hangs. It requires the old leader to redirect
-/// its clients without touching the disk.
+/// The longest that grants may pause when the leader's disk hangs. To meet this, the old leader
+/// must redirect its clients without disk I/O.
 const GAP_MAX: Duration = Duration::from_millis(1_500);
 /// Longer than the election timeout and every other timer.
 const HANG_DURATION: Duration = Duration::from_secs(4);
@@ -62,7 +62,8 @@ pub fn replace_node(binary: &Path, nodes: usize, rounds: usize) -> Result<(), St
                 "the leader" => leader,
                 _ => (leader + 1) % nodes,
             };
-            // Format the new data directory outside the measurement: all nodes share one disk here.
+            // Create the new data directory before measuring: its writes would slow the disk that
+            // all nodes share.
             let replacement = cluster.add_node(slot)?;
             let began = Instant::now();
             std::thread::sleep(BASELINE_WINDOW);

@@ -27,11 +27,12 @@ const SAMPLE: usize = 200;
 const EXPIRY_DELAY_MAX: Duration = Duration::from_secs(5);
 /// Limit on the gap in grants of other keys during the mass expiry.
 const GAP_MAX: Duration = Duration::from_millis(500);
-/// The lease spans several leader changes.
+/// A lease long enough to span several leader changes.
 const CHURN_LEASE_S: u8 = 5;
 const CHURN_INTERVAL: Duration = Duration::from_millis(700);
 const CHURN_KEYS: usize = 40;
-/// All keys must be free this soon after the lease and the last leader change.
+/// All keys must be free within this time, once their leases have ended and leader changes have
+/// stopped.
 const CHURN_DELAY_MAX: Duration = Duration::from_secs(3);
 
 /// Runs both phases while the nodes' wall clocks keep jumping.

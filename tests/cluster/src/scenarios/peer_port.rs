@@ -90,7 +90,8 @@ fn handshake_during_disk_hang(binary: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// Whether both ends report every connection between `slot` and its peers.
+/// Whether the node in `slot` is connected to all its peers, according to both itself and the
+/// peers.
 fn connected(cluster: &Cluster, slot: usize) -> bool {
     let sees = |at: usize, wanted: &dyn Fn(u64) -> bool| {
         let members = cluster.status(at)?["members"].as_array()?.clone();

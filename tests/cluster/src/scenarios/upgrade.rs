@@ -17,7 +17,7 @@ use ticketing_protocol::peer::{EntryId, Hello, Refusal, Verdict, Versions};
 use crate::load::Load;
 use crate::nodes::{Cluster, host};
 
-/// Allows for a leadership transfer and the client's redirect.
+/// The longest that grants may pause: enough for a leadership transfer and a client redirect.
 const GAP_MAX: Duration = Duration::from_secs(1);
 
 /// Runs the scenario. `older` is the binary to start from and roll back to; it defaults to `binary`.
@@ -103,8 +103,8 @@ fn check_version_negotiation(cluster: &Cluster) -> Result<(), String> {
     }
 }
 
-/// Handshakes with slot 0 using the right token but another cluster ID. Returns `None` if the node
-/// closes the connection without a verdict.
+/// Handshakes with slot 0 using the right peer token but another cluster ID. Returns `None` if the
+/// node disconnects without accepting or rejecting the handshake.
 fn handshake(cluster: &Cluster, versions: Versions) -> Result<Option<Verdict>, String> {
     let failed = |error: std::io::Error| format!("the peer port of slot 0: {error}");
     let token = fs::read(cluster.node_dir(0).join("peer.token")).map_err(failed)?;

@@ -9,7 +9,7 @@ use ticketing_client::{Client, Released};
 use ticketing_harness::{Options, Server, TIMEOUT, millis, secs};
 use tokio::task::JoinSet;
 
-/// The published client's builder requires a token.
+/// A client token is configured because the published client's builder requires one.
 const TOKEN: &str = "a-client-token-for-both";
 const KEYS: [&str; 8] = ["k0", "k1", "k2", "k3", "k4", "k5", "k6", "k7"];
 const WORKERS: usize = 12;
@@ -23,7 +23,10 @@ struct Key {
 
 impl Key {
     fn enter(&self, token: u64) {
-        assert!(!self.is_held.swap(true, Ordering::SeqCst), "two holders");
+        assert!(
+            !self.is_held.swap(true, Ordering::SeqCst),
+            "the key has two holders at once"
+        );
         assert!(self.last_token.fetch_max(token, Ordering::SeqCst) < token);
     }
 
@@ -76,7 +79,7 @@ async fn both_clients_exclude_each_other() {
                         &keys[KEYS
                             .iter()
                             .position(|key| key == name)
-                            .expect("known key or slot")]
+                            .expect("the key should be in KEYS")]
                     })
                     .collect();
                 let enter = |token: u64| held.iter().for_each(|key| key.enter(token));
@@ -126,9 +129,12 @@ async fn both_clients_exclude_each_other() {
     }
     let mut sets = 0;
     while let Some(done) = workers.join_next().await {
-        sets += done.expect("no worker failed");
+        sets += done.expect("the worker should not panic");
     }
-    assert!(sets > WORKERS * ROUNDS / 2, "{sets} sets");
+    assert!(
+        sets > WORKERS * ROUNDS / 2,
+        "only {sets} key sets were acquired"
+    );
     assert_eq!(server.metric("locks_held"), 0);
 }
 
@@ -183,7 +189,7 @@ async fn both_clients_share_one_fifo_queue() {
     }
     held.release().await.expect("released");
     while let Some(done) = waiters.join_next().await {
-        done.expect("no waiter failed");
+        done.expect("the waiter should not panic");
     }
     let order = order.lock().expect("lock mutex");
     assert!(order.iter().copied().eq(0..24), "{order:?}");

@@ -40,7 +40,7 @@ impl Row {
         let previous = self.high_water.swap(ticket.token(), Ordering::AcqRel);
         assert!(
             ticket.token() > previous,
-            "{}: token {} after {previous}",
+            "{}: token {} should exceed the previous token {previous}",
             self.key,
             ticket.token()
         );
@@ -145,7 +145,7 @@ async fn contended_increments_are_not_lost() {
         });
     }
     while let Some(outcome) = tasks.join_next().await {
-        outcome.expect("no error in any task");
+        outcome.expect("the task should not panic");
     }
     let elapsed = started.elapsed();
     for row in rows.iter() {

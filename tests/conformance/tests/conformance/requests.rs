@@ -18,9 +18,15 @@ async fn tokens_increase_across_all_keys() {
             let mut last = 0;
             for round in 0..60 {
                 let key = format!("seat/{}", round % 20);
-                let ticket = try_once(&broker, &key).await.expect("key is free");
+                let ticket = try_once(&broker, &key)
+                    .await
+                    .expect("the key should be free");
                 assert_eq!(ticket.key(), key);
-                assert!(ticket.token() > last, "{} after {last}", ticket.token());
+                assert!(
+                    ticket.token() > last,
+                    "token {} should exceed {last}",
+                    ticket.token()
+                );
                 last = ticket.token();
                 release_held(ticket).await;
             }
@@ -51,12 +57,19 @@ async fn zero_wait_on_a_held_key_is_busy() {
     let (server, broker) = started(Options::shards(2)).await;
     let ticket = hold(&broker, "key").await;
     for _ in 0..50 {
-        let error = try_once(&broker, "key").await.expect_err("held");
+        let error = try_once(&broker, "key")
+            .await
+            .expect_err("the key should be held");
         assert!(matches!(error, TicketError::Busy), "{error}");
     }
     assert_eq!(server.metric("waiting"), 0);
     release_held(ticket).await;
-    release_held(try_once(&broker, "key").await.expect("key is free")).await;
+    release_held(
+        try_once(&broker, "key")
+            .await
+            .expect("the key should be free"),
+    )
+    .await;
     assert_eq!(server.metric("replies{kind=\"busy\"}"), 50);
 }
 
@@ -77,13 +90,13 @@ async fn wrong_token_is_an_authentication_error() {
     let error = wrong
         .acquire("key", TIMEOUT, LONG_WAIT, WORK)
         .await
-        .expect_err("a wrong token");
+        .expect_err("a wrong client token should be rejected");
     assert!(matches!(error, TicketError::Auth), "{error}");
     let none = without_token(&server);
     let error = none
         .acquire("key", TIMEOUT, LONG_WAIT, WORK)
         .await
-        .expect_err("no token");
+        .expect_err("a missing client token should be rejected");
     assert!(matches!(error, TicketError::Auth), "{error}");
     release_held(hold(&right, "key").await).await;
 }
@@ -97,7 +110,7 @@ async fn lock_is_handed_off_only_after_lease_expiry() {
     let first = broker
         .acquire("key", Duration::ZERO, LEASE, WORK)
         .await
-        .expect("key is free");
+        .expect("the key should be free");
     let next = hold(&second, "key").await;
     let elapsed = requested.elapsed();
     assert!(elapsed >= LEASE, "handed off too early, after {elapsed:?}");

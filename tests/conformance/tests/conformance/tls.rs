@@ -36,7 +36,7 @@ async fn works_over_tls_with_several_shards() {
         });
     }
     while let Some(done) = tasks.join_next().await {
-        done.expect("no task failed");
+        done.expect("the task should not panic");
     }
     server.wait_metric("locks_held", 0);
     assert_eq!(server.metric("replies_total{kind=\"acquired\"}"), 1_600);

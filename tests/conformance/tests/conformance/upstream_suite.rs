@@ -69,7 +69,7 @@ fn upstream_tests_pass() -> Result {
                 (slot, last_kill) = ((slot + 1) % cluster.slots(), Instant::now());
             }
         }
-        running.join().expect("upstream test passes");
+        running.join().expect("the upstream test should pass");
     }
     Ok(())
 }

@@ -32,14 +32,16 @@ async fn timeout_keeps_the_connection_open() {
             both.spawn(async move { broker.acquire("held", wait, LONG_LEASE, WORK).await });
         }
         while let Some(outcome) = both.join_next().await {
-            let error = outcome.expect("join task").expect_err("held");
+            let error = outcome
+                .expect("join task")
+                .expect_err("the acquire should time out");
             assert!(matches!(error, TicketError::Timeout), "{wait:?}: {error}");
         }
     }
     server.wait_metric("waiting", PENDING as u64);
     release_held(late).await;
     while let Some(outcome) = pending.join_next().await {
-        outcome.expect("pending acquire succeeds");
+        outcome.expect("the pending acquire should succeed");
     }
     // The client never reconnected.
     assert_eq!(server.metric("connections_accepted"), 2);
@@ -47,7 +49,12 @@ async fn timeout_keeps_the_connection_open() {
     assert_eq!(server.metric("replies{kind=\"timed_out\"}"), 8);
     release_held(held).await;
     // The key was not granted to a waiter that had timed out.
-    release_held(try_once(&broker, "held").await.expect("key is free")).await;
+    release_held(
+        try_once(&broker, "held")
+            .await
+            .expect("the key should be free"),
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -98,5 +105,10 @@ async fn canceled_caller_leaves_the_wait_queue() {
     waiting.abort();
     server.wait_metric("waiting", 0);
     release_held(held).await;
-    release_held(try_once(&broker, "key").await.expect("key is free")).await;
+    release_held(
+        try_once(&broker, "key")
+            .await
+            .expect("the key should be free"),
+    )
+    .await;
 }

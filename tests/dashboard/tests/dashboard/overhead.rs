@@ -33,7 +33,8 @@ const POLLED_PATHS: [(&str, usize); 4] = [
 ];
 const SCRAPE: &str = "/metrics";
 
-/// Individual ratios vary by a third or more, so many pairs of phases are needed.
+/// Pairs of phases, one with polling and one without. Many are needed, because their latency ratio
+/// varies by a third or more.
 const PAIRS: usize = 60;
 /// One full polling cycle of the dashboard.
 const PHASE: Duration = Duration::from_secs(1);
@@ -220,11 +221,11 @@ fn check_real_dashboard(url: &str, keys: &mut HotKeys) {
         let wanted = times as f64 * BROWSER_DURATION.as_secs_f64();
         assert!(
             count >= REQUEST_SHARE_MIN * wanted,
-            "{path}: {count} of {wanted}"
+            "{path}: {count} requests, expected about {wanted}"
         );
         assert!(
             count <= wanted + 2.0,
-            "{path}: {count}, replayed {wanted} times"
+            "{path}: {count} requests, but the replay sends only {wanted}"
         );
     }
     let shown = browser.run(
@@ -240,5 +241,5 @@ fn check_real_dashboard(url: &str, keys: &mut HotKeys) {
         (&false.into(), "10000"),
         "{shown}"
     );
-    assert_eq!(shown[2], 20, "rows in the lock table");
+    assert_eq!(shown[2], 20, "the dashboard should list 20 locks");
 }

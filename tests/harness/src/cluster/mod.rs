@@ -61,7 +61,8 @@ impl Cluster {
         ];
         let mut cluster = Self::init(binary(), 3, &args)?;
         cluster._ports = Some(ports);
-        // The default grows with the core count, and would exhaust a user's memlock limit.
+        // The default shard count grows with the number of cores, and would exhaust the memlock
+        // limit.
         cluster.add_settings("shards = 1")?;
         for node in &cluster.nodes {
             extend_config(&node.dir, SMALL_SEGMENTS)?;
@@ -113,7 +114,7 @@ impl Cluster {
             .try_for_each(|node| prepend_config(&node.dir, lines))
     }
 
-    /// The number of slots.
+    /// The number of nodes (one per voter slot).
     pub fn slots(&self) -> usize {
         self.nodes.len()
     }
@@ -155,7 +156,8 @@ impl Cluster {
         join_admins(&self.nodes)
     }
 
-    /// The `client`, `peer` or `admin` token of slot 0; empty if the file is missing.
+    /// The secret `client`, `peer` or `admin` token, read from node 0; empty if the file is
+    /// missing.
     pub fn token(&self, kind: &str) -> String {
         let text = fs::read_to_string(self.nodes[0].dir.join(format!("{kind}.token")));
         text.unwrap_or_default().trim_end().to_owned()
@@ -274,7 +276,8 @@ impl Cluster {
             .unwrap_or_else(|error| error)
     }
 
-    /// A node's `/status`, or `None` if it is down. The timeout is short, as it may be frozen.
+    /// A node's `/status`, or `None` if it is down. Uses a short timeout, because the node may be
+    /// frozen.
     pub fn status(&self, slot: usize) -> Option<Value> {
         self.nodes[slot].process.as_ref()?;
         let text = http_get_within(self.admin(slot), "/status", millis(500)).ok()?;
@@ -329,7 +332,8 @@ impl Cluster {
         })
     }
 
-    /// Waits until a node's commit index is near the highest one, which keeps moving under load.
+    /// Waits until a node's commit index is close to the cluster's highest. Under load they may
+    /// never be equal.
     pub fn wait_caught_up(&self, slot: usize) -> Result {
         const LAG_MAX: u64 = 2_000;
         let committed = |slot| self.status_field(slot, "commit_index");

@@ -94,7 +94,8 @@ impl Cluster {
             self.wait_until("the learner has caught up", || {
                 self.has_all_committed(leader, &id) == Some(true)
             })?;
-            // Promotion requires recent contact with the learner, so freeze it now and kill it later.
+            // Only freeze the learner for now: the leader must still consider it reachable to
+            // promote it.
             self.signal(slot, Signal::STOP)?;
             admins = join_admins(
                 self.nodes

@@ -19,7 +19,8 @@ use super::clients::connect;
 /// The reconnect delay is random, so that attackers do not act in lockstep.
 const PAUSE_MS: std::ops::Range<u64> = 500..1_500;
 
-/// Real attackers run on other machines, so these must not take CPU from the server and clients.
+/// Run attackers at the lowest priority: real ones would not share a CPU with the server and
+/// clients.
 const NICENESS: i32 = 19;
 
 #[derive(Clone, Copy)]
@@ -90,7 +91,8 @@ impl Attackers {
                 let _ = stopped.await;
             });
         });
-        wait.recv_timeout(TIMEOUT).expect("all attackers connect");
+        wait.recv_timeout(TIMEOUT)
+            .expect("all attackers should connect");
         Self {
             attempts,
             stop,

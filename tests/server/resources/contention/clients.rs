@@ -64,7 +64,7 @@ impl Burst {
                     .collect();
                 let mut open = Vec::new();
                 for client in all {
-                    match client.await.expect("no client panics") {
+                    match client.await.expect("the client task should not panic") {
                         Ok((sample, stream)) => {
                             collected.lock().expect("lock mutex").push(sample);
                             open.push(stream);
@@ -81,7 +81,7 @@ impl Burst {
             });
         });
         wait.recv_timeout(BURST_TIMEOUT)
-            .expect("all clients finish");
+            .expect("all clients should finish");
         let samples = std::mem::take(&mut *samples.lock().expect("lock mutex"));
         Self {
             samples,

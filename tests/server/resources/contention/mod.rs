@@ -17,10 +17,10 @@ use crate::sandbox::inspectable;
 /// The allowed ratio of p99 lock handoff latency with attackers to that without.
 const RATIO_MAX: f64 = 2.0;
 
-/// The best round counts, to filter out noise from other load on the machine.
+/// Only the best of this many rounds is judged, to filter out noise from other load on the machine.
 const ROUNDS: usize = 3;
 
-/// Memory that the allocator may retain afterward.
+/// Memory that the allocator may keep after all clients have disconnected.
 const RETAINED_KIB: u64 = 16 * 1024;
 
 const FIFO_WAITERS: u64 = 200;
@@ -124,7 +124,7 @@ fn check(samples: &[Sample], clients: usize) -> Duration {
         assert!(before.token < after.token, "tokens must increase");
         assert!(
             before.released <= after.granted,
-            "{} was granted while {} was held",
+            "token {} was granted while token {} still held the key",
             after.token,
             before.token
         );
@@ -162,7 +162,7 @@ fn check_fifo_order(server: &Server) {
         // If a different waiter was granted the lock, this read times out.
         match client.reply() {
             ticketing_protocol::Reply::Acquired { token, .. } => {
-                assert!(token > last, "waiter {position}");
+                assert!(token > last, "waiter {position} should get a higher token");
                 last = token;
                 client.release_held("command", token);
             }

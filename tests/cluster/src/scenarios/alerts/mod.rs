@@ -27,11 +27,13 @@ use crate::locks;
 use crate::nodes::Cluster;
 
 const NODES: usize = 3;
-/// Leaves four scrapes in the shortest window, which is one minute.
+/// The rules' durations are divided by this. Their shortest window, one minute, then still spans
+/// four scrapes.
 const DIVISOR: u32 = 15;
 /// How long a healthy cluster is watched for false alerts.
 const QUIET: Duration = Duration::from_secs(6);
-/// Exceeds the longest shortened window plus its `for` duration.
+/// How long an alert may take to fire: more than any rule's window plus `for` duration, after
+/// dividing by [`DIVISOR`].
 const ALERT_TIMEOUT: Duration = Duration::from_secs(80);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
@@ -39,20 +41,22 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const CONNECTIONS: usize = 64;
 /// The nodes' per-connection request limit.
 const IN_FLIGHT: usize = 640;
-/// Small segments reach a full disk sooner. The first segment still has the default size.
+/// With small segments, a node needs a new one sooner after its disk fills. The first segment still
+/// has the default size.
 const SEGMENT_BYTES: usize = 1 << 20;
 
-/// Locks held while the disk is full. A snapshot smaller than a segment would succeed and free
-/// space before the alert fires.
+/// Locks held while the disk is full, to make snapshots larger than a segment. A smaller snapshot
+/// would succeed and free space before the alert fires.
 const KEPT_LOCKS: usize = 20_000;
 const EXTRA_LOCK_LEASE_MS: u32 = 1_000;
-/// The rule's threshold is three.
+/// Exceeds the `TicketingFrequentLeaderChanges` threshold of three.
 const LEADER_CHANGES: usize = 5;
-/// The rule's threshold.
+/// The threshold of `TicketingFrequentRestarts`.
 const RESTARTS: usize = 3;
 /// Long enough for two scrapes to see each restart.
 const BETWEEN_RESTARTS: Duration = Duration::from_millis(2_200);
-/// Two entries per lock exceed the rule's threshold of 100,000 entries.
+/// Each lock writes two log entries, so this exceeds the `TicketingMemberLagging` threshold of
+/// 100,000.
 const MISSED_LOCKS: usize = 60_000;
 
 pub fn run(binary: &Path, rules: &Path, dashboard: &Path) -> Result<(), String> {
@@ -92,7 +96,8 @@ fn trigger_all(
     let mut watch = Watch::start(&prometheus)?;
     watch.stays_quiet()?;
 
-    // This must come first: a diverged node exits at the state-hash check, every 65,536 entries.
+    // Run this first, before the next state-hash check (every 65,536 entries) makes the diverged
+    // node exit.
     reject_grant(cluster, &mut watch)?;
     change_leaders(cluster, &mut watch)?;
     let load = Load::start(&Workload {
@@ -120,7 +125,7 @@ fn trigger_all(
     load.check()
 }
 
-/// A correct log never grants a held key, so grant the key that only the diverged node holds.
+/// Makes the diverged node reject a grant, by acquiring the key that only it considers held.
 fn reject_grant(cluster: &Cluster, watch: &mut Watch) -> Result<(), String> {
     let description = "granted a key that one node already held";
     let fault = watch.expect_alerts(&["TicketingGrantRejected"], description)?;
@@ -173,7 +178,7 @@ fn restart_often(cluster: &mut Cluster, watch: &mut Watch) -> Result<(), String>
     watch.wait_firing(fault)
 }
 
-/// Injects these faults concurrently, because their alerts are slow to fire.
+/// Injects several client and disk faults at once, because their alerts are slow to fire.
 fn client_and_disk_faults(
     cluster: &Cluster,
     disks: &[Disk],
@@ -235,7 +240,8 @@ fn client_and_disk_faults(
     faults.push(watch.expect_alerts(&["TicketingDiskFilling"], description)?);
     let full = watch.expect_alerts(&["TicketingLogFull"], description)?;
     disks[slot].fill()?;
-    // Wait before slowing the disks: it takes hundreds of writes to need a new segment.
+    // Wait for this alert before slowing the disks: it takes hundreds of writes to fill the current
+    // segment.
     watch.wait_firing(full)?;
 
     let description = format!(
@@ -355,7 +361,8 @@ struct Fault {
 struct Watch {
     observed: Arc<Mutex<Observed>>,
     running: Arc<AtomicBool>,
-    /// Joined on drop, because its reference keeps Prometheus running.
+    /// The polling thread. It is joined on drop, because it holds a reference that keeps Prometheus
+    /// running.
     thread: Option<JoinHandle<()>>,
     fired: BTreeSet<String>,
 }
@@ -401,7 +408,7 @@ impl Watch {
         self.observed().states.keys().cloned().collect()
     }
 
-    /// Fails if an alert fires whose fault has not been injected.
+    /// Watches for [`QUIET`], and fails if any alert fires without its fault having been injected.
     fn stays_quiet(&self) -> Result<(), String> {
         std::thread::sleep(QUIET);
         let observed = self.observed();

@@ -66,7 +66,7 @@ impl Prometheus {
             .map_err(|error| format!("prometheus (Debian package prometheus): {error}"))?;
         let agent = ureq::Agent::config_builder()
             .timeout_global(Some(QUERY_TIMEOUT))
-            // The response body explains why a query failed.
+            // Keep error responses, because their body explains why a query failed.
             .http_status_as_error(false)
             .build();
         let prometheus = Self {
