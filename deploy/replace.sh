@@ -160,7 +160,7 @@ main() {
 		echo "$(name_of "$slot"): the node from an earlier run is lost; creating another"
 		dir=''
 	fi
-	# Resume by default: only the operator can tell whether a failing disk is repairable.
+	# Reuse the node from an earlier run by default: only the operator can tell whether its failing disk is repairable.
 	[[ -z $dir ]] || echo "$(name_of "$slot"): resuming with node $(node_id "$slot" "$dir") from an earlier run;" \
 		"to create a new node instead, remove $STATE/slot-$slot.next first"
 	check_host "$slot" "$dir" || { echo 'refused: nothing was changed' >&2; exit 1; }

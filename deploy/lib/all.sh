@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Loads the deployment library. Only ssh, steps, probe and health contact the hosts.
+# Loads the deployment library. Only ssh.sh, steps.sh, probe.sh and health.sh contact the hosts.
 shopt -s inherit_errexit
 lib=$(dirname "${BASH_SOURCE[0]}")
 # shellcheck source=inventory.sh

@@ -19,7 +19,7 @@ slot_dir() {
 	if [[ -f $STATE/slot-$1.now ]]; then cat "$STATE/slot-$1.now"; else echo "slot-$1"; fi
 }
 
-# node_id SLOT DIR: 32 hex digits.
+# node_id SLOT DIR: prints the node's id as 32 hex digits.
 node_id() {
 	local json ids
 	json=$(cluster_json)
@@ -68,7 +68,7 @@ node_config() {
 		admin_token_file = "admin.token"
 	END
 	previous_token "$dir" client previous_client_token_file
-	# A deployed node has its host to itself.
+	# Pin the executors by default, because a deployed node has its host to itself.
 	grep -qE '^[[:space:]]*cores[[:space:]]*=' "${SETTINGS:-/dev/null}" || echo 'cores = "pinned"'
 	# Top-level keys in the settings file must precede every table, including [peers].
 	[[ -z $SETTINGS ]] || cat "$SETTINGS"

@@ -12,7 +12,7 @@ SKIPPED=()
 LAG_MAX=20000
 # How long a restarted node may take to catch up and become healthy.
 HEALTHY_S=${HEALTHY_S:-120}
-# Must exceed the 4 s after startup during which a follower cannot become leader.
+# Must exceed the 4 s after startup during which a follower cannot accept a leadership transfer.
 TRANSFER_TIMEOUT_S=15
 TRANSFER_ATTEMPTS=8
 POLL_INTERVAL_S=1
@@ -89,7 +89,8 @@ wait_healthy() {
 	done
 }
 
-# transfer_leadership SLOT: retries, because the old leader can win the election that follows a transfer.
+# transfer_leadership SLOT: moves leadership off SLOT. Retries, because the old leader can win the election
+# that follows a transfer.
 transfer_leadership() {
 	local tries
 	for ((tries = 0; tries < TRANSFER_ATTEMPTS; tries++)); do

@@ -59,7 +59,7 @@ read_node() {
 	done
 	[[ $port =~ ^[0-9]{1,5}$ ]] || { PARSE_ERROR="invalid port: $port"; return 1; }
 	[[ $user =~ ^[a-z_][a-z0-9_-]*$ ]] || { PARSE_ERROR="invalid user name: $user"; return 1; }
-	# These values are inserted into the unit and the config without escaping.
+	# Allow only safe characters: these values are inserted into the unit and the config without escaping.
 	[[ $data =~ ^(/[A-Za-z0-9._-]+)+$ && $data != */..* ]] || {
 		PARSE_ERROR="data=$data: expected an absolute path of letters, digits, dots, dashes and underscores"; return 1; }
 	case $data/ in

@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Derives the steps that bring a host up to date from its facts, without contacting the host.
+# Derives the steps that bring a host up to date from the output of remote/probe.sh, without contacting the host.
 
 VERSIONS=/opt/ticketing/versions
 
@@ -43,7 +43,7 @@ has_file() {
 # has_binary SLOT VERSION BINARY
 has_binary() { has_file "$1" "$3" "$VERSIONS/$2/ticketing" 755 root; }
 
-# Removed from the hosts when a token rotation ends.
+# The old token files, which are removed from the hosts when a token rotation ends.
 PREVIOUS_TOKENS=(/etc/ticketing/client-previous.token /etc/ticketing/peer-previous.token)
 
 # Exists on a host until its node has reloaded new tokens and certificates, so that an interrupted run can resume.

@@ -10,11 +10,11 @@ CORES_MIN=2
 # With default settings, the log, snapshots and disk reserve take up to about 900 MiB.
 DATA_MIN_MIB=2048
 BINARY_MIN_MIB=256
-# Each executor locks this much memory, and there is at most one executor per core.
+# Lockable memory to require per core. By default there is at most one executor per core.
 MEMLOCK_KIB_PER_CORE=512
 # Each client connection takes one file descriptor.
 OPEN_FILES_MIN=16384
-# Relative to this machine's clock.
+# How far a host's clock may differ from this machine's.
 CLOCK_SKEW_MAX_MS=1000
 
 # record_facts SLOT: reads the output of remote/probe.sh from stdin.

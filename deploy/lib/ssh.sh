@@ -4,7 +4,7 @@
 CONNECT_TIMEOUT_S=10
 # The connection is dropped after three unanswered keepalives.
 KEEPALIVE_S=5
-# For copying a binary or a data directory (about 64 MiB).
+# The timeout for copying a binary or a data directory (about 64 MiB).
 COPY_TIMEOUT_S=300
 SSH_TIMEOUT_S=30
 
@@ -15,7 +15,7 @@ trap cleanup EXIT
 trap 'exit 130' INT
 trap 'exit 143' TERM HUP
 
-# Reported if the script fails.
+# The step in progress, which is reported if the script fails.
 CURRENT_STEP=''
 
 cleanup() {

@@ -1,7 +1,7 @@
 # shellcheck shell=bash
 # Executes a plan. Every step is safe to retry after an interrupted run.
 
-# Set by `sync_host` if a host needed any change, and if a running node needs a restart to apply one.
+# `sync_host` sets CHANGED if a host needed any change, and RESTART_NEEDED if a running node must restart for it.
 CHANGED=0 RESTART_NEEDED=0
 # The slots whose nodes must reload their tokens and certificates.
 RELOAD_SLOTS=()

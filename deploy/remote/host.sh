@@ -30,7 +30,7 @@ case $1 in
 		mkdir -p "$2"
 		chown ticketing:ticketing "$2"
 		chmod 700 "$2"
-		# Left over from an interrupted run.
+		# Remove any partial upload left by an interrupted run.
 		rm -rf "$2/incoming-$3"
 		mkdir -m 700 "$2/incoming-$3" "$2/incoming-$3/log" "$2/incoming-$3/snapshots"
 		chown -R ticketing:ticketing "$2/incoming-$3"

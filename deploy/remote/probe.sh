@@ -100,7 +100,8 @@ exit_code() {
 		|| unit ExecMainStatus
 }
 
-# Of the causes of exit code 12, only this one is permanent. The message comes from raftlog/src/error.rs.
+# True if a machine crash lost the log of a node with memory durability, the only permanent cause of exit code 12.
+# The message comes from raftlog/src/error.rs.
 has_lost_memory() {
 	journalctl --quiet --output cat "_SYSTEMD_INVOCATION_ID=$(unit InvocationID)" 2> /dev/null \
 		| grep -F 'this node kept its log in memory only' > /dev/null

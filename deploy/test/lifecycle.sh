@@ -8,7 +8,7 @@ node 10.99.0.12 user=deployer port=2222
 settings settings.toml
 ssh_config ssh.conf
 END
-# The defaults, so that pinning is tested inside the service's sandbox.
+# Use the default settings, so that CPU pinning is tested inside the service's sandbox.
 : > "$TEST_DIR/settings.toml"
 
 begin_case 'a failed preflight check leaves all hosts unchanged'

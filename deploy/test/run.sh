@@ -4,7 +4,7 @@
 set -euo pipefail
 TESTS=$(cd "$(dirname "$0")" && pwd)
 GROUP=ticketing-deploy-test-$PPID
-# An idle machine needs less than half of this.
+# On an idle machine, the suite takes less than half of this timeout.
 TIMEOUT_S=900
 
 # Rerun this script in new namespaces, so that all its processes exit with it, then clean up.

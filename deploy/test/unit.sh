@@ -112,7 +112,7 @@ refused data=no_identity 'has no identity file'
 refused data=damaged 'the data is damaged' 1
 refused data=memory_lost 'the log was in memory only' 1
 
-# An interrupted replacement resumes unless its node is lost.
+# An interrupted replacement resumes unless the new node has lost its data.
 lost() { CASE_COUNT=$((CASE_COUNT + 1)); record_facts 0 <<< "data=$1"; is_lost 0 "$2"; }
 for state in retired damaged memory_lost no_identity none; do lost "$state" 1 || fail "data=$state should count as lost"; done
 ! lost present 1 || fail 'an intact node counts as lost'
@@ -135,7 +135,8 @@ chmod +x "$WORK/host/systemctl" "$WORK/host/journalctl"
 expect_data_state present ''
 expect_data_state present 'MainPID=0 ExecMainPID=77 ExecMainCode=1 ExecMainStatus=0'
 expect_data_state damaged 'MainPID=0 ExecMainPID=77 ExecMainCode=1 ExecMainStatus=13'
-# Not damaged: killed by signal 13; exit code of an earlier node on the host; restarted since.
+# Status 13 does not mean damaged data if it is a signal number, if it came from an earlier node on the host, or
+# if the node has restarted since.
 expect_data_state present 'MainPID=0 ExecMainPID=77 ExecMainCode=2 ExecMainStatus=13'
 expect_data_state present 'MainPID=0 ExecMainPID=76 ExecMainCode=1 ExecMainStatus=13'
 expect_data_state present 'MainPID=78 ExecMainPID=78 ExecMainCode=0 ExecMainStatus=0'
@@ -162,7 +163,7 @@ expect_plan 'current=versions/0' '' < /dev/null
 # An obsolete token is removed; unrelated files are kept.
 expect_plan $'file /etc/ticketing/client-previous.token=1 600 ticketing\nfile /etc/ticketing/mine.pem=1 600 ticketing' \
 	'remove /etc/ticketing/client-previous.token, reread' < /dev/null
-# A running node reloads new tokens and certificates, even after an interrupted run. A stopped node only starts.
+# A running node reloads new tokens and certificates, even after an interrupted run. A stopped node is just started.
 for name in admin.token node.pem node.key; do
 	expect_plan '' "file /etc/ticketing/$name, reread" <<< "$0 /etc/ticketing/$name 600 ticketing"
 done
