@@ -154,8 +154,8 @@ fn check(
 }
 
 fn kernel_version(release: &str) -> Option<(u32, u32)> {
-    let mut wiring = release.split(|c: char| !c.is_ascii_digit());
-    Some((wiring.next()?.parse().ok()?, wiring.next()?.parse().ok()?))
+    let mut parts = release.split(|c: char| !c.is_ascii_digit());
+    Some((parts.next()?.parse().ok()?, parts.next()?.parse().ok()?))
 }
 
 #[cfg(test)]
