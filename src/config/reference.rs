@@ -155,9 +155,13 @@ fn tls() -> Section {
             required(
                 "certificate_file",
                 "\"server.pem\"",
-                "PEM, the server's own certificate first.",
+                "The certificate chain in PEM format, starting with the server's certificate.",
             ),
-            required("key_file", "\"server.key\"", "PEM, mode 0600."),
+            required(
+                "key_file",
+                "\"server.key\"",
+                "The private key in PEM format (mode 0600).",
+            ),
         ],
     }
 }
@@ -296,14 +300,18 @@ fn peer_tls() -> Section {
             required(
                 "certificate_file",
                 "\"peer.pem\"",
-                "PEM, the node's own certificate first. It must be valid for the IP address in \
-                 peers.listen.",
+                "The certificate chain in PEM format, starting with the node's certificate, which \
+                 must be valid for the IP address in peers.listen.",
             ),
-            required("key_file", "\"peer.key\"", "PEM, mode 0600."),
+            required(
+                "key_file",
+                "\"peer.key\"",
+                "The private key in PEM format (mode 0600).",
+            ),
             required(
                 "authority_file",
                 "\"authority.pem\"",
-                "PEM: the CA that signed the peers' certificates.",
+                "The certificate of the CA that signed the peers' certificates, in PEM format.",
             ),
             optional(
                 "mutual",
