@@ -623,9 +623,6 @@ fn install_is_atomic_under_power_loss() {
         let installed = spec.install(&last, &entry_of(last));
         let unsynced = faults::disarm();
         drop(opened);
-        if installed.is_ok() {
-            break;
-        }
         unsynced.lose_power(|_, _| false);
         let opened = DataDir::open_member(&dir, &options(NEXT_BOOT)).unwrap();
         if opened.opened.log.index().base() == last.index {
@@ -635,6 +632,14 @@ fn install_is_atomic_under_power_loss() {
             assert_eq!(entries(&opened), [(kept.0, 1)]);
             assert_eq!(opened.configs[0].config, members());
             before += 1;
+        }
+        if installed.is_ok() {
+            let base = opened.opened.log.index().base();
+            assert_eq!(
+                base, last.index,
+                "a completed install should survive power loss"
+            );
+            break;
         }
     }
     assert!(

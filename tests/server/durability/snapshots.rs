@@ -258,7 +258,7 @@ fn check_recovery(durability: &'static str, seed: u64) {
     let sequence =
         u64::from_str_radix(newest.trim_end_matches(".seg"), 16).expect("hex segment number");
     assert!(
-        sequence as usize > 2 * SEGMENTS_MAX / 2,
+        sequence as usize > SEGMENTS_MAX,
         "only {sequence} segments were written"
     );
     // Replaying the dump, starting from the snapshot, must reproduce the model.

@@ -31,7 +31,7 @@ fn in_flight_limit_rejects_acquires_but_not_releases() {
     // Two requests remain in flight, so the limit allows exactly one more.
     client.send_acquire("held", 60, 60);
     server.wait_metric("waiting", 3);
-    let reply = client.acquire("free", 0, 60);
+    let reply = client.acquire("also-free", 0, 60);
     assert!(matches!(reply, Reply::Busy { .. }), "{reply:?}");
 }
 
