@@ -1,7 +1,8 @@
 //! The server's limits and timeouts. See also [`ticketing_protocol::limits`],
 //! [`ticketing_raftlog::limits`] and [`crate::locks::limits`].
 //!
-//! A `_DEFAULT` can be configured within the range of the same name. The rest are fixed.
+//! A configurable limit has two constants: its allowed range `X` and its default `X_DEFAULT`. All
+//! other limits are fixed.
 
 use std::num::NonZeroU32;
 use std::ops::RangeInclusive;
@@ -14,8 +15,8 @@ pub const SHARDS: RangeInclusive<usize> = 1..=64;
 /// limit ([`MEMLOCK_USUAL_BYTES`]) even on a machine with many cores.
 pub const SHARDS_DEFAULT_MAX: usize = 4;
 
-/// With at most this many cores the replica shares the first shard's executor by default, because
-/// cross-thread wake-ups would cost more than sharing does.
+/// On machines with at most this many cores, the Raft loop shares the first shard's thread by
+/// default. A separate thread would be slower, because of cross-thread wake-ups.
 pub const SHARED_CORES_MAX: usize = 2;
 
 /// Concurrent admin connections. Further ones wait in the listen backlog.
@@ -24,28 +25,29 @@ pub const ADMIN_CONNECTIONS: usize = 64;
 pub const ADMIN_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Size of the admin server's blocking thread pool.
 pub const ADMIN_HELPERS: usize = 8;
-/// The admin server keeps idle blocking threads indefinitely: tokio panics if it has none and the
-/// OS refuses to create one.
+/// Effectively forever, so that the admin server's blocking pool is never empty. tokio panics if
+/// the pool is empty and spawning a thread fails.
 pub const ADMIN_HELPER_KEEP_ALIVE: Duration = Duration::from_secs(365 * 24 * 3_600);
 
-/// Locks that a shard scans per loop iteration for an admin listing: tens of microseconds.
+/// Locks that a shard scans per loop iteration to list locks for an operator. Scanning this many
+/// takes tens of microseconds.
 pub const LOCKS_SCANNED_PER_ROUND: u32 = 1_000;
 /// Timeout of a lock listing.
 pub const LOCK_LISTING_TIMEOUT: Duration = Duration::from_secs(2);
-/// Locks in one listing.
+/// The most locks that one admin query returns.
 pub const LOCKS_LISTED_MAX: usize = 10_000;
-/// Recent leader changes, and lease expiries per shard, kept for the dashboard.
+/// How many recent leader changes, and lease expiries per shard, the dashboard keeps.
 pub const EVENTS_KEPT: usize = 32;
 /// Pending admin queries per shard. Further ones fail.
 pub const PENDING_QUERIES_MAX: usize = 16;
 
 /// Size at which the audit log is rotated. One old file is kept.
 pub const AUDIT_LOG_BYTES: u64 = 16 << 20;
-/// Length of the reason given for a forced release.
+/// The maximum length of the operator's reason for a forced release.
 pub const REASON_BYTES: usize = 1_024;
 
-/// Unsent bytes per peer: twice Raft's replication window. Further messages are dropped, and Raft
-/// resends them.
+/// Maximum unsent bytes per peer, set to twice Raft's replication window. Further messages are
+/// dropped, and Raft resends them.
 pub const PEER_OUTPUT_BYTES: usize = 16 << 20;
 
 /// Unprocessed bytes from all peers. Above this their sockets are not read.
@@ -57,18 +59,20 @@ pub const PEER_READ_BYTES: usize = 64 << 10;
 /// Bytes read from one peer before its task yields to the others.
 pub const PEER_YIELD_BYTES: usize = 1 << 20;
 
-/// Peer events per replica loop iteration, so that a flood cannot starve appends and replies.
+/// Maximum peer events per Raft loop iteration, so that a flood cannot starve other work.
 pub const PEER_EVENTS_PER_TURN: usize = 256;
 
 /// A node accepts leadership transfers only after its client port has been open this long. Until
 /// then clients may still be in their reconnect backoff.
 pub const FIT_TO_LEAD_AFTER_MS: u64 = 4_000;
 
-/// Unauthenticated connections on the peer port. A further one evicts the oldest.
+/// The most unauthenticated connections on the peer port. At the limit, a new connection evicts the
+/// oldest.
 pub const PEER_UNAUTHENTICATED_MAX: usize = 64;
 
-/// Concurrent identity checks per peer: one inbound and one outbound, both before and after the
-/// peer restarts. Checks may write to disk, so without a limit they would pile up on a hung disk.
+/// Maximum concurrent identity checks per peer. Four allows an inbound and an outbound connection
+/// for both its old and its restarted process. Checks may write to disk, so without a limit they
+/// would pile up on a hung disk.
 pub const PEER_IDENTITY_CHECKS_MAX: usize = 4;
 
 /// Timeout of the peer handshake.
@@ -89,7 +93,7 @@ pub const PEER_ALIVE_MS: u64 = 100;
 pub const PEER_REDIAL_MIN_MS: u64 = 10;
 /// Maximum delay before redialing a peer.
 pub const PEER_REDIAL_MAX_MS: u64 = 500;
-/// Entries in the peer address table.
+/// The maximum number of entries in the peer address table.
 pub const PEER_ADDRESSES_MAX: usize = 32;
 
 /// Minimum election timeout; the actual one is randomized up to twice this. A leader steps down
@@ -109,25 +113,27 @@ pub const DISK_HUNG_MS: u64 = 700;
 /// Log entries between two comparisons of the nodes' state hashes.
 pub const STATE_HASH_EVERY: u64 = 65_536;
 
-/// How often the replica publishes the cluster state for the admin server.
+/// How often the Raft loop publishes the cluster state for the admin server.
 pub const PUBLISH_CLUSTER_MS: u64 = 50;
 
-/// Interval between leadership transfer attempts by a drained leader.
+/// How often a leader that is drained for maintenance retries transferring its leadership.
 pub const DRAIN_RETRY_MS: u64 = 2_000;
 
-/// How long the admin server waits for the replica to accept a command.
+/// How long the admin server waits for the Raft loop to accept a command.
 pub const ADMIN_COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long a request is held back while a new leader becomes ready or leadership is transferred.
 pub const PARKED_MS: u64 = 300;
 
-/// Requests held back per shard (see [`PARKED_MS`]). Further ones are rejected immediately.
+/// Maximum requests that a shard holds back during a leader change (see [`PARKED_MS`]). Further
+/// requests are rejected immediately.
 pub const PARKED_MAX: usize = 16_384;
 
-/// How often a former leader asks the new one to release an orphaned (unwanted) grant.
+/// How often a former leader asks the new one to release a lock that no client received.
 pub const ORPHAN_RETRY_MS: u64 = 150;
 
-/// Orphaned (unwanted) grants that a shard tracks for release. Further ones are left to expire.
+/// Maximum locks per shard that are queued for release because their grant never reached the
+/// client. Further such locks stay held until their leases expire.
 pub const ORPHANS_MAX: usize = 4_096;
 
 /// Submission queue entries in each of an executor's three io_uring instances. Further requests
@@ -138,8 +144,8 @@ pub const RING_DEPTH: usize = 128;
 /// executor. Deeper rings get a larger kernel hash table of pending polls. That table is searched
 /// on every wake-up, and a small one is slow with thousands of connections.
 pub const RING_DEPTH_LARGE: usize = 4_096;
-/// The memlock limit from which [`RING_DEPTH_LARGE`] is used. It is enough for the maximum shard
-/// count, and `make deploy` sets it.
+/// With a memlock limit at least this high, io_uring rings use [`RING_DEPTH_LARGE`]. This limit
+/// suffices for the maximum shard count, and is the one that `make deploy` sets.
 pub const MEMLOCK_LARGE_BYTES: u64 = 128 << 20;
 
 /// An executor's registered I/O buffers: glommio's minimum. Larger appends use the heap.
@@ -156,7 +162,7 @@ pub const MEMLOCK_USUAL_BYTES: u64 = 8 << 20;
 
 /// How long startup waits for the kernel to free the locked memory of a process that has exited.
 pub const MEMLOCK_WAIT: Duration = Duration::from_secs(2);
-/// See [`MEMLOCK_WAIT`].
+/// How often startup retries while it waits for the kernel to free locked memory.
 pub const MEMLOCK_RETRY_INTERVAL: Duration = Duration::from_millis(100);
 
 // `make test` needs two default three-node clusters to fit within the default memlock limit.
@@ -166,8 +172,8 @@ const _: () = assert!(
 
 /// Threads per executor: its own, and glommio's blocking thread.
 pub const THREADS_PER_EXECUTOR: usize = 2;
-/// Further threads a node must be able to start: blocking pools, io_uring workers, admin and
-/// watchdog.
+/// Threads that a node needs besides its executors: blocking pools, io_uring workers, the admin
+/// server and the watchdog.
 pub const THREADS_RESERVE: usize = 16 + ADMIN_HELPERS;
 
 /// Open files reserved for log segments, peers and the admin address.
@@ -179,36 +185,37 @@ pub const OPEN_FILES_PER_EXECUTOR: u64 = 5;
 /// Client connections per node. Further ones are closed without a reply, which makes clients retry
 /// later.
 pub const CONNECTIONS: RangeInclusive<u32> = 1..=1_000_000;
-/// See [`CONNECTIONS`].
+/// The default for the limit described at [`CONNECTIONS`].
 pub const CONNECTIONS_DEFAULT: u32 = 20_000;
 
-/// Startup fails if the open-files limit allows fewer connections than this, unless the connection
-/// limit is configured.
+/// With no connection limit configured, startup fails unless the open-files limit allows at least
+/// this many connections.
 pub const CONNECTIONS_MIN: u32 = 64;
 
-/// Locks per shard that are held or have a command in flight. Acquires of further keys get Busy.
+/// The most locks per shard, counting those held or with a command in flight. At the limit,
+/// acquires of new keys get Busy.
 pub const LOCKS_PER_SHARD: RangeInclusive<u32> = 1..=1 << 28;
-/// See [`LOCKS_PER_SHARD`].
+/// The default for the limit described at [`LOCKS_PER_SHARD`].
 pub const LOCKS_PER_SHARD_DEFAULT: u32 = 1 << 21;
 
 /// Waiters per shard. Further acquires get Busy.
 pub const WAITERS_PER_SHARD: RangeInclusive<u32> = 0..=1 << 28;
-/// See [`WAITERS_PER_SHARD`].
+/// The default for the limit described at [`WAITERS_PER_SHARD`].
 pub const WAITERS_PER_SHARD_DEFAULT: u32 = 1 << 19;
 
 /// Waiters per key. Further acquires get Busy.
 pub const WAITERS_PER_KEY: RangeInclusive<u32> = 0..=1 << 28;
-/// See [`WAITERS_PER_KEY`].
+/// The default for the limit described at [`WAITERS_PER_KEY`].
 pub const WAITERS_PER_KEY_DEFAULT: u32 = 1 << 17;
 
 /// How long before its deadline a waiter is sent TimedOut, so that the reply arrives in time.
 pub const WAIT_MARGIN_MS: RangeInclusive<u32> = 0..=500;
-/// See [`WAIT_MARGIN_MS`].
+/// The default for how many milliseconds before its deadline a waiter is sent TimedOut.
 pub const WAIT_MARGIN_MS_DEFAULT: u32 = 50;
 
 /// Unauthenticated client connections per node. Further ones are closed without a reply.
 pub const UNAUTHENTICATED: RangeInclusive<u32> = 1..=1_000_000;
-/// See [`UNAUTHENTICATED`].
+/// The default for the limit described at [`UNAUTHENTICATED`].
 pub const UNAUTHENTICATED_DEFAULT: u32 = 16_384;
 
 /// Timeout of the client handshake.
@@ -234,16 +241,16 @@ pub const IN_FLIGHT: RangeInclusive<u32> = 1..=262_144;
 /// See [`IN_FLIGHT`].
 pub const IN_FLIGHT_DEFAULT: u32 = 32_768;
 
-/// Releases allowed on top of [`IN_FLIGHT`]. Releases are never rejected as Busy; above this the
-/// server stops reading from the connection.
+/// How many releases a connection may have in flight beyond [`IN_FLIGHT`]. Releases are never
+/// rejected as Busy, so at this limit the server stops reading from the connection.
 pub const IN_FLIGHT_RELEASE_RESERVE: u32 = 4_096;
 
-/// A connection is closed after being paused this long for too many requests in flight.
+/// A connection is closed if it stays at its limit of in-flight requests for this long.
 pub const STALLED_READ: Duration = Duration::from_secs(1);
 
 /// Bytes of unsent replies per connection. Above this the server stops reading from it.
 pub const OUTPUT_BYTES: RangeInclusive<u32> = 4_096..=64 * 1024 * 1024;
-/// See [`OUTPUT_BYTES`].
+/// The default for the limit described at [`OUTPUT_BYTES`].
 pub const OUTPUT_BYTES_DEFAULT: u32 = 1024 * 1024;
 
 /// A connection is closed if its socket accepts no pending output for this long.
@@ -255,8 +262,8 @@ pub const READ_BUFFER_BYTES: usize = 64 * 1024;
 /// Capacity of the channel from other shards to a shard. Each message is a batch.
 pub const SHARD_CHANNEL_MESSAGES: usize = 1_024;
 
-/// Capacity of the channel to the replica. It bounds the backlog when the disk hangs, since each
-/// message holds at most about [`PROPOSAL_BYTES_WAITING`].
+/// Capacity of the channel from the shards to the Raft loop. Each message holds at most about
+/// [`PROPOSAL_BYTES_WAITING`], so this bounds the backlog when the disk hangs.
 pub const PROPOSAL_MESSAGES: usize = 64;
 
 /// Acquires buffered while the channel to another shard is full. Further ones get Busy.
@@ -266,11 +273,12 @@ pub const FORWARD_WAITING_ACQUIRES: usize = 8_192;
 /// are still proposed.
 pub const PROPOSAL_BYTES_WAITING: usize = 1024 * 1024;
 
-/// Bytes of proposals buffered by the replica. Above this it stops draining its channel, which
-/// applies backpressure to the shards.
+/// The most proposal bytes that the Raft loop buffers. Above this it stops reading from the shards,
+/// which slows them down.
 pub const CONSENSUS_BYTES_WAITING: usize = 4 * 1024 * 1024;
 
-/// Proposal batches that a leader replicates while its own disk is busy with an earlier write.
+/// The maximum number of batches that a leader replicates while its own disk is still busy with an
+/// earlier write.
 pub const PROPOSALS_AHEAD: usize = 4;
 
 /// Approximate maximum size of each of the [`PROPOSALS_AHEAD`] batches.
@@ -285,10 +293,11 @@ pub const RECENT_OVERHEAD_BYTES: usize = 128;
 /// Records in one message of committed entries to a shard.
 pub const COMMITTED_RECORDS_PER_MESSAGE: usize = 4_096;
 
-/// Capacity of the channel from the replica to a shard.
+/// Capacity of the channel from the Raft loop to a shard.
 pub const COMMITTED_MESSAGES_WAITING: usize = 64;
 
-/// Idle time after which an empty batch is written to record that the whole log is synced.
+/// After this much idle time, an empty batch is appended to tell crash recovery that all earlier
+/// batches were synced.
 pub const IDLE_MARK_MS: u64 = 50;
 
 /// Size of a log segment, in bytes: a multiple of the log's block size.
@@ -299,12 +308,12 @@ pub const SEGMENT_BYTES_DEFAULT: u32 = ticketing_raftlog::limits::DEFAULT_SEGMEN
 
 /// Log bytes between snapshots. The log takes about twice this much disk space.
 pub const SNAPSHOT_LOG_BYTES: RangeInclusive<u64> = 64 * 1024..=1 << 40;
-/// See [`SNAPSHOT_LOG_BYTES`].
+/// The default number of log bytes written between snapshots.
 pub const SNAPSHOT_LOG_BYTES_DEFAULT: u64 = 256 * 1024 * 1024;
 
 /// Log entries between snapshots. This bounds the replay at startup.
 pub const SNAPSHOT_LOG_ENTRIES: RangeInclusive<u64> = 16..=1 << 32;
-/// See [`SNAPSHOT_LOG_ENTRIES`].
+/// The default for the setting described at [`SNAPSHOT_LOG_ENTRIES`].
 pub const SNAPSHOT_LOG_ENTRIES_DEFAULT: u64 = 1 << 20;
 
 /// Log retained for lagging peers during compaction, as a multiple of the snapshot threshold or the
@@ -315,10 +324,10 @@ pub const LOG_KEPT_FOR_PEERS: u64 = 2;
 /// This many segment files force a snapshot regardless of the configured thresholds.
 pub const SNAPSHOT_SEGMENT_FILES: usize = ticketing_raftlog::limits::MAX_SEGMENTS / 2;
 
-/// Locks that a shard scans per loop iteration while capturing a snapshot.
+/// How many locks a shard scans per event loop iteration while taking a snapshot.
 pub const SNAPSHOT_LOCKS_PER_CHUNK: u32 = 4_096;
 
-/// Capacity of the snapshot chunk channel. Shards pause their capture while it is full.
+/// Capacity of the snapshot chunk channel. Shards stop producing chunks while it is full.
 pub const SNAPSHOT_CHUNKS_WAITING: usize = 4;
 
 /// Delay before retrying a snapshot that failed on a full disk.
@@ -345,7 +354,7 @@ pub const SHUTDOWN_IDLE_TIMEOUT: Duration = Duration::from_millis(250);
 /// Deadline for closing all connections during graceful shutdown.
 pub const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Servers that may use the same port on different IP addresses of one host.
+/// The maximum number of servers on one host that can use the same port on different IP addresses.
 pub const CLAIMS_PER_PORT: usize = 16;
 
 /// How long startup waits for its address to become free. After a process exits, io_uring keeps its
@@ -359,16 +368,16 @@ pub const WATCHDOG_STALL_CHECKS: u32 = 8;
 
 /// Lines that one logging statement may emit in a burst. Further lines are suppressed and counted.
 pub const LOG_BURST_LINES: NonZeroU32 = NonZeroU32::new(20).unwrap();
-/// The sustained rate after [`LOG_BURST_LINES`].
+/// Lines per second that one logging statement may emit once it has used up [`LOG_BURST_LINES`].
 pub const LOG_LINES_PER_SECOND: NonZeroU32 = NonZeroU32::new(1).unwrap();
 /// Watchdog checks between two reports of lost log lines: five seconds.
 pub const LOG_LOSS_REPORT_CHECKS: u32 = 20;
 
 /// TCP keepalive idle time. A vanished host is detected within idle + interval x probes.
 pub const KEEPALIVE_IDLE: Duration = Duration::from_secs(15);
-/// See [`KEEPALIVE_IDLE`].
+/// The number of unanswered TCP keepalive probes after which a connection is dropped.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// See [`KEEPALIVE_IDLE`].
+/// The time between TCP keepalive probes, which start after [`KEEPALIVE_IDLE`].
 pub const KEEPALIVE_PROBES: u32 = 3;
 
 // The read buffer must never fill up with a single incomplete frame.
@@ -392,6 +401,6 @@ pub const LOCK_WAIT_S: u8 = 60;
 /// Default lease of `ticketing lock`, in seconds: the maximum, because the command's running time
 /// is unknown.
 pub const LOCK_LEASE_S: u8 = 250;
-/// `ticketing lock` sends SIGTERM this long before the lease expires, or a quarter of the lease if
-/// that is shorter. SIGKILL follows after half of that time.
+/// `ticketing lock` sends its command SIGTERM this long before the lease expires (at most a quarter
+/// of the lease). SIGKILL follows halfway between SIGTERM and expiry.
 pub const LOCK_STOP_MARGIN: Duration = Duration::from_secs(5);

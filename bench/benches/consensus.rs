@@ -36,11 +36,11 @@ const MESSAGES_PER_ROUND: usize = 256;
 const SEND_TIMEOUT: Duration = Duration::from_secs(10);
 const THREAD_NAME: &str = "consensus";
 
-/// Measure the replica alone, and fail below 1,000,000 commands/s.
+/// Benchmark the Raft loop and log in isolation. Fails below 1,000,000 commands/s.
 #[derive(Parser)]
 struct Args {
-    /// Key counts to test; each key has two commands in flight. Only the first count must reach the
-    /// minimum rate.
+    /// The numbers of keys to benchmark with. Each key has two commands in flight. The minimum rate
+    /// is enforced only for the first number.
     #[arg(long, value_delimiter = ',', default_value = "512,64,4096", value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
     keys: Vec<u32>,
     /// Samples per key count; the median is reported.
@@ -83,7 +83,7 @@ fn run(args: &Args) -> Result<(), Box<dyn Error>> {
         let median = measure(args, keys)?;
         first_rate.get_or_insert(median);
     }
-    println!("medians; CPU time and utilization (busy) are those of the replica's thread");
+    println!("values are medians; CPU time and utilization (busy) are those of the Raft thread");
     match first_rate {
         Some(rate) if rate < COMMANDS_PER_S_MIN && !args.no_bound => Err(format!(
             "{rate:.0} commands/s is below the floor of {COMMANDS_PER_S_MIN:.0}"
@@ -100,7 +100,7 @@ struct Sample {
     busy: f64,
 }
 
-/// Measures a new replica, prints one row and returns the median commands per second.
+/// Benchmarks a fresh Raft loop, prints one table row and returns the median commands per second.
 fn measure(args: &Args, keys: u32) -> Result<f64, Box<dyn Error>> {
     let dir = tempfile::Builder::new()
         .prefix("ticketing-consensus-")
@@ -159,7 +159,7 @@ fn open(dir: &Path) -> Result<Opened, Box<dyn Error>> {
     Ok(DataDir::open_single(&dir.join("data"), &options)?)
 }
 
-/// Starts the replica with a new log, pinned to a core.
+/// Starts the Raft loop on a thread pinned to a core, with a new log.
 fn start(
     dir: &Path,
     counters: &Arc<ReplicaCounters>,
@@ -312,7 +312,8 @@ impl Driver {
             let entry = committed.buffer.record(record.offset);
             if entry.index != self.last_index.next() && self.committed > 0 {
                 return Err(format!(
-                    "index {} was committed directly after {}",
+                    "committed indexes must be consecutive, but index {} came directly after \
+                     {}",
                     entry.index, self.last_index
                 )
                 .into());

@@ -12,8 +12,8 @@ use crate::{Result, median};
 const ROUNDS: usize = 3;
 const SET_COST_RATIO_MAX: f64 = 2.0;
 
-/// Compares the CPU time of `ticketing-client` and the crates.io client, both using the ceiling
-/// server.
+/// Compares the CPU time of `ticketing-client` and the crates.io client. Both talk to the same
+/// minimal in-memory server.
 pub async fn client_cpu(launcher: &Launcher, pairs: u64) -> Result<()> {
     let service = System::Ceiling("memory").start(launcher)?;
     let client = connect(&service).await?;
@@ -65,7 +65,11 @@ pub async fn set_cost(launcher: &Launcher, pairs: u64) -> Result<()> {
         }
     }
     if worst > SET_COST_RATIO_MAX {
-        return Err(format!("a set costs {worst:.2}x a key (limit {SET_COST_RATIO_MAX}x)").into());
+        return Err(format!(
+            "acquiring a key set costs {worst:.2}x as much as a single key (limit \
+         {SET_COST_RATIO_MAX}x)"
+        )
+        .into());
     }
     Ok(())
 }

@@ -43,8 +43,8 @@ impl Limit {
         1e6 / (self.append_us + self.round_trip_us)
     }
 
-    /// Measures the limit using a file in `data_root`, with half of the samples before `run` and
-    /// half after.
+    /// Measures the disk and network latency that limit lock handoffs, using a file in `data_root`.
+    /// Takes half of the samples before calling `run` and half after.
     pub fn around<T>(
         data_root: &Path,
         synced: bool,

@@ -14,7 +14,8 @@ use ticketing_loadgen::connect::Target;
 use ticketing_loadgen::local::Launcher;
 use tokio::runtime::Runtime;
 
-/// Run a Ticketing benchmark suite. Exits with code 1 on a violation, an error or a missed floor.
+/// Run a Ticketing benchmark suite. Exits with code 1 on a safety violation, an error, or a result
+/// below the required minimum.
 #[derive(Parser)]
 #[command(name = "bench", version)]
 struct Cli {
@@ -27,7 +28,7 @@ struct Cli {
     /// Parent of the temporary data directories. Use a real disk.
     #[arg(long, global = true, default_value_os_t = std::env::temp_dir())]
     data_root: PathBuf,
-    /// Do not keep idle cores awake.
+    /// Let idle CPU cores sleep. By default, the benchmark keeps them awake.
     #[arg(long, global = true)]
     let_cores_sleep: bool,
     #[command(subcommand)]
@@ -38,9 +39,9 @@ struct Cli {
 enum Command {
     #[command(flatten)]
     Suite(Suite),
-    /// Run the published client against an existing service and print JSON.
+    /// Load an existing service with the `ticketing` client from crates.io, and print JSON.
     Load(LoadArgs),
-    /// Run the ceiling server, with the same flags as `ticketing serve`.
+    /// Run the minimal baseline server. Takes the same flags as `ticketing serve`.
     #[command(hide = true)]
     Serve {
         #[arg(long)]
@@ -54,11 +55,11 @@ enum Command {
 
 #[derive(Subcommand)]
 enum Suite {
-    /// Compare one node with the ceiling, and measure one hot key.
+    /// Compare one node with the minimal baseline server, and measure one hot key.
     Single(throughput::Args),
-    /// Compare a 3-node cluster with the ceiling.
+    /// Compare a 3-node cluster with the minimal baseline server.
     Cluster(throughput::Args),
-    /// Measure only the ceiling, a minimal server that bounds the client's throughput.
+    /// Measure only the client's maximum throughput, against a minimal server.
     Ceiling(throughput::Args),
     /// Compare the server with another build on six workloads.
     Baseline {
@@ -68,7 +69,8 @@ enum Suite {
         #[arg(long, default_value = "3")]
         rounds: NonZeroUsize,
     },
-    /// Scale keys, waiters, connections, shards and log age.
+    /// Measure how performance scales with the number of keys, waiters, connections and shards, and
+    /// with the age of the log.
     Scaling(scaling::Args),
     /// Compare the CPU time of ticketing-client and the published client.
     ClientCpu {
@@ -98,7 +100,7 @@ struct LoadArgs {
     /// Acquire/release pairs to measure.
     #[arg(long, default_value = "40000")]
     pairs: NonZeroU64,
-    /// Warm-up pairs.
+    /// Acquire-release pairs to run as a warm-up.
     #[arg(long, default_value_t = 0)]
     warm_up_pairs: u64,
     /// Concurrent tasks.

@@ -13,7 +13,7 @@ use crate::Result;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// A connected published client.
+/// A connected instance of the `ticketing` client from crates.io.
 #[derive(Clone)]
 pub struct PublishedClient(pub TicketBroker);
 

@@ -1,5 +1,5 @@
-//! Measures throughput with the crates.io client, and compares it with two upper bounds: the
-//! ceiling server and the hardware limit on lock handoffs.
+//! Measures throughput with the crates.io client, and compares it with two upper bounds: a minimal
+//! lock server, and the limit set by disk and network latency.
 
 use std::num::NonZeroU64;
 use std::path::PathBuf;
@@ -22,10 +22,10 @@ pub struct Args {
     /// Acquire/release pairs per contended run.
     #[arg(long, default_value = "40000")]
     pairs: NonZeroU64,
-    /// Warm-up pairs before each contended run.
+    /// Acquire/release pairs to run as a warm-up before each contended run.
     #[arg(long, default_value_t = 4_000)]
     warm_up_pairs: u64,
-    /// Pairs per hot-key run, after a warm-up of a tenth as many.
+    /// Acquire-release pairs measured per hot-key run. Another 10% run first as a warm-up.
     #[arg(long, default_value = "10000")]
     hot_pairs: NonZeroU64,
     /// Write every run to this JSON file.
@@ -36,7 +36,7 @@ pub struct Args {
 /// A system under test, with its durability: `sync` or `memory`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 pub enum System {
-    /// The [`crate::ceiling`] server.
+    /// The minimal server in [`crate::ceiling`], which gives an upper bound on throughput.
     Ceiling(&'static str),
     /// One Ticketing node.
     Single(&'static str),
@@ -45,7 +45,8 @@ pub enum System {
 }
 
 impl System {
-    /// Starts the system. The ceiling runs as the `serve` subcommand of the current binary.
+    /// Starts the system under test. The baseline server (`Ceiling`) is this binary's `serve`
+    /// subcommand.
     pub fn start(self, launcher: &Launcher) -> std::io::Result<LocalService> {
         let (Self::Ceiling(durability) | Self::Single(durability) | Self::Cluster(durability)) =
             self;
@@ -78,7 +79,7 @@ struct Runs {
     hot_key: Vec<(Measured, Limit)>,
 }
 
-/// Measures the in-memory ceiling and `systems`, interleaved, and prints the medians.
+/// Benchmarks `systems` and a minimal in-memory server in turns, and prints the medians.
 pub fn run(args: &Args, systems: &[System], launcher: &Launcher, machine: &str) -> Result<()> {
     let systems = [System::Ceiling("memory")].iter().chain(systems);
     let mut all: Vec<_> = systems
@@ -100,7 +101,8 @@ pub fn run(args: &Args, systems: &[System], launcher: &Launcher, machine: &str) 
             pids.swap(0, service.leader().map_or(0, |(slot, _)| slot));
             let measured = run_published(&service.target, workload, warm_up, pairs, &pids)
                 .map_err(|error| service.with_logs(format!("{label}: {error}")))?;
-            // The ceiling server has no graceful shutdown, so it is killed on drop.
+            // The minimal reference server (`Ceiling`) cannot stop gracefully. It is killed on
+            // drop.
             if !matches!(system, System::Ceiling(_)) {
                 service.stop()?;
             }
@@ -135,7 +137,8 @@ pub fn run(args: &Args, systems: &[System], launcher: &Launcher, machine: &str) 
     Ok(())
 }
 
-/// Runs `warm_up` pairs and then measures `pairs` pairs, with a new published client and runtime.
+/// Measures `pairs` acquire-release pairs after `warm_up` unmeasured ones. Uses a new instance of
+/// the crates.io client on a new runtime.
 pub fn run_published(
     target: &Target,
     workload: Workload,

@@ -17,7 +17,7 @@ use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::io::Errno;
 use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder};
 
-/// Lines that can wait for stderr. Further lines are dropped.
+/// The maximum number of lines queued for stderr. Further lines are dropped.
 pub const QUEUE_LINES_MAX: usize = 4_096;
 
 /// How long [`flush`] and [`write_with_timeout`] wait for a slow reader.
@@ -29,7 +29,8 @@ static SUBMITTED: AtomicU64 = AtomicU64::new(0);
 static WRITTEN: AtomicU64 = AtomicU64::new(0);
 static FAILED: AtomicU64 = AtomicU64::new(0);
 
-/// A handle to the queue. Each `write` is queued or dropped as a whole, and always succeeds.
+/// A handle to the queue of output for stderr. A `write` never fails: it is either queued whole or
+/// dropped whole.
 #[derive(Clone, Debug)]
 pub struct Stderr(Option<NonBlocking>);
 
@@ -57,8 +58,8 @@ pub fn report(line: impl Display) {
     let _ = stderr().write_all(format!("{line}\n").as_bytes());
 }
 
-/// Writes the last line before an exit. It follows the queued lines if they drain in time, and
-/// overtakes them otherwise. Takes at most twice [`WRITE_TIMEOUT`].
+/// Writes a final line to stderr before the process exits. Tries to flush queued lines first, but
+/// writes this line even if that times out. Takes at most twice [`WRITE_TIMEOUT`].
 pub fn report_fatal(line: impl Display) {
     flush();
     write_with_timeout(io::stderr, line);
@@ -84,8 +85,7 @@ pub fn write_with_timeout<S: AsFd + 'static>(stream: fn() -> S, line: impl Displ
     if writer.is_ok() {
         let _ = wait.recv_timeout(WRITE_TIMEOUT);
     } else if wait_writable(stream(), Some(&Timespec::default())) {
-        // No thread could be started. Write from this one, since the line may report that very
-        // failure.
+        // The writer thread could not be spawned. Write directly, so that the line is not lost.
         let _ = write_blocking(stream(), line.as_bytes());
     }
 }

@@ -47,7 +47,7 @@ pub enum Scenario {
         /// Number of buyers.
         #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..=1_000_000))]
         buyers: u32,
-        /// Number of events.
+        /// Number of events (such as concerts) on sale.
         #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=1_000))]
         events: u32,
         /// Seats per event.

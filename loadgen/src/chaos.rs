@@ -12,7 +12,8 @@ use crate::progress::Progress;
 use crate::stats::Stats;
 
 const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long to wait for a new leader to announce. It does not limit the measured failover gap.
+/// How long to wait for a new leader before giving up on printing the recovery message. The
+/// failover measurement is not affected.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
@@ -22,7 +23,7 @@ pub struct NodeProcesses(Vec<(u32, OwnedFd)>);
 /// A record of killing the leader.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Killed {
-    /// The leader's slot.
+    /// The leader's position in the list of server addresses.
     pub slot: usize,
     /// Monotonic time of the kill.
     pub at_ns: u64,
@@ -93,8 +94,8 @@ impl Killed {
                 let leader = leader(clients).filter(|slot| *slot != self.slot);
                 next = leader.map(|slot| (slot, now_ns()));
             }
-            // Wait for a grant after the new leader became known: earlier ones may be from the old
-            // leader.
+            // Count only a grant received after the new leader became known. Earlier grants may
+            // have come from the old leader.
             if let (Some((slot, since_ns)), Some(gaps)) = (next, stats.gaps_since_kill())
                 && gaps.last_ns > since_ns
             {

@@ -8,7 +8,7 @@ use rustix::time::{ClockId, clock_gettime};
 #[must_use]
 pub fn now_ns() -> u64 {
     let now = clock_gettime(ClockId::Monotonic);
-    // Neither field is ever negative on this clock.
+    // The monotonic clock's seconds and nanoseconds are never negative.
     now.tv_sec.unsigned_abs() * 1_000_000_000 + now.tv_nsec.unsigned_abs()
 }
 

@@ -69,10 +69,9 @@ impl Target {
         shares
     }
 
-    /// Connects one client for each connection count in `shares`.
+    /// Creates one client per element of `shares`, with that many connections.
     ///
     /// # Errors
-    ///
     /// Fails if the configuration is invalid or no server is reachable.
     pub async fn connect(&self, shares: &[usize]) -> Result<Vec<Client>, String> {
         let mut clients = Vec::with_capacity(shares.len());
@@ -146,7 +145,8 @@ impl LockClient for Client {
             set.await.map(Held::Set)
         };
         let lock = result.map_err(|error| Failure::new(classify(&error), error))?;
-        // Read the clock first, so that being descheduled here cannot overstate the lease.
+        // Read the clock before `time_left`, so that a pause between the two calls cannot make the
+        // lease appear to end later than it does.
         let now_ns = now_ns();
         let (token, lease_left) = match &lock {
             Held::Key(ticket) => (ticket.token(), ticket.time_left()),

@@ -129,7 +129,7 @@ pub enum Outcome {
     /// The request may or may not have taken effect.
     #[default]
     Unknown,
-    /// Like `Unknown`, but the connection appeared healthy.
+    /// No reply arrived although the connection looked healthy, so the outcome is unknown.
     NoReply,
     /// The request was rejected as invalid, so a retry cannot succeed.
     Invalid,
@@ -173,7 +173,7 @@ pub struct Op {
     pub task: usize,
     /// The key numbers.
     pub keys: Vec<u32>,
-    /// When an open loop scheduled the acquire; otherwise equal to `sent_ns`.
+    /// When the acquire was due to be sent in a fixed-rate workload; otherwise equal to `sent_ns`.
     pub scheduled_ns: u64,
     /// When the acquire was sent.
     pub sent_ns: u64,
@@ -295,8 +295,8 @@ impl<C: LockClient, O: Observer> Engine<C, O> {
                 (op.outcome, op.token) = (Outcome::Granted, grant.token);
                 op.valid_until_ns = grant.valid_until_ns.unwrap_or(u64::MAX);
                 observer.replied(pending, &op);
-                // If the task is aborted, this guard notifies the observer before dropping `grant`
-                // releases the lock.
+                // Aborting the task drops `grant`, which releases the lock. The guard ensures that
+                // the observer hears of the release first, even in that case.
                 let holding = guard(&mut op, |op| {
                     op.release_sent_ns = now_ns();
                     observer.releasing(op);

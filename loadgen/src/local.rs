@@ -368,7 +368,8 @@ mod tests {
 
     #[test]
     fn startup_error_includes_stderr() {
-        // The shell complains that there is no script named "serve".
+        // `/bin/sh serve` stands in for a failing server: it exits with an error that names
+        // "serve".
         let error = Launcher::new("/bin/sh").single().err().unwrap().to_string();
         let (_, log) = error.split_once("log of node 0").unwrap();
         assert!(log.contains("serve"), "{error}");

@@ -93,8 +93,8 @@ async fn run_against_target(
             // Raise the limit first, so that the nodes inherit it.
             raise_file_limit(common.connections.unwrap_or(0) as usize)?;
             let launcher = Launcher::new(binary);
-            // A second interrupt drops this future. Tell the blocking task then, so that it stops
-            // the nodes.
+            // A second Ctrl-C drops this future. Set `canceled` on drop, so that the launcher
+            // thread stops the nodes it has started.
             let canceled = Arc::clone(&launcher.canceled);
             scopeguard::defer!(canceled.store(true, Ordering::Relaxed));
             let starting = tokio::task::spawn_blocking(move || launcher.cluster());

@@ -27,7 +27,8 @@ pub fn merge(paths: &[PathBuf]) -> Result<Report, String> {
         let Some(history) = &report.history else {
             continue;
         };
-        // Prefer a history next to the report: both may have been copied from another machine.
+        // Look for the history file next to the report first. The recorded path is wrong if the
+        // files were copied from another machine.
         let sibling = path.with_file_name(history.file_name().unwrap_or_default());
         let history = if sibling.exists() { &sibling } else { history };
         let with_path = |error: std::io::Error| format!("{}: {error}", history.display());
@@ -105,7 +106,8 @@ fn combine(reports: &[Report]) -> Result<Report, String> {
         for (outcome, count) in &report.outcomes {
             *all.outcomes.entry(outcome.clone()).or_default() += count;
         }
-        // Take the minimum: the service was not paused while any process was still getting grants.
+        // Use the smallest of the load generators' longest gaps. The service was not down as long
+        // as any of them was getting grants.
         all.longest_gap_ms = all.longest_gap_ms.min(report.longest_gap_ms);
         all.unordered_s = all.unordered_s.max(report.unordered_s);
         all.failover = all.failover.or_else(|| report.failover.clone());
@@ -124,8 +126,8 @@ fn combine(reports: &[Report]) -> Result<Report, String> {
     let rates = reports.iter().map(|report| {
         let overall = report.timeline.rate(span(report).0, span(report).1);
         let common = report.timeline.rate(from_ms, until_ms);
-        // The timeline counts grants, not acquire/release pairs, so assume that both rates vary in
-        // proportion.
+        // Estimate pairs/s for the period when all runs overlapped. The timeline has only grant
+        // counts, so scale the overall pairs/s by the ratio of the grant rates.
         match (overall, common) {
             (Some(whole), Some(common)) if whole > 0.0 => report.pairs_per_s * common / whole,
             // The runs overlap by less than one timeline bucket, so use the whole run's rate.

@@ -56,7 +56,7 @@ pub struct Report {
     pub longest_gap_ms: f64,
     /// Connections that were lost.
     pub disconnected: u64,
-    /// How long the FIFO check was suspended by disconnects or local stalls.
+    /// Seconds during which FIFO order was not checked, because of a disconnect or a client stall.
     pub unordered_s: f64,
     /// The effect of `--chaos`.
     #[serde(skip_serializing_if = "Option::is_none", default)]
@@ -115,13 +115,13 @@ pub struct Failover {
     pub at_unix_ms: u64,
     /// The longest gap between grants after the kill.
     pub gap_ms: f64,
-    /// When that gap began.
+    /// When the longest gap between grants began.
     pub gap_from_unix_ms: u64,
     /// Acquires with an unknown outcome, over the whole run.
     pub indeterminate: u64,
     /// Keys blocked by an orphaned grant: one that committed but never reached its client.
     pub orphaned_keys: u64,
-    /// The longest time that an orphaned grant blocked a key.
+    /// The longest time that a key was blocked by a grant that never reached its client.
     pub orphaned_longest_s: f64,
 }
 

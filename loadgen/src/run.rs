@@ -43,7 +43,7 @@ pub struct RunResult {
     pub connections: usize,
     /// Connections lost.
     pub disconnected: u64,
-    /// How long the FIFO check was suspended by disconnects or local stalls.
+    /// How long FIFO order went unchecked because of disconnects or load generator stalls.
     pub disturbed_ns: u64,
     /// Whether the wait timeout was long enough for the FIFO check.
     pub is_order_checked: bool,
@@ -53,7 +53,8 @@ pub struct RunResult {
     pub sale: Option<SaleResult>,
     /// The leader killed by `--chaos`.
     pub killed: Option<Killed>,
-    /// See [`HistoryChecker::orphaned`].
+    /// The number of keys blocked by a grant that never reached its client, and the longest
+    /// blockage in nanoseconds.
     pub orphaned: (u64, u64),
     /// The violations found.
     pub violations: Violations,
@@ -129,7 +130,9 @@ pub async fn run(
                 stats.end_of_demand(now_ns());
                 running
             }
-            (Scenario::Sale { .. }, None) => unreachable!("a sale has an inventory"),
+            (Scenario::Sale { .. }, None) => {
+                unreachable!("the sale scenario should always have a seat inventory")
+            }
         };
         drain(running, signals, stats).await
     };

@@ -67,7 +67,7 @@ impl Inventory {
         }
     }
 
-    /// The number of events.
+    /// The number of events (shows) whose seats are on sale.
     #[must_use]
     pub fn events(&self) -> u32 {
         self.stock.len() as u32
@@ -179,7 +179,7 @@ impl Zipf {
         Self { cumulative }
     }
 
-    /// Maps a uniform sample in `[0, 1)` to a value.
+    /// Converts a uniform random number in `[0, 1)` to a sample of this Zipf distribution.
     #[must_use]
     pub fn at(&self, point: f64) -> u32 {
         let n = self
@@ -222,8 +222,8 @@ mod tests {
         let inventory = Inventory::new(1, 1);
         inventory.sell(0, 1, 1);
         inventory.sell(0, 2, 2);
-        // The second sale counts twice: the seat was already sold, and the event's stock went
-        // negative.
+        // The second sale counts as two violations: the seat was already sold, and the event's
+        // stock went negative.
         assert_eq!(inventory.result().oversold, 2);
     }
 

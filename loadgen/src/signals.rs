@@ -42,7 +42,7 @@ impl Signals {
             .await
             .is_err()
         {
-            // The runtime is shutting down.
+            // The signal task is gone because the runtime is shutting down, so never return.
             std::future::pending::<()>().await;
         }
     }

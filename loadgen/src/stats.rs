@@ -50,9 +50,9 @@ pub struct Totals {
 pub struct Recent {
     /// Grants since the previous update.
     pub granted: u64,
-    /// The p50 latency of those grants.
+    /// The p50 latency of the grants since the previous progress update.
     pub p50_ms: f64,
-    /// The p99 latency of those grants.
+    /// The p99 latency of the grants since the previous update.
     pub p99_ms: f64,
     /// Failed acquires over the whole run, by outcome.
     pub failed: BTreeMap<&'static str, u64>,
@@ -105,7 +105,8 @@ impl Stats {
         let mut totals = self.locked();
         let (from_ns, until_ns) = totals.measured_ns;
         let is_measured = |ns: &u64| (from_ns..until_ns).contains(ns);
-        // Throughput counts by completion time, because a wait can outlast the whole window.
+        // Count an operation toward throughput if it finished in the measurement window, even if it
+        // started earlier. A wait can be longer than the whole window.
         if op.release == Release::Released && is_measured(&op.done_ns) {
             totals.pairs += 1;
         }
@@ -190,7 +191,7 @@ impl Stats {
         recent
     }
 
-    /// Returns a snapshot.
+    /// Returns a copy of the statistics so far.
     #[must_use]
     pub fn totals(&self) -> Totals {
         self.locked().clone()
@@ -224,7 +225,7 @@ impl GapTracker {
 
     /// Records a grant.
     pub fn record(&mut self, now_ns: u64) {
-        // Another task may report a grant that it received before tracking began.
+        // Ignore grants from before tracking began, which a task may report late.
         if now_ns >= self.since_ns && !self.is_closed {
             self.first_ns.get_or_insert(now_ns);
             self.advance(now_ns);

@@ -36,8 +36,8 @@ pub async fn steady(
             continue;
         }
         if running.len() >= IN_FLIGHT_MAX {
-            // Finished tasks are normally removed after sleeping, which this loop skips when it is
-            // behind schedule.
+            // When the loop is behind schedule, finished tasks pile up in `running`. Remove them
+            // before concluding that too many are in flight.
             reap(&mut running)?;
             tokio::task::yield_now().await;
         }

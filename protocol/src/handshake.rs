@@ -79,12 +79,12 @@ pub enum HelloError {
     /// An unknown mode.
     #[error("hello with unknown mode {0}")]
     Mode(u8),
-    /// The slot is invalid for the mode.
+    /// The server's position in the address list (slot) is invalid for its mode, single or cluster.
     #[error("hello with slot {slot}, which is invalid for the server's mode")]
     Slot {
         /// The mode in the hello.
         mode: Mode,
-        /// The slot.
+        /// The node's position in the clients' address list.
         slot: u8,
     },
 }

@@ -41,9 +41,9 @@ pub const HEADER_BYTES: usize = 3;
 
 /// Size of a request id or a fencing token on the wire.
 pub(crate) const U64_BYTES: usize = 8;
-/// The wait and lease fields.
+/// Combined size of a request's wait and lease fields.
 const TIMES_BYTES: usize = 2;
-/// A key set's count prefix.
+/// The size of the key count that starts an encoded key set.
 const COUNT_BYTES: usize = 1;
 /// The length prefix of each key in a set.
 const KEY_LEN_BYTES: usize = 1;

@@ -115,7 +115,7 @@ pub enum ParsedReply {
         /// The frame's length in bytes.
         consumed: usize,
     },
-    /// Drop the connection.
+    /// The reply is invalid. The caller must close the connection.
     Malformed(Malformed),
 }
 
@@ -170,9 +170,9 @@ impl Reply {
         }
     }
 
-    /// Whether a server with this mode and voter count may send the reply. A slot must be below
-    /// `voters` or [`SLOT_UNKNOWN`]. Single mode allows only [`SLOT_UNKNOWN`] and never sends
-    /// Leader.
+    /// Whether a server with this mode and voter count may send the reply. In a cluster, a reply
+    /// that names the leader must give a position below `voters`, or [`SLOT_UNKNOWN`]. A single
+    /// server may give only [`SLOT_UNKNOWN`], and never sends a Leader reply.
     pub const fn allowed_in(&self, mode: Mode, voters: u8) -> bool {
         match (*self, mode) {
             (Reply::Leader { .. }, Mode::Single) => false,
@@ -265,7 +265,7 @@ fn parse_body(opcode: u8, body: &[u8]) -> Result<Reply, Malformed> {
     }
 }
 
-// Frames are built on the stack and appended with a single copy.
+// The functions below build each frame on the stack, then append it with a single copy.
 
 #[inline]
 fn put_token(out: &mut Vec<u8>, opcode: u8, request_id: u64, token: u64) {

@@ -150,7 +150,7 @@ pub enum Parsed<'a> {
         /// The frame's length in bytes.
         consumed: usize,
     },
-    /// Close the connection.
+    /// The frame is malformed, so the caller must close the connection.
     Malformed(Malformed),
 }
 

@@ -114,7 +114,7 @@ pub enum OpenError {
     Retired {
         /// The data directory.
         dir: PathBuf,
-        /// The node's exit code when it was retired.
+        /// The exit code with which the node stopped permanently.
         code: Option<u8>,
         /// The reason for retiring the node.
         reason: String,

@@ -33,11 +33,11 @@ pub const SEGMENT: FileKind = FileKind {
 
 /// The identity file.
 pub const IDENTITY: FileKind = FileKind::v1(*b"TCKIDN\xff\0");
-/// Each of the two copies in the state file.
+/// The state file, which holds the term and vote. Both copies in the file use this header.
 pub const STATE: FileKind = FileKind::v1(*b"TCKSTA\xff\0");
 /// The peers file.
 pub const PEERS: FileKind = FileKind::v1(*b"TCKPRS\xff\0");
-/// The incarnation file.
+/// The file with the data directory's random id, which lets peers detect a wiped node.
 pub const INCARNATION: FileKind = FileKind::v1(*b"TCKINC\xff\0");
 /// A snapshot file. Nodes exchange these unchanged, so a new version may be written only once every
 /// node can read it.
@@ -74,18 +74,18 @@ pub struct SegmentHeader {
     pub magic: [u8; 8],
     /// The format version.
     pub version: u32,
-    /// See [`seal_block`].
+    /// The block's checksum, set by [`seal_block`].
     pub crc: u32,
     /// The cluster id.
     pub cluster_id: [u8; 16],
     /// See [`SegmentId`].
     pub segment_id: u32,
-    /// The file's previous segment id if it was recycled and may hold stale bytes; 0 if
-    /// zero-filled.
+    /// The id of the old segment whose file was reused, so stale bytes may remain. 0 for a new,
+    /// zero-filled file.
     pub recycled_from: u32,
     /// Size of the whole file.
     pub segment_bytes: u32,
-    /// Zero.
+    /// Reserved; always zero.
     pub reserved: u32,
 }
 
@@ -127,9 +127,9 @@ pub struct RecordHeader {
     pub kind: u8,
     /// Zero.
     pub reserved: [u8; 3],
-    /// See [`RecordKind`].
+    /// A Raft term, whose meaning depends on the [`RecordKind`].
     pub term: u64,
-    /// See [`RecordKind`].
+    /// A log index, whose meaning depends on the [`RecordKind`].
     pub index: u64,
 }
 
@@ -173,7 +173,7 @@ impl RecordKind {
     }
 }
 
-/// The incarnation file: one zero-padded block.
+/// The file that stores the data directory's random id: one zero-padded block.
 #[derive(Debug, Clone, Copy, Pod, Zeroable)]
 #[repr(C)]
 pub struct IncarnationLayout {
@@ -181,11 +181,11 @@ pub struct IncarnationLayout {
     pub magic: [u8; 8],
     /// The format version.
     pub version: u32,
-    /// See [`seal_block`].
+    /// The block's checksum, set by [`seal_block`].
     pub crc: u32,
     /// The id of the node that owns the file.
     pub node_id: [u8; 16],
-    /// 128 random bits.
+    /// A random id of the data directory, which lets peers detect that the node was wiped.
     pub incarnation: [u8; 16],
 }
 
@@ -197,7 +197,7 @@ pub struct IdentityLayout {
     pub magic: [u8; 8],
     /// The format version.
     pub version: u32,
-    /// See [`seal_block`].
+    /// The block's checksum, set by [`seal_block`].
     pub crc: u32,
     /// The cluster id.
     pub cluster_id: [u8; 16],
@@ -209,7 +209,7 @@ pub struct IdentityLayout {
     pub created_unix_s: u64,
     /// 1 single, 2 cluster.
     pub mode: u32,
-    /// Zero.
+    /// Reserved; always zero.
     pub reserved: u32,
 }
 
@@ -221,7 +221,7 @@ pub struct StateLayout {
     pub magic: [u8; 8],
     /// The format version.
     pub version: u32,
-    /// See [`seal_block`].
+    /// The CRC32C of this block, filled in by [`seal_block`].
     pub crc: u32,
     /// Incremented on every write. The valid copy with the higher value is current.
     pub sequence: u64,
@@ -231,19 +231,21 @@ pub struct StateLayout {
     pub voted_for: [u8; 16],
     /// The kernel's boot id at the last successful recovery.
     pub boot_id: [u8; 16],
-    /// Exclusive upper bound on indexes issued under memory durability; 0 if never used.
+    /// With `durability = "memory"`, every log index issued is below this bound. 0 if that mode was
+    /// never used.
     pub ceiling: u64,
-    /// Recovery skips the log ahead to this index, so lost fencing tokens are not reissued.
+    /// Recovery skips ahead to this log index, so that the indexes of lost entries are never reused
+    /// as fencing tokens.
     pub next_index_floor: u64,
     /// The number of times the directory was opened for writing.
     pub starts: u64,
-    /// 1 or 0.
+    /// 1 if the node has voted in the current term, otherwise 0.
     pub has_vote: u8,
     /// The durability mode that the node last ran with: 1 sync, 2 memory.
     pub durability: u8,
     /// 1 if the node's last shutdown was graceful.
     pub clean_stop: u8,
-    /// Zero.
+    /// Reserved; always zero.
     pub reserved: [u8; 5],
 }
 
@@ -256,7 +258,7 @@ pub struct PeersLayout {
     pub magic: [u8; 8],
     /// The format version.
     pub version: u32,
-    /// See [`seal_block`].
+    /// The block's checksum, set by [`seal_block`].
     pub crc: u32,
     /// The cluster id.
     pub cluster_id: [u8; 16],
@@ -278,17 +280,17 @@ pub struct PeersLayout {
 pub struct PeerRecord {
     /// The peer's node id.
     pub node_id: [u8; 16],
-    /// The incarnation of the peer's data directory.
+    /// The random id of the peer's data directory, which changes if the directory is wiped.
     pub incarnation: [u8; 16],
-    /// The random id of the peer's most recently seen process.
+    /// The random id of the peer's process when last seen. It changes at every restart.
     pub process: [u8; 16],
-    /// The largest start counter seen.
+    /// The highest number of starts that the peer has reported.
     pub starts: u64,
     /// The latest term in which the peer acknowledged entries.
     pub acknowledged_term: u64,
-    /// The highest index acknowledged in that term.
+    /// The highest log index that the peer acknowledged in `acknowledged_term`.
     pub acknowledged_index: u64,
-    /// The highest acknowledged index known to be committed.
+    /// The highest index that the peer has acknowledged and that is known to be committed.
     pub committed: u64,
 }
 
@@ -309,8 +311,8 @@ pub fn batch_crc(seed: u32, batch: &[u8]) -> u32 {
     crc32c::crc32c_append(crc, &batch[12..])
 }
 
-/// A batch's last 8 bytes: the bitwise complement of its position. A lock key cannot be mistaken
-/// for it: positions are block-aligned, so the low byte is 0xff, which is not valid UTF-8.
+/// The 8-byte marker that ends a batch: the bitwise complement of the batch's position. Positions
+/// are block-aligned, so the marker contains 0xff and cannot be forged by a UTF-8 lock key.
 #[must_use]
 pub const fn trailer(position: Position) -> u64 {
     !position.as_u64()

@@ -42,17 +42,20 @@ pub const MAX_SNAPSHOT_CHUNK_BYTES: usize = 1 << 20;
 /// Bytes written to a snapshot file between syncs.
 pub const SNAPSHOT_SYNC_BYTES: u64 = 8 << 20;
 
-/// Indexes that a single node skips after trimming a torn tail, so that a fencing token in the lost
-/// bytes is never reissued.
+/// How many log indexes a single node skips after recovery discards a partial write, so that
+/// fencing tokens in the discarded entries are never reissued.
 pub const GAP_INDEXES: u64 = 1 << 20;
 
-/// A new log's first index is its creation time, in Unix seconds, multiplied by this value.
+/// A new log starts at index (Unix time in seconds) * this value, so that fencing tokens keep
+/// increasing even if the log is recreated.
 pub const INDEXES_PER_SECOND: u64 = 1 << 20;
 
-/// Increment of the index ceiling ([`crate::NodeState::ceiling`]) under memory durability.
+/// How far the persisted upper bound on log indexes ([`crate::NodeState::ceiling`]) is raised at a
+/// time. Used only with memory durability.
 pub const CEILING_STEP: u64 = 1 << 28;
 
-/// The index ceiling is raised when the log gets this close to it.
+/// With memory durability, an upper bound on log indexes is kept on disk. The bound is raised when
+/// the log comes within this many indexes of it.
 pub const CEILING_MARGIN: u64 = 1 << 27;
 
 /// Maximum log index. Keeps fencing tokens exactly representable as a double.
@@ -85,7 +88,7 @@ pub const MAX_APPEND_BYTES: u64 = MAX_PROPOSAL_BYTES;
 /// Flow control window: unacknowledged entries per peer. The last message may overshoot it.
 pub const WINDOW_ENTRIES: u64 = 64 << 10;
 
-/// Maximum bytes read from the `retired` marker file.
+/// Maximum bytes read from the `retired` file, which says why a node must never start again.
 pub const MAX_RETIRED_BYTES: u64 = 4 << 10;
 
 /// Maximum entries per message to a learner. Small, so catch-up does not stall the leader.
@@ -98,7 +101,7 @@ pub const LEARNER_WINDOW_ENTRIES: u64 = 4 << 10;
 pub const WINDOW_BYTES: u64 = 8 << 20;
 
 /// Maximum payload bytes waiting for a follower's disk. Further appends are dropped and later
-/// resent. Sized to hold the windows of several successive leaders.
+/// resent. Large enough for a full flow control window from each of several successive leaders.
 pub const MAX_UNPERSISTED_BYTES: u64 = 4 * WINDOW_BYTES;
 
 /// Maximum snapshot bytes per message.
@@ -161,11 +164,13 @@ const _: () = {
     );
     assert!(MAX_SNAPSHOT_CHUNK_BYTES as u64 <= SNAPSHOT_SYNC_BYTES);
     assert!(MAX_SNAPSHOT_CHUNK_BYTES <= u32::MAX as usize);
-    // Skipping GAP_INDEXES after a torn write must not take the log past the index ceiling.
+    // Skipping GAP_INDEXES after a torn write must not exceed the persisted upper bound on log
+    // indexes.
     assert!(GAP_INDEXES < CEILING_MARGIN && CEILING_MARGIN < CEILING_STEP);
     assert!(MAX_RECORDS_PER_BATCH as u64 <= MAX_UNCOMMITTED_ENTRIES);
     assert!(MAX_RECORDS_PER_BATCH as u64 <= CEILING_MARGIN);
-    // One flow control window must hold a whole message, and a promoted learner's whole backlog.
+    // The flow control window must fit the largest AppendEntries message. It must also fit all the
+    // entries that a learner may still lack when promoted.
     assert!(MAX_APPEND_ENTRIES as u64 <= WINDOW_ENTRIES && MAX_APPEND_BYTES <= WINDOW_BYTES);
     assert!(WINDOW_ENTRIES <= MAX_UNCOMMITTED_ENTRIES && WINDOW_BYTES <= MAX_UNCOMMITTED_BYTES);
     assert!(PROMOTION_LAG_ENTRIES <= WINDOW_ENTRIES);
@@ -176,6 +181,6 @@ const _: () = {
     // Several keepalives fit in the idle timeout, and a restarted node retries for long enough that
     // its old connection times out.
     assert!(PEER_PING_MS * 4 <= PEER_SILENT_MS && PEER_SILENT_MS * 4 <= DUPLICATE_PROCESS_RETRY_MS);
-    // A full registry always has a non-member to evict.
+    // The peer registry must be larger than any cluster, so it can always evict a non-member.
     assert!(MAX_VOTERS + 1 + MAX_LEARNERS < MAX_REMEMBERED_NODES);
 };

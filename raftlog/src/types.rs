@@ -23,10 +23,11 @@ impl LogIndex {
         Self(self.0.saturating_sub(1))
     }
 
-    /// This index plus `count`.
+    /// Returns this index plus `count`.
     ///
     /// # Panics
-    /// If the result exceeds [`crate::limits::MAX_INDEX`], which is about two centuries away.
+    /// If the result exceeds [`crate::limits::MAX_INDEX`], which would take about two centuries of
+    /// appends.
     #[must_use]
     pub fn plus(self, count: u64) -> Self {
         let index = self.0.saturating_add(count);
@@ -106,7 +107,7 @@ pub struct HardState {
 /// When an appended entry counts as persisted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum Durability {
-    /// After the entry is synced to disk.
+    /// An entry counts as persisted once it is synced to disk.
     #[default]
     Sync,
     /// After the entry is in the page cache. It survives a process crash but not a machine crash.

@@ -33,7 +33,7 @@ struct Line<'a> {
     from: SocketAddr,
     #[serde(flatten)]
     submission: &'a Submission,
-    /// Absent from the line written before the command runs.
+    /// The command's result. `None` in the audit line that is written before the command runs.
     #[serde(skip_serializing_if = "Option::is_none")]
     done: Option<&'a AdminResult>,
 }

@@ -31,7 +31,7 @@ const FORCE_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 /// State of the `/commands` route.
 #[derive(Debug)]
 pub struct CommandHandler {
-    /// Channel to the replica.
+    /// Sends admin commands to the Raft loop.
     pub to_replica: Sender<ToReplica>,
     /// Channels to the shards.
     pub shards: Shards,

@@ -45,8 +45,8 @@ pub(super) async fn only_local_names(request: Request, next: Next) -> Response {
     (StatusCode::FORBIDDEN, reason).into_response()
 }
 
-/// Whether every Host header is an IP address or `localhost`. A missing header passes, because
-/// browsers always send one.
+/// Whether every Host header is an IP address or `localhost`. A request with no Host header is
+/// allowed: it is not from a browser, so it cannot be a DNS rebinding attack.
 fn is_local_name(headers: &HeaderMap) -> bool {
     headers.get_all(header::HOST).iter().all(is_local_host)
 }

@@ -135,8 +135,8 @@ mod tests {
                 clients.push(std::net::TcpStream::connect(address).expect("connected"));
                 accepted.push(bounded.accept().await.0);
             }
-            let mut next =
-                std::net::TcpStream::connect(address).expect("queued in the listen backlog");
+            let mut next = std::net::TcpStream::connect(address)
+                .expect("the extra connection should be queued in the listen backlog");
             let soon = std::time::Duration::from_millis(50);
             let refused = tokio::time::timeout(soon, bounded.accept()).await;
             assert!(

@@ -60,7 +60,7 @@ pub fn start(
         .max_blocking_threads(ADMIN_HELPERS)
         .thread_keep_alive(ADMIN_HELPER_KEEP_ALIVE)
         .build()?;
-    // Start one blocking thread now: tokio panics if it has none and the OS refuses to create one.
+    // Start a blocking thread early. tokio panics if its pool is empty and spawning a thread fails.
     drop(runtime.spawn_blocking(|| ()));
     std::thread::Builder::new()
         .name("admin".into())

@@ -35,11 +35,11 @@ pub struct NodeView {
 /// The cross-core channels, kept only to report their depths.
 #[derive(Debug)]
 pub struct Channels {
-    /// To each shard, from the others.
+    /// Each shard's inbox for messages from other shards.
     pub to_shards: Vec<Sender<ToShard>>,
-    /// From the replica to each shard.
+    /// The channels that carry committed entries from the Raft loop to each shard.
     pub committed: Vec<Sender<FromReplica>>,
-    /// From the shards to the replica.
+    /// The channel from the shards to the Raft loop.
     pub to_replica: Sender<ToReplica>,
 }
 
@@ -89,7 +89,7 @@ pub struct ClusterStatus {
     pub cluster_id: String,
     /// The fingerprint that clients use to identify the cluster, in hex.
     pub identity_fingerprint: String,
-    /// The reporting node's slot.
+    /// The reporting node's position in the voter list.
     pub slot: u8,
     /// The leader's slot, if known.
     pub leader_slot: Option<u8>,

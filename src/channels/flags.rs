@@ -16,7 +16,7 @@ pub struct NodeFlags {
 }
 
 impl NodeFlags {
-    /// Requests a graceful shutdown. Ring the executors' doorbells afterwards.
+    /// Requests a graceful shutdown. The caller must then wake the executor threads.
     pub fn request_shutdown(&self) {
         self.stop.store(true, Ordering::Release);
     }
@@ -45,13 +45,13 @@ impl NodeFlags {
         self.port_wanted.store(true, Ordering::Release);
     }
 
-    /// Whether [`Self::want_port`] was called.
+    /// Whether the main thread has been asked to open the client port.
     #[must_use]
     pub fn port_wanted(&self) -> bool {
         self.port_wanted.load(Ordering::Acquire)
     }
 
-    /// Records that the client port is claimed. Ring the shards' doorbells afterwards.
+    /// Records that the client port is claimed. The caller must then wake the shards.
     pub fn open_port(&self) {
         self.port_open.store(true, Ordering::Release);
     }

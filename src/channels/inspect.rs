@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 pub enum ShardQuery {
     /// List locks. The table is scanned incrementally to avoid delaying clients.
     Locks {
-        /// Selects the locks.
+        /// Which locks to report.
         wanted: LockFilter,
         /// Receives the matching locks.
         reply: SyncSender<Vec<LockStatus>>,

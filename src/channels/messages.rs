@@ -12,9 +12,9 @@ use crate::locks::{GrantRef, LockReply, Origin, ProposalOutcome, Proposals, SetM
 /// From one shard to another.
 #[derive(Debug)]
 pub enum ToShard {
-    /// Requests for keys that the receiver owns.
+    /// Client requests forwarded to the shard that owns their keys.
     Forwarded(Forwarded),
-    /// Replies to requests that arrived on the receiver's connections.
+    /// Replies for the receiving shard to write to its client connections.
     Replies {
         /// The shard that owns the keys. Undeliverable grants are returned to it.
         owner: u16,
@@ -62,7 +62,7 @@ pub enum ForwardedRequest {
         /// The grant's fencing token.
         token: u64,
     },
-    /// Acquire a key set whose first key the receiver owns.
+    /// Acquire a key set. Sent to the shard that owns the set's first key.
     AcquireSet {
         /// Arrival time on the process clock.
         arrived_ms: u64,
@@ -71,7 +71,7 @@ pub enum ForwardedRequest {
         /// The requested lease, in seconds.
         lease_s: u8,
     },
-    /// Release a key set whose first key the receiver owns.
+    /// Release a key set. Sent to the shard that owns the set's first key.
     ReleaseSet {
         /// Arrival time on the process clock.
         arrived_ms: u64,
@@ -126,7 +126,7 @@ impl Forwarded {
     }
 }
 
-/// From a shard to the replica.
+/// A message from a shard to the Raft loop.
 #[derive(Debug)]
 pub enum ToReplica {
     /// Commands to append to the log, in order.
@@ -163,7 +163,7 @@ pub enum ToReplica {
     },
     /// The shard's contribution to the state hash.
     StateSum {
-        /// The log index at which the sum was taken.
+        /// The log index at which the shard summed the hashes of its held locks.
         index: LogIndex,
         /// The sum of the hashes of the shard's held locks.
         sum: u128,
@@ -175,7 +175,7 @@ pub enum ToReplica {
     Drained,
     /// The shard has applied every entry before the new leader's no-op (the barrier).
     BarrierReached {
-        /// The barrier's log index.
+        /// The log index of the new leader's no-op entry.
         index: LogIndex,
     },
     /// Shutdown: the shard has closed its connections and is idle.
@@ -186,7 +186,7 @@ pub enum ToReplica {
     },
 }
 
-/// From the replica to a shard, in log order.
+/// A message from the Raft loop to a shard. Messages arrive in log order.
 #[derive(Debug)]
 pub enum FromReplica {
     /// Committed commands whose keys this shard owns.
@@ -199,38 +199,39 @@ pub enum FromReplica {
     },
     /// Locks from a snapshot. They precede the log entries that follow that snapshot.
     Restore(Restored),
-    /// Capture the held locks now and send them as [`SnapshotChunk`]s.
+    /// Copy the currently held locks for a snapshot, and send them as [`SnapshotChunk`]s.
     Snapshot {
         /// The last log index that the snapshot covers.
         index: LogIndex,
     },
     /// Report the sum of the held locks' hashes.
     StateSum {
-        /// The last log index that the sum covers.
+        /// The log index at which the held locks' hashes are summed.
         index: LogIndex,
     },
     /// The node's leadership state has changed.
     LeaderState(LeaderState),
-    /// Notify clients that the leader in this slot is ready.
+    /// Tell clients that a new leader is ready. Holds the leader's position in their address list.
     LeaderReady(u8),
     /// Clear the lock table, because a snapshot from the leader follows.
     Reset,
-    /// Proposals of this shard that were lost in a leader change or covered by an installed
-    /// snapshot.
+    /// This shard's proposals that it will never see applied, because a leader change lost them or
+    /// a snapshot from the leader replaced their log entries.
     Dropped {
         /// The encoded commands.
         commands: Vec<Vec<u8>>,
-        /// Whether they are known not to have committed.
+        /// Whether the commands definitely did not commit, or their outcome is unknown.
         outcome: ProposalOutcome,
     },
-    /// The result of a ReadIndex round. On success it follows all entries up to the read index.
+    /// The result of a ReadIndex request. A success is sent only after the shard has been sent all
+    /// entries up to the read index.
     ReadIndexResult {
         /// The request's ID.
         request: u64,
         /// Whether a majority acknowledged this node as leader.
         is_leader: bool,
     },
-    /// A former leader requests the release of an orphaned grant, which no client is using.
+    /// A former leader asks this leader to release a lock whose grant no client is using.
     PeerRelease {
         /// The requesting peer.
         peer: NodeId,
@@ -241,7 +242,8 @@ pub enum FromReplica {
         /// The grant's token.
         token: u64,
     },
-    /// The leader reports that the grant sent in [`ToReplica::Orphan`] is no longer held.
+    /// The leader confirms the release of a lock whose grant this node could not deliver (see
+    /// [`ToReplica::Orphan`]).
     OrphanDone {
         /// The grant's token.
         token: u64,
@@ -250,10 +252,11 @@ pub enum FromReplica {
     SteppedDown,
     /// Shutdown: the leadership transfer failed. Resume proposing releases.
     TransferFailed,
-    /// Shutdown: the transfer will be retried. Stop proposing and send [`ToReplica::Drained`]
-    /// again.
+    /// During shutdown, the leadership transfer is about to be retried. The shard must stop
+    /// proposing and send [`ToReplica::Drained`] again.
     RetryTransfer,
-    /// Shutdown: some shard was active during the last round. Send [`ToReplica::Idle`] again.
+    /// During shutdown, asks the shard to send [`ToReplica::Idle`] again, because some shard was
+    /// still working when the shards last reported.
     ReportIdle,
     /// Shutdown: the log is closed. Exit.
     End,
@@ -270,7 +273,7 @@ pub enum LeaderState {
     Ready(Term),
 }
 
-/// Locks whose keys the receiver owns, from a snapshot.
+/// The locks in a snapshot that belong to the receiving shard.
 #[derive(Debug)]
 pub struct Restored {
     /// The last log index that the snapshot covers.
@@ -279,7 +282,7 @@ pub struct Restored {
     pub locks: Vec<u8>,
 }
 
-/// Part of a shard's snapshot, sent to the replica on a dedicated channel.
+/// Part of a shard's snapshot, sent to the Raft loop on a dedicated channel.
 #[derive(Debug)]
 pub struct SnapshotChunk {
     /// The last log index that the snapshot covers.
@@ -299,7 +302,8 @@ pub struct Committed {
     pub buffer: Records,
     /// Whether this process proposed the commands. If so, clients may be waiting for them.
     pub own: bool,
-    /// Dispatch time on the process clock, in wrapping microseconds.
+    /// When the commands were sent to the shard, in microseconds since process start (wraps
+    /// around).
     pub since_us: u32,
     /// The commands' locations, in log order.
     pub records: Vec<CommittedRecord>,

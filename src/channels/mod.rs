@@ -1,6 +1,6 @@
 //! Lock-free channels between executors.
 //!
-//! A channel is a bounded multi-producer queue paired with the receiver's [`Doorbell`]. Sending
+//! A channel is a bounded multi-producer queue plus a [`Doorbell`] that wakes the receiver. Sending
 //! never blocks: a full channel returns the item, and the sender retries later.
 //!
 //! Channels cannot deadlock, because shards keep draining their inputs while an output is full.
@@ -19,7 +19,7 @@ use std::time::Duration;
 use atomic_waker::AtomicWaker;
 use crossbeam_channel::{TryRecvError, TrySendError};
 
-/// Wakes an executor's main loop from any thread. Repeated rings coalesce into one wake-up.
+/// Wakes a thread's main loop from any other thread. Repeated calls coalesce into one wake-up.
 #[derive(Debug, Default)]
 pub struct Doorbell {
     rung: AtomicBool,
@@ -27,13 +27,13 @@ pub struct Doorbell {
 }
 
 impl Doorbell {
-    /// Creates a doorbell that has not been rung.
+    /// Creates a wake-up signal with no wake-up pending.
     #[must_use]
     pub fn new() -> Arc<Self> {
         Arc::new(Self::default())
     }
 
-    /// Wakes the owner so that it polls its channels. Cheap if a wake-up is already pending.
+    /// Wakes the receiving event loop to poll its channels. Cheap if a wake-up is already pending.
     pub fn ring(&self) {
         // The item was queued before this store, so a receiver that sees the flag also sees the
         // item.
@@ -42,13 +42,14 @@ impl Doorbell {
         }
     }
 
-    /// Ready if the doorbell was rung since the last ready poll. Only the owner may poll.
+    /// Returns `Ready` if `ring` was called since this last returned `Ready`. Only the loop being
+    /// woken may call this.
     pub fn poll_rung(&self, cx: &mut Context<'_>) -> Poll<()> {
         if self.rung.swap(false, Ordering::AcqRel) {
             return Poll::Ready(());
         }
         self.waker.register(cx.waker());
-        // Check again: a ring just before the waker was registered would otherwise be lost.
+        // Check again, so as not to miss a wake-up sent just before the waker was registered.
         if self.rung.swap(false, Ordering::AcqRel) {
             return Poll::Ready(());
         }
@@ -75,7 +76,7 @@ impl<T> Clone for Sender<T> {
 }
 
 impl<T> Sender<T> {
-    /// Queues `item` and rings the receiver's doorbell.
+    /// Queues `item` and wakes the receiver.
     ///
     /// # Errors
     /// Returns the item if the channel is full or the receiver was dropped.
@@ -109,8 +110,8 @@ impl<T> Receiver<T> {
         self.queue.try_recv().ok()
     }
 
-    /// Blocks for the next item, or returns `None` once all senders are dropped. For plain threads
-    /// only. It parks without spinning, which would take CPU time from the senders.
+    /// Blocks until the next item arrives, or returns `None` once all senders are dropped. Not for
+    /// async tasks. The thread sleeps at once, because spinning would take CPU from the senders.
     #[must_use]
     pub fn recv_parked(&self, doorbell: &Doorbell) -> Option<T> {
         let waker = Waker::from(Arc::new(Unpark(std::thread::current())));
@@ -134,7 +135,7 @@ impl<T> Receiver<T> {
     }
 }
 
-/// Dropping a sender does not ring the doorbell, so a parked receiver checks at this interval.
+/// How often a blocked receiver checks for disconnection. Dropping a sender does not wake it.
 const PARK_TIMEOUT: Duration = Duration::from_secs(1);
 
 struct Unpark(Thread);
@@ -145,7 +146,7 @@ impl Wake for Unpark {
     }
 }
 
-/// Creates a channel of `capacity` items whose receiver owns `doorbell`.
+/// Creates a channel of `capacity` items. Each send wakes the receiver through `doorbell`.
 #[must_use]
 pub fn channel<T>(capacity: usize, doorbell: &Arc<Doorbell>) -> (Sender<T>, Receiver<T>) {
     let (sender, receiver) = crossbeam_channel::bounded(capacity);

@@ -41,8 +41,8 @@ pub(super) struct Init {
     /// Number of nodes: 3 or 5.
     #[arg(long, value_name = "N")]
     nodes: usize,
-    /// Each node's IP address, in slot order [default: 127.0.0.1, with K added to the ports of slot
-    /// K].
+    /// Each node's IP address, in slot order [default: all on 127.0.0.1, where node K adds K to its
+    /// port numbers].
     #[arg(long, value_name = "ADDR", value_delimiter = ',', value_parser = host)]
     hosts: Vec<IpAddr>,
     /// Port for client connections.
@@ -73,11 +73,11 @@ pub(super) struct AddNode {
     /// The slot that the new node will take over.
     #[arg(long, value_name = "K")]
     slot: u8,
-    /// The new node's IP address [default: that of the slot's original node].
+    /// The new node's IP address [default: the IP address of the first node that had this slot].
     #[arg(long, value_name = "ADDR", value_parser = host)]
     host: Option<IpAddr>,
-    /// Port for connections between nodes [default: the slot's, raised in steps of 100 until
-    /// unused].
+    /// Port for connections between nodes [default: the replaced slot's peer port, increased by 100
+    /// until unused].
     #[arg(long, value_name = "PORT")]
     peer_port: Option<u16>,
     /// Port for metrics, health and status [default: chosen like --peer-port].
@@ -467,7 +467,8 @@ mod tests {
             addresses.check().is_ok()
         };
         assert!(check(&[], 6225, 7225));
-        // On one host each port range spans three ports, and in these cases two ranges overlap.
+        // Three nodes on one host use three consecutive ports of each kind. In each of these cases,
+        // two of those ranges overlap.
         for (peer_port, admin_port) in [(6225, 5226), (6225, 6227), (5227, 7225)] {
             assert!(
                 !check(&[], peer_port, admin_port),

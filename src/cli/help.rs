@@ -11,7 +11,7 @@ use super::Failure;
 /// Print a shell completion script.
 #[derive(Debug, clap::Args)]
 pub(super) struct Completions {
-    /// The shell to generate it for.
+    /// The shell to generate completions for.
     #[arg(value_name = "SHELL")]
     shell: Shell,
 }

@@ -18,14 +18,14 @@ use crate::limits::{LOCK_LEASE_S, LOCK_STOP_MARGIN, LOCK_WAIT_S};
 /// The key is held and --wait was 0, or the server is at capacity.
 const BUSY: u8 = 120;
 const TIMED_OUT: u8 = 121;
-/// It is unknown whether the key was granted.
+/// Exit code: it is unknown whether the lock was granted.
 const INDETERMINATE: u8 = 122;
-/// The lease was about to end, and the command was stopped.
+/// Exit code when the command had to be stopped because its lease was about to expire.
 const LEASE_ENDS: u8 = 123;
 /// 126 and 127 follow the convention of shells and timeout(1).
 const CANNOT_RUN: u8 = 126;
 const NOT_FOUND: u8 = 127;
-/// Added to the number of the signal that killed the command, as shells do.
+/// If a signal kills the command, the exit code is this plus the signal number, as in a shell.
 const BY_SIGNAL: u8 = 128;
 
 /// Run a command while holding a lock

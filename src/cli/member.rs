@@ -13,8 +13,8 @@ use crate::config;
 /// How long to wait for a change to be accepted and committed.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// An accepted command with no visible effect is sent again after this long. The leader may have
-/// failed, or a third node may have won the election.
+/// How long to wait for an accepted command to take effect before resending it. The leader may have
+/// crashed, or a leadership transfer may have elected the wrong node.
 const RESEND_INTERVAL: Duration = Duration::from_secs(2);
 
 /// List or change the cluster's members, one change at a time.
@@ -124,7 +124,8 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
                 node_id: node_id.clone(),
             };
             let is_out = |status: &NodeStatus| {
-                // Trust only the leader: a lagging follower may never have seen the learner.
+                // Only the leader can confirm the removal. A lagging follower may omit the learner
+                // just because it never saw it added.
                 is_leader(status) && status.members.iter().all(|m| m.node_id != node_id)
             };
             change(&args.nodes, &command, is_out)?;

@@ -43,7 +43,7 @@ pub struct Config {
     pub admin_token: Token,
     /// TLS for client connections.
     pub tls: Option<Acceptor>,
-    /// Whether the replica runs on the first shard's executor.
+    /// Whether the Raft loop shares the first shard's thread instead of having its own.
     pub consensus_shared: bool,
     /// CPU pinning of the executors.
     pub cores: CoreChoice,
@@ -78,21 +78,22 @@ impl Default for LogConfig {
     }
 }
 
-/// Where the replica runs.
+/// Which executor thread runs this node's Raft loop.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum ConsensusCore {
-    /// `Shared` on machines with at most [`limits::SHARED_CORES_MAX`] cores, otherwise `Own`.
+    /// Chooses `Shared` on machines with at most [`limits::SHARED_CORES_MAX`] cores, otherwise
+    /// `Own`.
     #[default]
     Auto,
-    /// On a dedicated executor.
+    /// Run the Raft loop on a dedicated thread.
     Own,
-    /// On the first shard's executor.
+    /// Run the Raft loop on the first shard's thread.
     Shared,
 }
 
 impl ConsensusCore {
-    /// Whether the replica shares an executor on a machine with `cores` cores.
+    /// Whether the Raft loop shares a thread with a shard on a machine with `cores` cores.
     #[must_use]
     pub fn is_shared(self, cores: usize) -> bool {
         match self {
@@ -106,19 +107,20 @@ impl ConsensusCore {
 /// The `[limits]` section. Limits are per node unless stated otherwise (see [`crate::limits`]).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Limits {
-    /// Client connections. `None` means the default, lowered to fit the open-files limit.
+    /// The maximum number of client connections. If `None`, the default is used, lowered if needed
+    /// to fit the open-files limit.
     pub connections: Option<u32>,
-    /// Client connections that have not passed the handshake.
+    /// The maximum number of client connections that may be in the handshake at once.
     pub unauthenticated_connections: u32,
     /// How long a handshake may take, in milliseconds.
     pub handshake_ms: u32,
     /// Requests in flight on one connection.
     pub requests_in_flight: u32,
-    /// Bytes of unsent replies per connection.
+    /// Maximum bytes of unsent replies per connection.
     pub output_bytes: u32,
     /// Locks that may be held on one shard.
     pub locks_per_shard: u32,
-    /// Waiters per shard.
+    /// Maximum number of waiters per shard.
     pub waiters_per_shard: u32,
     /// Waiters per key.
     pub waiters_per_key: u32,
@@ -399,8 +401,8 @@ impl Config {
         config.check(problems)
     }
 
-    /// Validates a reloaded config against the addresses of the `running` one. A reload does not
-    /// rebind sockets, so the new secrets must suit the old addresses.
+    /// Validates a reloaded config as if it had the listen addresses of the `running` config. A
+    /// reload does not rebind sockets, so those addresses stay in use.
     ///
     /// # Errors
     /// All validation problems.
@@ -413,7 +415,7 @@ impl Config {
         self.check(Vec::new())
     }
 
-    /// The number of executors: one per shard, plus one if the replica has its own.
+    /// The number of executor threads: one per shard, plus one if the Raft loop has its own thread.
     #[must_use]
     pub fn executors(&self) -> usize {
         usize::from(self.shards) + usize::from(!self.consensus_shared)
@@ -628,7 +630,7 @@ fn shards(configured: Option<u16>, problems: &mut Vec<String>) -> u16 {
     u16::try_from(shards).unwrap_or(u16::MAX)
 }
 
-/// Leaves one core for consensus.
+/// The default number of shards, which leaves one core free for the Raft loop.
 fn default_shards(cores: usize) -> usize {
     (cores - 1).clamp(1, limits::SHARDS_DEFAULT_MAX)
 }

@@ -394,7 +394,8 @@ mod tests {
             .is_some_and(|(name, _)| name.chars().all(|c| c.is_ascii_lowercase() || c == '_'))
     }
 
-    /// The keys that the parser accepts in `table`, taken from its error for an unknown key.
+    /// Lists the valid keys of `table` by adding an unknown key and reading the parser's error
+    /// message.
     fn known(table: &str) -> BTreeSet<String> {
         let whole = uncommented_reference();
         let marked = match table {
@@ -423,7 +424,8 @@ mod tests {
                 "peers" => expected.extend(["tls".to_owned()]),
                 _ => {}
             }
-            // With two keys the parser says "a or b" instead of a list.
+            // `known` reads the valid keys from a parse error. That error has a different format
+            // for tables with only two keys, so skip those tables.
             if expected.len() > 2 {
                 assert_eq!(known(table), expected, "[{table}]");
             }

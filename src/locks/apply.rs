@@ -143,7 +143,8 @@ impl LockTable {
                         out,
                     );
                 }
-                // The deadline has passed, although its timer has not fired yet.
+                // The grant came after the request's deadline, so fail the request instead of
+                // delivering it.
                 self.reply_and_remove(request, LockReply::Indeterminate, out);
             }
             PendingGrant::Abandoned => {}
@@ -164,7 +165,8 @@ impl LockTable {
         }
     }
 
-    /// Reports the current grant of `lock` as an [`Orphan`], for the new leader to release.
+    /// Queues the undelivered grant of `lock` as an [`Orphan`], so that the new leader is asked to
+    /// release it.
     pub(super) fn orphan(&mut self, lock: u32, out: &mut Outputs) {
         let entry = self.locks.get(lock);
         out.orphans.push(Orphan {
@@ -285,8 +287,8 @@ impl LockTable {
         }
     }
 
-    /// Proposes a waiting duplicate release, or else re-arms the lease timer. Needed only after a
-    /// leader change, when the lock's in-flight Release or Expire was dropped or had a stale token.
+    /// After a leader change, a lock's pending Release or Expire may have had no effect, leaving it
+    /// held. Proposes the next queued release of the lock or, if none, re-arms its lease timer.
     fn settle_held(&mut self, lock: u32, out: &mut Outputs) {
         let entry = self.locks.get_mut(lock);
         if let Some(request) = entry.parked.head() {

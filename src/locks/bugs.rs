@@ -11,9 +11,9 @@ pub enum TableBug {
     GrantsAfterTimedOut,
     /// A grant whose requester is gone is left to expire instead of being released.
     KeepsAbandonedGrants,
-    /// Every second key set reserves its keys in reverse order.
+    /// Bug: every other multi-key acquire reserves its keys in reverse order, which can deadlock.
     ReservesOutOfOrder,
-    /// A key set is acknowledged before all of its shards have applied it.
+    /// Bug: a multi-key request is answered before all the shards involved have applied it.
     RepliesBeforeAllApplied,
     /// A single key of a key set can be released.
     ReleasesPartOfSet,

@@ -14,21 +14,22 @@ use super::table::LockTable;
 const SET_WEIGHT: u32 = SET_KEYS_MAX as u32;
 const _: () = assert!(HELD_SET_BYTES_MAX <= SET_KEYS_MAX * HELD_LOCK_BYTES_MAX);
 
-/// A snapshot capture in progress.
+/// The progress of copying the held locks into a snapshot.
 #[derive(Debug)]
 pub(super) struct Capture {
     at_ms: u64,
     /// The next slab index to scan.
     next: u32,
-    /// The slab's upper bound when the capture began.
+    /// The slab index at which the scan stops, fixed when the snapshot began.
     end: u32,
-    /// The old state of locks that changed before being scanned. Each lock is copied at most once.
+    /// Copies of locks, made just before they changed, that the snapshot scan had not reached yet.
+    /// Each lock is copied at most once.
     changed: Vec<u8>,
     /// Bytes of `changed` already emitted.
     taken: usize,
     /// Key sets are scanned in token order; those up to this token are done.
     pub(super) sets_done: u64,
-    /// Key sets with higher tokens were granted after the capture began.
+    /// The highest token that the snapshot includes. Later key sets were granted after it began.
     pub(super) sets_end: u64,
 }
 
@@ -64,9 +65,9 @@ impl LockTable {
         });
     }
 
-    /// Scans about `max_locks` locks and appends the captured ones to `out` as [`HeldLock`]s. A key
-    /// set counts as 16 locks and may overshoot the limit. Writes nothing if no capture is in
-    /// progress.
+    /// Continues the snapshot in progress, if any: scans about `max_locks` locks and appends those
+    /// that belong in it to `out` as [`HeldLock`]s. A key set counts as 16 locks, so the limit may
+    /// be exceeded.
     ///
     /// # Panics
     /// If `max_locks` is zero.
@@ -113,7 +114,7 @@ impl LockTable {
         CaptureChunk { locks, more }
     }
 
-    /// Cancels the capture in progress, if any.
+    /// Stops copying the held locks for a snapshot, if a copy is in progress.
     pub fn abandon_snapshot(&mut self) {
         self.capture = None;
     }
@@ -137,7 +138,8 @@ impl LockTable {
             .locks
             .find(key_hash, held.key)
             .unwrap_or_else(|| self.locks.insert(key_hash, held.key, self.epoch));
-        // Add the drift allowance again: this clock may run faster than the snapshot writer's.
+        // Pad the remaining lease for clock drift again, because this node's clock may run faster
+        // than that of the node that wrote the snapshot.
         let whole_ms = lease_end_ms(now_ms, held.lease_ms);
         let end_ms = lease_end_ms(now_ms, held.left_ms.min(LEASE_MS_MAX)).min(whole_ms);
         let entry = self.locks.get_mut(lock);
@@ -162,13 +164,14 @@ impl LockTable {
     }
 
     fn restore_set(&mut self, held: &HeldLock<'_>, keys: KeySet<'_>) -> bool {
-        // Add the drift allowance again: this clock may run faster than the snapshot writer's.
+        // Pad the remaining lease for clock drift, because this node's clock may run faster than
+        // that of the node that wrote the snapshot.
         let whole_ms = lease_end_ms(self.now_ms, held.lease_ms);
         let end_ms = lease_end_ms(self.now_ms, held.left_ms.min(LEASE_MS_MAX)).min(whole_ms);
         self.sets.insert(held.token, held.lease_ms, keys, end_ms)
     }
 
-    /// Copies a key set into the capture in progress. Call before removing the set.
+    /// Saves a key set for the snapshot in progress, if any. Call this before removing the set.
     pub(super) fn preserve_set(&mut self, token: u64) {
         let Some(capture) = &mut self.capture else {
             return;
@@ -181,8 +184,8 @@ impl LockTable {
         }
     }
 
-    /// Copies a lock into the capture in progress. Call before changing its token, lease or
-    /// deadline.
+    /// If a snapshot is being taken, saves the lock's current state for it (copy-on-write). Call
+    /// this before changing the lock's token, lease or deadline.
     pub(super) fn preserve(&mut self, lock: u32) {
         let Some(capture) = &mut self.capture else {
             return;
@@ -199,7 +202,8 @@ impl LockTable {
 }
 
 impl Capture {
-    /// Moves the next copied lock to `out` and returns its weight, or `None` if none is left.
+    /// Writes to `out` the next lock that was saved before being changed mid-snapshot. Returns how
+    /// much it counts toward the chunk size, or `None` if no saved lock is left.
     fn take_changed(&mut self, out: &mut Vec<u8>) -> Option<u32> {
         let rest = &self.changed[self.taken..];
         if rest.is_empty() {
@@ -224,8 +228,8 @@ impl Capture {
 
 fn held(lock: &Lock, at_ms: u64) -> HeldLock<'_> {
     let (shape, end_ms) = match lock.is_set_member {
-        // A member of a key set has no lease timer, so compute its deadline. It is only used for
-        // lock listings.
+        // A key in a key set has no lease timer of its own, so compute when its lease ends. That
+        // value is only displayed in lock listings.
         true => (
             Shape::SetMember,
             lease_end_ms(lock.granted_ms, lock.lease_ms),

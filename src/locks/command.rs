@@ -67,14 +67,14 @@ pub enum Command<'a> {
         /// How long the grant lasts, in milliseconds.
         lease_ms: u32,
     },
-    /// Release those of `keys` whose current token is `token`.
+    /// Release each key in `keys` that is currently held with `token`.
     ReleaseSet {
         /// The locks' names.
         keys: KeySet<'a>,
         /// The fencing token of the grant to release.
         token: u64,
     },
-    /// Expire those of `keys` whose current token is `token`.
+    /// Expire each key in `keys` that is currently held with `token`.
     ExpireSet {
         /// The locks' names.
         keys: KeySet<'a>,

@@ -75,8 +75,8 @@ impl LockTable {
     }
 
     fn expire_lease(&mut self, lock: u32, out: &mut Outputs) {
-        // A Release or Expire in flight here targets an older grant, since replaced by another
-        // leader. When it applies without effect, `settle` re-arms this lease.
+        // Only one Release or Expire may be in flight per lock. If one already is, it targets an
+        // older grant and will have no effect. `settle` then restarts this lease timer.
         if self.locks.get(lock).removal == Removal::None {
             self.propose_removal(lock, Removal::Expire, NIL, out);
         }

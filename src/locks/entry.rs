@@ -45,16 +45,17 @@ pub(super) struct Lock {
     /// Fires at [`lease_end_ms`]. Disarmed while a Release or Expire is in flight.
     pub(super) lease_timer: TimerNode,
     pub(super) lease_ms: u32,
-    /// Whether the key is held as part of a key set, which then owns the lease timer.
+    /// Whether the key is held as part of a key set. If so, the set has the lease timer, not this
+    /// lock.
     pub(super) is_set_member: bool,
-    /// If this equals the table's epoch, the current snapshot capture skips the lock: it was
-    /// already copied, or was created later.
+    /// A snapshot sequence number. If it matches the snapshot being taken, that snapshot skips this
+    /// lock, which was already copied or was created after the snapshot began.
     pub(super) epoch: u32,
     pub(super) removal: Removal,
-    /// The token that `removal` targets. It differs from `token` only if another leader's command
-    /// was applied in between.
+    /// The fencing token named by the pending Release or Expire. It equals `token`, unless another
+    /// leader's entry has changed the holder since.
     pub(super) removal_token: u64,
-    /// The request waiting for `removal` to apply, or `NIL`.
+    /// The release request to answer once the pending Release is applied, or `NIL`.
     pub(super) releaser: u32,
     pub(super) grant: PendingGrant,
     /// The FIFO queue of acquires.
@@ -150,7 +151,8 @@ impl Locks {
         self.index_bound
     }
 
-    /// Adds a lock for a new key. The snapshot capture numbered `epoch` will skip it.
+    /// Adds a lock for a new key. `epoch` identifies the latest snapshot, which must skip this lock
+    /// because the snapshot began before the lock existed.
     pub(super) fn insert(&mut self, key_hash: u64, key: &[u8], epoch: u32) -> u32 {
         let id = self.slab.insert(Lock::new(key, key_hash, epoch));
         assert!(id < NIL as usize, "lock index exceeds 32 bits");
@@ -223,7 +225,8 @@ mod tests {
 
     #[test]
     fn a_lock_is_at_most_128_bytes() {
-        // With their keys and index entries, a million locks must fit in 300 MiB.
+        // Keep `Lock` small: a million locks, with their keys and hash table entries, must fit in
+        // 300 MiB.
         assert!(size_of::<Lock>() <= 128, "{}", size_of::<Lock>());
     }
 

@@ -71,7 +71,7 @@ pub enum HeldLockError {
     /// The key is empty or too long.
     #[error("held lock has a key of {0} bytes, expected 1 to 128")]
     KeyLength(usize),
-    /// The shape is unknown to this version.
+    /// The record's type tag (single lock, key set, and so on) is unknown to this version.
     #[error("unknown shape {0} of a held lock: written by a newer version?")]
     Shape(u8),
     /// The key set is malformed.

@@ -9,9 +9,9 @@ use super::wheel::NIL;
 /// The outcome of a proposal that this table will never apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum ProposalOutcome {
-    /// It did not commit: it was never appended, or another leader's entry replaced it.
+    /// The proposal did not commit: it was never appended, or another leader overwrote its entry.
     Dropped,
-    /// It may have committed: an installed snapshot covers its index.
+    /// The proposal may or may not have committed: a snapshot from the leader covers its index.
     Unknown,
 }
 
@@ -55,8 +55,8 @@ impl LockTable {
 
     /// Reports that `command`, proposed by this table, will never be applied here.
     ///
-    /// It must be the oldest in-flight command of its kind for the key. A grant whose Release is
-    /// dropped becomes an [`super::Orphan`].
+    /// `command` must be the oldest in-flight command of its kind for the key. If it is a Release,
+    /// the lock is reported as an [`super::Orphan`], for the new leader to release.
     pub fn dropped(
         &mut self,
         now_ms: u64,
@@ -109,7 +109,8 @@ impl LockTable {
         }
         let entry = self.locks.get(lock);
         if kind == Removal::Release && entry.is_held() && entry.token == token {
-            // The holder is done with the grant, so have the new leader release it.
+            // The client's Release was lost in the leader change, so ask the new leader to release
+            // the lock.
             self.orphan(lock, out);
         }
     }

@@ -24,13 +24,14 @@ pub const LEASE_STRETCH_PER_MILLE: u64 = 1_001;
 pub const TRY_REPLY_MS: u64 = 4_500;
 /// Reply deadline for a release.
 pub const RELEASE_REPLY_MS: u64 = 1_500;
-/// For this long after a leader becomes ready, waits are shortened. A client retrying after a
-/// failover rounds its remaining wait up to whole seconds, and would otherwise get the reply too
-/// late.
+/// A new leader times out waiters early for this long after it starts serving.
+///
+/// A client that retries after a failover rounds its remaining wait up to whole seconds, so an
+/// on-time TimedOut would arrive after the client's real deadline.
 pub const FRESH_LEADER_MS: u64 = 5_000;
-/// The amount by which waits are shortened during [`FRESH_LEADER_MS`].
+/// How much a new leader shortens wait timeouts during its first [`FRESH_LEADER_MS`].
 pub const FRESH_LEADER_SHORTEN_MS: u64 = 1_000;
-/// Waits below this many seconds are never shortened.
+/// A newly elected leader shortens only wait timeouts of at least this many seconds.
 pub const FRESH_LEADER_WAIT_S_MIN: u8 = 2;
 
 /// Default of [`TableLimits::set_bytes_total`]: enough for 32,000 maximum-size key sets, or 500,000
@@ -51,15 +52,16 @@ pub const PREALLOCATED_LOCKS_MAX: usize = 1 << 20;
 /// Upper bound of the request capacity allocated up front.
 pub const PREALLOCATED_REQUESTS_MAX: usize = 1 << 17;
 
-/// Largest value of every count in [`TableLimits`]: indexes are 32 bits wide, and records of
-/// several kinds share one index space.
+/// The maximum for any count in [`TableLimits`]. It keeps the sum of the counts within the 32-bit
+/// indexes that the records share.
 pub const COUNT_MAX: usize = 1 << 28;
 
-// The shortest waits must stay positive after the margins are subtracted.
+// The server times out a wait slightly early. Even the shortest wait must stay above zero.
 const _: () = assert!(WAIT_MARGIN_MS_MAX < 1_000);
 const _: () =
     assert!(FRESH_LEADER_WAIT_S_MIN as u64 * 1_000 > FRESH_LEADER_SHORTEN_MS + WAIT_MARGIN_MS_MAX);
-// Requests in all four phases share one slab, so their total must fit a 32-bit index.
+// Up to `COUNT_MAX` requests can be in each of four phases. They all share one slab, so the total
+// must fit a 32-bit index.
 const _: () = assert!(4 * COUNT_MAX < u32::MAX as usize);
 const _: () = assert!(KEY_BYTES_MAX <= u8::MAX as usize);
 // The timer wheel must cover the longest lease and the longest wait.
@@ -72,14 +74,15 @@ const _: () = assert!(LEASE_END_MS_MAX < HORIZON_MS && u8::MAX as u64 * 1_000 < 
 pub struct TableLimits {
     /// Waiters per key. Further acquires get Busy.
     pub waiters_per_key: usize,
-    /// Waiters across all keys. Further acquires get Busy.
+    /// Maximum number of waiters across all keys. Further acquires get Busy.
     pub waiters_total: usize,
-    /// Encoded key bytes of all pending key set requests. Further acquires get Busy.
+    /// Maximum total bytes of keys in all pending key set requests. Further acquires get Busy.
     pub set_bytes_total: usize,
-    /// Keys that are held or have a command in flight. Acquires of further keys get Busy.
+    /// The maximum number of keys that are held or have a command in flight. Acquires of further
+    /// keys get Busy.
     pub locks_total: usize,
-    /// Duplicate releases waiting for an in-flight Release or Expire. Further ones get
-    /// Indeterminate, which is always safe for a release.
+    /// Maximum duplicate releases that may wait for a pending Release or Expire to commit. Further
+    /// duplicates get Indeterminate, which is safe because a release can be retried.
     pub parked_releases: usize,
     /// How long before its deadline a waiter is sent TimedOut, in milliseconds.
     pub wait_margin_ms: u64,

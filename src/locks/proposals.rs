@@ -2,7 +2,8 @@
 
 use super::command::Command;
 
-/// Frame header: the payload length (u32) and the number of commands left in its unit (u32).
+/// Size of the header before each command: its length (u32), then the number of commands left in
+/// its group (u32). A group is appended to the log as a whole.
 const FRAME_BYTES: usize = 8;
 
 /// Commands to append to the log, grouped into [`Unit`]s.
@@ -30,7 +31,7 @@ impl Proposals {
         self.commands == 0
     }
 
-    /// Bytes used, frames included.
+    /// The buffer's size in bytes, including each command's frame header.
     pub fn byte_len(&self) -> usize {
         self.bytes.len()
     }
@@ -41,7 +42,7 @@ impl Proposals {
         self.commands = 0;
     }
 
-    /// Adds a unit of one command.
+    /// Adds a command that need not be adjacent to any other in the log.
     pub fn push(&mut self, command: Command<'_>) {
         self.frame(command, 0);
     }
@@ -65,12 +66,12 @@ impl Proposals {
         self.commands += unit.len();
     }
 
-    /// The units, in order.
+    /// Iterates in order over the groups of commands that must be appended together.
     pub fn units(&self) -> Units<'_> {
         Units { bytes: &self.bytes }
     }
 
-    /// The payloads of all commands, in order, not grouped into units.
+    /// The encoded commands one by one, in order, ignoring which must be appended together.
     pub fn payloads(&self) -> impl Iterator<Item = &[u8]> {
         Frames { bytes: &self.bytes }.map(|(payload, _)| payload)
     }
@@ -97,7 +98,7 @@ impl<'a> Unit<'a> {
         self.payloads().count()
     }
 
-    /// Always `false`.
+    /// Always `false`, because a unit has at least one command.
     pub fn is_empty(&self) -> bool {
         self.bytes.is_empty()
     }
@@ -108,7 +109,8 @@ impl<'a> Unit<'a> {
     }
 }
 
-/// Iterator over the units of a [`Proposals`].
+/// Iterates over a [`Proposals`] buffer, yielding each group of commands that must be appended
+/// together.
 #[derive(Clone, Debug)]
 pub struct Units<'a> {
     bytes: &'a [u8],
@@ -130,7 +132,8 @@ impl<'a> Iterator for Units<'a> {
     }
 }
 
-/// Iterates over `(payload, commands left in the unit)`.
+/// Iterates over encoded commands, each with the number of following commands that must be appended
+/// together with it.
 struct Frames<'a> {
     bytes: &'a [u8],
 }
@@ -142,7 +145,7 @@ impl<'a> Iterator for Frames<'a> {
         let (header, rest) = self.bytes.split_first_chunk::<FRAME_BYTES>()?;
         let [l0, l1, l2, l3, following @ ..] = *header;
         let len = u32::from_le_bytes([l0, l1, l2, l3]) as usize;
-        // Only this module writes frames, so the length is right; a wrong one ends the iteration.
+        // This cannot fail, because `len` was written by this module.
         let (payload, rest) = rest.split_at_checked(len)?;
         self.bytes = rest;
         Some((payload, u32::from_le_bytes(following)))

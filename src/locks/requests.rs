@@ -49,7 +49,8 @@ impl Request {
         }
     }
 
-    /// Whether this is a key set's reservation instead of a client request.
+    /// Whether this request claims one key on behalf of a key set, instead of coming directly from
+    /// a client.
     pub(super) fn is_reservation(&self) -> bool {
         Reservation::of(&self.origin).is_some()
     }

@@ -8,10 +8,10 @@ use super::requests::{Phase, Request};
 use super::table::{LockTable, Role};
 use super::types::{LockReply, Origin, Outputs, key_hash};
 
-/// The connection index that marks an [`Origin`] as a reservation instead of a client request.
+/// A dummy connection index in [`Origin`], marking a waiter as one key of a multi-key acquire.
 const RESERVATION_CONNECTION: u32 = u32::MAX;
 
-/// Identifies a key set's queued or granted reservation of one key.
+/// Identifies a multi-key acquire's claim on one of its keys, whether still queued or granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Reservation {
     /// The shard that coordinates the set.
@@ -24,7 +24,7 @@ pub struct Reservation {
 }
 
 impl Reservation {
-    /// Decodes the reservation from `origin`, or returns `None` for a client request.
+    /// Returns which multi-key acquire a waiter belongs to, or `None` for a single-key acquire.
     pub(super) fn of(origin: &Origin) -> Option<Self> {
         if origin.connection != RESERVATION_CONNECTION {
             return None;
@@ -58,8 +58,8 @@ pub(super) enum ReserveResult {
 /// A message about a key set between two lock tables of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SetMessage {
-    /// To the shard that owns a key: join its wait queue, and reserve the key at the head of the
-    /// queue.
+    /// Asks the shard that owns a key to queue a multi-key acquire for it. When that acquire's turn
+    /// comes, the shard sets the key aside for it.
     Reserve {
         /// Identifies the key set and the key's index in it.
         reservation: Reservation,
@@ -89,9 +89,9 @@ pub enum SetMessage {
         /// The reservation that succeeded.
         reservation: Reservation,
     },
-    /// To the set's coordinating shard: the key cannot be reserved.
+    /// Tells the shard coordinating a multi-key acquire that one of its keys cannot be obtained.
     Refused {
-        /// The reservation that failed.
+        /// Identifies the multi-key acquire that failed, and which of its keys it failed on.
         reservation: Reservation,
         /// The reply for the client.
         reply: LockReply,
@@ -103,12 +103,11 @@ pub enum SetMessage {
         /// Whether the key is held with the token.
         is_current: bool,
     },
-    /// To the set's coordinating shard: the sender has applied a key set command that this node
-    /// proposed.
+    /// Tells the shard that proposed a multi-key command that another shard has applied it.
     Applied {
         /// The command's log index.
         index: u64,
-        /// For a GrantSet, whether all of the sender's keys were granted.
+        /// For a GrantSet, whether the reporting shard granted all of the set's keys that it owns.
         all: bool,
     },
 }
@@ -126,7 +125,7 @@ impl LockTable {
         self.set_messages.push_back((to, message));
     }
 
-    /// Handles queued messages addressed to this table, and outputs the others.
+    /// Handles the queued key set messages addressed to this shard, and moves the rest to `out`.
     pub(super) fn flush_set_messages(&mut self, out: &mut Outputs) {
         while let Some((to, message)) = self.set_messages.pop_front() {
             if to == self.owners.shard {
@@ -232,16 +231,17 @@ impl LockTable {
         ReserveResult::Queued
     }
 
-    /// Whether the key can be reserved now. While its Release or Expire is in flight, only a set
-    /// coordinated by this shard may reserve it: another shard's GrantSet could reach the log
-    /// first.
+    /// Whether a multi-key acquire may reserve this key now.
+    ///
+    /// While the key's Release or Expire is uncommitted, only requests coordinated by this shard
+    /// qualify. A GrantSet from another shard could enter the log before the key is freed.
     fn can_reserve(&self, lock: u32, reservation: Reservation) -> bool {
         let entry = self.locks.get(lock);
         let is_own = reservation.home == self.owners.shard;
         entry.awaits_grant() && (entry.removal == Removal::None || is_own)
     }
 
-    /// Grants the reservation at the head of the wait queue, if the key is available.
+    /// If the key is available, reserves it for the multi-key acquire at the head of its queue.
     pub(super) fn reserve_if_free(&mut self, lock: u32, waiter: u32, reservation: Reservation) {
         if self.can_reserve(lock, reservation) {
             self.dequeue(lock, waiter);
@@ -251,7 +251,8 @@ impl LockTable {
         }
     }
 
-    /// Cancels a reservation, whether deferred, queued or granted.
+    /// Cancels a key set's claim on `key`, whether the claim is unprocessed, queued or already
+    /// granted.
     pub(super) fn withdraw(&mut self, reservation: Reservation, key: &[u8], out: &mut Outputs) {
         if !self.deferred.is_empty() {
             let of = |message: &SetMessage| matches!(message, SetMessage::Reserve { reservation: of, .. } if *of == reservation);
@@ -272,7 +273,7 @@ impl LockTable {
         self.settle(lock, out);
     }
 
-    /// The reservation that currently has `lock`, if any.
+    /// Returns which multi-key acquire has reserved `lock`, if any.
     pub(super) fn reserved_for(&self, lock: u32) -> Option<Reservation> {
         match self.locks.get(lock).grant {
             PendingGrant::Reserved(reservation) => Some(reservation),
@@ -280,8 +281,10 @@ impl LockTable {
         }
     }
 
-    /// Drops the lock's reservation at step-down. The first key of an in-flight GrantSet stays
-    /// reserved, because that reservation links the GrantSet to its request.
+    /// On step-down, frees a key that a multi-key acquire has reserved.
+    ///
+    /// If the acquire's GrantSet is in flight, its first key stays reserved. That reservation is
+    /// needed to find the request if the GrantSet commits.
     pub(super) fn drop_reservation(&mut self, lock: u32, out: &mut Outputs) {
         let Some(reservation) = self.reserved_for(lock) else {
             return;

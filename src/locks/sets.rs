@@ -1,5 +1,5 @@
-//! Held key sets and their leases, kept by the shard that owns the first key. Each member lock
-//! lives in its owner's table (`docs/adr/0012-key-sets.md`).
+//! Held key sets and their leases, kept by the shard that owns the set's first key. The lock on
+//! each key is kept by the shard that owns that key (`docs/adr/0012-key-sets.md`).
 
 use std::collections::BTreeMap;
 
@@ -22,10 +22,12 @@ pub(super) struct HeldSet {
     lease_ms: u32,
     /// The ReleaseSet or ExpireSet that this table has proposed but not yet applied.
     removal: Removal,
-    /// The request waiting for `removal` to apply. `parked` lists its duplicates.
+    /// The release request to reply to once `removal` is applied. Duplicate releases wait in
+    /// `parked`.
     releaser: Option<u32>,
     parked: Vec<u32>,
-    /// The set is no longer held, and is kept only until `removal` is applied or dropped.
+    /// Whether the set has been freed. Its record stays until the release or expiry that this node
+    /// proposed is applied or discarded.
     is_removed: bool,
     lease_timer: TimerNode,
     keys: Box<[u8]>,
@@ -189,8 +191,8 @@ impl LockTable {
             .filter_map(|key| Some((owners.hash_if_owned(key)?, key)));
         let applied = match command {
             Command::GrantSet { lease_ms, .. } => {
-                // Clamp defensively: decoding rejects longer leases, and one would panic the timer
-                // wheel.
+                // A lease above the maximum would panic the timer wheel. Decoding already rejects
+                // such leases, so this clamp is only a safeguard.
                 let lease_ms = lease_ms.min(LEASE_MS_MAX);
                 let mut all = true;
                 for (hash, key) in owned {
@@ -355,8 +357,8 @@ impl LockTable {
         }
     }
 
-    /// Proposes the next Grant for each of the set's keys on this shard, right after the ReleaseSet
-    /// or ExpireSet. Other shards propose theirs only after applying that command.
+    /// When a set is released or expires, proposes a Grant to the next waiter of each of its keys
+    /// on this shard. Other shards do so for their keys only after applying the release or expiry.
     fn hand_off_members(&mut self, token: u64, kind: Removal, out: &mut Outputs) {
         for lock in self.local_members(token) {
             let entry = self.locks.get_mut(lock);
@@ -366,7 +368,7 @@ impl LockTable {
         }
     }
 
-    /// The local member locks of the set.
+    /// Returns the ids of the key set's locks that belong to this shard.
     fn local_members(&self, token: u64) -> Vec<u32> {
         let keys = self.sets.keys_of(token);
         let own = keys.iter().flat_map(KeySet::iter).filter_map(|key| {
@@ -377,7 +379,7 @@ impl LockTable {
         own.collect()
     }
 
-    /// Reports the set as an [`Orphan`], for the new leader to release.
+    /// Reports a held key set that no client wants, so that the new leader is asked to release it.
     pub(super) fn orphan_set(&mut self, token: u64, out: &mut Outputs) {
         if let Some(keys) = self.sets.keys_of(token) {
             out.orphans.push(Orphan {
@@ -408,7 +410,8 @@ impl LockTable {
         self.hand_off_members(token, Removal::Expire, out);
     }
 
-    /// [`LockTable::dropped`] for key set commands.
+    /// Handles a proposed key set command that was lost in a leader change, or whose outcome is
+    /// unknown. See [`LockTable::dropped`].
     pub(super) fn dropped_set(
         &mut self,
         command: Command<'_>,
@@ -456,7 +459,8 @@ impl LockTable {
         if !is_removed {
             self.sets.leases.arm(&mut self.sets.sets, id, end_ms);
             if kind == Removal::Release {
-                // The holder is done with the grant, so have the new leader release it.
+                // The client's release was lost in the leader change, so ask the new leader to
+                // release the set.
                 self.orphan_set(token, out);
             }
         }

@@ -49,7 +49,7 @@ pub struct TableStats {
     pub expires_missed: u64,
     /// Grants released because the client had disconnected or timed out.
     pub grants_abandoned: u64,
-    /// Commands marked as this table's that match no in-flight proposal. Should stay 0.
+    /// Committed commands that this table supposedly proposed but has no record of. Should stay 0.
     pub unexpected: u64,
 }
 
@@ -62,7 +62,7 @@ pub enum LockState {
     Held,
     /// A Release is in flight.
     Releasing {
-        /// Whether the next holder is chosen.
+        /// Whether a waiter has already been picked to get the lock next.
         next: bool,
     },
     /// An Expire is in flight.

@@ -57,7 +57,8 @@ pub struct LockTable {
     pub(super) owners: Owners,
     /// Some gauges are left at zero here and computed by [`LockTable::stats`].
     pub(super) stats: TableStats,
-    /// The number of the latest snapshot capture.
+    /// A sequence number that increases each time the table starts copying its locks for a
+    /// snapshot.
     pub(super) epoch: u32,
     pub(super) capture: Option<Capture>,
     #[cfg(feature = "bugs")]
@@ -211,15 +212,15 @@ impl LockTable {
         }
 
         let found = self.locks.find(key_hash, key);
-        // Grant immediately only if the queue is empty: even while a lock is being freed, another
-        // shard's key set may be queued for it.
+        // A lock that is being released can be granted right away only if nobody is queued for it.
+        // A multi-key acquire from another shard may still be in the queue.
         let immediate = found.is_none_or(|lock| {
             let lock = self.locks.get(lock);
             !try_once && lock.awaits_grant() && lock.waiters.is_empty()
         });
         let full = if immediate {
-            // Apply the lock limit even to a key that is being freed: granting it would keep it in
-            // the table.
+            // `locks_total` also applies to a key that is being released, because a new grant would
+            // keep the key in the table.
             self.locks.len() >= self.limits.locks_total
         } else {
             let queued = found.map_or(0, |lock| self.locks.get(lock).waiters.len());
@@ -276,8 +277,9 @@ impl LockTable {
             let lock = self.locks.get(lock);
             lock.is_held() && lock.token == token
         });
-        // NotFound is also correct for a token above `applied_index`: a single node has applied
-        // every grant that it acknowledged, and a leader has completed ReadIndex.
+        // NotFound is safe even for a token above `applied_index`, since no acknowledged grant can
+        // still be unapplied: a single node applies before replying, and a cluster leader has done
+        // a ReadIndex before this call.
         let Some(lock) = current else {
             return self.reply(origin, LockReply::NotFound, out);
         };
@@ -321,7 +323,7 @@ impl LockTable {
         self.disconnect_set(&origin);
     }
 
-    /// Releases a grant whose reply could not be written to the socket, if it is still current.
+    /// Releases a lock whose Acquired reply could not be sent, unless that grant has already ended.
     pub fn undelivered(&mut self, now_ms: u64, grant: GrantRef, out: &mut Outputs) {
         self.observe(now_ms);
         if grant.is_set() {
@@ -439,13 +441,14 @@ impl LockTable {
         }
     }
 
-    /// The gap between the two [`AcquireDeadlines`].
+    /// The time from an acquire's TimedOut deadline to its later Indeterminate deadline.
     pub(super) fn indeterminate_delay_ms(&self) -> u64 {
         self.limits.wait_margin_ms - self.limits.wait_margin_ms / 2
     }
 
-    /// Proposes a Release or Expire of the current grant, paired with the next waiter's Grant so
-    /// that the handoff takes one commit. `releaser` gets the reply, unless it is `NIL`.
+    /// Proposes a Release or Expire of the current grant. The next waiter's Grant is proposed with
+    /// it, so that both commit together. `releaser` is the request to answer afterward, or `NIL`
+    /// for none.
     pub(super) fn propose_removal(
         &mut self,
         lock: u32,
@@ -483,8 +486,8 @@ impl LockTable {
         }
     }
 
-    /// Picks the next holder and returns its lease in seconds; the caller proposes the Grant.
-    /// Overdue waiters ahead of it get TimedOut.
+    /// Picks the waiter that gets the lock next and returns its lease in seconds. The caller
+    /// proposes the Grant. Waiters past their deadline are skipped and get TimedOut.
     pub(super) fn choose_next(&mut self, lock: u32, out: &mut Outputs) -> Option<u8> {
         while let Some(waiter) = self.next_waiter(lock) {
             if let Some(reservation) = Reservation::of(&self.requests.get(waiter).origin) {
@@ -562,7 +565,7 @@ impl LockTable {
         }
     }
 
-    /// Deletes a detached request and returns its origin.
+    /// Deletes a request that is already unlinked from its lock. Returns where to send the reply.
     pub(super) fn remove_request(&mut self, request: u32) -> Origin {
         self.requests.remove(request).origin
     }

@@ -15,7 +15,7 @@ pub fn key_hash(seed: u64, key: &[u8]) -> u64 {
 
 /// Maps a key hash to a shard in `0..shards`.
 pub fn owner_of(key_hash: u64, shards: usize) -> u16 {
-    // Multiply-shift range reduction of the upper 32 bits.
+    // Scale the hash's upper 32 bits into `0..shards`, which avoids a division.
     let owner = ((key_hash >> 32) * shards as u64) >> 32;
     u16::try_from(owner).unwrap_or(0)
 }
@@ -75,7 +75,7 @@ pub struct GrantRef {
 }
 
 impl GrantRef {
-    /// A key set is identified by its token alone.
+    /// Refers to the grant of a key set, which needs only the token and no lock table position.
     pub(super) fn of_set(token: u64) -> Self {
         Self { slot: NIL, token }
     }
@@ -122,7 +122,7 @@ pub enum LockReply {
 pub enum Applied {
     /// A Grant took the lock.
     Granted {
-        /// Its fencing token: the index of the entry.
+        /// The grant's fencing token, which is the index of its log entry.
         token: u64,
     },
     /// A Grant found the lock held. This should not happen.
@@ -147,13 +147,15 @@ pub struct Outputs {
     pub replies: Vec<(Origin, LockReply)>,
     /// Commands to append to the log, in order.
     pub proposals: Proposals,
-    /// Unwanted grants. The caller must ask the leader to release them, retrying until it replies.
+    /// Grants whose client is no longer waiting. The caller must ask the leader to release them,
+    /// retrying until it replies.
     pub orphans: Vec<Orphan>,
     /// Key set messages with their destination shards, in order.
     pub set_messages: Vec<(u16, SetMessage)>,
 }
 
-/// An unwanted grant that this node cannot release because it is no longer the leader.
+/// A lock granted to a client that is no longer waiting for it. This node has lost leadership, so
+/// it must ask the new leader to release the lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Orphan {
     /// The lock's key, or the first key of a key set.

@@ -51,7 +51,7 @@ impl TimerNode {
 
 /// Storage for records with timers, addressed by index.
 pub(super) trait TimerArena {
-    /// The node of record `id`.
+    /// Returns the timer embedded in record `id`.
     fn timer_mut(&mut self, id: u32) -> &mut TimerNode;
 }
 
@@ -83,8 +83,8 @@ impl TimerWheel {
         self.armed
     }
 
-    /// Arms a timer. A past deadline is due immediately. Panics if the timer is armed or the
-    /// deadline is beyond the horizon.
+    /// Starts a timer, which is due immediately if its deadline has passed. Panics if the timer is
+    /// already running or the deadline is beyond the wheel's range.
     pub(super) fn arm(&mut self, arena: &mut impl TimerArena, id: u32, deadline_ms: u64) {
         let ahead_ms = deadline_ms.saturating_sub(self.elapsed_ms);
         assert!(
@@ -129,8 +129,8 @@ impl TimerWheel {
         };
         self.armed -= 1;
 
-        // The timer is in a bucket or in the due list. That list needs updating only if the timer
-        // is its head or tail.
+        // Unlink the timer from its list, which is either a bucket or the list of due timers. Which
+        // list it is matters only if the timer is the head or tail.
         let slot = slot_of(deadline_ms);
         let in_bucket = |end: usize| self.occupied.contains(slot) && self.buckets[slot][end] == id;
         let (first, last) = (in_bucket(0), in_bucket(1));
@@ -180,7 +180,7 @@ impl TimerWheel {
         Some(id)
     }
 
-    /// The earliest deadline, or the present time if one was reached. `None` if no timer is set.
+    /// The earliest deadline, or the current time if a timer is due. `None` if no timer is set.
     pub(super) fn next_deadline_ms(&self) -> Option<u64> {
         if self.due[0] != NIL {
             return Some(self.elapsed_ms);
@@ -261,7 +261,7 @@ impl SlotSet {
         }
     }
 
-    /// The lowest member at or above `slot`.
+    /// Returns the index of the first set bit at or after `slot`.
     fn first_from(&self, slot: usize) -> Option<usize> {
         let (word, group) = (slot / 64, slot / 64 / 64);
         if let Some(found) = lowest(self.bottom[word] & (u64::MAX << (slot % 64))) {

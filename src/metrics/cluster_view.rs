@@ -1,4 +1,4 @@
-//! The cluster state that the replica publishes for the admin server.
+//! The cluster state that the Raft loop publishes for the admin server.
 
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -33,11 +33,11 @@ pub struct ClusterState {
     pub cluster_id: String,
     /// The fingerprint that clients use to identify the cluster, in hex.
     pub fingerprint: String,
-    /// This node's slot.
+    /// This node's position in the voter list.
     pub slot: u8,
     /// The current term.
     pub term: u64,
-    /// The leader's slot, if known.
+    /// The leader's position in the voter list, if known.
     pub leader_slot: Option<u8>,
     /// Whether this node is the leader and ready to serve.
     pub is_ready: bool,
@@ -62,14 +62,14 @@ pub struct LeaderChange {
     pub term: u64,
 }
 
-/// Written by the replica and read by the admin server.
+/// The latest cluster status, written by the Raft loop and read by the admin server.
 #[derive(Debug, Default)]
 pub struct ClusterView(Mutex<Published>);
 
 #[derive(Debug, Default)]
 struct Published {
     state: ClusterState,
-    // Oldest first.
+    // Recent leader changes, oldest first.
     changes: VecDeque<LeaderChange>,
     changes_total: u64,
 }

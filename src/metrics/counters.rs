@@ -34,9 +34,9 @@ impl Counter {
     }
 }
 
-/// Exponents of the duration buckets: 16 µs to 268 s, which exceeds the longest wait.
+/// The powers of two covered by duration histograms: 16 µs to 268 s, beyond the longest wait.
 const TIME_BITS: std::ops::Range<u32> = 4..28;
-/// Exponents of the count buckets: 2 to 65,536.
+/// The powers of two that the count histogram's buckets span, covering 2 to 65,536.
 const COUNT_BITS: std::ops::Range<u32> = 1..16;
 /// Two buckets per power of two, plus one each for underflow and overflow.
 const fn buckets(bits: &std::ops::Range<u32>) -> usize {
@@ -48,8 +48,8 @@ pub type DurationHistogram = Histogram<{ TIME_BITS.start }, { buckets(&TIME_BITS
 /// A histogram of counts.
 pub type CountHistogram = Histogram<{ COUNT_BITS.start }, { buckets(&COUNT_BITS) }>;
 
-/// Microseconds between two wrapping timestamps, clamped at zero. Executors cache the time, so a
-/// timestamp from another one can be slightly ahead.
+/// Microseconds between two wrapping timestamps, clamped at zero. Each thread caches the time, so
+/// `earlier_us` can be slightly later than `now_us`.
 #[must_use]
 pub fn between_us(earlier_us: u32, now_us: u32) -> u64 {
     let signed = now_us.wrapping_sub(earlier_us).cast_signed();
@@ -91,7 +91,7 @@ impl<const FIRST_BIT: u32, const BUCKETS: usize> Histogram<FIRST_BIT, BUCKETS> {
         let bound = |at: usize| match at {
             0 => Some(1 << FIRST_BIT),
             _ if at == BUCKETS - 1 => None,
-            // Bounds alternate between 1.5 and 2 times a power of two.
+            // There are two buckets per doubling, with upper bounds such as 24, 32, 48, 64.
             _ => Some((3 + (at as u64 - 1) % 2) << (FIRST_BIT as usize + (at - 1) / 2 - 1)),
         };
         let counts = self.counts.iter().enumerate();
@@ -183,7 +183,7 @@ pub struct ShardCounters {
     pub rounds: Counter,
 }
 
-/// The replica's metrics.
+/// The metrics of the Raft loop and its log.
 #[derive(Debug, Default)]
 pub struct ReplicaCounters {
     /// Current term.
@@ -246,7 +246,8 @@ impl ReplicaCounters {
     /// one dispatched to it.
     #[must_use]
     pub fn applied_index(&self, shards: &[Arc<ShardCounters>]) -> u64 {
-        // Read this first, so that a concurrent dispatch can only lower the result.
+        // Read `dispatched_index` before the per-shard counters, so that a race cannot make the
+        // result too high.
         let dispatched = self.dispatched_index.get();
         let of_shard = |(to, shard): (&Counter, &Arc<ShardCounters>)| {
             let due = to.get();
@@ -263,7 +264,7 @@ impl ReplicaCounters {
 pub struct StallCounters {
     /// Shard and consensus loops that are stalled now.
     pub current: Counter,
-    /// Stalls since startup.
+    /// Event loop stalls detected since startup.
     pub total: Counter,
 }
 

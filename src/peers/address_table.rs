@@ -120,8 +120,8 @@ impl Inner {
         let mut listed = AddressesBuffer::default();
         listed.push(self.setup.node_id.0, on_wire(self.setup.listen));
         for (&node, state) in &self.nodes {
-            // Gossip only addresses learned directly from their node. Second-hand ones could
-            // circulate forever.
+            // Gossip a node's address only if that node announced it to us directly. Otherwise
+            // stale addresses could circulate forever.
             let announced = state.connections.iter().any(|c| c.announced_address.get());
             if let Some(address) = self
                 .addresses

@@ -128,7 +128,7 @@ pub(super) async fn run(inner: &Rc<RefCell<Inner>>, connection: Rc<Connection>) 
     spawn_local(send_keepalives(Rc::clone(inner), Rc::clone(&connection)));
     let reason = read_frames(inner, &connection).await;
     connection.close();
-    // Lets the sender's task end.
+    // Make the `send_all` task spawned above exit.
     connection.finish();
     inner.borrow_mut().remove(&connection);
     if let Err(reason) = reason {
@@ -225,7 +225,7 @@ async fn read_frames(inner: &Rc<RefCell<Inner>>, connection: &Connection) -> Res
     }
 }
 
-/// Backpressure: waits until the replica's unprocessed input is below the limit.
+/// Backpressure: waits until the peer data queued for the Raft loop is below the limit.
 async fn wait_for_capacity(inner: &Rc<RefCell<Inner>>) {
     poll_fn(|cx| {
         let mut inner = inner.borrow_mut();

@@ -20,7 +20,7 @@ pub enum Received {
         /// The payload: log records or a snapshot chunk.
         bytes: Vec<u8>,
     },
-    /// A former leader requests the release of an orphaned grant, which no client is using.
+    /// A former leader asks to release a lock that it granted but that no client is using.
     Release {
         /// An ID that the reply echoes.
         number: u64,
@@ -166,7 +166,7 @@ pub fn received(frame: &peer::Frame<'_>) -> Option<Received> {
             });
         }
         Body::Ready => return Some(Received::Ready { term }),
-        // The connection handles these itself.
+        // Keepalives and address lists are handled by the connection task, not passed to Raft.
         Body::Alive | Body::Addresses(_) => return None,
     };
     let message = Message { term, body };

@@ -62,7 +62,8 @@ impl From<&str> for HandshakeError {
 pub(super) struct IdentityChecks(Vec<NodeId>);
 
 impl IdentityChecks {
-    /// Registers a check until [`IdentityChecks::end`]. Returns `false` if the node has reached its limit.
+    /// Counts an identity check of peer `node` as running until [`IdentityChecks::end`]. Returns
+    /// `false` if too many are already running for that peer.
     fn begin(&mut self, node: NodeId) -> bool {
         let is_free =
             self.0.iter().filter(|other| **other == node).count() < PEER_IDENTITY_CHECKS_MAX;
@@ -174,11 +175,11 @@ pub(super) async fn dialed(
     ))
 }
 
-/// Checks the peer's identity and durably records it if accepted. The outer error means that it
-/// cannot be recorded now.
+/// Checks the peer's identity and, if the peer is accepted, records it on disk. The inner error is
+/// a refusal; the outer error means that the record cannot be written right now.
 ///
-/// The work runs in its own task: it owns the peers file, so a handshake timeout must not cancel
-/// it.
+/// The check runs in a separate task, so that a handshake timeout cannot cancel it while it owns
+/// the peers file.
 async fn check_identity(
     inner: &Rc<RefCell<Inner>>,
     remote: Hello,
@@ -258,7 +259,8 @@ async fn record_admission(
         return (file, Ok(()));
     }
     runtime::blocking(move || {
-        // Use the disk reserve if necessary: this peer may be needed for a majority.
+        // If the disk is full, free the reserved space to record this peer: the cluster may need
+        // the peer for a quorum.
         let was_held = reserve.is_held();
         let result = with_reserve(&reserve, || file.record_admission(&config, node, memory));
         if was_held {
@@ -281,8 +283,8 @@ pub(super) async fn committed(inner: Rc<RefCell<Inner>>, before: Config, now: Co
     persist(&inner, "recording removed members", committed).await;
 }
 
-/// Applies and syncs a change to the peers file, retrying while the disk is full. Meanwhile the
-/// change is in memory, so it is lost only if this node also crashes.
+/// Applies a change to the peers file and syncs it, retrying while the disk is full. Until the sync
+/// succeeds, the change takes effect in memory but would be lost in a crash.
 async fn persist(
     inner: &Rc<RefCell<Inner>>,
     operation: &str,
@@ -398,7 +400,7 @@ mod tests {
         assert!(!checks.begin(one));
         assert!(
             checks.begin(other),
-            "another node should have its own limit"
+            "one node reaching its limit should not block identity checks for another node"
         );
         checks.end(one);
         assert!(checks.begin(one) && !checks.begin(one));

@@ -45,7 +45,7 @@ pub struct Setup {
     pub cluster_id: ClusterId,
     /// This node's ID.
     pub node_id: NodeId,
-    /// This node's slot, if it has one.
+    /// This node's position in the voter list, or `None` if it has no position.
     pub slot: Option<u8>,
     /// Identifies this node's data directory.
     pub incarnation: Incarnation,
@@ -55,7 +55,7 @@ pub struct Setup {
     pub process: ProcessId,
     /// This node's peer address.
     pub listen: SocketAddr,
-    /// The configured addresses of the other slots.
+    /// The configured peer addresses of the other voters.
     pub dial: Vec<SocketAddr>,
     /// The data directory, where the address table is saved.
     pub data_dir: PathBuf,
@@ -69,7 +69,7 @@ pub struct Setup {
     pub doorbell: Arc<Doorbell>,
 }
 
-/// An event for the replica.
+/// An event from a peer connection, to be handled by the Raft loop.
 #[derive(Debug)]
 #[expect(
     clippy::large_enum_variant,
@@ -90,7 +90,7 @@ pub enum Event {
     Accepted(NodeId),
 }
 
-/// The replica's handle to the peer transport.
+/// The handle through which the Raft loop talks to its peers.
 #[derive(Clone)]
 pub struct Peers {
     inner: Rc<RefCell<Inner>>,
@@ -116,13 +116,13 @@ pub(crate) struct Inner {
     file: Option<PeersFile>,
     // Reserved disk space, so that a peer can be admitted on a full disk.
     reserve: Reserve,
-    // Acknowledgments received while `file` was `None`.
+    // Peer acknowledgments that arrived while the peers file was being written, to record later.
     acknowledged: VecDeque<Acknowledged>,
     save_running: bool,
     addresses: AddressTable,
     addresses_dirty: bool,
     addresses_saving: bool,
-    // Gossiped addresses that have a dial task.
+    // Peer addresses learned by gossip for which a connecting task is already running.
     dialed: BTreeSet<SocketAddr>,
     events: VecDeque<Event>,
     event_bytes: usize,
@@ -338,7 +338,8 @@ impl Inner {
         node.is_some_and(|node| node.connections.iter().any(|c| c.announced_address.get()))
     }
 
-    /// Registers an authenticated connection, and closes those from the node's earlier processes.
+    /// Registers an authenticated connection. If the peer has restarted, closes its old
+    /// connections.
     fn add(&mut self, connection: &Rc<Connection>) {
         let node = self.nodes.entry(connection.node).or_default();
         for other in &node.connections {

@@ -10,7 +10,7 @@ use std::task::{Poll, Waker};
 
 use crate::limits::PEER_UNAUTHENTICATED_MAX;
 
-/// Oldest first.
+/// Peer connections that have not authenticated yet, oldest first.
 #[derive(Default)]
 pub(super) struct PendingConnections(VecDeque<Rc<PendingConnection>>);
 

@@ -19,13 +19,13 @@ pub(super) struct AdminState {
     transfer: Option<AdminRequest>,
     refused: Option<ChangeRefusal>,
     pub(super) drained: bool,
-    // The earliest time for a drained leader's next transfer attempt.
+    // When to retry giving up leadership, if the operator has drained this node and it still leads.
     next_transfer_ms: u64,
 }
 
 impl AdminState {
-    /// Whether a drained leader should start another transfer now. It may have been re-elected
-    /// after the previous one.
+    /// Whether this leader, which an operator asked to drain, should start another leadership
+    /// transfer now. It may have been re-elected since the last transfer.
     fn should_transfer(&mut self, now_ms: u64) -> bool {
         let is_due = self.drained && self.transfer.is_none() && now_ms >= self.next_transfer_ms;
         if is_due {
@@ -48,8 +48,8 @@ impl Replica {
             (request.command, &self.cluster)
             && config.slot_of(node).is_none()
         {
-            // Record the address even on a follower, which may be the leader when the command is
-            // retried.
+            // Record the new node's address even on a follower, because this node may have become
+            // the leader by the time the command is retried.
             cluster.peers.note_address(node, address);
         }
         let is_leader = self.core.role() == RaftRole::Leader;
@@ -272,10 +272,11 @@ impl Replica {
     }
 }
 
-/// Returns the result of a command that needs no membership change, because it is a retry of a
-/// completed one or is invalid.
+/// Returns a result immediately if `command` is invalid or has already taken effect. Returns `None`
+/// if the command still has to run.
 ///
-/// `was_removed` reports whether a node is a former member, or `None` if that is temporarily unknown.
+/// `was_removed` reports whether a node is a former member, or `None` if that is temporarily
+/// unknown.
 fn precheck(
     config: &Config,
     command: AdminCommand,
@@ -333,7 +334,7 @@ mod tests {
         let mut admin = AdminState::default();
         assert!(
             !admin.should_transfer(10),
-            "a node that is not drained should keep leadership"
+            "a leader that was not asked to drain should keep leadership"
         );
         admin.drained = true;
         assert!(admin.should_transfer(10));

@@ -46,7 +46,8 @@ impl Replica {
             self.propose_ahead();
         }
         if self.job.is_none() && !self.disk.is_busy() {
-            // More work remains, but dispatch committed entries to the shards first.
+            // Leave the remaining appends to the next loop iteration, so that committed entries
+            // reach the shards first.
             self.doorbell.ring();
         }
     }
@@ -57,8 +58,7 @@ impl Replica {
         self.tail.is_empty() && (self.proposals.is_empty() || !may_propose)
     }
 
-    /// Whether the next step must wait for the state file, where the second copy of term and vote
-    /// is still being written.
+    /// Whether the next disk job needs the state file while a background write is still using it.
     fn waits_for_store(&self) -> bool {
         let needed = self.hard_state_due.is_some()
             || self.ceiling_due().is_some()
@@ -86,8 +86,8 @@ impl Replica {
             return Some(jobs::ceiling(store, ceiling));
         }
         if self.stop == ShutdownPhase::Closing && !self.log.has_spare() {
-            // Drop the blocked batch instead of waiting for disk space. It was never written, and
-            // all clients have disconnected.
+            // At shutdown, drop a batch that is waiting for disk space. This is safe because the
+            // batch was never written and all clients have disconnected.
             if let Some(batch) = self.blocked.take() {
                 tracing::warn!(
                     entries = batch.entries(),
@@ -190,7 +190,7 @@ impl Replica {
     /// Removes proposals that Raft has accepted from the queue, and starts timing their commit.
     fn taken(&mut self, filled: Filled) {
         self.commits.proposed(self.last, self.now_us);
-        // Truncate to match the shards' wrapping timestamps.
+        // The cast wraps on purpose: the shards' timestamps are also wrapping `u32` microseconds.
         let now_us = self.now_us as u32;
         self.proposals
             .taken(filled, now_us, &self.counters.queue_us);
@@ -238,8 +238,8 @@ impl Replica {
                 if let Some(index) = self.tail.pending_reset() {
                     self.log.discard_if_superseded(index);
                 }
-                // Drop an empty batch: it only records that the log is synced, and is recreated
-                // later.
+                // Keep the batch until a segment is available, unless it is empty. An empty batch
+                // only records how far the log is synced, and is recreated later.
                 self.blocked = (!batch.is_empty()).then_some(batch);
             }
         }
@@ -378,8 +378,8 @@ impl Replica {
             && !self.snapshots.is_freeing_space()
             && let Some(spec) = self.log.wants_spare()
         {
-            // The disk reserve is meant for a snapshot. Spend it on a segment only if appends are
-            // blocked and no snapshot can free space.
+            // The reserved disk space is meant for a snapshot. Use it for a log segment only if
+            // appends are blocked and taking a snapshot cannot free any space.
             let no_snapshot = !self.ready && self.cluster.is_none()
                 || self.snapshots.cannot_free_space(&self.log)
                 || self.tail.is_resetting();

@@ -1,4 +1,4 @@
-//! The replica's cluster mode: peer events, ReadIndex, and this node's membership.
+//! The cluster-only parts of the Raft loop: peer events, ReadIndex, and this node's membership.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::{Path, PathBuf};
@@ -29,10 +29,10 @@ use super::outcomes::{Pending, PendingOutcomes};
 use super::shutdown::ShutdownPhase;
 use super::state::Replica;
 
-/// The replica's parameters in cluster mode.
+/// The extra parameters that the Raft loop needs in cluster mode.
 #[derive(Debug)]
 pub struct ClusterSetup {
-    /// This node's slot.
+    /// This node's position in the voter list.
     pub slot: u8,
     /// Parameters of the peer transport.
     pub peers: peers::Setup,
@@ -44,7 +44,7 @@ pub struct ClusterSetup {
     pub seed: u64,
     /// Raft's timeouts.
     pub timing: Timing,
-    /// Receives the cluster state for the admin server.
+    /// Where the cluster state is published for the admin server to read.
     pub view: Arc<ClusterView>,
 }
 
@@ -58,16 +58,16 @@ pub(super) struct Cluster {
     pub(super) data_dir: PathBuf,
     pub(super) cluster_id: ClusterId,
     pub(super) view: Arc<ClusterView>,
-    // When the cluster state was last published, and its `(ready, leader slot)`. A change to either
-    // is published immediately.
+    // `(time, (ready, leader slot))` as of the last status update. If readiness or the leader
+    // changes, the status is updated immediately.
     pub(super) published: (u64, (bool, Option<u8>)),
     pub(super) admin: AdminState,
     pub(super) hashes: Hashes,
     refusals: RefusalTracker,
     pending_reads: BTreeMap<u64, (u16, u64)>,
     last_read_id: u64,
-    // Successful ReadIndex requests waiting for dispatch to pass their index, as `(index, shard,
-    // request)`.
+    // Confirmed ReadIndex requests, as `(read index, shard, request)`. Each is answered once the
+    // shards have been sent all entries up to its read index.
     read_ready: VecDeque<(LogIndex, u16, u64)>,
     committed: Config,
     listening_since_ms: Option<u64>,
@@ -104,7 +104,7 @@ fn extents(log: &Log) -> Vec<Extent> {
     let mut extents: Vec<Extent> = Vec::new();
     let mut encoded = Vec::new();
     for location in log.batches() {
-        // Start a new extent for each batch, to bound the size of extents.
+        // Never merge entries from different batches into one run, so that runs stay small.
         let mut in_batch = false;
         for (_, record) in location.entries() {
             let kind = match record.kind {
@@ -300,8 +300,8 @@ impl Replica {
         cluster.refusals.refused(&config, by, reason, now_ms);
         if let Outcome::Exit(reason) = cluster.refusals.outcome(&config) {
             match reason {
-                // Exit without marking the data directory as unusable: the other process may be the
-                // one running on a copy.
+                // Two processes claim this node ID. Exit, but leave this data directory usable: it
+                // may be the original, and the other process may be using the copy.
                 Reason::DuplicateProcess => Fatal::Rejected.exit(reason),
                 Reason::Replaced => Fatal::Replaced.retire(&cluster.data_dir, reason),
                 _ => Fatal::Rejected.retire(&cluster.data_dir, reason),
@@ -352,14 +352,15 @@ impl Replica {
         self.dispatcher.broadcast(|| FromReplica::LeaderReady(slot));
     }
 
-    /// At step-down, saves this node's undispatched proposals until their outcome is known.
+    /// At step-down, remembers this node's proposals that the shards have not yet seen commit, so
+    /// that their outcome can be reported later.
     pub(super) fn track_pending_proposals(&mut self) {
         let (Some(cluster), Some(term)) = (&mut self.cluster, self.leading) else {
             return;
         };
         let first = self.dispatcher.next();
-        // `core.last_index()` would be wrong here: it already includes log changes that the replica
-        // has not handled yet.
+        // Do not use `core.last_index()`: it already counts appends and truncations that the Raft
+        // core has requested but this loop has not processed.
         let last = self.last;
         if first <= last {
             // Entries missing from the log were never appended and need no tracking.
@@ -476,8 +477,8 @@ impl Replica {
             self.dispatcher
                 .send_to(shard, FromReplica::ReadIndexResult { request, is_leader });
         }
-        // Open the client port once this node is a committed voter, even if there is no leader.
-        // Before that, the node it replaces may still be serving this slot's clients.
+        // Open the client port once this node's promotion to voter has committed, even if there is
+        // no leader. Until then, the node being replaced may still be serving the same clients.
         let is_voter = cluster.committed.voters().contains(&self.node_id);
         if cluster.listening_since_ms.is_none() && is_voter && self.restore.is_none() {
             cluster.listening_since_ms = Some(now_ms);

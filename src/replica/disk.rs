@@ -179,7 +179,8 @@ mod tests {
                 (3, 4_096, true),
                 (4, 4_096, false),
                 (5, 4_096, true),
-                // Unaligned, so the direct write is rejected and the fallback takes over.
+                // This length is not block-aligned, so direct I/O fails and a buffered write is
+                // used instead.
                 (6, 100, true),
                 (7, 4_096, true),
             ] {

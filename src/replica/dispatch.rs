@@ -19,7 +19,8 @@ pub(super) struct Dispatcher {
     // The timestamp for outgoing messages: the start of this loop iteration.
     pub(super) now_us: u32,
     to_shards: Vec<Sender<FromReplica>>,
-    // Per shard, messages that did not fit its channel. The cursor waits until all are sent.
+    // Per shard, messages that did not fit in its channel. No further log entries are dispatched
+    // until all of these are sent.
     parked: Vec<Vec<FromReplica>>,
     cursor: LogIndex,
     dispatched: Option<LogIndex>,
@@ -27,17 +28,17 @@ pub(super) struct Dispatcher {
     dispatched_to: Vec<LogIndex>,
     barrier: Option<LogIndex>,
     barrier_sent: Option<LogIndex>,
-    // Terms in which this process was the leader. It proposed all their entries.
+    // The terms in which this process was leader, used to recognize entries that it proposed.
     led: Vec<Term>,
     // The term of the last entry examined.
     term: Term,
-    // Entries between state hashes; `None` in single mode.
+    // The lock state is hashed once per this many log entries. `None` on a single node.
     hash_every: Option<u64>,
     ended: bool,
 }
 
 impl Dispatcher {
-    /// Starts with the entry at `cursor`.
+    /// Creates a dispatcher that sends committed entries to the shards, starting at index `cursor`.
     pub(super) fn new(
         key_seed: u64,
         to_shards: Vec<Sender<FromReplica>>,
@@ -60,26 +61,27 @@ impl Dispatcher {
         }
     }
 
-    /// Requests a state hash at every multiple of `indexes`.
+    /// Makes the shards hash their lock tables at every log index that is a multiple of `indexes`.
     pub(super) fn hash_every(&mut self, indexes: u64) {
         self.hash_every = Some(indexes);
     }
 
-    /// Starts a term as leader. Its no-op at `index` becomes a barrier that every shard must
-    /// acknowledge.
+    /// Starts a term as leader. Every shard must confirm that it has applied the term's no-op
+    /// entry, which is at `index`.
     pub(super) fn lead_from(&mut self, index: LogIndex, term: Term) {
         self.barrier = Some(index);
         self.barrier_sent = None;
         self.led.push(term);
     }
 
-    /// Cancels the barrier at step-down.
+    /// On losing leadership, stops waiting for the shards to apply this term's no-op entry.
     pub(super) fn step_down(&mut self) {
         self.barrier = None;
         self.barrier_sent = None;
     }
 
-    /// The current term's barrier, once it has been sent to the shards.
+    /// The log index that all shards must reach before this new leader may serve requests. `None`
+    /// until the shards have been asked to report reaching it.
     pub(super) fn barrier_sent(&self) -> Option<LogIndex> {
         self.barrier_sent
     }
@@ -153,7 +155,8 @@ impl Dispatcher {
         self.ended = true;
     }
 
-    /// Dispatches entries up to `commit`. Returns `true` if a full channel stopped it.
+    /// Sends the entries up to `commit` to the shards. Returns `true` if a shard's channel filled
+    /// up.
     ///
     /// With `ahead`, this includes entries not yet on the local disk. A majority has them, so
     /// clients need not wait for a slow local write.
@@ -187,7 +190,10 @@ impl Dispatcher {
                 });
                 let memory = || Records::Memory(bytes.clone());
                 let taken = self.dispatch(records, commit, memory, outcomes.as_deref_mut());
-                debug_assert!(taken, "cached records must start at the cursor");
+                debug_assert!(
+                    taken,
+                    "the cached records must start at the next log index to be applied"
+                );
             } else if self.cursor <= in_file
                 && let Some(location) = log.locate_at_or_after(self.cursor)
             {
@@ -209,7 +215,8 @@ impl Dispatcher {
         self.is_parked()
     }
 
-    /// Notifies the shards of proposals that can no longer commit now that this entry has.
+    /// Tells the shards which of their proposals were lost, given that the entry at `index`
+    /// committed with `term`.
     fn resolve_outcomes(&mut self, outcomes: &mut PendingOutcomes, index: LogIndex, term: Term) {
         for pending in outcomes.committed(index, term) {
             let Ok(command) = Command::decode(&pending.payload) else {
@@ -222,8 +229,8 @@ impl Dispatcher {
         }
     }
 
-    /// Dispatches a prefix of `all`. Its offsets point into the buffer that `buffer()` returns.
-    /// Returns whether the cursor advanced.
+    /// Sends the leading committed records of `all` to the shards, and returns whether any was
+    /// consumed. Each record comes with its byte offset in `buffer()`.
     fn dispatch<'a>(
         &mut self,
         all: impl Iterator<Item = (u32, RecordRef<'a>)>,
@@ -245,7 +252,8 @@ impl Dispatcher {
                 break;
             }
             if record.term > self.term {
-                // Terms never decrease along the log, so earlier ones can be forgotten.
+                // Terms never decrease along the log, so forget the older terms in which this node
+                // was leader.
                 self.term = record.term;
                 self.led.retain(|led| *led >= record.term);
             }
@@ -273,7 +281,8 @@ impl Dispatcher {
                     let hash = command.map_or(0, |command| key_hash(self.key_seed, command.key()));
                     let owner = usize::from(owner_of(hash, shards));
                     let mut route_to = |owner: usize| {
-                        // Send a key set only once to a shard that owns several of its keys.
+                        // A shard may own several keys of a multi-key entry. Send it the entry only
+                        // once.
                         if self.dispatched_to[owner] != record.index {
                             let key_hash = hash;
                             records[owner].push(CommittedRecord { offset, key_hash });
@@ -317,8 +326,8 @@ impl Dispatcher {
             self.broadcast(|| FromReplica::StateSum { index });
         }
         if let Some(index) = barrier {
-            // The loop stopped at the leader's no-op, so shards receive the barrier after all
-            // earlier entries and before any later one.
+            // The loop above stopped at the new leader's no-op entry, so each shard receives
+            // `Barrier` exactly at that point in the log.
             self.barrier_sent = Some(index);
             self.broadcast(|| FromReplica::Barrier { index });
         }
@@ -336,7 +345,7 @@ impl Dispatcher {
         }
     }
 
-    /// Retries the messages that did not fit their channels.
+    /// Resends the messages that were held back because a shard's channel was full.
     pub(super) fn unpark(&mut self) {
         for (shard, parked) in self.parked.iter_mut().enumerate() {
             let mut messages = std::mem::take(parked).into_iter();

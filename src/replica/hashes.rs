@@ -1,5 +1,5 @@
-//! Detects diverged lock state. Nodes exchange state hashes at fixed log indexes, and a node exits
-//! if it disagrees with a majority that includes the leader.
+//! Detects nodes whose lock state has diverged. Nodes exchange state hashes at fixed log indexes. A
+//! node exits if the leader and a majority agree on a hash that differs from its own.
 //!
 //! The hash is a sum over locks, so it does not depend on the number of shards.
 
@@ -24,7 +24,7 @@ struct Reports {
 #[derive(Debug, Default)]
 pub(super) struct Hashes {
     reports: BTreeMap<LogIndex, Reports>,
-    // Incomplete local hashes, as (shards reported, sum).
+    // State hashes still being summed on this node: log index to (shards reported, sum so far).
     own: BTreeMap<LogIndex, (usize, u128)>,
 }
 
@@ -33,36 +33,37 @@ pub(super) struct Hashes {
 pub(super) enum Verdict {
     /// The hashes agree, or too few are known.
     Continue,
-    /// This node disagrees with a majority that includes the leader.
+    /// This node's state hash differs from that of a majority that includes the leader.
     Diverged {
         index: LogIndex,
         own: u128,
         others: u128,
     },
-    /// This node is the leader and disagrees with a majority.
+    /// This node is the leader, and its state hash differs from the majority's.
     LeaderDiverged { index: LogIndex },
     /// Every voter has reported, and no hash has a majority.
     NoMajority { index: LogIndex },
 }
 
-/// The number of indexes for which hashes are kept.
+/// How many recent log indexes to keep lock state hashes for.
 const INDEXES_MAX: usize = 8;
 
 impl Hashes {
-    /// Adds one shard's sum. Returns the node's hash once all `shards` have reported.
+    /// Adds one shard's sum of lock hashes. Returns the node's total once all shards have reported.
     pub(super) fn shard(&mut self, index: LogIndex, sum: u128, shards: usize) -> Option<u128> {
         let (count, total) = self.own.entry(index).or_insert((0, 0));
         *count += 1;
         *total = total.wrapping_add(sum);
         let done = (*count == shards).then_some(*total);
         if done.is_some() {
-            // Shards report in log order, so incomplete earlier sums will never complete.
+            // Discard the sums up to this index. Shards report in log order, so no more reports
+            // will arrive for earlier indexes.
             self.own = self.own.split_off(&index.next());
         }
         done
     }
 
-    /// Discards incomplete sums after a snapshot installation.
+    /// Discards partly computed state hashes after a snapshot is installed.
     pub(super) fn forget(&mut self) {
         self.own.clear();
     }
@@ -78,7 +79,7 @@ impl Hashes {
         }
     }
 
-    /// Compares the hashes of all undecided indexes.
+    /// Compares the nodes' state hashes at each log index that has no verdict yet.
     pub(super) fn compare(
         &mut self,
         own: NodeId,
@@ -115,10 +116,12 @@ impl Hashes {
                         others: hash,
                     };
                 }
-                // A diverged leader first transfers leadership, and exits once the new leader has
-                // the majority's hash.
+                // This node is the leader, but its state differs from the majority's. It transfers
+                // leadership now, and exits once the new leader is known to agree with the
+                // majority.
                 Some(_) if leader == Some(own) => return Verdict::LeaderDiverged { index },
-                // Wait until the leader is known to agree with the majority.
+                // This node's hash differs from the majority's. Do not exit until the leader is
+                // known to agree with the majority.
                 Some(_) => {}
                 None if all_reported => {
                     reports.decided = true;
@@ -132,7 +135,8 @@ impl Hashes {
 }
 
 impl Replica {
-    /// Handles a shard's sum, and broadcasts the node's hash when it is complete.
+    /// Adds one shard's part of the state hash at `index`. Once every shard has reported, sends the
+    /// combined hash to the peers.
     pub(super) fn state_sum(&mut self, index: LogIndex, sum: u128) {
         let (node_id, shards) = (self.node_id, self.shards);
         let Some(cluster) = &mut self.cluster else {
@@ -245,7 +249,7 @@ mod tests {
         );
         // A learner can diverge too.
         assert_eq!(decided(4, Some(2), &[(4, 8), (2, 7), (3, 7)]), wrong);
-        // There is no verdict before the node has its own hash.
+        // Divergence cannot be reported until this node has computed its own state hash.
         assert_eq!(decided(1, Some(2), &[(2, 7), (3, 7)]), Verdict::Continue);
     }
 
@@ -308,12 +312,16 @@ mod tests {
         assert_eq!(
             hashes.shard(AT, 5, 2),
             None,
-            "one shard's late sum should not complete a hash"
+            "no state hash should be returned when only one of two shards has reported"
         );
         assert_eq!(hashes.shard(AT.plus(2), 1, 2), None);
         assert_eq!(hashes.shard(AT.plus(1), 1, 2), None);
         assert_eq!(hashes.shard(AT.plus(1), 2, 2), Some(3));
-        assert_eq!(hashes.own.len(), 1, "only the later index should remain");
+        assert_eq!(
+            hashes.own.len(),
+            1,
+            "only the incomplete hash at the later index should still be tracked"
+        );
         assert_eq!(hashes.shard(AT.plus(2), 2, 2), Some(3));
         assert!(hashes.own.is_empty());
     }

@@ -23,8 +23,8 @@ use super::snapshots::{Written, compaction_index};
 use super::state::Replica;
 use crate::runtime::disk::{exit_on_disk_error, is_full, restore_reserve, with_reserve};
 
-/// Identifies a snapshot file. Hashing its trailer, which covers all chunk checksums, distinguishes
-/// files with the same index.
+/// Builds a snapshot's identifier. It includes a hash of the file's trailer, so that two different
+/// files with the same log index get different identifiers.
 pub(super) fn identity_of(reader: &SnapshotReader) -> Snapshot {
     let meta = reader.meta();
     let identity = File::open(reader.path()).and_then(|file| identity_of_file(&file, &meta));
@@ -89,7 +89,8 @@ type Job = Pin<Box<dyn Future<Output = Installed>>>;
 
 struct Installed {
     snapshot: Snapshot,
-    // A reader for restoring and a second handle for sending to peers. `None` if validation failed.
+    // The snapshot file, opened twice: to restore the locks, and to send to peers. `None` if the
+    // snapshot is invalid.
     opened: io::Result<Option<(SnapshotReader, File)>>,
 }
 
@@ -134,7 +135,7 @@ impl Replica {
         let cluster = self.cluster.as_ref()?;
         let mut files = cluster.sending.files.iter();
         let found = files.find(|(known, _)| known == snapshot);
-        // In release builds a missing file only drops this chunk.
+        // The snapshot file should be open. If it is not, release builds skip sending this chunk.
         debug_assert!(found.is_some(), "no open file for {snapshot:?}");
         let (_, file) = found?;
         let start = out.len();
@@ -183,8 +184,9 @@ impl Replica {
         );
     }
 
-    /// Registers a new snapshot's file, then notifies Raft, which may send a chunk immediately.
-    /// Older files stay open while they are being sent.
+    /// Keeps a new snapshot's file open for sending to peers. Raft is notified only afterward,
+    /// because it may send a chunk immediately. Older snapshot files stay open while still being
+    /// sent.
     fn keep_for_sending(&mut self, snapshot: Snapshot, file: File, input: Input) {
         if let Some(cluster) = &mut self.cluster {
             cluster.sending.add(snapshot, Ok(file));
@@ -209,7 +211,7 @@ impl Replica {
         // The transfer has restarted, so cancel the pending retry.
         incoming.retry = None;
         let chunk = &self.received[..bytes as usize];
-        // A received snapshot may use the disk reserve, because installing it frees segments.
+        // If the disk is full, use the reserved space: installing this snapshot frees log segments.
         let stored = with_reserve(&self.log.reserve(), || {
             incoming.store(&path, snapshot, offset, chunk)
         });
@@ -250,8 +252,8 @@ impl Replica {
             }
             _ => {}
         }
-        // Restore the disk reserve, unless a local snapshot is using its space and will restore it
-        // later.
+        // Recreate the file that reserves disk space for snapshots. Skip this if a snapshot in
+        // progress needs the space; the file is then recreated when that snapshot finishes.
         if !self.snapshots.is_freeing_space() {
             runtime::spawn_local(async move {
                 runtime::blocking(move || restore_reserve(&reserve)).await;
@@ -307,8 +309,8 @@ impl Replica {
             let opened = runtime::blocking(move || {
                 let opened = with_reserve(&reserve, install);
                 if opened.is_ok() {
-                    // Installing deleted the older snapshot, so there should be space for the disk
-                    // reserve again.
+                    // The install deleted the older snapshot, so there should be room to reserve
+                    // emergency disk space again.
                     restore_reserve(&reserve);
                 }
                 opened

@@ -24,7 +24,7 @@ pub(super) enum Done {
         state: HardState,
         result: io::Result<()>,
     },
-    /// The second copy of term and vote is on the disk.
+    /// The redundant second copy of the term and vote has been written to the state file.
     SecondSlot {
         store: HardStateStore,
         result: io::Result<()>,
@@ -46,7 +46,7 @@ pub(super) enum Done {
     SpareAhead(io::Result<Segment>),
 }
 
-/// Syncs every segment. With memory durability, a clean shutdown depends on it.
+/// Syncs every segment. Memory durability skips syncs while running, so it needs this at shutdown.
 pub(super) fn sync_all(segments: Vec<Arc<Segment>>) -> Job {
     Box::pin(async move {
         let result = runtime::blocking(move || {
@@ -59,7 +59,7 @@ pub(super) fn sync_all(segments: Vec<Arc<Segment>>) -> Job {
     })
 }
 
-/// Persists the first of two copies of term and vote.
+/// Persists the term and vote. The state file keeps two copies; this job writes the first.
 pub(super) fn hard_state(mut store: HardStateStore, state: HardState) -> Job {
     Box::pin(async move {
         let (store, result) = runtime::blocking(move || {
@@ -75,7 +75,7 @@ pub(super) fn hard_state(mut store: HardStateStore, state: HardState) -> Job {
     })
 }
 
-/// Persists the second copy of term and vote.
+/// Writes the backup copy of term and vote to the state file.
 pub(super) fn second_slot(mut store: HardStateStore) -> Job {
     Box::pin(async move {
         let (store, result) = runtime::blocking(move || {
@@ -116,14 +116,15 @@ pub(super) fn clean_stop(mut store: HardStateStore) -> Job {
     })
 }
 
-/// Allocates the next segment, spending the disk reserve if `use_reserve` is set.
+/// Allocates the next log segment.
 ///
-/// Otherwise the reserve is restored before a new file is created, so that the segment cannot take
-/// the space needed for a snapshot.
+/// If `use_reserve` is set, the segment may use the disk space reserved for snapshots. Otherwise
+/// that space is reserved first, so that the segment cannot take it.
 pub(super) fn spare(spec: SegmentSpec, reserve: Reserve, use_reserve: bool) -> Job {
     Box::pin(async move {
         let made = runtime::blocking(move || {
-            // Delete surplus files first: on a full disk they may be the only space to reclaim.
+            // Delete obsolete segment files first: on a full disk, that may be the only way to get
+            // space.
             spec.remove_surplus()?;
             if use_reserve {
                 reserve.release()?;
@@ -132,7 +133,8 @@ pub(super) fn spare(spec: SegmentSpec, reserve: Reserve, use_reserve: bool) -> J
             }
             let segment = Segment::create(&spec).inspect_err(|_| {
                 if use_reserve {
-                    // Ignore this error in favor of the original one.
+                    // If re-reserving the disk space fails too, report only the segment creation
+                    // error.
                     let _ = reserve.hold();
                 }
             })?;

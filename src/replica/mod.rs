@@ -65,7 +65,7 @@ pub struct Setup {
     pub snapshots: SnapshotPolicy,
     /// Index and term of the last recovered entry.
     pub last: (LogIndex, Term),
-    /// Wakes the replica when a message arrives.
+    /// Wakes the Raft loop when a message arrives.
     pub doorbell: Arc<Doorbell>,
     /// Proposals and other messages from the shards.
     pub from_shards: Receiver<ToReplica>,
@@ -81,7 +81,7 @@ pub struct Setup {
     pub cluster: Option<ClusterSetup>,
 }
 
-/// Runs the replica until graceful shutdown completes.
+/// Runs this node's Raft loop until graceful shutdown completes.
 pub async fn run(setup: Setup) {
     let doorbell = Arc::clone(&setup.doorbell);
     let clock = setup.clock;

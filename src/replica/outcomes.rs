@@ -46,13 +46,13 @@ impl PendingOutcomes {
         dropped
     }
 
-    /// Whether committing an entry of `term` would rule out any pending proposal.
+    /// Whether an earlier term's proposal is pending, and so is lost if an entry of `term` commits.
     pub(super) fn would_drop(&self, term: Term) -> bool {
         self.pending.front().is_some_and(|first| first.term < term)
     }
 
-    /// Handles an installed snapshot that ends at `index` and `term`. Returns the resolved
-    /// proposals, with `true` if lost and `false` if the outcome cannot be known.
+    /// Resolves pending proposals after installing a snapshot that ends at `index` and `term`. Each
+    /// is returned with `true` if it definitely did not commit, or `false` if that cannot be known.
     pub(super) fn covered(&mut self, index: LogIndex, term: Term) -> Vec<(Pending, bool)> {
         let mut decided = Vec::new();
         for pending in std::mem::take(&mut self.pending) {

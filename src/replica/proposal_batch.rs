@@ -15,7 +15,7 @@ struct Message {
     shard: u16,
     term: Term,
     proposals: Proposals,
-    // When the shard proposed them.
+    // When the shard made these proposals.
     since_us: u32,
 }
 
@@ -23,12 +23,13 @@ struct Message {
 #[derive(Debug, Default)]
 pub(super) struct ProposalQueue {
     messages: VecDeque<Message>,
-    // How many units (commands or command pairs) of the first message are already appended.
+    // How many units of the first message are already appended. A unit is one command, or two that
+    // must be appended together.
     units_done: usize,
     pub(super) bytes: usize,
 }
 
-/// The queue position at which a batch ends.
+/// How much of the proposal queue fit into a log batch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Filled {
     messages: usize,
@@ -61,7 +62,8 @@ impl ProposalQueue {
         };
         for message in self.messages.iter().take_while(|m| m.term == term) {
             for unit in message.proposals.units().skip(filled.units) {
-                // Never split a pair of commands across batches.
+                // Require room for two commands, so that a Release and the next Grant stay in one
+                // batch.
                 if !batch.has_capacity_for(2, COMMAND_BYTES_MAX) {
                     return filled;
                 }
@@ -83,7 +85,8 @@ impl ProposalQueue {
     }
 
     /// Encodes about [`PROPOSAL_AHEAD_BYTES`] of proposals from `term` as log records starting at
-    /// `first`. Returns the records, their count, and the position for [`ProposalQueue::taken`].
+    /// index `first`. Returns the records, their count, and how much of the queue they cover; pass
+    /// that to [`ProposalQueue::taken`] to dequeue them.
     pub(super) fn encode(&self, first: LogIndex, term: Term) -> (Vec<u8>, u32, Filled) {
         let mut records = Vec::new();
         let mut count = 0;
@@ -125,8 +128,8 @@ impl ProposalQueue {
         self.units_done = filled.units;
     }
 
-    /// Pops proposals from the front of the queue until one is from `term`, and returns them with
-    /// their shards.
+    /// Removes the proposals that were queued before the current `term`, and returns each with the
+    /// shard that made it.
     pub(super) fn drop_stale(&mut self, term: Option<Term>) -> Vec<(u16, Proposals)> {
         let mut stale = Vec::new();
         while let Some(message) = self.messages.pop_front() {
@@ -233,7 +236,7 @@ mod tests {
             one.encode(FIRST, TERM)
         };
         let units = PROPOSAL_AHEAD_BYTES.div_ceil(records.len()) as u64;
-        // `units` command pairs fill the batch exactly, so one more pair must stay queued.
+        // A batch holds exactly `units` Release and Grant pairs, so an extra pair must stay queued.
         for more in [0, 1] {
             let mut queue = ProposalQueue::default();
             queue.add(0, TERM, handoffs(units + more), 0);
@@ -241,7 +244,7 @@ mod tests {
             assert_eq!(
                 u64::from(count),
                 2 * units,
-                "the batch should contain only whole pairs"
+                "a batch should never separate a Release from the Grant that follows it"
             );
             assert!(encoded.len() < PROPOSAL_AHEAD_BYTES + records.len());
             queue.taken(filled, 0, &DurationHistogram::default());

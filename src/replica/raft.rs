@@ -82,7 +82,8 @@ impl Replica {
                 let joining = config.replacement().map(|r| tracing::field::display(r.new));
                 tracing::info!(%index, %voters, %learners, joining, "membership changed");
                 if committed {
-                    // A configuration from a snapshot has no separate ConfigCommitted output.
+                    // Handle the commit here: Raft emits no ConfigCommitted for a configuration
+                    // that came from a snapshot.
                     self.config_committed(config);
                 }
             }
@@ -120,8 +121,8 @@ impl Replica {
                         );
                         entries
                     }
-                    // `build_batch` already has these entries in its batch. Register them only so
-                    // that replication can read them.
+                    // `build_batch` has already put these entries in the next disk write, so do not
+                    // queue them again. Just keep them in memory for replication to followers.
                     Some(Proposing::Batch(entries)) => {
                         return self.tail.writes_own(Some(entries), epoch);
                     }
@@ -177,8 +178,9 @@ impl Replica {
         let lead = match leading {
             Some(_) => LeaderState::Elected,
             None => {
-                // During a replacement the leader may share this node's slot. Do not redirect
-                // clients to the slot they are already using.
+                // While a node is being replaced, it shares a slot (position in the clients'
+                // address list) with its replacement. If the leader has this node's slot, report no
+                // leader, or clients would be redirected back here.
                 let own = self.core.config().config.slot_of(self.node_id);
                 LeaderState::Follower(
                     leader_slot

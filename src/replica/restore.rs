@@ -70,8 +70,8 @@ impl Restore {
             Ok(None) => true,
             Err(error) => Fatal::Corrupt.exit(error),
         };
-        // The final, empty read is dispatched too, so that shards learn the index of an empty
-        // snapshot.
+        // Pass on even the empty read at end of file. Otherwise shards would never learn the log
+        // index of a snapshot that holds no locks.
         if let Err(error) = dispatcher.restore(index, &read.body) {
             Fatal::Corrupt.exit(format_args!(
                 "{}: {error}; the snapshot is damaged or from another version; do not restart on \

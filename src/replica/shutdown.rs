@@ -27,17 +27,18 @@ pub(super) enum ShutdownPhase {
 /// The state of the leadership transfer during shutdown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TransferState {
-    /// The transfer starts once no shard has proposals in flight.
+    /// The leadership transfer will start once no shard has proposals in flight.
     Due,
     Tried,
-    /// The attempt failed. Shards process releases until the retry.
+    /// The leadership transfer failed. Shards resume processing releases until it is retried.
     Retry {
         at_ms: u64,
     },
 }
 
 impl Replica {
-    /// Handles a shard's idle report. Closes the log after a round in which no shard was active.
+    /// Records that a shard is idle during shutdown. The log is closed once all shards report that
+    /// they did no work since their previous report.
     pub(super) fn quiet(&mut self, active: bool) {
         self.quiet += 1;
         self.any_active |= active;
@@ -54,11 +55,11 @@ impl Replica {
         }
     }
 
-    /// Transfers leadership once the shards have drained, retrying until this node has stepped
-    /// down.
+    /// Transfers leadership once the shards have no commands in flight, and retries until this node
+    /// has stepped down.
     ///
-    /// Raft refuses proposals during a transfer, so the shards hold releases back and commit them
-    /// between attempts.
+    /// Raft refuses proposals during a transfer, so the shards queue incoming releases and propose
+    /// them between attempts.
     pub(super) fn shutdown_transfer(&mut self, now_ms: u64) {
         if self.cluster.is_none() || self.stop != ShutdownPhase::Serving {
             return;
@@ -80,13 +81,13 @@ impl Replica {
             self.step(Input::TransferForShutdown);
         }
         if self.leading.is_none() {
-            // Transfer again if this node is re-elected.
+            // If this node is re-elected during shutdown, it must transfer leadership again.
             self.shutdown_transfer = TransferState::Due;
             if !std::mem::replace(&mut self.stepped_down, true) {
                 self.dispatcher.broadcast(|| FromReplica::SteppedDown);
             }
         } else if !self.core.is_transferring() {
-            // There was no eligible target, or the transfer timed out.
+            // The leadership transfer timed out or found no eligible follower. Retry shortly.
             let at_ms = now_ms + HEARTBEAT_MS;
             self.shutdown_transfer = TransferState::Retry { at_ms };
             self.drained = 0;

@@ -38,14 +38,14 @@ pub(super) struct Snapshots {
     policy: SnapshotPolicy,
     from_shards: Receiver<SnapshotChunk>,
     shards: usize,
-    // Appended since the last snapshot's index.
+    // Log bytes appended since the last snapshot.
     log_bytes: u64,
     log_entries: u64,
     // Disk space set aside for taking a snapshot on a full disk.
     reserve: Reserve,
     // The next segment could not be allocated.
     disk_full: bool,
-    // The last snapshot ran out of space even after releasing the disk reserve.
+    // Whether the last snapshot ran out of disk space, even with the space reserved for snapshots.
     out_of_space: bool,
     retry_ms: u64,
     // A lagging peer needs a snapshot.
@@ -65,12 +65,12 @@ struct InProgress {
     meta: SnapshotMeta,
     // `None` while a background thread is writing the snapshot.
     writer: Option<SnapshotWriter>,
-    // Whether the disk reserve was released for this snapshot.
+    // Whether the disk was full, so reserved space was freed for this snapshot.
     has_reserve: bool,
     shards_left: usize,
     log_bytes: u64,
     log_entries: u64,
-    // A snapshot from the leader has made this one obsolete.
+    // Whether a snapshot received from the leader has made this local snapshot obsolete.
     is_obsolete: bool,
 }
 
@@ -112,7 +112,7 @@ impl Snapshots {
         }
     }
 
-    /// Counts an append towards the thresholds.
+    /// Counts appended bytes and entries towards the thresholds that trigger the next snapshot.
     pub(super) fn appended(&mut self, bytes: u64, entries: u64) {
         self.log_bytes += bytes;
         self.log_entries += entries;
@@ -121,7 +121,8 @@ impl Snapshots {
     /// Reports a full disk, so that a snapshot is taken to free segments.
     pub(super) fn on_disk_full(&mut self) {
         if !self.disk_full && !self.out_of_space {
-            // Skip the retry delay: unlike the last attempt, the next one can use the disk reserve.
+            // Retry the snapshot immediately. Now that the disk is known to be full, the retry may
+            // use the disk space reserved for snapshots.
             self.retry_ms = 0;
         }
         self.disk_full = true;
@@ -137,7 +138,7 @@ impl Snapshots {
         self.wanted = true;
     }
 
-    /// Cancels the snapshot in progress, after one from the leader was installed.
+    /// Cancels the local snapshot in progress, because a snapshot from the leader was installed.
     pub(super) fn forget(&mut self) {
         if let State::InProgress(current) = &mut self.state {
             current.is_obsolete = true;
@@ -147,13 +148,13 @@ impl Snapshots {
         self.log_entries = 0;
     }
 
-    /// Whether a snapshot is being taken on a full disk. It has priority for any free space.
+    /// Whether the disk is full and a snapshot is being written so that the log can be compacted.
     pub(super) fn is_freeing_space(&self) -> bool {
         self.disk_full && matches!(self.state, State::InProgress(_))
     }
 
-    /// Whether a snapshot cannot relieve a full disk, because it does not fit or would free no
-    /// segment.
+    /// Whether taking a snapshot would fail to free disk space: either there is no room to write
+    /// the snapshot, or no log segment could be recycled afterward.
     pub(super) fn cannot_free_space(&self, log: &Log) -> bool {
         self.out_of_space || !log.could_recycle()
     }
@@ -276,8 +277,8 @@ impl Snapshots {
             }
             Done::Written(Err(error)) | Done::Finished(Err(error)) if is_full(&error) => {
                 tracing::warn!("cannot write a snapshot: {error}; will retry");
-                // If the snapshot failed even with the disk reserve, snapshots cannot free space.
-                // The reserve may then be spent on a log segment instead.
+                // If the snapshot did not fit even after the reserved disk space was freed,
+                // compaction cannot help. Allow that space to be used for a log segment instead.
                 self.out_of_space = current.has_reserve;
                 if current.has_reserve || !self.disk_full {
                     self.retry_ms = now_ms + SNAPSHOT_RETRY_MS;
@@ -328,8 +329,8 @@ impl Snapshots {
 
 /// The index up to which the log can be compacted after a snapshot at `index`.
 ///
-/// `needed` has one index per reachable peer, which still needs the entries after it. Peers that
-/// need more than `max_bytes` are ignored, so that one with a hung disk cannot fill this node's
+/// For each reachable peer, `needed` gives the index after which that peer still needs entries.
+/// Peers more than `max_bytes` behind are ignored, so that a stuck peer cannot fill this node's
 /// disk.
 pub(super) fn compaction_index(
     log: &Log,

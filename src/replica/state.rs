@@ -1,4 +1,4 @@
-//! The replica's state and main loop iteration.
+//! The Raft loop's state, and one iteration of that loop.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -32,7 +32,7 @@ use super::timing::Commits;
 
 pub(super) struct Replica {
     pub(super) clock: Clock,
-    // The start of this loop iteration.
+    // When this loop iteration started, in microseconds.
     pub(super) now_us: u64,
     pub(super) commits: Commits,
     pub(super) durability: Durability,
@@ -86,11 +86,12 @@ pub(super) struct Replica {
     pub(super) leading: Option<Term>,
     pub(super) ready: bool,
     pub(super) reached: usize,
-    // Shards that have reported idle in this round of the shutdown.
+    // How many shards have reported being idle since they were last polled during shutdown.
     pub(super) quiet: usize,
     pub(super) any_active: bool,
     pub(super) stop: ShutdownPhase,
-    // Shards that have drained their proposals for the shutdown's leadership transfer.
+    // How many shards have no proposals left in flight. At shutdown, the leadership transfer waits
+    // for them.
     pub(super) drained: usize,
     pub(super) stepped_down: bool,
     pub(super) shutdown_transfer: TransferState,
@@ -102,7 +103,7 @@ pub(super) struct Replica {
 
 impl Replica {
     pub(super) fn new(setup: Setup) -> Self {
-        // Earlier entries reach the shards through the snapshot.
+        // Start applying at the log's first entry; the shards load earlier state from the snapshot.
         let first = setup.log.index().base().next();
         let shards = setup.to_shards.len();
         let core = match &setup.cluster {
@@ -193,15 +194,15 @@ impl Replica {
         self.shutdown_transfer(now_ms);
         self.drop_stale_proposals();
         if has_appended && self.cluster.is_none() && !self.proposals.is_empty() {
-            // Defer the next append by one iteration, so that replies for the completed one go out
-            // first.
+            // Start the next append in the next loop iteration, so that the replies for the append
+            // that just completed go out first.
             self.doorbell.ring();
         } else {
             self.next_work(now_ms);
         }
         if self.proposals.bytes < CONSENSUS_BYTES_WAITING && self.from_shards.depth() > 0 {
-            // Schedule another iteration: messages left in the channel by backpressure will not
-            // trigger a wake-up.
+            // Backpressure left messages unread in the channel, and nothing else will wake the loop
+            // for them. Schedule another iteration.
             self.doorbell.ring();
         }
         self.want_spare(now_ms);
@@ -210,13 +211,15 @@ impl Replica {
             Some(restore) => restore.turn(&mut self.dispatcher),
             None => {
                 let outcomes = self.cluster.as_mut().map(|cluster| &mut cluster.outcomes);
-                // A snapshot cannot start while unpersisted entries are applied. So apply only
-                // persisted ones when a snapshot is due or disk space is low.
+                // Committed entries are normally applied even before they reach the local disk, but
+                // that keeps a snapshot from starting. So wait for the disk if a snapshot is due or
+                // space is low.
                 let ahead = !self.snapshots.is_waiting(now_ms, &self.log)
                     && self.blocked.is_none()
                     && self.tail.has_space(&self.log);
                 let from = (&self.log, &self.tail);
-                // Truncate to match the shards' wrapping timestamps.
+                // The cast wraps on purpose: the shards' timestamps are also wrapping `u32`
+                // microseconds.
                 self.dispatcher.now_us = self.now_us as u32;
                 self.dispatcher
                     .run(from, self.core.commit(), ahead, outcomes);
@@ -224,8 +227,8 @@ impl Replica {
         }
         let replayed = self.restore.is_none()
             && (self.cluster.is_some() || self.reached == self.shards && self.ready);
-        // On a full disk, wait for any segment allocation to finish: it would take the space that
-        // the disk reserve frees for the snapshot.
+        // On a full disk, do not start a snapshot while a log segment is being allocated. The
+        // allocation could take the reserved space that is freed for the snapshot.
         let no_allocation_conflict = !self.snapshots.is_disk_full() || self.spare_job.is_none();
         if replayed && self.stop == ShutdownPhase::Serving && no_allocation_conflict {
             let persisted = self.core.persisted();
@@ -251,7 +254,7 @@ impl Replica {
     /// When the loop must run again if no event arrives.
     pub(super) fn next_deadline_ms(&self) -> Option<u64> {
         let now_ms = self.clock.now_ms();
-        // A full channel does not wake its sender when it drains, so poll.
+        // If a shard's channel is full, retry in 1 ms: nothing wakes this loop when space frees up.
         let channel_ms = self.dispatcher.is_parked().then_some(now_ms + 1);
         let mark_due = self.log.needs_mark() && !self.starved;
         let mark_ms = (self.job.is_none() && !self.disk.is_busy() && mark_due)
@@ -260,8 +263,8 @@ impl Replica {
         let ahead_ms = self.spare_ahead_ms();
         let snapshot_ms = self.snapshots.next_deadline_ms(now_ms);
         let received_ms = self.cluster.as_ref().and_then(|c| c.incoming.retry_ms());
-        // The core gets no ticks while the log is closing, so its overdue deadlines would cause a
-        // busy loop.
+        // Ignore Raft's timers while the log is closing. Raft is no longer ticked then, so they
+        // would stay overdue and cause a busy loop.
         let is_ticking = self.cluster.is_some() && self.stop == ShutdownPhase::Serving;
         let cluster_ms = is_ticking.then(|| self.core.next_deadline_ms());
         let disk_ms = [spare_ms, ahead_ms, snapshot_ms, received_ms];
@@ -322,8 +325,8 @@ impl Replica {
     }
 
     fn drain_channel(&mut self) {
-        // Leaving messages in the channel applies backpressure. During shutdown on a full disk,
-        // drain it anyway to receive the shards' idle reports.
+        // Stop reading when too many proposals are buffered, to slow the shards down. But if the
+        // disk is full during shutdown, keep reading: shutdown needs the shards' `Idle` messages.
         let stuck_in_stop = self.blocked.is_some() && self.flags.shutdown_requested();
         while stuck_in_stop || self.proposals.bytes < CONSENSUS_BYTES_WAITING {
             match self.from_shards.try_recv() {
@@ -337,7 +340,11 @@ impl Replica {
                     since_us,
                 }) => self.proposals.add(shard, term, proposals, since_us),
                 Some(ToReplica::BarrierReached { index }) => {
-                    tracing::debug!(index = index.0, "a shard has reached the barrier");
+                    tracing::debug!(
+                        index = index.0,
+                        "a shard has reached the barrier: it applied all entries before the \
+                     leader's no-op"
+                    );
                     if self.dispatcher.barrier_sent() == Some(index) {
                         self.reached += 1;
                     }

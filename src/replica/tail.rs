@@ -28,12 +28,12 @@ pub(super) struct Entries {
     pub records: Bytes,
 }
 
-/// The records of a proposal being passed to the Raft core.
+/// Newly proposed entries, kept here while the Raft core processes the proposal.
 #[derive(Debug)]
 pub(super) enum Proposing {
-    /// Already in the next batch to be written.
+    /// The entries are already part of the next batch to be written to disk.
     Batch(Entries),
-    /// To be replicated now, and written after the append in progress.
+    /// The disk is busy: replicate these entries now, and write them after the current append.
     Ahead(Entries),
 }
 
@@ -86,13 +86,13 @@ pub(super) struct Tail {
     queue: VecDeque<(Op, Epoch)>,
     // The entries of the batch that is being written or is waiting for a segment.
     writing: Vec<Entries>,
-    // The control record that starts the batch in `writing`.
+    // The truncation, reset or index gap, if any, that starts the batch being written.
     writing_control: Option<Control>,
     writing_epoch: Epoch,
 }
 
 impl Tail {
-    /// Creates an empty tail. `keeps_recent` enables the cache.
+    /// Creates an empty buffer of unwritten log changes. `keeps_recent` also caches recent entries.
     pub(super) fn new(keeps_recent: bool) -> Self {
         Self {
             keeps_recent,
@@ -114,18 +114,19 @@ impl Tail {
         self.queue.is_empty()
     }
 
-    /// The number of queued changes.
+    /// The number of log changes waiting to be written.
     pub(super) fn len(&self) -> usize {
         self.queue.len()
     }
 
-    /// Queues a change. `epoch` is reported back to the core once the change is written.
+    /// Queues a change to the log. `epoch` is passed back to the Raft core after the write, so that
+    /// the core can ignore writes issued before a truncation.
     pub(super) fn push(&mut self, op: Op, epoch: Epoch) {
         self.queue.push_back((op, epoch));
     }
 
-    /// Queues a log reset for an installed snapshot and discards the obsolete queued changes. The
-    /// current batch is kept only if its write has started (`is_written`).
+    /// Queues a reset of the log to an installed snapshot, and discards all queued changes. The
+    /// current batch is discarded too, unless `is_written` says that its write has already started.
     pub(super) fn reset(&mut self, index: LogIndex, term: Term, epoch: Epoch, is_written: bool) {
         self.queue.clear();
         if !is_written {
@@ -136,7 +137,7 @@ impl Tail {
         self.queue.push_back((Op::Control(control), epoch));
     }
 
-    /// The snapshot index of the log reset that is being written or is next in the queue.
+    /// If the log is about to be replaced by a snapshot, returns that snapshot's last index.
     pub(super) fn pending_reset(&self) -> Option<LogIndex> {
         let next = self.queue.front().and_then(|(op, _)| match op {
             Op::Control(control) => Some(*control),
@@ -148,7 +149,7 @@ impl Tail {
         }
     }
 
-    /// Whether all queued changes are certain to fit in the allocated segments.
+    /// Whether all queued log writes are certain to fit in the segment files already allocated.
     pub(super) fn has_space(&self, log: &Log) -> bool {
         if self.queue.is_empty() {
             return true;
@@ -225,7 +226,8 @@ impl Tail {
         self.writing_epoch = epoch;
     }
 
-    /// Completes the current batch and returns the epoch to report to the core.
+    /// Marks the current batch as written. Returns the batch's epoch, which lets the Raft core
+    /// ignore writes that were issued before a truncation.
     pub(super) fn written(&mut self) -> Epoch {
         match self.writing_control.take() {
             Some(Control::Truncate { from, .. }) => self.drop_recent(from),
@@ -263,7 +265,8 @@ impl Tail {
         }
     }
 
-    /// The first index at which the file is outdated by a pending truncation or reset.
+    /// The first log index that a pending truncation or reset will discard. From this index on, the
+    /// entries on disk are stale.
     pub(super) fn stale_from(&self) -> LogIndex {
         let queued = self.queue.iter().filter_map(|(op, _)| match op {
             Op::Control(control) => Some(*control),
@@ -278,8 +281,8 @@ impl Tail {
         first.unwrap_or(LogIndex(u64::MAX))
     }
 
-    /// Finds the in-memory entries that include `index`. Also returns the last of their indexes
-    /// that no pending truncation drops.
+    /// Finds the in-memory batch that contains `index`. Also returns the batch's last valid index,
+    /// since a pending truncation may cut the batch short.
     fn find_run(&self, index: LogIndex) -> Option<(&Entries, LogIndex)> {
         let mut last = LogIndex(u64::MAX);
         let holds = |entries: &Entries, last: LogIndex| index >= entries.first && index <= last;
@@ -404,7 +407,7 @@ fn entry_kind(kind: RecordKind) -> EntryKind {
         RecordKind::Command => EntryKind::Command,
         RecordKind::Config => EntryKind::Config,
         RecordKind::Truncate | RecordKind::Reset | RecordKind::Gap => {
-            unreachable!("a control record among log entries")
+            unreachable!("expected a log entry, but found a Truncate, Reset or Gap record")
         }
     }
 }

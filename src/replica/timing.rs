@@ -6,7 +6,7 @@ use ticketing_raftlog::LogIndex;
 
 use crate::metrics::counters::ReplicaCounters;
 
-/// Uncommitted batches timed at once. Further batches are not sampled.
+/// The maximum number of uncommitted batches whose latency is being measured. Others are skipped.
 const TIMED_BATCHES_MAX: usize = 256;
 
 /// The last index and append time of each uncommitted batch.

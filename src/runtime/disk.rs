@@ -32,8 +32,8 @@ pub(crate) fn with_reserve<T>(
     }
 }
 
-/// Tries to reallocate the reserve. Errors are ignored, because the caller reports a full or
-/// failing disk.
+/// Tries to reserve the disk space for snapshots again. Errors are ignored, because the caller
+/// already reports a full or failing disk.
 pub(crate) fn restore_reserve(reserve: &Reserve) {
     let _ = reserve.hold();
 }

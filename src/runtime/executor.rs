@@ -101,7 +101,8 @@ pub fn probe_io_uring() -> io::Result<()> {
     ring.submit().map(drop)
 }
 
-/// Whether a panic on this thread will be turned into an error. If so, a panic hook must return.
+/// Whether a panic on this thread will be caught and turned into an error. If so, the panic hook
+/// must not exit the process.
 #[must_use]
 pub fn is_catching_panic() -> bool {
     CATCHING_PANIC.get()
@@ -155,7 +156,8 @@ pub async fn yield_to_reactor() {
 
 fn build(placement: &Placement) -> io::Result<LocalExecutor> {
     let built = catch_panic(|| {
-        // Keep the default preemption timer: with a short one glommio parks with runnable tasks.
+        // Keep the default preemption interval. With a short interval, glommio can go to sleep
+        // while tasks are still runnable.
         LocalExecutorBuilder::new(placement.clone())
             .ring_depth(ring_depth(getrlimit(Resource::Memlock).current))
             .io_memory(IO_BUFFER_BYTES)

@@ -17,21 +17,24 @@ use super::fd;
 pub struct DirectFile(DmaFile);
 
 impl DirectFile {
-    /// Opens `file` a second time, since `DmaFile` cannot adopt a descriptor, and takes a shared
-    /// `flock`. An io_uring write can outlive a killed process; the lock lasts until that write
-    /// completes, and recovery waits for it (`docs/adr/0011-direct-writes.md`).
+    /// Reopens `file` for direct I/O, because `DmaFile` cannot use an existing descriptor.
+    ///
+    /// Also takes a shared `flock`. An io_uring write can outlive a killed process, and the lock is
+    /// held until that write completes, so recovery can wait for it
+    /// (`docs/adr/0011-direct-writes.md`).
     ///
     /// # Errors
     /// The kernel's error; `InvalidInput` if the file system does not support direct I/O.
     pub async fn reopen(file: &File) -> io::Result<Self> {
         // Open through /proc, which refers to the same file even if it has been renamed.
         let path = format!("/proc/self/fd/{}", file.as_raw_fd());
-        // Open write-only to disable polled I/O, which glommio detects with a test read. With
-        // polled I/O the executor would spin during every write.
+        // Open write-only, so that glommio's test read fails and it does not use polled I/O. Polled
+        // I/O would make the executor busy-wait during every write.
         let mut options = OpenOptions::new();
         options.write(true).custom_flags(libc::O_DSYNC);
         let mut open = pin!(options.dma_open(path));
-        // glommio panics if `statfs` fails or sysfs does not describe the device as it expects.
+        // Catch panics: glommio's open panics if `statfs` fails or the device's sysfs entry is
+        // unusual.
         let file =
             poll_fn(|cx| catch_panic(|| open.as_mut().poll(cx))?.map_err(io::Error::from)).await?;
         flock(fd::of_file(&file), FlockOperation::NonBlockingLockShared)?;

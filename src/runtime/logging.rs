@@ -47,7 +47,7 @@ pub(crate) fn suppressed_lines() -> u64 {
     SUPPRESSED.load(Ordering::Relaxed)
 }
 
-/// Tells the log's reader that lines are missing.
+/// Logs a warning when diagnostic lines have been rate-limited or dropped.
 #[derive(Default)]
 pub(crate) struct LossReporter {
     suppressed: u64,
@@ -55,7 +55,7 @@ pub(crate) struct LossReporter {
 }
 
 impl LossReporter {
-    /// Logs the totals if they have grown since the last call.
+    /// Warns with the numbers of rate-limited and dropped log lines, if either has grown.
     pub(crate) fn report(&mut self) {
         let (suppressed, dropped) = (suppressed_lines(), ticketing_diagnostics::dropped_lines());
         if suppressed > self.suppressed || dropped > self.dropped {

@@ -89,8 +89,8 @@ pub struct Alarm {
 }
 
 impl Alarm {
-    /// Ready once `deadline_ms` has passed; pending if it is `None`. May fire early for a previous
-    /// deadline, which is cheaper than re-arming the timer.
+    /// Returns `Ready` once `deadline_ms` has passed, and `Pending` if there is no deadline. The
+    /// timer is not re-armed when the deadline moves later, so it may fire early.
     pub fn poll_due(
         &mut self,
         cx: &mut Context<'_>,

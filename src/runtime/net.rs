@@ -29,8 +29,8 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Listens on `address` with SO_REUSEPORT. Call [`crate::security::port::claim`] first, because
-    /// other processes of the same user could share it too.
+    /// Listens on `address` with SO_REUSEPORT. That option would silently share the port with
+    /// another process of the same user, so call [`crate::security::port::claim`] first.
     ///
     /// # Errors
     /// The address cannot be bound.
@@ -39,7 +39,7 @@ impl Listener {
         let socket = socket2::Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
         socket.set_reuse_port(true)?;
         socket.bind(&address.into())?;
-        // If the backlog overflows, the kernel drops connections that the client considers
+        // Use a large backlog. On overflow the kernel drops connections that the client considers
         // established.
         socket.listen(LISTEN_BACKLOG)?;
         prepare(socket.as_fd())?;

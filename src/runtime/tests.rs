@@ -75,7 +75,7 @@ fn no_wake_up_from_another_thread_is_lost() {
 
 #[test]
 fn serves_more_sockets_than_the_ring_depth() {
-    // Enough to overflow the completion queue too.
+    // Use enough sockets to overflow both the submission and completion queues of io_uring.
     let sockets = 3 * RING_DEPTH;
     run(move || async move {
         let (listener, address) = listen();

@@ -56,8 +56,8 @@ pub enum Outcome {
     Accepted,
     /// The proof was wrong, and the client was sent a refusal.
     Refused,
-    /// The connection failed or timed out. No refusal is sent, because clients treat one as
-    /// permanent.
+    /// The connection failed or timed out. The server sends no refusal, because the client would
+    /// take it for a permanent error.
     Dropped,
 }
 

@@ -1,7 +1,7 @@
-//! Exclusive claims on listening addresses.
+//! Ensures that only one server process listens on an address.
 //!
-//! The executors share one address through SO_REUSEPORT. That would also let a second server of the
-//! same user bind it silently, and both would grant the same keys.
+//! The executors share one address through SO_REUSEPORT. That would also let a second server run by
+//! the same user bind it silently, and both would grant the same keys.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -56,9 +56,10 @@ pub fn claim_within(address: SocketAddr, limit: Duration) -> io::Result<Claim> {
 /// `AddrInUse` on a conflicting listener or claim, or another OS error.
 pub fn claim(address: SocketAddr) -> io::Result<Claim> {
     let names = match address.port() {
-        // Take the locks after the kernel has assigned a port.
+        // Port 0 cannot be locked yet. It is locked below, once the kernel has assigned a port.
         0 => None,
-        // Lock first, so that the trial bind cannot disturb another starting server.
+        // Lock the port before the trial bind, which could otherwise make another starting server's
+        // bind fail.
         _ => Some(hold_names(address)?),
     };
     let probe = Socket::new(
@@ -174,7 +175,7 @@ mod tests {
         let full = claim(one_more).expect_err("a claim over the limit should fail");
         assert_eq!(full.kind(), io::ErrorKind::AddrInUse);
         claims.pop();
-        claim(one_more).expect("dropping a claim should allow another");
+        claim(one_more).expect("claiming the port should succeed once an earlier claim is dropped");
     }
 
     #[test]

@@ -297,7 +297,7 @@ struct State {
     /// Buffered ciphertext, of which `sent` bytes are written.
     outgoing: Vec<u8>,
     sent: usize,
-    /// Plaintext bytes of the write in progress that are in `outgoing`.
+    /// How many bytes of the current write have already been encrypted into `outgoing`.
     taken: usize,
 }
 
@@ -325,8 +325,8 @@ impl TlsSocket {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 done => return Poll::Ready(done),
             }
-            // Read once, then drain: rustls takes no more input while its plaintext buffer is
-            // full, or after `close_notify`.
+            // Read from the socket only once before consuming plaintext again. rustls rejects input
+            // while its plaintext buffer is full, or after `close_notify`.
             match state.session.read_tls(&mut Ciphertext(&self.socket, cx)) {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Poll::Pending,
                 Ok(1..) => {}

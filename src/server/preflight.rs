@@ -71,8 +71,8 @@ pub fn explain_executor_failure(error: &io::Error) -> String {
     format!("cannot start an executor: {error}; {remedy}")
 }
 
-/// Checks that `count` threads can run at once. The blocking pool starts threads on demand, and
-/// would hang if it could not.
+/// Checks that `count` threads can run at once. The blocking pool spawns threads on demand, so
+/// hitting a thread limit later would hang it.
 fn probe_threads(count: usize) -> io::Result<()> {
     if count == 0 {
         return Ok(());

@@ -134,8 +134,9 @@ mod tests {
         let old = tokens(&secrets);
         write_tokens(dir, "new");
         for lines in [[PRIVATE, ADMIN].join("\n"), [PRIVATE, CLIENT].join("\n")] {
-            // The file is valid by itself, but the node is still bound to public addresses, and one
-            // would lose its token.
+            // The new config drops the client or admin token, which is valid for its loopback
+            // addresses. The reload must still fail, because the node keeps listening on public
+            // addresses.
             let path = write_config(dir, &lines, "10.0.0.1:6225");
             assert!(Config::from_file(&path).is_ok());
             secrets.reload(&config);
@@ -152,7 +153,7 @@ mod tests {
             old,
             "a reload that changes the mode should be rejected"
         );
-        // Changed addresses do not prevent a reload, even if one conflicts with an open socket.
+        // A reload does not rebind sockets, so it succeeds even if a new address is already in use.
         write_config(dir, &[PRIVATE, CLIENT, ADMIN].join("\n"), "0.0.0.0:5225");
         secrets.reload(&config);
         for (token, old) in tokens(&secrets).iter().zip(&old) {

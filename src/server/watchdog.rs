@@ -14,7 +14,7 @@ use crate::runtime::logging::LossReporter;
 
 /// Something that counts the rounds of an executor's main loop.
 pub trait Rounds: Send + Sync {
-    /// Rounds so far.
+    /// The number of main loop iterations so far.
     fn rounds(&self) -> u64;
 }
 
@@ -86,8 +86,7 @@ impl ExecutorProbe {
             }
         }
         self.doorbell.ring();
-        // Also wake the executor directly, because `ring` does nothing if a ring is already
-        // pending.
+        // `ring` skips the wake-up if an earlier one is still pending, so wake the executor too.
         self.executor.wake_by_ref();
     }
 

@@ -130,7 +130,8 @@ impl Wiring {
         )
     }
 
-    /// Created even without an admin token, because a config reload may add one.
+    /// Builds the handler for admin commands. It is needed even if no admin token is configured,
+    /// because a config reload may add a token.
     pub(super) fn command_handler(&self, config: &Config) -> CommandHandler {
         CommandHandler {
             to_replica: self.to_replica.clone(),
@@ -243,7 +244,7 @@ impl Wiring {
             ));
             running.push(shard);
         }
-        // The replica always runs on the first executor, either alone or with shard 0.
+        // The Raft loop always runs on the first executor, either alone or together with shard 0.
         probes.push(ExecutorProbe::new(
             "consensus",
             running[0].waker(),
@@ -253,7 +254,7 @@ impl Wiring {
         (running, probes)
     }
 
-    /// The replica's cluster parameters; `None` in single mode.
+    /// Builds the cluster settings for the Raft loop; `None` for a standalone node.
     fn cluster_setup(
         &self,
         config: &Config,

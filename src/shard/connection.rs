@@ -12,7 +12,7 @@ use crate::security::tls::ClientStream;
 /// A request awaiting its reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct InFlight {
-    /// The shard that owns its key.
+    /// The shard that owns the request's key.
     pub owner: u16,
     /// True for an acquire, false for a release.
     pub acquire: bool,
@@ -94,7 +94,8 @@ impl Connection {
         self.output.len() - self.output_start
     }
 
-    /// Marks the last encoded reply as a grant, which `owner` must release if it is never sent.
+    /// Marks the last buffered reply as a grant. If the reply is never sent, shard `owner` must
+    /// release the lock.
     pub fn granted(&mut self, owner: u16, grant: GrantRef) {
         let ends_at = self.bytes_written + self.output_waiting() as u64;
         self.unsent.push_back(UnsentGrant {

@@ -14,10 +14,11 @@ use super::state::Shard;
 #[derive(Debug, Default)]
 pub(super) struct Inspection {
     scans: VecDeque<Scan>,
-    // Reply channels, keyed by the `connection` field of the release's origin.
+    // Where to send the result of each pending force-release. The key is a request number, which
+    // travels with the release in `Origin::connection`.
     force_releases: BTreeMap<u32, SyncSender<ForceReleaseResult>>,
     numbers: u32,
-    // Oldest first.
+    // Recent lease expiries, oldest first.
     expiries: VecDeque<Expiry>,
 }
 
@@ -99,7 +100,7 @@ impl Shard {
         });
     }
 
-    /// Advances the oldest scan. Returns whether work remains.
+    /// Continues the oldest admin query that scans the lock table. Returns whether work remains.
     pub(super) fn pump_inspection(&mut self, now_ms: u64) -> bool {
         let Some(scan) = self.inspection.scans.front_mut() else {
             return false;

@@ -15,8 +15,8 @@ use super::state::{ConnectionRef, Shard};
 
 /// Placeholder `Origin::shard` that marks a release requested by a peer.
 const PEER: u16 = u16::MAX;
-/// Placeholder `Origin::shard` that marks a release of one of this node's orphaned (unwanted)
-/// grants.
+/// A sentinel for `Origin::shard`: the release comes from this node itself, to free a lock whose
+/// grant no client is using.
 const OWN_ORPHAN: u16 = u16::MAX - 1;
 /// Placeholder `Origin::shard` that marks an operator's forced release.
 pub(super) const OPERATOR: u16 = u16::MAX - 2;
@@ -72,7 +72,7 @@ struct OrphanRelease {
 pub(super) struct Leadership {
     lead: LeaderState,
     is_cluster: bool,
-    // Requests held back until this node is ready or its successor is known.
+    // Requests held during a leader change, until this node can serve them or knows the new leader.
     parked: VecDeque<Request>,
     pending_reads: BTreeMap<u64, PendingRead>,
     last_read_id: u64,
@@ -145,9 +145,9 @@ impl Shard {
         }
     }
 
-    /// Whether to hold this request for the next leader during shutdown. Acquires are always held,
-    /// and releases only during the leadership transfer. If proposed, they could end as
-    /// Indeterminate instead of being redirected.
+    /// Whether a leader that is shutting down should hold this request, to redirect it to the next
+    /// leader. Proposing it now could leave its outcome unknown. Acquires are always held; releases
+    /// only during the leadership transfer.
     fn defers_to_successor(&self, operation: Operation) -> bool {
         let stops = match operation.is_acquire() {
             true => self.shutdown.is_requested(),
@@ -164,7 +164,8 @@ impl Shard {
             && self.leadership.lead == LeaderState::Follower(None)
     }
 
-    /// Holds a request back until this node is ready or its successor is known.
+    /// Holds a request during a leader change, until this node can serve it or knows the new
+    /// leader.
     fn park(
         &mut self,
         origin: Origin,
@@ -224,8 +225,8 @@ impl Shard {
                 self.table
                     .acquire_set(now_ms, origin, arrived_ms, keys, wait_s, lease_s, out);
             }
-            // A newer leader may have issued this token. Run ReadIndex before declaring it not
-            // current.
+            // The token is ahead of the applied index, so a newer leader may have issued it.
+            // Confirm leadership with ReadIndex before rejecting the release.
             Operation::Release { token } | Operation::ReleaseSet { token }
                 if self.leadership.is_cluster && token > self.table.applied_index() =>
             {
@@ -278,7 +279,8 @@ impl Shard {
 
     /// Handles a change of the leadership state.
     pub(super) fn lead(&mut self, now_ms: u64, lead: LeaderState) {
-        // Proposals not yet sent to the replica belong to the old term and will never be appended.
+        // Proposals not yet sent to the Raft loop belong to the old term and will never be
+        // appended.
         let unsent = std::mem::take(&mut self.outputs.proposals);
         self.proposing_since_us = None;
         self.leadership.lead = lead;
@@ -354,8 +356,8 @@ impl Shard {
         }
     }
 
-    /// Disconnects all clients while this node may have been replaced, so that they reconnect to
-    /// the replacement.
+    /// If a new node may have taken this node's place in the cluster, disconnects all clients so
+    /// that they can reconnect to the new node.
     fn disconnect_if_suspended(&mut self) {
         if self.leadership.is_cluster && self.setup.flags.suspended() {
             for (_, connection) in &mut self.connections {
@@ -366,12 +368,13 @@ impl Shard {
         }
     }
 
-    /// Times out held-back requests and ReadIndex waits, and retries the release of orphaned
-    /// grants.
+    /// Times out requests that are waiting for a leader or a ReadIndex, and retries releasing locks
+    /// whose grant never reached the client.
     pub(super) fn pump_leadership(&mut self, now_ms: u64) {
         self.disconnect_if_suspended();
         for orphan in self.outputs.orphans.drain(..) {
-            // Orphaned grants beyond this limit are left to expire.
+            // Queue the undelivered grant for release. If the queue is full, just let its lease
+            // expire.
             if self.leadership.orphans.len() < ORPHANS_MAX {
                 self.leadership
                     .orphans
@@ -397,8 +400,8 @@ impl Shard {
         self.release_orphans(now_ms);
     }
 
-    /// Asks the leader to release each orphaned (unwanted) grant whose retry is due. Releases it
-    /// locally if this node was re-elected.
+    /// Retries releasing locks whose grant never reached the client, by asking the leader. If this
+    /// node is the leader again, it releases them itself.
     fn release_orphans(&mut self, now_ms: u64) {
         let serves = self.leadership.term().is_some();
         let mut due = Vec::new();
@@ -420,7 +423,7 @@ impl Shard {
         }
     }
 
-    /// Releases an orphaned grant on behalf of a former leader.
+    /// Handles a former leader's request to release a lock whose grant never reached the client.
     pub(super) fn peer_release(
         &mut self,
         now_ms: u64,
@@ -449,7 +452,7 @@ impl Shard {
         );
     }
 
-    /// Stops trying to release an orphaned grant, because it is no longer held.
+    /// Stops retrying the release of an undelivered grant, because its lock is no longer held.
     pub(super) fn orphan_done(&mut self, token: u64) {
         self.leadership.orphans.retain(|a| a.orphan.token != token);
     }

@@ -55,13 +55,13 @@ pub struct Setup {
     pub doorbell: Arc<Doorbell>,
     /// From the other shards.
     pub from_shards: Receiver<ToShard>,
-    /// From the replica.
+    /// Receives committed entries and other messages from the Raft loop.
     pub from_replica: Receiver<FromReplica>,
     /// One channel per shard, indexed by shard ID. This shard's entry is unused.
     pub to_shards: Vec<Sender<ToShard>>,
-    /// To the replica.
+    /// Sends messages to the Raft loop.
     pub to_replica: Sender<ToReplica>,
-    /// Snapshot chunks to the replica.
+    /// Carries this shard's snapshot chunks to the Raft loop.
     pub to_snapshot: Sender<SnapshotChunk>,
     /// The shard's metrics.
     pub counters: Arc<ShardCounters>,
@@ -72,17 +72,17 @@ pub struct Setup {
 /// Limits on connections (see [`crate::limits`]).
 #[derive(Clone, Copy, Debug)]
 pub struct ConnectionLimits {
-    /// Connections per node.
+    /// The maximum number of client connections per node.
     pub connections: u32,
-    /// Unauthenticated connections per node.
+    /// Maximum number of unauthenticated connections per node.
     pub unauthenticated: u32,
-    /// Requests in flight on one connection.
+    /// Maximum requests in flight on one connection.
     pub in_flight: u32,
-    /// Bytes of unsent replies per connection.
+    /// Maximum bytes of unsent replies per connection.
     pub output_bytes: u32,
 }
 
-/// Runs a shard until the replica completes the shutdown.
+/// Runs a shard's event loop until the Raft loop reports that shutdown is complete.
 pub async fn run(setup: Setup) {
     let doorbell = Arc::clone(&setup.doorbell);
     let clock = setup.clock;

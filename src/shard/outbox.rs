@@ -39,7 +39,7 @@ impl Outbox {
         self.forwarded.push(origin, key_hash, key, request);
     }
 
-    /// Adds the reply to a request that arrived on the other shard.
+    /// Queues a reply for the shard that holds the client's connection.
     pub fn reply(&mut self, origin: Origin, reply: LockReply) {
         self.replies.push((origin, reply));
     }

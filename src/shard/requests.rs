@@ -190,7 +190,8 @@ impl Shard {
         Ok(())
     }
 
-    /// `key` is the key or the encoded key set. `first` is the key that selects the shard.
+    /// Handles an acquire. `key` is a single key or an encoded key set. `first` is its first key,
+    /// which determines the owning shard.
     fn handle_acquire(
         &mut self,
         now_ms: u64,

@@ -99,7 +99,7 @@ async fn connection(shard: Rc<RefCell<Shard>>, socket: Socket) {
 }
 
 impl Shard {
-    /// Whether a new connection may start the handshake. Counts it if so.
+    /// Whether a new connection may start the handshake. If so, it counts toward the limits.
     fn admit_connection(&mut self) -> bool {
         let limits = &self.setup.limits;
         let counters = &self.setup.counters;

@@ -1,8 +1,8 @@
 //! A shard's part of graceful shutdown: reject new acquires, finish in-flight commands, and close
 //! connections as they go idle.
 //!
-//! An idle shard can still receive a forwarded release or an undeliverable grant. So the replica
-//! polls the shards until all of them have been idle for a whole round.
+//! An idle shard can still get work from another shard. So the Raft loop polls all shards
+//! repeatedly, until none has had any work since the previous poll.
 
 use crate::channels::messages::ToReplica;
 use crate::limits::{SHUTDOWN_IDLE_TIMEOUT, SHUTDOWN_TIMEOUT};
@@ -12,8 +12,8 @@ use super::state::{ConnectionRef, Shard, millis};
 /// How often to check for idle connections during shutdown.
 const CHECK_INTERVAL_MS: u64 = 25;
 
-/// Requests held for the next leader are rejected this long before the shutdown deadline. That
-/// leaves time for the reply to reach the client's shard before the connection closes.
+/// During shutdown, requests wait to be redirected to the next leader. They are rejected this long
+/// before the shutdown deadline, so that the replies go out before the connections close.
 const REFUSE_AHEAD_MS: u64 = 4 * CHECK_INTERVAL_MS;
 
 #[derive(Debug, Default)]
@@ -44,18 +44,18 @@ impl Shutdown {
         self.transfer_failed = true;
     }
 
-    /// Starts draining for another transfer attempt.
+    /// Prepares for another leadership transfer attempt by letting in-flight commands finish.
     pub(super) fn retry_transfer(&mut self) {
         self.transfer_failed = false;
         self.drained = false;
     }
 
-    /// Whether the shutdown deadline is too close to hold requests for the next leader.
+    /// Whether to reject requests, because shutdown has no time left to wait for a new leader.
     pub(super) fn refuses(&self) -> bool {
         self.refuses
     }
 
-    /// Records activity that may have sent a message to another shard.
+    /// Marks this shard as not idle, so that shutdown waits for any messages it has just sent.
     pub(super) fn had_work(&mut self) {
         self.idle_since_report = false;
     }
@@ -65,7 +65,7 @@ impl Shutdown {
         self.stepped_down = true;
     }
 
-    /// Starts another round of idle reports.
+    /// Makes this shard report again, during shutdown, once it is idle.
     pub(super) fn request_report(&mut self) {
         self.reported = false;
     }
@@ -91,8 +91,8 @@ impl Shard {
         };
         let ends_at_ms = started_ms + millis(SHUTDOWN_TIMEOUT);
         let refuses_at_ms = ends_at_ms - REFUSE_AHEAD_MS;
-        // No need to wait for requests in transit from other shards: they are held back on arrival,
-        // not proposed.
+        // Requests still in transit from other shards cannot delay the leadership transfer, because
+        // this shard will queue them instead of proposing them.
         let drained = self.shutdown.is_transferring() && self.table.is_quiet();
         if self.setup.is_cluster && drained && !self.shutdown.drained {
             self.shutdown.drained = true;
@@ -104,8 +104,8 @@ impl Shard {
             self.refuse_parked();
         }
         if self.shutdown.reported {
-            // Keep the timer even when idle: requests forwarded by other shards may still need
-            // rejecting before the deadline.
+            // Stay scheduled to wake at `refuses_at_ms`. Other shards may still forward requests,
+            // which must be rejected before the shutdown deadline.
             self.shutdown.check_at_ms = (!self.shutdown.refuses).then_some(refuses_at_ms);
             return;
         }

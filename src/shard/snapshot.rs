@@ -9,11 +9,11 @@ use crate::runtime::fatal::Fatal;
 
 use super::state::Shard;
 
-/// The snapshot capture in progress.
+/// The state of copying this shard's locks into a snapshot.
 #[derive(Debug, Default)]
 pub(super) struct CaptureState {
     index: Option<LogIndex>,
-    // A chunk that did not fit the channel.
+    // A snapshot chunk waiting to be sent because the channel was full.
     parked: Option<SnapshotChunk>,
 }
 
@@ -24,7 +24,7 @@ impl CaptureState {
 }
 
 impl Shard {
-    /// Starts a capture. All entries up to `index` must have been applied.
+    /// Starts copying this shard's locks for a snapshot at `index`, which must already be applied.
     pub(super) fn begin_capture(&mut self, now_ms: u64, index: LogIndex) {
         assert!(
             self.capture.index.is_none() && !self.capture.is_parked(),
@@ -66,7 +66,8 @@ impl Shard {
         }
     }
 
-    /// Clears the table for a snapshot from the leader, and ends any capture with a final chunk.
+    /// Clears the lock table before loading a snapshot from the leader. If a local snapshot is in
+    /// progress, cuts it short by marking the next chunk as the last.
     pub(super) fn reset(&mut self, now_ms: u64) {
         self.table.reset(now_ms, &mut self.outputs);
         let waiting = self.capture.parked.as_mut().filter(|chunk| chunk.more);

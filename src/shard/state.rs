@@ -41,7 +41,7 @@ pub(super) struct PumpResult {
     pub more: bool,
 }
 
-/// A connection and its generation.
+/// Identifies a connection by index, plus a generation that detects reuse of the index.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ConnectionRef {
     pub index: usize,
@@ -122,7 +122,8 @@ impl Shard {
 
     /// When the loop must run again if no event arrives.
     pub(super) fn next_deadline_ms(&self) -> Option<u64> {
-        // A full channel does not wake its sender when it drains, so poll.
+        // If an outgoing channel is full, retry on a timer: nothing wakes this shard when space
+        // frees up.
         let retry_ms = (self.outbox_blocked || self.replica_blocked || self.capture.is_parked())
             .then(|| self.setup.clock.now_ms() + 1);
         [
@@ -281,7 +282,7 @@ impl Shard {
         }
     }
 
-    /// Schedules a stall check for the connection at `at_ms`.
+    /// Schedules a check, at time `at_ms`, of whether the connection is still stalled.
     pub(super) fn watch(&mut self, at: ConnectionRef, at_ms: u64) {
         let position = self
             .stalled
@@ -530,8 +531,8 @@ impl Shard {
         // Releasing an undeliverable grant can produce further replies.
         while !self.outputs.replies.is_empty() {
             std::mem::swap(&mut replies, &mut self.outputs.replies);
-            // Send grants before other replies, because the key's other waiters are blocked until
-            // the new holder releases it.
+            // Send grants first: the sooner a client learns that it has the lock, the sooner it can
+            // release it to the next waiter.
             for grants in [true, false] {
                 for &(origin, reply) in &replies {
                     if matches!(reply, LockReply::Acquired { .. }) != grants {
@@ -574,7 +575,8 @@ impl Shard {
             self.read_clock();
             self.setup.counters.reply_us.record(self.since(began_us));
         }
-        // Put the empty list back to reuse its allocation. Flushing marks no connection as dirty.
+        // Put the emptied list back to reuse its allocation. This overwrites nothing, because
+        // flushing never adds to `self.dirty`.
         self.dirty = dirty;
     }
 
@@ -588,7 +590,7 @@ impl Shard {
             && self.setup.from_shards.depth() == 0
     }
 
-    /// Queues a message for the replica. It is never dropped, and follows all earlier proposals.
+    /// Queues a message for the Raft loop. It is never dropped, and follows all earlier proposals.
     pub(super) fn send_to_replica(&mut self, message: ToReplica) {
         self.replica_outbox.push_back(message);
     }
@@ -634,8 +636,8 @@ impl Shard {
                 break;
             }
             self.stalled.pop_front();
-            // Skip a closing connection, so that one with both a read and a write stall is counted
-            // once.
+            // Skip connections that are already closing. Otherwise a connection stalled on both
+            // reads and writes would be counted twice.
             let Some(connection) = self.connection(at).filter(|c| !c.closing) else {
                 continue;
             };

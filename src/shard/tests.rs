@@ -203,8 +203,8 @@ fn lease_starts_when_its_message_is_received() {
     fixture.shard.pump();
     let [third, second, restored, first] =
         [&b"third"[..], b"second", b"restored", b"first"].map(|key| fixture.held_for_ms(key));
-    // A lease received after a stall must start after the stall, since it may have been granted
-    // during it.
+    // If the shard stalls, locks that it applies afterward must start their leases after the stall.
+    // They may have been granted during the stall, and would otherwise expire early.
     assert!(restored + stall_ms <= first, "{restored} {first}");
     assert!(second + stall_ms <= first, "{second} {first}");
     assert!(third + stall_ms <= second, "{third} {second}");
@@ -322,7 +322,7 @@ fn commits_releases_between_transfer_attempts() {
     fixture.shard.pump();
     assert!(has_drained(&fixture.messages()));
     assert_eq!(fixture.take_replies(), [(7, LockReply::Released)]);
-    // The successor has started its election but has not won yet.
+    // The leadership transfer's target has started its election but has not won yet.
     fixture.send(FromReplica::LeaderState(LeaderState::Follower(None)));
     fixture.shard.pump();
     assert_eq!(
@@ -350,7 +350,7 @@ fn rejects_parked_requests_before_the_shutdown_deadline() {
     let check_at_ms = fixture.shard.shutdown.next_deadline_ms();
     assert!(check_at_ms.is_some_and(|at_ms| at_ms < ends_at_ms));
     fixture.shard.pump_shutdown(ends_at_ms - 50);
-    // A request that arrives after the cutoff is rejected too.
+    // A request that arrives even later in the shutdown is rejected too.
     fixture.release(8, b"seat", 1);
     fixture.shard.pump();
     let messages = [(7, LockReply::NotActive), (8, LockReply::NotActive)];

@@ -360,7 +360,7 @@ impl Mixed {
         for (origin, _) in self.out.replies.drain(..) {
             assert!(
                 self.pending.remove(&origin),
-                "a duplicate reply, or a reply after a disconnect"
+                "a reply must match a pending request (not already answered or disconnected)"
             );
         }
         self.log

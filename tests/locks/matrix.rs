@@ -8,11 +8,11 @@ type Script = &'static [(&'static str, &'static str)];
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Column {
     Free,
-    /// Granting, Held, or between the Release and the Grant of a lock handoff.
+    /// The key is held or its Grant is in flight, and no Release or Expire is pending.
     Taken,
-    /// Releasing or Expiring, with the next holder's Grant in flight.
+    /// The lock's Release or Expire is in flight, followed by a Grant to the next waiter.
     Next,
-    /// Releasing or Expiring, with no next holder.
+    /// The lock's Release or Expire is in flight, and no Grant to a waiter follows it.
     NoNext,
 }
 use Column::{Free, Next, NoNext, Taken};
@@ -125,7 +125,7 @@ const IMPOSSIBLE: &[(Row, Column, &str)] = &[
     (
         TimeoutInFlight,
         Free,
-        "with a Grant in the log the key is not free",
+        "a key with a Grant in flight is not free",
     ),
     (DisconnectQueued, Free, "a free key has no waiters"),
     (

@@ -43,7 +43,7 @@ struct Pending {
     phase: Phase,
     /// The deadline in milliseconds, and a sequence number that breaks ties.
     deadline: (u64, u64),
-    /// When Indeterminate is due, for an acquire.
+    /// The time at which an acquire fails with Indeterminate if its Grant has not committed.
     indeterminate_ms: u64,
     lease_ms: u64,
 }
@@ -68,7 +68,7 @@ pub type View = (Option<u64>, usize, bool, bool);
 pub struct Model {
     limits: TableLimits,
     holders: Vec<Option<Holder>>,
-    /// In order of arrival.
+    /// The requests awaiting a reply, in order of arrival.
     pending: Vec<Pending>,
     log: VecDeque<InLog>,
     ready_ms: u64,
@@ -76,7 +76,7 @@ pub struct Model {
     timers_set: u64,
     /// The last call's replies.
     pub replies: Vec<(Origin, Reply)>,
-    /// The last call's proposals, grouped into units.
+    /// The last call's proposals. The commands in each inner list must be appended together.
     pub units: Vec<Vec<(Key, Change)>>,
 }
 
@@ -262,7 +262,7 @@ impl Model {
                 }
                 assert!(
                     self.grant_in_log(key) || self.queue(key).is_empty(),
-                    "a free key has waiters"
+                    "a free key should have no waiters"
                 );
             }
         }

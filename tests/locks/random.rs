@@ -48,7 +48,7 @@ enum Step {
     Ready,
     /// Starts a snapshot capture, unless one is in progress.
     Capture,
-    /// Reads one chunk of the capture.
+    /// Reads the next chunk of locks for the snapshot in progress.
     Chunk {
         max_locks: u32,
     },
@@ -118,7 +118,8 @@ struct World {
     /// The earliest allowed expiry of each token.
     lease_over_ms: BTreeMap<u64, u64>,
     lease_ms: BTreeMap<u64, u32>,
-    /// The expected contents of the capture in progress: (key, token, lease, remaining time).
+    /// The locks that the snapshot in progress should contain, as (key, token, lease, remaining
+    /// time).
     captured: Option<Vec<Held>>,
     written: Vec<u8>,
 }
@@ -344,7 +345,8 @@ impl World {
         for (origin, reply) in std::mem::take(&mut self.out.replies) {
             assert!(
                 self.pending.remove(&origin),
-                "a duplicate reply, or a reply after a disconnect"
+                "got a reply to a request that was already answered or whose client \
+                 disconnected"
             );
             let key = self.waiting.remove(&origin);
             replies.push((origin, self.reply(reply)));
@@ -424,7 +426,9 @@ impl World {
             LockReply::Busy => Reply::Busy,
             LockReply::Indeterminate => Reply::Indeterminate,
             LockReply::NotActive => Reply::NotActive,
-            LockReply::GroupMismatch => panic!("GroupMismatch without a key set"),
+            LockReply::GroupMismatch => {
+                panic!("unexpected GroupMismatch reply: this test uses only single keys")
+            }
         }
     }
 
@@ -469,7 +473,7 @@ fn name(key: Key) -> (Vec<u8>, u64) {
 fn number(name: &[u8]) -> Key {
     (0..KEYS)
         .find(|&key| self::name(key).0 == name)
-        .expect("a key of this test")
+        .expect("the name should be one of this test's keys")
 }
 
 fn change(payload: &[u8]) -> (Key, Change) {

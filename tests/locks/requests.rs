@@ -1,4 +1,5 @@
-//! Cases outside the state matrix: readiness, deadlines, shutdown and undeliverable grants.
+//! Lock table tests that `matrix.rs` does not cover: readiness, deadlines, shutdown and
+//! undeliverable grants.
 
 use crate::origin;
 use crate::script::{Runner, START_MS, run};
@@ -227,7 +228,7 @@ fn shutdown_finishes_commands_in_flight() {
     assert!(!runner.table.is_quiet());
     runner.run("finish", &[("apply", "z=A2"), ("apply", "r=R")]);
     assert!(runner.table.is_quiet());
-    // Leases do not expire during shutdown, but overdue ones do if the table resumes.
+    // Leases do not expire during shutdown. Overdue leases expire once the table serves again.
     runner.run("idle", &[("at 500000", "")]);
     assert_eq!(runner.table.next_deadline_ms(), None);
     runner.run(
@@ -255,7 +256,7 @@ fn ignores_time_going_backwards() {
         ("acquire x 1", ""),
         ("at 950", "x=T"),
         ("now 0", ""),
-        // The wait still counts from the arrival time that the caller passes, here 0.
+        // The clock went back to 0. This 2 s wait counts from that arrival time, not from 950.
         ("acquire y 2", ""),
         ("at 10", ""),
         ("at 1949", ""),

@@ -23,7 +23,7 @@ use ticketing::locks::{
     key_hash,
 };
 
-/// The clock value of script time 0, long after the table became ready.
+/// The table's clock reading when a script starts. It is long after the table became leader.
 pub const START_MS: u64 = 1_000_000;
 
 const SEED: u64 = 7;
@@ -40,14 +40,15 @@ pub struct Runner {
 }
 
 impl Runner {
-    /// A leader's table, past the initial period in which waits are shortened.
+    /// Creates a runner whose lock table has been leader for long enough that wait timeouts are no
+    /// longer shortened, as they are just after an election.
     pub fn new(limits: TableLimits) -> Self {
         let mut runner = Self::not_ready(limits);
         runner.table.set_ready(0);
         runner
     }
 
-    /// A table that is not ready.
+    /// Creates a runner whose lock table is not yet serving as leader.
     pub fn not_ready(limits: TableLimits) -> Self {
         Self {
             table: LockTable::new(limits, 0),

@@ -291,7 +291,8 @@ fn snapshot_keeps_a_set_released_during_capture() {
         for table in &mut node.tables {
             table.begin_snapshot(500);
         }
-        // Replace the set before the capture reaches it. The snapshot must contain the old one.
+        // Release and re-grant the set before the snapshot has copied it. The snapshot must still
+        // contain the original grant.
         node.apply(600, Command::ReleaseSet { keys, token }, false);
         node.apply(700, grant, false);
         let mut written = Vec::new();
@@ -321,7 +322,8 @@ fn snapshot_keeps_a_set_released_during_capture() {
             .iter()
             .filter_map(LockTable::next_deadline_ms);
         let due: Vec<u64> = due.collect();
-        // Restoring may add the clock drift allowance again.
+        // A lease restored from a snapshot is padded for clock drift again, so it may end a bit
+        // later.
         let left_ms = LEASE_END_MS - 500;
         assert!(
             matches!(due[..], [at] if (10_000 + left_ms..=10_000 + LEASE_END_MS).contains(&at)),

@@ -165,7 +165,7 @@ fn chunks_respect_their_size() {
     assert_eq!(
         table.snapshot_chunk(4, &mut out),
         none,
-        "a finished capture should produce no more chunks"
+        "a finished snapshot should produce no more chunks"
     );
     assert!(
         std::panic::catch_unwind(move || {
@@ -262,7 +262,8 @@ fn restored_lease_resumes_its_remaining_time() {
         assert_eq!(table.stats().held, 1);
         due_ms - 1_000
     };
-    // The drift allowance and grace period are added again, up to the full lease.
+    // A lease restored from a snapshot gets its remaining time plus 0.1% for clock drift and 20 ms
+    // of grace, but never more than a fresh lease would get.
     assert_eq!(expire_at(30_000, 10_000), 10_010 + 20);
     assert_eq!(expire_at(30_000, 0), 20);
     assert_eq!(expire_at(30_000, 30_050), 30_030 + 20);

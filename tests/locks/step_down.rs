@@ -36,7 +36,7 @@ impl Table {
             .release(0, origin(id), 0, hash, KEY, token, &mut self.out);
     }
 
-    /// Applies all proposals with the given `own` flag.
+    /// Commits and applies all proposals. `own` tells the table whether this node proposed them.
     fn commit(&mut self, own: bool) {
         let payloads: Vec<Vec<u8>> = self.out.proposals.payloads().map(Vec::from).collect();
         self.out.proposals.clear();
@@ -159,7 +159,7 @@ fn unwanted_grants_become_orphans() {
         "the lock table must not propose commands after stepping down"
     );
 
-    // The reply cannot be delivered.
+    // Case: the Grant commits after step-down, but its reply cannot be delivered.
     let mut table = Table::serving();
     table.acquire(1);
     table.table.step_down(0, &mut table.out);
@@ -170,7 +170,8 @@ fn unwanted_grants_become_orphans() {
     table.table.undelivered(2, grant, &mut table.out);
     assert_eq!(table.orphans(), [101]);
 
-    // The holder's Release is dropped.
+    // Case: the holder's Release is lost in the leader change, so the new leader must be asked to
+    // release the lock.
     let mut table = Table::serving();
     table.acquire(1);
     table.commit(true);
@@ -190,7 +191,7 @@ fn dropped_expire_keeps_the_lease_deadline() {
     table.table.step_down(20_100, &mut table.out);
     table.drop_all(ProposalOutcome::Dropped);
     assert!(table.orphans().is_empty());
-    // After re-election the lease is expired immediately.
+    // Once re-elected, the node must propose the overdue Expire again immediately.
     table.table.set_ready(20_200);
     table.table.advance(20_200, &mut table.out);
     assert_eq!(table.out.proposals.len(), 1);

@@ -170,7 +170,7 @@ fn imports_go_one_way() {
             );
         }
     }
-    // Shards and the replica communicate only through channels.
+    // The shard and Raft loop (`replica`) modules must communicate only through channels.
     for (path, word) in [("src/shard", "replica"), ("src/replica", "shard")] {
         for (file, code) in code_of(path) {
             let import = format!("crate::{word}");

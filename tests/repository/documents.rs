@@ -191,8 +191,8 @@ fn raft_page_names_existing_code() {
     let page = document("docs/internals/raft.md");
     let (mut names, mut tests) = (0, 0);
     for row in page.lines().filter(|line| line.starts_with("| ")) {
-        // Each test is looked up in the last file named before it in the row. A name ending in
-        // `...` is a prefix.
+        // A row names a source file, then tests that must exist in that file. A test name ending in
+        // `...` matches by prefix.
         let mut file: Option<&str> = None;
         // Skip the first column, which uses the Raft paper's terms.
         let (_, row) = row.split_once(" | ").expect("columns");
@@ -229,6 +229,6 @@ fn raft_page_names_existing_code() {
     }
     assert!(
         names > 100 && tests > 15,
-        "the page lists only {names} names and {tests} tests"
+        "expected the page to list over 100 names and 15 tests, but found {names} and {tests}"
     );
 }

@@ -129,11 +129,11 @@ struct Race {
     server: Server,
     /// Holds the keys that the disconnecting clients wait for.
     holder: RawClient,
-    /// Probes whether a key is free.
+    /// The client that checks whether a key is free.
     checker: RawClient,
     rng: Rng,
-    /// Estimated grant latency for a free key and for a lock handoff, used to time the disconnects.
-    /// It shrinks when the reply comes first and grows when the disconnect does.
+    /// How long to wait before disconnecting so as to race the grant, for a free key and for a held
+    /// one. Decreased when the grant wins the race, and increased when the disconnect wins.
     latency_us: [u64; 2],
     keys: Vec<String>,
     delivered: u64,
@@ -167,8 +167,8 @@ fn disconnect_racing_a_grant_leaks_no_lock() {
     }
     assert_eq!(race.server.metric("grants_rejected"), 0);
     println!(
-        "{} disconnects around {:?} us, seed {SEED}: {delivered} after the reply, {released} \
-         before; {} orphaned grants, {} expired",
+        "{} disconnects timed around the reply latency ({:?} us), seed {SEED}: {delivered} \
+         after the reply, {released} before; {} undelivered grants, {} expired",
         race.keys.len(),
         race.latency_us,
         race.server.metric("grants_abandoned"),

@@ -1,4 +1,4 @@
-//! Diagnostics cannot block or kill a command, and log floods are rate-limited.
+//! Logging to stderr must never block or crash a command, and floods of log lines are rate-limited.
 
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, PipeReader, Read, Write};
@@ -36,8 +36,8 @@ const FAULTS: [Fault; 4] = [
 ];
 
 impl Fault {
-    /// Opens a descriptor on which writes hit this fault. For a full pipe, also returns the read
-    /// end, which must stay open.
+    /// Opens a descriptor whose writes fail or block as `self` describes. For a full pipe, also
+    /// returns the read end, which must stay open.
     fn open(self) -> (OwnedFd, Option<PipeReader>) {
         let (reader, mut writer) = io::pipe().expect("create pipe");
         match self {
@@ -52,7 +52,7 @@ impl Fault {
         }
     }
 
-    /// The exit code of `command` with this fault on its stderr.
+    /// Runs `command` with its stderr broken as `self` describes, and returns the exit code.
     fn exit_code(self, command: &mut Command) -> Option<i32> {
         let (stderr, _reader) = self.open();
         let child = command.stdout(Stdio::null()).stderr(stderr).spawn();
@@ -83,7 +83,7 @@ fn wait_for_grant(cluster: &Cluster, key: &str) -> usize {
         });
         leader.is_some() && run(&lock).status.success()
     });
-    leader.expect("set by the loop above")
+    leader.expect("the loop above should have found the leader")
 }
 
 #[test]
@@ -198,7 +198,7 @@ fn full_queue_counts_drops_and_keeps_the_fatal_line() {
     let dropped = stdout
         .lines()
         .find_map(|line| line.ok()?.split_once("dropped ")?.1.parse().ok());
-    // The writer thread may have taken one line off the queue.
+    // One line fewer is dropped if the writer thread dequeued a line before it blocked.
     assert!((QUEUE_LINES_MAX - 1..=QUEUE_LINES_MAX).contains(&dropped.expect("count")));
     let mut stderr = BufReader::new(reader.expect("open")).lines();
     assert!(stderr.any(|line| line.expect("valid string") == "the fatal line"));

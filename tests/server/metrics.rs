@@ -111,7 +111,7 @@ fn histograms_record_request_latency() {
     assert!(replies.iter().any(|r| r.request_id() == Some(second)));
 
     let stages = ["parse", "queue", "commit", "apply", "reply"];
-    // Some stages are recorded only after the reply is sent.
+    // Poll, because some per-stage latency metrics are recorded only after the reply is sent.
     wait_until("every stage has two samples", || {
         let counted = |stage| server.metric(&format!("{stage}_seconds_count")) >= 2;
         stages.into_iter().all(counted)
@@ -129,7 +129,10 @@ fn histograms_record_request_latency() {
     let all = value("ticketing_acquire_seconds_bucket{le=\"+Inf\"} ");
     let short = value("ticketing_acquire_seconds_bucket{le=\"0.262144\"} ");
     assert_eq!(all, 2.0);
-    assert!(short <= 1.0, "the slow acquire was counted as fast");
+    assert!(
+        short <= 1.0,
+        "the acquire that waited for the lock should not be in the 262 ms latency bucket"
+    );
     if strict_timing() {
         assert_eq!(short, 1.0, "the fast acquire was counted as slow");
     }

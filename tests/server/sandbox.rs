@@ -16,7 +16,7 @@ pub fn inspectable<T: Send>(start: impl FnOnce() -> T + Send) -> T {
     let option = libc::PR_SET_DUMPABLE as u64;
     let condition = SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, option);
     let rule = SeccompRule::new(vec![condition.expect("condition")]).expect("rule");
-    // With errno 0 the call is skipped and reports success.
+    // A seccomp filter with errno 0 skips the system call but reports success.
     filtered(libc::SYS_prctl, vec![rule], 0, start)
 }
 

@@ -94,7 +94,7 @@ impl Plan {
         }
         let spare = Some(segment(self.next_use));
         let planned = self.planner.plan(batch, spare, false);
-        let planned = planned.expect("the batch should fit in the empty spare segment");
+        let planned = planned.expect("the batch should fit in a new, empty segment");
         if planned.rolled {
             self.next_use = SegmentId(self.next_use.0 + 1);
         }

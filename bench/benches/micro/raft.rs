@@ -28,7 +28,8 @@ fn measure(criterion: &mut Criterion, role: &str, mut batch: impl FnMut()) {
         });
     });
     group.finish();
-    // Criterion runs at most one batch if the benchmark is filtered out or only smoke-tested.
+    // Check the time limit only after a real measurement. Criterion runs at most one batch if the
+    // benchmark is filtered out or only smoke-tested.
     if commands > BATCH.into() && !cfg!(debug_assertions) {
         let ns = total.as_nanos() as f64 / commands as f64;
         assert!(ns < NS_PER_COMMAND_MAX, "{role}: {ns:.1} ns per command");

@@ -12,7 +12,7 @@ use crate::systems::{Family, Load, System};
 enum Metric {
     /// Ticketing's throughput divided by the other system's.
     Pairs,
-    /// The other system's server CPU per pair divided by Ticketing's.
+    /// Server CPU time per acquire-release pair: the competing system's divided by Ticketing's.
     ServerCpu,
 }
 
@@ -83,7 +83,7 @@ impl Ratio {
         })
     }
 
-    /// Whether the ratio is below its floor.
+    /// Whether the ratio is below its required minimum.
     pub fn is_failed(&self) -> bool {
         self.floor.is_some_and(|floor| self.value < floor)
     }
@@ -135,7 +135,8 @@ pub fn evaluate(runs: &[Run]) -> Vec<Ratio> {
     bounded.chain(hot_key(runs)).chain(reported).collect()
 }
 
-/// Ticketing's hot-key throughput relative to the hardware limit, and its FIFO compliance.
+/// Rates Ticketing's runs on one contended key: throughput relative to the hardware limit, and the
+/// fraction of grants made in FIFO order.
 fn hot_key(runs: &[Run]) -> Vec<Ratio> {
     let ticketing = |run: &&Run| run.load == Load::HotKey && run.system == TicketingSync;
     let ticketing: Vec<&Run> = runs.iter().filter(ticketing).collect();
@@ -157,7 +158,7 @@ fn hot_key(runs: &[Run]) -> Vec<Ratio> {
     verdicts.into_iter().flatten().collect()
 }
 
-/// The ratio in each round between `other` and the Ticketing run paired with it.
+/// Ticketing's advantage over `other` in each round, as a ratio; above 1 means Ticketing won.
 fn ratios(runs: &[Run], load: Load, metric: Metric, other: System) -> Vec<f64> {
     let competitor = runs
         .iter()
@@ -185,13 +186,14 @@ mod tests {
     #[test]
     fn uses_median_of_paired_ratios() {
         let mut runs = Vec::new();
-        // The ratios are 4, 2 and 5, whereas the ratio of the medians would be 3.
+        // The per-round ratios are 4, 2 and 5, so expect 4. Dividing the medians would give 3.
         for (round, ticketing, competitor) in
             [(1, 400.0, 100.0), (2, 300.0, 150.0), (3, 250.0, 50.0)]
         {
             runs.push(run(round, 0, TicketingSync, Load::Contended, ticketing));
             runs.push(run(round, 0, RedisAlways, Load::Contended, competitor));
-            // This run belongs to another pairing, so it must not affect the ratio.
+            // This run is part of a comparison with a different competitor, so it must not affect
+            // the ratio.
             runs.push(run(round, 4, TicketingSync, Load::Contended, 1.0));
         }
         let verdicts = evaluate(&runs);

@@ -30,8 +30,8 @@ const LOCK_FILE: &str = include_str!("../Cargo.lock");
 const FAILED: u8 = 1;
 const BAD_USAGE: u8 = 2;
 
-/// Compare Ticketing with etcd, ZooKeeper, Redis and PostgreSQL. Exits with code 1 if a ratio is
-/// below its floor.
+/// Compare Ticketing with etcd, ZooKeeper, Redis and PostgreSQL. Exits with code 1 if Ticketing's
+/// relative performance is below a required minimum.
 #[derive(Parser)]
 #[command(
     version,
@@ -90,16 +90,16 @@ struct Compare {
     #[arg(long, value_parser = clap::value_parser!(u64).range(0..=60_000))]
     #[arg(default_value_t = 700, default_value_if("quick", "true", "500"))]
     warm_up_ms: u64,
-    /// End a measurement early after this many pairs.
+    /// End a measurement early after this many acquire-release pairs.
     #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(u64).range(1..=100_000_000))]
     max_pairs: u64,
     /// Parent of the temporary data directories. Use a real disk.
     #[arg(long, default_value_os_t = std::env::temp_dir())]
     data_root: PathBuf,
-    /// Do not keep idle cores awake.
+    /// Let idle CPU cores sleep. By default they are kept awake, to avoid wake-up latency.
     #[arg(long)]
     let_cores_sleep: bool,
-    /// Connections or sessions shared by the tasks of etcd, ZooKeeper and Redis.
+    /// Number of connections or sessions that the benchmark tasks share (etcd, ZooKeeper, Redis).
     #[arg(long)]
     connections: Option<usize>,
     /// Run clients on Tokio's multi-thread runtime instead of the current-thread one.
@@ -166,7 +166,8 @@ fn compare(args: &Compare) -> Result<ExitCode, Box<dyn Error>> {
     )
 }
 
-/// Writes the report and returns a failure code if a ratio is below its floor.
+/// Writes the report. Returns a failure code if any performance ratio is below its required
+/// minimum.
 fn write_report(report: &Report, output: &Output) -> Result<ExitCode, Box<dyn Error>> {
     print!("{report}");
     if let Some(path) = &output.json {

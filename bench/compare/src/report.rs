@@ -26,7 +26,8 @@ pub struct Run {
     pub load: Load,
     #[serde(flatten)]
     pub measured: Measured,
-    /// The hardware limit, for Ticketing's durable hot-key runs.
+    /// The highest throughput that disk and network latency allow. Set only for Ticketing runs that
+    /// sync to disk and contend for one key.
     pub limit: Option<Limit>,
 }
 

@@ -46,7 +46,7 @@ impl Load {
 /// A lock service, regardless of its configuration.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
 pub enum Family {
-    /// This repository.
+    /// The lock server in this repository.
     #[value(skip)]
     Ticketing,
     /// Debian package etcd-server.
@@ -79,9 +79,9 @@ pub enum System {
     ZookeeperCluster,
     /// With `appendfsync always`.
     RedisAlways,
-    /// Default configuration.
+    /// Redis with its default configuration.
     RedisDefault,
-    /// Default configuration.
+    /// PostgreSQL with its default configuration.
     Postgresql,
 }
 

@@ -1,5 +1,5 @@
-//! The ceiling server's epoll loop: read all input, apply it to the lock table, then write once per
-//! connection.
+//! The minimal benchmark server's epoll loop: read all input, apply it to the lock table, then
+//! write once per connection.
 
 use std::io::{self, Read, Write};
 use std::net::{Shutdown, SocketAddr};

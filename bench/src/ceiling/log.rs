@@ -15,7 +15,7 @@ const BLOCKS: u64 = 2_048;
 #[derive(Debug)]
 pub(super) struct Log {
     file: File,
-    /// Oversized so that it contains an aligned block.
+    /// Larger than one block, so that a block aligned for direct I/O always fits inside.
     buffer: Vec<u8>,
     next_block: u64,
 }

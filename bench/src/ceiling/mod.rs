@@ -1,8 +1,8 @@
-//! The ceiling: a minimal server that gives an upper bound on a client's throughput.
+//! A minimal lock server that gives an upper bound (ceiling) on the throughput a client can reach.
 //!
 //! It speaks the single-node protocol from one epoll loop and keeps a wait queue per key. It has no
-//! leases, timeouts or key sets. Optionally it syncs one block before each batch of replies, which
-//! makes it an upper bound for durable servers.
+//! leases, timeouts or key sets. Optionally it syncs one block before each batch of replies, to
+//! give the bound for durable servers.
 
 mod event_loop;
 mod log;

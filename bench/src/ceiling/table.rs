@@ -1,4 +1,4 @@
-//! The ceiling server's lock table.
+//! The lock table of the minimal server used to measure a client's maximum throughput.
 
 use std::collections::VecDeque;
 
@@ -10,7 +10,7 @@ const KEYS_MAX: usize = 65_536;
 /// Limit on waiters across all keys. Further acquires get `Busy`.
 const WAITERS_MAX: usize = 65_536;
 
-/// The generation distinguishes connections that reuse a slab index.
+/// Identifies a connection by slab index, plus a generation because indexes are reused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct ConnId {
     pub(super) index: usize,
@@ -67,7 +67,7 @@ impl Table {
         None
     }
 
-    /// Returns the reply, and the grant for the first waiter that is still connected.
+    /// Releases a lock. Returns the release's reply and a grant for the next connected waiter.
     pub(super) fn release(
         &mut self,
         request_id: u64,

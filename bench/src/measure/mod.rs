@@ -22,7 +22,7 @@ const RUN_TIMEOUT: Duration = Duration::from_secs(450);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(40);
 /// Requests sent this close together on different connections may arrive in either order.
 const REORDER_MARGIN_NS: u64 = 5_000_000;
-/// A timed run cycles through a schedule with this many entries per key.
+/// A timed run loops over a precomputed key sequence. Each key appears in it this many times.
 const SCHEDULE_PER_KEY: usize = 500;
 
 /// How tasks choose their next key.
@@ -39,9 +39,9 @@ pub enum KeyOrder {
 /// When a run ends.
 #[derive(Clone, Copy, Debug)]
 pub enum Length {
-    /// After exactly this many pairs, all of them measured.
+    /// Stop after exactly this many acquire-release pairs, with no warm-up.
     Pairs(u64),
-    /// After a warm-up and a measurement window.
+    /// The run ends after a warm-up followed by a fixed measurement time.
     Timed {
         /// The warm-up time. It is extended, up to fourfold, until every task has completed an
         /// acquire/release pair.
@@ -53,7 +53,7 @@ pub enum Length {
     },
 }
 
-/// A closed-loop workload with no hold time.
+/// A workload in which each task repeatedly acquires a lock and releases it immediately.
 #[derive(Clone, Copy, Debug)]
 pub struct Workload {
     /// The key prefix.
@@ -77,21 +77,22 @@ pub struct Workload {
 pub struct Measured {
     /// Acquire/release pairs measured.
     pub pairs: u64,
-    /// Throughput.
+    /// Throughput, in acquire-release pairs per second.
     pub pairs_per_s: f64,
-    /// The p50 latency of a whole pair.
+    /// The p50 latency of an acquire plus its release.
     pub p50_ms: f64,
-    /// The p99 latency of a whole pair.
+    /// The p99 latency of an acquire plus its release.
     pub p99_ms: f64,
-    /// The maximum latency of a whole pair.
+    /// The maximum latency of an acquire plus its release.
     pub max_ms: f64,
-    /// CPU time of this process per pair.
+    /// Client CPU time per acquire-release pair, in microseconds.
     pub client_cpu_us: f64,
-    /// CPU time per pair of each server process, followed by their descendants.
+    /// CPU time per acquire-release pair for each server process, then for each of their child
+    /// processes.
     pub server_cpu_us: Vec<f64>,
     /// The number of acquires overtaken by a later acquire of the same key.
     pub overtaken: u64,
-    /// Acquires overtaken by one sent more than 5 ms later.
+    /// The number of acquires that lost their turn to an acquire sent more than 5 ms later.
     pub overtaken_beyond_margin: u64,
     /// Failed requests, including those during warm-up.
     pub errors: u64,
@@ -100,7 +101,7 @@ pub struct Measured {
 }
 
 impl Measured {
-    /// CPU time per pair of all server processes together.
+    /// CPU time per acquire/release pair, summed over all server processes.
     pub fn total_server_cpu_us(&self) -> f64 {
         self.server_cpu_us.iter().sum()
     }
@@ -125,7 +126,7 @@ impl fmt::Display for Measured {
 }
 
 impl Workload {
-    /// 64 tasks on 32 keys, as in the published client's own benchmark.
+    /// 64 tasks on 32 keys, as in the benchmark of the `ticketing` client on crates.io.
     pub fn contended(seed: u64) -> Self {
         Self {
             prefix: "worker",
@@ -253,8 +254,8 @@ struct Recorder {
 
 #[derive(Default)]
 struct Task {
-    /// Whether this task's pairs are measured yet. A timed run skips the first pair, because all
-    /// tasks send theirs at once, in no defined order.
+    /// Whether this task's acquire/release pairs are being measured yet. A timed run skips each
+    /// task's first pair, because those are all sent at once in no defined order.
     is_warm: bool,
     overtaken_by_ns: u64,
     /// The latency and `overtaken_by_ns` of each measured pair.
@@ -310,7 +311,9 @@ impl Recorder {
         }
         if latency.count() == 0 {
             let cause = self.first_error.get().map_or("no errors", String::as_str);
-            return Err(format!("no pair completed in {elapsed:?} ({cause})").into());
+            return Err(
+                format!("no acquire-release pair completed in {elapsed:?} ({cause})").into(),
+            );
         }
         Ok(Measured {
             pairs: latency.count(),

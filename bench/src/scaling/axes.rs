@@ -14,9 +14,9 @@ use crate::machine::cpu_time;
 
 const WARM_UP: Duration = Duration::from_secs(1);
 const SEED: u64 = 7;
-/// Snapshot counts at which the log-age axis takes a measurement.
+/// The log-age benchmark measures throughput after the server has taken this many snapshots.
 const SNAPSHOTS: [usize; 2] = [2, 5];
-/// Restart counts at which the log-age axis takes a measurement.
+/// The log-age benchmark takes a measurement after each of these numbers of server restarts.
 const RESTARTS: [usize; 2] = [1, 3];
 const AGING_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -24,15 +24,15 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// A dimension to scale.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
 pub enum Axis {
-    /// Held keys.
+    /// Varies the number of held keys.
     Keys,
     /// Waiters on one key.
     Waiters,
-    /// Connections that share a fixed number of requests.
+    /// The number of connections, with the total number of requests held constant.
     Connections,
     /// Server shards.
     Shards,
-    /// Log entries, snapshots and restarts.
+    /// The age of the log: how many entries, snapshots and restarts it has been through.
     LogAge,
 }
 
@@ -40,8 +40,8 @@ struct Point {
     at: usize,
     shape: Shape,
     shards: usize,
-    /// Set if throughput is expected to fall by more than half from the previous point, and says
-    /// why.
+    /// The explanation, if throughput here is expected to be less than half of the previous
+    /// point's.
     reason: Option<&'static str>,
 }
 
@@ -71,8 +71,8 @@ impl Axis {
         }
     }
 
-    /// The server's durability mode. The waiters axis uses `memory`: its handoffs are sequential,
-    /// so disk syncs would hide all other costs.
+    /// The server's durability mode. The benchmark of many waiters on one key uses `memory`,
+    /// because one disk sync per grant would hide all other costs.
     pub fn durability(self) -> &'static str {
         match self {
             Axis::Waiters => "memory",
@@ -257,7 +257,8 @@ fn measure_log_age(settings: &Settings) -> Result<AxisReport> {
             age.update(&server.data_dir())?;
             if Instant::now() > deadline {
                 return Err(format!(
-                    "fewer than {snapshots} snapshots or no reused segment after {AGING_TIMEOUT:?}"
+                    "timed out waiting for {snapshots} snapshots and a recycled log segment \
+                     after {AGING_TIMEOUT:?}"
                 )
                 .into());
             }

@@ -22,7 +22,7 @@ const LEASE_S: u8 = 250;
 const SETUP_BATCH: usize = 4_096;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
-/// See [`Sample::slowest_per_s`].
+/// The length of the time slices used to find a run's lowest throughput.
 pub const SLICE: Duration = Duration::from_millis(250);
 
 /// Acquires use the requester's index plus 1 as their request ID. Releases count up from here.
@@ -48,8 +48,8 @@ pub struct Sample {
     pub handoffs: u64,
     /// Handoffs per second in the slowest [`SLICE`], which reveals stalls that the mean hides.
     pub slowest_per_s: f64,
-    /// Time until the grant arrives, counted from when both the release and the acquire have been
-    /// sent.
+    /// Lock handoff latency: from sending the release or the acquire, whichever was later, to
+    /// receiving the grant.
     pub latency: Latencies,
 }
 
@@ -244,7 +244,8 @@ impl Driver {
         Ok(())
     }
 
-    /// Sends an acquire, and a release unless one is already in flight for the key.
+    /// Sends an acquire for `key`. Also releases the key's current grant, unless that release is
+    /// already in flight.
     fn acquire(&mut self, requester: usize, key: usize) {
         self.requesters[requester] = Requester {
             key,
@@ -298,7 +299,7 @@ mod tests {
     use super::*;
     use crate::ceiling::Ceiling;
 
-    /// Starts the workload against an in-process ceiling server.
+    /// Starts the workload against the minimal baseline server, running in this process.
     fn driver(keys: usize, requesters: usize) -> Driver {
         let ceiling = Ceiling::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let addr = ceiling.local_addr().unwrap();

@@ -32,7 +32,8 @@ pub struct Args {
     out: Option<PathBuf>,
 }
 
-/// Runs the suite. Fails if throughput more than halves between steps without a known reason.
+/// Runs the scaling benchmarks. Fails if throughput drops by more than half from one size to the
+/// next without a known reason.
 pub fn run(args: &Args, launcher: Launcher, machine: &str) -> Result<()> {
     raise_file_limit(0)?;
     let settings = Settings {

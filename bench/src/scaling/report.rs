@@ -9,17 +9,17 @@ use ticketing_loadgen::plot::{self, LinePlot, Mark, Series};
 
 use super::axes::Axis;
 
-/// A step is a *cliff* if its throughput falls below this fraction of the previous step's for no
-/// known reason.
+/// Flag a benchmark step whose throughput falls below this fraction of the previous step's, unless
+/// the drop is expected.
 pub const CLIFF: f64 = 0.5;
 
 const PLOT_WIDTH: u32 = 520;
 const PLOT_HEIGHT: u32 = 300;
 
-/// One step of an axis.
+/// The measurements at one value of the scaled parameter.
 #[derive(Clone, Debug, Serialize)]
 pub struct Step {
-    /// The value on the axis.
+    /// The value of the scaled parameter at this step.
     pub at: f64,
     /// Lock handoffs per second.
     pub handoffs_per_s: f64,
@@ -35,7 +35,7 @@ pub struct Step {
     pub server_cpu_us: f64,
     /// Client CPU time per handoff.
     pub client_cpu_us: f64,
-    /// Explains an expected drop from the previous step.
+    /// Why throughput is expected to be lower than in the previous step, if it is.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reason: Option<&'static str>,
 }
@@ -43,7 +43,7 @@ pub struct Step {
 /// An annotation, such as a restart.
 #[derive(Clone, Debug, Serialize)]
 pub struct Event {
-    /// The value on the axis.
+    /// The value of the parameter being scaled, such as the number of keys.
     pub at: f64,
     /// The text.
     pub label: String,
@@ -69,13 +69,13 @@ pub struct AxisReport {
     pub cliffs: Vec<f64>,
 }
 
-/// Whether throughput drops below [`CLIFF`] without a known reason.
+/// Whether throughput fell below [`CLIFF`] times the previous step's, for no known reason.
 pub fn is_cliff(before: &Step, step: &Step) -> bool {
     step.reason.is_none() && step.handoffs_per_s < CLIFF * before.handoffs_per_s
 }
 
 impl AxisReport {
-    /// Builds the report and finds the cliffs.
+    /// Builds the report and flags the steps at which throughput drops sharply.
     pub fn new(axis: Axis, steps: Vec<Step>, events: Vec<Event>) -> Self {
         let pairs = steps.windows(2);
         let cliffs = pairs
@@ -165,10 +165,14 @@ impl fmt::Display for AxisReport {
             )?;
         }
         match &self.cliffs[..] {
-            [] => write!(f, "no unexplained drop below {CLIFF}x of the previous step"),
+            [] => write!(
+                f,
+                "throughput never fell below {CLIFF}x of the previous step without a known reason"
+            ),
             cliffs => write!(
                 f,
-                "CLIFF at {cliffs:?}: below {CLIFF}x of the previous step in two measurements"
+                "CLIFF at {cliffs:?}: throughput was below {CLIFF}x of the previous step in \
+                 two measurements"
             ),
         }
     }

@@ -1,4 +1,4 @@
-//! Wire-level tests of the ceiling server.
+//! Protocol tests of the minimal lock server that the benchmarks use as an upper bound.
 
 use std::io::Write;
 use std::net::SocketAddr;
@@ -20,7 +20,7 @@ fn holder_and_waiter(addr: SocketAddr) -> (RawClient, u64, RawClient) {
     let (mut holder, mut waiter) = (RawClient::connect(addr), RawClient::connect(addr));
     let token = holder.hold("k", 30);
     waiter.send_acquire("k", 30, 30);
-    // This reply proves that the previous request is queued.
+    // Requests are handled in order, so this Busy reply proves that the acquire above is queued.
     assert_eq!(waiter.acquire("k", 0, 30), Reply::Busy { request_id: 2 });
     (holder, token, waiter)
 }

@@ -1,4 +1,4 @@
-//! Short runs of the `bench` binary against the ceiling.
+//! Short runs of the `bench` binary against its built-in minimal lock server.
 
 use std::path::Path;
 use std::process::{Command, Output};

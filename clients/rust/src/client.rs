@@ -356,7 +356,7 @@ impl From<NoLink> for AcquireError {
 }
 
 impl Shared {
-    /// Records the leader's slot from a redirect or notification.
+    /// Records which server address is the leader's, as reported by a redirect or notification.
     fn set_leader(&self, slot: u8) {
         // `SLOT_UNKNOWN` needs no special case: any out-of-range index means "leader unknown".
         let slot = usize::from(slot);
@@ -392,7 +392,7 @@ impl Shared {
     /// Moves later requests to the next connection, because `link` is full.
     fn switch_from(&self, link: &Link) {
         if let Some(index) = self.links.iter().position(|one| std::ptr::eq(one, link)) {
-            // If the exchange fails, another task has already switched.
+            // If `compare_exchange` fails, another task has already switched connections.
             let cursor = (Ordering::Relaxed, Ordering::Relaxed);
             let _ = self
                 .cursor
@@ -541,7 +541,8 @@ async fn run_releases(shared: Arc<Shared>) {
         }
         if shared.is_closing() {
             let close_by = *close_by.get_or_insert(now + RELEASE_TIMEOUT);
-            // Finish releases first, because a half-closed connection cannot send them.
+            // Wait for pending releases before half-closing the connections, since nothing can be
+            // sent afterwards.
             let is_done = shared.budget.used() == 0
                 && !shared.half_close_if_acquiring()
                 // Check again: a late grant may just have queued another release.

@@ -29,13 +29,13 @@ pub enum ConfigError {
         /// Why it is invalid.
         reason: &'static str,
     },
-    /// A cluster has 3 or 5 addresses.
+    /// The number of cluster addresses is not 3 or 5.
     #[error("got {0} addresses, but a cluster has 3 or 5; use Client::single for one server")]
     AddressCount(usize),
-    /// The same address twice.
+    /// The same address is listed twice.
     #[error("address {0:?} is listed twice; each slot needs its own")]
     SameAddress(String),
-    /// Not 32 bytes in hex.
+    /// The configured cluster fingerprint is not 64 hex digits.
     #[error(
         "the identity fingerprint is not 64 hex digits: `ticketing cluster fingerprint` prints it"
     )]
@@ -153,7 +153,7 @@ impl fmt::Debug for Token {
 #[derive(Clone, Debug)]
 pub(crate) struct Endpoint {
     pub(crate) address: Arc<str>,
-    /// `None` for a single server.
+    /// The node's position in the cluster's address list, or `None` for a single server.
     pub(crate) slot: Option<u8>,
     pub(crate) server_name: ServerName<'static>,
 }

@@ -277,7 +277,7 @@ pub enum Fault {
     /// A reply whose type does not match its request, such as Released for an acquire.
     #[error("the wrong kind of reply to request {0}")]
     WrongKind(u64),
-    /// A leader slot that is out of range, or that was sent by a single server.
+    /// The server named an invalid leader: the slot is out of range, or the server is standalone.
     #[error("an invalid leader slot")]
     Slot,
     /// The handshake result was neither acceptance nor refusal.

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use ticketing_protocol::limits::{IN_FLIGHT_PER_CONNECTION_DEFAULT, LEASE_S_MAX, WAIT_S_MAX};
 
-/// Longest wait.
+/// The longest wait timeout that an acquire may request.
 pub const WAIT_MAX: Duration = Duration::from_secs(WAIT_S_MAX as u64);
 /// Longest lease.
 pub const LEASE_MAX: Duration = Duration::from_secs(LEASE_S_MAX as u64);
@@ -16,18 +16,19 @@ pub const MAX_PENDING_MAX: usize = 16_384;
 /// Canceled or timed-out requests still in flight per connection. At this limit the connection
 /// accepts no new acquires.
 pub const ABANDONED_MAX: usize = 4_096;
-/// Pending releases per client, including background ones.
+/// The most releases that a client may have pending, including those retried in the background.
 pub const RELEASES_MAX: usize = 16_384;
 /// Longest address, in bytes.
 pub const ADDRESS_MAX_BYTES: usize = 1_024;
-/// Connections to a single address, so that one broken socket does not stop service.
+/// How many connections to open to a single-node server, so that one broken socket does not stop
+/// service.
 pub const SINGLE_CONNECTIONS: usize = 2;
 
 /// Timeout for connecting and authenticating.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// A partial reply or a blocked write must make progress within this time.
 pub const PROGRESS_TIMEOUT: Duration = Duration::from_secs(3);
-/// First pause before a reconnect; it doubles.
+/// The initial delay before reconnecting. It doubles after each failure.
 pub const RECONNECT_MIN: Duration = Duration::from_millis(100);
 /// Longest pause before a reconnect.
 pub const RECONNECT_MAX: Duration = Duration::from_millis(3_200);
@@ -50,16 +51,16 @@ pub const TRY_TIMEOUT: Duration = Duration::from_secs(5);
 /// Extra time allowed for a reply after the wait, so that a delayed TimedOut is not reported as
 /// Indeterminate.
 pub const REPLY_GRACE: Duration = Duration::from_millis(250);
-/// If an acquire is queued in the client for longer than this, it is sent with only its remaining
-/// wait, rounded down. Shorter delays are harmless, because the server sends TimedOut slightly
-/// early.
+/// If an acquire is queued in the client for longer than this, the delay is subtracted from the
+/// wait timeout sent to the server. Shorter delays are harmless, because the server sends TimedOut
+/// slightly early.
 pub const SEND_GRACE: Duration = Duration::from_millis(25);
 
 /// The server's reply deadline for a release.
 pub const RELEASE_REPLY_DEADLINE: Duration = Duration::from_millis(1_500);
 /// The server's reply deadline for an acquire with wait 0.
 pub const TRY_REPLY_DEADLINE: Duration = Duration::from_millis(4_500);
-/// A connection with an overdue reply is closed after this much silence.
+/// The client closes a connection if a reply is overdue and nothing has arrived for this long.
 pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Even an active connection is closed once a reply is overdue by this much.
 pub const OVERDUE_TIMEOUT: Duration = Duration::from_secs(30);

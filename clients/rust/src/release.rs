@@ -24,7 +24,7 @@ impl ReleaseBudget {
         self.used.load(Ordering::Acquire)
     }
 
-    /// Releases abandoned because of the limit or a timeout.
+    /// The number of releases given up because too many were pending or they timed out.
     pub(crate) fn dropped(&self) -> u64 {
         self.dropped.load(Ordering::Relaxed)
     }
@@ -39,7 +39,8 @@ impl ReleaseBudget {
 pub(crate) struct Permit(Arc<ReleaseBudget>);
 
 impl Permit {
-    /// Returns `None` and counts a drop if the limit is reached.
+    /// Takes a permit. If too many releases are pending, counts this release as dropped and returns
+    /// `None`.
     pub(crate) fn take(budget: &Arc<ReleaseBudget>) -> Option<Self> {
         if budget.used.fetch_add(1, Ordering::AcqRel) < RELEASES_MAX {
             return Some(Self(Arc::clone(budget)));

@@ -92,7 +92,7 @@ impl Stats {
 pub struct LinkStatus {
     /// The server's address.
     pub address: Arc<str>,
-    /// The slot of that address, in a cluster.
+    /// The server's position in the cluster's address list; `None` for a single server.
     pub slot: Option<u8>,
     /// Whether this client believes that this server is the leader.
     pub is_leader: bool,

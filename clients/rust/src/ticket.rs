@@ -205,8 +205,8 @@ impl Held {
         };
         let job = Job::new(self.keys.clone(), self.token, retry_until, permit);
         let call = link.call(Body::Release(job), attempt_by);
-        // Disarm `Drop`: once polled, `call` finishes the release in the background if it is
-        // dropped.
+        // From here on `call` is responsible for the release, even if this future is canceled. So
+        // stop the ticket's `Drop` from sending a second release.
         self.is_armed = false;
         let result = call.await;
         let outcome = read(result);

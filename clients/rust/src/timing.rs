@@ -17,7 +17,8 @@ pub enum Outcome {
     NotAcquired,
     /// An acquire with an unknown outcome.
     Indeterminate,
-    /// An acquire with invalid durations or configuration. Invalid keys are not reported.
+    /// An acquire failed because of invalid durations or configuration. Acquires with invalid keys
+    /// never reach the timing hook.
     InvalidArgument,
     /// A successful release.
     Released,
@@ -28,7 +29,7 @@ pub enum Outcome {
 }
 
 impl Outcome {
-    /// A name for labels, in snake case.
+    /// The snake-case name, for use as a metric label.
     pub const fn as_str(self) -> &'static str {
         match self {
             Self::Granted => "granted",

@@ -56,13 +56,13 @@ SELECT hall, $3, $4, $2 FROM mine";
 /// safe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Strategy {
-    /// Check the fence in the statement that writes.
+    /// Check the fencing token in the same SQL statement that does the write.
     Fenced,
     /// Rely on the lock alone.
     Unfenced,
-    /// Check the fence, then write in a separate statement.
+    /// Check the fencing token in one SQL statement, then write in another.
     CheckFirst,
-    /// Check and raise the fence, then write in a separate statement.
+    /// Check and update the highest fencing token seen, then write in a separate statement.
     MarkFirst,
     /// Check the lease against the holder's clock, then write.
     ClientClock,
@@ -109,7 +109,8 @@ pub enum Opened {
     Seat(i64),
     /// No seats are left.
     SoldOut,
-    /// The hall's fence holds a newer token or belongs to another token domain.
+    /// The database rejected the write: it has seen a newer fencing token for this hall, or expects
+    /// tokens from a different lock service.
     Refused,
 }
 
@@ -173,7 +174,8 @@ impl Purchase<'_> {
                     .await?
             }
             Strategy::CheckFirst => {
-                // Unsafe: the fence is overwritten without being checked again.
+                // Deliberately unsafe: stores this fencing token without checking that it is still
+                // the newest.
                 let raise = "UPDATE halls SET fence = $2 WHERE hall = $1";
                 database.execute(raise, &[hall, token]).await?;
                 database
@@ -190,7 +192,8 @@ impl Purchase<'_> {
     }
 }
 
-/// Creates a hall whose fence accepts tokens from `domain`.
+/// Creates a concert hall that accepts fencing tokens only from the lock service identified by
+/// `domain`.
 ///
 /// # Errors
 /// Any database error.

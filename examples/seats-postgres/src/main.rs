@@ -14,7 +14,7 @@ use ticketing_client::{AcquireError, Client};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio_postgres::NoTls;
 
-/// Must be at least `WAIT` plus `WORK`.
+/// The lease duration, which must be at least `WAIT` plus `WORK`.
 const LEASE: Duration = Duration::from_secs(2);
 const WAIT: Duration = Duration::from_secs(1);
 const WORK: Duration = Duration::from_secs(1);

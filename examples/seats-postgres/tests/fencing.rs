@@ -16,8 +16,8 @@ use seats_postgres::{OPEN, SCHEMA, SELL, Strategy, create_hall};
 use ticketing_harness::{Options, Process, Server, Signal, TIMEOUT};
 
 const SEATS: i64 = 8;
-/// Must be well above the buyers' lease: a server restart renews every lease, so otherwise none
-/// would expire.
+/// Time between server kills. A restart renews every lease, so this must be well above the lease
+/// duration for any lease to expire.
 const KILL_INTERVAL: Duration = Duration::from_secs(5);
 /// Every nth buyer is paused with SIGSTOP between its read and its write.
 const STOPPED_EVERY: usize = 3;
@@ -69,10 +69,10 @@ impl Buyer {
 
 #[derive(Debug, Default)]
 struct Sale {
-    /// Writes by paused buyers that the fence rejected.
+    /// Writes from paused buyers that the database rejected because of a stale fencing token.
     stale_rejected: usize,
     stale_applied: usize,
-    /// Seat and token, in the order of the sales.
+    /// The (seat, fencing token) of each sale, in order.
     sold: Vec<(i64, i64)>,
 }
 
@@ -85,8 +85,9 @@ impl Sale {
     }
 }
 
-/// Sells every seat. A paused buyer resumes once the next buyer holds the lock, alternately before
-/// and after that buyer's write.
+/// Sells every seat, pausing some buyers past their lease. Each paused buyer is resumed while the
+/// next buyer holds the lock. The test alternates between resuming before and after the new
+/// holder's write.
 fn sell_out(server: &str, database: &Postgres, hall: &str, strategy: Strategy) -> Sale {
     let mut sale = Sale::default();
     let mut stopped: Option<Buyer> = None;
@@ -197,7 +198,10 @@ fn only_fenced_writes_never_oversell() {
             .map(|sale| sale.expect("sale completes"))
             .collect()
     });
-    assert!(kills >= 2, "the server was killed {kills} times");
+    assert!(
+        kills >= 2,
+        "expected at least 2 server kills during the sale, got {kills}"
+    );
     for (strategy, sale) in &sales {
         println!(
             "{strategy:>12}: {SEATS} seats, {} sold, {} oversold; stale writes: {} rejected, {} applied",
@@ -262,7 +266,7 @@ fn fence_rejects_stale_and_foreign_tokens() {
     assert_eq!(
         sell(own, 8, 1),
         0,
-        "a token must raise the fence before it can sell"
+        "a sale must be rejected until its token has been recorded as the hall's fence"
     );
     assert_eq!(sell(own, 7, 1), 1);
     assert_eq!(open(own, 8), 1);
@@ -322,6 +326,6 @@ fn guide_sql_is_valid() {
     assert_eq!(
         written,
         [0, 0, 0, 1, 0],
-        "only the first newer token may sell the seat"
+        "only the first write with the right domain and a newer token should sell the seat"
     );
 }

@@ -1,4 +1,4 @@
-//! A lock-free check of the two per-key safety invariants.
+//! Checks, using only atomics, that each key has at most one holder and that its tokens increase.
 
 use std::sync::atomic::Ordering::SeqCst;
 use std::sync::atomic::{AtomicBool, AtomicU64};

@@ -25,7 +25,7 @@ pub const FIFO_MARGIN_NS: u64 = 200_000_000;
 /// A waiter this close to its timeout is exempt from the FIFO check: after a leader change, it may
 /// time out up to a second early.
 pub const EARLY_TIMEOUT_NS: u64 = 1_500_000_000;
-/// The FIFO check needs a wait timeout longer than this.
+/// FIFO order can be checked only for acquires whose wait timeout is longer than this.
 pub const FIFO_WAIT_MIN_NS: u64 = FIFO_MARGIN_NS + EARLY_TIMEOUT_NS;
 /// The client completes an acquire at most this long after its wait timeout.
 pub const REPLY_GRACE_NS: u64 = 250_000_000;
@@ -36,8 +36,8 @@ pub const SCHEDULING_NS: u64 = 500_000_000;
 /// If a key has waiters but no known holder for this long, assume an orphaned grant: one that
 /// committed but never reached its client.
 pub const ORPHAN_THRESHOLD_NS: u64 = 1_000_000_000;
-/// Duplicates are detected among this many of the most recent token values: about 10 minutes under
-/// heavy load, which is longer than any acquire.
+/// How many recent fencing tokens are remembered to detect duplicates. This covers about 10 minutes
+/// of heavy load, which is longer than any acquire.
 pub const TOKEN_WINDOW: u64 = 1 << 26;
 
 const SHARDS: usize = 64;
@@ -45,7 +45,7 @@ const SHARDS: usize = 64;
 const DETECTION_DELAY_NS: u64 = 300_000_000;
 /// The client drops an unresponsive connection within this time of a missed reply.
 const DISCONNECT_DELAY_NS: u64 = 4_000_000_000;
-/// How long stalls and disconnects are remembered. This exceeds any acquire plus its release.
+/// How long stalls and disconnects are remembered: longer than any acquire and release take.
 const DISTURBANCE_RETENTION_NS: u64 = 900_000_000_000;
 
 /// A stall or disconnect, which can make a correct server appear to violate an invariant.
@@ -190,8 +190,8 @@ impl HistoryChecker {
         } else if !locked(&self.tokens).insert(token) {
             found.push(Violation::DuplicateToken { token });
         }
-        // FIFO check. Of the overtaken waiters, use the newest: a stall or disconnect is least
-        // likely to have affected it.
+        // FIFO check: did this grant overtake an earlier waiter? If it overtook several, report the
+        // latest, which is least likely to be excused by a stall or disconnect.
         let clearly_before_ns = pending.sent_ns.saturating_sub(FIFO_MARGIN_NS);
         if let Some((first_ns, _)) = state.waiters.range(..(clearly_before_ns, 0)).next_back()
             && first_ns + pending.wait_ns > now_ns + EARLY_TIMEOUT_NS
@@ -278,8 +278,8 @@ impl HistoryChecker {
         valid_until_ns: u64,
     ) {
         if now_ns < valid_until_ns {
-            // Not yet a certain violation: a release that is retried after a lost reply is rejected
-            // too.
+            // The lease seems to have expired early. Record only a suspicion, because the release
+            // may instead be a retry whose first attempt succeeded but whose reply was lost.
             locked(&self.findings).suspects.push(Suspect {
                 violation: Violation::EarlyExpiry {
                     key,
@@ -348,7 +348,8 @@ impl HistoryChecker {
         }
     }
 
-    /// Records the first grant after the leader was killed, and starts detecting orphaned grants.
+    /// Records when grants resumed after the leader was killed. From then on, the checker looks for
+    /// keys blocked by a grant that never reached its client.
     pub fn recovered(&self, now_ns: u64) {
         self.recovered_ns.store(now_ns, Ordering::Relaxed);
     }
@@ -413,7 +414,8 @@ impl HistoryChecker {
         }
     }
 
-    /// Detects a key that had waiters but no known holder after the failover.
+    /// Detects a key blocked after a failover by a grant whose reply was lost: requests waited for
+    /// the key although no client held it.
     fn detect_orphan(&self, pending: &Pending, state: &Key, now_ns: u64) {
         let recovered_ns = self.recovered_ns.load(Ordering::Relaxed);
         if recovered_ns == 0 {
@@ -443,8 +445,8 @@ impl Key {
         self.unordered.remove(&pending.sequence);
     }
 
-    /// An idle key needs no state: later acquires are checked against the highest token overall,
-    /// which is at least `last_token`.
+    /// Whether the key's state can be dropped. Losing `last_token` is safe, because later grants
+    /// are checked against the highest token seen on any key.
     fn is_idle(&self) -> bool {
         self.waiters.is_empty() && self.unordered.is_empty() && self.holder.is_none()
     }

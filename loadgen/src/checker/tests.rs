@@ -111,7 +111,7 @@ fn detects_duplicates_across_token_window() {
     );
     let last = first + TOKEN_WINDOW - 1;
     assert!(tokens.insert(last) && !tokens.insert(last) && !tokens.insert(first));
-    // The next token reuses the first token's bit.
+    // The bitmap of seen tokens wraps around here, so `last + 1` takes over the bit of `first`.
     assert!(tokens.insert(last + 1) && !tokens.insert(last + 1));
     assert!(tokens.insert(first) && tokens.insert(last + 3 * TOKEN_WINDOW));
     assert!(tokens.insert(last + 3 * TOKEN_WINDOW - 1));
@@ -247,7 +247,7 @@ fn counts_orphaned_grants_after_failover() {
     assert_eq!(
         checker.orphaned(),
         (0, 0),
-        "orphaned grants must not be counted before a failover"
+        "keys must not be reported as blocked by an undelivered grant before any failover"
     );
     checker.recovered(10_000 * MS);
     waits(2, 9_990, 10_999);

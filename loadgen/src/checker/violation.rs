@@ -92,7 +92,11 @@ impl fmt::Display for Violation {
             ),
             Self::DuplicateToken { token } => write!(f, "token {token} was granted twice"),
             Self::TokenRegression { token, previous } => {
-                write!(f, "token {token} was granted after token {previous}")
+                write!(
+                    f,
+                    "fencing tokens must increase, but token {token} was granted after token \
+                 {previous}"
+                )
             }
             Self::OutOfOrder {
                 key,

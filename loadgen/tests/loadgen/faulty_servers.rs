@@ -54,7 +54,8 @@ fn grant_with(request: &Received, token: u64) -> Action {
 fn assert_detects(kind: &str, server: &FakeServer, args: &str) {
     for attempts_left in (0..5).rev() {
         let output = against(server.address, args).output().unwrap();
-        // Retry if loadgen stalled, as on an overloaded machine: it then ignores timing violations.
+        // Loadgen ignores timing violations while it is itself stalled (on an overloaded machine,
+        // say), so retry such a run.
         let stalled = output.status.success() && parse(&output, 0)["unordered_s"] != 0.0;
         if !stalled || attempts_left == 0 {
             let report = parse(&output, 1);

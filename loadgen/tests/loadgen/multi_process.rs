@@ -99,7 +99,8 @@ fn merge_cross_checks_shared_keys() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn merge_detects_overlap_between_processes() {
-    // Each process has one task, so neither can see the overlap on its own.
+    // Each loadgen process runs one task, so only their merged histories can show two holders at
+    // once.
     let server = FakeServer::single(grant_all()).await;
     let args = "uncontended --tasks 1 --hold 50 --connections 1";
     let examples = merge_two(server.address, args, ["k", "k"], 1)["violation_examples"].to_string();

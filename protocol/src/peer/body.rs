@@ -124,7 +124,7 @@ pub enum Body<'a> {
         /// Whether the vote is granted.
         granted: bool,
     },
-    /// Kind 5: AppendEntries. Layout: previous entry, commit index u64, run.
+    /// Kind 5: AppendEntries. Layout: previous entry id, commit index (u64), then the entries.
     Append {
         /// The entry preceding `run`.
         previous: EntryId,
@@ -151,7 +151,7 @@ pub enum Body<'a> {
         round: u64,
         /// The commit index, capped at the receiver's match index.
         commit: u64,
-        /// The receiver's rank by match index; 0 is the most up to date.
+        /// The receiver's rank among the followers by log progress; 0 is the most up to date.
         rank: u8,
     },
     /// Kind 9: heartbeat reply. Layout: round u64, received index u64, report u8.
@@ -181,7 +181,7 @@ pub enum Body<'a> {
     SnapshotReply {
         /// The snapshot being transferred.
         snapshot: SnapshotId,
-        /// The next byte that the sender needs.
+        /// The offset in the snapshot file from which the leader should continue sending.
         next_offset: u64,
     },
     /// Kind 12: start an election immediately. No body.

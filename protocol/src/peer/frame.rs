@@ -63,7 +63,7 @@ pub enum Parsed<'a> {
         /// The frame's length in bytes.
         consumed: usize,
     },
-    /// Close the connection.
+    /// The frame is invalid. The caller must close the connection.
     Malformed(Malformed),
 }
 

@@ -43,7 +43,7 @@ const ACCEPTOR_DOMAIN: [u8; 16] = *b"TCK/PEER/ACCEPT1";
 pub struct Versions {
     /// The lowest version; at least 1.
     pub oldest: u16,
-    /// The number of versions after `oldest`.
+    /// How many newer versions are supported: the range is `oldest..=oldest + more`.
     pub more: u8,
 }
 

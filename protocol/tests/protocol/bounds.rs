@@ -203,7 +203,7 @@ fn largest_request_matches_frame_max() {
     };
     assert_eq!(encoded(&largest).len(), REQUEST_FRAME_MAX);
     assert_eq!(REQUEST_FRAME_MAX, 2084);
-    // One trailing byte exceeds the maximum.
+    // Adding one byte to the largest valid body makes it too long.
     let mut body = encoded(&largest)[3..].to_vec();
     body.push(b'x');
     let reason = Malformed::BodyTooLong {
@@ -267,7 +267,7 @@ fn first_invalid_field_determines_error() {
         Verdict::Refused(ErrorCode::BadKeySet)
     });
     expect_set(b"\x01\x01 ", || Verdict::Refused(ErrorCode::BadKeySet));
-    // Request id 0 takes precedence over other errors.
+    // If a request has id 0 and other invalid fields, the zero id is the error reported.
     expect(
         &raw(b'A', &body(0, &[0, 0], b" ")),
         Closed(Malformed::ZeroRequestId),

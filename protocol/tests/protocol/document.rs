@@ -5,7 +5,7 @@
 pub struct Document(pub &'static str);
 
 impl Document {
-    /// The name and the bytes of every block that is fenced as `hex NAME`.
+    /// The name and decoded bytes of every Markdown code block tagged `hex <name>`.
     pub fn examples(self) -> Vec<(String, Vec<u8>)> {
         let mut found = Vec::new();
         let mut lines = self.0.lines();

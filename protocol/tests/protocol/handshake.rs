@@ -147,7 +147,8 @@ fn parses_or_rejects_every_mutated_hello() {
                     0..8 => Err(HelloError::Magic),
                     8..10 => Err(HelloError::Version(version)),
                     10 if value > 1 => Err(HelloError::Mode(value)),
-                    // Changing the mode invalidates the slot: no slot is valid in both modes.
+                    // Changing only the mode byte gives a slot error, because single and cluster
+                    // mode allow disjoint slot numbers.
                     10 => Err(HelloError::Slot {
                         mode: other(mode),
                         slot: good.slot,

@@ -217,8 +217,8 @@ fn rejects_mutated_key_set_lengths() {
                 };
                 assert_eq!(consumed, good.len());
                 assert_eq!(refused.request_id, request.request_id());
-                // Length 0 gives an empty key. Any other length misaligns the set, because a key
-                // byte read as a length runs past the body.
+                // Setting a key's length byte to 0 gives BadKey. Any other wrong length or key
+                // count makes the parser lose track of where the keys start, which gives BadKeySet.
                 let expected = match (at == count_at, value) {
                     (false, 0) => ErrorCode::BadKey,
                     _ => ErrorCode::BadKeySet,

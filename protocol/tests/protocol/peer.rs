@@ -182,7 +182,7 @@ fn validates_body_length_per_kind() {
             body,
             Body::Append { .. } | Body::SnapshotChunk { .. } | Body::Release { .. }
         );
-        // An address list stays valid when it loses whole entries.
+        // A truncated address list still parses if the cut falls between two addresses.
         let is_list = matches!(body, Body::Addresses(_));
         let longer = {
             let mut frame = bytes.clone();

@@ -8,7 +8,7 @@ pub fn hex(digits: &str) -> Vec<u8> {
         .bytes()
         .filter(|b| !b.is_ascii_whitespace())
         .collect();
-    assert_eq!(digits.len() % 2, 0, "an odd number of hex digits");
+    assert_eq!(digits.len() % 2, 0, "expected an even number of hex digits");
     digits
         .chunks(2)
         .map(|pair| u8::from_str_radix(std::str::from_utf8(pair).unwrap(), 16).unwrap())

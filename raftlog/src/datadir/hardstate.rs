@@ -27,7 +27,8 @@ pub struct NodeState {
     pub durability: Durability,
     /// Whether the node's last shutdown was graceful.
     pub clean_stop: bool,
-    /// Exclusive upper bound on indexes issued under [`Durability::Memory`]; 0 if never used.
+    /// With [`Durability::Memory`], every log index issued is below this bound. 0 if that mode was
+    /// never used.
     pub ceiling: LogIndex,
     /// Recovery skips the log ahead to this index, so lost fencing tokens are not reissued.
     pub next_index_floor: LogIndex,
@@ -89,22 +90,22 @@ impl HardStateStore {
         self.write_slot(other_slot(&self.newest), &block)
     }
 
-    /// Durably raises the index ceiling ([`NodeState::ceiling`]). Blocks.
+    /// Durably raises the upper bound on log indexes ([`NodeState::ceiling`]). Blocks.
     ///
     /// # Errors
     /// See [`HardStateStore::write`].
     ///
     /// # Panics
-    /// If the ceiling does not increase.
+    /// If the new bound is not higher.
     pub fn raise_ceiling(&mut self, ceiling: LogIndex) -> io::Result<()> {
         assert!(
             ceiling > self.newest.state.ceiling,
-            "the index ceiling must increase"
+            "the new upper bound on log indexes must exceed the current bound"
         );
         self.update(|state| state.ceiling = ceiling)
     }
 
-    /// Durably records a graceful shutdown. Call it after the log's last sync mark is synced.
+    /// Durably records a graceful shutdown. Call this after the log's final batch is synced.
     /// Blocks.
     ///
     /// # Errors
@@ -124,7 +125,8 @@ impl HardStateStore {
         self.write_second()
     }
 
-    /// Overwrites the non-current copy, so a torn write cannot damage the current one.
+    /// The file holds two copies of the state. This overwrites the older copy, so that a torn write
+    /// cannot damage the current one.
     fn update_first(&mut self, change: impl FnOnce(&mut NodeState)) -> io::Result<()> {
         let mut next = self.newest;
         change(&mut next.state);
@@ -329,7 +331,8 @@ mod tests {
                 selected(&bytes).state.hard.term.0
             })
         };
-        // Without `write_second`, each update must leave the previous term in the other copy.
+        // If only `write_first` is called, one on-disk copy gets the new term and the other must
+        // keep the previous term.
         for term in [2, 3] {
             store.write_first(&in_term(term).hard).unwrap();
             assert_eq!(selected(&file_bytes()).state.hard.term, Term(term));

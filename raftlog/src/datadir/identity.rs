@@ -15,7 +15,7 @@ pub(crate) const IDENTITY_FILE: &str = "identity";
 pub struct Identity {
     /// Single or cluster.
     pub mode: Mode,
-    /// The cluster id. A single node has its own.
+    /// The cluster id. A standalone node also has a unique cluster id.
     pub cluster_id: ClusterId,
     /// This node's id.
     pub node_id: NodeId,

@@ -14,7 +14,7 @@ use crate::types::Term;
 
 pub(crate) const INCARNATION_FILE: &str = "incarnation";
 
-/// Reads the incarnation, or durably stores a new one at the directory's first start.
+/// Reads the data directory's random id, or generates and persists one on the first start.
 pub(crate) fn load_or_create(
     dir: &Path,
     identity: &Identity,
@@ -35,8 +35,9 @@ pub(crate) fn load_or_create(
             }
             Ok(Incarnation(layout.incarnation))
         }
-        // The file may be missing only at the first start, when the log's term is still 0. The
-        // start counter cannot be used for this, because it also counts interrupted starts.
+        // The file is created at the first start; if it is missing later, that is corruption.
+        // Detect the first start by the log's term being 0, because the start counter also counts
+        // failed starts.
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
             if last_term.0 > 0 {
                 return Err(OpenError::corrupt(

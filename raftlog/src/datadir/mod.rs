@@ -67,9 +67,9 @@ pub struct OpenOptions {
     pub retired_segments: usize,
     /// 128 random bits; used only when creating the directory.
     pub new_cluster_id: ClusterId,
-    /// 128 random bits; used only when creating the directory.
+    /// A random node id, used only if the directory has to be created.
     pub new_node_id: NodeId,
-    /// 128 random bits; used only at a cluster node's first start.
+    /// A random id for the data directory. It is used only at a cluster node's first start.
     pub new_incarnation: Incarnation,
 }
 
@@ -101,7 +101,7 @@ pub struct NewMember {
     pub genesis: Option<Genesis>,
     /// The current Unix time in seconds.
     pub now_unix_s: u64,
-    /// As in [`OpenOptions`].
+    /// The size of each log segment file; see [`OpenOptions`].
     pub segment_bytes: u32,
 }
 
@@ -267,8 +267,8 @@ impl DataDir {
 
     /// Initializes a new directory. Returns `false` if it is already initialized.
     ///
-    /// The marker file distinguishes an interrupted creation, which is safe to wipe, from a
-    /// directory that lost its identity file.
+    /// A marker file exists during initialization. If the identity file is missing, the marker
+    /// shows that creation was interrupted and that the directory is safe to wipe.
     fn create_if_missing(
         &self,
         identity: &Identity,
@@ -351,8 +351,9 @@ fn write_genesis_snapshot(dir: &Path, identity: &Identity, config: Config) -> io
     writer.finish().map(drop)
 }
 
-/// Rejects a non-empty directory that has neither a creation marker nor an identity file. The
-/// marker is checked first because a concurrent creator removes it only after writing the identity.
+/// Rejects a non-empty directory that is not a Ticketing data directory. Look for `CREATING_FILE`
+/// before `IDENTITY_FILE`: a process that is initializing the directory writes the identity and
+/// then deletes the marker, so the reverse order could miss both.
 fn refuse_foreign(dir: &Path) -> Result<(), OpenError> {
     let io_error = |e| OpenError::io(dir, "read the directory", e);
     let Some(name) = unexpected_file(dir).map_err(io_error)? else {

@@ -127,7 +127,7 @@ impl PeersFile {
         }
     }
 
-    /// Whether an acknowledgment has been unsaved for [`PEERS_SAVE_MS`].
+    /// Whether a peer's acknowledged index has been waiting [`PEERS_SAVE_MS`] to be saved to disk.
     #[must_use]
     pub fn is_save_due(&self, now_ms: u64) -> bool {
         self.unsaved_since_ms

@@ -12,8 +12,8 @@ pub(crate) const RETIRED_FILE: &str = "retired";
 /// Durably marks a data directory as unusable, because its node was replaced, was refused by a
 /// majority, or diverged. Later starts fail with exit code `code`. Blocks.
 ///
-/// Without the marker, repeated restarts would raise the start counter until a stale copy looked
-/// current to its peers.
+/// Peers detect a stale copy of a directory by its low count of starts. Without this marker,
+/// restarting the copy often enough would make it look current.
 ///
 /// # Errors
 /// Any I/O error. The directory may then remain usable.
@@ -38,7 +38,7 @@ pub(crate) fn check(dir: &Path) -> Result<(), OpenError> {
     let (code, reason) = text.trim_end().split_once(' ').unwrap_or_default();
     Err(OpenError::Retired {
         dir: dir.to_path_buf(),
-        // The marker blocks startup even if its exit code cannot be parsed.
+        // The `retired` file prevents startup even if the exit code stored in it cannot be parsed.
         code: code.parse().ok(),
         reason: reason.to_owned(),
     })

@@ -34,9 +34,9 @@ pub struct Claim {
     pub cluster_id: ClusterId,
     /// The peer's node id.
     pub node_id: NodeId,
-    /// The incarnation of the peer's data directory.
+    /// The random id of the peer's data directory. It changes if the directory is wiped.
     pub incarnation: Incarnation,
-    /// The peer's start counter, including this start. Persisted before it is sent.
+    /// How many times the peer has started, including this time. Persisted before it is sent.
     pub starts: u64,
     /// The random id that the peer's process chose at startup.
     pub process: ProcessId,
@@ -46,10 +46,10 @@ pub struct Claim {
     pub last_index: LogIndex,
 }
 
-/// An existing connection from the same node id.
+/// A connection that is already open to the node now attempting a handshake.
 ///
-/// Admitting a new process closes this connection. If the old process resumes, its next handshake
-/// is refused.
+/// If the handshake is from a new process and is accepted, this connection is closed, and later
+/// handshakes from the old process are refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct LiveConnection {
     /// The random id that the peer's process chose at startup.
@@ -81,7 +81,7 @@ pub struct Admission<'a> {
     pub config: &'a Config,
     /// Whether this node is the leader, and so has the latest configuration.
     pub leads: bool,
-    /// The stored peer histories.
+    /// What this node has recorded about each peer, used to detect peers that lost data.
     pub registry: &'a PeerRegistry,
 }
 
@@ -103,7 +103,7 @@ pub enum Refusal {
          with a new node"
     )]
     IncarnationMismatch(NodeId),
-    /// The peer's start counter is inconsistent with the last one seen.
+    /// The number of starts that the peer reports conflicts with what it reported earlier.
     #[error(
         "node {node} reports start counter {claimed}, but {seen} was already seen: its data \
          directory is a copy or a restored backup; replace it with a new node"
@@ -111,9 +111,9 @@ pub enum Refusal {
     StaleStartCounter {
         /// The node.
         node: NodeId,
-        /// The counter that the peer reported.
+        /// The number of times that the peer says it has started.
         claimed: u64,
-        /// The highest counter seen before.
+        /// The highest start count that this peer has reported before.
         seen: u64,
     },
     /// Another live process is connected with the same node id.
@@ -140,39 +140,39 @@ pub enum Refusal {
 /// The refusal reason, as sent to the refused node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Reason {
-    /// [`Refusal::OtherCluster`].
+    /// The two nodes belong to different clusters; see [`Refusal::OtherCluster`].
     #[error("the node at that address belongs to another cluster; correct the address")]
     OtherCluster,
-    /// [`Refusal::NotAMember`].
+    /// This node is not a cluster member; see [`Refusal::NotAMember`].
     #[error(
         "this node has not been added to the cluster yet; it will join automatically once added"
     )]
     NotAMember,
-    /// [`Refusal::DuplicateProcess`].
+    /// Another running process has the same node id.
     #[error(
         "another process is running with this node's id, from a copy of the data directory; \
          find, stop and delete the copy"
     )]
     DuplicateProcess,
-    /// [`Refusal::Replaced`].
+    /// This node was replaced or removed from the cluster.
     #[error(
         "this node was replaced or removed while offline, and its id cannot be reused; its data \
          directory can be deleted"
     )]
     Replaced,
-    /// [`Refusal::IncarnationMismatch`].
+    /// The node's data directory was wiped or swapped ([`Refusal::IncarnationMismatch`]).
     #[error(
         "the cluster knows this node id with a different data directory; replace this node with \
          a new one"
     )]
     IncarnationMismatch,
-    /// [`Refusal::StaleStartCounter`].
+    /// A peer has seen a higher start count from this node, so this data directory is out of date.
     #[error(
         "the cluster has seen a later start of this data directory: this is a copy or a restored \
          backup; replace this node with a new one"
     )]
     StaleStartCounter,
-    /// [`Refusal::LogLost`].
+    /// This node has lost log entries that it acknowledged; see [`Refusal::LogLost`].
     #[error(
         "this node's log lacks entries that it acknowledged: state is lost; replace this node \
          with a new one"
@@ -180,21 +180,21 @@ pub enum Reason {
     LogLost,
 }
 
-/// How a process reacts to being refused.
+/// What a node does after a peer rejects its handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Consequence {
-    /// Retry indefinitely: the peer may be lagging, the address wrong, or this node about to be
-    /// added.
+    /// Retry indefinitely, since the refusal may be temporary: the peer's member list may be stale,
+    /// its address may be wrong, or this node may be about to join.
     Retry,
     /// Retry for [`crate::limits::DUPLICATE_PROCESS_RETRY_MS`], then treat the refusal as
     /// [`Self::Exit`].
     RetryForAWhile,
-    /// Exit once a majority of voters refuses, since no retry can succeed.
+    /// Exit once a majority of voters has rejected this node, since retrying cannot help.
     Exit,
 }
 
 impl Reason {
-    /// How a process reacts to being refused.
+    /// What a node should do when a peer rejects its handshake for this reason.
     #[must_use]
     pub fn consequence(self) -> Consequence {
         match self {
@@ -225,9 +225,11 @@ impl Refusal {
 }
 
 impl Admission<'_> {
-    /// Checks a peer's claim. `live` is the existing connection with that node id, if any.
+    /// Checks the identity that a peer claims in its handshake. `live` is the existing connection
+    /// with that node id, if any.
     ///
-    /// Returns the peer's updated history, which must be persisted before admitting it.
+    /// Returns the updated record of the peer, which the caller must persist before accepting the
+    /// connection.
     ///
     /// # Errors
     /// The reason for refusing the peer.
@@ -263,7 +265,8 @@ impl PeerHistory {
         if claim.incarnation != self.incarnation {
             return Err(Refusal::IncarnationMismatch(node));
         }
-        // Check for a duplicate first: a clone's start counter can look like a normal restart's.
+        // First check for a second live process with this node id. The start counter check alone
+        // would mistake a cloned node for a restarted one.
         if live.is_some_and(|live| live.is_alive() && live.process != claim.process) {
             return Err(Refusal::DuplicateProcess(node));
         }
@@ -275,8 +278,8 @@ impl PeerHistory {
                 seen: self.starts,
             });
         }
-        // Skip the log check: a running process cannot lose entries, and its handshake may predate
-        // acknowledgments that it sent on another connection.
+        // The peer has not restarted, so it cannot have lost log entries. Checking could wrongly
+        // refuse it, because it may have acknowledged more entries since it sent this handshake.
         if same_process {
             return Ok(*self);
         }

@@ -5,7 +5,7 @@ use crate::limits::DUPLICATE_PROCESS_RETRY_MS;
 use crate::raft::Config;
 use crate::types::NodeId;
 
-/// The action to take after peer refusals.
+/// What this node should do after peers have refused its connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Outcome {
     /// Keep running and retry the refused connections.
@@ -14,14 +14,14 @@ pub enum Outcome {
     Exit(Reason),
 }
 
-/// Tracks each voter's latest refusal of this process.
+/// Tracks which voters have rejected this node's handshake, to decide whether it must exit.
 ///
 /// One faulty voter or misconfigured address must not stop a healthy node, so exiting requires
 /// refusals from a majority of voters (both majorities under joint consensus).
 #[derive(Debug, Clone)]
 pub struct RefusalTracker {
     node_id: NodeId,
-    /// At most one for each voter.
+    /// The handshake refusals received, at most one per voter.
     refusals: Vec<ReceivedRefusal>,
 }
 
@@ -68,8 +68,8 @@ impl RefusalTracker {
         }
     }
 
-    /// Decides whether to exit. The most common reason is reported; ties go to the earliest
-    /// [`Reason`] variant.
+    /// Decides whether enough voters have rejected this node that it must exit. Reports their most
+    /// common reason; ties go to the earliest [`Reason`] variant.
     #[must_use]
     pub fn outcome(&self, config: &Config) -> Outcome {
         let is_final = |node| self.final_reason(node).is_some();
@@ -83,12 +83,13 @@ impl RefusalTracker {
         most_common.map_or(Outcome::Continue, Outcome::Exit)
     }
 
-    /// The voter's reason, if its refusal is permanent.
+    /// Why `voter` refused this node's connection, if the refusal is permanent.
     fn final_reason(&self, voter: NodeId) -> Option<Reason> {
         let refusal = self.refusals.iter().find(|refusal| refusal.by == voter)?;
         let is_final = match refusal.reason.consequence() {
             Consequence::Retry => false,
-            // Count time only up to the latest refusal: the duplicate may have stopped since.
+            // Measure up to the latest refusal instead of up to now, because the other process
+            // using this node's ID may have exited since.
             Consequence::RetryForAWhile => {
                 refusal.last_ms - refusal.since_ms >= DUPLICATE_PROCESS_RETRY_MS
             }
@@ -233,7 +234,8 @@ mod tests {
         assert_eq!(
             again.outcome(&config),
             Outcome::Continue,
-            "being admitted should restart the retry period"
+            "the node should keep retrying: a successful handshake resets the timeout for \
+             refusals"
         );
     }
 

@@ -53,10 +53,10 @@ impl PeerHistory {
     }
 }
 
-/// The histories of all known peers.
+/// What this node remembers about each peer, to detect peers that have lost their data.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct PeerRegistry {
-    /// In order of first contact.
+    /// The known peers, in order of first contact.
     nodes: Vec<(NodeId, PeerHistory)>,
     /// Nodes removed from the cluster, oldest first.
     removed: Vec<NodeId>,
@@ -91,7 +91,8 @@ impl PeerRegistry {
         }
         if self.nodes.len() == MAX_REMEMBERED_NODES {
             let non_member = self.nodes.iter().position(|(n, _)| !config.is_member(*n));
-            // The limit exceeds the maximum membership, so a non-member exists.
+            // Evict a non-member. One always exists, because the registry is larger than any
+            // cluster.
             self.nodes.remove(non_member.unwrap_or(0));
         }
         self.nodes.push((node, history));

@@ -33,8 +33,8 @@ fn claim(incarnation: u8, starts: u64, process: u8, term: u64, last_index: u64) 
     }
 }
 
-/// A peer with incarnation 1, start counter 3 and process id 30. It acknowledged index 50 in term
-/// 4, and index 40 is committed.
+/// A peer with data directory id 1, 3 process starts and process id 30. It acknowledged index 50 in
+/// term 4, and index 40 is committed.
 fn history() -> PeerHistory {
     let mut history = PeerHistory::first(&claim(1, 3, 30, 4, 20));
     history.record_ack(Term(4), LogIndex(50));
@@ -109,7 +109,7 @@ fn refuses_copied_or_restored_data_dir() {
     assert_eq!(
         verdict(&claim(1, 3, 40, 4, 50)),
         Err(stale_counter(3)),
-        "a new process with an unchanged start counter should be refused"
+        "a restarted peer should be refused if its count of process starts did not increase"
     );
     assert_eq!(verdict(&claim(1, 2, 20, 4, 50)), Err(stale_counter(2)));
     assert_eq!(
@@ -157,7 +157,8 @@ fn silent_process_is_displaced() {
             checked(&registry, Some(&silent), &stale),
             Err(Refusal::StaleStartCounter { .. })
         ),
-        "a stale start counter should be refused even if the old process is silent"
+        "a peer whose count of starts did not increase should be refused, even if its previous \
+         process has stopped responding"
     );
     let newcomer = claim(1, 4, 40, 4, 50);
     let next = checked(&registry, Some(&silent), &newcomer).unwrap();
@@ -176,7 +177,7 @@ fn silent_process_is_displaced() {
     assert_eq!(
         checked(&registry, Some(&live), &earlier),
         Err(Refusal::DuplicateProcess(NODE)),
-        "the old process should be refused as a duplicate while the new one is alive"
+        "a node's old process should be refused as a duplicate while its new process is alive"
     );
 }
 
@@ -223,8 +224,8 @@ fn refuses_log_missing_acknowledged_entries() {
 
 #[test]
 fn admits_outdated_claim_from_same_process() {
-    // The claim is out of date, as if the peer had since acknowledged more entries on another
-    // connection.
+    // Each handshake reports less progress than the peer has already acknowledged. That is allowed
+    // for the same process, which may have advanced on another connection meanwhile.
     for (term, last_index) in [(4, 45), (4, 0), (3, 60)] {
         let claim = claim(1, 3, 30, term, last_index);
         let checked = checked(&sample_registry(), None, &claim);

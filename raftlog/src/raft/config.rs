@@ -23,7 +23,7 @@ pub struct Config {
 /// A voter being replaced.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Replacement {
-    /// The voter position that changes hands.
+    /// The position, in the voter list, of the voter being replaced.
     pub slot: Slot,
     /// The incoming voter.
     pub new: NodeId,
@@ -113,7 +113,7 @@ pub enum ConfigError {
     /// The encoding is invalid.
     #[error("malformed configuration")]
     Malformed,
-    /// The replacement's slot does not exist.
+    /// The voter position (slot) named in the replacement request does not exist.
     #[error("slot {} is not below the number of voters", .0.0)]
     NoSuchSlot(Slot),
 }
@@ -208,7 +208,8 @@ impl Config {
         self.members().any(|member| member == node)
     }
 
-    /// A voter's position. During a replacement, the outgoing and incoming voters share one.
+    /// Returns the position of `node` in the voter list. During a replacement, the old and new
+    /// voters have the same position.
     #[must_use]
     pub fn slot_of(&self, node: NodeId) -> Option<Slot> {
         let pos = self.voters().iter().position(|voter| *voter == node);
@@ -287,7 +288,7 @@ impl Config {
     }
 }
 
-/// The configuration in effect at the start of the log, followed by those in the log.
+/// The membership history: the configuration at the start of the log, then each later change.
 #[derive(Debug)]
 pub(super) struct Configs {
     /// Never empty; in the log's order.

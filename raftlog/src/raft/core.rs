@@ -36,7 +36,7 @@ pub struct Core {
 
     pub(super) log: Extents,
     pub(super) persisted: LogIndex,
-    /// Starts at the snapshot index, or 0 without a snapshot.
+    /// The commit index. It starts at the snapshot index, or at 0 without a snapshot.
     pub(super) commit: LogIndex,
     pub(super) epoch: Epoch,
     pub(super) configs: Configs,
@@ -63,11 +63,10 @@ pub struct Core {
     pub(super) vote_due: Option<NodeId>,
     pub(super) incoming: Option<Incoming>,
 
-    // Candidate state.
-    /// Whether a leadership transfer triggered this election.
+    // Whether this node became a candidate because of a leadership transfer.
     pub(super) by_transfer: bool,
 
-    // Candidate and leader state.
+    // Per-peer state, used while this node is a candidate or the leader.
     pub(super) peers: Vec<Progress>,
 
     // Leader state.
@@ -82,7 +81,8 @@ pub struct Core {
     pub(super) disk_full_transfer_at_ms: u64,
 
     // Disk state.
-    /// The time of the last disk progress, while a write is outstanding.
+    //
+    // When the disk last made progress. `None` if no write is outstanding.
     pub(super) writing_since_ms: Option<u64>,
     pub(super) report: Report,
 }
@@ -202,7 +202,7 @@ impl Core {
         self.check_invariants();
     }
 
-    /// The role.
+    /// This node's current Raft role.
     #[must_use]
     pub fn role(&self) -> Role {
         self.role
@@ -266,7 +266,8 @@ impl Core {
         self.configs.at(index).copied()
     }
 
-    /// The epoch to pass in [`Input::Persisted`] for writes issued now.
+    /// The tag for log writes issued now. Pass it back in [`Input::Persisted`], so that completions
+    /// from before a log truncation can be told apart.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.epoch
@@ -295,7 +296,7 @@ impl Core {
         let hung = self.writing_since_ms.map_or(u64::MAX, |since_ms| {
             since_ms.saturating_add(self.timing.disk_hung_ms)
         });
-        // Ignore the hung-disk deadline once it has passed.
+        // If the disk already counts as hung, there is no need to wake up for that deadline again.
         let hung = if hung > self.now_ms { hung } else { u64::MAX };
         deadline.min(hung)
     }

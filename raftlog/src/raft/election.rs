@@ -80,9 +80,9 @@ impl Core {
         outputs: &mut Vec<Output>,
     ) {
         if term <= self.hard.term {
-            // The refusal carries this node's term so that the sender can catch up. Otherwise a
-            // node with the higher term and one with the longer log would refuse each other
-            // forever.
+            // Include this node's term in the refusal, so that the candidate adopts it. Otherwise,
+            // if one node has the higher term and another the longer log, neither could ever win a
+            // pre-vote.
             return self.send(from, Body::PreVoteReply { granted: false }, outputs);
         }
         if self.has_live_leader() || last < self.last_for_votes() {
@@ -112,7 +112,8 @@ impl Core {
         if self.role == Role::PreCandidate {
             self.record_vote(from, false);
         } else if self.leader.is_none() && self.role == Role::Follower {
-            // The refusal's higher term made this node a follower; retry the pre-vote soon.
+            // The pre-vote was refused with a higher term, so this node is now a follower. Retry
+            // soon.
             let retry_ms = self.pre_vote_retry_ms();
             let at_ms = self.now_ms.saturating_add(retry_ms);
             self.election_at_ms = self.election_at_ms.min(at_ms);

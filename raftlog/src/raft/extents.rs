@@ -7,9 +7,9 @@ use super::start::{Extent, ExtentKind, StartError};
 use crate::limits::{MAX_APPEND_BYTES, MAX_INDEX};
 use crate::types::{LogIndex, Term};
 
-/// Adjacent command extents are merged up to this many entries.
+/// Adjacent runs of command entries are merged into one run of at most this many entries.
 const MERGE_ENTRIES: u64 = 4 << 10;
-/// Adjacent command extents are merged up to this many bytes.
+/// Adjacent runs of command entries are tracked as one run, up to this many payload bytes.
 const MERGE_BYTES: u64 = 64 << 10;
 /// Most lookups are near the end, so this many extents are checked before a binary search.
 const NEAR_END: usize = 4;
@@ -19,7 +19,7 @@ const NEAR_END: usize = 4;
 pub(super) struct Extents {
     base: EntryId,
     list: VecDeque<StoredExtent>,
-    /// Cumulative payload bytes before the first extent.
+    /// The total payload size of the entries that were compacted away.
     base_bytes: u64,
 }
 
@@ -28,12 +28,12 @@ struct StoredExtent {
     last: LogIndex,
     term: Term,
     kind: ExtentKind,
-    /// Cumulative payload bytes through this extent.
+    /// The log's total payload bytes up to and including this run of entries.
     end_bytes: u64,
 }
 
-/// The entries for one append message: a [`super::message::Run`] without the content of a
-/// configuration entry.
+/// Describes the entries for one AppendEntries message. Unlike [`super::message::Run`], it omits
+/// the member list of a configuration entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Piece {
     pub(super) term: Term,
@@ -71,7 +71,7 @@ impl Extents {
         self.base
     }
 
-    /// The last entry, or the base if there is none.
+    /// The ID of the last entry or, if the log is empty, of the entry just before the log's start.
     pub(super) fn last(&self) -> EntryId {
         self.list.back().map_or(self.base, |extent| EntryId {
             term: extent.term,
@@ -153,7 +153,8 @@ impl Extents {
         if first == Some(from) {
             self.list.truncate(pos);
         } else {
-            // Per-entry sizes are unknown, so the shortened extent keeps its byte count.
+            // Shorten this run of entries. Its byte count stays as an overestimate, because the
+            // sizes of individual entries are not tracked.
             self.list.truncate(pos + 1);
             self.list[pos].last = from.previous();
         }
@@ -205,7 +206,8 @@ impl Extents {
         })
     }
 
-    /// Cumulative payload bytes of the extents that end at or before `index`.
+    /// The cumulative payload size of the log up to `index`, rounded down to a whole run of
+    /// entries.
     pub(super) fn bytes_through(&self, index: LogIndex) -> u64 {
         if index >= self.last().index {
             return self.total_bytes();
@@ -223,7 +225,7 @@ impl Extents {
             .map_or(self.base_bytes, |extent| extent.end_bytes)
     }
 
-    /// The position in `list` of the extent that contains `index`.
+    /// Returns the position in `list` of the run of entries that contains log index `index`.
     fn position_of(&self, index: LogIndex) -> Option<usize> {
         if index <= self.base.index || index > self.last().index {
             return None;
@@ -238,7 +240,7 @@ impl Extents {
         Some(self.list.partition_point(|extent| extent.last < index))
     }
 
-    /// The last index and cumulative bytes before the extent at `pos`.
+    /// The log index and total payload bytes just before the run of entries in `list[pos]`.
     fn start_of(&self, pos: usize) -> Option<(LogIndex, u64)> {
         if pos >= self.list.len() {
             return None;

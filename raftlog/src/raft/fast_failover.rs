@@ -12,11 +12,12 @@ use crate::types::NodeId;
 /// Extra election delay for each follower that is ranked ahead of this one, so that the most
 /// up-to-date follower campaigns first.
 const RANK_STEP_MS: u64 = 5;
-/// Jitter added to the initial delay.
+/// The maximum random delay added before the first pre-vote after the leader dies.
 const FIRST_JITTER_MS: u64 = 5;
 /// Delay range between pre-vote rounds.
 const PRE_VOTE_RETRY_MS: (u64, u64) = (5, 10);
-/// Delay range after a split vote or after granting a pre-vote.
+/// The range of the random delay before campaigning, after a split vote or after granting another
+/// node's pre-vote.
 const SPLIT_VOTE_RETRY_MS: (u64, u64) = (10, 30);
 
 #[derive(Debug, Default)]
@@ -30,7 +31,7 @@ pub(super) struct FastFailover {
 }
 
 impl FastFailover {
-    /// Called on every message from a leader.
+    /// Stops suspecting that the leader has died. Called on every message from a leader.
     pub(super) fn clear(&mut self) {
         self.suspect = None;
         self.until_ms = None;

@@ -92,7 +92,7 @@ impl Core {
         }
     }
 
-    /// Adopts the leader's commit index, up to the last index known to match its log.
+    /// Adopts the leader's commit index, capped at the last entry known to match the leader's log.
     pub(super) fn commit_up_to(&mut self, commit: LogIndex, outputs: &mut Vec<Output>) {
         let commit = commit.min(self.verified);
         if commit > self.commit {

@@ -29,7 +29,8 @@ impl Core {
             return Err(ChangeRefusal::Transferring);
         }
         if self.commit < self.term_start {
-            // Until the no-op commits, an earlier leader's change could still commit elsewhere.
+            // Wait until this term's no-op commits. Before that, a previous leader's membership
+            // change could still commit and conflict with this change.
             return Err(ChangeRefusal::NotReady);
         }
         if current.config.replacement().is_some() || current.index > self.commit {

@@ -4,7 +4,7 @@ use super::config::ConfigEntry;
 use super::types::AppendKind;
 use crate::types::{LogIndex, Term};
 
-/// A message between two cores.
+/// A Raft message between two nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Message {
     /// The sender's term. Pre-vote requests and grants carry the proposed term instead.
@@ -98,8 +98,8 @@ pub enum Body {
     Conflict {
         /// The index of `previous` in the rejected append.
         refused: LogIndex,
-        /// The sender's last entry whose index and term do not exceed those of `previous`. Lets the
-        /// leader skip conflicting entries (end of paper 5.3).
+        /// The follower's last entry that could still match: neither its index nor its term exceeds
+        /// the rejected append's `previous`. Lets the leader skip conflicting entries (paper 5.3).
         hint: EntryId,
     },
     /// The sender has no configuration and needs a snapshot before it can accept entries.
@@ -115,7 +115,7 @@ pub enum Body {
     },
     /// Heartbeat reply. Never waits for a sync.
     HeartbeatReply {
-        /// The heartbeat's round.
+        /// The round number of the heartbeat being answered.
         round: u64,
         /// The last index known to match the leader's log, persisted or not.
         received: LogIndex,

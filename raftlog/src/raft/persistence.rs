@@ -47,7 +47,8 @@ impl Core {
     ) {
         assert!(
             epoch <= self.epoch,
-            "persisted epoch is ahead of the current epoch"
+            "a completed write is tagged with more log truncations (a higher epoch) than have \
+             occurred"
         );
         if epoch < self.epoch {
             return;

@@ -12,17 +12,17 @@ pub(super) struct Progress {
     pub(super) matched: LogIndex,
     /// The next index to send (`nextIndex`).
     pub(super) next: LogIndex,
-    /// Stands in for `matched` as the start of the flow control window while `matched` is still 0.
-    /// It never increases; otherwise each reconnect would send another full window to a peer whose
-    /// disk is hung.
+    /// The index from which in-flight entries are counted until the peer's first acknowledgment. It
+    /// never increases, or else every reconnect would send another full flow control window to a
+    /// peer whose disk is hung.
     pub(super) streamed_from: Option<LogIndex>,
     pub(super) state: State,
     /// The time of the peer's last reply in this term.
     pub(super) heard_ms: u64,
     /// The latest heartbeat round that the peer acknowledged.
     pub(super) acked_round: u64,
-    /// The value of `next` when the last heartbeat was sent. Entries below it that the peer lacks
-    /// when it replies were lost.
+    /// The value of `next` when the last heartbeat was sent. If the reply shows that entries before
+    /// this index are missing, they were dropped in transit and must be resent.
     pub(super) next_at_round: LogIndex,
     /// The peer's vote or pre-vote.
     pub(super) vote: Option<bool>,
@@ -102,7 +102,8 @@ impl Progress {
         }
     }
 
-    /// The start of the flow control window.
+    /// The index after which entries count as unacknowledged for flow control. This is the match
+    /// index or, before the first acknowledgment, the index at which streaming began.
     pub(super) fn acknowledged(&self) -> LogIndex {
         match self.streamed_from {
             Some(from) if self.matched == LogIndex(0) => from,

@@ -123,7 +123,8 @@ impl Core {
         peer.report = Some(report);
         peer.acked_round = peer.acked_round.max(round);
         match &mut peer.state {
-            // The probe arrived, so start streaming without waiting for the follower's sync.
+            // The follower received the probing append, so resume normal replication without
+            // waiting for its fsync.
             State::Probe { .. } if received >= peer.next.previous() => {
                 peer.stream_from(received.next());
             }
@@ -156,7 +157,8 @@ impl Core {
         self.quorum_value(self.round, |peer| peer.acked_round)
     }
 
-    /// Completes the requests whose round has a quorum and whose index is committed.
+    /// Completes each ReadIndex request once a majority has answered its heartbeat and its index is
+    /// committed.
     pub(super) fn complete_reads(&mut self, outputs: &mut Vec<Output>) {
         if self.reads.is_empty() {
             return;

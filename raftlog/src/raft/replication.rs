@@ -281,7 +281,8 @@ impl Core {
         }
         let base = self.log.base().index;
         let next = if hint.index < base {
-            // The missing entries were compacted; this triggers a snapshot.
+            // The entries that the peer lacks were compacted. Probing from `base` makes
+            // `send_entries` send a snapshot instead.
             base
         } else {
             let end = hint.index.min(refused);

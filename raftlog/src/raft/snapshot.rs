@@ -34,7 +34,8 @@ impl Core {
         self.snapshot = Some(snapshot);
         self.snapshot_wanted = false;
         self.log.compact(first_index.previous());
-        // The snapshot's configuration survives, since compaction never goes past the snapshot.
+        // This keeps the configuration in effect at the snapshot index, because compaction never
+        // goes past that index.
         self.configs.compact(first_index.previous());
         if self.role == Role::Leader {
             for pos in 0..self.peers.len() {
@@ -101,8 +102,8 @@ impl Core {
         self.send_chunk(pos, outputs);
     }
 
-    /// Resumes a stalled transfer. At offset 0 it switches to the newest snapshot, because the
-    /// entries after an older one may be compacted.
+    /// Resumes a stalled snapshot transfer. If nothing was transferred yet, switches to the newest
+    /// snapshot, because the log entries that follow the old snapshot may be gone.
     pub(super) fn resume_snapshot(&mut self, pos: usize, outputs: &mut Vec<Output>) {
         match self.peers[pos].state {
             State::Snapshot(sending) if sending.offset == 0 => self.begin_snapshot(pos, outputs),
@@ -110,7 +111,8 @@ impl Core {
         }
     }
 
-    /// Sends the next chunk, or an empty progress query once all are sent.
+    /// Sends the next snapshot chunk. After the last chunk, sends an empty one to ask for the
+    /// peer's progress.
     fn send_chunk(&mut self, pos: usize, outputs: &mut Vec<Output>) {
         let now_ms = self.now_ms;
         let peer = &mut self.peers[pos];

@@ -13,7 +13,8 @@ pub struct Start {
     pub hard_state: HardState,
     /// The entry just before the log's first.
     pub base: EntryId,
-    /// The entries after `base`, in order; for example, one extent per batch.
+    /// Describes the log after `base`, in order, as runs of consecutive entries (such as one per
+    /// batch).
     pub extents: Vec<Extent>,
     /// The newest snapshot, if any. Its last entry must be `base` or in the log; otherwise the
     /// caller must first reset the log to the snapshot.
@@ -32,7 +33,7 @@ pub struct Start {
 /// Consecutive entries of a log, of one term.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Extent {
-    /// The last entry's index. The extent starts right after the previous one.
+    /// The index of the last entry in this run. The run starts right after the previous run.
     pub last_index: LogIndex,
     /// The entries' term.
     pub term: Term,
@@ -42,8 +43,8 @@ pub struct Extent {
     pub kind: ExtentKind,
 }
 
-/// The kind of an extent's entries. A configuration has its own extent and is also listed in
-/// [`Start::configs`].
+/// The type of the entries in a run of log entries. A configuration entry always forms a run by
+/// itself, and is also listed in [`Start::configs`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExtentKind {
     /// The first entry of a leader's term.
@@ -87,7 +88,7 @@ pub enum StartError {
     LogAheadOfTerm {
         /// The log's last term.
         log: Term,
-        /// The state's term.
+        /// The term in the persisted hard state.
         state: Term,
     },
     /// The hard state has a vote in term 0.
@@ -136,7 +137,8 @@ impl Start {
             base,
             extents: Vec::new(),
             snapshot: None,
-            // Index 0 puts the configuration in effect for the entire log.
+            // The membership entries start at index 0, so this configuration applies to the entire
+            // log.
             configs: vec![ConfigEntry {
                 index: LogIndex(0),
                 config,

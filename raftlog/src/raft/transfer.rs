@@ -57,8 +57,8 @@ impl Core {
         self.best_successor(|peer| peer.is_fit() && wanted.is_none_or(|wanted| wanted == peer.id))
     }
 
-    /// Like [`Self::fit_successor`], but falls back to any voter that has replied to a heartbeat. A
-    /// voter that has not replied to this leader yet may be down.
+    /// Picks a leadership transfer target. Prefers a voter that reports it is ready to lead, and
+    /// otherwise takes any voter that has replied to a heartbeat. Other voters may be down.
     pub(super) fn known_successor(&self) -> Option<NodeId> {
         let fit = self.fit_successor(None);
         fit.or_else(|| self.best_successor(|peer| peer.report.is_some()))
@@ -119,7 +119,8 @@ impl Core {
         }
     }
 
-    /// Called when this node loses leadership for any reason.
+    /// Reports the end of any leadership transfer in progress. Called whenever this node steps
+    /// down.
     pub(super) fn end_transfer(&mut self, outputs: &mut Vec<Output>) {
         if self.transfer.take().is_some() {
             let result = TransferResult::SteppedDown;
@@ -136,7 +137,8 @@ impl Core {
         }
     }
 
-    /// Campaigns without a pre-vote, which voters would refuse while the leader is alive.
+    /// Starts an election at once. Skips the pre-vote, because voters refuse pre-votes while their
+    /// leader is alive.
     pub(super) fn handle_timeout_now(&mut self, from: NodeId, outputs: &mut Vec<Output>) {
         if self.role == Role::Follower && self.leader == Some(from) && self.may_campaign() {
             self.campaign(true, outputs);

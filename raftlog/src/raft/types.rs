@@ -33,8 +33,8 @@ pub enum Input {
     },
     /// The log is persisted up to an index, according to the node's durability mode.
     Persisted {
-        /// The epoch of the last [`Output::Truncate`] or [`Output::Reset`] before the write, or 0.
-        /// Stale epochs are ignored.
+        /// The `epoch` of the last [`Output::Truncate`] or [`Output::Reset`] before this write, or
+        /// 0. If the log has been truncated or reset again since, the core ignores this report.
         epoch: Epoch,
         /// The last persisted index.
         up_to: LogIndex,
@@ -99,18 +99,20 @@ pub enum Input {
     SnapshotInstalled {
         /// The snapshot being received.
         snapshot: Snapshot,
-        /// Whether the snapshot is durably installed. `false` restarts the transfer immediately, so
-        /// on a full disk delay this input until it is time to retry.
+        /// Whether the snapshot is durably installed. Reporting `false` restarts the transfer at
+        /// once, so if the disk is full, the caller should wait before reporting it.
         valid: bool,
     },
     /// Updates this node's disk status.
     DiskSpace {
-        /// Whether there is free space beyond the disk reserve. Initially true.
+        /// Whether the disk has free space, not counting the space reserved for emergencies.
+        /// Initially true.
         has_space: bool,
     },
     /// Updates whether this node can accept a leadership transfer.
     FitToLead {
-        /// Initially false. Keep it false just after startup and during shutdown.
+        /// Whether this node may be made leader by a transfer. Initially false; the caller should
+        /// keep it false just after startup and during shutdown.
         fit: bool,
     },
 }
@@ -129,8 +131,8 @@ pub struct PeerProgress {
 /// An action or notification for the caller. Outputs must be handled in order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Output {
-    /// Sync term and vote, then report [`Input::HardStatePersisted`]. No [`Output::Append`] that
-    /// comes after it may become durable before it.
+    /// Sync the term and vote, then report [`Input::HardStatePersisted`]. They must be durable
+    /// before the entries of any later [`Output::Append`].
     PersistHardState(HardState),
     /// Drop the uncommitted entries from `from` on. Their replacements follow in the same step.
     Truncate {
@@ -138,7 +140,8 @@ pub enum Output {
         from: LogIndex,
         /// The term of the entry before `from`.
         previous_term: Term,
-        /// The epoch to report for subsequent writes.
+        /// A generation number to pass back when later writes complete, so that completions of
+        /// writes to the dropped entries can be told apart.
         epoch: Epoch,
     },
     /// Drop the entire log and continue after the snapshot just installed.
@@ -150,7 +153,8 @@ pub enum Output {
         index: LogIndex,
         /// The snapshot's last term.
         term: Term,
-        /// The epoch to report for subsequent writes.
+        /// A generation number to pass back when later writes complete, so that completions of
+        /// writes to the dropped entries can be told apart.
         epoch: Epoch,
     },
     /// Append entries in one or more batches, then report [`Input::Persisted`].
@@ -218,7 +222,8 @@ pub enum Output {
         config: Config,
         /// The configuration's log index.
         index: LogIndex,
-        /// Whether it is already committed, as after a truncation or snapshot install.
+        /// Whether the configuration is already committed. This can happen when a truncation
+        /// restores an older configuration, or when it comes from a snapshot.
         committed: bool,
     },
     /// A configuration was committed. A later one may already be active.
@@ -277,9 +282,9 @@ pub enum AppendKind {
 /// Where the payloads of an append come from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Source {
-    /// The current proposal, or an entry that the core generated.
+    /// The entries originate on this node: from the proposal being handled, or from Raft itself.
     Own,
-    /// The message just received.
+    /// The payloads are in the AppendEntries message being handled.
     Received {
         /// The number of leading entries to skip because the log already has them.
         skip: u32,
@@ -289,7 +294,7 @@ pub enum Source {
 /// A node's Raft role.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Role {
-    /// Replicates the leader's log and votes.
+    /// Accepts log entries from the leader, and votes in elections.
     Follower,
     /// Collects pre-votes without incrementing its term (thesis 9.6).
     PreCandidate,

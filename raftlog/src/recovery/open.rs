@@ -36,9 +36,9 @@ pub struct Opened {
 /// An open, recovered data directory of a cluster node.
 #[derive(Debug)]
 pub struct OpenedMember {
-    /// The parts shared with single mode.
+    /// The recovered log, snapshot and other state that a standalone node also has.
     pub opened: Opened,
-    /// The directory's incarnation.
+    /// The data directory's random id, which lets peers detect that this node was wiped.
     pub incarnation: Incarnation,
     /// The peer registry.
     pub peers: PeersFile,

@@ -33,7 +33,8 @@ pub struct LogReader {
 /// The result of verifying a log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct LogReport {
-    /// The log's condition. On a running node, a torn tail may be a write in progress.
+    /// Whether the log is intact. On a running node, a write in progress can look like a torn
+    /// write.
     pub verdict: Verdict,
     /// The end position of the last valid batch.
     pub end: Position,
@@ -47,7 +48,7 @@ pub struct LogReport {
     pub entries: u64,
     /// The log's first index.
     pub first_index: LogIndex,
-    /// The log's last index, including skipped indexes.
+    /// The log's last index. It may be an index that recovery skipped, which has no entry.
     pub last_index: LogIndex,
     /// The term of the last entry.
     pub last_term: Term,
@@ -55,9 +56,10 @@ pub struct LogReport {
     pub clean_stop: bool,
     /// The newest valid snapshot.
     pub snapshot: Option<SnapshotMeta>,
-    /// The number of state machine items in that snapshot.
+    /// The number of state machine items in the newest valid snapshot.
     pub snapshot_items: u64,
-    /// The error for a newer, corrupt snapshot that recovery would skip.
+    /// Set if a snapshot newer than `snapshot` is corrupt, so recovery would skip it. Holds the
+    /// error.
     pub damaged_snapshot: Option<String>,
 }
 
@@ -165,7 +167,7 @@ impl LogReader {
         let index = scan.index();
         let verdict = scan.verdict(same_boot);
         let damaged_snapshot = match (verdict, damaged) {
-            // The log looks corrupt because its snapshot is, so report the snapshot's error.
+            // A corrupt snapshot makes the log look corrupt too, so report the snapshot's error.
             (Verdict::Corrupt { .. }, Some(error)) => return Err(error),
             (_, damaged) => damaged.map(|error| error.to_string()),
         };

@@ -40,7 +40,7 @@ pub struct RecoveryReport {
     /// Set if the machine crashed under memory durability and the log was lost. The log restarts
     /// empty at this index, above every fencing token issued. The caller should log a warning.
     pub lost_memory_log: Option<LogIndex>,
-    /// The unacknowledged torn tail that was removed, if any.
+    /// The incomplete, unacknowledged write that was removed from the end of the log, if any.
     pub trimmed: Option<Trimmed>,
     /// The half-open range of indexes skipped so that lost fencing tokens are not reissued.
     pub gap: Option<(LogIndex, LogIndex)>,
@@ -58,9 +58,9 @@ pub struct RecoveryReport {
     pub last_term: Term,
     /// The configuration entries, in log order.
     pub configs: Vec<ConfigEntry>,
-    /// The persisted index ceiling, under memory durability.
+    /// With `durability = "memory"`, the persisted upper bound on log indexes.
     pub ceiling: Option<LogIndex>,
-    /// The start counter, including this start.
+    /// How many times the node has started, including this time.
     pub starts: u64,
     /// The snapshot that precedes the log.
     pub snapshot: Option<SnapshotMeta>,
@@ -69,7 +69,7 @@ pub struct RecoveryReport {
     pub damaged_snapshot: Option<String>,
 }
 
-/// A torn tail removed by recovery.
+/// Describes the incomplete write that recovery removed from the end of the log.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Trimmed {
     /// The position of the first invalid data.
@@ -91,9 +91,9 @@ fn scan_segments(covered: Option<SnapshotMeta>, identity: &Identity, segments: &
     scan
 }
 
-/// Finds the new log's first segment if an earlier recovery crashed in [`restart_log`] before
-/// deleting the old segments. Its first batch holds a Reset record for the snapshot's last entry
-/// and has a `previous_crc` of 0.
+/// If an earlier recovery crashed in [`restart_log`] before deleting the old log, finds the segment
+/// where the new log starts. That segment begins with a Reset record for the snapshot's last entry,
+/// in a batch whose `previous_crc` is 0.
 fn find_restarted_log<'a>(
     covered: &SnapshotMeta,
     identity: &Identity,
@@ -119,9 +119,11 @@ fn find_restarted_log<'a>(
     newer.find(|segment| starts_new_log(segment))
 }
 
-/// Detects a log that continues from a snapshot that is now missing, and returns the log's start
-/// position. Such a log looks valid but has lost state. Cluster mode only: a single node resets its
-/// log only when its state is already lost.
+/// Returns the log's start position if the snapshot that should precede the log is missing. Such a
+/// log looks valid, but the earlier state is lost.
+///
+/// Standalone nodes are not checked: they deliberately restart the log without a snapshot after
+/// losing their state.
 fn find_missing_snapshot(
     scan: &Scan,
     covered: Option<SnapshotMeta>,
@@ -171,9 +173,9 @@ fn restart_log(
     segment::remove_oldest_first(log_dir, &old).map_err(io_error)
 }
 
-/// Frees space for a new log by deleting the disk reserve or, failing that, one old segment.
-/// Segments are deleted newest first, so a crash still leaves a valid log prefix. Returns false
-/// when only one segment is left.
+/// Frees space for a new log by deleting the file that reserves disk space or, if that is gone, one
+/// old segment. Segments are deleted newest first, so a crash still leaves a valid log prefix.
+/// Returns false when only one segment is left.
 fn free_space(log_dir: &Path, reserve: &Reserve, old: &mut Vec<SegmentId>) -> io::Result<bool> {
     if reserve.is_held() {
         reserve.release()?;
@@ -211,7 +213,7 @@ pub(crate) fn recover(
     let reserve = &Reserve::new(snapshot_dir, u64::from(options.segment_bytes));
     let lost_memory_log = if is_lost(&before, same_boot) {
         let first_index = replace_log(log_dir, reserve, identity, store, options)?;
-        // Snapshots of the lost log are stale too.
+        // The log was lost in a machine crash and restarted empty, so delete its snapshots too.
         snapshot::remove_all(snapshot_dir)
             .map_err(|e| OpenError::io(snapshot_dir, "delete the lost log's snapshots", e))?;
         Some(first_index)
@@ -252,9 +254,9 @@ pub(crate) fn recover(
             return Err(damaged_snapshot.unwrap_or_else(|| corrupt(log_dir, at, reason)));
         }
         Verdict::TornTail { at, reason } => {
-            // Skip indexes so that fencing tokens in the torn tail are never reissued, and persist
-            // that before trimming in case of a crash. A cluster skips none, because a majority
-            // holds every acknowledged entry.
+            // The damaged end of the log may contain fencing tokens that clients have seen, so skip
+            // far past its indexes. Persist the skip before truncating, in case of another crash.
+            // Cluster nodes need no skip, because a majority has every acknowledged entry.
             if identity.mode == Mode::Single {
                 let floor = scan.index().next_index().plus(GAP_INDEXES);
                 store
@@ -341,8 +343,8 @@ fn is_lost(before: &NodeState, same_boot: bool) -> bool {
     before.durability == Durability::Memory && !same_boot && !before.clean_stop
 }
 
-/// The upper bound on indexes to issue under memory durability: `current`, raised if the log is
-/// close to it.
+/// The highest log index that may be used under memory durability; `None` under sync. Keeps
+/// `current` unless the log's `next` index is close to it, in which case the bound is raised.
 fn ceiling_for(durability: Durability, current: LogIndex, next: LogIndex) -> Option<LogIndex> {
     match durability {
         Durability::Sync => None,
@@ -362,7 +364,8 @@ fn replace_log(
     let io_error = |e| OpenError::io(log_dir, "create an empty log", e);
     let state = *store.state();
     let first_index = state.ceiling.max(identity.first_index);
-    // Raise the ceiling first, so that a retry after a crash starts higher still.
+    // Persist a higher bound on log indexes before creating the log. If this process crashes, the
+    // next attempt starts at that bound, so no index is reused.
     store
         .update(|state| state.ceiling = first_index.plus(CEILING_STEP))
         .map_err(io_error)?;
@@ -420,9 +423,9 @@ fn trim(log_dir: &Path, segments: &[Segment], end: Position) -> io::Result<usize
     Ok(dropped)
 }
 
-/// Rewrites and syncs the data that is not known to be synced. A sync alone is not enough: after a
-/// failed writeback, a page can look clean without being on disk, and only the previous process saw
-/// the error.
+/// Rewrites and syncs all log data that may not be on disk. Syncing alone is not enough: if a
+/// writeback failed before the restart, the kernel marked the pages clean and will not retry them
+/// or report the error again.
 fn rewrite_above_mark(segments: &[Segment], scan: &Scan) -> io::Result<u64> {
     let mark = scan.mark();
     let mut rewritten = 0;
@@ -509,7 +512,7 @@ fn assemble(
     }))
 }
 
-/// Appends a gap record if the log's next index is below `floor`.
+/// If the log's next index is below `floor`, appends a record that skips ahead to `floor`.
 fn write_gap(log: &mut Log, floor: LogIndex) -> io::Result<Option<(LogIndex, LogIndex)>> {
     let from = log.next_index();
     if from >= floor {

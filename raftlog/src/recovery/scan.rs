@@ -56,7 +56,7 @@ pub enum Verdict {
 #[derive(Debug)]
 pub struct Scan {
     cluster_id: ClusterId,
-    // The snapshot, which proves how far the log once reached.
+    // The snapshot's metadata. A log that ends before this point has lost entries.
     covered: Option<SnapshotMeta>,
     // The term of the log's entry at the snapshot index.
     covered_term: Option<Term>,
@@ -165,9 +165,9 @@ impl Scan {
         self.classify(same_boot, self.ends_before_snapshot())
     }
 
-    /// Whether a received snapshot supersedes this otherwise valid log, which lacks the snapshot's
-    /// last entry. This happens after a crash between installing a snapshot and resetting the log.
-    /// Received snapshots are recognized by their zero log position.
+    /// Whether this log is valid but obsolete, because it lacks the last entry of a snapshot
+    /// received from the leader. A crash between installing the snapshot and resetting the log
+    /// causes this. A snapshot from the leader is recognized by its log position of zero.
     #[must_use]
     pub fn is_superseded(&self, same_boot: bool) -> bool {
         let overtaken = self.covered.is_some_and(|covered| {
@@ -230,7 +230,7 @@ impl Scan {
         &self.index
     }
 
-    /// The live configuration entries, in log order.
+    /// The membership entries that have not been truncated, in log order.
     #[must_use]
     pub fn configs(&self) -> &[ConfigEntry] {
         &self.configs
@@ -260,7 +260,7 @@ impl Scan {
         self.last_crc.unwrap_or(0)
     }
 
-    /// The highest synced position recorded in any intact batch or the snapshot.
+    /// How far the log is known to have been synced, according to batch headers and the snapshot.
     #[must_use]
     pub fn mark(&self) -> Position {
         self.mark
@@ -303,7 +303,8 @@ impl Scan {
                 }
                 true
             }
-            // The checksum matches, so this is corruption and not a torn write.
+            // The batch is invalid despite a correct checksum, so this is corruption, not a torn
+            // write.
             Err(reason) => {
                 self.broken = Some((batch.position(), reason));
                 false
@@ -370,7 +371,8 @@ impl Scan {
                     }
                     match size {
                         None => self.rule_out_torn_write("invalid batch length"),
-                        // The last byte was written, so the write was not interrupted.
+                        // The file began as zeros and the batch's last byte is nonzero, so the
+                        // write completed. The damage is therefore corruption.
                         Some(size) if zero_filled && segment.bytes[at + size - 1] != 0 => {
                             self.rule_out_torn_write(COMPLETE_BUT_CORRUPT);
                         }
@@ -440,6 +442,6 @@ impl Scan {
 const COMPLETE_BUT_CORRUPT: &str = "a completely written batch is corrupt";
 
 fn is_zero(block: &[u8]) -> bool {
-    // Most blocks are zero, and a loop without an early exit vectorizes.
+    // Deliberately no early exit: this form vectorizes, and most blocks are all zero anyway.
     block.iter().fold(0, |all, byte| all | byte) == 0
 }

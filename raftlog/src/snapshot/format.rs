@@ -23,21 +23,21 @@ pub struct SnapshotHeader {
     pub magic: [u8; 8],
     /// The format version.
     pub version: u32,
-    /// See [`seal_block`].
+    /// The CRC32C of the header block, filled in by [`seal_block`].
     pub crc: u32,
     /// The cluster id.
     pub cluster_id: [u8; 16],
     /// See [`SnapshotMeta::index`].
     pub index: u64,
-    /// See [`SnapshotMeta::term`].
+    /// The term of the last entry that the snapshot covers.
     pub term: u64,
-    /// See [`SnapshotMeta::position`].
+    /// The log's synced position when the snapshot was started. See [`SnapshotMeta::position`].
     pub position: u64,
     /// The log index of the configuration in effect at `index`.
     pub config_index: u64,
     /// Size of the encoded configuration.
     pub config_bytes: u32,
-    /// Zero.
+    /// Reserved; always zero.
     pub reserved: u32,
     /// The configuration ([`Config::encode`]), zero-padded.
     pub config: [u8; CONFIG_BYTES as usize],
@@ -62,7 +62,7 @@ pub struct ChunkHeader {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Pod, Zeroable)]
 #[repr(C)]
 pub struct SnapshotTrailer {
-    /// [`TRAILER_MAGIC`].
+    /// The trailer's magic number, [`TRAILER_MAGIC`].
     pub magic: [u8; 8],
     /// CRC32C of the trailer excluding this field, seeded with cluster id and snapshot index.
     pub crc: u32,
@@ -89,7 +89,7 @@ pub enum ChunkKind {
 pub struct SnapshotMeta {
     /// The last included index.
     pub index: LogIndex,
-    /// The term of that entry.
+    /// The term of the last entry that the snapshot covers.
     pub term: Term,
     /// The log's synced position when the snapshot was started; zero for a received snapshot.
     pub position: Position,

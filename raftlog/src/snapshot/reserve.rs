@@ -58,7 +58,7 @@ impl Reserve {
         fs::remove_if_present(&self.path)
     }
 
-    /// Whether the reserve is fully allocated.
+    /// Whether the file that reserves emergency disk space exists at its full size.
     #[must_use]
     pub fn is_held(&self) -> bool {
         self.path.metadata().is_ok_and(|found| {
@@ -105,7 +105,7 @@ mod tests {
         file.set_len(4 << 10).unwrap();
         assert!(
             !reserve.is_held(),
-            "a truncated file should not count as a reserve"
+            "a truncated placeholder file should not count as reserved disk space"
         );
         reserve.hold().unwrap();
         assert!(reserve.is_held());
@@ -114,7 +114,7 @@ mod tests {
         file.set_len(64 << 10).unwrap();
         assert!(
             !reserve.is_held(),
-            "a sparse file should not count as a reserve"
+            "a sparse file should not count as reserved disk space"
         );
         reserve.release().unwrap();
         reserve.release().unwrap();

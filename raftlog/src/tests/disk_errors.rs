@@ -147,7 +147,8 @@ fn creating_data_dir() {
     let retried = fail_each_step(template.path(), &options(BOOT));
     assert!(
         retried > steps,
-        "redoing a creation took {retried} steps; expected more than a fresh one's {steps}"
+        "redoing an interrupted directory creation took {retried} I/O steps; expected more \
+         than the {steps} of a first attempt"
     );
 }
 

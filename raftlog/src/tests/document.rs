@@ -95,7 +95,7 @@ fn batch_example_parses() {
     );
 }
 
-/// The document's snapshot: one lock held.
+/// The example snapshot from the format documentation, which holds one lock.
 fn snapshot() -> Vec<u8> {
     let token: u64 = 1_876_951_041_048_577;
     let lock = [

@@ -17,7 +17,7 @@ use crate::wal::log::Log;
 use crate::wal::segment::Segment;
 use crate::{DataDir, OpenedMember};
 
-/// Less than one segment.
+/// The free space left on the disk: too little for a new log segment.
 const FREE_BYTES: u64 = 16 << 10;
 const _: () = assert!(FREE_BYTES < crate::limits::MIN_SEGMENT_BYTES as u64);
 
@@ -58,7 +58,7 @@ fn reset_reclaims_space_from_old_log() {
             assert_eq!(log.segment_files(), 1);
             assert!(
                 !log.reserve().is_held(),
-                "recovery should have released the disk reserve"
+                "recovery should have freed the reserved disk space"
             );
         }
     }
@@ -194,8 +194,8 @@ fn log_past_snapshot_keeps_its_segments() {
         append(&mut opened, 2, &[1; 12_000]);
     }
     let log = &mut opened.opened.log;
-    // The log extends past the snapshot and conflicts with it. No segment may be discarded, or the
-    // rest would look like a valid continuation of the snapshot.
+    // The log conflicts with the snapshot but extends past it. Dropping the older segments would
+    // hide the conflict from recovery, so all four must remain.
     log.discard_if_superseded(last_at(5, 3).index);
     assert_eq!(log.segments().count(), 4);
 }

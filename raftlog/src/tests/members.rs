@@ -230,7 +230,7 @@ fn waits_for_in_flight_writes() {
     drop(open(&dir));
     assert!(
         done.load(Ordering::SeqCst),
-        "startup did not wait for the write"
+        "startup should wait for the previous process's in-flight write"
     );
     kernel.join().unwrap();
     segment::await_writes(&log_dir, Duration::ZERO).unwrap();
@@ -361,7 +361,8 @@ fn trims_torn_tail_without_index_gap() {
     let mut opened = DataDir::open_member(&dir, &options(NEXT_BOOT)).unwrap();
     let trimmed = opened.opened.recovery.trimmed;
     assert_eq!(trimmed.map(|trimmed| trimmed.at), Some(torn));
-    // A cluster node skips no indexes, because a majority holds every acknowledged entry.
+    // Unlike a single node, a cluster node does not skip log indexes during recovery: any
+    // acknowledged entry that it lost still exists on other nodes.
     assert_eq!(opened.opened.recovery.gap, None);
     assert_eq!(append(&mut opened, 2, b"from the leader"), kept.next());
 }
@@ -433,7 +434,8 @@ fn recovers_installed_snapshot_with_or_without_reset() {
         assert_eq!(
             reader.meta().position,
             Position::ZERO,
-            "the sender's log position must be cleared"
+            "an installed snapshot must not keep a position that refers to the leader's log \
+             files"
         );
         assert!(!spec.received_path().exists());
         if is_reset {
@@ -485,7 +487,7 @@ fn keeps_log_only_if_it_matches_snapshot() {
             assert_eq!(
                 index.next_index(),
                 expected,
-                "{earlier} entries from the earlier term"
+                "wrong next index in the case with {earlier} entries from the earlier term"
             );
             assert!(entries(&opened).iter().all(|(_, term)| *term == 3));
         }
@@ -556,8 +558,8 @@ fn every_step_fails_once(stale_entries: u64) {
             let result = DataDir::open_member(&dir, &options(BOOT));
             let unsynced = faults::disarm();
             match result {
-                // Startup can succeed despite the fault: it ignores an error from its first check
-                // for the identity file.
+                // Startup may succeed despite the injected fault, because an error from the first
+                // check for the identity file is ignored.
                 Ok(opened) => {
                     drop(opened);
                     succeeded += 1;

@@ -48,8 +48,8 @@ fn keeps_batches_before_first_lost_block() {
 
 #[test]
 fn interrupted_trim_recovers_same_prefix() {
-    // An unsynced torn batch is followed by intact batches across two segments. Trimming zeroes the
-    // first segment's tail and deletes the second; a crash can leave any part undone.
+    // Build a two-segment log with a torn, unsynced batch followed by intact ones. Recovery zeroes
+    // the rest of the first segment and deletes the second, and may crash at any point in that.
     let mut log = MemLog::new();
     log.append_bytes(BLOCK_BYTES);
     log.sync();

@@ -90,7 +90,8 @@ fn classifies_torn_middle_batch() {
                 is_corrupt(scan_outcome(&disks, true).verdict),
                 "torn at byte {keep}"
             );
-            // After a reboot, it is corruption only if the batch was known to be synced.
+            // After a reboot, a torn batch is corruption only if the log records that it was
+            // synced.
             let outcome = scan_outcome(&disks, false);
             assert_eq!((outcome.batches, outcome.end), (2, middle.position));
             assert_eq!(
@@ -122,7 +123,8 @@ fn classifies_bit_flip_in_last_batch() {
             outcome.verdict
         );
         assert_eq!(outcome.batches, 3);
-        // The batch is not known to be synced, so after a power loss it counts as torn.
+        // No later batch records this batch as synced, so after a power loss recovery treats the
+        // damage as an interrupted write.
         assert!(is_torn(scan_outcome(&disks, false).verdict), "bit {bit}");
     }
 }
@@ -163,7 +165,7 @@ fn sync_mark_exposes_corruption() {
     log.sync();
     assert!(
         !log.planner.needs_mark(),
-        "writing a sync mark must not make another one necessary"
+        "the batch that records the synced position must not itself need such a record"
     );
     let with_mark = tear(&log, &content, BLOCK_BYTES);
     assert!(is_corrupt(scan_outcome(&with_mark, false).verdict));
@@ -210,7 +212,7 @@ fn ignores_stale_data_in_recycled_segment() {
         let mut disks = log.disks.clone();
         disks[0].bytes[at + keep..written].copy_from_slice(&stale[at + keep..written]);
         if disks == log.disks {
-            // The unwritten bytes happen to equal the stale ones, so nothing is torn.
+            // Skip this case: the file's old bytes happen to equal the missing part of the write.
             continue;
         }
         for same_boot in [false, true] {
@@ -221,7 +223,8 @@ fn ignores_stale_data_in_recycled_segment() {
                 "torn at byte {keep}: {:?}",
                 outcome.verdict
             );
-            // Once magic and position (24 bytes) are written, the torn batch is recognizable.
+            // Recovery must report a torn batch once its first 24 bytes (magic and position) are
+            // written.
             assert!(keep < 24 || is_torn(outcome.verdict));
         }
     }

@@ -124,7 +124,7 @@ fn files(dir: &Path, ending: &str) -> usize {
 #[derive(Debug, Clone, Copy)]
 enum Crash {
     Process,
-    /// A power loss that keeps only the oldest `names` unsynced directory changes.
+    /// A power loss that keeps only the oldest unsynced directory changes; `names` is how many.
     Power {
         names: usize,
     },
@@ -249,7 +249,7 @@ fn preallocated_spares_are_bounded_and_reused() {
     assert_eq!(
         preallocate(&mut opened),
         0,
-        "no extra segments should be requested before the first spare segment exists"
+        "the log should not preallocate further ahead until its next segment exists"
     );
     append(&mut opened, &mut state).unwrap();
     assert_eq!(preallocate(&mut opened), RETIRED - 1);

@@ -1,4 +1,5 @@
-//! The planner (rollover, sync marks, index ceiling) and a model test of the batch index.
+//! Tests of how the log places batches in segments, records syncs and bounds its indexes, plus a
+//! model test of the batch index.
 
 use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -67,7 +68,7 @@ fn batches_record_synced_position() {
     assert_eq!(scan(&log.disks).mark(), first.end());
     assert!(
         !log.planner.needs_mark(),
-        "no sync mark should be needed while records are unsynced"
+        "the planner should not ask to mark the log as synced while records are still unsynced"
     );
     log.sync();
     assert!(log.planner.needs_mark());

@@ -37,7 +37,7 @@ pub enum Control {
         /// The term of the entry at that index.
         term: Term,
     },
-    /// Skips indexes without entries.
+    /// Skips a range of log indexes, which will never have entries.
     Gap {
         /// The next index to be written.
         next: LogIndex,
@@ -184,7 +184,7 @@ impl BatchBuilder {
             EntryKind::Config => RecordKind::Config,
         };
         match kind {
-            RecordKind::Noop => assert!(payload.is_empty(), "no-op entry with a payload"),
+            RecordKind::Noop => assert!(payload.is_empty(), "a no-op entry must have no payload"),
             RecordKind::Config => assert!(
                 Config::decode_members(payload).is_ok(),
                 "invalid configuration payload"

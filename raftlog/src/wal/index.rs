@@ -24,9 +24,8 @@ pub struct BatchIndex {
     next: LogIndex,
     last_term: Term,
     initialized: bool,
-    // True while every batch applied so far was empty, so `last_term` is only the snapshot's term.
-    // The next batch may then have a lower term: it can hold old entries that a later batch
-    // truncates.
+    // True until a batch with records is seen. Until then `last_term` is just the snapshot's term,
+    // so a batch with a lower term is not an error: a later batch may truncate its entries.
     only_marks: bool,
     // The snapshot's last index and term, if the log's oldest batches may be compacted.
     covered: Option<(LogIndex, Term)>,
@@ -85,7 +84,8 @@ impl BatchIndex {
             });
         }
         self.next = batch.next_index();
-        // Use `max`, or a leading empty batch (term 0) would erase the snapshot's term.
+        // An empty batch at the start of the log has term 0. `max` keeps the snapshot's term
+        // instead.
         self.last_term = self.last_term.max(batch.last_term);
         if batch.control.is_some() {
             self.last_term = batch.last_term;
@@ -167,7 +167,8 @@ impl BatchIndex {
         self.last_term
     }
 
-    /// The lowest term that the next entry may have. The snapshot's term does not limit it.
+    /// The lowest valid term for the next entry: the term of the last entry written, if any. It may
+    /// be below the snapshot's term.
     #[must_use]
     pub fn min_next_term(&self) -> Term {
         if self.only_marks {
@@ -243,7 +244,8 @@ impl BatchIndex {
         if let Some((_, term)) = self
             .covered
             .filter(|(index, _)| index.next() == batch.first_index)
-            // Entries with a lower term than the snapshot are stale; a later batch truncates them.
+            // Do not adopt the snapshot's term if this batch has a lower term. Such entries are
+            // stale, and a later batch truncates them.
             .filter(|(_, term)| batch.entries == 0 || batch.first_term >= *term)
         {
             self.base_term = term;

@@ -49,7 +49,7 @@ pub struct Location {
     pub segment: Arc<Segment>,
     /// The offset of the entry's batch in the segment's file.
     pub batch_offset: u32,
-    /// The batch's first live index.
+    /// The index of the batch's first entry that is still part of the log.
     pub first_index: LogIndex,
     /// The batch's last live index. Later entries in the batch were truncated.
     pub last_index: LogIndex,
@@ -62,7 +62,7 @@ impl Location {
         self.entries().find(|(_, record)| record.index == index)
     }
 
-    /// The batch's live entries with their file offsets.
+    /// The batch's entries that are still part of the log, with their file offsets.
     pub fn entries(&self) -> impl Iterator<Item = (u32, RecordRef<'_>)> {
         let counted = self.first_index..=self.last_index;
         self.segment
@@ -103,7 +103,7 @@ pub struct Log {
     pub(super) spares: VecDeque<Segment>,
     pub(super) spare_requested: bool,
     pub(super) next_id: SegmentId,
-    // Compacted segments available for reuse, oldest first. All are newer than `surplus`.
+    // Compacted segments kept for reuse, oldest first. Even older ones are in `surplus`.
     pub(super) retired: VecDeque<Retired>,
     pub(super) retired_max: usize,
     // Compacted segments to delete before the next segment is created, oldest first.
@@ -116,7 +116,7 @@ pub struct Log {
     pub(super) covered: Option<LogIndex>,
 }
 
-/// A compacted segment that is no longer mapped.
+/// A log segment that a snapshot has made obsolete. Its file is no longer memory-mapped.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Retired {
     pub(super) segment_id: SegmentId,
@@ -160,8 +160,10 @@ impl Log {
         }
     }
 
-    /// Starts the next batch, reusing `buffer`. Without a spare segment, the batch is limited to
-    /// the active segment's free space, unless that is too small for one maximum-size entry.
+    /// Starts the next batch, reusing `buffer`.
+    ///
+    /// If the next segment is not allocated yet, the batch is capped to the space left in the
+    /// active segment. The cap is skipped if that space cannot hold one maximum-size entry.
     #[must_use]
     pub fn begin(&self, buffer: Vec<u8>) -> BatchBuilder {
         self.begin_any(buffer, None)
@@ -188,19 +190,22 @@ impl Log {
         self.planner.has_capacity_for(record_bytes, controls, spare)
     }
 
-    /// Seals a batch and assigns its position. An empty batch becomes a sync mark.
+    /// Finalizes a batch and assigns its position in the log. An empty batch only records how far
+    /// the log is synced.
     ///
     /// # Errors
-    /// [`NeedSegment`] if the batch fits in neither the active segment nor the spare. The log is
-    /// unchanged.
+    /// [`NeedSegment`] if the batch fits in neither the current segment nor the preallocated next
+    /// one. The log is unchanged.
     ///
     /// # Panics
-    /// If another batch was finished since this one began, or the index ceiling would be exceeded.
+    /// If another batch was finished since this one began, or an entry's index would exceed the
+    /// persisted upper bound (the index ceiling).
     pub fn finish(&mut self, batch: BatchBuilder) -> Result<PendingWrite, NeedSegment> {
         self.seal(batch, false)
     }
 
-    /// Seals a sync mark: an empty batch that records the synced position. See [`Log::needs_mark`].
+    /// Builds an empty batch whose header records how far the log is synced. [`Log::needs_mark`]
+    /// says when to write one.
     ///
     /// # Errors
     /// See [`Log::finish`].
@@ -208,8 +213,8 @@ impl Log {
         self.seal(self.begin(buffer), false)
     }
 
-    /// Seals the last sync mark of a graceful shutdown. Write and sync it, then call
-    /// [`crate::HardStateStore::record_clean_stop`].
+    /// Builds the final batch of a graceful shutdown, which records that the whole log is synced.
+    /// Write and sync the batch, then call [`crate::HardStateStore::record_clean_stop`].
     ///
     /// # Errors
     /// See [`Log::finish`].
@@ -252,8 +257,9 @@ impl Log {
         self.planner.synced(end);
     }
 
-    /// Whether everything is synced but no batch header says so yet. An idle writer should then
-    /// append a sync mark, so recovery can distinguish corruption from a torn write.
+    /// Whether the log is fully synced, but no batch header on disk records that yet. If so, an
+    /// idle writer should append an empty batch to record the synced position. Recovery uses that
+    /// position to tell corruption from a torn write.
     #[must_use]
     pub fn needs_mark(&self) -> bool {
         self.planner.needs_mark()
@@ -265,18 +271,21 @@ impl Log {
         !self.spares.is_empty()
     }
 
-    /// Under memory durability, returns the new index ceiling if it must be raised. Persist it with
-    /// [`crate::HardStateStore::raise_ceiling`], then call [`Log::ceiling_raised`]. `reset_to` is
-    /// the log's next index after a pending snapshot install.
+    /// With memory durability, an upper bound on log indexes is kept on disk. Returns a higher
+    /// bound if the log is getting close to the current one.
+    ///
+    /// Persist the result with [`crate::HardStateStore::raise_ceiling`], then call
+    /// [`Log::ceiling_raised`]. If a snapshot is about to be installed, pass the index that follows
+    /// it as `reset_to`.
     #[must_use]
     pub fn ceiling_due(&self, reset_to: Option<LogIndex>) -> Option<LogIndex> {
         self.planner.ceiling_due(reset_to)
     }
 
-    /// Reports that the new index ceiling is durable.
+    /// Lets the log use indexes up to the new limit `ceiling`. Persist the limit first.
     ///
     /// # Panics
-    /// If the ceiling does not increase or the log has none.
+    /// If the limit does not increase, or if the log has no such limit.
     pub fn ceiling_raised(&mut self, ceiling: LogIndex) {
         self.planner.ceiling_raised(ceiling);
     }

@@ -15,9 +15,9 @@ use crate::wal::batch::{BatchSummary, Control};
 pub struct RecordRef<'a> {
     /// The record type.
     pub kind: RecordKind,
-    /// See [`RecordKind`].
+    /// A Raft term, whose meaning depends on the [`RecordKind`].
     pub term: Term,
-    /// See [`RecordKind`].
+    /// A log index, whose meaning depends on the [`RecordKind`].
     pub index: LogIndex,
     /// The entry's payload; empty for all but commands and configurations.
     pub payload: &'a [u8],
@@ -149,7 +149,10 @@ impl<'a> BatchRef<'a> {
             return Err("batch has unknown flags");
         }
         if (header.records == 0) != (header.flags & FLAG_MARK != 0) {
-            return Err("batch's sync mark flag does not match its record count");
+            return Err(
+                "batch's sync mark flag does not match its record count: it must be set exactly on \
+             empty batches",
+            );
         }
         if header.first_index > MAX_INDEX - u64::from(MAX_RECORDS_PER_BATCH) {
             return Err("batch's first index is out of range");

@@ -29,7 +29,7 @@ pub struct SegmentInfo {
     pub segment_bytes: u32,
 }
 
-/// A sealed batch with its assigned position.
+/// An encoded, checksummed batch and the log position at which to write it.
 #[derive(Debug)]
 pub struct Planned {
     /// The batch's bytes, padded to whole blocks.
@@ -45,7 +45,7 @@ pub struct Planned {
 pub struct Planner {
     cluster_id: ClusterId,
     active: SegmentInfo,
-    /// Differs from the active segment's size if the segment size setting was changed.
+    /// The size of new segments. It differs from the active segment's if the setting was changed.
     next_segment_bytes: u32,
     offset: u32,
     previous_crc: u32,
@@ -53,7 +53,7 @@ pub struct Planner {
     last_term: Term,
     written: Position,
     synced: Position,
-    /// The end of the last batch that is not a sync mark.
+    /// The end of the last batch with content. Empty batches that only record a sync do not count.
     content_end: Position,
     /// The highest synced position recorded in a batch header.
     carried: Position,
@@ -75,7 +75,7 @@ pub struct Start {
     pub next_index: LogIndex,
     /// The last entry's term.
     pub last_term: Term,
-    /// The highest synced position recorded in a batch header.
+    /// The highest log position that any batch header has recorded as synced.
     pub carried: Position,
     /// Under memory durability, the persisted upper bound on log indexes.
     pub ceiling: Option<LogIndex>,
@@ -146,9 +146,9 @@ impl Planner {
         BatchBuilder::new(buffer, self.next_index, self.last_term, control, capacity)
     }
 
-    /// Whether `record_bytes` of pending records and `controls` control records are guaranteed to
-    /// fit in the spare segment or, if there is none, in the active one. Assumes worst-case
-    /// batching overhead.
+    /// Whether `record_bytes` of entries plus `controls` control records fit even with worst-case
+    /// batch overhead. Checks the preallocated next segment if there is one, or else the current
+    /// one.
     #[must_use]
     pub fn has_capacity_for(
         &self,
@@ -170,13 +170,15 @@ impl Planner {
         (self.active.segment_bytes - self.offset) as usize
     }
 
-    /// Seals the batch for the active segment, or for the spare if it does not fit.
+    /// Finalizes the batch and places it in the active segment or, if it does not fit there, in the
+    /// next preallocated segment.
     ///
     /// # Errors
     /// Returns the batch if it fits in neither. The planner is unchanged.
     ///
     /// # Panics
-    /// If another batch was planned since this one began, or the index ceiling would be exceeded.
+    /// If another batch was planned since this one began, or if the batch would exceed the
+    /// persisted upper bound on log indexes.
     pub fn plan(
         &mut self,
         batch: BatchBuilder,
@@ -258,13 +260,14 @@ impl Planner {
         self.synced = self.synced.max(end);
     }
 
-    /// Whether everything is synced but no batch header says so yet.
+    /// Whether the log is fully synced, but the synced position is not yet recorded on disk.
     #[must_use]
     pub fn needs_mark(&self) -> bool {
         self.synced >= self.content_end && self.carried < self.content_end
     }
 
-    /// Returns a higher index ceiling if the next index, or `reset_to`, is close to the ceiling.
+    /// Log indexes must stay below a persisted bound. Returns a higher bound to persist if the next
+    /// index, or `reset_to`, is getting close to the current bound.
     #[must_use]
     pub fn ceiling_due(&self, reset_to: Option<LogIndex>) -> Option<LogIndex> {
         let ceiling = self.ceiling?;
@@ -272,14 +275,14 @@ impl Planner {
         (next.plus(CEILING_MARGIN) >= ceiling).then(|| ceiling.max(next).plus(CEILING_STEP))
     }
 
-    /// Reports that the new index ceiling is durable.
+    /// Records that a higher upper bound on log indexes has been persisted.
     ///
     /// # Panics
-    /// If the ceiling does not increase or the log has none.
+    /// If the bound does not increase, or this log does not use one.
     pub fn ceiling_raised(&mut self, ceiling: LogIndex) {
         assert!(
             self.ceiling.is_some_and(|current| ceiling > current),
-            "the index ceiling must increase"
+            "the new upper bound on log indexes must exceed the current bound"
         );
         self.ceiling = Some(ceiling);
     }

@@ -1,4 +1,4 @@
-//! Spare segment allocation, log compaction and segment reuse.
+//! Preallocates the next log segment, compacts the log, and reuses old segment files.
 
 use std::sync::Arc;
 
@@ -10,10 +10,11 @@ use crate::types::{LogIndex, SegmentId};
 use crate::wal::segment::{Segment, SegmentSpec};
 
 impl Log {
-    /// Requests a spare segment, to be created with [`Segment::create`] on a blocking thread.
-    /// Reuses the oldest compacted segment if there is one.
+    /// Returns the parameters for preallocating the next log segment; pass them to
+    /// [`Segment::create`] on a blocking thread. Reuses the oldest compacted segment if there is
+    /// one.
     ///
-    /// Returns `None` if a spare exists or was already requested, or at
+    /// Returns `None` if the next segment exists or was already requested, or at
     /// [`crate::limits::MAX_SEGMENTS`].
     pub fn wants_spare(&mut self) -> Option<SegmentSpec> {
         self.retire();
@@ -23,13 +24,14 @@ impl Log {
         self.next_spare()
     }
 
-    /// Like [`Log::wants_spare`], but requests an extra segment while idle, to avoid zero-filling
-    /// under load. Returns `None` once there are enough segments to last between two snapshots.
+    /// Like [`Log::wants_spare`], but asks to preallocate an extra segment while the log is idle,
+    /// so that none has to be zero-filled under load. Returns `None` once the segments can hold all
+    /// entries between two snapshots.
     pub fn wants_spare_ahead(&mut self) -> Option<SegmentSpec> {
         self.could_use_spare_ahead().then(|| self.next_spare())?
     }
 
-    /// Whether [`Log::wants_spare_ahead`] would request a segment.
+    /// Whether the log should preallocate an extra segment while it is idle.
     #[must_use]
     pub fn could_use_spare_ahead(&self) -> bool {
         // Do not preallocate while a compacted segment is available: reusing it is cheap.
@@ -50,7 +52,8 @@ impl Log {
             let oldest = self.retired.pop_front().map(|oldest| oldest.segment_id);
             self.surplus.extend(oldest);
         }
-        // Segments in `surplus` do not count toward the limit: they are deleted first.
+        // `surplus` segments do not count toward the segment limit, because they are deleted before
+        // a new one is created.
         if self.retired.is_empty() && !may_grow(self.segments.len()) {
             return None;
         }
@@ -73,7 +76,7 @@ impl Log {
     pub fn add_spare(&mut self, segment: Segment) {
         assert!(
             self.spare_requested && segment.segment_id() == self.next_id,
-            "spare segment was not requested"
+            "received a preallocated segment that the log did not request"
         );
         self.spare_requested = false;
         self.surplus.clear();
@@ -85,7 +88,8 @@ impl Log {
     /// Reports that creating a segment failed, so that [`Log::wants_spare`] requests it again.
     pub fn spare_failed(&mut self) {
         self.spare_requested = false;
-        // The reused file may still exist, and must be deleted before any newer segment.
+        // The old segment file that was being recycled may still exist. Queue it for deletion,
+        // because segment files must be removed oldest first.
         self.surplus.extend(self.reusing.take());
     }
 
@@ -127,7 +131,8 @@ impl Log {
         }
     }
 
-    /// The disk reserve for snapshots, one segment in size.
+    /// Returns the placeholder file that reserves one segment's worth of disk space, so that a
+    /// snapshot can still be written when the disk fills up.
     #[must_use]
     pub fn reserve(&self) -> Reserve {
         Reserve::new(&self.snapshot_dir, u64::from(self.segment_bytes))
@@ -150,9 +155,8 @@ impl Log {
         self.retire();
     }
 
-    /// Frees segments when a received snapshot at `index` is durable but the disk is too full to
-    /// append the reset record. If the log ends before `index`, recovery would discard it anyway,
-    /// so all segments but the last become reusable.
+    /// Makes room on a full disk after installing the leader's snapshot at `index`. If the log ends
+    /// before `index`, it is obsolete, so all segments but the last become reusable.
     ///
     /// No write may be in flight, and the old entries must not be read afterward.
     pub fn discard_if_superseded(&mut self, index: LogIndex) {

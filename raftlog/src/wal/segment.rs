@@ -189,12 +189,12 @@ impl Segment {
         &self.map
     }
 
-    /// The file's previous segment id, or 0 if it was zero-filled.
+    /// The id of the old segment whose file was reused for this one, or 0 if the file is new.
     pub(crate) fn recycled_from(&self) -> SegmentId {
         self.recycled_from
     }
 
-    /// Makes the file's first `bytes` readable.
+    /// Records that the first `bytes` bytes of the file are written, so readers may access them.
     pub(crate) fn set_written(&self, bytes: u32) {
         assert!(bytes <= self.segment_bytes);
         assert!(

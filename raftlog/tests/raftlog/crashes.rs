@@ -101,7 +101,7 @@ fn interrupted_recovery_is_idempotent() {
                 bytes[from..].fill(0)
             });
         }
-        // Simulate an unrecorded boot id by starting under a different one.
+        // To simulate a crash before the boot id was saved, reopen with a different boot id.
         let boot_id = if boot {
             BOOT_B
         } else {
@@ -176,7 +176,7 @@ fn gap_record_rolls_into_next_segment() {
         append(&mut opened.log, b"fill");
     }
     let next = opened.log.next_index();
-    // This batch starts the second segment and is torn there.
+    // Write the first batch of the second segment without syncing it. The test then corrupts it.
     let lost = append_unsynced(&mut opened.log, &[9; 6000]);
     let second = opened.log.written_end();
     drop(opened);

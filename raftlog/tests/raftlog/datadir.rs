@@ -116,7 +116,7 @@ fn batch_waits_for_spare_segment() {
     assert_eq!(
         log.wants_spare(),
         None,
-        "a spare segment should be requested only once"
+        "the log should ask only once for its next segment to be preallocated"
     );
     log.spare_failed();
     assert_eq!(

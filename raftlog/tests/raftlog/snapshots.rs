@@ -54,8 +54,8 @@ fn segment_files(dir: &Path) -> Vec<String> {
     names
 }
 
-/// A log compacted twice, with two entries after the last snapshot. Also returns the snapshot
-/// index.
+/// Builds a log that was compacted twice and has two entries after the last snapshot. Returns the
+/// log and that snapshot's index.
 fn recycled(dir: &Path) -> (Opened, LogIndex) {
     let mut opened = open(dir, BOOT_A);
     for _ in 0..2 {
@@ -132,10 +132,11 @@ fn keeps_configured_number_of_retired_segments() {
         assert_eq!(opened.log.segments().count(), 7);
         snapshot(&mut opened.log, last);
         assert_eq!(opened.log.segments().count(), 1);
-        // Roll over to a new segment: excess files are deleted only when the next one is created.
+        // Roll over to a new segment, because surplus segment files are deleted only at that point.
         fill(&mut opened.log, 5);
         blocking::ensure_spare(&mut opened.log).unwrap();
-        // Two segments in use, one preallocated, and `keep` compacted ones minus the one reused.
+        // Expect two segments in use and one preallocated. Of the `keep` old files kept for reuse,
+        // one has become the preallocated segment.
         assert_eq!(
             segment_files(dir.path()).len(),
             3 + keep.saturating_sub(1),
@@ -166,7 +167,7 @@ fn reader_delays_segment_recycling() {
     assert_eq!(
         opened.log.segments().count(),
         before,
-        "no segment should be recycled while the oldest one has a reader"
+        "no segment should be recycled while the oldest segment is being read"
     );
     assert!(read.batch(4096).padded_bytes() > 0);
     drop(read);
@@ -323,7 +324,8 @@ fn log_ending_before_snapshot_is_corruption() {
             fs::write(&file, &intact).unwrap();
         }
     }
-    // Without the snapshot, nothing proves that the batch was synced, so recovery succeeds.
+    // Only the snapshot proves that the damaged batch was synced. Once the snapshot is deleted,
+    // recovery treats the damage as an interrupted write and succeeds.
     fs::remove_file(snapshot_file(dir.path(), last)).unwrap();
     damage(&file, |bytes| bytes[at..at + 4_096].fill(0));
     open(dir.path(), BOOT_B);

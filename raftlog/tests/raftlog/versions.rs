@@ -123,7 +123,7 @@ fn rejects_unknown_versions_without_changes() {
     assert!(!dir.join("log/00000009.new").exists());
 }
 
-/// Mimics an idle server: preallocates the next segment and writes any due sync marks.
+/// Mimics an idle server: preallocates the next segment and records the synced position.
 fn idle(log: &mut Log) {
     blocking::ensure_spare(log).unwrap();
     while log.needs_mark() {

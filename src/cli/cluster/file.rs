@@ -11,7 +11,7 @@ use super::super::Failure;
 use super::write_new;
 
 pub(super) const CLUSTER_FILE: &str = "cluster.json";
-/// Port offset for a node added on a host that already has one.
+/// Added to a new node's port numbers if its host already runs another node.
 const ADDED_PORT_STEP: u16 = 100;
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -21,7 +21,7 @@ pub(super) struct ClusterFile {
     pub(super) client_addrs: Vec<SocketAddr>,
     pub(super) peer_addrs: Vec<SocketAddr>,
     pub(super) admin_addrs: Vec<SocketAddr>,
-    /// The original node of each slot.
+    /// The IDs of the nodes that the cluster was created with, indexed by slot.
     pub(super) node_ids: Vec<String>,
     /// Nodes created by `cluster add-node`.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
@@ -81,7 +81,7 @@ impl ClusterFile {
             .any(|of| host_of(of[1]) == host && of.contains(&address))
     }
 
-    /// Returns default peer and admin addresses for a new node: the given ones, raised in steps
+    /// Picks a new node's peer and admin addresses by increasing the ports of `peer` and `admin`
     /// until both are unused.
     pub(super) fn free_ports(
         &self,

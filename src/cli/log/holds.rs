@@ -17,10 +17,10 @@ use crate::admin::{AUDIT_FILES, CommandBody, Submission};
 use crate::channels::admin::AdminResult;
 use crate::locks::{Command, Shape, held_locks};
 
-/// Attempts to open the log. A running node may replace its snapshot during an attempt.
+/// How many times to try opening the log. A try can fail if a running node replaces its snapshot.
 const MAX_ATTEMPTS: u32 = 5;
 
-/// Prints finished holds in the order they ended, then the current ones.
+/// Prints one line per grant: first the ended grants, in order of ending, then those still held.
 pub(super) fn dump(args: &DumpArgs) -> Result<(), Failure> {
     let (reader, report, snapshot) = open_consistent(&args.dir)?;
     let report = &report;
@@ -68,7 +68,7 @@ struct Replay<'a> {
     args: &'a DumpArgs,
     forced: ForcedReleases,
     ledger: Ledger,
-    /// Applied to the ledger once the replay passes the snapshot's index.
+    /// The snapshot's locks are added to the tracked state once the replay passes its index.
     snapshot: Option<SnapshotReader>,
 }
 
@@ -139,7 +139,7 @@ impl Replay<'_> {
         Ok(())
     }
 
-    /// Prints the holds ended by the entry at `index`.
+    /// Prints the grants that the log entry at `index` ended.
     fn print(&self, index: u64, finished: &[Hold]) {
         if self.args.from.is_some_and(|from| index < from) {
             return;
@@ -169,7 +169,8 @@ impl Truncations {
 
     /// `found` lists each truncation's position in the log and the first index that it drops.
     fn of(mut found: Vec<(Position, u64)>) -> Self {
-        // Store with each truncation the lowest index dropped by it or any later one.
+        // Replace each index with the minimum over this and all later truncations, so that
+        // `first_dropped` needs only one lookup.
         let mut lowest = u64::MAX;
         for (_, index) in found.iter_mut().rev() {
             lowest = lowest.min(*index);
@@ -247,7 +248,8 @@ impl ForcedReleases {
             Some(AdminResult::Accepted | AdminResult::Later { .. }) => {
                 self.0.insert(token, release);
             }
-            // This attempt failed, so forget it, but keep an earlier attempt that succeeded.
+            // This force-release failed, so forget it. Keep any earlier successful force-release of
+            // the same token.
             Some(AdminResult::Refused { .. } | AdminResult::NotLeader { .. }) => {
                 if self
                     .0
@@ -261,7 +263,8 @@ impl ForcedReleases {
     }
 }
 
-/// Formats a hold as text or JSON. `command` is ignored unless the hold ended with a release.
+/// Formats one grant and its end as text or JSON. `command` is the operator's force-release, if
+/// any, and is shown only if the grant ended with a release.
 fn line(as_json: bool, hold: &Hold, command: Option<&ForcedRelease>) -> String {
     let keys = names(hold.keys.iter().map(AsRef::as_ref));
     let at = |unix_ms: UnixMs| unix_ms.and_then(time);

@@ -12,7 +12,7 @@ use crate::locks::Command;
 /// The node's wall-clock time in Unix milliseconds, if the log records it.
 pub(super) type UnixMs = Option<u64>;
 
-/// When a hold began.
+/// When a lock was granted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Since {
     /// The grant was compacted away, or skipped by a snapshot installation.
@@ -21,29 +21,30 @@ pub(super) enum Since {
     Granted(UnixMs),
 }
 
-/// How a hold ended.
+/// How a held lock ended, or that it is still held.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum End {
     /// Released by the holder, by an operator, or by the server after the client disconnected.
     Released(UnixMs),
     Expired(UnixMs),
-    /// Ended by an entry that this node skipped when it installed a snapshot.
+    /// The grant ended, but this log does not show how: a snapshot from the leader replaced that
+    /// part of the log.
     NotInLog,
     /// Still held.
     Held,
 }
 
-/// One grant, from its beginning to its end.
+/// One period during which a lock was held, from its grant to its release or expiry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Hold {
     /// One key, or all keys of a key set.
     pub(super) keys: Vec<Box<[u8]>>,
     pub(super) token: u64,
-    /// `None` if neither the log nor the snapshot has the grant.
+    /// The lease duration, or `None` if the grant is in neither the log nor the snapshot.
     pub(super) lease_ms: Option<u32>,
     pub(super) since: Since,
     pub(super) end: End,
-    /// How far the wall clock was set back during the hold, in milliseconds.
+    /// How many milliseconds the wall clock jumped backward while the lock was held.
     pub(super) set_back_ms: u64,
 }
 
@@ -54,8 +55,8 @@ struct Held {
     since: Since,
     set_back_ms: u64,
     in_snapshot: bool,
-    /// A snapshot was installed after this grant, so an entry missing from this log may have ended
-    /// it.
+    /// Whether the lock may already be free: a snapshot installed after the grant skipped log
+    /// entries that could include its release.
     is_uncertain: bool,
 }
 
@@ -64,7 +65,7 @@ struct Held {
 pub(super) struct Ledger {
     held: HashMap<Box<[u8]>, Held>,
     clock: Clock,
-    /// Hashes of the keys seen so far. Used only while `is_partial` is set.
+    /// Hashes of the keys seen in the log so far. Tracked only until replay reaches the snapshot.
     touched: HashSet<u64>,
     hashed_with: RandomState,
     /// True until the replay reaches the snapshot. Until then, locks granted in the compacted part
@@ -97,7 +98,7 @@ impl Ledger {
         self.clock.now_ms = written.or(self.clock.now_ms);
     }
 
-    /// Applies a committed entry and returns the holds that it ended.
+    /// Applies a committed entry, and returns a `Hold` for each grant that the entry ended.
     pub(super) fn apply(&mut self, index: u64, command: Command<'_>) -> Vec<Hold> {
         let keys: Vec<&[u8]> = match command.keys() {
             Some(keys) => keys.iter().collect(),
@@ -209,7 +210,8 @@ impl Ledger {
         self.holds(finished, End::NotInLog)
     }
 
-    /// Ends the holds that are not in the snapshot. From here on every held lock is known.
+    /// Call after reading the whole snapshot. Removes and returns the tracked locks that are
+    /// missing from the snapshot, since they are no longer held.
     pub(super) fn snapshot_ends(&mut self) -> Vec<Hold> {
         self.is_partial = false;
         self.touched = HashSet::new();
@@ -217,13 +219,13 @@ impl Ledger {
         self.holds(finished, End::NotInLog)
     }
 
-    /// Returns the holds still open at the end of the log.
+    /// Returns the locks that are still held at the end of the log.
     pub(super) fn finish(mut self) -> Vec<Hold> {
         let held = self.held.drain().collect();
         self.holds(held, End::Held)
     }
 
-    /// Groups keys into one hold per grant, sorted by token.
+    /// Groups keys that share a fencing token into one `Hold` each, sorted by token.
     fn holds(&self, finished: Vec<(Box<[u8]>, Held)>, end: End) -> Vec<Hold> {
         let mut by_token = BTreeMap::new();
         for (key, held) in finished {
@@ -325,7 +327,8 @@ mod tests {
             seen(&finished),
             [(50, Since::BeforeLog, End::Released(None))]
         );
-        // Once a key has been seen, an unknown token no longer implies a compacted grant.
+        // Only a key's first log entry can release a grant that was compacted away. Later releases
+        // with unknown tokens are ignored.
         assert_eq!(ledger.apply(101, release(KEY, 50)), []);
         ledger.apply(102, grant(b"other"));
         assert_eq!(ledger.apply(103, release(b"other", 51)), []);
@@ -353,7 +356,8 @@ mod tests {
         }
         assert_eq!(ledger.reset(), []);
         let begun = Since::Granted(None);
-        // A new grant, or the release of a newer token, shows that the old hold has ended.
+        // The earlier holder must have lost the lock if the log shows a new grant of the key, or a
+        // release with a newer token.
         assert_eq!(
             seen(&ledger.apply(100, grant(b"a"))),
             [(1, begun, End::NotInLog)]
@@ -377,7 +381,8 @@ mod tests {
         assert_eq!(ledger.reset(), []);
         assert_eq!(ledger.apply(1, grant(KEY)), []);
         assert_eq!(ledger.apply(2, grant(KEY)), []);
-        // After another log reset, earlier grants may have ended unless the snapshot lists them.
+        // A later reset means that entries were skipped for a snapshot. Locks granted before it may
+        // have been released, unless the snapshot lists them as held.
         assert_eq!(ledger.reset(), []);
         let begun = Since::Granted(None);
         let finished = ledger.apply(10, grant(KEY));

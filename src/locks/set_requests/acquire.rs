@@ -117,7 +117,7 @@ impl LockTable {
         }
     }
 
-    /// The keys with their indexes, in reservation order.
+    /// The set's keys with their positions, in the order in which they must be locked.
     #[cfg(not(feature = "bugs"))]
     fn in_order<'a>(
         &self,
@@ -173,8 +173,8 @@ impl LockTable {
         }
     }
 
-    /// Records that this table has applied its own GrantSet. `all` is whether every local key was
-    /// granted.
+    /// Called after applying a GrantSet that this shard proposed. `all` is true if the set got
+    /// every key that it needs from this shard.
     pub(in crate::locks) fn set_granted(
         &mut self,
         index: u64,
@@ -193,8 +193,8 @@ impl LockTable {
         self.applied_here(index, keys, Completion::Granted(number), all, out);
     }
 
-    /// Finds the request whose GrantSet for `keys` is in flight, through its reservation of the
-    /// first key.
+    /// Finds the request that proposed the GrantSet for `keys`, by looking up which request has
+    /// reserved the first key.
     fn granting(&self, keys: KeySet<'_>) -> Option<u32> {
         let hash = self.owners.hash_if_owned(keys.first())?;
         let reservation = self.reserved_for(self.locks.find(hash, keys.first())?)?;
@@ -221,7 +221,8 @@ impl LockTable {
         } else if request.try_once {
             LockReply::Busy
         } else {
-            // A key was already held, which should not happen. NotActive lets the client retry.
+            // The grant failed because a key was unexpectedly held. Reply NotActive so that the
+            // client retries.
             LockReply::NotActive
         };
         self.end_set_request(number, reply, out);
@@ -230,7 +231,7 @@ impl LockTable {
         }
     }
 
-    /// Releases a key set that no client received.
+    /// Releases a granted key set whose token could not be delivered to the client.
     fn release_abandoned_set(&mut self, token: u64, out: &mut Outputs) {
         self.stats.grants_abandoned += 1;
         #[cfg(feature = "bugs")]

@@ -24,18 +24,19 @@ enum State {
     Releasing,
     /// A duplicate release, waiting for an in-flight ReleaseSet or ExpireSet of the same grant.
     Parked,
-    /// A release whose token matches no set. It waits for `left` more keys to be checked, to choose
-    /// between NotFound and GroupMismatch.
+    /// A release whose token matches no held key set. The reply is GroupMismatch if any of its keys
+    /// is held with that token, and NotFound otherwise. `left` keys remain to be checked.
     Checking { left: usize, is_current: bool },
 }
 
 /// A request that has not been replied to, or whose GrantSet is in flight.
 #[derive(Debug)]
 struct SetRequest {
-    /// `None` after the reply or a disconnect.
+    /// Where to send the reply. `None` once the reply is sent or the client has disconnected.
     origin: Option<Origin>,
     state: State,
-    /// When the request times out. Moved to `indeterminate_ms` once its GrantSet is proposed.
+    /// When the request times out. Once the grant is proposed, this is set to `indeterminate_ms`,
+    /// the time at which to reply Indeterminate.
     deadline_ms: u64,
     indeterminate_ms: u64,
     try_once: bool,
@@ -52,7 +53,8 @@ impl SetRequest {
 /// Tracks which shards have applied a key set command that this table proposed.
 #[derive(Debug, Default)]
 struct Progress {
-    /// What to do once all shards have applied the command. `None` until this shard applies it.
+    /// The action to take once all shards have applied the command. `None` until this shard has
+    /// applied the command itself.
     completion: Option<Completion>,
     /// The number of other shards involved. `seen` counts those that have reported.
     needed: usize,
@@ -120,7 +122,7 @@ impl SetRequests {
         request.is_some_and(|r| matches!(r.state, State::Granting | State::Applying))
     }
 
-    /// Returns an empty collection whose request numbers continue from this one's.
+    /// Returns an empty request table that keeps the counter, so request numbers are not reused.
     pub(in crate::locks) fn renewed(&self) -> Self {
         Self {
             last: self.last,
@@ -139,13 +141,13 @@ impl SetRequests {
         }
     }
 
-    /// Stops tracking entries up to `index`.
+    /// Stops tracking key set commands up to `index`, because every shard has applied them.
     pub(in crate::locks) fn applied_everywhere(&mut self, index: u64) {
         self.progress.retain(|at, _| *at > index);
     }
 
-    /// If other shards have yet to apply the ReleaseSet or ExpireSet of `token`, returns the
-    /// duplicate releases that wait for it.
+    /// Returns the list of duplicate release requests for `token`, which are answered once every
+    /// shard has freed the set's keys. `None` if the set is not being freed.
     fn parked_on_removal(&mut self, token: u64) -> Option<&mut Vec<u32>> {
         let mut pending = self.progress.values_mut();
         pending.find_map(|progress| match &mut progress.completion {
@@ -178,7 +180,7 @@ impl SetRequests {
         Some(request)
     }
 
-    /// Detaches the request from its client and cancels its timer. Returns the client's origin.
+    /// Detaches the request from its client and cancels its timer. Returns where to send the reply.
     fn detach(&mut self, number: u32) -> Option<Origin> {
         let request = self.requests.get_mut(&number)?;
         self.deadlines.remove(&(request.deadline_ms, number));
@@ -197,7 +199,7 @@ impl LockTable {
         Reservation {
             home: self.owners.shard,
             set: number,
-            // A set has at most 16 keys.
+            // The cast is safe: a set has at most 16 keys.
             key_index: key_index as u8,
         }
     }
@@ -210,8 +212,8 @@ impl LockTable {
         self.remove_set_request(number, Some(out));
     }
 
-    /// Removes a request and cancels its reservations. If `out` is `None`, reservations on this
-    /// shard are canceled later, through queued messages.
+    /// Removes a multi-key request and frees the keys that it has reserved. If `out` is `None`,
+    /// keys on this shard are freed later, through queued messages.
     fn remove_set_request(&mut self, number: u32, mut out: Option<&mut Outputs>) {
         let Some(request) = self.set_requests.remove(number) else {
             return;
@@ -337,7 +339,8 @@ impl LockTable {
         }
     }
 
-    /// Handles a disconnect. The reservations are canceled by the next call that takes [`Outputs`].
+    /// Cancels a key set request because its client disconnected. Keys that it has reserved are
+    /// freed later, by the next method call that has [`Outputs`] to send messages through.
     pub(in crate::locks) fn disconnect_set(&mut self, origin: &Origin) {
         let Some(&number) = self.set_requests.by_origin.get(origin) else {
             return;
@@ -349,7 +352,7 @@ impl LockTable {
         }
     }
 
-    /// Fails the acquires that are still reserving keys, for a graceful shutdown.
+    /// For a graceful shutdown, fails the multi-key acquires that are still waiting for some keys.
     pub(in crate::locks) fn stop_sets(&mut self, out: &mut Outputs) {
         for number in self.set_requests.numbers() {
             self.on_refused(number, LockReply::NotActive, out);
@@ -369,7 +372,8 @@ impl LockTable {
                 State::Releasing | State::Parked => {
                     self.end_set_request(number, LockReply::Indeterminate, out);
                 }
-                // These keep waiting for the outcome of their GrantSet.
+                // These requests have already proposed a GrantSet, so they keep waiting for its
+                // outcome.
                 State::Granting | State::Applying => {}
             }
         }

@@ -37,8 +37,8 @@ impl LockTable {
         };
         match self.sets.keys_of(token) {
             Some(of) if of != keys => {
-                // The token belongs to a different set. That is a mismatch only if the two sets
-                // share a key.
+                // The token belongs to a different key set than the one requested. Reply
+                // GroupMismatch if the two sets overlap, and NotFound otherwise.
                 let shares = of.iter().any(|key| keys.iter().any(|other| other == key));
                 let reply = match shares {
                     true => LockReply::GroupMismatch,
@@ -51,8 +51,9 @@ impl LockTable {
                 self.propose_set_release(token, Some(number), out);
                 self.flush_set_messages(out);
             }
-            // Check the token with the keys' shards, unless some are still applying the set's
-            // release or expiry: they would report it as current.
+            // Unknown set: ask the shards that own its keys whether the token is current. Skip this
+            // while a release or expiry of the set is being applied, as their answers could be
+            // stale.
             None if self.set_requests.parked_on_removal(token).is_none() => {
                 self.check_token(request, token, out);
             }
@@ -99,8 +100,8 @@ impl LockTable {
         self.flush_set_messages(out);
     }
 
-    /// Releases the lock `key`, or the key set that starts with it. Peer and admin releases use
-    /// this because they know only the first key.
+    /// Releases the lock `key`, or the key set whose first key is `key`. Used for releases from
+    /// peers and operators, which name only a set's first key.
     #[expect(
         clippy::too_many_arguments,
         reason = "avoids copying the request into a struct"

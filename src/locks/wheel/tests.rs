@@ -58,7 +58,7 @@ fn step() -> impl Strategy<Value = Step> {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 512, failure_persistence: None, ..ProptestConfig::default() })]
 
-    /// Timers come due at their deadline, not a tick early, by deadline and then by insertion.
+    /// Timers never fire early. They fire in deadline order, with ties in insertion order.
     #[test]
     fn fires_like_a_sorted_list(
         start_ms in prop_oneof![0..100_u64, (1_u64 << 40) - 100..(1_u64 << 40) + 100],

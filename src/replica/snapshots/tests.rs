@@ -1,4 +1,4 @@
-//! Tests for the disk reserve and for log retention.
+//! Tests for snapshots on a full disk, and for how much log is kept after a snapshot.
 
 use std::future::ready;
 use std::task::Waker;
@@ -44,8 +44,8 @@ fn snapshots(log: &Log) -> Snapshots {
     Snapshots::new(POLICY, from_shards, 1, log)
 }
 
-/// Starts a snapshot and fails it with a full disk. With `is_disk_full`, segment allocation also
-/// fails while it runs.
+/// Starts a snapshot and makes it fail for lack of disk space. If `is_disk_full` is set, the log
+/// also reports a full disk during the snapshot.
 fn fails(snapshots: &mut Snapshots, log: &Log, index: LogIndex, is_disk_full: bool) {
     let config = ConfigEntry {
         index: LogIndex(0),
@@ -76,7 +76,7 @@ fn gives_up_only_after_failing_with_the_reserve() {
         fails(&mut snapshots, &log, last, fills_meanwhile);
         assert!(
             !snapshots.cannot_free_space(&log),
-            "snapshots should not give up before trying the disk reserve"
+            "snapshotting should not give up before it has tried the reserved disk space"
         );
         if !fills_meanwhile {
             assert!(
@@ -87,7 +87,8 @@ fn gives_up_only_after_failing_with_the_reserve() {
         }
         assert!(
             snapshots.is_waiting(NOW_MS, &log),
-            "a full disk should trigger an immediate retry with the reserve"
+            "a full disk should make the snapshot retry immediately, using the reserved disk \
+             space"
         );
         fails(&mut snapshots, &log, last, false);
         assert!(snapshots.cannot_free_space(&log));

@@ -3,7 +3,7 @@
 use super::*;
 use ticketing_raftlog::{DataDir, OpenOptions, PendingWrite, blocking};
 
-/// A log with five entries of term 1, and the index of the first.
+/// Creates a log with five entries of term 1. Also returns the first entry's index.
 fn log() -> (tempfile::TempDir, DataDir, Log, LogIndex) {
     let dir = tempfile::tempdir().expect("temp dir");
     let options = OpenOptions {
@@ -157,7 +157,8 @@ fn reset_is_written_first_and_alone() {
         let mut tail = Tail::new(true);
         let next = first.plus(5);
         tail.push(Op::Entries(entries(next, 1, 2)), Epoch(0));
-        // This batch is being written if `is_written`, and otherwise blocked by a full disk.
+        // With `is_written`, this batch's write is in progress at the reset. Without it, the write
+        // never starts, as on a full disk.
         let batch = tail.next_batch(&log, &mut Vec::new()).expect("a batch");
         tail.push(Op::Entries(entries(next.plus(2), 1, 2)), Epoch(0));
         let index = first.plus(90);
@@ -187,8 +188,9 @@ fn reset_is_written_first_and_alone() {
     }
 }
 
-/// If `has_space` is true, the queued entries may be applied before they are written. They must
-/// then be writable even on a full disk, or no snapshot could be taken.
+/// Once `has_space` says that the queued entries fit in the allocated segments, queueing more must
+/// not change that. The entries may already be applied, and no snapshot can be taken until they are
+/// written.
 #[test]
 fn entries_that_fit_still_fit_after_more_are_queued() {
     const PAYLOAD: [u8; 100] = [7; 100];
@@ -253,7 +255,7 @@ fn truncates_unwritten_entries() {
     assert_eq!(terms(&tail, &log, first.plus(7), 1), None);
 }
 
-/// Appends `count` entries of `term` from `first` on, by way of the tail.
+/// Queues `count` entries of `term`, starting at index `first`, and writes them to the log.
 fn append(tail: &mut Tail, log: &mut Log, first: LogIndex, term: u64, count: u64) {
     tail.push(Op::Entries(entries(first, term, count)), Epoch(1));
     write_next(tail, log);

@@ -190,7 +190,9 @@ async fn connect(target: &Target) -> ticketing_bench::Result<PublishedClient> {
     let ticket = client.0.acquire("smoke", secs(15), LEASE, MIN_WORK).await?;
     match client.release(Held::Key(ticket)).await {
         Ok(true) => Ok(client),
-        Ok(false) => Err("the first lock was lost before its release".into()),
+        Ok(false) => {
+            Err("the smoke test's lock was no longer held when the client released it".into())
+        }
         Err(failure) => Err(failure.message.into()),
     }
 }
@@ -205,7 +207,7 @@ struct State {
     pairs: u64,
     failures: BTreeMap<&'static str, u64>,
     grants: Vec<(Instant, Duration)>,
-    /// Indexed by key.
+    /// When each key was last granted, indexed by key number.
     last_grant: Vec<Option<Instant>>,
     recent: VecDeque<Op>,
     violation: Option<String>,

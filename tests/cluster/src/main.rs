@@ -29,7 +29,8 @@ const QUICK: [&str; 10] = [
     "chaos --seconds 30 --seed 2 --sets --shards 4",
     "large-snapshot",
     "upgrade",
-    // Only a hang limit: undelivered grants can block every key for one 10 s lease.
+    // The large `--slack` means that only hangs fail. Tighter bounds would be flaky, because a
+    // grant whose reply was lost blocks its key for a whole 10 s lease.
     "failover --rounds 3 --slack 25",
 ];
 
@@ -56,7 +57,7 @@ enum Scenario {
     Quick,
     /// Measure the gap in grants when the leader is killed, partitioned or shut down.
     Failover {
-        /// Rounds of each event.
+        /// How many times to repeat each kind of leader failure.
         #[arg(long, default_value_t = 20)]
         rounds: usize,
         /// Multiply the time bounds by this, for shared machines such as CI.
@@ -85,7 +86,7 @@ enum Scenario {
     DiskFull,
     /// Expire leases in bulk, with clock jumps and leader changes. Requires libfaketime.
     LeaseExpiry {
-        /// Leases that expire in the same second.
+        /// Number of leases that all expire in the same second.
         #[arg(long, default_value_t = 100_000)]
         count: usize,
     },

@@ -1,5 +1,5 @@
-//! The harness cluster, set up for scenarios: one IP address per node, so that packets between
-//! nodes can be filtered, and a check for executor stalls.
+//! Wraps the test harness's cluster for fault injection. Each node gets its own IP address, so that
+//! packets can be filtered per node, and is checked for stalled event loops.
 
 use std::fs;
 use std::ops::{Deref, DerefMut};
@@ -68,7 +68,7 @@ impl Cluster {
         }
     }
 
-    /// The workload of the published client's own tests.
+    /// The same workload that the crates.io client uses in its own tests.
     pub fn workload(&self) -> Workload {
         Workload {
             target: Target {

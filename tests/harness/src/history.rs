@@ -86,7 +86,9 @@ impl History {
                 is_open = false;
                 break;
             };
-            let id = reply.request_id().expect("reply has a request ID");
+            let id = reply
+                .request_id()
+                .expect("the reply should have a request ID");
             let op = pending
                 .remove(&id)
                 .expect("reply matches a pending request");

@@ -10,7 +10,8 @@ const BLOCK_LEN: u16 = 10;
 /// Nine consecutive free ports on 127.0.0.1.
 pub(crate) struct Ports {
     pub(crate) first: u16,
-    /// Listening on the preceding port keeps other tests, in any process, out of this block.
+    /// A listener on the port just below this port range, which marks the range as taken for all
+    /// other tests and processes.
     _guard: TcpListener,
 }
 

@@ -27,7 +27,7 @@ pub enum NetworkFault {
     Chaos {
         /// Seeds the delays and byte counts.
         seed: u64,
-        /// Exclusive upper bound on the bytes forwarded in one direction.
+        /// Each connection is reset before it forwards this many bytes in one direction.
         below: u64,
     },
 }

@@ -174,7 +174,7 @@ impl RawClient {
         self.reply_to(request_id)
     }
 
-    /// Releases a key that must be held with `token`.
+    /// Releases `key` with `token`, and panics unless the release succeeds.
     pub fn release_held(&mut self, key: &str, token: u64) {
         let reply = self.release(key, token);
         assert!(matches!(reply, Reply::Released { .. }), "{key}: {reply:?}");
@@ -290,7 +290,7 @@ pub fn read_hello(stream: &mut impl Read) -> io::Result<ServerHello> {
 
 /// Reads until the peer closes the connection. Panics if it stays open for [`TIMEOUT`].
 pub fn read_until_closed(mut stream: impl Read) -> Vec<u8> {
-    // The read timeout alone would never fire on a connection that carries heartbeats.
+    // Use an overall deadline: heartbeats would keep resetting the socket's read timeout.
     let deadline = Instant::now() + TIMEOUT;
     let (mut received, mut buffer) = (Vec::new(), [0; 4096]);
     while Instant::now() < deadline {
@@ -354,7 +354,7 @@ fn set_of(keys: &[&str]) -> KeySetBuf {
 
 /// Encodes a frame with an arbitrary opcode and body.
 pub fn frame(opcode: u8, body: &[u8]) -> Vec<u8> {
-    let length = u16::try_from(body.len()).expect("body of at most 64 KiB");
+    let length = u16::try_from(body.len()).expect("the frame body should be shorter than 64 KiB");
     let mut frame = vec![opcode];
     frame.extend(length.to_be_bytes());
     frame.extend(body);

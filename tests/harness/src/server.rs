@@ -14,7 +14,7 @@ use crate::ports::Ports;
 use crate::process::{clean_command, stdout_of, temp_dir, ticketing};
 use crate::{Process, Result, Signal, try_wait_for};
 
-/// Allocating and scanning the default 64 MiB segments would dominate the run time of most tests.
+/// Config for 4 MiB log segments. The default of 64 MiB would slow most tests down.
 pub(crate) const SMALL_SEGMENTS: &str = "\n[log]\nsegment_bytes = 4194304\n";
 
 /// Settings for a [`Server`]. It uses small log segments unless given its own `[log]` section.

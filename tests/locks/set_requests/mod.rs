@@ -43,7 +43,7 @@ fn replies_after_all_shards_have_applied() {
     let token = node.token(set);
     node.settle();
 
-    // A member key can be neither acquired nor released alone.
+    // A key that is held as part of a set cannot be acquired or released on its own.
     for key in &keys {
         let (once, part) = (node.acquire(&[key], 0, 5), node.release(&[key], token));
         node.settle();
@@ -134,8 +134,9 @@ fn waits_in_one_queue_at_a_time() {
 
 #[test]
 fn acquire_during_a_release_does_not_overtake_the_set() {
-    // Key 0 is on the set's coordinating shard, so the set reserves it while the release is in
-    // flight. Key 2 is on another shard, so the set stays in its queue.
+    // Each case is (contended key, expected waiters). The set can reserve key 0 during its release,
+    // because the set's own shard owns that key. Another shard owns key 2, so there the set stays
+    // queued.
     for (at, queued) in [(0, 1), (2, 2)] {
         let (mut node, keys) = three();
         let key = &keys[at..=at];
@@ -353,7 +354,8 @@ fn release_during_partly_applied_removal_is_not_found() {
             node.commit() && node.receive(1),
             "the first key's shard should apply the release or expiry"
         );
-        // The other two shards still hold their keys, and would report the token as current.
+        // The other two shards have not freed their keys yet. Further releases must wait until they
+        // have, and then get NotFound.
         let late = [node.release(&keys, token), node.release(&keys[..2], token)];
         while (0..9).any(|channel| node.deliver(channel / 3, channel % 3)) {}
         assert_eq!(late.map(|id| node.reply(id)), ["-", "-"]);
@@ -378,8 +380,8 @@ fn wrong_keys_with_current_token_are_a_mismatch() {
     node.settle();
     assert_eq!(node.reply(as_set), "N");
 
-    // Releasing other keys with the set's token gets NotFound, or GroupMismatch if they overlap the
-    // set, whichever shard handles it.
+    // Use the set's token to release a different key set. On every shard, the reply must be
+    // GroupMismatch if the two sets overlap, and NotFound otherwise.
     let set = node.acquire(&keys, 5, 50);
     node.settle();
     let token = node.token(set);
@@ -408,7 +410,7 @@ fn shutdown_fails_queued_sets_and_finishes_proposed_ones() {
     let pair = [node.key_of("p", 0), node.key_of("q", 2)];
     let in_log = node.acquire(&pair, 30, 50);
     node.deliver_all();
-    // Stop shard 2, where `waits` is queued, before shard 0, which coordinates it.
+    // The request `waits` is queued on shard 2 and coordinated by shard 0. Stop shard 2 first.
     for shard in [2, 1, 0] {
         node.stop(shard);
     }
@@ -478,7 +480,7 @@ fn unwanted_set_becomes_an_orphan_after_step_down() {
     node.settle();
     node.assert_empty("orphaned grant released");
 
-    // If its ReleaseSet is dropped, the set is also left for the next leader to release.
+    // If a leader change drops a set's ReleaseSet, the next leader must be asked to release it.
     let set = node.acquire(&keys, 5, 50);
     node.settle();
     let release = node.release(&keys, node.token(set));
@@ -517,7 +519,7 @@ fn waits_for_a_shard_that_becomes_ready_late() {
 #[test]
 fn limits_pending_key_bytes() {
     let limits = TableLimits {
-        // Exactly two encoded sets of two one-byte keys.
+        // Leave room for exactly two key sets, each of two one-byte keys.
         set_bytes_total: 2 * (1 + 2 * 2),
         ..TableLimits::default()
     };
@@ -571,7 +573,8 @@ fn limits_waiters_and_locks() {
         "B",
         "the set should get Busy: the queue of `b` is full"
     );
-    // `a` is reserved and `b` is held, so only one more key fits in `locks_total`.
+    // A waiting key set has claimed `a`, and `b` is held. The `locks_total` limit leaves room for
+    // one more key, so acquiring two gets Busy.
     let two = node.acquire(&["c", "d"], 30, 50);
     node.settle();
     assert_eq!(node.reply(two), "B");

@@ -52,7 +52,7 @@ pub struct Node {
     proposed: VecDeque<Vec<u8>>,
     /// Proposals of an earlier term whose outcome is undecided.
     open: VecDeque<Vec<u8>>,
-    /// Odd while the node is the leader. `terms` has each shard's view of it.
+    /// The current term; odd terms are those this node leads. `terms` is the term each shard knows.
     term: u64,
     terms: Vec<u64>,
     out: Outputs,
@@ -88,7 +88,7 @@ impl Node {
         };
         node.lead();
         node.settle();
-        // Skip the period in which a new leader shortens waits.
+        // Advance the clock past the first seconds of leadership, when wait timeouts are shortened.
         node.now_ms = 100_000;
         node
     }
@@ -195,7 +195,7 @@ impl Node {
         self.drain(owner);
     }
 
-    /// Releases all orphaned grants locally, as after a re-election.
+    /// Releases the grants that never reached their clients, as this node would if re-elected.
     pub fn release_orphans(&mut self) {
         for orphan in std::mem::take(&mut self.orphans) {
             let key = String::from_utf8(orphan.key.to_vec()).expect("text");

@@ -14,11 +14,12 @@ use crate::machine::Machine;
 use crate::workload::{OWN_KEYS, work};
 
 const WORKERS: u64 = 4;
-/// Rounds 3, 9, 15, ... use `memory` durability. The schedule is fixed so that short runs include
-/// one.
+/// Rounds 3, 9, 15, ... use `memory` durability. The choice is not random, so that even short runs
+/// test this mode.
 const MEMORY_EVERY: u64 = 6;
 const MEMORY_AT: u64 = 3;
-/// Rounds 2, 6, 10, ... also lose power during startup. Some of them follow a `memory` round.
+/// Rounds 2, 6, 10, ... also lose power during startup. Some of them, such as round 10, directly
+/// follow a round that used `memory` durability.
 const STARTUP_LOSS_EVERY: u64 = 4;
 const STARTUP_LOSS_AT: u64 = 2;
 const LOAD_MIN_MS: u64 = 30;
@@ -239,7 +240,10 @@ impl Trial {
                     (Reply::Acquired { token, .. }, None) => {
                         if token <= self.highest_token.max(highest_new) {
                             let highest = self.highest_token;
-                            return Err(format!("token {token} is not above {highest}"));
+                            return Err(format!(
+                                "after recovery, new fencing token {token} should exceed all \
+                             earlier tokens ({highest} before the power cut)"
+                            ));
                         }
                         highest_new = token;
                         token

@@ -215,9 +215,8 @@ fn config_reload_can_add_an_admin_token() {
     assert_eq!(server.metric("locks_held"), 0);
 }
 
-/// A fake admin endpoint that accepts the first leadership transfer but reports that the wrong slot
-/// won. It reports the requested leader only after a second command. Returns the number of commands
-/// received.
+/// Fakes an admin server on which the first leadership transfer elects the wrong node and the
+/// second succeeds. Returns the number of transfer commands received.
 fn serve_failed_transfer(listener: TcpListener) -> usize {
     let mut commands = 0;
     loop {

@@ -92,8 +92,8 @@ fn busy_and_timeout_have_distinct_exit_codes() {
     let server = Server::start(Options::shards(1));
     let mut holder = RawClient::connect(server.address);
     let token = holder.hold("k", 60);
-    // Wait 2 s rather than 1 s: the time left after connecting is rounded down, and could otherwise
-    // reach zero.
+    // Use `--wait 2`, not 1. The wait left after connecting is rounded down to whole seconds, and a
+    // wait of 0 would give Busy instead of a timeout.
     for (wait, expected) in [("0", 120), ("2", 121)] {
         let output = lock(server.address, "k", &["--wait", wait, "--", "echo", "ran"]).output();
         let output = output.expect("run command");

@@ -78,7 +78,7 @@ fn reports_how_and_when_each_hold_ended() {
         .expect("valid string");
     let prefix = format!("taken token={forced} lease_ms=100000 from=");
     let line = text.lines().find(|line| line.starts_with(&prefix));
-    let line = line.expect("line for the force-released lock");
+    let line = line.expect("the dump should have a line for the force-released lock");
     assert!(
         line.contains(" force-released by=\"")
             && line.ends_with(r#" reason="the \"server\" crashed""#),
@@ -116,7 +116,10 @@ fn reports_holds_from_a_compacted_log() {
         first_index() == first
     });
     let first = first.expect("index");
-    assert!(long < first, "the first grant was not compacted");
+    assert!(
+        long < first,
+        "the first grant should have been compacted out of the log"
+    );
     for (token, key) in released.iter().filter(|(token, _)| *token >= first) {
         let line = &live[token];
         assert_eq!(line["key"], key.as_str());
@@ -140,7 +143,7 @@ fn reports_holds_from_a_compacted_log() {
         summary(lasting),
         (&"held".into(), &true.into(), &Value::Null)
     );
-    // There may be one extra hold, whose grant was compacted but whose release was not.
+    // The dump may list one extra lock, if the log was compacted between its grant and release.
     let expected = released.iter().filter(|(token, _)| *token >= first).count() + 2;
     assert!(
         [expected, expected + 1].contains(&live.len()),

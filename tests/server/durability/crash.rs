@@ -12,10 +12,10 @@ use ticketing_protocol::Reply;
 
 const ROUNDS: u64 = 20;
 const WORKERS: u64 = 5;
-/// The number of private keys per worker.
+/// The number of keys per worker that no other worker uses.
 const OWN_KEYS: u64 = 12;
 const SHARED_KEYS: u64 = 4;
-/// The number of requests for private keys in each write.
+/// How many requests for its own (uncontended) keys a worker sends per socket write.
 const BATCH_LEN: usize = 4;
 const WAIT_S: u8 = 60;
 
@@ -51,7 +51,7 @@ struct Totals {
 impl Trial {
     fn new(durability: &'static str, shards: u16) -> Self {
         Self {
-            // Cover running the replica both on its own executor and on a shard's.
+            // Test the Raft loop both on its own thread and sharing a thread with a shard.
             server: Server::start(Options::shards(shards).durability(durability).settings(
                 match durability {
                     "sync" => "consensus_core = \"own\"",
@@ -77,7 +77,10 @@ impl Trial {
             totals.in_flight > 0,
             "no kill happened with a request in flight"
         );
-        assert!(totals.still_held > 0, "no kill happened with a lock held");
+        assert!(
+            totals.still_held > 0,
+            "inconclusive: the server was never killed while a lock was held"
+        );
         println!("{ROUNDS} rounds: {totals:?}");
     }
 
@@ -90,8 +93,8 @@ impl Trial {
             let workers: Vec<_> = (0..WORKERS)
                 .map(|worker| scope.spawn(move || work(address, round, worker)))
                 .collect();
-            // Wait for more acquires than the workers' first batches contain. That proves that some
-            // were granted, since workers wait for replies.
+            // Wait until some worker has sent a second batch of acquires. Workers wait for replies
+            // between batches, so by then some locks have been granted.
             let first_batches = WORKERS * (BATCH_LEN as u64 + 1);
             let progress = try_wait_for("the workers make progress", || {
                 (self.server.metric("acquires") > acquires + first_batches).then_some(())
@@ -106,10 +109,10 @@ impl Trial {
         })
     }
 
-    /// Checks that the log contains every acknowledged operation and agrees with the histories.
+    /// Checks that the log contains every acknowledged operation and matches what the clients saw.
     fn check_log(&mut self, histories: &[History]) {
         let report = self.server.verify_log();
-        // A torn tail is acceptable, because that write was never acknowledged.
+        // A partial write at the end of the log is acceptable, because it was never acknowledged.
         let is_torn = report["verdict"] == "torn tail";
         assert!(is_torn || report["verdict"] == "clean", "{report}");
         self.totals.torn += usize::from(is_torn);

@@ -103,7 +103,8 @@ fn long_key(number: usize) -> String {
     format!("{number:0>128}")
 }
 
-/// Locks `count` long keys, making the snapshot too large for the disk reserve. Returns the tokens.
+/// Locks `count` long keys, so that a snapshot will not fit in the disk space reserved for it.
+/// Returns the fencing tokens.
 fn hold_many(client: &mut RawClient, count: usize) -> Vec<u64> {
     let keys: Vec<String> = (0..count).map(long_key).collect();
     keys.chunks(BATCH_LEN)
@@ -154,7 +155,8 @@ fn preallocation_leaves_free_space() {
 
 #[test]
 fn rejects_acquires_until_space_is_freed() {
-    // A segment holds about 250 batches, and the disk reserve is the size of one segment.
+    // A segment holds about 250 batches. One more segment's worth of disk is reserved for
+    // snapshots.
     let log = "\n[log]\nsegment_bytes = 1048576\nsnapshot_log_bytes = 1000000000\n\
                snapshot_log_entries = 1000000000\n";
     let Some((mut server, disk)) = server_on_small_disk(48, log) else {
@@ -252,7 +254,10 @@ fn disk_reserve_allows_repeated_compaction() {
         }
         server.metric("snapshots") >= 5
     });
-    assert!(granted >= 5, "only {granted} grants in five compactions");
+    assert!(
+        granted >= 5,
+        "expected at least 5 grants during five log compactions, got {granted}"
+    );
     drop(client);
     server.kill();
     server.restart();
@@ -288,7 +293,7 @@ fn restart_with_a_full_log_uses_the_reserve() {
     });
     assert!(
         released > 1,
-        "the last segment should have had free space at first"
+        "more than one release should have fit in the log before a new segment was needed"
     );
     let mut client = RawClient::connect(server.address);
     release_all(&mut client, released..released + 1, &tokens);
@@ -299,7 +304,9 @@ fn restart_with_a_full_log_uses_the_reserve() {
     server.wait_metric("log_full", 0);
     client.hold(&long_key(0), 10);
     let reserve = server.data_dir().join("snapshots/reserve");
-    wait_until("the disk reserve is recreated", || reserve.exists());
+    wait_until("the file that reserves disk space is recreated", || {
+        reserve.exists()
+    });
 }
 
 #[test]
@@ -313,7 +320,7 @@ fn shutdown_does_not_wait_for_free_space() {
     let tokens = hold_many(&mut client, 4_000);
     disk.fill();
     churn_until_full(&server, &mut client);
-    // Release one key at a time, using a block each, until the last segment is full.
+    // Each release appends one disk block to the log. Keep releasing until the log is full.
     let mut released = 0;
     wait_until("a release is indeterminate", || {
         match client.release(&long_key(released), tokens[released]) {

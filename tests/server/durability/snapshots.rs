@@ -22,8 +22,8 @@ const SMALL_LOG: &str = "\n[log]\nsegment_bytes = 65536\nsnapshot_log_bytes = 26
 /// The most segment files allowed: two snapshot intervals of log, entries appended during a
 /// snapshot, and preallocated or recycled segments.
 const SEGMENTS_MAX: usize = 24;
-/// The most files allowed in the snapshot directory: the current snapshot, one in progress, the
-/// disk reserve, and an old snapshot left by a crash.
+/// The most files expected in the snapshot directory: the current snapshot, a snapshot being
+/// written, the file that reserves disk space, and an old snapshot left by a crash.
 const SNAPSHOT_FILES_MAX: usize = 4;
 const DISK_BYTES_MAX: u64 = SEGMENTS_MAX as u64 * 65_536 + 4 * (1 << 20);
 
@@ -47,7 +47,7 @@ enum Request {
     Release(String, u64),
 }
 
-/// Requests for different keys: acquires of free ones, releases of held ones.
+/// Builds requests for distinct keys: an acquire if the key is free, or a release if it is held.
 fn burst(rng: &mut Rng, model: &Model) -> Vec<Request> {
     let mut keys = BTreeSet::new();
     while keys.len() < BURST_LEN {
@@ -118,7 +118,8 @@ impl Model {
                 other => panic!("{other:?}"),
             };
             match (
-                sent.remove(&id).expect("reply matches a pending request"),
+                sent.remove(&id)
+                    .expect("the reply should match a pending request"),
                 reply,
             ) {
                 (
@@ -352,7 +353,7 @@ fn full_disk_triggers_compaction() {
     let mut server = Server::start(Options::shards(1).sections(no_snapshots));
     server.kill();
     let data = server.data_dir();
-    // Space for twenty segments, including the disk reserve.
+    // The disk fits twenty log segments, counting the space reserved for snapshots.
     let Some(_disk) = SmallDisk::tmpfs(&data, "1352k") else {
         println!("skipped: only root can mount a small disk");
         return;

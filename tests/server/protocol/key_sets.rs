@@ -74,7 +74,7 @@ fn contended_set_gives_busy_timeout_or_fifo_grant() {
     assert!(matches!(client.reply(), Reply::TimedOut { .. }));
     send_acquire(&mut client, &["a", "b", "c"], 30, 30);
     server.wait_metric("waiting", 1);
-    // A set whose client disconnects leaves the wait queue.
+    // A multi-key acquire leaves the wait queue when its client disconnects.
     let mut gone = RawClient::connect(server.address);
     send_acquire(&mut gone, &["b", "x"], 30, 30);
     server.wait_metric("waiting", 2);

@@ -56,7 +56,7 @@ fn enforces_waiters_per_key() {
         _ => None,
     });
     assert_eq!(next, Some(first), "{replies:?}");
-    // The handoff freed one entry in the queue.
+    // The first waiter got the lock, so the wait queue has room for one more.
     client.send_acquire("key", 60, 60);
     server.wait_metric("waiting", 3);
     let reply = client.acquire("key", 60, 60);
@@ -98,7 +98,7 @@ fn zero_wait_on_a_held_key_is_busy_immediately() {
         assert!(matches!(reply, Reply::Busy { .. }), "{reply:?}");
     }
     let elapsed = started.elapsed();
-    // All 100 attempts together take less than the shortest nonzero wait.
+    // An acquire with wait 0 must fail at once. Even one 1 s wait would exceed this limit.
     assert!(
         elapsed < time_limit(Duration::from_millis(900)),
         "{elapsed:?}"
@@ -127,7 +127,7 @@ fn timeout_arrives_just_before_the_wait_ends() {
         timeouts_are_punctual(&server, &expected).then_some(server)
     });
     let server = in_time.unwrap_or_else(|| panic!("timeouts were late in all {ATTEMPTS} attempts"));
-    // Sleep through the rest of the leader's first 5 s, after which waits are no longer shortened.
+    // A leader times out waits early during its first 5 s. Sleep until that period is over.
     std::thread::sleep(Duration::from_millis(3_200));
     let in_time =
         (0..ATTEMPTS).any(|_| timeouts_are_punctual(&server, &[(1, second), (2, 2 * second)]));

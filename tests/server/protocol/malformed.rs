@@ -76,8 +76,8 @@ fn body_length_out_of_range() {
     ];
     for (opcode, shortest, longest) in bounds {
         let name = char::from(opcode);
-        // Request ID 1, padded with ones. At the minimum and maximum length the framing is valid,
-        // so the server replies.
+        // Builds a body with request ID 1, padded with 0x01 bytes. The shortest and longest allowed
+        // bodies are valid frames, so the server must reply to both.
         let body_of = |length: usize| {
             let mut body = vec![1; length];
             body[..7].fill(0);

@@ -52,7 +52,7 @@ fn stalled_reader_is_closed_and_its_unsent_grants_released() {
         held < granted() && held + released >= granted()
     });
     println!(
-        "{} granted, {} released unsent, {} written to the socket",
+        "{} granted, {} released because the reply was never sent, {} written to the socket",
         granted(),
         server.metric("grants_abandoned"),
         server.metric("locks_held")
@@ -70,8 +70,8 @@ fn releases_beyond_the_reserve_are_delayed_not_rejected() {
     let mut holder = RawClient::connect(server.address);
     holder.hold("held", 250);
     let mut client = RawClient::connect(server.address);
-    // Reach the in-flight limit with waiters, leaving only the extra capacity reserved for
-    // releases.
+    // Fill the connection's request limit with waiting acquires. Releases must still get through,
+    // because they have a separate allowance.
     for id in 1..=IN_FLIGHT {
         client.send_bytes(&acquire(id, "held", 255, 250));
     }

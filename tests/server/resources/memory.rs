@@ -53,8 +53,8 @@ fn assert_growth_within(server: &Server, label: &str, before_kib: u64, bound_kib
 /// Waits until the server has finished preallocating segments and is idle.
 fn wait_idle(server: &Server) {
     let deadline = Instant::now() + PREALLOCATION_TIMEOUT;
-    // Count segments first: preallocation pauses between them, so low CPU use does not prove that
-    // it is done. Preallocation needs 1 GiB of free disk space.
+    // Wait for all segments to exist before watching CPU use, because preallocation sleeps between
+    // segments and would look idle. This needs 1 GiB of free disk space.
     while server.metric("log_segments") < SEGMENTS {
         assert!(Instant::now() < deadline, "too few log segments");
         std::thread::sleep(Duration::from_millis(100));

@@ -171,8 +171,8 @@ fn probes_fail_while_an_executor_is_stalled() {
             for thread in threads(server.pid()) {
                 if thread.name == name {
                     let id = nix::unistd::Pid::from_raw(thread.pid);
-                    // Ignore failures: a thread just spawned by the executor briefly has the same
-                    // name, and cannot always be traced.
+                    // Ignore ptrace failures: a thread that the executor has just spawned briefly
+                    // shares the executor's name, and may not be traceable.
                     stopped += ptrace::seize(id, ptrace::Options::empty())
                         .and_then(|()| ptrace::interrupt(id))
                         .map_or(0, |()| 1);

@@ -17,7 +17,7 @@ use super::wire::server_config;
 
 /// The TLS record type for handshake messages.
 const HANDSHAKE: u8 = 22;
-/// Larger than any handshake.
+/// The most bytes to read: more than any handshake sends.
 const READ_MAX: u64 = 4096;
 
 /// Accepts a connection, sends `first` in plaintext and returns the bytes received.
@@ -123,7 +123,7 @@ fn node_sends_no_proof_to_an_impostor() -> Result {
     let (certificate, other) = (Certificate::loopback(), Certificate::loopback());
     let mut cluster = Cluster::create()?;
     extend_config(&cluster.node_dir(0), &certificate.peer_section(false))?;
-    // Impersonate slot 1, which slot 0 dials.
+    // Listen on node 1's peer address, so that node 0 connects to this impostor.
     let listener = TcpListener::bind(cluster.peer(1)).expect("bind peer port");
     let first = hello(&cluster).encode();
     cluster.start_node(0)?;

@@ -1,4 +1,4 @@
-//! The peer port admits only connections with a fresh proof of the peer token.
+//! A connection to the peer port must prove that it knows the peer token. Replayed proofs fail.
 
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ use ticketing_protocol::peer::hello::{
 
 use super::wire::{Wire, client_config, connect, replay};
 
-/// The slot that these tests impersonate.
+/// The position in the voter list of the node that these tests impersonate.
 const FAKE_SLOT: usize = 1;
 
 /// Decodes a hex ID from `cluster.json`.

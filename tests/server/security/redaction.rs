@@ -44,7 +44,7 @@ fn trace_output_contains_no_secrets() -> Result {
     );
     assert!(
         secrets.len() >= 5,
-        "only {} secrets to search for",
+        "expected at least 5 secrets to search the output for, but found {}",
         secrets.len()
     );
     cluster.start_all()?;
@@ -138,7 +138,10 @@ fn trace_output_contains_no_secrets() -> Result {
         for form in forms(&secret) {
             let at = captured.find(&form);
             let line = at.and_then(|at| captured[..at].lines().next_back());
-            assert_eq!(line, None, "a secret leaked after this text");
+            assert_eq!(
+                line, None,
+                "a secret leaked into the output; `left` is the text just before it"
+            );
         }
     }
     Ok(())

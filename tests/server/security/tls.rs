@@ -65,8 +65,8 @@ fn rejects_versions_below_1_2() -> Result {
                 "{old:#x}: {received:?}"
             );
         }
-        // Control: the same hello is accepted for TLS 1.2. Sending it twice makes the server close
-        // the connection.
+        // As a control, check that the same ClientHello is accepted with TLS 1.2. It is sent twice
+        // only to make the server close the connection, which `replay` waits for.
         let twice = [client_hello(TLS_1_2), client_hello(TLS_1_2)].concat();
         assert_eq!(replay(address, &twice)[0], HANDSHAKE);
     }

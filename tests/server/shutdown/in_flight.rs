@@ -14,7 +14,7 @@ use ticketing_harness::{
 use ticketing_protocol::Reply;
 use ticketing_raftlog::{EntryKind, blocking};
 
-/// Log batches to replay: far more than the channels to the shards can hold.
+/// The number of log batches to replay at startup: enough to fill the shards' channels.
 const BATCHES: u32 = 6_000;
 
 /// Appends `count` grants of distinct keys, one per batch.
@@ -70,7 +70,7 @@ fn sigterm_during_replay_exits_cleanly() {
         }
         assert!(
             clean_exits > 0,
-            "every signal arrived before the data directory was opened"
+            "expected at least one clean exit, but SIGTERM killed the server in every attempt"
         );
         server.restart();
         assert_eq!(server.metric("locks_held"), u64::from(BATCHES));
@@ -158,8 +158,8 @@ fn leader_transfers_even_to_newly_started_followers() -> Result {
     let mut cluster = Cluster::start()?;
     let (leader, mut client) = granted_by(&cluster, "first", &[0, 1, 2]);
     let others: Vec<usize> = (0..3).filter(|slot| *slot != leader).collect();
-    // Pipeline the acquires to save time: shutdown must begin while the followers are still too new
-    // to be preferred as transfer targets.
+    // A leader avoids transferring leadership to recently started followers. Pipeline the acquires,
+    // so that shutdown begins while both followers still count as recent.
     let tokens = client.hold_all(&(0..KEYS).map(key).collect::<Vec<_>>(), 250);
 
     let started = Instant::now();
@@ -167,7 +167,8 @@ fn leader_transfers_even_to_newly_started_followers() -> Result {
     // Spread the releases over the time before, during and after the leadership transfer.
     for (number, token) in tokens.iter().enumerate() {
         client.send_release(&key(number), *token);
-        // Some pauses are long enough for all releases to commit, which lets the transfer start.
+        // Vary the pause so that at times no release is pending; only then can the leadership
+        // transfer start.
         std::thread::sleep(Duration::from_millis(number as u64 % 8));
     }
     for _ in 0..KEYS {
@@ -206,7 +207,8 @@ fn leader_transfers_even_to_newly_started_followers() -> Result {
 #[test]
 fn leader_transfers_under_continuous_releases() -> Result {
     let keys = if strict_timing() { 3_500 } else { 8_000 };
-    /// Shorter than the commit latency, so that the leader always has an uncommitted release.
+    /// The pause between releases. It is shorter than the commit latency, so that the leader always
+    /// has an uncommitted release.
     const RELEASE_INTERVAL: Duration = Duration::from_micros(300);
     let key = |number: usize| format!("row-{number}");
     let mut cluster = Cluster::create()?;
@@ -254,14 +256,14 @@ fn leader_accepts_releases_when_the_transfer_target_hangs() -> Result {
     let tokens: Vec<u64> = (0..KEYS)
         .map(|number| client.hold(&key(number), 250))
         .collect();
-    // Let both followers catch up, so that the lower slot is chosen as the transfer target.
+    // Let both followers catch up. With equal logs, leadership goes to the lower-numbered node.
     std::thread::sleep(Duration::from_millis(100));
     let successor = (0..3).find(|slot| *slot != leader).expect("follower");
     cluster.signal(successor, Signal::STOP)?;
     cluster.signal(leader, Signal::TERM)?;
     let mut last = 0;
     for (number, token) in tokens.iter().enumerate() {
-        // Spread the releases beyond the first transfer attempt, which times out after 300 ms.
+        // Pace the releases so that they outlast the first leadership transfer's 300 ms timeout.
         std::thread::sleep(Duration::from_millis(12));
         last = client.send_release(&key(number), *token);
     }

@@ -70,8 +70,8 @@ impl PublicDir {
         let dir = tempfile::tempdir().expect("create directory");
         set_mode(dir.path(), 0o755);
         let binary = dir.path().join("ticketing");
-        // Copy in a subprocess. A concurrent fork could inherit our write descriptor, and running
-        // the copy would then fail with ETXTBSY.
+        // Copy the binary with `cp`. If this process wrote it, another test's fork could inherit
+        // the open file, and executing the copy would fail with ETXTBSY.
         stdout_of(
             Command::new("cp")
                 .arg(ticketing_harness::process::binary())
@@ -86,7 +86,7 @@ impl PublicDir {
         self.dir.path().join(name)
     }
 
-    /// Runs the copy as the current user, or as `nobody` if the test runs as root.
+    /// A command that runs the copied server binary, as `nobody` if the test runs as root.
     fn command(&self) -> Command {
         let mut command = clean_command(&self.binary);
         if geteuid().is_root() {
@@ -323,7 +323,7 @@ fn only_one_concurrent_start_gets_the_data_dir() {
                 .position(|started| started.exit_status().is_some());
             refused.is_some()
         });
-        let refused = refused.expect("set by the loop above");
+        let refused = refused.expect("the loop above ends only after a server has exited");
         let other = running[1 - refused].exit_status();
         assert_eq!(other, None, "both servers exited");
         let Process(child) = &mut running[refused];

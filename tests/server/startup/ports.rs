@@ -58,7 +58,8 @@ fn rejects_overlap_with_a_running_server() {
     }
 }
 
-/// A server claims its address before replaying the log, but listens only afterward.
+/// A server reserves its address before log replay and listens only afterward. A second server must
+/// be refused an overlapping address during that window.
 #[test]
 fn rejects_overlap_with_a_starting_server() {
     for (first, other) in [

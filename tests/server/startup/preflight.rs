@@ -8,7 +8,7 @@ use ticketing_harness::process::{binary, run_to_exit};
 
 use crate::sandbox::denying;
 
-/// Runs `serve` after the shell command `setup`; it is expected to exit.
+/// Runs the shell command `setup`, then `ticketing serve`, and waits for the server to exit.
 fn serve(setup: &str) -> Output {
     let dir = tempfile::tempdir().expect("create directory");
     let script =

@@ -18,8 +18,8 @@ use crate::world::events::Us;
 use crate::world::rng::Rng;
 
 const RELEASE_RETRY_US: Us = 5 * SECOND;
-/// The number of distinct lease durations. Each acquire of a key uses a different one, and the key
-/// is renamed once all are used.
+/// The number of distinct lease durations. Each acquire of a key uses a different duration, so that
+/// a grant can be traced to its request. When they run out, a fresh key name is used.
 const LEASES_PER_NAME: u64 = 40;
 /// Minimum and maximum reconnect delay.
 const BACKOFF_US: (Us, Us) = (100 * MS, 3_200 * MS);
@@ -31,7 +31,7 @@ const ACQUIRE_GRACE_US: Us = SECOND;
 const TRY_TIMEOUT_US: Us = 5 * SECOND;
 /// The ID of a reconnect timer is this value plus the server's position in the address list.
 const CONNECT_TIMER: u64 = 1 << 60;
-/// Stored in a timer ID, in place of a request ID, to make the task cancel or disconnect.
+/// Tags a timer that makes its task abandon the acquire, by canceling or disconnecting.
 const ABANDON_TIMER: u64 = 1;
 
 /// An input to a client. Connections are identified by slot and connection ID.
@@ -51,7 +51,7 @@ pub enum ClientAction {
     Connect(usize),
     Send(u32, Request),
     Close(u32),
-    /// Reports to the checkers.
+    /// Tells the invariant checkers what the client now believes about its locks.
     Report(ClientView),
 }
 
@@ -126,8 +126,8 @@ impl KeyGenerator {
             if *attempts <= LEASES_PER_NAME {
                 return (set, lease(*attempts - 1));
             }
-            // The set has used every lease duration, so rename its first key. Single-key requests
-            // use the new name too.
+            // The checkers identify a request by its keys and lease, and this set has used every
+            // lease value. Rename its first key (for all requests) to get fresh combinations.
             let first = self.attempts.entry(keys[0]).or_default();
             *first = (*first / LEASES_PER_NAME + 1) * LEASES_PER_NAME;
         }
@@ -154,8 +154,8 @@ fn encoded(keys: impl Iterator<Item = String>) -> Rc<[u8]> {
     Rc::from(bytes)
 }
 
-/// Builds a release of `name`. If `mismatched`, it names only one key of a set, or turns a single
-/// key into a set.
+/// Builds a release of `name`. With `mismatched`, the release is deliberately wrong: it names only
+/// one key of a set, or names a set in place of a single key.
 fn release(id: u64, token: u64, name: Rc<[u8]>, mismatched: bool) -> Request {
     let keys = keys_of(&name);
     match (&keys[..], mismatched) {
@@ -379,7 +379,8 @@ impl Client {
 
     /// Returns `key` alone, or a random key set that contains it.
     fn choose_keys(&mut self, key: u64) -> Vec<u64> {
-        // Odd keys stay out of sets, because the handoff checker skips keys that are used in sets.
+        // Odd-numbered keys are always acquired alone. This leaves some keys for the lock handoff
+        // checker, which ignores any key used in a multi-key acquire.
         let alone = key % 2 == 1 || self.sets_per_mille == 0;
         if alone || !self.sets_rng.chance(self.sets_per_mille) {
             return vec![key];

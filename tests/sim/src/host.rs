@@ -22,7 +22,7 @@ use crate::world::disk::{Disk, Sync};
 use crate::world::events::Us;
 use crate::world::rng::Rng;
 
-/// The entry just before the first in every initial voter's log, as set by `cluster init`.
+/// The initial log position that `cluster init` gives every voter. Entries start right after it.
 pub const GENESIS: EntryId = EntryId {
     term: Term(0),
     index: LogIndex(1 << 20),
@@ -51,7 +51,7 @@ pub fn genesis(voters: usize) -> ConfigEntry {
     }
 }
 
-/// The length of a batch prefix that is always covered by the checksum.
+/// The size of a log batch's header. The checksum always covers at least this many bytes.
 const HEADER_BYTES: u64 = 64;
 
 /// State hashes are compared at log indexes that are multiples of this value.
@@ -100,12 +100,12 @@ pub struct Process {
     pub log: MemLog,
     pub shards: Vec<Shard>,
     pub replica_inbox: VecDeque<ReplicaInput>,
-    /// Whether the replica is already scheduled to run.
+    /// Whether this node's Raft loop is already scheduled to run.
     pub replica_due: bool,
     pub shard_inbox: Vec<VecDeque<ToShard>>,
     /// Whether each shard is already scheduled to run.
     pub shard_due: Vec<bool>,
-    /// The next timer of each shard, followed by that of the replica.
+    /// When each shard's next timer fires. The last element is the Raft loop's timer.
     pub timers_us: Vec<Us>,
     pub jobs: VecDeque<Job>,
     pub active_job: Option<ActiveJob>,
@@ -144,7 +144,7 @@ pub struct HostSetup {
 /// A bug that can be injected into storage or recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum DiskBug {
-    /// Recovery treats corruption in synced data as a torn tail and trims it.
+    /// Recovery mistakes corrupt synced data for an interrupted write and discards it.
     TrimsBelowMark,
     /// A sync reports success without making data durable.
     SyncsNothing,
@@ -179,7 +179,8 @@ pub struct Host {
     pub broken: bool,
     /// The configuration written by `cluster init` or `cluster add-node`.
     pub first_config: ConfigEntry,
-    /// False for a spare host until the operator adds it.
+    /// Whether the host is in use. A standby host is unused until the operator adds it to the
+    /// cluster.
     pub in_use: bool,
     /// The node was replaced or removed, and never starts again.
     pub retired: bool,
@@ -189,9 +190,9 @@ pub struct Host {
     /// When `registry` was last saved by the periodic flush.
     pub saved_us: Us,
     pub cluster_id: ClusterId,
-    /// Chosen at random when the data directory is first used.
+    /// The data directory's random id, chosen when the directory is first used.
     pub incarnation: Option<Incarnation>,
-    /// The data directory's start counter.
+    /// How many times a process has started on this data directory.
     pub starts: u64,
 }
 
@@ -249,8 +250,8 @@ impl Host {
         self.process.is_some()
     }
 
-    /// Recovers the log and starts a process. Returns whether a torn tail was trimmed, or the
-    /// recovery verdict if the log is corrupt.
+    /// Recovers the log and starts a process. Returns whether recovery discarded a partial write at
+    /// the end of the log. Fails if the log is corrupt.
     pub fn start(
         &mut self,
         now_us: Us,
@@ -364,7 +365,8 @@ impl Host {
         }
     }
 
-    /// Picks a random byte in a batch that a later batch records as synced.
+    /// Picks a random log byte that recovery knows was synced, because a later batch header says
+    /// so.
     #[must_use]
     pub fn acknowledged_byte(&self, rng: &mut Rng) -> Option<(SegmentId, u32)> {
         let mut scan = match &self.snapshot {
@@ -406,7 +408,7 @@ fn table_limits() -> TableLimits {
     }
 }
 
-/// A data directory on which a node must not be admitted.
+/// Kinds of invalid data directory. Peers must reject a node that starts from one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum WrongDir {
     /// A newly initialized directory with the ID of an existing node.

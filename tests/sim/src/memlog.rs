@@ -238,7 +238,7 @@ impl MemLog {
         Ok(())
     }
 
-    /// Injected bug: continues at `from` without writing a truncation record.
+    /// Injected bug: rewinds the log to index `from` without writing a truncation record.
     fn rewind(&mut self, from: LogIndex, previous_term: Term) {
         let Some(last) = self.newest else {
             return;

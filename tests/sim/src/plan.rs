@@ -31,7 +31,7 @@ pub enum Fault {
     Isolate,
     /// The cluster is partitioned into two groups.
     Split,
-    /// Like `Split`, but one node still reaches both groups.
+    /// Partitions the network in two like `Split`, but one node still reaches both sides.
     Bridge,
     /// All partitions end.
     Heal,
@@ -110,16 +110,16 @@ pub struct Plan {
     pub shared_addresses: bool,
     /// Mean time between scripted scenarios, if enabled.
     pub scenario_interval_us: Option<Us>,
-    /// Mean time between Expires with stale tokens, if enabled.
+    /// Mean time between injected Expire commands that carry an outdated token, if enabled.
     pub late_expire_interval_us: Option<Us>,
     /// Whether peers run admission checks when they connect.
     pub checks_identity: bool,
-    /// Mean time between starts of a node on a wrong data directory, if enabled. Requires
-    /// `checks_identity`.
+    /// Mean interval between faults that start a node with a wrong data directory. `None` disables
+    /// them. Requires `checks_identity`.
     pub wrong_dir_interval_us: Option<Us>,
     /// The share of releases sent to a random node instead of the leader.
     pub misroute_per_mille: u32,
-    /// How often an acquire requests a key set. Applies only to even-numbered keys.
+    /// How many of every 1,000 acquires of an even-numbered key also request other keys.
     pub sets_per_mille: u32,
 }
 

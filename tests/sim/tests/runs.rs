@@ -57,7 +57,7 @@ fn tuned_plans_reach_rare_situations() {
         }
         all
     };
-    // The second plan forces five voters, which one of the scenarios requires.
+    // Also run the `MovedAtTruncation` setup: it has five voters, which one scenario requires.
     let mut scenarios = coverage_for(NodeBug::NotFoundUnapplied);
     scenarios.add(&coverage_for(NodeBug::MovedAtTruncation));
     assert!(

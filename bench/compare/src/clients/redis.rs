@@ -24,7 +24,7 @@ pub struct Redis {
 }
 
 impl Redis {
-    /// Spreads the tasks over `connections`.
+    /// Opens `connections` connections and returns one client per task, spread evenly over them.
     pub async fn connect(addr: &str, connections: usize, tasks: usize) -> Result<Vec<Self>> {
         let client = Client::open(format!("redis://{addr}"))?;
         let config = AsyncConnectionConfig::new()

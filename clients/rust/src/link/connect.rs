@@ -23,8 +23,8 @@ pub(crate) enum Stream {
 }
 
 impl Stream {
-    /// Whether the stream is plain TCP. Only then is it certain that bytes which a write did not
-    /// accept were not sent.
+    /// Whether the stream is plain TCP. With TLS, a failed write does not prove that its bytes were
+    /// not sent.
     pub(crate) fn is_plain(&self) -> bool {
         matches!(self, Self::Plain(_))
     }

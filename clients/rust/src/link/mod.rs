@@ -79,8 +79,8 @@ impl Link {
         lock(&self.table)
     }
 
-    /// Sends a request and waits for its result. Dropping the future cancels an unsent acquire, and
-    /// releases the grant of a sent one.
+    /// Sends a request and waits for its result. If the future is dropped, an unsent acquire is
+    /// canceled, and a sent acquire is released once granted.
     pub(crate) fn call(&self, body: Body, deadline: Instant) -> Call<'_> {
         Call {
             link: self,
@@ -107,8 +107,8 @@ impl Link {
         effects.wakers.into_iter().for_each(std::task::Waker::wake);
     }
 
-    /// If acquires are in flight, shuts down the write side and returns `true`. The client can
-    /// still read grants that the server has sent, and the server releases those it has not.
+    /// If acquires are in flight, shuts down the socket's write side and returns `true`. The client
+    /// can still read grants already sent, and the server releases any that are still unsent.
     pub(crate) fn half_close_if_acquiring(&self) -> bool {
         let mut table = self.table();
         if !table.half_close_if_acquiring() {
@@ -145,7 +145,7 @@ pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// See [`Link::call`].
+/// The future returned by [`Link::call`].
 pub(crate) struct Call<'a> {
     link: &'a Link,
     state: CallState,

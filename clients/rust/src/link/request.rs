@@ -33,7 +33,8 @@ pub(crate) enum CallResult {
     Reply { reply: Reply, sent_at: Instant },
     /// No part of the request was sent.
     NotSent,
-    /// Not sent, because the connection has too many abandoned requests.
+    /// The request was not sent, because too many canceled or timed-out requests on this connection
+    /// still await replies.
     Full,
     /// The connection closed after at least part of the request was sent.
     Lost(LinkError),
@@ -99,7 +100,7 @@ impl Body {
     }
 }
 
-/// The wait to put on the wire, reduced by any local delay.
+/// The wait timeout to send to the server, less any time the request was delayed in the client.
 pub(super) fn wait_to_send(
     wait_s: u8,
     attempt_started: Instant,

@@ -42,8 +42,8 @@ pub(crate) struct Session<'a> {
     needs_flush: bool,
     /// How many times this task has yielded before the upcoming write.
     yields: u8,
-    /// Whether to use `yield_now`. On a multi-threaded runtime that would defer this task until its
-    /// worker is idle, which can take long.
+    /// Whether to call `yield_now` before writing. False on a multi-threaded runtime, where
+    /// yielding can delay this task until its worker thread is idle.
     may_yield: bool,
     timer: Pin<Box<Sleep>>,
     armed: Option<Instant>,
@@ -90,7 +90,7 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Moves bytes until there is nothing to do; ready when the connection has ended.
+    /// Reads and writes the socket until it would block. Returns `Ready` once the connection ends.
     pub(crate) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<LinkError> {
         match self.advance(cx) {
             Ok(()) => Poll::Pending,
@@ -142,7 +142,7 @@ impl<'a> Session<'a> {
         Ok(())
     }
 
-    /// Passes all complete frames to the table, locking it once.
+    /// Matches all fully received replies to their requests, locking the request table only once.
     fn take_replies(&mut self) -> Result<(), LinkError> {
         let now = Instant::now();
         let mut at = 0;

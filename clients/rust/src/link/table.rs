@@ -24,11 +24,11 @@ use crate::release::{Job, Permit, ReleaseBudget};
 /// The party waiting for a request's reply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Owner {
-    /// An application call.
+    /// The application, which is awaiting the result of its call.
     Caller,
     /// The client itself, for a background release.
     Library,
-    /// The call was canceled or timed out, so a grant must be released.
+    /// The caller canceled or timed out. If the lock is granted anyway, the client must release it.
     Abandoned,
 }
 
@@ -59,7 +59,7 @@ struct Entry {
 /// Actions to run after unlocking the table.
 #[derive(Debug, Default)]
 pub(crate) struct Effects {
-    /// Calls to wake.
+    /// Wakers of the tasks whose requests have made progress.
     pub(crate) wakers: Vec<Waker>,
     /// Releases to try again.
     pub(crate) jobs: Vec<Job>,

@@ -24,8 +24,8 @@ fn keys(number: usize) -> Vec<String> {
         .collect()
 }
 
-/// A server script that never replies to key set acquires: replying on a closed connection would
-/// reset it and discard unread requests.
+/// A fake server that never replies to key set acquires. A reply sent after the client has closed
+/// would cause a TCP reset, discarding requests that the server has not read yet.
 fn silent() -> impl Fn(&Received) -> Action + Send + Sync + 'static {
     let fallback = grant_all();
     move |received| match received.kind {
@@ -198,7 +198,8 @@ async fn unsent_requests_fail_over_after_three_seconds() {
     assert!(delivered.is_disjoint(&granted) && delivered.is_subset(&unknown));
     assert!(
         unknown.len() - delivered.len() <= 1,
-        "only {} of {} indeterminate requests arrived",
+        "only {} of {} requests with an unknown outcome reached the server; at most one may be \
+         missing",
         delivered.len(),
         unknown.len()
     );

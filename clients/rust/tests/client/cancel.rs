@@ -76,8 +76,8 @@ async fn cancel_many(acquires: u64) {
     );
 }
 
-/// The waiter cancels and shuts down just as the lock is handed to it. If the grant is already in
-/// the socket buffer, only the client can release it.
+/// A waiting client cancels its acquire and shuts down just as the server grants the lock. The
+/// server considers the grant delivered, so the client must release it.
 #[tokio::test(flavor = "multi_thread")]
 async fn shutdown_after_cancellation_leaks_no_lock() {
     let mut server = Server::start(Options::in_memory());

@@ -45,7 +45,7 @@ async fn reconnect_backoff_doubles_with_jitter() {
         fake.accepted().len() >= 12
     })
     .await;
-    // Both connections start together, so their nth attempts fall in the same window.
+    // Both connections start together and use the same backoff, so their retries arrive in pairs.
     let accepted = fake.accepted();
     let mut earliest = Duration::ZERO;
     let mut latest = millis(60);
@@ -140,7 +140,10 @@ fn assert_spread(lost: Instant, accepted: &[Instant]) {
     };
     let peak = pauses.iter().map(in_one_window).max().expect("not empty");
 
-    assert!(peak < 20, "{peak} of 40 reconnects fell within 5 ms");
+    assert!(
+        peak < 20,
+        "reconnects should be spread out by jitter, but {peak} of 40 fell within 5 ms"
+    );
 }
 
 #[tokio::test]
@@ -392,7 +395,7 @@ async fn duplicate_reply_closes_the_connection() {
         stats.protocol_errors == 1
     })
     .await;
-    // The first reply is still a valid grant.
+    // The protocol error does not invalidate the grant that arrived before it.
     ticket.expect("acquired").release().await.expect("released");
     assert_eq!(client.stats().granted, 1);
 }

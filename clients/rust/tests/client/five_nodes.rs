@@ -43,7 +43,7 @@ async fn three_of_five(redirect: u8) -> (Vec<FakeServer>, Vec<SocketAddr>) {
 
 #[tokio::test]
 async fn finds_the_leader_with_two_nodes_down() {
-    // Slot 255 means that the followers do not know the leader.
+    // Followers redirect either to node 4 or to 255, which means that the leader is unknown.
     for redirect in [4, 255] {
         let (fakes, addresses) = three_of_five(redirect).await;
         let client = connect_cluster(addresses);
@@ -88,7 +88,8 @@ async fn survives_a_redirect_to_a_dead_node() {
     );
     drop(ticket.expect("acquired"));
     assert_eq!(fakes[2].received_of(RequestKind::Acquire).len(), 1);
-    // Wait for the release first: a redirect for it could overwrite the leader set below.
+    // Wait for the release to arrive first. Otherwise a redirect of that release could undo the
+    // leader announcement below.
     fakes[2].wait_received(RequestKind::Release, 1).await;
     // Slot 4 is a valid leader; slot 5 is out of range.
     fakes[0].send_reply(0, Reply::Leader { slot: 4 });

@@ -54,7 +54,7 @@ async fn warns_once_about_a_short_lease() {
         attempt(wait, lease, work).await.expect("acquired");
         assert_eq!(warnings(), 0, "{wait:?} {lease:?} {work:?}");
     }
-    // The lease is now 1 ms too short. Only the first call warns.
+    // The lease is now 1 ms shorter than `wait + min_work`, which must be warned about only once.
     for _ in 0..3 {
         attempt(secs(2), secs(3), millis(1_001))
             .await

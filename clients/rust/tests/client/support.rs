@@ -83,7 +83,7 @@ pub fn connect_cluster(addresses: Vec<std::net::SocketAddr>) -> Client {
     client.expect("valid config")
 }
 
-/// Acquires with a 10 s wait, a 30 s lease and 1 s of work.
+/// Acquires with a 10 s wait and a 30 s lease, of which at least 1 s must remain.
 pub async fn acquire(client: &Client, key: &str) -> Result<ticketing_client::Ticket, AcquireError> {
     client.acquire(key, secs(10), secs(30), secs(1)).await
 }

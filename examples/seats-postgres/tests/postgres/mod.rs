@@ -129,7 +129,7 @@ fn find_binary(name: &str) -> PathBuf {
         .unwrap_or_else(|| panic!("{name} not found; install the postgresql package"))
 }
 
-/// PostgreSQL refuses to run as root, so root uses the UID and GID of `postgres` or `nobody`.
+/// If running as root, which PostgreSQL refuses, returns the UID and GID of `postgres` or `nobody`.
 fn unprivileged() -> Option<(u32, u32)> {
     if !geteuid().is_root() {
         return None;

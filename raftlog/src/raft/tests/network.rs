@@ -67,7 +67,7 @@ pub struct Disk {
     pub config_index: u64,
 }
 
-/// A core with its simulated disk and clock.
+/// A Raft state machine with its simulated disk and clock.
 pub struct Node {
     pub id: NodeId,
     /// `None` while the node is down.
@@ -669,7 +669,8 @@ impl Net {
                 let copies = voters.iter().filter(has).count();
                 assert!(
                     copies > voters.len() / 2,
-                    "{id} commits {up_to} with {copies} persisted copies on {voters:?}"
+                    "{id} committed index {up_to} without a majority: only {copies} of \
+                     {voters:?} persisted it"
                 );
             }
         }

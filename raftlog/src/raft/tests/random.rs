@@ -210,7 +210,7 @@ mod bugs {
     use super::*;
     use crate::raft::Bug;
 
-    /// Each injected bug must violate an invariant within this many runs.
+    /// How many random runs may be tried to catch each injected bug.
     const RUNS: u64 = 3_000;
 
     fn is_caught(bug: Bug) -> bool {

@@ -200,7 +200,7 @@ impl Script {
             }
             ["deliver", on, rest @ ..] => {
                 let (from, to) = link(on)?;
-                // Count first, so that messages triggered by these deliveries stay queued.
+                // Deliver only the messages already queued, not any that these deliveries trigger.
                 let of = |e: &&Envelope| {
                     let wanted = rest.is_empty() || rest[0] == kind(e);
                     (e.from, e.to) == (from, to) && wanted

@@ -306,7 +306,7 @@ fn event() -> impl Strategy<Value = Event> {
 #[derive(Debug, Default)]
 struct Model {
     now_ms: u64,
-    /// The term of each appended entry; entry n has index n + 1.
+    /// The term of each appended entry. `log[0]` is log index 1.
     log: Vec<u64>,
     persisted: usize,
     hard: HardState,
@@ -335,7 +335,7 @@ impl Model {
                 assert_eq!(first.0, self.log.len() as u64 + 1);
                 assert!(
                     self.terms_led.last() == Some(&term.0),
-                    "append by a node that is not the leader"
+                    "only the leader should append entries"
                 );
                 self.log.extend((0..count).map(|_| term.0));
             }

@@ -21,7 +21,7 @@ fn full_disk_votes_by_persisted_log() {
         envelope.to == node_id(2) && matches!(envelope.message.body, Body::Append { .. })
     };
     net.propose(leader, 1);
-    // Wait until that follower's disk counts as hung, so that it cannot campaign.
+    // Wait until the follower with the full disk considers its disk hung and stops campaigning.
     net.run(2 * net.timing.disk_hung_ms);
     let ends = |net: &Net, id| net.core(id).last_index();
     assert_eq!(ends(&net, full), ends(&net, other).next());
@@ -34,7 +34,8 @@ fn full_disk_votes_by_persisted_log() {
 
 #[test]
 fn reconnects_do_not_grow_disk_backlog() {
-    // The hung node is a learner, because a learner's flow control window fills sooner.
+    // Stall a learner's disk: learners reach their limit of unacknowledged entries sooner than
+    // voters do.
     let [leader, other, hung] = [1, 2, 4].map(node_id);
     let mut net = Net::new(3, 1);
     net.elect(leader);
@@ -70,7 +71,8 @@ fn follower_bounds_unpersisted_bytes() {
     net.node_mut(follower).disk_stalled = true;
     let mut previous = EntryId::default();
     let core = net.node_mut(follower).core.as_mut().unwrap();
-    // Send each append as a new leader, so that no leader's flow control would limit the total.
+    // Use a new term for each append. Flow control is per leader, so only the follower's own limit
+    // bounds the total.
     for leader in 1.. {
         let run = Run {
             term: Term(leader),

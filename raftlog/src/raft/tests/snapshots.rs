@@ -162,7 +162,7 @@ fn ignores_stale_snapshot_completions() {
     };
     assert_eq!(step(&mut core, stored(snapshot(5))), []);
     assert_eq!(step(&mut core, installed(snapshot(5))), []);
-    // A newer snapshot replaces the first while its chunk is being stored.
+    // A newer snapshot arrives while a chunk of the older snapshot is still being written.
     step(&mut core, chunk(snapshot(5)));
     step(&mut core, chunk(snapshot(9)));
     assert_eq!(step(&mut core, stored(snapshot(5))), []);

@@ -398,8 +398,8 @@ fn fast_failover_is_staggered_by_rank() {
             assert_eq!(
                 core.leader(),
                 Some(peer),
-                "a refused connection should be ignored unless the leader's connection was lost \
-                 first"
+                "a follower should keep its leader after a refused connection attempt, unless \
+                 its existing connection to the leader was also lost"
             );
             step(&mut core, Input::PeerLost { peer });
             assert_eq!(
@@ -553,7 +553,7 @@ fn steps_down_on_higher_term() {
         assert_eq!(
             core.role(),
             role,
-            "the same term must not cause a step down"
+            "a `StaleTerm` message with the node's current term must not make it step down"
         );
         let outputs = step(&mut core, message_from(node_id(3), 9, Body::StaleTerm));
         assert_eq!((core.role(), core.term()), (Role::Follower, Term(9)));

@@ -45,7 +45,7 @@ const FAULTS: [Fault; 9] = [
     Fault::Transfer,
 ];
 
-/// An unused key must be granted this soon after each fault ends.
+/// After each fault ends, an acquire of a free key must succeed within this time.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs every kind of fault in random order, repeatedly, for `seconds`.

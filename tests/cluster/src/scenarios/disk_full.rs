@@ -16,17 +16,18 @@ const NODES: usize = 3;
 /// Small, so that a few thousand commands span many segments.
 const SEGMENT_BYTES: usize = 512 << 10;
 const SNAPSHOT_LOG_BYTES: usize = 1 << 20;
-/// With keys of about 100 bytes, a snapshot of this many locks fills half of the disk reserve.
+/// With 100-byte keys, a snapshot of this many locks takes half the space reserved for one.
 const LOCKS_AT_ONCE: usize = 1_500;
 /// Batches of locks acquired and released per round: enough to trigger one snapshot.
 const TIMES_PER_ROUND: usize = 4;
-/// Rounds that the follower misses. They write more log than the leader retains for it.
+/// Rounds of writes that the follower misses: enough for the leader to compact away entries that
+/// the follower still needs.
 const ROUNDS_MISSED: usize = 4;
 
 const HANG_DURATION: Duration = Duration::from_secs(8);
-/// No new round of writes starts within this time of the disk thawing.
+/// The test stops starting rounds of writes this long before the frozen disk resumes.
 const THAW_MARGIN: Duration = Duration::from_secs(1);
-/// The minimum number of rounds during the hang for the test to be meaningful.
+/// The test is inconclusive unless this many rounds of writes finish while the disk hangs.
 const ROUNDS_HUNG: usize = 7;
 /// The most segments that the leader may keep: three snapshot intervals of log, plus the entries
 /// appended during a snapshot.
@@ -36,7 +37,8 @@ const SEGMENTS_MAX: usize = 6 * SNAPSHOT_LOG_BYTES / SEGMENT_BYTES;
 // pass.
 const _: () = assert!(ROUNDS_HUNG * SNAPSHOT_LOG_BYTES / SEGMENT_BYTES > SEGMENTS_MAX);
 
-/// A snapshot of this many locks exceeds the disk reserve, which is one segment.
+/// A snapshot of this many locks is too big for the disk space reserved for snapshots (one
+/// segment).
 const MANY_LOCKS: usize = 2 * SEGMENT_BYTES / 100;
 /// How long disks stay full. Nodes save their peer state once per second, so this spans several
 /// saves.
@@ -101,7 +103,7 @@ fn follower_hangs(cluster: &Cluster, disks: &[Disk]) -> Result<(), String> {
     match peak <= SEGMENTS_MAX {
         true => Ok(()),
         false => Err(format!(
-            "the leader kept {peak} segments for a hung follower"
+            "the leader kept too many log segments ({peak}) for a follower with a hung disk"
         )),
     }
 }
@@ -109,14 +111,15 @@ fn follower_hangs(cluster: &Cluster, disks: &[Disk]) -> Result<(), String> {
 /// How the follower misses entries.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Outage {
-    /// SIGSTOP. On resuming, it receives megabytes of buffered entries at once.
+    /// The follower is paused with SIGSTOP. When resumed, it gets megabytes of entries at once.
     Stopped,
-    /// SIGKILL. After the restart, it needs a snapshot.
+    /// The follower is killed with SIGKILL, and needs a snapshot to catch up after it restarts.
     Killed,
 }
 
-/// A follower returns with a full disk. If a snapshot fits in the disk reserve, the follower must
-/// catch up by itself. Otherwise it must log the problem and catch up once space is freed.
+/// A follower rejoins with a full disk. It must catch up unaided if the leader's snapshot fits in
+/// the space reserved for snapshots. Otherwise it must log the problem and catch up once space is
+/// freed.
 fn follower_is_full(cluster: &mut Cluster, disks: &[Disk]) -> Result<(), String> {
     for (outage, locks) in [
         (Outage::Stopped, 0),
@@ -124,8 +127,8 @@ fn follower_is_full(cluster: &mut Cluster, disks: &[Disk]) -> Result<(), String>
         (Outage::Killed, MANY_LOCKS),
     ] {
         let follower = (cluster.leader()? + 1) % NODES;
-        // The previous case may have used up the disk reserve. Write until a new segment is
-        // allocated, which recreates it.
+        // The previous test case may have deleted the file that reserves space for snapshots. Write
+        // until a new log segment is allocated, which also recreates that file.
         while !disks[follower].has_reserve() {
             round(cluster)?;
         }

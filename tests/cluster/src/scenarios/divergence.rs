@@ -64,18 +64,21 @@ fn expect_exit(cluster: &mut Cluster, load: &Load, as_leader: bool) -> Result<()
         "a follower"
     };
     println!(
-        "divergence: {role} with an extra lock exited; {}",
+        "divergence: {role} was given an extra lock and exited as expected; {}",
         load.summary()
     );
     load.check()
 }
 
-/// Adds a lock to the initial snapshot of one node. It can expire only while that node is leader.
+/// Makes one node diverge by adding an extra lock to its initial snapshot. No other node knows the
+/// lock, so it can expire only while that node is the leader.
 pub fn inject_lock(cluster: &Cluster, lease_ms: u32) -> Result<(), String> {
     let data = cluster.node_dir(SLOT).join("data");
     let opened = DataDir::open_member(&data, &OpenOptions::default());
     let opened = opened.map_err(|error| error.to_string())?.opened;
-    let snapshot = opened.snapshot.ok_or("a new node has no snapshot")?;
+    let snapshot = opened
+        .snapshot
+        .ok_or("a newly created node should have an initial snapshot")?;
     let spec = SnapshotSpec {
         dir: data.join(SNAPSHOT_DIR),
         cluster_id: opened.identity.cluster_id,

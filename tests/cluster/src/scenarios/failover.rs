@@ -14,9 +14,9 @@ use crate::nodes::Cluster;
 /// How the leader is lost.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Event {
-    /// SIGKILL.
+    /// The leader is killed with SIGKILL.
     Killed,
-    /// Its peer traffic is silently dropped. Clients can still reach it.
+    /// The leader is cut off from its peers, but clients can still reach it.
     Partition,
     /// Graceful shutdown.
     Stopped,
@@ -63,11 +63,12 @@ const OBSERVATION: Duration = Duration::from_millis(2_000);
 /// Time for clients to reconnect to a restarted node.
 const SETTLE: Duration = Duration::from_millis(4_500);
 
-/// Runs `rounds` of each event. The time bounds are multiplied by `slack`.
+/// Triggers each kind of failover `rounds` times. `slack` multiplies the allowed recovery times.
 pub fn run(binary: &Path, nodes: usize, rounds: usize, slack: u32) -> Result<(), String> {
     let mut cluster = Cluster::start(binary, nodes)?;
-    // Pin each worker to one key. An undelivered grant blocks its key until the lease expires;
-    // rotating workers would all end up waiting for that key, which would look like an outage.
+    // Give each worker a fixed key. A grant whose reply is lost blocks its key for a whole lease.
+    // If workers switched keys, all would soon be stuck on that key, which would look like an
+    // outage.
     let load = Load::start(&Workload {
         pinned: true,
         ..cluster.workload()
@@ -116,12 +117,15 @@ pub fn run(binary: &Path, nodes: usize, rounds: usize, slack: u32) -> Result<(),
     load.check()?;
     match failed.is_empty() {
         true => Ok(()),
-        false => Err(format!("the gap exceeded its bound: {}", failed.join(", "))),
+        false => Err(format!(
+            "grants paused for longer than allowed: {}",
+            failed.join(", ")
+        )),
     }
 }
 
-/// Returns the longest gap after the event, and the number of keys that had no grant in the second
-/// half of the observation period.
+/// Triggers one failover. Returns the longest pause in grants, and the number of keys that got no
+/// grant in the second half of the observation period.
 fn run_round(
     cluster: &mut Cluster,
     load: &Load,

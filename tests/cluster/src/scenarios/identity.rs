@@ -58,7 +58,8 @@ fn cloned_node(binary: &Path) -> Result<(), String> {
     )?;
     let before = cluster.status_field(slot, "term");
     let _duplicate = cluster.spawn_in(&copy)?;
-    // The clone keeps retrying, because it cannot know that it is not the original.
+    // The node with the copied data directory keeps retrying, because it cannot tell that it is the
+    // copy.
     std::thread::sleep(Duration::from_secs(5));
     let log = fs::read_to_string(copy.join("log.txt")).unwrap_or_default();
     if !log.contains("another process") || log.contains("connected peer") {
@@ -67,7 +68,8 @@ fn cloned_node(binary: &Path) -> Result<(), String> {
     let after = cluster.status_field(slot, "term");
     if !cluster.is_running(slot) || before != after {
         return Err(format!(
-            "the original exited or changed term (from {before:?} to {after:?})"
+            "the original node should be unaffected by its clone, but it exited or changed \
+             term (from {before:?} to {after:?})"
         ));
     }
     load.wait_for_grant(TIMEOUT)?;
@@ -91,8 +93,8 @@ fn stale_backup(binary: &Path) -> Result<(), String> {
     cluster.spawn(slot)?;
     let status = cluster.wait_exit(slot)?;
     expect_exit(status, EXIT_REJECTED, &cluster.node_dir(slot))?;
-    // The node must stay rejected, even after enough restarts to raise its start counter above the
-    // value that its peers remember.
+    // The node must stay rejected, even after restarting so often that its count of starts no
+    // longer looks stale to its peers.
     for _ in 0..5 {
         cluster.spawn(slot)?;
         let status = cluster.wait_exit(slot)?;

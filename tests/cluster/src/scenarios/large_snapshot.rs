@@ -41,7 +41,8 @@ fn transfer_snapshots(cluster: &mut Cluster, count: usize) -> Result<(), String>
     let leader = cluster.leader()?;
     let (lagging, replaced) = ((leader + 1) % 3, (leader + 2) % 3);
     let mut held = acquire(cluster, "early", count / 2)?;
-    // A follower misses half of the locks, then is killed again while installing the snapshot.
+    // Kill a follower so that it misses half of the grants and needs a snapshot. Later, kill it
+    // again while it installs that snapshot.
     cluster.kill(lagging)?;
     std::thread::sleep(LOG_RETENTION);
     held.extend(acquire(cluster, "late", count - count / 2)?);
@@ -57,8 +58,8 @@ fn transfer_snapshots(cluster: &mut Cluster, count: usize) -> Result<(), String>
     cluster.replace(replaced)?;
     wait_converged(cluster, held.len())?;
     chunks = chunks.min(self::chunks(cluster, replaced)?);
-    // Another new node learns of its promotion only from a snapshot, because the membership entries
-    // have been compacted.
+    // Add another node and keep it down until the entries that make it a voter are compacted. It
+    // must then learn of its promotion from a snapshot.
     let replacement = cluster.add_node(replaced)?;
     cluster.promote_and_kill(replacement)?;
     std::thread::sleep(LOG_RETENTION);

@@ -12,7 +12,7 @@ use crate::nodes::Cluster;
 
 const WARM_UP: Duration = Duration::from_secs(3);
 const BASELINE_WINDOW: Duration = Duration::from_secs(6);
-/// Limit on p99 latency during a replacement, relative to the baseline.
+/// Maximum p99 latency while a node is being replaced, as a multiple of the baseline p99.
 const REPLACE_SLOWDOWN_MAX: f64 = 3.0;
 /// Limit on p99 latency while a follower's disk is degraded, relative to the baseline.
 const DISK_SLOWDOWN_MAX: f64 = 1.5;

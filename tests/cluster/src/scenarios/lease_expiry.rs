@@ -25,7 +25,7 @@ const SETUP_TIME_MAX: Duration = Duration::from_secs(24);
 const SAMPLE: usize = 200;
 /// All locks must be gone this soon after the last lease ends.
 const EXPIRY_DELAY_MAX: Duration = Duration::from_secs(5);
-/// Limit on the gap in grants of other keys during the mass expiry.
+/// The longest that grants of unrelated keys may pause while many leases expire at once.
 const GAP_MAX: Duration = Duration::from_millis(500);
 /// A lease long enough to span several leader changes.
 const CHURN_LEASE_S: u8 = 5;
@@ -35,7 +35,7 @@ const CHURN_KEYS: usize = 40;
 /// stopped.
 const CHURN_DELAY_MAX: Duration = Duration::from_secs(3);
 
-/// Runs both phases while the nodes' wall clocks keep jumping.
+/// Tests mass expiry, then expiry across leader changes, while the nodes' wall clocks keep jumping.
 pub fn run(binary: &Path, count: usize) -> Result<(), String> {
     let mut cluster = Cluster::create(binary, 3)?;
     let clock = cluster.root().join("wall-clock");
@@ -117,7 +117,8 @@ fn mass_expiry(cluster: &Cluster, load: &Load, count: usize) -> Result<(), Strin
         let lease = Duration::from_secs(held.lease_s.into());
         if age < lease || token <= held.token {
             return Err(format!(
-                "{} was granted again after {age:?} of a lease of {lease:?}, token {token} after {}",
+                "{} was granted again too early or without a higher token: {age:?} elapsed of \
+                 a {lease:?} lease, new token {token}, old token {}",
                 held.key, held.token
             ));
         }
@@ -156,7 +157,9 @@ fn mass_expiry(cluster: &Cluster, load: &Load, count: usize) -> Result<(), Strin
         ));
     }
     if gap > GAP_MAX {
-        return Err(format!("no other key was granted for {gap:?}"));
+        return Err(format!(
+            "grants of unrelated keys paused for {gap:?} while the leases expired"
+        ));
     }
     Ok(())
 }
@@ -233,7 +236,7 @@ fn elections(cluster: &Cluster, load: &Load) -> Result<(), String> {
         if began.elapsed() > lease + TIMEOUT {
             return Err(format!("{} leases never expired", held.len()));
         }
-        // Keep transferring until just after the leases end.
+        // Keep transferring leadership until just after the leases should have expired.
         if last_transfer.elapsed() > CHURN_INTERVAL && began.elapsed() < lease + CHURN_INTERVAL {
             let before = cluster.leader()?;
             cluster.transfer((before + 1) % cluster.slots());
@@ -259,14 +262,15 @@ fn elections(cluster: &Cluster, load: &Load) -> Result<(), String> {
     }
     if began.elapsed() > lease + CHURN_INTERVAL + CHURN_DELAY_MAX {
         return Err(format!(
-            "the last lease took {:?} to expire",
+            "the last lease expired too late, after {:?}",
             began.elapsed()
         ));
     }
     load.wait_for_grant(TIMEOUT).map(drop)
 }
 
-/// Tries each key without waiting and removes the expired ones. Fails on an early expiry.
+/// Tries to acquire each key without waiting, and removes keys whose lease has expired from `held`.
+/// Fails if a lease expired early.
 fn try_all(prober: &mut RawClient, held: &mut Vec<Held>, began: Instant) -> Result<(), String> {
     let mut at = 0;
     while let Some(lock) = held.get(at) {
@@ -279,8 +283,9 @@ fn try_all(prober: &mut RawClient, held: &mut Vec<Held>, began: Instant) -> Resu
                 let age = lock.sent_at.elapsed();
                 if age < Duration::from_secs(lock.lease_s.into()) || token <= lock.token {
                     return Err(format!(
-                        "{} was granted again after {age:?} ({:?} into the leader changes), \
-                         token {token} after {}",
+                        "{} was granted again too early or without a higher token: after \
+                         {age:?} ({:?} into the leader changes), new token {token}, old token \
+                         {}",
                         lock.key,
                         began.elapsed(),
                         lock.token
@@ -288,7 +293,7 @@ fn try_all(prober: &mut RawClient, held: &mut Vec<Held>, began: Instant) -> Resu
                 }
                 held.swap_remove(at);
             }
-            // Still held, or the leader changed. The next pass retries.
+            // The key is still held, or the leader changed. Retry this key on the next pass.
             Ok(_) => at += 1,
             Err(_) => return Ok(()),
         }

@@ -20,7 +20,7 @@ use crate::nodes::{Cluster, host};
 const IDLE_CONNECTIONS: usize = 350;
 const FLOOD_DURATION: Duration = Duration::from_secs(6);
 const GAP_MAX: Duration = Duration::from_millis(500);
-/// Longer than the handshake timeout.
+/// How long the disk hangs: longer than the peer handshake timeout.
 const HANG_DURATION: Duration = Duration::from_secs(5);
 
 pub fn run(binary: &Path) -> Result<(), String> {

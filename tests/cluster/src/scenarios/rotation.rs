@@ -104,12 +104,13 @@ pub fn run(binary: &Path) -> Result<(), String> {
     }
     drop(Load::start(&renewed)?);
 
-    // Connections made with the old token must survive, and so must the leader.
+    // Rotating the token must not drop existing connections or cause a leader change.
     load.wait_for_grant(TIMEOUT)?;
     let after = stability(&cluster)?;
     if after != before {
         return Err(format!(
-            "terms and peer disconnect counts changed from {before:?} to {after:?}"
+            "expected no elections or peer disconnects, but the counts went from {before:?} to \
+             {after:?}"
         ));
     }
     let lost = load.failed(Outcome::Refused) + load.failed(Outcome::Unknown);

@@ -92,13 +92,15 @@ fn check_version_negotiation(cluster: &Cluster) -> Result<(), String> {
     let verdict = handshake(cluster, overlapping)?;
     if verdict != Some(Verdict::Refused(Refusal::OtherCluster)) {
         return Err(format!(
-            "unexpected reply to a peer supporting {overlapping}: {verdict:?}"
+            "a peer with compatible versions ({overlapping}) should get as far as the cluster \
+             ID check, but got {verdict:?}"
         ));
     }
     match handshake(cluster, disjoint)? {
         None => Ok(()),
         verdict => Err(format!(
-            "unexpected reply to a peer supporting {disjoint}: {verdict:?}"
+            "a peer with unsupported versions ({disjoint}) should be disconnected, but got \
+             {verdict:?}"
         )),
     }
 }

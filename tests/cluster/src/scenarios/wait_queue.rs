@@ -112,7 +112,9 @@ fn run_case(
         return Err("a waiter was granted the key before the holder's lease expired".to_owned());
     }
     if after > FIRST_GRANT_MAX {
-        return Err(format!("the first grant took {after:?}"));
+        return Err(format!(
+            "the first waiter was granted too late, {after:?} after the key became free"
+        ));
     }
     match grants.granted.load(Ordering::SeqCst) {
         granted if granted == count => Ok(()),

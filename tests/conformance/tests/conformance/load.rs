@@ -15,7 +15,7 @@ const WAIT: Duration = Duration::from_secs(30);
 const LEASE: Duration = Duration::from_secs(30);
 const WORK: Duration = Duration::from_secs(1);
 
-/// A lock-protected value that detects overlapping holders and stale tokens.
+/// Stands in for a database row guarded by a lock. Detects concurrent holders and stale tokens.
 struct Row {
     key: String,
     is_inside: AtomicBool,

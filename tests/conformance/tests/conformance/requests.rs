@@ -113,10 +113,13 @@ async fn lock_is_handed_off_only_after_lease_expiry() {
         .expect("the key should be free");
     let next = hold(&second, "key").await;
     let elapsed = requested.elapsed();
-    assert!(elapsed >= LEASE, "handed off too early, after {elapsed:?}");
+    assert!(
+        elapsed >= LEASE,
+        "the waiter got the lock after {elapsed:?}, before the holder's lease had expired"
+    );
     assert!(
         elapsed < time_limit(LEASE + SLACK),
-        "handed off too late, after {elapsed:?}"
+        "the waiter got the lock too long after the holder's lease expired: waited {elapsed:?}"
     );
     assert!(next.token() > first.token());
     let outcome = first.release().await.expect("reply");

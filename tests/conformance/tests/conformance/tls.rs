@@ -1,4 +1,4 @@
-//! The published client over TLS.
+//! Tests the crates.io client against this server over TLS.
 
 use std::time::Duration;
 

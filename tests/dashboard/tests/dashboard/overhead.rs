@@ -33,8 +33,8 @@ const POLLED_PATHS: [(&str, usize); 4] = [
 ];
 const SCRAPE: &str = "/metrics";
 
-/// Pairs of phases, one with polling and one without. Many are needed, because their latency ratio
-/// varies by a third or more.
+/// How many times to compare latency with and without dashboard polling. Many samples are needed,
+/// because the ratio varies by a third or more.
 const PAIRS: usize = 60;
 /// One full polling cycle of the dashboard.
 const PHASE: Duration = Duration::from_secs(1);
@@ -96,7 +96,7 @@ impl HotKeys {
                     }
                 }
             }
-            self.tokens[key] = next.expect("set by the loop above");
+            self.tokens[key] = next.expect("the loop above ends only after a grant");
             sleep(HANDOFF_INTERVAL.saturating_sub(sent.elapsed()));
         }
         latencies.sort_unstable();
@@ -170,7 +170,7 @@ fn polling_does_not_slow_lock_handoffs() {
     assert!(median <= RATIO_MAX, "{median:.2}x");
 }
 
-/// The median ratio of p99 handoff latency with polling to that without.
+/// The median of (p99 lock handoff latency while `url` is polled) / (p99 without polling).
 fn median_ratio(keys: &mut HotKeys, agent: &ureq::Agent, url: &str) -> f64 {
     let mut ratios = Vec::new();
     for pair in 0..PAIRS {
@@ -214,7 +214,7 @@ fn check_real_dashboard(url: &str, keys: &mut HotKeys) {
     assert_eq!(
         counts.len(),
         POLLED_PATHS.len(),
-        "the dashboard and the replay request different paths"
+        "the dashboard should request exactly the paths in POLLED_PATHS"
     );
     for (path, times) in POLLED_PATHS {
         let count = counts.get(path).copied().unwrap_or_default() as f64;
@@ -225,7 +225,8 @@ fn check_real_dashboard(url: &str, keys: &mut HotKeys) {
         );
         assert!(
             count <= wanted + 2.0,
-            "{path}: {count} requests, but the replay sends only {wanted}"
+            "{path}: the browser sent {count} requests, but the overhead test assumes only \
+             {wanted}"
         );
     }
     let shown = browser.run(

@@ -141,15 +141,15 @@ fn save_screenshots(browser: &Browser) {
             let page_width = browser.run("return document.documentElement.scrollWidth");
             assert!(
                 page_width.as_u64() <= Some(width.into()),
-                "{name}: the page is {page_width} px wide"
+                "{name}: the page should fit the window, but is {page_width} px wide"
             );
         }
     }
     println!("screenshots saved in {}", dir.display());
 }
 
-/// Starts a cluster in which slot 2 has a public admin address, so that its dashboard requires
-/// the admin token. Also returns the leader, which is one of the other slots.
+/// Starts a cluster and returns it with its leader, node 0 or 1. Node 2 has a public admin address,
+/// so its dashboard requires the admin token.
 fn start_cluster() -> Result<(Cluster, usize)> {
     let mut cluster = Cluster::create()?;
     let admin = cluster.admin(2);

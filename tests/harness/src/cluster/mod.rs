@@ -19,7 +19,7 @@ use crate::process::{binary, clean_command, stdout_of, temp_dir};
 use crate::server::SMALL_SEGMENTS;
 use crate::{Process, RawClient, Result, Signal, millis, try_wait_for};
 
-/// A cluster whose nodes are addressed by slot. All processes are killed on drop.
+/// A test cluster whose nodes are addressed by index (slot). All processes are killed on drop.
 pub struct Cluster {
     /// The binary for nodes and commands started from now on.
     pub binary: PathBuf,

@@ -94,8 +94,8 @@ impl Cluster {
             self.wait_until("the learner has caught up", || {
                 self.has_all_committed(leader, &id) == Some(true)
             })?;
-            // Only freeze the learner for now: the leader must still consider it reachable to
-            // promote it.
+            // Pause the learner now and kill it after the promotion. Killing it first would close
+            // its connection, and the leader does not promote an unreachable learner.
             self.signal(slot, Signal::STOP)?;
             admins = join_admins(
                 self.nodes
@@ -110,7 +110,10 @@ impl Cluster {
         if let Some(mut process) = old.process {
             let status = process.wait()?;
             if status.code() != Some(EXIT_REPLACED) {
-                return Err(format!("replaced node of slot {slot}: unexpected {status}"));
+                return Err(format!(
+                    "the replaced node of slot {slot} should exit with EXIT_REPLACED, but got \
+                 {status}"
+                ));
             }
         }
         Ok(())

@@ -30,7 +30,7 @@ pub struct Sample {
     pub token: u64,
     /// When the client read its grant.
     pub granted: Instant,
-    /// Just before the client sent its release.
+    /// The time just before the client sent its release.
     pub released: Instant,
     /// The number of connection attempts.
     pub tries: u32,

@@ -14,7 +14,7 @@ use ticketing_harness::{Options, RawClient, Server, wait_until};
 
 use crate::sandbox::inspectable;
 
-/// The allowed ratio of p99 lock handoff latency with attackers to that without.
+/// The maximum factor by which attackers may increase the p99 lock handoff latency.
 const RATIO_MAX: f64 = 2.0;
 
 /// Only the best of this many rounds is judged, to filter out noise from other load on the machine.

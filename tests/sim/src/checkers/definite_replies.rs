@@ -35,7 +35,7 @@ impl DefiniteReplies {
         }
     }
 
-    /// Checks a newly committed grant against earlier refusals.
+    /// Fails if this committed grant is for an acquire that the client was told had failed.
     pub fn granted(&self, key: &Rc<[u8]>, lease_s: u64, token: u64) -> Check {
         match self.refused.get(&(key.clone(), lease_s)) {
             Some(verdict) => Err(contradiction(key, lease_s, *verdict, token)),
@@ -54,7 +54,7 @@ pub fn release(
 ) -> Check {
     let of_token = history.grants().get(&token);
     let granted = of_token.filter(|granted| granted.name == *name);
-    // A grant with this token whose keys overlap the requested keys without being equal to them.
+    // The token's grant, if the release names some of its keys but not exactly the same set.
     let requested = keys_of(name);
     let other = of_token.filter(|granted| {
         granted.name != *name && granted.keys.iter().any(|key| requested.contains(key))
@@ -63,8 +63,8 @@ pub fn release(
     match verdict {
         Verdict::NotFound if other.is_some_and(|g| g.ended.is_none() && g.at_us <= arrived_us) => {
             Err(format!(
-                "release of {key} got NotFound, but token {token} is current for an overlapping \
-                 key set"
+                "release of {key} got NotFound; expected GroupMismatch, because token {token} \
+                 holds an overlapping set of keys"
             ))
         }
         Verdict::GroupMismatch
@@ -74,8 +74,8 @@ pub fn release(
             }) =>
         {
             Err(format!(
-                "release of {key} got GroupMismatch, but token {token} is not current for an \
-                 overlapping key set"
+                "release of {key} got GroupMismatch, which requires token {token} to hold a \
+                 different but overlapping set of keys, and it does not"
             ))
         }
         Verdict::NotFound

@@ -8,7 +8,7 @@ use super::history::Granted;
 use crate::plan::{MS, SECOND};
 use crate::world::events::Us;
 
-/// How late a healthy leader may commit an Expire.
+/// The longest that a healthy leader may take to commit an Expire after the lease ends.
 const LATE_US: Us = 2 * SECOND;
 
 /// Tracks when each running process applied each grant, by node and token.
@@ -27,8 +27,8 @@ impl Leases {
         self.applied.retain(|(of, _), _| *of != node);
     }
 
-    /// Checks the timing of a committed Expire. `leader` is the leading node and the time it became
-    /// ready, or `None` if a fault may have delayed it.
+    /// Checks the timing of a committed Expire. `leader` gives the leader and when it started
+    /// serving, or is `None` if an injected fault may have delayed the expiry.
     pub fn expired(
         &self,
         token: u64,
@@ -54,8 +54,8 @@ impl Leases {
         let due_us = (applied_us + lease_us * 1_002 / 1_000).max(ready_us);
         if now_us > due_us + LATE_US {
             return Err(format!(
-                "token {token} expired late: leader {node} applied it at {} ms with a {} s lease \
-                 and expired it at {} ms, although ready since {} ms",
+                "token {token} expired late: leader {node} applied its grant at {} ms with a \
+                 {} s lease and expired it at {} ms, although it had been serving since {} ms",
                 applied_us / MS,
                 granted.lease_s,
                 now_us / MS,

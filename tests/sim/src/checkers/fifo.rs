@@ -16,9 +16,9 @@ pub struct Fifo {
     arrivals: u64,
     requests: BTreeMap<(u32, u64), (QueueId, u64)>,
     sets: BTreeMap<(usize, u16, u32, u8), (QueueId, u64)>,
-    /// For each wait queue, maps a request's arrival number to when it got the key. That time is `2
-    /// * index` for a Grant at log `index`, or `2 * index + 1` if a key set reserved the key after
-    /// `index` was applied.
+    /// For each wait queue, maps a request's arrival number to its rank in grant order. A Grant at
+    /// log index `i` has rank `2i`. A key set that reserves the key between entries `i` and `i+1`
+    /// has rank `2i+1`.
     granted: BTreeMap<QueueId, BTreeMap<u64, u64>>,
 }
 
@@ -45,7 +45,7 @@ impl Fifo {
             .map(|(_, arrival_order)| *arrival_order)
     }
 
-    /// The number of arrivals so far.
+    /// The number of acquire requests that have arrived so far.
     #[must_use]
     pub fn count(&self) -> u64 {
         self.arrivals

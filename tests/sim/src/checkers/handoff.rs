@@ -28,8 +28,9 @@ impl Handoff {
         }
     }
 
-    /// Checks the Grant at `index`. `removal` is the index of the key's previous Release or Expire
-    /// in the same term, and `arrivals` is the arrival number of the granted request.
+    /// Checks that the Grant at `index` directly follows the key's Release or Expire at index
+    /// `removal`, if the request was already waiting by then. `arrivals` is the request's position
+    /// in arrival order.
     pub fn granted(&self, index: u64, removal: u64, arrivals: u64) -> Check {
         match self.removals.get(&removal) {
             Some(before) if arrivals <= *before && index != removal + 1 => Err(format!(

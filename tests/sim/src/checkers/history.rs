@@ -18,11 +18,13 @@ pub struct Committed {
     pub term: u64,
     /// Hash of the log up to and including this entry.
     pub chain: u64,
-    /// The current term of the first node that saw the entry committed.
+    /// The term that a node was in when it became the first to see this entry committed.
     pub known_in_term: u64,
-    /// The model's result, or `None` if the entry is not a command.
+    /// The result of applying the entry to the reference lock model, or `None` if it is not a
+    /// command.
     pub applied: Option<Applied>,
-    /// The entry concerns a partially granted key set, so shards may report different results.
+    /// Whether the entry involves a multi-key grant that got only some of its keys. If so, the
+    /// result of applying the entry can differ between shards.
     pub is_partial: bool,
 }
 
@@ -202,7 +204,8 @@ impl History {
             }
             existed = true;
             self.held.remove(&key);
-            // Expect a lock handoff only after a single key is freed, not a key set.
+            // Record the entry that freed a single key, to check later that the next Grant directly
+            // follows it. Key sets are exempt from that check.
             match is_set {
                 true => self.last_removal.remove(&key),
                 false => self.last_removal.insert(key, index),
@@ -269,7 +272,8 @@ impl History {
         let applied = Applied::Granted { token: index };
         let change = match is_complete {
             true => Change::Granted(index),
-            // No client is told of a partial grant, so there is nothing to check yet.
+            // Only some of the requested keys were granted. No client is told of such a grant, so
+            // there is nothing to check yet.
             false => Change::None,
         };
         (Some(applied), !is_complete, change)

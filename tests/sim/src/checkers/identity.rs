@@ -13,7 +13,7 @@ use ticketing_raftlog::raft::Role;
 use super::Check;
 use crate::host::WrongDir;
 
-/// Tracks the incarnation and start counter that each node last admitted for each peer.
+/// Tracks, per node, the data directory id and start count of each peer when it was last admitted.
 #[derive(Debug, Default)]
 pub struct Identity {
     admitted: BTreeMap<(usize, NodeId), (Incarnation, u64)>,
@@ -25,15 +25,15 @@ impl Identity {
         self.counts[0] += 1;
     }
 
-    /// Three counts: wrong data directories injected, handshakes refused because of them, and
-    /// processes that exited as a result.
+    /// Returns the numbers of invalid data directories injected, of handshakes refused because of
+    /// them, and of processes that exited as a result.
     #[must_use]
     pub fn counts(&self) -> [u64; 3] {
         self.counts
     }
 
-    /// Whether `acceptor` has admitted this incarnation of `node` with a start counter of at least
-    /// `starts`.
+    /// Whether `acceptor` has accepted a connection from `node` running on this data directory
+    /// (`incarnation`), on the node's `starts`-th start or later.
     #[must_use]
     pub fn has_admitted(
         &self,
@@ -61,8 +61,9 @@ impl Identity {
                 Reason::Replaced,
             ],
             Some(WrongDir::Empty) => &[Reason::IncarnationMismatch],
-            // `DuplicateProcess` is allowed because the previous process may still appear
-            // connected. `LogLost` is not: only a former leader could detect missing entries.
+            // A node restored from a backup must be caught by its start counter, or as a duplicate
+            // if its previous process still appears connected. `LogLost` is not enough, because
+            // only a former leader can detect missing entries.
             Some(WrongDir::Stale) => &[Reason::StaleStartCounter, Reason::DuplicateProcess],
             Some(WrongDir::Copy) => &[Reason::DuplicateProcess],
             Some(WrongDir::Foreign) => &[Reason::OtherCluster],
@@ -78,8 +79,8 @@ impl Identity {
                 Ok(())
             }
             verdict => Err(format!(
-                "node {acceptor} returned {verdict:?} when admitting host {node} (wrong data \
-                 directory: {kind:?})"
+                "node {acceptor} gave the unexpected handshake result {verdict:?} to host \
+                 {node} (injected data directory fault: {kind:?})"
             )),
         }
     }
@@ -90,13 +91,14 @@ impl Identity {
         match kind {
             Some(_) => Ok(()),
             None => Err(format!(
-                "node {node} was refused and exited, but runs on its own data directory"
+                "node {node} exited because its peers rejected it, although its data directory \
+                 is valid"
             )),
         }
     }
 }
 
-/// Called when a peer frame is allowed through to the Raft core of `to`.
+/// Fails if node `to` accepted a Raft message from a node with the wrong data directory.
 pub fn frame_delivered(from: usize, to: usize, kind: Option<WrongDir>) -> Check {
     match kind {
         None => Ok(()),
@@ -107,7 +109,7 @@ pub fn frame_delivered(from: usize, to: usize, kind: Option<WrongDir>) -> Check 
     }
 }
 
-/// Checks a role change of a process that runs on a wrong data directory.
+/// Fails if a node started on the wrong data directory becomes candidate or leader.
 pub fn role_changed(machine: usize, role: Role, kind: WrongDir) -> Check {
     match role {
         Role::Follower | Role::PreCandidate => Ok(()),

@@ -1,5 +1,4 @@
-//! A joining node serves clients only after it learns that the configuration making it a voter is
-//! committed.
+//! A new node must not serve clients until it knows that its promotion to voter has committed.
 
 use super::Check;
 use super::history::History;

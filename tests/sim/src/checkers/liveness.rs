@@ -43,7 +43,8 @@ impl Liveness {
         {
             let after_ms = (served_us - healed_us) / MS;
             return Err(format!(
-                "the first request was served {after_ms} ms after faults stopped"
+                "recovery was too slow: no request was served until {after_ms} ms after faults \
+                 stopped"
             ));
         }
         if self.unserved_requests > 0 && self.served_us.is_none() {

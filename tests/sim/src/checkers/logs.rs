@@ -75,7 +75,7 @@ impl Logs {
         self.shadows.get(&node)
     }
 
-    /// Rebuilds the mirror from the log that `node` recovered at startup.
+    /// Rebuilds the checker's copy of the node's log from what `node` recovered at startup.
     pub fn started(&mut self, node: usize, log: &MemLog, first: ConfigEntry, history: &History) {
         self.reset(node, log.base(), first, history);
         self.appended(node, log.last().index, log, |_, _, _| {});
@@ -96,7 +96,7 @@ impl Logs {
         nodes.map(|(&node, _)| node)
     }
 
-    /// Empties the mirror, so that it continues after the committed entry `base`.
+    /// Clears the checker's copy of the node's log, which now starts after the entry `base`.
     pub fn reset(&mut self, node: usize, base: EntryId, config: ConfigEntry, history: &History) {
         let shadow = ShadowLog {
             base: base.index.0,
@@ -120,7 +120,8 @@ impl Logs {
         }
     }
 
-    /// Mirrors new entries up to `last`, calling `each` with the index, term and hash of each.
+    /// Adds entries up to `last` to the checker's copy of the node's log, and calls `each` with
+    /// every new entry's index, term and hash.
     pub fn appended(
         &mut self,
         node: usize,

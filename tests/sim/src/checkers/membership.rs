@@ -32,8 +32,8 @@ pub fn committed(history: &History) -> Check {
         return Ok(());
     }
     Err(format!(
-        "the configuration at index {} is not one step from the one at index {}: {new:?} follows \
-         {old:?}",
+        "the configuration at index {} is not a single valid membership change from the \
+         configuration at index {}: {new:?} follows {old:?}",
         now.index, before.index
     ))
 }
@@ -87,7 +87,7 @@ pub fn role_changed(node: usize, id: NodeId, role: Role, config: Option<&ConfigE
 }
 
 /// Checks that the last membership change completed and that removed nodes exited. A removed node
-/// must exit only if a majority of the voters it knows can tell it that it was removed.
+/// is excused unless a majority of the voters in its configuration can tell it of its removal.
 ///
 /// `knows_removed(voter, node)` says whether `voter` is running and knows that `node` was removed.
 pub fn finish(

@@ -212,7 +212,7 @@ impl Checkers {
         ]
     }
 
-    /// See [`Identity::counts`].
+    /// Counts of wrong data directories injected, handshakes refused, and resulting process exits.
     #[must_use]
     pub fn wrong_dir_counts(&self) -> [u64; 3] {
         self.identity.counts()
@@ -242,14 +242,15 @@ impl Checkers {
         let grants = self.history.grants();
         let ended = grants.iter().filter(|(_, granted)| granted.ended.is_some());
         let held = self.history.held();
-        // This skips key sets, whose encoded names never match a key.
+        // Multi-key grants are left out: their `name` encodes several keys, so it is never in
+        // `held`.
         ended
             .filter(|(_, granted)| held.contains_key(&granted.name))
             .map(|(&token, granted)| (granted.name.clone(), token))
             .collect()
     }
 
-    // Process events.
+    // Hooks called on events in the life of a node's process.
 
     pub fn started(
         &mut self,
@@ -298,8 +299,7 @@ impl Checkers {
         self.stalled(node);
     }
 
-    /// Records that a disk hangs until `until_us`. A follower's disk can block all commits without
-    /// causing a leader change.
+    /// Records that a disk hangs until `until_us`, so that the checkers expect stalled commits.
     pub fn hangs(&mut self, until_us: Us) {
         self.hung_until_us = self.hung_until_us.max(until_us);
     }
@@ -571,8 +571,8 @@ impl Checkers {
                     let check = self.leases.expired(*token, &granted, self.now_us, leader);
                     self.check("early expiry", check);
                 }
-                // Exempt a proposer that has left the cluster: it cannot release undelivered
-                // grants.
+                // The node that proposed a grant must release it if it is undelivered. Skip that
+                // check if the node has left the cluster.
                 let proposer = self.election_safety.leader(granted.term);
                 let proposer = proposer.filter(|node| self.is_member(*node));
                 let since_us = proposer.and_then(|node| self.since_us.get(&node));
@@ -753,7 +753,7 @@ impl Checkers {
         }
     }
 
-    // The end of the run.
+    // The methods below are called at the end of a run.
 
     pub fn faults_stopped(&mut self, now_us: Us) {
         self.now_us = now_us;

@@ -12,7 +12,7 @@ use crate::node::messages::Verdict;
 use crate::plan::SECOND;
 use crate::world::events::Us;
 
-/// Time allowed for a leader change to propagate from the replica to all shards.
+/// Time allowed for all of a node's shards to learn of a leader change.
 const KNOWN_US: Us = SECOND;
 
 /// Tracks when each node's leader or configuration last changed.
@@ -26,7 +26,7 @@ impl Moved {
         self.since_us.insert(node, now_us);
     }
 
-    /// Called when a process pauses or exits, after which its replies may be stale.
+    /// Stops checking the redirects of a paused or exited node, since they may be out of date.
     pub fn stalled(&mut self, node: usize) {
         self.since_us.remove(&node);
     }

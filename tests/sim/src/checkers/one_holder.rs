@@ -10,8 +10,9 @@ use crate::world::events::Us;
 #[derive(Debug, Default)]
 pub struct OneHolder {
     holders: BTreeMap<Rc<[u8]>, BTreeMap<u64, Us>>,
-    /// Tokens named in any release request. Their holders are exempt from the check, because
-    /// another client's forged release can end a grant without the holder knowing.
+    /// Tokens that any client has tried to release. Their holders are exempt from the mutual
+    /// exclusion check, because a release by another client ends a grant without its holder
+    /// knowing.
     release_requested: BTreeSet<u64>,
 }
 

@@ -21,7 +21,7 @@ impl OneVote {
             && hard.voted_for != before.voted_for;
         if hard.term < before.term || changed {
             return Err(format!(
-                "the hard state of node {node} changed from {before:?} to {hard:?}"
+                "node {node} lowered its term or changed its vote: from {before:?} to {hard:?}"
             ));
         }
         Ok(())

@@ -67,7 +67,8 @@ fn hosts(nodes: &[NodeId]) -> Vec<usize> {
     nodes.iter().copied().map(host_of).collect()
 }
 
-/// Fails with the first voter set in which `nodes` lacks a majority.
+/// Checks that `nodes` form a majority of every voter set in `config`. The error is the first voter
+/// set in which they do not.
 fn majorities(config: &Config, nodes: &[NodeId]) -> Result<(), Vec<NodeId>> {
     let old = config.voters().to_vec();
     let new = config.replacement().map(|replacement| {

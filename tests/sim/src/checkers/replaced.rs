@@ -51,8 +51,8 @@ impl Replaced {
         }
     }
 
-    /// Advances the commit index of `node`. If it advanced by a snapshot, the node has seen only
-    /// that snapshot's configuration, not the ones before it.
+    /// Records the new commit index of `node` and the membership changes that it has now seen. A
+    /// node that installs a snapshot sees only the snapshot's membership.
     pub fn committed(
         &mut self,
         node: usize,

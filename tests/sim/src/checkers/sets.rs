@@ -13,8 +13,8 @@ use crate::node::messages::{Request, display_name, keys_of};
 
 #[derive(Debug, Default)]
 pub struct Sets {
-    /// The position of the last key that each set requested from another shard. Keyed by node,
-    /// coordinating shard and set ID.
+    /// For each multi-key acquire, the index of the last key that it requested from another shard.
+    /// The map key is (node, coordinating shard, set ID).
     last_key_index: BTreeMap<(usize, u16, u32), u8>,
     /// Keys that have been requested as part of a set.
     keys: BTreeSet<Rc<[u8]>>,
@@ -43,7 +43,8 @@ impl Sets {
         let set = (node, reservation.home, reservation.set);
         match self.last_key_index.insert(set, reservation.key_index) {
             Some(before) if before >= reservation.key_index => Err(format!(
-                "{reservation:?} on node {node} is out of key order"
+                "a key set must lock its keys in ascending order, but {reservation:?} on node \
+                 {node} did not"
             )),
             _ => Ok(()),
         }
@@ -58,7 +59,7 @@ impl Sets {
 /// Called when a lock table of `process` replies `Acquired` with `token`.
 pub fn acknowledged(process: &Process, token: u64, history: &History) -> Check {
     let Some(granted) = history.grants().get(&token) else {
-        // The `tokens` checker reports tokens that have no committed Grant.
+        // Skip a token with no committed Grant: the `tokens` checker reports that violation.
         return Ok(());
     };
     let name = display_name(&granted.name);
@@ -89,7 +90,8 @@ pub fn finish(history: &History) -> Check {
         |granted: &super::history::Granted| !granted.is_complete && granted.ended.is_none();
     match history.grants().iter().find(|(_, granted)| leaked(granted)) {
         Some((token, granted)) => Err(format!(
-            "the partial grant of {} with token {token} was never released",
+            "only some keys of {} were granted with token {token}, and they were never \
+             released",
             display_name(&granted.name)
         )),
         None => Ok(()),

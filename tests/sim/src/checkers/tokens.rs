@@ -48,8 +48,8 @@ impl Tokens {
         Ok(())
     }
 
-    /// Called when a client receives `token`. `before` was the highest token when it sent the
-    /// request.
+    /// Checks a fencing token that a client received. It must exceed `before`, the highest token
+    /// that any client had seen when the request was sent.
     pub fn learned(&mut self, token: u64, before: u64) -> Check {
         self.highest = self.highest.max(token);
         if token <= before {

@@ -1,8 +1,8 @@
 //! Peer handshakes, using the real admission rules of `ticketing_raftlog::peers`. Two nodes
 //! exchange frames only after admitting each other.
 //!
-//! Runs without `Plan::checks_identity` skip the handshake, which exposes the Raft cores to more
-//! stray messages.
+//! If `Plan::checks_identity` is off, the handshake is skipped, which exposes the Raft cores to
+//! more stray messages.
 
 use ticketing_raftlog::NodeId;
 use ticketing_raftlog::peers::{
@@ -143,7 +143,7 @@ impl Sim {
         }
         self.silence_links(node, now_us);
         let host = &mut self.hosts[node];
-        // A crash loses the acknowledgments that were not yet persisted.
+        // A crash loses unsaved records of what peers acknowledged, so revert to the saved copy.
         host.registry.clone_from(&host.saved_registry);
     }
 
@@ -164,8 +164,8 @@ impl Sim {
     fn handshake(&mut self, from: usize, to: usize) -> bool {
         let now_us = self.events.now_us();
         let reach = self.net.reaches(from, to) && self.net.reaches(to, from);
-        // Never connect two copies of one node, or a node on a wrong data directory to a peer that
-        // cannot detect it.
+        // Do not connect two processes with the same node ID. Also do not connect a node that has
+        // the wrong data directory to a peer that has no way of detecting that.
         if self.ids[from] == self.ids[to]
             || self.wrong_dirs.is_undetectable(from, to)
             || self.wrong_dirs.is_undetectable(to, from)

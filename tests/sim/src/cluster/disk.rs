@@ -107,7 +107,7 @@ impl Sim {
             return;
         };
         let bytes = SNAPSHOT_BYTES + file.locks.len() as u64;
-        // A snapshot from the leader may always use the disk reserve.
+        // Reserved disk space may be used if the disk is full or the snapshot came from the leader.
         let may_use_reserve = process.full || installed;
         if host.disk.save_snapshot(bytes, may_use_reserve).is_err() {
             self.trace(|| format!("node {node} has no disk space for a snapshot"));

@@ -1,4 +1,4 @@
-//! Runs the replica and shards of each process, and executes their effects.
+//! Runs the Raft loop and shards of each simulated process, and performs the I/O they request.
 
 use ticketing_raftlog::raft::Input;
 

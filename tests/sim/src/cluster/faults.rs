@@ -216,7 +216,8 @@ impl Sim {
     /// Flips a bit in acknowledged data. Happens at most once per run, so that a majority stays
     /// intact.
     fn flip_bit(&mut self, node: usize) {
-        // Skip a node on a wrong data directory: it has no acknowledged data to corrupt.
+        // Skip a node whose data directory the test has swapped for an invalid one, because that
+        // directory has no acknowledged data to corrupt.
         if self.injector.corrupted || self.wrong_dirs.kind_of(node).is_some() {
             return;
         }

@@ -23,19 +23,19 @@ const REMOVED_PEER_CLOSE_US: (Us, Us) = (1_100 * MS, 2_000 * MS);
 #[derive(Clone, Copy, Debug)]
 pub struct Address {
     pub node: usize,
-    /// The index of the configuration that assigned the slot to this host.
+    /// The log index of the membership change that gave this client address to this host.
     pub since: u64,
 }
 
 impl Sim {
-    /// Opens the client port if the node is a voter. If it reuses the address of the voter it
-    /// replaced, waits until that node has closed the port.
+    /// Opens the client port if the node is a voter. A replacement node that reuses its
+    /// predecessor's address first waits for the predecessor to close the port.
     pub(super) fn open_client_port(&mut self, node: usize) {
         let Some(process) = &mut self.hosts[node].process else {
             return;
         };
-        // A node on a wrong data directory could only reply `NoLeader`, so its clients are not
-        // simulated.
+        // Also keep the port closed if the node was started with a wrong data directory. Such a
+        // node could only reply `NoLeader`.
         if process.open
             || process.opening
             || process.port_disabled
@@ -68,7 +68,9 @@ impl Sim {
             self.addresses[slot] = Address { node, since };
             self.event_log
                 .record(&[15, node as u64, slot as u64, self.events.now_us()]);
-            self.trace(|| format!("node {node} opens the port of slot {slot}"));
+            self.trace(|| {
+                format!("node {node} starts listening on the client address of slot {slot}")
+            });
             self.events.after(
                 FIT_TO_LEAD_US,
                 Event::Process(node, generation, ProcessEvent::FitToLead),
@@ -145,8 +147,8 @@ impl Sim {
         false
     }
 
-    /// Closes the client port when a peer reports that this node was replaced and it knows no
-    /// leader. Otherwise its clients might never move to its replacement.
+    /// Handles a peer's report that this node was replaced. If this node knows no leader to
+    /// redirect to, it closes its client port so that clients move to the replacement node.
     pub(super) fn close_client_port(&mut self, node: usize) {
         let Some(process) = &mut self.hosts[node].process else {
             return;

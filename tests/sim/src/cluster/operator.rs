@@ -14,9 +14,9 @@ use crate::world::rng::Rng;
 const POLL_INTERVAL_US: (Us, Us) = (50 * MS, 1_500 * MS);
 /// Maximum delay between a request to replace a voter and the fault injected to disrupt it.
 const EXTRA_FAULT_DELAY_US: Us = 20 * MS;
-/// The operator starts no new membership change this long after faults stop.
+/// How long after faults stop the operator may still start a membership change.
 const LAST_BEGIN_US: Us = 5 * SECOND;
-/// A learner is removed after this many `NotCaughtUp` refusals.
+/// The operator removes a learner after this many attempts to promote it fail with `NotCaughtUp`.
 const CATCH_UP_ATTEMPTS_MAX: u32 = 25;
 
 #[derive(Debug)]
@@ -178,7 +178,7 @@ impl Sim {
         if !self.hosts[target].frozen {
             self.core_input(target, Input::Change(change));
         }
-        // Inject a fault on purpose: a replacement is too brief for random faults to hit often.
+        // Inject a fault now: replacing a voter is so quick that random faults rarely hit it.
         if matches!(change, Change::Replace { .. }) && self.operator.rng.chance(600) {
             let fault_us = self.operator.rng.below(EXTRA_FAULT_DELAY_US);
             self.events.after(fault_us, Event::ExtraFault);

@@ -16,12 +16,13 @@ const POLL_INTERVAL_US: Us = MS;
 const TIMEOUT_US: Us = 4_000 * MS;
 /// Minimum time for which clients keep sending to an isolated leader.
 const PROPOSE_US: Us = 30 * MS;
-/// Time allowed for a replica's decisions to reach its shards and clients.
+/// Time for Raft's decisions on a node to reach that node's shards and clients.
 const SETTLE_US: Us = 60 * MS;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Kind {
-    /// Figure 8, (a) to (d): entries of an earlier term reach a majority and are then overwritten.
+    /// Figure 8 (a) to (d) of the Raft paper: entries of an earlier term reach a majority and are
+    /// then overwritten.
     Figure8,
     /// With five voters, the node that proposed an entry truncates it, but another node later
     /// commits it.
@@ -44,7 +45,8 @@ enum Phase {
     Transferring,
     /// The transfer target campaigns without the old leader's knowledge.
     OldLeaderIsolated,
-    /// A final leader overwrites the old entries, or commits the truncated one.
+    /// Last phase: a new leader is elected and either overwrites the minority's old entries or
+    /// commits the entry that was truncated earlier.
     Resolving,
 }
 
@@ -59,7 +61,7 @@ struct Scenario {
     entry: LogIndex,
     /// The leader elected by the majority.
     new_leader: usize,
-    /// The majority node that receives the minority's entries.
+    /// The node in the majority partition that will receive the minority's log entries.
     helper: usize,
     /// The latest term in which a minority node was leader.
     reelected_term: Term,
@@ -283,7 +285,9 @@ impl Sim {
             scenario.majority.retain(|other| *other != node);
             scenario.helper = scenario.majority[0];
         }
-        self.trace(|| format!("scenario: node {node} became leader without {entry:?}"));
+        self.trace(|| {
+            format!("scenario: node {node} became leader, and its log lacks entry {entry:?}")
+        });
     }
 
     /// Whether to drop `frame`. To reproduce figure 8, the node `scenario.helper` must receive the
@@ -298,7 +302,8 @@ impl Sim {
         let Body::Append { previous, run, .. } = message.body else {
             return false;
         };
-        // Deliver appends that the receiver will reject, so the leader can find the match index.
+        // Never drop an append that starts beyond the receiver's log: the leader needs the
+        // rejection to find where their logs match.
         let process = self.hosts[to].process.as_ref();
         let fits = process.is_some_and(|process| process.log.last().index >= previous.index);
         scenario.phase == Phase::MinorityReelected

@@ -31,7 +31,7 @@ use crate::world::rng::Rng;
 pub(super) const IDLE_MARK_US: Us = 50 * MS;
 /// How long a run continues after faults stop.
 const RECOVERY_US: Us = 75 * SECOND;
-/// Clients start no new tasks once faults have been stopped for this long.
+/// Clients stop starting tasks this long after fault injection ends.
 pub(super) const LAST_REQUEST_US: Us = 8 * SECOND;
 
 /// A scheduled event. Hosts and clients are identified by index, and client connections by a `u32`.
@@ -63,7 +63,7 @@ pub enum Event {
     Fault,
     ExtraFault,
     Scenario,
-    /// A wrong data directory is injected or removed.
+    /// A node's data directory is swapped for an invalid one, or swapped back.
     WrongDirs,
     /// The leader proposes an Expire with a stale token.
     LateExpire,
@@ -72,7 +72,7 @@ pub enum Event {
 
 #[derive(Debug)]
 pub enum ProcessEvent {
-    /// The replica handles its inbox and timers.
+    /// The node's Raft loop handles its queued messages and timers.
     Replica,
     /// A shard handles its inbox and timers.
     Shard(usize),
@@ -86,7 +86,7 @@ pub enum ProcessEvent {
     ChunkNotStored,
     /// The next log segment is preallocated.
     Spare,
-    /// The log records its synced position if it is still idle after [`IDLE_MARK_US`].
+    /// Timer: if the log has stayed idle for [`IDLE_MARK_US`], write its synced position to disk.
     Mark,
     /// Graceful shutdown begins.
     Stop,
@@ -121,11 +121,13 @@ pub enum NodeMessage {
 /// Counts of rare situations, so tests can check that the simulation reaches them.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Coverage {
-    /// Completed scripted scenarios: figure 8, truncated then committed, and stale leader.
+    /// How often each scripted scenario completed, in the order `Figure8`,
+    /// `TruncatedThenCommitted`, `StaleLeader`.
     pub scenarios: [u64; 3],
     /// Committed Expires that matched no grant.
     pub noop_expires: usize,
-    /// Wrong data directories injected, handshakes refused because of them, and resulting exits.
+    /// Three counts: nodes started with a wrong data directory, handshakes that peers refused as a
+    /// result, and nodes that then exited.
     pub wrong_dirs: [u64; 3],
     /// Key sets granted, key sets expired, and `GroupMismatch` replies.
     pub sets: [u64; 3],
@@ -165,7 +167,7 @@ impl Coverage {
 pub struct Connection {
     pub client: usize,
     pub slot: usize,
-    /// The host that owned the slot's address when the client connected.
+    /// The host that was serving the dialed address when the client connected.
     pub node: usize,
     pub open_at_client: bool,
 }
@@ -179,7 +181,7 @@ pub struct Outcome {
     pub events: u64,
     /// One line of statistics about terms, grants and replies.
     pub summary: String,
-    /// The rare situations that the run reached.
+    /// Which rare situations occurred during the run.
     pub coverage: Coverage,
     /// The first invariant violation, if any.
     pub failure: Option<Failure>,
@@ -283,7 +285,7 @@ impl Sim {
             tuned_for.tune_plan(&mut plan);
         }
         let spares = plan.nodes..plan.nodes + plan.spares;
-        // One extra host runs nodes from cloned data directories or those of another cluster.
+        // Add a host for impostor nodes, which run on a cloned data directory or another cluster's.
         let host_count = spares.end + usize::from(plan.wrong_dir_interval_us.is_some());
         let ids: Vec<NodeId> = (0..host_count).map(node_id).collect();
         let first = genesis(plan.nodes);

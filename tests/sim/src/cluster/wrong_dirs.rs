@@ -1,7 +1,7 @@
-//! Starts nodes on wrong data directories: wiped, restored from a backup, cloned, or from another
-//! cluster.
+//! Starts nodes with a wrong data directory: wiped, restored from a backup, cloned, or taken from
+//! another cluster.
 //!
-//! A directory is injected only when every member has enough history to detect it
+//! This fault is injected only when every member knows enough about the node to detect it
 //! (docs/internals/raft.md, "Peer admission").
 
 use std::collections::BTreeMap;
@@ -19,7 +19,7 @@ use crate::world::events::Us;
 use crate::world::rng::Rng;
 
 const OTHER_CLUSTER: ClusterId = ClusterId([8; 16]);
-/// Minimum and maximum time for which a wrong directory stays in place.
+/// Minimum and maximum time that a node keeps an injected invalid data directory.
 const DURATION_US: (Us, Us) = (500 * MS, 6 * SECOND);
 
 #[derive(Clone, Debug)]
@@ -42,8 +42,8 @@ struct Injection {
     started: bool,
     /// The directory to restore afterward.
     original: Option<DataDir>,
-    /// The hosts that can detect the wrong directory. Excludes replaced nodes that are still
-    /// running.
+    /// The hosts that are able to detect the invalid data directory. Excludes removed nodes that
+    /// are still running.
     members: Vec<usize>,
 }
 
@@ -74,7 +74,7 @@ impl WrongDirs {
         active.map(|active| active.kind)
     }
 
-    /// Whether `machine` has a wrong directory that `other` may be unable to detect.
+    /// Whether `machine` runs on an invalid data directory and host `other` may be unable to tell.
     #[must_use]
     pub fn is_undetectable(&self, machine: usize, other: usize) -> bool {
         let active = self
@@ -84,9 +84,10 @@ impl WrongDirs {
         active.is_some_and(|active| !active.members.contains(&other))
     }
 
-    /// Records a process start, and returns whether it is the second one on a restored backup. The
-    /// caller must prevent that: each start raises the start counter, until peers can no longer
-    /// tell that the directory is stale.
+    /// Records a process start. Returns true if the node has already started once from a stale
+    /// backup, in which case the caller must not let it start from that backup again.
+    ///
+    /// Peers recognize a stale backup by its low start counter, and each start raises the counter.
     pub(super) fn restarts_stale_dir(&mut self, machine: usize) -> bool {
         let active = self
             .active
@@ -132,7 +133,8 @@ impl Host {
 }
 
 impl Sim {
-    /// Injects or removes a wrong directory, and schedules the next step.
+    /// Gives a node an invalid data directory (such as a stale backup), or restores its real
+    /// directory. Then schedules the next such change.
     pub(super) fn step_wrong_dirs(&mut self) {
         let Some(mean_us) = self
             .plan
@@ -151,7 +153,8 @@ impl Sim {
         self.events.after(next_us, Event::WrongDirs);
     }
 
-    /// Returns whether a wrong directory was injected. May also take a backup for later use.
+    /// Tries to give a node an invalid data directory, and returns whether it did. May also copy a
+    /// node's directory, to use later as a stale backup.
     fn inject_wrong_dir(&mut self) -> bool {
         let Some(leader) = self.leader() else {
             return false;
@@ -188,7 +191,7 @@ impl Sim {
             WrongDir::Stale => copied.as_ref().map_or(u64::MAX, |copy| copy.starts + 1),
             _ => 1,
         };
-        // Detection requires that every other member has admitted the real directory.
+        // Peers can detect the wrong data directory only if they have all seen the node's real one.
         let (id, incarnation) = (host.id, host.incarnation);
         let known_to_peers = members
             .iter()
@@ -245,7 +248,8 @@ impl Sim {
         true
     }
 
-    /// Stops the process on the wrong directory and restores the original, if there was one.
+    /// Stops the node that runs with a wrong data directory, and restores its original directory if
+    /// it had one.
     pub(super) fn restore_data_dir(&mut self) {
         let Some(machine) = self.wrong_dirs.active.as_ref().map(|active| active.machine) else {
             return;
@@ -265,8 +269,9 @@ impl Sim {
         }
     }
 
-    /// Stops a running clone before any other fault. If the original became unreachable, peers
-    /// could not distinguish the clone from a restart.
+    /// Stops any node that is running on a copied data directory. Call this before injecting
+    /// another fault: if the original node went down, peers would take the copy for a restart of
+    /// it.
     pub(super) fn stop_cloned_node(&mut self) {
         let copy = |active: &Injection| active.kind == WrongDir::Copy;
         if self.wrong_dirs.active.as_ref().is_some_and(copy) {

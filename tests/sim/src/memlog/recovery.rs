@@ -16,9 +16,10 @@ use crate::world::disk::Disk;
 /// Bugs that can be injected into recovery.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RecoveryBugs {
-    /// Treats all corruption as a torn tail.
+    /// Injected bug: recovery mistakes any corruption for an unfinished write and truncates the
+    /// log.
     pub trims_below_mark: bool,
-    /// Accepts stale batches in a recycled segment.
+    /// Injected bug: recovery accepts old batches left over in a recycled segment file.
     #[cfg(feature = "bugs")]
     pub accepts_stale_bytes: bool,
 }
@@ -26,10 +27,10 @@ pub struct RecoveryBugs {
 #[derive(Debug)]
 pub struct Recovered {
     pub log: MemLog,
-    /// Entry metadata for starting the Raft core.
+    /// A summary of the recovered entries, grouped by term, from which the Raft core starts.
     pub extents: Vec<Extent>,
     pub configs: Vec<ConfigEntry>,
-    /// A torn tail was trimmed.
+    /// Whether recovery discarded a partially written end of the log.
     pub trimmed: bool,
 }
 
@@ -212,7 +213,8 @@ impl MemLog {
         if let Some(covered) = snapshot
             && covered.index > base.index
         {
-            // Start the log at the snapshot: the term before its oldest entry is unknown.
+            // Drop the entries that the snapshot covers. Raft needs the term that precedes the
+            // log's first entry, and only the snapshot records such a term.
             log.forget(EntryId {
                 term: covered.term,
                 index: covered.index,

@@ -51,7 +51,8 @@ impl Request {
         }
     }
 
-    /// The lock name: a key or an encoded key set. Simulated keys never parse as key sets.
+    /// The requested key, or the encoded keys of a multi-key request. Callers tell the two apart
+    /// with `KeySet::parse`, which fails for every single key.
     #[must_use]
     pub fn name(&self) -> &Rc<[u8]> {
         match self {
@@ -132,7 +133,7 @@ impl fmt::Display for Request {
 pub enum Reply {
     /// The result of the request with this ID.
     LockReply(u64, Verdict),
-    /// Announces the slot of a ready leader.
+    /// Tells the client which node (by position in its address list) is now serving as leader.
     Leader(u8),
 }
 
@@ -201,7 +202,7 @@ impl fmt::Display for PeerFrame {
 /// A shard's view of leadership.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LeaderState {
-    /// Carries the leader's slot, if known.
+    /// This node is a follower. The value is the leader's position in the voter list, if known.
     Follower(Option<u8>),
     /// This node is leader, but some shard has not yet applied the term's no-op.
     Elected,
@@ -259,7 +260,8 @@ pub enum ToShard {
     Capture(LogIndex),
     /// A proposal of this shard was dropped, or its outcome is unknown.
     Dropped(Payload, ProposalOutcome),
-    /// Used only by [`super::bugs::NodeBug::AcquiredFromSnapshot`].
+    /// Treats an unconfirmed proposal as granted. Sent only by the injected bug
+    /// [`super::bugs::NodeBug::AcquiredFromSnapshot`].
     AssumeGranted(LogIndex, Payload),
     /// Replaces the lock state with a snapshot.
     Restore {
@@ -270,9 +272,11 @@ pub enum ToShard {
     /// The read with this ID may proceed once the index is applied.
     ReadIndexReady(u64, LogIndex),
     ReadIndexFailed(u64),
-    /// A former leader asks to release a grant whose client is gone: peer, key and fencing token.
+    /// A former leader asks to release a grant that it could not deliver. The fields are the peer,
+    /// the key and the fencing token.
     PeerRelease(u32, Rc<[u8]>, u64),
-    /// The leader confirmed that the undelivered grant with this fencing token has ended.
+    /// The leader confirmed that this token's lock, whose grant never reached a client, is now
+    /// free.
     OrphanDone(u64),
     /// Begins graceful shutdown.
     Stop,
@@ -383,7 +387,7 @@ pub enum Observation {
     },
     /// A lock table replied `Acquired` with this token.
     GrantAcknowledged(u64),
-    /// The first command of a group that was proposed together.
+    /// A group of commands was proposed together; the payload is the group's first command.
     Proposed(Term, Payload),
     Replied {
         origin: Origin,

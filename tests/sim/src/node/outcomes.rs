@@ -56,9 +56,10 @@ impl PendingOutcomes {
         None
     }
 
-    /// Handles an installed snapshot that ends at `index` and `term`. Calls `decided` with true for
-    /// each proposal that can no longer commit, and with false for each that the snapshot covers,
-    /// whose outcome is unknown.
+    /// Resolves pending proposals after installing a snapshot that ends at `index` and `term`.
+    ///
+    /// Calls `decided(proposal, true)` if the proposal can never commit. Calls `decided(proposal,
+    /// false)` if the snapshot covers its index, so its outcome is unknown.
     pub fn covered(&mut self, index: LogIndex, term: Term, mut decided: impl FnMut(Pending, bool)) {
         let all = std::mem::take(&mut self.pending);
         for pending in all {
@@ -113,7 +114,7 @@ mod tests {
         let mut outcomes = outcomes(&[(3, 10), (3, 11), (3, 12), (5, 11)]);
         assert_eq!(commit(&mut outcomes, 9, 2), (None, vec![]));
         assert_eq!(commit(&mut outcomes, 10, 3), (Some(10), vec![]));
-        // A committed entry of term 4 rules out all remaining proposals of term 3.
+        // Once an entry of term 4 commits, the pending proposals of term 3 can never commit.
         assert_eq!(commit(&mut outcomes, 11, 4), (None, vec![11, 12]));
         assert!(!outcomes.is_empty());
         assert_eq!(commit(&mut outcomes, 12, 6), (None, vec![11]));

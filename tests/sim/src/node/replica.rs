@@ -66,7 +66,7 @@ pub struct Replica {
     cursor: LogIndex,
     leading: Option<Term>,
     ready: bool,
-    /// The last barrier that each shard has reached.
+    /// For each shard, the log index up to which it has confirmed applying all entries.
     reached: Vec<LogIndex>,
     sums: BTreeMap<LogIndex, Vec<u128>>,
     pending_reads: BTreeMap<u64, (u16, u64)>,

@@ -423,7 +423,8 @@ impl Shard {
         }
         let hash = key_hash(self.setup.key_seed, name);
         if origin.shard >= OWN_ORPHAN {
-            // A release issued by a node, not a client, names only the first key of a key set.
+            // Releases that nodes issue themselves identify a key set by its first key alone,
+            // unlike releases from clients.
             table.release_grant(now_ms, origin, arrived_ms, hash, name, token, out);
         } else {
             table.release(now_ms, origin, arrived_ms, hash, name, token, out);

@@ -43,7 +43,7 @@ pub struct Disk {
     /// Space taken by [`Disk::fill`].
     filler_bytes: u64,
     snapshot_bytes: u64,
-    /// The disk reserve, which lets a full disk still take a snapshot and compact the log.
+    /// Space set aside so that a full disk can still take a snapshot and compact the log.
     reserve_bytes: u64,
 }
 
@@ -134,7 +134,7 @@ impl Disk {
         self.free_bytes += std::mem::take(&mut self.filler_bytes);
     }
 
-    /// Allocates the disk reserve if it is missing and fits.
+    /// Sets aside disk space for snapshots, unless that is already done or there is no room.
     pub fn hold_reserve(&mut self) {
         if self.reserve_bytes == 0 && self.allocate(RESERVE_BYTES).is_ok() {
             self.reserve_bytes = RESERVE_BYTES;
@@ -322,7 +322,7 @@ mod tests {
         let ids = (file.segment_id, file.recycled_from);
         assert_eq!(ids, (SegmentId(2), SegmentId(1)));
         assert_eq!((file.bytes[0], file.durable()[0]), (1, 1));
-        // A lost write exposes the previous contents.
+        // If a power loss discards a write, the recycled file's old bytes show up in its place.
         let mut stale = false;
         for seed in 0..20 {
             let mut copy = disk.clone();
@@ -350,12 +350,13 @@ mod tests {
         assert_eq!(
             disk.save_snapshot(1_001, true),
             Ok(()),
-            "the snapshot should fit in the disk reserve"
+            "the snapshot should fit in the disk space reserved for it"
         );
         assert_eq!(
             disk.save_snapshot(RESERVE_BYTES, true),
             Err(NoSpace),
-            "a second snapshot should not fit: the first used part of the disk reserve"
+            "a second snapshot should not fit: the first used part of the space reserved for \
+             snapshots"
         );
         disk.reuse_oldest(SegmentId(2));
         disk.remove_oldest();

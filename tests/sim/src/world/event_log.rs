@@ -7,9 +7,9 @@ use super::events::Us;
 /// How much of the event log to keep as text.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Keep {
-    /// Only the hash.
+    /// Keep no text, only the event log's hash.
     Nothing,
-    /// The given number of most recent lines.
+    /// Keep only this many of the most recent lines.
     Last(usize),
     /// Every line, printed to stdout immediately.
     Print,

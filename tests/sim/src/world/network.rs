@@ -38,7 +38,8 @@ pub struct Network {
     profile: NetworkProfile,
     blocked: Vec<bool>,
     last_us: Vec<Us>,
-    /// The first client endpoint. Like TCP, client links never lose, duplicate or reorder messages.
+    /// Endpoints from this index up are clients. Like TCP, their links never lose, duplicate or
+    /// reorder messages.
     streams_from: usize,
 }
 

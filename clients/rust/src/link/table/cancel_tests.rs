@@ -10,7 +10,7 @@ use crate::limits::RELEASE_ATTEMPT;
 
 /// Builds a reply for a request ID.
 type Replies = Box<dyn Fn(u64) -> Reply>;
-/// A reply, and the tokens whose releases are to be tried again.
+/// A test case: the server's reply, and the tokens whose release must then be retried.
 type Case = (fn(u64) -> Reply, &'static [u64]);
 
 fn gone() -> LinkError {
@@ -311,7 +311,7 @@ fn rejects_replies_of_the_wrong_kind() {
         (true, true, "GNMI134567"),
     ];
     for (is_set, is_release, allowed) in allowed {
-        // The check must not depend on whether a caller is still waiting.
+        // The same replies must be accepted whether or not a caller is still waiting for them.
         for owner in [Owner::Caller, Owner::Library, Owner::Abandoned] {
             for (name, reply) in &replies {
                 let mut table = table();

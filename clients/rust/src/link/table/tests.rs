@@ -234,7 +234,8 @@ fn overdue_reply_closes_the_connection() {
     let mut silent = sent(Duration::ZERO);
     assert_eq!(sweep(&mut silent, due + SILENCE_TIMEOUT - tick), Ok(false));
     assert_eq!(sweep(&mut silent, due + SILENCE_TIMEOUT), Err(Dead));
-    // Received bytes extend the deadline, but only up to `OVERDUE_TIMEOUT`.
+    // While the server keeps sending data, the client waits longer for an overdue reply, but no
+    // longer than `OVERDUE_TIMEOUT`.
     let mut speaking = sent(due + SILENCE_TIMEOUT);
     assert_eq!(
         sweep(&mut speaking, due + SILENCE_TIMEOUT * 2 - tick),

@@ -14,8 +14,8 @@ impl Table {
         self.sweep_at
     }
 
-    /// Times out overdue requests. Returns `true` if one timed out on a silent connection, or
-    /// `Dead` if the connection must be closed.
+    /// Times out overdue requests. Returns `true` if the server has sent nothing at all since a
+    /// timed-out request was sent, or `Dead` if the connection must be closed.
     pub(crate) fn sweep(&mut self, now: Instant, effects: &mut Effects) -> Result<bool, Dead> {
         if self.sweep_at.is_none_or(|at| at > now) {
             return Ok(false);
@@ -70,8 +70,8 @@ impl Table {
         }
     }
 
-    /// If an acquire is in flight, starts a half-close so that its grant can still be read, and
-    /// returns `true`.
+    /// If an acquire is in flight, starts closing only the write side of the socket, so that a
+    /// grant can still be received. Returns whether an acquire was in flight.
     pub(crate) fn half_close_if_acquiring(&mut self) -> bool {
         let is_due = |entry: &Entry| {
             entry.body.kind().is_acquire() && matches!(entry.stage, Stage::Sent { .. })
@@ -84,7 +84,8 @@ impl Table {
         are_due
     }
 
-    /// Handles connection loss. Bytes at stream offset `sent_bytes_max` and later were never sent.
+    /// Handles connection loss. At most the first `sent_bytes_max` bytes can have reached the
+    /// server.
     pub(crate) fn on_disconnected(
         &mut self,
         sent_bytes_max: u64,
@@ -147,8 +148,8 @@ impl Table {
             return;
         }
         let next = job.clone_without_permit();
-        // Move the release permit to the retry. The timed-out request now counts towards the limit
-        // on abandoned requests.
+        // The retry inherits the permit, so the release counts only once against the release limit.
+        // The timed-out attempt is tracked as an abandoned request instead.
         let permit = job.permit.take();
         effects.jobs.push(Job { permit, ..next });
         self.abandon(id);

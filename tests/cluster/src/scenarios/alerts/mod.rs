@@ -27,8 +27,8 @@ use crate::locks;
 use crate::nodes::Cluster;
 
 const NODES: usize = 3;
-/// The rules' durations are divided by this. Their shortest window, one minute, then still spans
-/// four scrapes.
+/// Speeds up the alert rules by dividing their durations by this. The shortest rule window, one
+/// minute, still spans four scrapes afterward.
 const DIVISOR: u32 = 15;
 /// How long a healthy cluster is watched for false alerts.
 const QUIET: Duration = Duration::from_secs(6);
@@ -96,8 +96,8 @@ fn trigger_all(
     let mut watch = Watch::start(&prometheus)?;
     watch.stays_quiet()?;
 
-    // Run this first, before the next state-hash check (every 65,536 entries) makes the diverged
-    // node exit.
+    // This step needs a node with a diverged lock table, so run it first. The next state hash
+    // comparison (every 65,536 entries) makes that node exit.
     reject_grant(cluster, &mut watch)?;
     change_leaders(cluster, &mut watch)?;
     let load = Load::start(&Workload {
@@ -125,7 +125,7 @@ fn trigger_all(
     load.check()
 }
 
-/// Makes the diverged node reject a grant, by acquiring the key that only it considers held.
+/// Acquires a key that only the diverged node believes is held, so that node rejects the grant.
 fn reject_grant(cluster: &Cluster, watch: &mut Watch) -> Result<(), String> {
     let description = "granted a key that one node already held";
     let fault = watch.expect_alerts(&["TicketingGrantRejected"], description)?;
@@ -145,7 +145,8 @@ fn change_leaders(cluster: &Cluster, watch: &mut Watch) -> Result<(), String> {
         };
         cluster.make_leader(to)?;
         if change == 0 {
-            // The diverged node, now leader, expires its extra lock, so the nodes converge.
+            // Wait for the diverged node, now leader, to expire the lock that only it considers
+            // held. After that, all nodes have the same state again.
             acquire_and_release(&mut cluster.connect_leader()?, 10)?;
         }
     }
@@ -240,8 +241,8 @@ fn client_and_disk_faults(
     faults.push(watch.expect_alerts(&["TicketingDiskFilling"], description)?);
     let full = watch.expect_alerts(&["TicketingLogFull"], description)?;
     disks[slot].fill()?;
-    // Wait for this alert before slowing the disks: it takes hundreds of writes to fill the current
-    // segment.
+    // The log becomes full only after hundreds more writes, so wait for that alert before slowing
+    // the disks down.
     watch.wait_firing(full)?;
 
     let description = format!(
@@ -419,7 +420,8 @@ impl Watch {
         }
     }
 
-    /// Waits until `alerts` are inactive. Call this before injecting their fault.
+    /// Waits until none of `alerts` is active. Call this just before injecting the fault that
+    /// should trigger them.
     fn expect_alerts(&self, alerts: &[&str], description: &str) -> Result<Fault, String> {
         let alerts: Vec<String> = alerts.iter().map(|&alert| alert.to_owned()).collect();
         self.wait_quiet(&alerts)?;

@@ -1,4 +1,5 @@
-//! Dispatches committed commands, barriers and snapshot captures to the shards in log order.
+//! Sends committed commands and control messages, such as snapshot requests, to the shards in log
+//! order.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
@@ -36,7 +37,8 @@ impl Replica {
                 .outcomes
                 .committed(index, entry.term, |pending| dropped.push(pending));
             for pending in dropped {
-                // Send earlier records first, so that the shard sees outcomes in log order.
+                // Send the earlier committed entries before reporting this dropped proposal, so
+                // that the shard sees outcomes in log order.
                 self.send_records(&mut records, index.previous(), effects);
                 let to = ToShard::Dropped(pending.payload, ProposalOutcome::Dropped);
                 effects.push(Effect::ToShard(pending.shard, to));
@@ -97,7 +99,8 @@ impl Replica {
         }
     }
 
-    /// Starts a snapshot capture at the last dispatched index, if possible.
+    /// If possible, asks the shards to copy their locks for a snapshot at the last index sent to
+    /// them.
     pub(super) fn begin_capture(&mut self, journal: &mut impl Journal, effects: &mut Vec<Effect>) {
         let index = self.cursor.previous();
         let newest = self

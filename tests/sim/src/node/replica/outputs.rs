@@ -182,7 +182,8 @@ impl Replica {
                 };
                 // The transfer has restarted, so the pending retry is obsolete.
                 self.snapshot_awaiting_space = None;
-                // On a full disk, assume that half of all snapshots fit in the disk reserve.
+                // On a full disk, fail half of the snapshots. The rest are assumed to fit in the
+                // reserved space.
                 if !self.has_space && snapshot.id.is_multiple_of(2) {
                     self.staged.clear();
                     self.snapshot_awaiting_space = Some(snapshot);
@@ -247,8 +248,9 @@ impl Replica {
         }
     }
 
-    /// The slot to redirect clients to. During a replacement the leader may share this node's slot;
-    /// return `None` then, to avoid a redirect loop.
+    /// The leader's position in the clients' address list, for redirects. Returns `None` if another
+    /// node leads from this node's own position, as can happen during a replacement, because that
+    /// redirect would loop.
     pub(super) fn slot_of_leader(&self, leader: Option<NodeId>) -> Option<Slot> {
         let config = self.core.config().config;
         let slot = leader.and_then(|leader| config.slot_of(leader));
@@ -257,7 +259,7 @@ impl Replica {
         })
     }
 
-    /// Notifies the shards if a configuration change altered the leader's slot.
+    /// Notifies the shards if a membership change altered where clients should be redirected.
     fn notify_leader_slot(&mut self, effects: &mut Vec<Effect>) {
         if self.bug == Some(NodeBug::LeaderLookedUpOnce) {
             return;
