@@ -375,9 +375,9 @@ pub const LOG_LOSS_REPORT_CHECKS: u32 = 20;
 
 /// TCP keepalive idle time. A vanished host is detected within idle + interval x probes.
 pub const KEEPALIVE_IDLE: Duration = Duration::from_secs(15);
-/// The number of unanswered TCP keepalive probes after which a connection is dropped.
+/// The time between TCP keepalive probes.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
-/// The time between TCP keepalive probes, which start after [`KEEPALIVE_IDLE`].
+/// The number of unanswered TCP keepalive probes after which a connection is dropped.
 pub const KEEPALIVE_PROBES: u32 = 3;
 
 // The read buffer must never fill up with a single incomplete frame.

@@ -41,7 +41,7 @@ enum Command {
     Suite(Suite),
     /// Load an existing service with the `ticketing` client from crates.io, and print JSON.
     Load(LoadArgs),
-    /// Run the minimal baseline server. Takes the same flags as `ticketing serve`.
+    /// Run the minimal server. Takes the same flags as `ticketing serve`.
     #[command(hide = true)]
     Serve {
         #[arg(long)]
@@ -55,9 +55,9 @@ enum Command {
 
 #[derive(Subcommand)]
 enum Suite {
-    /// Compare one node with the minimal baseline server, and measure one hot key.
+    /// Compare one node with the minimal server, and measure one hot key.
     Single(throughput::Args),
-    /// Compare a 3-node cluster with the minimal baseline server.
+    /// Compare a 3-node cluster with the minimal server.
     Cluster(throughput::Args),
     /// Measure only the client's maximum throughput, against a minimal server.
     Ceiling(throughput::Args),

@@ -45,7 +45,7 @@ pub enum System {
 }
 
 impl System {
-    /// Starts the system under test. The baseline server (`Ceiling`) is this binary's `serve`
+    /// Starts the system under test. The minimal server (`Ceiling`) is this binary's `serve`
     /// subcommand.
     pub fn start(self, launcher: &Launcher) -> std::io::Result<LocalService> {
         let (Self::Ceiling(durability) | Self::Single(durability) | Self::Cluster(durability)) =
@@ -101,7 +101,7 @@ pub fn run(args: &Args, systems: &[System], launcher: &Launcher, machine: &str) 
             pids.swap(0, service.leader().map_or(0, |(slot, _)| slot));
             let measured = run_published(&service.target, workload, warm_up, pairs, &pids)
                 .map_err(|error| service.with_logs(format!("{label}: {error}")))?;
-            // The minimal reference server (`Ceiling`) cannot stop gracefully. It is killed on
+            // The minimal server (`Ceiling`) cannot stop gracefully. It is killed on
             // drop.
             if !matches!(system, System::Ceiling(_)) {
                 service.stop()?;

@@ -67,7 +67,7 @@ step() {
 		remove_local_data) remove_local_data "$dir" ;;
 		enable) as_root "$slot" "$SSH_TIMEOUT_S" systemctl enable --quiet ticketing.service ;;
 		start)
-			# Starting the node makes a pending reload unnecessary.
+			# The node reads its tokens and certificates at startup, so clear any request to reload them.
 			as_root "$slot" "$SSH_TIMEOUT_S" rm -f "$RELOAD_MARKER"
 			as_root "$slot" "$SSH_TIMEOUT_S" systemctl start ticketing.service
 			;;

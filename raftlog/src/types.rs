@@ -26,8 +26,7 @@ impl LogIndex {
     /// Returns this index plus `count`.
     ///
     /// # Panics
-    /// If the result exceeds [`crate::limits::MAX_INDEX`], which would take about two centuries of
-    /// appends.
+    /// If the result exceeds [`crate::limits::MAX_INDEX`].
     #[must_use]
     pub fn plus(self, count: u64) -> Self {
         let index = self.0.saturating_add(count);

@@ -5,22 +5,22 @@ use super::table::LockTable;
 /// A bug that can be injected into the lock table.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum TableBug {
-    /// The wait queue is LIFO.
+    /// Bug: the wait queue is LIFO.
     LifoQueue,
-    /// A Grant is proposed for a waiter that has timed out.
+    /// Bug: a Grant is proposed for a waiter that has timed out.
     GrantsAfterTimedOut,
-    /// A grant whose requester is gone is left to expire instead of being released.
+    /// Bug: a grant whose requester is gone is left to expire instead of being released.
     KeepsAbandonedGrants,
     /// Bug: every other multi-key acquire reserves its keys in reverse order, which can deadlock.
     ReservesOutOfOrder,
     /// Bug: a multi-key request is answered before all the shards involved have applied it.
     RepliesBeforeAllApplied,
-    /// A single key of a key set can be released.
+    /// Bug: a single key of a key set can be released.
     ReleasesPartOfSet,
 }
 
 impl LockTable {
-    /// Enables `bug`, or restores correct behavior with `None`.
+    /// Bug: enables `bug`, or restores correct behavior with `None`.
     pub fn inject_bug(&mut self, bug: Option<TableBug>) {
         self.bug = bug;
     }

@@ -132,8 +132,7 @@ impl<'a> Iterator for Units<'a> {
     }
 }
 
-/// Iterates over encoded commands, each with the number of following commands that must be appended
-/// together with it.
+/// Iterates over encoded commands, each with the number of commands left in its group.
 struct Frames<'a> {
     bytes: &'a [u8],
 }

@@ -205,7 +205,7 @@ impl Dispatcher {
                     outcomes.as_deref_mut(),
                 );
                 if !taken {
-                    // This batch has no entry at the cursor; continue with the next.
+                    // This batch has no entries left to send to the shards; move to the next batch.
                     self.cursor = location.last_index.next();
                 }
             } else {

@@ -299,7 +299,7 @@ mod tests {
     use super::*;
     use crate::ceiling::Ceiling;
 
-    /// Starts the workload against the minimal baseline server, running in this process.
+    /// Starts the workload against the minimal server, running in this process.
     fn driver(keys: usize, requesters: usize) -> Driver {
         let ceiling = Ceiling::bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let addr = ceiling.local_addr().unwrap();

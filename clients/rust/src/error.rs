@@ -84,7 +84,7 @@ pub enum Unknown {
     #[error("the connection was lost before the reply ({0})")]
     ConnectionLost(LinkError),
     /// No reply arrived in time.
-    #[error("no reply within the wait")]
+    #[error("timed out waiting for the server's reply")]
     NoReply,
     /// The client was closed before the reply.
     #[error("the client was closed before the reply")]
