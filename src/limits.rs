@@ -21,7 +21,7 @@ pub const SHARED_CORES_MAX: usize = 2;
 
 /// Concurrent admin connections. Further ones wait in the listen backlog.
 pub const ADMIN_CONNECTIONS: usize = 64;
-/// Idle timeout of an admin connection. Longer than any response takes.
+/// Idle timeout of an admin connection. It is long enough not to cut off a slow response.
 pub const ADMIN_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Size of the admin server's blocking thread pool.
 pub const ADMIN_HELPERS: usize = 8;
@@ -50,7 +50,7 @@ pub const REASON_BYTES: usize = 1_024;
 /// dropped, and Raft resends them.
 pub const PEER_OUTPUT_BYTES: usize = 16 << 20;
 
-/// Unprocessed bytes from all peers. Above this their sockets are not read.
+/// Maximum bytes received from all peers but not yet processed. At the limit, reading pauses.
 pub const PEER_INPUT_BYTES: usize = 32 << 20;
 
 /// Size of a peer connection's read buffer. It grows temporarily for larger frames.
@@ -81,12 +81,13 @@ pub const PEER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 /// How long connecting to a peer may take.
 pub const PEER_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
-/// TCP user timeout for peer connections. Without it, retransmission backoff could hide the end of
-/// a partition for up to two minutes.
+/// `TCP_USER_TIMEOUT` for peer connections. Without it, TCP's retransmission backoff could keep a
+/// connection stalled for up to two minutes after a partition heals.
 pub const PEER_TCP_USER_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Interval of keepalive frames between peers. After [`ticketing_raftlog::limits::PEER_SILENT_MS`]
-/// of silence, a new process may connect with the same node ID.
+/// How often peers send each other keepalive frames. A peer that is silent for
+/// [`ticketing_raftlog::limits::PEER_SILENT_MS`] is presumed dead, so a restarted process may
+/// connect with its node ID.
 pub const PEER_ALIVE_MS: u64 = 100;
 
 /// Initial delay before redialing a peer. It doubles with each failure.
@@ -110,7 +111,7 @@ pub const HEARTBEAT_MS: u64 = 40;
 /// failover within a second.
 pub const DISK_HUNG_MS: u64 = 700;
 
-/// Log entries between two comparisons of the nodes' state hashes.
+/// The nodes compare hashes of their lock state once per this many log entries.
 pub const STATE_HASH_EVERY: u64 = 65_536;
 
 /// How often the Raft loop publishes the cluster state for the admin server.
@@ -148,7 +149,8 @@ pub const RING_DEPTH_LARGE: usize = 4_096;
 /// suffices for the maximum shard count, and is the one that `make deploy` sets.
 pub const MEMLOCK_LARGE_BYTES: u64 = 128 << 20;
 
-/// An executor's registered I/O buffers: glommio's minimum. Larger appends use the heap.
+/// Memory that each executor registers with io_uring for I/O buffers. This is the least that
+/// glommio allows; larger log writes use heap buffers.
 pub const IO_BUFFER_BYTES: usize = 64 << 10;
 
 /// Locked memory per executor: three rings of 16 KiB, and [`IO_BUFFER_BYTES`] once per ring.
@@ -226,8 +228,8 @@ pub const HANDSHAKE_MS_DEFAULT: u32 = 10_000;
 /// Connections accepted between pauses, so that a burst of new connections cannot starve existing
 /// ones.
 pub const ACCEPT_BURST: u32 = 32;
-/// The pause after [`ACCEPT_BURST`] accepts. A plain yield would reschedule the accept task
-/// immediately.
+/// How long to sleep after accepting [`ACCEPT_BURST`] connections, so that other tasks can run.
+/// Yielding is not enough, because the accept task would be rescheduled immediately.
 pub const ACCEPT_BURST_PAUSE: Duration = Duration::from_micros(100);
 
 /// Listen backlog per shard. The kernel caps it at `net.core.somaxconn`.
@@ -266,7 +268,8 @@ pub const SHARD_CHANNEL_MESSAGES: usize = 1_024;
 /// [`PROPOSAL_BYTES_WAITING`], so this bounds the backlog when the disk hangs.
 pub const PROPOSAL_MESSAGES: usize = 64;
 
-/// Acquires buffered while the channel to another shard is full. Further ones get Busy.
+/// How many acquires a shard may queue for another shard whose channel is full. Any further acquire
+/// gets a Busy reply.
 pub const FORWARD_WAITING_ACQUIRES: usize = 8_192;
 
 /// Bytes of proposals buffered by a shard. Above this acquires get Busy, but releases and expiries
@@ -287,10 +290,10 @@ pub const PROPOSAL_AHEAD_BYTES: usize = 64 * 1024;
 /// Size of the cache of recent log entries, which saves disk reads for peers and shards.
 pub const RECENT_BYTES: usize = 16 << 20;
 
-/// Bookkeeping bytes charged for each batch of entries in the [`RECENT_BYTES`] cache.
+/// Estimated memory overhead of each cached batch, counted toward the [`RECENT_BYTES`] limit.
 pub const RECENT_OVERHEAD_BYTES: usize = 128;
 
-/// Records in one message of committed entries to a shard.
+/// Maximum number of committed log entries sent to a shard in one message.
 pub const COMMITTED_RECORDS_PER_MESSAGE: usize = 4_096;
 
 /// Capacity of the channel from the Raft loop to a shard.
@@ -336,8 +339,8 @@ pub const SNAPSHOT_RETRY_MS: u64 = 1_000;
 /// Delay before retrying a segment allocation that failed on a full disk.
 pub const SPARE_RETRY_MS: u64 = 100;
 
-/// Idle time before extra segments are preallocated. Zero-filling slows appends, so it should not
-/// start during a short lull in a sale.
+/// How long the log must be idle before extra segment files are preallocated. Preallocation slows
+/// appends, so a brief pause in traffic should not trigger it.
 pub const SPARES_AHEAD_IDLE_MS: u64 = 3_000;
 
 /// Extra segments are preallocated only while the disk has space for this many segments.
@@ -370,7 +373,7 @@ pub const WATCHDOG_STALL_CHECKS: u32 = 8;
 pub const LOG_BURST_LINES: NonZeroU32 = NonZeroU32::new(20).unwrap();
 /// Lines per second that one logging statement may emit once it has used up [`LOG_BURST_LINES`].
 pub const LOG_LINES_PER_SECOND: NonZeroU32 = NonZeroU32::new(1).unwrap();
-/// Watchdog checks between two reports of lost log lines: five seconds.
+/// How often lost log lines are reported, in watchdog intervals (five seconds in total).
 pub const LOG_LOSS_REPORT_CHECKS: u32 = 20;
 
 /// TCP keepalive idle time. A vanished host is detected within idle + interval x probes.
@@ -382,24 +385,25 @@ pub const KEEPALIVE_PROBES: u32 = 3;
 
 // The read buffer must never fill up with a single incomplete frame.
 const _: () = assert!(READ_BUFFER_BYTES >= 4 * ticketing_protocol::limits::REQUEST_FRAME_MAX);
-// A chunk from a shard must fit in one chunk of the snapshot file.
+// The locks that a shard sends in one snapshot message must fit in one snapshot file chunk.
 const _: () = assert!(
     SNAPSHOT_LOCKS_PER_CHUNK as usize * crate::locks::HELD_LOCK_BYTES_MAX
         + crate::locks::HELD_SET_BYTES_MAX
         <= ticketing_raftlog::limits::MAX_SNAPSHOT_CHUNK_BYTES
 );
-// Claiming a wildcard address takes `CLAIMS_PER_PORT` file descriptors.
+// Listening on a wildcard address uses `CLAIMS_PER_PORT` file descriptors to keep other servers off
+// the port. They must fit well within the descriptors set aside for the server itself.
 const _: () = assert!((CLAIMS_PER_PORT as u64) < OPEN_FILES_RESERVE / 4);
 const _: () = assert!(PROPOSAL_BYTES_WAITING <= CONSENSUS_BYTES_WAITING);
 const _: () = assert!(UNAUTHENTICATED_DEFAULT <= CONNECTIONS_DEFAULT);
 const _: () = assert!(PEER_ALIVE_MS * 4 <= ticketing_raftlog::limits::PEER_SILENT_MS);
-// Connections must be able to go idle before the shutdown deadline.
+// During shutdown, idle connections must time out before the deadline closes all of them.
 const _: () = assert!(SHUTDOWN_IDLE_TIMEOUT.as_millis() < SHUTDOWN_TIMEOUT.as_millis());
 
 /// Default wait of `ticketing lock`, in seconds.
 pub const LOCK_WAIT_S: u8 = 60;
-/// Default lease of `ticketing lock`, in seconds: the maximum, because the command's running time
-/// is unknown.
+/// Default lease of `ticketing lock`, in seconds. It is the longest lease allowed, because the
+/// user's command may run for any length of time.
 pub const LOCK_LEASE_S: u8 = 250;
 /// `ticketing lock` sends its command SIGTERM this long before the lease expires (at most a quarter
 /// of the lease). SIGKILL follows halfway between SIGTERM and expiry.

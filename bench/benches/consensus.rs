@@ -250,7 +250,7 @@ impl Driver {
         self.send_proposals()
     }
 
-    /// Runs handoffs for at least `time` and returns the elapsed time.
+    /// Releases and re-grants locks for at least `time`, and returns the elapsed time.
     fn run_for(&mut self, time: Duration) -> Result<Duration, Box<dyn Error>> {
         let begin = Instant::now();
         while begin.elapsed() < time {
@@ -306,7 +306,7 @@ impl Driver {
         }
     }
 
-    /// Checks committed entries and proposes a handoff for each grant.
+    /// Checks the committed entries. For each grant, proposes its release and a new grant.
     fn apply(&mut self, committed: &Committed) -> Result<(), Box<dyn Error>> {
         for record in &committed.records {
             let entry = committed.buffer.record(record.offset);

@@ -12,7 +12,8 @@ use crate::{Result, median, spread};
 
 const SINGLE: System = System::Single("sync");
 const CLUSTER: System = System::Cluster("sync");
-/// Each workload's name, system and `loadgen` arguments. `None` uses the published client.
+/// Each workload's name, server setup and `loadgen` arguments. A workload without arguments runs
+/// with the crates.io client instead of `loadgen`.
 const WORKLOADS: [(&str, System, Option<&str>); 6] = [
     ("contended", SINGLE, None),
     ("uncontended", SINGLE, Some("uncontended")),
@@ -25,7 +26,7 @@ const WORKLOADS: [(&str, System, Option<&str>); 6] = [
     ("3 nodes, uncontended", CLUSTER, Some("uncontended")),
     ("3 nodes, hot key", CLUSTER, Some("hot-key")),
 ];
-/// Time for a new server to preallocate its next log segment.
+/// How long to wait after starting a server, so that it can finish preallocating log files.
 const SETTLE: Duration = Duration::from_millis(500);
 
 /// Prints a Markdown table of the median ratios and their geometric mean. `loadgen` must be in

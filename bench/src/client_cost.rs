@@ -60,7 +60,10 @@ pub async fn set_cost(launcher: &Launcher, pairs: u64) -> Result<()> {
                 }
             }
             let [cpu, time] = [cpu, time].map(median);
-            println!("{durability}, {name}: a set takes {cpu:.2}x the CPU, {time:.2}x the time");
+            println!(
+                "{durability}, {name}: locking 4 keys takes {cpu:.2}x the CPU and {time:.2}x the \
+             time of locking 1 key"
+            );
             worst = worst.max(cpu).max(time);
         }
     }

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 use crate::Result;
 
 const BLOCK_BYTES: usize = 4_096;
-/// Roughly the size of a release and the resulting grant.
+/// Test message size: roughly that of a release request or a grant reply.
 const FRAME_BYTES: usize = 32;
 /// Enough samples to include the stalls that some disks have several times per second.
 const SAMPLES: usize = 2_000;

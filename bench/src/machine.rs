@@ -1,4 +1,4 @@
-//! The benchmark machine and the CPU time of its processes.
+//! Describes the machine that runs the benchmark, and measures the CPU time of processes.
 
 use std::fs;
 use std::io::{self, Write};

@@ -78,7 +78,7 @@ enum Suite {
         #[arg(long, default_value = "40000")]
         pairs: NonZeroU64,
     },
-    /// Compare a set of four keys with a single key.
+    /// Compare the cost of locking four keys at once with the cost of locking one key.
     SetCost {
         /// Acquire/release pairs per run.
         #[arg(long, default_value = "30000")]

@@ -20,7 +20,7 @@ use tracing_appender::non_blocking::{NonBlocking, NonBlockingBuilder};
 /// The maximum number of lines queued for stderr. Further lines are dropped.
 pub const QUEUE_LINES_MAX: usize = 4_096;
 
-/// How long [`flush`] and [`write_with_timeout`] wait for a slow reader.
+/// How long [`flush`] and [`write_with_timeout`] wait if the output stream is blocked.
 pub const WRITE_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// `None` if the writer thread could not be started.
@@ -65,7 +65,7 @@ pub fn report_fatal(line: impl Display) {
     write_with_timeout(io::stderr, line);
 }
 
-/// Waits up to [`WRITE_TIMEOUT`] for the lines queued so far.
+/// Waits up to [`WRITE_TIMEOUT`] until the lines queued so far have been written to stderr.
 pub fn flush() {
     let deadline = Instant::now() + WRITE_TIMEOUT;
     let submitted = SUBMITTED.load(Ordering::Relaxed);
@@ -159,7 +159,8 @@ fn write_blocking(stream: impl AsFd, mut bytes: &[u8]) -> io::Result<()> {
         match rustix::io::write(&stream, bytes) {
             Ok(0) => return Err(io::ErrorKind::WriteZero.into()),
             Ok(count) => bytes = &bytes[count..],
-            // The parent process may have made the descriptor non-blocking.
+            // Wait and retry. EAGAIN is possible if the parent process made the descriptor
+            // non-blocking.
             Err(Errno::AGAIN | Errno::INTR) => _ = wait_writable(&stream, None),
             Err(error) => return Err(error.into()),
         }

@@ -35,7 +35,8 @@ static IMAGE: LazyLock<Vec<u8>> = LazyLock::new(|| {
 });
 
 fuzz_target!(|input: &[u8]| {
-    // The first byte selects arbitrary input or mutations of a valid file.
+    // If the first byte is 0, parse the rest as a snapshot. Otherwise, treat the rest as edits to
+    // apply to a valid snapshot.
     let Some((&mode, rest)) = input.split_first() else {
         return;
     };

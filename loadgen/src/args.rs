@@ -187,7 +187,7 @@ pub struct Common {
     /// Seconds of warm-up, which is checked but not measured. Ignored by `sale`.
     #[arg(long, value_name = "S", default_value_t = 2, value_parser = clap::value_parser!(u64).range(0..=3_600))]
     pub warm_up: u64,
-    /// Milliseconds to hold each lock; for `sale`, the mean of a uniform distribution.
+    /// Milliseconds to hold each lock. In `sale`, hold times are random and this is their mean.
     #[arg(long, value_name = "MS", default_value_t = 0, value_parser = clap::value_parser!(u64).range(0..=200_000))]
     pub hold: u64,
     /// Wait timeout of each acquire, in seconds.

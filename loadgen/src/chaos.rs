@@ -74,7 +74,10 @@ impl NodeProcesses {
                 None => sleep(POLL_INTERVAL).await,
             }
         };
-        let (pid, process) = self.0.get(slot).ok_or("the leader's slot has no process")?;
+        let (pid, process) = self
+            .0
+            .get(slot)
+            .ok_or("cannot kill the leader: no process ID is known for that node")?;
         progress.print(&format!("Killing the leader: slot {slot}, pid {pid}."));
         let at_ns = now_ns();
         stats.killed(at_ns);

@@ -17,7 +17,7 @@ const TOKEN_VARIABLE: &str = "TICKETING_CLIENT_TOKEN";
 /// File descriptors needed in addition to the connections.
 pub const FILES_RESERVED: u64 = 64;
 const FIRST_CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
-/// After this long, proceed with the connections that are up: a node may be down.
+/// How long to wait for all connections. The run then starts anyway, as a node may be down.
 const ALL_CONNECTIONS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Clients connect in batches because overflowing the listen backlog costs a one-second retry.
 const CONNECT_BATCH: usize = 500;

@@ -84,7 +84,7 @@ impl Holding {
 
 /// Streams grants to a history file, in release order.
 pub struct Writer {
-    // `None` after an error or `finish`.
+    // The open history file. `None` after a write error or a call to `finish`.
     file: Mutex<Option<GzEncoder<BufWriter<File>>>>,
     failed: Mutex<Option<io::Error>>,
 }

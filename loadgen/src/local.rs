@@ -156,7 +156,7 @@ impl Launcher {
             true => with_death_signal("KILL", &self.binary),
             false => Command::new(&self.binary),
         };
-        // Secret tokens inherited from the environment would override the generated token files.
+        // Unset inherited token variables, which would override the generated token files.
         for kind in ["CLIENT", "PEER", "ADMIN"] {
             command.env_remove(format!("TICKETING_{kind}_TOKEN"));
         }

@@ -90,7 +90,7 @@ async fn run_against_target(
         None => None,
         Some(binary) => {
             progress.print(&format!("Starting a local {NODES}-node cluster."));
-            // Raise the limit first, so that the nodes inherit it.
+            // Raise the open file limit before starting the nodes, so that they inherit it.
             raise_file_limit(common.connections.unwrap_or(0) as usize)?;
             let launcher = Launcher::new(binary);
             // A second Ctrl-C drops this future. Set `canceled` on drop, so that the launcher

@@ -44,7 +44,8 @@ pub fn merge(paths: &[PathBuf]) -> Result<Report, String> {
         .checked
         .push(match (histories.len(), merged.machines.len()) {
             (with, _) if with < reports.len() => format!(
-                "NOT checked across processes: {} ran without --history",
+                "NOT checked across processes: {} ran without --history, so their grants were \
+                 not recorded",
                 reports.len() - with
             ),
             (_, 1) => "across processes: mutual exclusion, increasing and unique tokens".to_owned(),

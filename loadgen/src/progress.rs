@@ -36,7 +36,7 @@ impl Default for Progress {
 
 impl Screen {
     fn new() -> Self {
-        // See https://no-color.org.
+        // Disable colors if `NO_COLOR` is set and not empty (https://no-color.org).
         let is_plain = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
         let bar = if is_plain { "" } else { ":.cyan" };
         let style = |template: &str| match ProgressStyle::with_template(template) {

@@ -26,8 +26,8 @@ const SALE_TIMEOUT: Duration = Duration::from_secs(3_600);
 /// How long in-flight operations may continue after an interrupt.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(6);
-/// After the run, how long to wait for a stall or disconnect that would explain a suspected
-/// violation.
+/// An apparent violation can be a false alarm caused by a stall or disconnect. After the run, wait
+/// up to this long for such a cause to be reported.
 const SETTLE_TIMEOUT: Duration = Duration::from_millis(4_500);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// If a poll runs this much later than planned, this process is considered to have stalled.
@@ -217,7 +217,7 @@ struct Monitor {
     stats: Stats,
     checker: HistoryChecker,
     history: Option<Writer>,
-    /// The time and the [`disruptions`] count of the previous poll.
+    /// When the clients were last polled, and their total of connection disruptions at that time.
     last_poll: Mutex<(u64, u64)>,
 }
 

@@ -233,7 +233,7 @@ mod tests {
         let drawn: Vec<u32> = [0.0, 0.25, 0.5, 0.75, 0.999].map(|p| even.at(p)).to_vec();
         assert_eq!(drawn, [0, 1, 2, 3, 3]);
         let skewed = Zipf::new(4, 1.0);
-        // The weights are 12/25, 6/25, 4/25 and 3/25.
+        // With skew 1, the values 0 to 3 have probabilities 12/25, 6/25, 4/25 and 3/25.
         let drawn: Vec<u32> = [0.0, 0.47, 0.49, 0.73, 0.87, 0.89]
             .map(|p| skewed.at(p))
             .to_vec();

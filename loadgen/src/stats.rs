@@ -93,8 +93,8 @@ impl Stats {
             let unix_ms = (now_ns + self.unix_offset_ns) / 1_000_000;
             totals.timeline.add(unix_ms, elapsed_ns);
         }
-        // Select by scheduled time, so that acquires delayed past the end of the window still
-        // count.
+        // Record the latency of every acquire that was scheduled in the measurement window, even if
+        // it completed after the window ended.
         if (from_ns..until_ns).contains(&scheduled_ns) {
             totals.acquire.add(elapsed_ns);
         }
@@ -294,8 +294,8 @@ impl Timeline {
         self.coarsen();
     }
 
-    /// Grants per second over the buckets entirely between two Unix times; `None` if there are
-    /// none.
+    /// Average grants per second between two Unix times. Only whole time buckets are counted;
+    /// returns `None` if the interval contains no whole bucket.
     #[must_use]
     pub fn rate(&self, from_ms: f64, until_ms: f64) -> Option<f64> {
         let step_ms = self.step_ms as f64;

@@ -70,7 +70,7 @@ struct Scan {
 #[inline]
 fn scan(bytes: &[u8]) -> Scan {
     let (words, rest) = bytes.as_chunks::<8>();
-    // Pad the last word with an allowed byte.
+    // Pad the leftover bytes to 8 with `x`, which is valid in keys and cannot affect the result.
     let mut last = [b'x'; 8];
     for (to, &from) in last.iter_mut().zip(rest) {
         *to = from;
@@ -156,7 +156,8 @@ mod tests {
                 "{len} bytes"
             );
         }
-        // Try every byte pair, both within a word and across a word boundary.
+        // The fast check reads 8 bytes at a time. Try every pair of byte values, both inside an
+        // 8-byte word and straddling two words.
         for first in 0..=255 {
             for second in 0..=255 {
                 for at in [0, 7, 10] {

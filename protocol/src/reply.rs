@@ -251,7 +251,7 @@ fn parse_body(opcode: u8, body: &[u8]) -> Result<Reply, Malformed> {
             None => Err(Malformed::UnknownErrorCode(byte)),
         },
         (_, tail) => {
-            // Only 'A' and 'S' remain, and both carry a token.
+            // The remaining opcodes, 'A' (Acquired) and 'S' (SetAcquired), carry a fencing token.
             let token = tail
                 .first_chunk()
                 .map_or(0, |bytes| u64::from_be_bytes(*bytes));
@@ -291,7 +291,10 @@ fn put_id_byte(out: &mut Vec<u8>, opcode: u8, request_id: u64, byte: u8) {
 
 #[inline]
 fn start<const N: usize>(opcode: u8, body_len: usize, request_id: u64) -> [u8; N] {
-    assert_ne!(request_id, 0, "request id 0 in a reply");
+    assert_ne!(
+        request_id, 0,
+        "cannot encode request id 0 in a reply: ids must be nonzero"
+    );
     let mut frame = [0; N];
     frame[0] = opcode;
     frame[1..HEADER_BYTES].copy_from_slice(&(body_len as u16).to_be_bytes());

@@ -226,7 +226,11 @@ impl<'a> Request<'a> {
     /// If the request id is 0 or [`check`](Request::check) fails.
     pub fn encode(&self, out: &mut Vec<u8>) {
         assert_ne!(self.request_id(), 0, "request id must not be 0");
-        assert_eq!(self.check(), Ok(()), "cannot encode {self:?}: a field is out of bounds");
+        assert_eq!(
+            self.check(),
+            Ok(()),
+            "cannot encode {self:?}: a field is out of bounds"
+        );
         let opcode = self.kind().opcode();
         let id = self.request_id().to_be_bytes();
         match *self {

@@ -61,7 +61,7 @@ pub const TRAILER_BYTES: usize = 8;
 /// Alignment of records and payloads, in bytes.
 pub const RECORD_ALIGN: usize = 8;
 
-/// Flags a sync mark: an empty batch that only records the synced position.
+/// Batch flag: the batch has no entries and only records how far the log has been synced.
 pub const FLAG_MARK: u32 = 1;
 /// Flags the final batch of a graceful shutdown. Always set together with [`FLAG_MARK`].
 pub const FLAG_CLEAN_STOP: u32 = 2;
@@ -147,7 +147,8 @@ pub enum RecordKind {
     Truncate = 16,
     /// Drops all entries; the log continues after the entry at `index` and `term`.
     Reset = 17,
-    /// Skips ahead so that the next entry gets `index`. `term` is the last entry's term.
+    /// Skips log indexes, so that the next entry gets this record's `index`. The record's `term` is
+    /// that of the last entry before the gap.
     Gap = 18,
 }
 
@@ -213,7 +214,7 @@ pub struct IdentityLayout {
     pub reserved: u32,
 }
 
-/// One of the two copies in the state file: a zero-padded block.
+/// The on-disk layout of the hard state. The state file holds two copies, one per block.
 #[derive(Debug, Clone, Copy, Pod, Zeroable)]
 #[repr(C)]
 pub struct StateLayout {

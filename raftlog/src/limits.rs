@@ -107,10 +107,11 @@ pub const MAX_UNPERSISTED_BYTES: u64 = 4 * WINDOW_BYTES;
 /// Maximum snapshot bytes per message.
 pub const SNAPSHOT_CHUNK_BYTES: u32 = 256 << 10;
 
-/// Maximum size of an encoded configuration, and its nominal size for flow control.
+/// Maximum size of an encoded membership configuration. Flow control counts every configuration
+/// entry as this many bytes.
 pub const CONFIG_BYTES: u64 = 256;
 
-/// Maximum term accepted from a peer. Real terms grow by only one per election.
+/// Sanity limit on a term received from a peer. No real cluster holds this many elections.
 pub const MAX_TERM: u64 = 1 << 60;
 
 /// Maximum pending ReadIndex requests. Further requests fail.

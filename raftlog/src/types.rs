@@ -109,7 +109,8 @@ pub enum Durability {
     /// An entry counts as persisted once it is synced to disk.
     #[default]
     Sync,
-    /// After the entry is in the page cache. It survives a process crash but not a machine crash.
+    /// An entry counts as persisted once it is in the page cache, where it survives a process crash
+    /// but not a machine crash.
     Memory,
 }
 

@@ -1,5 +1,5 @@
-//! Admin commands: authenticated with the admin token, written to the audit log, and forwarded to
-//! the replica or a shard.
+//! Authenticates admin commands, writes them to the audit log, and forwards them to the Raft loop
+//! or a shard.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::security::token::Token;
 use super::audit::AuditLog;
 use super::shards::Shards;
 
-/// Longer than the 1.5 s within which the lock table replies to a release.
+/// How long to wait for a forced release. Exceeds the lock table's own 1.5 s reply deadline.
 const FORCE_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// State of the `/commands` route.
@@ -164,7 +164,7 @@ pub(super) async fn handle(
         Err(message) => return (StatusCode::BAD_REQUEST, message).into_response(),
     };
     let done = tokio::task::spawn_blocking(move || {
-        // Never run a command that is missing from the audit log.
+        // Write the audit log entry first, and refuse the command if that write fails.
         if let Err(error) = command_handler.audit.write(&submission, from, None) {
             let message = format!("cannot write the audit log ({error}); the command was not run");
             return AdminResult::Refused { message };

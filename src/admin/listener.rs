@@ -42,7 +42,8 @@ impl Listener for Bounded {
                 break permit;
             }
         };
-        // axum's accept loop backs off when file descriptors run out.
+        // No error handling is needed: axum's `accept` retries, with a delay if file descriptors
+        // run out.
         let (stream, address) = Listener::accept(&mut self.listener).await;
         let timed = TimedStream {
             stream,
@@ -65,7 +66,8 @@ pub(super) struct TimedStream {
 }
 
 impl TimedStream {
-    /// Passes an I/O result through and restarts the idle timer, or fails if the timer has expired.
+    /// If the I/O has completed, restarts the idle timer and returns the result. If it is still
+    /// pending when the timer expires, fails with `TimedOut`.
     fn check_idle<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -144,7 +146,8 @@ mod tests {
                 "a connection beyond the limit should not be accepted"
             );
 
-            // An idle connection fails its read, and dropping it frees its permit.
+            // Reading from an idle connection times out. Closing it then makes room for the waiting
+            // connection.
             let mut silent = accepted.swap_remove(0);
             silent.idle_timer.as_mut().reset(Instant::now());
             let mut byte = [0];

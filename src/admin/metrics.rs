@@ -182,7 +182,7 @@ impl Snapshot {
             ),
             (
                 "executor_stalls",
-                "Times a shard or consensus made no progress for two seconds",
+                "Times a shard or the Raft loop made no progress for two seconds",
                 view.stalls.total.get(),
             ),
             (

@@ -69,7 +69,8 @@ pub fn start(
                 let listener = tokio::net::TcpListener::from_std(listener)?;
                 let router = router(view, shards, command_handler, guard);
                 let service = router.into_make_service_with_connect_info::<SocketAddr>();
-                // axum provides `ConnectInfo` for a custom listener only through `tap_io`.
+                // The no-op `tap_io` is needed: without it, axum cannot give handlers the client's
+                // address (`ConnectInfo`) for a custom listener.
                 let listener = Bounded::new(listener).tap_io(|_| ());
                 axum::serve(listener, service).await
             });
@@ -207,7 +208,7 @@ async fn ready(State(view): State<Arc<NodeView>>) -> impl IntoResponse {
 
 async fn exposition(State(view): State<Arc<NodeView>>) -> impl IntoResponse {
     const TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    // Encoding calls statvfs, which can block on a hung disk.
+    // Use a blocking thread: collecting the metrics calls statvfs, which can hang on a bad disk.
     let encoded = tokio::task::spawn_blocking(move || metrics::encode(&view)).await;
     let reason = match encoded {
         Ok(Ok(text)) => return (StatusCode::OK, [(header::CONTENT_TYPE, TYPE)], text),

@@ -1,4 +1,4 @@
-//! Messages between executors. They are the only interface between the shards and the replica.
+//! Messages between threads. The shards and the Raft loop communicate only through these.
 
 use std::sync::Arc;
 
@@ -178,7 +178,7 @@ pub enum ToReplica {
         /// The log index of the new leader's no-op entry.
         index: LogIndex,
     },
-    /// Shutdown: the shard has closed its connections and is idle.
+    /// Sent during shutdown, once the shard has closed its connections and has no work left.
     Idle {
         /// Whether the shard did any work since its previous report. If so, a message may still be
         /// in flight to another shard.
@@ -197,7 +197,7 @@ pub enum FromReplica {
         /// The no-op's log index.
         index: LogIndex,
     },
-    /// Locks from a snapshot. They precede the log entries that follow that snapshot.
+    /// Load these locks from a snapshot. Sent before any log entry that is newer than the snapshot.
     Restore(Restored),
     /// Copy the currently held locks for a snapshot, and send them as [`SnapshotChunk`]s.
     Snapshot {
@@ -269,7 +269,7 @@ pub enum LeaderState {
     Follower(Option<u8>),
     /// Elected, but not ready to serve yet.
     Elected,
-    /// Leader in this term, with the term's no-op applied on every shard.
+    /// Leader and ready to serve: every shard has applied the no-op entry that starts this term.
     Ready(Term),
 }
 

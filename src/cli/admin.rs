@@ -115,7 +115,7 @@ impl AdminClient {
     ) -> Result<Result<T, Failure>, ureq::Error> {
         let url = format!("http://{admin}{path}");
         let mut request = self.agent.get(&url).query_pairs(query.iter().copied());
-        // Reads on loopback need no token.
+        // Send the admin token only to remote nodes; GET requests over loopback do not need it.
         if !admin.ip().is_loopback()
             && let Ok(token) = std::str::from_utf8(self.token.bytes())
         {
@@ -152,7 +152,7 @@ impl AdminClient {
         let token = self.token_text()?;
         let deadline = Instant::now() + within;
         let mut last = Failure::failed("no admin address was given");
-        // Set once an attempt has an unknown outcome.
+        // Whether an earlier attempt may have executed the command without confirming it.
         let mut may_be_done = false;
         loop {
             for &address in &self.addresses {

@@ -277,7 +277,10 @@ fn add_node(args: &AddNode) -> Result<(), Failure> {
         admin_addr: admin_listen,
     });
     cluster.store(&args.dir)?;
-    println!("node {node_id} for slot {slot} in {}", made.display());
+    println!(
+        "created node {node_id} for slot {slot} in {}",
+        made.display()
+    );
     println!(
         "ticketing serve --config {}",
         made.join(CONFIG_FILE).display()
@@ -305,7 +308,7 @@ impl Addresses {
             SocketAddr::new(host, port + offset)
         };
         let all = |port| (0..args.nodes).map(|slot| location(slot, port)).collect();
-        // The admin address stays on loopback whatever the host is.
+        // Always use a loopback address for the admin port, even if the node has a public IP.
         let admin = |slot: usize| {
             let address = location(slot, args.admin_port);
             let host = if address.ip().is_loopback() {
@@ -384,7 +387,7 @@ impl NodeDir<'_> {
     }
 }
 
-/// Reads the cluster's tokens from the first slot directory that has them.
+/// Reads the cluster's three secret tokens from any existing node's `slot-N` directory.
 fn read_tokens(dir: &Path, slots: usize) -> Result<[Vec<u8>; 3], Failure> {
     let found = (0..slots).find_map(|slot| {
         let dir = dir.join(format!("slot-{slot}"));

@@ -121,8 +121,8 @@ async fn hold_and_run(args: &Args, client: &Client) -> Result<u8, Failure> {
     let ended = match ended {
         Some(ended) => ended.map_err(Failure::failed)?,
         None => {
-            // The command gets half of the remaining time to exit; the rest is for SIGKILL to take
-            // effect.
+            // The lease is about to expire. Give the command half of the remaining time to exit,
+            // which leaves the other half for SIGKILL to take effect.
             let stopped = child.stop(ticket.ending(stop_within / 2)).await;
             stopped.map_err(Failure::failed)?;
             release(&args.key, ticket).await;

@@ -199,7 +199,7 @@ fn change(
         "the change is committed",
         |status| {
             let committed = status.cluster.as_ref().is_some_and(|c| c.config_committed);
-            // A node that has not joined yet has an empty configuration.
+            // Ignore the status of a node that has not joined yet and so knows no voters.
             let has_config = status.members.iter().any(|member| member.slot.is_some());
             committed && has_config && is_done(status)
         },
@@ -236,15 +236,15 @@ fn submit_and_wait(
                 ))
             }));
         }
-        // If the resend fails, keep waiting: the change can still commit after the leader steps
-        // down.
+        // Resend the command. If that fails, keep polling, because the membership change can still
+        // commit after the leader steps down.
         failure = client
             .submit(command, RESEND_INTERVAL, &mut retry_printer)
             .err();
     }
 }
 
-/// The leader's status, or else that of any reachable node.
+/// Fetches the leader's status, falling back to the status of any reachable node.
 fn leader_or_any(client: &AdminClient) -> Result<NodeStatus, Failure> {
     let mut found: Option<NodeStatus> = None;
     let mut failure = Failure::failed("no address was given");

@@ -101,8 +101,8 @@ fn exit_on_sigpipe() {
     let _ = register_conditional_shutdown(SIGPIPE, ENDED_BY_SIGPIPE, always);
 }
 
-/// Runs the command line. Returns 0, [`FAILED`], [`BAD_USAGE`], or a code of `ticketing lock`. The
-/// server may also exit with a [`crate::runtime::fatal::Fatal`] code.
+/// Runs the CLI and returns its exit code: 0, [`FAILED`], [`BAD_USAGE`], or a code specific to
+/// `ticketing lock`. The server may also exit with a [`crate::runtime::fatal::Fatal`] code.
 #[must_use]
 pub fn run() -> ExitCode {
     // Keep tokens and TLS keys out of core dumps, and away from the user's other processes.

@@ -20,10 +20,12 @@ pub enum CoreChoice {
 }
 
 impl CoreChoice {
-    /// Returns one of the `allowed` cores (ascending) for each executor, or none if unpinned.
+    /// Chooses a CPU core for each executor from `allowed`, which must be sorted. Returns an empty
+    /// list if pinning is off.
     ///
     /// # Errors
-    /// A message with the remedy if there are too few cores, or one is repeated or not allowed.
+    ///
+    /// Fails if there are too few cores, or a configured core is repeated or not in `allowed`.
     pub fn assign(&self, executors: usize, allowed: &[usize]) -> Result<Vec<usize>, String> {
         let mut cores: Vec<usize> = match self {
             Self::Any => return Ok(Vec::new()),

@@ -89,7 +89,7 @@ impl LockTable {
         }
 
         let lock = found.unwrap_or_else(|| self.locks.insert(key_hash, key, self.epoch));
-        // Clamp defensively: decoding rejects longer leases, and one would panic the timer wheel.
+        // An overlong lease would panic the timer wheel. Decoding rejects those, but clamp anyway.
         let lease_ms = lease_ms.min(LEASE_MS_MAX);
         self.take_lock(lock, index, lease_ms, false);
         let lease_end_ms = lease_end_ms(self.now_ms, lease_ms);
@@ -155,7 +155,8 @@ impl LockTable {
             return;
         }
         if self.role == Role::Following {
-            // This node has stepped down, and only the leader can release the grant.
+            // This node is no longer the leader, so ask the new leader to release the undelivered
+            // grant.
             return self.orphan(lock, out);
         }
         // Only one Release or Expire may be in flight per lock. If there already is one, leave this

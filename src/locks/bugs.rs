@@ -20,7 +20,7 @@ pub enum TableBug {
 }
 
 impl LockTable {
-    /// Bug: enables `bug`, or restores correct behavior with `None`.
+    /// Enables `bug`, or restores correct behavior with `None`.
     pub fn inject_bug(&mut self, bug: Option<TableBug>) {
         self.bug = bug;
     }

@@ -10,7 +10,7 @@ use super::keyset::KeySet;
 use super::limits::{LEASE_MS_MAX, SET_KEYS_MAX};
 use super::table::LockTable;
 
-/// A key set counts as this many locks towards the chunk size.
+/// Snapshot chunks hold a limited number of locks. One key set counts as this many locks.
 const SET_WEIGHT: u32 = SET_KEYS_MAX as u32;
 const _: () = assert!(HELD_SET_BYTES_MAX <= SET_KEYS_MAX * HELD_LOCK_BYTES_MAX);
 
@@ -27,7 +27,7 @@ pub(super) struct Capture {
     changed: Vec<u8>,
     /// Bytes of `changed` already emitted.
     taken: usize,
-    /// Key sets are scanned in token order; those up to this token are done.
+    /// The snapshot has scanned every key set whose fencing token is at most this value.
     pub(super) sets_done: u64,
     /// The highest token that the snapshot includes. Later key sets were granted after it began.
     pub(super) sets_end: u64,

@@ -9,8 +9,8 @@ use super::requests::RequestQueue;
 use super::reservations::Reservation;
 use super::wheel::{NIL, TimerArena, TimerNode};
 
-/// The keys of one shard may share their lowest or highest hash bits. Rotating the hash makes the
-/// hash table use the middle bits instead.
+/// Bits to rotate a key's hash by before using it in the hash table. Keys on the same shard may
+/// have equal low or high hash bits, which would otherwise cause collisions.
 const INDEX_ROTATION: u32 = 20;
 
 /// A Release or Expire that is proposed but not yet applied.
@@ -38,7 +38,7 @@ pub(super) enum PendingGrant {
 pub(super) struct Lock {
     pub(super) key: Box<[u8]>,
     pub(super) key_hash: u64,
-    /// The current token, or 0 if the lock is free.
+    /// The holder's fencing token, or 0 if the lock is free.
     pub(super) token: u64,
     /// When the current grant was applied.
     pub(super) granted_ms: u64,
@@ -88,7 +88,8 @@ impl Lock {
         self.token != 0
     }
 
-    /// Whether the next holder can be chosen: none is pending, and the lock is free or being freed.
+    /// Whether the next waiter can be granted the lock: no other grant is pending, and the lock is
+    /// free or its release or expiry has been proposed.
     pub(super) fn awaits_grant(&self) -> bool {
         self.grant == PendingGrant::None && (!self.is_held() || self.removal != Removal::None)
     }

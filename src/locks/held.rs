@@ -55,7 +55,7 @@ pub struct HeldLock<'a> {
     pub token: u64,
     /// The lease as it was granted, in milliseconds.
     pub lease_ms: u32,
-    /// How long until an Expire may be proposed, in milliseconds.
+    /// The time left until the leader may expire this lock, in milliseconds.
     pub left_ms: u32,
 }
 
@@ -66,7 +66,7 @@ pub enum HeldLockError {
     #[error("held lock is truncated")]
     Truncated,
     /// The token is zero.
-    #[error("token 0 in a held lock")]
+    #[error("held lock has fencing token 0, which is never valid")]
     ZeroToken,
     /// The key is empty or too long.
     #[error("held lock has a key of {0} bytes, expected 1 to 128")]
@@ -105,7 +105,7 @@ impl<'a> HeldLock<'a> {
             Shape::SetMember => SHAPE_SET_MEMBER,
             Shape::Set(_) => SHAPE_SET,
         };
-        // The longest lease fits three bytes.
+        // Store the lease in three bytes; even the maximum lease leaves the fourth byte zero.
         let [e0, e1, e2, _] = self.lease_ms.to_le_bytes();
         out.extend_from_slice(&[e0, e1, e2, shape]);
         out.extend_from_slice(&self.left_ms.to_le_bytes());

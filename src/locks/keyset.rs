@@ -10,7 +10,7 @@ pub const KEY_SET_BYTES_MAX: usize = 1 + SET_KEYS_MAX * (1 + KEY_BYTES_MAX);
 /// earlier, when the request is parsed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct KeySet<'a> {
-    // Always validated by `split`.
+    // Invariant: these bytes are a valid key set encoding, as checked by `split`.
     encoded: &'a [u8],
 }
 
@@ -36,7 +36,7 @@ impl<'a> KeySet<'a> {
         if !(SET_KEYS_MIN..=SET_KEYS_MAX).contains(&usize::from(count)) {
             return None;
         }
-        // Starting from the empty slice makes the order check reject an empty first key too.
+        // `previous` starts out empty, so `key <= previous` below also rejects an empty first key.
         let mut previous: &[u8] = &[];
         for _ in 0..count {
             let (&length, after) = rest.split_first()?;

@@ -1,4 +1,4 @@
-//! Stepping down, and resolving the proposals that were in flight.
+//! How the lock table handles a loss of leadership, including its uncommitted proposals.
 
 use super::command::Command;
 use super::entry::{PendingGrant, Removal};

@@ -120,7 +120,7 @@ impl TableLimits {
         ];
         assert!(
             counts.iter().all(|&count| count <= COUNT_MAX),
-            "a count of TableLimits is above COUNT_MAX"
+            "every count in TableLimits must be at most COUNT_MAX"
         );
     }
 }

@@ -60,7 +60,7 @@ impl Proposals {
         other.clear();
     }
 
-    /// Adds a copy of `unit`, for a caller that forwards part of a buffer.
+    /// Appends a copy of `unit`, a group of commands that must stay adjacent in the log.
     pub fn push_unit(&mut self, unit: Unit<'_>) {
         self.bytes.extend_from_slice(unit.bytes);
         self.commands += unit.len();

@@ -177,7 +177,7 @@ impl Requests {
         let request = self.slab.remove(id as usize);
         assert!(
             !request.timer.is_armed(),
-            "a request was removed with its timer set"
+            "a request's timer must be canceled before the request is removed"
         );
         match self
             .index

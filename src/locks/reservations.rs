@@ -16,8 +16,8 @@ const RESERVATION_CONNECTION: u32 = u32::MAX;
 pub struct Reservation {
     /// The shard that coordinates the set.
     pub home: u16,
-    /// The request's number on the coordinating shard. Numbers wrap, but only long after a request
-    /// has completed.
+    /// Identifies the multi-key acquire within its coordinating shard. The counter wraps around,
+    /// but a value is reused only long after its request has completed.
     pub set: u32,
     /// The key's index within the set.
     pub key_index: u8,
@@ -96,7 +96,8 @@ pub enum SetMessage {
         /// The reply for the client.
         reply: LockReply,
     },
-    /// To the set's coordinating shard: the result of a `Check`.
+    /// Answers a `Check` message: tells the shard coordinating a multi-key release whether one of
+    /// the keys is held with the given fencing token.
     Checked {
         /// Identifies the key that was checked.
         reservation: Reservation,

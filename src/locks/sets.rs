@@ -61,7 +61,7 @@ impl TimerArena for Arena {
     }
 }
 
-/// The held key sets whose first key this table owns.
+/// The currently held key sets that this shard manages because it owns their first key.
 pub(super) struct HeldSets {
     sets: Arena,
     by_token: BTreeMap<u64, u32>,
@@ -296,8 +296,8 @@ impl LockTable {
         self.send_set_message(home, SetMessage::Applied { index, all });
     }
 
-    /// Removes the set and returns whether it was held. Returns `false` if another shard owns its
-    /// first key.
+    /// Removes the key set's record and returns whether the set was held. Only the shard that owns
+    /// the set's first key has that record, so other shards return `false`.
     fn remove_set(
         &mut self,
         index: u64,

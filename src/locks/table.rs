@@ -21,7 +21,8 @@ use super::wheel::{NIL, TimerWheel};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
-    /// Only applies entries, during recovery or on a follower. Requests get NotActive.
+    /// The node is a follower or is recovering. The table applies committed entries, but rejects
+    /// client requests with NotActive.
     Following,
     /// The node is the leader and ready.
     Serving,
@@ -122,8 +123,8 @@ impl LockTable {
             bug: self.bug,
             ..fresh
         };
-        // Continue the request numbers, so that late messages about old requests cannot match new
-        // ones.
+        // Keep the request counter across the reset, so that a late message about an old request
+        // cannot be mistaken for one about a new request.
         let set_requests = self.set_requests.renewed();
         *self = Self {
             set_requests,
@@ -522,7 +523,8 @@ impl LockTable {
         waiters.head()
     }
 
-    /// Marks the request's Grant as in flight. The caller proposes it.
+    /// Records that the request is waiting for its Grant to commit. The caller must then propose
+    /// the Grant.
     fn mark_granting(&mut self, request: u32, indeterminate_ms: u64) {
         self.waits
             .arm(&mut self.requests, request, indeterminate_ms);
@@ -547,7 +549,8 @@ impl LockTable {
         self.waits.cancel(&mut self.requests, waiter);
     }
 
-    /// Unlinks a request from its lock. Its command, if any, stays in flight.
+    /// Removes the lock's reference to a request and cancels the request's timer. A command that
+    /// was already proposed for the request can still commit.
     pub(super) fn detach(&mut self, request: u32) {
         self.waits.cancel(&mut self.requests, request);
         let Request { lock, phase, .. } = *self.requests.get(request);

@@ -125,7 +125,7 @@ pub enum Applied {
         /// The grant's fencing token, which is the index of its log entry.
         token: u64,
     },
-    /// A Grant found the lock held. This should not happen.
+    /// A Grant command was rejected because the lock was already held, which indicates a bug.
     GrantRejected,
     /// A Release removed the lock.
     Released,

@@ -75,8 +75,8 @@ impl AddressTable {
         File::open(data_dir)?.sync_all()
     }
 
-    /// Records an address and returns whether the table changed. A full table first evicts
-    /// non-members.
+    /// Records an address and returns whether the table changed. If the table is full, nodes that
+    /// are not cluster members are evicted to make room.
     pub(super) fn insert(&mut self, config: &Config, node: NodeId, address: SocketAddr) -> bool {
         if self.entries.get(&node) == Some(&address) {
             return false;
@@ -178,7 +178,8 @@ pub(super) fn announced(
     }
 }
 
-/// Dials new addresses and saves the table in the background.
+/// Handles a change to the peer address table: connects to new addresses and saves the table in the
+/// background.
 pub(super) fn changed(inner: &Rc<RefCell<Inner>>) {
     dial_wanted(inner);
     inner.borrow_mut().addresses_dirty = true;

@@ -10,7 +10,7 @@ use ticketing_raftlog::{LogIndex, RecordKind, RecordRef, Term};
 #[derive(Debug)]
 #[expect(
     clippy::large_enum_variant,
-    reason = "almost every value is the large variant"
+    reason = "almost every value is the large variant, so boxing it would not save memory"
 )]
 pub enum Received {
     /// For the Raft core.
@@ -204,7 +204,7 @@ fn run_kind(previous: LogIndex, run: &peer::Run<'_>) -> Option<AppendKind> {
         (Kind::Noop, _) => AppendKind::Noop,
         (Kind::Commands, _) => AppendKind::Commands,
         (Kind::Config, Some(config)) => AppendKind::Config(config),
-        // An Append without entries is a probe, so its kind does not matter.
+        // Only an Append with no entries can lack the configuration, so any entry kind will do.
         (Kind::Config, None) => AppendKind::Commands,
     })
 }

@@ -26,7 +26,7 @@ pub(super) async fn accept(inner: Rc<RefCell<Inner>>, listener: ThreadedListener
             return;
         }
         let Ok(socket) = socket else {
-            // Usually a lack of file descriptors; back off.
+            // `accept` failed, usually because file descriptors ran out. Wait before retrying.
             pause(&inner, PEER_REDIAL_MAX_MS).await;
             continue;
         };

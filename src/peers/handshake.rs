@@ -188,7 +188,11 @@ async fn check_identity(
     let node = NodeId(remote.node_id);
     tracing::debug!(%node, version, "peer authenticated");
     if !inner.borrow_mut().checks.begin(node) {
-        return Err("earlier handshakes with this peer are still waiting for the disk".into());
+        return Err(
+            "earlier handshakes with this peer are still waiting for the disk to save the peer's \
+         identity"
+                .into(),
+        );
     }
     let inner = Rc::clone(inner);
     runtime::spawn_local(async move {

@@ -73,7 +73,7 @@ pub struct Setup {
 #[derive(Debug)]
 #[expect(
     clippy::large_enum_variant,
-    reason = "almost every value is the large variant"
+    reason = "almost every value is the large variant, so boxing it would not save memory"
 )]
 pub enum Event {
     /// Frames to this peer now use a new connection. Earlier frames may have been lost.
@@ -114,7 +114,7 @@ pub(crate) struct Inner {
     known: RaftState,
     // `None` while a background thread is writing the file.
     file: Option<PeersFile>,
-    // Reserved disk space, so that a peer can be admitted on a full disk.
+    // Disk space that can be freed to save the peers file when the disk is full.
     reserve: Reserve,
     // Peer acknowledgments that arrived while the peers file was being written, to record later.
     acknowledged: VecDeque<Acknowledged>,
@@ -198,7 +198,7 @@ impl Peers {
         let updated = {
             let mut inner = self.inner.borrow_mut();
             let config = inner.known.config;
-            // An address announced by the node itself takes precedence.
+            // Ignore the operator's address if the node has already announced its own.
             !inner.has_announced(node) && inner.addresses.insert(&config, node, address)
         };
         if updated {
@@ -318,7 +318,8 @@ impl Inner {
         self.setup.doorbell.ring();
     }
 
-    /// The most recently active connection from a different process with the same node ID.
+    /// Looks for another process that uses the ID `node`, and returns its most recently active
+    /// connection.
     fn live(&self, node: NodeId, process: ProcessId) -> Option<LiveConnection> {
         let now_ms = self.setup.clock.now_ms();
         let node = self.nodes.get(&node)?;
@@ -360,7 +361,8 @@ impl Inner {
         }
     }
 
-    /// Selects the connection for sending, and emits an event if it changes.
+    /// Chooses which connection to use for sending to peer `id`. Emits `Connected` or `Lost` if the
+    /// choice changes.
     fn choose(&mut self, id: NodeId) {
         let Some(node) = self.nodes.get_mut(&id) else {
             return;

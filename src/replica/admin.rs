@@ -262,7 +262,7 @@ impl Replica {
         cluster.view.set(runtime::unix_ms(), state);
         let transfer_due = self.ready && cluster.admin.should_transfer(now_ms);
         if changed {
-            // Compare the state hashes again, because the result depends on which node is the
+            // Recheck for diverged lock state, since how it is handled depends on which node is
             // leader.
             self.compare_hashes();
         }

@@ -29,7 +29,7 @@ use crate::runtime::disk::{exit_on_disk_error, is_full};
 const APPENDS_PER_TURN: usize = 8;
 
 impl Replica {
-    /// Starts disk work until the disk is busy or nothing is left.
+    /// Starts pending disk operations until one is in progress or none remain.
     pub(super) fn next_work(&mut self, now_ms: u64) {
         let mut appends = 0;
         while self.job.is_none() && !self.disk.is_busy() && appends < APPENDS_PER_TURN {
@@ -66,8 +66,8 @@ impl Replica {
         self.store.is_none() && needed
     }
 
-    /// The new upper bound on log indexes to persist before the next append, if one is due. Only
-    /// memory durability uses it.
+    /// With memory durability, log indexes must stay below a limit stored on disk. Returns the new
+    /// limit if it must be raised before the next append.
     fn ceiling_due(&self) -> Option<LogIndex> {
         self.log
             .ceiling_due(self.tail.pending_reset().map(LogIndex::next))
@@ -94,7 +94,8 @@ impl Replica {
                     "shutting down with unwritten entries because the disk is full"
                 );
                 self.proposals = ProposalQueue::default();
-                // Later entries must be dropped too, or they would be written at the wrong indexes.
+                // Also drop the entries queued after that batch, or they would get the wrong log
+                // indexes.
                 self.tail.discard();
                 return self.close();
             }
@@ -248,7 +249,7 @@ impl Replica {
     pub(super) fn take_store(&mut self) -> HardStateStore {
         match self.store.take() {
             Some(store) => store,
-            None => unreachable!("another job is using the state file"),
+            None => unreachable!("only one disk job may use the Raft state file at a time"),
         }
     }
 
@@ -299,7 +300,7 @@ impl Replica {
                 ceiling,
                 result,
             } => {
-                exit_on_disk_error(result, "persisting the log index ceiling");
+                exit_on_disk_error(result, "persisting the upper bound on log indexes");
                 self.store = Some(store);
                 self.log.ceiling_raised(ceiling);
             }

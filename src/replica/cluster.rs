@@ -363,7 +363,8 @@ impl Replica {
         // core has requested but this loop has not processed.
         let last = self.last;
         if first <= last {
-            // Entries missing from the log were never appended and need no tracking.
+            // Ignore an incomplete read: an entry that never reached the log has no outcome to
+            // track.
             self.tail
                 .read(&self.log, first, last.0 - first.0 + 1, |record| {
                     if record.term == term && record.kind == RecordKind::Command {
@@ -447,7 +448,8 @@ impl Replica {
             if self.leading.is_none() {
                 retire(&cluster.data_dir);
             }
-            // A leader transfers leadership before it exits.
+            // This node was removed while it is the leader. Delay its exit until it has transferred
+            // leadership.
             cluster.is_leaving = true;
         }
     }

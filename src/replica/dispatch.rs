@@ -91,7 +91,8 @@ impl Dispatcher {
         self.cursor
     }
 
-    /// Moves the cursor past an installed snapshot that ends at `index`.
+    /// Skips the entries covered by an installed snapshot: the next entry sent to the shards is the
+    /// one after `index`.
     pub(super) fn resume_after(&mut self, index: LogIndex) {
         self.cursor = index.next();
         self.dispatched = None;
@@ -102,7 +103,7 @@ impl Dispatcher {
         self.parked.iter().any(|messages| !messages.is_empty())
     }
 
-    /// The last entry dispatched, even if its message is still waiting for channel capacity.
+    /// The index of the last entry that was sent to the shards or queued for sending.
     pub(super) fn dispatched(&self) -> Option<LogIndex> {
         self.dispatched
     }
@@ -172,7 +173,7 @@ impl Dispatcher {
             true => commit,
             false => commit.min(log.index().next_index().previous()),
         };
-        // The file may still hold entries that a pending truncation replaces. Do not read those.
+        // Limit reads from the log file to entries that no pending truncation will remove.
         let in_file = commit.min(tail.stale_from().previous());
         let holds_nothing = tail.is_resetting();
         while !self.is_parked() && self.cursor <= commit {
@@ -264,7 +265,9 @@ impl Dispatcher {
             if let Some(outcomes) = outcomes.as_deref_mut()
                 && !outcomes.is_empty()
             {
-                // Shards must apply the earlier entries before they learn of dropped proposals.
+                // This entry shows that some of this node's proposals will never commit. Send the
+                // entries collected so far first: shards must apply them before they are told of
+                // those failures.
                 if taken > 0 && outcomes.would_drop(record.term) {
                     break;
                 }

@@ -41,7 +41,7 @@ pub(super) enum Verdict {
     },
     /// This node is the leader, and its state hash differs from the majority's.
     LeaderDiverged { index: LogIndex },
-    /// Every voter has reported, and no hash has a majority.
+    /// Every voter has reported its lock state hash, but no majority agrees on one value.
     NoMajority { index: LogIndex },
 }
 
@@ -232,8 +232,8 @@ mod tests {
             decided(2, Some(2), &[(1, 8), (2, 7), (3, 7)]),
             Verdict::Continue
         );
-        // No divergence is reported without a majority of voters (learners do not count) and a
-        // known leader.
+        // A node counts as diverged only if the leader is known and a majority of voters agree on a
+        // different hash. Node 4 is a learner and does not count toward that majority.
         assert_eq!(decided(1, Some(2), &[(1, 8), (2, 7)]), Verdict::Continue);
         assert_eq!(
             decided(1, Some(2), &[(1, 8), (2, 7), (4, 7)]),

@@ -286,7 +286,7 @@ impl Replica {
             return;
         };
         let Some((_, file)) = cluster.incoming.receiving.take() else {
-            unreachable!("installing a snapshot that was not received");
+            unreachable!("a snapshot must be received before it is installed");
         };
         tracing::info!(index = %snapshot.last.index, bytes = snapshot.bytes, "installing the leader's snapshot");
         cluster.incoming.job = Some(Box::pin(async move {

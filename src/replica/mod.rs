@@ -1,8 +1,8 @@
-//! The replica: commits the shards' proposals through Raft and dispatches committed entries to the
-//! shards that own their keys.
+//! The Raft loop (`Replica`): commits the shards' proposals and sends each committed entry to the
+//! shards that own its keys.
 //!
-//! Proposals that arrive during a disk write form the next batch (group commit). When a shard's
-//! channel is full, dispatch pauses and the log acts as the buffer.
+//! Proposals that arrive during a disk write form the next batch (group commit). If a shard's
+//! channel is full, committed entries wait in the log until there is room.
 
 mod admin;
 mod append;

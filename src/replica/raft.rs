@@ -63,7 +63,8 @@ impl Replica {
                 source,
             } => self.append(first, count, term, kind, source),
             Output::Send { to, message } => self.send(to, &message),
-            // The dispatcher reads the commit index directly from the core.
+            // Nothing to do: the code that sends entries to the shards polls the commit index
+            // itself.
             Output::Commit { .. } => {}
             Output::RoleChanged { role, term, leader } => self.role_changed(role, term, leader),
             Output::ProposalRefused { .. } => self.accepted = false,

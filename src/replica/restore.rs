@@ -51,7 +51,8 @@ impl Restore {
         }
     }
 
-    /// Dispatches a chunk once it is read. Returns `Ready(true)` at the end of the snapshot.
+    /// Polls the background read of a snapshot chunk and sends its locks to the shards. Returns
+    /// `Ready(true)` once the whole snapshot has been read.
     pub(super) fn poll_job(
         &mut self,
         cx: &mut Context<'_>,

@@ -11,7 +11,7 @@ use super::state::Replica;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ShutdownPhase {
-    /// Running normally, or waiting for the shards to go idle.
+    /// Shutdown has not been requested, or it is still waiting for the shards to become idle.
     Serving,
     /// All shards are idle. The remaining proposals are being written.
     Closing,

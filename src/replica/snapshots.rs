@@ -174,7 +174,8 @@ impl Snapshots {
         matches!(self.state, State::Idle) && now_ms >= self.retry_ms && self.is_due(log)
     }
 
-    /// Starts or advances a snapshot without blocking. A snapshot never extends past `persisted`.
+    /// Starts or continues taking a snapshot, without blocking. The snapshot covers only entries
+    /// already on disk, up to index `persisted`.
     pub(super) fn turn(
         &mut self,
         now_ms: u64,
@@ -343,8 +344,8 @@ pub(super) fn compaction_index(
         .fold(index, LogIndex::min)
 }
 
-/// The log bytes to retain for lagging peers, given the snapshot's size. If segments are scarce,
-/// only the newest segment's worth is retained.
+/// How many bytes of log to keep for lagging peers after a snapshot of size `bytes`. If segments
+/// must be freed, keeps only as many bytes as the newest segment holds.
 fn log_for_peers(policy: &SnapshotPolicy, bytes: u64, log: &Log, needs_segments: bool) -> u64 {
     if needs_segments || log.segment_files() >= SNAPSHOT_SEGMENT_FILES {
         let newest = log.segments().last();
@@ -365,7 +366,7 @@ fn receive_chunks(
     {
         assert_eq!(
             chunk.index, index,
-            "received a chunk of a different snapshot"
+            "a shard sent a chunk that does not belong to the snapshot being written"
         );
         *shards_left -= usize::from(!chunk.more);
         chunks.push(chunk);

@@ -47,13 +47,12 @@ pub(super) struct Replica {
     pub(super) inputs: VecDeque<Input>,
     // The payload of the Raft message being processed.
     pub(super) received: Vec<u8>,
-    // The records of the proposal being passed to the core.
+    // Holds a proposal's log records while the Raft core decides whether to accept it.
     pub(super) proposing: Option<Proposing>,
     pub(super) accepted: bool,
     pub(super) log: Log,
     pub(super) tail: Tail,
-    // The last log index according to the Raft outputs handled so far. That entry may not be
-    // written yet.
+    // The index of the last log entry, including entries that are not yet written to disk.
     pub(super) last: LogIndex,
     // `None` while a background thread is writing the state file.
     pub(super) store: Option<HardStateStore>,
@@ -95,7 +94,7 @@ pub(super) struct Replica {
     pub(super) drained: usize,
     pub(super) stepped_down: bool,
     pub(super) shutdown_transfer: TransferState,
-    // No majority agrees on the state hash, so proposals have stopped.
+    // Set when no majority of voters agrees on the lock state hash. This node then stops proposing.
     pub(super) diverged: bool,
     // `None` in single mode.
     pub(super) cluster: Option<Cluster>,
@@ -144,7 +143,8 @@ impl Replica {
             proposing: None,
             accepted: false,
             log: setup.log,
-            // Direct writes bypass the page cache, so cache recent entries to avoid disk reads.
+            // Sync mode writes with O_DIRECT, bypassing the page cache, so keep recent entries in
+            // memory to avoid reading them back from disk.
             tail: Tail::new(setup.durability == Durability::Sync),
             last: setup.last.0,
             store: Some(setup.hard_state_store),
@@ -330,8 +330,9 @@ impl Replica {
         let stuck_in_stop = self.blocked.is_some() && self.flags.shutdown_requested();
         while stuck_in_stop || self.proposals.bytes < CONSENSUS_BYTES_WAITING {
             match self.from_shards.try_recv() {
-                // Drop proposals while the log is closing. They arrive only after the shutdown
-                // deadline, when no client is left to notify.
+                // Discard proposals once shutdown is closing the log. A proposal can arrive this
+                // late only if the shutdown deadline has passed, so no client is waiting for its
+                // result.
                 Some(ToReplica::Proposals { .. }) if self.stop != ShutdownPhase::Serving => {}
                 Some(ToReplica::Proposals {
                     shard,
@@ -364,7 +365,7 @@ impl Replica {
         }
     }
 
-    /// Starts serving once every shard has reached this term's no-op.
+    /// Lets a new leader serve clients once every shard has applied all entries before its no-op.
     fn become_ready(&mut self) {
         let Some(term) = self.leading else {
             return;

@@ -80,7 +80,7 @@ impl Entries {
 #[derive(Debug)]
 pub(super) struct Tail {
     keeps_recent: bool,
-    // The cache: consecutive entries that are already written.
+    // A cache of the most recently written log entries, in index order.
     recent: VecDeque<Entries>,
     recent_bytes: usize,
     queue: VecDeque<(Op, Epoch)>,
@@ -187,8 +187,8 @@ impl Tail {
                 let is_reset = matches!(control, Control::Reset { .. });
                 self.queue.pop_front();
                 if is_reset {
-                    // Give a log reset its own batch: a small batch is more likely to fit on a full
-                    // disk, and the reset frees all older segments.
+                    // Write the log reset record in a batch by itself, so that it is more likely to
+                    // fit on a nearly full disk. Once written, it frees all older segments.
                     self.writing_epoch = epoch;
                     return Some(batch);
                 }
@@ -199,7 +199,9 @@ impl Tail {
         while let Some((Op::Entries(_), op_epoch)) = self.queue.front() {
             let op_epoch = *op_epoch;
             let Some((Op::Entries(entries), _)) = self.queue.pop_front() else {
-                unreachable!("the queue's front was matched above");
+                unreachable!(
+                    "the loop condition guarantees that the first queued item is `Op::Entries`"
+                );
             };
             assert_eq!(
                 entries.first,
@@ -374,7 +376,7 @@ impl Tail {
     }
 }
 
-/// Copies as many entries as fit into `batch`. Returns those and the remainder.
+/// Copies entries into `batch` until it is full. Returns the copied entries and any left over.
 fn fill(batch: &mut BatchBuilder, entries: Entries) -> (Entries, Option<Entries>) {
     let mut offset = 0;
     let mut count = 0;

@@ -56,8 +56,7 @@ impl Executor {
                 let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
                 let _ = started.send(Ok(waker));
                 main().await;
-                // Run the reactor once more, so that it closes dropped files and releases their
-                // locks.
+                // Let glommio's reactor close the dropped files, which releases their file locks.
                 yield_to_reactor().await;
             }),
             Err(error) => drop(started.send(Err(error))),

@@ -92,7 +92,7 @@ impl Fatal {
 /// Makes a panic on any thread exit the process. An executor that lost a task would otherwise keep
 /// serving with inconsistent state.
 pub fn exit_on_panic() {
-    // The default hook is not chained, because it blocks on a full stderr.
+    // Do not call the default panic hook: it would block if the stderr pipe were full.
     std::panic::set_hook(Box::new(|info| {
         if crate::runtime::is_catching_panic() {
             return;

@@ -18,6 +18,6 @@ pub(super) fn of_stream(stream: &TcpStream) -> BorrowedFd<'_> {
 }
 
 pub(super) fn of_file(file: &DmaFile) -> BorrowedFd<'_> {
-    // SAFETY: closing or dropping the file takes it by value, which the borrow prevents.
+    // SAFETY: `file` cannot be closed or dropped while borrowed, so its descriptor stays open.
     unsafe { BorrowedFd::borrow_raw(file.as_raw_fd()) }
 }

@@ -1,5 +1,5 @@
-//! TCP sockets on glommio. They are created with `socket2` and then adopted, because glommio can
-//! neither set the listen backlog nor bind before connecting.
+//! TCP sockets on glommio. They are created with `socket2` and then handed to glommio, whose own
+//! API can neither set the listen backlog nor bind before connecting.
 
 use std::cell::RefCell;
 use std::future::poll_fn;

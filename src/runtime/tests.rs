@@ -84,7 +84,8 @@ fn serves_more_sockets_than_the_ring_depth() {
             (0..sockets).map(connect).collect::<Vec<_>>()
         });
         let served = Rc::new(Cell::new(0));
-        // Every socket has a pending read before the first byte is sent.
+        // Start a read on every socket before any client sends, so that all reads are pending at
+        // once.
         for _ in 0..sockets {
             let socket = listener.accept().await.expect("accepted");
             let served = Rc::clone(&served);
@@ -259,7 +260,7 @@ fn dropping_a_socket_with_a_pending_event_closes_it() {
             waiting.is_err(),
             "the read should time out: nothing was sent"
         );
-        // Drop the socket while its readiness event is in flight.
+        // Make the socket readable, then drop it before the event loop can handle that event.
         client.write_all(&byte).expect("sent");
         drop(socket);
         let refused = blocking(move || {
@@ -292,13 +293,14 @@ fn backlog_holds_a_burst_and_sockets_inherit_options() {
     let mut files = rustix::process::getrlimit(rustix::process::Resource::Nofile);
     files.current = files.maximum;
     rustix::process::setrlimit(rustix::process::Resource::Nofile, files).expect("raised");
-    // Twice the common default backlog of 1,024.
+    // Open more connections than the usual default backlog of 1,024 holds, if the kernel allows.
     let burst = somaxconn.min(2_048);
     run(move || async move {
         let (listener, address) = listen();
         let mut waiting = Vec::new();
         for number in 0..burst {
-            // Nothing accepts yet, so a connection beyond the backlog would never complete.
+            // `accept` has not been called yet, so this connect times out if the listen backlog is
+            // too small.
             let limit = Duration::from_secs(20);
             let stream = TcpStream::connect_timeout(&address, limit);
             waiting.push(stream.unwrap_or_else(|error| panic!("{number}: {error}")));
@@ -413,7 +415,7 @@ fn a_direct_file_holds_a_shared_lock_until_it_is_dropped() {
             file.as_file().try_lock().is_err(),
             "the file should be locked while it is open for direct writes"
         );
-        // The second write is larger than the registered buffers.
+        // Test both a small write and one too large for io_uring's registered buffers.
         for bytes in [vec![1; 4_096], vec![2; 1 << 20]] {
             assert_eq!(direct.write_at(&bytes, 0).await.ok(), Some(bytes.len()));
             assert!(std::fs::read(file.path()).expect("readable") == bytes);
@@ -421,7 +423,10 @@ fn a_direct_file_holds_a_shared_lock_until_it_is_dropped() {
     });
     let deadline = Instant::now() + Duration::from_secs(20);
     while recovery.try_lock().is_err() {
-        assert!(Instant::now() < deadline, "the executor leaked the file");
+        assert!(
+            Instant::now() < deadline,
+            "the file is still locked; the executor should have closed it"
+        );
         std::thread::yield_now();
     }
 }

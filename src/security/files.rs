@@ -1,4 +1,4 @@
-//! Reads files named in the configuration, with a remedy in each error.
+//! Reads the files that the configuration refers to. Each error says how to fix the problem.
 
 use std::fs;
 use std::io;

@@ -54,7 +54,7 @@ impl HandshakeConfig {
 pub enum Outcome {
     /// The client knows the token.
     Accepted,
-    /// The proof was wrong, and the client was sent a refusal.
+    /// The client failed to prove that it knows the token, and was sent a refusal.
     Refused,
     /// The connection failed or timed out. The server sends no refusal, because the client would
     /// take it for a permanent error.

@@ -21,7 +21,7 @@ pub struct Claim {
 }
 
 impl Claim {
-    /// The claimed address, with port 0 replaced by the assigned port.
+    /// The claimed address. If port 0 was requested, this has the port that the OS assigned.
     #[must_use]
     pub fn address(&self) -> SocketAddr {
         self.address
@@ -91,7 +91,8 @@ fn hold_names(address: SocketAddr) -> io::Result<Vec<UnixListener>> {
     if ip.is_unspecified() {
         return names.map(|name| hold_name(&name)).collect();
     }
-    // The same link-local address can exist on several interfaces.
+    // Include the interface in the name, so that the same IPv6 link-local address on two interfaces
+    // does not count as a conflict.
     let interface = match (address, ip) {
         (SocketAddr::V6(address), IpAddr::V6(_)) => address.scope_id(),
         _ => 0,

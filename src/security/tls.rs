@@ -317,7 +317,8 @@ impl TlsSocket {
     fn poll_read(&self, cx: &mut Context<'_>, buffer: &mut [u8]) -> Poll<io::Result<usize>> {
         let state = &mut *self.state.borrow_mut();
         loop {
-            // A full socket may have left handshake data unsent.
+            // First send any TLS handshake data that did not fit in the socket's send buffer
+            // earlier.
             if let Poll::Ready(Err(error)) = state.flush(&self.socket, cx) {
                 return Poll::Ready(Err(error));
             }

@@ -61,7 +61,7 @@ pub fn machine(executors: usize, connections: Option<u32>) -> Result<Capacity, S
     Ok(capacity)
 }
 
-/// The message, with remedy, for an executor that failed to start although [`machine`] passed.
+/// Builds the error message for an executor that failed to start, with the limits to check.
 #[must_use]
 pub fn explain_executor_failure(error: &io::Error) -> String {
     let remedy = match error.kind() {

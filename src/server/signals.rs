@@ -60,7 +60,8 @@ impl SignalWatcher {
         })
     }
 
-    /// From now on, delivers stop signals through [`Self::wait`] instead of exiting.
+    /// Marks the data directory as opened. From now on, a stop signal is returned by [`Self::wait`]
+    /// instead of ending the process immediately.
     pub fn opened(&self) {
         self.is_opening.store(false, Ordering::Release);
     }

@@ -30,7 +30,7 @@ impl Rounds for ReplicaCounters {
     }
 }
 
-/// The main loop of a shard or of consensus, as the watchdog sees it.
+/// The watchdog's state for detecting a stall in one shard's main loop or in the Raft loop.
 pub struct ExecutorProbe {
     name: String,
     executor: Waker,
@@ -43,8 +43,8 @@ pub struct ExecutorProbe {
 }
 
 impl ExecutorProbe {
-    /// Creates a probe for one main loop. `doorbell` wakes the loop, and `executor` wakes its
-    /// executor.
+    /// Creates a stall detector for one event loop. `doorbell` wakes the loop's task, and
+    /// `executor` wakes the thread that runs it.
     pub fn new(
         name: &str,
         executor: &Waker,
@@ -95,7 +95,7 @@ impl ExecutorProbe {
     }
 }
 
-/// Watches `probes` for as long as the process lives, and reports lost log lines.
+/// Starts a thread that checks each executor for stalls and reports dropped log lines.
 pub fn start(mut probes: Vec<ExecutorProbe>, stalls: Arc<StallCounters>) {
     std::thread::Builder::new()
         .name("watchdog".into())

@@ -44,7 +44,7 @@ pub struct Connection {
     pub active_ms: u64,
     /// When the socket stopped accepting pending output.
     pub write_stalled_since_ms: Option<u64>,
-    /// When reading was paused for too many requests in flight.
+    /// The time at which reading was paused because too many requests were in flight.
     pub read_stalled_since_ms: Option<u64>,
     /// Makes the connection's task exit on its next poll.
     pub closing: bool,
@@ -142,8 +142,8 @@ impl Connection {
     /// The connection has failed.
     pub fn flush(&mut self, now_ms: u64) -> io::Result<()> {
         let result = self.write_out(now_ms);
-        // Mark written grants as sent even after an error: they may have reached the client and
-        // must not be released.
+        // Even if the write failed partway, treat the grants already written as delivered. The
+        // client may have received them, so their locks must not be released.
         while self
             .unsent
             .front()

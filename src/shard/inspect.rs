@@ -27,7 +27,8 @@ pub(super) struct Inspection {
 struct Scan {
     next: u32,
     limit: usize,
-    // Keyed by (waiters, time held, slab index), so the first entry is the one to evict.
+    // The most contended locks so far, sorted by (waiters, time held, slab index). When over
+    // `limit`, the first (least contended) entry is dropped.
     hottest: BTreeMap<(u32, u64, u32), LockStatus>,
     reply: SyncSender<Vec<LockStatus>>,
 }
@@ -42,7 +43,8 @@ impl Shard {
             } => {
                 let hash = key_hash(self.setup.key_seed, &key);
                 let found = self.table.lock(now_ms, hash, &key).map(status);
-                // The admin server may have stopped waiting.
+                // Ignore a failed send: the admin server may have timed out and dropped the
+                // receiver.
                 let _ = reply.try_send(found.into_iter().collect());
             }
             ShardQuery::Locks {

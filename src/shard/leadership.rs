@@ -13,7 +13,7 @@ use crate::locks::{Command, KeySet, LockReply, Origin, Orphan, ProposalOutcome};
 
 use super::state::{ConnectionRef, Shard};
 
-/// Placeholder `Origin::shard` that marks a release requested by a peer.
+/// A special `Origin::shard` value: the release request came from another node, not a client.
 const PEER: u16 = u16::MAX;
 /// A sentinel for `Origin::shard`: the release comes from this node itself, to free a lock whose
 /// grant no client is using.
@@ -77,7 +77,8 @@ pub(super) struct Leadership {
     pending_reads: BTreeMap<u64, PendingRead>,
     last_read_id: u64,
     orphans: VecDeque<OrphanRelease>,
-    // Peers that requested releases, indexed by `Origin::connection`.
+    // Peers that asked this node to release a lock. For such a request, `Origin::connection` is an
+    // index into this list.
     peers: Vec<NodeId>,
 }
 
@@ -261,7 +262,8 @@ impl Shard {
         let out = &mut self.outputs;
         let table = &mut self.table;
         match operation {
-            // Peer and admin releases identify a key set by its first key.
+            // A release from a peer or an operator names one key. If that is the first key of a key
+            // set, the whole set is released.
             Operation::Release { token } if origin.shard >= OPERATOR => {
                 table.release_grant(now_ms, origin, arrived_ms, key_hash, key, token, out);
             }
@@ -285,7 +287,10 @@ impl Shard {
         self.proposing_since_us = None;
         self.leadership.lead = lead;
         if let LeaderState::Ready(_) = lead {
-            debug_assert!(unsent.is_empty(), "proposed before the leader was ready");
+            debug_assert!(
+                unsent.is_empty(),
+                "a shard must not propose commands before the leader is ready to serve"
+            );
             self.table.set_ready(now_ms);
             if self.shutdown.is_requested() {
                 self.table.stop_acquires(now_ms, &mut self.outputs);
@@ -307,7 +312,7 @@ impl Shard {
         }
     }
 
-    /// Reports to the table that one of its proposals will never be applied here.
+    /// Tells the lock table that a command it proposed will never be applied on this node.
     pub(super) fn dropped(&mut self, now_ms: u64, command: &[u8], outcome: ProposalOutcome) {
         let Ok(command) = Command::decode(command) else {
             unreachable!("a locally encoded command failed to decode");

@@ -49,7 +49,8 @@ impl Outbox {
         self.set_messages.push(set_message);
     }
 
-    /// Returns an undeliverable grant to the shard that owns its key.
+    /// Tells the shard that owns the key to release a grant that could not be delivered to its
+    /// client.
     pub fn undelivered(&mut self, origin: Origin, grant: GrantRef) {
         self.forward(origin, 0, &[], ForwardedRequest::Undelivered(grant));
     }

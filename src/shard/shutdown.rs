@@ -99,7 +99,8 @@ impl Shard {
             self.send_to_replica(ToReplica::Drained);
         }
         if now_ms >= refuses_at_ms && !self.shutdown.refuses {
-            // Reject the requests held for the next leader before their connections close.
+            // The shutdown deadline is near. Reject the requests that are still waiting for a new
+            // leader, so that their clients get a reply before being disconnected.
             self.shutdown.refuses = true;
             self.refuse_parked();
         }

@@ -60,7 +60,7 @@ pub(super) struct Shard {
     pub(super) capture: CaptureState,
     pub(super) leadership: Leadership,
     pub(super) inspection: Inspection,
-    // The last clock reading, in wrapping microseconds.
+    // The time when the clock was last read, in microseconds. Wraps around on overflow.
     pub(super) now_us: u32,
     // The time of the first socket read since the last loop iteration.
     pub(super) read_since_us: Option<u32>,
@@ -168,7 +168,7 @@ impl Shard {
     /// Reads the clock, caches it in `now_us`, and returns it in milliseconds.
     pub(super) fn read_clock(&mut self) -> u64 {
         let now_us = self.setup.clock.now_us();
-        // Truncation is intended: these timestamps wrap.
+        // Keep only the low 32 bits. Durations are computed with wrapping arithmetic.
         self.now_us = now_us as u32;
         now_us / 1_000
     }
@@ -556,7 +556,7 @@ impl Shard {
         for (to, set_message) in self.outputs.set_messages.drain(..) {
             self.outboxes[usize::from(to)].set_message(set_message);
         }
-        // Publish metrics before replying, so they include this request.
+        // Update the metrics first, so that a client that has its reply sees its request counted.
         self.publish();
         self.replica_blocked = !self.flush_to_replica();
         self.outbox_blocked = false;

@@ -31,7 +31,7 @@ struct Fixture {
     replica_inbox: Receiver<ToReplica>,
     requests: Sender<ToShard>,
     replies: Receiver<ToShard>,
-    // Keeps the channel open.
+    // Never read; held only so that the snapshot channel stays open.
     _chunks: Receiver<SnapshotChunk>,
 }
 

@@ -261,7 +261,8 @@ enum Step {
         back: u64,
     },
     ApplyOwn,
-    /// A command that the table did not propose. `own` falsely marks it as the table's.
+    /// Applies a command that this lock table did not propose. If `own` is set, the table is
+    /// falsely told that it did.
     Foreign {
         kind: u8,
         key: u8,

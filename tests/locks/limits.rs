@@ -1,4 +1,4 @@
-//! Tests each table limit at its value and one above.
+//! Tests each limit of the lock table, both exactly at the limit and just over it.
 
 use crate::script::Runner;
 use ticketing::locks::limits::{ADVANCE_BUDGET, COUNT_MAX, LEASE_MS_MAX, WAIT_MARGIN_MS_MAX};

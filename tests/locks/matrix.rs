@@ -136,7 +136,7 @@ const IMPOSSIBLE: &[(Row, Column, &str)] = &[
     (
         DisconnectInFlight,
         Free,
-        "with a Grant in the log the key is not free",
+        "a free key has no Grant in flight",
     ),
     (Expiry, Free, "a free key has no lease"),
 ];

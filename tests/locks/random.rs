@@ -196,7 +196,8 @@ impl World {
             }
             Step::Undelivered { pick } => {
                 if !self.delivered.is_empty() {
-                    // Pick a recent grant, since older ones are rarely current.
+                    // Pick a recent grant, since most older grants have already been released or
+                    // have expired.
                     let at = self.delivered.len() - 1 - pick % self.delivered.len().min(KEYS);
                     let (grant, key) = self.delivered[at];
                     self.table.undelivered(now, grant, &mut self.out);
@@ -405,7 +406,8 @@ impl World {
         let stats = self.table.stats();
         assert_eq!(stats.in_flight as usize, self.model.log_len());
         assert_eq!(stats.requests as usize, self.model.pending().len());
-        // The deadlines must match exactly, except that overdue ones count as now.
+        // The table and the model must agree on the next deadline. Past deadlines are clamped to
+        // the current time before comparing.
         let next_ms = self
             .table
             .next_deadline_ms()

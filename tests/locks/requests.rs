@@ -204,7 +204,8 @@ fn undelivered_grant_is_released_once() {
         ("undelivered b", ""),
         ("apply", "c=R"),
         ("undelivered b", ""),
-        // Another key reuses the slab index; the stale reference must not release it.
+        // The lock on `other` reuses the table entry of b's old lock. Reporting b's grant as
+        // undelivered must not release the new lock.
         ("acquire d@other 9", "[G]"),
         ("apply", "d=A5"),
         ("undelivered b", ""),

@@ -128,7 +128,7 @@ fn grants_and_releases_all_keys() {
         assert!(KEYS.iter().all(|key| node.token_of(key) == Some(token)));
         sums.push(node.sum());
 
-        // A token of another grant releases nothing.
+        // A release with the wrong fencing token must leave every key held.
         let token_before = token - 1;
         let (_, applied) = node.apply(
             6,

@@ -7,7 +7,7 @@ use ticketing::locks::{
     TableLimits, held_locks, key_hash,
 };
 
-/// The longest lease plus its drift allowance and grace period.
+/// The most time a lease can have left: 250 s, plus 250 ms for clock drift and 20 ms of grace.
 const LONGEST_LEFT_MS: u32 = 250_250 + 20;
 
 fn encode(lock: &HeldLock<'_>) -> Vec<u8> {

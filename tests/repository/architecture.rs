@@ -265,7 +265,8 @@ fn no_file_has_a_thousand_lines() {
 
 #[test]
 fn string_continuations_use_one_backslash() {
-    // `\\` at the end of a line would put a backslash and a newline into the message.
+    // Reject lines that end in two backslashes. Instead of continuing a string literal, that typo
+    // inserts a backslash and a newline into it.
     for part in [
         "src",
         "raftlog/src",

@@ -37,7 +37,7 @@ fn guide_lists_exactly_the_exit_codes() {
 fn systemd_restart_policy_matches_the_guide() {
     let rows = numbered_rows("docs/guide/operations.md", "\n## Exit codes");
     let no_restart = rows.iter().filter(|(_, restarts)| restarts == "no");
-    // `Restart=on-failure` already excludes exit code 0.
+    // The unit file need not list exit code 0: `Restart=on-failure` never restarts on success.
     let no_restart = no_restart.filter(|(code, _)| *code != 0);
     let no_restart: Vec<String> = no_restart.map(|(code, _)| code.to_string()).collect();
     let unit = document("deploy/ticketing.service");
@@ -194,7 +194,7 @@ fn raft_page_names_existing_code() {
         // A row names a source file, then tests that must exist in that file. A test name ending in
         // `...` matches by prefix.
         let mut file: Option<&str> = None;
-        // Skip the first column, which uses the Raft paper's terms.
+        // Skip the first column: it contains terms from the Raft paper, not names from the code.
         let (_, row) = row.split_once(" | ").expect("columns");
         for name in row.split('`').skip(1).step_by(2) {
             names += 1;

@@ -51,7 +51,7 @@ fn check_expiry_after_disconnect(server: &Server, disconnect: Disconnect, lease_
     let lease = Duration::from_secs(u64::from(lease_s));
     // The server extends each lease slightly to allow for clock drift.
     let server_lease = lease.mul_f64(1.001) + Duration::from_millis(20);
-    // The server's clock has millisecond resolution.
+    // Allow for rounding error, because the server measures time in whole milliseconds.
     let rounding = Duration::from_millis(2);
 
     let key = format!("{disconnect:?}-{lease_s}");
@@ -76,7 +76,9 @@ fn check_expiry_after_disconnect(server: &Server, disconnect: Disconnect, lease_
         since_granted < time_limit(server_lease + SLACK),
         "{key}: handed off too late, after {since_granted:?}"
     );
-    println!("{disconnect:?}, lease {lease:?}: handed off after {since_granted:?}");
+    println!(
+        "{disconnect:?}, lease {lease:?}: the next waiter got the lock after {since_granted:?}"
+    );
 }
 
 #[test]
@@ -150,13 +152,13 @@ fn disconnect_racing_a_grant_leaks_no_lock() {
         race.disconnect_with_short_lease();
     }
     let (delivered, released) = (race.delivered, race.released);
-    // Both orders must be well covered: disconnect before the reply, and after it.
+    // The test must often hit both sides of the race: disconnecting before the reply and after it.
     assert!(
         delivered > 50 && released > 50,
         "{delivered} disconnects after the reply, {released} before"
     );
 
-    // The only remaining locks are delivered grants with a 1 s lease.
+    // Every lock that is still held has a 1 s lease, so all of them must expire soon.
     let deadline = Instant::now() + time_limit(millis(1_021) + SLACK);
     while race.server.metric("locks_held") > 0 {
         assert!(Instant::now() < deadline, "a lock outlived its lease");
@@ -228,7 +230,8 @@ impl Race {
         self.released += 1;
     }
 
-    /// Here the test cannot know whether the grant was delivered, so it relies on lease expiry.
+    /// Disconnects a client around the time of its grant. The server may consider the grant
+    /// delivered and keep the lock, so a 1 s lease ensures that the key is freed.
     fn disconnect_with_short_lease(&mut self) {
         let disconnect = DISCONNECTS[self.rng.u64(..2) as usize];
         let key = self.new_key();
@@ -261,7 +264,8 @@ impl Race {
         (client, token)
     }
 
-    /// Spins for a random time of up to twice the latency estimate.
+    /// Busy-waits for a random time of up to twice the estimated reply latency, so that the next
+    /// action races with the reply.
     fn pause(&mut self, kind: usize) {
         let pause = Duration::from_micros(self.rng.u64(..2 * self.latency_us[kind] + 1));
         let started = Instant::now();

@@ -62,7 +62,7 @@ fn referenced_metrics_are_exported_and_documented() {
         for metric in mentioned {
             assert!(
                 all.contains(&metric),
-                "{name} names {metric}, which no server exports"
+                "{name} mentions the metric {metric}, which the server does not export"
             );
         }
     }
@@ -141,7 +141,7 @@ fn histograms_record_request_latency() {
         assert!(value(&format!("ticketing_{name}_seconds_sum ")) > 0.0);
     }
     for stage in stages {
-        // A sanity check on the unit: no stage can take longer than the test.
+        // Check that the metric is in seconds: in a smaller unit, the total could exceed 60.
         let sum = value(&format!("ticketing_{stage}_seconds_sum "));
         assert!((0.0..60.0).contains(&sum), "{stage}: {sum}");
     }

@@ -1,4 +1,4 @@
-//! Ratios between Ticketing and the other systems, and their required minimums.
+//! Computes Ticketing's performance relative to other systems and checks the required minimums.
 
 use std::fmt::{self, Display, Formatter};
 
@@ -16,7 +16,8 @@ enum Metric {
     ServerCpu,
 }
 
-/// A ratio to report. If `floor` is set, the median over all rounds must reach it.
+/// A performance ratio between Ticketing and another system. `floor`, if set, is the minimum for
+/// its median over all rounds.
 struct Bound {
     load: Load,
     metric: Metric,

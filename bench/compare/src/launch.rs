@@ -32,7 +32,7 @@ struct Probe {
 /// Starts `system` under `data_root` and waits until every node is ready.
 pub fn start(system: System, data_root: &Path) -> Result<LocalService, Box<dyn Error>> {
     let mut service = LocalService::new(data_root)?;
-    // SIGKILL would leak PostgreSQL's shared memory.
+    // Stop the servers with SIGINT, because SIGKILL would leak PostgreSQL's shared memory.
     service.drop_signal = Signal::INT;
     // Client addresses come first, then peer addresses, then election addresses.
     let addrs = free_addresses(system.nodes() as u16 * 3)?;

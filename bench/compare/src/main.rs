@@ -182,7 +182,7 @@ fn write_report(report: &Report, output: &Output) -> Result<ExitCode, Box<dyn Er
         .filter(|ratio| ratio.is_failed())
         .count();
     if failed > 0 {
-        println!("compare: FAILED: {failed} ratios are below their floor");
+        println!("compare: FAILED: {failed} performance ratios are below their required minimum");
         return Ok(ExitCode::from(FAILED));
     }
     Ok(ExitCode::SUCCESS)

@@ -78,7 +78,7 @@ impl Report {
         }
     }
 
-    /// Concatenates the rounds of reports from the same machine, versions and window length.
+    /// Merges reports. Fails if they differ in machine, software versions or measurement time.
     pub fn joined(reports: Vec<Report>) -> Result<Report, String> {
         let joined = reports
             .into_iter()

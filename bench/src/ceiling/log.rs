@@ -1,4 +1,5 @@
-//! The minimum cost of durability: one synced block per batch of replies.
+//! A minimal stand-in for the log that syncs one block per batch of replies, to measure the lowest
+//! possible cost of durability.
 
 use std::fs::File;
 use std::io;
@@ -8,7 +9,7 @@ use std::path::Path;
 use rustix::fs::{Mode, OFlags};
 
 const BLOCK_BYTES: usize = 4_096;
-/// File size in blocks. All are written in advance, as in a log segment.
+/// The file size in blocks. The whole file is preallocated, like a real log segment.
 const BLOCKS: u64 = 2_048;
 
 /// An anonymous file written with direct I/O, like Ticketing's log.

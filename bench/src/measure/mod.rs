@@ -43,8 +43,8 @@ pub enum Length {
     Pairs(u64),
     /// The run ends after a warm-up followed by a fixed measurement time.
     Timed {
-        /// The warm-up time. It is extended, up to fourfold, until every task has completed an
-        /// acquire/release pair.
+        /// The minimum warm-up time. Warm-up continues until every task has acquired and released a
+        /// lock once, but lasts at most four times this long.
         warm_up: Duration,
         /// The measurement time.
         window: Duration,
@@ -352,7 +352,9 @@ impl Observer for Recorder {
         let error = match op.release {
             Release::None => format!("acquire of key {key} failed: {}", op.error),
             Release::Failed(_) => format!("release of key {key} failed: {}", op.error),
-            Release::NotCurrent => format!("key {key} was lost before its release"),
+            Release::NotCurrent => {
+                format!("the lock on key {key} was no longer held when the client released it")
+            }
             Release::Released => {
                 let mut task = self.task(op.task);
                 if std::mem::replace(&mut task.is_warm, true) && self.measuring.load(Relaxed) {

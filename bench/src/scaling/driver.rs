@@ -25,7 +25,8 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 /// The length of the time slices used to find a run's lowest throughput.
 pub const SLICE: Duration = Duration::from_millis(250);
 
-/// Acquires use the requester's index plus 1 as their request ID. Releases count up from here.
+/// The first request ID for releases. It is far above the IDs of acquires, which are the
+/// requester's index plus 1, so the two never collide.
 const FIRST_RELEASE_ID: u64 = 1 << 40;
 
 /// The size of the workload.
@@ -58,7 +59,7 @@ struct Key {
     /// The token of the latest grant, or 0.
     token: u64,
     waiters: u32,
-    /// When the release was sent, if no grant has arrived since.
+    /// When this key's latest release was sent. Cleared when the next grant arrives.
     released_at: Option<Instant>,
 }
 
@@ -157,7 +158,7 @@ impl Driver {
         Ok(())
     }
 
-    /// The highest token so far, which is also a log index.
+    /// The highest fencing token received so far. A token is the log index of its grant.
     pub fn highest_token(&self) -> u64 {
         self.highest
     }

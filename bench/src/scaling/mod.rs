@@ -24,7 +24,7 @@ pub struct Args {
     /// Seconds to measure each step.
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u64).range(1..=60))]
     seconds: u64,
-    /// Measure only this step, as in `--axis keys --at 1000000`.
+    /// Measure a single value of the axis instead of all, as in `--axis keys --at 1000000`.
     #[arg(long)]
     at: Option<usize>,
     /// Write JSON and plots to this directory.
@@ -50,7 +50,8 @@ pub fn run(args: &Args, launcher: Launcher, machine: &str) -> Result<()> {
             report.write(dir)?;
         }
         if !report.cliffs.is_empty() {
-            result = Err(format!("throughput does not scale with {}", axis.name()).into());
+            result =
+                Err(format!("throughput dropped sharply while varying {}", axis.name()).into());
         }
     }
     result

@@ -181,8 +181,9 @@ impl Client {
         self.handle.shared.domain.clone()
     }
 
-    /// Closes the client and all its clones. Pending acquires fail, and their late grants are
-    /// released. Waits up to 5 s for pending releases. Release your tickets before calling this.
+    /// Closes the client and all its clones. Pending acquires fail; if the server still grants one,
+    /// the client releases that lock. Waits up to 5 s for pending releases. Release your tickets
+    /// before calling this.
     pub async fn close(&self) {
         let shared = &self.handle.shared;
         shared.start_close();
@@ -333,7 +334,7 @@ fn verdict(reply: Reply) -> Verdict {
         Reply::TimedOut { .. } => AcquireError::NotAcquired(NotAcquired::TimedOut),
         Reply::Busy { .. } => AcquireError::NotAcquired(NotAcquired::Busy),
         Reply::Error { code, .. } => AcquireError::InvalidArgument(InvalidArgument::Rejected(code)),
-        // Only Indeterminate can reach this arm, and it is the safe default for anything else.
+        // The only other valid reply is Indeterminate. Treat an unexpected reply the same way.
         _ => AcquireError::Indeterminate(Unknown::Server),
     })
 }
@@ -545,7 +546,8 @@ async fn run_releases(shared: Arc<Shared>) {
             // sent afterwards.
             let is_done = shared.budget.used() == 0
                 && !shared.half_close_if_acquiring()
-                // Check again: a late grant may just have queued another release.
+                // Recheck for pending releases: a grant for a canceled acquire may just have queued
+                // one.
                 && shared.budget.used() == 0;
             if is_done || now >= close_by {
                 let _ = shared.stop.send_replace(true);

@@ -61,7 +61,7 @@ pub enum ConfigError {
         error: std::io::Error,
     },
     /// A CA file without a usable certificate.
-    #[error("{}: {reason}: a CA file has one or more PEM certificates", .path.display())]
+    #[error("{}: {reason}: a CA file must contain one or more PEM certificates", .path.display())]
     CaFile {
         /// The file.
         path: PathBuf,

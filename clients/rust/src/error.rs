@@ -46,7 +46,7 @@ pub enum NotAcquired {
     #[error("busy: the key is held, or the server is at capacity")]
     Busy,
     /// No connection became available during the wait.
-    #[error("no connection within the wait ({last})")]
+    #[error("no connection to a server before the wait timed out (last error: {last})")]
     NotConnected {
         /// The last connection error.
         last: LinkError,
@@ -145,7 +145,7 @@ pub enum Unconfirmed {
     #[error("no leader was available")]
     NoLeader,
     /// The release was sent, but got no reply or an Indeterminate one.
-    #[error("sent, but no definite reply arrived")]
+    #[error("the release was sent, but no definite reply arrived, so its outcome is unknown")]
     NoReply,
     /// Too many releases are in flight.
     #[error("{} releases are already in flight", crate::limits::RELEASES_MAX)]
@@ -255,7 +255,8 @@ pub enum LinkError {
 }
 
 impl LinkError {
-    /// Whether the error points to a wrong token, fingerprint, mode or address order.
+    /// Whether the error suggests a misconfigured client: a wrong token, cluster fingerprint, mode
+    /// (single or cluster) or order of server addresses.
     pub fn is_refusal(&self) -> bool {
         matches!(
             self,

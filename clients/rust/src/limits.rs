@@ -62,7 +62,8 @@ pub const RELEASE_REPLY_DEADLINE: Duration = Duration::from_millis(1_500);
 pub const TRY_REPLY_DEADLINE: Duration = Duration::from_millis(4_500);
 /// The client closes a connection if a reply is overdue and nothing has arrived for this long.
 pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(3);
-/// Even an active connection is closed once a reply is overdue by this much.
+/// The client closes a connection once a reply is this overdue, even if other replies are still
+/// arriving.
 pub const OVERDUE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Minimum interval between a connection's deadline checks.
@@ -79,14 +80,14 @@ pub const WRITE_CHUNK: usize = 64 << 10;
 /// Bytes of replies that are read at once.
 pub const READ_BUFFER: usize = 32 << 10;
 
-// The client's requests must fit the server's default per-connection limit, plus its reserve for
-// releases.
+// The client must never exceed the server's default limit on in-flight requests per connection. The
+// server allows 4,096 releases on top of that limit.
 const _: () = assert!(MAX_PENDING_MAX + ABANDONED_MAX <= IN_FLIGHT_PER_CONNECTION_DEFAULT);
 const _: () = assert!(
     MAX_PENDING_MAX + ABANDONED_MAX + RELEASES_MAX <= IN_FLIGHT_PER_CONNECTION_DEFAULT + 4_096
 );
 const _: () = assert!(MAX_PENDING_DEFAULT <= MAX_PENDING_MAX);
-// A call must time out before its overdue reply causes the connection to be closed.
+// When a reply is late, the call must time out before the whole connection does.
 const _: () = assert!(REPLY_GRACE.as_millis() < SILENCE_TIMEOUT.as_millis());
 const _: () = assert!(
     TRY_TIMEOUT.as_millis() < TRY_REPLY_DEADLINE.as_millis() + SILENCE_TIMEOUT.as_millis()
@@ -94,5 +95,5 @@ const _: () = assert!(
             < RELEASE_REPLY_DEADLINE.as_millis() + SILENCE_TIMEOUT.as_millis()
 );
 const _: () = assert!(SILENCE_TIMEOUT.as_millis() < OVERDUE_TIMEOUT.as_millis());
-// The largest reply fits the read buffer many times.
+// The read buffer must hold more than 64 replies of the maximum size.
 const _: () = assert!(READ_BUFFER > 64 * ticketing_protocol::limits::REPLY_FRAME_MAX);

@@ -66,8 +66,9 @@ macro_rules! held_methods {
                     .saturating_duration_since(Instant::now())
             }
 
-            /// Resolves `margin` before [`valid_until`](Self::valid_until), so that work can stop
-            /// in time. Does not borrow the ticket.
+            /// Returns a future that completes when only `margin` is left until
+            /// [`valid_until`](Self::valid_until), so that work can stop in time. It does not
+            /// borrow the ticket.
             pub fn ending(&self, margin: Duration) -> impl Future<Output = ()> + Send + use<> {
                 let valid_until = self.held.valid_until;
                 let at = valid_until.checked_sub(margin).unwrap_or_else(Instant::now);

@@ -27,7 +27,7 @@ pub(crate) fn trusting(path: &Path) -> Result<Arc<ClientConfig>, ConfigError> {
     if roots.is_empty() {
         return Err(refuse("no certificate found".to_owned()));
     }
-    // Select the provider explicitly, since the application may link another one.
+    // Choose `ring` explicitly, since the application may also link another rustls crypto provider.
     let provider = Arc::new(rustls::crypto::ring::default_provider());
     let config = ClientConfig::builder_with_provider(provider)
         .with_safe_default_protocol_versions()

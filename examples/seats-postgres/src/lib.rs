@@ -26,15 +26,15 @@ CREATE TABLE IF NOT EXISTS sales (
     token bigint NOT NULL
 );";
 
-/// Raises the hall's fence to the caller's token and reads the seat count in one statement. After
-/// this, writes with an older token fail.
+/// Stores the caller's fencing token in the hall's row if it is the highest so far, and reads the
+/// seat counts in the same statement. From then on, writes with an older token fail.
 pub const OPEN: &str = "
 UPDATE halls SET fence = $3
  WHERE hall = $1 AND domain = $2 AND fence < $3
 RETURNING sold, capacity";
 
-/// Sells a seat, rechecking the fence in the same statement. Writes no row if a newer holder has
-/// raised the fence.
+/// Sells a seat only if the hall's `fence` column still equals the caller's fencing token. Writes
+/// nothing if a newer lock holder has stored a higher token.
 pub const SELL: &str = "
 WITH mine AS (
     UPDATE halls SET sold = $4
@@ -118,7 +118,7 @@ pub enum Opened {
 pub struct Purchase<'a> {
     /// The connection to the database.
     pub database: &'a Client,
-    /// The hall, which is also the key of the lock.
+    /// The name of the hall whose seats are being sold. It is also used as the lock key.
     pub hall: &'a str,
     /// The server or cluster that issued the token. Tokens are comparable only within one domain.
     pub domain: &'a str,
@@ -129,7 +129,8 @@ pub struct Purchase<'a> {
 }
 
 impl Purchase<'_> {
-    /// Reads the next available seat, checking or raising the fence as the strategy requires.
+    /// Reads the next available seat. Depending on the strategy, also checks or updates the highest
+    /// fencing token stored for the hall.
     ///
     /// # Errors
     /// Any database error.

@@ -80,10 +80,12 @@ async fn buy(
         strategy,
     };
     match purchase.open().await? {
-        Opened::Refused => println!("rejected: stale token or wrong domain"),
+        Opened::Refused => {
+            println!("rejected: the fencing token is stale or comes from a different lock service")
+        }
         Opened::SoldOut => println!("sold out"),
         Opened::Seat(seat) if strategy == Strategy::ClientClock && ticket.time_left().is_zero() => {
-            println!("rejected: lease expired before seat {seat}");
+            println!("rejected: lease expired before seat {seat} could be sold");
         }
         Opened::Seat(seat) => {
             println!("seat {seat}, token {}: press Enter to buy", ticket.token());

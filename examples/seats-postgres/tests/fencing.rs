@@ -102,7 +102,8 @@ fn sell_out(server: &str, database: &Postgres, hall: &str, strategy: Strategy) -
             break;
         }
         if !line.starts_with("seat ") {
-            // The server is restarting, or a paused buyer's lease has not expired yet.
+            // The buyer did not get the lock, so try again. This is expected while the server
+            // restarts or a paused buyer still holds the lock.
             assert!(line.starts_with("not acquired: "), "{strategy}: {line:?}");
             continue;
         }

@@ -41,7 +41,8 @@ fn detects_overlap() {
     grant(&checker, &first, 100, 2);
     grant(&checker, &second, 101, 3);
     assert_eq!(violation_kinds(&checker), ["overlap"]);
-    // The first holder's release must not clear the second holder.
+    // After the first holder releases, the second still holds the key, so a third grant overlaps
+    // too.
     checker.releasing(1, 100, 4 * MS);
     grant(&checker, &requested(&checker, 1, 5), 102, 6);
     assert_eq!(violation_kinds(&checker), ["overlap", "overlap"]);
@@ -154,7 +155,8 @@ fn fifo_check_skips_exempt_waiters() {
     checker.not_granted(&gone, 500 * MS);
     checker.requested(1, 0, WAIT, false);
     grant(&checker, &requested(&checker, 1, 600), 100, 700);
-    // The first waiter is so close to its timeout that it may have left the queue.
+    // Overtaking a waiter that is about to time out is not a FIFO violation, because the server may
+    // already have removed it from the queue.
     requested(&checker, 2, 0);
     grant(&checker, &requested(&checker, 2, 30_000), 101, 59_000);
     assert_eq!(violation_kinds(&checker), [""; 0]);
@@ -215,7 +217,8 @@ fn detects_early_expiry() {
     assert_eq!(violation_kinds(&checker), [""; 0]);
     checker.release_rejected(1, 100, 5 * MS, 10 * MS, 11 * MS);
     assert_eq!(violation_kinds(&checker), ["early expiry"]);
-    // After a disconnect, a rejected release may be a retry, so it adds no violation.
+    // After a disconnect, the client may resend a release that already succeeded, so a rejection
+    // must not be reported as another early expiry.
     checker.disturbed(6 * MS, 7 * MS, Disturbance::Disconnected);
     checker.release_rejected(1, 101, 5 * MS, 10 * MS, 11 * MS);
     assert_eq!(violation_kinds(&checker), ["early expiry"]);

@@ -87,7 +87,7 @@ pub struct PlotError {
 /// An axis scale.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Scale {
-    /// Linear, starting at 0 or at the lowest negative value.
+    /// A linear axis that starts at 0, or at the minimum value if that is negative.
     Linear,
     /// Logarithmic. Non-positive values are clamped to the low end.
     Log,

@@ -169,7 +169,7 @@ mod tests {
         let log = ScaledAxis::fit(Scale::Log, [3.0, 300.0, 0.0, f64::NAN].into_iter());
         assert_eq!(log.range(), 1.0..1_000.0);
         assert_eq!(log.map(&10.0, (0, 300)), 100);
-        // Zero is clamped to the low end.
+        // Zero has no position on a logarithmic axis, so it is drawn at the axis minimum.
         assert_eq!(log.map(&0.0, (0, 300)), 0);
         assert_eq!(log.key_points(4), [1.0, 10.0, 100.0, 1_000.0]);
         let tail = ScaledAxis::fit(Scale::Percentile, [50.0, 99.9].into_iter());

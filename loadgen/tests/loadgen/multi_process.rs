@@ -66,7 +66,7 @@ fn chaos_kills_only_the_leader() {
     assert_stderr(&run(&format!("--pids={}", u32::MAX)), 2, "--pids");
 }
 
-/// Runs two processes at once, each of which must pass on its own, and merges their reports.
+/// Runs two `loadgen` processes concurrently, checks that both succeed, and merges their reports.
 fn merge_two(address: SocketAddr, args: &str, prefixes: [&str; 2], exit_code: i32) -> Value {
     let dir = tempfile::tempdir().unwrap();
     let children = [0, 1].map(|n| {

@@ -186,7 +186,7 @@ impl Hello {
     pub fn encode(&self) -> [u8; HELLO_LEN] {
         assert!(
             self.is_valid(),
-            "invalid slot ({}), start counter or version",
+            "cannot encode the peer hello: invalid slot ({}), start counter or version",
             self.slot
         );
         let mut out = Vec::with_capacity(HELLO_LEN);

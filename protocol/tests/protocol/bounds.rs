@@ -110,7 +110,7 @@ fn fixed_parts() {
         };
         expect(&raw(opcode, &short), Closed(reason));
     }
-    // Only the fixed fields: framing is valid, but the key or key set is empty.
+    // A body that ends before its key is a valid frame, but is refused because the key is empty.
     expect(
         &raw(b'A', &body(ID, TIMES, b"")),
         Verdict::Refused(ErrorCode::BadKey),

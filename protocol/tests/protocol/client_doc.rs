@@ -51,7 +51,7 @@ fn frame_examples_round_trip() {
         assert_eq!(round_tripped, bytes, "{name}");
         assert!(
             name.as_bytes().ends_with(&bytes[..1]),
-            "example `{name}` has a different opcode"
+            "the name of example `{name}` should end with its frame's opcode"
         );
     }
     assert_eq!((requests.as_str(), replies.as_str()), ("ARS", "AREML"));

@@ -1,4 +1,4 @@
-//! Checks the handshake against test vectors and mutations of them.
+//! Tests the client handshake with known-good test vectors and with corrupted copies.
 
 use crate::support::{hex, hex_array};
 use serde::Deserialize;

@@ -203,7 +203,7 @@ fn rejects_mutated_key_set_lengths() {
     for (request, count_at) in [(2, 13), (3, 19)].map(|(i, at)| (sample_requests(&set)[i], at)) {
         let good = encoded(&request);
         assert_eq!(good[count_at], 3);
-        // Offsets of the count and of the lengths of "aa", "bb" and "cc".
+        // Corrupt the key count, then the length byte of each key ("aa", "bb" and "cc").
         for at in [count_at, count_at + 1, count_at + 4, count_at + 7] {
             for value in (0..=255).filter(|&value| value != good[at]) {
                 let mut frame = good.clone();
@@ -233,9 +233,9 @@ fn rejects_mutated_key_set_lengths() {
 fn nearly_a_request() -> impl Strategy<Value = Vec<u8>> {
     let body = prop_oneof![
         prop::collection::vec(any::<u8>(), 0..200),
-        // Small byte values are plausible key counts and key lengths.
+        // Use small bytes, which the parser is likely to accept as key counts and key lengths.
         prop::collection::vec(0..5_u8, 0..60),
-        // Nonzero bytes make the fixed fields valid, and often form a key set of short keys.
+        // Avoid zeros, which are invalid IDs. Small numbers mixed with letters often parse as keys.
         prop::collection::vec(prop_oneof![1..4_u8, b'a'..b'd'], 8..40),
     ];
     (prop::sample::select(b"ARSG".to_vec()), body)

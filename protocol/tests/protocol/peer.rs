@@ -36,7 +36,7 @@ fn node(n: u8) -> [u8; 16] {
     [n; 16]
 }
 
-/// A dummy configuration; this crate treats it as opaque bytes.
+/// A dummy Raft membership configuration. The protocol crate never parses these bytes.
 fn members() -> Vec<u8> {
     vec![7; 84]
 }
@@ -162,7 +162,8 @@ fn detects_every_bit_flip() {
     let (config, address_list) = (members(), address_list(2));
     for body in bodies(&config, &address_list) {
         let bytes = encoded(&Frame { term: 9, body });
-        // Pad the buffer, or a flip that increases the length would just give `Incomplete`.
+        // Pad the buffer so that a bit flip that increases the length field is reported as
+        // `Malformed` rather than `Incomplete`.
         let mut padded = vec![0; PEER_BODY_MAX + PEER_HEADER_BYTES];
         padded[..bytes.len()].copy_from_slice(&bytes);
         for bit in 0..bytes.len() * 8 {
@@ -507,7 +508,8 @@ fn requires_overlapping_versions() {
     };
     let later = of(newest, 1);
     assert_eq!(Hello::parse(&later.encode()), Ok(later));
-    // The proof covers the version range, which prevents downgrade attacks.
+    // The authentication proof covers the version range, so an attacker cannot alter the range to
+    // force a downgrade.
     let proof = dialer_proof(TOKEN, &hello(2), &later);
     assert!(verify_dialer(TOKEN, &hello(2), &later, &proof));
     assert!(!verify_dialer(TOKEN, &hello(2), &of(newest, 0), &proof));
@@ -524,7 +526,8 @@ fn requires_overlapping_versions() {
 
 #[test]
 fn hello_announces_version_one() {
-    // Version 1, slot 3, no later versions, reserved zeros.
+    // The bytes encode protocol version 1 (u16), the sender's slot 3, a count of 0 additional
+    // supported versions, and four reserved zeros.
     let bytes = hello(3).encode();
     assert_eq!(bytes[8..16], [1, 0, 3, 0, 0, 0, 0, 0]);
 }
@@ -534,7 +537,8 @@ proptest! {
     fn arbitrary_bytes_never_panic(bytes in prop::collection::vec(any::<u8>(), 0..200), kind in any::<u8>()) {
         let _ = parse(&bytes);
         if bytes.len() >= PEER_HEADER_BYTES {
-            // Fix the header and checksum to exercise body parsing.
+            // Give the random bytes a valid header and checksum, so that they reach the body
+            // parser.
             let mut frame = bytes;
             let length = (frame.len() - PEER_HEADER_BYTES) as u32;
             frame[..4].copy_from_slice(&length.to_le_bytes());

@@ -55,7 +55,8 @@ pub fn encoded_reply(reply: &Reply) -> Vec<u8> {
     out
 }
 
-/// A set of three keys. Any key byte, if misread as a length, points past the end of the frame.
+/// A set of three short keys. Their byte values exceed the frame's size, so a parser that mistakes
+/// a key byte for a length runs out of input.
 pub fn small_set() -> KeySetBuf {
     KeySetBuf::from_unsorted(&["aa", "bb", "cc"]).unwrap()
 }

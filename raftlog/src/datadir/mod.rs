@@ -48,7 +48,7 @@ use crate::wal::segment::{self, Segment, SegmentSpec};
 pub(crate) const LOG_DIR: &str = "log";
 const LOCK_FILE: &str = "lock";
 const CREATING_FILE: &str = "creating";
-/// Ignored when checking that a directory is empty, since it may be a mount point.
+/// A mount point contains this entry, so a data directory with nothing else counts as empty.
 const LOST_AND_FOUND: &str = "lost+found";
 
 /// Options for opening a data directory. The caller supplies time and randomness.
@@ -220,7 +220,8 @@ impl DataDir {
             mode: Mode::Cluster,
             cluster_id: member.cluster_id,
             node_id: member.node_id,
-            // A joining node starts at index 1, so any snapshot is ahead of its log.
+            // A node that joins an existing cluster starts its log at index 1, so that any snapshot
+            // from the leader is newer than its log.
             first_index: member
                 .genesis
                 .map_or(LogIndex(1), |genesis| genesis.first_index),

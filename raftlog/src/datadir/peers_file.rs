@@ -95,9 +95,10 @@ impl PeersFile {
         self.save().inspect_err(|_| self.registry = before)
     }
 
-    /// Durably records the members removed between two committed configurations. Blocks.
+    /// Saves to disk which members are in `before` but were removed in `now`. Blocks on I/O.
     ///
     /// # Errors
+    ///
     /// Any I/O error.
     pub fn committed(&mut self, before: &Config, now: &Config) -> io::Result<()> {
         match self.registry.committed(before, now) {
@@ -238,7 +239,7 @@ mod tests {
         drop(faults::disarm());
         assert!(result.is_err());
         assert_eq!(file.registry().of(node(2)), Some(&first));
-        // The retry must write the file instead of treating the history as already stored.
+        // After the failed write, a retry must really save the peer's record to disk.
         file.record_admission(&members(), node(2), second).unwrap();
         assert_eq!(reopened(dir.path()).of(node(2)), Some(&second));
     }
@@ -344,7 +345,7 @@ mod tests {
         let other = decode(&good, &path, CLUSTER, node(2)).unwrap_err();
         assert!(other.to_string().contains("another node"));
         decode(&good, &path, ClusterId([8; 16]), SELF).unwrap_err();
-        // A valid checksum with an impossible record count.
+        // A file with an impossible record count must be rejected even if its checksum is valid.
         let mut layout: PeersLayout =
             bytemuck::pod_read_unaligned(&good[..size_of::<PeersLayout>()]);
         layout.crc = 0;

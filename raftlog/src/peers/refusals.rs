@@ -48,8 +48,8 @@ impl RefusalTracker {
         self.refusals.retain(|refusal| refusal.by != by);
     }
 
-    /// Records a refusal from the authenticated peer `by`. Ignored unless it is a voter in
-    /// `config`. `now_ms` is monotonic time.
+    /// Records that the authenticated peer `by` refused this node's handshake. Refusals from
+    /// non-voters are ignored. `now_ms` is monotonic time.
     pub fn refused(&mut self, config: &Config, by: NodeId, reason: Reason, now_ms: u64) {
         self.refusals.retain(|refusal| config.is_voter(refusal.by));
         if by == self.node_id || !config.is_voter(by) {
@@ -170,7 +170,7 @@ mod tests {
         assert_eq!(tracker.outcome(&config), Outcome::Continue);
         tracker.refused(&config, node(3), Reason::Replaced, 0);
         assert_eq!(tracker.outcome(&config), Outcome::Exit(Reason::Replaced));
-        // Nodes 2 and 3 are no longer voters.
+        // Once nodes 2 and 3 are no longer voters, their refusals must not make this node exit.
         let later = Config::new(&[1, 6, 7, 8, 9].map(node), &[]).unwrap();
         assert_eq!(tracker.outcome(&later), Outcome::Continue);
         let unknown = Config::unknown();
@@ -199,7 +199,8 @@ mod tests {
         );
         assert_eq!(outcome(&[2, 4]), Outcome::Continue);
         assert_eq!(outcome(&[1, 2, 4]), Outcome::Exit(Reason::LogLost));
-        // If this node is the one being replaced, nodes 1 and 2 are a majority of both voter sets.
+        // When this node is the one being replaced, nodes 1 and 2 form a majority of both the old
+        // and the new voters, so their refusals make it exit.
         let replacement = replacement.map(|r| Replacement { slot: Slot(2), ..r });
         let leaving = Config::joint(&voters, replacement, &[]).unwrap();
         let both = refused_by(&leaving, &[1, 2], Reason::Replaced);

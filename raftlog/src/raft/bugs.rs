@@ -13,7 +13,8 @@ pub enum Bug {
     LeaderCountsUnpersisted,
     /// A new leader appends no no-op and serves ReadIndex anyway (violates paper section 8).
     NoNoop,
-    /// Joint consensus requires only the new majority (violates paper section 6).
+    /// Joint consensus ignores the old voters and needs only a majority of the new voters (violates
+    /// Raft paper section 6).
     JointCountsOneMajority,
     /// Learners count toward election and commit quorums.
     LearnersVote,

@@ -39,8 +39,8 @@ pub struct ConfigEntry {
 }
 
 impl ConfigEntry {
-    /// Builds [`super::Start::configs`]: the snapshot's configuration, unless it is also in the
-    /// log, followed by those in the log.
+    /// Merges the snapshot's membership configuration with those in the log, oldest first and
+    /// without duplicates, for [`super::Start::configs`].
     #[must_use]
     pub fn list(snapshot: Option<Self>, in_log: &[Self]) -> Vec<Self> {
         let in_log_too = |entry: &Self| in_log.iter().any(|other| other.index == entry.index);
@@ -114,7 +114,7 @@ pub enum ConfigError {
     #[error("malformed configuration")]
     Malformed,
     /// The voter position (slot) named in the replacement request does not exist.
-    #[error("slot {} is not below the number of voters", .0.0)]
+    #[error("slot {} does not exist: a slot must be less than the number of voters", .0.0)]
     NoSuchSlot(Slot),
 }
 

@@ -11,7 +11,8 @@ use crate::types::{LogIndex, Term};
 const MERGE_ENTRIES: u64 = 4 << 10;
 /// Adjacent runs of command entries are tracked as one run, up to this many payload bytes.
 const MERGE_BYTES: u64 = 64 << 10;
-/// Most lookups are near the end, so this many extents are checked before a binary search.
+/// Most lookups are for recent entries, so scan this many items at the end of the list before
+/// falling back to a binary search.
 const NEAR_END: usize = 4;
 
 /// The uncompacted log as a list of extents: consecutive entries of the same term and kind.
@@ -90,8 +91,8 @@ impl Extents {
         self.term_at(entry.index) == Some(entry.term)
     }
 
-    /// The last entry at or below `index` whose term is at most `term`. Falls back to the entry
-    /// just before the log's first.
+    /// Returns the last entry whose index is at most `index` and whose term is at most `term`. If
+    /// there is none, returns `self.base`, the entry that precedes the log.
     pub(super) fn floor(&self, index: LogIndex, term: Term) -> EntryId {
         let in_term = self.list.partition_point(|extent| extent.term <= term);
         let Some(extent) = in_term.checked_sub(1).map(|pos| self.list[pos]) else {
@@ -144,7 +145,7 @@ impl Extents {
         });
     }
 
-    /// Drops the entries from `from` on. `from` must be after the base.
+    /// Drops all entries with an index of `from` or higher. `from` must not be compacted yet.
     pub(super) fn truncate(&mut self, from: LogIndex) {
         let Some(pos) = self.position_of(from) else {
             return;

@@ -41,7 +41,8 @@ impl FastFailover {
 impl Core {
     pub(super) fn peer_lost(&mut self, peer: NodeId) {
         if self.role == Role::Leader {
-            // In-flight appends may be lost, so go back to probing the peer.
+            // Appends in flight may be lost, so find out again where the peer's log matches the
+            // leader's.
             if let Some(pos) = self.peer_position(peer) {
                 self.peers[pos].connection_changed();
             }

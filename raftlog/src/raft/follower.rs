@@ -32,7 +32,7 @@ impl Core {
             return self.send(from, Body::NeedsSnapshot, outputs);
         }
         let end = previous.index.plus(u64::from(run.count));
-        // Committed entries match every leader's log, so they need no check.
+        // Skip the consistency check for committed entries, which match every leader's log.
         let known = self.commit.max(previous.index);
         if end <= self.commit {
             return self.reply_to_append(outputs);
@@ -46,7 +46,8 @@ impl Core {
         let first = self.log.first_unknown(known, remaining, run.term);
         if first <= end {
             if first <= self.last().index {
-                // Never truncate entries already known to match: no correct leader asks for that.
+                // Ignore an append that would overwrite entries known to match the leader's log. A
+                // correct leader never sends such an append.
                 if first <= self.verified {
                     return;
                 }

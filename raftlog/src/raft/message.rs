@@ -72,7 +72,8 @@ pub enum Body {
     Vote {
         /// The sender's last entry.
         last: EntryId,
-        /// Set for a leadership transfer, so voters respond despite a live leader (thesis 4.2.3).
+        /// True during a leadership transfer. Tells the receiver to consider this vote request even
+        /// if it recently heard from a leader (Raft thesis 4.2.3).
         transfer: bool,
     },
     /// RequestVote reply. A granted vote is persisted before it is sent.
@@ -117,7 +118,7 @@ pub enum Body {
     HeartbeatReply {
         /// The round number of the heartbeat being answered.
         round: u64,
-        /// The last index known to match the leader's log, persisted or not.
+        /// The follower's log matches the leader's up to this index, counting unsynced entries.
         received: LogIndex,
         /// The sender's status.
         report: Report,
@@ -137,7 +138,8 @@ pub enum Body {
     SnapshotReply {
         /// The snapshot being transferred.
         snapshot: Snapshot,
-        /// The next offset needed. After installing, the follower sends [`Body::Matched`].
+        /// The file offset of the next chunk that the follower needs. Once the snapshot is
+        /// installed, the follower replies with [`Body::Matched`] instead.
         next_offset: u64,
     },
     /// Makes the target of a leadership transfer campaign immediately (thesis 3.10).

@@ -55,7 +55,8 @@ impl Core {
             index,
         };
         self.reads.waiting.push_back(waiting);
-        // Requests that arrive while a round is in flight share the next round.
+        // Send heartbeats now to confirm leadership, unless a heartbeat round is already in flight.
+        // In that case, this read waits for the next round.
         if self.acked_round() == self.round {
             self.begin_round(outputs);
         }

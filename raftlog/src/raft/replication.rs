@@ -196,7 +196,7 @@ impl Core {
         }
     }
 
-    /// The next message's entries after `previous`; empty at the end of the log.
+    /// Selects the entries after `previous` to send in the next append. There may be none.
     fn run_after(&self, previous: LogIndex, max_entries: u64) -> Run {
         let Some(piece) = self.log.piece_after(previous, max_entries) else {
             return Run {

@@ -157,7 +157,8 @@ impl Core {
         }
         let is_older = |newest: Snapshot| newest.last.index > snapshot.last.index;
         if next_offset == 0 && self.snapshot.is_some_and(is_older) {
-            // Restart with the newest snapshot: the entries after the old one may be compacted.
+            // Send the newest snapshot instead, because the log entries that follow the older
+            // snapshot may have been compacted away.
             self.begin_snapshot(pos, outputs);
             return;
         }

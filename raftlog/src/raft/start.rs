@@ -4,7 +4,7 @@ use super::config::{Config, ConfigEntry, Configs};
 use super::message::{EntryId, Snapshot};
 use crate::types::{HardState, LogIndex, NodeId, Term};
 
-/// The persisted state and settings from which a core starts.
+/// The persisted state and the settings needed to start the Raft core.
 #[derive(Debug, Clone)]
 pub struct Start {
     /// This node.
@@ -80,7 +80,7 @@ impl Default for Timing {
 /// Inconsistent persisted state or invalid settings.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum StartError {
-    /// The log's last term is ahead of the hard state.
+    /// The last log entry has a higher term than the node's persisted current term.
     #[error(
         "the log has entries from term {log}, but the hard state is at term {state}; replace the \
          node"

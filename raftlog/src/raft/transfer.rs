@@ -70,7 +70,7 @@ impl Core {
             let heard = self.now_ms.saturating_sub(peer.heard_ms) < self.timing.election_ms;
             settled.voters().contains(&peer.id) && heard && eligible(peer)
         });
-        // `rev` makes ties go to the first peer.
+        // `max_by_key` returns the last maximum, so reverse to prefer the first peer in a tie.
         let best = candidates.rev().max_by_key(|peer| peer.matched)?;
         Some(best.id)
     }
@@ -128,7 +128,8 @@ impl Core {
         }
     }
 
-    /// Called when the committed configuration no longer includes this leader.
+    /// Hands leadership to another voter if possible, and steps down. Called once this leader's
+    /// removal from the cluster has committed.
     pub(super) fn transfer_and_step_down(&mut self, outputs: &mut Vec<Output>) {
         let fit = self.fit_successor(None);
         match fit.or_else(|| self.best_successor(|_| true)) {

@@ -45,7 +45,8 @@ pub enum Input {
     Received {
         /// The sender, authenticated by the caller. It need not be a known member.
         from: NodeId,
-        /// The message. The caller keeps its payloads until this step's outputs are executed.
+        /// The Raft message, without payload bytes. The caller must keep those bytes until it has
+        /// executed the outputs that this input produces.
         message: Message,
     },
     /// A connection to a peer was established. Earlier messages may have been lost.
@@ -124,7 +125,7 @@ pub struct PeerProgress {
     pub node: NodeId,
     /// The highest index that the peer has persisted (`matchIndex`).
     pub matched: LogIndex,
-    /// The tick time of the peer's last reply in this term.
+    /// When the peer last replied in this term, in milliseconds on the Raft core's clock.
     pub heard_ms: u64,
 }
 
@@ -146,8 +147,8 @@ pub enum Output {
     },
     /// Drop the entire log and continue after the snapshot just installed.
     ///
-    /// A crash before this is durable leaves a log without the snapshot's last entry. Recovery must
-    /// discard such a log.
+    /// If the node crashes before the reset is durable, the old log remains on disk. Recovery must
+    /// discard it, and can recognize it because it lacks the snapshot's last entry.
     Reset {
         /// The snapshot's last index.
         index: LogIndex,

@@ -70,7 +70,7 @@ impl LogReader {
     /// If the identity or state file is missing, unreadable or invalid.
     pub fn open(dir: &Path) -> Result<Self, OpenError> {
         let Some(identity) = identity::load(dir)? else {
-            return Err(foreign(dir, "it has no identity file"));
+            return Err(foreign(dir, "the directory has no identity file"));
         };
         Ok(Self {
             log_dir: dir.join(LOG_DIR),
@@ -92,7 +92,8 @@ impl LogReader {
         self.log_dir.join(segment::file_name(position.segment_id()))
     }
 
-    /// Verifies the log as recovery would under `boot_id`. Holds one segment in memory at a time.
+    /// Checks the log with the same rules as startup recovery. `boot_id` tells whether the machine
+    /// has rebooted since the log was written. Loads one segment at a time.
     ///
     /// # Errors
     /// If a file is unreadable or a segment header is corrupt.

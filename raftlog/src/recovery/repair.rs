@@ -42,7 +42,8 @@ pub struct RecoveryReport {
     pub lost_memory_log: Option<LogIndex>,
     /// The incomplete, unacknowledged write that was removed from the end of the log, if any.
     pub trimmed: Option<Trimmed>,
-    /// The half-open range of indexes skipped so that lost fencing tokens are not reissued.
+    /// Log indexes that recovery skipped (end exclusive), because lost entries may already have
+    /// used them as fencing tokens.
     pub gap: Option<(LogIndex, LogIndex)>,
     /// Bytes rewritten and synced because they were not known to be durable.
     pub rewritten_bytes: u64,
@@ -137,7 +138,8 @@ fn find_missing_snapshot(
 
 /// Completes an interrupted [`restart_log`] by deleting the old segments.
 fn drop_older(log_dir: &Path, restarted: &Segment) -> io::Result<()> {
-    // Rewrite and sync the new first batch: the crashed process may have missed a write error.
+    // Rewrite and sync the new log's first batch before deleting the old log. The original write
+    // may have failed unnoticed before the crash.
     let first = SEGMENT_HEADER_BYTES..SEGMENT_HEADER_BYTES + BLOCK_BYTES;
     let copy = restarted.all_bytes()[first].to_vec();
     fs::write_at(restarted.file(), &copy, SEGMENT_HEADER_BYTES as u64)?;
@@ -400,7 +402,8 @@ fn bytes_of(segment: &Segment) -> SegmentBytes<'_> {
     }
 }
 
-/// Durably zeroes the segment after `end` and deletes later segments.
+/// Durably erases the log from position `end` on: zeroes the rest of that segment and deletes all
+/// later segments.
 fn trim(log_dir: &Path, segments: &[Segment], end: Position) -> io::Result<usize> {
     let zeroes = vec![0; CHUNK_BYTES];
     let mut dropped = 0;

@@ -16,7 +16,7 @@ use crate::wal::parse::{BatchRef, Block, inspect, trailer_of};
 pub struct SegmentBytes<'a> {
     /// The segment id.
     pub segment_id: SegmentId,
-    /// The file's previous segment id if it was recycled; 0 if it was zero-filled.
+    /// If this file was reused from an older segment, that segment's id; 0 for a new file.
     pub recycled_from: SegmentId,
     /// The whole file.
     pub bytes: &'a [u8],
@@ -213,7 +213,7 @@ impl Scan {
         }
     }
 
-    /// Reports corruption if the log ends before the snapshot's index or position.
+    /// Reports corruption if the log ends before the point at which the snapshot was taken.
     fn ends_before_snapshot(&self) -> Option<Verdict> {
         let covered = self.covered?;
         (self.end < covered.position || self.index.next_index() <= covered.index).then_some(
@@ -242,7 +242,7 @@ impl Scan {
         self.index
     }
 
-    /// The valid prefix of each segment that has valid batches.
+    /// Lists the segments that contain valid batches, and where the valid data ends in each.
     #[must_use]
     pub fn kept(&self) -> &[Kept] {
         &self.kept
@@ -346,7 +346,7 @@ impl Scan {
     fn scan_tail(&mut self, segment: &SegmentBytes<'_>, from: usize, seed: u32) {
         let zero_filled = segment.recycled_from == SegmentId(0);
         let earlier_damage = self.damage.is_some();
-        // The furthest offset that a single torn batch at `from` could reach.
+        // If a batch write starting at `from` was interrupted, its bytes end at or before `reach`.
         let mut reach = from + BLOCK_BYTES;
         let mut at = from;
         while at < segment.bytes.len() {
@@ -359,7 +359,11 @@ impl Scan {
             match self.inspect(&segment.bytes[at..], position, seed) {
                 Block::Batch(batch) => {
                     self.mark = self.mark.max(batch.synced());
-                    self.record_damage(position, "an intact batch that does not continue the log");
+                    self.record_damage(
+                        position,
+                        "found an intact batch that does not continue the log from the last valid \
+                     batch",
+                    );
                     self.rule_out_torn_write("intact batches follow the end of the valid log");
                     at += batch.padded_bytes() as usize;
                     continue;
@@ -386,7 +390,7 @@ impl Scan {
                         self.rule_out_torn_write("stray bytes after the end of the log");
                     }
                 }
-                // Stale data in a recycled file.
+                // Not damage: a reused segment file still contains bytes from its previous use.
                 Block::Other => {}
             }
             let batch_start = trailer_of(block);

@@ -33,7 +33,7 @@ pub struct SnapshotHeader {
     pub term: u64,
     /// The log's synced position when the snapshot was started. See [`SnapshotMeta::position`].
     pub position: u64,
-    /// The log index of the configuration in effect at `index`.
+    /// The log index of the last membership configuration that the snapshot covers.
     pub config_index: u64,
     /// Size of the encoded configuration.
     pub config_bytes: u32,
@@ -143,7 +143,8 @@ impl Encoder {
     ) -> Self {
         assert!(
             config.index <= meta.index && config.config != Config::unknown(),
-            "snapshot at {} has an invalid configuration at {}",
+            "snapshot at index {} has an invalid configuration (from index {}): it must be \
+             known and no newer than the snapshot",
             meta.index,
             config.index
         );

@@ -44,7 +44,7 @@ impl Reserve {
         let file = fs::create(&self.path)?;
         let result = allocate(&file, self.bytes);
         if result.is_err() {
-            // Ignore a failed cleanup: `is_held` does not count a partial file.
+            // Delete the partial file. A failure is harmless, because `is_held` checks the size.
             let _ = self.release();
         }
         result
@@ -109,7 +109,7 @@ mod tests {
         );
         reserve.hold().unwrap();
         assert!(reserve.is_held());
-        // A sparse file of the right length.
+        // Make the file sparse: it has the expected length but occupies no disk space.
         file.set_len(0).unwrap();
         file.set_len(64 << 10).unwrap();
         assert!(

@@ -257,8 +257,8 @@ fn rejects_invalid_content() {
     for (case, change) in forgeries {
         let (bytes, position) = forged(change);
         let batch = valid(&bytes, position).expect(case);
-        // Also apply the batch to a `BatchIndex`: `summarize` alone accepts a Gap record whose term
-        // is too high.
+        // Run both validation steps, because only `BatchIndex::apply` rejects a record that skips
+        // indexes (a Gap) with too high a term.
         let summary = batch.summarize(Term(0));
         let mut index = crate::BatchIndex::default();
         let reset = Control::Reset {

@@ -14,7 +14,7 @@ fn at(index: LogIndex, n: u8) -> ConfigEntry {
     ConfigEntry { index, config }
 }
 
-/// The log indexes of a batch's configurations: all of its entries except the first, a command.
+/// The log indexes of a test batch's membership entries. Skips the leading command entry.
 fn config_indexes(batch: &BatchSummary) -> impl Iterator<Item = LogIndex> + use<> {
     let first = batch.first_index;
     (1..u64::from(batch.entries)).map(move |n| first.plus(n))
@@ -57,7 +57,7 @@ fn recovers_configs_with_indexes() {
 #[test]
 fn truncate_and_reset_drop_configs() {
     let (mut log, mut expected) = log_with_configs();
-    // Truncate between the two configurations of the second batch.
+    // Truncate in the middle of the second batch, between its two membership entries.
     let from = expected[2].index;
     log.control(Control::Truncate {
         from,

@@ -138,7 +138,8 @@ fn creating_data_dir() {
     let template = tempfile::tempdir().unwrap();
     let steps = fail_each_step(template.path(), &options(BOOT));
     assert!(steps > 30, "only {steps} steps were tested");
-    // Simulate a creation interrupted at its last step, which is wiped and redone.
+    // Simulate a crash at the end of creating the data directory. Startup must wipe and recreate
+    // it.
     let opened = open(template.path(), BOOT);
     drop(opened);
     fs::write(template.path().join("creating"), b"").unwrap();

@@ -22,7 +22,7 @@ fn documented(dump: usize, size: usize) -> Vec<u8> {
         .split("```hex\n")
         .nth(dump)
         .and_then(|rest| rest.split("```").next());
-    // The last line may be short.
+    // Round the buffer size up to a whole number of 16-byte hex dump lines.
     let mut block = vec![0; size.next_multiple_of(16)];
     let mut lines = 0;
     for line in dump.unwrap().lines().filter(|line| *line != "*") {

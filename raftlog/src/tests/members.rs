@@ -296,7 +296,7 @@ fn rejects_retired_directory() {
         before,
         "a rejected start must not increment the start counter"
     );
-    // The `retired` file blocks startup even if its content is corrupt.
+    // The `retired` marker file must prevent the node from starting even if the file is corrupt.
     for content in [&b""[..], b"\xff\xff", b"300 what", &[b'x'; 10_000]] {
         fs::write(dir.join("retired"), content).unwrap();
         let refused = refusal(&dir);
@@ -319,7 +319,7 @@ fn interrupted_creation_can_be_retried() {
         }
         failures += 1;
         match DataDir::open_member(&dir, &options(BOOT)) {
-            // The directory is usable if only the final directory sync failed.
+            // Opening can succeed when creation failed at its very last step, the directory sync.
             Ok(opened) => assert_eq!(opened.configs[0].config, members()),
             Err(error) => {
                 assert!(
@@ -646,7 +646,8 @@ fn install_is_atomic_under_power_loss() {
     }
     assert!(
         before > 3,
-        "too few runs recovered the old state: {before} old, {after} new"
+        "too few power losses interrupted the snapshot install: {before} runs recovered the \
+         old state, {after} the new state"
     );
 }
 

@@ -85,7 +85,8 @@ fn classifies_torn_middle_batch() {
         let middle = log.batches[2];
         for keep in 0..middle.bytes as usize {
             let disks = tear(&log, &middle, keep);
-            // Without a reboot, writes cannot be reordered, so this is corruption.
+            // Only a power loss can tear a batch that is followed by an intact one. If the machine
+            // has not rebooted, the damage must be reported as corruption.
             assert!(
                 is_corrupt(scan_outcome(&disks, true).verdict),
                 "torn at byte {keep}"

@@ -25,7 +25,7 @@ pub enum EntryKind {
 pub enum Control {
     /// Drops the entries from `from` on.
     Truncate {
-        /// The first index to drop, and the next to be written.
+        /// The index of the first entry to drop. The next appended entry reuses this index.
         from: LogIndex,
         /// The term of the entry before `from`.
         previous_term: Term,
@@ -122,7 +122,8 @@ pub struct BatchBuilder {
 }
 
 impl BatchBuilder {
-    /// Reuses the allocation of `bytes`. `limit_bytes` bounds the batch's padded size.
+    /// Starts a new batch, reusing `bytes` as its buffer. `limit_bytes` is the maximum batch size,
+    /// including padding.
     pub(crate) fn new(
         mut bytes: Vec<u8>,
         next_index: LogIndex,

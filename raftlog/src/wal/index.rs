@@ -17,7 +17,7 @@ pub struct Span {
 /// An in-memory index of the log, built by applying batches in write order.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct BatchIndex {
-    // Sorted by index and position, without overlap. Appends and truncations only touch the end.
+    // The entry range and disk position of each batch, in log order and without overlap.
     spans: Vec<Span>,
     base: LogIndex,
     base_term: Term,
@@ -27,7 +27,7 @@ pub struct BatchIndex {
     // True until a batch with records is seen. Until then `last_term` is just the snapshot's term,
     // so a batch with a lower term is not an error: a later batch may truncate its entries.
     only_marks: bool,
-    // The snapshot's last index and term, if the log's oldest batches may be compacted.
+    // The snapshot's last index and term, if any. Entries up to there may be missing from the log.
     covered: Option<(LogIndex, Term)>,
 }
 
@@ -161,7 +161,7 @@ impl BatchIndex {
         self.next
     }
 
-    /// The last entry's term, or the base term if the log is empty.
+    /// The last entry's term. For an empty log, the term of the entry just before its start.
     #[must_use]
     pub fn last_term(&self) -> Term {
         self.last_term
@@ -304,7 +304,8 @@ mod tests {
             };
             batch(Some(control), from, 0, 4)
         };
-        // The oldest batch on disk holds entries 12 and 13. A later batch truncates from `from`.
+        // The oldest batch on disk holds entries 12 and 13. Each case gives the snapshot's last
+        // index, the index at which a later batch truncates the log, and whether that log is valid.
         for (covered, from, fits) in [
             (15, 11, true),
             (15, 12, true),
@@ -323,7 +324,8 @@ mod tests {
             assert_eq!(
                 index.apply(&truncate(from)).is_ok(),
                 fits,
-                "snapshot at {covered}, truncation from {from}"
+                "truncation was wrongly accepted or rejected: snapshot at {covered}, \
+                 truncation from {from}"
             );
             let base = LogIndex(from - 1);
             assert_eq!((index.base(), index.next_index()), (base, LogIndex(from)));

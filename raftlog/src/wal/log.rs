@@ -108,7 +108,7 @@ pub struct Log {
     pub(super) retired_max: usize,
     // Compacted segments to delete before the next segment is created, oldest first.
     pub(super) surplus: Vec<SegmentId>,
-    // The compacted segment whose file is being reused for the next segment.
+    // The obsolete segment whose file is being recycled to create the next segment, if any.
     pub(super) reusing: Option<SegmentId>,
     pub(super) planner: Planner,
     pub(super) index: BatchIndex,
@@ -243,7 +243,7 @@ impl Log {
                 write.summary.position
             );
         }
-        // A Reset record is written only after a snapshot install, so a snapshot covers `index`.
+        // A Reset record means that a snapshot up to `index` was installed, so record that index.
         if let Some(Control::Reset { index, .. }) = write.summary.control {
             self.covered = self.covered.max(Some(index));
         }
@@ -309,7 +309,8 @@ impl Log {
         self.index.spans().iter().map(|span| self.location(*span))
     }
 
-    /// The term at `index`, if that entry is written or immediately precedes the log.
+    /// The term of the written entry at `index`. Also works for the index just before the log's
+    /// start.
     #[must_use]
     pub fn term_at(&self, index: LogIndex) -> Option<Term> {
         if index == self.index.base() {

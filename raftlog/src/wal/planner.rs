@@ -107,8 +107,8 @@ impl Planner {
         }
     }
 
-    /// Sets the size of future segments. Batches are limited to fit both this size and the active
-    /// segment's.
+    /// Sets the size of future segments. A batch may not exceed this size or the current segment's
+    /// size.
     #[must_use]
     pub fn with_segment_bytes(mut self, segment_bytes: u32) -> Self {
         self.next_segment_bytes = segment_bytes;
@@ -159,7 +159,8 @@ impl Planner {
         let capacity = spare.map_or(self.free_bytes(), |spare| {
             spare.segment_bytes as usize - SEGMENT_HEADER_BYTES
         });
-        // A full batch holds at least 32 KiB of records and adds less than two blocks of overhead.
+        // Estimate the worst-case space for headers and padding: at most one batch per 32 KiB of
+        // records, and under two extra blocks per batch.
         let full_batches = record_bytes / (32 << 10) + 1;
         let overhead = (full_batches + controls + 1) * 2 * BLOCK_BYTES + ENTRY_BATCH_BYTES;
         record_bytes + overhead <= capacity
@@ -188,7 +189,8 @@ impl Planner {
         assert_eq!(
             batch.start_index(),
             self.next_index,
-            "another batch was finished after this one began"
+            "the batch must start at the log's next index, but another batch was finished \
+             after this one began"
         );
         let bytes = batch.padded_bytes();
         let fits = |segment: SegmentInfo, offset: u32| {
@@ -207,7 +209,8 @@ impl Planner {
             let next = batch.next_index();
             assert!(
                 next <= ceiling,
-                "index {next} exceeds the persisted ceiling {ceiling}"
+                "log index {next} exceeds the persisted ceiling {ceiling}; this upper bound \
+                 must be raised on disk before appending"
             );
         }
         let mark = if batch.is_empty() { FLAG_MARK } else { 0 };

@@ -69,10 +69,10 @@ impl Log {
         })
     }
 
-    /// Adds the newly created spare segment.
+    /// Adds a preallocated segment file, for use when the current segment is full.
     ///
     /// # Panics
-    /// If it is not the requested segment.
+    /// If `segment` is not the segment that the log requested.
     pub fn add_spare(&mut self, segment: Segment) {
         assert!(
             self.spare_requested && segment.segment_id() == self.next_id,
@@ -219,7 +219,7 @@ impl Log {
                 segment_id: oldest.segment_id(),
                 segment_bytes: oldest.segment_bytes(),
             };
-            // Unmaps the segment before its file is reused.
+            // Dropping the segment unmaps its file, which must happen before the file is reused.
             self.segments.pop_front();
             self.retired.push_back(retired);
         }

@@ -67,7 +67,8 @@ impl SegmentSpec {
     }
 }
 
-/// Bytes zero-filled per sync. Bounds how long a concurrent log append waits for the disk.
+/// A new segment is zero-filled and synced in steps of this size, so that concurrent log appends
+/// never wait long for the disk.
 const FILL_BYTES: usize = 128 << 10;
 
 impl Segment {
@@ -229,8 +230,8 @@ impl Segment {
     /// the new segment id.
     fn reuse_file(spec: &SegmentSpec, old: SegmentId, temp_path: &Path) -> io::Result<File> {
         fs::rename(&spec.dir.join(file_name(old)), temp_path)?;
-        // Make the rename durable first: the new header under the old name would look like
-        // corruption.
+        // Sync the rename before rewriting the header. Otherwise a crash could leave a header that
+        // does not match the file name, which recovery treats as corruption.
         fs::sync_dir(&spec.dir)?;
         let file = fs::open_for_writing(temp_path)?;
         fs::write_at(&file, &seal_block(&header_of(spec)), 0)?;
@@ -255,8 +256,8 @@ impl Segment {
                 "the file's size has changed",
             ));
         }
-        // The kernel holds this lock until the last write completes, even after the process exits.
-        // The next process waits for it in `await_writes`.
+        // An io_uring write can outlive this process, and keeps this file lock held until it
+        // completes. A restarted server waits for the lock (`await_writes`) before reading the log.
         flock(&file, FlockOperation::NonBlockingLockShared)?;
         Ok(Self {
             segment_id: SegmentId(header.segment_id),

@@ -23,7 +23,8 @@ fn stop_cleanly(mut opened: Opened) {
     opened.store.record_clean_stop().unwrap();
 }
 
-/// A directory whose last batch lost its second block, with that batch's index and position.
+/// Creates a data directory with a torn write: the second block of the last batch is zeroed.
+/// Returns the directory and that batch's log index and position.
 fn torn_dir() -> (tempfile::TempDir, LogIndex, Position) {
     let dir = tempfile::tempdir().unwrap();
     let mut opened = open(dir.path(), BOOT_A);

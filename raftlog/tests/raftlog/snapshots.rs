@@ -104,7 +104,8 @@ fn compaction_bounds_files_and_index() {
     for round in 0..40 {
         let last = fill(&mut opened.log, 6);
         snapshot(&mut opened.log, last);
-        // The limit allows for the segments in use, one preallocated and two kept for reuse.
+        // Six files are enough for the active segments, one preallocated file and two kept for
+        // reuse.
         assert!(segment_files(dir.path()).len() <= 6, "round {round}");
         assert_eq!(segment_files(dir.path()).len(), opened.log.segment_files());
         assert!(opened.log.index().spans().is_empty());
@@ -290,7 +291,7 @@ fn detects_missing_segment() {
     let mut opened = open(dir.path(), BOOT_A);
     let covered = fill(&mut opened.log, 7);
     snapshot(&mut opened.log, covered);
-    // The snapshot covers only part of the oldest remaining segment.
+    // Delete the oldest segment, which still holds entries that are not in the snapshot.
     fill(&mut opened.log, 7);
     let oldest = opened.log.segments().next().unwrap().path().to_path_buf();
     drop(opened);
@@ -371,7 +372,7 @@ fn trims_torn_tail_after_snapshot() {
         assert!(opened.log.next_index() > lost.plus(1_000_000));
         assert_eq!(replay(&opened.log).len(), 2);
     }
-    // Recovery must also work from a snapshot taken after the skipped indexes.
+    // The log now has a gap in its indexes. Recovery must also work from a snapshot past that gap.
     let mut opened = open(dir.path(), BOOT_B);
     let last = fill(&mut opened.log, 7);
     snapshot(&mut opened.log, last);

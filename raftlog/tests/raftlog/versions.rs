@@ -1,4 +1,4 @@
-//! Format versions, batch timestamps and retention of the log's first segment.
+//! Tests of on-disk format versions, batch timestamps, and when the first segment is kept.
 
 use std::collections::BTreeMap;
 use std::fs;

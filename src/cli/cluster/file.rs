@@ -57,7 +57,7 @@ impl ClusterFile {
         let path = dir.join(CLUSTER_FILE);
         let new = dir.join(format!("{CLUSTER_FILE}.new"));
         let failed = |error: io::Error| Failure::failed(format!("{}: {error}", path.display()));
-        // An interrupted run may have left the temporary file.
+        // Remove any temporary file that an interrupted run left behind.
         match fs::remove_file(&new) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
             _ => {}
@@ -156,7 +156,7 @@ mod tests {
 
     #[test]
     fn new_host_keeps_the_slots_ports() {
-        // On separate hosts every node has the same admin address.
+        // Each node has its own host, so all can use the same loopback admin address.
         let on = |port| (1..=3).map(move |host| address(&format!("10.0.0.{host}:{port}")));
         let admin = address("127.0.0.1:7225");
         let cluster = ClusterFile {

@@ -35,8 +35,8 @@ impl From<ExitStatus> for Exit {
 pub(super) struct Child {
     process: process::Child,
     pid: Pid,
-    /// Whether the command has its own process group, so that its children can be signaled too.
-    /// False if stdin is a terminal, which a background group could not read.
+    /// Whether the command runs in its own process group, so that signals also reach its children.
+    /// Not used when stdin is a terminal, because only the foreground group may read from it.
     has_group: bool,
 }
 

@@ -1,4 +1,5 @@
-//! `ticketing log dump --holds`: one line per grant, from its start to its end.
+//! `ticketing log dump --holds`: prints one line per grant, showing when the lock was acquired and
+//! when it was freed.
 
 use std::collections::HashMap;
 use std::fs::File;
@@ -167,7 +168,7 @@ impl Truncations {
         Ok(Self::of(found))
     }
 
-    /// `found` lists each truncation's position in the log and the first index that it drops.
+    /// Builds the lookup table from one (log position, first dropped index) pair per truncation.
     fn of(mut found: Vec<(Position, u64)>) -> Self {
         // Replace each index with the minimum over this and all later truncations, so that
         // `first_dropped` needs only one lookup.
@@ -225,8 +226,8 @@ impl ForcedReleases {
         Ok(forced)
     }
 
-    /// Processes one audit line. A command has one line before it runs and, unless the node
-    /// crashed, one with its result.
+    /// Records the forced release in one audit log line, if any. Each admin command is logged
+    /// twice: before it runs, and again with its result (unless the node crashed in between).
     fn take(&mut self, line: &[u8]) {
         // Skip a partially written last line, and commands added by later versions.
         let Ok(line) = serde_json::from_slice::<AuditLine>(line) else {
@@ -332,7 +333,8 @@ mod tests {
     fn finds_entries_dropped_by_later_truncations() {
         let at = |offset| Position::new(SegmentId(1), offset);
         let truncations = Truncations::of(vec![(at(10), 50), (at(20), 40), (at(30), 60)]);
-        // A truncation is the first record of its batch, so it affects only earlier batches.
+        // Each case is a batch's offset and the lowest index truncated after it was written. A
+        // truncation at the same offset does not count, because it precedes the batch's entries.
         for (batch, dropped_from) in [
             (5, Some(40)),
             (10, Some(40)),

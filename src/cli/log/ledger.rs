@@ -1,8 +1,8 @@
-//! Reconstructs holds (a grant from start to end) from log entries.
+//! Replays log entries to reconstruct each "hold": the period from a lock's grant to its end.
 //!
-//! A token is the log index of its grant, so a release identifies the grant even after compaction
-//! has removed it. Memory use depends on the locks held at one time, plus one hash per key seen
-//! before the snapshot's index.
+//! A fencing token is the log index of its grant, so a release identifies its grant even if that
+//! entry was compacted away. Memory use depends on the number of locks held at once, plus one hash
+//! per key seen before the snapshot's index.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::hash::{BuildHasher, RandomState};
@@ -124,7 +124,8 @@ impl Ledger {
             self.touch(key);
             if let Some(held) = self.held.get(key) {
                 if !held.is_uncertain {
-                    // Skip the key: the lock table also rejects a grant of a held key.
+                    // The key is already held, so ignore this grant, as the server's lock table
+                    // does.
                     continue;
                 }
                 finished.push((Box::from(key), *held));
@@ -150,8 +151,8 @@ impl Ledger {
                 Some(held) if held.token == token => ended.extend(self.held.remove_entry(key)),
                 Some(held) if !held.is_uncertain => {}
                 None if !is_new => {}
-                // No grant was seen for this token, so assume that it is in the missing part of the
-                // log.
+                // No grant with this token was seen, so assume that the grant was compacted out of
+                // the log.
                 _ => {
                     unseen.extend(self.held.remove_entry(key));
                     let held = Held {
@@ -171,7 +172,8 @@ impl Ledger {
         finished
     }
 
-    /// Marks `key` as seen. Returns whether its state was unknown until now.
+    /// Marks `key` as seen. Returns true if this is its first appearance in a compacted log, in
+    /// which case its earlier state is unknown.
     fn touch(&mut self, key: &[u8]) -> bool {
         self.is_partial && self.touched.insert(self.hashed_with.hash_one(key))
     }
@@ -335,7 +337,8 @@ mod tests {
         assert_eq!(ledger.snapshot(b"other", 102, 9), []);
         assert_eq!(ledger.snapshot(b"long", 52, 9), []);
         assert_eq!(ledger.snapshot_ends(), []);
-        // After the snapshot, releases of unknown grants are ignored.
+        // The snapshot listed every held lock, so from here on a release of an unknown grant is
+        // ignored.
         assert_eq!(ledger.apply(104, release(b"never", 53)), []);
         let finished = ledger.apply(105, release(b"long", 52));
         assert_eq!(

@@ -252,7 +252,7 @@ impl LockTable {
         }
     }
 
-    /// Fails the request whose GrantSet was dropped, with the given reply.
+    /// Called when a proposed GrantSet is dropped. Sends `reply` to the request waiting for it.
     pub(in crate::locks) fn dropped_grant_set(
         &mut self,
         keys: KeySet<'_>,

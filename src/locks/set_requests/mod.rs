@@ -13,14 +13,14 @@ use crate::locks::types::{LockReply, Origin, Outputs};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum State {
-    /// An acquire that is reserving its keys in order. `requested` counts the reserved keys plus
-    /// the one it is waiting for.
+    /// The acquire is claiming its keys one at a time. `requested` is the number of keys claimed so
+    /// far, plus one for the key it is waiting for.
     Reserving { requested: usize },
     /// An acquire whose GrantSet is in flight.
     Granting,
     /// An acquire whose GrantSet is applied here, and not yet on every shard.
     Applying,
-    /// A release whose ReleaseSet is not yet applied on every shard.
+    /// The key set is being released, and some shards have not applied the release yet.
     Releasing,
     /// A duplicate release, waiting for an in-flight ReleaseSet or ExpireSet of the same grant.
     Parked,
@@ -56,10 +56,10 @@ struct Progress {
     /// The action to take once all shards have applied the command. `None` until this shard has
     /// applied the command itself.
     completion: Option<Completion>,
-    /// The number of other shards involved. `seen` counts those that have reported.
+    /// How many other shards must apply the command. `seen` counts those that have done so.
     needed: usize,
     seen: usize,
-    /// For a GrantSet, whether every key so far was granted.
+    /// For a GrantSet command: whether every shard that has reported so far granted its keys.
     all: bool,
 }
 
@@ -159,7 +159,7 @@ impl SetRequests {
     }
 
     fn insert(&mut self, request: SetRequest) -> u32 {
-        // Numbers wrap around, so skip any still in use.
+        // Request numbers wrap around, so skip any that a pending request still uses.
         let mut number = self.last.wrapping_add(1);
         while self.requests.contains_key(&number) {
             number = number.wrapping_add(1);
@@ -271,7 +271,8 @@ impl LockTable {
     pub(in crate::locks) fn on_applied(&mut self, index: u64, all: bool, out: &mut Outputs) {
         let is_known = self.set_requests.progress.contains_key(&index);
         if !is_known && index <= self.applied_index {
-            // No request is waiting for this entry.
+            // Ignore the other shard's report: this entry is already applied and no request awaits
+            // it.
             return;
         }
         let progress = self.set_requests.progress.entry(index).or_default();

@@ -34,7 +34,7 @@ enum Step {
     AdvanceToNext,
 }
 
-/// Short and long delays, biased towards collisions and bitmap boundaries.
+/// Generates timer delays, favoring equal deadlines and the timer wheel's boundary values.
 fn span_ms() -> impl Strategy<Value = u64> {
     prop_oneof![
         0..4_u64,

@@ -117,7 +117,7 @@ fn discarding_a_batch_discards_its_successors() {
     tail.push(Op::Entries(entries(first.plus(5), 1, 2)), Epoch(0));
     let discarded = tail.next_batch(&log, &mut Vec::new()).expect("a batch");
     assert_eq!(discarded.first_index(), first.plus(5));
-    // This entry arrives while the batch is waiting for a segment.
+    // Queue another entry behind the unwritten batch; it must be discarded along with the batch.
     tail.push(Op::Entries(entries(first.plus(7), 1, 1)), Epoch(0));
     drop(discarded);
     tail.discard();

@@ -37,7 +37,8 @@ pub fn own_key(worker: u64, number: u64) -> String {
 }
 
 impl Op {
-    /// Whether this request, if its outcome is unknown, could leave `held_key` locked with token `held_token`.
+    /// Whether this unanswered request can explain why `held_key` is held with `held_token`: either
+    /// an acquire that took effect, or a release that did not.
     pub fn explains_held(&self, held_key: &str, held_token: u64) -> bool {
         match self {
             Op::Acquire { key } => key == held_key,
@@ -91,7 +92,7 @@ impl History {
                 .expect("the reply should have a request ID");
             let op = pending
                 .remove(&id)
-                .expect("reply matches a pending request");
+                .expect("the reply's ID should match a pending request");
             match (op, reply) {
                 (Op::Acquire { key }, Reply::Acquired { token, .. }) => {
                     self.granted.push((token, key.clone()));

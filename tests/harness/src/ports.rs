@@ -3,7 +3,8 @@
 use std::net::TcpListener;
 use std::ops::Range;
 
-/// Below the ephemeral range, so that outgoing connections cannot take these ports.
+/// Ports for test servers. They lie below the ephemeral range, so outgoing connections never use
+/// them.
 const RANGE: Range<u16> = 8_200..10_000;
 const BLOCK_LEN: u16 = 10;
 

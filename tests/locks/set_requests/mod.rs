@@ -10,7 +10,8 @@ use ticketing::locks::{ProposalOutcome, TableLimits};
 /// A node with three shards, and one key owned by each.
 fn three() -> (Node, [String; 3]) {
     let node = Node::serving(3, &TableLimits::default());
-    // Key order deliberately differs from shard order.
+    // Put the sorted keys on shards 1, 0 and 2, to catch code that confuses key order with shard
+    // order.
     let keys = [
         node.key_of("a", 1),
         node.key_of("b", 0),
@@ -218,7 +219,8 @@ fn identical_sets_do_not_deadlock() {
 
 #[test]
 fn releases_abandoned_sets() {
-    // Abandon a set at each stage: queued, in flight, partly applied, and undeliverable.
+    // Disconnect the client at each stage of a key set acquire: while queued, proposed, applied on
+    // only some shards, and granted but not yet delivered. No key may stay locked.
     let (mut node, keys) = three();
     let holder = node.acquire(&keys[1..2], 5, 50);
     node.settle();
@@ -234,7 +236,7 @@ fn releases_abandoned_sets() {
     node.deliver_all();
     node.gone(in_log);
     node.settle();
-    node.assert_empty("disconnected with the GrantSet in flight");
+    node.assert_empty("the client disconnected before its key set grant was committed");
 
     let half = node.acquire(&keys, 30, 50);
     node.deliver_all();
@@ -327,7 +329,8 @@ fn a_second_release_waits_for_the_first() {
     assert_eq!(replies(&node), ["R", "N", "I"]);
     node.assert_empty("released once");
 
-    // Without a commit, both releases time out.
+    // If nothing commits before the deadline, a release and its duplicate both get Indeterminate
+    // ("I").
     let set = node.acquire(&keys, 5, 50);
     node.settle();
     let releases = [(); 2].map(|()| node.release(&keys, node.token(set)));

@@ -156,7 +156,7 @@ impl File {
         self.current.len()
     }
 
-    /// Returns fewer bytes than requested at the end of the file.
+    /// Reads up to `bytes` bytes at `offset`, stopping at the end of the file.
     pub fn read(&self, offset: usize, bytes: usize) -> &[u8] {
         let end = self.current.len().min(offset.saturating_add(bytes));
         &self.current[offset.min(end)..end]

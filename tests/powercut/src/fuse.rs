@@ -39,7 +39,7 @@ pub struct Device {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum SyncMode {
     Work,
-    /// Block until the mode changes or the power is lost.
+    /// Sync calls block until the test changes the `SyncMode` or cuts the power.
     Hang,
     /// Return EIO without persisting anything.
     Fail,
@@ -94,7 +94,7 @@ impl FuseDisk {
         }
     }
 
-    /// Blocks while syncs hang. Returns false if the sync must fail.
+    /// Applies any injected fsync fault: blocks during a hang, and returns false for a failure.
     fn may_sync(&self) -> bool {
         let mut is_counted = false;
         loop {

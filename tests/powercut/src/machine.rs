@@ -11,7 +11,8 @@ use ticketing_harness::{Options, Result, Server};
 use crate::disk::Damage;
 use crate::fuse::{Device, SharedDisk, SyncMode, locked, mount};
 
-/// Mounts the file `$1` over the kernel's boot ID and runs the remaining arguments.
+/// A shell script that fakes the kernel's boot ID with the contents of file `$1`, then runs its
+/// remaining arguments as a command.
 const WITH_BOOT_ID: &str =
     "mount --bind \"$1\" /proc/sys/kernel/random/boot_id && shift && exec \"$@\"";
 

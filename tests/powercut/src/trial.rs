@@ -287,7 +287,9 @@ impl Trial {
 fn read_log(server: &Server) -> Result<Log, String> {
     let mut log = Log::default();
     for line in server.dump_log(&[]) {
-        let index = line["index"].as_u64().ok_or("a line without an index")?;
+        let index = line["index"]
+            .as_u64()
+            .ok_or("a line of the log dump has no `index` field")?;
         log.last = log.last.max(index);
         let key = line["key"].as_str().unwrap_or_default().to_owned();
         match (line["command"].as_str(), line["token"].as_u64()) {

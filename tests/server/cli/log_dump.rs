@@ -19,7 +19,11 @@ fn by_token(holds: Vec<Value>) -> BTreeMap<u64, Value> {
     let count = holds.len();
     let token = |line: &Value| line["token"].as_u64().expect("token");
     let all: BTreeMap<u64, Value> = holds.into_iter().map(|line| (token(&line), line)).collect();
-    assert_eq!(all.len(), count, "a token is listed twice");
+    assert_eq!(
+        all.len(),
+        count,
+        "each fencing token must appear only once in the `log dump --holds` output"
+    );
     all
 }
 
@@ -44,7 +48,7 @@ fn reports_how_and_when_each_hold_ended() {
         panic!("the free key set was not granted");
     };
     let held = client.hold("held", 100);
-    // Acquired last, so that its expiry comes after all other entries.
+    // Acquire this 1 s lock last, so that its expiry is the final log entry.
     let expired = client.hold("expired", 1);
     server.wait_metric("expired", 1);
 

@@ -219,8 +219,8 @@ fn shared_key(number: u64) -> String {
     format!("shared-{number}")
 }
 
-/// Acquires and releases keys until the connection is lost. Each write covers several private keys
-/// and one shared key.
+/// Acquires and releases keys until the connection is lost. Each batch of requests uses several of
+/// this worker's own keys and one key shared with other workers.
 fn work(address: SocketAddr, round: u64, worker: u64) -> History {
     let mut history = History::default();
     let mut rng = Rng::with_seed(round * WORKERS + worker);

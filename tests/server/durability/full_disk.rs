@@ -179,7 +179,8 @@ fn rejects_acquires_until_space_is_freed() {
         release_all(&mut client, number * 100..(number + 1) * 100, &tokens);
         std::thread::sleep(Duration::from_millis(30));
     }
-    // A waiter that was queued earlier is still granted when the lease expires.
+    // A client that queued before the disk filled still gets the lock when the holder's lease
+    // expires.
     let granted = waiter.reply();
     assert!(
         matches!(granted, Reply::Acquired { request_id, .. } if request_id == waiting),
@@ -280,8 +281,8 @@ fn restart_with_a_full_log_uses_the_reserve() {
     let segments = || fs::read_dir(&log).expect("list directory").count();
     let before = segments();
 
-    // Fill the last segment gradually: each restart appends one or two blocks, and each release
-    // one.
+    // Use up the last segment a few blocks at a time, by repeatedly restarting the server and
+    // releasing one lock. Both actions append to the log.
     let mut released = 0;
     wait_until("a new segment is allocated", || {
         server.kill();

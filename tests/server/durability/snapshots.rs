@@ -262,7 +262,7 @@ fn check_recovery(durability: &'static str, seed: u64) {
         sequence as usize > SEGMENTS_MAX,
         "only {sequence} segments were written"
     );
-    // Replaying the dump, starting from the snapshot, must reproduce the model.
+    // Rebuild the held locks from the `log dump` output, to compare them with the expected ones.
     let mut held = BTreeMap::new();
     for record in server.dump_log(&[]) {
         let (Some(key), command) = (
@@ -300,7 +300,7 @@ fn recovers_with_any_shard_count_in_memory_mode() {
 #[test]
 fn idle_server_preallocates_segments() {
     let server = Server::start(Options::shards(1).sections(SMALL_LOG));
-    // Enough segments for one snapshot interval, plus two.
+    // Expect enough 64 KiB segments for the 256 KiB of log between snapshots, plus two.
     let wanted = 262_144 / 65_536 + 2;
     if strict_timing() {
         assert!(server.metric("log_segments") < wanted);
@@ -365,9 +365,10 @@ fn full_disk_triggers_compaction() {
         let sent = send(&mut client, burst(&mut rng, &model));
         model.apply_replies(&mut client, sent);
     }
-    wait_until("the full disk is logged", || {
-        server.stderr().contains("cannot allocate a log segment")
-    });
+    wait_until(
+        "the server logs that it cannot allocate a log segment",
+        || server.stderr().contains("cannot allocate a log segment"),
+    );
     drop(client);
     server.kill();
     server.restart();
@@ -417,7 +418,7 @@ fn replays_a_million_commands_quickly() {
     server.kill();
     let mut opened = open(&server.data_dir());
     append(&mut opened, COMMANDS, |number, index, payload| {
-        // Pairs of a grant and its release.
+        // Alternate commands: each even one grants a lock, and the next one releases it.
         if number % 2 == 0 {
             grant(number / 2 % 10_000, payload);
         } else {

@@ -19,7 +19,8 @@ fn in_flight_limit_rejects_acquires_but_not_releases() {
     // A fourth acquire is rejected even though its key is free.
     let reply = client.acquire("free", 60, 60);
     assert!(matches!(reply, Reply::Busy { .. }), "{reply:?}");
-    // The limit applies neither to releases nor to other connections.
+    // Despite reaching its request limit, this client can still send releases, and other
+    // connections can still acquire.
     client.assert_usable();
     RawClient::connect(server.address).hold("free", 60);
 
@@ -46,7 +47,7 @@ fn enforces_waiters_per_key() {
     server.wait_metric("waiting", 2);
     let reply = client.acquire("key", 60, 60);
     assert!(matches!(reply, Reply::Busy { .. }), "{reply:?}");
-    // Each key has its own wait queue.
+    // The waiter limit is per key, so a request for a different key can still queue.
     client.send_acquire("other", 60, 60);
     server.wait_metric("waiting", 3);
     client.send_release("key", token);
@@ -112,8 +113,7 @@ const MARGIN: Duration = Duration::from_millis(50);
 const MARGIN_LEFT_MIN: Duration = Duration::from_millis(15);
 /// The server's clock has millisecond resolution.
 const ROUNDING: Duration = Duration::from_millis(2);
-/// The test fails only if replies are late in this many attempts, since one late reply may be
-/// noise.
+/// A busy machine can delay a reply, so the test tries this many times before it fails.
 const ATTEMPTS: u32 = 8;
 
 #[test]

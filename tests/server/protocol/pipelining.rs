@@ -7,8 +7,8 @@ use ticketing_harness::raw::{acquire, release};
 use ticketing_harness::{Options, RawClient, Server, TIMEOUT, wait_until};
 use ticketing_protocol::Reply;
 
-/// Usually enough for the server to read each fragment separately. If fragments coalesce, the test
-/// covers less but still passes.
+/// Pause between the pieces of a split frame, so that the server usually reads them separately. The
+/// test still passes if they arrive together.
 const FRAGMENT_DELAY: Duration = Duration::from_millis(2);
 
 #[test]

@@ -86,7 +86,7 @@ fn release_requires_the_current_token() {
 fn any_connection_can_release_with_the_token() {
     let server = Server::start(Options::shards(2));
     let token = RawClient::connect(server.address).hold("key", 30);
-    // The acquiring connection is closed, but the lock is still held.
+    // The lock must stay held even though the connection that acquired it has closed.
     let mut other = RawClient::connect(server.address);
     let reply = other.acquire("key", 0, 30);
     assert!(matches!(reply, Reply::Busy { .. }), "{reply:?}");

@@ -183,7 +183,7 @@ fn probes_fail_while_an_executor_is_stalled() {
         });
         wait_until("both probes pass", || probes() == [true; 2]);
     }
-    // The cluster scenarios search the logs for this text.
+    // Check the exact wording, because the cluster tests detect stalls by searching logs for it.
     wait_until("the stall is logged", || {
         server.stderr().contains("executor stalled")
     });

@@ -25,7 +25,7 @@ fn without_tls(listener: &TcpListener, first: &[u8]) -> Vec<u8> {
     let mut stream = accept(listener);
     stream.write_all(first).expect("send");
     let mut received = Vec::new();
-    // The victim may reset the connection.
+    // Ignore read errors: the other side may reset the connection when it sees plaintext.
     let _ = stream.take(READ_MAX).read_to_end(&mut received);
     received
 }
@@ -44,7 +44,7 @@ fn with_another_certificate(
         .write_all(first)
         .and_then(|()| stream.take(READ_MAX).read_to_end(&mut received));
     let refused = result.expect_err("the victim should reject the certificate");
-    // A timeout would not prove that the victim rejected the certificate.
+    // The other side must actively reject the certificate, so a mere timeout fails the test.
     let is_silent = matches!(refused.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut);
     assert!(!is_silent, "{refused}");
     received
@@ -71,7 +71,8 @@ fn accept(listener: &TcpListener) -> TcpStream {
 
 fn assert_only_tls(received: &[u8]) {
     assert_eq!(received.first(), Some(&HANDSHAKE), "{received:?}");
-    // Expect only the ClientHello and an optional alert, with no 32-byte proof after them.
+    // Expect only a TLS ClientHello and possibly a TLS alert. Any further bytes could be the
+    // authentication proof, leaked in plaintext.
     let length = usize::from(u16::from_be_bytes([received[3], received[4]]));
     let rest = &received[5 + length..];
     assert!(

@@ -22,7 +22,7 @@ fn id(hex: &serde_json::Value) -> [u8; 16] {
     hex::FromHex::from_hex(hex).expect("hex")
 }
 
-/// The hello that slot 1 would send on its first start.
+/// Builds the handshake hello that the impersonated node would send on its first start.
 pub fn hello(cluster: &Cluster) -> Hello {
     let identity = &cluster.identity;
     Hello {
@@ -142,7 +142,7 @@ fn mutual_tls_requires_a_trusted_certificate() -> Result {
     assert_eq!(verdict(None), None);
     assert_eq!(verdict(Some(&other)), None);
     assert_eq!(verdict(Some(&certificate)), Some(Verdict::Accepted));
-    // A plaintext connection does not even receive the hello.
+    // The node must not send its handshake hello over a connection without TLS.
     let plain = [&local.encode()[..], &[0; 32]].concat();
     let received = replay(cluster.peer(0), &plain);
     assert!(

@@ -132,7 +132,7 @@ fn trace_output_contains_no_secrets() -> Result {
     }
     assert!(
         captured.contains("DEBUG") && captured.contains("seat"),
-        "verbose output was not captured"
+        "the captured output should include DEBUG lines and the key name"
     );
     for secret in secrets {
         for form in forms(&secret) {

@@ -30,7 +30,8 @@ fn client_hello(newest: u16) -> Vec<u8> {
         .flat_map(|suite| suite.to_be_bytes())
         .collect();
     let extensions = [
-        // supported_groups, ec_point_formats and signature_algorithms.
+        // The TLS extensions supported_groups (10), ec_point_formats (11) and signature_algorithms
+        // (13).
         extension(10, &length_prefixed(&[0, 0x1d, 0, 0x17])),
         extension(11, &[1, 0]),
         extension(13, &length_prefixed(&[4, 3, 8, 4, 4, 1])),

@@ -56,7 +56,7 @@ pub fn connect<'a>(
 /// Sends `sent` on a new connection and returns everything received until the server closes it.
 pub fn replay(address: SocketAddr, sent: &[u8]) -> Vec<u8> {
     let mut stream = open(address).expect("connect");
-    // The server may close before reading everything.
+    // Ignore write errors: the server may close the connection before reading everything.
     let _ = stream.write_all(sent);
     read_until_closed(&mut stream)
 }

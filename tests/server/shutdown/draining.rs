@@ -22,7 +22,7 @@ fn accepts_releases_and_rejects_acquires() {
     let mut idle = RawClient::connect(server.address);
 
     server.terminate();
-    // Waiters are rejected.
+    // Once shutdown begins, the queued acquire fails with `NotActive`.
     assert_eq!(waiter.reply(), not_active(waiting));
     // New acquires are rejected too, but releases still work.
     assert_eq!(
@@ -40,7 +40,7 @@ fn accepts_releases_and_rejects_acquires() {
     assert_eq!(report["verdict"], "clean", "{report}");
     assert_eq!(report["clean_stop"], true, "{report}");
 
-    // Both the release and the remaining lock survive the restart.
+    // After a restart, the released key must be free and the other key must still be held.
     server.restart();
     let mut client = RawClient::connect(server.address);
     let next = client.hold("released", 250);
@@ -136,8 +136,8 @@ fn forwarded_releases_from_a_closing_connection_are_safe() {
         }
         server.terminate();
         std::thread::sleep(IDLE_TIMEOUT / 4);
-        // Send the releases and disconnect at once. By now, the shards that own these keys have
-        // already finished draining.
+        // Send the releases and disconnect immediately. Shutdown is under way, so they reach shards
+        // that have already reported having no work left.
         client.send_bytes(&releases);
         drop(client);
         let (status, stderr) = server.wait_exit();

@@ -90,7 +90,7 @@ fn releases_during_shutdown_are_durable() {
         let mut idle = RawClient::connect(server.address);
         idle.assert_usable();
         let tokens: Vec<u64> = (0..KEYS).map(|n| client.hold(&key(n), 250)).collect();
-        // Have releases in flight to every shard when the shutdown begins.
+        // Build a release for every key, to be sent partly before and partly after SIGTERM.
         let mut bytes = Vec::new();
 
         for (number, token) in tokens.iter().enumerate() {
@@ -242,7 +242,8 @@ fn leader_transfers_under_continuous_releases() -> Result {
     }
     assert!(
         last_moved,
-        "no leadership transfer after {released} releases"
+        "the last release should be redirected to the new leader, but was not ({released} \
+         releases succeeded)"
     );
     Ok(())
 }
@@ -280,7 +281,7 @@ fn leader_accepts_releases_when_the_transfer_target_hangs() -> Result {
     }
     assert!(
         released > 0,
-        "no release was accepted between transfer attempts"
+        "expected the leader to accept a release between its attempts to transfer leadership"
     );
     assert!(last_moved, "leadership did not move to the other follower");
     Ok(())

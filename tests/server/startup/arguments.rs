@@ -211,7 +211,7 @@ fn public_address_requires_a_16_byte_token() {
     let server = Server::start(Options::shards(1).listen("0.0.0.0:0").token(token));
     let address = ([127, 0, 0, 1], server.address.port()).into();
     RawClient::connect_with(address, token.as_bytes()).assert_usable();
-    // A public address without TLS logs a warning; a loopback address does not.
+    // Listening on a public address without TLS logs a warning; listening on loopback does not.
     wait_until("the missing TLS is logged", || {
         let stderr = server.stderr();
         stderr.contains("WARN") && stderr.contains("not encrypted")

@@ -176,7 +176,7 @@ fn names_missing_or_unreadable_config_files() {
         fs::write(&file, &pem).expect("write file");
         set_mode(&file, 0o000);
         check(&mut public.command(), &[label, &path_text, "give the user"]);
-        // Make this file readable, so that the next case fails on the next file.
+        // Restore read access, so that the server gets past this file in the remaining cases.
         set_mode(&file, 0o644);
     }
     set_mode(&config, 0o000);

@@ -81,7 +81,7 @@ fn allows_same_port_on_distinct_addresses() {
     let other = Server::start(Options::shards(2).listen(&format!("127.0.0.2:{port}")));
     assert_eq!(other.address.port(), port);
     let mut clients = [one.address, other.address].map(RawClient::connect);
-    // Holding the same key on both proves that they are separate servers.
+    // Both clients can lock the same key, which proves that they reached different servers.
     for client in &mut clients {
         client.hold("key", 60);
     }

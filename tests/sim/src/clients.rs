@@ -25,7 +25,7 @@ const LEASES_PER_NAME: u64 = 40;
 const BACKOFF_US: (Us, Us) = (100 * MS, 3_200 * MS);
 /// The client closes the connection if a release gets no reply within this time.
 const RELEASE_TIMEOUT_US: Us = 2_500 * MS;
-/// The client closes the connection if an acquire has no reply this long after its wait ends.
+/// Grace period after an acquire's wait timeout. If no reply arrives, the client disconnects.
 const ACQUIRE_GRACE_US: Us = SECOND;
 /// The client closes the connection if a try-acquire gets no reply within this time.
 const TRY_TIMEOUT_US: Us = 5 * SECOND;
@@ -34,7 +34,8 @@ const CONNECT_TIMER: u64 = 1 << 60;
 /// Tags a timer that makes its task abandon the acquire, by canceling or disconnecting.
 const ABANDON_TIMER: u64 = 1;
 
-/// An input to a client. Connections are identified by slot and connection ID.
+/// An input to a client. `Opened` and `Closed` carry the server's position in the address list and
+/// the connection ID.
 #[derive(Debug)]
 pub enum ClientEvent {
     /// A timer fired. Timer 0 starts the next task.
@@ -193,7 +194,7 @@ enum Behavior {
     /// Closes the connection while a request is outstanding.
     Disconnects,
     RepeatsRelease,
-    /// May first send a release with the wrong token or keys.
+    /// May send a release with the wrong fencing token or keys before sending the correct release.
     ForgesRelease,
     NeverReleases,
 }
@@ -389,7 +390,7 @@ impl Client {
         let count = self.sets_rng.range(1, extra_max);
         let mut keys = vec![key];
         for _ in 0..count {
-            // Mix contended keys with keys that are never requested alone.
+            // Sometimes widen the key range to include keys that single-key requests never use.
             let extra_range = if self.sets_rng.chance(300) { 20 } else { 0 };
             keys.push(
                 self.sets_rng

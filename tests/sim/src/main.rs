@@ -65,7 +65,7 @@ fn main() -> ExitCode {
         if let Some(failure) = &outcome.failure {
             println!("FAILED: {}: {}", failure.checker, failure.message);
         }
-        // Scripts rely on this being the last line.
+        // Print the hash last, because scripts read it from the final line of output.
         println!("event-log hash {:016x}", outcome.hash);
         return if outcome.failure.is_some() {
             ExitCode::FAILURE
@@ -98,7 +98,7 @@ fn main() -> ExitCode {
         return ExitCode::SUCCESS;
     }
     println!(
-        "running {} seeds; new seeds start at {}",
+        "running {} seeds; the range of generated seeds starts at {}",
         seeds.len(),
         options.from
     );
@@ -138,7 +138,8 @@ fn mutants(only: Option<&str>, from: u64) -> ExitCode {
                         let Some(failure) = outcome.failure else {
                             continue;
                         };
-                        // The failure counts only if the same plan passes without the bug.
+                        // Rerun the seed without the injected bug, to confirm that the bug caused
+                        // the failure.
                         if let Some(failure) = run_without_bug(seed, Keep::Nothing, mutant).failure
                         {
                             println!("seed {seed} fails without {mutant:?}: {}", failure.message);

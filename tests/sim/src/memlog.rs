@@ -188,7 +188,8 @@ impl MemLog {
         self.base
     }
 
-    /// The last entry or, if the log is empty, the entry just before it.
+    /// The term and index of the last entry. An empty log returns its base, the entry that precedes
+    /// its first index.
     #[must_use]
     pub fn last(&self) -> EntryId {
         EntryId {

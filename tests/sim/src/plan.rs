@@ -38,7 +38,7 @@ pub enum Fault {
     /// A peer connection drops briefly.
     Reconnect,
     DiskHang,
-    /// Unrelated files nearly fill a disk, or are deleted again.
+    /// Other programs' files use up almost all of a node's disk, or that space is freed again.
     Full,
     ClockJump,
     ClockDrift,
@@ -124,7 +124,8 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Draws the base plan. The `draw_*` methods add to it from separate random streams.
+    /// Randomly chooses a simulation's basic settings. The `draw_*` methods choose the others, each
+    /// with its own random number generator.
     #[must_use]
     pub fn draw(rng: &mut Rng) -> Self {
         let lossy_network = rng.chance(500);

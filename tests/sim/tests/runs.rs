@@ -1,4 +1,4 @@
-//! Checks that a sample of seeds passes, replays identically, and reaches the rare situations.
+//! Checks that sample simulation runs pass, are deterministic, and cover rare edge cases.
 
 use ticketing_sim::{Coverage, Keep, Mutant, NodeBug, run, run_without_bug};
 

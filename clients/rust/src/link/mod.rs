@@ -277,7 +277,7 @@ pub(crate) async fn run(
 }
 
 async fn stopped(stop: &mut watch::Receiver<bool>) {
-    // A dropped sender also means stop.
+    // Ignore the error: it means that the channel was closed, which is also a stop signal.
     let _ = stop.wait_for(|stop| *stop).await;
 }
 

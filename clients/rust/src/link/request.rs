@@ -15,7 +15,7 @@ use crate::release::Job;
 pub(crate) enum Body {
     Acquire {
         keys: Keys,
-        /// The remaining wait in seconds at the start of this attempt.
+        /// How many seconds of the caller's wait timeout were left when this attempt started.
         wait_s: u8,
         lease_s: u8,
         /// When this attempt started.

@@ -40,7 +40,8 @@ pub(crate) struct Session<'a> {
     sent_bytes_max: u64,
     blocked_since: Option<Instant>,
     needs_flush: bool,
-    /// How many times this task has yielded before the upcoming write.
+    /// How many times the next write has been delayed by yielding, to let other tasks queue more
+    /// requests.
     yields: u8,
     /// Whether to call `yield_now` before writing. False on a multi-threaded runtime, where
     /// yielding can delay this task until its worker thread is idle.
@@ -205,7 +206,8 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Encodes the next batch. Returns `false` if nothing is queued or the task should yield first.
+    /// Encodes queued requests into the write buffer. Returns `false` if there are none, or if this
+    /// task should first yield to let more requests accumulate.
     fn fill(&mut self, cx: &mut Context<'_>) -> bool {
         if self.needs_flush {
             return true;
@@ -265,7 +267,8 @@ impl<'a> Session<'a> {
             }
         }
         self.blocked_since = None;
-        // After a full batch, write the backlog without yielding again.
+        // The task normally yields before a write to collect more requests. If this write was full,
+        // more are probably queued, so keep the counter as it is to skip those yields.
         if self.write.len() < WRITE_CHUNK {
             self.yields = 0;
         }
@@ -280,7 +283,8 @@ impl<'a> Session<'a> {
         match outcome {
             Poll::Pending => {
                 self.blocked_since.get_or_insert_with(Instant::now);
-                // Wake on new requests too, since one may have an earlier deadline.
+                // While the socket is full, also wake this task when a request is queued: its
+                // deadline may be earlier than the current timer.
                 park(&mut self.link.table().writer, cx);
                 Ok(false)
             }
@@ -292,7 +296,8 @@ impl<'a> Session<'a> {
         }
     }
 
-    /// Checks deadlines with a single timer, which is re-armed only to fire earlier.
+    /// Checks the connection's timeouts. They share one timer, which is reset only when a new
+    /// deadline is earlier than the one it is set for.
     fn poll_timers(&mut self, cx: &mut Context<'_>) -> Result<(), LinkError> {
         loop {
             let stalls_at = [self.partial_since, self.blocked_since]
@@ -324,7 +329,7 @@ impl<'a> Session<'a> {
 
     fn sweep(&mut self, now: Instant) -> Result<(), LinkError> {
         let swept = self.link.table().sweep(now, &mut self.effects);
-        // Mark the link as suspect before waking the callers, so that their retries avoid it.
+        // Mark the connection as suspect before waking callers, so that they retry elsewhere.
         if let Ok(true) = swept {
             self.link.is_suspect.store(true, Ordering::Relaxed);
         }

@@ -87,7 +87,7 @@ pub(crate) struct Table {
     is_closing: bool,
     abandoned: usize,
     last_heard: Option<Instant>,
-    /// When to check for timeouts next. No request's deadline is earlier.
+    /// When to next check for timed-out requests: at or before the earliest request deadline.
     sweep_at: Option<Instant>,
     /// The connection task's waker, set while it is idle or blocked.
     pub(crate) writer: Option<Waker>,
@@ -151,7 +151,7 @@ impl Table {
     /// Takes a call's result, or registers `waker`.
     pub(crate) fn poll(&mut self, id: u64, waker: &Waker) -> Poll<CallResult> {
         let Some(entry) = self.entry(id) else {
-            // Should be unreachable. Assume the worst case, that the request was sent.
+            // The request should always be in the table. If not, report that it may have been sent.
             return Poll::Ready(CallResult::Expired { sent: true });
         };
         match entry.stage {
@@ -180,7 +180,7 @@ impl Table {
         }
     }
 
-    /// Handles a call that was dropped before it took its result.
+    /// Cleans up request `id` when the caller drops its future before receiving the result.
     pub(crate) fn cancel(&mut self, id: u64, now: Instant, effects: &mut Effects) {
         let Some(entry) = self.entry(id) else { return };
         entry.waker = None;
@@ -326,13 +326,14 @@ impl Table {
         self.abandoned
     }
 
-    /// Whether the client is closing and all requests are encoded.
+    /// Whether to shut down the socket's write side: the client is closing and no request is
+    /// queued.
     pub(crate) fn should_half_close(&self) -> bool {
         self.is_closing && !self.has_queued()
     }
 
     fn insert(&mut self, body: Body, owner: Owner, deadline: Instant, waker: Option<Waker>) -> u64 {
-        // Skip tag 0: combined with slab index 0 it would form request ID 0, which is reserved.
+        // A request ID is a tag plus a slab index. Wrap the tag to 1, because ID 0 is reserved.
         self.last_tag = self.last_tag.checked_add(1).unwrap_or(1);
         let tag = self.last_tag;
         let is_acquire = body.kind().is_acquire();

@@ -273,7 +273,7 @@ async fn queued_acquire_is_sent_on_reconnect() {
     drop(ticket.expect("acquired after the reconnect"));
     let received = fake.received_of(ACQUIRE);
     assert_eq!(received.len(), 1);
-    // The reconnect used part of the wait, and the remainder is rounded down.
+    // Reconnecting used part of the 3 s wait, so the client sends the time left, rounded down.
     assert_eq!(received[0].wait_s, 2);
 }
 
@@ -306,7 +306,7 @@ async fn tracks_leader_notifications() {
     let (fakes, client) = fake_cluster(|_, received| grant_all()(received)).await;
     for slot in [1, 0, 2] {
         fakes[0].send_reply(0, Reply::Leader { slot });
-        eventually("the client records the leader", || {
+        eventually("the client marks the announced node as leader", || {
             client.links()[usize::from(slot)].is_leader
         })
         .await;

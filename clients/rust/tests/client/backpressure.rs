@@ -1,5 +1,5 @@
-//! A server that stops reading. Requests that reached the socket become indeterminate, the rest
-//! count as never sent, and the client's deadlines and limits still hold.
+//! Tests the client against a server that stops reading. Requests already written to the socket
+//! must fail as indeterminate, and the rest as never sent. Timeouts and limits must still apply.
 
 use std::collections::{HashMap, HashSet};
 use std::ops::Range;
@@ -60,7 +60,8 @@ async fn acquire_all(
     outcomes
 }
 
-/// The numbers of the key sets that reached the server. Panics on duplicates.
+/// Returns the sequence number of each key set request that the server received. Panics if a
+/// request arrived twice.
 fn arrived(fake: &FakeServer) -> HashSet<usize> {
     let received = fake.received_of(ACQUIRE_SET);
     let number = |received: &Received| received.keys[0][..5].parse().expect("number");
@@ -91,7 +92,7 @@ async fn deadlines_and_limits_hold_while_stalled() {
     wait_connected(&client, 2).await;
     proxy.set(NetworkFault::Stall);
     let started = Instant::now();
-    // Submitting takes a lot of CPU time. Stop the clock, so that all calls get the same deadline.
+    // Starting thousands of acquires is slow, so pause tokio's clock to give them one deadline.
     tokio::time::pause();
     let calls = {
         let client = client.clone();
@@ -131,7 +132,7 @@ async fn deadlines_and_limits_hold_while_stalled() {
         }
     }
     assert!(unknown.len() > 100 && unsent.len() > 100);
-    // The stalled connection is closed, which discards its abandoned requests.
+    // The client must close the stalled connection and stop tracking the requests on it.
     let stats = wait_stats(&client, "the stalled connection is closed", |stats| {
         stats.disconnected == 1
     })
@@ -147,7 +148,8 @@ async fn deadlines_and_limits_hold_while_stalled() {
     let delivered = arrived_after_drain(&fake).await;
     assert!(delivered.len() > 100 && delivered.is_disjoint(&unsent));
     assert!(delivered.is_subset(&unknown));
-    // Requests in the last, partly written chunk are also reported as indeterminate.
+    // Some requests were reported as indeterminate but never arrived. There may be only as many as
+    // fit in the client's last, incomplete socket write.
     let undelivered = unknown.len() - delivered.len();
     assert!(
         undelivered <= limits::WRITE_CHUNK / 1_900 + 2,

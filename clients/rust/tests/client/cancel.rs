@@ -36,7 +36,7 @@ async fn cancel_many(acquires: u64) {
         let (client, canceled) = (client.clone(), Arc::clone(&canceled));
         tasks.spawn(async move {
             let mut rng = Rng::with_seed(task);
-            // Only canceled acquires count toward the total.
+            // Repeat until enough acquires have been canceled; completed ones do not count.
             while canceled.load(Ordering::Relaxed) < acquires {
                 if acquire_or_cancel(&client, &mut rng).await {
                     canceled.fetch_add(1, Ordering::Relaxed);
@@ -92,7 +92,8 @@ async fn shutdown_after_cancellation_leaks_no_lock() {
         tokio::select! {
             biased;
             result = &mut acquire => panic!("acquire of a held key returned early: {result:?}"),
-            // Usually long enough to join the wait queue. The test is valid either way.
+            // Give the acquire time to reach the server's wait queue. The test still passes if it
+            // does not.
             () = tokio::time::sleep(millis(2)) => {}
         }
         let released = tokio::spawn(held.release());
@@ -129,7 +130,7 @@ async fn acquire_or_cancel(client: &Client, rng: &mut Rng) -> bool {
         Err(error) => panic!("acquire failed: {error}"),
     };
     if amount.is_multiple_of(2) {
-        // Cancel the release as well.
+        // Race the release against a delay, so that releases also get canceled midway.
         tokio::select! {
             biased;
             _ = ticket.release() => {}

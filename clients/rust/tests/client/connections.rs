@@ -210,9 +210,11 @@ async fn unexpected_hello_is_reported_in_detail() {
     let addresses = fakes.iter().map(|fake| fake.address.to_string());
     let client = Client::cluster(addresses, Fingerprint::from(FINGERPRINT).to_string());
     let client = client.connect().expect("valid config");
-    wait_stats(&client, "only the correct slot is connected", |stats| {
-        stats.links_up == 1 && stats.refused == 2
-    })
+    wait_stats(
+        &client,
+        "the client connects to one node and rejects the two whose addresses are swapped",
+        |stats| stats.links_up == 1 && stats.refused == 2,
+    )
     .await;
     // The remaining node is still usable.
     drop(acquire(&client, "k").await.expect("acquired"));

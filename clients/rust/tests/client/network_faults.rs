@@ -1,5 +1,5 @@
-//! Black holes, truncated frames and resets. A request that was sent becomes indeterminate and is
-//! never resent, and the client keeps working.
+//! Tests the client with dropped traffic, truncated frames and connection resets. A request that
+//! was already sent must fail as indeterminate and never be resent, and later requests must work.
 
 use std::time::Instant;
 
@@ -29,7 +29,7 @@ async fn routes_around_a_black_holed_connection() {
         "a local timeout must not close the connection"
     );
     proxy.set(NetworkFault::None);
-    // Later requests use the other connection.
+    // Later requests must avoid the unresponsive connection and so succeed quickly.
     for _ in 0..4 {
         let started = Instant::now();
         drop(
@@ -40,7 +40,7 @@ async fn routes_around_a_black_holed_connection() {
         );
         assert!(started.elapsed() < time_limit(secs(1)));
     }
-    // The silent connection is closed three seconds after its reply was due.
+    // The client closes the unresponsive connection once a reply is three seconds overdue.
     wait_stats(&client, "the silent connection is closed", |stats| {
         stats.disconnected == 1
     })
@@ -69,7 +69,7 @@ async fn one_missing_reply_does_not_close_an_active_connection() {
     .await;
     let announce_leader = || fakes[1].send_reply(0, Reply::Leader { slot: 1 });
     announce_leader();
-    eventually("the client records the leader", || {
+    eventually("the client marks the announced node as leader", || {
         client.links()[1].is_leader
     })
     .await;

@@ -66,7 +66,7 @@ async fn warns_once_about_a_short_lease() {
         text.contains("wait_s=2") && text.contains("lease_s=3"),
         "{text}"
     );
-    // Each client warns once.
+    // The warning is logged once per client, so a second client logs it again.
     let other = connect(fake.address).await;
     let held = other.acquire("k", secs(9), secs(3), secs(1)).await;
     drop(held.expect("acquired"));
@@ -110,7 +110,7 @@ async fn timing_hook_reports_outcome_and_duration() {
     drop(set.await.expect("acquired"));
     let silent = client.acquire("silent", secs(1), secs(30), secs(1)).await;
     assert!(silent.is_err());
-    // Canceled calls are not reported.
+    // A canceled acquire must not add an entry to `timings`.
     let dropped = tokio::time::timeout(pause, acquire(&client, "silent"));
     assert!(dropped.await.is_err());
     let timings = timings.lock().expect("lock mutex").clone();

@@ -1,4 +1,4 @@
-//! Explicit releases, release on drop, their five-second retry window, and other ticket behavior.
+//! Tests of `Ticket`: explicit release, release on drop, and retries of a failed release.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
@@ -206,7 +206,7 @@ async fn canceled_release_continues_in_the_background() {
     .await;
     let client = connect(fake.address).await;
     for earlier_releases in [0, 1] {
-        // Cancel first during the retry backoff, then while an attempt is in flight.
+        // Round 1 cancels the release between retries; round 2 cancels it while awaiting a reply.
         let held = ticket(&client).await;
         let call = tokio::spawn(held.release());
         fake.wait_received(RELEASE, earlier_releases + 1).await;

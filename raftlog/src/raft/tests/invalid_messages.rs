@@ -150,7 +150,7 @@ impl Driver {
                 },
                 _ => continue,
             };
-            // Occasionally drop the completion, as a hung disk would.
+            // Simulate a hung disk: about 1 in 40 operations is never reported as complete.
             if rng.u64(0..40) > 0 {
                 self.step(report, rng);
             }

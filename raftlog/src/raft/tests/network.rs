@@ -203,7 +203,8 @@ impl Net {
     pub fn write_log(&mut self, id: NodeId, terms: &[u64], term: u64) {
         let entries = terms.iter().zip(1..).map(|(term, index)| Entry {
             term: Term(*term),
-            // The same term and index always give the same value (Log Matching).
+            // Derive the value from the term and index, so that these logs obey Raft's Log
+            // Matching.
             value: 1_000_000 + term * 1_000 + index,
             kind: AppendKind::Commands,
         });

@@ -13,7 +13,7 @@ fn cluster(voters: u8) -> Net {
     net.timing.heartbeat_ms = 10;
     net.timing.election_ms = 60;
     net.timing.disk_hung_ms = 400;
-    // Start at a large index, as real logs do, to catch flow control that counts from 0.
+    // Start at a large index, as real logs do, to expose code that assumes logs start at 0.
     net.begin_at(1 << 40);
     for n in voters + 1..=voters + 2 {
         net.add(node_id(n), crate::raft::Config::unknown());
@@ -120,7 +120,7 @@ fn heal_and_converge(net: &mut Net) {
     assert_eq!(
         core.commit(),
         core.last_index(),
-        "leader {leader} has not committed its log"
+        "leader {leader} should have committed every entry in its log"
     );
     assert!(core.config().config.replacement().is_none());
     for _ in 0..100 {

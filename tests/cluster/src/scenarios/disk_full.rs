@@ -29,8 +29,8 @@ const HANG_DURATION: Duration = Duration::from_secs(8);
 const THAW_MARGIN: Duration = Duration::from_secs(1);
 /// The test is inconclusive unless this many rounds of writes finish while the disk hangs.
 const ROUNDS_HUNG: usize = 7;
-/// The most segments that the leader may keep: three snapshot intervals of log, plus the entries
-/// appended during a snapshot.
+/// Upper bound on the leader's log segment count. It allows three times `SNAPSHOT_LOG_BYTES`,
+/// doubled to cover entries appended while a snapshot is being written.
 const SEGMENTS_MAX: usize = 6 * SNAPSHOT_LOG_BYTES / SEGMENT_BYTES;
 
 // The test must write more than `SEGMENTS_MAX` segments, or a leader that never compacts would

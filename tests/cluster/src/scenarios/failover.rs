@@ -163,7 +163,8 @@ fn run_round(
             let now = load.failed(Outcome::Unknown);
             if now != indeterminate {
                 return Err(format!(
-                    "graceful shutdown left {} requests indeterminate",
+                    "{} requests ended with an unknown outcome during a graceful shutdown; \
+                     expected none",
                     now - indeterminate
                 ));
             }

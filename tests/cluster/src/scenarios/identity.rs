@@ -12,7 +12,7 @@ use ticketing_harness::process::EXIT_DATA_DIR;
 use crate::load::Load;
 use crate::nodes::{Cluster, copy_dir};
 
-/// The exit code of a node whose identity a majority rejects.
+/// The exit code of a node after a majority of the voters has rejected its identity.
 const EXIT_REJECTED: i32 = 19;
 /// An acquire must complete within this time even without a quorum.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(6);

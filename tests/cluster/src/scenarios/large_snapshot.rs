@@ -16,7 +16,8 @@ use crate::nodes::Cluster;
 /// The scenario must finish before the 250-second leases expire.
 const DURATION_MAX: Duration = Duration::from_secs(240);
 
-/// Frequent compaction forces a returning node to install a snapshot.
+/// Log entries between snapshots. Kept low so that a node that was down cannot catch up from the
+/// log and must install a snapshot.
 const SNAPSHOT_LOG_ENTRIES: usize = 10_000;
 /// Log entries between state-hash comparisons.
 const HASH_INTERVAL: usize = 65_536;
@@ -54,7 +55,7 @@ fn transfer_snapshots(cluster: &mut Cluster, count: usize) -> Result<(), String>
     cluster.spawn(lagging)?;
     wait_converged(cluster, held.len())?;
     let mut chunks = self::chunks(cluster, lagging)?;
-    // A new node starts from an empty log.
+    // Replace a node. Its replacement has an empty log, so it too must install a snapshot.
     cluster.replace(replaced)?;
     wait_converged(cluster, held.len())?;
     chunks = chunks.min(self::chunks(cluster, replaced)?);
@@ -68,7 +69,8 @@ fn transfer_snapshots(cluster: &mut Cluster, count: usize) -> Result<(), String>
     wait_converged(cluster, held.len())?;
     chunks = chunks.min(self::chunks(cluster, replaced)?);
     cluster.wait_listening(replaced)?;
-    // Force a state-hash comparison, at which a diverged node would exit.
+    // Append enough entries to make the nodes compare their lock state hashes. A node whose state
+    // differs would exit.
     let more = acquire(cluster, "compared", HASH_INTERVAL)?;
     held.extend(more);
     wait_converged(cluster, held.len())?;
@@ -77,7 +79,7 @@ fn transfer_snapshots(cluster: &mut Cluster, count: usize) -> Result<(), String>
             return Err(format!("slot {slot} exited"));
         }
     }
-    // Make each snapshot receiver the leader, and check its locks.
+    // Transfer leadership to each node that received a snapshot, and check that no lock is lost.
     for survivor in [lagging, replaced] {
         let before = cluster.leader()?;
         if before != survivor {

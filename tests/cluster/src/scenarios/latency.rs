@@ -134,7 +134,10 @@ pub fn slow_disk(binary: &Path, rounds: usize) -> Result<(), String> {
             ratios.push(ratio);
         }
         let median = median(&mut ratios);
-        println!("follower disk {state}: median {median:.2}x (bound {DISK_SLOWDOWN_MAX}x)");
+        println!(
+            "follower disk {state}: p99 latency was {median:.2}x the baseline (median of all \
+         rounds; limit {DISK_SLOWDOWN_MAX}x)"
+        );
         load.check_no_failures()
             .inspect_err(|_| cluster.print_logs())?;
         if median > DISK_SLOWDOWN_MAX {

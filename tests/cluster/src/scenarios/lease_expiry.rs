@@ -90,7 +90,7 @@ fn mass_expiry(cluster: &Cluster, load: &Load, count: usize) -> Result<(), Strin
         return Err(format!("inconclusive: {count} acquires took {elapsed:?}"));
     }
     println!(
-        "  acquired {count} leases that expire in the same second in {:.1} s",
+        "  acquired {count} locks in {:.1} s; their leases all expire within the same second",
         elapsed.as_secs_f64()
     );
     let mut waiter = cluster.connect_leader()?;
@@ -124,7 +124,7 @@ fn mass_expiry(cluster: &Cluster, load: &Load, count: usize) -> Result<(), Strin
         }
         worst = worst.max(age - lease);
     }
-    // Allow for locks held by the background load.
+    // The lock count may not reach zero, because the background load holds up to this many.
     let others = 8;
     let slot = cluster.leader()?;
     let last_end = end + Duration::from_secs(1);

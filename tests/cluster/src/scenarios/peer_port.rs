@@ -171,7 +171,7 @@ fn send_garbage(address: SocketAddr, stop: &AtomicBool, opened: &AtomicU64) {
             continue;
         };
         opened.fetch_add(1, Ordering::Relaxed);
-        // I/O errors are expected.
+        // Ignore I/O errors below: the node is expected to close these invalid connections.
         let _ = stream.set_read_timeout(Some(Duration::from_millis(50)));
         let _ = stream.set_write_timeout(Some(Duration::from_millis(50)));
         let mut reply = vec![0; DIALER_REPLY_LEN];

@@ -77,8 +77,8 @@ fn roll(cluster: &mut Cluster, load: &Load, to: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// A node must reply to a newer peer that shares a protocol version, and disconnect one that does
-/// not.
+/// Checks that a node answers a newer peer if they have a protocol version in common, and
+/// disconnects the peer otherwise.
 fn check_version_negotiation(cluster: &Cluster) -> Result<(), String> {
     let newest = SUPPORTED_VERSIONS.newest();
     let overlapping = Versions {
@@ -108,7 +108,8 @@ fn check_version_negotiation(cluster: &Cluster) -> Result<(), String> {
 /// Handshakes with slot 0 using the right peer token but another cluster ID. Returns `None` if the
 /// node disconnects without accepting or rejecting the handshake.
 fn handshake(cluster: &Cluster, versions: Versions) -> Result<Option<Verdict>, String> {
-    let failed = |error: std::io::Error| format!("the peer port of slot 0: {error}");
+    let failed =
+        |error: std::io::Error| format!("I/O error during the peer handshake with node 0: {error}");
     let token = fs::read(cluster.node_dir(0).join("peer.token")).map_err(failed)?;
     let token = token.trim_ascii_end();
     let mut stream = TcpStream::connect(format!("{}:6225", host(0))).map_err(failed)?;

@@ -113,7 +113,8 @@ async fn concurrent_transfers_balance() {
         assert_eq!(balances.iter().sum::<i64>(), START * ACCOUNTS as i64);
         server.wait_metric("locks_held", 0);
         println!(
-            "{} transfers between {ACCOUNTS} accounts balance ({shards} shards, {durability})",
+            "balances are correct after {} transfers between {ACCOUNTS} accounts ({shards} \
+             shards, {durability})",
             TASKS * TRANSFERS_EACH
         );
     }

@@ -126,7 +126,7 @@ async fn lock_is_handed_off_only_after_lease_expiry() {
     assert_eq!(outcome, ReleaseOutcome::AlreadyGoneOrNotCurrent);
     server.wait_metric("expired", 1);
     release_held(next).await;
-    println!("lease {LEASE:?}: handed off after {elapsed:?}");
+    println!("with a lease of {LEASE:?}, the waiter got the lock after {elapsed:?}");
 }
 
 fn without_token(server: &Server) -> TicketBroker {

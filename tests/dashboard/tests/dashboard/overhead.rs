@@ -43,7 +43,8 @@ const RATIO_MAX: f64 = 1.1;
 const BROWSER_DURATION: Duration = Duration::from_secs(10);
 const REQUEST_SHARE_MIN: f64 = 0.7;
 
-/// A client that holds every key and also waits for it, so that each release causes a handoff.
+/// A client that holds every key and has more acquires queued for each, so that every release
+/// immediately grants the lock to a waiter.
 struct HotKeys {
     client: RawClient,
     tokens: Vec<u64>,
@@ -129,7 +130,8 @@ fn poll(agent: &ureq::Agent, url: &str, running: &AtomicBool) {
         let second = Instant::now();
         let mut requests = vec![get(SCRAPE)];
         for half in 0..2 {
-            // Like the dashboard, send the requests concurrently, and `/status` twice per second.
+            // Imitate the dashboard: send requests concurrently, and poll `/status` twice per
+            // second.
             let due = POLLED_PATHS.iter().filter(|(_, times)| *times > half);
             requests.extend(due.map(|(path, _)| get(path)));
             let next = Duration::from_millis(500) * (half as u32 + 1);
@@ -165,7 +167,10 @@ fn polling_does_not_slow_lock_handoffs() {
     keys.run_handoffs(PHASE);
 
     let median = median_ratio(&mut keys, &agent, &url);
-    println!("median p99 ratio {median:.2}x over {PAIRS} pairs (limit {RATIO_MAX}x)");
+    println!(
+        "p99 latency with dashboard polling is {median:.2}x that without (median of {PAIRS} \
+     comparisons; limit {RATIO_MAX}x)"
+    );
     check_real_dashboard(&url, &mut keys);
     assert!(median <= RATIO_MAX, "{median:.2}x");
 }
@@ -176,7 +181,8 @@ fn median_ratio(keys: &mut HotKeys, agent: &ureq::Agent, url: &str) -> f64 {
     for pair in 0..PAIRS {
         let mut baseline = Duration::ZERO;
         let mut polled = Duration::ZERO;
-        // Alternate the order to cancel out drift.
+        // Alternate which measurement runs first, so that gradual changes in machine speed cancel
+        // out.
         for polls in [pair % 2 == 0, pair % 2 != 0] {
             if !polls {
                 baseline = keys.run_handoffs(PHASE);

@@ -58,7 +58,7 @@ fn shows_locks_and_leader_failure() -> Result {
     // `/` filters by key, and Escape clears the filter.
     leader_page.press("/seat/A-12");
     wait_for_text(&leader_page, "Search result");
-    wait_until("the other key is gone", || {
+    wait_until("the filter hides the key that does not match", || {
         !leader_page.text().contains(XSS_KEY)
     });
     leader_page.press("\u{e00c}");

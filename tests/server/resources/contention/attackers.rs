@@ -60,7 +60,7 @@ impl Attackers {
         let counter = Arc::clone(&attempts);
         let (ready, wait) = std::sync::mpsc::channel();
         let thread = std::thread::spawn(move || {
-            // On Linux this affects only the calling thread.
+            // Lower the attacker thread's priority. On Linux, this call affects only one thread.
             rustix::process::setpriority_process(None, NICENESS).expect("lower thread priority");
             let runtime = tokio::runtime::Builder::new_current_thread()
                 .enable_all()

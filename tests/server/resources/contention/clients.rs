@@ -18,8 +18,8 @@ use tokio::sync::oneshot;
 /// Close to the longest wait that the protocol allows.
 const BURST_TIMEOUT: Duration = Duration::from_secs(240);
 
-/// If the accept queue overflows, the kernel can drop a connection that the client considers
-/// established. The server speaks first, so only a timeout detects this.
+/// How long to wait for the server's hello. If the accept queue overflows, the kernel can silently
+/// drop a connection, and a client that is only reading would wait forever.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(20);
 
 const RETRY_DELAY: Duration = Duration::from_millis(100);
@@ -130,7 +130,7 @@ async fn run_client(
     let frame = release(2, key, token);
     let released = Instant::now();
     stream.write_all(&frame).await?;
-    // A duplicate grant would show up here in place of the release reply.
+    // The next reply must be Released. This also catches a server that sent the grant twice.
     match reply(&mut stream).await? {
         Reply::Released { request_id: 2 } => {}
         other => return Err(io::Error::other(format!("{other:?}"))),

@@ -109,7 +109,7 @@ fn run_contention(clients: usize, attackers: usize, ratio_max: Option<f64>) {
     }
     assert!(
         ratio_max.is_none_or(|max| best <= max),
-        "attackers slowed lock handoffs by {best:.2}x"
+        "p99 lock handoff latency rose {best:.2}x under attack, which exceeds the limit"
     );
 }
 

@@ -8,7 +8,8 @@ use crate::node::messages::{Request, Verdict};
 
 /// Allowance for the time a request and its reply spend in slow cross-core channels.
 const CHANNEL_SLACK_MS: u64 = 300;
-/// How early a wait may time out: a new leader shortens waits by 1 s, plus the reply margin.
+/// How much earlier than requested an acquire may time out: a new leader shortens waits by 1 s, and
+/// the server replies slightly ahead of the deadline.
 const EARLY_MS: u64 = 1_000 + 50 + 5;
 
 #[derive(Debug)]

@@ -82,7 +82,7 @@ pub fn release(
             if granted.is_some_and(|g| g.ended.is_none() && g.at_us <= arrived_us) =>
         {
             Err(format!(
-                "release of {key} got NotFound, but token {token} is current"
+                "release of {key} got NotFound, although token {token} still holds the lock"
             ))
         }
         Verdict::Released if granted.is_none_or(|g| g.ended.is_none()) => Err(format!(

@@ -79,7 +79,8 @@ impl Fifo {
         self.sets.insert(id_of(id), (queue, self.arrivals));
     }
 
-    /// Checks that a key set reserved a key in its turn. `applied` is the shard's applied index.
+    /// Checks that a multi-key acquire got one of its keys in FIFO order relative to that key's
+    /// other waiters. `applied` is the last log index that the shard has applied.
     pub fn set_reserved(&mut self, id: (usize, Reservation), applied: u64) -> Check {
         let Some((queue, arrival_order)) = self.sets.remove(&id_of(id)) else {
             return Ok(());

@@ -85,7 +85,8 @@ impl Identity {
         }
     }
 
-    /// Called when a process exits because a majority refused it.
+    /// Called when a node exits because most of its peers rejected its handshake. Fails unless the
+    /// simulator gave the node a wrong data directory.
     pub fn exits(&mut self, node: usize, kind: Option<WrongDir>) -> Check {
         self.counts[2] += 1;
         match kind {

@@ -4,7 +4,7 @@ use super::Check;
 use super::history::History;
 use crate::host::node_id;
 
-/// Called when `node`, with commit index `known`, opens its client port or replies to a client.
+/// Fails if `node` serves clients before its commit index, `known`, includes its promotion.
 pub fn serves(node: usize, known: u64, history: &History) -> Check {
     let mut configs = history.configs().iter();
     let had_slot = configs

@@ -27,7 +27,8 @@ impl LogMatching {
             return Ok(());
         }
         Err(format!(
-            "nodes {first} and {node} have different logs up to {index} in term {term}"
+            "log matching violated: nodes {first} and {node} both have entry {index} of term \
+             {term}, but their logs differ up to that entry"
         ))
     }
     /// When the leader appended the entry.

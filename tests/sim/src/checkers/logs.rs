@@ -46,15 +46,16 @@ impl ShadowLog {
         self.configs.iter().rev().nth(1)
     }
 
-    /// Whether the log prefix ending at `index` with hash `chain` is durable or covered by a
-    /// snapshot.
+    /// Whether this log is durable up to `index`, and its hash at that index equals `chain`. The
+    /// hash is not compared if the entry has been compacted.
     #[must_use]
     pub fn has_durable(&self, index: u64, chain: u64) -> bool {
         let known = self.chain(index);
         index <= self.durable && (index < self.base || known == Some(chain))
     }
 
-    /// Hash of the log up to `index`, which may be the index just before its first entry.
+    /// The hash of all entries through `index`. Also works for the index just before the log's
+    /// start.
     #[must_use]
     pub fn chain(&self, index: u64) -> Option<u64> {
         if index == self.base {
@@ -79,7 +80,7 @@ impl Logs {
     pub fn started(&mut self, node: usize, log: &MemLog, first: ConfigEntry, history: &History) {
         self.reset(node, log.base(), first, history);
         self.appended(node, log.last().index, log, |_, _, _| {});
-        // Recovery syncs every entry that it keeps.
+        // Mark the whole log as durable, because recovery syncs every entry that it keeps.
         self.synced(node, log.last().index);
     }
 
@@ -100,7 +101,8 @@ impl Logs {
     pub fn reset(&mut self, node: usize, base: EntryId, config: ConfigEntry, history: &History) {
         let shadow = ShadowLog {
             base: base.index.0,
-            // Use 0 if `base` is not in the committed history, as on a newly joined node.
+            // The log's hash up to `base`, or 0 if `base` is not a committed entry, as on a new
+            // node.
             base_chain: history.chain(base.index.0).unwrap_or(0),
             entries: VecDeque::new(),
             durable: base.index.0,

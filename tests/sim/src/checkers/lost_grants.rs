@@ -20,8 +20,9 @@ impl LostGrants {
         self.replied.insert(token);
     }
 
-    /// Checks an expired grant. `alive` means that it could have been released instead: the node
-    /// that proposed it has not restarted, and faults stopped long ago.
+    /// Fails if a grant that was never sent to its client was left to expire instead of being
+    /// released. Applies only if `alive`: the granting node has not restarted, and fault injection
+    /// ended long ago.
     pub fn expired(&self, token: u64, granted: &Granted, alive: bool) -> Check {
         if alive && !self.replied.contains(&token) {
             return Err(format!(

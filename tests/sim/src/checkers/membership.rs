@@ -17,7 +17,7 @@ pub fn committed(history: &History) -> Check {
     let (old, new) = (&before.config, &now.config);
     if !matches!(new.voters().len(), 3 | 5) || new.voters().len() != old.voters().len() {
         return Err(format!(
-            "the number of voters changed to {} at index {}",
+            "the number of voters must stay constant, but changed to {} at index {}",
             new.voters().len(),
             now.index
         ));
@@ -110,12 +110,15 @@ pub fn finish(
         let informed = config.voters().iter().filter(is_informed).count();
         if informed * 2 > config.voters().len() {
             return Err(format!(
-                "node {node} is still running, but was removed at or before index {}",
+                "node {node} should have exited: it was removed from the cluster at or before \
+                 index {}",
                 last.index
             ));
         }
         if process.replica.is_ready() {
-            return Err(format!("node {node} is a ready leader, but not a member"));
+            return Err(format!(
+                "node {node} is still serving as leader although it is not a cluster member"
+            ));
         }
     }
     Ok(())

@@ -236,7 +236,7 @@ impl Checkers {
         self.check("assertions", Err(text));
     }
 
-    /// Pairs each currently held key with the tokens of its earlier, ended grants.
+    /// Returns a (key, stale token) pair for every previous holder of each currently held key.
     #[must_use]
     pub fn stale_tokens(&self) -> Vec<(Rc<[u8]>, u64)> {
         let grants = self.history.grants();
@@ -589,7 +589,7 @@ impl Checkers {
         }
     }
 
-    // Peer admission events.
+    // The following methods track which peers each node accepts or refuses in the handshake.
 
     pub fn wrong_dir_injected(&mut self) {
         self.identity.injected();

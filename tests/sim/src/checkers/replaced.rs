@@ -103,7 +103,8 @@ impl Replaced {
     }
 }
 
-/// Checks that the new leader of `term` was not replaced in an earlier term.
+/// Fails if `node` became leader in `term` despite having been removed as a voter in an earlier
+/// term.
 pub fn leads(node: usize, term: u64, history: &History) -> Check {
     let known_before = |index: u64| {
         let entry = history.at(index);

@@ -75,7 +75,7 @@ pub fn acknowledged(process: &Process, token: u64, history: &History) -> Check {
         })
     };
     match granted.keys.iter().find(|key| !is_held(key)) {
-        // The grant has already ended, so another shard may have freed its key by now.
+        // A key may be free if the grant was already released or expired, so this is no violation.
         Some(_) if granted.ended.is_some() => Ok(()),
         Some(key) => Err(format!(
             "{name} was acknowledged with token {token} before the grant of {} was applied",

@@ -54,8 +54,8 @@ impl Tokens {
         self.highest = self.highest.max(token);
         if token <= before {
             return Err(format!(
-                "token {token} does not exceed token {before}, which was received before the \
-                 request was sent"
+                "fencing tokens must increase, but an acquire got token {token} although a \
+                 client had received token {before} before that acquire was sent"
             ));
         }
         Ok(())

@@ -25,7 +25,7 @@ const SAVE_US: Us = ticketing_raftlog::limits::PEERS_SAVE_MS * MS;
 /// A connection between two processes.
 #[derive(Clone, Copy, Debug)]
 pub struct Link {
-    /// Each host's process generation (its start count), lower host index first.
+    /// How many times each of the two hosts had started its process, ordered by host index.
     generations: [u64; 2],
     /// When each process last received a frame from the other.
     heard_us: [Us; 2],
@@ -198,7 +198,8 @@ impl Sim {
         true
     }
 
-    /// Whether `acceptor` admits `node`. Persists an admission, or sends the reason for a refusal.
+    /// Whether `acceptor` accepts the handshake of `node`. If so, it saves that node's identity; if
+    /// not, it tells the node why.
     fn admits(&mut self, acceptor: usize, node: usize) -> bool {
         let now_us = self.events.now_us();
         let Some(claim) = self.claim(node) else {
@@ -256,7 +257,8 @@ impl Sim {
             }
             Err(reason) => {
                 self.trace(|| format!("node {acceptor} refuses node {node}: {reason:?}"));
-                // Ignore refusals from a host that itself runs on a wrong data directory.
+                // Deliver the refusal only if the refusing node is running on its correct data
+                // directory.
                 if kinds.0.is_none() {
                     let delay_us = self.wrong_dirs.rng.range(100, 5_000);
                     let by = acceptor;
@@ -283,7 +285,8 @@ impl Sim {
         })
     }
 
-    /// The open connection, if any, from `acceptor` to a different process with the ID of `node`.
+    /// Checks whether `acceptor` is already connected to another process that uses the same ID as
+    /// `node`, and returns that connection.
     fn live(&self, acceptor: usize, node: usize) -> Option<LiveConnection> {
         let now_us = self.events.now_us();
         let (id, generation) = (self.ids[node], self.hosts[node].generation);
@@ -326,7 +329,8 @@ impl Sim {
         })
     }
 
-    /// Handles a refusal. The node retries, unless enough peers have refused it that it must exit.
+    /// Called when peer `by` rejects the handshake of `node`. The node retries, or exits if enough
+    /// peers have rejected it.
     pub(super) fn refused(&mut self, node: usize, by: usize, reason: Reason) {
         let now_ms = self.now_ms(node);
         if self.hosts[node].frozen {

@@ -312,7 +312,9 @@ impl Sim {
                 });
             }
             Observation::Ready(term) => {
-                self.trace(|| format!("node {node} is ready in term {term}"));
+                self.trace(|| {
+                    format!("node {node} is ready to serve clients as leader of term {term}")
+                });
             }
             Observation::Truncated(from) => {
                 self.trace(|| format!("node {node} truncates its log from {from}"));

@@ -255,7 +255,7 @@ impl Sim {
         if both {
             self.net.block(b, a, true);
         }
-        // Sometimes TCP detects the partition after a delay.
+        // In 30% of partitions, both nodes see their TCP connection fail after a delay.
         if self.injector.rng.chance(300) {
             let seen_us = self.injector.rng.range(100, 2_000) * MS;
             self.events

@@ -128,7 +128,8 @@ impl Sim {
         if power_lost || is_elsewhere {
             return;
         }
-        // Peers see the connection close, and then their reconnect is refused.
+        // Simulate what peers see when a process dies: the connection closes, and their attempt to
+        // reconnect is refused.
         for peer in 0..self.hosts.len() {
             if peer != node && self.net.reaches(node, peer) {
                 let lost_us = self.net_rng.range(1_000, 12_000);

@@ -63,7 +63,7 @@ struct Scenario {
     new_leader: usize,
     /// The node in the majority partition that will receive the minority's log entries.
     helper: usize,
-    /// The latest term in which a minority node was leader.
+    /// The latest term in which a node from the minority partition was leader.
     reelected_term: Term,
     since_us: Us,
     until_us: Us,
@@ -270,7 +270,9 @@ impl Sim {
         };
         let (kind, leader) = (scenario.kind, scenario.minority[0]);
         if entry.term != scenario.term || entry.index < begins {
-            return self.end_scenario("abandoned: the minority has no unreplicated entry");
+            return self.end_scenario(
+                "abandoned: the minority partition has no log entry that the majority lacks",
+            );
         }
         match kind {
             Kind::TruncatedThenCommitted => self.regroup(&[&[node, leader]]),
@@ -290,8 +292,8 @@ impl Sim {
         });
     }
 
-    /// Whether to drop `frame`. To reproduce figure 8, the node `scenario.helper` must receive the
-    /// reelected leader's old entries, but none from its current term.
+    /// Whether the running scenario drops `frame`. To reproduce figure 8 of the Raft paper, one
+    /// follower (`scenario.helper`) must get only entries from before the leader's current term.
     pub(super) fn scenario_drops(&self, to: usize, frame: &PeerFrame) -> bool {
         let Some(scenario) = &self.scenarios.active else {
             return false;

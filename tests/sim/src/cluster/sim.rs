@@ -38,7 +38,7 @@ pub(super) const LAST_REQUEST_US: Us = 8 * SECOND;
 #[derive(Debug)]
 pub enum Event {
     Start(usize),
-    /// An event for the process with the given host and generation.
+    /// An event for one server process, identified by its host and by which restart of it this is.
     Process(usize, u64, ProcessEvent),
     Frame {
         to: usize,
@@ -219,7 +219,7 @@ pub struct Sim {
     pub(super) wrong_dirs: WrongDirs,
     /// Peer connections, tracked only with [`Plan::checks_identity`].
     pub(super) links: BTreeMap<(usize, usize), Link>,
-    /// When each pair of hosts may retry a refused handshake.
+    /// For each pair of hosts whose handshake was refused, the earliest time to retry.
     pub(super) handshake_retry_us: BTreeMap<(usize, usize), Us>,
 }
 
@@ -229,7 +229,8 @@ pub fn run(seed: u64, keep: Keep, mutant: Option<Mutant>) -> Outcome {
     run_to_end(Sim::new(seed, keep, mutant, mutant))
 }
 
-/// Runs `seed` with the plan tuned for `mutant`, but without injecting the bug.
+/// A control run: uses the settings designed to expose the bug `mutant`, but does not inject the
+/// bug.
 #[must_use]
 pub fn run_without_bug(seed: u64, keep: Keep, mutant: Mutant) -> Outcome {
     run_to_end(Sim::new(seed, keep, Some(mutant), None))
@@ -241,7 +242,7 @@ fn run_to_end(mut sim: Sim) -> Outcome {
         let Some(event) = sim.events.next(end_us) else {
             break;
         };
-        // A panic in the code under test fails only this run.
+        // Catch panics in the code under test, so that the remaining seeds still run.
         let result = catch_unwind(AssertUnwindSafe(|| sim.handle(event)));
         if let Err(panic) = result {
             let text = panic.downcast_ref::<String>().cloned();

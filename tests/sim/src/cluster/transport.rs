@@ -191,7 +191,8 @@ impl Sim {
             }
             NodeMessage::Closed => {
                 entry.open_at_client = false;
-                // Close the node's end too.
+                // The client's side of the connection is now closed; tell the node to close its
+                // side.
                 self.send_to_node(connection, ClientMessage::Close);
                 ClientEvent::Closed(slot, connection)
             }

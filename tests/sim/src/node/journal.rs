@@ -15,8 +15,8 @@ pub struct Entry {
     pub payload: Payload,
 }
 
-/// Log storage. Writes complete asynchronously and in call order. The driver then reports them to
-/// the replica with the `epoch` passed here.
+/// Simulated log storage. Writes complete asynchronously, in call order. Each completion is
+/// reported to the Raft loop, tagged with the `epoch` argument of its write.
 pub trait Journal {
     fn append(&mut self, term: Term, kind: AppendKind, payloads: &[Payload], epoch: Epoch);
     /// Removes the entries at and after `from`. `previous_term` is the term of the preceding entry.
@@ -28,6 +28,6 @@ pub trait Journal {
     fn entry(&self, index: LogIndex) -> Option<&Entry>;
     /// The index of the first entry, or of the next one if the log is empty.
     fn first_index(&self) -> LogIndex;
-    /// The term at `index`, which may be the index just before the first entry.
+    /// The term of the entry at `index`. Also works for the index just before the log's start.
     fn term_at(&self, index: LogIndex) -> Option<Term>;
 }

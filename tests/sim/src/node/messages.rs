@@ -204,7 +204,8 @@ impl fmt::Display for PeerFrame {
 pub enum LeaderState {
     /// This node is a follower. The value is the leader's position in the voter list, if known.
     Follower(Option<u8>),
-    /// This node is leader, but some shard has not yet applied the term's no-op.
+    /// This node won the election, but cannot serve until every shard has applied the no-op entry
+    /// that starts its term.
     Elected,
     Ready(Term),
 }
@@ -245,7 +246,7 @@ pub enum ToShard {
     },
     SetMessage(SetMessage),
     LeaderState(LeaderState),
-    /// The shard should announce the leader's slot to its clients.
+    /// Tell clients that a new leader is ready. Holds the leader's position in their address list.
     LeaderReady(u8),
     /// Whether this node and a quorum have enough disk space to accept acquires.
     DiskSpace(bool),
@@ -269,7 +270,7 @@ pub enum ToShard {
         /// The encoded locks of all shards.
         locks: Rc<[u8]>,
     },
-    /// The read with this ID may proceed once the index is applied.
+    /// ReadIndex succeeded for this request ID; serve the read once this log index is applied.
     ReadIndexReady(u64, LogIndex),
     ReadIndexFailed(u64),
     /// A former leader asks to release a grant that it could not deliver. The fields are the peer,
@@ -285,7 +286,7 @@ pub enum ToShard {
 /// A message from a shard to the replica. A leading `u16` is the shard's ID.
 #[derive(Clone, Debug)]
 pub enum ToReplica {
-    /// Commands proposed in a term. Each inner list must be contiguous in the log.
+    /// Groups of commands proposed in the given term. Each group gets consecutive log indexes.
     Proposals(u16, Term, Vec<Vec<Payload>>),
     /// The reply to [`ToShard::Barrier`], with the shard's state hash.
     BarrierReached(u16, LogIndex, u128),
@@ -365,7 +366,7 @@ pub enum Observation {
     ChangeRefused(Change, ChangeRefusal),
     StateHash(LogIndex, u128),
     Applied(LogIndex, Applied),
-    /// On a ready leader, a request reached the lock table that owns its key.
+    /// A request reached its key's lock table while this node was serving as leader.
     ReachedTable {
         origin: Origin,
         term: Term,

@@ -1,4 +1,5 @@
-//! The replica: feeds proposals to the Raft core and dispatches committed commands to the shards.
+//! The simulated Raft loop: feeds proposals to the Raft core and sends committed commands to the
+//! shards.
 
 mod applying;
 mod outputs;
@@ -293,8 +294,8 @@ impl Replica {
         }
     }
 
-    /// Handles a message from a shard. `peers` maps the peer numbers given to [`Replica::frame`] to
-    /// node IDs.
+    /// Handles a message from a shard. Shards identify a peer by its index in `peers`, the same
+    /// number that is passed to [`Replica::frame`].
     pub fn handle(
         &mut self,
         message: ToReplica,
@@ -369,7 +370,7 @@ impl Replica {
         self.notify_shards(&ToShard::Stop, effects);
     }
 
-    /// Handles a durable snapshot. `installed` means that it came from the leader.
+    /// Called once a snapshot is on disk. `installed` is true if the leader sent the snapshot.
     pub fn snapshot_saved(
         &mut self,
         file: SnapshotFile,

@@ -31,7 +31,8 @@ pub const ORPHAN_RETRY_MS: u64 = 150;
 pub const ORPHANS_MAX: usize = 4_096;
 /// The `Origin::shard` of releases requested by a peer.
 const PEER: u16 = u16::MAX;
-/// The `Origin::shard` used when this node releases its own undelivered grants.
+/// Sentinel for `Origin::shard`: this node itself requested the release, because it could not
+/// deliver the grant to the client.
 const OWN_ORPHAN: u16 = u16::MAX - 1;
 
 #[derive(Clone, Debug)]
@@ -519,8 +520,8 @@ impl Shard {
         }
     }
 
-    /// Releases the grants whose clients are gone, once their retry time is due. A follower
-    /// forwards the releases to the leader.
+    /// Releases locks whose grant could not be delivered, retrying periodically. A follower
+    /// forwards these releases to the leader.
     fn release_orphans(&mut self, now_ms: u64, effects: &mut Vec<Effect>) {
         let ready = matches!(self.leader_state, LeaderState::Ready(_));
         let mut own = Vec::new();

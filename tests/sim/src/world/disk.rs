@@ -141,8 +141,8 @@ impl Disk {
         }
     }
 
-    /// Accounts for a new snapshot and frees the previous one. Fails unless both fit at the same
-    /// time.
+    /// Allocates disk space for a new snapshot, then frees the old snapshot's space. Fails if the
+    /// disk cannot hold both at once.
     pub fn save_snapshot(&mut self, bytes: u64, use_reserve: bool) -> Result<(), NoSpace> {
         if use_reserve {
             self.free_bytes += std::mem::take(&mut self.reserve_bytes);

@@ -59,13 +59,13 @@ fn queued_release(table: &mut Table) -> Option<u64> {
 fn polled(table: &mut Table, id: u64) -> CallResult {
     match table.poll(id, Waker::noop()) {
         Poll::Ready(result) => result,
-        Poll::Pending => panic!("the call is still pending"),
+        Poll::Pending => panic!("the call should have completed, but is still pending"),
     }
 }
 
 #[test]
 fn cancellation_releases_the_grant() {
-    // Cancel before the reply arrives, and after it arrives but before it is polled.
+    // Test both orders: cancel before the grant arrives, or after it arrives but is still unread.
     for cancels_first in [true, false] {
         let mut table = table();
         let request_id = acquire(&mut table, "k", 5).expect("request queued");
@@ -85,7 +85,7 @@ fn cancellation_releases_the_grant() {
         assert_eq!((table.len(), table.abandoned()), (1, 0));
         assert_eq!(table.counters.unwanted_grants, 1);
     }
-    // If the connection is down, the release is retried on another one.
+    // If the grant's connection is down, the release is retried on another connection.
     let mut table = table();
     let request_id = acquire(&mut table, "k", 5).expect("request queued");
     written(&mut table);
@@ -118,7 +118,7 @@ fn canceled_release_continues_in_the_background() {
     let id = called_release(&mut table, 7);
     assert!(retried(&cancel(&mut table, id)).is_empty());
     assert_eq!(written(&mut table), [id]);
-    // Indeterminate causes a retry; Released does not.
+    // The canceled release is retried after an Indeterminate reply, but not after Released.
     let effects = deliver(&mut table, Reply::Indeterminate { request_id: id });
     assert_eq!(retried(&effects), [7]);
     assert_eq!(table.len(), 0);

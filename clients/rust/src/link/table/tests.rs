@@ -115,7 +115,7 @@ fn limits_abandoned_requests() {
     }
     assert_eq!(table.abandoned(), ABANDONED_MAX);
     assert_eq!(acquire(&mut table, "k", 5), Err(CallResult::Full));
-    // Releases are exempt from the limit.
+    // Reaching `ABANDONED_MAX` blocks only acquires; a release is still accepted.
     release(&mut table, 7);
     let timed_out = Reply::TimedOut { request_id: ids[0] };
     table

@@ -23,7 +23,7 @@ pub fn check_queries(
         serde_json::from_str(&text).map_err(|error| failed(error.to_string()))?;
     let (mut panels, mut queries) = (0, 0);
     let all = dashboard["panels"].as_array().into_iter().flatten();
-    // A collapsed row nests its panels.
+    // Include nested panels: Grafana stores a collapsed row's panels inside the row object.
     let all = all.flat_map(|panel| {
         [panel]
             .into_iter()

@@ -41,12 +41,12 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const CONNECTIONS: usize = 64;
 /// The nodes' per-connection request limit.
 const IN_FLIGHT: usize = 640;
-/// With small segments, a node needs a new one sooner after its disk fills. The first segment still
-/// has the default size.
+/// A small log segment size, so that a node soon needs a new segment and notices its full disk.
+/// Does not apply to the first segment, which has the default size.
 const SEGMENT_BYTES: usize = 1 << 20;
 
-/// Locks held while the disk is full, to make snapshots larger than a segment. A smaller snapshot
-/// would succeed and free space before the alert fires.
+/// How many locks the test holds, so that a snapshot is too large for the full disk. A small
+/// snapshot would succeed, and log compaction would free space before the alert fires.
 const KEPT_LOCKS: usize = 20_000;
 const EXTRA_LOCK_LEASE_MS: u32 = 1_000;
 /// Exceeds the `TicketingFrequentLeaderChanges` threshold of three.
@@ -55,8 +55,8 @@ const LEADER_CHANGES: usize = 5;
 const RESTARTS: usize = 3;
 /// Long enough for two scrapes to see each restart.
 const BETWEEN_RESTARTS: Duration = Duration::from_millis(2_200);
-/// Each lock writes two log entries, so this exceeds the `TicketingMemberLagging` threshold of
-/// 100,000.
+/// How many locks a lagging node misses. At two log entries per lock, its lag exceeds the
+/// `TicketingMemberLagging` alert's threshold of 100,000 entries.
 const MISSED_LOCKS: usize = 60_000;
 
 pub fn run(binary: &Path, rules: &Path, dashboard: &Path) -> Result<(), String> {
@@ -134,7 +134,7 @@ fn reject_grant(cluster: &Cluster, watch: &mut Watch) -> Result<(), String> {
     watch.wait_firing(fault)
 }
 
-/// Transfers leadership back and forth between the diverged node and another.
+/// Moves leadership back and forth between two nodes to trigger the frequent leader change alert.
 fn change_leaders(cluster: &Cluster, watch: &mut Watch) -> Result<(), String> {
     let description = format!("transferred leadership {LEADER_CHANGES} times");
     let fault = watch.expect_alerts(&["TicketingFrequentLeaderChanges"], &description)?;
@@ -246,7 +246,7 @@ fn client_and_disk_faults(
     watch.wait_firing(full)?;
 
     let description = format!(
-        "froze all disks for {SLOW_FROZEN:?} of every {:?}",
+        "repeatedly froze all disks, for {SLOW_FROZEN:?} out of every {:?}",
         SLOW_FROZEN + SLOW_THAWED
     );
     faults.push(watch.expect_alerts(

@@ -38,7 +38,8 @@ impl Prometheus {
     /// Starts Prometheus and waits until its API responds.
     pub fn start(targets: &[String], rules: &str) -> Result<Self, String> {
         let dir = tempfile::tempdir().map_err(text)?;
-        // No other process in this network namespace can take the port in the meantime.
+        // Find a free port by binding and closing a socket. The test has its own network namespace,
+        // so no other process takes the port before Prometheus starts.
         let address = TcpListener::bind("127.0.0.1:0").and_then(|free| free.local_addr());
         let address = address.map_err(text)?.to_string();
         let interval = SCRAPE_INTERVAL.as_secs();

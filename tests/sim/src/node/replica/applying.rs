@@ -29,7 +29,8 @@ impl Replica {
         while self.cursor <= commit {
             let index = self.cursor;
             let Some(entry) = journal.entry(index).cloned() else {
-                // The entry is covered by a snapshot that is being installed.
+                // The entry is gone because a snapshot that covers it is being installed. Stop
+                // applying for now.
                 break;
             };
             let mut dropped = Vec::new();

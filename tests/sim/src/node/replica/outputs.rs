@@ -180,7 +180,8 @@ impl Replica {
                 let Some(chunk) = &source.chunk else {
                     unreachable!("the core should store a chunk only in the step that receives it");
                 };
-                // The transfer has restarted, so the pending retry is obsolete.
+                // The leader is sending chunks again, so forget any snapshot that was waiting for
+                // disk space.
                 self.snapshot_awaiting_space = None;
                 // On a full disk, fail half of the snapshots. The rest are assumed to fit in the
                 // reserved space.

@@ -1,4 +1,4 @@
-//! Routes client requests to the owning shards, and replies back to the connections.
+//! Sends each request to the shard that owns its key, and each reply to its client.
 
 use ticketing::channels::owner_of;
 use ticketing::locks::{Origin, key_hash};
