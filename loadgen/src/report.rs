@@ -354,7 +354,8 @@ impl Report {
             }
             if failover.orphaned_keys > 0 {
                 notes.push(format!(
-                    "  {} keys were blocked for up to {:.1} s: their grants never reached a client, so the leases had to expire",
+                    "  {} keys were blocked for up to {:.1} s: their grants never reached a client, \
+                     so the leases had to expire",
                     failover.orphaned_keys, failover.orphaned_longest_s
                 ));
             }

@@ -60,12 +60,12 @@ pub struct RunResult {
     pub violations: Violations,
 }
 
-/// Runs the scenario until it ends or is interrupted. With `nodes`, kills the leader halfway.
+/// Runs the scenario until it ends or is interrupted. If `nodes` is given, kills the leader halfway.
 ///
 /// # Errors
 ///
-/// Fails if no server is reachable, an open loop overloads the service, or the leader cannot be
-/// killed. Violations are part of the result.
+/// Fails if no server is reachable, the service cannot sustain the request rate, or the leader
+/// cannot be killed. Safety violations are returned in the result, not as errors.
 pub async fn run(
     scenario: &Scenario,
     target: &Target,

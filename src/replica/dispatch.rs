@@ -230,8 +230,8 @@ impl Dispatcher {
         }
     }
 
-    /// Sends the leading committed records of `all` to the shards, and returns whether any was
-    /// consumed. Each record comes with its byte offset in `buffer()`.
+    /// Sends the next committed entries in `all` to the shards, and returns whether the cursor
+    /// advanced. Each record comes with its byte offset in `buffer()`.
     fn dispatch<'a>(
         &mut self,
         all: impl Iterator<Item = (u32, RecordRef<'a>)>,

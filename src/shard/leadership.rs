@@ -439,7 +439,7 @@ impl Shard {
     ) {
         debug_assert_eq!(
             number, token,
-            "a peer release must use the fencing token as its request ID"
+            "a former leader's Release must use the fencing token as its request number"
         );
         let known = self.leadership.peers.iter().position(|p| *p == peer);
         let number = known.unwrap_or_else(|| {

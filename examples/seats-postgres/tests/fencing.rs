@@ -267,7 +267,7 @@ fn fence_rejects_stale_and_foreign_tokens() {
     assert_eq!(
         sell(own, 8, 1),
         0,
-        "a sale must be rejected until its token has been recorded as the hall's fence"
+        "SELL must reject a token that OPEN has not yet stored in halls.fence"
     );
     assert_eq!(sell(own, 7, 1), 1);
     assert_eq!(open(own, 8), 1);

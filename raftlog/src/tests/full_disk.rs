@@ -194,8 +194,8 @@ fn log_past_snapshot_keeps_its_segments() {
         append(&mut opened, 2, &[1; 12_000]);
     }
     let log = &mut opened.opened.log;
-    // The log conflicts with the snapshot but extends past it. Dropping the older segments would
-    // hide the conflict from recovery, so all four must remain.
+    // Suppose the leader's snapshot ends at an entry of term 3, where this longer log has term 2.
+    // Recovery needs that entry to detect the mismatch, so all four segments must remain.
     log.discard_if_superseded(last_at(5, 3).index);
     assert_eq!(log.segments().count(), 4);
 }

@@ -56,7 +56,7 @@ impl Sets {
     }
 }
 
-/// Called when a lock table of `process` replies `Acquired` with `token`.
+/// Checks that `process` applied the grant to every key of the set before replying `Acquired`.
 pub fn acknowledged(process: &Process, token: u64, history: &History) -> Check {
     let Some(granted) = history.grants().get(&token) else {
         // Skip a token with no committed Grant: the `tokens` checker reports that violation.
