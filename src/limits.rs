@@ -86,8 +86,8 @@ pub const PEER_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 pub const PEER_TCP_USER_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// How often peers send each other keepalive frames. A peer that is silent for
-/// [`ticketing_raftlog::limits::PEER_SILENT_MS`] is presumed dead, so a restarted process may
-/// connect with its node ID.
+/// [`ticketing_raftlog::limits::PEER_SILENT_MS`] is presumed dead. Only then may another process
+/// connect under the same node ID.
 pub const PEER_ALIVE_MS: u64 = 100;
 
 /// Initial delay before redialing a peer. It doubles with each failure.

@@ -129,7 +129,8 @@ fn top() -> Section {
             optional(
                 "cores",
                 "\"any\"",
-                "CPU pinning of the executors. \"any\": unpinned; \"pinned\": the highest-numbered \
+                "CPU pinning of the shard and Raft threads. \
+                 \"any\": unpinned; \"pinned\": the highest-numbered \
                  cores this process may use; or a list of cores, the first for Raft and then one \
                  per shard: [3, 1, 2]. Pin only to cores that no other busy process uses.",
             ),
@@ -137,8 +138,8 @@ fn top() -> Section {
                 "consensus_core",
                 "\"auto\"",
                 format!(
-                    "Where Raft runs: on its \"own\" executor, on one \"shared\" with the first \
-                     shard, or \"auto\", which shares on {} cores or fewer.",
+                    "The thread that runs Raft. \"own\": a dedicated thread; \"shared\": the first \
+                     shard's thread; \"auto\": shared on {} cores or fewer.",
                     limits::SHARED_CORES_MAX
                 ),
             ),
@@ -201,7 +202,7 @@ fn bounds() -> Section {
                 "output_bytes",
                 default.output_bytes,
                 &limits::OUTPUT_BYTES,
-                "Unsent replies per connection; above this the server stops reading from it.",
+                "Bytes of unsent replies per connection; above this the server stops reading from it.",
             ),
             bounded(
                 "locks_per_shard",

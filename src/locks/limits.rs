@@ -26,7 +26,7 @@ pub const TRY_REPLY_MS: u64 = 4_500;
 pub const RELEASE_REPLY_MS: u64 = 1_500;
 /// A new leader times out waiters early for this long after it starts serving.
 ///
-/// A client that retries after a failover rounds its remaining wait up to whole seconds, so an
+/// After a failover, the `ticketing` 0.4 client rounds its remaining wait up to whole seconds, so an
 /// on-time TimedOut would arrive after the client's real deadline.
 pub const FRESH_LEADER_MS: u64 = 5_000;
 /// How much a new leader shortens wait timeouts during its first [`FRESH_LEADER_MS`].

@@ -65,7 +65,7 @@ pub struct Setup {
     pub tls: Option<Shared<PeerTls>>,
     /// The clock that all cores share.
     pub clock: Clock,
-    /// The replica's doorbell, rung for each event.
+    /// Wakes the Raft loop when a peer event is queued.
     pub doorbell: Arc<Doorbell>,
 }
 

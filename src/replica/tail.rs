@@ -321,7 +321,7 @@ impl Tail {
         holds(entries, last).then_some((entries, last))
     }
 
-    /// Whether a log reset is waiting to be written.
+    /// Whether the record that discards the log after a snapshot install is still unwritten.
     pub(super) fn is_resetting(&self) -> bool {
         self.stale_from() == LogIndex(0)
     }

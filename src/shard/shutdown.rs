@@ -105,8 +105,8 @@ impl Shard {
             self.refuse_parked();
         }
         if self.shutdown.reported {
-            // Stay scheduled to wake at `refuses_at_ms`. Other shards may still forward requests,
-            // which must be rejected before the shutdown deadline.
+            // This shard has finished, but others may still forward requests to it. Wake just
+            // before the shutdown deadline to reject them.
             self.shutdown.check_at_ms = (!self.shutdown.refuses).then_some(refuses_at_ms);
             return;
         }

@@ -558,8 +558,8 @@ fn every_step_fails_once(stale_entries: u64) {
             let result = DataDir::open_member(&dir, &options(BOOT));
             let unsynced = faults::disarm();
             match result {
-                // Startup may succeed despite the injected fault, because an error from the first
-                // check for the identity file is ignored.
+                // Startup may succeed despite the injected fault, because it assumes that the
+                // identity file exists if checking for it fails.
                 Ok(opened) => {
                     drop(opened);
                     succeeded += 1;

@@ -63,7 +63,8 @@ impl Servers {
             ([address], None) => Client::single(address),
             (addresses, None) => {
                 return Err(Failure::bad_usage(format!(
-                    "{} addresses but no identity; set it to the output of `ticketing cluster \
+                    "{} addresses but no identity; set --identity (or `identity` in the config file) \
+                     to the output of `ticketing cluster \
                      fingerprint`, or give one address for a single server",
                     addresses.len()
                 )));
