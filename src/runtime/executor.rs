@@ -57,7 +57,8 @@ impl Executor {
                 let _ = started.send(Ok(waker));
                 main().await;
                 // Let glommio's reactor close the dropped files, which releases their file locks.
-                yield_to_reactor().await;
+                // Use a new task, because a pending wake-up of this task would end the yield early.
+                spawn_local(yield_to_reactor()).await;
             }),
             Err(error) => drop(started.send(Err(error))),
         })?;

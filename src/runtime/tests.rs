@@ -420,6 +420,9 @@ fn a_direct_file_holds_a_shared_lock_until_it_is_dropped() {
             assert_eq!(direct.write_at(&bytes, 0).await.ok(), Some(bytes.len()));
             assert!(std::fs::read(file.path()).expect("readable") == bytes);
         }
+        // A wake-up that is still pending at exit must not keep the file from being closed.
+        let waker = poll_fn(|cx| std::task::Poll::Ready(cx.waker().clone())).await;
+        waker.wake();
     });
     let deadline = Instant::now() + Duration::from_secs(20);
     while recovery.try_lock().is_err() {
