@@ -64,7 +64,7 @@ sim-mutants: ## Check that the simulator catches every injected bug; ONLY=name
 fuzz: ## Run each fuzz target for FUZZ_SECONDS=60
 	@scripts/fuzz.sh
 
-powercut: ## Simulate power loss under load (root); CUTS=50 SEED=7
+powercut: ## Simulate power loss under load (root); ROUNDS=50 SEED=7
 	@scripts/system-test.sh powercut
 
 failover: ## Measure the pause in grants when the leader fails (root); ROUNDS=20

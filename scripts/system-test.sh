@@ -10,7 +10,7 @@ run_tests() {
 }
 
 powercut() {
-	SEED=${SEED:-7} CUTS=${CUTS:-50} timeout 900 "$debug/ticketing-powercut" "$1"
+	SEED=${SEED:-7} ROUNDS=${ROUNDS:-50} timeout 900 "$debug/ticketing-powercut" "$1"
 }
 
 case ${1:-} in

@@ -130,7 +130,7 @@ pub const PARKED_MS: u64 = 300;
 /// requests are rejected immediately.
 pub const PARKED_MAX: usize = 16_384;
 
-/// How often a former leader asks the new one to release a lock that no client received.
+/// How often a former leader requests the new one to release a lock that no client received.
 pub const ORPHAN_RETRY_MS: u64 = 150;
 
 /// Maximum locks per shard that are queued for release because their grant never reached the
@@ -299,7 +299,7 @@ pub const COMMITTED_RECORDS_PER_MESSAGE: usize = 4_096;
 /// Capacity of the channel from the Raft loop to a shard.
 pub const COMMITTED_MESSAGES_WAITING: usize = 64;
 
-/// After this much idle time, an empty batch is appended to tell crash recovery that all earlier
+/// After this much idle time, an empty batch is appended to inform crash recovery that all earlier
 /// batches were synced.
 pub const IDLE_MARK_MS: u64 = 50;
 

@@ -61,7 +61,7 @@ pub const CEILING_MARGIN: u64 = 1 << 27;
 /// Maximum log index. Keeps fencing tokens exactly representable as a double.
 pub const MAX_INDEX: u64 = 1 << 53;
 
-/// Maximum index accepted from a peer. Leaves headroom for this node's own appends.
+/// Maximum index accepted from a peer. Leaves headcapacity for this node's own appends.
 pub const MAX_PEER_INDEX: u64 = MAX_INDEX - (1 << 32);
 
 /// Maximum uncommitted entries on a leader. Further proposals are refused.

@@ -146,8 +146,8 @@ mod tests {
                 "a connection beyond the limit should not be accepted"
             );
 
-            // Reading from an idle connection times out. Closing it then makes room for the waiting
-            // connection.
+            // Reading from an idle connection times out. Closing it then frees capacity for the
+            // waiting connection.
             let mut silent = accepted.swap_remove(0);
             silent.idle_timer.as_mut().reset(Instant::now());
             let mut byte = [0];

@@ -39,13 +39,13 @@ impl NodeFlags {
         self.log_full.load(Ordering::Acquire)
     }
 
-    /// Asks the main thread to claim the client port, because this node can now serve or redirect
-    /// clients.
+    /// Requests the main thread to claim the client port, because this node can now serve or
+    /// redirect clients.
     pub fn want_port(&self) {
         self.port_wanted.store(true, Ordering::Release);
     }
 
-    /// Whether the main thread has been asked to open the client port.
+    /// Whether the main thread has been requested to open the client port.
     #[must_use]
     pub fn port_wanted(&self) -> bool {
         self.port_wanted.load(Ordering::Acquire)

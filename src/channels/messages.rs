@@ -147,7 +147,8 @@ pub enum ToReplica {
         /// An ID that the reply echoes.
         request: u64,
     },
-    /// Ask the leader to release a grant that no client is using (see [`crate::locks::Orphan`]).
+    /// Request the leader to release a grant that no client is using (see
+    /// [`crate::locks::Orphan`]).
     Orphan {
         /// The lock's key, or the first key of a key set.
         key: Box<[u8]>,
@@ -211,7 +212,8 @@ pub enum FromReplica {
     },
     /// The node's leadership state has changed.
     LeaderState(LeaderState),
-    /// Tell clients that a new leader is ready. Holds the leader's position in their address list.
+    /// Notify clients that a new leader is ready. Holds the leader's position in their address
+    /// list.
     LeaderReady(u8),
     /// Clear the lock table, because a snapshot from the leader follows.
     Reset,
@@ -231,7 +233,7 @@ pub enum FromReplica {
         /// Whether a majority acknowledged this node as leader.
         is_leader: bool,
     },
-    /// A former leader asks this leader to release a lock whose grant no client is using.
+    /// A former leader requests this leader to release a lock whose grant no client is using.
     PeerRelease {
         /// The requesting peer.
         peer: NodeId,
@@ -255,8 +257,8 @@ pub enum FromReplica {
     /// During shutdown, the leadership transfer is about to be retried. The shard must stop
     /// proposing and send [`ToReplica::Drained`] again.
     RetryTransfer,
-    /// During shutdown, asks the shard to send [`ToReplica::Idle`] again, because some shard was
-    /// still working when the shards last reported.
+    /// During shutdown, requests the shard to send [`ToReplica::Idle`] again, because some shard
+    /// was still working when the shards last reported.
     ReportIdle,
     /// Shutdown: the log is closed. Exit.
     End,

@@ -155,8 +155,8 @@ impl LockTable {
             return;
         }
         if self.role == Role::Following {
-            // This node is no longer the leader, so ask the new leader to release the undelivered
-            // grant.
+            // This node is no longer the leader, so request the new leader to release the
+            // undelivered grant.
             return self.orphan(lock, out);
         }
         // Only one Release or Expire may be in flight per lock. If there already is one, leave this
@@ -166,8 +166,8 @@ impl LockTable {
         }
     }
 
-    /// Queues the undelivered grant of `lock` as an [`Orphan`], so that the new leader is asked to
-    /// release it.
+    /// Queues the undelivered grant of `lock` as an [`Orphan`], so that the new leader is requested
+    /// to release it.
     pub(super) fn orphan(&mut self, lock: u32, out: &mut Outputs) {
         let entry = self.locks.get(lock);
         out.orphans.push(Orphan {

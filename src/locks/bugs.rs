@@ -13,7 +13,7 @@ pub enum TableBug {
     KeepsAbandonedGrants,
     /// Bug: every other multi-key acquire reserves its keys in reverse order, which can deadlock.
     ReservesOutOfOrder,
-    /// Bug: a multi-key request is answered before all the shards involved have applied it.
+    /// Bug: a multi-key request gets its reply before all the shards involved have applied it.
     RepliesBeforeAllApplied,
     /// Bug: a single key of a key set can be released.
     ReleasesPartOfSet,

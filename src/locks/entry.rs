@@ -55,7 +55,7 @@ pub(super) struct Lock {
     /// The fencing token named by the pending Release or Expire. It equals `token`, unless another
     /// leader's entry has changed the holder since.
     pub(super) removal_token: u64,
-    /// The release request to answer once the pending Release is applied, or `NIL`.
+    /// The release request to reply to once the pending Release is applied, or `NIL`.
     pub(super) releaser: u32,
     pub(super) grant: PendingGrant,
     /// The FIFO queue of acquires.

@@ -109,8 +109,8 @@ impl LockTable {
         }
         let entry = self.locks.get(lock);
         if kind == Removal::Release && entry.is_held() && entry.token == token {
-            // The client's Release was lost in the leader change, so ask the new leader to release
-            // the lock.
+            // The client's Release was lost in the leader change, so request the new leader to
+            // release the lock.
             self.orphan(lock, out);
         }
     }

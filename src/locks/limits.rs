@@ -8,9 +8,9 @@ pub const KEY_BYTES_MAX: usize = 128;
 pub const SET_KEYS_MIN: usize = 2;
 /// Most keys in a set.
 pub const SET_KEYS_MAX: usize = 16;
-/// Shortest lease a request may ask for, in seconds.
+/// Shortest lease a request may specify, in seconds.
 pub const LEASE_S_MIN: u8 = 1;
-/// Longest lease a request may ask for, in seconds.
+/// Longest lease a request may specify, in seconds.
 pub const LEASE_S_MAX: u8 = 250;
 /// Longest lease that a Grant may carry, in milliseconds.
 pub const LEASE_MS_MAX: u32 = LEASE_S_MAX as u32 * 1_000;

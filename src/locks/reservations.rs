@@ -58,8 +58,8 @@ pub(super) enum ReserveResult {
 /// A message about a key set between two lock tables of one node.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SetMessage {
-    /// Asks the shard that owns a key to queue a multi-key acquire for it. When that acquire's turn
-    /// comes, the shard sets the key aside for it.
+    /// Requests the shard that owns a key to queue a multi-key acquire for it. When that acquire's
+    /// turn comes, the shard sets the key aside for it.
     Reserve {
         /// Identifies the key set and the key's index in it.
         reservation: Reservation,
@@ -89,22 +89,22 @@ pub enum SetMessage {
         /// The reservation that succeeded.
         reservation: Reservation,
     },
-    /// Tells the shard coordinating a multi-key acquire that one of its keys cannot be obtained.
+    /// Informs the shard coordinating a multi-key acquire that one of its keys cannot be obtained.
     Refused {
         /// Identifies the multi-key acquire that failed, and which of its keys it failed on.
         reservation: Reservation,
         /// The reply for the client.
         reply: LockReply,
     },
-    /// Answers a `Check` message: tells the shard coordinating a multi-key release whether one of
-    /// the keys is held with the given fencing token.
+    /// Replies to a `Check` message: informs the shard coordinating a multi-key release whether one
+    /// of the keys is held with the given fencing token.
     Checked {
         /// Identifies the key that was checked.
         reservation: Reservation,
         /// Whether the key is held with the token.
         is_current: bool,
     },
-    /// Tells the shard that proposed a multi-key command that another shard has applied it.
+    /// Informs the shard that proposed a multi-key command that another shard has applied it.
     Applied {
         /// The command's log index.
         index: u64,

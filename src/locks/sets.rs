@@ -379,7 +379,8 @@ impl LockTable {
         own.collect()
     }
 
-    /// Reports a held key set that no client wants, so that the new leader is asked to release it.
+    /// Reports a held key set that no client wants, so that the new leader is requested to release
+    /// it.
     pub(super) fn orphan_set(&mut self, token: u64, out: &mut Outputs) {
         if let Some(keys) = self.sets.keys_of(token) {
             out.orphans.push(Orphan {
@@ -459,7 +460,7 @@ impl LockTable {
         if !is_removed {
             self.sets.leases.arm(&mut self.sets.sets, id, end_ms);
             if kind == Removal::Release {
-                // The client's release was lost in the leader change, so ask the new leader to
+                // The client's release was lost in the leader change, so request the new leader to
                 // release the set.
                 self.orphan_set(token, out);
             }

@@ -213,8 +213,8 @@ impl LockTable {
         }
 
         let found = self.locks.find(key_hash, key);
-        // A lock that is being released can be granted right away only if nobody is queued for it.
-        // A multi-key acquire from another shard may still be in the queue.
+        // A lock that is being released can be granted right away only if no request is queued for
+        // it. A multi-key acquire from another shard may still be in the queue.
         let immediate = found.is_none_or(|lock| {
             let lock = self.locks.get(lock);
             !try_once && lock.awaits_grant() && lock.waiters.is_empty()
@@ -448,7 +448,7 @@ impl LockTable {
     }
 
     /// Proposes a Release or Expire of the current grant. The next waiter's Grant is proposed with
-    /// it, so that both commit together. `releaser` is the request to answer afterward, or `NIL`
+    /// it, so that both commit together. `releaser` is the request to reply to afterward, or `NIL`
     /// for none.
     pub(super) fn propose_removal(
         &mut self,

@@ -147,15 +147,15 @@ pub struct Outputs {
     pub replies: Vec<(Origin, LockReply)>,
     /// Commands to append to the log, in order.
     pub proposals: Proposals,
-    /// Grants whose client is no longer waiting. The caller must ask the leader to release them,
-    /// retrying until it replies.
+    /// Grants whose client is no longer waiting. The caller must request the leader to release
+    /// them, retrying until it replies.
     pub orphans: Vec<Orphan>,
     /// Key set messages with their destination shards, in order.
     pub set_messages: Vec<(u16, SetMessage)>,
 }
 
 /// A lock granted to a client that is no longer waiting for it. This node has lost leadership, so
-/// it must ask the new leader to release the lock.
+/// it must request the new leader to release the lock.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Orphan {
     /// The lock's key, or the first key of a key set.

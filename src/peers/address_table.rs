@@ -76,7 +76,7 @@ impl AddressTable {
     }
 
     /// Records an address and returns whether the table changed. If the table is full, nodes that
-    /// are not cluster members are evicted to make room.
+    /// are not cluster members are evicted.
     pub(super) fn insert(&mut self, config: &Config, node: NodeId, address: SocketAddr) -> bool {
         if self.entries.get(&node) == Some(&address) {
             return false;

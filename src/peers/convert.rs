@@ -20,7 +20,7 @@ pub enum Received {
         /// The payload: log records or a snapshot chunk.
         bytes: Vec<u8>,
     },
-    /// A former leader asks to release a lock that it granted but that no client is using.
+    /// A former leader requests the release of a lock that it granted but that no client is using.
     Release {
         /// An ID that the reply echoes.
         number: u64,

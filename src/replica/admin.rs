@@ -24,8 +24,8 @@ pub(super) struct AdminState {
 }
 
 impl AdminState {
-    /// Whether this leader, which an operator asked to drain, should start another leadership
-    /// transfer now. It may have been re-elected since the last transfer.
+    /// Whether this leader, which an operator has drained, should start another leadership transfer
+    /// now. It may have been re-elected since the last transfer.
     fn should_transfer(&mut self, now_ms: u64) -> bool {
         let is_due = self.drained && self.transfer.is_none() && now_ms >= self.next_transfer_ms;
         if is_due {

@@ -66,7 +66,7 @@ pub(super) struct Cluster {
     refusals: RefusalTracker,
     pending_reads: BTreeMap<u64, (u16, u64)>,
     last_read_id: u64,
-    // Confirmed ReadIndex requests, as `(read index, shard, request)`. Each is answered once the
+    // Confirmed ReadIndex requests, as `(read index, shard, request)`. Each completes once the
     // shards have been sent all entries up to its read index.
     read_ready: VecDeque<(LogIndex, u16, u64)>,
     committed: Config,

@@ -81,7 +81,7 @@ impl Dispatcher {
     }
 
     /// The log index that all shards must reach before this new leader may serve requests. `None`
-    /// until the shards have been asked to report reaching it.
+    /// until the shards have been requested to report reaching it.
     pub(super) fn barrier_sent(&self) -> Option<LogIndex> {
         self.barrier_sent
     }
@@ -216,7 +216,7 @@ impl Dispatcher {
         self.is_parked()
     }
 
-    /// Tells the shards which of their proposals were lost, given that the entry at `index`
+    /// Informs the shards which of their proposals were lost, given that the entry at `index`
     /// committed with `term`.
     fn resolve_outcomes(&mut self, outcomes: &mut PendingOutcomes, index: LogIndex, term: Term) {
         for pending in outcomes.committed(index, term) {
@@ -266,8 +266,8 @@ impl Dispatcher {
                 && !outcomes.is_empty()
             {
                 // This entry shows that some of this node's proposals will never commit. Send the
-                // entries collected so far first: shards must apply them before they are told of
-                // those failures.
+                // entries collected so far first: shards must apply them before they are notified
+                // of those failures.
                 if taken > 0 && outcomes.would_drop(record.term) {
                     break;
                 }

@@ -309,8 +309,8 @@ impl Replica {
             let opened = runtime::blocking(move || {
                 let opened = with_reserve(&reserve, install);
                 if opened.is_ok() {
-                    // The install deleted the older snapshot, so there should be room to reserve
-                    // emergency disk space again.
+                    // The install deleted the older snapshot, so there should be enough space to
+                    // reserve emergency disk space again.
                     restore_reserve(&reserve);
                 }
                 opened

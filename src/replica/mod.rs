@@ -2,7 +2,7 @@
 //! shards that own its keys.
 //!
 //! Proposals that arrive during a disk write form the next batch (group commit). If a shard's
-//! channel is full, committed entries wait in the log until there is room.
+//! channel is full, committed entries wait in the log until it drains.
 
 mod admin;
 mod append;

@@ -62,8 +62,8 @@ impl ProposalQueue {
         };
         for message in self.messages.iter().take_while(|m| m.term == term) {
             for unit in message.proposals.units().skip(filled.units) {
-                // Require room for two commands, so that a Release and the next Grant stay in one
-                // batch.
+                // Require capacity for two commands, so that a Release and the next Grant stay in
+                // one batch.
                 if !batch.has_capacity_for(2, COMMAND_BYTES_MAX) {
                     return filled;
                 }

@@ -153,7 +153,7 @@ impl Snapshots {
         self.disk_full && matches!(self.state, State::InProgress(_))
     }
 
-    /// Whether taking a snapshot would fail to free disk space: either there is no room to write
+    /// Whether taking a snapshot would fail to free disk space: either there is no space to write
     /// the snapshot, or no log segment could be recycled afterward.
     pub(super) fn cannot_free_space(&self, log: &Log) -> bool {
         self.out_of_space || !log.could_recycle()

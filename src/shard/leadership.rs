@@ -77,8 +77,8 @@ pub(super) struct Leadership {
     pending_reads: BTreeMap<u64, PendingRead>,
     last_read_id: u64,
     orphans: VecDeque<OrphanRelease>,
-    // Peers that asked this node to release a lock. For such a request, `Origin::connection` is an
-    // index into this list.
+    // Peers that requested this node to release a lock. For such a request, `Origin::connection` is
+    // an index into this list.
     peers: Vec<NodeId>,
 }
 
@@ -312,7 +312,7 @@ impl Shard {
         }
     }
 
-    /// Tells the lock table that a command it proposed will never be applied on this node.
+    /// Informs the lock table that a command it proposed will never be applied on this node.
     pub(super) fn dropped(&mut self, now_ms: u64, command: &[u8], outcome: ProposalOutcome) {
         let Ok(command) = Command::decode(command) else {
             unreachable!("a locally encoded command failed to decode");

@@ -49,7 +49,7 @@ impl Outbox {
         self.set_messages.push(set_message);
     }
 
-    /// Tells the shard that owns the key to release a grant that could not be delivered to its
+    /// Instructs the shard that owns the key to release a grant that could not be delivered to its
     /// client.
     pub fn undelivered(&mut self, origin: Origin, grant: GrantRef) {
         self.forward(origin, 0, &[], ForwardedRequest::Undelivered(grant));

@@ -262,7 +262,7 @@ enum Step {
     },
     ApplyOwn,
     /// Applies a command that this lock table did not propose. If `own` is set, the table is
-    /// falsely told that it did.
+    /// falsely notified that it did.
     Foreign {
         kind: u8,
         key: u8,
@@ -361,7 +361,7 @@ impl Mixed {
         for (origin, _) in self.out.replies.drain(..) {
             assert!(
                 self.pending.remove(&origin),
-                "a reply must match a pending request (not already answered or disconnected)"
+                "a reply must match a pending request (not already completed or disconnected)"
             );
         }
         self.log

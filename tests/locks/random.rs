@@ -346,7 +346,7 @@ impl World {
         for (origin, reply) in std::mem::take(&mut self.out.replies) {
             assert!(
                 self.pending.remove(&origin),
-                "got a reply to a request that was already answered or whose client \
+                "got a reply to a request that was already completed or whose client \
                  disconnected"
             );
             let key = self.waiting.remove(&origin);

@@ -36,7 +36,7 @@ impl Table {
             .release(0, origin(id), 0, hash, KEY, token, &mut self.out);
     }
 
-    /// Commits and applies all proposals. `own` tells the table whether this node proposed them.
+    /// Commits and applies all proposals. `own` informs the table whether this node proposed them.
     fn commit(&mut self, own: bool) {
         let payloads: Vec<Vec<u8>> = self.out.proposals.payloads().map(Vec::from).collect();
         self.out.proposals.clear();
@@ -170,8 +170,8 @@ fn unwanted_grants_become_orphans() {
     table.table.undelivered(2, grant, &mut table.out);
     assert_eq!(table.orphans(), [101]);
 
-    // Case: the holder's Release is lost in the leader change, so the new leader must be asked to
-    // release the lock.
+    // Case: the holder's Release is lost in the leader change, so the new leader must be requested
+    // to release the lock.
     let mut table = Table::serving();
     table.acquire(1);
     table.commit(true);

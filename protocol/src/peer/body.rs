@@ -194,8 +194,8 @@ pub enum Body<'a> {
     StaleTerm,
     /// Kind 16: the sender has no configuration and needs an initial snapshot. No body.
     NeedsSnapshot,
-    /// Kind 32: a former leader asks the new one to release a lock whose client disconnected before
-    /// getting the grant. Layout: number u64, token u64, key.
+    /// Kind 32: a former leader requests the new one to release a lock whose client disconnected
+    /// before getting the grant. Layout: number u64, token u64, key.
     Release {
         /// A request number chosen by the sender.
         number: u64,

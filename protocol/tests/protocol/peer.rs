@@ -183,7 +183,7 @@ fn validates_body_length_per_kind() {
             body,
             Body::Append { .. } | Body::SnapshotChunk { .. } | Body::Release { .. }
         );
-        // A truncated address list still parses if the cut falls between two addresses.
+        // A truncated address list still parses if it ends between two addresses.
         let is_list = matches!(body, Body::Addresses(_));
         let longer = {
             let mut frame = bytes.clone();

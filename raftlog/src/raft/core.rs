@@ -267,7 +267,7 @@ impl Core {
     }
 
     /// The tag for log writes issued now. Pass it back in [`Input::Persisted`], so that completions
-    /// from before a log truncation can be told apart.
+    /// from before a log truncation can be recognized.
     #[must_use]
     pub fn epoch(&self) -> Epoch {
         self.epoch

@@ -72,8 +72,8 @@ pub enum Body {
     Vote {
         /// The sender's last entry.
         last: EntryId,
-        /// True during a leadership transfer. Tells the receiver to consider this vote request even
-        /// if it recently heard from a leader (Raft thesis 4.2.3).
+        /// True during a leadership transfer. Instructs the receiver to consider this vote request
+        /// even if it recently heard from a leader (Raft thesis 4.2.3).
         transfer: bool,
     },
     /// RequestVote reply. A granted vote is persisted before it is sent.
@@ -116,7 +116,7 @@ pub enum Body {
     },
     /// Heartbeat reply. Never waits for a sync.
     HeartbeatReply {
-        /// The round number of the heartbeat being answered.
+        /// The round number of the heartbeat that this replies to.
         round: u64,
         /// The follower's log matches the leader's up to this index, counting unsynced entries.
         received: LogIndex,

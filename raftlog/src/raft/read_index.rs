@@ -158,8 +158,8 @@ impl Core {
         self.quorum_value(self.round, |peer| peer.acked_round)
     }
 
-    /// Completes each ReadIndex request once a majority has answered its heartbeat and its index is
-    /// committed.
+    /// Completes each ReadIndex request once a majority has acknowledged its heartbeat and its
+    /// index is committed.
     pub(super) fn complete_reads(&mut self, outputs: &mut Vec<Output>) {
         if self.reads.is_empty() {
             return;

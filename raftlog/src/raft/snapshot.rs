@@ -111,7 +111,7 @@ impl Core {
         }
     }
 
-    /// Sends the next snapshot chunk. After the last chunk, sends an empty one to ask for the
+    /// Sends the next snapshot chunk. After the last chunk, sends an empty one to request the
     /// peer's progress.
     fn send_chunk(&mut self, pos: usize, outputs: &mut Vec<Output>) {
         let now_ms = self.now_ms;

@@ -142,7 +142,7 @@ pub enum Output {
         /// The term of the entry before `from`.
         previous_term: Term,
         /// A generation number to pass back when later writes complete, so that completions of
-        /// writes to the dropped entries can be told apart.
+        /// writes to the dropped entries can be recognized.
         epoch: Epoch,
     },
     /// Drop the entire log and continue after the snapshot just installed.
@@ -155,7 +155,7 @@ pub enum Output {
         /// The snapshot's last term.
         term: Term,
         /// A generation number to pass back when later writes complete, so that completions of
-        /// writes to the dropped entries can be told apart.
+        /// writes to the dropped entries can be recognized.
         epoch: Epoch,
     },
     /// Append entries in one or more batches, then report [`Input::Persisted`].

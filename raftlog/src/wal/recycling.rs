@@ -24,9 +24,9 @@ impl Log {
         self.next_spare()
     }
 
-    /// Like [`Log::wants_spare`], but asks to preallocate an extra segment while the log is idle,
-    /// so that none has to be zero-filled under load. Returns `None` once the segments can hold all
-    /// entries between two snapshots.
+    /// Like [`Log::wants_spare`], but requests an extra segment while the log is idle, so that none
+    /// has to be zero-filled under load. Returns `None` once the segments can hold all entries
+    /// between two snapshots.
     pub fn wants_spare_ahead(&mut self) -> Option<SegmentSpec> {
         self.could_use_spare_ahead().then(|| self.next_spare())?
     }
@@ -155,8 +155,8 @@ impl Log {
         self.retire();
     }
 
-    /// Makes room on a full disk after installing the leader's snapshot at `index`. If the log ends
-    /// before `index`, it is obsolete, so all segments but the last become reusable.
+    /// Frees space on a full disk after installing the leader's snapshot at `index`. If the log
+    /// ends before `index`, it is obsolete, so all segments but the last become reusable.
     ///
     /// No write may be in flight, and the old entries must not be read afterward.
     pub fn discard_if_superseded(&mut self, index: LogIndex) {

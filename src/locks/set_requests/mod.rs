@@ -146,8 +146,8 @@ impl SetRequests {
         self.progress.retain(|at, _| *at > index);
     }
 
-    /// Returns the list of duplicate release requests for `token`, which are answered once every
-    /// shard has freed the set's keys. `None` if the set is not being freed.
+    /// Returns the list of duplicate release requests for `token`, which get their replies once
+    /// every shard has freed the set's keys. `None` if the set is not being freed.
     fn parked_on_removal(&mut self, token: u64) -> Option<&mut Vec<u32>> {
         let mut pending = self.progress.values_mut();
         pending.find_map(|progress| match &mut progress.completion {

@@ -51,9 +51,9 @@ impl LockTable {
                 self.propose_set_release(token, Some(number), out);
                 self.flush_set_messages(out);
             }
-            // Unknown set: ask the shards that own its keys whether the token is current. Skip this
-            // while a release or expiry of the set is being applied, as their answers could be
-            // stale.
+            // Unknown set: check with the shards that own its keys whether the token is current.
+            // Skip this while a release or expiry of the set is being applied, as their replies
+            // could be stale.
             None if self.set_requests.parked_on_removal(token).is_none() => {
                 self.check_token(request, token, out);
             }

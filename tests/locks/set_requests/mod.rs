@@ -483,7 +483,7 @@ fn unwanted_set_becomes_an_orphan_after_step_down() {
     node.settle();
     node.assert_empty("orphaned grant released");
 
-    // If a leader change drops a set's ReleaseSet, the next leader must be asked to release it.
+    // If a leader change drops a set's ReleaseSet, the next leader must be requested to release it.
     let set = node.acquire(&keys, 5, 50);
     node.settle();
     let release = node.release(&keys, node.token(set));
@@ -522,7 +522,7 @@ fn waits_for_a_shard_that_becomes_ready_late() {
 #[test]
 fn limits_pending_key_bytes() {
     let limits = TableLimits {
-        // Leave room for exactly two key sets, each of two one-byte keys.
+        // Leave capacity for exactly two key sets, each of two one-byte keys.
         set_bytes_total: 2 * (1 + 2 * 2),
         ..TableLimits::default()
     };
@@ -576,8 +576,8 @@ fn limits_waiters_and_locks() {
         "B",
         "the set should get Busy: the queue of `b` is full"
     );
-    // A waiting key set has claimed `a`, and `b` is held. The `locks_total` limit leaves room for
-    // one more key, so acquiring two gets Busy.
+    // A waiting key set has claimed `a`, and `b` is held. The `locks_total` limit leaves capacity
+    // for one more key, so acquiring two gets Busy.
     let two = node.acquire(&["c", "d"], 30, 50);
     node.settle();
     assert_eq!(node.reply(two), "B");

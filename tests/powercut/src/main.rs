@@ -2,7 +2,7 @@
 //! keeps, loses or tears unsynced writes. Acknowledged grants and releases must survive, and
 //! fencing tokens must never repeat. A second phase checks that a failed fsync stops the server.
 //!
-//! Usage: `[SEED=n] [CUTS=n] ticketing-powercut SERVER-BINARY`. Requires root, `/dev/fuse` and
+//! Usage: `[SEED=n] [ROUNDS=n] ticketing-powercut SERVER-BINARY`. Requires root, `/dev/fuse` and
 //! `unshare`.
 
 mod disk;
@@ -41,10 +41,10 @@ fn run() -> Result<(), String> {
         return Err("needs /dev/fuse: load the kernel module `fuse`".to_owned());
     }
     let seed = env_number("SEED")?.unwrap_or(SEED_DEFAULT);
-    let rounds = env_number("CUTS")?.unwrap_or(ROUNDS_DEFAULT);
-    println!("powercut: SEED={seed} CUTS={rounds}");
+    let rounds = env_number("ROUNDS")?.unwrap_or(ROUNDS_DEFAULT);
+    println!("powercut: SEED={seed} ROUNDS={rounds}");
     trial::run(&binary, seed, rounds)
-        .map_err(|error| format!("SEED={seed} CUTS={rounds}: {error}"))?;
+        .map_err(|error| format!("SEED={seed} ROUNDS={rounds}: {error}"))?;
     failed_sync::run(&binary, seed)
         .map_err(|error| format!("SEED={seed}: fsync failure test: {error}"))
 }

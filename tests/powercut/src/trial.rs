@@ -242,7 +242,7 @@ impl Trial {
                             let highest = self.highest_token;
                             return Err(format!(
                                 "after recovery, new fencing token {token} should exceed all \
-                             earlier tokens ({highest} before the power cut)"
+                             earlier tokens ({highest} before the power loss)"
                             ));
                         }
                         highest_new = token;

@@ -57,7 +57,7 @@ fn enforces_waiters_per_key() {
         _ => None,
     });
     assert_eq!(next, Some(first), "{replies:?}");
-    // The first waiter got the lock, so the wait queue has room for one more.
+    // The first waiter got the lock, so the wait queue has capacity for one more.
     client.send_acquire("key", 60, 60);
     server.wait_metric("waiting", 3);
     let reply = client.acquire("key", 60, 60);

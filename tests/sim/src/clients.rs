@@ -52,7 +52,7 @@ pub enum ClientAction {
     Connect(usize),
     Send(u32, Request),
     Close(u32),
-    /// Tells the invariant checkers what the client now believes about its locks.
+    /// Informs the invariant checkers what the client now believes about its locks.
     Report(ClientView),
 }
 

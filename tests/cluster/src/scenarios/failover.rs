@@ -16,7 +16,7 @@ use crate::nodes::Cluster;
 pub enum Event {
     /// The leader is killed with SIGKILL.
     Killed,
-    /// The leader is cut off from its peers, but clients can still reach it.
+    /// The leader is partitioned from its peers, but clients can still reach it.
     Partition,
     /// Graceful shutdown.
     Stopped,

@@ -77,7 +77,7 @@ fn roll(cluster: &mut Cluster, load: &Load, to: &Path) -> Result<(), String> {
     Ok(())
 }
 
-/// Checks that a node answers a newer peer if they have a protocol version in common, and
+/// Checks that a node replies to a newer peer if they have a protocol version in common, and
 /// disconnects the peer otherwise.
 fn check_version_negotiation(cluster: &Cluster) -> Result<(), String> {
     let newest = SUPPORTED_VERSIONS.newest();

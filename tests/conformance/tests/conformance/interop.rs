@@ -152,8 +152,8 @@ async fn both_clients_share_one_fifo_queue() {
         waiters.spawn(async move {
             let (wait, lease, work) = (secs(60), secs(30), secs(1));
             let record = || order.lock().expect("lock mutex").push(number);
-            // Pair `k1` with a key that nobody else wants and that sorts after it, so that key set
-            // requests wait only in `k1`'s queue.
+            // Pair `k1` with a key that no other task wants and that sorts after it, so that key
+            // set requests wait only in `k1`'s queue.
             let private_key = format!("z{number}");
             let set = ["k1", private_key.as_str()];
             match number % 4 {

@@ -35,7 +35,7 @@ impl DefiniteReplies {
         }
     }
 
-    /// Fails if this committed grant is for an acquire that the client was told had failed.
+    /// Fails if this committed grant is for an acquire that was reported to the client as failed.
     pub fn granted(&self, key: &Rc<[u8]>, lease_s: u64, token: u64) -> Check {
         match self.refused.get(&(key.clone(), lease_s)) {
             Some(verdict) => Err(contradiction(key, lease_s, *verdict, token)),

@@ -272,8 +272,8 @@ impl History {
         let applied = Applied::Granted { token: index };
         let change = match is_complete {
             true => Change::Granted(index),
-            // Only some of the requested keys were granted. No client is told of such a grant, so
-            // there is nothing to check yet.
+            // Only some of the requested keys were granted. No client is notified of such a grant,
+            // so there is nothing to check yet.
             false => Change::None,
         };
         (Some(applied), !is_complete, change)

@@ -87,7 +87,7 @@ pub fn role_changed(node: usize, id: NodeId, role: Role, config: Option<&ConfigE
 }
 
 /// Checks that the last membership change completed and that removed nodes exited. A removed node
-/// is excused unless a majority of the voters in its configuration can tell it of its removal.
+/// is excused unless a majority of the voters in its configuration can notify it of its removal.
 ///
 /// `knows_removed(voter, node)` says whether `voter` is running and knows that `node` was removed.
 pub fn finish(

@@ -199,7 +199,7 @@ impl Sim {
     }
 
     /// Whether `acceptor` accepts the handshake of `node`. If so, it saves that node's identity; if
-    /// not, it tells the node why.
+    /// not, it informs the node why.
     fn admits(&mut self, acceptor: usize, node: usize) -> bool {
         let now_us = self.events.now_us();
         let Some(claim) = self.claim(node) else {

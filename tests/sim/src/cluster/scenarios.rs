@@ -36,7 +36,7 @@ enum Kind {
 enum Phase {
     /// The old leader is in a minority partition while the majority holds an election.
     Partitioned,
-    /// The new leader is cut off from the nodes that elected it. In
+    /// The new leader is partitioned from the nodes that elected it. In
     /// [`Kind::TruncatedThenCommitted`] it reaches only the old leader.
     NewLeaderIsolated,
     /// A node from the minority partition wins an election and replicates its old entries to one

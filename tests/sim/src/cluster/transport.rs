@@ -191,7 +191,7 @@ impl Sim {
             }
             NodeMessage::Closed => {
                 entry.open_at_client = false;
-                // The client's side of the connection is now closed; tell the node to close its
+                // The client's side of the connection is now closed; instruct the node to close its
                 // side.
                 self.send_to_node(connection, ClientMessage::Close);
                 ClientEvent::Closed(slot, connection)

@@ -133,7 +133,7 @@ impl fmt::Display for Request {
 pub enum Reply {
     /// The result of the request with this ID.
     LockReply(u64, Verdict),
-    /// Tells the client which node (by position in its address list) is now serving as leader.
+    /// Informs the client which node (by position in its address list) is now serving as leader.
     Leader(u8),
 }
 
@@ -182,7 +182,7 @@ pub enum PeerFrame {
     },
     /// The sender is the leader and is ready for client requests.
     Ready { term: Term },
-    /// A former leader asks the new one to release a grant whose client is gone.
+    /// A former leader requests the new one to release a grant whose client is gone.
     ReleaseRequest { key: Rc<[u8]>, token: u64 },
     /// Confirms that the grant named in a `ReleaseRequest` has ended.
     ReleaseReply { token: u64 },
@@ -246,7 +246,8 @@ pub enum ToShard {
     },
     SetMessage(SetMessage),
     LeaderState(LeaderState),
-    /// Tell clients that a new leader is ready. Holds the leader's position in their address list.
+    /// Notify clients that a new leader is ready. Holds the leader's position in their address
+    /// list.
     LeaderReady(u8),
     /// Whether this node and a quorum have enough disk space to accept acquires.
     DiskSpace(bool),
@@ -273,8 +274,8 @@ pub enum ToShard {
     /// ReadIndex succeeded for this request ID; serve the read once this log index is applied.
     ReadIndexReady(u64, LogIndex),
     ReadIndexFailed(u64),
-    /// A former leader asks to release a grant that it could not deliver. The fields are the peer,
-    /// the key and the fencing token.
+    /// A former leader requests the release of a grant that it could not deliver. The fields are
+    /// the peer, the key and the fencing token.
     PeerRelease(u32, Rc<[u8]>, u64),
     /// The leader confirmed that this token's lock, whose grant never reached a client, is now
     /// free.
@@ -293,7 +294,7 @@ pub enum ToReplica {
     /// The reply to [`ToShard::Capture`], with the shard's encoded locks.
     Captured(u16, LogIndex, Vec<u8>),
     ReadIndex(u16, u64),
-    /// Asks the leader to release a grant whose client is gone.
+    /// Requests the leader to release a grant whose client is gone.
     Orphan(Rc<[u8]>, u64),
     /// The reply to [`ToShard::PeerRelease`].
     PeerReleased(u32, u64),

@@ -134,7 +134,7 @@ impl Disk {
         self.free_bytes += std::mem::take(&mut self.filler_bytes);
     }
 
-    /// Sets aside disk space for snapshots, unless that is already done or there is no room.
+    /// Sets aside disk space for snapshots, unless that is already done or the disk is full.
     pub fn hold_reserve(&mut self) {
         if self.reserve_bytes == 0 && self.allocate(RESERVE_BYTES).is_ok() {
             self.reserve_bytes = RESERVE_BYTES;

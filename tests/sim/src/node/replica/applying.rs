@@ -100,8 +100,8 @@ impl Replica {
         }
     }
 
-    /// If possible, asks the shards to copy their locks for a snapshot at the last index sent to
-    /// them.
+    /// If possible, requests the shards to copy their locks for a snapshot at the last index sent
+    /// to them.
     pub(super) fn begin_capture(&mut self, journal: &mut impl Journal, effects: &mut Vec<Effect>) {
         let index = self.cursor.previous();
         let newest = self

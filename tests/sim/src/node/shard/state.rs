@@ -53,8 +53,8 @@ impl Shard {
         locks: &[u8],
         effects: &mut Vec<Effect>,
     ) {
-        // Clearing the table loses no replies: this shard was already told the outcome of each of
-        // its proposals that the snapshot covers.
+        // Clearing the table loses no replies: this shard has already received the outcome of each
+        // of its proposals that the snapshot covers.
         self.table.step_down(now_ms, &mut self.out);
         self.table.reset(now_ms, &mut self.out);
         self.flush(effects);
