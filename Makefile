@@ -8,6 +8,9 @@ CLUSTER_TEST = $(RELEASE)/cluster-tests $(NODES:%=--nodes %) $(SHARDS:%=--shards
 DEPLOY_BINARY = '$(or $(BINARY),$(RELEASE)/ticketing)'
 required = $(or $($(1)),$(error $(1) is not set; see `make help`))
 
+# Check this before building the binary.
+$(if $(filter deploy upgrade,$(MAKECMDGOALS)),$(if $(call required,INVENTORY),))
+
 .PHONY: $(shell sed -n 's/^\([a-z-]*\):.*/\1/p' Makefile)
 
 help:

@@ -22,6 +22,10 @@ up)
 			sleep 0.1
 		done
 	done
+	until grep -q 'became leader' "$dir"/slot-*/log.txt; do
+		((SECONDS < 60)) || fail "no leader was elected; see $dir/slot-*/log.txt"
+		sleep 0.1
+	done
 	echo "client token         $(<"$dir/slot-0/client.token")"
 	echo "identity fingerprint $("$ticketing" cluster fingerprint --dir "$dir")"
 	echo "client config        $dir/client.toml"

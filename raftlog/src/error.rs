@@ -57,7 +57,7 @@ pub enum OpenError {
     /// The directory is neither empty nor a data directory.
     #[error(
         "{}: not a Ticketing data directory ({reason}); use an empty or new directory for a new \
-         node, or restore the complete directory",
+         node, or replace the node if it has lost files",
         dir.display()
     )]
     Foreign {
@@ -106,9 +106,9 @@ pub enum OpenError {
     },
     /// [`crate::retire`] permanently barred this node from starting.
     #[error(
-        "{}: this data directory is retired: {reason}; replace this node (`ticketing cluster \
-         add-node`); do not delete the `retired` file to restart it, as that can violate the \
-         cluster's safety guarantees",
+        "{}: this data directory is retired: {reason}; if the cluster still needs this node, \
+         replace it (`ticketing cluster add-node`); never restart it by removing the `retired` \
+         file, which can give a key two holders",
         dir.display()
     )]
     Retired {

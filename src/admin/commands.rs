@@ -155,8 +155,8 @@ pub(super) async fn handle(
         return (StatusCode::UNAUTHORIZED, message).into_response();
     }
     if !has_token(&headers, &command_handler.token) {
-        let message = "admin commands require the admin token; pass --config FILE or set \
-             TICKETING_ADMIN_TOKEN";
+        let message = "the admin token is missing or wrong; pass this node's --config FILE or set \
+                       TICKETING_ADMIN_TOKEN";
         return (StatusCode::UNAUTHORIZED, message).into_response();
     }
     let command = match submission.command.parse() {

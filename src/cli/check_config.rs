@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use super::Failure;
 use crate::config::{self, Config};
 
-/// Validate a config file and print "ok" or every problem.
+/// Validate a config file and print "ok" or the problems found.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     /// The file to check.

@@ -34,8 +34,10 @@ const BY_SIGNAL: u8 = 128;
 /// write.
 ///
 /// Leases cannot be renewed. A command still running shortly before the lease expires gets SIGTERM,
-/// then SIGKILL. Unless stdin is a terminal, so does its whole process group. The lease is counted
-/// from the start of the wait, so it must be longer than the wait.
+/// then SIGKILL. Unless stdin is a terminal, both signals go to its whole process group. The lease
+/// is counted from the start of the wait, so it must be longer than the wait.
+/// If an operator force-releases the lock, the command keeps running, and only a warning is printed
+/// when it exits.
 ///
 /// Signals cancel the wait, or are forwarded to the command once it runs.
 ///
