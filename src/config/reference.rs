@@ -132,7 +132,7 @@ fn top() -> Section {
                 "CPU pinning of the shard and Raft threads. \
                  \"any\": unpinned; \"pinned\": the highest-numbered \
                  cores this process may use; or a list of cores, the first for Raft and then one \
-                 per shard: [3, 1, 2]. Pin only to cores that no other busy process uses.",
+                 per shard, such as [3, 1, 2]. Pin only to cores that no other busy process uses.",
             ),
             optional(
                 "consensus_core",
