@@ -75,6 +75,7 @@
 //!
 //! `docs/reference/log-format.md` specifies the file formats and recovery rules.
 
+pub mod bug;
 pub mod format;
 pub mod limits;
 pub mod peers;
