@@ -14,6 +14,7 @@ pub mod admin;
 pub mod channels;
 pub mod cli;
 pub mod config;
+pub mod fatal;
 pub mod limits;
 pub mod locks;
 pub mod metrics;

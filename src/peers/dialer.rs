@@ -7,10 +7,10 @@ use std::rc::Rc;
 
 use ticketing_raftlog::NodeId;
 
+use crate::fatal::Fatal;
 use crate::limits::{
     PEER_CONNECT_TIMEOUT, PEER_HANDSHAKE_TIMEOUT, PEER_REDIAL_MAX_MS, PEER_REDIAL_MIN_MS,
 };
-use crate::runtime::fatal::Fatal;
 use crate::runtime::{self, Socket, ThreadedListener, spawn_local};
 use crate::security::tls::ClientStream;
 

@@ -14,12 +14,12 @@ use ticketing_raftlog::{
 };
 
 use crate::channels::messages::{FromReplica, LeaderState};
+use crate::fatal::Fatal;
 use crate::limits::{FIT_TO_LEAD_AFTER_MS, PEER_EVENTS_PER_TURN, REMOVED_LEADER_EXIT_DELAY};
 use crate::locks::ProposalOutcome;
 use crate::metrics::cluster_view::ClusterView;
 use crate::peers::{self, Event, Peers, RaftState, Received};
 use crate::runtime;
-use crate::runtime::fatal::Fatal;
 
 use super::Setup;
 use super::admin::AdminState;

@@ -9,7 +9,7 @@ use ticketing_protocol::peer::Body as WireBody;
 use ticketing_raftlog::raft::{Config, Input};
 use ticketing_raftlog::{LogIndex, NodeId};
 
-use crate::runtime::fatal::Fatal;
+use crate::fatal::Fatal;
 
 use super::state::Replica;
 

@@ -6,8 +6,8 @@ use std::task::{Context, Poll};
 
 use ticketing_raftlog::{OpenError, SnapshotReader};
 
+use crate::fatal::Fatal;
 use crate::runtime;
-use crate::runtime::fatal::Fatal;
 
 use super::dispatch::Dispatcher;
 

@@ -13,10 +13,10 @@ use ticketing_raftlog::{
 use crate::channels::flags::NodeFlags;
 use crate::channels::messages::{FromReplica, LeaderState, ToReplica};
 use crate::channels::{Doorbell, Receiver};
+use crate::fatal::Fatal;
 use crate::limits::{CONSENSUS_BYTES_WAITING, IDLE_MARK_MS, STATE_HASH_EVERY};
 use crate::metrics::counters::ReplicaCounters;
 use crate::runtime::Clock;
-use crate::runtime::fatal::Fatal;
 
 use super::Setup;
 use super::cluster::Cluster;

@@ -6,7 +6,7 @@ use std::io;
 use rustix::io::Errno;
 use ticketing_raftlog::{Reserve, is_disk_full};
 
-use super::fatal::Fatal;
+use crate::fatal::Fatal;
 
 /// Whether the error is a lack of disk space or file descriptors.
 pub(crate) fn is_full(error: &io::Error) -> bool {

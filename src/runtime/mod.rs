@@ -6,7 +6,6 @@
 mod cores;
 pub(crate) mod disk;
 mod executor;
-pub mod fatal;
 mod fd;
 mod file;
 pub(crate) mod logging;

@@ -11,12 +11,13 @@ use crate::admin::{self, CommandHandler, NodeView, Shards};
 use crate::channels::Doorbell;
 use crate::channels::flags::NodeFlags;
 use crate::config::Config;
+use crate::fatal::Fatal;
 use crate::limits::CLAIM_TIMEOUT;
 use crate::runtime;
-use crate::runtime::fatal::{Fatal, exit_on_failed_mapping, exit_on_panic};
 use crate::security::port::{self, Claim};
 use crate::server::signals::{SignalAction, SignalWatcher};
 
+pub mod crash;
 mod open;
 mod preflight;
 mod random;
@@ -33,8 +34,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(2);
 
 /// Runs a node until SIGTERM or SIGINT. A [`Fatal`] error exits the process.
 pub fn serve(config: &Config) {
-    exit_on_panic();
-    if let Err(error) = exit_on_failed_mapping() {
+    crash::exit_on_panic();
+    if let Err(error) = crash::exit_on_failed_mapping() {
         Fatal::Environment.exit(format_args!("cannot install a signal handler: {error}"));
     }
     let stop = SignalWatcher::watch().unwrap_or_else(|error| {

@@ -12,7 +12,7 @@ use ticketing_raftlog::{
 };
 
 use crate::config::{ClusterConfig, Config, LogConfig};
-use crate::runtime::fatal::Fatal;
+use crate::fatal::Fatal;
 
 use super::random::random_id;
 

@@ -1,6 +1,6 @@
 //! Random bytes from the kernel.
 
-use crate::runtime::fatal::Fatal;
+use crate::fatal::Fatal;
 
 /// A random 128-bit ID.
 pub(super) fn random_id() -> [u8; 16] {

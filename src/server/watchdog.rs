@@ -109,7 +109,7 @@ pub fn start(mut probes: Vec<ExecutorProbe>, stalls: Arc<StallCounters>) {
                 lost_lines.report();
             }
         })
-        .unwrap_or_else(|error| crate::runtime::fatal::Fatal::Executor.exit(error));
+        .unwrap_or_else(|error| crate::fatal::Fatal::Executor.exit(error));
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use crate::channels::flags::NodeFlags;
 use crate::channels::messages::{FromReplica, SnapshotChunk, ToReplica, ToShard};
 use crate::channels::{Doorbell, Receiver, Sender, channel};
 use crate::config::Config;
+use crate::fatal::Fatal;
 use crate::limits::{
     COMMITTED_MESSAGES_WAITING, DISK_HUNG_MS, ELECTION_MS, HEARTBEAT_MS, PROPOSAL_MESSAGES,
     SHARD_CHANNEL_MESSAGES, SNAPSHOT_CHUNKS_WAITING,
@@ -23,7 +24,6 @@ use crate::metrics::cluster_view::ClusterView;
 use crate::metrics::counters::{ReplicaCounters, ShardCounters};
 use crate::peers;
 use crate::replica::{self, ClusterSetup, SnapshotPolicy};
-use crate::runtime::fatal::Fatal;
 use crate::runtime::{self, Clock, Executor};
 use crate::security::handshake::HandshakeConfig;
 use crate::server::preflight;

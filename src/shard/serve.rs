@@ -5,8 +5,8 @@ use std::future::poll_fn;
 use std::rc::Rc;
 use std::time::Duration;
 
+use crate::fatal::Fatal;
 use crate::limits::{ACCEPT_BURST, ACCEPT_BURST_PAUSE};
-use crate::runtime::fatal::Fatal;
 use crate::runtime::{self, Listener, Socket};
 use crate::security::handshake::{self, Outcome};
 use crate::security::tls::ClientStream;

@@ -3,9 +3,9 @@
 use ticketing_raftlog::LogIndex;
 
 use crate::channels::messages::{Restored, SnapshotChunk};
+use crate::fatal::Fatal;
 use crate::limits::SNAPSHOT_LOCKS_PER_CHUNK;
 use crate::locks::{held_locks, key_hash};
-use crate::runtime::fatal::Fatal;
 
 use super::state::Shard;
 

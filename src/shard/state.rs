@@ -388,7 +388,7 @@ impl Shard {
             let entry = committed.buffer.record(record.offset);
             let command = match Command::decode(entry.payload) {
                 Ok(command) => command,
-                Err(error) => crate::runtime::fatal::Fatal::Corrupt.exit(format_args!(
+                Err(error) => crate::fatal::Fatal::Corrupt.exit(format_args!(
                     "cannot decode committed entry {} ({error}); the log is damaged or from \
                      another version; do not restart on this data directory",
                     entry.index.0

@@ -9,9 +9,10 @@ use std::time::Instant;
 
 use rustix::io::ioctl_fionbio;
 use rustix::process::Signal;
+use ticketing::fatal::Fatal;
 use ticketing::limits::{LOG_BURST_LINES, LOG_LINES_PER_SECOND};
-use ticketing::runtime::fatal::{Fatal, exit_on_panic};
 use ticketing::runtime::{self, Executor};
+use ticketing::server::crash::exit_on_panic;
 use ticketing_diagnostics::{QUEUE_LINES_MAX, dropped_lines, report, report_fatal};
 use ticketing_harness::admin::{http_get, metric};
 use ticketing_harness::process::{binary, run, ticketing};

@@ -116,7 +116,7 @@ fn sigbus_has_its_own_exit_code() {
     let (status, _) = server.wait_exit();
     assert_eq!(
         status.code(),
-        Some(ticketing::runtime::fatal::Fatal::MappedRead.code())
+        Some(ticketing::fatal::Fatal::MappedRead.code())
     );
 }
 

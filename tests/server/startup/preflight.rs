@@ -2,7 +2,7 @@
 
 use std::process::{Command, Output};
 
-use ticketing::runtime::fatal::Fatal;
+use ticketing::fatal::Fatal;
 use ticketing::runtime::{DirectFile, Executor};
 use ticketing_harness::process::{binary, run_to_exit};
 

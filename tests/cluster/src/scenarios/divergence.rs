@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
+use server::fatal::Fatal;
 use server::locks::{HeldLock, Shape};
-use server::runtime::fatal::Fatal;
 use ticketing_harness::TIMEOUT;
 use ticketing_raftlog::snapshot::SNAPSHOT_DIR;
 use ticketing_raftlog::{DataDir, OpenOptions, SnapshotSpec, SnapshotWriter};

@@ -1,11 +1,8 @@
 //! Fatal errors. Each has its own exit code, so that a service manager can decide whether to
 //! restart the server.
 
-use std::backtrace::{Backtrace, BacktraceStatus};
 use std::fmt::Display;
 use std::path::Path;
-use std::sync::Arc;
-use std::sync::atomic::AtomicBool;
 
 /// A reason to exit, with its exit code.
 ///
@@ -72,6 +69,14 @@ impl Fatal {
         self.exit(reason)
     }
 
+    /// Creates an error of this kind.
+    pub fn error(self, message: impl Display) -> FatalError {
+        FatalError {
+            kind: self,
+            message: message.to_string(),
+        }
+    }
+
     /// Looks up a variant by exit code.
     #[must_use]
     pub fn from_code(code: u8) -> Option<Self> {
@@ -89,37 +94,21 @@ impl Fatal {
     }
 }
 
-/// Makes a panic on any thread exit the process. An executor that lost a task would otherwise keep
-/// serving with inconsistent state.
-pub fn exit_on_panic() {
-    // Do not call the default panic hook: it would block if the stderr pipe were full.
-    std::panic::set_hook(Box::new(|info| {
-        if crate::runtime::is_catching_panic() {
-            return;
-        }
-        let backtrace = Backtrace::capture();
-        if backtrace.status() == BacktraceStatus::Captured {
-            ticketing_diagnostics::report(backtrace);
-        }
-        Fatal::Panic.exit(format_args!(
-            "internal error ({info}); acknowledged state is safe; restart the node and report \
-             this bug"
-        ));
-    }));
+/// An error after which the node must exit. State machines return it, and their driver exits.
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
+#[error("{message}")]
+pub struct FatalError {
+    /// Determines the exit code.
+    pub kind: Fatal,
+    /// The cause and the remedy, for the operator.
+    pub message: String,
 }
 
-/// Makes SIGBUS, raised by a failed read of the mapped log, exit with [`Fatal::MappedRead`].
-///
-/// # Errors
-/// The signal handler cannot be installed.
-pub fn exit_on_failed_mapping() -> std::io::Result<()> {
-    let always = Arc::new(AtomicBool::new(true));
-    signal_hook::flag::register_conditional_shutdown(
-        signal_hook::consts::SIGBUS,
-        Fatal::MappedRead.code(),
-        always,
-    )
-    .map(|_| ())
+impl FatalError {
+    /// See [`Fatal::exit`].
+    pub fn exit(self) -> ! {
+        self.kind.exit(self.message)
+    }
 }
 
 #[cfg(test)]
