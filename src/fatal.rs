@@ -60,7 +60,12 @@ impl Fatal {
     /// Marks the data directory so that later starts fail, then calls [`Fatal::exit`].
     pub fn retire(self, data_dir: &Path, reason: impl Display) -> ! {
         let reason = reason.to_string();
-        if let Err(error) = ticketing_raftlog::retire(data_dir, self as u8, &reason) {
+        if let Err(error) = ticketing_raftlog::retire(
+            &ticketing_raftlog::fs::Fs::os(),
+            data_dir,
+            self as u8,
+            &reason,
+        ) {
             tracing::error!(
                 "cannot mark {} as retired ({error}); make sure that no node is started on it",
                 data_dir.display()

@@ -77,6 +77,7 @@
 
 pub mod bug;
 pub mod format;
+pub mod fs;
 pub mod limits;
 pub mod peers;
 pub mod raft;
@@ -84,7 +85,6 @@ pub mod snapshot;
 
 mod datadir;
 mod error;
-mod fs;
 mod recovery;
 #[cfg(test)]
 mod tests;

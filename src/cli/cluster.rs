@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use ticketing_protocol::handshake::cluster_fingerprint;
+use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::raft::Config as Members;
 use ticketing_raftlog::{ClusterId, DataDir, Genesis, NewMember, NodeId};
 
@@ -362,7 +363,7 @@ impl NodeDir<'_> {
             write_new(&self.dir.join(name), token, 0o600)?;
         }
         write_new(&self.dir.join(CONFIG_FILE), self.config().as_bytes(), 0o644)?;
-        DataDir::create_member(&self.dir.join("data"), member).map_err(Failure::failed)
+        DataDir::create_member(&Fs::os(), &self.dir.join("data"), member).map_err(Failure::failed)
     }
 
     fn config(&self) -> String {

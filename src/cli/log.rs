@@ -8,6 +8,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use serde_json::json;
+use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::raft::Config;
 use ticketing_raftlog::{BootId, LogReader, LogReport, NodeId, RecordKind, RecordRef, Verdict};
 
@@ -195,7 +196,7 @@ fn open(dir: &Path) -> Result<(LogReader, LogReport), Failure> {
         .ok()
         .and_then(|text| BootId::parse(&text))
         .ok_or_else(|| Failure::failed("/proc/sys/kernel/random/boot_id cannot be read"))?;
-    let reader = LogReader::open(dir).map_err(Failure::failed)?;
+    let reader = LogReader::open(&Fs::os(), dir).map_err(Failure::failed)?;
     let report = reader.verify(boot_id).map_err(Failure::failed)?;
     Ok((reader, report))
 }

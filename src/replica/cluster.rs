@@ -93,8 +93,6 @@ impl ClusterSetup {
             configs: self.configs.clone(),
             timing: self.timing,
             seed: self.seed,
-            #[cfg(feature = "bugs")]
-            bug: None,
         }
     }
 }

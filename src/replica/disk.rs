@@ -4,7 +4,6 @@
 //! write and sync on a helper thread where direct I/O is unavailable. Neither blocks the executor.
 
 use std::io;
-use std::os::unix::fs::FileExt;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Instant;
@@ -95,7 +94,10 @@ impl Disk {
 
 impl Target {
     async fn open(segment: &Segment) -> Self {
-        let direct = DirectFile::reopen(segment.file()).await;
+        let direct = match segment.file().as_os() {
+            Some(file) => DirectFile::reopen(file).await,
+            None => Err(io::ErrorKind::Unsupported.into()),
+        };
         if let Err(error) = &direct {
             let path = segment.path().display();
             tracing::warn!(%path, %error, "direct I/O is unavailable; using write and fdatasync");
@@ -133,10 +135,7 @@ async fn write_durably(
 }
 
 fn write_buffered(append: &Append) -> io::Result<()> {
-    append
-        .segment
-        .file()
-        .write_all_at(&append.bytes, append.offset)
+    append.segment.file().write_at(&append.bytes, append.offset)
 }
 
 fn is_refused_or_short(result: &io::Result<usize>, wanted: usize) -> bool {
@@ -164,6 +163,7 @@ mod tests {
     fn append_writes_the_file_and_returns_its_buffer() {
         let dir = tempfile::tempdir().expect("temp dir");
         let spec = SegmentSpec {
+            fs: ticketing_raftlog::fs::Fs::os(),
             dir: dir.path().to_path_buf(),
             cluster_id: ClusterId([1; 16]),
             segment_id: SegmentId(1),

@@ -1,12 +1,11 @@
 //! Sending, receiving and installing snapshots (Raft paper, section 7).
 
-use std::fs::{File, OpenOptions};
 use std::future::Future;
 use std::io;
-use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use ticketing_raftlog::fs::{File, Fs};
 
 use ticketing_raftlog::raft::{ConfigEntry, EntryId, Input, Snapshot};
 use ticketing_raftlog::snapshot::SNAPSHOT_TRAILER_BYTES;
@@ -27,7 +26,9 @@ use crate::runtime::disk::{exit_on_disk_error, is_full, restore_reserve, with_re
 /// files with the same log index get different identifiers.
 pub(super) fn identity_of(reader: &SnapshotReader) -> Snapshot {
     let meta = reader.meta();
-    let identity = File::open(reader.path()).and_then(|file| identity_of_file(&file, &meta));
+    let identity = Fs::os()
+        .open(reader.path())
+        .and_then(|file| identity_of_file(&file, &meta));
     identity.unwrap_or_else(|error| {
         exit_on_disk_error(Err(error), "reading a snapshot");
         unreachable!("a disk error exits the process");
@@ -35,7 +36,7 @@ pub(super) fn identity_of(reader: &SnapshotReader) -> Snapshot {
 }
 
 fn identity_of_file(file: &File, meta: &SnapshotMeta) -> io::Result<Snapshot> {
-    let bytes = file.metadata()?.len();
+    let bytes = file.size()?;
     let mut trailer = [0; SNAPSHOT_TRAILER_BYTES];
     let at = bytes.checked_sub(SNAPSHOT_TRAILER_BYTES as u64);
     let at = at.ok_or(io::ErrorKind::UnexpectedEof)?;
@@ -61,7 +62,7 @@ impl Sending {
     pub(super) fn new(newest: Option<&SnapshotReader>) -> Self {
         let mut sending = Self::default();
         if let Some(reader) = newest {
-            sending.add(identity_of(reader), File::open(reader.path()));
+            sending.add(identity_of(reader), Fs::os().open(reader.path()));
         }
         sending
     }
@@ -108,18 +109,13 @@ impl Incoming {
     ) -> io::Result<()> {
         let known = self.receiving.as_ref().map(|(known, _)| *known);
         if offset == 0 || known != Some(snapshot) {
-            let file = OpenOptions::new()
-                .read(true)
-                .write(true)
-                .create(true)
-                .truncate(true)
-                .open(path)?;
+            let file = Fs::os().create(path)?;
             self.receiving = Some((snapshot, file));
         }
         let Some((_, file)) = &self.receiving else {
             unreachable!("the snapshot file was opened above");
         };
-        file.write_all_at(chunk, offset)
+        file.write_at(chunk, offset)
     }
 }
 
@@ -291,7 +287,7 @@ impl Replica {
         tracing::info!(index = %snapshot.last.index, bytes = snapshot.bytes, "installing the leader's snapshot");
         cluster.incoming.job = Some(Box::pin(async move {
             let install = move || {
-                file.sync_all()?;
+                file.sync()?;
                 let meta = SnapshotMeta {
                     index: snapshot.last.index,
                     term: snapshot.last.term,
@@ -303,7 +299,7 @@ impl Replica {
                 let Some(reader) = spec.install(&snapshot.last, &config)? else {
                     return Ok(None);
                 };
-                let file = File::open(reader.path())?;
+                let file = Fs::os().open(reader.path())?;
                 Ok(Some((reader, file)))
             };
             let opened = runtime::blocking(move || {

@@ -3,11 +3,11 @@
 //! A marker is sent to every shard in log order. Each shard captures its locks at that point and
 //! streams them in chunks, which a helper thread writes. Requests are served throughout.
 
-use std::fs::File;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use ticketing_raftlog::fs::File;
 
 use ticketing_raftlog::raft::Core;
 use ticketing_raftlog::{

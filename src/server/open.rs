@@ -4,6 +4,7 @@ use std::fs;
 use std::path::Path;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::limits::MAX_RETIRED_SEGMENTS;
 use ticketing_raftlog::peers::Incarnation;
 use ticketing_raftlog::raft::ConfigEntry;
@@ -32,6 +33,7 @@ pub(super) struct Member {
 /// Opens the data directory and recovers the log. Exits on failure.
 pub(super) fn open(config: &Config) -> Recovered {
     let options = OpenOptions {
+        fs: Fs::os(),
         durability: config.durability,
         segment_bytes: config.log.segment_bytes,
         retired_segments: retired_segments(&config.log),

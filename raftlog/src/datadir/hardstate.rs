@@ -4,13 +4,12 @@
 //! write or a bad block. If updates merely alternated between slots, losing the newer slot would
 //! silently restore an old vote.
 
-use std::fs::File;
 use std::io;
 use std::path::Path;
 
 use crate::error::OpenError;
 use crate::format::{BlockFault, STATE, StateLayout, open_block, seal_block};
-use crate::fs;
+use crate::fs::{File, Fs};
 use crate::limits::BLOCK_BYTES;
 use crate::types::{BootId, Durability, HardState, LogIndex, NodeId, Term};
 
@@ -138,27 +137,29 @@ impl HardStateStore {
     }
 
     fn write_slot(&self, slot: usize, block: &[u8]) -> io::Result<()> {
-        fs::write_at(&self.file, block, (slot * BLOCK_BYTES) as u64)?;
-        fs::sync_data(&self.file)
+        self.file.write_at(block, (slot * BLOCK_BYTES) as u64)?;
+        self.file.sync_data()
     }
 
-    pub(crate) fn create(dir: &Path, state: NodeState) -> io::Result<()> {
+    pub(crate) fn create(fs: &Fs, dir: &Path, state: NodeState) -> io::Result<()> {
         let block = encode(&state, 1);
-        fs::write_synced(&dir.join(STATE_FILE), &[block.clone(), block].concat())
+        fs.write_synced(&dir.join(STATE_FILE), &[block.clone(), block].concat())
     }
 
-    pub(crate) fn open(dir: &Path) -> Result<Self, OpenError> {
+    pub(crate) fn open(fs: &Fs, dir: &Path) -> Result<Self, OpenError> {
         let path = dir.join(STATE_FILE);
-        let file = fs::open_for_writing(&path).map_err(|e| missing_or(&path, e))?;
+        let file = fs
+            .open_for_writing(&path)
+            .map_err(|e| missing_or(&path, e))?;
         let newest = select_slot(&read_slots(&file, &path)?, &path)?;
         Ok(Self { file, newest })
     }
 }
 
 /// Reads the state file without locking the directory.
-pub(crate) fn read_only(dir: &Path) -> Result<NodeState, OpenError> {
+pub(crate) fn read_only(fs: &Fs, dir: &Path) -> Result<NodeState, OpenError> {
     let path = dir.join(STATE_FILE);
-    let file = fs::open(&path).map_err(|e| missing_or(&path, e))?;
+    let file = fs.open(&path).map_err(|e| missing_or(&path, e))?;
     Ok(select_slot(&read_slots(&file, &path)?, &path)?.state)
 }
 
@@ -255,7 +256,7 @@ fn decode(layout: &StateLayout) -> Option<NodeState> {
 }
 
 fn read_slots(file: &File, path: &Path) -> Result<Vec<u8>, OpenError> {
-    fs::read_at_most(file, 2 * BLOCK_BYTES as u64)
+    file.read_at_most(2 * BLOCK_BYTES as u64)
         .map_err(|e| OpenError::io(path, "read the state", e))
 }
 

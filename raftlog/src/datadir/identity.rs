@@ -5,7 +5,7 @@ use std::path::Path;
 
 use crate::error::OpenError;
 use crate::format::{IDENTITY, IdentityLayout, open_block, seal_block};
-use crate::fs;
+use crate::fs::Fs;
 use crate::types::{ClusterId, LogIndex, Mode, NodeId};
 
 pub(crate) const IDENTITY_FILE: &str = "identity";
@@ -26,14 +26,14 @@ pub struct Identity {
 }
 
 /// Writes and syncs the file. The caller must sync the directory.
-pub(crate) fn create(dir: &Path, identity: &Identity) -> io::Result<()> {
-    fs::write_synced(&dir.join(IDENTITY_FILE), &encode(identity))
+pub(crate) fn create(fs: &Fs, dir: &Path, identity: &Identity) -> io::Result<()> {
+    fs.write_synced(&dir.join(IDENTITY_FILE), &encode(identity))
 }
 
 /// Returns `None` if the file does not exist.
-pub(crate) fn load(dir: &Path) -> Result<Option<Identity>, OpenError> {
+pub(crate) fn load(fs: &Fs, dir: &Path) -> Result<Option<Identity>, OpenError> {
     let path = dir.join(IDENTITY_FILE);
-    match fs::read(&path) {
+    match fs.read(&path) {
         Ok(bytes) => decode(&bytes, &path).map(Some),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(OpenError::io(&path, "read the identity", error)),

@@ -8,7 +8,6 @@ use crate::datadir::OpenOptions;
 use crate::datadir::identity::Identity;
 use crate::error::OpenError;
 use crate::format::{INCARNATION, IncarnationLayout, open_block, seal_block};
-use crate::fs;
 use crate::peers::Incarnation;
 use crate::types::Term;
 
@@ -22,7 +21,7 @@ pub(crate) fn load_or_create(
     options: &OpenOptions,
 ) -> Result<Incarnation, OpenError> {
     let path = dir.join(INCARNATION_FILE);
-    match fs::read(&path) {
+    match options.fs.read(&path) {
         Ok(bytes) => {
             let layout: IncarnationLayout =
                 open_block(&bytes, &INCARNATION).map_err(|fault| OpenError::block(&path, fault))?;
@@ -53,7 +52,9 @@ pub(crate) fn load_or_create(
                 node_id: identity.node_id.0,
                 incarnation: options.new_incarnation.0,
             };
-            fs::replace_synced(&path, &seal_block(&layout))
+            options
+                .fs
+                .replace_synced(&path, &seal_block(&layout))
                 .map_err(|e| OpenError::io(&path, "write the incarnation", e))?;
             Ok(options.new_incarnation)
         }

@@ -19,17 +19,14 @@ pub(crate) mod retired;
 mod versions;
 
 use std::ffi::OsStr;
-use std::fs::File;
-use std::io::{self, Read};
+use std::io;
 use std::path::{Path, PathBuf};
-
-use rustix::fs::{FlockOperation, flock};
 
 use crate::datadir::hardstate::{HardStateStore, NodeState, STATE_FILE};
 use crate::datadir::identity::{IDENTITY_FILE, Identity};
 use crate::datadir::peers_file::{PEERS_FILE, PEERS_TEMP_FILE, PeersFile};
 use crate::error::OpenError;
-use crate::fs;
+use crate::fs::{File, Fs, Lock};
 use crate::limits::{
     AWAIT_WRITES_TIMEOUT, BLOCK_BYTES, DEFAULT_RETIRED_SEGMENTS, DEFAULT_SEGMENT_BYTES,
     INDEXES_PER_SECOND, MAX_INDEX, MAX_RETIRED_SEGMENTS, MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES,
@@ -52,8 +49,10 @@ const CREATING_FILE: &str = "creating";
 const LOST_AND_FOUND: &str = "lost+found";
 
 /// Options for opening a data directory. The caller supplies time and randomness.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct OpenOptions {
+    /// The file system.
+    pub fs: Fs,
     /// The durability mode to run with.
     pub durability: Durability,
     /// The kernel's current boot id.
@@ -77,6 +76,7 @@ impl Default for OpenOptions {
     /// Sync durability and default segment settings. Ids and time are zero.
     fn default() -> Self {
         Self {
+            fs: Fs::os(),
             durability: Durability::Sync,
             boot_id: BootId::default(),
             now_unix_s: 0,
@@ -138,16 +138,17 @@ impl DataDir {
         dir: &Path,
         options: &OpenOptions,
     ) -> Result<(Self, Identity, bool), OpenError> {
+        let fs = &options.fs;
         options.check()?;
-        make_dir(dir).map_err(|error| match error.kind() {
+        make_dir(fs, dir).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => OpenError::NoParent {
                 dir: dir.to_path_buf(),
             },
             _ => OpenError::io(dir, "create the directory", error),
         })?;
         // Check before locking, so that no lock file is left in an unrelated directory.
-        refuse_foreign(dir)?;
-        let data_dir = Self::lock(dir)?;
+        refuse_foreign(fs, dir)?;
+        let data_dir = Self::lock(fs, dir)?;
         let new = Identity {
             mode: Mode::Single,
             cluster_id: options.new_cluster_id,
@@ -157,7 +158,7 @@ impl DataDir {
             created_unix_s: options.now_unix_s,
         };
         let created = data_dir.create_if_missing(&new, None, options)?;
-        let Some(identity) = identity::load(dir)? else {
+        let Some(identity) = identity::load(fs, dir)? else {
             return Err(foreign(dir, "the identity file disappeared during startup"));
         };
         if identity.mode != Mode::Single {
@@ -169,32 +170,32 @@ impl DataDir {
         Ok((data_dir, identity, created))
     }
 
-    fn lock(dir: &Path) -> Result<Self, OpenError> {
+    fn lock(fs: &Fs, dir: &Path) -> Result<Self, OpenError> {
         let path = dir.join(LOCK_FILE);
         // Do not truncate before locking: the file contains the current holder's PID.
-        let mut file =
-            fs::open_or_create(&path).map_err(|e| OpenError::io(&path, "open the lock file", e))?;
-        match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+        let file = fs
+            .open_or_create(&path)
+            .map_err(|e| OpenError::io(&path, "open the lock file", e))?;
+        match file.try_lock(Lock::Exclusive) {
             Ok(()) => {
-                segment::await_writes(&dir.join(LOG_DIR), AWAIT_WRITES_TIMEOUT)?;
-                versions::check(dir)?;
+                segment::await_writes(fs, &dir.join(LOG_DIR), AWAIT_WRITES_TIMEOUT)?;
+                versions::check(fs, dir)?;
             }
-            Err(rustix::io::Errno::WOULDBLOCK) => {
-                let mut text = String::new();
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                 // Best effort: the PID is only used in the error message.
-                let _ = file.read_to_string(&mut text);
-                let holder = text.trim().parse().ok();
+                let text = file.read_at_most(BLOCK_BYTES as u64).unwrap_or_default();
+                let holder = String::from_utf8_lossy(&text).trim().parse().ok();
                 return Err(OpenError::Locked {
                     dir: dir.to_path_buf(),
                     holder,
                 });
             }
-            Err(error) => return Err(OpenError::io(&path, "lock the directory", error.into())),
+            Err(error) => return Err(OpenError::io(&path, "lock the directory", error)),
         }
         let holder = format!("{}\n", std::process::id());
         // Overwrite before truncating: on a full disk, a freed block might not be available again.
-        fs::write_at(&file, holder.as_bytes(), 0)
-            .and_then(|()| file.set_len(holder.len() as u64))
+        file.write_at(holder.as_bytes(), 0)
+            .and_then(|()| file.truncate(holder.len() as u64))
             .map_err(|e| OpenError::io(&path, "write the lock file", e))?;
         Ok(Self {
             dir: dir.to_path_buf(),
@@ -206,16 +207,17 @@ impl DataDir {
     ///
     /// # Errors
     /// An [`OpenError`], for example if the directory is not empty.
-    pub fn create_member(dir: &Path, member: &NewMember) -> Result<(), OpenError> {
+    pub fn create_member(fs: &Fs, dir: &Path, member: &NewMember) -> Result<(), OpenError> {
         let options = OpenOptions {
+            fs: fs.clone(),
             segment_bytes: member.segment_bytes,
             now_unix_s: member.now_unix_s,
             ..OpenOptions::default()
         };
         options.check()?;
-        make_dir(dir).map_err(|error| OpenError::io(dir, "create the directory", error))?;
-        refuse_foreign(dir)?;
-        let data_dir = Self::lock(dir)?;
+        make_dir(fs, dir).map_err(|error| OpenError::io(dir, "create the directory", error))?;
+        refuse_foreign(fs, dir)?;
+        let data_dir = Self::lock(fs, dir)?;
         let identity = Identity {
             mode: Mode::Cluster,
             cluster_id: member.cluster_id,
@@ -240,20 +242,25 @@ impl DataDir {
         dir: &Path,
         options: &OpenOptions,
     ) -> Result<(Self, Identity), OpenError> {
+        let fs = &options.fs;
         options.check()?;
         let absent = |dir: &Path| OpenError::NotInitialized {
             dir: dir.to_path_buf(),
         };
-        if !dir.is_dir() || !fs::exists(&dir.join(IDENTITY_FILE)).unwrap_or(true) {
+        // Locking reports any other error.
+        let missing = [io::ErrorKind::NotFound, io::ErrorKind::NotADirectory];
+        let found = fs.stat(&dir.join(IDENTITY_FILE));
+        if found.is_err_and(|error| missing.contains(&error.kind())) {
             return Err(absent(dir));
         }
-        let data_dir = Self::lock(dir)?;
-        let unfinished = fs::exists(&dir.join(CREATING_FILE))
+        let data_dir = Self::lock(fs, dir)?;
+        let unfinished = fs
+            .exists(&dir.join(CREATING_FILE))
             .map_err(|e| OpenError::io(dir, "read the directory", e))?;
         if unfinished {
             return Err(absent(dir));
         }
-        let Some(identity) = identity::load(dir)? else {
+        let Some(identity) = identity::load(fs, dir)? else {
             return Err(absent(dir));
         };
         if identity.mode != Mode::Cluster {
@@ -262,7 +269,7 @@ impl DataDir {
                 found: identity.mode,
             });
         }
-        retired::check(dir)?;
+        retired::check(fs, dir)?;
         Ok((data_dir, identity))
     }
 
@@ -276,23 +283,25 @@ impl DataDir {
         config: Option<Config>,
         options: &OpenOptions,
     ) -> Result<bool, OpenError> {
+        let fs = &options.fs;
         let dir = &self.dir;
         let io_error = |e| OpenError::io(dir, "create the data directory", e);
         let marker = dir.join(CREATING_FILE);
-        if fs::exists(&marker).map_err(io_error)? {
-            self.wipe().map_err(io_error)?;
-        } else if identity::load(dir)?.is_some() {
+        if fs.exists(&marker).map_err(io_error)? {
+            self.wipe(fs).map_err(io_error)?;
+        } else if identity::load(fs, dir)?.is_some() {
             return Ok(false);
         } else {
-            refuse_foreign(dir)?;
+            refuse_foreign(fs, dir)?;
         }
-        fs::write_synced(&marker, b"").map_err(io_error)?;
-        fs::sync_dir(dir).map_err(io_error)?;
+        fs.write_synced(&marker, b"").map_err(io_error)?;
+        fs.sync_dir(dir).map_err(io_error)?;
         let log_dir = dir.join(LOG_DIR);
         let snapshot_dir = dir.join(SNAPSHOT_DIR);
-        make_dir(&log_dir).map_err(io_error)?;
-        make_dir(&snapshot_dir).map_err(io_error)?;
+        make_dir(fs, &log_dir).map_err(io_error)?;
+        make_dir(fs, &snapshot_dir).map_err(io_error)?;
         let spec = SegmentSpec {
+            fs: fs.clone(),
             dir: log_dir,
             cluster_id: identity.cluster_id,
             segment_id: SegmentId(1),
@@ -302,44 +311,50 @@ impl DataDir {
         };
         begin_log(&spec, identity.first_index, Term(0)).map_err(io_error)?;
         if let Some(config) = config {
-            write_genesis_snapshot(&snapshot_dir, identity, config).map_err(io_error)?;
+            write_genesis_snapshot(fs, &snapshot_dir, identity, config).map_err(io_error)?;
         }
         if identity.mode == Mode::Cluster {
-            PeersFile::create(dir, identity.cluster_id, identity.node_id).map_err(io_error)?;
+            PeersFile::create(fs, dir, identity.cluster_id, identity.node_id).map_err(io_error)?;
         }
-        HardStateStore::create(dir, NodeState::default()).map_err(io_error)?;
-        identity::create(dir, identity).map_err(io_error)?;
-        fs::sync_dir(dir).map_err(io_error)?;
-        fs::remove_if_present(&marker).map_err(io_error)?;
-        fs::sync_dir(dir).map_err(io_error)?;
+        HardStateStore::create(fs, dir, NodeState::default()).map_err(io_error)?;
+        identity::create(fs, dir, identity).map_err(io_error)?;
+        fs.sync_dir(dir).map_err(io_error)?;
+        fs.remove_if_present(&marker).map_err(io_error)?;
+        fs.sync_dir(dir).map_err(io_error)?;
         Ok(true)
     }
 
     /// Removes the files left by an interrupted creation.
-    fn wipe(&self) -> io::Result<()> {
+    fn wipe(&self, fs: &Fs) -> io::Result<()> {
         for file in [IDENTITY_FILE, STATE_FILE, PEERS_FILE, PEERS_TEMP_FILE] {
-            fs::remove_if_present(&self.dir.join(file))?;
+            fs.remove_if_present(&self.dir.join(file))?;
         }
         let log_dir = self.dir.join(LOG_DIR);
-        if fs::exists(&log_dir)? {
-            remove_temp_files(&log_dir)?;
-            for segment_id in segment::list(&log_dir)? {
-                fs::remove_if_present(&log_dir.join(segment::file_name(segment_id)))?;
+        if fs.exists(&log_dir)? {
+            remove_temp_files(fs, &log_dir)?;
+            for segment_id in segment::list(fs, &log_dir)? {
+                fs.remove_if_present(&log_dir.join(segment::file_name(segment_id)))?;
             }
         }
         let snapshot_dir = self.dir.join(SNAPSHOT_DIR);
-        if fs::exists(&snapshot_dir)? {
-            snapshot::remove_temp_files(&snapshot_dir)?;
-            snapshot::remove_all(&snapshot_dir)?;
+        if fs.exists(&snapshot_dir)? {
+            snapshot::remove_temp_files(fs, &snapshot_dir)?;
+            snapshot::remove_all(fs, &snapshot_dir)?;
         }
         Ok(())
     }
 }
 
 /// Writes the cluster's initial snapshot: the founding members and no locks.
-fn write_genesis_snapshot(dir: &Path, identity: &Identity, config: Config) -> io::Result<()> {
+fn write_genesis_snapshot(
+    fs: &Fs,
+    dir: &Path,
+    identity: &Identity,
+    config: Config,
+) -> io::Result<()> {
     let index = identity.first_index.previous();
     let writer = SnapshotWriter::create(&SnapshotSpec {
+        fs: fs.clone(),
         dir: dir.to_path_buf(),
         cluster_id: identity.cluster_id,
         meta: SnapshotMeta {
@@ -355,13 +370,13 @@ fn write_genesis_snapshot(dir: &Path, identity: &Identity, config: Config) -> io
 /// Rejects a non-empty directory that is not a Ticketing data directory. Look for `CREATING_FILE`
 /// before `IDENTITY_FILE`: a process that is initializing the directory writes the identity and
 /// then deletes the marker, so the reverse order could miss both.
-fn refuse_foreign(dir: &Path) -> Result<(), OpenError> {
+fn refuse_foreign(fs: &Fs, dir: &Path) -> Result<(), OpenError> {
     let io_error = |e| OpenError::io(dir, "read the directory", e);
-    let Some(name) = unexpected_file(dir).map_err(io_error)? else {
+    let Some(name) = unexpected_file(fs, dir).map_err(io_error)? else {
         return Ok(());
     };
     for file in [CREATING_FILE, IDENTITY_FILE] {
-        if fs::exists(&dir.join(file)).map_err(io_error)? {
+        if fs.exists(&dir.join(file)).map_err(io_error)? {
             return Ok(());
         }
     }
@@ -372,8 +387,8 @@ fn refuse_foreign(dir: &Path) -> Result<(), OpenError> {
 }
 
 /// Returns the name of a file that an empty data directory would not contain.
-fn unexpected_file(dir: &Path) -> io::Result<Option<String>> {
-    let names = fs::list(dir)?;
+fn unexpected_file(fs: &Fs, dir: &Path) -> io::Result<Option<String>> {
+    let names = fs.list(dir)?;
     let mut names = names.iter().filter_map(|path| path.file_name());
     let unexpected = names.find(|name| ![LOCK_FILE, LOST_AND_FOUND].map(OsStr::new).contains(name));
     Ok(unexpected.map(|name| name.to_string_lossy().into_owned()))
@@ -431,15 +446,15 @@ pub(crate) fn begin_log(spec: &SegmentSpec, first_index: LogIndex, term: Term) -
         unreachable!("one record should always fit in an empty segment");
     };
     let offset = u64::from(planned.summary.position.offset());
-    fs::write_at(segment.file(), &planned.bytes, offset)?;
-    fs::sync(segment.file())
+    segment.file().write_at(&planned.bytes, offset)?;
+    segment.file().sync()
 }
 
 /// Removes the temporary files of interrupted segment creations.
-pub(crate) fn remove_temp_files(log_dir: &Path) -> io::Result<()> {
-    for path in fs::list(log_dir)? {
+pub(crate) fn remove_temp_files(fs: &Fs, log_dir: &Path) -> io::Result<()> {
+    for path in fs.list(log_dir)? {
         if path.extension() == Some(OsStr::new("new")) {
-            fs::remove_if_present(&path)?;
+            fs.remove_if_present(&path)?;
         }
     }
     Ok(())
@@ -452,14 +467,14 @@ pub(crate) fn foreign(dir: &Path, reason: &str) -> OpenError {
     }
 }
 
-pub(crate) fn make_dir(dir: &Path) -> io::Result<()> {
-    match fs::create_dir(dir) {
+pub(crate) fn make_dir(fs: &Fs, dir: &Path) -> io::Result<()> {
+    match fs.create_dir(dir) {
         Ok(()) => match dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-            Some(parent) => fs::sync_dir(parent),
-            None => fs::sync_dir(Path::new(".")),
+            Some(parent) => fs.sync_dir(parent),
+            None => fs.sync_dir(Path::new(".")),
         },
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-            if dir.is_dir() {
+            if fs.stat(dir)?.is_dir {
                 Ok(())
             } else {
                 Err(io::ErrorKind::NotADirectory.into())

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use crate::error::OpenError;
 use crate::format::{PEERS, PeersLayout, open_block, seal_block};
-use crate::fs;
+use crate::fs::Fs;
 use crate::limits::{BLOCK_BYTES, PEERS_SAVE_MS};
 use crate::peers::{PeerHistory, PeerRegistry};
 use crate::raft::Config;
@@ -25,6 +25,7 @@ pub(crate) const PEERS_TEMP_FILE: &str = "peers.new";
 /// retried after running out of disk space or file descriptors. Other errors are fatal.
 #[derive(Debug)]
 pub struct PeersFile {
+    fs: Fs,
     dir: PathBuf,
     cluster_id: ClusterId,
     node_id: NodeId,
@@ -38,9 +39,9 @@ impl PeersFile {
     ///
     /// # Errors
     /// Any I/O error.
-    pub fn create(dir: &Path, cluster_id: ClusterId, node_id: NodeId) -> io::Result<()> {
+    pub fn create(fs: &Fs, dir: &Path, cluster_id: ClusterId, node_id: NodeId) -> io::Result<()> {
         let bytes = encode(cluster_id, node_id, &PeerRegistry::default());
-        fs::write_synced(&dir.join(PEERS_FILE), &bytes)
+        fs.write_synced(&dir.join(PEERS_FILE), &bytes)
     }
 
     /// Reads the file and removes any temporary file. The caller must hold the directory lock.
@@ -48,12 +49,17 @@ impl PeersFile {
     ///
     /// # Errors
     /// [`OpenError::Corrupt`] if the file is missing, corrupt or belongs to another node.
-    pub fn open(dir: &Path, cluster_id: ClusterId, node_id: NodeId) -> Result<Self, OpenError> {
+    pub fn open(
+        fs: &Fs,
+        dir: &Path,
+        cluster_id: ClusterId,
+        node_id: NodeId,
+    ) -> Result<Self, OpenError> {
         let path = dir.join(PEERS_FILE);
         let temp_path = dir.join(PEERS_TEMP_FILE);
-        fs::remove_if_present(&temp_path)
+        fs.remove_if_present(&temp_path)
             .map_err(|e| OpenError::io(&temp_path, "remove the temporary file", e))?;
-        let bytes = fs::read(&path).map_err(|error| match error.kind() {
+        let bytes = fs.read(&path).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => OpenError::corrupt(
                 &path,
                 0,
@@ -62,6 +68,7 @@ impl PeersFile {
             _ => OpenError::io(&path, "read the peers file", error),
         })?;
         Ok(Self {
+            fs: fs.clone(),
             dir: dir.to_path_buf(),
             cluster_id,
             node_id,
@@ -141,7 +148,7 @@ impl PeersFile {
     /// Any I/O error.
     pub fn save(&mut self) -> io::Result<()> {
         let bytes = encode(self.cluster_id, self.node_id, &self.registry);
-        fs::replace_synced(&self.dir.join(PEERS_FILE), &bytes)?;
+        self.fs.replace_synced(&self.dir.join(PEERS_FILE), &bytes)?;
         self.unsaved_since_ms = None;
         Ok(())
     }

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 
 use crate::error::OpenError;
-use crate::fs;
+use crate::fs::Fs;
 use crate::limits::MAX_RETIRED_BYTES;
 
 pub(crate) const RETIRED_FILE: &str = "retired";
@@ -17,23 +17,23 @@ pub(crate) const RETIRED_FILE: &str = "retired";
 ///
 /// # Errors
 /// Any I/O error. The directory may then remain usable.
-pub fn retire(dir: &Path, code: u8, reason: &str) -> io::Result<()> {
+pub fn retire(fs: &Fs, dir: &Path, code: u8, reason: &str) -> io::Result<()> {
     let path = dir.join(RETIRED_FILE);
-    if fs::exists(&path)? {
+    if fs.exists(&path)? {
         return Ok(());
     }
-    fs::replace_synced(&path, format!("{code} {reason}\n").as_bytes())
+    fs.replace_synced(&path, format!("{code} {reason}\n").as_bytes())
 }
 
 /// Fails if the directory contains the `retired` marker file.
-pub(crate) fn check(dir: &Path) -> Result<(), OpenError> {
+pub(crate) fn check(fs: &Fs, dir: &Path) -> Result<(), OpenError> {
     let path = dir.join(RETIRED_FILE);
     let io_error = |error| OpenError::io(&path, "read the retirement marker", error);
-    if !fs::exists(&path).map_err(io_error)? {
+    if !fs.exists(&path).map_err(io_error)? {
         return Ok(());
     }
-    let file = fs::open(&path).map_err(io_error)?;
-    let bytes = fs::read_at_most(&file, MAX_RETIRED_BYTES).map_err(io_error)?;
+    let file = fs.open(&path).map_err(io_error)?;
+    let bytes = file.read_at_most(MAX_RETIRED_BYTES).map_err(io_error)?;
     let text = String::from_utf8_lossy(&bytes);
     let (code, reason) = text.trim_end().split_once(' ').unwrap_or_default();
     Err(OpenError::Retired {

@@ -1,17 +1,24 @@
-//! Thin wrappers around file system calls.
+//! The file system below the log: the operating system's, or [`MemFs`] in tests and the simulator.
 //!
-//! Startup, segment recycling and snapshots do their I/O through this module, so tests can inject a
-//! failure or power loss between any two operations.
+//! Every method blocks. A new, renamed or removed name is durable only after [`Fs::sync_dir`].
+#![allow(
+    clippy::missing_errors_doc,
+    reason = "each method fails like its system call"
+)]
 
-use std::fs::{self, DirBuilder, File, OpenOptions};
-use std::io::{self, Read, Seek};
-use std::os::unix::fs::{DirBuilderExt, FileExt, OpenOptionsExt};
+mod mapping;
+mod memory;
+mod os;
+
+use std::fmt::Debug;
+use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
-/// Owner-only, because the files contain the names of clients' locks.
-const FILE_MODE: u32 = 0o600;
+pub(crate) use mapping::Mapping;
+pub use memory::{MemFs, PowerLossReport};
 
-const DIR_MODE: u32 = 0o700;
+use crate::bug;
 
 /// Whether the error means that the disk is full or the user's quota is exhausted.
 #[must_use]
@@ -22,174 +29,221 @@ pub fn is_full(error: &io::Error) -> bool {
     )
 }
 
-/// Makes a directory's entries durable.
-pub(crate) fn sync_dir(dir: &Path) -> io::Result<()> {
-    step()?;
-    File::open(dir)?.sync_all()?;
-    #[cfg(test)]
-    faults::names_are_durable(dir);
-    Ok(())
+/// A handle to a file system. The default is the operating system's.
+#[derive(Debug, Clone)]
+pub struct Fs(Arc<dyn FileSystem>);
+
+/// An open file. It is closed, and its lock is released, when the last clone is dropped.
+#[derive(Debug, Clone)]
+pub struct File(Arc<dyn OpenFile>);
+
+trait FileSystem: Debug + Send + Sync {
+    fn open(&self, path: &Path, access: Access) -> io::Result<File>;
+    fn create_dir(&self, dir: &Path) -> io::Result<()>;
+    fn sync_dir(&self, dir: &Path) -> io::Result<()>;
+    fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>>;
+    fn stat(&self, path: &Path) -> io::Result<Stat>;
+    fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
+    fn remove(&self, path: &Path) -> io::Result<()>;
+    fn free_bytes(&self, dir: &Path) -> io::Result<u64>;
 }
 
-/// Creates or truncates a file and opens it for reading and writing.
-pub(crate) fn create(path: &Path) -> io::Result<File> {
-    step()?;
-    OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(FILE_MODE)
-        .open(path)
+trait OpenFile: Debug + Send + Sync {
+    fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()>;
+    fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
+    fn size(&self) -> io::Result<u64>;
+    fn truncate(&self, size: u64) -> io::Result<()>;
+    fn allocate(&self, size: u64) -> io::Result<()>;
+    fn sync(&self) -> io::Result<()>;
+    fn sync_data(&self) -> io::Result<()>;
+    fn try_lock(&self, lock: Lock) -> io::Result<()>;
+    fn map(&self) -> io::Result<Mapping>;
+    fn as_os(&self) -> Option<&std::fs::File>;
 }
 
-/// Opens a file for reading and writing, creating it if missing. Never truncates.
-pub(crate) fn open_or_create(path: &Path) -> io::Result<File> {
-    step()?;
-    OpenOptions::new()
-        .read(true)
-        .write(true)
-        .create(true)
-        .truncate(false)
-        .mode(FILE_MODE)
-        .open(path)
+/// How to open a file. Each variant includes the ones before it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Access {
+    Read,
+    Write,
+    Create,
+    Truncate,
 }
 
-/// Writes and syncs a file. The caller must sync the directory to make the name durable.
-pub(crate) fn write_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let file = create(path)?;
-    write_at(&file, bytes, 0)?;
-    sync(&file)
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Lock {
+    Shared,
+    Exclusive,
 }
 
-/// Atomically and durably creates or replaces a file.
-pub(crate) fn replace_synced(path: &Path, bytes: &[u8]) -> io::Result<()> {
-    let temp_path = path.with_extension("new");
-    write_synced(&temp_path, bytes)?;
-    rename(&temp_path, path)?;
-    sync_dir(path.parent().unwrap_or(Path::new(".")))
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Stat {
+    pub is_dir: bool,
+    pub size: u64,
+    /// Less than `size` for a sparse file.
+    pub allocated_bytes: u64,
 }
 
-/// The caller must sync the parent directory to make the name durable.
-pub(crate) fn create_dir(dir: &Path) -> io::Result<()> {
-    step()?;
-    DirBuilder::new().mode(DIR_MODE).create(dir)
-}
-
-pub(crate) fn open(path: &Path) -> io::Result<File> {
-    step()?;
-    File::open(path)
-}
-
-pub(crate) fn open_for_writing(path: &Path) -> io::Result<File> {
-    step()?;
-    OpenOptions::new().read(true).write(true).open(path)
-}
-
-pub(crate) fn read(path: &Path) -> io::Result<Vec<u8>> {
-    step()?;
-    fs::read(path)
-}
-
-/// Reads up to `max_bytes` from the file's current position.
-pub(crate) fn read_at_most(file: &File, max_bytes: u64) -> io::Result<Vec<u8>> {
-    step()?;
-    let mut bytes = Vec::new();
-    file.take(max_bytes).read_to_end(&mut bytes)?;
-    Ok(bytes)
-}
-
-pub(crate) fn list(dir: &Path) -> io::Result<Vec<PathBuf>> {
-    step()?;
-    fs::read_dir(dir)?
-        .map(|entry| entry.map(|entry| entry.path()))
-        .collect()
-}
-
-pub(crate) fn exists(path: &Path) -> io::Result<bool> {
-    step()?;
-    path.try_exists()
-}
-
-pub(crate) fn size(file: &File) -> io::Result<u64> {
-    step()?;
-    Ok(file.metadata()?.len())
-}
-
-pub(crate) fn read_exact(file: &mut impl Read, bytes: &mut [u8]) -> io::Result<()> {
-    step()?;
-    file.read_exact(bytes)
-}
-
-pub(crate) fn read_exact_at(file: &File, bytes: &mut [u8], offset: u64) -> io::Result<()> {
-    step()?;
-    file.read_exact_at(bytes, offset)
-}
-
-pub(crate) fn rewind(file: &mut impl Seek) -> io::Result<()> {
-    step()?;
-    file.rewind()
-}
-
-pub(crate) fn write_at(file: &File, bytes: &[u8], offset: u64) -> io::Result<()> {
-    step()?;
-    #[cfg(test)]
-    faults::charge_space(file, bytes.len(), offset)?;
-    #[cfg(test)]
-    faults::will_write(file, bytes.len(), offset);
-    file.write_all_at(bytes, offset)
-}
-
-pub(crate) fn sync(file: &File) -> io::Result<()> {
-    step()?;
-    file.sync_all()?;
-    #[cfg(test)]
-    faults::content_is_durable(file);
-    Ok(())
-}
-
-/// `fdatasync`: skips metadata that is not needed to read the data back.
-pub(crate) fn sync_data(file: &File) -> io::Result<()> {
-    step()?;
-    file.sync_data()?;
-    #[cfg(test)]
-    faults::content_is_durable(file);
-    Ok(())
-}
-
-/// Renames a file within its directory.
-pub(crate) fn rename(from: &Path, to: &Path) -> io::Result<()> {
-    step()?;
-    #[cfg(test)]
-    let replaced = fs::read(to).ok();
-    fs::rename(from, to)?;
-    #[cfg(test)]
-    faults::renamed(from, to, replaced);
-    Ok(())
-}
-
-pub(crate) fn remove_if_present(path: &Path) -> io::Result<()> {
-    step()?;
-    #[cfg(test)]
-    faults::will_remove(path);
-    match fs::remove_file(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result,
+impl Default for Fs {
+    fn default() -> Self {
+        Self::os()
     }
 }
 
-#[cfg(not(test))]
-#[inline]
-#[allow(
-    clippy::unnecessary_wraps,
-    reason = "the test build injects failures here"
-)]
-fn step() -> io::Result<()> {
-    Ok(())
+impl Fs {
+    /// The operating system's file system.
+    #[must_use]
+    pub fn os() -> Self {
+        Self(Arc::new(os::OsFs))
+    }
+
+    /// Opens a file for reading.
+    pub fn open(&self, path: &Path) -> io::Result<File> {
+        self.0.open(path, Access::Read)
+    }
+
+    /// Opens an existing file for reading and writing.
+    pub fn open_for_writing(&self, path: &Path) -> io::Result<File> {
+        self.0.open(path, Access::Write)
+    }
+
+    /// Creates or truncates a file and opens it for reading and writing.
+    pub fn create(&self, path: &Path) -> io::Result<File> {
+        self.0.open(path, Access::Truncate)
+    }
+
+    /// Reads a whole file.
+    pub fn read(&self, path: &Path) -> io::Result<Vec<u8>> {
+        self.open(path)?.read_at_most(u64::MAX)
+    }
+
+    /// Writes and syncs a file, but not its directory.
+    pub fn write_synced(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
+        let file = self.create(path)?;
+        file.write_at(bytes, 0)?;
+        file.sync()
+    }
+
+    /// Atomically and durably creates or replaces a file.
+    pub fn replace_synced(&self, path: &Path, bytes: &[u8]) -> io::Result<()> {
+        let temp_path = path.with_extension("new");
+        self.write_synced(&temp_path, bytes)?;
+        self.rename(&temp_path, path)?;
+        self.sync_dir(path.parent().unwrap_or(Path::new(".")))
+    }
+
+    /// Creates a directory whose parent exists.
+    pub fn create_dir(&self, dir: &Path) -> io::Result<()> {
+        self.0.create_dir(dir)
+    }
+
+    /// Makes a directory's entries durable.
+    pub fn sync_dir(&self, dir: &Path) -> io::Result<()> {
+        self.0.sync_dir(dir)
+    }
+
+    /// The paths of a directory's entries.
+    pub fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
+        self.0.list(dir)
+    }
+
+    /// Whether a file or directory exists.
+    pub fn exists(&self, path: &Path) -> io::Result<bool> {
+        match self.stat(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(false),
+            result => result.map(|_| true),
+        }
+    }
+
+    /// Renames a file within its directory.
+    pub fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
+        self.0.rename(from, to)
+    }
+
+    /// Unlinks a file. Its space is freed once it is closed.
+    pub fn remove_if_present(&self, path: &Path) -> io::Result<()> {
+        match self.0.remove(path) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+            result => result,
+        }
+    }
+
+    /// The space available for files in `dir`.
+    pub fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
+        self.0.free_bytes(dir)
+    }
+
+    /// Like [`Fs::create`], but never truncates.
+    pub(crate) fn open_or_create(&self, path: &Path) -> io::Result<File> {
+        self.0.open(path, Access::Create)
+    }
+
+    pub(crate) fn stat(&self, path: &Path) -> io::Result<Stat> {
+        self.0.stat(path)
+    }
 }
 
-#[cfg(test)]
-use faults::step;
+impl File {
+    /// Fills `bytes` from `offset`.
+    pub fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()> {
+        self.0.read_exact_at(bytes, offset)
+    }
 
-#[cfg(test)]
-pub(crate) mod faults;
+    /// Writes all of `bytes` at `offset`.
+    pub fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
+        self.0.write_at(bytes, offset)
+    }
+
+    /// The file's size in bytes.
+    pub fn size(&self) -> io::Result<u64> {
+        self.0.size()
+    }
+
+    /// `fsync`.
+    pub fn sync(&self) -> io::Result<()> {
+        self.0.sync()
+    }
+
+    /// `fdatasync`: skips metadata that is not needed to read the data back.
+    pub fn sync_data(&self) -> io::Result<()> {
+        if bug::injected("SyncsNothing") {
+            return Ok(());
+        }
+        self.0.sync_data()
+    }
+
+    /// The operating system's file, for direct I/O. `None` on a [`MemFs`].
+    #[must_use]
+    pub fn as_os(&self) -> Option<&std::fs::File> {
+        self.0.as_os()
+    }
+
+    /// Reads up to `max_bytes` from the start of the file.
+    pub(crate) fn read_at_most(&self, max_bytes: u64) -> io::Result<Vec<u8>> {
+        let size = self.size()?.min(max_bytes) as usize;
+        let mut bytes = Vec::new();
+        bytes.try_reserve_exact(size)?;
+        bytes.resize(size, 0);
+        self.read_exact_at(&mut bytes, 0)?;
+        Ok(bytes)
+    }
+
+    pub(crate) fn truncate(&self, size: u64) -> io::Result<()> {
+        self.0.truncate(size)
+    }
+
+    /// `fallocate`. May fail with [`io::ErrorKind::Unsupported`].
+    pub(crate) fn allocate(&self, size: u64) -> io::Result<()> {
+        self.0.allocate(size)
+    }
+
+    /// `flock`. Fails with [`io::ErrorKind::WouldBlock`] on a conflict.
+    pub(crate) fn try_lock(&self, lock: Lock) -> io::Result<()> {
+        self.0.try_lock(lock)
+    }
+
+    /// Maps a segment file. The caller must follow the rules of [`Mapping`].
+    pub(crate) fn map(&self) -> io::Result<Mapping> {
+        self.0.map()
+    }
+}

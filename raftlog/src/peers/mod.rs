@@ -14,6 +14,7 @@ mod registry;
 pub use refusals::{Outcome, RefusalTracker};
 pub use registry::{PeerHistory, PeerRegistry};
 
+use crate::bug;
 use crate::limits::{PEER_PING_MS, PEER_SILENT_MS};
 use crate::raft::Config;
 use crate::types::{ClusterId, LogIndex, NodeId, Term};
@@ -267,11 +268,16 @@ impl PeerHistory {
         }
         // First check for a second live process with this node id. The start counter check alone
         // would mistake a cloned node for a restarted one.
-        if live.is_some_and(|live| live.is_alive() && live.process != claim.process) {
+        if live.is_some_and(|live| live.is_alive() && live.process != claim.process)
+            && !bug::injected("AdmitsDuplicateProcess")
+        {
             return Err(Refusal::DuplicateProcess(node));
         }
         let same_process = claim.process == self.process;
         if same_process != (claim.starts == self.starts) || claim.starts < self.starts {
+            if bug::injected("AdmitsStaleDataDir") {
+                return Ok(Self::first(claim));
+            }
             return Err(Refusal::StaleStartCounter {
                 node,
                 claimed: claim.starts,

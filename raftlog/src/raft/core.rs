@@ -1,6 +1,5 @@
 //! The core's state and input dispatch.
 
-use super::bugs::Bug;
 use super::config::{ConfigEntry, Configs};
 use super::extents::Extents;
 use super::fast_failover::FastFailover;
@@ -12,6 +11,7 @@ use super::read_index::PendingReads;
 use super::start::{ExtentKind, Start, StartError, Timing, check_configs};
 use super::transfer::Transfer;
 use super::types::{AppendKind, Epoch, Input, Output, PeerProgress, Role};
+use crate::bug;
 use crate::limits::{MAX_LEARNERS, MAX_UNCOMMITTED_BYTES, MAX_UNCOMMITTED_ENTRIES, MAX_VOTERS};
 use crate::types::{HardState, LogIndex, NodeId, Term};
 
@@ -23,7 +23,6 @@ pub struct Core {
     pub(super) node_id: NodeId,
     pub(super) timing: Timing,
     pub(super) jitter: Jitter,
-    bug: Option<Bug>,
 
     pub(super) role: Role,
     pub(super) leader: Option<NodeId>,
@@ -119,10 +118,6 @@ impl Core {
             node_id: start.node_id,
             timing: start.timing,
             jitter: Jitter::new(start.seed),
-            #[cfg(feature = "bugs")]
-            bug: start.bug,
-            #[cfg(not(feature = "bugs"))]
-            bug: None,
             role: Role::Follower,
             leader: None,
             reported_role: (Role::Follower, hard.term, None),
@@ -348,11 +343,6 @@ impl Core {
         outputs.push(Output::Send { to, message });
     }
 
-    /// Whether `bug` is injected.
-    pub(super) fn has_bug(&self, bug: Bug) -> bool {
-        cfg!(feature = "bugs") && self.bug == Some(bug)
-    }
-
     fn check_invariants(&self) {
         let last = self.log.last().index;
         assert!(self.commit <= last && self.persisted <= last);
@@ -364,7 +354,7 @@ impl Core {
         assert!(self.hard_persisted && self.hard.voted_for == Some(self.node_id));
         assert!(self.leader == Some(self.node_id) && self.incoming.is_none());
         assert!(
-            last >= self.term_start || self.has_bug(Bug::NoNoop),
+            last >= self.term_start || bug::injected("NoNoop"),
             "the leader's log must contain its no-op"
         );
         let (entries, bytes) = self.uncommitted();

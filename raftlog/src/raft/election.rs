@@ -1,10 +1,10 @@
 //! Elections (paper 5.2, 5.4.1; thesis 9.6).
 
-use super::bugs::Bug;
 use super::core::Core;
 use super::message::{Body, EntryId, Message};
 use super::progress::Progress;
 use super::types::{Output, Role};
+use crate::bug;
 use crate::limits::MAX_TERM;
 use crate::types::{HardState, NodeId, Term};
 
@@ -141,7 +141,7 @@ impl Core {
         }
         let voted_for = self.hard.voted_for;
         let can_vote = voted_for.is_none() && self.leader.is_none() || voted_for == Some(from);
-        let can_vote = can_vote || self.has_bug(Bug::VotesTwice);
+        let can_vote = can_vote || bug::injected("VotesTwice");
         let voted_for_self = matches!(self.role, Role::Candidate | Role::Leader);
         if !can_vote || voted_for_self || last < self.last_for_votes() {
             return self.send(from, Body::VoteReply { granted: false }, outputs);
@@ -160,7 +160,7 @@ impl Core {
 
     /// Sends the granted vote once it is persisted.
     pub(super) fn send_pending_vote(&mut self, outputs: &mut Vec<Output>) {
-        let can_send = self.hard_persisted || self.has_bug(Bug::RepliesBeforePersisting);
+        let can_send = self.hard_persisted || bug::injected("RepliesBeforePersisting");
         if let Some(to) = self.vote_due.take_if(|_| can_send) {
             self.send(to, Body::VoteReply { granted: true }, outputs);
         }
@@ -233,7 +233,7 @@ impl Core {
     fn send_to_voters(&self, message: Message, outputs: &mut Vec<Output>) {
         let config = self.current_config();
         for peer in &self.peers {
-            if config.is_voter(peer.id) || self.has_bug(Bug::LearnersVote) {
+            if config.is_voter(peer.id) || bug::injected("LearnersVote") {
                 outputs.push(Output::Send {
                     to: peer.id,
                     message,

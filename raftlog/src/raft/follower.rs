@@ -1,10 +1,10 @@
 //! Log replication on the follower (paper figure 2, AppendEntries).
 
-use super::bugs::Bug;
 use super::config::Config;
 use super::core::Core;
 use super::message::{Body, EntryId, Run};
 use super::types::{AppendKind, Output, Role, Source};
+use crate::bug;
 use crate::limits::{MAX_APPEND_BYTES, MAX_APPEND_ENTRIES, MAX_PEER_INDEX, MAX_UNPERSISTED_BYTES};
 use crate::types::{LogIndex, NodeId};
 
@@ -112,7 +112,7 @@ impl Core {
             return;
         };
         let mut up_to = self.verified.min(self.persisted);
-        if self.has_bug(Bug::RepliesBeforePersisting) {
+        if bug::injected("RepliesBeforePersisting") {
             up_to = self.verified;
         } else if !self.hard_persisted {
             return;

@@ -7,7 +7,6 @@
 //! `docs/internals/raft.md` maps each rule of the Raft paper and Ongaro's thesis to its code and
 //! tests.
 
-mod bugs;
 mod config;
 mod config_bytes;
 mod core;
@@ -33,8 +32,6 @@ mod tests;
 mod transfer;
 mod types;
 
-#[cfg(feature = "bugs")]
-pub use self::bugs::Bug;
 pub use self::config::{
     Change, ChangeRefusal, Config, ConfigEntry, ConfigError, Replacement, Slot,
 };

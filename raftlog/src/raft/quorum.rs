@@ -1,10 +1,10 @@
 //! Quorum calculation, commit advancement and configuration events (paper section 6).
 
-use super::bugs::Bug;
 use super::config::{Config, ConfigEntry};
 use super::core::Core;
 use super::progress::Progress;
 use super::types::Output;
+use crate::bug;
 use crate::limits::{MAX_LEARNERS, MAX_VOTERS};
 use crate::types::{LogIndex, NodeId};
 
@@ -26,7 +26,7 @@ impl Core {
         let old = config.voters();
         let majority = old.len() / 2 + 1;
         let of_voters = |voters: &[NodeId]| {
-            let learners = if self.has_bug(Bug::LearnersVote) {
+            let learners = if bug::injected("LearnersVote") {
                 config.learners()
             } else {
                 &[]
@@ -46,7 +46,7 @@ impl Core {
             return by_old;
         };
         let by_new = of_voters(&incoming[..old.len()]).unwrap_or(0);
-        if self.has_bug(Bug::JointCountsOneMajority) {
+        if bug::injected("JointCountsOneMajority") {
             return by_new;
         }
         by_old.min(by_new)

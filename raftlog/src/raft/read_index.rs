@@ -2,11 +2,11 @@
 
 use std::collections::VecDeque;
 
-use super::bugs::Bug;
 use super::core::Core;
 use super::message::{Body, Report};
 use super::progress::State;
 use super::types::{Output, Role};
+use crate::bug;
 use crate::limits::MAX_PENDING_READS;
 use crate::types::{LogIndex, NodeId};
 
@@ -44,7 +44,7 @@ impl Core {
         }
         // Wait for at least the no-op: a new leader's commit index may be stale, but all entries
         // committed by earlier leaders precede its no-op (paper section 8).
-        let index = match self.has_bug(Bug::NoNoop) {
+        let index = match bug::injected("NoNoop") {
             true => self.commit,
             false => self.commit.max(self.term_start),
         };

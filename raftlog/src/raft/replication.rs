@@ -1,6 +1,5 @@
 //! Log replication on the leader (paper 5.3, 5.4.2; thesis 10.2).
 
-use super::bugs::Bug;
 use super::config::ConfigEntry;
 use super::core::Core;
 use super::extents::Piece;
@@ -8,6 +7,7 @@ use super::message::{Body, EntryId, Run};
 use super::progress::{Progress, State};
 use super::start::ExtentKind;
 use super::types::{AppendKind, Output, RefusalReason, Role, Source};
+use crate::bug;
 use crate::limits::{
     LEARNER_APPEND_ENTRIES, LEARNER_WINDOW_ENTRIES, MAX_APPEND_ENTRIES, MAX_PROPOSAL_BYTES,
     MAX_RECORDS_PER_BATCH, MAX_UNCOMMITTED_BYTES, MAX_UNCOMMITTED_ENTRIES, WINDOW_BYTES,
@@ -27,7 +27,7 @@ impl Core {
         self.peers.clear();
         self.sync_peers();
         self.emit_state_changes(outputs);
-        if !self.has_bug(Bug::NoNoop) {
+        if !bug::injected("NoNoop") {
             self.append_own(1, 0, AppendKind::Noop, outputs);
         }
         self.send_entries_to_all(outputs);
@@ -72,7 +72,7 @@ impl Core {
         if let AppendKind::Config(_) = kind {
             self.sync_peers();
         }
-        if self.has_bug(Bug::LeaderCountsUnpersisted) {
+        if bug::injected("LeaderCountsUnpersisted") {
             self.maybe_commit(outputs);
         }
     }
@@ -306,14 +306,14 @@ impl Core {
     /// Commits the highest index persisted by a quorum, if it is from the current term (paper
     /// 5.4.2). The leader counts itself only once its own copy is persisted (thesis 10.2.1).
     pub(super) fn maybe_commit(&mut self, outputs: &mut Vec<Output>) {
-        let own = if self.has_bug(Bug::LeaderCountsUnpersisted) {
+        let own = if bug::injected("LeaderCountsUnpersisted") {
             self.last().index
         } else {
             self.persisted
         };
         let index = LogIndex(self.quorum_value(own.0, |peer| peer.matched.0));
         let in_current_term =
-            index >= self.term_start || self.has_bug(Bug::CommitsEarlierTermByCounting);
+            index >= self.term_start || bug::injected("CommitsEarlierTermByCounting");
         if index <= self.commit || !in_current_term {
             return;
         }

@@ -25,9 +25,6 @@ pub struct Start {
     pub timing: Timing,
     /// The seed for timeout jitter. Use a different one on each node and at each start.
     pub seed: u64,
-    /// A bug to inject, for testing the checkers.
-    #[cfg(feature = "bugs")]
-    pub bug: Option<super::Bug>,
 }
 
 /// Consecutive entries of a log, of one term.
@@ -145,8 +142,6 @@ impl Start {
             }],
             timing: Timing::default(),
             seed: 0,
-            #[cfg(feature = "bugs")]
-            bug: None,
         }
     }
 }

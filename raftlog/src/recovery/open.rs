@@ -53,7 +53,7 @@ impl DataDir {
     /// An [`OpenError`], whose message includes the remedy.
     pub fn open_single(dir: &Path, options: &OpenOptions) -> Result<Opened, OpenError> {
         let (data_dir, identity, created) = Self::lock_single(dir, options)?;
-        let mut store = HardStateStore::open(dir)?;
+        let mut store = HardStateStore::open(&options.fs, dir)?;
         let (log, snapshot, mut recovery) = repair::recover(dir, &identity, &mut store, options)?;
         recovery.created = created;
         Ok(Opened {
@@ -73,8 +73,8 @@ impl DataDir {
     /// An [`OpenError`], whose message includes the remedy.
     pub fn open_member(dir: &Path, options: &OpenOptions) -> Result<OpenedMember, OpenError> {
         let (data_dir, identity) = Self::lock_member(dir, options)?;
-        let mut store = HardStateStore::open(dir)?;
-        let peers = PeersFile::open(dir, identity.cluster_id, identity.node_id)?;
+        let mut store = HardStateStore::open(&options.fs, dir)?;
+        let peers = PeersFile::open(&options.fs, dir, identity.cluster_id, identity.node_id)?;
         if repair::memory_log_was_lost(&store, options) {
             return Err(OpenError::MemoryLogLost {
                 dir: dir.to_path_buf(),

@@ -9,7 +9,7 @@ use crate::datadir::hardstate::{self, NodeState};
 use crate::datadir::identity::{self, Identity};
 use crate::datadir::{LOG_DIR, foreign};
 use crate::error::OpenError;
-use crate::fs;
+use crate::fs::Fs;
 use crate::recovery::repair::newest_valid_snapshot;
 use crate::recovery::scan::{Scan, SegmentBytes, Verdict};
 use crate::snapshot::{SNAPSHOT_DIR, SnapshotMeta, SnapshotReader};
@@ -24,6 +24,7 @@ const RETRY_AFTER: Duration = Duration::from_millis(20);
 /// A data directory opened read-only.
 #[derive(Debug)]
 pub struct LogReader {
+    fs: Fs,
     log_dir: PathBuf,
     snapshot_dir: PathBuf,
     identity: Identity,
@@ -68,15 +69,16 @@ impl LogReader {
     ///
     /// # Errors
     /// If the identity or state file is missing, unreadable or invalid.
-    pub fn open(dir: &Path) -> Result<Self, OpenError> {
-        let Some(identity) = identity::load(dir)? else {
+    pub fn open(fs: &Fs, dir: &Path) -> Result<Self, OpenError> {
+        let Some(identity) = identity::load(fs, dir)? else {
             return Err(foreign(dir, "the directory has no identity file"));
         };
         Ok(Self {
+            fs: fs.clone(),
             log_dir: dir.join(LOG_DIR),
             snapshot_dir: dir.join(SNAPSHOT_DIR),
             identity,
-            state: hardstate::read_only(dir)?,
+            state: hardstate::read_only(fs, dir)?,
         })
     }
 
@@ -121,7 +123,8 @@ impl LogReader {
     /// # Errors
     /// If the directory or a file is unreadable.
     pub fn snapshot(&self) -> Result<Option<SnapshotReader>, OpenError> {
-        let (snapshot, _) = newest_valid_snapshot(&self.snapshot_dir, self.identity.cluster_id)?;
+        let (snapshot, _) =
+            newest_valid_snapshot(&self.fs, &self.snapshot_dir, self.identity.cluster_id)?;
         Ok(snapshot)
     }
 
@@ -161,7 +164,7 @@ impl LogReader {
 
     fn scan(&self, same_boot: bool) -> Result<LogReport, OpenError> {
         let (snapshot, damaged) =
-            newest_valid_snapshot(&self.snapshot_dir, self.identity.cluster_id)?;
+            newest_valid_snapshot(&self.fs, &self.snapshot_dir, self.identity.cluster_id)?;
         let covered = snapshot.as_ref().map(SnapshotReader::meta);
         let mut scan = self.begin(covered);
         let segments = self.each_segment(|_, bytes| scan.segment(bytes, |_| {}))?;
@@ -195,15 +198,18 @@ impl LogReader {
         mut visit: impl FnMut(&Path, &SegmentBytes<'_>),
     ) -> Result<usize, OpenError> {
         let list_error = |e| OpenError::io(&self.log_dir, "list the log", e);
-        let ids = segment::list(&self.log_dir).map_err(list_error)?;
+        let ids = segment::list(&self.fs, &self.log_dir).map_err(list_error)?;
         let mut bytes = Vec::new();
         for segment_id in &ids {
             let path = self.log_dir.join(segment::file_name(*segment_id));
-            let file = fs::open(&path).map_err(|e| OpenError::io(&path, "open the segment", e))?;
+            let file = self
+                .fs
+                .open(&path)
+                .map_err(|e| OpenError::io(&path, "open the segment", e))?;
             let header = read_header(&file, &path, self.identity.cluster_id, *segment_id)?;
             bytes.resize(header.segment_bytes as usize, 0);
             // Copy instead of mapping, because a running node may write to this file.
-            fs::read_exact_at(&file, &mut bytes, 0)
+            file.read_exact_at(&mut bytes, 0)
                 .map_err(|e| OpenError::io(&path, "read the segment", e))?;
             let recycled_from = SegmentId(header.recycled_from);
             let read = SegmentBytes {

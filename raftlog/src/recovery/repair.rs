@@ -10,7 +10,7 @@ use crate::datadir::identity::Identity;
 use crate::datadir::{LOG_DIR, OpenOptions, begin_log, make_dir, remove_temp_files};
 use crate::error::OpenError;
 use crate::format::crc_seed;
-use crate::fs;
+use crate::fs::{self, Fs};
 use crate::limits::{
     BLOCK_BYTES, CEILING_MARGIN, CEILING_STEP, GAP_INDEXES, MAX_SEGMENTS, SEGMENT_HEADER_BYTES,
 };
@@ -137,16 +137,18 @@ fn find_missing_snapshot(
 }
 
 /// Completes an interrupted [`restart_log`] by deleting the old segments.
-fn drop_older(log_dir: &Path, restarted: &Segment) -> io::Result<()> {
+fn drop_older(fs: &Fs, log_dir: &Path, restarted: &Segment) -> io::Result<()> {
     // Rewrite and sync the new log's first batch before deleting the old log. The original write
     // may have failed unnoticed before the crash.
     let first = SEGMENT_HEADER_BYTES..SEGMENT_HEADER_BYTES + BLOCK_BYTES;
     let copy = restarted.all_bytes()[first].to_vec();
-    fs::write_at(restarted.file(), &copy, SEGMENT_HEADER_BYTES as u64)?;
-    fs::sync(restarted.file())?;
-    let mut older = segment::list(log_dir)?;
+    restarted
+        .file()
+        .write_at(&copy, SEGMENT_HEADER_BYTES as u64)?;
+    restarted.file().sync()?;
+    let mut older = segment::list(fs, log_dir)?;
     older.retain(|number| *number < restarted.segment_id());
-    segment::remove_oldest_first(log_dir, &older)
+    segment::remove_oldest_first(fs, log_dir, &older)
 }
 
 /// Replaces the log with an empty one that starts at `first_index`, after an entry of `term`.
@@ -157,9 +159,11 @@ fn restart_log(
     (first_index, term): (LogIndex, Term),
     options: &OpenOptions,
 ) -> Result<(), OpenError> {
+    let fs = &options.fs;
     let io_error = |e| OpenError::io(log_dir, "reset the log", e);
-    let mut old = segment::list(log_dir).map_err(io_error)?;
+    let mut old = segment::list(fs, log_dir).map_err(io_error)?;
     let spec = SegmentSpec {
+        fs: fs.clone(),
         dir: log_dir.to_path_buf(),
         cluster_id: identity.cluster_id,
         segment_id: next_segment_id(log_dir, &old)?,
@@ -168,17 +172,22 @@ fn restart_log(
         reuse: None,
     };
     while let Err(error) = begin_log(&spec, first_index, term) {
-        if !fs::is_full(&error) || !free_space(log_dir, reserve, &mut old).map_err(io_error)? {
+        if !fs::is_full(&error) || !free_space(fs, log_dir, reserve, &mut old).map_err(io_error)? {
             return Err(io_error(error));
         }
     }
-    segment::remove_oldest_first(log_dir, &old).map_err(io_error)
+    segment::remove_oldest_first(fs, log_dir, &old).map_err(io_error)
 }
 
 /// Frees space for a new log by deleting the file that reserves disk space or, if that is gone, one
 /// old segment. Segments are deleted newest first, so a crash still leaves a valid log prefix.
 /// Returns false when only one segment is left.
-fn free_space(log_dir: &Path, reserve: &Reserve, old: &mut Vec<SegmentId>) -> io::Result<bool> {
+fn free_space(
+    fs: &Fs,
+    log_dir: &Path,
+    reserve: &Reserve,
+    old: &mut Vec<SegmentId>,
+) -> io::Result<bool> {
     if reserve.is_held() {
         reserve.release()?;
         return Ok(true);
@@ -186,7 +195,7 @@ fn free_space(log_dir: &Path, reserve: &Reserve, old: &mut Vec<SegmentId>) -> io
     if old.len() < 2 {
         return Ok(false);
     }
-    segment::remove_oldest_first(log_dir, &old.split_off(old.len() - 1))?;
+    segment::remove_oldest_first(fs, log_dir, &old.split_off(old.len() - 1))?;
     Ok(true)
 }
 
@@ -203,36 +212,38 @@ pub(crate) fn recover(
     store: &mut HardStateStore,
     options: &OpenOptions,
 ) -> Result<(Log, Option<SnapshotReader>, RecoveryReport), OpenError> {
+    let fs = &options.fs;
     let (log_dir, snapshot_dir) = (&dir.join(LOG_DIR), &dir.join(SNAPSHOT_DIR));
     let io_error = |e| OpenError::io(log_dir, "recover the log", e);
     let before = *store.state();
     let same_boot = before.boot_id == options.boot_id;
-    remove_temp_files(log_dir).map_err(io_error)?;
-    make_dir(snapshot_dir)
-        .and_then(|()| snapshot::remove_temp_files(snapshot_dir))
-        .and_then(|()| fs::remove_if_present(&snapshot::received_path(snapshot_dir)))
+    remove_temp_files(fs, log_dir).map_err(io_error)?;
+    make_dir(fs, snapshot_dir)
+        .and_then(|()| snapshot::remove_temp_files(fs, snapshot_dir))
+        .and_then(|()| fs.remove_if_present(&snapshot::received_path(snapshot_dir)))
         .map_err(|e| OpenError::io(snapshot_dir, "prepare the snapshot directory", e))?;
-    let reserve = &Reserve::new(snapshot_dir, u64::from(options.segment_bytes));
+    let reserve = &Reserve::new(fs, snapshot_dir, u64::from(options.segment_bytes));
     let lost_memory_log = if is_lost(&before, same_boot) {
         let first_index = replace_log(log_dir, reserve, identity, store, options)?;
         // The log was lost in a machine crash and restarted empty, so delete its snapshots too.
-        snapshot::remove_all(snapshot_dir)
+        snapshot::remove_all(fs, snapshot_dir)
             .map_err(|e| OpenError::io(snapshot_dir, "delete the lost log's snapshots", e))?;
         Some(first_index)
     } else {
         None
     };
 
-    let (snapshot, damaged_snapshot) = newest_valid_snapshot(snapshot_dir, identity.cluster_id)?;
+    let (snapshot, damaged_snapshot) =
+        newest_valid_snapshot(fs, snapshot_dir, identity.cluster_id)?;
     let covered = snapshot.as_ref().map(SnapshotReader::meta);
-    let mut segments = open_segments(log_dir, identity)?;
+    let mut segments = open_segments(fs, log_dir, identity)?;
     let mut scan = scan_segments(covered, identity, &segments);
     if let Some(covered) = covered.filter(|_| identity.mode == Mode::Cluster) {
         let restarted = find_restarted_log(&covered, identity, &segments);
         let is_superseded = restarted.is_none() && scan.is_superseded(same_boot);
         let is_restarted = restarted.is_some();
         if let Some(restarted) = restarted {
-            drop_older(log_dir, restarted).map_err(io_error)?;
+            drop_older(fs, log_dir, restarted).map_err(io_error)?;
         }
         if is_superseded {
             // Close the files first: deleting an open file frees no space.
@@ -241,7 +252,7 @@ pub(crate) fn recover(
             restart_log(log_dir, reserve, identity, begin, options)?;
         }
         if is_restarted || is_superseded {
-            segments = open_segments(log_dir, identity)?;
+            segments = open_segments(fs, log_dir, identity)?;
             scan = scan_segments(Some(covered), identity, &segments);
         }
     }
@@ -265,7 +276,7 @@ pub(crate) fn recover(
                     .update(|state| state.next_index_floor = state.next_index_floor.max(floor))
                     .map_err(io_error)?;
             }
-            let segments_dropped = trim(log_dir, &segments, scan.end()).map_err(io_error)?;
+            let segments_dropped = trim(fs, log_dir, &segments, scan.end()).map_err(io_error)?;
             segments.retain(|segment| segment.segment_id() <= scan.end().segment_id());
             Some(Trimmed {
                 at,
@@ -324,13 +335,14 @@ pub(crate) fn recover(
 
 /// Returns the newest valid snapshot, and the error for a newer corrupt one, if any.
 pub(crate) fn newest_valid_snapshot(
+    fs: &Fs,
     dir: &Path,
     cluster_id: ClusterId,
 ) -> Result<(Option<SnapshotReader>, Option<OpenError>), OpenError> {
     let mut damaged = None;
-    let all = snapshot::list(dir).map_err(|e| OpenError::io(dir, "list the snapshots", e))?;
+    let all = snapshot::list(fs, dir).map_err(|e| OpenError::io(dir, "list the snapshots", e))?;
     for index in all.into_iter().rev() {
-        match SnapshotReader::open(dir, cluster_id, index) {
+        match SnapshotReader::open(fs, dir, cluster_id, index) {
             Ok(reader) => return Ok((Some(reader), damaged)),
             Err(error @ (OpenError::Corrupt { .. } | OpenError::WrongMagic { .. })) => {
                 damaged.get_or_insert(error);
@@ -376,8 +388,8 @@ fn replace_log(
     Ok(first_index)
 }
 
-fn open_segments(log_dir: &Path, identity: &Identity) -> Result<Vec<Segment>, OpenError> {
-    let ids = segment::list(log_dir).map_err(|e| OpenError::io(log_dir, "list the log", e))?;
+fn open_segments(fs: &Fs, log_dir: &Path, identity: &Identity) -> Result<Vec<Segment>, OpenError> {
+    let ids = segment::list(fs, log_dir).map_err(|e| OpenError::io(log_dir, "list the log", e))?;
     if ids.is_empty() {
         return Err(OpenError::corrupt(
             log_dir,
@@ -390,7 +402,7 @@ fn open_segments(log_dir: &Path, identity: &Identity) -> Result<Vec<Segment>, Op
         return Err(OpenError::corrupt(log_dir, 0, reason));
     }
     ids.into_iter()
-        .map(|number| Segment::open(log_dir, identity.cluster_id, number))
+        .map(|number| Segment::open(fs, log_dir, identity.cluster_id, number))
         .collect()
 }
 
@@ -404,25 +416,25 @@ fn bytes_of(segment: &Segment) -> SegmentBytes<'_> {
 
 /// Durably erases the log from position `end` on: zeroes the rest of that segment and deletes all
 /// later segments.
-fn trim(log_dir: &Path, segments: &[Segment], end: Position) -> io::Result<usize> {
+fn trim(fs: &Fs, log_dir: &Path, segments: &[Segment], end: Position) -> io::Result<usize> {
     let zeroes = vec![0; CHUNK_BYTES];
     let mut dropped = 0;
     for segment in segments {
         if segment.segment_id() > end.segment_id() {
-            fs::remove_if_present(segment.path())?;
+            fs.remove_if_present(segment.path())?;
             dropped += 1;
         } else if segment.segment_id() == end.segment_id() {
             let size = u64::from(segment.segment_bytes());
             let mut at = u64::from(end.offset());
             while at < size {
                 let chunk = zeroes.len().min((size - at) as usize);
-                fs::write_at(segment.file(), &zeroes[..chunk], at)?;
+                segment.file().write_at(&zeroes[..chunk], at)?;
                 at += chunk as u64;
             }
-            fs::sync(segment.file())?;
+            segment.file().sync()?;
         }
     }
-    fs::sync_dir(log_dir)?;
+    fs.sync_dir(log_dir)?;
     Ok(dropped)
 }
 
@@ -448,11 +460,11 @@ fn rewrite_above_mark(segments: &[Segment], scan: &Scan) -> io::Result<u64> {
             let chunk_end = kept.end.min(at + CHUNK_BYTES as u32);
             // Copy first: the mapping aliases the pages being written.
             let copy = segment.all_bytes()[at as usize..chunk_end as usize].to_vec();
-            fs::write_at(segment.file(), &copy, u64::from(at))?;
+            segment.file().write_at(&copy, u64::from(at))?;
             rewritten += copy.len() as u64;
             at = chunk_end;
         }
-        fs::sync(segment.file())?;
+        segment.file().sync()?;
     }
     Ok(rewritten)
 }
@@ -483,7 +495,9 @@ fn assemble(
         {
             spares.push_back(segment);
         } else {
-            fs::remove_if_present(segment.path())
+            options
+                .fs
+                .remove_if_present(segment.path())
                 .map_err(|e| OpenError::io(segment.path(), "remove an empty segment", e))?;
         }
     }
@@ -502,6 +516,7 @@ fn assemble(
     })
     .with_segment_bytes(options.segment_bytes);
     Ok(Log::new(Parts {
+        fs: options.fs.clone(),
         dir: log_dir.clone(),
         snapshot_dir: dir.join(SNAPSHOT_DIR),
         cluster_id: identity.cluster_id,

@@ -2,6 +2,7 @@
 //!
 //! Segments are scanned one at a time, oldest first, so only one needs to be in memory.
 
+use crate::bug;
 use crate::format::crc_seed;
 use crate::limits::{BLOCK_BYTES, SEGMENT_HEADER_BYTES};
 use crate::raft::ConfigEntry;
@@ -9,7 +10,7 @@ use crate::snapshot::SnapshotMeta;
 use crate::types::{ClusterId, Position, SegmentId, Term};
 use crate::wal::batch::{BatchSummary, Control};
 use crate::wal::index::BatchIndex;
-use crate::wal::parse::{BatchRef, Block, inspect, trailer_of};
+use crate::wal::parse::{BatchRef, Block, claimed_position, inspect, trailer_of};
 
 /// A segment's bytes, header block included.
 #[derive(Debug, Clone, Copy)]
@@ -70,8 +71,6 @@ pub struct Scan {
     damage: Option<Damage>,
     broken: Option<(Position, &'static str)>,
     batches: u64,
-    #[cfg(feature = "bugs")]
-    ignore_segment_id: bool,
 }
 
 /// Invalid data found after the last valid batch.
@@ -101,15 +100,7 @@ impl Scan {
             damage: None,
             broken: None,
             batches: 0,
-            #[cfg(feature = "bugs")]
-            ignore_segment_id: false,
         }
-    }
-
-    /// Injects a bug: accept stale batches left in a recycled segment.
-    #[cfg(feature = "bugs")]
-    pub fn ignore_segment_id(&mut self, ignore: bool) {
-        self.ignore_segment_id = ignore;
     }
 
     /// Starts a scan of a log that may be compacted up to `snapshot`.
@@ -198,14 +189,16 @@ impl Scan {
                 reason: "the log's first batch is corrupt",
             };
         }
-        if self.end < self.mark {
+        if self.end < self.mark && !bug::injected("TrimsBelowMark") {
             return Verdict::Corrupt {
                 at,
                 reason: "corruption in data that was already synced",
             };
         }
         match damage.beyond_one_batch {
-            Some(reason) if same_boot => Verdict::Corrupt { at, reason },
+            Some(reason) if same_boot && !bug::injected("TrimsBelowMark") => {
+                Verdict::Corrupt { at, reason }
+            }
             _ => ends_before_snapshot.unwrap_or(Verdict::TornTail {
                 at,
                 reason: damage.reason,
@@ -406,24 +399,16 @@ impl Scan {
         }
     }
 
-    #[cfg(not(feature = "bugs"))]
-    #[allow(
-        clippy::unused_self,
-        reason = "`self` is only needed for the injected bug"
-    )]
     fn inspect<'a>(&self, bytes: &'a [u8], position: Position, seed: u32) -> Block<'a> {
-        inspect(bytes, position, seed)
-    }
-
-    #[cfg(feature = "bugs")]
-    fn inspect<'a>(&self, bytes: &'a [u8], position: Position, seed: u32) -> Block<'a> {
-        let found = inspect(bytes, position, seed);
-        let claimed = crate::wal::parse::claimed_position(bytes);
-        if self.ignore_segment_id && claimed.offset() == position.offset() {
-            let seed = crc_seed(self.cluster_id, claimed.segment_id());
-            return inspect(bytes, claimed, seed);
+        if bug::injected("AcceptsStaleBytes") {
+            let claimed = claimed_position(bytes);
+            return inspect(
+                bytes,
+                claimed,
+                crc_seed(self.cluster_id, claimed.segment_id()),
+            );
         }
-        found
+        inspect(bytes, position, seed)
     }
 
     fn record_damage(&mut self, at: Position, reason: &'static str) {

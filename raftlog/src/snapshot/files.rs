@@ -4,7 +4,7 @@ use std::ffi::OsStr;
 use std::io;
 use std::path::{Path, PathBuf};
 
-use crate::fs;
+use crate::fs::Fs;
 use crate::types::LogIndex;
 
 /// The name of the snapshot directory inside the data directory.
@@ -24,9 +24,9 @@ pub(crate) fn received_path(dir: &Path) -> PathBuf {
 }
 
 /// The indexes of the snapshots in `dir`, ascending. Empty if `dir` does not exist.
-pub(crate) fn list(dir: &Path) -> io::Result<Vec<LogIndex>> {
+pub(crate) fn list(fs: &Fs, dir: &Path) -> io::Result<Vec<LogIndex>> {
     let mut found = Vec::new();
-    let paths = match fs::list(dir) {
+    let paths = match fs.list(dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(found),
         paths => paths?,
     };
@@ -47,30 +47,30 @@ pub(crate) fn list(dir: &Path) -> io::Result<Vec<LogIndex>> {
 
 /// Deletes the snapshots before `index`. Leaves temporary files alone, because a node can write its
 /// own snapshot while installing a received one.
-pub(crate) fn remove_older(dir: &Path, index: LogIndex) -> io::Result<()> {
-    for older in list(dir)?.into_iter().filter(|older| *older < index) {
-        fs::remove_if_present(&path_of(dir, older))?;
+pub(crate) fn remove_older(fs: &Fs, dir: &Path, index: LogIndex) -> io::Result<()> {
+    for older in list(fs, dir)?.into_iter().filter(|older| *older < index) {
+        fs.remove_if_present(&path_of(dir, older))?;
     }
-    fs::sync_dir(dir)
+    fs.sync_dir(dir)
 }
 
 /// Durably deletes every snapshot.
-pub(crate) fn remove_all(dir: &Path) -> io::Result<()> {
-    let all = list(dir)?;
+pub(crate) fn remove_all(fs: &Fs, dir: &Path) -> io::Result<()> {
+    let all = list(fs, dir)?;
     for index in &all {
-        fs::remove_if_present(&path_of(dir, *index))?;
+        fs.remove_if_present(&path_of(dir, *index))?;
     }
     if !all.is_empty() {
-        fs::sync_dir(dir)?;
+        fs.sync_dir(dir)?;
     }
     Ok(())
 }
 
 /// Deletes incomplete snapshots. Safe only at startup, when no writer is active.
-pub(crate) fn remove_temp_files(dir: &Path) -> io::Result<()> {
-    for path in fs::list(dir)? {
+pub(crate) fn remove_temp_files(fs: &Fs, dir: &Path) -> io::Result<()> {
+    for path in fs.list(dir)? {
         if path.extension() == Some(OsStr::new("new")) {
-            fs::remove_if_present(&path)?;
+            fs.remove_if_present(&path)?;
         }
     }
     Ok(())

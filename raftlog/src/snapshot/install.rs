@@ -7,12 +7,14 @@ use super::format::SnapshotMeta;
 use super::reader::SnapshotReader;
 use super::writer::{SnapshotSpec, SnapshotWriter};
 use crate::error::OpenError;
+use crate::fs::Fs;
 use crate::raft::{ConfigEntry, EntryId};
 use crate::types::{ClusterId, Position};
 
 /// Parameters for installing a received snapshot, from [`crate::Log::install_spec`].
 #[derive(Debug, Clone)]
 pub struct InstallSpec {
+    pub(crate) fs: Fs,
     pub(crate) dir: PathBuf,
     pub(crate) received: PathBuf,
     pub(crate) cluster_id: ClusterId,
@@ -39,7 +41,8 @@ impl InstallSpec {
         last: &EntryId,
         config: &ConfigEntry,
     ) -> io::Result<Option<SnapshotReader>> {
-        let opened = SnapshotReader::open_file(&self.received, self.cluster_id, last.index);
+        let fs = &self.fs;
+        let opened = SnapshotReader::open_file(fs, &self.received, self.cluster_id, last.index);
         let mut received = match opened {
             Ok(reader) => reader,
             Err(OpenError::Io { source, .. }) => return Err(source),
@@ -49,6 +52,7 @@ impl InstallSpec {
             return Ok(None);
         }
         let mut writer = SnapshotWriter::create(&SnapshotSpec {
+            fs: fs.clone(),
             dir: self.dir.clone(),
             cluster_id: self.cluster_id,
             meta: SnapshotMeta {
@@ -72,8 +76,8 @@ impl InstallSpec {
             }
         }
         writer.finish()?;
-        crate::fs::remove_if_present(&self.received)?;
-        SnapshotReader::open(&self.dir, self.cluster_id, last.index)
+        fs.remove_if_present(&self.received)?;
+        SnapshotReader::open(fs, &self.dir, self.cluster_id, last.index)
             .map(Some)
             .map_err(to_io_error)
     }

@@ -1,26 +1,23 @@
 //! Reads a snapshot file, validating all of it before returning any data.
 
-use std::fs::File;
-use std::io::{self, BufReader};
 use std::path::{Path, PathBuf};
 
 use super::files::path_of;
 use super::format::{Decoder, Fault, SnapshotMeta};
 use crate::error::OpenError;
-use crate::fs;
+use crate::fs::{File, Fs};
 use crate::limits::BLOCK_BYTES;
 use crate::raft::ConfigEntry;
 use crate::types::{ClusterId, LogIndex};
-
-/// Bytes read from the file at a time.
-const READ_BYTES: usize = 256 << 10;
 
 /// A validated snapshot, open for reading.
 #[derive(Debug)]
 pub struct SnapshotReader {
     path: PathBuf,
     cluster_id: ClusterId,
-    file: BufReader<File>,
+    file: File,
+    /// Where the next read starts.
+    offset: u64,
     file_bytes: u64,
     decoder: Decoder,
     buffer: Vec<u8>,
@@ -33,25 +30,29 @@ impl SnapshotReader {
     /// # Errors
     /// [`OpenError::Corrupt`] with the offset of the first corruption, or another [`OpenError`].
     pub(crate) fn open(
+        fs: &Fs,
         dir: &Path,
         cluster_id: ClusterId,
         index: LogIndex,
     ) -> Result<Self, OpenError> {
-        Self::open_file(&path_of(dir, index), cluster_id, index)
+        Self::open_file(fs, &path_of(dir, index), cluster_id, index)
     }
 
     /// Like [`SnapshotReader::open`], for an arbitrary path.
     pub(crate) fn open_file(
+        fs: &Fs,
         path: &Path,
         cluster_id: ClusterId,
         index: LogIndex,
     ) -> Result<Self, OpenError> {
         let path = path.to_path_buf();
-        let file = fs::open(&path).map_err(|e| OpenError::io(&path, "open the snapshot", e))?;
-        let file_bytes =
-            fs::size(&file).map_err(|e| OpenError::io(&path, "stat the snapshot", e))?;
-        let mut file = BufReader::with_capacity(READ_BYTES, file);
-        let decoder = begin(&path, &mut file, file_bytes, cluster_id)?;
+        let file = fs
+            .open(&path)
+            .map_err(|e| OpenError::io(&path, "open the snapshot", e))?;
+        let file_bytes = file
+            .size()
+            .map_err(|e| OpenError::io(&path, "stat the snapshot", e))?;
+        let decoder = begin(&path, &file, file_bytes, cluster_id)?;
         if decoder.meta().index != index {
             let reason = "the snapshot index does not match the file name";
             return Err(OpenError::corrupt(&path, 32, reason));
@@ -60,6 +61,7 @@ impl SnapshotReader {
             path,
             cluster_id,
             file,
+            offset: BLOCK_BYTES as u64,
             file_bytes,
             decoder,
             buffer: Vec::new(),
@@ -89,6 +91,12 @@ impl SnapshotReader {
         &self.path
     }
 
+    /// The open file, which stays readable after a newer snapshot deletes it.
+    #[must_use]
+    pub fn file(&self) -> &File {
+        &self.file
+    }
+
     /// The number of state machine items.
     #[must_use]
     pub fn items(&self) -> u64 {
@@ -103,8 +111,10 @@ impl SnapshotReader {
         body.clear();
         while let Some(size) = self.decoder.wants() {
             self.buffer.resize(size, 0);
-            fs::read_exact(&mut self.file, &mut self.buffer)
+            self.file
+                .read_exact_at(&mut self.buffer, self.offset)
                 .map_err(|e| OpenError::io(&self.path, "read the snapshot", e))?;
+            self.offset += size as u64;
             let decoded = self.decoder.feed(&self.buffer);
             if let Some(chunk) = decoded.map_err(|fault| to_open_error(&self.path, fault))? {
                 body.extend_from_slice(chunk.body);
@@ -116,22 +126,21 @@ impl SnapshotReader {
 
     /// Goes back to the first chunk.
     fn rewind(&mut self) -> Result<(), OpenError> {
-        fs::rewind(&mut self.file)
-            .map_err(|e| OpenError::io(&self.path, "read the snapshot", e))?;
-        self.decoder = begin(&self.path, &mut self.file, self.file_bytes, self.cluster_id)?;
+        self.offset = BLOCK_BYTES as u64;
+        self.decoder = begin(&self.path, &self.file, self.file_bytes, self.cluster_id)?;
         Ok(())
     }
 }
 
 fn begin(
     path: &Path,
-    file: &mut BufReader<File>,
+    file: &File,
     file_bytes: u64,
     cluster_id: ClusterId,
 ) -> Result<Decoder, OpenError> {
     let mut block = vec![0; BLOCK_BYTES.min(usize::try_from(file_bytes).unwrap_or(BLOCK_BYTES))];
-    fs::read_exact(file, &mut block)
-        .map_err(|e: io::Error| OpenError::io(path, "read the snapshot", e))?;
+    file.read_exact_at(&mut block, 0)
+        .map_err(|e| OpenError::io(path, "read the snapshot", e))?;
     Decoder::begin(&block, file_bytes, cluster_id).map_err(|fault| to_open_error(path, fault))
 }
 

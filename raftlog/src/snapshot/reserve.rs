@@ -1,13 +1,9 @@
 //! The disk reserve: space set aside so that a snapshot can be written on a full disk.
 
-use std::fs::File;
 use std::io;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use rustix::fs::FallocateFlags;
-
-use crate::fs;
+use crate::fs::{File, Fs};
 
 /// Write size for zero-filling when `fallocate` is unsupported.
 const FILL_BYTES: usize = 1 << 20;
@@ -18,15 +14,17 @@ const RESERVE_FILE: &str = "reserve";
 ///
 /// A snapshot frees log segments but needs disk space first. Deleting this file provides it. All
 /// methods block.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct Reserve {
+    fs: Fs,
     path: PathBuf,
     bytes: u64,
 }
 
 impl Reserve {
-    pub(crate) fn new(snapshot_dir: &Path, bytes: u64) -> Self {
+    pub(crate) fn new(fs: &Fs, snapshot_dir: &Path, bytes: u64) -> Self {
         Self {
+            fs: fs.clone(),
             path: snapshot_dir.join(RESERVE_FILE),
             bytes,
         }
@@ -41,7 +39,7 @@ impl Reserve {
         if self.is_held() {
             return Ok(());
         }
-        let file = fs::create(&self.path)?;
+        let file = self.fs.create(&self.path)?;
         let result = allocate(&file, self.bytes);
         if result.is_err() {
             // Delete the partial file. A failure is harmless, because `is_held` checks the size.
@@ -55,22 +53,22 @@ impl Reserve {
     /// # Errors
     /// Any I/O error.
     pub fn release(&self) -> io::Result<()> {
-        fs::remove_if_present(&self.path)
+        self.fs.remove_if_present(&self.path)
     }
 
     /// Whether the file that reserves emergency disk space exists at its full size.
     #[must_use]
     pub fn is_held(&self) -> bool {
-        self.path.metadata().is_ok_and(|found| {
-            found.len() == self.bytes && found.blocks().saturating_mul(512) >= self.bytes
-        })
+        self.fs
+            .stat(&self.path)
+            .is_ok_and(|found| found.size == self.bytes && found.allocated_bytes >= self.bytes)
     }
 }
 
 fn allocate(file: &File, bytes: u64) -> io::Result<()> {
-    match rustix::fs::fallocate(file, FallocateFlags::empty(), 0, bytes) {
-        Err(rustix::io::Errno::OPNOTSUPP) => write_zeros(file, bytes),
-        result => Ok(result?),
+    match file.allocate(bytes) {
+        Err(error) if error.kind() == io::ErrorKind::Unsupported => write_zeros(file, bytes),
+        result => result,
     }
 }
 
@@ -80,7 +78,7 @@ fn write_zeros(file: &File, bytes: u64) -> io::Result<()> {
     while offset < bytes {
         let left = usize::try_from(bytes - offset).unwrap_or(FILL_BYTES);
         let part = &zeros[..left.min(FILL_BYTES)];
-        fs::write_at(file, part, offset)?;
+        file.write_at(part, offset)?;
         offset += part.len() as u64;
     }
     Ok(())
@@ -93,12 +91,12 @@ mod tests {
     #[test]
     fn held_only_while_fully_allocated() {
         let dir = tempfile::tempdir().unwrap();
-        let reserve = Reserve::new(dir.path(), 64 << 10);
+        let reserve = Reserve::new(&Fs::os(), dir.path(), 64 << 10);
         assert!(!reserve.is_held());
         reserve.hold().unwrap();
         reserve.hold().unwrap();
         assert!(reserve.is_held());
-        let file = File::options()
+        let file = std::fs::File::options()
             .write(true)
             .open(dir.path().join(RESERVE_FILE))
             .unwrap();
@@ -124,8 +122,8 @@ mod tests {
     #[test]
     fn zero_fills_without_fallocate() {
         let dir = tempfile::tempdir().unwrap();
-        let reserve = Reserve::new(dir.path(), (1 << 20) + 4_096);
-        let file = fs::create(&reserve.path).unwrap();
+        let reserve = Reserve::new(&Fs::os(), dir.path(), (1 << 20) + 4_096);
+        let file = reserve.fs.create(&reserve.path).unwrap();
         write_zeros(&file, reserve.bytes).unwrap();
         assert!(reserve.is_held());
     }

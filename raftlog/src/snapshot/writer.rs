@@ -1,19 +1,20 @@
 //! Writes a snapshot file using blocking I/O.
 
-use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 
 use super::files::{path_of, remove_older, temp_path_of};
 use super::format::{Encoder, SnapshotMeta};
-use crate::fs;
+use crate::fs::{File, Fs};
 use crate::limits::SNAPSHOT_SYNC_BYTES;
 use crate::raft::ConfigEntry;
 use crate::types::ClusterId;
 
 /// Parameters for writing a snapshot, from [`crate::Log::snapshot_spec`].
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct SnapshotSpec {
+    /// The file system.
+    pub fs: Fs,
     /// The snapshot directory.
     pub dir: PathBuf,
     /// The cluster id.
@@ -27,6 +28,7 @@ pub struct SnapshotSpec {
 /// Writes a snapshot to a temporary file, which recovery ignores.
 #[derive(Debug)]
 pub struct SnapshotWriter {
+    fs: Fs,
     dir: PathBuf,
     meta: SnapshotMeta,
     file: File,
@@ -51,10 +53,11 @@ impl SnapshotWriter {
     /// # Errors
     /// Any I/O error. The file is deleted, so [`io::ErrorKind::StorageFull`] is recoverable.
     pub fn create(spec: &SnapshotSpec) -> io::Result<Self> {
-        let file = fs::create(&temp_path_of(&spec.dir, spec.meta.index))?;
+        let file = spec.fs.create(&temp_path_of(&spec.dir, spec.meta.index))?;
         let mut buffer = Vec::new();
         let encoder = Encoder::begin(spec.cluster_id, &spec.meta, &spec.config, &mut buffer);
         let mut writer = Self {
+            fs: spec.fs.clone(),
             dir: spec.dir.clone(),
             meta: spec.meta,
             file,
@@ -89,7 +92,7 @@ impl SnapshotWriter {
         self.flush()?;
         // Sync incrementally; one large flush would stall the log's own syncs.
         if self.written - self.synced >= SNAPSHOT_SYNC_BYTES {
-            fs::sync(&self.file)?;
+            self.file.sync()?;
             self.synced = self.written;
         }
         Ok(())
@@ -101,19 +104,22 @@ impl SnapshotWriter {
     /// Any I/O error. After running out of disk space or file descriptors, either the previous
     /// snapshot or this one is in place and valid.
     pub fn finish(mut self) -> io::Result<SnapshotWritten> {
+        let fs = &self.fs;
         let index = self.meta.index;
         let dir = &self.dir;
         let bytes = self.encoder.end(&mut self.buffer);
-        let result = fs::write_at(&self.file, &self.buffer, self.written)
-            .and_then(|()| fs::sync(&self.file));
+        let result = self
+            .file
+            .write_at(&self.buffer, self.written)
+            .and_then(|()| self.file.sync());
         if let Err(error) = result {
             // Ignore a failed cleanup: startup removes leftover files.
-            let _ = fs::remove_if_present(&temp_path_of(dir, index));
+            let _ = fs.remove_if_present(&temp_path_of(dir, index));
             return Err(error);
         }
-        fs::rename(&temp_path_of(dir, index), &path_of(dir, index))?;
-        fs::sync_dir(dir)?;
-        remove_older(dir, index)?;
+        fs.rename(&temp_path_of(dir, index), &path_of(dir, index))?;
+        fs.sync_dir(dir)?;
+        remove_older(fs, dir, index)?;
         Ok(SnapshotWritten {
             bytes,
             file: self.file,
@@ -125,11 +131,12 @@ impl SnapshotWriter {
     /// # Errors
     /// Any I/O error. Startup removes leftover files.
     pub fn abandon(self) -> io::Result<()> {
-        fs::remove_if_present(&temp_path_of(&self.dir, self.meta.index))
+        self.fs
+            .remove_if_present(&temp_path_of(&self.dir, self.meta.index))
     }
 
     fn flush(&mut self) -> io::Result<()> {
-        fs::write_at(&self.file, &self.buffer, self.written)?;
+        self.file.write_at(&self.buffer, self.written)?;
         self.written += self.buffer.len() as u64;
         self.buffer.clear();
         Ok(())

@@ -1,5 +1,6 @@
 //! Builds and encodes a batch of records. No I/O.
 
+use crate::bug;
 use crate::format::{
     BATCH_HEADER_BYTES, BATCH_MAGIC, BatchHeader, RecordHeader, RecordKind, TRAILER_BYTES,
     batch_crc, padded_batch_bytes, padded_record_bytes, trailer,
@@ -148,10 +149,14 @@ impl BatchBuilder {
             written_unix_ms: 0,
         };
         if let Some(control) = control {
-            batch
-                .bytes
-                .extend_from_slice(bytemuck::bytes_of(&control.header()));
-            batch.records = 1;
+            if !(bug::injected("TruncatesWithoutRecord")
+                && matches!(control, Control::Truncate { .. }))
+            {
+                batch
+                    .bytes
+                    .extend_from_slice(bytemuck::bytes_of(&control.header()));
+                batch.records = 1;
+            }
             batch.first_index = control.next_index();
             batch.next_index = batch.first_index;
             batch.first_term = control.last_term();

@@ -1,7 +1,6 @@
 //! A blocking log driver for tests, tools and recovery. The server writes through io_uring.
 
 use std::io;
-use std::os::unix::fs::FileExt;
 
 use crate::wal::log::{Log, PendingWrite};
 use crate::wal::segment::Segment;
@@ -17,7 +16,7 @@ pub fn append(log: &mut Log, write: PendingWrite) -> io::Result<Vec<u8>> {
         .segments()
         .filter(|segment| segment.segment_id() >= unsynced_from)
     {
-        rustix::fs::fdatasync(segment.file())?;
+        segment.file().sync_data()?;
     }
     log.synced(write.position_end);
     Ok(write.bytes)
@@ -28,10 +27,7 @@ pub fn append(log: &mut Log, write: PendingWrite) -> io::Result<Vec<u8>> {
 /// # Errors
 /// Any I/O error. The log must not be used afterward.
 pub fn write_only(log: &mut Log, write: &PendingWrite) -> io::Result<()> {
-    write
-        .segment
-        .file()
-        .write_all_at(&write.bytes, write.offset)?;
+    write.segment.file().write_at(&write.bytes, write.offset)?;
     log.written(write);
     Ok(())
 }

@@ -4,6 +4,7 @@ use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use crate::fs::Fs;
 use crate::types::{ClusterId, LogIndex, Position, SegmentId, Term};
 use crate::wal::batch::{BatchBuilder, BatchSummary, Control};
 use crate::wal::index::{BatchIndex, Span};
@@ -93,6 +94,7 @@ impl Location {
 /// ```
 #[derive(Debug)]
 pub struct Log {
+    pub(super) fs: Fs,
     pub(super) dir: PathBuf,
     pub(super) snapshot_dir: PathBuf,
     pub(super) cluster_id: ClusterId,
@@ -126,6 +128,7 @@ pub(super) struct Retired {
 /// The recovered state from which a [`Log`] is built.
 #[derive(Debug)]
 pub(crate) struct Parts {
+    pub fs: Fs,
     pub dir: PathBuf,
     pub snapshot_dir: PathBuf,
     pub cluster_id: ClusterId,
@@ -142,6 +145,7 @@ impl Log {
     pub(crate) fn new(parts: Parts) -> Self {
         assert!(!parts.segments.is_empty(), "the log has no active segment");
         Self {
+            fs: parts.fs,
             dir: parts.dir,
             snapshot_dir: parts.snapshot_dir,
             cluster_id: parts.cluster_id,
@@ -158,6 +162,12 @@ impl Log {
             index: parts.index,
             covered: None,
         }
+    }
+
+    /// The file system that holds the log.
+    #[must_use]
+    pub fn fs(&self) -> &Fs {
+        &self.fs
     }
 
     /// Starts the next batch, reusing `buffer`.

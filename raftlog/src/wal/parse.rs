@@ -276,7 +276,6 @@ pub(crate) fn inspect(bytes: &[u8], position: Position, seed: u32) -> Block<'_> 
 }
 
 /// The position stored in the batch header at the start of `bytes`, unvalidated.
-#[cfg(feature = "bugs")]
 pub(crate) fn claimed_position(bytes: &[u8]) -> Position {
     let header = read::<BatchHeader>(bytes);
     Position::from_u64(header.map_or(0, |header| header.position))

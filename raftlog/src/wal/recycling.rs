@@ -60,6 +60,7 @@ impl Log {
         self.spare_requested = true;
         self.reusing = self.retired.pop_front().map(|oldest| oldest.segment_id);
         Some(SegmentSpec {
+            fs: self.fs.clone(),
             dir: self.dir.clone(),
             cluster_id: self.cluster_id,
             segment_id: self.next_id,
@@ -104,6 +105,7 @@ impl Log {
             panic!("no log entry at snapshot index {index}");
         };
         SnapshotSpec {
+            fs: self.fs.clone(),
             dir: self.snapshot_dir.clone(),
             cluster_id: self.cluster_id,
             meta: SnapshotMeta {
@@ -125,6 +127,7 @@ impl Log {
     #[must_use]
     pub fn install_spec(&self) -> InstallSpec {
         InstallSpec {
+            fs: self.fs.clone(),
             dir: self.snapshot_dir.clone(),
             received: received_path(&self.snapshot_dir),
             cluster_id: self.cluster_id,
@@ -135,7 +138,7 @@ impl Log {
     /// snapshot can still be written when the disk fills up.
     #[must_use]
     pub fn reserve(&self) -> Reserve {
-        Reserve::new(&self.snapshot_dir, u64::from(self.segment_bytes))
+        Reserve::new(&self.fs, &self.snapshot_dir, u64::from(self.segment_bytes))
     }
 
     /// Whether a new snapshot would free a segment for reuse.

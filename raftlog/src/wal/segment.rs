@@ -1,22 +1,18 @@
-//! A segment file and its memory mapping. Contains the crate's only `unsafe`.
+//! A segment file and its memory mapping.
 //!
 //! Appends are positioned writes, which bypass the page cache under sync durability
 //! (`docs/adr/0011-direct-writes.md`). Reads use a shared read-only mapping
 //! (`docs/adr/0001-positioned-writes.md`). A disk error during a read raises SIGBUS, which the
 //! process must treat as fatal.
 
-use std::fs::File;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
-use memmap2::Mmap;
-use rustix::fs::{FlockOperation, flock};
-
 use crate::error::OpenError;
 use crate::format::{SEGMENT, SegmentHeader, open_block, seal_block};
-use crate::fs;
+use crate::fs::{File, Fs, Lock, Mapping};
 use crate::limits::{
     AWAIT_WRITES_INTERVAL, BLOCK_BYTES, MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES,
 };
@@ -24,8 +20,10 @@ use crate::types::{ClusterId, Position, SegmentId};
 use crate::wal::parse::{BatchRef, RecordRef};
 
 /// Parameters for [`Segment::create`].
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone)]
 pub struct SegmentSpec {
+    /// The file system.
+    pub fs: Fs,
     /// The log directory.
     pub dir: PathBuf,
     /// The cluster id.
@@ -48,7 +46,7 @@ pub struct Segment {
     segment_bytes: u32,
     path: PathBuf,
     file: File,
-    map: Mmap,
+    map: Mapping,
     // Bytes below this offset are immutable until the segment is recycled.
     written: AtomicU32,
 }
@@ -63,7 +61,7 @@ impl SegmentSpec {
     /// # Errors
     /// Any I/O error.
     pub fn remove_surplus(&self) -> io::Result<()> {
-        remove_oldest_first(&self.dir, &self.surplus)
+        remove_oldest_first(&self.fs, &self.dir, &self.surplus)
     }
 }
 
@@ -79,6 +77,7 @@ impl Segment {
     /// # Errors
     /// Any I/O error. A full disk is [`io::ErrorKind::StorageFull`].
     pub fn create(spec: &SegmentSpec) -> io::Result<Self> {
+        let fs = &spec.fs;
         let temp_path = spec.dir.join(format!("{:08x}.new", spec.segment_id.0));
         let path = spec.dir.join(file_name(spec.segment_id));
         spec.remove_surplus()?;
@@ -87,16 +86,16 @@ impl Segment {
             None => Self::fill(spec, &temp_path),
         };
         let result = file.and_then(|file| {
-            fs::rename(&temp_path, &path)?;
-            fs::sync_dir(&spec.dir)?;
+            fs.rename(&temp_path, &path)?;
+            fs.sync_dir(&spec.dir)?;
             let header = header_of(spec);
             Self::map(file, path, &header, SEGMENT_HEADER_BYTES as u32)
         });
         if result.is_err() {
             // Ignore a failed cleanup: startup removes leftover files.
-            let _ = fs::remove_if_present(&temp_path);
+            let _ = fs.remove_if_present(&temp_path);
             if let Some(old) = spec.reuse {
-                let _ = fs::remove_if_present(&spec.dir.join(file_name(old)));
+                let _ = fs.remove_if_present(&spec.dir.join(file_name(old)));
             }
         }
         result
@@ -172,13 +171,15 @@ impl Segment {
 
     /// Opens an existing segment. No batches are readable until [`Self::set_written`] is called.
     pub(crate) fn open(
+        fs: &Fs,
         dir: &Path,
         cluster_id: ClusterId,
         segment_id: SegmentId,
     ) -> Result<Self, OpenError> {
         let path = dir.join(file_name(segment_id));
-        let file =
-            fs::open_for_writing(&path).map_err(|e| OpenError::io(&path, "open the segment", e))?;
+        let file = fs
+            .open_for_writing(&path)
+            .map_err(|e| OpenError::io(&path, "open the segment", e))?;
         let header = read_header(&file, &path, cluster_id, segment_id)?;
         let error_path = path.clone();
         Self::map(file, path, &header, SEGMENT_HEADER_BYTES as u32)
@@ -187,7 +188,7 @@ impl Segment {
 
     /// The entire file. The caller must hold the directory lock and not write concurrently.
     pub(crate) fn all_bytes(&self) -> &[u8] {
-        &self.map
+        self.map.prefix(self.segment_bytes as usize)
     }
 
     /// The id of the old segment whose file was reused for this one, or 0 if the file is new.
@@ -206,51 +207,43 @@ impl Segment {
     }
 
     fn readable(&self) -> &[u8] {
-        &self.map[..self.written_bytes() as usize]
+        self.map.prefix(self.written_bytes() as usize)
     }
 
     fn fill(spec: &SegmentSpec, path: &Path) -> io::Result<File> {
         let size = u64::from(spec.segment_bytes);
-        let file = fs::create(path)?;
+        let file = spec.fs.create(path)?;
         let zeroes = vec![0; FILL_BYTES.min(spec.segment_bytes as usize)];
         let mut at = 0;
         while at < size {
             let chunk = zeroes.len().min((size - at) as usize);
-            fs::write_at(&file, &zeroes[..chunk], at)?;
+            file.write_at(&zeroes[..chunk], at)?;
             // Sync in small steps; one large flush would stall the log's own syncs.
-            fs::sync_data(&file)?;
+            file.sync_data()?;
             at += chunk as u64;
         }
-        fs::write_at(&file, &seal_block(&header_of(spec)), 0)?;
-        fs::sync(&file)?;
+        file.write_at(&seal_block(&header_of(spec)), 0)?;
+        file.sync()?;
         Ok(file)
     }
 
     /// Reuses an old segment's file by rewriting only its header. Stale batches are invalid under
     /// the new segment id.
     fn reuse_file(spec: &SegmentSpec, old: SegmentId, temp_path: &Path) -> io::Result<File> {
-        fs::rename(&spec.dir.join(file_name(old)), temp_path)?;
+        let fs = &spec.fs;
+        fs.rename(&spec.dir.join(file_name(old)), temp_path)?;
         // Sync the rename before rewriting the header. Otherwise a crash could leave a header that
         // does not match the file name, which recovery treats as corruption.
-        fs::sync_dir(&spec.dir)?;
-        let file = fs::open_for_writing(temp_path)?;
-        fs::write_at(&file, &seal_block(&header_of(spec)), 0)?;
-        fs::sync(&file)?;
+        fs.sync_dir(&spec.dir)?;
+        let file = fs.open_for_writing(temp_path)?;
+        file.write_at(&seal_block(&header_of(spec)), 0)?;
+        file.sync()?;
         Ok(file)
     }
 
-    #[allow(unsafe_code)]
     fn map(file: File, path: PathBuf, header: &SegmentHeader, written: u32) -> io::Result<Self> {
-        // SAFETY: no byte changes while a slice refers to it.
-        // - The mapping is read-only and the file's size is fixed.
-        // - Slices end at `written`. The holder of the directory lock writes each byte once, before
-        //   `written` passes it. Only recovery sees the entire file, and it does not write while
-        //   reading.
-        // - A direct write invalidates its own pages before it completes, so later reads see it.
-        // - A file is reused only after its previous `Segment` is dropped (`Log::recycle`).
-        // - Tools that inspect a running node's log read copies instead of mapping it.
-        let map = unsafe { Mmap::map(&file)? };
-        if map.len() != header.segment_bytes as usize {
+        let map = file.map()?;
+        if file.size()? != u64::from(header.segment_bytes) {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidData,
                 "the file's size has changed",
@@ -258,7 +251,7 @@ impl Segment {
         }
         // An io_uring write can outlive this process, and keeps this file lock held until it
         // completes. A restarted server waits for the lock (`await_writes`) before reading the log.
-        flock(&file, FlockOperation::NonBlockingLockShared)?;
+        file.try_lock(Lock::Shared)?;
         Ok(Self {
             segment_id: SegmentId(header.segment_id),
             recycled_from: SegmentId(header.recycled_from),
@@ -273,26 +266,28 @@ impl Segment {
 
 /// Waits for a previous process's in-flight writes. An io_uring write can outlive its process and
 /// would otherwise land after recovery has read the log. The caller must hold the directory lock.
-pub(crate) fn await_writes(log_dir: &Path, timeout: Duration) -> Result<(), OpenError> {
+pub(crate) fn await_writes(fs: &Fs, log_dir: &Path, timeout: Duration) -> Result<(), OpenError> {
     let started = Instant::now();
-    let ids = match list(log_dir) {
+    let ids = match list(fs, log_dir) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         ids => ids.map_err(|e| OpenError::io(log_dir, "list the segments", e))?,
     };
     for segment_id in ids {
         let path = log_dir.join(file_name(segment_id));
         let failed = |e| OpenError::io(&path, "lock the segment", e);
-        let file = fs::open(&path).map_err(failed)?;
+        let file = fs.open(&path).map_err(failed)?;
         loop {
-            match flock(&file, FlockOperation::NonBlockingLockExclusive) {
+            match file.try_lock(Lock::Exclusive) {
                 Ok(()) => break,
-                Err(rustix::io::Errno::WOULDBLOCK) if started.elapsed() < timeout => {
+                Err(error)
+                    if error.kind() == io::ErrorKind::WouldBlock && started.elapsed() < timeout =>
+                {
                     std::thread::sleep(AWAIT_WRITES_INTERVAL);
                 }
-                Err(rustix::io::Errno::WOULDBLOCK) => {
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     return Err(OpenError::WriteInFlight { file: path });
                 }
-                Err(error) => return Err(failed(error.into())),
+                Err(error) => return Err(failed(error)),
             }
         }
     }
@@ -300,10 +295,10 @@ pub(crate) fn await_writes(log_dir: &Path, timeout: Duration) -> Result<(), Open
 }
 
 /// Deletes segments in order, syncing after each, so a power loss cannot leave a hole in the log.
-pub(crate) fn remove_oldest_first(dir: &Path, ids: &[SegmentId]) -> io::Result<()> {
+pub(crate) fn remove_oldest_first(fs: &Fs, dir: &Path, ids: &[SegmentId]) -> io::Result<()> {
     for segment_id in ids {
-        fs::remove_if_present(&dir.join(file_name(*segment_id)))?;
-        fs::sync_dir(dir)?;
+        fs.remove_if_present(&dir.join(file_name(*segment_id)))?;
+        fs.sync_dir(dir)?;
     }
     Ok(())
 }
@@ -313,9 +308,9 @@ pub(crate) fn file_name(segment_id: SegmentId) -> String {
 }
 
 /// The ids of the segments in `dir`, ascending.
-pub(crate) fn list(dir: &Path) -> io::Result<Vec<SegmentId>> {
+pub(crate) fn list(fs: &Fs, dir: &Path) -> io::Result<Vec<SegmentId>> {
     let mut found = Vec::new();
-    for path in fs::list(dir)? {
+    for path in fs.list(dir)? {
         let name = path.file_name().and_then(|name| name.to_str());
         let Some(digits) = name.and_then(|name| name.strip_suffix(".seg")) else {
             continue;
@@ -337,12 +332,14 @@ pub(crate) fn read_header(
     cluster_id: ClusterId,
     segment_id: SegmentId,
 ) -> Result<SegmentHeader, OpenError> {
-    let size = fs::size(file).map_err(|e| OpenError::io(path, "stat the segment", e))?;
+    let size = file
+        .size()
+        .map_err(|e| OpenError::io(path, "stat the segment", e))?;
     let mut block = [0; BLOCK_BYTES];
     if size < BLOCK_BYTES as u64 {
         return Err(OpenError::corrupt(path, size, "truncated segment header"));
     }
-    fs::read_exact_at(file, &mut block, 0)
+    file.read_exact_at(&mut block, 0)
         .map_err(|e| OpenError::io(path, "read the segment", e))?;
     validate_header(&block, size, path, cluster_id, segment_id)
 }

@@ -3,6 +3,7 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
+use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::limits::MIN_SEGMENT_BYTES;
 use ticketing_raftlog::peers::Incarnation;
 use ticketing_raftlog::{
@@ -17,6 +18,7 @@ pub const FIRST: LogIndex = LogIndex(NOW_UNIX_S << 20);
 
 pub fn options(boot_id: BootId, durability: Durability) -> OpenOptions {
     OpenOptions {
+        fs: Fs::os(),
         durability,
         boot_id,
         now_unix_s: NOW_UNIX_S,

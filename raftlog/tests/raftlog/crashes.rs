@@ -4,6 +4,7 @@ use std::fs;
 
 use crate::common::*;
 use ticketing_raftlog::format::{batch_crc, crc_seed};
+use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::limits::{CEILING_STEP, GAP_INDEXES};
 use ticketing_raftlog::raft::{Config, ConfigEntry};
 use ticketing_raftlog::{
@@ -15,7 +16,7 @@ fn stop_cleanly(mut opened: Opened) {
     let log = &mut opened.log;
     let segments: Vec<_> = log.segments().cloned().collect();
     for segment in segments {
-        segment.file().sync_all().unwrap();
+        segment.file().sync().unwrap();
     }
     log.synced(log.written_end());
     let write = log.clean_stop_mark(Vec::new()).unwrap();
@@ -333,7 +334,7 @@ fn reads_live_log_without_lock() {
     for n in 0..30_u8 {
         append(&mut opened.log, &[n; 3000]);
     }
-    let reader = LogReader::open(dir.path()).unwrap();
+    let reader = LogReader::open(&Fs::os(), dir.path()).unwrap();
     assert_eq!(reader.identity(), &opened.identity);
     let report = reader.verify(BOOT_A).unwrap();
     assert_eq!(report.verdict, Verdict::Clean);
@@ -355,13 +356,13 @@ fn reader_reports_torn_tail_without_repair() {
     let (dir, _, begin) = torn_dir();
     let file = segment_file(dir.path(), begin);
     let before = fs::read(&file).unwrap();
-    let reader = LogReader::open(dir.path()).unwrap();
+    let reader = LogReader::open(&Fs::os(), dir.path()).unwrap();
     let report = reader.verify(BOOT_B).unwrap();
     assert!(matches!(report.verdict, Verdict::TornTail { at, .. } if at == begin));
     assert_eq!((report.entries, report.end), (1, begin));
     assert_eq!(fs::read(&file).unwrap(), before);
     let empty = tempfile::tempdir().unwrap();
-    let error = LogReader::open(empty.path()).unwrap_err();
+    let error = LogReader::open(&Fs::os(), empty.path()).unwrap_err();
     assert!(matches!(error, OpenError::Foreign { .. }));
     assert_eq!(fs::read_dir(empty.path()).unwrap().count(), 0);
 }
@@ -378,7 +379,7 @@ fn concurrent_writes_are_not_corruption() {
             }
         });
         while !writer.is_finished() {
-            let reader = LogReader::open(dir.path()).unwrap();
+            let reader = LogReader::open(&Fs::os(), dir.path()).unwrap();
             let report = reader.verify(BOOT_A).unwrap();
             assert!(
                 !matches!(report.verdict, Verdict::Corrupt { .. }),

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use crate::common::*;
+use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::limits::{MAX_RETIRED_SEGMENTS, MIN_SEGMENT_BYTES};
 use ticketing_raftlog::raft::{Config, ConfigEntry};
 use ticketing_raftlog::{
@@ -229,7 +230,12 @@ fn corrupt_snapshot_error_names_file_and_offset() {
             panic!("{error}")
         };
         assert_eq!((reported, *offset), (&file, expected_offset));
-        assert!(LogReader::open(dir.path()).unwrap().verify(BOOT_A).is_err());
+        assert!(
+            LogReader::open(&Fs::os(), dir.path())
+                .unwrap()
+                .verify(BOOT_A)
+                .is_err()
+        );
         fs::write(&file, &intact).unwrap();
     }
     fs::write(&file, b"").unwrap();
@@ -276,7 +282,9 @@ fn falls_back_to_older_snapshot_or_log() {
         );
         assert_eq!(replay(&opened.log).len(), if older { 3 } else { 6 });
         drop(opened);
-        let report = LogReader::open(dir.path()).unwrap().verify(BOOT_A);
+        let report = LogReader::open(&Fs::os(), dir.path())
+            .unwrap()
+            .verify(BOOT_A);
         let report = report.unwrap();
         assert_eq!(
             (report.verdict, report.damaged_snapshot.is_some()),
@@ -415,7 +423,7 @@ fn lost_memory_log_drops_snapshots() {
 fn reader_sees_snapshot_and_remaining_log() {
     let dir = tempfile::tempdir().unwrap();
     let (opened, covered) = recycled(dir.path());
-    let reader = LogReader::open(dir.path()).unwrap();
+    let reader = LogReader::open(&Fs::os(), dir.path()).unwrap();
     let report = reader.verify(BOOT_A).unwrap();
     assert_eq!(report.verdict, Verdict::Clean);
     let snapshot = report.snapshot.unwrap();
@@ -486,7 +494,7 @@ fn concurrent_snapshot_writers_do_not_interfere() {
         }
         let written = writers.into_iter().map(|writer| writer.finish().unwrap());
         for one in written.collect::<Vec<_>>() {
-            let size = one.file.metadata().unwrap().len();
+            let size = one.file.size().unwrap();
             assert_eq!(size, one.bytes, "the writer's handle must stay readable");
         }
         drop(opened);
@@ -519,7 +527,7 @@ fn snapshot_stores_config_and_its_index() {
         let truncated = intact[..at].to_vec();
         for bytes in [edited, truncated] {
             fs::write(&file, bytes).unwrap();
-            let reader = LogReader::open(dir.path()).unwrap();
+            let reader = LogReader::open(&Fs::os(), dir.path()).unwrap();
             assert!(reader.snapshot().unwrap().is_none(), "byte {at}");
         }
     }

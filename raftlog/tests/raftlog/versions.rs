@@ -8,6 +8,7 @@ use crate::common::*;
 use ticketing_raftlog::format::{
     FileKind, IDENTITY, INCARNATION, PEERS, SEGMENT, SNAPSHOT, STATE, seal_block,
 };
+use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::limits::{BLOCK_BYTES, MIN_SEGMENT_BYTES};
 use ticketing_raftlog::raft::Config;
 use ticketing_raftlog::{
@@ -56,6 +57,7 @@ fn contents(dir: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
 fn member(dir: &Path) {
     let nodes = [1, 2, 3].map(|node| NodeId([node; 16]));
     let created = DataDir::create_member(
+        &Fs::os(),
         dir,
         &NewMember {
             cluster_id: ClusterId([7; 16]),
@@ -138,6 +140,7 @@ fn idle_log_keeps_first_segment() {
     let dir = tempfile::tempdir().unwrap();
     let (joining, single) = (dir.path().join("joining"), dir.path().join("single"));
     let created = DataDir::create_member(
+        &Fs::os(),
         &joining,
         &NewMember {
             cluster_id: ClusterId([7; 16]),
@@ -191,7 +194,7 @@ fn open_synced(dir: &Path) -> Opened {
 fn batches_record_their_write_time() {
     let dir = tempfile::tempdir().unwrap();
     append_timed(&mut open_synced(dir.path()).log, b"payload");
-    let reader = LogReader::open(dir.path()).unwrap();
+    let reader = LogReader::open(&Fs::os(), dir.path()).unwrap();
     let report = reader.verify(BOOT_A).unwrap();
     let mut times = Vec::new();
     reader

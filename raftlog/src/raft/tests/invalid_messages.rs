@@ -210,8 +210,6 @@ proptest! {
             }],
             timing: Timing { heartbeat_ms: 5, election_ms: 20, disk_hung_ms: 100 },
             seed,
-            #[cfg(feature = "bugs")]
-            bug: None,
         };
         let core = Core::new(start).unwrap();
         let mut driver = Driver { core, now_ms: 0 };

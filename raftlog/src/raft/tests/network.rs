@@ -110,8 +110,6 @@ pub struct Net {
     leaders: BTreeMap<u64, NodeId>,
     /// The cluster-wide commit index at the time of each ReadIndex request.
     read_floors: BTreeMap<u64, u64>,
-    #[cfg(feature = "bugs")]
-    pub bug: Option<crate::raft::Bug>,
 }
 
 pub fn node_id(n: u8) -> NodeId {
@@ -134,8 +132,6 @@ impl Net {
             committed: BTreeMap::new(),
             leaders: BTreeMap::new(),
             read_floors: BTreeMap::new(),
-            #[cfg(feature = "bugs")]
-            bug: None,
         };
         for id in config.members() {
             net.add(id, config);
@@ -217,8 +213,6 @@ impl Net {
     /// Starts a node from its disk.
     pub fn start(&mut self, id: NodeId) {
         let timing = self.timing;
-        #[cfg(feature = "bugs")]
-        let bug = self.bug;
         let node = self.node_mut(id);
         node.starts += 1;
         node.writes.clear();
@@ -265,8 +259,6 @@ impl Net {
             configs,
             timing,
             seed: u64::from(id.0[0]) * 1_000 + node.starts,
-            #[cfg(feature = "bugs")]
-            bug,
         };
         let core = Core::new(start).unwrap();
         node.config = core.config().config;

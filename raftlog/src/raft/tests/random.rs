@@ -208,17 +208,16 @@ fn stays_safe_and_converges() {
 #[cfg(feature = "bugs")]
 mod bugs {
     use super::*;
-    use crate::raft::Bug;
 
     /// How many random runs may be tried to catch each injected bug.
     const RUNS: u64 = 3_000;
 
-    fn is_caught(bug: Bug) -> bool {
+    fn is_caught(bug: &'static str) -> bool {
+        crate::bug::inject(Some(bug));
         (0..RUNS).any(|seed| {
             let run = || {
                 let mut rng = Rng::with_seed(seed);
                 let mut net = cluster(if rng.u64(0..3) == 0 { 5 } else { 3 });
-                net.bug = Some(bug);
                 for n in 1..=net.nodes.len() as u8 {
                     net.start(node_id(n));
                 }
@@ -237,13 +236,13 @@ mod bugs {
     #[test]
     fn detects_every_injected_bug() {
         for bug in [
-            Bug::CommitsEarlierTermByCounting,
-            Bug::VotesTwice,
-            Bug::RepliesBeforePersisting,
-            Bug::LeaderCountsUnpersisted,
-            Bug::NoNoop,
-            Bug::JointCountsOneMajority,
-            Bug::LearnersVote,
+            "CommitsEarlierTermByCounting",
+            "VotesTwice",
+            "RepliesBeforePersisting",
+            "LeaderCountsUnpersisted",
+            "NoNoop",
+            "JointCountsOneMajority",
+            "LearnersVote",
         ] {
             assert!(is_caught(bug), "injected bug {bug:?} was not detected");
         }

@@ -43,7 +43,6 @@ use crate::raft::{Body, Change, Config, Input, Role, Slot};
 /// A script being run.
 struct Script {
     net: Net,
-    bug: Option<String>,
 }
 
 fn scripts() -> Vec<PathBuf> {
@@ -61,7 +60,7 @@ fn scripts() -> Vec<PathBuf> {
 }
 
 /// Runs a scenario. An error includes the failing line.
-fn run(path: &Path, bug: Option<&str>) -> Result<(), String> {
+fn run(path: &Path) -> Result<(), String> {
     let text = std::fs::read_to_string(path).unwrap();
     assert!(
         text.starts_with("# Why: "),
@@ -70,7 +69,6 @@ fn run(path: &Path, bug: Option<&str>) -> Result<(), String> {
     );
     let mut script = Script {
         net: Net::new(3, 0),
-        bug: bug.map(str::to_owned),
     };
     for (number, line) in text.lines().enumerate() {
         let line = line.split('#').next().unwrap_or_default();
@@ -93,20 +91,20 @@ fn run(path: &Path, bug: Option<&str>) -> Result<(), String> {
 fn all_scenarios_pass() {
     let failed: Vec<String> = scripts()
         .iter()
-        .filter_map(|path| run(path, None).err())
+        .filter_map(|path| run(path).err())
         .collect();
     assert!(failed.is_empty(), "{}", failed.join("\n"));
 }
 
 /// Each scenario must fail with the bugs named in its `broken-by` lines.
-#[cfg(feature = "bugs")]
 #[test]
 fn scenarios_detect_injected_bugs() {
     let mut broken = 0;
     for path in scripts() {
         let text = std::fs::read_to_string(&path).unwrap();
         for bug in text.lines().filter_map(|l| l.strip_prefix("broken-by ")) {
-            let outcome = run(&path, Some(bug.trim()));
+            crate::bug::inject(Some(bug.trim().to_owned().leak()));
+            let outcome = run(&path);
             assert!(
                 outcome.is_err(),
                 "{} should fail with the injected bug {bug}",
@@ -290,12 +288,6 @@ impl Script {
         let timing = self.net.timing;
         self.net = Net::new(count(voters)?, count(learners)?);
         self.net.timing = timing;
-        #[cfg(feature = "bugs")]
-        if let Some(name) = &self.bug {
-            self.net.bug = Some(bug(name));
-        }
-        #[cfg(not(feature = "bugs"))]
-        assert!(self.bug.is_none());
         for id in self
             .net
             .nodes
@@ -383,20 +375,5 @@ fn equal<T: PartialEq + std::fmt::Debug>(found: &T, expected: &T) -> Result<(), 
     match found == expected {
         true => Ok(()),
         false => Err(format!("found {found:?}")),
-    }
-}
-
-#[cfg(feature = "bugs")]
-fn bug(name: &str) -> crate::raft::Bug {
-    use crate::raft::Bug;
-    match name {
-        "CommitsEarlierTermByCounting" => Bug::CommitsEarlierTermByCounting,
-        "VotesTwice" => Bug::VotesTwice,
-        "RepliesBeforePersisting" => Bug::RepliesBeforePersisting,
-        "LeaderCountsUnpersisted" => Bug::LeaderCountsUnpersisted,
-        "NoNoop" => Bug::NoNoop,
-        "JointCountsOneMajority" => Bug::JointCountsOneMajority,
-        "LearnersVote" => Bug::LearnersVote,
-        _ => panic!("unknown injected bug {name}"),
     }
 }

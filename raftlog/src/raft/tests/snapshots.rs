@@ -47,8 +47,6 @@ fn follower() -> Core {
         }],
         timing: Timing::default(),
         seed: 1,
-        #[cfg(feature = "bugs")]
-        bug: None,
     };
     let mut core = Core::new(start).unwrap();
     assert_eq!(

@@ -44,8 +44,6 @@ pub(super) fn start() -> Start {
         }],
         timing: Timing::default(),
         seed: 1,
-        #[cfg(feature = "bugs")]
-        bug: None,
     }
 }
 

@@ -5,6 +5,7 @@ use std::path::Path;
 use server::fatal::Fatal;
 use server::locks::{HeldLock, Shape};
 use ticketing_harness::TIMEOUT;
+use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::snapshot::SNAPSHOT_DIR;
 use ticketing_raftlog::{DataDir, OpenOptions, SnapshotSpec, SnapshotWriter};
 
@@ -80,6 +81,7 @@ pub fn inject_lock(cluster: &Cluster, lease_ms: u32) -> Result<(), String> {
         .snapshot
         .ok_or("a newly created node should have an initial snapshot")?;
     let spec = SnapshotSpec {
+        fs: Fs::os(),
         dir: data.join(SNAPSHOT_DIR),
         cluster_id: opened.identity.cluster_id,
         meta: snapshot.meta(),
