@@ -24,3 +24,6 @@ pub mod runtime;
 pub mod security;
 pub mod server;
 pub mod shard;
+
+// Lets the lock table use the switch without importing the log.
+use ticketing_raftlog::bug;

@@ -258,6 +258,10 @@ pub const OUTPUT_BYTES_DEFAULT: u32 = 1024 * 1024;
 /// A connection is closed if its socket accepts no pending output for this long.
 pub const STALLED_WRITE: Duration = Duration::from_secs(10);
 
+/// Messages that a shard takes from each channel per turn, so that a busy channel cannot starve
+/// other work.
+pub const SHARD_MESSAGES_PER_TURN: usize = 256;
+
 /// Size of a shard's read buffer. Frames are parsed in place.
 pub const READ_BUFFER_BYTES: usize = 64 * 1024;
 

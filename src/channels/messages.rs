@@ -212,6 +212,9 @@ pub enum FromReplica {
     },
     /// The node's leadership state has changed.
     LeaderState(LeaderState),
+    /// This node is stepping down during a leadership transfer. Sent just before the new
+    /// [`LeaderState`], so that in-flight releases wait for their outcome.
+    Transferred,
     /// Notify clients that a new leader is ready. Holds the leader's position in their address
     /// list.
     LeaderReady(u8),

@@ -7,6 +7,7 @@ use super::requests::Phase;
 use super::table::{LockTable, Role, grant_command};
 use super::types::{Applied, GrantRef, LockReply, Orphan, Outputs};
 use super::wheel::NIL;
+use crate::bug;
 
 impl LockTable {
     /// Applies the committed entry at `index`. Never fails.
@@ -150,8 +151,7 @@ impl LockTable {
             PendingGrant::Abandoned => {}
         }
         self.stats.grants_abandoned += 1;
-        #[cfg(feature = "bugs")]
-        if self.bug == Some(super::TableBug::KeepsAbandonedGrants) {
+        if bug::injected("KeepsAbandonedGrants") {
             return;
         }
         if self.role == Role::Following {
@@ -220,7 +220,8 @@ impl LockTable {
             NIL
         };
         let entry = self.locks.get(lock);
-        let removed = entry.is_held() && entry.token == token;
+        let any_token = bug::injected("ExpireWithoutToken") && kind == Removal::Expire;
+        let removed = entry.is_held() && (entry.token == token || any_token);
         if removed {
             self.free_lock(lock);
         }

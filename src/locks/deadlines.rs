@@ -6,6 +6,7 @@ use super::requests::Phase;
 use super::table::{LockTable, Role};
 use super::types::{LockReply, Outputs};
 use super::wheel::NIL;
+use crate::bug;
 
 impl LockTable {
     /// Advances time: fails requests past their deadline, then proposes lease expiries.
@@ -75,6 +76,10 @@ impl LockTable {
     }
 
     fn expire_lease(&mut self, lock: u32, out: &mut Outputs) {
+        let restarted_ms = self.ready_ms + u64::from(self.locks.get(lock).lease_ms);
+        if bug::injected("LeaseRestarted") && self.now_ms < restarted_ms {
+            return self.leases.arm(&mut self.locks, lock, restarted_ms);
+        }
         // Only one Release or Expire may be in flight per lock. If one already is, it targets an
         // older grant and will have no effect. `settle` then restarts this lease timer.
         if self.locks.get(lock).removal == Removal::None {

@@ -5,6 +5,7 @@ use super::entry::{PendingGrant, Removal};
 use super::table::{LockTable, Role};
 use super::types::{LockReply, Outputs};
 use super::wheel::NIL;
+use crate::bug;
 
 /// The outcome of a proposal that this table will never apply.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -15,6 +16,16 @@ pub enum ProposalOutcome {
     Unknown,
 }
 
+impl ProposalOutcome {
+    /// The reply to the request that made the proposal.
+    pub(super) fn reply(self) -> LockReply {
+        match self {
+            Self::Dropped => LockReply::NotActive,
+            Self::Unknown => LockReply::Indeterminate,
+        }
+    }
+}
+
 impl LockTable {
     /// Stops accepting requests after a loss of leadership. Does nothing on a follower.
     ///
@@ -22,6 +33,16 @@ impl LockTable {
     /// harmless. An acquire whose Grant is in flight keeps waiting for [`LockTable::apply`],
     /// [`LockTable::dropped`] or its deadline.
     pub fn step_down(&mut self, now_ms: u64, out: &mut Outputs) {
+        self.become_follower(now_ms, false, out);
+    }
+
+    /// Like [`LockTable::step_down`], but for a leadership transfer. The new leader is reachable
+    /// and will soon settle every proposal, so in-flight releases wait for their outcome too.
+    pub fn step_down_planned(&mut self, now_ms: u64, out: &mut Outputs) {
+        self.become_follower(now_ms, true, out);
+    }
+
+    fn become_follower(&mut self, now_ms: u64, planned: bool, out: &mut Outputs) {
         self.observe(now_ms);
         if self.role == Role::Following {
             return;
@@ -39,24 +60,28 @@ impl LockTable {
                 }
             }
             let releaser = self.locks.get(lock).releaser;
-            if releaser != NIL {
+            if releaser != NIL && !planned {
                 self.detach(releaser);
                 self.reply_and_remove(releaser, LockReply::Indeterminate, out);
             }
             while let Some(request) = self.locks.get(lock).parked.head() {
                 self.detach(request);
-                self.reply_and_remove(request, LockReply::Indeterminate, out);
+                let reply = match planned {
+                    true => LockReply::NotActive,
+                    false => LockReply::Indeterminate,
+                };
+                self.reply_and_remove(request, reply, out);
             }
             self.drop_reservation(lock, out);
         }
-        self.step_down_sets(out);
+        self.step_down_sets(planned, out);
         self.flush_set_messages(out);
     }
 
     /// Reports that `command`, proposed by this table, will never be applied here.
     ///
-    /// `command` must be the oldest in-flight command of its kind for the key. If it is a Release,
-    /// the lock is reported as an [`super::Orphan`], for the new leader to release.
+    /// `command` must be the oldest in-flight command of its kind for the key. If it is a Release
+    /// whose client cannot be redirected, the lock is reported as an [`super::Orphan`].
     pub fn dropped(
         &mut self,
         now_ms: u64,
@@ -66,6 +91,10 @@ impl LockTable {
         out: &mut Outputs,
     ) {
         self.observe(now_ms);
+        if bug::injected("AcquiredFromSnapshot") && outcome == ProposalOutcome::Unknown {
+            self.apply(now_ms, self.applied_index + 1, key_hash, command, true, out);
+            return;
+        }
         if command.keys().is_some() {
             self.dropped_set(command, outcome, out);
             return self.flush_set_messages(out);
@@ -78,20 +107,16 @@ impl LockTable {
             Command::Grant { .. } => match self.take_grant(lock) {
                 PendingGrant::For(request) => {
                     self.waits.cancel(&mut self.requests, request);
-                    let reply = match outcome {
-                        ProposalOutcome::Dropped => LockReply::NotActive,
-                        ProposalOutcome::Unknown => LockReply::Indeterminate,
-                    };
-                    self.reply_and_remove(request, reply, out);
+                    self.reply_and_remove(request, outcome.reply(), out);
                 }
                 PendingGrant::Abandoned => {}
                 PendingGrant::None | PendingGrant::Reserved(_) => self.stats.unexpected += 1,
             },
             Command::Release { token, .. } => {
-                self.dropped_removal(lock, Removal::Release, token, out)
+                self.dropped_removal(lock, Removal::Release, token, outcome, out)
             }
             Command::Expire { token, .. } => {
-                self.dropped_removal(lock, Removal::Expire, token, out)
+                self.dropped_removal(lock, Removal::Expire, token, outcome, out)
             }
             Command::GrantSet { .. } | Command::ReleaseSet { .. } | Command::ExpireSet { .. } => {
                 unreachable!("key set commands are handled above")
@@ -101,11 +126,22 @@ impl LockTable {
         self.flush_set_messages(out);
     }
 
-    fn dropped_removal(&mut self, lock: u32, kind: Removal, token: u64, out: &mut Outputs) {
+    fn dropped_removal(
+        &mut self,
+        lock: u32,
+        kind: Removal,
+        token: u64,
+        outcome: ProposalOutcome,
+        out: &mut Outputs,
+    ) {
         let releaser = self.take_removal(lock, kind, token);
         if releaser != NIL {
             self.waits.cancel(&mut self.requests, releaser);
-            self.reply_and_remove(releaser, LockReply::Indeterminate, out);
+            self.reply_and_remove(releaser, outcome.reply(), out);
+            if outcome == ProposalOutcome::Dropped {
+                // The client retries at the new leader, and must find its lock still held.
+                return;
+            }
         }
         let entry = self.locks.get(lock);
         if kind == Removal::Release && entry.is_held() && entry.token == token {

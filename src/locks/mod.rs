@@ -26,8 +26,6 @@ pub mod command;
 pub mod limits;
 
 mod apply;
-#[cfg(feature = "bugs")]
-mod bugs;
 mod capture;
 mod deadlines;
 mod entry;
@@ -44,8 +42,6 @@ mod table;
 mod types;
 mod wheel;
 
-#[cfg(feature = "bugs")]
-pub use bugs::TableBug;
 pub use capture::CaptureChunk;
 pub use command::{Command, CommandError};
 pub use held::{

@@ -85,7 +85,6 @@ impl RequestQueue {
         (self.head != NIL).then_some(self.head)
     }
 
-    #[cfg(feature = "bugs")]
     pub(super) fn tail(&self) -> Option<u32> {
         (self.tail != NIL).then_some(self.tail)
     }

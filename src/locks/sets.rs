@@ -13,7 +13,7 @@ use super::leadership::ProposalOutcome;
 use super::limits::LEASE_MS_MAX;
 use super::reservations::SetMessage;
 use super::table::{LockTable, Role};
-use super::types::{Applied, LockReply, Orphan, Outputs};
+use super::types::{Applied, Orphan, Outputs};
 use super::wheel::{NIL, TimerArena, TimerNode, TimerWheel};
 
 #[derive(Debug)]
@@ -421,17 +421,13 @@ impl LockTable {
     ) {
         match command {
             Command::ReleaseSet { token, .. } => {
-                self.dropped_set_removal(token, Removal::Release, out);
+                self.dropped_set_removal(token, Removal::Release, outcome, out);
             }
             Command::ExpireSet { token, .. } => {
-                self.dropped_set_removal(token, Removal::Expire, out);
+                self.dropped_set_removal(token, Removal::Expire, outcome, out);
             }
             Command::GrantSet { keys, .. } => {
-                let reply = match outcome {
-                    ProposalOutcome::Dropped => LockReply::NotActive,
-                    ProposalOutcome::Unknown => LockReply::Indeterminate,
-                };
-                self.dropped_grant_set(keys, reply, out);
+                self.dropped_grant_set(keys, outcome.reply(), out);
             }
             Command::Grant { .. } | Command::Release { .. } | Command::Expire { .. } => {
                 unreachable!("not a key set command")
@@ -439,7 +435,13 @@ impl LockTable {
         }
     }
 
-    fn dropped_set_removal(&mut self, token: u64, kind: Removal, out: &mut Outputs) {
+    fn dropped_set_removal(
+        &mut self,
+        token: u64,
+        kind: Removal,
+        outcome: ProposalOutcome,
+        out: &mut Outputs,
+    ) {
         let id = self.sets.id(token);
         let Some(id) = id.filter(|&id| self.sets.sets.0[id as usize].removal == kind) else {
             self.stats.unexpected += 1;
@@ -450,16 +452,18 @@ impl LockTable {
         set.removal = Removal::None;
         let waiting = (set.releaser.take(), std::mem::take(&mut set.parked));
         let (is_removed, end_ms) = (set.is_removed, set.lease_timer.deadline_ms());
+        let mut replied = false;
         for number in waiting.0.into_iter().chain(waiting.1) {
-            self.release_unknown(number, out);
+            replied |= self.fail_release(number, outcome.reply(), out);
         }
+        let redirected = replied && outcome == ProposalOutcome::Dropped;
         for lock in self.local_members(token) {
             self.locks.get_mut(lock).removal = Removal::None;
             self.settle(lock, out);
         }
         if !is_removed {
             self.sets.leases.arm(&mut self.sets.sets, id, end_ms);
-            if kind == Removal::Release {
+            if kind == Removal::Release && !redirected {
                 // The client's release was lost in the leader change, so request the new leader to
                 // release the set.
                 self.orphan_set(token, out);

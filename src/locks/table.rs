@@ -18,6 +18,7 @@ use super::sets::HeldSets;
 use super::stats::{LockState, LockView, TableStats};
 use super::types::{GrantRef, LockReply, Origin, Outputs, Owners};
 use super::wheel::{NIL, TimerWheel};
+use crate::bug;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
@@ -39,7 +40,7 @@ pub struct LockTable {
     pub(super) limits: TableLimits,
     pub(super) role: Role,
     pub(super) now_ms: u64,
-    ready_ms: u64,
+    pub(super) ready_ms: u64,
     pub(super) applied_index: u64,
     /// Sum of the hashes of the locks held.
     pub(super) state_sum: u128,
@@ -62,8 +63,6 @@ pub struct LockTable {
     /// snapshot.
     pub(super) epoch: u32,
     pub(super) capture: Option<Capture>,
-    #[cfg(feature = "bugs")]
-    pub(super) bug: Option<super::TableBug>,
 }
 
 impl LockTable {
@@ -93,8 +92,6 @@ impl LockTable {
             stats: TableStats::default(),
             epoch: 0,
             capture: None,
-            #[cfg(feature = "bugs")]
-            bug: None,
             limits,
         }
     }
@@ -118,11 +115,6 @@ impl LockTable {
             }
         }
         let fresh = Self::new(self.limits.clone(), self.now_ms).of(self.owners);
-        #[cfg(feature = "bugs")]
-        let fresh = Self {
-            bug: self.bug,
-            ..fresh
-        };
         // Keep the request counter across the reset, so that a late message about an old request
         // cannot be mistaken for one about a new request.
         let set_requests = self.set_requests.renewed();
@@ -284,7 +276,7 @@ impl LockTable {
         let Some(lock) = current else {
             return self.reply(origin, LockReply::NotFound, out);
         };
-        if self.locks.get(lock).is_set_member && !self.allows_partial_release() {
+        if self.locks.get(lock).is_set_member && !bug::injected("ReleasesPartOfSet") {
             return self.reply(origin, LockReply::GroupMismatch, out);
         }
         let deadline_ms = arrived_ms.min(now_ms).saturating_add(RELEASE_REPLY_MS);
@@ -466,7 +458,7 @@ impl LockTable {
         entry.removal = kind;
         entry.removal_token = entry.token;
         entry.releaser = releaser;
-        let next = if entry.grant == PendingGrant::None {
+        let next = if entry.grant == PendingGrant::None && !bug::injected("SplitsHandoff") {
             self.choose_next(lock, out)
         } else {
             None
@@ -501,8 +493,7 @@ impl LockTable {
                 self.mark_granting(waiter, timeout_ms + self.indeterminate_delay_ms());
                 return Some(self.requests.get(waiter).lease_s);
             }
-            #[cfg(feature = "bugs")]
-            if self.bug == Some(super::TableBug::GrantsAfterTimedOut) {
+            if bug::injected("GrantsAfterTimedOut") {
                 let lease_s = self.requests.get(waiter).lease_s;
                 self.reply_and_remove(waiter, LockReply::TimedOut, out);
                 self.locks.get_mut(lock).grant = PendingGrant::Abandoned;
@@ -516,8 +507,7 @@ impl LockTable {
 
     fn next_waiter(&self, lock: u32) -> Option<u32> {
         let waiters = &self.locks.get(lock).waiters;
-        #[cfg(feature = "bugs")]
-        if self.bug == Some(super::TableBug::LifoQueue) {
+        if bug::injected("LifoQueue") {
             return waiters.tail();
         }
         waiters.head()

@@ -60,10 +60,33 @@ pub(super) struct TimerWheel {
     elapsed_ms: u64,
     occupied: SlotSet,
     /// Head and tail of each bucket's list. Valid only for occupied buckets.
-    buckets: Vec<[u32; 2]>,
+    buckets: Buckets,
     /// Head and tail of the list of due timers, or `NIL`.
     due: [u32; 2],
     armed: usize,
+}
+
+const PAGE_SLOTS: usize = 1_024;
+
+/// Buckets in pages that are allocated on first use, so that a new wheel need not zero 2 MiB.
+struct Buckets(Vec<Vec<[u32; 2]>>);
+
+impl std::ops::Index<usize> for Buckets {
+    type Output = [u32; 2];
+
+    fn index(&self, slot: usize) -> &[u32; 2] {
+        &self.0[slot / PAGE_SLOTS][slot % PAGE_SLOTS]
+    }
+}
+
+impl std::ops::IndexMut<usize> for Buckets {
+    fn index_mut(&mut self, slot: usize) -> &mut [u32; 2] {
+        let page = &mut self.0[slot / PAGE_SLOTS];
+        if page.is_empty() {
+            *page = vec![[0; 2]; PAGE_SLOTS];
+        }
+        &mut page[slot % PAGE_SLOTS]
+    }
 }
 
 impl TimerWheel {
@@ -72,7 +95,7 @@ impl TimerWheel {
         Self {
             elapsed_ms: now_ms,
             occupied: SlotSet::new(),
-            buckets: vec![[0; 2]; SLOTS],
+            buckets: Buckets(vec![Vec::new(); SLOTS / PAGE_SLOTS]),
             due: [NIL; 2],
             armed: 0,
         }

@@ -90,7 +90,12 @@ impl Replica {
             }
             Output::ConfigCommitted { config, .. } => self.config_committed(config),
             Output::ChangeRefused { reason, .. } => self.change_refused(reason),
-            Output::TransferEnded { result } => self.transfer_ended(result),
+            Output::TransferEnded { result } => {
+                if result == ticketing_raftlog::raft::TransferResult::SteppedDown {
+                    self.dispatcher.broadcast(|| FromReplica::Transferred);
+                }
+                self.transfer_ended(result);
+            }
             Output::StoreSnapshotChunk {
                 snapshot,
                 offset,

@@ -22,6 +22,7 @@ mod open;
 mod preflight;
 mod random;
 mod secrets;
+mod shard_driver;
 mod signals;
 mod watchdog;
 mod wiring;

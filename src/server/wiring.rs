@@ -28,7 +28,7 @@ use crate::runtime::{self, Clock, Executor};
 use crate::security::handshake::HandshakeConfig;
 use crate::server::preflight;
 use crate::server::watchdog::ExecutorProbe;
-use crate::shard::{self, ConnectionLimits};
+use crate::shard::{self, ShardLimits};
 
 use super::open::{Member, Recovered};
 use super::random::{random_id, secret_seed};
@@ -206,17 +206,16 @@ impl Wiring {
             let name = format!("shard-{id}");
             let setup = shard::Setup {
                 id: u16::try_from(id).unwrap_or(u16::MAX),
-                clock: self.clock,
+                unix_ms: runtime::unix_ms,
                 key_seed: self.key_seed,
-                listen: self.listen,
                 is_cluster: config.cluster.is_some(),
-                gate: gate.clone(),
                 table: table_limits(config),
-                limits: ConnectionLimits {
+                limits: ShardLimits {
                     connections: self.connections,
                     unauthenticated: config.limits.unauthenticated_connections,
                     in_flight: config.limits.requests_in_flight,
                     output_bytes: config.limits.output_bytes,
+                    ..ShardLimits::default()
                 },
                 doorbell: Arc::clone(&part.doorbell),
                 from_shards: part.from_shards,
@@ -227,11 +226,12 @@ impl Wiring {
                 counters: Arc::clone(&part.counters),
                 flags: Arc::clone(&self.flags),
             };
+            let (clock, listen, gate) = (self.clock, self.listen, gate.clone());
             let colocated = shared.take();
             let core = cores.get(running.len()).copied();
             let shard = executor(&name, core, move || async move {
                 let consensus = colocated.map(|setup| runtime::spawn_local(replica::run(setup)));
-                shard::run(setup).await;
+                super::shard_driver::run(setup, clock, listen, gate).await;
                 if let Some(consensus) = consensus {
                     consensus.await;
                 }

@@ -4,11 +4,11 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::mpsc::SyncSender;
 
 use crate::channels::inspect::{Expiry, ForceReleaseResult, LockFilter, LockStatus, ShardQuery};
-use crate::limits::{EVENTS_KEPT, LOCKS_SCANNED_PER_ROUND, PENDING_QUERIES_MAX};
-use crate::locks::{Command, LockReply, LockState, LockView, Origin, key_hash};
+use crate::limits::{EVENTS_KEPT, PENDING_QUERIES_MAX};
+use crate::locks::{Command, LockReply, LockState, LockTable, LockView};
 
-use super::leadership::{OPERATOR, Operation, internal_origin};
-use super::state::Shard;
+use super::Shard;
+use super::requests::OPERATOR;
 
 /// Pending admin queries and recent expiries.
 #[derive(Debug, Default)]
@@ -35,14 +35,14 @@ struct Scan {
 
 impl Shard {
     /// Handles an admin query. If too many are pending, drops it, which closes its reply channel.
-    pub(super) fn handle_query(&mut self, now_ms: u64, query: ShardQuery) {
+    pub(super) fn handle_query(&mut self, query: ShardQuery) {
         match query {
             ShardQuery::Locks {
                 wanted: LockFilter::Key(key),
                 reply,
             } => {
-                let hash = key_hash(self.setup.key_seed, &key);
-                let found = self.table.lock(now_ms, hash, &key).map(status);
+                let hash = self.hash(&key);
+                let found = self.table.lock(self.now_ms(), hash, &key).map(status);
                 // Ignore a failed send: the admin server may have timed out and dropped the
                 // receiver.
                 let _ = reply.try_send(found.into_iter().collect());
@@ -50,48 +50,45 @@ impl Shard {
             ShardQuery::Locks {
                 wanted: LockFilter::Hottest(limit),
                 reply,
-            } => {
-                if self.inspection.scans.len() < PENDING_QUERIES_MAX {
-                    self.inspection.scans.push_back(Scan {
-                        next: 0,
-                        limit,
-                        hottest: BTreeMap::new(),
-                        reply,
-                    });
-                }
-            }
+            } => self.inspection.begin_scan(limit, reply),
             ShardQuery::Expiries { reply } => {
                 let _ = reply.try_send(self.inspection.expiries.iter().cloned().collect());
             }
             ShardQuery::Release { key, token, reply } => {
-                if self.inspection.force_releases.len() >= PENDING_QUERIES_MAX {
-                    return;
+                if let Some(number) = self.inspection.begin_force_release(reply) {
+                    self.submit(self.internal_release(OPERATOR, number, &key, token));
                 }
-                self.inspection.numbers = self.inspection.numbers.wrapping_add(1);
-                let number = self.inspection.numbers;
-                self.inspection.force_releases.insert(number, reply);
-                let origin = internal_origin(OPERATOR, number, 0, token);
-                let hash = key_hash(self.setup.key_seed, &key);
-                self.submit(
-                    now_ms,
-                    origin,
-                    now_ms,
-                    (hash, &key),
-                    Operation::Release { token },
-                );
             }
         }
     }
+}
 
-    /// Records an expiry for the dashboard, unless it is being replayed at startup.
+impl Inspection {
+    fn begin_scan(&mut self, limit: usize, reply: SyncSender<Vec<LockStatus>>) {
+        if self.scans.len() < PENDING_QUERIES_MAX {
+            self.scans.push_back(Scan {
+                next: 0,
+                limit,
+                hottest: BTreeMap::new(),
+                reply,
+            });
+        }
+    }
+
+    fn begin_force_release(&mut self, reply: SyncSender<ForceReleaseResult>) -> Option<u32> {
+        (self.force_releases.len() < PENDING_QUERIES_MAX).then(|| {
+            self.numbers = self.numbers.wrapping_add(1);
+            self.force_releases.insert(self.numbers, reply);
+            self.numbers
+        })
+    }
+
+    /// Records an expiry for the dashboard.
     pub(super) fn record_expiry(&mut self, unix_ms: u64, command: Command<'_>) {
         let (Command::Expire { token, .. } | Command::ExpireSet { token, .. }) = command else {
             return;
         };
-        if !self.may_listen() {
-            return;
-        }
-        let expiries = &mut self.inspection.expiries;
+        let expiries = &mut self.expiries;
         if expiries.len() == EVENTS_KEPT {
             expiries.pop_front();
         }
@@ -103,12 +100,12 @@ impl Shard {
     }
 
     /// Continues the oldest admin query that scans the lock table. Returns whether work remains.
-    pub(super) fn pump_inspection(&mut self, now_ms: u64) -> bool {
-        let Some(scan) = self.inspection.scans.front_mut() else {
+    pub(super) fn scan(&mut self, now_ms: u64, table: &LockTable, locks: u32) -> bool {
+        let Some(scan) = self.scans.front_mut() else {
             return false;
         };
-        let end = scan.next.saturating_add(LOCKS_SCANNED_PER_ROUND);
-        for (index, lock) in self.table.locks_at(now_ms, scan.next..end) {
+        let end = scan.next.saturating_add(locks);
+        for (index, lock) in table.locks_at(now_ms, scan.next..end) {
             let heat = (count(lock.waiters), lock.held_for_ms, index);
             let is_full = scan.hottest.len() >= scan.limit;
             let coolest = scan.hottest.first_key_value();
@@ -121,19 +118,19 @@ impl Shard {
             scan.hottest.insert(heat, status(lock));
         }
         scan.next = end;
-        if end < self.table.index_bound() {
+        if end < table.index_bound() {
             return true;
         }
-        if let Some(scan) = self.inspection.scans.pop_front() {
+        if let Some(scan) = self.scans.pop_front() {
             let _ = scan
                 .reply
                 .try_send(scan.hottest.into_values().rev().collect());
         }
-        !self.inspection.scans.is_empty()
+        !self.scans.is_empty()
     }
 
     /// Sends the result of a forced release to the admin server.
-    pub(super) fn finish_force_release(&mut self, origin: Origin, reply: LockReply) {
+    pub(super) fn finish_force_release(&mut self, number: u32, reply: LockReply) {
         let result = match reply {
             LockReply::Released => ForceReleaseResult::Released,
             LockReply::NotFound => ForceReleaseResult::NotCurrent,
@@ -141,10 +138,7 @@ impl Shard {
             LockReply::NotActive => ForceReleaseResult::NotLeading,
             _ => ForceReleaseResult::Unknown,
         };
-        if result == ForceReleaseResult::Released {
-            self.setup.counters.force_releases.add(1);
-        }
-        if let Some(sender) = self.inspection.force_releases.remove(&origin.connection) {
+        if let Some(sender) = self.force_releases.remove(&number) {
             let _ = sender.try_send(result);
         }
     }

@@ -1,124 +1,324 @@
-//! A shard: the connections that one executor accepted and the keys that it owns. Its state is
-//! never shared or locked.
+//! A shard: the connections that one executor accepted and the keys that it owns.
 //!
-//! Each connection's task parses requests and passes them to the local lock table or to the outbox
-//! for the owning shard. The main loop (`Shard::pump`) drains the channels, sends the table's
-//! outputs, and flushes each connection once.
+//! [`Shard`] is a sans-IO state machine. Its driver reports socket activity as [`Event`]s, and runs
+//! a *turn* whenever the doorbell rings or [`Shard::next_deadline_ms`] passes:
+//!
+//! 1. Pass each message from [`Shard::next_message`] to [`Shard::handle`].
+//! 2. Call [`Shard::tick`], which fires timers and sends the outputs in batches.
+//! 3. Execute each action from [`Shard::poll_action`].
 
-mod connection;
+mod connections;
 mod inspect;
 mod leadership;
+mod messages;
+mod orphans;
 mod outbox;
+mod replies;
 mod requests;
-mod serve;
+mod setup;
 mod shutdown;
 mod snapshot;
-mod state;
+mod waitlist;
 
-use std::cell::RefCell;
-use std::future::poll_fn;
-use std::net::SocketAddr;
-use std::rc::Rc;
-use std::sync::Arc;
-use std::task::Poll;
+use ticketing_raftlog::bug;
 
-use crate::channels::flags::NodeFlags;
-use crate::channels::messages::{FromReplica, SnapshotChunk, ToReplica, ToShard};
-use crate::channels::{Doorbell, Receiver, Sender};
-use crate::locks::TableLimits;
-use crate::metrics::counters::ShardCounters;
-use crate::runtime::{self, Alarm, Clock};
-use crate::security::handshake::HandshakeConfig;
+use crate::channels::messages::{FromReplica, LeaderState, ToShard};
+use crate::fatal::FatalError;
+use crate::locks::{LockTable, Outputs, Owners, key_hash};
 
-use state::Shard;
+pub use connections::ConnectionId;
+pub use setup::{Setup, ShardLimits};
 
-/// A shard's parameters.
+/// How soon to retry a full channel. Nothing wakes the shard when capacity frees up.
+const CHANNEL_RETRY_MS: u64 = 1;
+
+/// A message from one of the shard's channels.
 #[derive(Debug)]
-pub struct Setup {
-    /// The shard ID, an index into `to_shards`.
-    pub id: u16,
-    /// The clock that all cores share.
-    pub clock: Clock,
-    /// Seed of the hash that spreads keys over shards.
-    pub key_seed: u64,
-    /// Whether the node runs in cluster mode.
-    pub is_cluster: bool,
-    /// The client address, bound once the node is ready.
-    pub listen: SocketAddr,
-    /// Parameters of the client handshake.
-    pub gate: HandshakeConfig,
-    /// Limits of the lock table.
-    pub table: TableLimits,
-    /// Limits on connections.
-    pub limits: ConnectionLimits,
-    /// Wakes the shard when a message arrives.
-    pub doorbell: Arc<Doorbell>,
-    /// From the other shards.
-    pub from_shards: Receiver<ToShard>,
-    /// Receives committed entries and other messages from the Raft loop.
-    pub from_replica: Receiver<FromReplica>,
-    /// One channel per shard, indexed by shard ID. This shard's entry is unused.
-    pub to_shards: Vec<Sender<ToShard>>,
-    /// Sends messages to the Raft loop.
-    pub to_replica: Sender<ToReplica>,
-    /// Carries this shard's snapshot chunks to the Raft loop.
-    pub to_snapshot: Sender<SnapshotChunk>,
-    /// The shard's metrics.
-    pub counters: Arc<ShardCounters>,
-    /// Process-wide flags.
-    pub flags: Arc<NodeFlags>,
+pub enum Message {
+    /// From the replica.
+    Replica(FromReplica),
+    /// From another shard or the admin server.
+    Shard(ToShard),
 }
 
-/// Limits on connections (see [`crate::limits`]).
-#[derive(Clone, Copy, Debug)]
-pub struct ConnectionLimits {
-    /// The maximum number of client connections per node.
-    pub connections: u32,
-    /// Maximum number of unauthenticated connections per node.
-    pub unauthenticated: u32,
-    /// Maximum requests in flight on one connection.
-    pub in_flight: u32,
-    /// Maximum bytes of unsent replies per connection.
-    pub output_bytes: u32,
+/// An input to [`Shard::handle`]. Events for a connection that has closed are ignored.
+#[derive(Debug)]
+pub enum Event<'a> {
+    /// A message from [`Shard::next_message`].
+    Message(Message),
+    /// Bytes read from a connection while [`Shard::wants_read`] was true.
+    Bytes(ConnectionId, &'a [u8]),
+    /// The socket accepted this many bytes of [`Shard::output`]; 0 if it is full.
+    Written(ConnectionId, usize),
+    /// The connection has ended. Every write must be reported first, because the shard now releases
+    /// the grants that were not written.
+    Closed(ConnectionId),
 }
 
-/// Runs a shard's event loop until the Raft loop reports that shutdown is complete.
-pub async fn run(setup: Setup) {
-    let doorbell = Arc::clone(&setup.doorbell);
-    let clock = setup.clock;
-    let shard = Rc::new(RefCell::new(Shard::new(setup)));
-    let mut alarm = Alarm::default();
-    let mut serving = false;
-    loop {
-        let deadline_ms = shard.borrow().next_deadline_ms();
-        let mut waited = false;
-        poll_fn(|cx| {
-            if doorbell.poll_rung(cx).is_ready()
-                || alarm.poll_due(cx, &clock, deadline_ms).is_ready()
-            {
-                return Poll::Ready(());
-            }
-            waited = true;
-            Poll::Pending
-        })
-        .await;
-        if !waited {
-            // Yield to I/O, because messages from other cores can keep this loop busy indefinitely.
-            runtime::yield_to_reactor().await;
-        }
-        let pumped = shard.borrow_mut().pump();
-        if pumped.ready && !serving {
-            serving = true;
-            serve::listen(&shard);
-        }
-        if pumped.ended {
-            break;
-        }
-        if pumped.more {
-            // Work remains, but let the connection tasks run first.
-            doorbell.ring();
+/// Work for the driver.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Start accepting connections, then call `NodeFlags::shard_listens`. Emitted once.
+    Listen,
+    /// Write [`Shard::output`] and report [`Event::Written`]. If output remains, do so again when
+    /// the socket has capacity.
+    Write(ConnectionId),
+    /// [`Shard::wants_read`] has become true again.
+    ResumeReading(ConnectionId),
+    /// Close the socket and report [`Event::Closed`].
+    Close(ConnectionId),
+    /// Shutdown is complete. Drop the shard and its sockets.
+    Stopped,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Lifecycle {
+    Starting,
+    Listening,
+    Stopping,
+    Stopped,
+}
+
+/// One shard's state machine.
+pub struct Shard {
+    setup: Setup,
+    now_us: u64,
+    lifecycle: Lifecycle,
+    table: LockTable,
+    outputs: Outputs,
+    connections: connections::Connections,
+    leadership: leadership::Leadership,
+    orphans: orphans::Orphans,
+    shutdown: shutdown::Shutdown,
+    capture: snapshot::Capture,
+    inspection: inspect::Inspection,
+    inbox: messages::Inbox,
+    to_replica: outbox::ReplicaOutbox,
+    to_shards: Vec<outbox::Outbox>,
+    /// Set while an outgoing channel is full.
+    retry_at_ms: Option<u64>,
+}
+
+impl Shard {
+    /// Creates a follower's shard with an empty lock table.
+    #[must_use]
+    pub fn new(setup: Setup, now_us: u64) -> Self {
+        let owners = Owners {
+            shard: setup.id,
+            shards: setup.to_shards.len(),
+            key_seed: setup.key_seed,
+        };
+        Self {
+            now_us,
+            lifecycle: Lifecycle::Starting,
+            table: LockTable::new(setup.table.clone(), now_us / 1_000).of(owners),
+            outputs: Outputs::default(),
+            connections: connections::Connections::new(&setup),
+            leadership: leadership::Leadership::new(),
+            orphans: Default::default(),
+            shutdown: Default::default(),
+            capture: Default::default(),
+            inspection: Default::default(),
+            inbox: Default::default(),
+            to_replica: Default::default(),
+            to_shards: (0..owners.shards).map(|_| Default::default()).collect(),
+            retry_at_ms: None,
+            setup,
         }
     }
+
+    /// Decides whether a new socket may start its handshake. If so, the driver must later call
+    /// [`Shard::connect`] or [`Shard::handshake_failed`].
+    pub fn admit(&mut self) -> bool {
+        let open = !self.shutdown.is_requested() && !self.setup.flags.suspended();
+        self.connections.admit(open)
+    }
+
+    /// Adds an admitted connection that has authenticated.
+    pub fn connect(&mut self, now_us: u64) -> ConnectionId {
+        self.connections.insert(now_us / 1_000)
+    }
+
+    /// Stops counting an admitted connection that did not authenticate.
+    pub fn handshake_failed(&mut self) {
+        self.connections.handshake_failed();
+    }
+
+    /// Takes one message, unless the channels are empty or have had their share of this turn.
+    pub fn next_message(&mut self) -> Option<Message> {
+        self.inbox.next(&self.setup)
+    }
+
+    /// Handles one event. Read `now_us` *after* receiving the event. Otherwise a stall in between
+    /// could start a lease before its grant, and the lease would expire early.
+    ///
+    /// # Errors
+    /// A committed entry or a snapshot is corrupt.
+    pub fn handle(&mut self, now_us: u64, event: Event<'_>) -> Result<(), FatalError> {
+        if !(bug::injected("StaleClock") && matches!(event, Event::Message(_))) {
+            self.now_us = now_us;
+        }
+        match event {
+            Event::Message(Message::Replica(message)) => self.on_replica_message(message)?,
+            Event::Message(Message::Shard(message)) => self.on_shard_message(message),
+            Event::Written(id, bytes) => self.connections.written(self.now_ms(), id, bytes),
+            Event::Bytes(id, bytes) => {
+                self.on_bytes(id, bytes);
+                self.setup.doorbell.ring();
+            }
+            Event::Closed(id) => {
+                self.on_closed(id);
+                self.setup.doorbell.ring();
+            }
+        }
+        Ok(())
+    }
+
+    /// Ends a turn: fires timers and sends the outputs. Rings the doorbell if work remains.
+    pub fn tick(&mut self, now_us: u64) {
+        self.now_us = now_us;
+        let (now_ms, limits) = (self.now_ms(), self.setup.limits);
+        if self.table.next_deadline_ms().is_some_and(|at| at <= now_ms) {
+            self.table.advance(now_ms, &mut self.outputs);
+        }
+        if self.setup.flags.suspended() {
+            // This node may have been replaced, so make its clients reconnect to the new one.
+            self.connections.close_all();
+        }
+        self.leadership.time_out(now_ms, &mut self.outputs);
+        self.release_orphans();
+        self.connections.close_stalled(now_ms);
+        self.advance_shutdown();
+        self.flush();
+        let channel = &self.setup.to_snapshot;
+        let capturing = self
+            .capture
+            .send_chunk(&mut self.table, limits.locks_per_chunk, channel);
+        if self.capture.is_blocked() {
+            self.retry_at_ms = Some(now_ms + CHANNEL_RETRY_MS);
+        }
+        let scanning = self
+            .inspection
+            .scan(now_ms, &self.table, limits.locks_per_scan);
+        self.setup.counters.rounds.add(1);
+        if self.inbox.end_turn(&self.setup) || capturing || scanning {
+            self.setup.doorbell.ring();
+        }
+    }
+
+    /// Takes the next action. It may name a connection that has closed since.
+    pub fn poll_action(&mut self) -> Option<Action> {
+        if let Some(action) = self.connections.poll_action() {
+            return Some(action);
+        }
+        let (next, action) = match self.lifecycle {
+            Lifecycle::Starting if self.may_listen() => (Lifecycle::Listening, Action::Listen),
+            Lifecycle::Stopping => (Lifecycle::Stopped, Action::Stopped),
+            _ => return None,
+        };
+        self.lifecycle = next;
+        Some(action)
+    }
+
+    /// When the next turn is due if the doorbell does not ring. May be in the past.
+    #[must_use]
+    pub fn next_deadline_ms(&self) -> Option<u64> {
+        earliest([
+            self.table.next_deadline_ms(),
+            self.connections.next_deadline_ms(),
+            self.leadership.next_deadline_ms(),
+            self.orphans.next_deadline_ms(),
+            self.shutdown.next_deadline_ms(),
+            self.retry_at_ms,
+        ])
+    }
+
+    /// Whether the driver may read from the connection. False under backpressure.
+    #[must_use]
+    pub fn wants_read(&self, id: ConnectionId) -> bool {
+        self.connections.wants_read(id)
+    }
+
+    /// The connection's unwritten replies.
+    #[must_use]
+    pub fn output(&self, id: ConnectionId) -> &[u8] {
+        self.connections.output(id)
+    }
+
+    /// The lock table.
+    #[must_use]
+    pub fn table(&self) -> &LockTable {
+        &self.table
+    }
+
+    /// The lock table's outputs that [`Shard::tick`] has not sent yet.
+    #[must_use]
+    pub fn table_outputs(&self) -> &Outputs {
+        &self.outputs
+    }
+
+    /// The leadership state that the replica last reported.
+    #[must_use]
+    pub fn leader_state(&self) -> LeaderState {
+        self.leadership.state()
+    }
+
+    fn now_ms(&self) -> u64 {
+        self.now_us / 1_000
+    }
+
+    fn hash(&self, key: &[u8]) -> u64 {
+        key_hash(self.setup.key_seed, key)
+    }
+
+    fn may_listen(&self) -> bool {
+        match self.setup.is_cluster {
+            true => self.setup.flags.port_open(),
+            false => self.leadership.term().is_some(),
+        }
+    }
+
+    /// Moves the lock table's outputs to the channels and connections.
+    fn flush(&mut self) {
+        self.route_replies();
+        // This must follow the replies, because an undeliverable reply can orphan a grant.
+        for orphan in self.outputs.orphans.drain(..) {
+            self.orphans.push(orphan, self.setup.limits.orphans);
+        }
+        for (to, message) in self.outputs.set_messages.drain(..) {
+            self.to_shards[usize::from(to)].set_message(message);
+        }
+        // Publish metrics before replying, so they include the requests replied to.
+        self.publish();
+        let (term, proposals) = (self.leadership.term(), &mut self.outputs.proposals);
+        let mut sent = self
+            .to_replica
+            .flush(self.now_us as u32, &self.setup, term, proposals);
+        for (outbox, channel) in self.to_shards.iter_mut().zip(&self.setup.to_shards) {
+            sent &= outbox.flush(self.setup.id, channel);
+        }
+        self.retry_at_ms = (!sent).then_some(self.now_ms() + CHANNEL_RETRY_MS);
+        self.connections.flush();
+    }
+
+    fn publish(&self) {
+        let (stats, counters) = (self.table.stats(), &self.setup.counters);
+        self.connections.publish();
+        counters.locks_held.set(stats.held);
+        counters.waiting.set(stats.waiting);
+        counters.expired.set(stats.expires);
+        counters.grants_abandoned.set(stats.grants_abandoned);
+        counters.grants_rejected.set(stats.grants_rejected);
+        counters.applied_index.set(self.table.applied_index());
+    }
+}
+
+fn earliest<const N: usize>(deadlines: [Option<u64>; N]) -> Option<u64> {
+    deadlines.into_iter().flatten().min()
+}
+
+const fn millis(duration: std::time::Duration) -> u64 {
+    duration.as_millis() as u64
 }
 
 #[cfg(test)]

@@ -1,8 +1,68 @@
-//! Batches messages for another shard, and buffers them while its channel is full.
+//! Batches messages for the replica and the other shards, and buffers them while a channel is full.
+
+use std::collections::VecDeque;
+
+use ticketing_raftlog::Term;
 
 use crate::channels::Sender;
-use crate::channels::messages::{Forwarded, ForwardedRequest, ToShard};
-use crate::locks::{GrantRef, LockReply, Origin, SetMessage};
+use crate::channels::messages::{Forwarded, ForwardedRequest, ToReplica, ToShard};
+use crate::locks::{LockReply, Origin, Proposals, SetMessage};
+
+use super::Setup;
+
+/// The unsent messages for the replica.
+#[derive(Debug, Default)]
+pub struct ReplicaOutbox {
+    messages: VecDeque<ToReplica>,
+    /// When the pending proposals first found the channel full.
+    blocked_since_us: Option<u32>,
+}
+
+impl ReplicaOutbox {
+    pub fn is_empty(&self) -> bool {
+        self.messages.is_empty()
+    }
+
+    /// Queues a message. It is never dropped, and follows all earlier proposals.
+    pub fn push(&mut self, message: ToReplica) {
+        self.messages.push_back(message);
+    }
+
+    /// Sends `pending` and then the queued messages. Returns whether everything was sent.
+    pub fn flush(
+        &mut self,
+        now_us: u32,
+        setup: &Setup,
+        term: Option<Term>,
+        pending: &mut Proposals,
+    ) -> bool {
+        let since_us = self.blocked_since_us.take().unwrap_or(now_us);
+        if !pending.is_empty() {
+            let Some(term) = term else {
+                unreachable!("only a ready leader may propose commands");
+            };
+            let message = ToReplica::Proposals {
+                shard: setup.id,
+                term,
+                proposals: std::mem::take(pending),
+                since_us,
+            };
+            if let Err(ToReplica::Proposals { proposals, .. }) = setup.to_replica.try_send(message)
+            {
+                *pending = proposals;
+                self.blocked_since_us = Some(since_us);
+                return false;
+            }
+        }
+        while let Some(message) = self.messages.pop_front() {
+            if let Err(message) = setup.to_replica.try_send(message) {
+                self.messages.push_front(message);
+                return false;
+            }
+        }
+        true
+    }
+}
 
 /// The unsent messages for one other shard.
 #[derive(Debug, Default)]
@@ -47,12 +107,6 @@ impl Outbox {
     /// Adds a key set message.
     pub fn set_message(&mut self, set_message: SetMessage) {
         self.set_messages.push(set_message);
-    }
-
-    /// Instructs the shard that owns the key to release a grant that could not be delivered to its
-    /// client.
-    pub fn undelivered(&mut self, origin: Origin, grant: GrantRef) {
-        self.forward(origin, 0, &[], ForwardedRequest::Undelivered(grant));
     }
 
     /// Sends as much as the channel accepts. Returns whether the outbox is now empty.

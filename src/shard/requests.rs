@@ -1,310 +1,256 @@
-//! Reads and parses client requests, and routes them to the shards that own their keys.
+//! Parses client requests and routes them to the shards that own their keys.
 
-use std::ops::ControlFlow;
-use std::task::{Context, Poll};
+use std::borrow::Cow;
 
 use ticketing_protocol::KeySetRef;
 use ticketing_protocol::reply::{ErrorCode, Reply};
-use ticketing_protocol::request::{Parsed, Request, parse_request};
+use ticketing_protocol::request::{Parsed, Refused, Request as Frame, parse_request};
 
 use crate::channels::messages::ForwardedRequest;
-use crate::limits::STALLED_READ;
-use crate::locks::key_hash;
+use crate::locks::{Origin, owner_of};
 
-use super::connection::InFlight;
-use super::leadership::Operation;
-use super::state::{ConnectionRef, Shard, millis};
+use super::connections::InFlight;
+use super::{ConnectionId, Shard};
 
-/// Reads per poll of one connection, so that a flooding client cannot starve the others.
-const READS_PER_POLL: usize = 4;
+/// The `Origin::shard` of a release that a former leader requested.
+pub(super) const PEER: u16 = u16::MAX;
+/// The `Origin::shard` of a release of this shard's own orphaned grant.
+pub(super) const OWN_ORPHAN: u16 = u16::MAX - 1;
+/// The `Origin::shard` of an operator's forced release.
+pub(super) const OPERATOR: u16 = u16::MAX - 2;
 
-/// The connection has closed or sent a malformed frame.
-struct Closed;
+/// A request for a key that this shard owns.
+pub(super) struct Request<'a> {
+    pub origin: Origin,
+    pub arrived_ms: u64,
+    /// The hash of the key, or of a key set's first key.
+    pub key_hash: u64,
+    /// The key, or an encoded key set if `is_set`.
+    pub key: Cow<'a, [u8]>,
+    pub is_set: bool,
+    pub operation: Operation,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum Operation {
+    Acquire { wait_s: u8, lease_s: u8 },
+    Release { token: u64 },
+}
+
+/// The client violated the protocol.
+struct Malformed;
 
 impl Shard {
-    /// Reads and serves one connection. Returns `Break` once it is closed, or `Continue` after
-    /// [`READS_PER_POLL`] reads, when the caller must yield.
-    pub(super) fn poll_connection(
-        &mut self,
-        at: ConnectionRef,
-        cx: &mut Context<'_>,
-    ) -> Poll<ControlFlow<()>> {
-        let now_ms = self.read_clock();
-        match self.connection(at) {
-            Some(connection) => connection.keep_waker(cx),
-            None => return Poll::Ready(ControlFlow::Break(())),
-        }
-        self.flush_connection(at, now_ms);
-        for _ in 0..READS_PER_POLL {
-            if !self.may_read(at, now_ms) {
-                return match self.connection(at) {
-                    Some(connection) if !connection.closing => Poll::Pending,
-                    _ => Poll::Ready(ControlFlow::Break(())),
-                };
-            }
-            // All connections share one read buffer.
-            let mut buffer = std::mem::take(&mut self.read_buffer);
-            let read = self.read_into(&mut buffer, now_ms, at, cx);
-            self.read_buffer = buffer;
-            match read {
-                Poll::Pending => return Poll::Pending,
-                Poll::Ready(Ok(())) => self.setup.doorbell.ring(),
-                Poll::Ready(Err(Closed)) => {
-                    self.setup.doorbell.ring();
-                    return Poll::Ready(ControlFlow::Break(()));
-                }
-            }
-        }
-        Poll::Ready(ControlFlow::Continue(()))
-    }
-
-    /// Whether the connection may be read. Pauses it if it has too many requests in flight or too
-    /// much unsent output.
-    fn may_read(&mut self, at: ConnectionRef, now_ms: u64) -> bool {
-        let reserve = self.in_flight_with_reserve();
-        let output_limit = self.setup.limits.output_bytes as usize;
-        let Some(connection) = self.connection(at) else {
-            return false;
+    pub(super) fn on_bytes(&mut self, id: ConnectionId, bytes: &[u8]) {
+        let Some(mut partial) = self.connections.begin_read(id) else {
+            return;
         };
-        let at_limit = connection.in_flight.len() >= reserve;
-        if connection.closing || (!at_limit && connection.output_waiting() < output_limit) {
-            return !connection.closing;
-        }
-        connection.paused = true;
-        if at_limit && connection.read_stalled_since_ms.is_none() {
-            connection.read_stalled_since_ms = Some(now_ms);
-            self.watch(at, now_ms + millis(STALLED_READ));
-        }
-        false
-    }
-
-    fn read_into(
-        &mut self,
-        buffer: &mut [u8],
-        now_ms: u64,
-        at: ConnectionRef,
-        cx: &mut Context<'_>,
-    ) -> Poll<Result<(), Closed>> {
-        let Some(connection) = self.connection(at) else {
-            return Poll::Ready(Err(Closed));
-        };
-        let kept = connection.partial.len();
-        buffer[..kept].copy_from_slice(&connection.partial);
-        match connection.poll_read(cx, &mut buffer[kept..]) {
-            Poll::Pending => Poll::Pending,
-            Poll::Ready(Ok(0) | Err(_)) => Poll::Ready(Err(Closed)),
-            Poll::Ready(Ok(read)) => {
-                connection.active_ms = now_ms;
-                connection.partial.clear();
-                self.read_since_us.get_or_insert(self.now_us);
-                Poll::Ready(self.parse_frames(now_ms, at, &buffer[..kept + read]))
+        match self.parse(id, &mut partial, bytes) {
+            Ok(()) => self.connections.end_read(self.now_ms(), id, partial),
+            Err(Malformed) => {
+                self.setup.counters.malformed.add(1);
+                self.connections.close(id);
             }
         }
     }
 
-    fn parse_frames(&mut self, now_ms: u64, at: ConnectionRef, bytes: &[u8]) -> Result<(), Closed> {
-        let mut rest = bytes;
+    /// Cancels a closed connection's acquires and releases its unwritten grants.
+    pub(super) fn on_closed(&mut self, id: ConnectionId) {
+        let Some(connection) = self.connections.remove(id) else {
+            return;
+        };
+        for acquire in connection.acquires() {
+            let origin = id.origin(self.setup.id, acquire.request_id);
+            self.route(acquire.owner, origin, 0, &[], ForwardedRequest::Disconnect);
+        }
+        for (owner, grant) in connection.unwritten_grants() {
+            let origin = id.origin(self.setup.id, 0);
+            self.route(owner, origin, 0, &[], ForwardedRequest::Undelivered(grant));
+        }
+    }
+
+    /// Handles a request if this shard is its `owner`, and forwards it otherwise.
+    pub(super) fn route(
+        &mut self,
+        owner: u16,
+        origin: Origin,
+        key_hash: u64,
+        key: &[u8],
+        request: ForwardedRequest,
+    ) {
+        use ForwardedRequest::{Acquire, AcquireSet, Disconnect, Release, ReleaseSet, Undelivered};
+        if owner != self.setup.id {
+            return self.to_shards[usize::from(owner)].forward(origin, key_hash, key, request);
+        }
+        let now_ms = self.now_ms();
+        let (arrived_ms, operation) = match request {
+            Acquire {
+                arrived_ms,
+                wait_s,
+                lease_s,
+            }
+            | AcquireSet {
+                arrived_ms,
+                wait_s,
+                lease_s,
+            } => (arrived_ms, Operation::Acquire { wait_s, lease_s }),
+            Release { arrived_ms, token } | ReleaseSet { arrived_ms, token } => {
+                (arrived_ms, Operation::Release { token })
+            }
+            Disconnect => {
+                self.leadership.cancel(origin);
+                return self.table.disconnect(now_ms, origin);
+            }
+            Undelivered(grant) => return self.table.undelivered(now_ms, grant, &mut self.outputs),
+        };
+        self.submit(Request {
+            origin,
+            arrived_ms,
+            key_hash,
+            key: key.into(),
+            is_set: matches!(request, AcquireSet { .. } | ReleaseSet { .. }),
+            operation,
+        });
+    }
+
+    /// Builds a release from [`PEER`], [`OWN_ORPHAN`] or [`OPERATOR`]. The reply's origin carries
+    /// `number` as its connection and `token` as its request ID.
+    pub(super) fn internal_release<'a>(
+        &self,
+        source: u16,
+        number: u32,
+        key: &'a [u8],
+        token: u64,
+    ) -> Request<'a> {
+        Request {
+            origin: Origin {
+                shard: source,
+                connection: number,
+                // Distinguishes the retries of one release.
+                generation: self.now_ms() as u32,
+                request_id: token,
+            },
+            arrived_ms: self.now_ms(),
+            key_hash: self.hash(key),
+            key: key.into(),
+            is_set: false,
+            operation: Operation::Release { token },
+        }
+    }
+
+    /// Parses frames in place. Only a frame that spans reads is copied, into `partial`.
+    fn parse(
+        &mut self,
+        id: ConnectionId,
+        partial: &mut Vec<u8>,
+        mut bytes: &[u8],
+    ) -> Result<(), Malformed> {
         loop {
-            match parse_request(rest) {
-                Parsed::Incomplete { .. } => break,
-                Parsed::Malformed(_) => return self.malformed(),
+            let in_place = partial.is_empty();
+            match parse_request(if in_place { bytes } else { partial }) {
+                Parsed::Malformed(_) => return Err(Malformed),
+                Parsed::Incomplete { .. } if bytes.is_empty() => return Ok(()),
+                Parsed::Incomplete { need } => {
+                    let (head, rest) = bytes.split_at(bytes.len().min(need - partial.len()));
+                    partial.extend_from_slice(head);
+                    bytes = rest;
+                }
                 Parsed::Frame { request, consumed } => {
-                    match request {
-                        Ok(request) => self.handle_request(now_ms, at, &request)?,
-                        Err(refused) => {
-                            if self.is_in_flight(at, refused.request_id) {
-                                return self.malformed();
-                            }
-                            self.refuse(at, refused.request_id, refused.code);
-                        }
+                    self.on_frame(id, request)?;
+                    match in_place {
+                        true => bytes = &bytes[consumed..],
+                        false => drop(partial.drain(..consumed)),
                     }
-                    rest = &rest[consumed..];
                 }
             }
         }
-        if let Some(connection) = self.connection(at) {
-            connection.partial.extend_from_slice(rest);
+    }
+
+    fn on_frame(
+        &mut self,
+        id: ConnectionId,
+        frame: Result<Frame<'_>, Refused>,
+    ) -> Result<(), Malformed> {
+        let request_id = match &frame {
+            Ok(frame) => frame.request_id(),
+            Err(refused) => refused.request_id,
+        };
+        let connection = self.connections.get(id);
+        if connection.is_some_and(|c| c.is_in_flight(request_id)) {
+            return Err(Malformed);
+        }
+        match frame {
+            Ok(frame) => self.on_request(id, &frame),
+            Err(Refused { code, .. }) => self.reply(id, Reply::Error { request_id, code }),
         }
         Ok(())
     }
 
-    fn handle_request(
-        &mut self,
-        now_ms: u64,
-        at: ConnectionRef,
-        request: &Request<'_>,
-    ) -> Result<(), Closed> {
-        if self.is_in_flight(at, request.request_id()) {
-            return self.malformed();
-        }
-        match *request {
-            Request::Acquire {
-                request_id,
-                wait_s,
-                lease_s,
-                key,
-            } => {
-                let operation = Operation::Acquire { wait_s, lease_s };
-                self.handle_acquire(now_ms, at, request_id, key, key, operation);
+    fn on_request(&mut self, id: ConnectionId, frame: &Frame<'_>) {
+        let request_id = frame.request_id();
+        let (first_key, key) = match *frame {
+            Frame::Acquire { key, .. } | Frame::Release { key, .. } => (key, key),
+            Frame::AcquireSet { keys, .. } | Frame::ReleaseSet { keys, .. } => {
+                (first_of(keys), keys.as_bytes())
             }
-            Request::Release {
-                request_id,
-                token,
-                key,
-            } => {
-                let operation = Operation::Release { token };
-                self.handle_release(now_ms, at, request_id, key, key, operation);
-            }
-            Request::AcquireSet {
-                request_id,
-                wait_s,
-                lease_s,
-                keys,
-            } => {
-                let operation = Operation::AcquireSet { wait_s, lease_s };
-                self.handle_acquire(
-                    now_ms,
-                    at,
-                    request_id,
-                    first_of(keys),
-                    keys.as_bytes(),
-                    operation,
-                );
-            }
-            Request::ReleaseSet {
-                request_id,
-                token,
-                keys,
-            } => {
-                let operation = Operation::ReleaseSet { token };
-                self.handle_release(
-                    now_ms,
-                    at,
-                    request_id,
-                    first_of(keys),
-                    keys.as_bytes(),
-                    operation,
-                );
-            }
-        }
-        Ok(())
-    }
-
-    /// Handles an acquire. `key` is a single key or an encoded key set. `first` is its first key,
-    /// which determines the owning shard.
-    fn handle_acquire(
-        &mut self,
-        now_ms: u64,
-        at: ConnectionRef,
-        request_id: u64,
-        first: &[u8],
-        key: &[u8],
-        operation: Operation,
-    ) {
-        self.setup.counters.acquires.add(1);
-        if self.shutdown.is_requested() && !self.setup.is_cluster {
-            self.refuse(at, request_id, ErrorCode::NotActive);
-            return;
-        }
-        let hash = key_hash(self.setup.key_seed, first);
-        let owner = self.owner_of(hash);
-        let limit = self.setup.limits.in_flight as usize;
-        let admits = self.admits(owner);
-        let arrived_us = self.now_us;
-        let Some(connection) = self.connection(at) else {
+        };
+        let key_hash = self.hash(first_key);
+        let owner = owner_of(key_hash, self.to_shards.len());
+        let is_acquire = matches!(frame, Frame::Acquire { .. } | Frame::AcquireSet { .. });
+        let Some(connection) = self.connections.get_mut(id) else {
             return;
         };
-        if !admits || connection.in_flight.len() >= limit {
-            self.setup.counters.admission_refused.add(1);
-            self.setup.counters.replies_busy.add(1);
-            self.reply(at, Reply::Busy { request_id });
-            return;
+        let (counters, limits) = (&self.setup.counters, &self.setup.limits);
+        if is_acquire {
+            counters.acquires.add(1);
+            if self.shutdown.is_requested() && !self.setup.is_cluster {
+                let code = ErrorCode::NotActive;
+                return self.reply(id, Reply::Error { request_id, code });
+            }
+            let forwarded = self.to_shards[usize::from(owner)].acquires_waiting();
+            if connection.in_flight() >= limits.in_flight as usize
+                || forwarded >= limits.forwarded_acquires
+            {
+                counters.admission_refused.add(1);
+                return self.reply(id, Reply::Busy { request_id });
+            }
+        } else {
+            counters.releases.add(1);
         }
-        connection.in_flight.insert(
+        if owner != self.setup.id {
+            counters.forwarded.add(1);
+        }
+        connection.begin_request(InFlight {
             request_id,
-            InFlight {
-                owner,
-                acquire: true,
-                is_set: operation.is_set(),
-                arrived_us,
-            },
-        );
-        self.route(now_ms, at, request_id, (owner, hash, key), operation);
+            owner,
+            is_acquire,
+            is_set: matches!(frame, Frame::AcquireSet { .. } | Frame::ReleaseSet { .. }),
+            arrived_us: self.now_us as u32,
+        });
+        let origin = id.origin(self.setup.id, request_id);
+        let request = to_forwarded(frame, self.now_ms());
+        self.route(owner, origin, key_hash, key, request);
     }
+}
 
-    fn handle_release(
-        &mut self,
-        now_ms: u64,
-        at: ConnectionRef,
-        request_id: u64,
-        first: &[u8],
-        key: &[u8],
-        operation: Operation,
-    ) {
-        self.setup.counters.releases.add(1);
-        let hash = key_hash(self.setup.key_seed, first);
-        let owner = self.owner_of(hash);
-        let arrived_us = self.now_us;
-        let Some(connection) = self.connection(at) else {
-            return;
-        };
-        connection.in_flight.insert(
-            request_id,
-            InFlight {
-                owner,
-                acquire: false,
-                is_set: operation.is_set(),
-                arrived_us,
-            },
-        );
-        self.route(now_ms, at, request_id, (owner, hash, key), operation);
-    }
-
-    /// Handles the request locally or forwards it to `owner`.
-    fn route(
-        &mut self,
-        now_ms: u64,
-        at: ConnectionRef,
-        request_id: u64,
-        (owner, hash, key): (u16, u64, &[u8]),
-        operation: Operation,
-    ) {
-        let origin = self.origin(at, request_id);
-        if owner == self.setup.id {
-            return self.submit(now_ms, origin, now_ms, (hash, key), operation);
-        }
-        self.setup.counters.forwarded.add(1);
-        let arrived_ms = now_ms;
-        let request = match operation {
-            Operation::Acquire { wait_s, lease_s } => ForwardedRequest::Acquire {
-                arrived_ms,
-                wait_s,
-                lease_s,
-            },
-            Operation::AcquireSet { wait_s, lease_s } => ForwardedRequest::AcquireSet {
-                arrived_ms,
-                wait_s,
-                lease_s,
-            },
-            Operation::Release { token } => ForwardedRequest::Release { arrived_ms, token },
-            Operation::ReleaseSet { token } => ForwardedRequest::ReleaseSet { arrived_ms, token },
-        };
-        self.outboxes[usize::from(owner)].forward(origin, hash, key, request);
-    }
-
-    fn is_in_flight(&mut self, at: ConnectionRef, request_id: u64) -> bool {
-        self.connection(at)
-            .is_some_and(|connection| connection.in_flight.contains_key(&request_id))
-    }
-
-    fn refuse(&mut self, at: ConnectionRef, request_id: u64, code: ErrorCode) {
-        self.setup.counters.replies_error.add(1);
-        self.reply(at, Reply::Error { request_id, code });
-    }
-
-    fn malformed(&mut self) -> Result<(), Closed> {
-        self.setup.counters.malformed.add(1);
-        Err(Closed)
+fn to_forwarded(frame: &Frame<'_>, arrived_ms: u64) -> ForwardedRequest {
+    match *frame {
+        Frame::Acquire {
+            wait_s, lease_s, ..
+        } => ForwardedRequest::Acquire {
+            arrived_ms,
+            wait_s,
+            lease_s,
+        },
+        Frame::AcquireSet {
+            wait_s, lease_s, ..
+        } => ForwardedRequest::AcquireSet {
+            arrived_ms,
+            wait_s,
+            lease_s,
+        },
+        Frame::Release { token, .. } => ForwardedRequest::Release { arrived_ms, token },
+        Frame::ReleaseSet { token, .. } => ForwardedRequest::ReleaseSet { arrived_ms, token },
     }
 }
 

@@ -5,9 +5,10 @@
 //! repeatedly, until none has had any work since the previous poll.
 
 use crate::channels::messages::ToReplica;
-use crate::limits::{SHUTDOWN_IDLE_TIMEOUT, SHUTDOWN_TIMEOUT};
+use crate::limits::SHUTDOWN_TIMEOUT;
 
-use super::state::{ConnectionRef, Shard, millis};
+use super::outbox::Outbox;
+use super::{Shard, millis};
 
 /// How often to check for idle connections during shutdown.
 const CHECK_INTERVAL_MS: u64 = 25;
@@ -16,140 +17,144 @@ const CHECK_INTERVAL_MS: u64 = 25;
 /// before the shutdown deadline, so that the replies go out before the connections close.
 const REFUSE_AHEAD_MS: u64 = 4 * CHECK_INTERVAL_MS;
 
-#[derive(Debug, Default)]
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Phase {
+    #[default]
+    Running,
+    /// Requests are parked for the next leader.
+    Parking { ends_ms: u64 },
+    /// No time is left to wait for the next leader.
+    Refusing { ends_ms: u64 },
+    /// The shutdown deadline has passed.
+    Overdue,
+}
+
+/// The shard's part in the leadership transfer.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum Transfer {
+    /// Waiting for in-flight commands to finish.
+    #[default]
+    Draining,
+    Drained,
+    /// Releases are served until the next attempt.
+    Failed,
+}
+
+#[derive(Default)]
 pub(super) struct Shutdown {
-    started_ms: Option<u64>,
-    check_at_ms: Option<u64>,
-    transfer_failed: bool,
-    drained: bool,
+    phase: Phase,
+    transfer: Transfer,
     stepped_down: bool,
-    refuses: bool,
+    /// Whether the replica's latest poll has been replied to.
     reported: bool,
     idle_since_report: bool,
+    check_at_ms: u64,
 }
 
 impl Shutdown {
-    /// Whether shutdown has begun.
-    pub(super) fn is_requested(&self) -> bool {
-        self.started_ms.is_some()
+    pub fn is_requested(&self) -> bool {
+        self.phase != Phase::Running
     }
 
     /// Whether proposals are suspended for a leadership transfer.
-    pub(super) fn is_transferring(&self) -> bool {
-        self.is_requested() && !self.transfer_failed
+    pub fn is_transferring(&self) -> bool {
+        self.is_requested() && self.transfer != Transfer::Failed
     }
 
-    /// Resumes proposing releases after a failed transfer.
-    pub(super) fn transfer_failed(&mut self) {
-        self.transfer_failed = true;
+    /// Whether it is too late to park requests.
+    pub fn refuses(&self) -> bool {
+        matches!(self.phase, Phase::Refusing { .. } | Phase::Overdue)
     }
 
-    /// Prepares for another leadership transfer attempt by letting in-flight commands finish.
-    pub(super) fn retry_transfer(&mut self) {
-        self.transfer_failed = false;
-        self.drained = false;
+    pub fn transfer_failed(&mut self) {
+        self.transfer = Transfer::Failed;
     }
 
-    /// Whether to reject requests, because shutdown has no time left to wait for a new leader.
-    pub(super) fn refuses(&self) -> bool {
-        self.refuses
+    pub fn retry_transfer(&mut self) {
+        self.transfer = Transfer::Draining;
     }
 
-    /// Marks this shard as not idle, so that shutdown waits for any messages it has just sent.
-    pub(super) fn had_work(&mut self) {
-        self.idle_since_report = false;
-    }
-
-    /// Records that this node is no longer the leader.
-    pub(super) fn stepped_down(&mut self) {
+    pub fn stepped_down(&mut self) {
         self.stepped_down = true;
     }
 
-    /// Makes this shard report again, during shutdown, once it is idle.
-    pub(super) fn request_report(&mut self) {
+    /// Marks this shard as not idle, so that shutdown waits for any messages it has just sent.
+    pub fn had_work(&mut self) {
+        self.idle_since_report = false;
+    }
+
+    /// Makes this shard report again once it is idle.
+    pub fn request_report(&mut self) {
         self.reported = false;
     }
 
-    pub(super) fn next_deadline_ms(&self) -> Option<u64> {
-        self.check_at_ms
+    pub fn next_deadline_ms(&self) -> Option<u64> {
+        match self.phase {
+            Phase::Running => None,
+            _ if !self.reported => Some(self.check_at_ms),
+            // Other shards may still forward requests, which must be refused in time.
+            Phase::Parking { ends_ms } => Some(ends_ms - REFUSE_AHEAD_MS),
+            Phase::Refusing { .. } | Phase::Overdue => None,
+        }
     }
 }
 
 impl Shard {
     /// Advances the shutdown, if one was requested.
-    pub(super) fn pump_shutdown(&mut self, now_ms: u64) {
+    pub(super) fn advance_shutdown(&mut self) {
         if !self.setup.flags.shutdown_requested() {
             return;
         }
-        let started_ms = match self.shutdown.started_ms {
-            Some(at_ms) => at_ms,
-            None => {
-                self.shutdown.started_ms = Some(now_ms);
+        let now_ms = self.now_ms();
+        self.shutdown.check_at_ms = now_ms + CHECK_INTERVAL_MS;
+        match self.shutdown.phase {
+            Phase::Running => {
+                let ends_ms = now_ms + millis(SHUTDOWN_TIMEOUT);
+                self.shutdown.phase = Phase::Parking { ends_ms };
                 self.table.stop_acquires(now_ms, &mut self.outputs);
-                now_ms
             }
-        };
-        let ends_at_ms = started_ms + millis(SHUTDOWN_TIMEOUT);
-        let refuses_at_ms = ends_at_ms - REFUSE_AHEAD_MS;
-        // Requests still in transit from other shards cannot delay the leadership transfer, because
-        // this shard will queue them instead of proposing them.
-        let drained = self.shutdown.is_transferring() && self.table.is_quiet();
-        if self.setup.is_cluster && drained && !self.shutdown.drained {
-            self.shutdown.drained = true;
-            self.send_to_replica(ToReplica::Drained);
+            Phase::Parking { ends_ms } if now_ms + REFUSE_AHEAD_MS >= ends_ms => {
+                self.shutdown.phase = Phase::Refusing { ends_ms };
+                self.retry_parked();
+            }
+            Phase::Refusing { ends_ms } if now_ms >= ends_ms => {
+                self.shutdown.phase = Phase::Overdue
+            }
+            _ => {}
         }
-        if now_ms >= refuses_at_ms && !self.shutdown.refuses {
-            // The shutdown deadline is near. Reject the requests that are still waiting for a new
-            // leader, so that their clients get a reply before being disconnected.
-            self.shutdown.refuses = true;
-            self.refuse_parked();
+        // Requests in transit from other shards cannot delay the transfer: they will be parked.
+        let draining = self.setup.is_cluster && self.shutdown.transfer == Transfer::Draining;
+        if draining && self.table.is_quiet() {
+            self.shutdown.transfer = Transfer::Drained;
+            self.to_replica.push(ToReplica::Drained);
         }
-        if self.shutdown.reported {
-            // This shard has finished, but others may still forward requests to it. Wake just
-            // before the shutdown deadline to reject them.
-            self.shutdown.check_at_ms = (!self.shutdown.refuses).then_some(refuses_at_ms);
-            return;
-        }
-        let late = now_ms >= ends_at_ms;
-        if late {
-            // Flush pending replies before closing the connections.
-            self.send_out(now_ms);
-        }
-        if late || self.shutdown.stepped_down || !self.setup.is_cluster {
-            self.close_idle(now_ms, late);
-        }
-        let quiet = self.connections.is_empty() && self.table.is_quiet() && self.is_idle();
-        if quiet || late {
-            let active = !self.shutdown.idle_since_report && !late;
-            self.shutdown.reported = true;
-            self.shutdown.idle_since_report = true;
-            self.shutdown.check_at_ms = (!self.shutdown.refuses).then_some(refuses_at_ms);
-            self.send_to_replica(ToReplica::Idle { active });
-        } else {
-            self.shutdown.check_at_ms = Some(now_ms + CHECK_INTERVAL_MS);
+        if !self.shutdown.reported {
+            self.close_and_report();
         }
     }
 
-    fn close_idle(&mut self, now_ms: u64, late: bool) {
-        let idle_ms = millis(SHUTDOWN_IDLE_TIMEOUT);
-        let closable: Vec<ConnectionRef> = self
-            .connections
-            .iter()
-            .filter(|(_, connection)| {
-                let silent = connection.in_flight.is_empty()
-                    && connection.output_waiting() == 0
-                    && now_ms >= connection.active_ms + idle_ms;
-                !connection.closing && (silent || late)
-            })
-            .map(|(index, connection)| ConnectionRef {
-                index,
-                generation: connection.generation,
-            })
-            .collect();
-        for at in closable {
-            if let Some(connection) = self.connection(at) {
-                connection.close();
-            }
+    fn close_and_report(&mut self) {
+        let overdue = self.shutdown.phase == Phase::Overdue;
+        if overdue {
+            self.flush();
+            self.connections.close_all();
+        } else if self.shutdown.stepped_down || !self.setup.is_cluster {
+            self.connections.close_idle(self.now_ms());
         }
+        if overdue || self.is_idle() {
+            let active = !self.shutdown.idle_since_report && !overdue;
+            self.shutdown.reported = true;
+            self.shutdown.idle_since_report = true;
+            self.to_replica.push(ToReplica::Idle { active });
+        }
+    }
+
+    fn is_idle(&self) -> bool {
+        self.connections.is_empty()
+            && self.table.is_quiet()
+            && self.outputs.is_empty()
+            && self.to_replica.is_empty()
+            && self.to_shards.iter().all(Outbox::is_empty)
+            && self.setup.from_shards.depth() == 0
     }
 }

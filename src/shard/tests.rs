@@ -1,358 +1,344 @@
-//! Tests that drive one shard through its channels.
+//! Tests that drive one shard through its channels and one client connection.
 
 use std::sync::Arc;
-use std::time::Duration;
 
-use bytes::Bytes;
+use ticketing_protocol::reply::{ErrorCode, Reply};
+use ticketing_protocol::request::Request;
 use ticketing_raftlog::{LogIndex, RecordKind, RecordRef, Term};
 
-use super::state::Shard;
-use super::{ConnectionLimits, Setup};
-use crate::channels::flags::NodeFlags;
+use super::*;
+use crate::channels::messages::LeaderState::{Elected, Follower, Ready};
 use crate::channels::messages::{
-    Committed, CommittedRecord, Forwarded, ForwardedRequest, FromReplica, LeaderState, Records,
-    Restored, SnapshotChunk, ToReplica, ToShard,
+    Committed, CommittedRecord, Forwarded, ForwardedRequest, Records, ToReplica,
 };
-use crate::channels::{Doorbell, Receiver, Sender, channel};
-use crate::limits::SHUTDOWN_TIMEOUT;
-use crate::locks::{Command, HeldLock, LockReply, LockView, Origin, Shape, TableLimits, key_hash};
-use crate::runtime::Clock;
-use crate::security::handshake::HandshakeConfig;
-use crate::security::shared::Shared;
-use crate::security::token::{Token, Tokens};
+use crate::channels::{Doorbell, Receiver, channel};
+use crate::limits::{PARKED_MS, SHUTDOWN_TIMEOUT, STALLED_WRITE};
+use crate::locks::{Command, KeySet, LockReply, ProposalOutcome, TableLimits};
 
-const LEASE_MS: u32 = 10_000;
+/// An encoded key set.
+const SET: &[u8] = b"\x02\x01x\x01y";
 
-/// Shard 0 of a two-shard cluster node, with the other ends of its channels.
+/// The only shard of a cluster's leader. `a` is held with token 1, and `b` with token 2.
 struct Fixture {
     shard: Shard,
-    clock: Clock,
-    commits: Sender<FromReplica>,
-    replica_inbox: Receiver<ToReplica>,
-    requests: Sender<ToShard>,
-    replies: Receiver<ToShard>,
-    // Never read; held only so that the snapshot channel stays open.
-    _chunks: Receiver<SnapshotChunk>,
+    now_ms: u64,
+    client: ConnectionId,
+    replica: Receiver<ToReplica>,
 }
 
 impl Fixture {
     fn new() -> Self {
-        let (clock, doorbell) = (Clock::start(), Doorbell::new());
-        let (to_shard, from_shards) = channel(16, &doorbell);
-        let (to_other, replies) = channel(16, &Doorbell::new());
-        let (commits, from_replica) = channel(16, &doorbell);
-        let (to_replica, replica_inbox) = channel(16, &Doorbell::new());
-        let (to_snapshot, chunks) = channel(16, &Doorbell::new());
-        let tokens = Shared::new(Tokens::one(Token::none()));
-        let shard = Shard::new(Setup {
+        Self::with(|_| {})
+    }
+
+    fn with(adjust: fn(&mut ShardLimits)) -> Self {
+        let doorbell = Doorbell::new();
+        let (to_shard, from_shards) = channel(1, &doorbell);
+        let (to_replica, replica) = channel(16, &doorbell);
+        let mut setup = Setup {
             id: 0,
-            clock,
+            unix_ms: || 0,
             key_seed: 0,
             is_cluster: true,
-            listen: ([127, 0, 0, 1], 0).into(),
-            gate: HandshakeConfig::single(tokens, Duration::from_secs(1), None),
             table: TableLimits::default(),
-            limits: ConnectionLimits {
-                connections: 1,
-                unauthenticated: 1,
-                in_flight: 1,
-                output_bytes: 1,
-            },
-            doorbell,
+            limits: ShardLimits::default(),
             from_shards,
-            from_replica,
-            to_shards: vec![to_shard.clone(), to_other],
+            from_replica: channel(1, &doorbell).1,
+            to_shards: vec![to_shard],
             to_replica,
-            to_snapshot,
+            to_snapshot: channel(1, &doorbell).0,
+            doorbell,
             counters: Arc::default(),
-            flags: Arc::new(NodeFlags::default()),
-        });
-        Self {
-            shard,
-            clock,
-            commits,
-            replica_inbox,
-            requests: to_shard,
-            replies,
-            _chunks: chunks,
-        }
-    }
-
-    fn send(&self, message: FromReplica) {
-        assert!(
-            self.commits.try_send(message).is_ok(),
-            "the channel is full"
-        );
-    }
-
-    /// Forwards a request as if from shard 1.
-    fn forward(&self, request_id: u64, key: &[u8], request: ForwardedRequest) {
-        let mut forwarded = Forwarded::default();
-        let origin = Origin {
-            shard: 1,
-            connection: 0,
-            generation: 0,
-            request_id,
+            flags: Arc::default(),
         };
-        forwarded.push(origin, key_hash(0, key), key, request);
-        let sent = self.requests.try_send(ToShard::Forwarded(forwarded));
-        assert!(sent.is_ok(), "the channel is full");
+        adjust(&mut setup.limits);
+        let mut shard = Shard::new(setup, 0);
+        assert!(shard.admit());
+        let mut f = Self {
+            client: shard.connect(0),
+            shard,
+            now_ms: 0,
+            replica,
+        };
+        f.commit(&encode(grant(b"a")), false);
+        f.commit(&encode(grant(b"b")), false);
+        f.lead(Ready(Term(1)));
+        f
     }
 
-    /// Drains the replies sent to shard 1.
-    fn take_replies(&self) -> Vec<(u64, LockReply)> {
-        let mut take_replies = Vec::new();
-        while let Some(message) = self.replies.try_recv() {
-            let ToShard::Replies { replies, .. } = message else {
-                panic!("{message:?}");
-            };
-            take_replies.extend(replies.iter().map(|(origin, of)| (origin.request_id, *of)));
+    fn handle(&mut self, event: Event<'_>) {
+        assert_eq!(self.shard.handle(self.now_ms * 1_000, event), Ok(()));
+    }
+
+    fn send(&mut self, message: FromReplica) {
+        self.handle(Event::Message(Message::Replica(message)));
+    }
+
+    fn lead(&mut self, state: LeaderState) {
+        self.send(FromReplica::LeaderState(state));
+    }
+
+    fn commit(&mut self, payload: &[u8], own: bool) {
+        let key_hash = key_hash(0, Command::decode(payload).unwrap().key());
+        let index = LogIndex(self.shard.table().applied_index() + 1);
+        let mut record = Vec::new();
+        RecordRef {
+            kind: RecordKind::Command,
+            term: Term(1),
+            index,
+            payload,
         }
-        take_replies
+        .encode(&mut record);
+        self.send(FromReplica::Committed(Committed {
+            buffer: Records::Memory(record.into()),
+            own,
+            since_us: 0,
+            records: vec![CommittedRecord {
+                offset: 0,
+                key_hash,
+            }],
+        }));
     }
 
-    /// Drains the messages sent to the replica.
-    fn messages(&self) -> Vec<ToReplica> {
-        std::iter::from_fn(|| self.replica_inbox.try_recv()).collect()
+    fn request(&mut self, request: Request<'_>) {
+        let mut bytes = Vec::new();
+        request.encode(&mut bytes);
+        self.handle(Event::Bytes(self.client, &bytes));
     }
 
-    /// Forwards a release as if from shard 1.
-    fn release(&self, request_id: u64, key: &[u8], token: u64) {
-        let arrived_ms = self.clock.now_ms();
-        self.forward(
-            request_id,
-            key,
-            ForwardedRequest::Release { arrived_ms, token },
-        );
+    fn forward(&mut self, request_id: u64, key: &[u8], request: ForwardedRequest) {
+        let mut batch = Forwarded::default();
+        batch.push(self.client.origin(0, request_id), 0, key, request);
+        self.handle(Event::Message(Message::Shard(ToShard::Forwarded(batch))));
     }
 
-    fn held_for_ms(&self, key: &[u8]) -> u64 {
-        let held = |lock: LockView<'_>| lock.held_for_ms;
-        let lock = self
-            .shard
-            .table
-            .lock(self.clock.now_ms(), key_hash(0, key), key);
-        lock.map(held).expect("the lock should be held")
+    /// Ends the turn and returns the messages sent to the replica.
+    fn tick(&mut self) -> Vec<ToReplica> {
+        self.shard.tick(self.now_ms * 1_000);
+        std::iter::from_fn(|| self.replica.try_recv()).collect()
+    }
+
+    #[track_caller]
+    fn proposal(&mut self) -> Vec<u8> {
+        match &self.tick()[..] {
+            [ToReplica::Proposals { proposals, .. }] if proposals.len() == 1 => {
+                proposals.payloads().flatten().copied().collect()
+            }
+            other => panic!("expected one proposal, got {other:?}"),
+        }
+    }
+
+    fn drained(&mut self) -> bool {
+        matches!(self.tick()[..], [ToReplica::Drained])
+    }
+
+    fn actions(&mut self) -> Vec<Action> {
+        std::iter::from_fn(|| self.shard.poll_action()).collect()
+    }
+
+    /// Checks that the turn produces exactly these replies, and no message for the replica.
+    #[track_caller]
+    fn expect(&mut self, replies: &[Reply]) {
+        let (messages, mut bytes) = (self.tick(), Vec::new());
+        assert!(messages.is_empty(), "{messages:?}");
+        replies.iter().for_each(|reply| reply.encode(&mut bytes));
+        assert_eq!(self.shard.output(self.client), bytes);
+        self.handle(Event::Written(self.client, bytes.len()));
     }
 }
 
-/// A buffer that sleeps when dropped, to stall the shard between two messages.
-struct SlowDrop(Vec<u8>, Duration);
-
-impl AsRef<[u8]> for SlowDrop {
-    fn as_ref(&self) -> &[u8] {
-        &self.0
-    }
-}
-
-impl Drop for SlowDrop {
-    fn drop(&mut self) {
-        std::thread::sleep(self.1);
-    }
-}
-
-fn granted(index: u64, key: &[u8], stall: Duration) -> FromReplica {
-    let lease_ms = LEASE_MS;
-    committed(index, Command::Grant { key, lease_ms }, false, stall)
-}
-
-fn committed(index: u64, command: Command<'_>, own: bool, stall: Duration) -> FromReplica {
-    let key_hash = key_hash(0, command.key());
+fn encode(command: Command<'_>) -> Vec<u8> {
     let mut payload = Vec::new();
     command.encode(&mut payload);
-    let mut record = Vec::new();
-    RecordRef {
-        kind: RecordKind::Command,
-        term: Term(1),
-        index: LogIndex(index),
-        payload: &payload,
+    payload
+}
+
+fn grant(key: &[u8]) -> Command<'_> {
+    let lease_ms = 60_000;
+    Command::Grant { key, lease_ms }
+}
+
+fn acquire(request_id: u64, key: &[u8]) -> Request<'_> {
+    Request::Acquire {
+        request_id,
+        wait_s: 9,
+        lease_s: 60,
+        key,
     }
-    .encode(&mut record);
-    FromReplica::Committed(Committed {
-        buffer: Records::Memory(Bytes::from_owner(SlowDrop(record, stall))),
-        own,
-        since_us: 0,
-        records: vec![CommittedRecord {
-            offset: 0,
-            key_hash,
-        }],
-    })
+}
+
+fn release(request_id: u64, key: &[u8], token: u64) -> Request<'_> {
+    Request::Release {
+        request_id,
+        token,
+        key,
+    }
+}
+
+fn moved(request_id: u64) -> Reply {
+    let slot = 1;
+    Reply::Moved { request_id, slot }
+}
+
+fn error(request_id: u64, code: ErrorCode) -> Reply {
+    Reply::Error { request_id, code }
 }
 
 #[test]
 fn lease_starts_when_its_message_is_received() {
-    const STALL: Duration = Duration::from_millis(40);
-    let stall_ms = STALL.as_millis() as u64;
-    let mut fixture = Fixture::new();
-    let mut locks = Vec::new();
-    let restored = HeldLock {
-        key: b"restored",
-        shape: Shape::Lock,
-        token: 2,
-        lease_ms: LEASE_MS,
-        left_ms: LEASE_MS,
-    };
-    restored.encode(&mut locks);
-    fixture.send(granted(1, b"first", STALL));
-    fixture.send(FromReplica::Restore(Restored {
-        index: LogIndex(2),
-        locks,
-    }));
-    fixture.send(granted(3, b"second", STALL));
-    fixture.send(granted(4, b"third", Duration::ZERO));
-    fixture.shard.pump();
-    let [third, second, restored, first] =
-        [&b"third"[..], b"second", b"restored", b"first"].map(|key| fixture.held_for_ms(key));
-    // If the shard stalls, locks that it applies afterward must start their leases after the stall.
-    // They may have been granted during the stall, and would otherwise expire early.
-    assert!(restored + stall_ms <= first, "{restored} {first}");
-    assert!(second + stall_ms <= first, "{second} {first}");
-    assert!(third + stall_ms <= second, "{third} {second}");
+    let mut f = Fixture::new();
+    f.now_ms = 40;
+    f.commit(&encode(grant(b"c")), false);
+    let held = f.shard.table().locks(50).map(|lock| lock.held_for_ms);
+    assert_eq!(Vec::from_iter(held), [50, 50, 10]);
 }
 
 #[test]
-fn proposes_nothing_during_the_shutdown_transfer() {
-    let mut fixture = Fixture::new();
-    fixture.send(granted(1, b"seat", Duration::ZERO));
-    fixture.send(FromReplica::LeaderState(LeaderState::Ready(Term(2))));
-    fixture.shard.setup.flags.request_shutdown();
-    fixture.shard.pump();
-    assert!(matches!(
-        fixture.replica_inbox.try_recv(),
-        Some(ToReplica::Drained)
-    ));
-    let arrived_ms = fixture.clock.now_ms();
-    let (token, wait_s, lease_s) = (1, 9, 9);
-    let release = ForwardedRequest::Release { arrived_ms, token };
-    let acquire = ForwardedRequest::Acquire {
-        arrived_ms,
-        wait_s,
-        lease_s,
-    };
-    fixture.forward(7, b"seat", release);
-    fixture.forward(8, b"seat", acquire);
-    fixture.shard.pump();
-    while let Some(message) = fixture.replica_inbox.try_recv() {
-        // No proposal may be sent, because Raft refuses proposals during a transfer.
-        assert!(matches!(message, ToReplica::Idle { .. }), "{message:?}");
+fn frames_may_be_split_anywhere() {
+    let (mut f, mut bytes) = (Fixture::new(), Vec::new());
+    (1..=3).for_each(|id| release(id, b"free", 1).encode(&mut bytes));
+    for size in 1..=bytes.len() {
+        for chunk in bytes.chunks(size) {
+            f.handle(Event::Bytes(f.client, chunk));
+        }
+        f.expect(&[1, 2, 3].map(|request_id| Reply::NotFound { request_id }));
     }
-    assert_eq!(
-        fixture.take_replies(),
-        [],
-        "requests should get no reply until the new leader is known"
-    );
-    fixture.send(FromReplica::LeaderState(LeaderState::Follower(Some(1))));
-    fixture.shard.pump();
-    // NotActive reaches the client as a redirect to the new leader.
-    let messages = [(7, LockReply::NotActive), (8, LockReply::NotActive)];
-    assert_eq!(fixture.take_replies(), messages);
-}
-
-/// A committed Release that this node proposed.
-fn released(index: u64, key: &[u8], token: u64) -> FromReplica {
-    committed(index, Command::Release { key, token }, true, Duration::ZERO)
-}
-
-fn proposes(messages: &[ToReplica]) -> bool {
-    messages
-        .iter()
-        .any(|message| matches!(message, ToReplica::Proposals { .. }))
-}
-
-fn has_drained(messages: &[ToReplica]) -> bool {
-    messages
-        .iter()
-        .any(|message| matches!(message, ToReplica::Drained))
 }
 
 #[test]
-fn new_releases_do_not_delay_draining() {
-    let mut fixture = Fixture::new();
-    fixture.send(granted(1, b"first", Duration::ZERO));
-    fixture.send(granted(2, b"second", Duration::ZERO));
-    fixture.send(FromReplica::LeaderState(LeaderState::Ready(Term(1))));
-    fixture.release(7, b"first", 1);
-    fixture.shard.pump();
-    assert!(proposes(&fixture.messages()));
-    fixture.shard.setup.flags.request_shutdown();
-    fixture.shard.pump();
-    assert!(
-        !has_drained(&fixture.messages()),
-        "the shard should not report Drained while a release is in flight"
-    );
-    fixture.release(8, b"second", 2);
-    fixture.send(released(3, b"first", 1));
-    fixture.shard.pump();
-    let messages = fixture.messages();
-    assert!(
-        has_drained(&messages) && !proposes(&messages),
-        "{messages:?}"
-    );
-    assert_eq!(fixture.take_replies(), [(7, LockReply::Released)]);
-}
-
-#[test]
-fn commits_releases_between_transfer_attempts() {
-    let mut fixture = Fixture::new();
-    for (index, key) in [(1, &b"first"[..]), (2, b"second")] {
-        fixture.send(granted(index, key, Duration::ZERO));
+fn stalled_connection_is_closed_and_its_unwritten_grant_released() {
+    let mut f = Fixture::with(|limits| limits.output_bytes = 1);
+    for (request_id, key) in [(7, b"c"), (8, b"d")] {
+        f.request(acquire(request_id, key));
+        f.proposal();
+        f.commit(&encode(grant(key)), true);
     }
-    fixture.send(FromReplica::LeaderState(LeaderState::Ready(Term(1))));
-    fixture.shard.setup.flags.request_shutdown();
-    fixture.shard.pump();
-    assert!(has_drained(&fixture.messages()));
-    fixture.release(7, b"first", 1);
-    fixture.shard.pump();
-    assert!(
-        !proposes(&fixture.messages()),
-        "releases should not be proposed during the leadership transfer"
-    );
-    fixture.send(FromReplica::TransferFailed);
-    fixture.shard.pump();
-    assert!(proposes(&fixture.messages()));
-    fixture.send(FromReplica::RetryTransfer);
-    fixture.release(8, b"second", 2);
-    fixture.shard.pump();
-    let messages = fixture.messages();
-    assert!(
-        !has_drained(&messages) && !proposes(&messages),
-        "{messages:?}"
-    );
-    fixture.send(released(3, b"first", 1));
-    fixture.shard.pump();
-    assert!(has_drained(&fixture.messages()));
-    assert_eq!(fixture.take_replies(), [(7, LockReply::Released)]);
-    // The leadership transfer's target has started its election but has not won yet.
-    fixture.send(FromReplica::LeaderState(LeaderState::Follower(None)));
-    fixture.shard.pump();
-    assert_eq!(
-        fixture.take_replies(),
-        [],
-        "the request should get no reply until the new leader is known"
-    );
-    fixture.send(FromReplica::LeaderState(LeaderState::Follower(Some(1))));
-    fixture.shard.pump();
-    assert_eq!(fixture.take_replies(), [(8, LockReply::NotActive)]);
+    f.tick();
+    assert_eq!(f.actions(), [Action::Write(f.client); 2]);
+    f.handle(Event::Written(f.client, f.shard.output(f.client).len() - 1));
+    assert!(!f.shard.wants_read(f.client));
+    f.now_ms = millis(STALLED_WRITE);
+    assert_eq!(f.shard.next_deadline_ms(), Some(f.now_ms));
+    f.tick();
+    assert_eq!(f.actions(), [Action::Close(f.client)]);
+    f.handle(Event::Closed(f.client));
+    let (key, token) = (b"d", 4);
+    assert_eq!(f.proposal(), encode(Command::Release { key, token }));
+}
+
+#[test]
+fn undeliverable_reply_on_a_follower_schedules_a_release() {
+    let mut f = Fixture::new();
+    f.request(acquire(7, b"c"));
+    let grant = f.proposal();
+    f.lead(Follower(Some(1)));
+    f.commit(&grant, true);
+    f.handle(Event::Closed(f.client));
+    f.tick();
+    assert_eq!(f.shard.next_deadline_ms(), Some(0));
+    assert!(matches!(f.tick()[..], [ToReplica::Orphan { token: 3, .. }]));
+}
+
+#[test]
+fn parking_is_bounded_and_does_not_bypass_a_full_disk() {
+    let mut f = Fixture::with(|limits| limits.parked = 1);
+    f.lead(Elected);
+    f.request(acquire(7, b"c"));
+    f.request(acquire(8, b"c"));
+    f.expect(&[error(8, ErrorCode::NoLeader)]);
+    f.shard.setup.flags.set_log_full(true);
+    f.lead(Ready(Term(2)));
+    f.expect(&[Reply::Busy { request_id: 7 }]);
+}
+
+#[test]
+fn parked_requests_time_out_in_arrival_order() {
+    let mut f = Fixture::new();
+    f.lead(Elected);
+    f.now_ms = 200;
+    f.request(acquire(7, b"c"));
+    let (arrived_ms, token) = (5, 1);
+    f.forward(8, b"a", ForwardedRequest::Release { arrived_ms, token });
+    assert_eq!(f.shard.next_deadline_ms(), Some(arrived_ms + PARKED_MS));
+}
+
+#[test]
+fn releases_get_definite_replies_after_a_transfer() {
+    let mut f = Fixture::new();
+    f.commit(&encode(grant(b"c")), false);
+    f.request(release(6, b"a", 1));
+    let appended = f.proposal();
+    f.request(release(7, b"b", 2));
+    let (commands, outcome) = (vec![f.proposal()], ProposalOutcome::Dropped);
+    // A duplicate, and a release that has not left the shard.
+    f.request(release(8, b"b", 2));
+    f.request(release(9, b"c", 3));
+    f.send(FromReplica::Transferred);
+    f.lead(Follower(Some(1)));
+    f.expect(&[moved(8), moved(9)]);
+    f.send(FromReplica::Dropped { commands, outcome });
+    f.commit(&appended, true);
+    f.expect(&[moved(7), Reply::Released { request_id: 6 }]);
+    assert_eq!(f.shard.next_deadline_ms(), None, "no grant is orphaned");
+    // The next step-down is unplanned.
+    f.lead(Ready(Term(3)));
+    f.request(release(7, b"b", 2));
+    f.proposal();
+    f.lead(Follower(None));
+    f.expect(&[Reply::Indeterminate { request_id: 7 }]);
+}
+
+#[test]
+fn set_release_is_redirected_after_a_transfer() {
+    let mut f = Fixture::new();
+    let (keys, lease_ms) = (KeySet::parse(SET).unwrap(), 60_000);
+    f.commit(&encode(Command::GrantSet { keys, lease_ms }), false);
+    let (arrived_ms, token) = (0, 3);
+    f.forward(7, SET, ForwardedRequest::ReleaseSet { arrived_ms, token });
+    f.send(FromReplica::Transferred);
+    f.lead(Follower(Some(1)));
+    let out = f.shard.table_outputs();
+    assert!(matches!(out.replies[..], [(_, LockReply::NotActive)]));
+    assert_eq!(out.orphans, []);
+}
+
+#[test]
+fn shutdown_proposes_releases_only_between_transfer_attempts() {
+    let mut f = Fixture::new();
+    f.shard.setup.flags.request_shutdown();
+    assert!(f.drained());
+    f.request(acquire(6, b"c"));
+    f.request(release(7, b"a", 1));
+    f.expect(&[]);
+    f.send(FromReplica::TransferFailed);
+    let proposal = f.proposal();
+    f.send(FromReplica::RetryTransfer);
+    // Draining waits for the release in flight, but not for this new one.
+    f.request(release(8, b"b", 2));
+    f.expect(&[]);
+    f.commit(&proposal, true);
+    assert!(f.drained());
+    f.expect(&[Reply::Released { request_id: 7 }]);
+    // The transfer's target has started its election but has not won yet.
+    f.lead(Follower(None));
+    f.expect(&[]);
+    f.lead(Follower(Some(1)));
+    f.expect(&[moved(6), moved(8)]);
 }
 
 #[test]
 fn rejects_parked_requests_before_the_shutdown_deadline() {
-    let mut fixture = Fixture::new();
-    fixture.send(granted(1, b"seat", Duration::ZERO));
-    fixture.send(FromReplica::LeaderState(LeaderState::Ready(Term(1))));
-    fixture.shard.setup.flags.request_shutdown();
-    let started_ms = fixture.clock.now_ms();
-    fixture.shard.pump();
-    fixture.release(7, b"seat", 1);
-    fixture.shard.pump();
-    assert_eq!(fixture.take_replies(), []);
-    let ends_at_ms = started_ms + SHUTDOWN_TIMEOUT.as_millis() as u64;
-    let check_at_ms = fixture.shard.shutdown.next_deadline_ms();
-    assert!(check_at_ms.is_some_and(|at_ms| at_ms < ends_at_ms));
-    fixture.shard.pump_shutdown(ends_at_ms - 50);
-    // A request that arrives even later in the shutdown is rejected too.
-    fixture.release(8, b"seat", 1);
-    fixture.shard.pump();
-    let messages = [(7, LockReply::NotActive), (8, LockReply::NotActive)];
-    assert_eq!(fixture.take_replies(), messages);
+    let mut f = Fixture::new();
+    f.shard.setup.flags.request_shutdown();
+    assert!(f.drained());
+    f.now_ms = millis(SHUTDOWN_TIMEOUT) - 200;
+    f.request(release(7, b"a", 1));
+    f.expect(&[]);
+    f.now_ms += 150;
+    f.expect(&[error(7, ErrorCode::NotActive)]);
+    f.request(release(8, b"a", 1));
+    f.expect(&[error(8, ErrorCode::NotActive)]);
+    f.now_ms += 50;
+    assert!(matches!(f.tick()[..], [ToReplica::Idle { active: false }]));
+    assert_eq!(f.actions().last(), Some(&Action::Close(f.client)));
 }

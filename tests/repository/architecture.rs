@@ -109,6 +109,7 @@ fn pure_modules_are_deterministic() {
     ];
     for path in [
         "src/locks",
+        "src/shard",
         "raftlog/src/raft",
         "raftlog/src/wal/batch.rs",
         "raftlog/src/format.rs",

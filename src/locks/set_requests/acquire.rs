@@ -1,5 +1,6 @@
 //! Acquiring key sets.
 
+use crate::bug;
 use crate::locks::command::Command;
 use crate::locks::keyset::KeySet;
 use crate::locks::limits::{LEASE_S_MAX, LEASE_S_MIN};
@@ -83,7 +84,7 @@ impl LockTable {
         let encoded = std::mem::take(&mut request.keys);
         let keys = KeySet::known(&encoded);
         let mut last = ReserveResult::Reserved;
-        let mut rest = self.in_order(number, keys).skip(requested);
+        let mut rest = super::reservation_order(number, keys).skip(requested);
         while last == ReserveResult::Reserved
             && let Some((key_index, key)) = rest.next()
         {
@@ -115,30 +116,6 @@ impl LockTable {
             ReserveResult::Queued => {}
             ReserveResult::Refused => self.end_set_request(number, LockReply::Busy, out),
         }
-    }
-
-    /// The set's keys with their positions, in the order in which they must be locked.
-    #[cfg(not(feature = "bugs"))]
-    fn in_order<'a>(
-        &self,
-        _: u32,
-        keys: KeySet<'a>,
-    ) -> impl Iterator<Item = (usize, &'a [u8])> + use<'a> {
-        keys.iter().enumerate()
-    }
-
-    #[cfg(feature = "bugs")]
-    fn in_order<'a>(
-        &self,
-        number: u32,
-        keys: KeySet<'a>,
-    ) -> impl Iterator<Item = (usize, &'a [u8])> + use<'a> {
-        let mut order: Vec<(usize, &'a [u8])> = keys.iter().enumerate().collect();
-        let bug = crate::locks::TableBug::ReservesOutOfOrder;
-        if self.bug == Some(bug) && !number.is_multiple_of(2) {
-            order.reverse();
-        }
-        order.into_iter()
     }
 
     /// Proposes the GrantSet once all keys are reserved.
@@ -234,8 +211,7 @@ impl LockTable {
     /// Releases a granted key set whose token could not be delivered to the client.
     fn release_abandoned_set(&mut self, token: u64, out: &mut Outputs) {
         self.stats.grants_abandoned += 1;
-        #[cfg(feature = "bugs")]
-        if self.bug == Some(crate::locks::TableBug::KeepsAbandonedGrants) {
+        if bug::injected("KeepsAbandonedGrants") {
             return;
         }
         if self.role == Role::Following {

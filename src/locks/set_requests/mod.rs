@@ -6,6 +6,7 @@ mod release;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::bug;
 use crate::locks::keyset::KeySet;
 use crate::locks::reservations::{Reservation, SetMessage};
 use crate::locks::table::LockTable;
@@ -194,6 +195,13 @@ impl SetRequests {
     }
 }
 
+/// The set's keys with their positions, in ascending order so that two sets cannot deadlock.
+fn reservation_order(number: u32, keys: KeySet<'_>) -> impl Iterator<Item = (usize, &[u8])> {
+    let start = usize::from(bug::injected("ReservesOutOfOrder") && number % 2 == 1);
+    let all = || keys.iter().enumerate();
+    all().skip(start).chain(all().take(start))
+}
+
 impl LockTable {
     fn reservation(&self, number: u32, key_index: usize) -> Reservation {
         Reservation {
@@ -227,12 +235,7 @@ impl LockTable {
             }
             State::Releasing | State::Checking { .. } => 0,
         };
-        #[cfg(feature = "bugs")]
-        let requested = match self.bug {
-            Some(crate::locks::TableBug::ReservesOutOfOrder) => usize::MAX,
-            _ => requested,
-        };
-        for (key_index, key) in request.keys().iter().enumerate().take(requested) {
+        for (key_index, key) in reservation_order(number, request.keys()).take(requested) {
             let (reservation, owner) =
                 (self.reservation(number, key_index), self.owners.owner(key));
             match &mut out {
@@ -257,8 +260,7 @@ impl LockTable {
         let mut others: Vec<u16> = owners.filter(|&o| o != self.owners.shard).collect();
         others.sort_unstable();
         others.dedup();
-        #[cfg(feature = "bugs")]
-        if self.bug == Some(crate::locks::TableBug::RepliesBeforeAllApplied) {
+        if bug::injected("RepliesBeforeAllApplied") {
             others.clear();
         }
         let progress = self.set_requests.progress.entry(index).or_default();
@@ -361,7 +363,7 @@ impl LockTable {
     }
 
     /// Fails pending requests after a loss of leadership.
-    pub(in crate::locks) fn step_down_sets(&mut self, out: &mut Outputs) {
+    pub(in crate::locks) fn step_down_sets(&mut self, planned: bool, out: &mut Outputs) {
         for number in self.set_requests.numbers() {
             let Some(request) = self.set_requests.requests.get(&number) else {
                 continue;
@@ -370,6 +372,8 @@ impl LockTable {
                 State::Reserving { .. } | State::Checking { .. } => {
                     self.end_set_request(number, LockReply::NotActive, out);
                 }
+                State::Releasing if planned => {}
+                State::Parked if planned => self.end_set_request(number, LockReply::NotActive, out),
                 State::Releasing | State::Parked => {
                     self.end_set_request(number, LockReply::Indeterminate, out);
                 }
@@ -386,13 +390,5 @@ impl LockTable {
             self.end_set_request(number, LockReply::Indeterminate, out);
         }
         self.set_messages.clear();
-    }
-
-    pub(in crate::locks) fn allows_partial_release(&self) -> bool {
-        #[cfg(feature = "bugs")]
-        if self.bug == Some(crate::locks::TableBug::ReleasesPartOfSet) {
-            return true;
-        }
-        false
     }
 }

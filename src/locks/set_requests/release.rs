@@ -173,8 +173,15 @@ impl LockTable {
         self.applied_here(index, keys, completion, true, out);
     }
 
-    /// Replies Indeterminate to a release.
-    pub(in crate::locks) fn release_unknown(&mut self, number: u32, out: &mut Outputs) {
-        self.end_set_request(number, LockReply::Indeterminate, out);
+    /// Fails a release. Returns whether its client was still waiting.
+    pub(in crate::locks) fn fail_release(
+        &mut self,
+        number: u32,
+        reply: LockReply,
+        out: &mut Outputs,
+    ) -> bool {
+        let waiting = self.set_requests.requests.contains_key(&number);
+        self.end_set_request(number, reply, out);
+        waiting
     }
 }

@@ -321,7 +321,11 @@ impl Node {
             }
             FromReplica::SteppedDown => {
                 self.terms[at] += 1;
-                table.step_down(self.now_ms, &mut self.out);
+                // Every second step-down is a leadership transfer.
+                match self.terms[at] % 4 {
+                    0 => table.step_down_planned(self.now_ms, &mut self.out),
+                    _ => table.step_down(self.now_ms, &mut self.out),
+                }
             }
         }
         self.drain(shard);

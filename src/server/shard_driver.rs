@@ -1,0 +1,240 @@
+//! Runs a [`Shard`] on glommio: one task for its turns, one that accepts, and one per connection
+//! for the handshake and reads.
+
+use std::cell::RefCell;
+use std::future::poll_fn;
+use std::net::SocketAddr;
+use std::ops::ControlFlow;
+use std::rc::Rc;
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use hashbrown::HashMap;
+
+use crate::fatal::Fatal;
+use crate::limits::{ACCEPT_BURST, ACCEPT_BURST_PAUSE, READ_BUFFER_BYTES};
+use crate::metrics::counters::ShardCounters;
+use crate::runtime::{self, Alarm, Clock, Listener, Socket};
+use crate::security::handshake::{self, HandshakeConfig, Outcome};
+use crate::security::tls::ClientStream;
+use crate::shard::{Action, ConnectionId, Event, Setup, Shard};
+
+/// Backoff after a failed accept, which would otherwise spin while file descriptors are exhausted.
+const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
+
+/// Reads per poll of one connection, so that a flooding client cannot starve the others.
+const READS_PER_POLL: usize = 4;
+
+struct Driver {
+    shard: Shard,
+    clock: Clock,
+    counters: Arc<ShardCounters>,
+    /// Each connection's socket and the waker of its task.
+    sockets: HashMap<ConnectionId, (ClientStream, Waker)>,
+    read_buffer: Vec<u8>,
+    /// The time of the first read since the last turn.
+    read_since_us: Option<u64>,
+}
+
+/// Runs a shard until shutdown is complete.
+pub(super) async fn run(setup: Setup, clock: Clock, address: SocketAddr, gate: HandshakeConfig) {
+    let (doorbell, flags) = (Arc::clone(&setup.doorbell), Arc::clone(&setup.flags));
+    let driver = Rc::new(RefCell::new(Driver {
+        counters: Arc::clone(&setup.counters),
+        shard: Shard::new(setup, clock.now_us()),
+        clock,
+        sockets: HashMap::new(),
+        read_buffer: vec![0; READ_BUFFER_BYTES],
+        read_since_us: None,
+    }));
+    let listen = || {
+        let listener = Listener::bind(address).unwrap_or_else(|error| {
+            Fatal::Listen.exit(format_args!(
+                "cannot listen on {address}: {error}; is another process using it?"
+            ))
+        });
+        flags.shard_listens();
+        runtime::spawn_local(accept(Rc::clone(&driver), listener, gate.clone()));
+    };
+    let mut alarm = Alarm::default();
+    loop {
+        let deadline_ms = driver.borrow().shard.next_deadline_ms();
+        let mut waited = false;
+        poll_fn(|cx| {
+            if doorbell.poll_rung(cx).is_ready()
+                || alarm.poll_due(cx, &clock, deadline_ms).is_ready()
+            {
+                return Poll::Ready(());
+            }
+            waited = true;
+            Poll::Pending
+        })
+        .await;
+        if !waited {
+            // Yield to I/O, because messages from other cores can keep this loop busy indefinitely.
+            runtime::yield_to_reactor().await;
+        }
+        if driver.borrow_mut().turn(listen).is_break() {
+            return;
+        }
+    }
+}
+
+async fn accept(driver: Rc<RefCell<Driver>>, listener: Listener, gate: HandshakeConfig) {
+    loop {
+        for _ in 0..ACCEPT_BURST {
+            match listener.accept().await {
+                Ok(socket) if driver.borrow_mut().shard.admit() => {
+                    runtime::spawn_local(connection(Rc::clone(&driver), socket, gate.clone()));
+                }
+                Ok(socket) => socket.close(),
+                Err(error) => {
+                    driver.borrow().counters.accept_errors.add(1);
+                    tracing::warn!("cannot accept a connection: {error}");
+                    runtime::sleep(ACCEPT_PAUSE).await;
+                }
+            }
+        }
+        runtime::sleep(ACCEPT_BURST_PAUSE).await;
+    }
+}
+
+async fn connection(driver: Rc<RefCell<Driver>>, socket: Socket, gate: HandshakeConfig) {
+    let stream = match &gate.tls {
+        None => ClientStream::Plain(socket),
+        Some(tls) => tls.get().accept(socket).unwrap_or_else(|error| {
+            Fatal::Panic.exit(format_args!("cannot create a TLS session: {error}"))
+        }),
+    };
+    let outcome = handshake::accept(&stream, &gate).await;
+    let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
+    let Some(id) = driver.borrow_mut().end_handshake(outcome, stream, waker) else {
+        return;
+    };
+    let read = || poll_fn(|cx| driver.borrow_mut().poll_connection(id, cx));
+    while read().await.is_continue() {
+        runtime::yield_to_reactor().await;
+    }
+}
+
+impl Driver {
+    /// Runs one turn. Returns `Break` once the shard has stopped.
+    fn turn(&mut self, listen: impl Fn()) -> ControlFlow<()> {
+        if let Some(since_us) = self.read_since_us.take() {
+            self.counters
+                .parse_us
+                .record(self.clock.now_us() - since_us);
+        }
+        while let Some(message) = self.shard.next_message() {
+            self.handle(Event::Message(message));
+        }
+        let tick_us = self.clock.now_us();
+        self.shard.tick(tick_us);
+        let mut wrote = false;
+        while let Some(action) = self.shard.poll_action() {
+            match action {
+                Action::Listen => listen(),
+                Action::Write(id) => {
+                    self.write(id);
+                    wrote = true;
+                }
+                Action::ResumeReading(id) => {
+                    if let Some((_, waker)) = self.sockets.get(&id) {
+                        waker.wake_by_ref();
+                    }
+                }
+                Action::Close(id) => self.close(id),
+                Action::Stopped => return ControlFlow::Break(()),
+            }
+        }
+        if wrote {
+            self.counters.reply_us.record(self.clock.now_us() - tick_us);
+        }
+        ControlFlow::Continue(())
+    }
+
+    fn end_handshake(
+        &mut self,
+        outcome: Outcome,
+        stream: ClientStream,
+        waker: Waker,
+    ) -> Option<ConnectionId> {
+        match outcome {
+            Outcome::Accepted => {
+                let id = self.shard.connect(self.clock.now_us());
+                self.sockets.insert(id, (stream, waker));
+                return Some(id);
+            }
+            Outcome::Refused => self.counters.handshakes_refused.add(1),
+            Outcome::Dropped => self.counters.handshakes_dropped.add(1),
+        }
+        self.shard.handshake_failed();
+        stream.close();
+        None
+    }
+
+    /// Continues a blocked write, then reads. Returns `Break` once the connection is closed, or
+    /// `Continue` when the task must yield.
+    fn poll_connection(&mut self, id: ConnectionId, cx: &mut Context<'_>) -> Poll<ControlFlow<()>> {
+        if !self.shard.output(id).is_empty() {
+            self.write(id);
+        }
+        for _ in 0..READS_PER_POLL {
+            let Some((stream, _)) = self.sockets.get(&id) else {
+                return Poll::Ready(ControlFlow::Break(()));
+            };
+            if !self.shard.wants_read(id) {
+                return Poll::Pending;
+            }
+            match ready!(stream.poll_read(cx, &mut self.read_buffer)) {
+                Ok(0) | Err(_) => self.close(id),
+                Ok(read) => {
+                    let buffer = std::mem::take(&mut self.read_buffer);
+                    let now_us = self.handle(Event::Bytes(id, &buffer[..read]));
+                    self.read_since_us.get_or_insert(now_us);
+                    self.read_buffer = buffer;
+                }
+            }
+        }
+        Poll::Ready(ControlFlow::Continue(()))
+    }
+
+    /// Writes as much as the socket accepts. The connection's task is woken when it accepts more.
+    fn write(&mut self, id: ConnectionId) {
+        let Some((stream, waker)) = self.sockets.get(&id) else {
+            return;
+        };
+        let (output, mut cx) = (self.shard.output(id), Context::from_waker(waker));
+        let (mut written, mut failed) = (0, false);
+        while written < output.len() && !failed {
+            match stream.poll_write(&mut cx, &output[written..]) {
+                Poll::Ready(Ok(0) | Err(_)) => failed = true,
+                Poll::Ready(Ok(bytes)) => written += bytes,
+                Poll::Pending => break,
+            }
+        }
+        // Report the bytes even after a failure: the client may have received the grants in them.
+        self.handle(Event::Written(id, written));
+        if failed {
+            self.close(id);
+        }
+    }
+
+    fn close(&mut self, id: ConnectionId) {
+        if let Some((stream, waker)) = self.sockets.remove(&id) {
+            self.handle(Event::Closed(id));
+            stream.close();
+            waker.wake();
+        }
+    }
+
+    /// Passes an event to the shard with a fresh clock reading, and returns that reading.
+    fn handle(&mut self, event: Event<'_>) -> u64 {
+        let now_us = self.clock.now_us();
+        if let Err(error) = self.shard.handle(now_us, event) {
+            error.exit();
+        }
+        now_us
+    }
+}

@@ -1,0 +1,419 @@
+//! Client connections as bytes: admission, in-flight requests, output buffers and backpressure.
+
+use std::collections::{BTreeSet, VecDeque};
+use std::sync::Arc;
+
+use hashbrown::HashTable;
+use slab::Slab;
+use ticketing_protocol::reply::Reply;
+
+use crate::channels::flags::NodeFlags;
+use crate::limits::{SHUTDOWN_IDLE_TIMEOUT, STALLED_READ, STALLED_WRITE};
+use crate::locks::{GrantRef, Origin, key_hash};
+use crate::metrics::counters::ShardCounters;
+
+use super::{Action, Setup, ShardLimits, earliest, millis};
+
+/// The capacity that an emptied output buffer keeps.
+const OUTPUT_KEPT_BYTES: usize = 4_096;
+
+/// Identifies a connection on its shard.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ConnectionId {
+    /// A small index, reused once the connection has closed.
+    pub index: u32,
+    /// Distinguishes connections that have used the same index.
+    pub generation: u32,
+}
+
+impl ConnectionId {
+    /// The connection on which a request arrived.
+    #[must_use]
+    pub fn of(origin: Origin) -> Self {
+        Self {
+            index: origin.connection,
+            generation: origin.generation,
+        }
+    }
+
+    /// The origin of a request that arrived on this connection.
+    #[must_use]
+    pub fn origin(self, shard: u16, request_id: u64) -> Origin {
+        Origin {
+            shard,
+            connection: self.index,
+            generation: self.generation,
+            request_id,
+        }
+    }
+}
+
+/// A request awaiting its reply.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct InFlight {
+    pub request_id: u64,
+    /// The shard that owns the request's key.
+    pub owner: u16,
+    pub is_acquire: bool,
+    pub is_set: bool,
+    /// Wraps after 71 minutes, far longer than any request lasts.
+    pub arrived_us: u32,
+}
+
+/// A shard's connections and the actions pending on them.
+pub(super) struct Connections {
+    limits: ShardLimits,
+    flags: Arc<NodeFlags>,
+    counters: Arc<ShardCounters>,
+    seed: u64,
+    slab: Slab<Connection>,
+    generation: u32,
+    handshakes: u32,
+    /// Connections with replies added in this turn.
+    dirty: Vec<ConnectionId>,
+    /// When each stalled connection will be closed.
+    deadlines: BTreeSet<(u64, ConnectionId)>,
+    actions: VecDeque<Action>,
+}
+
+impl Connections {
+    pub fn new(setup: &Setup) -> Self {
+        Self {
+            limits: setup.limits,
+            flags: Arc::clone(&setup.flags),
+            counters: Arc::clone(&setup.counters),
+            seed: setup.table.origin_seed,
+            slab: Slab::new(),
+            generation: 0,
+            handshakes: 0,
+            dirty: Vec::new(),
+            deadlines: BTreeSet::new(),
+            actions: VecDeque::new(),
+        }
+    }
+
+    /// Admits a new socket if the node is `open` to clients and below its connection limits.
+    pub fn admit(&mut self, open: bool) -> bool {
+        let limits = &self.limits;
+        let admitted = open && self.flags.admit(limits.connections, limits.unauthenticated);
+        self.counters.accepted.add(1);
+        match admitted {
+            true => self.handshakes += 1,
+            false => self.counters.rejected.add(1),
+        }
+        admitted
+    }
+
+    pub fn handshake_failed(&mut self) {
+        self.handshakes -= 1;
+        self.flags.handshake_finished();
+        self.flags.connection_closed();
+    }
+
+    pub fn insert(&mut self, now_ms: u64) -> ConnectionId {
+        self.handshakes -= 1;
+        self.flags.handshake_finished();
+        self.generation = self.generation.wrapping_add(1);
+        let generation = self.generation;
+        let index = self.slab.insert(Connection {
+            generation,
+            seed: self.seed,
+            active_ms: now_ms,
+            ..Connection::default()
+        }) as u32;
+        ConnectionId { index, generation }
+    }
+
+    pub fn remove(&mut self, id: ConnectionId) -> Option<Connection> {
+        if let Some(at_ms) = self.get(id)?.deadline_ms {
+            self.deadlines.remove(&(at_ms, id));
+        }
+        self.flags.connection_closed();
+        Some(self.slab.remove(id.index as usize))
+    }
+
+    pub fn get(&self, id: ConnectionId) -> Option<&Connection> {
+        let connection = self.slab.get(id.index as usize)?;
+        (connection.generation == id.generation).then_some(connection)
+    }
+
+    pub fn get_mut(&mut self, id: ConnectionId) -> Option<&mut Connection> {
+        let connection = self.slab.get_mut(id.index as usize)?;
+        (connection.generation == id.generation).then_some(connection)
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.slab.is_empty()
+    }
+
+    pub fn wants_read(&self, id: ConnectionId) -> bool {
+        self.get(id).is_some_and(|c| c.state == State::Reading)
+    }
+
+    pub fn output(&self, id: ConnectionId) -> &[u8] {
+        self.get(id).map_or(&[], |c| c.output.pending())
+    }
+
+    /// Takes the incomplete frame left by the previous read. `None` if the connection is closing.
+    pub fn begin_read(&mut self, id: ConnectionId) -> Option<Vec<u8>> {
+        let connection = self.get_mut(id).filter(|c| c.state != State::Closing)?;
+        Some(std::mem::take(&mut connection.partial))
+    }
+
+    /// Stores the incomplete frame left by this read.
+    pub fn end_read(&mut self, now_ms: u64, id: ConnectionId, partial: Vec<u8>) {
+        if let Some(connection) = self.get_mut(id) {
+            connection.partial = partial;
+            connection.active_ms = now_ms;
+            self.apply_backpressure(now_ms, id);
+        }
+    }
+
+    /// Buffers a reply until the end of the turn.
+    pub fn reply(&mut self, id: ConnectionId, reply: Reply) {
+        if let Some(connection) = self.get_mut(id) {
+            reply.encode(&mut connection.output.bytes);
+            if !std::mem::replace(&mut connection.dirty, true) {
+                self.dirty.push(id);
+            }
+        }
+    }
+
+    pub fn broadcast(&mut self, reply: Reply) {
+        for id in self.select(|_| true) {
+            self.reply(id, reply);
+        }
+    }
+
+    /// Requests one write for each connection with new replies.
+    pub fn flush(&mut self) {
+        for position in 0..self.dirty.len() {
+            let id = self.dirty[position];
+            if let Some(connection) = self.get_mut(id).filter(|c| c.state != State::Closing) {
+                connection.dirty = false;
+                self.actions.push_back(Action::Write(id));
+            }
+        }
+        self.dirty.clear();
+    }
+
+    pub fn written(&mut self, now_ms: u64, id: ConnectionId, bytes: usize) {
+        let Some(connection) = self.get_mut(id) else {
+            return;
+        };
+        if bytes > 0 {
+            connection.output.advance(bytes);
+            connection.active_ms = now_ms;
+            connection.write_due_ms = None;
+        }
+        if !connection.output.pending().is_empty() {
+            connection
+                .write_due_ms
+                .get_or_insert(now_ms + millis(STALLED_WRITE));
+        }
+        self.apply_backpressure(now_ms, id);
+    }
+
+    /// Requests the driver to close the connection. Returns `false` if it is closing already.
+    pub fn close(&mut self, id: ConnectionId) -> bool {
+        let Some(connection) = self.get_mut(id).filter(|c| c.state != State::Closing) else {
+            return false;
+        };
+        connection.state = State::Closing;
+        self.actions.push_back(Action::Close(id));
+        true
+    }
+
+    pub fn close_all(&mut self) {
+        for id in self.select(|_| true) {
+            self.close(id);
+        }
+    }
+
+    pub fn close_idle(&mut self, now_ms: u64) {
+        for id in self.select(|connection| connection.is_idle(now_ms)) {
+            self.close(id);
+        }
+    }
+
+    pub fn close_stalled(&mut self, now_ms: u64) {
+        while let Some(&(at_ms, id)) = self.deadlines.first()
+            && at_ms <= now_ms
+        {
+            self.deadlines.pop_first();
+            if self.close(id) {
+                self.counters.stalled.add(1);
+            }
+        }
+    }
+
+    pub fn poll_action(&mut self) -> Option<Action> {
+        self.actions.pop_front()
+    }
+
+    pub fn next_deadline_ms(&self) -> Option<u64> {
+        self.deadlines.first().map(|&(at_ms, _)| at_ms)
+    }
+
+    pub fn publish(&self) {
+        self.counters.connections.set(self.slab.len() as u64);
+        self.counters.unauthenticated.set(self.handshakes.into());
+    }
+
+    fn select(&self, wanted: impl Fn(&Connection) -> bool) -> Vec<ConnectionId> {
+        let id = |(index, connection): (usize, &Connection)| ConnectionId {
+            index: index as u32,
+            generation: connection.generation,
+        };
+        let selected = self.slab.iter().filter(|(_, c)| wanted(c));
+        selected.map(id).collect()
+    }
+
+    /// Pauses or resumes reading, and updates the connection's stall deadline.
+    fn apply_backpressure(&mut self, now_ms: u64, id: ConnectionId) {
+        let (connection, limits) = (&mut self.slab[id.index as usize], &self.limits);
+        let at_limit =
+            connection.in_flight() >= limits.in_flight as usize + limits.release_reserve as usize;
+        let pause = at_limit || connection.output.pending().len() >= limits.output_bytes as usize;
+        match connection.state {
+            State::Reading if pause => connection.state = State::Paused,
+            State::Paused if !pause => {
+                connection.state = State::Reading;
+                self.actions.push_back(Action::ResumeReading(id));
+            }
+            _ => {}
+        }
+        let read_due_ms = connection
+            .read_due_ms
+            .or(Some(now_ms + millis(STALLED_READ)));
+        connection.read_due_ms = read_due_ms.filter(|_| at_limit);
+        let deadline_ms = earliest([connection.read_due_ms, connection.write_due_ms]);
+        if let Some(at_ms) = std::mem::replace(&mut connection.deadline_ms, deadline_ms) {
+            self.deadlines.remove(&(at_ms, id));
+        }
+        self.deadlines.extend(deadline_ms.map(|at_ms| (at_ms, id)));
+    }
+}
+
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+enum State {
+    #[default]
+    Reading,
+    /// Too many requests are in flight, or too much output is unwritten.
+    Paused,
+    /// Waiting for the driver to report that the socket is closed.
+    Closing,
+}
+
+/// One authenticated client connection.
+#[derive(Default)]
+pub(super) struct Connection {
+    generation: u32,
+    state: State,
+    /// The hash seed of `in_flight`. It is secret, because clients choose request IDs.
+    seed: u64,
+    in_flight: HashTable<InFlight>,
+    /// The start of a frame that has not arrived in full.
+    partial: Vec<u8>,
+    output: Output,
+    dirty: bool,
+    /// The time of the last read or write.
+    active_ms: u64,
+    /// The deadline for getting below the limit of in-flight requests.
+    read_due_ms: Option<u64>,
+    /// The deadline for the socket to accept more output.
+    write_due_ms: Option<u64>,
+    /// The connection's entry in `Connections::deadlines`.
+    deadline_ms: Option<u64>,
+}
+
+impl Connection {
+    pub fn in_flight(&self) -> usize {
+        self.in_flight.len()
+    }
+
+    pub fn is_in_flight(&self, request_id: u64) -> bool {
+        let hash = id_hash(self.seed, request_id);
+        let found = self.in_flight.find(hash, |r| r.request_id == request_id);
+        found.is_some()
+    }
+
+    pub fn begin_request(&mut self, request: InFlight) {
+        let hash = |request: &InFlight| id_hash(self.seed, request.request_id);
+        self.in_flight.insert_unique(hash(&request), request, hash);
+    }
+
+    pub fn end_request(&mut self, request_id: u64) -> InFlight {
+        let hash = id_hash(self.seed, request_id);
+        match self
+            .in_flight
+            .find_entry(hash, |r| r.request_id == request_id)
+        {
+            Ok(entry) => entry.remove().0,
+            Err(_) => panic!("got a reply for a request that is not in flight"),
+        }
+    }
+
+    /// The acquires in flight, sorted because the hash table's order depends on the CPU.
+    pub fn acquires(&self) -> Vec<InFlight> {
+        let mut acquires = Vec::from_iter(self.in_flight.iter().copied().filter(|r| r.is_acquire));
+        acquires.sort_unstable_by_key(|request| request.request_id);
+        acquires
+    }
+
+    /// Marks the last buffered reply as a grant from shard `owner`.
+    pub fn track_grant(&mut self, owner: u16, grant: GrantRef) {
+        let end = self.output.written + self.output.pending().len() as u64;
+        self.output.grants.push_back((end, owner, grant));
+    }
+
+    /// The grants whose replies were not written in full, with their owning shards.
+    pub fn unwritten_grants(&self) -> impl Iterator<Item = (u16, GrantRef)> {
+        let grants = self.output.grants.iter();
+        grants.map(|&(_, owner, grant)| (owner, grant))
+    }
+
+    fn is_idle(&self, now_ms: u64) -> bool {
+        self.in_flight.is_empty()
+            && self.output.pending().is_empty()
+            && now_ms >= self.active_ms + millis(SHUTDOWN_IDLE_TIMEOUT)
+    }
+}
+
+fn id_hash(seed: u64, request_id: u64) -> u64 {
+    key_hash(seed, &request_id.to_le_bytes())
+}
+
+/// A connection's encoded replies.
+#[derive(Default)]
+struct Output {
+    bytes: Vec<u8>,
+    /// The offset in `bytes` of the first unwritten byte.
+    start: usize,
+    /// Bytes written since the connection opened.
+    written: u64,
+    /// Unwritten grants, each with the stream offset at which its reply ends and its owning shard.
+    grants: VecDeque<(u64, u16, GrantRef)>,
+}
+
+impl Output {
+    fn pending(&self) -> &[u8] {
+        &self.bytes[self.start..]
+    }
+
+    fn advance(&mut self, bytes: usize) {
+        self.start += bytes;
+        self.written += bytes as u64;
+        while self.grants.front().is_some_and(|g| g.0 <= self.written) {
+            self.grants.pop_front();
+        }
+        if self.pending().is_empty() {
+            self.bytes.clear();
+            self.bytes.shrink_to(OUTPUT_KEPT_BYTES);
+            self.start = 0;
+        } else if self.start > OUTPUT_KEPT_BYTES {
+            self.bytes.drain(..self.start);
+            self.start = 0;
+        }
+    }
+}

@@ -1,0 +1,166 @@
+//! Receives and handles messages from the replica and the other shards.
+
+use std::cell::LazyCell;
+
+use ticketing_protocol::reply::Reply;
+
+use crate::channels::messages::{Committed, FromReplica, Restored, ToReplica, ToShard};
+use crate::fatal::{Fatal, FatalError};
+use crate::locks::{Applied, Command, held_locks};
+use crate::metrics::counters::between_us;
+
+use super::requests::PEER;
+use super::{Lifecycle, Message, Setup, Shard};
+
+/// Counts the messages taken from each channel in this turn.
+///
+/// A full outgoing channel never stops the intake, because two shards could then deadlock.
+#[derive(Default)]
+pub(super) struct Inbox {
+    from_replica: usize,
+    from_shards: usize,
+}
+
+impl Inbox {
+    pub fn next(&mut self, setup: &Setup) -> Option<Message> {
+        let limit = setup.limits.messages_per_turn;
+        if self.from_replica < limit
+            && let Some(message) = setup.from_replica.try_recv()
+        {
+            self.from_replica += 1;
+            return Some(Message::Replica(message));
+        }
+        if self.from_shards < limit
+            && let Some(message) = setup.from_shards.try_recv()
+        {
+            self.from_shards += 1;
+            return Some(Message::Shard(message));
+        }
+        None
+    }
+
+    /// Returns whether messages remain for the next turn.
+    pub fn end_turn(&mut self, setup: &Setup) -> bool {
+        *self = Self::default();
+        setup.from_replica.depth() > 0 || setup.from_shards.depth() > 0
+    }
+}
+
+impl Shard {
+    pub(super) fn on_replica_message(&mut self, message: FromReplica) -> Result<(), FatalError> {
+        let now_ms = self.now_ms();
+        match message {
+            FromReplica::Committed(committed) => self.apply(&committed)?,
+            FromReplica::Restore(restored) => self.restore(&restored)?,
+            FromReplica::Snapshot { index } => {
+                self.capture.begin(index);
+                self.table.begin_snapshot(now_ms);
+            }
+            FromReplica::Reset => {
+                self.capture.abort();
+                self.table.reset(now_ms, &mut self.outputs);
+            }
+            FromReplica::Barrier { index } => {
+                self.to_replica.push(ToReplica::BarrierReached { index })
+            }
+            FromReplica::StateSum { index } => {
+                let sum = self.table.state_sum();
+                self.to_replica.push(ToReplica::StateSum { index, sum });
+            }
+            FromReplica::Transferred => self.leadership.transferred(),
+            FromReplica::LeaderState(state) => self.on_leader_state(state),
+            FromReplica::LeaderReady(slot) => self.connections.broadcast(Reply::Leader { slot }),
+            FromReplica::Dropped { commands, outcome } => {
+                for command in &commands {
+                    self.dropped(command, outcome);
+                }
+            }
+            FromReplica::ReadIndexResult { request, is_leader } => {
+                self.on_read_index(request, is_leader)
+            }
+            // A former leader uses the token as its request number.
+            FromReplica::PeerRelease {
+                peer, key, token, ..
+            } => {
+                let number = self.orphans.peer_number(peer);
+                self.submit(self.internal_release(PEER, number, &key, token));
+            }
+            FromReplica::OrphanDone { token } => self.orphans.done(token),
+            FromReplica::SteppedDown => self.shutdown.stepped_down(),
+            FromReplica::TransferFailed => {
+                self.shutdown.transfer_failed();
+                self.retry_parked();
+            }
+            FromReplica::RetryTransfer => self.shutdown.retry_transfer(),
+            FromReplica::ReportIdle => self.shutdown.request_report(),
+            FromReplica::End => self.lifecycle = Lifecycle::Stopping,
+        }
+        Ok(())
+    }
+
+    pub(super) fn on_shard_message(&mut self, message: ToShard) {
+        match message {
+            ToShard::ShardQuery(query) => return self.handle_query(query),
+            ToShard::Forwarded(forwarded) => {
+                for (origin, key_hash, key, request) in forwarded.iter() {
+                    self.route(self.setup.id, origin, key_hash, key, request);
+                }
+            }
+            ToShard::Replies { owner, replies } => {
+                for (origin, reply) in replies {
+                    self.deliver(owner, origin, reply);
+                }
+            }
+            ToShard::SetMessages(messages) => {
+                for message in messages {
+                    self.table
+                        .handle_set_message(self.now_ms(), message, &mut self.outputs);
+                }
+            }
+        }
+        self.shutdown.had_work();
+    }
+
+    fn apply(&mut self, committed: &Committed) -> Result<(), FatalError> {
+        let (now_ms, own) = (self.now_ms(), committed.own);
+        if own {
+            self.shutdown.had_work();
+            let elapsed_us = between_us(committed.since_us, self.now_us as u32);
+            self.setup.counters.apply_us.record(elapsed_us);
+        }
+        // One timestamp serves the whole batch, which can hold thousands of expiries.
+        let unix_ms = LazyCell::new(self.setup.unix_ms);
+        for record in &committed.records {
+            let entry = committed.buffer.record(record.offset);
+            let index = entry.index.0;
+            let command = Command::decode(entry.payload).map_err(|error| {
+                Fatal::Corrupt.error(format_args!(
+                    "cannot decode committed entry {index} ({error}); the log is damaged or from \
+                     another version; do not restart on this data directory"
+                ))
+            })?;
+            let (hash, out) = (record.key_hash, &mut self.outputs);
+            let applied = self.table.apply(now_ms, index, hash, command, own, out);
+            // Expiries replayed at startup are not recent, so the dashboard omits them.
+            if applied == (Applied::Expired { existed: true }) && self.may_listen() {
+                self.inspection.record_expiry(*unix_ms, command);
+            }
+        }
+        Ok(())
+    }
+
+    fn restore(&mut self, restored: &Restored) -> Result<(), FatalError> {
+        let now_ms = self.now_ms();
+        for lock in held_locks(&restored.locks) {
+            if !lock.is_ok_and(|lock| self.table.restore_lock(now_ms, self.hash(lock.key), &lock)) {
+                return Err(Fatal::Corrupt.error(format_args!(
+                    "the snapshot at index {} has a duplicate or invalid lock; it is damaged or \
+                     from another version; do not restart on this data directory",
+                    restored.index
+                )));
+            }
+        }
+        self.table.restored_up_to(restored.index.0);
+        Ok(())
+    }
+}

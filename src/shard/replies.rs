@@ -1,0 +1,110 @@
+//! Routes the lock table's replies to their requesters.
+
+use ticketing_protocol::reply::{ErrorCode, Reply};
+
+use crate::channels::messages::{ForwardedRequest, ToReplica};
+use crate::locks::{LockReply, Origin};
+use crate::metrics::counters::between_us;
+
+use super::requests::{OPERATOR, OWN_ORPHAN, PEER};
+use super::{ConnectionId, Shard};
+
+impl Shard {
+    pub(super) fn route_replies(&mut self) {
+        // Releasing an undeliverable grant can produce further replies.
+        while !self.outputs.replies.is_empty() {
+            let count = self.outputs.replies.len();
+            // Send grants first: the sooner a client has the lock, the sooner it can release it.
+            for grants in [true, false] {
+                for position in 0..count {
+                    let (origin, reply) = self.outputs.replies[position];
+                    if matches!(reply, LockReply::Acquired { .. }) == grants {
+                        self.route_reply(origin, reply);
+                    }
+                }
+            }
+            self.outputs.replies.drain(..count);
+        }
+    }
+
+    fn route_reply(&mut self, origin: Origin, reply: LockReply) {
+        use LockReply::{GroupMismatch, NotFound, Released};
+        match (origin.shard, reply) {
+            (PEER, Released | NotFound | GroupMismatch) => {
+                self.to_replica.push(ToReplica::PeerReleased {
+                    peer: self.orphans.peer(origin.connection),
+                    number: origin.request_id,
+                });
+            }
+            (OWN_ORPHAN, Released | NotFound | GroupMismatch) => {
+                self.orphans.done(origin.request_id)
+            }
+            // The release will be retried.
+            (PEER | OWN_ORPHAN, _) => {}
+            (OPERATOR, _) => {
+                let released = u64::from(reply == Released);
+                self.setup.counters.force_releases.add(released);
+                self.inspection
+                    .finish_force_release(origin.connection, reply);
+            }
+            (shard, _) if shard == self.setup.id => self.deliver(shard, origin, reply),
+            (shard, _) => self.to_shards[usize::from(shard)].reply(origin, reply),
+        }
+    }
+
+    /// Passes a reply from shard `owner` to a client of this shard.
+    pub(super) fn deliver(&mut self, owner: u16, origin: Origin, reply: LockReply) {
+        let (id, request_id) = (ConnectionId::of(origin), origin.request_id);
+        if let Some(connection) = self.connections.get_mut(id) {
+            let request = connection.end_request(request_id);
+            let elapsed_us = between_us(request.arrived_us, self.now_us as u32);
+            match reply {
+                LockReply::Acquired { .. } => self.setup.counters.acquire_us.record(elapsed_us),
+                LockReply::Released => self.setup.counters.release_us.record(elapsed_us),
+                _ => {}
+            }
+            self.reply(id, self.frame(request_id, request.is_set, reply));
+        }
+        if let LockReply::Acquired { grant, .. } = reply {
+            match self.connections.get_mut(id) {
+                Some(connection) => connection.track_grant(owner, grant),
+                None => self.route(owner, origin, 0, &[], ForwardedRequest::Undelivered(grant)),
+            }
+        }
+    }
+
+    /// Counts and buffers the reply to a request.
+    pub(super) fn reply(&mut self, id: ConnectionId, reply: Reply) {
+        let counters = &self.setup.counters;
+        match reply {
+            Reply::Acquired { .. } | Reply::SetAcquired { .. } => counters.replies_acquired.add(1),
+            Reply::Released { .. } | Reply::SetReleased { .. } => counters.replies_released.add(1),
+            Reply::NotFound { .. } => counters.replies_not_found.add(1),
+            Reply::TimedOut { .. } => counters.replies_timed_out.add(1),
+            Reply::Busy { .. } => counters.replies_busy.add(1),
+            Reply::Indeterminate { .. } => counters.replies_indeterminate.add(1),
+            Reply::Moved { .. } => counters.replies_moved.add(1),
+            Reply::Error { .. } => counters.replies_error.add(1),
+            Reply::Leader { .. } => {}
+        }
+        self.connections.reply(id, reply);
+    }
+
+    fn frame(&self, request_id: u64, is_set: bool, reply: LockReply) -> Reply {
+        match reply {
+            LockReply::Acquired { token, .. } if is_set => Reply::SetAcquired { request_id, token },
+            LockReply::Acquired { token, .. } => Reply::Acquired { request_id, token },
+            LockReply::Released if is_set => Reply::SetReleased { request_id },
+            LockReply::Released => Reply::Released { request_id },
+            LockReply::NotFound => Reply::NotFound { request_id },
+            LockReply::TimedOut => Reply::TimedOut { request_id },
+            LockReply::Busy => Reply::Busy { request_id },
+            LockReply::Indeterminate => Reply::Indeterminate { request_id },
+            LockReply::NotActive => self.refusal(request_id),
+            LockReply::GroupMismatch => Reply::Error {
+                request_id,
+                code: ErrorCode::GroupMismatch,
+            },
+        }
+    }
+}

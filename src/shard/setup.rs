@@ -1,0 +1,91 @@
+//! A shard's parameters and limits.
+
+use std::sync::Arc;
+
+use crate::channels::flags::NodeFlags;
+use crate::channels::messages::{FromReplica, SnapshotChunk, ToReplica, ToShard};
+use crate::channels::{Doorbell, Receiver, Sender};
+use crate::limits;
+use crate::locks::TableLimits;
+use crate::metrics::counters::ShardCounters;
+
+/// A shard's parameters.
+#[derive(Debug)]
+pub struct Setup {
+    /// The shard ID, an index into `to_shards`.
+    pub id: u16,
+    /// Supplies the timestamps that the dashboard shows for expiries. No decision depends on it.
+    pub unix_ms: fn() -> u64,
+    /// Seed of the hash that spreads keys over shards.
+    pub key_seed: u64,
+    /// Whether the node runs in cluster mode.
+    pub is_cluster: bool,
+    /// Limits of the lock table.
+    pub table: TableLimits,
+    /// Limits on connections and queues.
+    pub limits: ShardLimits,
+    /// Rung whenever the shard needs a turn.
+    pub doorbell: Arc<Doorbell>,
+    /// From the other shards.
+    pub from_shards: Receiver<ToShard>,
+    /// Receives committed entries and other messages from the Raft loop.
+    pub from_replica: Receiver<FromReplica>,
+    /// One channel per shard, indexed by shard ID. This shard's entry is unused.
+    pub to_shards: Vec<Sender<ToShard>>,
+    /// Sends messages to the Raft loop.
+    pub to_replica: Sender<ToReplica>,
+    /// Carries this shard's snapshot chunks to the Raft loop.
+    pub to_snapshot: Sender<SnapshotChunk>,
+    /// The shard's metrics.
+    pub counters: Arc<ShardCounters>,
+    /// Process-wide flags.
+    pub flags: Arc<NodeFlags>,
+}
+
+/// A shard's bounds, each at least 1. [`crate::limits`] explains the defaults.
+#[derive(Clone, Copy, Debug)]
+pub struct ShardLimits {
+    /// Client connections per node.
+    pub connections: u32,
+    /// Unauthenticated connections per node.
+    pub unauthenticated: u32,
+    /// Requests in flight per connection. Further acquires get Busy.
+    pub in_flight: u32,
+    /// Releases in flight beyond `in_flight`, at which reading pauses.
+    pub release_reserve: u32,
+    /// Bytes of unsent replies per connection, at which reading pauses.
+    pub output_bytes: u32,
+    /// Requests held during a leader change. Further requests are refused.
+    pub parked: usize,
+    /// Orphaned grants awaiting release. Further ones are left to expire.
+    pub orphans: usize,
+    /// Acquires buffered for one other shard. Further acquires get Busy.
+    pub forwarded_acquires: usize,
+    /// Bytes of unsent proposals, at which acquires get Busy.
+    pub proposal_bytes: usize,
+    /// Messages taken from each channel per turn.
+    pub messages_per_turn: usize,
+    /// Locks per snapshot chunk.
+    pub locks_per_chunk: u32,
+    /// Locks scanned per turn for an admin query.
+    pub locks_per_scan: u32,
+}
+
+impl Default for ShardLimits {
+    fn default() -> Self {
+        Self {
+            connections: limits::CONNECTIONS_DEFAULT,
+            unauthenticated: limits::UNAUTHENTICATED_DEFAULT,
+            in_flight: limits::IN_FLIGHT_DEFAULT,
+            release_reserve: limits::IN_FLIGHT_RELEASE_RESERVE,
+            output_bytes: limits::OUTPUT_BYTES_DEFAULT,
+            parked: limits::PARKED_MAX,
+            orphans: limits::ORPHANS_MAX,
+            forwarded_acquires: limits::FORWARD_WAITING_ACQUIRES,
+            proposal_bytes: limits::PROPOSAL_BYTES_WAITING,
+            messages_per_turn: limits::SHARD_MESSAGES_PER_TURN,
+            locks_per_chunk: limits::SNAPSHOT_LOCKS_PER_CHUNK,
+            locks_per_scan: limits::LOCKS_SCANNED_PER_ROUND,
+        }
+    }
+}
