@@ -9,7 +9,7 @@ use ticketing_raftlog::{Durability, NodeId};
 
 use crate::channels::Sender;
 use crate::channels::messages::{FromReplica, ToReplica, ToShard};
-use crate::metrics::cluster_view::ClusterView;
+use crate::metrics::cluster_view::{ClusterState, ClusterView};
 use crate::metrics::counters::{Counter, ReplicaCounters, ShardCounters, StallCounters};
 use crate::runtime;
 
@@ -65,7 +65,7 @@ pub struct NodeStatus {
     pub mode: String,
     /// `sync` or `memory`.
     pub durability: String,
-    /// `starting`, `serving` or `stopping`.
+    /// `starting`, `serving`, `leaderless` or `stopping`.
     pub phase: String,
     /// Number of shards.
     pub shards: usize,
@@ -175,7 +175,16 @@ impl NodeView {
     /// Whether the node is in the `serving` phase.
     #[must_use]
     pub fn is_serving(&self) -> bool {
-        self.phase.load(Ordering::Acquire) == SERVING
+        let state = self.cluster.as_ref().map(|cluster| cluster.get());
+        self.phase(state.as_ref()) == "serving"
+    }
+
+    fn phase(&self, cluster: Option<&ClusterState>) -> &'static str {
+        match self.phase.load(Ordering::Acquire) {
+            SERVING => cluster.map_or("serving", cluster_phase),
+            STOPPING => "stopping",
+            _ => "starting",
+        }
     }
 
     /// Sums a counter over all shards.
@@ -186,11 +195,6 @@ impl NodeView {
     /// Returns the current status.
     #[must_use]
     pub fn status(&self) -> NodeStatus {
-        let phase = match self.phase.load(Ordering::Acquire) {
-            SERVING => "serving",
-            STOPPING => "stopping",
-            _ => "starting",
-        };
         let applied_index = self.consensus.applied_index(&self.shards);
         let own = MemberStatus {
             slot: None,
@@ -244,7 +248,7 @@ impl NodeView {
                 Durability::Memory => "memory",
             }
             .to_owned(),
-            phase: phase.to_owned(),
+            phase: self.phase(state.as_ref()).to_owned(),
             shards: self.shards.len(),
             connections: self.sum(|shard| &shard.connections),
             locks_held: self.sum(|shard| &shard.locks_held),
@@ -263,6 +267,16 @@ impl NodeView {
     }
 }
 
+/// The phase of a cluster node that accepts clients: `serving`, or `leaderless` while it can neither
+/// grant locks nor redirect clients to a leader.
+#[must_use]
+pub fn cluster_phase(state: &ClusterState) -> &'static str {
+    match state.leader_slot {
+        Some(_) => "serving",
+        None => "leaderless",
+    }
+}
+
 fn empty() -> MemberStatus {
     MemberStatus {
         slot: None,
@@ -276,5 +290,40 @@ fn empty() -> MemberStatus {
         synced_index: None,
         lag: None,
         last_contact_ms: None,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_node_without_a_leader_is_not_serving() {
+        let cluster = Arc::new(ClusterView::default());
+        let (id, counters) = (NodeId([1; 16]), Arc::new(ReplicaCounters::new(0)));
+        let view = NodeView::new(
+            id,
+            Durability::Sync,
+            Vec::new(),
+            counters,
+            Some(cluster.clone()),
+        );
+        let check = |leader_slot, phase| {
+            cluster.set(
+                0,
+                ClusterState {
+                    leader_slot,
+                    ..ClusterState::default()
+                },
+            );
+            assert_eq!(view.status().phase, phase);
+            assert_eq!(view.is_serving(), phase == "serving");
+        };
+        check(None, "starting");
+        view.set_serving();
+        check(Some(1), "serving");
+        check(None, "leaderless");
+        view.set_stopping();
+        check(None, "stopping");
     }
 }
