@@ -9,6 +9,8 @@
 
 // `eprintln!` can block or panic; use `ticketing_diagnostics`.
 #![deny(clippy::print_stderr)]
+// `println!` panics if the write fails; use `cli::write_stdout`.
+#![cfg_attr(not(test), deny(clippy::print_stdout))]
 
 pub mod admin;
 pub mod channels;

@@ -18,12 +18,12 @@ pub(super) struct Args {
 
 pub(super) fn run(args: &Args) -> Result<(), Failure> {
     let Some(file) = &args.file else {
-        print!("{}", config::reference());
+        super::write_stdout(config::reference());
         return Ok(());
     };
     let problems = match Config::from_file(file) {
         Ok(_) => {
-            println!("ok");
+            outln!("ok");
             return Ok(());
         }
         Err(problems) => problems,

@@ -97,7 +97,7 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
     match command {
         Command::Init(args) => init(args),
         Command::Fingerprint(args) => {
-            println!("{}", ClusterFile::load(&args.dir)?.identity_fingerprint);
+            outln!("{}", ClusterFile::load(&args.dir)?.identity_fingerprint);
             Ok(())
         }
         Command::AddNode(args) => add_node(args),
@@ -181,14 +181,14 @@ fn init(args: &Init) -> Result<(), Failure> {
     )?;
     // Write `cluster.json` last: its presence shows that initialization completed.
     file.store(dir)?;
-    println!(
+    outln!(
         "cluster {} of {nodes} nodes in {}",
         file.cluster_id,
         dir.display()
     );
-    println!("identity fingerprint {}", file.identity_fingerprint);
+    outln!("identity fingerprint {}", file.identity_fingerprint);
     for slot in 0..nodes {
-        println!(
+        outln!(
             "ticketing serve --config {}",
             dir.join(format!("slot-{slot}")).join(CONFIG_FILE).display()
         );
@@ -278,16 +278,16 @@ fn add_node(args: &AddNode) -> Result<(), Failure> {
         admin_addr: admin_listen,
     });
     cluster.store(&args.dir)?;
-    println!(
+    outln!(
         "created node {node_id} for slot {slot} in {}",
         made.display()
     );
-    println!(
+    outln!(
         "ticketing serve --config {}",
         made.join(CONFIG_FILE).display()
     );
-    println!("ticketing member add-learner --node-id {node_id} --peer-addr {peer_listen}");
-    println!("ticketing member replace --slot {slot} --node-id {node_id}");
+    outln!("ticketing member add-learner --node-id {node_id} --peer-addr {peer_listen}");
+    outln!("ticketing member replace --slot {slot} --node-id {node_id}");
     Ok(())
 }
 

@@ -1,7 +1,6 @@
 //! `ticketing completions` and `ticketing man`
 
 use std::fs;
-use std::io;
 use std::path::PathBuf;
 
 use clap_complete::Shell;
@@ -25,7 +24,10 @@ pub(super) struct Man {
 }
 
 pub(super) fn completions(args: &Completions, cli: &mut clap::Command) -> Result<(), Failure> {
-    clap_complete::generate(args.shell, cli, "ticketing", &mut io::stdout());
+    // `generate` panics if its writer fails.
+    let mut script = Vec::new();
+    clap_complete::generate(args.shell, cli, "ticketing", &mut script);
+    super::write_stdout(String::from_utf8_lossy(&script));
     Ok(())
 }
 

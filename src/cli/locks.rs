@@ -77,12 +77,12 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
         ));
     }
     if args.json {
-        println!(
+        outln!(
             "{}",
             serde_json::to_string_pretty(&locks).map_err(Failure::failed)?
         );
     } else {
-        print!("{}", table(&locks));
+        super::write_stdout(table(&locks));
     }
     Ok(())
 }
@@ -96,7 +96,7 @@ pub(super) fn force_release(args: &ForceRelease) -> Result<(), Failure> {
     args.nodes
         .find()?
         .submit(&command, TIMEOUT, retry_printer())?;
-    println!("released {} (token {})", args.key, args.token);
+    outln!("released {} (token {})", args.key, args.token);
     Ok(())
 }
 

@@ -73,7 +73,7 @@ fn verify(args: &VerifyArgs) -> Result<(), Failure> {
         let location = location.as_ref().map(
             |(file, offset, reason)| json!({ "file": file.display().to_string(), "offset": offset, "reason": reason }),
         );
-        println!(
+        outln!(
             "{}",
             json!({
                 "verdict": verdict,
@@ -94,7 +94,7 @@ fn verify(args: &VerifyArgs) -> Result<(), Failure> {
             })
         );
     } else {
-        println!(
+        outln!(
             "{verdict}: {} entries in {} batches in {} segments, indexes {} to {}, last term {}{}",
             report.entries,
             report.batches,
@@ -109,16 +109,18 @@ fn verify(args: &VerifyArgs) -> Result<(), Failure> {
             }
         );
         if let Some(snapshot) = &report.snapshot {
-            println!(
+            outln!(
                 "snapshot up to index {}, term {}: {} locks held",
-                snapshot.index, snapshot.term, report.snapshot_items
+                snapshot.index,
+                snapshot.term,
+                report.snapshot_items
             );
         }
         if let Some(damaged) = &report.damaged_snapshot {
-            println!("a newer snapshot is damaged but not needed for recovery: {damaged}");
+            outln!("a newer snapshot is damaged but not needed for recovery: {damaged}");
         }
         if let Some((file, offset, reason)) = &location {
-            println!("{} at offset {offset}: {reason}", file.display());
+            outln!("{} at offset {offset}: {reason}", file.display());
         }
     }
     match report.verdict {
@@ -264,7 +266,7 @@ fn is_wanted(args: &DumpArgs, keys: &[Cow<'_, str>]) -> bool {
 
 /// Prints a membership configuration entry.
 fn print_config(args: &DumpArgs, index: u64, term: u64, config: &Config, at: Option<&str>) {
-    println!("{}", config_line(args.json, index, term, config, at));
+    outln!("{}", config_line(args.json, index, term, config, at));
 }
 
 fn config_line(as_json: bool, index: u64, term: u64, config: &Config, at: Option<&str>) -> String {
@@ -323,13 +325,13 @@ fn print_line(
         if let Some(at) = at {
             line["at"] = json!(at);
         }
-        println!("{line}");
+        outln!("{line}");
     } else {
         // Keys cannot contain spaces, so a space is a safe separator.
         let key: String = keys.iter().map(|key| format!(" {key}")).collect();
         let detail = detail.map_or(String::new(), |(name, value)| format!(" {name}={value}"));
         let at = at.map_or(String::new(), |at| format!(" at={at}"));
-        println!("{index} term={term} {what}{key}{detail}{at}");
+        outln!("{index} term={term} {what}{key}{detail}{at}");
     }
 }
 

@@ -100,7 +100,7 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
             };
             let is_in = |status: &NodeStatus| status.members.iter().any(|m| m.node_id == node_id);
             change(&args.nodes, &command, is_in)?;
-            println!("node {node_id} is a learner at {}", args.peer_addr);
+            outln!("node {node_id} is a learner at {}", args.peer_addr);
             Ok(())
         }
         Command::Replace(args) => {
@@ -115,7 +115,7 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
                 others.all(|m| m.node_id == node_id)
             };
             change(&args.nodes, &command, has_it)?;
-            println!("slot {} is now node {node_id}", args.slot);
+            outln!("slot {} is now node {node_id}", args.slot);
             Ok(())
         }
         Command::Remove(args) => {
@@ -129,7 +129,7 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
                 is_leader(status) && status.members.iter().all(|m| m.node_id != node_id)
             };
             change(&args.nodes, &command, is_out)?;
-            println!("node {node_id} was removed");
+            outln!("node {node_id} was removed");
             Ok(())
         }
     }
@@ -138,14 +138,14 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
 fn list(args: &List) -> Result<(), Failure> {
     let status = leader_or_any(&args.nodes.find()?)?;
     if args.json {
-        println!(
+        outln!(
             "{}",
             serde_json::to_string_pretty(&status.members).map_err(Failure::failed)?
         );
         return Ok(());
     }
     for member in &status.members {
-        println!(
+        outln!(
             "{:<4}  {}  {}",
             member.slot.map_or("-".to_owned(), |slot| slot.to_string()),
             member.node_id,
@@ -162,7 +162,7 @@ pub(super) fn transfer(args: &TransferLeader) -> Result<(), Failure> {
         let cluster = status.cluster.as_ref();
         cluster.is_some_and(|cluster| cluster.leader_slot == Some(args.to))
     })?;
-    println!("{condition}");
+    outln!("{condition}");
     Ok(())
 }
 
@@ -182,7 +182,7 @@ pub(super) fn drain(args: &Drain) -> Result<(), Failure> {
             cluster.is_some_and(|c| c.leader_slot.is_some_and(|leader| leader != c.slot))
         },
     )?;
-    println!("drained: this node will avoid leadership until it restarts");
+    outln!("drained: this node will avoid leadership until it restarts");
     Ok(())
 }
 

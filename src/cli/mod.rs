@@ -1,5 +1,12 @@
 //! The command line, one file per subcommand.
 
+/// Like `println!`, but uses [`write_stdout`].
+macro_rules! outln {
+    ($($arg:tt)+) => {
+        $crate::cli::write_stdout(format_args!("{}\n", format_args!($($arg)+)))
+    };
+}
+
 mod admin;
 mod check_config;
 mod cluster;
@@ -11,6 +18,7 @@ mod member;
 mod serve;
 mod status;
 
+use std::io::{self, Write};
 use std::process::ExitCode;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
@@ -93,11 +101,20 @@ impl Failure {
     }
 }
 
+/// Like `print!`, but exits with [`FAILED`] instead of panicking if the write fails.
+fn write_stdout(text: impl std::fmt::Display) {
+    let mut stdout = io::stdout().lock();
+    if let Err(error) = write!(stdout, "{text}").and_then(|()| stdout.flush()) {
+        report_fatal(format_args!("ticketing: cannot write to stdout: {error}"));
+        std::process::exit(FAILED.into());
+    }
+}
+
 /// Exits quietly when stdout is closed, as in `ticketing status | head -n 1`.
 fn exit_on_sigpipe() {
     const ENDED_BY_SIGPIPE: i32 = 128 + SIGPIPE;
     let always = Arc::new(AtomicBool::new(true));
-    // If this fails, printing to a closed pipe panics, which is harmless.
+    // If this fails, printing to a closed pipe is reported as an error.
     let _ = register_conditional_shutdown(SIGPIPE, ENDED_BY_SIGPIPE, always);
 }
 

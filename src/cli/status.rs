@@ -33,15 +33,15 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
             _ => serde_json::to_string_pretty(&list),
         };
         if !list.is_empty() {
-            println!("{}", text.map_err(Failure::failed)?);
+            outln!("{}", text.map_err(Failure::failed)?);
         }
     } else {
         for (at, (address, status)) in reachable.iter().enumerate() {
             if at > 0 {
-                println!();
+                outln!("");
             }
             if several {
-                println!("http://{address}");
+                outln!("http://{address}");
             }
             print(status);
         }
@@ -62,7 +62,7 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
 }
 
 fn print(status: &NodeStatus) {
-    println!(
+    outln!(
         "ticketing {} · {} · {} · {} · {} shard{}",
         status.version,
         status.mode,
@@ -71,12 +71,14 @@ fn print(status: &NodeStatus) {
         status.shards,
         if status.shards == 1 { "" } else { "s" }
     );
-    println!(
+    outln!(
         "locks held {} · waiting {} · connections {}",
-        status.locks_held, status.waiting, status.connections
+        status.locks_held,
+        status.waiting,
+        status.connections
     );
     if let Some(cluster) = &status.cluster {
-        println!(
+        outln!(
             "cluster {} · this node is slot {} · leader {}",
             cluster.cluster_id,
             cluster.slot,
@@ -86,13 +88,21 @@ fn print(status: &NodeStatus) {
             }
         );
     }
-    println!(
+    outln!(
         "{:<4}  {:<32}  {:<9}  {:>6}  {:>17}  {:>17}  {:>17}  {:>6}  {:>9}",
-        "slot", "node id", "role", "term", "committed", "applied", "synced", "lag", "last seen"
+        "slot",
+        "node id",
+        "role",
+        "term",
+        "committed",
+        "applied",
+        "synced",
+        "lag",
+        "last seen"
     );
     let shown = |value: Option<u64>| value.map_or("-".to_owned(), |value| value.to_string());
     for member in &status.members {
-        println!(
+        outln!(
             "{:<4}  {:<32}  {:<9}  {:>6}  {:>17}  {:>17}  {:>17}  {:>6}  {:>9}",
             member.slot.map_or("-".to_owned(), |slot| slot.to_string()),
             member.node_id,

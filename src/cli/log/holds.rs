@@ -135,7 +135,7 @@ impl Replay<'_> {
     fn finish(mut self) -> Result<(), Failure> {
         self.apply_snapshot()?;
         for hold in std::mem::take(&mut self.ledger).finish() {
-            println!("{}", line(self.args.json, &hold, None));
+            outln!("{}", line(self.args.json, &hold, None));
         }
         Ok(())
     }
@@ -147,7 +147,7 @@ impl Replay<'_> {
         }
         for hold in finished {
             let command = self.forced.0.get(&hold.token);
-            println!("{}", line(self.args.json, hold, command));
+            outln!("{}", line(self.args.json, hold, command));
         }
     }
 }
