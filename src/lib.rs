@@ -16,6 +16,7 @@ pub mod admin;
 pub mod channels;
 pub mod cli;
 pub mod config;
+mod disk;
 pub mod fatal;
 pub mod limits;
 pub mod locks;

@@ -4,24 +4,20 @@
 //! its connected peers. A wrong address is harmless, because the handshake verifies the peer's
 //! identity.
 
-use std::cell::RefCell;
 use std::collections::BTreeMap;
-use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::Path;
-use std::rc::Rc;
 
 use serde::{Deserialize, Serialize};
-use ticketing_protocol::peer::{Address, Addresses, AddressesBuffer, Body, Frame};
+use ticketing_protocol::peer::{Address, Addresses, AddressesBuffer, Body};
 use ticketing_raftlog::NodeId;
+use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::raft::Config;
 
-use crate::limits::{PEER_ADDRESSES_MAX, PEER_OUTPUT_BYTES};
-use crate::runtime::{self, spawn_local};
+use crate::limits::PEER_ADDRESSES_MAX;
 
-use super::connection::Connection;
-use super::{Inner, dialer};
+use super::{ConnectionId, DiskOp, Peers};
 
 /// File name in the data directory.
 const FILE: &str = "peer-addresses.json";
@@ -29,6 +25,8 @@ const FILE: &str = "peer-addresses.json";
 #[derive(Debug, Default)]
 pub(super) struct AddressTable {
     entries: BTreeMap<NodeId, SocketAddr>,
+    is_dirty: bool,
+    is_saving: bool,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -39,12 +37,13 @@ struct SavedAddress {
 
 impl AddressTable {
     /// Loads the saved table. Logs a warning and returns an empty one if it is unreadable.
-    pub(super) fn load(data_dir: &Path) -> Self {
+    pub(super) fn load(fs: &Fs, data_dir: &Path) -> Self {
         let path = data_dir.join(FILE);
-        let read = fs::read(&path)
+        let read = fs
+            .read(&path)
             .and_then(|bytes| Ok(serde_json::from_slice::<Vec<SavedAddress>>(&bytes)?));
-        let to_save = match read {
-            Ok(to_save) => to_save,
+        let saved = match read {
+            Ok(saved) => saved,
             Err(error) if error.kind() == io::ErrorKind::NotFound => Vec::new(),
             Err(error) => {
                 tracing::warn!(
@@ -54,30 +53,49 @@ impl AddressTable {
                 Vec::new()
             }
         };
-        let entry =
-            |to_save: SavedAddress| Some((NodeId::parse(&to_save.node_id)?, to_save.address));
+        let entry = |saved: SavedAddress| Some((NodeId::parse(&saved.node_id)?, saved.address));
         Self {
-            entries: to_save
+            entries: saved
                 .into_iter()
                 .filter_map(entry)
                 .take(PEER_ADDRESSES_MAX)
                 .collect(),
+            ..Self::default()
         }
     }
 
-    /// Replaces the saved table atomically. Blocks.
-    fn save(data_dir: &Path, to_save: &[SavedAddress]) -> io::Result<()> {
-        let unfinished = data_dir.join(format!("{FILE}.new"));
-        let mut file = File::create(&unfinished)?;
-        file.write_all(&serde_json::to_vec_pretty(to_save)?)?;
-        file.sync_all()?;
-        fs::rename(&unfinished, data_dir.join(FILE))?;
-        File::open(data_dir)?.sync_all()
+    /// Starts saving the table if it has changed.
+    pub(super) fn poll_save(&mut self, fs: &Fs, data_dir: &Path) -> Option<DiskOp> {
+        if !self.is_dirty || self.is_saving {
+            return None;
+        }
+        (self.is_dirty, self.is_saving) = (false, true);
+        let entry = |(node, &address): (&NodeId, _)| SavedAddress {
+            node_id: node.to_string(),
+            address,
+        };
+        let saved: Vec<_> = self.entries.iter().map(entry).collect();
+        let bytes = serde_json::to_vec_pretty(&saved).expect("strings are serializable");
+        Some(DiskOp::SaveAddresses(
+            fs.clone(),
+            data_dir.join(FILE),
+            bytes,
+        ))
+    }
+
+    pub(super) fn saved(&mut self, result: io::Result<()>) {
+        self.is_saving = false;
+        if let Err(error) = result {
+            tracing::warn!(
+                "cannot save {FILE}: {error}; after a restart this node may only know the \
+                 configured peer addresses"
+            );
+        }
     }
 
     /// Records an address and returns whether the table changed. If the table is full, nodes that
     /// are not cluster members are evicted.
-    pub(super) fn insert(&mut self, config: &Config, node: NodeId, address: SocketAddr) -> bool {
+    fn insert(&mut self, config: &Config, node: NodeId, address: SocketAddr) -> bool {
         if self.entries.get(&node) == Some(&address) {
             return false;
         }
@@ -88,128 +106,72 @@ impl AddressTable {
             return false;
         }
         self.entries.insert(node, address);
+        self.is_dirty = true;
         true
     }
 
     pub(super) fn of(&self, node: NodeId) -> Option<SocketAddr> {
         self.entries.get(&node).copied()
     }
-
-    fn to_save(&self) -> Vec<SavedAddress> {
-        let to_save = |(node, &address): (&NodeId, _)| SavedAddress {
-            node_id: node.to_string(),
-            address,
-        };
-        self.entries.iter().map(to_save).collect()
-    }
 }
 
-impl Inner {
-    /// Members' addresses to dial in addition to the configured ones.
-    pub(super) fn wanted(&self) -> Vec<SocketAddr> {
-        let own = self.setup.node_id;
-        let members = self.known.config.members().filter(|&node| node != own);
-        members
-            .filter_map(|node| self.addresses.of(node))
-            .filter(|address| !self.setup.dial.contains(address))
-            .collect()
+impl Peers {
+    /// Records a new learner's address, as given by the operator. An address that the node has
+    /// announced itself takes precedence.
+    pub fn note_address(&mut self, node: NodeId, address: SocketAddr) {
+        if !self.has_announced(node) && self.addresses.insert(&self.raft.config, node, address) {
+            self.dial();
+            self.setup.doorbell.ring();
+        }
     }
 
     /// Sends this node's address and those of its connected peers.
-    pub(super) fn send_addresses(&self, connection: &Connection) {
+    pub(super) fn send_addresses(&mut self, id: ConnectionId, to: NodeId) {
         let mut listed = AddressesBuffer::default();
         listed.push(self.setup.node_id.0, on_wire(self.setup.listen));
-        for (&node, state) in &self.nodes {
+        for (&node, &address) in &self.addresses.entries {
             // Gossip a node's address only if that node announced it to us directly. Otherwise
             // stale addresses could circulate forever.
-            let announced = state.connections.iter().any(|c| c.announced_address.get());
-            if let Some(address) = self
-                .addresses
-                .of(node)
-                .filter(|_| announced && node != connection.node)
-                && !listed.push(node.0, on_wire(address))
-            {
+            if node != to && self.has_announced(node) && !listed.push(node.0, on_wire(address)) {
                 break;
             }
         }
-        let frame = Frame {
-            term: self.known.term.0,
-            body: Body::Addresses(listed.addresses()),
-        };
-        connection.write(PEER_OUTPUT_BYTES, |out| frame.encode(out));
+        self.send_on(id, self.raft.term, Body::Addresses(listed.addresses()));
     }
-}
 
-/// Handles an Addresses frame.
-pub(super) fn announced(
-    inner: &Rc<RefCell<Inner>>,
-    connection: &Connection,
-    addresses: Addresses<'_>,
-) {
-    let own = inner.borrow().setup.node_id;
-    let mut updated = false;
-    for (node, address) in addresses.iter() {
-        let (node, address) = (NodeId(node), from_wire(address));
-        let mut inner = inner.borrow_mut();
-        let config = inner.known.config;
-        if node == connection.node {
-            let address = match address.ip().is_unspecified() {
-                // The peer listens on a wildcard, so use the connection's remote IP.
-                true => connection
-                    .remote_ip
-                    .map(|ip| SocketAddr::new(ip, address.port())),
-                false => Some(address),
-            };
-            if let Some(address) = address {
-                let first = !connection.announced_address.replace(true);
-                updated |= inner.addresses.insert(&config, node, address) || first;
+    pub(super) fn on_addresses(&mut self, id: ConnectionId, from: NodeId, listed: Addresses<'_>) {
+        let mut updated = false;
+        for (node, address) in listed.iter() {
+            let (node, mut address) = (NodeId(node), from_wire(address));
+            let is_wildcard = address.ip().is_unspecified();
+            if node == from {
+                let connection = self.connection(id);
+                match connection.remote_ip {
+                    _ if !is_wildcard => {}
+                    Some(ip) => address.set_ip(ip),
+                    None => continue,
+                }
+                updated |= !std::mem::replace(&mut connection.has_announced, true);
+            } else if is_wildcard || node == self.setup.node_id || self.has_announced(node) {
+                continue;
             }
-        } else if node != own && !inner.has_announced(node) && !address.ip().is_unspecified() {
-            updated |= inner.addresses.insert(&config, node, address);
+            updated |= self.addresses.insert(&self.raft.config, node, address);
+        }
+        if updated {
+            for (node, id) in self.routes.clone() {
+                if node != from {
+                    self.send_addresses(id, node);
+                }
+            }
+            self.dial();
+            self.setup.doorbell.ring();
         }
     }
-    if updated {
-        for (node, state) in &inner.borrow().nodes {
-            if let Some(sending) = state.sending().filter(|_| *node != connection.node) {
-                inner.borrow().send_addresses(sending);
-            }
-        }
-        changed(inner);
-    }
-}
 
-/// Handles a change to the peer address table: connects to new addresses and saves the table in the
-/// background.
-pub(super) fn changed(inner: &Rc<RefCell<Inner>>) {
-    dial_wanted(inner);
-    inner.borrow_mut().addresses_dirty = true;
-    if std::mem::replace(&mut inner.borrow_mut().addresses_saving, true) {
-        return;
-    }
-    let inner = Rc::clone(inner);
-    spawn_local(async move {
-        while std::mem::replace(&mut inner.borrow_mut().addresses_dirty, false) {
-            let to_save = inner.borrow().addresses.to_save();
-            let data_dir = inner.borrow().setup.data_dir.clone();
-            let saved = runtime::blocking(move || AddressTable::save(&data_dir, &to_save)).await;
-            if let Err(error) = saved {
-                tracing::warn!(
-                    "cannot save {FILE}: {error}; after a restart this node may only know the \
-                     configured peer addresses"
-                );
-            }
-        }
-        inner.borrow_mut().addresses_saving = false;
-    });
-}
-
-/// Starts a dial task for each member address that lacks one.
-pub(super) fn dial_wanted(inner: &Rc<RefCell<Inner>>) {
-    let wanted = inner.borrow().wanted();
-    for address in wanted {
-        if inner.borrow_mut().dialed.insert(address) {
-            spawn_local(dialer::dial(Rc::clone(inner), address));
-        }
+    /// Whether `node` is connected and has announced its address.
+    fn has_announced(&self, node: NodeId) -> bool {
+        let mut connections = self.connections.values();
+        connections.any(|c| c.has_announced && c.admitted() == Some(node))
     }
 }
 
@@ -256,22 +218,29 @@ mod tests {
     #[test]
     fn reloads_saved_table_and_ignores_a_damaged_one() {
         let data_dir = tempfile::tempdir().expect("temp dir");
-        assert!(AddressTable::load(data_dir.path()).entries.is_empty());
+        assert!(
+            AddressTable::load(&Fs::os(), data_dir.path())
+                .entries
+                .is_empty()
+        );
         let mut addresses = AddressTable::default();
         assert!(addresses.insert(&Config::unknown(), node(0), address(0)));
         assert!(!addresses.insert(&Config::unknown(), node(0), address(0)));
         assert!(addresses.insert(&Config::unknown(), node(0), address(1)));
-        AddressTable::save(data_dir.path(), &addresses.to_save()).expect("saved");
-        let read = AddressTable::load(data_dir.path());
+        let save = addresses.poll_save(&Fs::os(), data_dir.path());
+        drop(save.expect("the table changed").run());
+        let read = AddressTable::load(&Fs::os(), data_dir.path());
         assert_eq!(read.entries, BTreeMap::from([(node(0), address(1))]));
         for damaged in [
             "",
             "[{]",
             "[{\"node_id\":\"x\",\"address\":\"127.0.0.1:1\"}]",
         ] {
-            fs::write(data_dir.path().join(FILE), damaged).expect("written");
+            std::fs::write(data_dir.path().join(FILE), damaged).expect("written");
             assert!(
-                AddressTable::load(data_dir.path()).entries.is_empty(),
+                AddressTable::load(&Fs::os(), data_dir.path())
+                    .entries
+                    .is_empty(),
                 "{damaged}"
             );
         }

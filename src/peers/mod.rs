@@ -1,42 +1,44 @@
-//! The peer transport. It runs on the replica's executor.
+//! Connections between nodes, as a sans-IO state machine that the replica owns.
 //!
 //! Each node dials all configured and gossiped addresses. It accepts peers that know the peer token
 //! and pass the identity checks of [`ticketing_raftlog::peers`]. Connections carry traffic both
 //! ways, so a node at an unknown address is reachable as soon as it dials in.
+//!
+//! This file has the replica's side of [`Peers`]. The network driver's side starts at
+//! [`Peers::poll_action`].
 
 mod address_table;
+mod admission;
 mod connection;
 mod convert;
 mod dialer;
+mod disk;
 mod handshake;
-mod unauthenticated;
+mod network;
 
-use std::cell::RefCell;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::io;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::rc::Rc;
 use std::sync::Arc;
-use std::task::Waker;
 
 use ticketing_protocol::peer::{Body, Frame};
-use ticketing_raftlog::peers::{Incarnation, LiveConnection, ProcessId, Reason};
+use ticketing_raftlog::fs::Fs;
+use ticketing_raftlog::peers::{Incarnation, ProcessId, Reason};
 use ticketing_raftlog::raft::{Config, EntryId};
 use ticketing_raftlog::{ClusterId, LogIndex, NodeId, PeersFile, Reserve, Term};
 
 use crate::channels::Doorbell;
-use crate::limits::PEER_OUTPUT_BYTES;
-use crate::runtime::{Clock, ThreadedListener, spawn_local};
+use crate::limits::{PEER_ALIVE_MS, PEER_CONNECT_TIMEOUT, PEER_INPUT_BYTES, PEER_OUTPUT_BYTES};
 use crate::security::shared::Shared;
-use crate::security::tls::PeerTls;
 use crate::security::token::Tokens;
 
 use address_table::AddressTable;
-use connection::Connection;
+use connection::{CloseReason, Connection, State};
 pub use convert::{Received, body};
-use handshake::IdentityChecks;
-use unauthenticated::PendingConnections;
+use dialer::Dialer;
+use disk::RegistryStore;
+pub use disk::{DiskDone, DiskOp};
+pub use network::{Action, ConnectionId};
 
 /// Parameters of the peer transport.
 #[derive(Debug)]
@@ -61,11 +63,11 @@ pub struct Setup {
     pub data_dir: PathBuf,
     /// The secrets that authenticate peers.
     pub tokens: Shared<Tokens>,
-    /// TLS between the nodes, if they use it.
-    pub tls: Option<Shared<PeerTls>>,
-    /// The clock that all cores share.
-    pub clock: Clock,
-    /// Wakes the Raft loop when a peer event is queued.
+    /// The file system that holds `data_dir`.
+    pub fs: Fs,
+    /// Handshake nonces are derived from this seed. It must be secret and new at every start.
+    pub nonce_seed: [u8; 32],
+    /// Rung when there is an event, a disk operation or an earlier deadline.
     pub doorbell: Arc<Doorbell>,
 }
 
@@ -90,12 +92,6 @@ pub enum Event {
     Accepted(NodeId),
 }
 
-/// The handle through which the Raft loop talks to its peers.
-#[derive(Clone)]
-pub struct Peers {
-    inner: Rc<RefCell<Inner>>,
-}
-
 /// The Raft state that handshakes need.
 #[derive(Clone, Copy, Debug)]
 pub struct RaftState {
@@ -109,207 +105,200 @@ pub struct RaftState {
     pub last: EntryId,
 }
 
-pub(crate) struct Inner {
+/// This node's connections to its peers.
+pub struct Peers {
     setup: Setup,
-    known: RaftState,
-    // `None` while a background thread is writing the file.
-    file: Option<PeersFile>,
-    // Disk space that can be freed to save the peers file when the disk is full.
-    reserve: Reserve,
-    // Peer acknowledgments that arrived while the peers file was being written, to record later.
-    acknowledged: VecDeque<Acknowledged>,
-    save_running: bool,
+    raft: RaftState,
+    store: RegistryStore,
     addresses: AddressTable,
-    addresses_dirty: bool,
-    addresses_saving: bool,
-    // Peer addresses learned by gossip for which a connecting task is already running.
-    dialed: BTreeSet<SocketAddr>,
+    dialer: Dialer,
+    connections: BTreeMap<ConnectionId, Connection>,
+    last_id: ConnectionId,
+    // The connection on which frames are sent to each connected peer.
+    routes: BTreeMap<NodeId, ConnectionId>,
     events: VecDeque<Event>,
     event_bytes: usize,
-    // Readers paused by backpressure.
-    paused: Vec<Waker>,
-    nodes: BTreeMap<NodeId, Node>,
-    next_connection: u64,
-    unauthenticated: PendingConnections,
-    checks: IdentityChecks,
+    actions: VecDeque<Action>,
+    now_ms: u64,
+    // No timer expires before this time.
+    deadline_ms: Option<u64>,
     ended: bool,
 }
 
-#[derive(Clone, Copy, Debug)]
-struct Acknowledged {
-    node: NodeId,
-    term: Term,
-    up_to: LogIndex,
-    commit: LogIndex,
-    now_ms: u64,
-}
-
-#[derive(Default)]
-struct Node {
-    connections: Vec<Rc<Connection>>,
-    // The ID of the connection used for sending.
-    sending: Option<u64>,
-}
-
 impl Peers {
-    /// Starts listening and dialing.
-    ///
-    /// # Errors
-    /// The peer address cannot be bound.
-    pub fn start(
+    /// Reads the saved address table, which blocks, and starts dialing.
+    #[must_use]
+    pub fn new(
+        now_us: u64,
         setup: Setup,
-        known: RaftState,
+        raft: RaftState,
         file: PeersFile,
         reserve: Reserve,
-    ) -> io::Result<Self> {
-        let listener = ThreadedListener::bind(setup.listen)?;
-        let dial = setup.dial.clone();
-        let addresses = AddressTable::load(&setup.data_dir);
-        let inner = Rc::new(RefCell::new(Inner {
+    ) -> Self {
+        let mut peers = Self {
+            addresses: AddressTable::load(&setup.fs, &setup.data_dir),
             setup,
-            known,
-            file: Some(file),
-            reserve,
-            acknowledged: VecDeque::new(),
-            save_running: false,
-            addresses,
-            addresses_dirty: false,
-            addresses_saving: false,
-            dialed: BTreeSet::new(),
+            raft,
+            store: RegistryStore::new(file, reserve),
+            dialer: Dialer::default(),
+            connections: BTreeMap::new(),
+            last_id: ConnectionId(0),
+            routes: BTreeMap::new(),
             events: VecDeque::new(),
             event_bytes: 0,
-            paused: Vec::new(),
-            nodes: BTreeMap::new(),
-            next_connection: 0,
-            unauthenticated: PendingConnections::default(),
-            checks: IdentityChecks::default(),
+            actions: VecDeque::new(),
+            now_ms: now_us / 1_000,
+            deadline_ms: None,
             ended: false,
-        }));
-        spawn_local(dialer::accept(Rc::clone(&inner), listener));
-        for address in dial {
-            spawn_local(dialer::dial(Rc::clone(&inner), address));
-        }
-        address_table::dial_wanted(&inner);
-        Ok(Self { inner })
+        };
+        peers.dial();
+        peers
     }
 
-    /// Records a new learner's address, as given by the operator.
-    pub fn note_address(&self, node: NodeId, address: SocketAddr) {
-        let updated = {
-            let mut inner = self.inner.borrow_mut();
-            let config = inner.known.config;
-            // Ignore the operator's address if the node has already announced its own.
-            !inner.has_announced(node) && inner.addresses.insert(&config, node, address)
-        };
-        if updated {
-            address_table::changed(&self.inner);
+    /// Runs the timers that are due.
+    pub fn tick(&mut self, now_us: u64) {
+        self.now_ms = now_us / 1_000;
+        let now_ms = self.now_ms;
+        if self.next_deadline_ms().is_none_or(|at_ms| now_ms < at_ms) {
+            return;
         }
+        for id in self.select(|connection| connection.deadline_ms <= now_ms) {
+            let connection = self.connection(id);
+            if connection.admitted().is_none() {
+                self.close(id, &CloseReason::TimedOut);
+                continue;
+            }
+            // Align the keepalives of all connections, so that they share one wake-up.
+            connection.deadline_ms = (now_ms + 1).next_multiple_of(PEER_ALIVE_MS);
+            if connection.output.unsent().is_empty() {
+                self.send_on(id, self.raft.term, Body::Alive);
+            }
+        }
+        self.dial();
+        let deadlines = self.connections.values().map(|c| c.deadline_ms);
+        self.deadline_ms = deadlines
+            .chain(self.dialer.next_deadline_ms())
+            .chain(self.store.due_ms().filter(|&at_ms| at_ms > now_ms))
+            .min();
+    }
+
+    /// When to call [`Peers::tick`], followed by [`Peers::poll_disk_op`].
+    #[must_use]
+    pub fn next_deadline_ms(&self) -> Option<u64> {
+        self.deadline_ms.filter(|_| !self.ended)
     }
 
     /// Returns the next queued event.
-    pub fn next_event(&self) -> Option<Event> {
-        let mut inner = self.inner.borrow_mut();
-        let event = inner.events.pop_front()?;
+    pub fn next_event(&mut self) -> Option<Event> {
+        let event = self.events.pop_front()?;
         if let Event::Frame(_, received) = &event {
-            inner.event_bytes -= received.byte_len();
-        }
-        if inner.events.is_empty() {
-            for waker in inner.paused.drain(..) {
-                waker.wake();
+            let was_full = self.is_input_full();
+            self.event_bytes -= received.byte_len();
+            if was_full && !self.is_input_full() {
+                let ids = self.connections.keys().copied();
+                self.actions.extend(ids.map(Action::Read));
             }
         }
         Some(event)
     }
 
     /// Updates the Raft state used in handshakes.
-    pub fn set_raft_state(&self, known: RaftState) {
-        let before = std::mem::replace(&mut self.inner.borrow_mut().known, known);
-        if before.config != known.config {
-            address_table::dial_wanted(&self.inner);
+    pub fn set_raft_state(&mut self, raft: RaftState) {
+        let config_changed = self.raft.config != raft.config;
+        self.raft = raft;
+        if config_changed {
+            self.dial();
         }
     }
 
     /// Sends a frame on a best-effort basis. It is dropped if the peer is disconnected or its
     /// buffer is full.
-    pub fn send(&self, to: NodeId, term: Term, body: Body<'_>) {
-        let inner = self.inner.borrow();
-        let Some(connection) = inner.nodes.get(&to).and_then(Node::sending) else {
-            return;
-        };
-        let frame = Frame { term: term.0, body };
-        connection.write(PEER_OUTPUT_BYTES, |out| frame.encode(out));
+    pub fn send(&mut self, to: NodeId, term: Term, body: Body<'_>) {
+        if let Some(&id) = self.routes.get(&to) {
+            self.send_on(id, term, body);
+        }
     }
 
     /// Whether there is a connection with that node.
     #[must_use]
     pub fn is_connected(&self, node: NodeId) -> bool {
-        let inner = self.inner.borrow();
-        inner.nodes.get(&node).is_some_and(|n| n.sending.is_some())
+        self.routes.contains_key(&node)
     }
 
     /// Records that `node` has acknowledged the log up to `up_to`, so that a later loss of those
     /// entries is detected.
     pub fn acknowledged(
-        &self,
+        &mut self,
         node: NodeId,
         term: Term,
         up_to: LogIndex,
         commit: LogIndex,
         now_ms: u64,
     ) {
-        let mut inner = self.inner.borrow_mut();
-        match &mut inner.file {
-            Some(file) => file.acknowledged(node, term, up_to, commit, now_ms),
-            None => inner.acknowledged.push_back(Acknowledged {
-                node,
-                term,
-                up_to,
-                commit,
-                now_ms,
-            }),
-        }
-        let due = inner.file.as_ref().is_some_and(|f| f.is_save_due(now_ms));
-        if due && !inner.save_running {
-            inner.save_running = true;
-            spawn_local(handshake::save(Rc::clone(&self.inner)));
-        }
+        self.store.acknowledged(node, term, up_to, commit, now_ms);
+        self.wake_at(self.store.due_ms());
     }
 
-    /// Whether `node` is a former member. `None` while the peers file is being written.
+    /// Whether `node` is a former member. `None` while its removal is not yet saved.
+    #[must_use]
     pub fn was_removed(&self, node: NodeId) -> Option<bool> {
-        let inner = self.inner.borrow();
-        let file = inner.file.as_ref()?;
-        Some(file.registry().was_removed(node))
+        self.store.was_removed(node)
     }
 
     /// Records the members removed by the committed change from `before` to `now`.
-    pub fn committed(&self, before: Config, now: Config) {
-        spawn_local(handshake::committed(Rc::clone(&self.inner), before, now));
+    pub fn committed(&mut self, before: Config, now: Config) {
+        self.store.committed(&before, &now, self.now_ms);
+        self.wake_at(self.store.due_ms());
     }
 
-    /// Flushes and closes all connections.
-    pub fn end(&self) {
-        let mut inner = self.inner.borrow_mut();
-        inner.ended = true;
-        for node in inner.nodes.values() {
-            for connection in &node.connections {
-                connection.finish();
+    /// Flushes and closes all connections, and makes no new ones.
+    pub fn end(&mut self) {
+        self.ended = true;
+        self.routes.clear();
+        for id in self.select(|c| !matches!(c.state, State::Closing { .. })) {
+            match self.connection(id).admitted() {
+                Some(_) => self.finish(id, None),
+                None => self.close(id, &CloseReason::Shutdown),
             }
         }
-        for waker in inner.paused.drain(..) {
-            waker.wake();
+    }
+
+    /// Dials the configured addresses and the members' addresses, unless they are connected or
+    /// backing off.
+    fn dial(&mut self) {
+        if self.ended {
+            return;
+        }
+        let members = self.raft.config.members();
+        let wanted: Vec<SocketAddr> = members
+            .filter(|&node| node != self.setup.node_id)
+            .filter_map(|node| self.addresses.of(node))
+            .chain(self.setup.dial.iter().copied())
+            .collect();
+        for address in self.dialer.start_due(&wanted, self.now_ms) {
+            let id = self.open(Some(address), Some(address.ip()));
+            self.enter(id, State::Connecting, PEER_CONNECT_TIMEOUT);
+            self.actions.push_back(Action::Dial(id, address));
+        }
+        self.wake_at(self.dialer.next_deadline_ms());
+    }
+
+    fn send_on(&mut self, id: ConnectionId, term: Term, body: Body<'_>) {
+        self.write(id, |out| Frame { term: term.0, body }.encode(out));
+    }
+
+    /// Calls `encode` to append to a connection's output, unless the output is full.
+    fn write(&mut self, id: ConnectionId, encode: impl FnOnce(&mut Vec<u8>)) {
+        let output = &mut self.connection(id).output;
+        let unsent = output.unsent().len();
+        if unsent < PEER_OUTPUT_BYTES {
+            output.append(encode);
+        }
+        if unsent == 0 {
+            self.actions.push_back(Action::Write(id));
         }
     }
-}
 
-impl Node {
-    fn sending(&self) -> Option<&Rc<Connection>> {
-        let id = self.sending?;
-        self.connections.iter().find(|c| c.id == id)
-    }
-}
-
-impl Inner {
     fn push(&mut self, event: Event) {
         if let Event::Frame(_, received) = &event {
             self.event_bytes += received.byte_len();
@@ -318,67 +307,27 @@ impl Inner {
         self.setup.doorbell.ring();
     }
 
-    /// Looks for another process that uses the ID `node`, and returns its most recently active
-    /// connection.
-    fn live(&self, node: NodeId, process: ProcessId) -> Option<LiveConnection> {
-        let now_ms = self.setup.clock.now_ms();
-        let node = self.nodes.get(&node)?;
-        let other = |c: &&Rc<Connection>| c.process != process;
-        let newest = node.connections.iter().filter(other);
-        newest
-            .map(|connection| LiveConnection {
-                process: connection.process,
-                silent_ms: now_ms.saturating_sub(connection.heard_ms.get()),
-            })
-            .min_by_key(|live| live.silent_ms)
+    fn is_input_full(&self) -> bool {
+        self.event_bytes >= PEER_INPUT_BYTES
     }
 
-    /// Whether `node` is connected and has announced its address.
-    fn has_announced(&self, node: NodeId) -> bool {
-        let node = self.nodes.get(&node);
-        node.is_some_and(|node| node.connections.iter().any(|c| c.announced_address.get()))
-    }
-
-    /// Registers an authenticated connection. If the peer has restarted, closes its old
-    /// connections.
-    fn add(&mut self, connection: &Rc<Connection>) {
-        let node = self.nodes.entry(connection.node).or_default();
-        for other in &node.connections {
-            if other.process != connection.process {
-                other.close();
-            }
-        }
-        node.connections.push(Rc::clone(connection));
-        self.send_addresses(connection);
-        self.choose(connection.node);
-    }
-
-    /// Forgets a connection that has closed.
-    fn remove(&mut self, connection: &Rc<Connection>) {
-        if let Some(node) = self.nodes.get_mut(&connection.node) {
-            node.connections.retain(|other| other.id != connection.id);
-            self.choose(connection.node);
+    fn wake_at(&mut self, at_ms: Option<u64>) {
+        if at_ms.unwrap_or(u64::MAX) < self.deadline_ms.unwrap_or(u64::MAX) {
+            self.deadline_ms = at_ms;
+            self.setup.doorbell.ring();
         }
     }
 
-    /// Chooses which connection to use for sending to peer `id`. Emits `Connected` or `Lost` if the
-    /// choice changes.
-    fn choose(&mut self, id: NodeId) {
-        let Some(node) = self.nodes.get_mut(&id) else {
-            return;
-        };
-        // Keep the current connection while it lasts, because switching can lose frames in flight.
-        let stays = node.sending().is_some();
-        if stays {
-            return;
-        }
-        let before = node.sending;
-        let dialed = node.connections.iter().find(|c| c.dialed);
-        node.sending = dialed.or(node.connections.last()).map(|c| c.id);
-        match (before, node.sending) {
-            (_, Some(_)) => self.push(Event::Connected(id)),
-            (Some(_), None) => self.push(Event::Lost(id)),
-            (None, None) => {}
-        }
+    fn connection(&mut self, id: ConnectionId) -> &mut Connection {
+        self.connections.get_mut(&id).expect("an open connection")
+    }
+
+    /// The connections that satisfy `filter`, oldest first.
+    fn select(&self, filter: impl Fn(&Connection) -> bool) -> Vec<ConnectionId> {
+        let selected = self.connections.iter().filter(|(_, c)| filter(c));
+        selected.map(|(&id, _)| id).collect()
     }
 }
+
+#[cfg(test)]
+mod tests;

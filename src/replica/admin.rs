@@ -45,7 +45,7 @@ impl Replica {
         }
         let config = self.core.config().config;
         if let (AdminCommand::AddLearner { node, address }, Some(cluster)) =
-            (request.command, &self.cluster)
+            (request.command, &mut self.cluster)
             && config.slot_of(node).is_none()
         {
             // Record the new node's address even on a follower, because this node may have become

@@ -23,7 +23,7 @@ use super::proposal_batch::{Filled, ProposalQueue};
 use super::shutdown::ShutdownPhase;
 use super::state::Replica;
 use super::tail::{Entries, Proposing};
-use crate::runtime::disk::{exit_on_disk_error, is_full};
+use crate::disk::{exit_on_disk_error, is_full};
 
 /// Bounds the appends per loop iteration when they complete synchronously (memory durability).
 const APPENDS_PER_TURN: usize = 8;

@@ -20,6 +20,8 @@ use crate::locks::ProposalOutcome;
 use crate::metrics::cluster_view::ClusterView;
 use crate::peers::{self, Event, Peers, RaftState, Received};
 use crate::runtime;
+use crate::security::shared::Shared;
+use crate::security::tls::PeerTls;
 
 use super::Setup;
 use super::admin::AdminState;
@@ -36,6 +38,8 @@ pub struct ClusterSetup {
     pub slot: u8,
     /// Parameters of the peer transport.
     pub peers: peers::Setup,
+    /// TLS between the nodes, if they use it.
+    pub tls: Option<Shared<PeerTls>>,
     /// The persisted identities and progress of the other nodes.
     pub file: PeersFile,
     /// The membership configurations recovered from the snapshot and the log.
@@ -147,6 +151,7 @@ fn retire(data_dir: &Path) -> ! {
 impl Cluster {
     /// Listens for the other nodes and dials them.
     pub(super) fn start_with(
+        now_us: u64,
         setup: ClusterSetup,
         core: &Core,
         snapshot: Option<&SnapshotReader>,
@@ -155,13 +160,8 @@ impl Cluster {
         let known = known(core);
         let node_id = setup.peers.node_id;
         let cluster_id = setup.peers.cluster_id;
-        let listen = setup.peers.listen;
         let data_dir = setup.peers.data_dir.clone();
-        let peers = Peers::start(setup.peers, known, setup.file, reserve).unwrap_or_else(|error| {
-            Fatal::Listen.exit(format_args!(
-                "cannot listen for peers on {listen}: {error}; is another process using it?"
-            ))
-        });
+        let peers = Peers::new(now_us, setup.peers, known, setup.file, reserve);
         Self {
             peers,
             outcomes: PendingOutcomes::default(),
@@ -203,10 +203,14 @@ fn known(core: &Core) -> RaftState {
 }
 
 impl Replica {
+    pub(crate) fn peers_mut(&mut self) -> Option<&mut Peers> {
+        Some(&mut self.cluster.as_mut()?.peers)
+    }
+
     /// Handles queued peer events.
     pub(super) fn handle_peer_events(&mut self, now_ms: u64) {
         for _ in 0..PEER_EVENTS_PER_TURN {
-            let Some(cluster) = &self.cluster else {
+            let Some(cluster) = &mut self.cluster else {
                 return;
             };
             let Some(event) = cluster.peers.next_event() else {
@@ -278,9 +282,9 @@ impl Replica {
     }
 
     /// Records a follower's persisted index in the peers file.
-    fn note_acknowledgement(&self, from: NodeId, message: &Message, now_ms: u64) {
+    fn note_acknowledgement(&mut self, from: NodeId, message: &Message, now_ms: u64) {
         if let (Some(cluster), Some(term), Body::Matched { up_to }) =
-            (&self.cluster, self.leading, message.body)
+            (&mut self.cluster, self.leading, message.body)
             && message.term == term
         {
             let commit = self.core.commit();
@@ -328,12 +332,12 @@ impl Replica {
         let (mut bytes, mut config) = (Vec::new(), Vec::new());
         if self.bytes_of(message, &mut bytes).is_some() {
             let body = peers::body(message, &bytes, &mut config);
-            cluster.peers.send(to, message.term, body);
+            self.send_wire(to, message.term, body);
         }
     }
 
-    pub(super) fn send_wire(&self, to: NodeId, term: Term, body: WireBody<'_>) {
-        if let Some(cluster) = &self.cluster {
+    pub(super) fn send_wire(&mut self, to: NodeId, term: Term, body: WireBody<'_>) {
+        if let Some(cluster) = &mut self.cluster {
             cluster.peers.send(to, term, body);
         }
     }
@@ -501,7 +505,7 @@ impl Replica {
     /// Closes the peer connections before the log is closed.
     pub(super) fn leave_cluster(&mut self) {
         debug_assert_ne!(self.stop, ShutdownPhase::Serving);
-        if let Some(cluster) = &self.cluster {
+        if let Some(cluster) = &mut self.cluster {
             cluster.peers.end();
         }
     }

@@ -20,7 +20,7 @@ use crate::runtime;
 use super::restore::Restore;
 use super::snapshots::{Written, compaction_index};
 use super::state::Replica;
-use crate::runtime::disk::{exit_on_disk_error, is_full, restore_reserve, with_reserve};
+use crate::disk::{exit_on_disk_error, is_full, restore_reserve, with_reserve};
 
 /// Builds a snapshot's identifier. It includes a hash of the file's trailer, so that two different
 /// files with the same log index get different identifiers.

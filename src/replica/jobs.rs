@@ -10,7 +10,7 @@ use ticketing_raftlog::{HardState, HardStateStore, LogIndex, Reserve, Segment, S
 use crate::limits::SPARES_AHEAD_FREE;
 use crate::runtime;
 
-use crate::runtime::disk::is_full;
+use crate::disk::is_full;
 
 pub(super) type Job = Pin<Box<dyn Future<Output = Done>>>;
 

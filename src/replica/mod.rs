@@ -22,9 +22,7 @@ mod state;
 mod tail;
 mod timing;
 
-use std::future::poll_fn;
 use std::sync::Arc;
-use std::task::Poll;
 
 use ticketing_raftlog::{
     DataDir, Durability, HardState, HardStateStore, Log, LogIndex, NodeId, SnapshotReader, Term,
@@ -34,11 +32,11 @@ use crate::channels::flags::NodeFlags;
 use crate::channels::messages::{FromReplica, SnapshotChunk, ToReplica};
 use crate::channels::{Doorbell, Receiver, Sender};
 use crate::metrics::counters::ReplicaCounters;
-use crate::runtime::{self, Alarm, Clock};
+use crate::runtime::Clock;
 
 pub use cluster::ClusterSetup;
 pub use snapshots::SnapshotPolicy;
-use state::Replica;
+pub(crate) use state::Replica;
 
 /// The replica's parameters and recovered state.
 #[derive(Debug)]
@@ -79,36 +77,4 @@ pub struct Setup {
     pub flags: Arc<NodeFlags>,
     /// `None` in single mode.
     pub cluster: Option<ClusterSetup>,
-}
-
-/// Runs this node's Raft loop until graceful shutdown completes.
-pub async fn run(setup: Setup) {
-    let doorbell = Arc::clone(&setup.doorbell);
-    let clock = setup.clock;
-    let mut alarm = Alarm::default();
-    let mut replica = Replica::new(setup);
-    let mut is_busy = false;
-    loop {
-        if is_busy {
-            // Without this yield, a busy loop would never submit its writes or read its sockets.
-            runtime::yield_to_reactor().await;
-        }
-        if replica.turn() {
-            break;
-        }
-        let deadline_ms = replica.next_deadline_ms();
-        is_busy = true;
-        poll_fn(|cx| {
-            let rung = doorbell.poll_rung(cx).is_ready();
-            let done = replica.poll_jobs(cx).is_ready();
-            let due = alarm.poll_due(cx, &clock, deadline_ms).is_ready();
-            if rung || done || due {
-                Poll::Ready(())
-            } else {
-                is_busy = false;
-                Poll::Pending
-            }
-        })
-        .await;
-    }
 }

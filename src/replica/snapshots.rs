@@ -23,7 +23,7 @@ use crate::metrics::counters::ReplicaCounters;
 use crate::runtime;
 
 use super::dispatch::Dispatcher;
-use crate::runtime::disk::{exit_on_disk_error, is_full, restore_reserve};
+use crate::disk::{exit_on_disk_error, is_full, restore_reserve};
 
 /// Snapshot thresholds. Reaching either one triggers a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

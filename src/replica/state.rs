@@ -30,7 +30,7 @@ use super::snapshots::Snapshots;
 use super::tail::{Proposing, Tail};
 use super::timing::Commits;
 
-pub(super) struct Replica {
+pub(crate) struct Replica {
     pub(super) clock: Clock,
     // When this loop iteration started, in microseconds.
     pub(super) now_us: u64,
@@ -101,7 +101,7 @@ pub(super) struct Replica {
 }
 
 impl Replica {
-    pub(super) fn new(setup: Setup) -> Self {
+    pub(crate) fn new(setup: Setup) -> Self {
         // Start applying at the log's first entry; the shards load earlier state from the snapshot.
         let first = setup.log.index().base().next();
         let shards = setup.to_shards.len();
@@ -115,9 +115,15 @@ impl Replica {
             )),
         };
         let snapshot = setup.snapshot.as_ref();
-        let cluster = setup
-            .cluster
-            .map(|cluster| Cluster::start_with(cluster, &core, snapshot, setup.log.reserve()));
+        let cluster = setup.cluster.map(|cluster| {
+            Cluster::start_with(
+                setup.clock.now_us(),
+                cluster,
+                &core,
+                snapshot,
+                setup.log.reserve(),
+            )
+        });
         let mut dispatcher = Dispatcher::new(setup.key_seed, setup.to_shards, first);
         if cluster.is_some() {
             dispatcher.hash_every(STATE_HASH_EVERY);
@@ -179,9 +185,12 @@ impl Replica {
     }
 
     /// Runs one loop iteration without blocking. Returns `true` once shutdown is complete.
-    pub(super) fn turn(&mut self) -> bool {
+    pub(crate) fn turn(&mut self) -> bool {
         self.now_us = self.clock.now_us();
         let now_ms = self.now_us / 1_000;
+        if let Some(cluster) = &mut self.cluster {
+            cluster.peers.tick(self.now_us);
+        }
         self.step(Input::Tick { now_ms });
         let appended = self.disk.take_done();
         let has_appended = appended.is_some();
@@ -252,7 +261,7 @@ impl Replica {
     }
 
     /// When the loop must run again if no event arrives.
-    pub(super) fn next_deadline_ms(&self) -> Option<u64> {
+    pub(crate) fn next_deadline_ms(&self) -> Option<u64> {
         let now_ms = self.clock.now_ms();
         // If a shard's channel is full, retry in 1 ms: nothing wakes this loop when space frees up.
         let channel_ms = self.dispatcher.is_parked().then_some(now_ms + 1);
@@ -268,7 +277,11 @@ impl Replica {
         let is_ticking = self.cluster.is_some() && self.stop == ShutdownPhase::Serving;
         let cluster_ms = is_ticking.then(|| self.core.next_deadline_ms());
         let disk_ms = [spare_ms, ahead_ms, snapshot_ms, received_ms];
-        [channel_ms, mark_ms, cluster_ms]
+        let peers_ms = self
+            .cluster
+            .as_ref()
+            .and_then(|c| c.peers.next_deadline_ms());
+        [channel_ms, mark_ms, cluster_ms, peers_ms]
             .into_iter()
             .chain(disk_ms)
             .flatten()
@@ -276,7 +289,7 @@ impl Replica {
     }
 
     /// Polls all disk work. Ready if any of it completed.
-    pub(super) fn poll_jobs(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    pub(crate) fn poll_jobs(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut any = Poll::Pending;
         if let Some(restore) = &mut self.restore
             && let Poll::Ready(all) = restore.poll_job(cx, &mut self.dispatcher)

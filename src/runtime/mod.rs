@@ -4,7 +4,6 @@
 //! Sockets, files and timers belong to one executor and never leave its thread.
 
 mod cores;
-pub(crate) mod disk;
 mod executor;
 mod fd;
 mod file;

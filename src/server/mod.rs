@@ -19,8 +19,10 @@ use crate::server::signals::{SignalAction, SignalWatcher};
 
 pub mod crash;
 mod open;
+mod peer_transport;
 mod preflight;
 mod random;
+mod replica_driver;
 mod secrets;
 mod shard_driver;
 mod signals;

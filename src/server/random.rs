@@ -2,9 +2,9 @@
 
 use crate::fatal::Fatal;
 
-/// A random 128-bit ID.
-pub(super) fn random_id() -> [u8; 16] {
-    let mut id = [0; 16];
+/// A random ID or seed of `N` bytes.
+pub(super) fn random_id<const N: usize>() -> [u8; N] {
+    let mut id = [0; N];
     random(&mut id);
     id
 }

@@ -199,7 +199,7 @@ impl Wiring {
             && let Some(consensus) = shared.take()
         {
             running.push(executor("consensus", cores.first().copied(), move || {
-                replica::run(consensus)
+                super::replica_driver::run(consensus)
             }));
         }
         for (id, part) in self.shards.into_iter().enumerate() {
@@ -230,7 +230,8 @@ impl Wiring {
             let colocated = shared.take();
             let core = cores.get(running.len()).copied();
             let shard = executor(&name, core, move || async move {
-                let consensus = colocated.map(|setup| runtime::spawn_local(replica::run(setup)));
+                let consensus =
+                    colocated.map(|setup| runtime::spawn_local(super::replica_driver::run(setup)));
                 super::shard_driver::run(setup, clock, listen, gate).await;
                 if let Some(consensus) = consensus {
                     consensus.await;
@@ -276,10 +277,11 @@ impl Wiring {
                 dial: cluster.addresses.iter().filter(own).copied().collect(),
                 data_dir: config.data_dir.clone(),
                 tokens: self.secrets.peer_tokens.clone(),
-                tls: self.secrets.peer_tls.clone(),
-                clock: self.clock,
+                fs: opened.log.fs().clone(),
+                nonce_seed: random_id(),
                 doorbell: Arc::clone(&self.replica_doorbell),
             },
+            tls: self.secrets.peer_tls.clone(),
             file: member.peers,
             configs: member.configs,
             seed: secret_seed(),

@@ -23,7 +23,7 @@ pub(crate) const PEERS_TEMP_FILE: &str = "peers.new";
 ///
 /// After an error, the file has either its old or its new content. [`PeersFile::save`] may be
 /// retried after running out of disk space or file descriptors. Other errors are fatal.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 pub struct PeersFile {
     fs: Fs,
     dir: PathBuf,
@@ -81,6 +81,17 @@ impl PeersFile {
     #[must_use]
     pub fn registry(&self) -> &PeerRegistry {
         &self.registry
+    }
+
+    /// Durably replaces the file's contents with `registry`. Blocks.
+    ///
+    /// # Errors
+    /// Any I/O error.
+    pub fn replace(&mut self, registry: &PeerRegistry) -> io::Result<()> {
+        let bytes = encode(self.cluster_id, self.node_id, registry);
+        self.fs.replace_synced(&self.dir.join(PEERS_FILE), &bytes)?;
+        self.registry.clone_from(registry);
+        Ok(())
     }
 
     /// Durably stores the history returned by [`crate::peers::Admission::check`], if it changed.

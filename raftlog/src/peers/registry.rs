@@ -34,6 +34,12 @@ impl PeerHistory {
         }
     }
 
+    /// The peer's latest process.
+    #[must_use]
+    pub fn process(&self) -> ProcessId {
+        self.process
+    }
+
     /// Records that the peer acknowledged entries through `up_to` while this node led in `term`.
     pub fn record_ack(&mut self, term: Term, up_to: LogIndex) {
         let (newest, last) = self.acknowledged;

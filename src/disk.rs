@@ -6,7 +6,7 @@ use std::io;
 use rustix::io::Errno;
 use ticketing_raftlog::{Reserve, is_disk_full};
 
-use crate::fatal::Fatal;
+use crate::fatal::{Fatal, FatalError};
 
 /// Whether the error is a lack of disk space or file descriptors.
 pub(crate) fn is_full(error: &io::Error) -> bool {
@@ -38,13 +38,18 @@ pub(crate) fn restore_reserve(reserve: &Reserve) {
     let _ = reserve.hold();
 }
 
-/// Exits if a disk operation failed, because the state on disk is then unknown.
+/// The error for a failed disk operation, after which the state on disk is unknown.
+pub(crate) fn disk_error(error: &io::Error, operation: &str) -> FatalError {
+    Fatal::Disk.error(format_args!(
+        "{operation} failed: {error}; exiting because the state on disk is unknown; check the \
+         disk, then restart"
+    ))
+}
+
+/// Exits if a disk operation failed.
 pub(crate) fn exit_on_disk_error(result: io::Result<()>, operation: &str) {
     if let Err(error) = result {
-        Fatal::Disk.exit(format_args!(
-            "{operation} failed: {error}; exiting because the state on disk is unknown; check the \
-             disk, then restart"
-        ));
+        disk_error(&error, operation).exit();
     }
 }
 

@@ -1,0 +1,130 @@
+//! Identity checks of authenticated peers.
+//!
+//! A successful check updates the in-memory registry and disconnects the node's other processes in
+//! one step, so concurrent handshakes cannot admit two processes. The connection carries frames only
+//! after the identity is saved.
+
+use std::time::Duration;
+
+use ticketing_raftlog::peers::{Admission, Claim, LiveConnection, Reason, Refusal};
+
+use crate::limits::{PEER_ALIVE_MS, PEER_IDENTITY_CHECKS_MAX};
+
+use super::connection::{CloseReason, Connection, State};
+use super::handshake::Transcript;
+use super::{Action, ConnectionId, Event, Peers};
+
+impl Peers {
+    /// The identity that the peer on this connection claimed, and whether this node admitted it.
+    /// `None` before the decision and after the connection has closed.
+    #[must_use]
+    pub fn admission(&self, id: ConnectionId) -> Option<(Claim, Result<(), Reason>)> {
+        match self.connections.get(&id)?.state {
+            State::Admitted(claim) => Some((claim, Ok(()))),
+            State::Closing { refused } => refused.map(|(claim, reason)| (claim, Err(reason))),
+            _ => None,
+        }
+    }
+
+    pub(super) fn begin_identity_check(
+        &mut self,
+        id: ConnectionId,
+        transcript: Transcript,
+    ) -> Result<(), String> {
+        let node = transcript.claim().node_id;
+        let waiting = self.select(
+            |c| matches!(&c.state, State::Checking(other) if other.claim().node_id == node),
+        );
+        if waiting.len() >= PEER_IDENTITY_CHECKS_MAX {
+            return Err(
+                "earlier handshakes with this peer are still waiting for the disk to save \
+                        the peer's identity"
+                    .into(),
+            );
+        }
+        self.connection(id).state = State::Checking(transcript);
+        self.check_identity(id);
+        Ok(())
+    }
+
+    /// Admits or refuses the peer, unless its identity must be saved first. The check then runs
+    /// again after the save, because the peer may have been removed in the meantime.
+    pub(super) fn check_identity(&mut self, id: ConnectionId) {
+        let Some(Connection {
+            state: State::Checking(transcript),
+            dialed,
+            ..
+        }) = self.connections.get(&id)
+        else {
+            return;
+        };
+        let (transcript, dialed) = (transcript.clone(), *dialed);
+        let claim = transcript.claim();
+        let refusal = self.register(&claim).err();
+        if refusal.is_none() && !self.store.ensure_saved(claim.node_id) {
+            return self.setup.doorbell.ring();
+        }
+        if dialed.is_none() {
+            let verdict = transcript.verdict(refusal.as_ref().map(Refusal::reason));
+            self.write(id, |out| out.extend(verdict));
+        }
+        match refusal {
+            None => self.admit(id, claim),
+            Some(refusal) => {
+                self.handshake_failed(dialed, &refusal.to_string());
+                self.finish(id, Some((claim, refusal.reason())));
+            }
+        }
+    }
+
+    /// Checks `claim` and makes its process the only one with that node ID.
+    fn register(&mut self, claim: &Claim) -> Result<(), Refusal> {
+        let other_process = |connection: &Connection| {
+            let other = connection.claim()?;
+            let is_rival = other.node_id == claim.node_id && other.process != claim.process;
+            is_rival.then_some(LiveConnection {
+                process: other.process,
+                silent_ms: self.now_ms.saturating_sub(connection.heard_ms),
+            })
+        };
+        let others = self.connections.values().filter_map(other_process);
+        let live = others.min_by_key(|live| live.silent_ms);
+        let admission = Admission {
+            cluster_id: self.setup.cluster_id,
+            config: &self.raft.config,
+            leads: self.raft.is_leader,
+            registry: self.store.registry(),
+        };
+        let history = admission.check(live.as_ref(), claim)?;
+        if claim.node_id == self.setup.node_id {
+            return Err(Refusal::DuplicateProcess(claim.node_id));
+        }
+        for id in self.select(|connection| other_process(connection).is_some()) {
+            self.close(id, &CloseReason::Evicted);
+        }
+        self.store
+            .remember(&self.raft.config, claim.node_id, history);
+        Ok(())
+    }
+
+    fn admit(&mut self, id: ConnectionId, claim: Claim) {
+        let node = claim.node_id;
+        self.enter(
+            id,
+            State::Admitted(claim),
+            Duration::from_millis(PEER_ALIVE_MS),
+        );
+        self.connection(id).heard_ms = self.now_ms;
+        if let Some(address) = self.connection(id).dialed {
+            self.dialer.target(address).admitted(node);
+        }
+        self.send_addresses(id, node);
+        // Keep an existing route while it lasts, because switching can lose frames in flight.
+        if *self.routes.entry(node).or_insert(id) == id {
+            self.push(Event::Connected(node));
+        }
+        // Frames that arrived during the save may have filled the small handshake buffer.
+        self.actions.push_back(Action::Read(id));
+        self.parse_input(id);
+    }
+}

@@ -1,0 +1,274 @@
+//! The network driver's side of [`Peers`]: opening, reading, writing and closing connections.
+
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+
+use ticketing_protocol::peer::hello::DIALER_REPLY_LEN;
+use ticketing_protocol::peer::{Body, Parsed, parse};
+use ticketing_raftlog::NodeId;
+use ticketing_raftlog::peers::{Claim, Reason};
+
+use crate::limits::{PEER_HANDSHAKE_TIMEOUT, PEER_READ_BYTES, PEER_UNAUTHENTICATED_MAX};
+
+use super::connection::{CloseReason, Connection, State};
+use super::{Event, Peers, convert};
+
+/// Identifies a connection. IDs are never reused, and calls for a closed connection do nothing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub struct ConnectionId(pub u64);
+
+/// Work for the network driver.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Action {
+    /// Connect, then call [`Peers::connected`] or [`Peers::closed`].
+    Dial(ConnectionId, SocketAddr),
+    /// Write [`Peers::output`] until it is empty.
+    Write(ConnectionId),
+    /// Resume reading, if [`Peers::read_buffer`] had paused it.
+    Read(ConnectionId),
+    /// All output is written. Shut down the write side and keep reading.
+    Finish(ConnectionId),
+    /// Close the socket, or stop connecting. This is the last action of every connection.
+    Close(ConnectionId),
+}
+
+impl Peers {
+    /// Returns the next action. Any `&mut self` method can queue actions, without ringing the
+    /// doorbell.
+    pub fn poll_action(&mut self) -> Option<Action> {
+        self.actions.pop_front()
+    }
+
+    /// Registers an inbound connection.
+    pub fn accepted(&mut self, now_us: u64, remote_ip: Option<IpAddr>) -> ConnectionId {
+        self.now_ms = now_us / 1_000;
+        // Evict the oldest. A real peer authenticates quickly, so a flood of idle connections cannot
+        // lock it out.
+        let unauthenticated = self.select(|c| matches!(c.state, State::AwaitingProof(_)));
+        if unauthenticated.len() >= PEER_UNAUTHENTICATED_MAX {
+            self.close(unauthenticated[0], &CloseReason::Evicted);
+        }
+        let id = self.open(None, remote_ip);
+        if self.ended {
+            self.close(id, &CloseReason::Shutdown);
+        } else {
+            let own = self.own_hello(id);
+            self.write(id, |out| out.extend(own.encode()));
+            self.enter(id, State::AwaitingProof(own), PEER_HANDSHAKE_TIMEOUT);
+        }
+        id
+    }
+
+    /// Reports that an [`Action::Dial`] succeeded.
+    pub fn connected(&mut self, now_us: u64, id: ConnectionId) {
+        self.now_ms = now_us / 1_000;
+        if let Some(address) = self.connections.get(&id).and_then(|c| c.dialed) {
+            let token = self
+                .dialer
+                .target(address)
+                .next_token(&self.setup.tokens.get());
+            self.enter(id, State::AwaitingHello(token), PEER_HANDSHAKE_TIMEOUT);
+        }
+    }
+
+    /// Reports a failed dial, read or write. The end of the stream is `UnexpectedEof`.
+    pub fn closed(&mut self, now_us: u64, id: ConnectionId, error: io::Error) {
+        self.now_ms = now_us / 1_000;
+        self.close(id, &CloseReason::Io(error));
+    }
+
+    /// The space to read into, before calling [`Peers::received`]. `None` pauses reading until
+    /// [`Action::Read`].
+    pub fn read_buffer(&mut self, id: ConnectionId) -> Option<&mut [u8]> {
+        // Pause handshakes too. A paused peer seems silent, so a copy of it would be admitted.
+        if self.is_input_full() {
+            return None;
+        }
+        Some(self.connections.get_mut(&id)?.input.free()).filter(|free| !free.is_empty())
+    }
+
+    /// Handles `count` bytes that were just read into [`Peers::read_buffer`].
+    pub fn received(&mut self, now_us: u64, id: ConnectionId, count: usize) {
+        self.now_ms = now_us / 1_000;
+        if let Some(connection) = self.connections.get_mut(&id) {
+            connection.heard_ms = self.now_ms;
+            connection.input.fill(count);
+            self.parse_input(id);
+        }
+    }
+
+    /// The bytes to write next.
+    #[must_use]
+    pub fn output(&self, id: ConnectionId) -> &[u8] {
+        self.connections.get(&id).map_or(&[], |c| c.output.unsent())
+    }
+
+    /// Reports that the first `count` bytes of [`Peers::output`] were written.
+    pub fn written(&mut self, id: ConnectionId, count: usize) {
+        if let Some(Connection { output, state, .. }) = self.connections.get_mut(&id) {
+            output.consume(count);
+            if count > 0 && output.unsent().is_empty() && matches!(state, State::Closing { .. }) {
+                self.actions.push_back(Action::Finish(id));
+            }
+        }
+    }
+
+    pub(super) fn open(
+        &mut self,
+        dialed: Option<SocketAddr>,
+        remote_ip: Option<IpAddr>,
+    ) -> ConnectionId {
+        self.last_id.0 += 1;
+        let connection = self.connections.entry(self.last_id).or_default();
+        (connection.dialed, connection.remote_ip) = (dialed, remote_ip);
+        // The longest handshake message. Only admitted peers get a larger buffer.
+        connection.input.set_capacity(DIALER_REPLY_LEN);
+        self.last_id
+    }
+
+    /// Changes a connection's state and restarts its timer.
+    pub(super) fn enter(&mut self, id: ConnectionId, state: State, timer: Duration) {
+        let deadline_ms = self.now_ms + timer.as_millis() as u64;
+        let connection = self.connection(id);
+        (connection.state, connection.deadline_ms) = (state, deadline_ms);
+        self.wake_at(Some(deadline_ms));
+    }
+
+    /// Closes a connection after flushing its output.
+    pub(super) fn finish(&mut self, id: ConnectionId, refused: Option<(Claim, Reason)>) {
+        self.enter(id, State::Closing { refused }, PEER_HANDSHAKE_TIMEOUT);
+        self.parse_input(id);
+        self.actions.push_back(Action::Read(id));
+        if self.output(id).is_empty() {
+            self.actions.push_back(Action::Finish(id));
+        }
+    }
+
+    /// Closes a connection without flushing its output.
+    pub(super) fn close(&mut self, id: ConnectionId, reason: &CloseReason) {
+        let Some(Connection { state, dialed, .. }) = self.connections.remove(&id) else {
+            return;
+        };
+        self.actions.push_back(Action::Close(id));
+        match (state, reason) {
+            (State::Closing { .. }, _) => {}
+            (State::Admitted(claim), _) => {
+                // Do not log I/O errors: a TCP reset is normal when the peer exits.
+                if let CloseReason::Rejected(cause) = reason {
+                    tracing::warn!(node = %claim.node_id, "peer connection closed: {cause}");
+                }
+                self.reroute(claim.node_id, id);
+            }
+            (State::Connecting, CloseReason::Io(error)) => {
+                if error.kind() == io::ErrorKind::ConnectionRefused
+                    && let Some(node) = dialed.and_then(|to| self.dialer.target(to).last_node())
+                    && !self.is_connected(node)
+                {
+                    self.push(Event::Refused(node));
+                }
+            }
+            (State::AwaitingVerdict(_), CloseReason::Io(_)) => self.handshake_failed(
+                dialed,
+                "the peer closed the connection without a reply; it has a different peer token or \
+                 is busy",
+            ),
+            (State::AwaitingProof(_), CloseReason::Io(_)) | (_, CloseReason::Rejected(_)) => {
+                self.handshake_failed(dialed, &reason.to_string());
+            }
+            _ => tracing::debug!(?dialed, "peer handshake abandoned: {reason}"),
+        }
+        if let Some(address) = dialed {
+            self.dialer.target(address).closed(self.now_ms);
+            self.dial();
+        }
+    }
+
+    pub(super) fn handshake_failed(&mut self, dialed: Option<SocketAddr>, cause: &str) {
+        let Some(address) = dialed else {
+            return tracing::info!("inbound peer handshake failed: {cause}");
+        };
+        if self.dialer.target(address).rejected(cause) {
+            tracing::warn!(%address, "outbound peer handshake failed: {cause}");
+        }
+    }
+
+    /// If frames to `node` used the connection `closed`, switches to another one, preferably
+    /// outbound.
+    fn reroute(&mut self, node: NodeId, closed: ConnectionId) {
+        if self.routes.get(&node) != Some(&closed) {
+            return;
+        }
+        let others = self
+            .connections
+            .iter()
+            .filter(|(_, c)| c.admitted() == Some(node));
+        if let Some((&id, _)) = others.max_by_key(|(_, c)| c.dialed.is_some()) {
+            self.routes.insert(node, id);
+            self.push(Event::Connected(node));
+        } else {
+            self.routes.remove(&node);
+            self.push(Event::Lost(node));
+        }
+    }
+
+    pub(super) fn parse_input(&mut self, id: ConnectionId) {
+        if let Some(Err(cause)) = self.try_parse(id) {
+            self.close(id, &CloseReason::Rejected(cause));
+        }
+    }
+
+    /// Returns `None` if there is nothing to handle yet.
+    fn try_parse(&mut self, id: ConnectionId) -> Option<Result<(), String>> {
+        let Connection { state, input, .. } = self.connection(id);
+        Some(match state {
+            State::Admitted(claim) => {
+                let from = claim.node_id;
+                self.parse_frames(id, from)
+            }
+            State::AwaitingHello(token) => {
+                let (hello, token) = (input.take()?, token.clone());
+                self.on_hello(id, token, &hello)
+            }
+            State::AwaitingProof(own) => {
+                let (reply, own) = (input.take::<DIALER_REPLY_LEN>()?, *own);
+                self.on_proof(id, own, reply.first_chunk()?, reply.last_chunk()?)
+            }
+            State::AwaitingVerdict(transcript) => {
+                let (verdict, transcript) = (input.take()?, transcript.clone());
+                self.on_verdict(id, transcript, &verdict)
+            }
+            State::Closing { .. } => {
+                input.consume(input.unread().len());
+                Ok(())
+            }
+            State::Connecting | State::Checking(_) => return None,
+        })
+    }
+
+    fn parse_frames(&mut self, id: ConnectionId, from: NodeId) -> Result<(), String> {
+        let mut input = std::mem::take(&mut self.connection(id).input);
+        let mut start = 0;
+        let need = loop {
+            let (frame, consumed) = match parse(&input.unread()[start..]) {
+                Parsed::Frame { frame, consumed } => (frame, consumed),
+                Parsed::Incomplete { need } => break need,
+                Parsed::Malformed(reason) => return Err(reason.to_string()),
+            };
+            start += consumed;
+            match frame.body {
+                Body::Alive => {}
+                Body::Addresses(addresses) => self.on_addresses(id, from, addresses),
+                _ => {
+                    let received = convert::received(&frame)
+                        .ok_or("the peer sent records that do not match their frame header")?;
+                    self.push(Event::Frame(from, received));
+                }
+            }
+        };
+        input.consume(start);
+        input.set_capacity(need.max(PEER_READ_BYTES));
+        self.connection(id).input = input;
+        Ok(())
+    }
+}

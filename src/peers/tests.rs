@@ -1,0 +1,210 @@
+use std::io::ErrorKind;
+
+use ticketing_raftlog::fs::MemFs;
+use ticketing_raftlog::limits::{MIN_SEGMENT_BYTES, PEER_SILENT_MS, PEERS_SAVE_MS};
+use ticketing_raftlog::{DataDir, OpenOptions};
+
+use super::*;
+use crate::limits::{PEER_HANDSHAKE_TIMEOUT, PEER_IDENTITY_CHECKS_MAX, PEER_UNAUTHENTICATED_MAX};
+use crate::security::token::Token;
+
+const CLUSTER: ClusterId = ClusterId([7; 16]);
+const NODES: [NodeId; 3] = [NodeId([1; 16]), NodeId([2; 16]), NodeId([3; 16])];
+/// The first connection that a node dials.
+const DIALED: ConnectionId = ConnectionId(1);
+const FRAME: Body<'_> = Body::Release {
+    number: 1,
+    token: 1,
+    key: &[b'k'; 100],
+};
+
+/// The `starts`-th process of the node in `slot`. Slots 1 and 2 dial slot 0.
+fn node(slot: u8, starts: u8) -> Peers {
+    let (fs, data_dir) = (MemFs::new().fs(), PathBuf::from("/data"));
+    let options = OpenOptions {
+        fs: fs.clone(),
+        now_unix_s: 1_790_000_000,
+        segment_bytes: MIN_SEGMENT_BYTES,
+        ..OpenOptions::default()
+    };
+    let reserve = DataDir::open_single(&data_dir, &options)
+        .unwrap()
+        .log
+        .reserve();
+    let node_id = NODES[usize::from(slot)];
+    PeersFile::create(&fs, &data_dir, CLUSTER, node_id).unwrap();
+    let file = PeersFile::open(&fs, &data_dir, CLUSTER, node_id).unwrap();
+    let address = |slot| SocketAddr::from(([10, 0, 0, slot], 6225));
+    let setup = Setup {
+        cluster_id: CLUSTER,
+        node_id,
+        slot: Some(slot),
+        incarnation: Incarnation(node_id.0),
+        starts: starts.into(),
+        process: ProcessId([starts; 16]),
+        listen: address(slot),
+        dial: Vec::from_iter((slot != 0).then(|| address(0))),
+        data_dir,
+        tokens: Shared::new(Tokens::one(Token::none())),
+        fs,
+        nonce_seed: [slot; 32],
+        doorbell: Doorbell::new(),
+    };
+    let raft = RaftState {
+        config: Config::new(&NODES, &[]).unwrap(),
+        is_leader: false,
+        term: Term(1),
+        last: EntryId {
+            term: Term(1),
+            index: LogIndex(1),
+        },
+    };
+    Peers::new(0, setup, raft, file, reserve)
+}
+
+/// Moves as many bytes as `to` will read, `step` at a time.
+fn transfer(from: (&mut Peers, ConnectionId), to: (&mut Peers, ConnectionId), step: usize) {
+    while let (bytes @ [_, ..], Some(buffer)) = (from.0.output(from.1), to.0.read_buffer(to.1)) {
+        let count = step.min(bytes.len()).min(buffer.len());
+        buffer[..count].copy_from_slice(&bytes[..count]);
+        from.0.written(from.1, count);
+        to.0.received(to.0.now_ms * 1_000, to.1, count);
+    }
+}
+
+/// Runs a handshake until the acceptor has the proof. Returns the acceptor's connection.
+fn authenticate(dialer: &mut Peers, acceptor: &mut Peers) -> ConnectionId {
+    let id = acceptor.accepted(acceptor.now_ms * 1_000, None);
+    dialer.connected(0, DIALED);
+    transfer((acceptor, id), (dialer, DIALED), 1);
+    transfer((dialer, DIALED), (acceptor, id), 1);
+    id
+}
+
+fn save(peers: &mut Peers) {
+    while let Some(op) = peers.poll_disk_op() {
+        peers.disk_done(peers.now_ms * 1_000, op.run()).unwrap();
+    }
+}
+
+fn verdict(peers: &Peers, id: ConnectionId) -> Option<Result<(), Reason>> {
+    peers.admission(id).map(|(_, verdict)| verdict)
+}
+
+fn is_closed(peers: &Peers, id: ConnectionId) -> bool {
+    peers.actions.contains(&Action::Close(id))
+}
+
+#[test]
+fn evicts_the_oldest_unauthenticated_connection() {
+    let mut peers = node(0, 1);
+    let authenticated = authenticate(&mut node(1, 1), &mut peers);
+    let idle = [(); PEER_UNAUTHENTICATED_MAX + 1].map(|()| peers.accepted(0, None));
+    assert!(is_closed(&peers, idle[0]));
+    assert!(!is_closed(&peers, idle[1]) && !is_closed(&peers, authenticated));
+    assert_ne!(peers.output(idle[1]), peers.output(idle[2]), "nonce reused");
+    peers.tick(PEER_HANDSHAKE_TIMEOUT.as_micros() as u64);
+    assert!(peers.connections.is_empty());
+}
+
+#[test]
+fn limits_each_nodes_handshakes_that_wait_for_the_disk() {
+    let mut peers = node(0, 1);
+    let [waiting @ .., excess] =
+        [(); PEER_IDENTITY_CHECKS_MAX + 1].map(|()| authenticate(&mut node(1, 1), &mut peers));
+    authenticate(&mut node(2, 1), &mut peers);
+    assert!(is_closed(&peers, excess) && !peers.is_connected(NODES[1]));
+    save(&mut peers);
+    assert!(
+        waiting
+            .iter()
+            .all(|&id| verdict(&peers, id) == Some(Ok(())))
+    );
+    assert!(peers.is_connected(NODES[2]));
+}
+
+#[test]
+fn concurrent_handshakes_admit_one_process() {
+    let mut peers = node(0, 1);
+    let first = authenticate(&mut node(1, 1), &mut peers);
+    let copy = authenticate(&mut node(1, 2), &mut peers);
+    save(&mut peers);
+    assert_eq!(verdict(&peers, first), Some(Ok(())));
+    assert_eq!(verdict(&peers, copy), Some(Err(Reason::DuplicateProcess)));
+
+    peers.tick(PEER_SILENT_MS * 1_000);
+    let restarted = authenticate(&mut node(1, 2), &mut peers);
+    assert!(is_closed(&peers, first));
+    peers.closed(
+        PEER_SILENT_MS * 1_000,
+        restarted,
+        ErrorKind::UnexpectedEof.into(),
+    );
+    let stale = authenticate(&mut node(1, 1), &mut peers);
+    assert_eq!(verdict(&peers, stale), Some(Err(Reason::StaleStartCounter)));
+
+    let mut own = node(1, 1);
+    let twin = authenticate(&mut node(1, 2), &mut own);
+    assert_eq!(verdict(&own, twin), Some(Err(Reason::DuplicateProcess)));
+}
+
+#[test]
+fn a_failed_save_admits_no_peer() {
+    let mut peers = node(0, 1);
+    for (error, is_fatal) in [(ErrorKind::StorageFull, false), (ErrorKind::Other, true)] {
+        let id = authenticate(&mut node(1, 1), &mut peers);
+        assert!(peers.poll_disk_op().is_some());
+        let result = peers.disk_done(0, DiskDone::Registry(Err(error.into())));
+        assert_eq!((result.is_err(), verdict(&peers, id)), (is_fatal, None));
+    }
+}
+
+#[test]
+fn saves_new_acknowledgments_after_a_delay() {
+    let mut peers = node(0, 1);
+    authenticate(&mut node(1, 1), &mut peers);
+    save(&mut peers);
+    for (now_ms, is_new) in [(0, true), (PEERS_SAVE_MS, false)] {
+        peers.acknowledged(NODES[1], Term(1), LogIndex(9), LogIndex(9), now_ms);
+        peers.tick((now_ms + PEERS_SAVE_MS - 1) * 1_000);
+        assert!(peers.poll_disk_op().is_none());
+        peers.tick((now_ms + PEERS_SAVE_MS) * 1_000);
+        let saved = peers
+            .poll_disk_op()
+            .map(|op| peers.disk_done(peers.now_ms * 1_000, op.run()));
+        assert_eq!(saved, is_new.then_some(Ok(())));
+    }
+}
+
+#[test]
+fn bounds_output_and_input() {
+    let (mut sender, mut receiver) = (node(0, 1), node(1, 1));
+    let id = authenticate(&mut receiver, &mut sender);
+    save(&mut sender);
+    while receiver.event_bytes < PEER_INPUT_BYTES {
+        (0..PEER_OUTPUT_BYTES / 100).for_each(|_| sender.send(NODES[1], Term(1), FRAME));
+        assert!(sender.output(id).len().abs_diff(PEER_OUTPUT_BYTES) < 200);
+        transfer((&mut sender, id), (&mut receiver, DIALED), 1_000);
+        save(&mut receiver);
+        assert!(receiver.is_connected(NODES[0]));
+    }
+    assert!(receiver.read_buffer(DIALED).is_none());
+    receiver.actions.clear();
+    while receiver.next_event().is_some() {}
+    assert_eq!(receiver.actions, [Action::Read(DIALED)]);
+    assert!(receiver.read_buffer(DIALED).is_some());
+}
+
+#[test]
+fn redials_with_bounded_backoff() {
+    let (mut peers, mut now_ms) = (node(1, 1), 0);
+    for backoff_ms in [10, 20, 40, 80, 160, 320, 500, 500] {
+        let Some(Action::Dial(id, _)) = peers.actions.pop_back() else {
+            panic!("no dial at {now_ms} ms");
+        };
+        peers.closed(now_ms * 1_000, id, ErrorKind::ConnectionRefused.into());
+        now_ms += backoff_ms;
+        assert_eq!(peers.next_deadline_ms(), Some(now_ms));
+        peers.tick(now_ms * 1_000);
+    }
+}

@@ -1,0 +1,191 @@
+//! The glommio driver of [`Peers`]: one task per connection moves bytes and does TLS.
+
+use std::cell::RefCell;
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
+use std::rc::{Rc, Weak};
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use futures_lite::future;
+
+use crate::limits::{PEER_REDIAL_MAX_MS, PEER_YIELD_BYTES};
+use crate::peers::{Action, ConnectionId, Peers};
+use crate::replica::Replica;
+use crate::runtime::{self, Clock, Socket, ThreadedListener, spawn_local};
+use crate::security::shared::Shared;
+use crate::security::tls::{ClientStream, PeerTls};
+
+/// The sockets of the replica's peer connections.
+pub(super) struct PeerTransport(Rc<Transport>);
+
+struct Transport {
+    // Weak, because glommio leaks detached tasks when the executor ends.
+    replica: Weak<RefCell<Replica>>,
+    source_ip: IpAddr,
+    tls: Option<Shared<PeerTls>>,
+    clock: Clock,
+    tasks: RefCell<BTreeMap<ConnectionId, Task>>,
+}
+
+/// A connection's task. It exits when this entry is removed.
+#[derive(Default)]
+struct Task {
+    waker: Option<Waker>,
+    stream: Option<Rc<ClientStream>>,
+}
+
+impl PeerTransport {
+    /// Listens for peers on `listen`.
+    pub(super) fn start(
+        replica: Rc<RefCell<Replica>>,
+        listen: SocketAddr,
+        tls: Option<Shared<PeerTls>>,
+        clock: Clock,
+    ) -> io::Result<Self> {
+        let listener = ThreadedListener::bind(listen)?;
+        let transport = Rc::new(Transport {
+            replica: Rc::downgrade(&replica),
+            source_ip: listen.ip(),
+            tls,
+            clock,
+            tasks: RefCell::default(),
+        });
+        spawn_local(Rc::clone(&transport).accept(listener));
+        Ok(Self(transport))
+    }
+
+    /// Executes the pending actions. The replica must not be borrowed.
+    pub(super) fn flush(&self) {
+        self.0.with_peers(|_| ());
+    }
+}
+
+impl Transport {
+    /// Calls `call`, then executes the pending actions. Returns `None` if the replica has stopped.
+    fn with_peers<T>(self: &Rc<Self>, call: impl FnOnce(&mut Peers) -> T) -> Option<T> {
+        let replica = self.replica.upgrade()?;
+        let mut replica = replica.borrow_mut();
+        let peers = replica.peers_mut()?;
+        let result = call(peers);
+        while let Some(action) = peers.poll_action() {
+            self.execute(action);
+        }
+        Some(result)
+    }
+
+    fn execute(self: &Rc<Self>, action: Action) -> Option<()> {
+        let tasks = &self.tasks;
+        match action {
+            Action::Dial(id, address) => self.spawn(id, Rc::clone(self).dial(id, address)),
+            Action::Read(id) | Action::Write(id) => {
+                tasks.borrow().get(&id)?.waker.as_ref()?.wake_by_ref()
+            }
+            Action::Finish(id) => tasks.borrow().get(&id)?.stream.as_ref()?.finish(),
+            Action::Close(id) => {
+                let task = tasks.borrow_mut().remove(&id)?;
+                task.waker?.wake();
+                task.stream?.close();
+            }
+        }
+        Some(())
+    }
+
+    async fn accept(self: Rc<Self>, listener: ThreadedListener) -> Option<()> {
+        loop {
+            let Ok(socket) = listener.accept().await else {
+                // File descriptors have probably run out.
+                runtime::sleep(Duration::from_millis(PEER_REDIAL_MAX_MS)).await;
+                continue;
+            };
+            self.with_peers(|peers| {
+                let id = peers.accepted(self.clock.now_us(), socket.peer_ip());
+                let stream = match &self.tls {
+                    None => Ok(ClientStream::Plain(socket)),
+                    Some(tls) => tls.get().accept(socket),
+                };
+                let this = Rc::clone(&self);
+                self.spawn(id, async move { this.run(id, stream?).await });
+            })?;
+        }
+    }
+
+    async fn dial(self: Rc<Self>, id: ConnectionId, address: SocketAddr) -> io::Result<()> {
+        let socket = Socket::connect(self.source_ip, address).await?;
+        let stream = match &self.tls {
+            None => ClientStream::Plain(socket),
+            Some(tls) => tls.get().connect(socket, address.ip())?,
+        };
+        self.with_peers(|peers| peers.connected(self.clock.now_us(), id));
+        self.run(id, stream).await
+    }
+
+    /// Runs `work` until it fails or the state machine closes the connection.
+    fn spawn(
+        self: &Rc<Self>,
+        id: ConnectionId,
+        work: impl Future<Output = io::Result<()>> + 'static,
+    ) {
+        self.tasks.borrow_mut().insert(id, Task::default());
+        let this = Rc::clone(self);
+        spawn_local(async move {
+            let closed = poll_fn(|cx| match this.tasks.borrow_mut().get_mut(&id) {
+                None => Poll::Ready(Ok(())),
+                Some(task) => {
+                    task.waker.get_or_insert_with(|| cx.waker().clone());
+                    Poll::Pending
+                }
+            });
+            if let Err(error) = future::or(closed, work).await {
+                this.with_peers(|peers| peers.closed(this.clock.now_us(), id, error));
+            }
+        });
+    }
+
+    async fn run(self: Rc<Self>, id: ConnectionId, stream: ClientStream) -> io::Result<()> {
+        let stream = Rc::new(stream);
+        if let Some(task) = self.tasks.borrow_mut().get_mut(&id) {
+            task.stream = Some(Rc::clone(&stream));
+        }
+        let mut bytes_since_yield = 0;
+        loop {
+            bytes_since_yield += poll_fn(|cx| {
+                self.with_peers(|peers| self.poll_io(cx, peers, id, &stream))
+                    .unwrap_or_else(|| Poll::Ready(Err(io::ErrorKind::NotConnected.into())))
+            })
+            .await?;
+            if bytes_since_yield >= PEER_YIELD_BYTES {
+                bytes_since_yield = 0;
+                runtime::yield_to_reactor().await;
+            }
+        }
+    }
+
+    /// Writes as much as possible, then reads once. Returns the number of bytes read.
+    fn poll_io(
+        &self,
+        cx: &mut Context<'_>,
+        peers: &mut Peers,
+        id: ConnectionId,
+        stream: &ClientStream,
+    ) -> Poll<io::Result<usize>> {
+        while let output @ [_, ..] = peers.output(id) {
+            match stream.poll_write(cx, output)? {
+                Poll::Pending => break,
+                Poll::Ready(0) => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
+                Poll::Ready(count) => peers.written(id, count),
+            }
+        }
+        let Some(buffer) = peers.read_buffer(id) else {
+            return Poll::Pending;
+        };
+        let count = ready!(stream.poll_read(cx, buffer))?;
+        if count == 0 {
+            return Poll::Ready(Err(io::ErrorKind::UnexpectedEof.into()));
+        }
+        peers.received(self.clock.now_us(), id, count);
+        Poll::Ready(Ok(count))
+    }
+}
