@@ -322,8 +322,8 @@ mod tests {
     #[test]
     fn two_slots_survive_a_bad_block() {
         let dir = tempfile::tempdir().unwrap();
-        HardStateStore::create(dir.path(), in_term(1)).unwrap();
-        let mut store = HardStateStore::open(dir.path()).unwrap();
+        HardStateStore::create(&Fs::os(), dir.path(), in_term(1)).unwrap();
+        let mut store = HardStateStore::open(&Fs::os(), dir.path()).unwrap();
         let file_bytes = || std::fs::read(dir.path().join(STATE_FILE)).unwrap();
         let survivors = |bytes: &[u8]| {
             [0, 1].map(|bad| {

@@ -26,10 +26,11 @@ use crate::datadir::hardstate::{HardStateStore, NodeState, STATE_FILE};
 use crate::datadir::identity::{IDENTITY_FILE, Identity};
 use crate::datadir::peers_file::{PEERS_FILE, PEERS_TEMP_FILE, PeersFile};
 use crate::error::OpenError;
-use crate::fs::{File, Fs, Lock};
+use crate::fs::{File, Fs, Lock, is_full};
 use crate::limits::{
     AWAIT_WRITES_TIMEOUT, BLOCK_BYTES, DEFAULT_RETIRED_SEGMENTS, DEFAULT_SEGMENT_BYTES,
     INDEXES_PER_SECOND, MAX_INDEX, MAX_RETIRED_SEGMENTS, MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES,
+    SEGMENT_HEADER_BYTES,
 };
 use crate::peers::Incarnation;
 use crate::raft::{Config, ConfigEntry};
@@ -38,8 +39,7 @@ use crate::types::{
     BootId, ClusterId, Durability, LogIndex, Mode, NodeId, Position, SegmentId, Term,
 };
 use crate::wal::batch::Control;
-use crate::wal::log::segment_info;
-use crate::wal::planner::{Planner, Start};
+use crate::wal::planner::{Planner, SegmentInfo, Start};
 use crate::wal::segment::{self, Segment, SegmentSpec};
 
 pub(crate) const LOG_DIR: &str = "log";
@@ -196,6 +196,8 @@ impl DataDir {
         // Overwrite before truncating: on a full disk, a freed block might not be available again.
         file.write_at(holder.as_bytes(), 0)
             .and_then(|()| file.truncate(holder.len() as u64))
+            // The PID is only informational, so it must not prevent a start on a full disk.
+            .or_else(|e| if is_full(&e) { Ok(()) } else { Err(e) })
             .map_err(|e| OpenError::io(&path, "write the lock file", e))?;
         Ok(Self {
             dir: dir.to_path_buf(),
@@ -294,6 +296,9 @@ impl DataDir {
         } else {
             refuse_foreign(fs, dir)?;
         }
+        // Another process may have made the directory without syncing its name. This is best
+        // effort, because the parent of a mount point can be unreadable or read-only.
+        let _ = fs.sync_dir(parent_of(dir));
         fs.write_synced(&marker, b"").map_err(io_error)?;
         fs.sync_dir(dir).map_err(io_error)?;
         let log_dir = dir.join(LOG_DIR);
@@ -430,11 +435,23 @@ impl OpenOptions {
 /// Creates and syncs the first segment of a log that starts at `first_index`.
 pub(crate) fn begin_log(spec: &SegmentSpec, first_index: LogIndex, term: Term) -> io::Result<()> {
     let segment = Segment::create(spec)?;
+    let batch = first_batch(spec, first_index, term);
+    segment
+        .file()
+        .write_at(&batch, SEGMENT_HEADER_BYTES as u64)?;
+    segment.file().sync()
+}
+
+/// Encodes the Reset record that begins a log.
+pub(crate) fn first_batch(spec: &SegmentSpec, first_index: LogIndex, term: Term) -> Vec<u8> {
     let index = first_index.previous();
     let mut planner = Planner::new(Start {
         cluster_id: spec.cluster_id,
-        active: segment_info(&segment),
-        offset: segment.written_bytes(),
+        active: SegmentInfo {
+            segment_id: spec.segment_id,
+            segment_bytes: spec.segment_bytes,
+        },
+        offset: SEGMENT_HEADER_BYTES as u32,
         previous_crc: 0,
         next_index: first_index,
         last_term: term,
@@ -445,9 +462,7 @@ pub(crate) fn begin_log(spec: &SegmentSpec, first_index: LogIndex, term: Term) -
     let Ok(planned) = planner.plan(batch, None, false) else {
         unreachable!("one record should always fit in an empty segment");
     };
-    let offset = u64::from(planned.summary.position.offset());
-    segment.file().write_at(&planned.bytes, offset)?;
-    segment.file().sync()
+    planned.bytes
 }
 
 /// Removes the temporary files of interrupted segment creations.
@@ -469,10 +484,7 @@ pub(crate) fn foreign(dir: &Path, reason: &str) -> OpenError {
 
 pub(crate) fn make_dir(fs: &Fs, dir: &Path) -> io::Result<()> {
     match fs.create_dir(dir) {
-        Ok(()) => match dir.parent().filter(|parent| !parent.as_os_str().is_empty()) {
-            Some(parent) => fs.sync_dir(parent),
-            None => fs.sync_dir(Path::new(".")),
-        },
+        Ok(()) => fs.sync_dir(parent_of(dir)),
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
             if fs.stat(dir)?.is_dir {
                 Ok(())
@@ -482,4 +494,9 @@ pub(crate) fn make_dir(fs: &Fs, dir: &Path) -> io::Result<()> {
         }
         Err(error) => Err(error),
     }
+}
+
+fn parent_of(dir: &Path) -> &Path {
+    let parent = dir.parent().filter(|parent| !parent.as_os_str().is_empty());
+    parent.unwrap_or(Path::new("."))
 }

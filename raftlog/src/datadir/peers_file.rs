@@ -210,7 +210,7 @@ fn decode(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fs::faults;
+    use crate::fs::MemFs;
     use crate::peers::{Claim, Incarnation, ProcessId};
 
     const CLUSTER: ClusterId = ClusterId([7; 16]);
@@ -236,50 +236,50 @@ mod tests {
         })
     }
 
-    fn create_file(dir: &Path) -> PeersFile {
-        PeersFile::create(dir, CLUSTER, SELF).unwrap();
-        PeersFile::open(dir, CLUSTER, SELF).unwrap()
+    fn create_file(disk: &MemFs) -> PeersFile {
+        PeersFile::create(&disk.fs(), Path::new("/"), CLUSTER, SELF).unwrap();
+        PeersFile::open(&disk.fs(), Path::new("/"), CLUSTER, SELF).unwrap()
     }
 
-    fn reopened(dir: &Path) -> PeerRegistry {
-        let file = PeersFile::open(dir, CLUSTER, SELF).unwrap();
+    fn reopened(disk: &MemFs) -> PeerRegistry {
+        let file = PeersFile::open(&disk.fs(), Path::new("/"), CLUSTER, SELF).unwrap();
         file.registry
     }
 
     #[test]
     fn failed_save_rolls_back_admission() {
-        let dir = tempfile::tempdir().unwrap();
-        let mut file = create_file(dir.path());
+        let disk = MemFs::new();
+        let mut file = create_file(&disk);
         let (first, second) = (history(node(2), 1), history(node(2), 2));
         file.record_admission(&members(), node(2), first).unwrap();
-        faults::arm(0);
+        disk.fail_after(Some(0));
         let result = file.record_admission(&members(), node(2), second);
-        drop(faults::disarm());
+        disk.fail_after(None);
         assert!(result.is_err());
         assert_eq!(file.registry().of(node(2)), Some(&first));
         // After the failed write, a retry must really save the peer's record to disk.
         file.record_admission(&members(), node(2), second).unwrap();
-        assert_eq!(reopened(dir.path()).of(node(2)), Some(&second));
+        assert_eq!(reopened(&disk).of(node(2)), Some(&second));
     }
 
     #[test]
     fn registry_survives_restart() {
-        let dir = tempfile::tempdir().unwrap();
-        let mut file = create_file(dir.path());
+        let disk = MemFs::new();
+        let mut file = create_file(&disk);
         assert_eq!(*file.registry(), PeerRegistry::default());
         file.record_admission(&members(), node(2), history(node(2), 3))
             .unwrap();
-        assert_eq!(reopened(dir.path()), file.registry);
+        assert_eq!(reopened(&disk), file.registry);
         let without = Config::new(&[SELF, node(2), node(3)], &[]).unwrap();
         file.committed(&members(), &without).unwrap();
-        assert_eq!(reopened(dir.path()), file.registry);
+        assert_eq!(reopened(&disk), file.registry);
         assert!(file.registry().was_removed(node(4)));
     }
 
     #[test]
     fn acknowledgments_are_saved_after_delay() {
-        let dir = tempfile::tempdir().unwrap();
-        let mut file = create_file(dir.path());
+        let disk = MemFs::new();
+        let mut file = create_file(&disk);
         let known = history(node(2), 3);
         file.record_admission(&members(), node(2), known).unwrap();
         file.acknowledged(node(3), Term(1), LogIndex(20), LogIndex(20), 0);
@@ -293,12 +293,12 @@ mod tests {
         let due_ms = 5_000 + PEERS_SAVE_MS;
         assert!(!file.is_save_due(due_ms - 1) && file.is_save_due(due_ms));
         assert_eq!(
-            reopened(dir.path()).of(node(2)),
+            reopened(&disk).of(node(2)),
             Some(&known),
             "the acknowledgment must not be saved yet"
         );
         file.save().unwrap();
-        assert_eq!(reopened(dir.path()), file.registry);
+        assert_eq!(reopened(&disk), file.registry);
         file.acknowledged(node(2), Term(1), LogIndex(19), LogIndex(10), 9_000);
         assert!(
             !file.is_save_due(u64::MAX),
@@ -311,16 +311,17 @@ mod tests {
         for keep_names in [false, true] {
             let mut steps = 0;
             loop {
-                let dir = tempfile::tempdir().unwrap();
-                let mut file = create_file(dir.path());
-                fs::sync_dir(dir.path()).unwrap();
+                let disk = MemFs::new();
+                let mut file = create_file(&disk);
+                disk.sync_all();
                 let before = file.registry.clone();
                 let mut after = before.clone();
                 after.remember(&members(), node(2), history(node(2), 3));
-                faults::arm(steps);
+                disk.fail_after(Some(steps));
                 let result = file.record_admission(&members(), node(2), history(node(2), 3));
-                faults::disarm().lose_power(|_, _| keep_names);
-                let found = reopened(dir.path());
+                disk.fail_after(None);
+                disk.lose_unsynced(|_, _| keep_names);
+                let found = reopened(&disk);
                 if result.is_ok() {
                     assert_eq!((&found, &file.registry), (&after, &after));
                     assert!(
@@ -331,7 +332,7 @@ mod tests {
                     break;
                 }
                 assert!(found == before || found == after, "step {steps}");
-                let leftover = fs::exists(&dir.path().join(PEERS_TEMP_FILE));
+                let leftover = disk.fs().exists(&Path::new("/").join(PEERS_TEMP_FILE));
                 assert!(!leftover.unwrap(), "temporary file was not removed");
                 steps += 1;
             }
@@ -340,14 +341,14 @@ mod tests {
 
     #[test]
     fn detects_corruption_at_every_byte() {
-        let dir = tempfile::tempdir().unwrap();
-        let path = dir.path().join(PEERS_FILE);
-        let mut file = create_file(dir.path());
+        let disk = MemFs::new();
+        let path = Path::new("/").join(PEERS_FILE);
+        let mut file = create_file(&disk);
         file.record_admission(&members(), node(2), history(node(2), 3))
             .unwrap();
         file.committed(&members(), &Config::new(&[SELF], &[]).unwrap())
             .unwrap();
-        let good = fs::read(&path).unwrap();
+        let good = disk.fs().read(&path).unwrap();
         let refused = |bytes: &[u8]| decode(bytes, &path, CLUSTER, SELF).unwrap_err().to_string();
         for at in 0..good.len() {
             let mut flipped = good.clone();
@@ -370,8 +371,8 @@ mod tests {
         layout.records = u32::MAX;
         let forged = [&seal_block(&layout), &good[BLOCK_BYTES..]].concat();
         assert!(refused(&forged).contains("4096"));
-        fs::remove_if_present(&path).unwrap();
-        let missing = PeersFile::open(dir.path(), CLUSTER, SELF).unwrap_err();
+        disk.fs().remove_if_present(&path).unwrap();
+        let missing = PeersFile::open(&disk.fs(), Path::new("/"), CLUSTER, SELF).unwrap_err();
         assert!(missing.to_string().contains("missing"));
     }
 }

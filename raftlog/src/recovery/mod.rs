@@ -4,4 +4,5 @@
 pub(crate) mod open;
 pub(crate) mod reader;
 pub(crate) mod repair;
+mod reset;
 pub(crate) mod scan;

@@ -13,7 +13,7 @@ use crate::fs::Fs;
 use crate::recovery::repair::newest_valid_snapshot;
 use crate::recovery::scan::{Scan, SegmentBytes, Verdict};
 use crate::snapshot::{SNAPSHOT_DIR, SnapshotMeta, SnapshotReader};
-use crate::types::{BootId, LogIndex, Position, SegmentId, Term};
+use crate::types::{BootId, LogIndex, Mode, Position, SegmentId, Term};
 use crate::wal::parse::BatchRef;
 use crate::wal::segment::{self, read_header};
 
@@ -169,7 +169,12 @@ impl LogReader {
         let mut scan = self.begin(covered);
         let segments = self.each_segment(|_, bytes| scan.segment(bytes, |_| {}))?;
         let index = scan.index();
-        let verdict = scan.verdict(same_boot);
+        let verdict = if self.identity.mode == Mode::Cluster && scan.is_superseded(same_boot) {
+            // The next start discards this log, so it may end before the snapshot.
+            scan.classify(same_boot, None)
+        } else {
+            scan.verdict(same_boot)
+        };
         let damaged_snapshot = match (verdict, damaged) {
             // A corrupt snapshot makes the log look corrupt too, so report the snapshot's error.
             (Verdict::Corrupt { .. }, Some(error)) => return Err(error),

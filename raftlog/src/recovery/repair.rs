@@ -7,23 +7,24 @@ use std::sync::Arc;
 
 use crate::datadir::hardstate::{HardStateStore, NodeState};
 use crate::datadir::identity::Identity;
-use crate::datadir::{LOG_DIR, OpenOptions, begin_log, make_dir, remove_temp_files};
+use crate::datadir::{LOG_DIR, OpenOptions, make_dir, remove_temp_files};
 use crate::error::OpenError;
-use crate::format::crc_seed;
-use crate::fs::{self, Fs};
+use crate::fs::Fs;
 use crate::limits::{
-    BLOCK_BYTES, CEILING_MARGIN, CEILING_STEP, GAP_INDEXES, MAX_SEGMENTS, SEGMENT_HEADER_BYTES,
+    CEILING_MARGIN, CEILING_STEP, GAP_INDEXES, MAX_SEGMENTS, SEGMENT_HEADER_BYTES,
 };
 use crate::raft::ConfigEntry;
+use crate::recovery::reset::{
+    drop_older, find_overwritten, find_restarted_log, next_segment_id, restart_log,
+};
 use crate::recovery::scan::{Scan, SegmentBytes, Verdict};
 use crate::snapshot::{self, Reserve, SNAPSHOT_DIR, SnapshotMeta, SnapshotReader};
 use crate::types::{ClusterId, Durability, LogIndex, Mode, Position, SegmentId, Term};
 use crate::wal::batch::Control;
 use crate::wal::blocking;
 use crate::wal::log::{Log, Parts, segment_info};
-use crate::wal::parse::{Block, inspect};
 use crate::wal::planner::{Planner, Start};
-use crate::wal::segment::{self, Segment, SegmentSpec};
+use crate::wal::segment::{self, Segment};
 
 /// Bytes that recovery reads and writes at a time.
 const CHUNK_BYTES: usize = 1 << 20;
@@ -92,34 +93,6 @@ fn scan_segments(covered: Option<SnapshotMeta>, identity: &Identity, segments: &
     scan
 }
 
-/// If an earlier recovery crashed in [`restart_log`] before deleting the old log, finds the segment
-/// where the new log starts. That segment begins with a Reset record for the snapshot's last entry,
-/// in a batch whose `previous_crc` is 0.
-fn find_restarted_log<'a>(
-    covered: &SnapshotMeta,
-    identity: &Identity,
-    segments: &'a [Segment],
-) -> Option<&'a Segment> {
-    let starts_new_log = |segment: &Segment| {
-        let position = Position::new(segment.segment_id(), SEGMENT_HEADER_BYTES as u32);
-        let seed = crc_seed(identity.cluster_id, segment.segment_id());
-        let bytes = &segment.all_bytes()[SEGMENT_HEADER_BYTES..];
-        let Block::Batch(batch) = inspect(bytes, position, seed) else {
-            return false;
-        };
-        let reset = Control::Reset {
-            index: covered.index,
-            term: covered.term,
-        };
-        let summary = batch.summarize(Term(0));
-        batch.header().previous_crc == 0
-            && summary.is_ok_and(|summary| summary.control == Some(reset))
-    };
-    let newer = segments.iter().skip(1).rev();
-    let mut newer = newer.filter(|_| covered.position == Position::ZERO);
-    newer.find(|segment| starts_new_log(segment))
-}
-
 /// Returns the log's start position if the snapshot that should precede the log is missing. Such a
 /// log looks valid, but the earlier state is lost.
 ///
@@ -134,69 +107,6 @@ fn find_missing_snapshot(
     let first = scan.kept().first()?;
     (identity.mode == Mode::Cluster && scan.index().base() > known)
         .then(|| Position::new(first.segment_id, SEGMENT_HEADER_BYTES as u32))
-}
-
-/// Completes an interrupted [`restart_log`] by deleting the old segments.
-fn drop_older(fs: &Fs, log_dir: &Path, restarted: &Segment) -> io::Result<()> {
-    // Rewrite and sync the new log's first batch before deleting the old log. The original write
-    // may have failed unnoticed before the crash.
-    let first = SEGMENT_HEADER_BYTES..SEGMENT_HEADER_BYTES + BLOCK_BYTES;
-    let copy = restarted.all_bytes()[first].to_vec();
-    restarted
-        .file()
-        .write_at(&copy, SEGMENT_HEADER_BYTES as u64)?;
-    restarted.file().sync()?;
-    let mut older = segment::list(fs, log_dir)?;
-    older.retain(|number| *number < restarted.segment_id());
-    segment::remove_oldest_first(fs, log_dir, &older)
-}
-
-/// Replaces the log with an empty one that starts at `first_index`, after an entry of `term`.
-fn restart_log(
-    log_dir: &Path,
-    reserve: &Reserve,
-    identity: &Identity,
-    (first_index, term): (LogIndex, Term),
-    options: &OpenOptions,
-) -> Result<(), OpenError> {
-    let fs = &options.fs;
-    let io_error = |e| OpenError::io(log_dir, "reset the log", e);
-    let mut old = segment::list(fs, log_dir).map_err(io_error)?;
-    let spec = SegmentSpec {
-        fs: fs.clone(),
-        dir: log_dir.to_path_buf(),
-        cluster_id: identity.cluster_id,
-        segment_id: next_segment_id(log_dir, &old)?,
-        segment_bytes: options.segment_bytes,
-        surplus: Vec::new(),
-        reuse: None,
-    };
-    while let Err(error) = begin_log(&spec, first_index, term) {
-        if !fs::is_full(&error) || !free_space(fs, log_dir, reserve, &mut old).map_err(io_error)? {
-            return Err(io_error(error));
-        }
-    }
-    segment::remove_oldest_first(fs, log_dir, &old).map_err(io_error)
-}
-
-/// Frees space for a new log by deleting the file that reserves disk space or, if that is gone, one
-/// old segment. Segments are deleted newest first, so a crash still leaves a valid log prefix.
-/// Returns false when only one segment is left.
-fn free_space(
-    fs: &Fs,
-    log_dir: &Path,
-    reserve: &Reserve,
-    old: &mut Vec<SegmentId>,
-) -> io::Result<bool> {
-    if reserve.is_held() {
-        reserve.release()?;
-        return Ok(true);
-    }
-    if old.len() < 2 {
-        return Ok(false);
-    }
-    segment::remove_oldest_first(fs, log_dir, &old.split_off(old.len() - 1))?;
-    Ok(true)
 }
 
 /// Whether the machine crashed while the node was running with memory durability.
@@ -222,6 +132,12 @@ pub(crate) fn recover(
         .and_then(|()| snapshot::remove_temp_files(fs, snapshot_dir))
         .and_then(|()| fs.remove_if_present(&snapshot::received_path(snapshot_dir)))
         .map_err(|e| OpenError::io(snapshot_dir, "prepare the snapshot directory", e))?;
+    // The previous process may have crashed between a rename and its sync. Recovery and later
+    // appends rely on the names that are visible now, so a power loss must not undo them.
+    for dir in [dir, log_dir, snapshot_dir] {
+        fs.sync_dir(dir)
+            .map_err(|e| OpenError::io(dir, "sync the directory", e))?;
+    }
     let reserve = &Reserve::new(fs, snapshot_dir, u64::from(options.segment_bytes));
     let lost_memory_log = if is_lost(&before, same_boot) {
         let first_index = replace_log(log_dir, reserve, identity, store, options)?;
@@ -236,6 +152,16 @@ pub(crate) fn recover(
     let (snapshot, damaged_snapshot) =
         newest_valid_snapshot(fs, snapshot_dir, identity.cluster_id)?;
     let covered = snapshot.as_ref().map(SnapshotReader::meta);
+    if let Some(covered) = covered.filter(|_| identity.mode == Mode::Cluster)
+        && find_overwritten(fs, log_dir).map_err(io_error)?.is_some()
+    {
+        // An older snapshot cannot stand in for the one that superseded the log.
+        if let Some(error) = damaged_snapshot {
+            return Err(error);
+        }
+        let begin = (covered.index.next(), covered.term);
+        restart_log(log_dir, reserve, identity, begin, options)?;
+    }
     let mut segments = open_segments(fs, log_dir, identity)?;
     let mut scan = scan_segments(covered, identity, &segments);
     if let Some(covered) = covered.filter(|_| identity.mode == Mode::Cluster) {
@@ -555,14 +481,6 @@ fn write_gap(log: &mut Log, floor: LogIndex) -> io::Result<Option<(LogIndex, Log
     };
     blocking::append(log, write)?;
     Ok(Some((from, floor)))
-}
-
-fn next_segment_id(log_dir: &Path, ids: &[SegmentId]) -> Result<SegmentId, OpenError> {
-    let last = ids.last().map_or(0, |number| number.0);
-    match last.checked_add(1) {
-        Some(next) => Ok(SegmentId(next)),
-        None => Err(OpenError::corrupt(log_dir, 0, "segment ids are exhausted")),
-    }
 }
 
 fn corrupt(log_dir: &Path, at: Position, reason: &str) -> OpenError {

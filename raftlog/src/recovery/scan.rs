@@ -169,7 +169,11 @@ impl Scan {
         overtaken && !matches!(self.classify(same_boot, None), Verdict::Corrupt { .. })
     }
 
-    fn classify(&self, same_boot: bool, ends_before_snapshot: Option<Verdict>) -> Verdict {
+    pub(super) fn classify(
+        &self,
+        same_boot: bool,
+        ends_before_snapshot: Option<Verdict>,
+    ) -> Verdict {
         if let Some((at, reason)) = self.broken {
             return Verdict::Corrupt { at, reason };
         }

@@ -1,11 +1,8 @@
 //! Fails each file operation of startup in turn. The error must name the file, and the next start
 //! must succeed, with or without a power loss in between.
 
-use std::fs;
-use std::path::Path;
-
+use super::dir::{Dir, EIO};
 use crate::error::OpenError;
-use crate::fs::faults;
 use crate::limits::{BLOCK_BYTES, MIN_SEGMENT_BYTES};
 use crate::raft::ConfigEntry;
 use crate::recovery::reader::LogReader;
@@ -14,7 +11,7 @@ use crate::snapshot::SnapshotWriter;
 use crate::types::{BootId, Durability, LogIndex, Position, Term};
 use crate::wal::batch::EntryKind;
 use crate::wal::blocking;
-use crate::{DataDir, OpenOptions, Opened};
+use crate::{OpenOptions, Opened};
 
 const BOOT: BootId = BootId([1; 16]);
 const NEXT_BOOT: BootId = BootId([2; 16]);
@@ -30,8 +27,8 @@ fn options(boot_id: BootId) -> OpenOptions {
     }
 }
 
-fn open(dir: &Path, boot_id: BootId) -> Opened {
-    DataDir::open_single(dir, &options(boot_id)).unwrap()
+fn open(dir: &Dir, boot_id: BootId) -> Opened {
+    dir.open_single(&options(boot_id)).unwrap()
 }
 
 fn append_unsynced(opened: &mut Opened, payload: &[u8]) -> Position {
@@ -66,19 +63,6 @@ fn snapshot(opened: &mut Opened) {
     opened.log.recycle(&spec.meta);
 }
 
-pub(super) fn copy(from: &Path, to: &Path) {
-    fs::create_dir_all(to).unwrap();
-    for entry in fs::read_dir(from).unwrap() {
-        let entry = entry.unwrap();
-        let target = to.join(entry.file_name());
-        if entry.path().is_dir() {
-            copy(&entry.path(), &target);
-        } else {
-            fs::copy(entry.path(), target).unwrap();
-        }
-    }
-}
-
 /// The recovered payloads, and whether there is a snapshot.
 fn content(opened: &Opened) -> (Vec<Vec<u8>>, bool) {
     let log = &opened.log;
@@ -91,20 +75,15 @@ fn content(opened: &Opened) -> (Vec<Vec<u8>>, bool) {
 
 /// Opens copies of `template`, failing the first I/O operation, then the second, and so on. Returns
 /// the number of operations.
-fn fail_each_step(template: &Path, options: &OpenOptions) -> usize {
-    let temp = tempfile::tempdir().unwrap();
-    let dir = temp.path().join("whole");
-    copy(template, &dir);
-    let baseline = DataDir::open_single(&dir, options).unwrap();
+fn fail_each_step(template: &Dir, options: &OpenOptions) -> u64 {
+    let dir = template.copy();
+    let baseline = dir.open_single(options).unwrap();
     let (expected, next_index) = (content(&baseline), baseline.log.next_index());
     drop(baseline);
     for step in 0.. {
         for power_fails in [false, true] {
-            let dir = temp.path().join(format!("{step}-{power_fails}"));
-            copy(template, &dir);
-            faults::arm(step);
-            let result = DataDir::open_single(&dir, options);
-            let unsynced = faults::disarm();
+            let dir = template.copy();
+            let result = dir.failing_after(step, || dir.open_single(options));
             let error = match result {
                 Ok(opened) => {
                     assert_eq!(content(&opened), expected);
@@ -115,17 +94,14 @@ fn fail_each_step(template: &Path, options: &OpenOptions) -> usize {
             let OpenError::Io { path, .. } = &error else {
                 panic!("step {step}: {error}");
             };
-            assert!(path.starts_with(temp.path()), "step {step}: {error}");
-            assert!(error.to_string().contains("injected failure"), "{error}");
+            assert!(path.starts_with(&*dir), "step {step}: {error}");
+            assert!(error.to_string().contains(EIO), "{error}");
             let mut next = options.clone();
             if power_fails {
-                unsynced.lose_power(|_, _| false);
+                dir.disk().lose_unsynced(|_, _| false);
                 next.boot_id = LAST_BOOT;
-            } else {
-                // `unsynced` holds the lock file open; drop it to unlock the directory.
-                drop(unsynced);
             }
-            let retried = DataDir::open_single(&dir, &next).unwrap();
+            let retried = dir.open_single(&next).unwrap();
             assert_eq!(content(&retried), expected, "step {step}");
             assert!(retried.log.next_index() >= next_index, "step {step}");
         }
@@ -135,17 +111,26 @@ fn fail_each_step(template: &Path, options: &OpenOptions) -> usize {
 
 #[test]
 fn creating_data_dir() {
-    let template = tempfile::tempdir().unwrap();
-    let steps = fail_each_step(template.path(), &options(BOOT));
+    let template = Dir::in_memory();
+    let steps = fail_each_step(&template, &options(BOOT));
     assert!(steps > 30, "only {steps} steps were tested");
     // Simulate a crash at the end of creating the data directory. Startup must wipe and recreate
     // it.
-    let opened = open(template.path(), BOOT);
+    let opened = open(&template, BOOT);
     drop(opened);
-    fs::write(template.path().join("creating"), b"").unwrap();
-    fs::write(template.path().join("log/00000002.new"), b"begun").unwrap();
-    fs::write(template.path().join("snapshots/1.new"), b"begun").unwrap();
-    let retried = fail_each_step(template.path(), &options(BOOT));
+    template
+        .fs
+        .write_synced(&template.join("creating"), b"")
+        .unwrap();
+    template
+        .fs
+        .write_synced(&template.join("log/00000002.new"), b"begun")
+        .unwrap();
+    template
+        .fs
+        .write_synced(&template.join("snapshots/1.new"), b"begun")
+        .unwrap();
+    let retried = fail_each_step(&template, &options(BOOT));
     assert!(
         retried > steps,
         "redoing an interrupted directory creation took {retried} I/O steps; expected more \
@@ -155,28 +140,31 @@ fn creating_data_dir() {
 
 #[test]
 fn trimming_torn_tail_across_segments() {
-    let template = tempfile::tempdir().unwrap();
-    let mut opened = open(template.path(), BOOT);
+    let template = Dir::in_memory();
+    let mut opened = open(&template, BOOT);
     append(&mut opened, b"first");
     let torn = append_unsynced(&mut opened, &[1; 2 * BLOCK_BYTES]);
     while opened.log.segments().count() == 1 {
         append_unsynced(&mut opened, &[2; 3 * BLOCK_BYTES]);
     }
     drop(opened);
-    let file = template.path().join("log/00000001.seg");
-    let mut bytes = fs::read(&file).unwrap();
+    let file = template.join("log/00000001.seg");
+    let mut bytes = template.fs.read(&file).unwrap();
     let at = torn.offset() as usize + BLOCK_BYTES;
     bytes[at..at + BLOCK_BYTES].fill(0);
-    fs::write(&file, bytes).unwrap();
-    fs::write(template.path().join("log/00000009.new"), b"begun").unwrap();
-    let steps = fail_each_step(template.path(), &options(NEXT_BOOT));
+    template.fs.write_synced(&file, &bytes).unwrap();
+    template
+        .fs
+        .write_synced(&template.join("log/00000009.new"), b"begun")
+        .unwrap();
+    let steps = fail_each_step(&template, &options(NEXT_BOOT));
     assert!(steps > 30, "only {steps} steps were tested");
 }
 
 #[test]
 fn recovering_snapshot_with_resized_segments() {
-    let template = tempfile::tempdir().unwrap();
-    let mut opened = open(template.path(), BOOT);
+    let template = Dir::in_memory();
+    let mut opened = open(&template, BOOT);
     for _ in 0..12 {
         append(&mut opened, &[1; 3 * BLOCK_BYTES]);
     }
@@ -188,35 +176,35 @@ fn recovering_snapshot_with_resized_segments() {
         segment_bytes: 2 * MIN_SEGMENT_BYTES,
         ..options(BOOT)
     };
-    let steps = fail_each_step(template.path(), &larger);
+    let steps = fail_each_step(&template, &larger);
     assert!(steps > 30, "only {steps} steps were tested");
 }
 
 #[test]
 fn replacing_lost_memory_log() {
-    let template = tempfile::tempdir().unwrap();
+    let template = Dir::in_memory();
     let in_memory = |boot_id| OpenOptions {
         durability: Durability::Memory,
         ..options(boot_id)
     };
-    let opened = DataDir::open_single(template.path(), &in_memory(BOOT));
+    let opened = template.open_single(&in_memory(BOOT));
     let mut opened = opened.unwrap();
     append(&mut opened, b"lost");
     snapshot(&mut opened);
     drop(opened);
-    let steps = fail_each_step(template.path(), &in_memory(NEXT_BOOT));
+    let steps = fail_each_step(&template, &in_memory(NEXT_BOOT));
     assert!(steps > 30, "only {steps} steps were tested");
 }
 
 #[test]
 fn reading_live_log() {
-    let dir = tempfile::tempdir().unwrap();
-    let mut opened = open(dir.path(), BOOT);
+    let dir = Dir::in_memory();
+    let mut opened = open(&dir, BOOT);
     append(&mut opened, b"covered");
     snapshot(&mut opened);
     append(&mut opened, b"shown");
     let read_all = || -> Result<Vec<Vec<u8>>, OpenError> {
-        let reader = LogReader::open(dir.path())?;
+        let reader = LogReader::open(&dir.fs, &dir)?;
         let report = reader.verify(BOOT)?;
         assert_eq!(report.verdict, Verdict::Clean);
         let mut payloads = Vec::new();
@@ -238,16 +226,14 @@ fn reading_live_log() {
         b"shown".to_vec(),
     ];
     for step in 0.. {
-        faults::arm(step);
-        let result = read_all();
-        drop(faults::disarm());
+        let result = dir.failing_after(step, read_all);
         match result {
             Ok(payloads) => {
                 assert_eq!(payloads, expected);
                 assert!(step > 20, "only {step} steps were tested");
                 return;
             }
-            Err(OpenError::Io { path, .. }) => assert!(path.starts_with(dir.path())),
+            Err(OpenError::Io { path, .. }) => assert!(path.starts_with(&*dir)),
             Err(error) => panic!("step {step}: {error}"),
         }
     }

@@ -1,21 +1,16 @@
 //! Startup and log resets on a full disk or after an interrupted start.
 
-use std::io::ErrorKind;
-use std::path::Path;
-
-use super::disk_errors::copy;
+use super::dir::Dir;
 use super::members::{
-    BOOT, NEXT_BOOT, append, append_many, entries, entry_of, last_at, new_member, open, options,
-    receive,
+    BOOT, NEXT_BOOT, append, entries, entry_of, last_at, new_member, open, options, receive,
 };
 use crate::error::OpenError;
-use crate::fs::faults;
 use crate::types::Term;
 use crate::wal::batch::{BatchBuilder, Control, EntryKind};
 use crate::wal::blocking;
 use crate::wal::log::Log;
 use crate::wal::segment::Segment;
-use crate::{DataDir, OpenedMember};
+use crate::{BootId, Durability, OpenOptions, OpenedMember, Reserve};
 
 /// The free space left on the disk: too little for a new log segment.
 const FREE_BYTES: u64 = 16 << 10;
@@ -23,11 +18,13 @@ const _: () = assert!(FREE_BYTES < crate::limits::MIN_SEGMENT_BYTES as u64);
 
 /// Creates a multi-segment log and installs a snapshot that replaces it, but does not reset the
 /// log. Depending on `ahead`, the log ends before the snapshot or conflicts with it.
-fn create_superseded_log(data: &Path, ahead: u64, is_held: bool) {
-    DataDir::create_member(data, &new_member(true)).unwrap();
+fn create_superseded_log(data: &Dir, ahead: u64, segments: usize) {
+    data.create_member(&new_member(true)).unwrap();
     let mut opened = open(data);
-    append_many(&mut opened, 2, 10);
-    while opened.opened.log.segments().count() < 4 {
+    if segments == 1 {
+        drop(fill_log(&mut opened.opened.log));
+    }
+    while opened.opened.log.segments().count() < segments {
         append(&mut opened, 2, &[1; 12_000]);
     }
     let last = last_at(ahead, 3);
@@ -35,84 +32,109 @@ fn create_superseded_log(data: &Path, ahead: u64, is_held: bool) {
     let spec = opened.opened.log.install_spec();
     let installed = spec.install(&last, &entry_of(last));
     assert!(installed.unwrap().is_some());
-    if is_held {
-        opened.opened.log.reserve().hold().unwrap();
-    }
 }
 
 #[test]
 fn reset_reclaims_space_from_old_log() {
-    for error in [ErrorKind::StorageFull, ErrorKind::QuotaExceeded] {
-        for (ahead, is_held) in [(1_000, false), (1_000, true), (5, false)] {
-            let temp = tempfile::tempdir().unwrap();
-            let data = temp.path().join("data");
-            create_superseded_log(&data, ahead, is_held);
-            faults::limit_space(Some((FREE_BYTES, error)));
-            let result = DataDir::open_member(&data, &options(BOOT));
-            faults::limit_space(None);
-            let opened =
-                result.unwrap_or_else(|error| panic!("ahead={ahead}, is_held={is_held}: {error}"));
-            let log = &opened.opened.log;
-            assert_eq!(log.index().base(), last_at(ahead, 3).index);
-            assert!(entries(&opened).is_empty());
-            assert_eq!(log.segment_files(), 1);
-            assert!(
-                !log.reserve().is_held(),
-                "recovery should have freed the reserved disk space"
-            );
+    for (ahead, is_held) in [(1_000, false), (1_000, true), (5, false)] {
+        let data = Dir::in_memory();
+        create_superseded_log(&data, ahead, 4);
+        if is_held {
+            Reserve::new(&data.fs, &data.join("snapshots"), 64 << 10)
+                .hold()
+                .unwrap();
         }
+        data.fill_disk(FREE_BYTES);
+        let result = data.open_member(&options(BOOT));
+        data.disk().set_capacity(None);
+        let opened =
+            result.unwrap_or_else(|error| panic!("ahead={ahead}, is_held={is_held}: {error}"));
+        let log = &opened.opened.log;
+        assert_eq!(log.index().base(), last_at(ahead, 3).index);
+        assert!(entries(&opened).is_empty());
+        assert_eq!(log.segment_files(), 1);
+        assert!(
+            !log.reserve().is_held(),
+            "recovery should have freed the reserved disk space"
+        );
     }
 }
 
 #[test]
 fn reset_on_full_disk_is_crash_safe() {
-    for ahead in [1_000, 5] {
-        let template = tempfile::tempdir().unwrap();
-        let data = template.path().join("data");
-        create_superseded_log(&data, ahead, false);
-        let mut steps = 0;
-        for step in 0.. {
-            let temp = tempfile::tempdir().unwrap();
-            let dir = temp.path().join("data");
-            copy(&data, &dir);
-            faults::limit_space(Some((FREE_BYTES, ErrorKind::StorageFull)));
-            faults::arm(step);
-            let result = DataDir::open_member(&dir, &options(BOOT));
-            let unsynced = faults::disarm();
-            let succeeded = result.is_ok();
-            drop(result);
-            let next = match step % 2 {
-                0 => {
-                    unsynced.lose_power(|_, _| false);
-                    NEXT_BOOT
-                }
-                _ => {
-                    // `unsynced` holds the lock file open; drop it to unlock the directory.
-                    drop(unsynced);
-                    BOOT
-                }
-            };
-            let retry = DataDir::open_member(&dir, &options(next));
-            faults::limit_space(None);
-            let retry = retry.unwrap_or_else(|error| panic!("ahead={ahead}, step {step}: {error}"));
-            let base = retry.opened.log.index().base();
-            assert_eq!(base, last_at(ahead, 3).index, "step {step}");
-            if succeeded && step > 20 {
-                steps = step;
-                break;
-            }
-        }
-        assert!(steps > 50, "only {steps} steps were tested");
+    for (ahead, segments) in [(1_000, 4), (5, 4), (1_000, 1), (5, 1)] {
+        let template = Dir::in_memory();
+        create_superseded_log(&template, ahead, segments);
+        template.fill_disk(FREE_BYTES);
+        interrupt_each_step(&template, |dir, boot| {
+            let opened = dir.open_member(&options(boot))?;
+            assert_eq!(opened.opened.log.index().base(), last_at(ahead, 3).index);
+            assert!(entries(&opened).is_empty());
+            Ok(())
+        });
     }
+}
+
+#[test]
+fn lost_memory_log_is_replaced_on_full_disk() {
+    let memory = |boot| OpenOptions {
+        durability: Durability::Memory,
+        ..options(boot)
+    };
+    let template = Dir::in_memory();
+    let mut opened = template.open_single(&memory(BootId([9; 16]))).unwrap();
+    let issued = fill_log(&mut opened.log).next_index();
+    drop(opened);
+    template.fill_disk(0);
+    interrupt_each_step(&template, |dir, boot| {
+        let log = dir.open_single(&memory(boot))?.log;
+        assert!(log.next_index() > issued && log.index().entries() == 0);
+        Ok(())
+    });
+}
+
+/// Interrupts `start` at each step by a process crash or a power loss. Later starts must succeed.
+fn interrupt_each_step(template: &Dir, start: impl Fn(&Dir, BootId) -> Result<(), OpenError>) {
+    for step in 0.. {
+        for seed in 0..8 {
+            let dir = template.copy();
+            if dir.failing_after(step, || start(&dir, BOOT)).is_ok() {
+                return assert!(step > 50, "only {step} steps were tested");
+            }
+            let restart = |boot| {
+                start(&dir, boot)
+                    .unwrap_or_else(|error| panic!("step {step}, seed {seed}: {error}"))
+            };
+            if seed < 2 {
+                restart(BOOT);
+            }
+            dir.disk().lose_power(step * 8 + seed);
+            restart(NEXT_BOOT);
+        }
+    }
+}
+
+#[test]
+fn full_segment_opens_without_any_free_space() {
+    let dir = Dir::in_memory();
+    let mut opened = dir.open_single(&options(BOOT)).unwrap();
+    let next = fill_log(&mut opened.log).first_index();
+    drop(opened);
+    // This also takes the block of the lock file, which is never synced.
+    dir.disk().lose_unsynced(|_, _| false);
+    dir.fill_disk(0);
+    let opened = dir.open_single(&options(NEXT_BOOT)).unwrap();
+    assert_eq!(opened.log.next_index(), next);
 }
 
 /// Appends until the log is full, and returns the batch that did not fit.
 fn fill_log(log: &mut Log) -> BatchBuilder {
+    let term = log.index().last_term().max(Term(2));
     // Fill with large entries, then small ones.
     for bytes in [12_000, 8] {
         loop {
             let mut batch = log.begin(Vec::new());
-            let pushed = batch.push(EntryKind::Command, Term(3), &vec![1; bytes]);
+            let pushed = batch.push(EntryKind::Command, term, &vec![1; bytes]);
             assert!(pushed.is_ok(), "an entry must fit in an empty batch");
             match log.finish(batch) {
                 Ok(write) => drop(blocking::append(log, write).unwrap()),
@@ -129,9 +151,8 @@ fn full_log_is_recycled_for_snapshot() {
     // Crash after each stage: snapshot installed, old segments freed, next segment created, Reset
     // record written.
     for done in 0..4 {
-        let temp = tempfile::tempdir().unwrap();
-        let data = temp.path().join("data");
-        create_superseded_log(&data, 1_000, false);
+        let data = Dir::in_memory();
+        create_superseded_log(&data, 1_000, 4);
         let mut opened = reopen(&data, false);
         while opened.opened.log.segments().count() < 3 {
             append(&mut opened, 3, &[1; 12_000]);
@@ -142,7 +163,7 @@ fn full_log_is_recycled_for_snapshot() {
         let log = &mut opened.opened.log;
         let installed = log.install_spec().install(&last, &entry_of(last));
         assert!(installed.unwrap().is_some());
-        faults::limit_space(Some((0, ErrorKind::StorageFull)));
+        data.fill_disk(0);
         let reset = Control::Reset {
             index: last.index,
             term: last.term,
@@ -177,18 +198,19 @@ fn full_log_is_recycled_for_snapshot() {
 }
 
 /// Reopens the directory, optionally on a full disk.
-fn reopen(data: &Path, is_full: bool) -> OpenedMember {
-    faults::limit_space(is_full.then_some((0, ErrorKind::StorageFull)));
-    let opened = DataDir::open_member(data, &options(BOOT));
-    faults::limit_space(None);
+fn reopen(data: &Dir, is_full: bool) -> OpenedMember {
+    if is_full {
+        data.fill_disk(0);
+    }
+    let opened = data.open_member(&options(BOOT));
+    data.disk().set_capacity(None);
     opened.unwrap_or_else(|error| panic!("{error}"))
 }
 
 #[test]
 fn log_past_snapshot_keeps_its_segments() {
-    let temp = tempfile::tempdir().unwrap();
-    let data = temp.path().join("data");
-    DataDir::create_member(&data, &new_member(true)).unwrap();
+    let data = Dir::in_memory();
+    data.create_member(&new_member(true)).unwrap();
     let mut opened = open(&data);
     while opened.opened.log.segments().count() < 4 {
         append(&mut opened, 2, &[1; 12_000]);
@@ -202,17 +224,12 @@ fn log_past_snapshot_keeps_its_segments() {
 
 #[test]
 fn interrupted_first_start_can_be_retried() {
-    let template = tempfile::tempdir().unwrap();
-    let data = template.path().join("data");
-    DataDir::create_member(&data, &new_member(true)).unwrap();
+    let data = Dir::in_memory();
+    data.create_member(&new_member(true)).unwrap();
     for step in 0.. {
-        let temp = tempfile::tempdir().unwrap();
-        let dir = temp.path().join("data");
-        copy(&data, &dir);
-        faults::arm(step);
-        let result = DataDir::open_member(&dir, &options(BOOT));
-        drop(faults::disarm());
-        let retry = |_: OpenError| DataDir::open_member(&dir, &options(BOOT)).map(|_| ());
+        let dir = data.copy();
+        let result = dir.failing_after(step, || dir.open_member(&options(BOOT)));
+        let retry = |_: OpenError| dir.open_member(&options(BOOT)).map(|_| ());
         let succeeded = result.is_ok();
         result
             .map(|_| ())
@@ -226,12 +243,11 @@ fn interrupted_first_start_can_be_retried() {
 
 #[test]
 fn first_start_succeeds_once_space_is_freed() {
-    let temp = tempfile::tempdir().unwrap();
-    let data = temp.path().join("data");
-    DataDir::create_member(&data, &new_member(true)).unwrap();
-    faults::limit_space(Some((0, ErrorKind::StorageFull)));
-    let refused = DataDir::open_member(&data, &options(BOOT));
-    faults::limit_space(None);
+    let data = Dir::in_memory();
+    data.create_member(&new_member(true)).unwrap();
+    data.fill_disk(0);
+    let refused = data.open_member(&options(BOOT));
+    data.disk().set_capacity(None);
     let refused = refused.unwrap_err();
     assert!(refused.to_string().contains("incarnation"), "{refused}");
     open(&data);

@@ -1,14 +1,13 @@
 //! Cluster data directories: creation, startup checks and snapshot installation.
 
 use std::fs;
-use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use super::disk_errors::copy;
+use super::dir::{Dir, EIO};
 use crate::error::OpenError;
-use crate::fs::faults;
+use crate::fs::MemFs;
 use crate::limits::{BLOCK_BYTES, MIN_SEGMENT_BYTES};
 use crate::peers::Incarnation;
 use crate::raft::{Config, ConfigEntry, EntryId};
@@ -17,7 +16,7 @@ use crate::types::{BootId, ClusterId, Durability, LogIndex, Mode, NodeId, Positi
 use crate::wal::batch::{Control, EntryKind};
 use crate::wal::blocking;
 use crate::wal::segment;
-use crate::{DataDir, Genesis, NewMember, OpenOptions, OpenedMember};
+use crate::{Genesis, NewMember, OpenOptions, OpenedMember};
 
 pub(super) const BOOT: BootId = BootId([1; 16]);
 pub(super) const NEXT_BOOT: BootId = BootId([2; 16]);
@@ -57,12 +56,12 @@ pub(super) fn options(boot_id: BootId) -> OpenOptions {
     }
 }
 
-pub(super) fn open(dir: &Path) -> OpenedMember {
-    DataDir::open_member(dir, &options(BOOT)).unwrap()
+pub(super) fn open(dir: &Dir) -> OpenedMember {
+    dir.open_member(&options(BOOT)).unwrap()
 }
 
-fn refusal(dir: &Path) -> OpenError {
-    DataDir::open_member(dir, &options(BOOT)).unwrap_err()
+fn refusal(dir: &Dir) -> OpenError {
+    dir.open_member(&options(BOOT)).unwrap_err()
 }
 
 pub(super) fn append(opened: &mut OpenedMember, term: u64, payload: &[u8]) -> LogIndex {
@@ -101,8 +100,8 @@ pub(super) fn entries(opened: &OpenedMember) -> Vec<(u64, u64)> {
 #[test]
 fn founding_member_has_initial_config() {
     let temp = tempfile::tempdir().unwrap();
-    let dir = temp.path().join("data");
-    DataDir::create_member(&dir, &new_member(true)).unwrap();
+    let dir = Dir::on_os(temp.path().join("data"));
+    dir.create_member(&new_member(true)).unwrap();
     let opened = open(&dir);
     assert_eq!(opened.opened.identity.cluster_id, CLUSTER);
     assert_eq!(opened.opened.identity.mode, Mode::Cluster);
@@ -119,8 +118,8 @@ fn founding_member_has_initial_config() {
 #[test]
 fn joining_member_starts_empty() {
     let temp = tempfile::tempdir().unwrap();
-    let dir = temp.path().join("data");
-    DataDir::create_member(&dir, &new_member(false)).unwrap();
+    let dir = Dir::on_os(temp.path().join("data"));
+    dir.create_member(&new_member(false)).unwrap();
     let opened = open(&dir);
     assert_eq!(opened.opened.log.index().base(), LogIndex(0));
     assert_eq!(opened.configs.len(), 1);
@@ -131,14 +130,14 @@ fn joining_member_starts_empty() {
 #[test]
 fn counts_starts_and_keeps_incarnation() {
     let temp = tempfile::tempdir().unwrap();
-    let dir = temp.path().join("data");
-    DataDir::create_member(&dir, &new_member(true)).unwrap();
+    let dir = Dir::on_os(temp.path().join("data"));
+    dir.create_member(&new_member(true)).unwrap();
     for start in 1..=3 {
         let mut other = options(BOOT);
         if start > 1 {
             other.new_incarnation = Incarnation([start; 16]);
         }
-        let opened = DataDir::open_member(&dir, &other).unwrap();
+        let opened = dir.open_member(&other).unwrap();
         assert_eq!(opened.incarnation, Incarnation([9; 16]));
         assert_eq!(opened.opened.store.state().starts, u64::from(start));
     }
@@ -147,16 +146,16 @@ fn counts_starts_and_keeps_incarnation() {
 #[test]
 fn rejects_non_member_directories() {
     let temp = tempfile::tempdir().unwrap();
-    let dir = temp.path().join("data");
+    let dir = Dir::on_os(temp.path().join("data"));
     assert!(matches!(refusal(&dir), OpenError::NotInitialized { .. }));
     assert!(!dir.exists(), "startup must not create the directory");
-    fs::create_dir(&dir).unwrap();
+    fs::create_dir(&*dir).unwrap();
     assert!(matches!(refusal(&dir), OpenError::NotInitialized { .. }));
-    assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
+    assert_eq!(fs::read_dir(&*dir).unwrap().count(), 0);
 
     // A single node's directory cannot be opened in cluster mode.
-    let single = temp.path().join("single");
-    drop(DataDir::open_single(&single, &options(BOOT)).unwrap());
+    let single = Dir::on_os(temp.path().join("single"));
+    drop(single.open_single(&options(BOOT)).unwrap());
     let refused = refusal(&single);
     assert!(
         matches!(
@@ -169,8 +168,8 @@ fn rejects_non_member_directories() {
         "{refused}"
     );
     // A cluster node's directory cannot be opened in single mode.
-    DataDir::create_member(&dir, &new_member(true)).unwrap();
-    let refused = DataDir::open_single(&dir, &options(BOOT)).unwrap_err();
+    dir.create_member(&new_member(true)).unwrap();
+    let refused = dir.open_single(&options(BOOT)).unwrap_err();
     assert!(
         matches!(
             refused,
@@ -183,19 +182,21 @@ fn rejects_non_member_directories() {
     );
     // Creation never overwrites an existing directory.
     for existing in [&single, &dir] {
-        let refused = DataDir::create_member(existing, &new_member(true)).unwrap_err();
+        let refused = existing.create_member(&new_member(true)).unwrap_err();
         assert!(matches!(refused, OpenError::Foreign { .. }), "{refused}");
     }
     fs::write(temp.path().join("file"), b"mine").unwrap();
-    let refused = DataDir::create_member(temp.path(), &new_member(true)).unwrap_err();
+    let refused = Dir::on_os(temp.path().into())
+        .create_member(&new_member(true))
+        .unwrap_err();
     assert!(matches!(refused, OpenError::Foreign { .. }), "{refused}");
 }
 
 #[test]
 fn rejects_second_process() {
     let temp = tempfile::tempdir().unwrap();
-    let dir = temp.path().join("data");
-    DataDir::create_member(&dir, &new_member(true)).unwrap();
+    let dir = Dir::on_os(temp.path().join("data"));
+    dir.create_member(&new_member(true)).unwrap();
     let opened = open(&dir);
     assert!(matches!(refusal(&dir), OpenError::Locked { .. }));
     drop(opened);
@@ -205,14 +206,14 @@ fn rejects_second_process() {
 #[test]
 fn waits_for_in_flight_writes() {
     let temp = tempfile::tempdir().unwrap();
-    let dir = temp.path().join("data");
-    DataDir::create_member(&dir, &new_member(true)).unwrap();
+    let dir = Dir::on_os(temp.path().join("data"));
+    dir.create_member(&new_member(true)).unwrap();
     // Release the directory lock but keep a segment open, as an in-flight write would.
     let opened = open(&dir);
     let written = opened.opened.log.segments().next().unwrap().clone();
     drop(opened);
     let log_dir = dir.join(crate::datadir::LOG_DIR);
-    let refused = segment::await_writes(&log_dir, Duration::from_millis(20)).unwrap_err();
+    let refused = segment::await_writes(&dir.fs, &log_dir, Duration::from_millis(20)).unwrap_err();
     assert!(
         matches!(refused, OpenError::WriteInFlight { .. }),
         "{refused}"
@@ -233,15 +234,15 @@ fn waits_for_in_flight_writes() {
         "startup should wait for the previous process's in-flight write"
     );
     kernel.join().unwrap();
-    segment::await_writes(&log_dir, Duration::ZERO).unwrap();
-    segment::await_writes(&temp.path().join("none"), Duration::ZERO).unwrap();
+    segment::await_writes(&dir.fs, &log_dir, Duration::ZERO).unwrap();
+    segment::await_writes(&dir.fs, &temp.path().join("none"), Duration::ZERO).unwrap();
 }
 
 #[test]
 fn rejects_lost_incarnation_or_memory_log() {
     let temp = tempfile::tempdir().unwrap();
-    let dir = temp.path().join("data");
-    DataDir::create_member(&dir, &new_member(true)).unwrap();
+    let dir = Dir::on_os(temp.path().join("data"));
+    dir.create_member(&new_member(true)).unwrap();
     let mut opened = open(&dir);
     append(&mut opened, 1, b"known to others");
     drop(opened);
@@ -261,27 +262,31 @@ fn rejects_lost_incarnation_or_memory_log() {
         durability: Durability::Memory,
         ..options(boot_id)
     };
-    let mut opened = DataDir::open_member(&dir, &memory(BOOT)).unwrap();
+    let mut opened = dir.open_member(&memory(BOOT)).unwrap();
     append(&mut opened, 1, b"in memory");
     drop(opened);
-    let refused = DataDir::open_member(&dir, &memory(NEXT_BOOT)).unwrap_err();
+    let refused = dir.open_member(&memory(NEXT_BOOT)).unwrap_err();
     assert!(
         matches!(refused, OpenError::MemoryLogLost { .. }),
         "{refused}"
     );
     // A process crash alone loses no data.
-    drop(DataDir::open_member(&dir, &memory(BOOT)).unwrap());
+    drop(dir.open_member(&memory(BOOT)).unwrap());
 }
 
 #[test]
 fn rejects_retired_directory() {
     let temp = tempfile::tempdir().unwrap();
-    let dir = temp.path().join("data");
-    DataDir::create_member(&dir, &new_member(true)).unwrap();
+    let dir = Dir::on_os(temp.path().join("data"));
+    dir.create_member(&new_member(true)).unwrap();
     drop(open(&dir));
-    crate::retire(&dir, 19, "an old backup").unwrap();
-    crate::retire(&dir, 18, "replaced too").unwrap();
-    let starts = || crate::datadir::hardstate::read_only(&dir).unwrap().starts;
+    crate::retire(&dir.fs, &dir, 19, "an old backup").unwrap();
+    crate::retire(&dir.fs, &dir, 18, "replaced too").unwrap();
+    let starts = || {
+        crate::datadir::hardstate::read_only(&dir.fs, &dir)
+            .unwrap()
+            .starts
+    };
     let before = starts();
     for _ in 0..3 {
         let refused = refusal(&dir);
@@ -307,18 +312,15 @@ fn rejects_retired_directory() {
 
 #[test]
 fn interrupted_creation_can_be_retried() {
-    let temp = tempfile::tempdir().unwrap();
     let mut failures = 0;
     for step in 0.. {
-        let dir = temp.path().join(step.to_string());
-        faults::arm(step);
-        let created = DataDir::create_member(&dir, &new_member(true));
-        drop(faults::disarm());
+        let dir = Dir::on(MemFs::new());
+        let created = dir.failing_after(step, || dir.create_member(&new_member(true)));
         if created.is_ok() {
             break;
         }
         failures += 1;
-        match DataDir::open_member(&dir, &options(BOOT)) {
+        match dir.open_member(&options(BOOT)) {
             // Opening can succeed when creation failed at its very last step, the directory sync.
             Ok(opened) => assert_eq!(opened.configs[0].config, members()),
             Err(error) => {
@@ -326,7 +328,7 @@ fn interrupted_creation_can_be_retried() {
                     matches!(error, OpenError::NotInitialized { .. }),
                     "step {step}: {error}"
                 );
-                DataDir::create_member(&dir, &new_member(true)).unwrap();
+                dir.create_member(&new_member(true)).unwrap();
                 assert_eq!(open(&dir).configs[0].config, members());
             }
         }
@@ -337,8 +339,8 @@ fn interrupted_creation_can_be_retried() {
 #[test]
 fn rejects_directory_with_creation_marker() {
     let temp = tempfile::tempdir().unwrap();
-    let dir = temp.path().join("data");
-    DataDir::create_member(&dir, &new_member(true)).unwrap();
+    let dir = Dir::on_os(temp.path().join("data"));
+    dir.create_member(&new_member(true)).unwrap();
     fs::write(dir.join("creating"), b"").unwrap();
     assert!(matches!(refusal(&dir), OpenError::NotInitialized { .. }));
 }
@@ -346,8 +348,8 @@ fn rejects_directory_with_creation_marker() {
 #[test]
 fn trims_torn_tail_without_index_gap() {
     let temp = tempfile::tempdir().unwrap();
-    let dir = temp.path().join("data");
-    DataDir::create_member(&dir, &new_member(true)).unwrap();
+    let dir = Dir::on_os(temp.path().join("data"));
+    dir.create_member(&new_member(true)).unwrap();
     let mut opened = open(&dir);
     let kept = append(&mut opened, 1, b"kept");
     let torn = opened.opened.log.written_end();
@@ -358,7 +360,7 @@ fn trims_torn_tail_without_index_gap() {
     let at = torn.offset() as usize + BLOCK_BYTES;
     bytes[at..at + BLOCK_BYTES].fill(0);
     fs::write(&file, bytes).unwrap();
-    let mut opened = DataDir::open_member(&dir, &options(NEXT_BOOT)).unwrap();
+    let mut opened = dir.open_member(&options(NEXT_BOOT)).unwrap();
     let trimmed = opened.opened.recovery.trimmed;
     assert_eq!(trimmed.map(|trimmed| trimmed.at), Some(torn));
     // Unlike a single node, a cluster node does not skip log indexes during recovery: any
@@ -369,9 +371,10 @@ fn trims_torn_tail_without_index_gap() {
 
 /// Simulates receiving a snapshot that ends at `last`.
 pub(super) fn receive(opened: &OpenedMember, last: EntryId, config: ConfigEntry) {
-    let sender = tempfile::tempdir().unwrap();
+    let sender = Dir::in_memory();
     let mut writer = SnapshotWriter::create(&SnapshotSpec {
-        dir: sender.path().to_path_buf(),
+        fs: sender.fs.clone(),
+        dir: sender.to_path_buf(),
         cluster_id: CLUSTER,
         meta: crate::snapshot::SnapshotMeta {
             index: last.index,
@@ -384,12 +387,12 @@ pub(super) fn receive(opened: &OpenedMember, last: EntryId, config: ConfigEntry)
     .unwrap();
     writer.chunk(1, b"some locks").unwrap();
     writer.finish().unwrap();
-    let reader = SnapshotReader::open(sender.path(), CLUSTER, last.index).unwrap();
-    fs::copy(
-        reader.path(),
-        opened.opened.log.install_spec().received_path(),
-    )
-    .unwrap();
+    let reader = SnapshotReader::open(&sender.fs, &sender, CLUSTER, last.index).unwrap();
+    let bytes = sender.fs.read(reader.path()).unwrap();
+    let log = &opened.opened.log;
+    log.fs()
+        .write_synced(&log.install_spec().received_path(), &bytes)
+        .unwrap();
 }
 
 pub(super) fn last_at(ahead: u64, term: u64) -> EntryId {
@@ -423,8 +426,8 @@ fn reset(opened: &mut OpenedMember, last: EntryId) {
 fn recovers_installed_snapshot_with_or_without_reset() {
     for is_reset in [false, true] {
         let temp = tempfile::tempdir().unwrap();
-        let dir = temp.path().join("data");
-        DataDir::create_member(&dir, &new_member(false)).unwrap();
+        let dir = Dir::on_os(temp.path().join("data"));
+        dir.create_member(&new_member(false)).unwrap();
         let mut opened = open(&dir);
         let last = last_at(50, 3);
         receive(&opened, last, entry_of(last));
@@ -468,8 +471,8 @@ fn keeps_log_only_if_it_matches_snapshot() {
     // (a conflict), it starts term 3, or it is in the middle of term 3.
     for (earlier, kept) in [(80, 0), (50, 30), (20, 60)] {
         let temp = tempfile::tempdir().unwrap();
-        let dir = temp.path().join("data");
-        DataDir::create_member(&dir, &new_member(true)).unwrap();
+        let dir = Dir::on_os(temp.path().join("data"));
+        dir.create_member(&new_member(true)).unwrap();
         let mut opened = open(&dir);
         append_many(&mut opened, 2, earlier);
         append_many(&mut opened, 3, 80 - earlier);
@@ -497,8 +500,8 @@ fn keeps_log_only_if_it_matches_snapshot() {
 #[test]
 fn reset_log_requires_its_snapshot() {
     let temp = tempfile::tempdir().unwrap();
-    let dir = temp.path().join("data");
-    DataDir::create_member(&dir, &new_member(true)).unwrap();
+    let dir = Dir::on_os(temp.path().join("data"));
+    dir.create_member(&new_member(true)).unwrap();
     let last = last_at(50, 3);
     let opened = open(&dir);
     receive(&opened, last, entry_of(last));
@@ -536,9 +539,8 @@ fn recovery_after_install_is_crash_safe() {
 /// `stale_entries` is the number of local entries that conflict with the snapshot.
 fn every_step_fails_once(stale_entries: u64) {
     let last = last_at(50, 3);
-    let template = tempfile::tempdir().unwrap();
-    let data = template.path().join("data");
-    DataDir::create_member(&data, &new_member(stale_entries > 0)).unwrap();
+    let data = Dir::in_memory();
+    data.create_member(&new_member(stale_entries > 0)).unwrap();
     let mut opened = open(&data);
     if stale_entries > 0 {
         append_many(&mut opened, 2, stale_entries);
@@ -551,40 +553,28 @@ fn every_step_fails_once(stale_entries: u64) {
     let (mut failed, mut succeeded) = (0, 0);
     for step in 0.. {
         for power_fails in [false, true] {
-            let temp = tempfile::tempdir().unwrap();
-            let dir = temp.path().join("data");
-            copy(&data, &dir);
-            faults::arm(step);
-            let result = DataDir::open_member(&dir, &options(BOOT));
-            let unsynced = faults::disarm();
+            let dir = data.copy();
+            let result = dir.failing_after(step, || dir.open_member(&options(BOOT)));
             match result {
-                // Startup may succeed despite the injected fault, because it assumes that the
-                // identity file exists if checking for it fails.
                 Ok(opened) => {
                     drop(opened);
                     succeeded += 1;
                 }
                 Err(error) => {
                     let is_expected =
-                        matches!(&error, OpenError::Io { path, .. } if path.starts_with(&dir));
-                    assert!(
-                        is_expected && error.to_string().contains("injected failure"),
-                        "{error}"
-                    );
+                        matches!(&error, OpenError::Io { path, .. } if path.starts_with(&*dir));
+                    assert!(is_expected && error.to_string().contains(EIO), "{error}");
                     failed += 1;
                 }
             }
             let next = match power_fails {
                 true => {
-                    unsynced.lose_power(|_, _| false);
+                    dir.disk().lose_unsynced(|_, _| false);
                     NEXT_BOOT
                 }
-                false => {
-                    drop(unsynced);
-                    BOOT
-                }
+                false => BOOT,
             };
-            let reopened = DataDir::open_member(&dir, &options(next));
+            let reopened = dir.open_member(&options(next));
             let reopened = reopened.unwrap_or_else(|error| {
                 panic!("step {step}, power_fails={power_fails}: {error:?}")
             });
@@ -614,19 +604,16 @@ fn install_is_atomic_under_power_loss() {
     let last = last_at(50, 3);
     let (mut before, mut after) = (0, 0);
     for step in 0.. {
-        let temp = tempfile::tempdir().unwrap();
-        let dir = temp.path().join("data");
-        DataDir::create_member(&dir, &new_member(true)).unwrap();
+        let dir = Dir::in_memory();
+        dir.create_member(&new_member(true)).unwrap();
         let mut opened = open(&dir);
         let kept = append(&mut opened, 1, b"its own");
         receive(&opened, last, entry_of(last));
         let spec = opened.opened.log.install_spec();
-        faults::arm(step);
-        let installed = spec.install(&last, &entry_of(last));
-        let unsynced = faults::disarm();
+        let installed = dir.failing_after(step, || spec.install(&last, &entry_of(last)));
         drop(opened);
-        unsynced.lose_power(|_, _| false);
-        let opened = DataDir::open_member(&dir, &options(NEXT_BOOT)).unwrap();
+        dir.disk().lose_unsynced(|_, _| false);
+        let opened = dir.open_member(&options(NEXT_BOOT)).unwrap();
         if opened.opened.log.index().base() == last.index {
             assert_eq!(entries(&opened), []);
             after += 1;
@@ -654,8 +641,8 @@ fn install_is_atomic_under_power_loss() {
 #[test]
 fn install_rejects_invalid_snapshot() {
     let temp = tempfile::tempdir().unwrap();
-    let dir = temp.path().join("data");
-    DataDir::create_member(&dir, &new_member(true)).unwrap();
+    let dir = Dir::on_os(temp.path().join("data"));
+    dir.create_member(&new_member(true)).unwrap();
     let opened = open(&dir);
     let spec = opened.opened.log.install_spec();
     let last = last_at(50, 3);

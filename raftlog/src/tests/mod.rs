@@ -2,13 +2,16 @@
 
 mod batches;
 mod configs;
+mod dir;
 mod disk_errors;
 mod document;
 mod full_disk;
 mod members;
+mod memfs;
 mod memlog;
 mod power_loss;
 mod recovery;
 mod recycling;
+mod restarts;
 mod snapshot_format;
 mod writing;

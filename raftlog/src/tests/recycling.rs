@@ -2,9 +2,8 @@
 //! must survive, stale ones must not reappear, and the file count must stay bounded.
 
 use std::io;
-use std::path::Path;
 
-use crate::fs::faults;
+use super::dir::Dir;
 use crate::limits::MIN_SEGMENT_BYTES;
 use crate::raft::ConfigEntry;
 use crate::snapshot::SnapshotWriter;
@@ -12,14 +11,14 @@ use crate::types::{BootId, LogIndex, Term};
 use crate::wal::batch::EntryKind;
 use crate::wal::blocking;
 use crate::wal::segment::Segment;
-use crate::{DataDir, OpenOptions, Opened};
+use crate::{OpenOptions, Opened};
 
 /// Five entries fill a segment, so every round fills at least one.
 const ENTRIES_PER_ROUND: [usize; 4] = [6, 6, 24, 6];
 const RETIRED: usize = 2;
 
-fn open(dir: &Path, boot: u8) -> Opened {
-    DataDir::open_single(dir, &options(boot)).unwrap()
+fn open(dir: &Dir, boot: u8) -> Opened {
+    dir.open_single(&options(boot)).unwrap()
 }
 
 fn options(boot: u8) -> OpenOptions {
@@ -29,16 +28,6 @@ fn options(boot: u8) -> OpenOptions {
         segment_bytes: MIN_SEGMENT_BYTES,
         retired_segments: RETIRED,
         ..OpenOptions::default()
-    }
-}
-
-/// Prefers tmpfs for speed, since durability is simulated.
-fn temp_dir() -> tempfile::TempDir {
-    let in_memory = Path::new("/dev/shm");
-    if in_memory.is_dir() {
-        tempfile::tempdir_in(in_memory).unwrap()
-    } else {
-        tempfile::tempdir().unwrap()
     }
 }
 
@@ -111,13 +100,11 @@ fn run(opened: &mut Opened, state: &mut State) -> io::Result<()> {
     Ok(())
 }
 
-fn files(dir: &Path, ending: &str) -> usize {
-    let files = std::fs::read_dir(dir).unwrap();
+fn files(dir: &Dir, subdir: &str, ending: &str) -> usize {
+    let files = dir.fs.list(&dir.join(subdir)).unwrap();
     files
-        .filter(|file| {
-            let name = file.as_ref().unwrap().file_name();
-            name.to_string_lossy().ends_with(ending)
-        })
+        .iter()
+        .filter(|file| file.to_string_lossy().ends_with(ending))
         .count()
 }
 
@@ -134,62 +121,57 @@ enum Crash {
 
 #[test]
 fn recycling_is_crash_safe() {
-    let template = temp_dir();
-    let mut opened = open(template.path(), 1);
+    let template = Dir::in_memory();
+    let mut opened = open(&template, 1);
     let mut state = (0, LogIndex(0));
-    faults::arm(usize::MAX);
     run(&mut opened, &mut state).unwrap();
-    let steps = faults::disarm().steps;
     assert_eq!(state.0, ENTRIES_PER_ROUND.iter().sum::<usize>() as u64);
     drop(opened);
-    assert_eq!(state_of(&mut open(template.path(), 1)), state);
-    assert!(steps > 40, "only {steps} steps were tested");
+    assert_eq!(state_of(&mut open(&template, 1)), state);
 
-    for step in 0..steps {
+    for step in 0.. {
         for crash in [
             Crash::Process,
             Crash::Power { names: 0 },
             Crash::Power { names: 1 },
             Crash::PowerReordered,
         ] {
-            let dir = temp_dir();
-            let mut opened = open(dir.path(), 1);
+            let dir = Dir::in_memory();
+            let mut opened = open(&dir, 1);
             let mut acknowledged = (0, LogIndex(0));
-            faults::arm(step);
-            run(&mut opened, &mut acknowledged).unwrap_err();
-            let unsynced = faults::disarm();
+            let result = dir.failing_after(step, || run(&mut opened, &mut acknowledged));
+            if result.is_ok() {
+                return assert!(step > 40, "only {step} steps were tested");
+            }
             drop(opened);
             let boot = match crash {
                 Crash::Process => 1,
                 Crash::Power { names } => {
-                    unsynced.lose_power(|name, _| name < names);
+                    dir.disk().lose_unsynced(|name, _| name < names);
                     2
                 }
                 Crash::PowerReordered => {
-                    unsynced.lose_power(|name, all| name + 1 == all);
+                    dir.disk().lose_unsynced(|name, all| name + 1 == all);
                     2
                 }
             };
-            let mut opened = open(dir.path(), boot);
+            let mut opened = open(&dir, boot);
             let context = format!("{crash:?} after step {step}");
             assert_eq!(opened.recovery.trimmed, None, "{context}");
             assert_eq!(opened.recovery.damaged_snapshot, None, "{context}");
             let mut state = state_of(&mut opened);
-            assert_eq!(state, acknowledged, "{context}");
-            assert_eq!(files(&dir.path().join("log"), ".new"), 0, "{context}");
-            assert_eq!(files(&dir.path().join("snapshots"), ".new"), 0, "{context}");
+            // A process crash also keeps an entry that was written but not yet synced.
+            let unsynced = boot == 1 && state.0 == acknowledged.0 + 1;
+            assert!(state == acknowledged || unsynced, "{context}");
+            assert_eq!(files(&dir, "log", ".new"), 0, "{context}");
+            assert_eq!(files(&dir, "snapshots", ".new"), 0, "{context}");
 
             run(&mut opened, &mut state).unwrap();
-            let log = dir.path().join("log");
             // At most four segments in use, one preallocated, and those kept for reuse.
-            assert!(files(&log, ".seg") <= 4 + 1 + RETIRED, "{context}");
-            assert_eq!(
-                files(&dir.path().join("snapshots"), ".snap"),
-                1,
-                "{context}"
-            );
+            assert!(files(&dir, "log", ".seg") <= 4 + 1 + RETIRED, "{context}");
+            assert_eq!(files(&dir, "snapshots", ".snap"), 1, "{context}");
             drop(opened);
-            assert_eq!(state_of(&mut open(dir.path(), 3)), state, "{context}");
+            assert_eq!(state_of(&mut open(&dir, 3)), state, "{context}");
         }
     }
 }
@@ -198,8 +180,8 @@ fn recycling_is_crash_safe() {
 fn failed_segment_reuse_is_recoverable() {
     // Fail the first I/O operation of segment creation, then the second, and so on.
     for failing in 0..6 {
-        let dir = temp_dir();
-        let mut opened = open(dir.path(), 1);
+        let dir = Dir::in_memory();
+        let mut opened = open(&dir, 1);
         let mut state = (0, LogIndex(0));
         run(&mut opened, &mut state).unwrap();
         let mut reused = 0;
@@ -207,9 +189,8 @@ fn failed_segment_reuse_is_recoverable() {
             let log = &mut opened.log;
             if let Some(spec) = log.wants_spare() {
                 reused += usize::from(spec.reuse.is_some());
-                faults::arm(failing);
-                let result = crate::wal::segment::Segment::create(&spec);
-                drop(faults::disarm());
+                let result =
+                    dir.failing_after(failing, || crate::wal::segment::Segment::create(&spec));
                 match result {
                     Ok(segment) => log.add_spare(segment),
                     Err(_) => log.spare_failed(),
@@ -222,7 +203,7 @@ fn failed_segment_reuse_is_recoverable() {
         }
         assert!(reused > 2, "only {reused} segments were reused");
         drop(opened);
-        assert_eq!(state_of(&mut open(dir.path(), 2)), state, "step {failing}");
+        assert_eq!(state_of(&mut open(&dir, 2)), state, "step {failing}");
     }
 }
 
@@ -243,8 +224,8 @@ fn preallocate(opened: &mut Opened) -> usize {
 
 #[test]
 fn preallocated_spares_are_bounded_and_reused() {
-    let dir = temp_dir();
-    let mut opened = open(dir.path(), 1);
+    let dir = Dir::in_memory();
+    let mut opened = open(&dir, 1);
     let mut state = (0, LogIndex(0));
     assert_eq!(
         preallocate(&mut opened),
@@ -255,7 +236,7 @@ fn preallocated_spares_are_bounded_and_reused() {
     assert_eq!(preallocate(&mut opened), RETIRED - 1);
     assert_eq!(opened.log.segment_files(), RETIRED + 1);
     drop(opened);
-    let mut opened = open(dir.path(), 1);
+    let mut opened = open(&dir, 1);
     assert_eq!(state_of(&mut opened), state);
     assert_eq!(opened.log.segment_files(), RETIRED + 1);
     for _ in 0..ENTRIES_PER_ROUND[0] {
@@ -272,31 +253,29 @@ fn preallocated_spares_are_bounded_and_reused() {
     );
     run(&mut opened, &mut state).unwrap();
     drop(opened);
-    assert_eq!(state_of(&mut open(dir.path(), 2)), state);
+    assert_eq!(state_of(&mut open(&dir, 2)), state);
 }
 
 #[test]
 fn startup_with_spares_is_crash_safe() {
     let mut failures = 0;
     for step in 0.. {
-        let dir = temp_dir();
-        let mut opened = open(dir.path(), 1);
+        let dir = Dir::in_memory();
+        let mut opened = open(&dir, 1);
         let mut state = (0, LogIndex(0));
         append(&mut opened, &mut state).unwrap();
         blocking::ensure_spare(&mut opened.log).unwrap();
         preallocate(&mut opened);
         drop(opened);
-        faults::arm(step);
-        let result = DataDir::open_single(dir.path(), &options(1));
-        let unsynced = faults::disarm();
+        let result = dir.failing_after(step, || dir.open_single(&options(1)));
         if let Ok(opened) = result {
             assert!(opened.log.has_spare());
             break;
         }
         failures += 1;
-        unsynced.lose_power(|_, _| false);
+        dir.disk().lose_unsynced(|_, _| false);
         for boot in [2, 3] {
-            let opened = DataDir::open_single(dir.path(), &options(boot));
+            let opened = dir.open_single(&options(boot));
             let mut opened = opened.unwrap_or_else(|error| panic!("step {step}: {error}"));
             assert_eq!(state_of(&mut opened), state, "step {step}");
             append(&mut opened, &mut state).unwrap();

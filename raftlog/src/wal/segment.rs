@@ -309,10 +309,19 @@ pub(crate) fn file_name(segment_id: SegmentId) -> String {
 
 /// The ids of the segments in `dir`, ascending.
 pub(crate) fn list(fs: &Fs, dir: &Path) -> io::Result<Vec<SegmentId>> {
+    list_by_extension(fs, dir, "seg")
+}
+
+pub(crate) fn list_by_extension(
+    fs: &Fs,
+    dir: &Path,
+    extension: &str,
+) -> io::Result<Vec<SegmentId>> {
     let mut found = Vec::new();
     for path in fs.list(dir)? {
         let name = path.file_name().and_then(|name| name.to_str());
-        let Some(digits) = name.and_then(|name| name.strip_suffix(".seg")) else {
+        let Some(digits) = name.and_then(|name| name.strip_suffix(extension)?.strip_suffix('.'))
+        else {
             continue;
         };
         if let Ok(number) = u32::from_str_radix(digits, 16)
@@ -382,7 +391,7 @@ fn validate_header(
     Ok(header)
 }
 
-fn header_of(spec: &SegmentSpec) -> SegmentHeader {
+pub(crate) fn header_of(spec: &SegmentSpec) -> SegmentHeader {
     SegmentHeader {
         magic: SEGMENT.magic,
         version: SEGMENT.version,
