@@ -118,17 +118,17 @@ fn cluster_works_with_broken_outputs() -> Result {
 }
 
 #[test]
-fn a_full_stdout_fails_the_command() -> Result {
+fn a_full_stdout_fails_the_command() {
     let server = Server::start(Options::shards(1));
     let admin = server.admin.to_string();
     for args in [&["status", "--admin", &admin][..], &["completions", "bash"]] {
         let (stdout, _) = Fault::FullDisk.open();
-        let output = Command::new(binary()).args(args).stdout(stdout).output()?;
+        let output = Command::new(binary()).args(args).stdout(stdout).output();
+        let output = output.expect("spawn");
         let stderr = String::from_utf8_lossy(&output.stderr);
         assert_eq!(output.status.code(), Some(1), "{stderr}");
         assert!(stderr.contains("cannot write to stdout"), "{stderr}");
     }
-    Ok(())
 }
 
 #[test]
