@@ -239,7 +239,7 @@ fn glommio_tokio_and_unsafe_are_confined() {
     }
     for (file, code) in code_of("raftlog/src") {
         assert!(
-            file.ends_with("segment.rs") || !mentions(&code, "unsafe"),
+            file.ends_with("fs/mapping.rs") || !mentions(&code, "unsafe"),
             "{} must not use `unsafe`",
             file.display()
         );

@@ -193,7 +193,7 @@ impl Scan {
                 reason: "the log's first batch is corrupt",
             };
         }
-        if self.end < self.mark && !bug::injected("TrimsBelowMark") {
+        if self.end < self.mark {
             return Verdict::Corrupt {
                 at,
                 reason: "corruption in data that was already synced",
@@ -355,7 +355,9 @@ impl Scan {
             let position = Position::new(segment.segment_id, at as u32);
             match self.inspect(&segment.bytes[at..], position, seed) {
                 Block::Batch(batch) => {
-                    self.mark = self.mark.max(batch.synced());
+                    if !bug::injected("TrimsBelowMark") {
+                        self.mark = self.mark.max(batch.synced());
+                    }
                     self.record_damage(
                         position,
                         "found an intact batch that does not continue the log from the last valid \

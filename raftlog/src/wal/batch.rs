@@ -5,7 +5,7 @@ use crate::format::{
     BATCH_HEADER_BYTES, BATCH_MAGIC, BatchHeader, RecordHeader, RecordKind, TRAILER_BYTES,
     batch_crc, padded_batch_bytes, padded_record_bytes, trailer,
 };
-use crate::limits::{MAX_BATCH_BYTES, MAX_PAYLOAD_BYTES, MAX_RECORDS_PER_BATCH};
+use crate::limits::{BLOCK_BYTES, MAX_BATCH_BYTES, MAX_PAYLOAD_BYTES, MAX_RECORDS_PER_BATCH};
 use crate::raft::Config;
 use crate::types::{LogIndex, Position, Term};
 use crate::wal::parse::RecordRef;
@@ -99,6 +99,9 @@ impl Control {
         }
     }
 }
+
+/// The most padding that a batch can need, including the space for its trailer.
+static ZEROS: [u8; BLOCK_BYTES + TRAILER_BYTES] = [0; _];
 
 /// The batch reached its size or record limit, so the record was not added.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -284,7 +287,9 @@ impl BatchBuilder {
     pub(crate) fn seal(mut self, placement: Placement) -> (Vec<u8>, BatchSummary) {
         let body_bytes = self.bytes.len() - BATCH_HEADER_BYTES;
         let total = padded_batch_bytes(body_bytes);
-        self.bytes.resize(total, 0);
+        // Unlike `resize`, a copy is also fast in the dev profile, in which the simulator runs.
+        let padding = &ZEROS[..total - self.bytes.len()];
+        self.bytes.extend_from_slice(padding);
         self.bytes[total - TRAILER_BYTES..]
             .copy_from_slice(&trailer(placement.position).to_le_bytes());
         let mut header = BatchHeader {

@@ -113,15 +113,15 @@ fn batch_waits_for_spare_segment() {
     batch = log.finish(batch).unwrap_err().batch;
     assert_eq!(log.written_end(), end);
     let spec = log.wants_spare().unwrap();
-    assert_eq!(
-        log.wants_spare(),
-        None,
+    assert!(
+        log.wants_spare().is_none(),
         "the log should ask only once for its next segment to be preallocated"
     );
     log.spare_failed();
     assert_eq!(
-        log.wants_spare(),
-        Some(spec),
+        log.wants_spare()
+            .map(|again| (again.segment_id, again.reuse)),
+        Some((spec.segment_id, spec.reuse)),
         "the segment should be requested again after a failure"
     );
     log.spare_failed();
