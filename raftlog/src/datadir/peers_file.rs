@@ -7,21 +7,16 @@ use std::path::{Path, PathBuf};
 use crate::error::OpenError;
 use crate::format::{PEERS, PeersLayout, open_block, seal_block};
 use crate::fs::Fs;
-use crate::limits::{BLOCK_BYTES, PEERS_SAVE_MS};
-use crate::peers::{PeerHistory, PeerRegistry};
-use crate::raft::Config;
-use crate::types::{ClusterId, LogIndex, NodeId, Term};
+use crate::limits::BLOCK_BYTES;
+use crate::peers::PeerRegistry;
+use crate::types::{ClusterId, NodeId};
 
 pub(crate) const PEERS_FILE: &str = "peers";
 pub(crate) const PEERS_TEMP_FILE: &str = "peers.new";
 
-/// The peer registry and its backing file.
+/// The peers file and its contents.
 ///
-/// Admitting a peer or removing a member is synced before it takes effect. Peers' acknowledged
-/// indexes are saved [`PEERS_SAVE_MS`] later to keep the file off the replication path; they are
-/// lost only if this node crashes in between.
-///
-/// After an error, the file has either its old or its new content. [`PeersFile::save`] may be
+/// After an error, the file has either its old or its new content. [`PeersFile::replace`] may be
 /// retried after running out of disk space or file descriptors. Other errors are fatal.
 #[derive(Clone, Debug)]
 pub struct PeersFile {
@@ -30,8 +25,6 @@ pub struct PeersFile {
     cluster_id: ClusterId,
     node_id: NodeId,
     registry: PeerRegistry,
-    /// The time of the oldest unsaved acknowledgment.
-    unsaved_since_ms: Option<u64>,
 }
 
 impl PeersFile {
@@ -73,11 +66,10 @@ impl PeersFile {
             cluster_id,
             node_id,
             registry: decode(&bytes, &path, cluster_id, node_id)?,
-            unsaved_since_ms: None,
         })
     }
 
-    /// The in-memory registry.
+    /// The registry as last read or saved.
     #[must_use]
     pub fn registry(&self) -> &PeerRegistry {
         &self.registry
@@ -91,76 +83,6 @@ impl PeersFile {
         let bytes = encode(self.cluster_id, self.node_id, registry);
         self.fs.replace_synced(&self.dir.join(PEERS_FILE), &bytes)?;
         self.registry.clone_from(registry);
-        Ok(())
-    }
-
-    /// Durably stores the history returned by [`crate::peers::Admission::check`], if it changed.
-    /// Blocks.
-    ///
-    /// # Errors
-    /// Any I/O error. The registry is then unchanged and the peer must not be admitted.
-    pub fn record_admission(
-        &mut self,
-        config: &Config,
-        node: NodeId,
-        history: PeerHistory,
-    ) -> io::Result<()> {
-        if self.registry.of(node) == Some(&history) {
-            return Ok(());
-        }
-        let before = self.registry.clone();
-        self.registry.remember(config, node, history);
-        self.save().inspect_err(|_| self.registry = before)
-    }
-
-    /// Saves to disk which members are in `before` but were removed in `now`. Blocks on I/O.
-    ///
-    /// # Errors
-    ///
-    /// Any I/O error.
-    pub fn committed(&mut self, before: &Config, now: &Config) -> io::Result<()> {
-        match self.registry.committed(before, now) {
-            true => self.save(),
-            false => Ok(()),
-        }
-    }
-
-    /// Records in memory that `node` acknowledged entries through `up_to`. `term` and `commit` are
-    /// this leader's; `now_ms` is monotonic time. See [`PeersFile::is_save_due`].
-    pub fn acknowledged(
-        &mut self,
-        node: NodeId,
-        term: Term,
-        up_to: LogIndex,
-        commit: LogIndex,
-        now_ms: u64,
-    ) {
-        let Some(history) = self.registry.of_mut(node) else {
-            return;
-        };
-        let before = *history;
-        history.record_ack(term, up_to);
-        history.record_commit(term, commit);
-        if *history != before {
-            self.unsaved_since_ms.get_or_insert(now_ms);
-        }
-    }
-
-    /// Whether a peer's acknowledged index has been waiting [`PEERS_SAVE_MS`] to be saved to disk.
-    #[must_use]
-    pub fn is_save_due(&self, now_ms: u64) -> bool {
-        self.unsaved_since_ms
-            .is_some_and(|since_ms| now_ms >= since_ms + PEERS_SAVE_MS)
-    }
-
-    /// Durably saves the registry. Also call this during graceful shutdown. Blocks.
-    ///
-    /// # Errors
-    /// Any I/O error.
-    pub fn save(&mut self) -> io::Result<()> {
-        let bytes = encode(self.cluster_id, self.node_id, &self.registry);
-        self.fs.replace_synced(&self.dir.join(PEERS_FILE), &bytes)?;
-        self.unsaved_since_ms = None;
         Ok(())
     }
 }
@@ -211,7 +133,9 @@ fn decode(
 mod tests {
     use super::*;
     use crate::fs::MemFs;
-    use crate::peers::{Claim, Incarnation, ProcessId};
+    use crate::peers::{Claim, Incarnation, PeerHistory, ProcessId};
+    use crate::raft::Config;
+    use crate::types::{LogIndex, Term};
 
     const CLUSTER: ClusterId = ClusterId([7; 16]);
     const SELF: NodeId = node(1);
@@ -246,64 +170,15 @@ mod tests {
         file.registry
     }
 
-    #[test]
-    fn failed_save_rolls_back_admission() {
-        let disk = MemFs::new();
-        let mut file = create_file(&disk);
-        let (first, second) = (history(node(2), 1), history(node(2), 2));
-        file.record_admission(&members(), node(2), first).unwrap();
-        disk.fail_after(Some(0));
-        let result = file.record_admission(&members(), node(2), second);
-        disk.fail_after(None);
-        assert!(result.is_err());
-        assert_eq!(file.registry().of(node(2)), Some(&first));
-        // After the failed write, a retry must really save the peer's record to disk.
-        file.record_admission(&members(), node(2), second).unwrap();
-        assert_eq!(reopened(&disk).of(node(2)), Some(&second));
-    }
-
-    #[test]
-    fn registry_survives_restart() {
-        let disk = MemFs::new();
-        let mut file = create_file(&disk);
-        assert_eq!(*file.registry(), PeerRegistry::default());
-        file.record_admission(&members(), node(2), history(node(2), 3))
-            .unwrap();
-        assert_eq!(reopened(&disk), file.registry);
-        let without = Config::new(&[SELF, node(2), node(3)], &[]).unwrap();
-        file.committed(&members(), &without).unwrap();
-        assert_eq!(reopened(&disk), file.registry);
-        assert!(file.registry().was_removed(node(4)));
-    }
-
-    #[test]
-    fn acknowledgments_are_saved_after_delay() {
-        let disk = MemFs::new();
-        let mut file = create_file(&disk);
-        let known = history(node(2), 3);
-        file.record_admission(&members(), node(2), known).unwrap();
-        file.acknowledged(node(3), Term(1), LogIndex(20), LogIndex(20), 0);
-        assert!(
-            !file.is_save_due(u64::MAX),
-            "an acknowledgment from an unknown peer should not trigger a save"
-        );
-        for now_ms in [5_000, 5_500] {
-            file.acknowledged(node(2), Term(1), LogIndex(20), LogIndex(10), now_ms);
-        }
-        let due_ms = 5_000 + PEERS_SAVE_MS;
-        assert!(!file.is_save_due(due_ms - 1) && file.is_save_due(due_ms));
-        assert_eq!(
-            reopened(&disk).of(node(2)),
-            Some(&known),
-            "the acknowledgment must not be saved yet"
-        );
-        file.save().unwrap();
-        assert_eq!(reopened(&disk), file.registry);
-        file.acknowledged(node(2), Term(1), LogIndex(19), LogIndex(10), 9_000);
-        assert!(
-            !file.is_save_due(u64::MAX),
-            "a stale acknowledgment should not trigger a save"
-        );
+    /// A registry with a known peer and a removed node.
+    fn registry() -> PeerRegistry {
+        let mut known = history(node(2), 3);
+        known.record_ack(Term(1), LogIndex(20));
+        known.record_commit(Term(1), LogIndex(10));
+        let mut registry = PeerRegistry::default();
+        registry.remember(&members(), node(2), known);
+        registry.committed(&members(), &Config::new(members().voters(), &[]).unwrap());
+        registry
     }
 
     #[test]
@@ -315,10 +190,9 @@ mod tests {
                 let mut file = create_file(&disk);
                 disk.sync_all();
                 let before = file.registry.clone();
-                let mut after = before.clone();
-                after.remember(&members(), node(2), history(node(2), 3));
+                let after = registry();
                 disk.fail_after(Some(steps));
-                let result = file.record_admission(&members(), node(2), history(node(2), 3));
+                let result = file.replace(&after);
                 disk.fail_after(None);
                 disk.lose_unsynced(|_, _| keep_names);
                 let found = reopened(&disk);
@@ -331,6 +205,7 @@ mod tests {
                     );
                     break;
                 }
+                assert_eq!(file.registry, before);
                 assert!(found == before || found == after, "step {steps}");
                 let leftover = disk.fs().exists(&Path::new("/").join(PEERS_TEMP_FILE));
                 assert!(!leftover.unwrap(), "temporary file was not removed");
@@ -344,10 +219,7 @@ mod tests {
         let disk = MemFs::new();
         let path = Path::new("/").join(PEERS_FILE);
         let mut file = create_file(&disk);
-        file.record_admission(&members(), node(2), history(node(2), 3))
-            .unwrap();
-        file.committed(&members(), &Config::new(&[SELF], &[]).unwrap())
-            .unwrap();
+        file.replace(&registry()).unwrap();
         let good = disk.fs().read(&path).unwrap();
         let refused = |bytes: &[u8]| decode(bytes, &path, CLUSTER, SELF).unwrap_err().to_string();
         for at in 0..good.len() {
