@@ -46,13 +46,6 @@ pub(crate) fn disk_error(error: &io::Error, operation: &str) -> FatalError {
     ))
 }
 
-/// Exits if a disk operation failed.
-pub(crate) fn exit_on_disk_error(result: io::Result<()>, operation: &str) {
-    if let Err(error) = result {
-        disk_error(&error, operation).exit();
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -2,7 +2,8 @@
 //! restart the server.
 
 use std::fmt::Display;
-use std::path::Path;
+
+use ticketing_raftlog::OpenError;
 
 /// A reason to exit, with its exit code.
 ///
@@ -57,23 +58,6 @@ impl Fatal {
         i32::from(self as u8)
     }
 
-    /// Marks the data directory so that later starts fail, then calls [`Fatal::exit`].
-    pub fn retire(self, data_dir: &Path, reason: impl Display) -> ! {
-        let reason = reason.to_string();
-        if let Err(error) = ticketing_raftlog::retire(
-            &ticketing_raftlog::fs::Fs::os(),
-            data_dir,
-            self as u8,
-            &reason,
-        ) {
-            tracing::error!(
-                "cannot mark {} as retired ({error}); make sure that no node is started on it",
-                data_dir.display()
-            );
-        }
-        self.exit(reason)
-    }
-
     /// Creates an error of this kind.
     pub fn error(self, message: impl Display) -> FatalError {
         FatalError {
@@ -113,6 +97,17 @@ impl FatalError {
     /// See [`Fatal::exit`].
     pub fn exit(self) -> ! {
         self.kind.exit(self.message)
+    }
+}
+
+impl From<OpenError> for FatalError {
+    fn from(error: OpenError) -> Self {
+        let kind = match &error {
+            OpenError::Corrupt { .. } => Some(Fatal::Corrupt),
+            OpenError::Retired { code, .. } => code.and_then(Fatal::from_code),
+            _ => None,
+        };
+        kind.unwrap_or(Fatal::DataDir).error(error)
     }
 }
 

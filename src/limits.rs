@@ -102,7 +102,7 @@ pub const PEER_ADDRESSES_MAX: usize = 32;
 pub const ELECTION_MS: u64 = 300;
 
 /// Delay before a replaced leader exits, so that its last messages reach its successor.
-pub const REMOVED_LEADER_EXIT_DELAY: Duration = Duration::from_millis(50);
+pub const REMOVED_LEADER_EXIT_DELAY_MS: u64 = 50;
 
 /// Interval between the leader's heartbeats.
 pub const HEARTBEAT_MS: u64 = 40;

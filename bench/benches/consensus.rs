@@ -25,6 +25,7 @@ use ticketing::locks::{Command, HeldLock, Proposals, Shape};
 use ticketing::metrics::counters::ReplicaCounters;
 use ticketing::replica::{self, SnapshotPolicy};
 use ticketing::runtime::{Clock, Executor, allowed_cores};
+use ticketing::server::replica_driver;
 use ticketing_bench::machine::{Awake, describe};
 use ticketing_bench::median;
 use ticketing_raftlog::{DataDir, Durability, LogIndex, OpenOptions, Opened, Term};
@@ -172,20 +173,13 @@ fn start(
     let (to_snapshot, snapshot_chunks) = channel(SNAPSHOT_CHUNKS_WAITING, &replica_bell);
     let (to_driver, from_replica) = channel(COMMITTED_MESSAGES_WAITING, &driver_bell);
     let setup = replica::Setup {
-        clock: Clock::start(),
+        opened,
         key_seed: 0,
         durability: Durability::Memory,
-        node_id: opened.identity.node_id,
-        hard_state: opened.hard_state,
-        hard_state_store: opened.store,
-        data_dir: opened.data_dir,
-        log: opened.log,
-        snapshot: opened.snapshot,
         snapshots: SnapshotPolicy {
             log_bytes: SNAPSHOT_LOG_BYTES_DEFAULT,
             log_entries: SNAPSHOT_LOG_ENTRIES_DEFAULT,
         },
-        last: (opened.recovery.last_index, opened.recovery.last_term),
         doorbell: Arc::clone(&replica_bell),
         from_shards,
         snapshot_chunks,
@@ -195,7 +189,9 @@ fn start(
         cluster: None,
     };
     let core = allowed_cores().pop();
-    let executor = Executor::spawn(THREAD_NAME, core, move || replica::run(setup))?;
+    let executor = Executor::spawn(THREAD_NAME, core, move || {
+        replica_driver::run(setup, Clock::start(), None)
+    })?;
     let driver = Driver {
         bell: driver_bell,
         replica_bell,

@@ -34,7 +34,7 @@ use crate::security::token::Tokens;
 
 use address_table::AddressTable;
 use connection::{CloseReason, Connection, State};
-pub use convert::{Received, body};
+pub use convert::{Received, body, received};
 use dialer::Dialer;
 use disk::RegistryStore;
 pub use disk::{DiskDone, DiskOp};

@@ -1,275 +1,183 @@
-//! Executes membership and leadership commands, and publishes the cluster state.
+//! Executes membership and leadership commands.
 
-use ticketing_protocol::handshake::cluster_fingerprint;
 use ticketing_raftlog::NodeId;
 use ticketing_raftlog::raft::{
-    Change, ChangeRefusal, Config, Input, Role as RaftRole, Slot, TransferResult,
+    Change, ChangeRefusal, Config, Core, Input, Role, Slot, TransferResult,
 };
 
+use super::leadership::leader_slot;
 use crate::channels::admin::{AdminCommand, AdminRequest, AdminResult};
-use crate::limits::{DRAIN_RETRY_MS, PUBLISH_CLUSTER_MS};
-use crate::metrics::cluster_view::{ClusterState, MemberView};
-use crate::runtime;
+use crate::limits::DRAIN_RETRY_MS;
+use crate::peers::Peers;
 
-use super::state::Replica;
+pub(super) const SINGLE_MODE: &str =
+    "this command requires a cluster, but the node runs in single mode";
+const TRANSFERRING: &str = "a leadership transfer is in progress";
 
-/// The state of admin commands in progress.
+/// The admin commands in progress.
 #[derive(Debug, Default)]
-pub(super) struct AdminState {
+pub(super) struct Admin {
     transfer: Option<AdminRequest>,
-    refused: Option<ChangeRefusal>,
-    pub(super) drained: bool,
+    change: Option<AdminRequest>,
+    drained: bool,
     // When to retry giving up leadership, if the operator has drained this node and it still leads.
     next_transfer_ms: u64,
 }
 
-impl AdminState {
+impl Admin {
     /// Whether this leader, which an operator has drained, should start another leadership transfer
     /// now. It may have been re-elected since the last transfer.
-    fn should_transfer(&mut self, now_ms: u64) -> bool {
+    pub(super) fn should_transfer(&mut self, now_ms: u64) -> bool {
         let is_due = self.drained && self.transfer.is_none() && now_ms >= self.next_transfer_ms;
         if is_due {
             self.next_transfer_ms = now_ms + DRAIN_RETRY_MS;
         }
         is_due
     }
-}
 
-impl Replica {
-    pub(super) fn handle_admin(&mut self, request: AdminRequest) {
-        if self.cluster.is_none() {
-            return request.done(AdminResult::Refused {
-                message: "this command requires a cluster, but the node runs in single mode"
-                    .to_owned(),
-            });
+    /// Whether the operator has asked this node not to lead.
+    pub(super) fn is_drained(&self) -> bool {
+        self.drained
+    }
+
+    /// Starts a command, and returns its input for Raft if it needs one.
+    pub(super) fn begin(
+        &mut self,
+        request: AdminRequest,
+        core: &Core,
+        peers: &mut Peers,
+    ) -> Option<Input> {
+        let input = match self.input_for(request.command, core, peers) {
+            Ok(input) => input,
+            Err(result) => {
+                request.done(result);
+                return None;
+            }
+        };
+        match input {
+            Input::Change(Change::Replace { old, .. }) if core.leader() == Some(old) => {
+                // The CLI retries the command on the new leader.
+                request.done(later(
+                    "the node being replaced is the leader; transferring leadership first",
+                ));
+                return (!core.is_transferring()).then_some(Input::Transfer { to: None });
+            }
+            Input::Change(_) => self.change = Some(request),
+            _ => self.transfer = Some(request),
         }
-        let config = self.core.config().config;
-        if let (AdminCommand::AddLearner { node, address }, Some(cluster)) =
-            (request.command, &mut self.cluster)
-            && config.slot_of(node).is_none()
-        {
+        Some(input)
+    }
+
+    /// Translates a command for Raft. The error is the result of a command that needs no input.
+    fn input_for(
+        &mut self,
+        command: AdminCommand,
+        core: &Core,
+        peers: &mut Peers,
+    ) -> Result<Input, AdminResult> {
+        let config = core.config().config;
+        match command {
             // Record the new node's address even on a follower, because this node may have become
             // the leader by the time the command is retried.
-            cluster.peers.note_address(node, address);
+            AdminCommand::AddLearner { node, address } if config.slot_of(node).is_none() => {
+                peers.note_address(node, address);
+            }
+            AdminCommand::Drain => self.drained = true,
+            _ => {}
         }
-        let is_leader = self.core.role() == RaftRole::Leader;
-        if !is_leader && request.command != AdminCommand::Drain {
-            let leader_slot = self.leader_slot();
-            return request.done(AdminResult::NotLeader { leader_slot });
+        if core.role() != Role::Leader {
+            return Err(match command {
+                AdminCommand::Drain => AdminResult::Accepted,
+                _ => AdminResult::NotLeader {
+                    leader_slot: leader_slot(core),
+                },
+            });
         }
-        let was_removed = |node| self.cluster.as_ref()?.peers.was_removed(node);
-        if let Some(done) = precheck(&config, request.command, was_removed) {
-            return request.done(done);
+        if let Some(result) = precheck(&config, command, |node| peers.was_removed(node)) {
+            return Err(result);
         }
-        let no_such_slot = || AdminResult::Refused {
-            message: format!(
-                "no such slot: this cluster has {} slots, numbered from 0",
-                config.voters().len()
-            ),
+        let voter = |slot: u8| {
+            let slots = config.voters().len();
+            let voter = config.voters().get(usize::from(slot)).copied();
+            voter.ok_or_else(|| {
+                refused(format!(
+                    "no such slot: this cluster has {slots} slots, numbered from 0"
+                ))
+            })
         };
-        match request.command {
-            AdminCommand::AddLearner { node, .. } => {
-                self.change(&request, Change::AddLearner { node })
-            }
-            AdminCommand::RemoveLearner(node) => {
-                self.change(&request, Change::RemoveLearner { node })
-            }
+        Ok(match command {
+            AdminCommand::AddLearner { node, .. } => Input::Change(Change::AddLearner { node }),
+            AdminCommand::RemoveLearner(node) => Input::Change(Change::RemoveLearner { node }),
             AdminCommand::Replace { slot, new } => {
-                let slot = Slot(slot);
-                let Some(&old) = config.voters().get(usize::from(slot.0)) else {
-                    return request.done(no_such_slot());
-                };
-                if old == self.node_id {
-                    // Transfer leadership first. The CLI then retries the command on the new
-                    // leader.
-                    self.step(Input::Transfer { to: None });
-                    return request.done(AdminResult::Later {
-                        message:
-                            "the node being replaced is the leader; transferring leadership first"
-                                .to_owned(),
-                    });
-                }
-                self.change(&request, Change::Replace { slot, old, new });
+                let (slot, old) = (Slot(slot), voter(slot)?);
+                Input::Change(Change::Replace { slot, old, new })
             }
-            AdminCommand::Transfer(slot) => {
-                let to = slot.map(|slot| config.voters().get(usize::from(slot)).copied());
-                if to == Some(None) {
-                    return request.done(no_such_slot());
-                }
-                if to == Some(Some(self.node_id)) {
-                    return request.done(AdminResult::Accepted);
-                }
-                self.transfer(request, to.flatten());
+            AdminCommand::Transfer(Some(slot)) if core.leader() == Some(voter(slot)?) => {
+                return Err(AdminResult::Accepted);
             }
-            AdminCommand::Drain => {
-                if let Some(cluster) = &mut self.cluster {
-                    cluster.admin.drained = true;
-                }
-                if is_leader {
-                    self.transfer(request, None);
-                } else {
-                    request.done(AdminResult::Accepted);
-                }
-            }
-        }
+            _ if core.is_transferring() => return Err(later(TRANSFERRING)),
+            AdminCommand::Transfer(slot) => Input::Transfer {
+                to: slot.map(voter).transpose()?,
+            },
+            AdminCommand::Drain => Input::Transfer { to: None },
+        })
     }
 
-    fn transfer(&mut self, request: AdminRequest, to: Option<NodeId>) {
-        if let Some(cluster) = &mut self.cluster {
-            if cluster.admin.transfer.is_some() {
-                return request.done(AdminResult::Later {
-                    message: "a leadership transfer is in progress".to_owned(),
-                });
-            }
-            cluster.admin.transfer = Some(request);
-        }
-        self.step(Input::Transfer { to });
-    }
-
-    /// Replies to the admin command that started a leadership transfer.
-    pub(super) fn transfer_ended(&mut self, result: TransferResult) {
-        let leader_slot = self.leader_slot();
-        let done = match result {
+    /// Replies to the command that started a leadership transfer.
+    pub(super) fn transfer_ended(&mut self, result: TransferResult, core: &Core) {
+        let leader_slot = leader_slot(core);
+        let result = match result {
             TransferResult::SteppedDown => AdminResult::Accepted,
             TransferResult::NotLeader => AdminResult::NotLeader { leader_slot },
-            TransferResult::TimedOut => AdminResult::Later {
-                message: "the leadership transfer timed out".to_owned(),
-            },
-            TransferResult::Busy => AdminResult::Later {
-                message: "a leadership transfer is in progress".to_owned(),
-            },
-            TransferResult::NoTarget => AdminResult::Later {
-                message: "no eligible target: it must be reachable, not drained, have free disk \
-                     space, and have accepted clients for 4 s"
-                    .to_owned(),
-            },
+            TransferResult::TimedOut => later("the leadership transfer timed out"),
+            // The transfer in progress reports its own result later.
+            TransferResult::Busy => return,
+            TransferResult::NoTarget => later(
+                "no eligible target: it must be reachable, not drained, have free disk space, and \
+                 have accepted clients for 4 s",
+            ),
         };
-        tracing::info!("leadership transfer: {done}");
-        if let Some(request) = self.cluster.as_mut().and_then(|c| c.admin.transfer.take()) {
-            request.done(done);
+        tracing::info!("leadership transfer: {result}");
+        if let Some(request) = self.transfer.take() {
+            request.done(result);
         }
     }
 
-    fn change(&mut self, request: &AdminRequest, change: Change) {
-        if let Some(cluster) = &mut self.cluster {
-            cluster.admin.refused = None;
-        }
-        self.step(Input::Change(change));
-        let refused = self.cluster.as_mut().and_then(|c| c.admin.refused.take());
-        let leader_slot = self.leader_slot();
-        let later = |message: &str| AdminResult::Later {
-            message: message.to_owned(),
+    /// Replies to the pending membership command, if any.
+    pub(super) fn change_ended(&mut self, refusal: Option<ChangeRefusal>, core: &Core) {
+        let Some(request) = self.change.take() else {
+            return;
         };
-        let refuse = |message: &str| AdminResult::Refused {
-            message: message.to_owned(),
-        };
-        request.done(match refused {
+        let leader_slot = leader_slot(core);
+        request.done(match refusal {
             None => AdminResult::Accepted,
             Some(ChangeRefusal::NotLeader) => AdminResult::NotLeader { leader_slot },
             Some(ChangeRefusal::NotReady) => later("the new leader is not ready yet"),
             Some(ChangeRefusal::Busy) => later("another membership change is in progress"),
-            Some(ChangeRefusal::Transferring) => later("a leadership transfer is in progress"),
+            Some(ChangeRefusal::Transferring) => later(TRANSFERRING),
             Some(ChangeRefusal::NotCaughtUp) => {
                 later("the learner is unreachable or has not caught up with the log")
             }
-            Some(ChangeRefusal::AlreadyMember) => refuse("the node is already a member"),
-            Some(ChangeRefusal::NotLearner) => refuse(
+            Some(ChangeRefusal::AlreadyMember) => refused("the node is already a member"),
+            Some(ChangeRefusal::NotLearner) => refused(
                 "the node is not a learner; only learners can be removed or promoted (see \
                  `ticketing member add-learner`)",
             ),
-            Some(ChangeRefusal::NotInSlot) => refuse("the slot's voter has changed"),
-            Some(ChangeRefusal::TooManyLearners) => refuse("too many learners; remove one first"),
-            Some(ChangeRefusal::SingleMode) => {
-                refuse("this command requires a cluster, but the node runs in single mode")
-            }
+            Some(ChangeRefusal::NotInSlot) => refused("the slot's voter has changed"),
+            Some(ChangeRefusal::TooManyLearners) => refused("too many learners; remove one first"),
+            Some(ChangeRefusal::SingleMode) => refused(SINGLE_MODE),
         });
     }
+}
 
-    pub(super) fn change_refused(&mut self, reason: ChangeRefusal) {
-        if let Some(cluster) = &mut self.cluster {
-            cluster.admin.refused = Some(reason);
-        }
-    }
+pub(super) fn later(message: &str) -> AdminResult {
+    let message = message.to_owned();
+    AdminResult::Later { message }
+}
 
-    fn leader_slot(&self) -> Option<u8> {
-        let leader = self.core.leader()?;
-        self.core.config().config.slot_of(leader).map(|slot| slot.0)
-    }
-
-    /// Publishes the cluster state for the admin server, periodically and on leader changes.
-    pub(super) fn publish_cluster(&mut self, now_ms: u64) {
-        let leader_slot = self.leader_slot();
-        let Some(cluster) = &mut self.cluster else {
-            return;
-        };
-        let changed = cluster.published.1 != (self.ready, leader_slot);
-        if !changed && now_ms < cluster.published.0 + PUBLISH_CLUSTER_MS {
-            return;
-        }
-        cluster.published = (now_ms, (self.ready, leader_slot));
-        let entry = self.core.config();
-        let config = entry.config;
-        let is_leader = self.core.role() == RaftRole::Leader;
-        let member = |node| {
-            let is_self = node == self.node_id;
-            let progress = self.core.peers().find(|peer| peer.node == node);
-            let is_connected = is_self || cluster.peers.is_connected(node);
-            let role = if config.learners().contains(&node) {
-                "learner"
-            } else if config.replacement().is_some_and(|r| r.new == node) {
-                "joining"
-            } else if self.core.leader() == Some(node) {
-                "leader"
-            } else if is_self && self.core.role() != RaftRole::Follower {
-                "candidate"
-            } else {
-                "follower"
-            };
-            let heard = progress.filter(|_| is_leader && !is_self);
-            MemberView {
-                slot: config.slot_of(node).map(|slot| slot.0),
-                node_id: node.to_string(),
-                role,
-                is_self,
-                synced_index: match heard {
-                    Some(peer) => Some(peer.matched.0),
-                    None => is_self.then(|| self.core.persisted().0),
-                },
-                last_contact_ms: heard.map(|peer| now_ms.saturating_sub(peer.heard_ms)),
-                is_connected,
-            }
-        };
-        let mut members: Vec<MemberView> = config.members().map(member).collect();
-        if !config.is_member(self.node_id) {
-            members.push(member(self.node_id));
-        }
-        let fingerprint = cluster_fingerprint(&cluster.cluster_id.0);
-        let state = ClusterState {
-            cluster_id: cluster.cluster_id.to_string(),
-            fingerprint: fingerprint
-                .iter()
-                .map(|byte| format!("{byte:02x}"))
-                .collect(),
-            slot: cluster.slot,
-            term: self.core.term().0,
-            leader_slot,
-            is_ready: self.ready,
-            last_index: self.core.last_index().0,
-            config_index: entry.index.0,
-            config_committed: entry.index <= self.core.commit(),
-            members,
-        };
-        cluster.view.set(runtime::unix_ms(), state);
-        let transfer_due = self.ready && cluster.admin.should_transfer(now_ms);
-        if changed {
-            // Recheck for diverged lock state, since how it is handled depends on which node is
-            // leader.
-            self.compare_hashes();
-        }
-        if transfer_due {
-            self.step(Input::Transfer { to: None });
-        }
-    }
+pub(super) fn refused(message: impl Into<String>) -> AdminResult {
+    let message = message.into();
+    AdminResult::Refused { message }
 }
 
 /// Returns a result immediately if `command` is invalid or has already taken effect. Returns `None`
@@ -306,9 +214,7 @@ fn precheck(
                 Some(false) => refused(format!(
                     "node {node} has never been a member; see `ticketing member list`"
                 )),
-                None => Some(AdminResult::Later {
-                    message: "the list of former members is being updated".to_owned(),
-                }),
+                None => Some(later("the list of former members is being updated")),
             }
         }
         AdminCommand::Replace { slot, new } => {
@@ -331,7 +237,7 @@ mod tests {
 
     #[test]
     fn drained_leader_retries_transfer_periodically() {
-        let mut admin = AdminState::default();
+        let mut admin = Admin::default();
         assert!(
             !admin.should_transfer(10),
             "a leader that was not asked to drain should keep leadership"

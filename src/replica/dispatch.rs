@@ -2,22 +2,23 @@
 
 use std::sync::Arc;
 
+use ticketing_raftlog::raft::EntryId;
 use ticketing_raftlog::{Log, LogIndex, RecordKind, RecordRef, Term};
 
 use crate::channels::messages::{Committed, CommittedRecord, FromReplica, Records, Restored};
 use crate::channels::{Sender, owner_of};
 use crate::limits::COMMITTED_RECORDS_PER_MESSAGE;
 use crate::locks::{Command, HeldLockError, KeySet, ProposalOutcome, held_locks, key_hash};
+use crate::metrics::counters::ReplicaCounters;
 
-use super::outcomes::PendingOutcomes;
+use super::log_writer::LogWriter;
+use super::outcomes::{Pending, PendingOutcomes};
 use super::tail::Tail;
 
 /// A cursor over the committed log that pauses while a shard's channel is full.
 #[derive(Debug)]
 pub(super) struct Dispatcher {
     key_seed: u64,
-    // The timestamp for outgoing messages: the start of this loop iteration.
-    pub(super) now_us: u32,
     to_shards: Vec<Sender<FromReplica>>,
     // Per shard, messages that did not fit in its channel. No further log entries are dispatched
     // until all of these are sent.
@@ -26,8 +27,9 @@ pub(super) struct Dispatcher {
     dispatched: Option<LogIndex>,
     // Per shard, the index of the last entry or snapshot sent to it.
     dispatched_to: Vec<LogIndex>,
+    // The index of this leader's no-op, until it is dispatched.
     barrier: Option<LogIndex>,
-    barrier_sent: Option<LogIndex>,
+    outcomes: PendingOutcomes,
     // The terms in which this process was leader, used to recognize entries that it proposed.
     led: Vec<Term>,
     // The term of the last entry examined.
@@ -43,47 +45,51 @@ impl Dispatcher {
         key_seed: u64,
         to_shards: Vec<Sender<FromReplica>>,
         cursor: LogIndex,
+        hash_every: Option<u64>,
     ) -> Self {
         Self {
             key_seed,
-            now_us: 0,
+
             parked: to_shards.iter().map(|_| Vec::new()).collect(),
             dispatched_to: vec![LogIndex(0); to_shards.len()],
             to_shards,
             cursor,
             dispatched: None,
             barrier: None,
-            barrier_sent: None,
+            outcomes: PendingOutcomes::default(),
             led: Vec::new(),
             term: Term(0),
-            hash_every: None,
+            hash_every,
             ended: false,
         }
     }
 
-    /// Makes the shards hash their lock tables at every log index that is a multiple of `indexes`.
-    pub(super) fn hash_every(&mut self, indexes: u64) {
-        self.hash_every = Some(indexes);
+    pub(super) fn shards(&self) -> usize {
+        self.to_shards.len()
     }
 
     /// Starts a term as leader. Every shard must confirm that it has applied the term's no-op
     /// entry, which is at `index`.
     pub(super) fn lead_from(&mut self, index: LogIndex, term: Term) {
         self.barrier = Some(index);
-        self.barrier_sent = None;
         self.led.push(term);
     }
 
-    /// On losing leadership, stops waiting for the shards to apply this term's no-op entry.
-    pub(super) fn step_down(&mut self) {
+    /// Ends this node's leadership of `term`. Remembers the proposals that the shards have not seen
+    /// commit, so that their outcome can be reported later.
+    pub(super) fn step_down(&mut self, term: Term, writer: &LogWriter) {
         self.barrier = None;
-        self.barrier_sent = None;
-    }
-
-    /// The log index that all shards must reach before this new leader may serve requests. `None`
-    /// until the shards have been requested to report reaching it.
-    pub(super) fn barrier_sent(&self) -> Option<LogIndex> {
-        self.barrier_sent
+        let count = writer.last_index().next().0.saturating_sub(self.cursor.0);
+        writer.read(self.cursor, count, |record| {
+            if record.term == term && record.kind == RecordKind::Command {
+                let (index, payload) = (record.index, record.payload.to_vec());
+                self.outcomes.open(Pending {
+                    index,
+                    term,
+                    payload,
+                });
+            }
+        });
     }
 
     /// The next entry to dispatch.
@@ -91,10 +97,13 @@ impl Dispatcher {
         self.cursor
     }
 
-    /// Skips the entries covered by an installed snapshot: the next entry sent to the shards is the
-    /// one after `index`.
-    pub(super) fn resume_after(&mut self, index: LogIndex) {
-        self.cursor = index.next();
+    /// Clears the shards' lock tables for an installed snapshot, and skips the entries it covers.
+    pub(super) fn reset(&mut self, last: EntryId) {
+        for (pending, outcome) in self.outcomes.covered(last.index, last.term) {
+            self.report(pending, outcome);
+        }
+        self.broadcast(|| FromReplica::Reset);
+        self.cursor = last.index.next();
         self.dispatched = None;
     }
 
@@ -108,19 +117,20 @@ impl Dispatcher {
         self.dispatched
     }
 
-    pub(super) fn dispatched_to(&self) -> &[LogIndex] {
-        &self.dispatched_to
+    pub(super) fn publish(&self, counters: &ReplicaCounters) {
+        for (counter, index) in counters.dispatched_to.iter().zip(&self.dispatched_to) {
+            counter.set(index.0);
+        }
+        counters.dispatched_index.set(self.cursor.0 - 1);
     }
 
     /// Routes a snapshot chunk's locks to their shards. Every shard gets a message, so that each
     /// learns the snapshot's index.
     pub(super) fn restore(&mut self, index: LogIndex, chunk: &[u8]) -> Result<(), HeldLockError> {
-        let shards = self.to_shards.len();
-        let mut locks = vec![Vec::new(); shards];
+        let mut locks = vec![Vec::new(); self.shards()];
         for lock in held_locks(chunk) {
             let lock = lock?;
-            let owner = owner_of(key_hash(self.key_seed, lock.key), shards);
-            lock.encode(&mut locks[usize::from(owner)]);
+            lock.encode(&mut locks[usize::from(self.owner_of(lock.key))]);
         }
         for (shard, locks) in locks.into_iter().enumerate() {
             self.dispatched_to[shard] = index;
@@ -134,10 +144,9 @@ impl Dispatcher {
         self.send(usize::from(shard), message);
     }
 
-    /// Sends one message to the shard that owns a key.
-    pub(super) fn send_to_owner(&mut self, key: &[u8], message: impl FnOnce(&[u8]) -> FromReplica) {
-        let owner = owner_of(key_hash(self.key_seed, key), self.to_shards.len());
-        self.send(usize::from(owner), message(key));
+    /// The shard that owns `key`.
+    pub(super) fn owner_of(&self, key: &[u8]) -> u16 {
+        owner_of(key_hash(self.key_seed, key), self.shards())
     }
 
     /// Sends one message to every shard.
@@ -149,30 +158,18 @@ impl Dispatcher {
 
     /// Sends `End` as the last message to every shard, discarding unsent messages.
     pub(super) fn end(&mut self) {
-        for parked in &mut self.parked {
-            parked.clear();
+        if !self.ended {
+            self.parked.iter_mut().for_each(Vec::clear);
+            self.broadcast(|| FromReplica::End);
+            self.ended = true;
         }
-        self.broadcast(|| FromReplica::End);
-        self.ended = true;
     }
 
-    /// Sends the entries up to `commit` to the shards. Returns `true` if a shard's channel filled
-    /// up.
+    /// Sends the entries up to `commit` to the shards, until a shard's channel fills up.
     ///
-    /// With `ahead`, this includes entries not yet on the local disk. A majority has them, so
-    /// clients need not wait for a slow local write.
-    pub(super) fn run(
-        &mut self,
-        (log, tail): (&Log, &Tail),
-        commit: LogIndex,
-        ahead: bool,
-        mut outcomes: Option<&mut PendingOutcomes>,
-    ) -> bool {
-        self.unpark();
-        let commit = match ahead {
-            true => commit,
-            false => commit.min(log.index().next_index().previous()),
-        };
+    /// This may include entries not yet on the local disk. A majority has them, so clients need not
+    /// wait for a slow local write.
+    pub(super) fn run(&mut self, now_us: u64, log: &Log, tail: &Tail, commit: LogIndex) {
         // Limit reads from the log file to entries that no pending truncation will remove.
         let in_file = commit.min(tail.stale_from().previous());
         let holds_nothing = tail.is_resetting();
@@ -190,7 +187,7 @@ impl Dispatcher {
                     Some((offset as u32, record))
                 });
                 let memory = || Records::Memory(bytes.clone());
-                let taken = self.dispatch(records, commit, memory, outcomes.as_deref_mut());
+                let taken = self.dispatch(records, commit, memory, now_us);
                 debug_assert!(
                     taken,
                     "the cached records must start at the next log index to be applied"
@@ -199,12 +196,7 @@ impl Dispatcher {
                 && let Some(location) = log.locate_at_or_after(self.cursor)
             {
                 let segment = || Records::Segment(Arc::clone(&location.segment));
-                let taken = self.dispatch(
-                    location.entries(),
-                    in_file,
-                    segment,
-                    outcomes.as_deref_mut(),
-                );
+                let taken = self.dispatch(location.entries(), in_file, segment, now_us);
                 if !taken {
                     // This batch has no entries left to send to the shards; move to the next batch.
                     self.cursor = location.last_index.next();
@@ -213,21 +205,22 @@ impl Dispatcher {
                 break;
             }
         }
-        self.is_parked()
     }
 
     /// Informs the shards which of their proposals were lost, given that the entry at `index`
     /// committed with `term`.
-    fn resolve_outcomes(&mut self, outcomes: &mut PendingOutcomes, index: LogIndex, term: Term) {
-        for pending in outcomes.committed(index, term) {
-            let Ok(command) = Command::decode(&pending.payload) else {
-                unreachable!("a locally encoded command failed to decode");
-            };
-            self.send_to_owner(command.key(), |_| FromReplica::Dropped {
-                commands: vec![pending.payload.clone()],
-                outcome: ProposalOutcome::Dropped,
-            });
+    pub(super) fn resolve_outcomes(&mut self, index: LogIndex, term: Term) {
+        for pending in self.outcomes.committed(index, term) {
+            self.report(pending, ProposalOutcome::Dropped);
         }
+    }
+
+    fn report(&mut self, pending: Pending, outcome: ProposalOutcome) {
+        let Ok(command) = Command::decode(&pending.payload) else {
+            unreachable!("a locally encoded command failed to decode");
+        };
+        let (owner, commands) = (self.owner_of(command.key()), vec![pending.payload]);
+        self.send_to(owner, FromReplica::Dropped { commands, outcome });
     }
 
     /// Sends the next committed entries in `all` to the shards, and returns whether the cursor
@@ -237,7 +230,7 @@ impl Dispatcher {
         all: impl Iterator<Item = (u32, RecordRef<'a>)>,
         commit: LogIndex,
         buffer: impl Fn() -> Records,
-        mut outcomes: Option<&mut PendingOutcomes>,
+        now_us: u64,
     ) -> bool {
         let shards = self.to_shards.len();
         let mut records: Vec<Vec<CommittedRecord>> = vec![Vec::new(); shards];
@@ -262,16 +255,14 @@ impl Dispatcher {
             if *own.get_or_insert(is_own) != is_own {
                 break;
             }
-            if let Some(outcomes) = outcomes.as_deref_mut()
-                && !outcomes.is_empty()
-            {
+            if !self.outcomes.is_empty() {
                 // This entry shows that some of this node's proposals will never commit. Send the
                 // entries collected so far first: shards must apply them before they are notified
                 // of those failures.
-                if taken > 0 && outcomes.would_drop(record.term) {
+                if taken > 0 && self.outcomes.would_drop(record.term) {
                     break;
                 }
-                self.resolve_outcomes(outcomes, record.index, record.term);
+                self.resolve_outcomes(record.index, record.term);
             }
             taken += 1;
             self.cursor = record.index.next();
@@ -319,7 +310,8 @@ impl Dispatcher {
                 let committed = Committed {
                     buffer: buffer.clone(),
                     own: own.unwrap_or(false),
-                    since_us: self.now_us,
+                    // The cast wraps on purpose, as the shards' timestamps do.
+                    since_us: now_us as u32,
                     records,
                 };
                 self.send(shard, FromReplica::Committed(committed));
@@ -331,7 +323,6 @@ impl Dispatcher {
         if let Some(index) = barrier {
             // The loop above stopped at the new leader's no-op entry, so each shard receives
             // `Barrier` exactly at that point in the log.
-            self.barrier_sent = Some(index);
             self.broadcast(|| FromReplica::Barrier { index });
         }
         taken > 0

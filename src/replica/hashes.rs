@@ -5,13 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use ticketing_protocol::peer::Body as WireBody;
-use ticketing_raftlog::raft::{Config, Input};
+use ticketing_raftlog::raft::{Config, Core, Input};
 use ticketing_raftlog::{LogIndex, NodeId};
-
-use crate::fatal::Fatal;
-
-use super::state::Replica;
 
 /// The hashes reported for one index.
 #[derive(Clone, Debug, Default)]
@@ -26,11 +21,12 @@ pub(super) struct Hashes {
     reports: BTreeMap<LogIndex, Reports>,
     // State hashes still being summed on this node: log index to (shards reported, sum so far).
     own: BTreeMap<LogIndex, (usize, u128)>,
+    has_diverged: bool,
 }
 
 /// The result of comparing the hashes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Verdict {
+enum Verdict {
     /// The hashes agree, or too few are known.
     Continue,
     /// This node's state hash differs from that of a majority that includes the leader.
@@ -79,13 +75,42 @@ impl Hashes {
         }
     }
 
+    /// Whether there was an index at which no majority of voters agreed.
+    pub(super) fn has_diverged(&self) -> bool {
+        self.has_diverged
+    }
+
+    /// Acts on the hashes reported so far. Returns the input that makes a diverged leader transfer
+    /// leadership. The error is the reason why this node must exit.
+    pub(super) fn check(&mut self, own: NodeId, core: &Core) -> Result<Option<Input>, String> {
+        match self.compare(own, core.leader(), &core.config().config) {
+            Verdict::Continue => Ok(None),
+            Verdict::Diverged { index, own, others } => Err(format!(
+                "lock state diverged at index {index}: this node's hash is {own:032x}, the \
+                 majority's is {others:032x}; keep the data directory for inspection, report this \
+                 bug, and replace the node"
+            )),
+            Verdict::LeaderDiverged { index } => {
+                tracing::error!(
+                    %index,
+                    "this leader's lock state differs from the majority's; transferring leadership"
+                );
+                Ok(Some(Input::Transfer { to: None }))
+            }
+            Verdict::NoMajority { index } => {
+                tracing::error!(
+                    %index,
+                    "lock state diverged and no majority agrees; no more locks will be granted; \
+                     keep all data directories and report this bug"
+                );
+                self.has_diverged = true;
+                Ok(None)
+            }
+        }
+    }
+
     /// Compares the nodes' state hashes at each log index that has no verdict yet.
-    pub(super) fn compare(
-        &mut self,
-        own: NodeId,
-        leader: Option<NodeId>,
-        config: &Config,
-    ) -> Verdict {
+    fn compare(&mut self, own: NodeId, leader: Option<NodeId>, config: &Config) -> Verdict {
         for (&index, reports) in self
             .reports
             .iter_mut()
@@ -131,70 +156,6 @@ impl Hashes {
             }
         }
         Verdict::Continue
-    }
-}
-
-impl Replica {
-    /// Adds one shard's part of the state hash at `index`. Once every shard has reported, sends the
-    /// combined hash to the peers.
-    pub(super) fn state_sum(&mut self, index: LogIndex, sum: u128) {
-        let (node_id, shards) = (self.node_id, self.shards);
-        let Some(cluster) = &mut self.cluster else {
-            return;
-        };
-        let Some(hash) = cluster.hashes.shard(index, sum, shards) else {
-            return;
-        };
-        cluster.hashes.record(node_id, index, hash);
-        let term = self.core.term();
-        for member in self.core.config().config.members() {
-            let index = index.0;
-            self.send_wire(member, term, WireBody::StateHash { index, hash });
-        }
-        self.compare_hashes();
-    }
-
-    /// Handles a peer's state hash.
-    pub(super) fn on_peer_hash(&mut self, by: NodeId, index: LogIndex, hash: u128) {
-        if let Some(cluster) = &mut self.cluster {
-            cluster.hashes.record(by, index, hash);
-        }
-        self.compare_hashes();
-    }
-
-    pub(super) fn compare_hashes(&mut self) {
-        let config = self.core.config().config;
-        let (node_id, leader) = (self.node_id, self.core.leader());
-        let Some(cluster) = &mut self.cluster else {
-            return;
-        };
-        match cluster.hashes.compare(node_id, leader, &config) {
-            Verdict::Continue => {}
-            Verdict::Diverged { index, own, others } => Fatal::Diverged.retire(
-                &cluster.data_dir,
-                format_args!(
-                    "lock state diverged at index {index}: this node's hash is {own:032x}, the \
-                     majority's is {others:032x}; keep the data directory for inspection, report \
-                     this bug, and replace the node"
-                ),
-            ),
-            Verdict::LeaderDiverged { index } => {
-                tracing::error!(
-                    %index,
-                    "this leader's lock state differs from the majority's; transferring leadership"
-                );
-                self.step(Input::Transfer { to: None });
-            }
-            Verdict::NoMajority { index } => {
-                tracing::error!(
-                    %index,
-                    "lock state diverged and no majority agrees; no more locks will be granted; \
-                     keep all data directories and report this bug"
-                );
-                self.diverged = true;
-                self.update_admission();
-            }
-        }
     }
 }
 

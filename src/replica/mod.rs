@@ -1,69 +1,77 @@
-//! The Raft loop (`Replica`): commits the shards' proposals and sends each committed entry to the
+//! The replica: commits the shards' proposals through Raft and sends each committed entry to the
 //! shards that own its keys.
 //!
-//! Proposals that arrive during a disk write form the next batch (group commit). If a shard's
-//! channel is full, committed entries wait in the log until it drains.
+//! [`Replica`] is a state machine without sockets, threads or a clock. A driver calls
+//! [`Replica::turn`] whenever the doorbell rings or [`Replica::next_deadline_ms`] passes, and then
+//! executes the [`Action`]s. The server and the simulator each have such a driver.
+//!
+//! This file, `raft` and `cluster` route events between the components in the other modules. Each
+//! component keeps its state private and borrows only the parts of the replica that it needs.
 
 mod admin;
-mod append;
+mod allocator;
 mod cluster;
 mod disk;
 mod dispatch;
 mod hashes;
-mod install;
-mod jobs;
+mod leadership;
+mod log_writer;
+mod membership;
 mod outcomes;
-mod proposal_batch;
+mod proposals;
 mod raft;
+mod read_index;
 mod restore;
 mod shutdown;
+mod snapshot_transfer;
 mod snapshots;
-mod state;
+mod status;
 mod tail;
 mod timing;
 
+use std::collections::VecDeque;
 use std::sync::Arc;
 
-use ticketing_raftlog::{
-    DataDir, Durability, HardState, HardStateStore, Log, LogIndex, NodeId, SnapshotReader, Term,
-};
+use ticketing_raftlog::raft::{Core, Input, Output, Start};
+use ticketing_raftlog::{DataDir, Durability, Log, Opened};
 
 use crate::channels::flags::NodeFlags;
 use crate::channels::messages::{FromReplica, SnapshotChunk, ToReplica};
 use crate::channels::{Doorbell, Receiver, Sender};
+use crate::fatal::{Fatal, FatalError};
+use crate::limits::CONSENSUS_BYTES_WAITING;
+use crate::locks::ProposalOutcome;
 use crate::metrics::counters::ReplicaCounters;
-use crate::runtime::Clock;
+use crate::peers::Peers;
 
+use allocator::SegmentAllocator;
+use cluster::Cluster;
 pub use cluster::ClusterSetup;
+pub use disk::{Action, Append, DiskDone, DiskOp};
+use disk::{Actions, Done};
+use dispatch::Dispatcher;
+use leadership::Leadership;
+use log_writer::LogWriter;
+use proposals::ProposalQueue;
+pub use raft::RaftEvent;
+use restore::Restore;
+use shutdown::Shutdown;
 pub use snapshots::SnapshotPolicy;
-pub(crate) use state::Replica;
+use snapshots::Snapshots;
+use timing::Commits;
 
 /// The replica's parameters and recovered state.
 #[derive(Debug)]
 pub struct Setup {
-    /// The clock that all cores share.
-    pub clock: Clock,
+    /// The recovered data directory.
+    pub opened: Opened,
     /// Seed of the hash that spreads keys over shards.
     pub key_seed: u64,
     /// When an entry counts as persisted.
     pub durability: Durability,
-    /// This node's ID.
-    pub node_id: NodeId,
-    /// Term and vote, as recovered.
-    pub hard_state: HardState,
-    /// Persists term and vote.
-    pub hard_state_store: HardStateStore,
-    /// Keeps the data directory locked.
-    pub data_dir: DataDir,
-    /// The log, as recovered.
-    pub log: Log,
-    /// The snapshot that precedes the log.
-    pub snapshot: Option<SnapshotReader>,
     /// When to take snapshots.
     pub snapshots: SnapshotPolicy,
-    /// Index and term of the last recovered entry.
-    pub last: (LogIndex, Term),
-    /// Wakes the Raft loop when a message arrives.
+    /// Rings when the replica needs another turn.
     pub doorbell: Arc<Doorbell>,
     /// Proposals and other messages from the shards.
     pub from_shards: Receiver<ToReplica>,
@@ -77,4 +85,387 @@ pub struct Setup {
     pub flags: Arc<NodeFlags>,
     /// `None` in single mode.
     pub cluster: Option<ClusterSetup>,
+}
+
+/// The time at which a turn starts. One reading per turn is enough, because the replica does not
+/// time leases.
+#[derive(Clone, Copy, Debug)]
+pub struct Now {
+    /// Microseconds on the monotonic process clock.
+    pub us: u64,
+    /// Wall-clock time in Unix milliseconds, recorded only for operators.
+    pub unix_ms: u64,
+}
+
+impl Now {
+    fn ms(self) -> u64 {
+        self.us / 1_000
+    }
+}
+
+/// One node's Raft group: its core, log, snapshots and peers.
+pub struct Replica {
+    core: Core,
+    leadership: Leadership,
+    proposals: ProposalQueue,
+    commits: Commits,
+    writer: LogWriter,
+    allocator: SegmentAllocator,
+    dispatcher: Dispatcher,
+    snapshots: Snapshots,
+    restore: Restore,
+    shutdown: Shutdown,
+    // `None` in single mode.
+    cluster: Option<Cluster>,
+
+    now: Now,
+    from_shards: Receiver<ToReplica>,
+    completed: VecDeque<DiskDone>,
+    actions: Actions,
+    // A reusable buffer for the core's outputs.
+    outputs: Vec<Output>,
+    trace: Option<Vec<RaftEvent>>,
+    doorbell: Arc<Doorbell>,
+    counters: Arc<ReplicaCounters>,
+    flags: Arc<NodeFlags>,
+    // Keeps the data directory locked.
+    _data_dir: DataDir,
+}
+
+impl Replica {
+    /// Creates a follower from the recovered state. Its first turn is due at once.
+    ///
+    /// # Errors
+    /// The recovered state is inconsistent, or the snapshot cannot be read.
+    pub fn new(now: Now, setup: Setup) -> Result<Self, FatalError> {
+        let opened = setup.opened;
+        let (node_id, shards) = (opened.identity.node_id, setup.to_shards.len());
+        let (last_index, last_term) = (opened.recovery.last_index, opened.recovery.last_term);
+        let hash_every = setup.cluster.as_ref().map(|c| c.state_hash_every);
+        let (core, cluster) = match setup.cluster {
+            Some(cluster) => {
+                let (core, cluster) = Cluster::start(now, cluster, &opened)?;
+                (core, Some(cluster))
+            }
+            None => {
+                let start = Start::single(node_id, opened.hard_state, last_index, last_term);
+                (Core::new(start).map_err(|e| Fatal::Corrupt.error(e))?, None)
+            }
+        };
+        let log = opened.log;
+        // The shards load the state before the log's first entry from the snapshot.
+        let first = log.index().base().next();
+        Ok(Self {
+            core,
+            leadership: Leadership::new(node_id),
+            proposals: ProposalQueue::default(),
+            commits: Commits::default(),
+            allocator: SegmentAllocator::new(&log),
+            dispatcher: Dispatcher::new(setup.key_seed, setup.to_shards, first, hash_every),
+            snapshots: Snapshots::new(setup.snapshots, setup.snapshot_chunks, shards, &log),
+            writer: LogWriter::new(now, log, opened.store, setup.durability, last_index),
+            restore: Restore::new(opened.snapshot),
+            shutdown: Shutdown::default(),
+            cluster,
+            now,
+            from_shards: setup.from_shards,
+            completed: VecDeque::new(),
+            actions: Actions::default(),
+            outputs: Vec::new(),
+            trace: None,
+            doorbell: setup.doorbell,
+            counters: setup.counters,
+            flags: setup.flags,
+            _data_dir: opened.data_dir,
+        })
+    }
+
+    /// Handles timers, disk completions, and the messages from shards and peers.
+    ///
+    /// # Errors
+    /// The node must exit. Do not call the replica again.
+    pub fn turn(&mut self, now: Now) -> Result<(), FatalError> {
+        self.now = now;
+        self.step(Input::Tick { now_ms: now.ms() })?;
+        let mut has_appended = false;
+        while let Some(DiskDone(done)) = self.completed.pop_front() {
+            has_appended |= matches!(done, Done::Append { .. });
+            self.handle_disk_done(done)?;
+        }
+        while let Some(message) = self.next_message() {
+            self.handle_message(message)?;
+        }
+        self.receive_from_peers()?;
+        self.drop_stale_proposals();
+        if has_appended && self.cluster.is_none() && !self.proposals.is_empty() {
+            // Start the next append in the next turn, so that the replies for the append that just
+            // completed go out first.
+            self.doorbell.ring();
+        } else {
+            self.write_log()?;
+        }
+        if self.accepts_messages() && self.from_shards.depth() > 0 {
+            // Backpressure left messages in the channel, and their wake-up is already consumed.
+            self.doorbell.ring();
+        }
+        self.dispatch();
+        self.manage_storage()?;
+        self.maintain_cluster()?;
+        self.publish();
+        Ok(())
+    }
+
+    /// Queues the result of a disk operation. The driver must then call [`Replica::turn`].
+    pub fn disk_done(&mut self, done: DiskDone) {
+        self.completed.push_back(done);
+    }
+
+    /// The next action for the driver. Drain these after every turn.
+    pub fn poll_action(&mut self) -> Option<Action> {
+        self.actions.pop()
+    }
+
+    /// When the next turn is due if no event arrives, in milliseconds on the process clock.
+    #[must_use]
+    pub fn next_deadline_ms(&self) -> Option<u64> {
+        let now_ms = self.now.ms();
+        // Raft is not ticked while the log is closing, so its timers would stay overdue.
+        let cluster = self.cluster.as_ref().filter(|_| self.writer.is_open());
+        let deadlines = [
+            // A shard does not wake the replica when it frees capacity in a full channel.
+            self.dispatcher.is_parked().then_some(now_ms + 1),
+            self.writer.next_deadline_ms(),
+            self.allocator.next_deadline_ms(),
+            self.snapshots.next_deadline_ms(now_ms),
+            cluster.and_then(Cluster::next_deadline_ms),
+            cluster.map(|_| self.core.next_deadline_ms()),
+        ];
+        deadlines.into_iter().flatten().min()
+    }
+
+    /// Whether graceful shutdown is complete.
+    #[must_use]
+    pub fn is_stopped(&self) -> bool {
+        self.writer.is_closed() && !self.dispatcher.is_parked() && !self.snapshots.is_busy()
+    }
+
+    /// The peer connections, whose bytes the driver moves. `None` in single mode.
+    pub fn peers_mut(&mut self) -> Option<&mut Peers> {
+        self.cluster.as_mut().map(|cluster| &mut cluster.peers)
+    }
+
+    /// The Raft state.
+    #[must_use]
+    pub fn core(&self) -> &Core {
+        &self.core
+    }
+
+    /// The part of the log that has been written.
+    #[must_use]
+    pub fn log(&self) -> &Log {
+        self.writer.log()
+    }
+
+    /// Whether this node is the leader and serves clients.
+    #[must_use]
+    pub fn is_ready(&self) -> bool {
+        self.leadership.is_ready()
+    }
+
+    fn handle_disk_done(&mut self, done: Done) -> Result<(), FatalError> {
+        let now_ms = self.now.ms();
+        let input = match done {
+            Done::Append { append, result } => {
+                let bytes = append.bytes.len() as u64;
+                let (entries, input) =
+                    self.writer
+                        .appended(self.now, append, result, &self.counters)?;
+                self.snapshots.appended(bytes, entries);
+                input
+            }
+            Done::State {
+                store,
+                change,
+                result,
+            } => self
+                .writer
+                .state_written(store, change, result, &mut self.actions)?,
+            Done::SyncLog(result) => return self.writer.log_synced(result),
+            Done::Allocate(result) => {
+                self.allocator
+                    .allocated(now_ms, result, &mut self.writer, &mut self.snapshots)?
+            }
+            Done::Snapshot(result) => {
+                let written =
+                    self.snapshots
+                        .disk_done(now_ms, result, self.writer.log(), &self.counters)?;
+                return written.map_or(Ok(()), |written| self.compact(written));
+            }
+            Done::Restore(chunk) => return self.restore.chunk_read(*chunk, &mut self.dispatcher),
+            Done::Install { snapshot, result } => return self.installed(snapshot, result),
+            Done::RestoreReserve => None,
+            Done::Peers(done) => {
+                return cluster::of(&mut self.cluster)
+                    .peers
+                    .disk_done(self.now.us, done);
+            }
+        };
+        self.step(input)
+    }
+
+    /// Backpressure: the replica stops reading while too many proposals are queued. It keeps reading
+    /// during shutdown on a full disk, because shutdown needs the shards' `Idle` messages.
+    fn accepts_messages(&self) -> bool {
+        self.proposals.byte_len() < CONSENSUS_BYTES_WAITING
+            || self.writer.is_blocked() && self.flags.shutdown_requested()
+    }
+
+    fn next_message(&self) -> Option<ToReplica> {
+        self.accepts_messages()
+            .then(|| self.from_shards.try_recv())?
+    }
+
+    fn handle_message(&mut self, message: ToReplica) -> Result<(), FatalError> {
+        match message {
+            // A proposal arrives this late only after the shutdown deadline, so no client is
+            // waiting for its result.
+            ToReplica::Proposals { .. } if !self.writer.is_open() => {}
+            ToReplica::Proposals {
+                shard,
+                term,
+                proposals,
+                since_us,
+            } => self.proposals.add(shard, term, proposals, since_us),
+            ToReplica::BarrierReached { index } => {
+                if self.leadership.barrier_reached(index, &mut self.dispatcher) {
+                    self.announce_ready();
+                }
+            }
+            ToReplica::Idle { active } => {
+                if self.shutdown.shard_idle(active, &mut self.dispatcher) {
+                    self.writer.close();
+                    if let Some(peers) = self.peers_mut() {
+                        peers.end();
+                    }
+                }
+            }
+            ToReplica::Drained => self.shutdown.shard_drained(),
+            ToReplica::ReadIndex { shard, request } => {
+                let input = cluster::of(&mut self.cluster).reads.begin(shard, request);
+                self.step(input)?;
+            }
+            ToReplica::Orphan { key, token } => self.request_release(&key, token),
+            ToReplica::PeerReleased { peer, number } => self.reply_to_release(peer, number),
+            ToReplica::StateSum { index, sum } => self.add_state_sum(index, sum)?,
+            ToReplica::Admin(request) => self.handle_admin(request)?,
+        }
+        Ok(())
+    }
+
+    /// Reports queued proposals from an earlier term to their shards as dropped.
+    fn drop_stale_proposals(&mut self) {
+        for (shard, stale) in self.proposals.drop_stale(self.leadership.term()) {
+            let commands = stale.payloads().map(<[u8]>::to_vec).collect();
+            let outcome = ProposalOutcome::Dropped;
+            self.dispatcher
+                .send_to(shard, FromReplica::Dropped { commands, outcome });
+        }
+    }
+
+    /// Starts the next log write. Proposals that arrived during the previous write form one batch
+    /// (group commit).
+    fn write_log(&mut self) -> Result<(), FatalError> {
+        self.writer.write_queued(self.now, &mut self.actions);
+        self.propose_batch()?;
+        self.propose_ahead()?;
+        self.writer.write_if_idle(self.now, &mut self.actions);
+        Ok(())
+    }
+
+    /// Sends the shards the next part of the snapshot being restored, or else committed entries.
+    fn dispatch(&mut self) {
+        self.dispatcher.unpark();
+        if self.writer.is_closed() {
+            self.dispatcher.end();
+        } else if !self.restore.is_done() {
+            self.restore.read_next(&self.dispatcher, &mut self.actions);
+        } else {
+            // Committed entries are normally applied even before they reach the local disk, but
+            // that keeps a snapshot from starting. So wait for the disk if a snapshot is due or
+            // space is low.
+            let log = self.writer.log();
+            let mut up_to = self.core.commit();
+            if self.snapshots.is_waiting(self.now.ms(), log) || !self.writer.has_space() {
+                up_to = up_to.min(log.index().next_index().previous());
+            }
+            self.dispatcher
+                .run(self.now.us, log, self.writer.tail(), up_to);
+        }
+    }
+
+    /// Allocates log segments and takes snapshots.
+    fn manage_storage(&mut self) -> Result<(), FatalError> {
+        let now_ms = self.now.ms();
+        let has_replayed = self.cluster.is_some() || self.is_ready();
+        let may_snapshot = has_replayed && self.restore.is_done() && self.writer.is_open();
+        // The disk reserve is meant for a snapshot. A segment may use it only if no snapshot can
+        // free any space.
+        let may_use_reserve = !has_replayed
+            || self.snapshots.cannot_free_space(self.writer.log())
+            || self.writer.tail().is_resetting();
+        if !self.snapshots.is_freeing_space() {
+            self.allocator.allocate_next(
+                now_ms,
+                may_use_reserve,
+                &mut self.writer,
+                &mut self.actions,
+            );
+        }
+        let may_preallocate = may_snapshot && !self.snapshots.is_disk_full();
+        self.allocator
+            .preallocate(now_ms, may_preallocate, &mut self.writer, &mut self.actions);
+        // On a full disk, a concurrent allocation could take the space freed for the snapshot.
+        if may_snapshot && !(self.snapshots.is_disk_full() && self.allocator.is_busy()) {
+            self.snapshots.turn(
+                now_ms,
+                self.writer.log(),
+                &self.core,
+                &mut self.dispatcher,
+                &mut self.actions,
+            )?;
+        }
+        Ok(())
+    }
+
+    /// Whether no majority of voters agrees on the lock state. The node then stops proposing.
+    fn has_diverged(&self) -> bool {
+        self.cluster
+            .as_ref()
+            .is_some_and(|cluster| cluster.hashes.has_diverged())
+    }
+
+    /// Updates the metrics, and the flag that makes the shards reject acquires.
+    fn publish(&mut self) {
+        let (core, counters) = (&self.core, &self.counters);
+        // Rejecting acquires leaves the rest of the segment for releases, expiries and waiters.
+        let log_full = self.allocator.is_disk_full()
+            || self.cluster.is_some() && !core.quorum_has_space()
+            || self.has_diverged();
+        // Every shard reads this flag, so do not invalidate its cache line needlessly.
+        if log_full != self.flags.log_full() {
+            self.flags.set_log_full(log_full);
+        }
+        let is_leader = self.leadership.term().is_some();
+        self.commits
+            .committed(is_leader, core.commit(), self.now.us, counters);
+        counters.rounds.add(1);
+        counters.term.set(core.term().0);
+        counters.last_index.set(core.last_index().0);
+        counters.persisted_index.set(core.persisted().0);
+        counters.commit_index.set(core.commit().0);
+        counters.waiting_bytes.set(self.proposals.byte_len() as u64);
+        counters.segments.set(self.log().segment_files() as u64);
+        counters.log_full.set(self.allocator.is_disk_full().into());
+        self.dispatcher.publish(counters);
+    }
 }

@@ -8,6 +8,8 @@ use std::collections::VecDeque;
 
 use ticketing_raftlog::{LogIndex, Term};
 
+use crate::locks::ProposalOutcome;
+
 /// A proposal whose outcome is unknown.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Pending {
@@ -51,15 +53,18 @@ impl PendingOutcomes {
         self.pending.front().is_some_and(|first| first.term < term)
     }
 
-    /// Resolves pending proposals after installing a snapshot that ends at `index` and `term`. Each
-    /// is returned with `true` if it definitely did not commit, or `false` if that cannot be known.
-    pub(super) fn covered(&mut self, index: LogIndex, term: Term) -> Vec<(Pending, bool)> {
+    /// Resolves pending proposals after installing a snapshot that ends at `index` and `term`.
+    pub(super) fn covered(
+        &mut self,
+        index: LogIndex,
+        term: Term,
+    ) -> Vec<(Pending, ProposalOutcome)> {
         let mut decided = Vec::new();
         for pending in std::mem::take(&mut self.pending) {
             if pending.index <= index {
-                decided.push((pending, false));
+                decided.push((pending, ProposalOutcome::Unknown));
             } else if pending.term < term {
-                decided.push((pending, true));
+                decided.push((pending, ProposalOutcome::Dropped));
             } else {
                 self.pending.push_back(pending);
             }
@@ -108,8 +113,14 @@ mod tests {
     fn snapshot_hides_covered_outcomes_and_drops_older_terms() {
         let mut outcomes = outcomes(&[(3, 10), (3, 20), (4, 21)]);
         let covered = outcomes.covered(LogIndex(15), Term(4));
-        let seen: Vec<(u64, bool)> = covered.iter().map(|(p, d)| (p.index.0, *d)).collect();
-        assert_eq!(seen, [(10, false), (20, true)]);
+        let seen: Vec<_> = covered.iter().map(|(p, d)| (p.index.0, *d)).collect();
+        assert_eq!(
+            seen,
+            [
+                (10, ProposalOutcome::Unknown),
+                (20, ProposalOutcome::Dropped)
+            ]
+        );
         assert!(!outcomes.is_empty());
     }
 }

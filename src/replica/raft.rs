@@ -1,251 +1,342 @@
-//! Drives the Raft core and executes its outputs.
+//! Feeds the Raft core and routes its outputs to the components.
 
-use bytes::Bytes;
-use ticketing_raftlog::raft::{AppendKind, Body, Input, Message, Output, Role as RaftRole, Source};
-use ticketing_raftlog::{Control, LogIndex, NodeId, RecordKind, RecordRef, Term};
+use ticketing_raftlog::raft::{
+    AppendKind, Body, Config, Input, Message, Output, Role, Source, TransferResult,
+};
+use ticketing_raftlog::{BatchBuilder, LogIndex, NodeId, RecordKind, Term, bug};
 
-use crate::channels::messages::{FromReplica, LeaderState};
+use super::leadership::leader_slot;
+use super::proposals::Filled;
+use super::tail::{Entries, one};
+use super::{Replica, cluster};
+use crate::channels::messages::FromReplica;
+use crate::fatal::FatalError;
+use crate::peers;
 
-use super::shutdown::ShutdownPhase;
-use super::state::Replica;
-use super::tail::{Entries, Op, Proposing, one};
+/// An executed output of the Raft core, recorded for the simulator's checkers.
+#[derive(Debug)]
+pub struct RaftEvent {
+    /// The output.
+    pub output: Output,
+    /// The node's role at the end of the step that produced the output.
+    pub role: Role,
+    /// The node's term at the end of that step.
+    pub term: Term,
+    /// The encoded log records of an [`Output::Append`].
+    pub records: Vec<u8>,
+}
+
+/// The bytes that belong to an input. The core itself sees only counts.
+pub(super) enum Payload {
+    None,
+    /// A peer's log records or snapshot chunk.
+    Received(Vec<u8>),
+    /// Proposals that can be written at once.
+    Batch(BatchBuilder),
+    /// Proposals that must wait for the append in progress.
+    Ahead(Entries),
+}
 
 impl Replica {
-    /// Feeds `input` to the core and handles the outputs in order.
-    pub(super) fn step(&mut self, input: Input) {
-        if self.stop != ShutdownPhase::Serving && self.cluster.is_some() {
-            // The log is closing and must not receive more entries.
-            return;
-        }
-        self.inputs.push_back(input);
-        while let Some(input) = self.inputs.pop_front() {
-            let mut outputs = std::mem::take(&mut self.outputs);
-            self.core.step(input, &mut outputs);
-            for output in outputs.drain(..) {
-                self.handle_output(output);
-            }
-            self.outputs = outputs;
-        }
+    /// Returns the Raft events since the previous call. Recording starts with the first call.
+    pub fn take_raft_events(&mut self) -> Vec<RaftEvent> {
+        self.trace.replace(Vec::new()).unwrap_or_default()
     }
 
-    fn handle_output(&mut self, output: Output) {
+    /// Feeds `input`, if any, to the core and executes the outputs in order.
+    pub(super) fn step(&mut self, input: impl Into<Option<Input>>) -> Result<(), FatalError> {
+        input
+            .into()
+            .map_or(Ok(()), |input| self.step_with(input, Payload::None))
+    }
+
+    pub(super) fn step_with(
+        &mut self,
+        input: Input,
+        mut payload: Payload,
+    ) -> Result<(), FatalError> {
+        if !self.writer.is_open() && self.cluster.is_some() {
+            // The log is closing and must not receive more entries.
+            return Ok(());
+        }
+        let mut outputs = std::mem::take(&mut self.outputs);
+        self.core.step(input, &mut outputs);
+        let mut follow_up = None;
+        for output in outputs.drain(..) {
+            let result = self.execute(output, &mut payload);
+            self.record(output);
+            follow_up = result?.or(follow_up);
+        }
+        self.outputs = outputs;
+        self.step(follow_up)
+    }
+
+    /// Proposes as many queued commands as fit in one batch, if the disk is idle.
+    pub(super) fn propose_batch(&mut self) -> Result<(), FatalError> {
+        if let Some(term) = self.proposing_term()
+            && let Some(mut batch) = self.writer.begin_batch()
+        {
+            let filled = self.proposals.fill(&mut batch, term);
+            let (count, bytes) = (batch.entries(), batch.byte_len());
+            self.propose(count, bytes, filled, Payload::Batch(batch))?;
+        }
+        Ok(())
+    }
+
+    /// Replicates new proposals while the local disk is busy. Followers can commit them without the
+    /// leader's write (Raft dissertation, section 10.2.1).
+    pub(super) fn propose_ahead(&mut self) -> Result<(), FatalError> {
+        while self.cluster.is_some()
+            && self.writer.accepts_ahead()
+            && let Some(term) = self.proposing_term()
+        {
+            let first = self.writer.last_index().next();
+            let (records, count, filled) = self.proposals.encode(first, term);
+            let (bytes, records) = (records.len(), records.into());
+            let entries = Entries {
+                first,
+                count,
+                records,
+            };
+            if !self.propose(count, bytes, filled, Payload::Ahead(entries))? {
+                break;
+            }
+        }
+        Ok(())
+    }
+
+    /// The current term, if there are queued proposals and this node may propose them.
+    fn proposing_term(&self) -> Option<Term> {
+        let is_paused =
+            self.proposals.is_empty() || self.core.is_transferring() || self.has_diverged();
+        self.leadership.term().filter(|_| !is_paused)
+    }
+
+    /// Returns whether Raft accepted the proposals. Otherwise they stay queued.
+    fn propose(
+        &mut self,
+        count: u32,
+        bytes: usize,
+        filled: Filled,
+        payload: Payload,
+    ) -> Result<bool, FatalError> {
+        let (before, bytes) = (self.writer.last_index(), bytes as u64);
+        if count > 0 {
+            self.step_with(Input::Propose { count, bytes }, payload)?;
+        }
+        let last = self.writer.last_index();
+        if last > before {
+            self.commits.proposed(last, self.now.us);
+            // The cast wraps on purpose: the shards' timestamps are also wrapping microseconds.
+            self.proposals
+                .taken(filled, self.now.us as u32, &self.counters.queue_us);
+        }
+        Ok(last > before)
+    }
+
+    /// Executes one output. Returns the input that completes it, if it completed at once.
+    fn execute(
+        &mut self,
+        output: Output,
+        payload: &mut Payload,
+    ) -> Result<Option<Input>, FatalError> {
         match output {
-            Output::PersistHardState(state) => self.hard_state_due = Some(state),
+            Output::PersistHardState(state) => self.writer.persist_hard_state(state),
             Output::Truncate {
                 from,
                 previous_term,
                 epoch,
             } => {
-                self.track_pending_proposals();
+                // The role change may follow in this step, when the proposals are already gone.
+                self.step_down();
                 tracing::info!(%from, "truncating entries that conflict with the leader's log");
-                let control = Control::Truncate {
-                    from,
-                    previous_term,
-                };
-                self.tail.push(Op::Control(control), epoch);
-                self.last = from.previous();
-            }
-            Output::Reset { index, term, epoch } => {
-                // Drop a batch that is waiting for disk space. The installed snapshot makes it
-                // obsolete, and it would block the log reset.
-                if self.blocked.take().is_some() {
-                    self.starved = false;
+                self.writer.truncate(from, previous_term, epoch);
+                if bug::injected("MovedAtTruncation") {
+                    self.dispatcher.resolve_outcomes(from, self.core.term());
                 }
-                let is_written = self.writing.is_some();
-                self.tail.reset(index, term, epoch, is_written);
-                self.last = index;
             }
+            Output::Reset { index, term, epoch } => self.writer.reset(index, term, epoch),
             Output::Append {
                 first,
                 count,
-                term,
-                kind,
-                source,
-            } => self.append(first, count, term, kind, source),
-            Output::Send { to, message } => self.send(to, &message),
-            // Nothing to do: the code that sends entries to the shards polls the commit index
-            // itself.
-            Output::Commit { .. } => {}
+                source: Source::Received { skip },
+                ..
+            } => {
+                let entries = Entries::within(payload.received(), skip, first, count);
+                self.writer.append(entries, self.core.epoch());
+            }
+            Output::Append {
+                first, term, kind, ..
+            } => self.append_own(first, term, kind, payload),
+            Output::Send { to, message } => self.send(to, &message)?,
+            // `dispatch` and `propose` read these results from the core and the log.
+            Output::Commit { .. } | Output::ProposalRefused { .. } => {}
             Output::RoleChanged { role, term, leader } => self.role_changed(role, term, leader),
-            Output::ProposalRefused { .. } => self.accepted = false,
-            Output::ReadIndexReady { request, index } => self.read_ready(request, Some(index)),
-            Output::ReadIndexFailed { request } => self.read_ready(request, None),
+            Output::ReadIndexReady { request, index } => cluster::of(&mut self.cluster)
+                .reads
+                .confirmed(request, index),
+            Output::ReadIndexFailed { request } => cluster::of(&mut self.cluster)
+                .reads
+                .failed(request, &mut self.dispatcher),
             Output::ConfigChanged {
                 config,
                 index,
                 committed,
             } => {
-                let ids = |nodes: &[NodeId]| {
-                    let ids: Vec<_> = nodes.iter().map(NodeId::to_string).collect();
-                    ids.join(",")
-                };
-                let (voters, learners) = (ids(config.voters()), ids(config.learners()));
-                let joining = config.replacement().map(|r| tracing::field::display(r.new));
-                tracing::info!(%index, %voters, %learners, joining, "membership changed");
+                log_config(&config, index);
+                self.leadership
+                    .config_changed(&self.core, &mut self.dispatcher);
+                // Raft emits no ConfigCommitted for a configuration that came from a snapshot.
                 if committed {
-                    // Handle the commit here: Raft emits no ConfigCommitted for a configuration
-                    // that came from a snapshot.
-                    self.config_committed(config);
+                    self.config_committed(config)?;
                 }
             }
-            Output::ConfigCommitted { config, .. } => self.config_committed(config),
-            Output::ChangeRefused { reason, .. } => self.change_refused(reason),
+            Output::ConfigCommitted { config, .. } => self.config_committed(config)?,
+            Output::ChangeRefused { reason, .. } => cluster::of(&mut self.cluster)
+                .admin
+                .change_ended(Some(reason), &self.core),
             Output::TransferEnded { result } => {
-                if result == ticketing_raftlog::raft::TransferResult::SteppedDown {
+                if result == TransferResult::SteppedDown {
                     self.dispatcher.broadcast(|| FromReplica::Transferred);
                 }
-                self.transfer_ended(result);
+                cluster::of(&mut self.cluster)
+                    .admin
+                    .transfer_ended(result, &self.core);
             }
             Output::StoreSnapshotChunk {
                 snapshot,
                 offset,
                 bytes,
-            } => self.store_chunk(snapshot, offset, bytes),
-            Output::InstallSnapshot { snapshot, config } => self.install(snapshot, config),
+            } => {
+                return self.store_chunk(snapshot, offset, &payload.received()[..bytes as usize]);
+            }
+            Output::InstallSnapshot { snapshot, config } => {
+                let receiver = &mut cluster::of(&mut self.cluster).snapshot_receiver;
+                receiver.install(snapshot, config, self.writer.log(), &mut self.actions);
+            }
             Output::SnapshotWanted => self.snapshots.want(),
         }
+        Ok(None)
     }
 
-    fn append(
-        &mut self,
-        first: LogIndex,
-        count: u32,
-        term: Term,
-        kind: AppendKind,
-        source: Source,
-    ) {
+    fn append_own(&mut self, first: LogIndex, term: Term, kind: AppendKind, payload: &mut Payload) {
         let epoch = self.core.epoch();
-        self.last = first.plus(u64::from(count)).previous();
-        let entries = match (source, kind) {
-            (Source::Own, AppendKind::Commands) => {
-                self.accepted = true;
-                match self.proposing.take() {
-                    Some(Proposing::Ahead(entries)) => {
-                        debug_assert_eq!(
-                            entries.first, first,
-                            "proposals must start at the next log index"
-                        );
-                        entries
-                    }
-                    // `build_batch` has already put these entries in the next disk write, so do not
-                    // queue them again. Just keep them in memory for replication to followers.
-                    Some(Proposing::Batch(entries)) => {
-                        return self.tail.writes_own(Some(entries), epoch);
-                    }
-                    None => return self.tail.writes_own(None, epoch),
-                }
-            }
-            (Source::Own, AppendKind::Noop) => {
-                self.dispatcher.lead_from(first, term);
-                self.reached = 0;
-                one(RecordKind::Noop, term, first, &[])
-            }
-            (Source::Own, AppendKind::Config(config)) => {
+        let entries = match kind {
+            AppendKind::Noop => one(RecordKind::Noop, term, first, &[]),
+            AppendKind::Config(config) => {
                 let mut bytes = Vec::new();
                 config.encode(&mut bytes);
                 one(RecordKind::Config, term, first, &bytes)
             }
-            (Source::Received { skip }, _) => received_entries(&self.received, skip, first, count),
+            AppendKind::Commands => match std::mem::replace(payload, Payload::None) {
+                Payload::Ahead(entries) if entries.first == first => entries,
+                Payload::Batch(batch) if batch.first_index() == first => {
+                    let is_replicated = self.cluster.is_some();
+                    return self.writer.write_proposals(
+                        self.now,
+                        batch,
+                        is_replicated,
+                        epoch,
+                        &mut self.actions,
+                    );
+                }
+                _ => unreachable!("no commands were proposed at index {first}"),
+            },
         };
-        self.tail.push(Op::Entries(entries), epoch);
+        self.writer.append(entries, epoch);
     }
 
-    fn role_changed(&mut self, role: RaftRole, term: Term, leader: Option<NodeId>) {
-        self.counters.term.set(term.0);
-        let leader_slot = leader.and_then(|leader| self.core.config().config.slot_of(leader));
+    fn role_changed(&mut self, role: Role, term: Term, leader: Option<NodeId>) {
         let name = match role {
-            RaftRole::Follower => "follower",
-            RaftRole::PreCandidate => "pre-candidate",
-            RaftRole::Candidate => "candidate",
-            RaftRole::Leader => "leader",
+            Role::Follower => "follower",
+            Role::PreCandidate => "pre-candidate",
+            Role::Candidate => "candidate",
+            Role::Leader => "leader",
         };
-        tracing::info!(
-            term = term.0,
-            leader_slot = leader_slot.map(|slot| slot.0),
-            "became {name}"
-        );
+        let leader_slot = leader.and(leader_slot(&self.core));
+        tracing::info!(term = term.0, leader_slot, "became {name}");
         if leader.is_some() {
             self.flags.set_suspended(false);
         }
-        let leading = (role == RaftRole::Leader).then_some(term);
-        if self.leading.is_some() && leading != self.leading {
-            self.track_pending_proposals();
-            self.dispatcher.step_down();
+        self.step_down();
+        match self.core.term_start().filter(|_| role == Role::Leader) {
+            Some(noop) => self.leadership.elected(term, noop, &mut self.dispatcher),
+            None => self.leadership.follow(&self.core, &mut self.dispatcher),
         }
-        let changed = leading.is_none() || leading != self.leading;
-        self.leading = leading;
-        if !changed {
-            return;
-        }
-        self.ready = false;
-        if self.cluster.is_none() {
-            return;
-        }
-        let lead = match leading {
-            Some(_) => LeaderState::Elected,
-            None => {
-                // While a node is being replaced, it shares a slot (position in the clients'
-                // address list) with its replacement. If the leader has this node's slot, report no
-                // leader, or clients would be redirected back here.
-                let own = self.core.config().config.slot_of(self.node_id);
-                LeaderState::Follower(
-                    leader_slot
-                        .filter(|_| leader_slot != own)
-                        .map(|slot| slot.0),
-                )
-            }
-        };
-        self.dispatcher.broadcast(|| FromReplica::LeaderState(lead));
     }
 
-    /// Appends a message's payload (log records or a snapshot chunk) to `out`. Returns `None` if it
-    /// is no longer available.
-    pub(super) fn bytes_of(&self, message: &Message, out: &mut Vec<u8>) -> Option<()> {
+    fn step_down(&mut self) {
+        if let Some(term) = self.leadership.step_down() {
+            self.dispatcher.step_down(term, &self.writer);
+        }
+    }
+
+    /// Sends a Raft message with its log records or snapshot chunk.
+    fn send(&mut self, to: NodeId, message: &Message) -> Result<(), FatalError> {
+        let cluster = cluster::of(&mut self.cluster);
+        if !cluster.peers.is_connected(to) {
+            return Ok(());
+        }
+        let (mut payload, mut config) = (Vec::new(), Vec::new());
         match message.body {
             Body::Append { previous, run, .. } => {
-                let first = previous.index.next();
-                let count = u64::from(run.count);
-                let all = self.tail.read(&self.log, first, count, |record| {
-                    debug_assert_eq!(
-                        record.term, run.term,
-                        "all entries of an Append must have the same term"
-                    );
-                    record.encode(out);
-                });
-                all.then_some(())
+                let (first, count) = (previous.index.next(), run.count.into());
+                if !self
+                    .writer
+                    .read(first, count, |record| record.encode(&mut payload))
+                {
+                    return Ok(());
+                }
             }
             Body::SnapshotChunk {
                 snapshot,
                 offset,
                 bytes,
                 ..
-            } => self.snapshot_bytes(&snapshot, offset, bytes, out),
-            _ => Some(()),
+            } => {
+                payload = cluster.snapshot_sender.read(&snapshot, offset, bytes)?;
+            }
+            _ => {}
+        }
+        let body = peers::body(message, &payload, &mut config);
+        cluster.peers.send(to, message.term, body);
+        Ok(())
+    }
+
+    fn record(&mut self, output: Output) {
+        let Some(trace) = &mut self.trace else {
+            return;
+        };
+        let mut records = Vec::new();
+        if let Output::Append { first, count, .. } = output {
+            self.writer
+                .read(first, count.into(), |record| record.encode(&mut records));
+        }
+        let (role, term) = (self.core.role(), self.core.term());
+        trace.push(RaftEvent {
+            output,
+            role,
+            term,
+            records,
+        });
+    }
+}
+
+impl Payload {
+    fn received(&self) -> &[u8] {
+        match self {
+            Self::Received(bytes) => bytes,
+            _ => unreachable!("the output refers to a message, but none is being handled"),
         }
     }
 }
 
-/// Extracts `count` entries after the first `skip`. The records were validated on receipt.
-fn received_entries(received: &[u8], skip: u32, first: LogIndex, count: u32) -> Entries {
-    let mut rest = received;
-    let mut skipped = 0;
-    while skipped < skip {
-        let Some((_, bytes)) = RecordRef::read(rest) else {
-            unreachable!("the Raft core skipped more entries than were received");
-        };
-        rest = &rest[bytes..];
-        skipped += 1;
-    }
-    let mut end = 0;
-    for _ in 0..count {
-        let Some((_, bytes)) = RecordRef::read(&rest[end..]) else {
-            unreachable!("the Raft core appended more entries than were received");
-        };
-        end += bytes;
-    }
-    Entries {
-        first,
-        count,
-        records: Bytes::copy_from_slice(&rest[..end]),
-    }
+fn log_config(config: &Config, index: LogIndex) {
+    let ids = |nodes: &[NodeId]| {
+        let ids: Vec<_> = nodes.iter().map(NodeId::to_string).collect();
+        ids.join(",")
+    };
+    let (voters, learners) = (ids(config.voters()), ids(config.learners()));
+    let joining = config.replacement().map(|r| tracing::field::display(r.new));
+    tracing::info!(%index, %voters, %learners, joining, "membership changed");
 }

@@ -1,86 +1,80 @@
 //! Loads a snapshot into the shards, before any later log entry is dispatched.
 
-use std::future::Future;
-use std::pin::Pin;
-use std::task::{Context, Poll};
+use ticketing_raftlog::{LogIndex, OpenError, SnapshotReader};
 
-use ticketing_raftlog::{OpenError, SnapshotReader};
-
-use crate::fatal::Fatal;
-use crate::runtime;
-
+use super::disk::{Actions, Op};
 use super::dispatch::Dispatcher;
+use crate::fatal::{Fatal, FatalError};
 
 pub(super) struct Restore {
-    // `None` while a background thread is reading the next chunk.
+    // The index of the snapshot being loaded.
+    loading: Option<LogIndex>,
+    // `None` while a chunk is being read.
     reader: Option<SnapshotReader>,
-    job: Option<Job>,
 }
 
-type Job = Pin<Box<dyn Future<Output = Read>>>;
-
-struct Read {
+/// The result of reading the next part of a snapshot.
+#[derive(Debug)]
+pub(super) struct Chunk {
     reader: SnapshotReader,
     body: Vec<u8>,
     result: Result<Option<u32>, OpenError>,
 }
 
-impl Restore {
-    pub(super) fn new(reader: SnapshotReader) -> Self {
+impl Chunk {
+    pub(super) fn read(mut reader: SnapshotReader) -> Self {
+        let mut body = Vec::new();
+        let result = reader.next_chunk(&mut body);
         Self {
-            reader: Some(reader),
-            job: None,
+            reader,
+            body,
+            result,
         }
+    }
+}
+
+impl Restore {
+    pub(super) fn new(reader: Option<SnapshotReader>) -> Self {
+        let loading = reader.as_ref().map(|reader| reader.meta().index);
+        Self { loading, reader }
+    }
+
+    pub(super) fn is_done(&self) -> bool {
+        self.loading.is_none()
     }
 
     /// Starts reading the next chunk, unless a shard's channel is full.
-    pub(super) fn turn(&mut self, dispatcher: &mut Dispatcher) {
-        dispatcher.unpark();
-        if !dispatcher.is_parked()
-            && let Some(mut reader) = self.reader.take()
-        {
-            self.job = Some(Box::pin(runtime::blocking(move || {
-                let mut body = Vec::new();
-                let result = reader.next_chunk(&mut body);
-                Read {
-                    reader,
-                    body,
-                    result,
-                }
-            })));
+    pub(super) fn read_next(&mut self, dispatcher: &Dispatcher, actions: &mut Actions) {
+        if let Some(reader) = self.reader.take_if(|_| !dispatcher.is_parked()) {
+            actions.start(Op::Restore(reader));
         }
     }
 
-    /// Polls the background read of a snapshot chunk and sends its locks to the shards. Returns
-    /// `Ready(true)` once the whole snapshot has been read.
-    pub(super) fn poll_job(
+    /// Sends a chunk's locks to the shards.
+    pub(super) fn chunk_read(
         &mut self,
-        cx: &mut Context<'_>,
+        chunk: Chunk,
         dispatcher: &mut Dispatcher,
-    ) -> Poll<bool> {
-        let Some(job) = &mut self.job else {
-            return Poll::Pending;
-        };
-        let Poll::Ready(read) = job.as_mut().poll(cx) else {
-            return Poll::Pending;
-        };
-        self.job = None;
-        let index = read.reader.meta().index;
-        let all = match read.result {
-            Ok(Some(_)) => false,
-            Ok(None) => true,
-            Err(error) => Fatal::Corrupt.exit(error),
-        };
+    ) -> Result<(), FatalError> {
+        let index = chunk.reader.meta().index;
+        if self.loading != Some(index) {
+            // A newer snapshot was installed during the read.
+            return Ok(());
+        }
+        let locks = chunk.result.map_err(|error| match error {
+            OpenError::Io { source, .. } => crate::disk::disk_error(&source, "reading a snapshot"),
+            error => Fatal::Corrupt.error(error),
+        })?;
         // Pass on even the empty read at end of file. Otherwise shards would never learn the log
         // index of a snapshot that holds no locks.
-        if let Err(error) = dispatcher.restore(index, &read.body) {
-            Fatal::Corrupt.exit(format_args!(
+        dispatcher.restore(index, &chunk.body).map_err(|error| {
+            Fatal::Corrupt.error(format_args!(
                 "{}: {error}; the snapshot is damaged or from another version; do not restart on \
                  this data directory",
-                read.reader.path().display()
-            ));
-        }
-        self.reader = Some(read.reader);
-        Poll::Ready(all)
+                chunk.reader.path().display()
+            ))
+        })?;
+        *self = Self::new(locks.map(|_| chunk.reader));
+        Ok(())
     }
 }

@@ -3,12 +3,9 @@
 //! A marker is sent to every shard in log order. Each shard captures its locks at that point and
 //! streams them in chunks, which a helper thread writes. Requests are served throughout.
 
-use std::future::Future;
 use std::io;
-use std::pin::Pin;
-use std::task::{Context, Poll};
-use ticketing_raftlog::fs::File;
 
+use ticketing_raftlog::fs::File;
 use ticketing_raftlog::raft::Core;
 use ticketing_raftlog::{
     Log, LogIndex, Reserve, SnapshotMeta, SnapshotSpec, SnapshotWriter, SnapshotWritten,
@@ -16,14 +13,15 @@ use ticketing_raftlog::{
 
 use crate::channels::Receiver;
 use crate::channels::messages::{FromReplica, SnapshotChunk};
+use crate::disk::{disk_error, is_full, restore_reserve};
+use crate::fatal::FatalError;
 use crate::limits::{
     LOG_KEPT_FOR_PEERS, SNAPSHOT_CHUNKS_WAITING, SNAPSHOT_RETRY_MS, SNAPSHOT_SEGMENT_FILES,
 };
 use crate::metrics::counters::ReplicaCounters;
-use crate::runtime;
 
+use super::disk::{Actions, Op};
 use super::dispatch::Dispatcher;
-use crate::disk::{exit_on_disk_error, is_full, restore_reserve};
 
 /// Snapshot thresholds. Reaching either one triggers a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,15 +41,21 @@ pub(super) struct Snapshots {
     log_entries: u64,
     // Disk space set aside for taking a snapshot on a full disk.
     reserve: Reserve,
-    // The next segment could not be allocated.
-    disk_full: bool,
-    // Whether the last snapshot ran out of disk space, even with the space reserved for snapshots.
-    out_of_space: bool,
+    space: Space,
     retry_ms: u64,
     // A lagging peer needs a snapshot.
     wanted: bool,
     state: State,
-    job: Option<Job>,
+}
+
+/// The disk's state since the last completed snapshot.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Space {
+    Available,
+    /// The next log segment could not be allocated.
+    Full,
+    /// In addition, a snapshot did not fit even in the reserved space.
+    Exhausted,
 }
 
 enum State {
@@ -74,11 +78,21 @@ struct InProgress {
     is_obsolete: bool,
 }
 
-type Job = Pin<Box<dyn Future<Output = Done>>>;
+/// A blocking step of writing a snapshot.
+#[derive(Debug)]
+pub(super) enum SnapshotOp {
+    Create {
+        spec: SnapshotSpec,
+        uses_reserve: bool,
+    },
+    Write(SnapshotWriter, Vec<SnapshotChunk>),
+    Finish(SnapshotWriter),
+}
 
-enum Done {
-    Written(io::Result<SnapshotWriter>),
-    Finished(io::Result<SnapshotWritten>),
+#[derive(Debug)]
+pub(super) enum SnapshotProgress {
+    Open(SnapshotWriter),
+    Finished(SnapshotWritten),
 }
 
 /// A completed local snapshot.
@@ -103,12 +117,10 @@ impl Snapshots {
             log_bytes: log.bytes_after(log.index().base()),
             log_entries: log.index().entries(),
             reserve: log.reserve(),
-            disk_full: false,
-            out_of_space: false,
+            space: Space::Available,
             retry_ms: 0,
             wanted: false,
             state: State::Idle,
-            job: None,
         }
     }
 
@@ -120,17 +132,17 @@ impl Snapshots {
 
     /// Reports a full disk, so that a snapshot is taken to free segments.
     pub(super) fn on_disk_full(&mut self) {
-        if !self.disk_full && !self.out_of_space {
+        if self.space == Space::Available {
             // Retry the snapshot immediately. Now that the disk is known to be full, the retry may
             // use the disk space reserved for snapshots.
             self.retry_ms = 0;
+            self.space = Space::Full;
         }
-        self.disk_full = true;
     }
 
     /// Whether the disk filled up and no snapshot has completed since.
     pub(super) fn is_disk_full(&self) -> bool {
-        self.disk_full
+        self.space != Space::Available
     }
 
     /// Requests a snapshot for a lagging peer.
@@ -150,18 +162,18 @@ impl Snapshots {
 
     /// Whether the disk is full and a snapshot is being written so that the log can be compacted.
     pub(super) fn is_freeing_space(&self) -> bool {
-        self.disk_full && matches!(self.state, State::InProgress(_))
+        self.is_disk_full() && matches!(self.state, State::InProgress(_))
     }
 
     /// Whether taking a snapshot would fail to free disk space: either there is no space to write
     /// the snapshot, or no log segment could be recycled afterward.
     pub(super) fn cannot_free_space(&self, log: &Log) -> bool {
-        self.out_of_space || !log.could_recycle()
+        self.space == Space::Exhausted || !log.could_recycle()
     }
 
     /// Whether a background thread is writing a snapshot.
     pub(super) fn is_busy(&self) -> bool {
-        self.job.is_some()
+        matches!(&self.state, State::InProgress(current) if current.writer.is_none())
     }
 
     /// The time of the next retry, if any.
@@ -174,123 +186,102 @@ impl Snapshots {
         matches!(self.state, State::Idle) && now_ms >= self.retry_ms && self.is_due(log)
     }
 
-    /// Starts or continues taking a snapshot, without blocking. The snapshot covers only entries
-    /// already on disk, up to index `persisted`.
+    /// Starts or continues taking a snapshot. It covers only entries that are already on disk.
     pub(super) fn turn(
         &mut self,
         now_ms: u64,
-        persisted: LogIndex,
         log: &Log,
         core: &Core,
         dispatcher: &mut Dispatcher,
-    ) {
-        if self.job.is_some() {
-            return;
-        }
-        match &mut self.state {
-            State::Idle => {
-                if self.is_waiting(now_ms, log)
-                    && let Some(index) = dispatcher.dispatched()
-                    && index <= persisted
-                    && index > log.index().base()
-                    && let Some(config) = core.config_at(index)
-                {
-                    let spec = log.snapshot_spec(index, config);
-                    dispatcher.broadcast(|| FromReplica::Snapshot { index });
-                    self.begin(spec);
-                }
-            }
-            State::InProgress(current) if current.is_obsolete => {
-                if let Some(writer) = current.writer.take() {
-                    exit_on_disk_error(writer.abandon(), "dropping a snapshot");
-                }
+        actions: &mut Actions,
+    ) -> Result<(), FatalError> {
+        if let State::InProgress(current) = &mut self.state
+            && let Some(writer) = current.writer.take()
+        {
+            let chunks = receive_chunks(
+                &self.from_shards,
+                current.meta.index,
+                &mut current.shards_left,
+            );
+            if current.is_obsolete {
+                writer
+                    .abandon()
+                    .map_err(|error| disk_error(&error, "dropping a snapshot"))?;
                 self.state = State::Discarding(current.shards_left);
-            }
-            State::InProgress(current) => {
-                let chunks = receive_chunks(
-                    &self.from_shards,
-                    current.meta.index,
-                    &mut current.shards_left,
-                );
-                if let Some(writer) = current.writer.take() {
-                    if !chunks.is_empty() {
-                        self.job = Some(write(writer, chunks, self.reserve.clone()));
-                    } else if current.shards_left == 0 {
-                        self.job = Some(finish(writer, self.reserve.clone()));
-                    } else {
-                        current.writer = Some(writer);
-                    }
-                }
-            }
-            State::Discarding(shards_left) => {
-                while let Some(chunk) = self.from_shards.try_recv() {
-                    *shards_left -= usize::from(!chunk.more);
-                }
-                if *shards_left == 0 {
-                    self.state = State::Idle;
-                }
+            } else if !chunks.is_empty() {
+                self.start(SnapshotOp::Write(writer, chunks), actions);
+            } else if current.shards_left == 0 {
+                self.start(SnapshotOp::Finish(writer), actions);
+            } else {
+                current.writer = Some(writer);
             }
         }
+        if let State::Discarding(shards_left) = &mut self.state {
+            while let Some(chunk) = self.from_shards.try_recv() {
+                *shards_left -= usize::from(!chunk.more);
+            }
+            if *shards_left == 0 {
+                self.state = State::Idle;
+            }
+        }
+        if self.is_waiting(now_ms, log)
+            && let Some(index) = dispatcher.dispatched()
+            && index <= core.persisted()
+            && index > log.index().base()
+            && let Some(config) = core.config_at(index)
+        {
+            dispatcher.broadcast(|| FromReplica::Snapshot { index });
+            self.begin(log.snapshot_spec(index, config), actions);
+        }
+        Ok(())
     }
 
-    /// Polls the background write. Returns `Ready(Some(_))` when a snapshot is complete.
-    pub(super) fn poll_job(
+    /// Completes a [`SnapshotOp`]. Returns the snapshot once it is durable.
+    pub(super) fn disk_done(
         &mut self,
-        cx: &mut Context<'_>,
         now_ms: u64,
+        result: io::Result<SnapshotProgress>,
         log: &Log,
         counters: &ReplicaCounters,
-    ) -> Poll<Option<Written>> {
-        let Some(job) = &mut self.job else {
-            return Poll::Pending;
-        };
-        let Poll::Ready(done) = job.as_mut().poll(cx) else {
-            return Poll::Pending;
-        };
-        self.job = None;
+    ) -> Result<Option<Written>, FatalError> {
         let State::InProgress(current) = &mut self.state else {
-            unreachable!("a job completed without a snapshot in progress");
+            unreachable!("a write completed without a snapshot in progress");
         };
-        match done {
-            Done::Written(Ok(writer)) => current.writer = Some(writer),
-            Done::Finished(Ok(SnapshotWritten { bytes, file })) => {
+        match result {
+            Ok(SnapshotProgress::Open(writer)) => current.writer = Some(writer),
+            Ok(SnapshotProgress::Finished(_)) if current.is_obsolete => self.state = State::Idle,
+            Ok(SnapshotProgress::Finished(SnapshotWritten { bytes, file })) => {
                 let meta = current.meta;
-                if current.is_obsolete {
-                    self.state = State::Idle;
-                    return Poll::Ready(None);
-                }
                 tracing::info!(index = meta.index.0, bytes, "snapshot written");
                 counters.snapshots.add(1);
                 counters.snapshot_index.set(current.meta.index.0);
                 counters.snapshot_bytes.set(bytes);
                 self.log_bytes = self.log_bytes.saturating_sub(current.log_bytes);
                 self.log_entries = self.log_entries.saturating_sub(current.log_entries);
-                let log_for_peers = log_for_peers(&self.policy, bytes, log, self.disk_full);
-                self.disk_full = false;
-                self.out_of_space = false;
+                let log_for_peers = log_for_peers(&self.policy, bytes, log, self.is_disk_full());
+                self.space = Space::Available;
                 self.wanted = false;
                 self.state = State::Idle;
-                return Poll::Ready(Some(Written {
+                return Ok(Some(Written {
                     meta,
                     file,
                     log_for_peers,
                 }));
             }
-            Done::Written(Err(error)) | Done::Finished(Err(error)) if is_full(&error) => {
+            Err(error) if is_full(&error) => {
                 tracing::warn!("cannot write a snapshot: {error}; will retry");
-                // If the snapshot did not fit even after the reserved disk space was freed,
-                // compaction cannot help. Allow that space to be used for a log segment instead.
-                self.out_of_space = current.has_reserve;
-                if current.has_reserve || !self.disk_full {
+                if current.has_reserve {
+                    self.space = Space::Exhausted;
+                }
+                // If the disk filled up during this snapshot, retry at once with the reserve.
+                if self.space != Space::Full {
                     self.retry_ms = now_ms + SNAPSHOT_RETRY_MS;
                 }
                 self.state = State::Discarding(current.shards_left);
             }
-            Done::Written(Err(error)) | Done::Finished(Err(error)) => {
-                exit_on_disk_error(Err(error), "writing a snapshot");
-            }
+            Err(error) => return Err(disk_error(&error, "writing a snapshot")),
         }
-        Poll::Ready(None)
+        Ok(None)
     }
 
     fn is_due(&self, log: &Log) -> bool {
@@ -299,32 +290,51 @@ impl Snapshots {
                 || self.log_entries >= self.policy.log_entries
                 || log.segment_files() >= SNAPSHOT_SEGMENT_FILES
                 || self.wanted
-                || self.disk_full && log.could_recycle())
+                || self.is_disk_full() && log.could_recycle())
     }
 
-    fn begin(&mut self, spec: SnapshotSpec) {
+    fn begin(&mut self, spec: SnapshotSpec, actions: &mut Actions) {
         self.state = State::InProgress(InProgress {
             meta: spec.meta,
             writer: None,
-            has_reserve: self.disk_full,
+            has_reserve: self.is_disk_full(),
             shards_left: self.shards,
             log_bytes: self.log_bytes,
             log_entries: self.log_entries,
             is_obsolete: false,
         });
-        let reserve = self.reserve.clone();
-        let release = self.disk_full;
-        self.job = Some(Box::pin(async move {
-            Done::Written(
-                runtime::blocking(move || {
-                    if release {
-                        reserve.release()?;
+        let uses_reserve = self.is_disk_full();
+        self.start(SnapshotOp::Create { spec, uses_reserve }, actions);
+    }
+
+    fn start(&self, op: SnapshotOp, actions: &mut Actions) {
+        actions.start(Op::Snapshot(op, self.reserve.clone()));
+    }
+}
+
+impl SnapshotOp {
+    pub(super) fn run(self, reserve: &Reserve) -> io::Result<SnapshotProgress> {
+        let result = match self {
+            Self::Create { spec, uses_reserve } => {
+                if uses_reserve {
+                    reserve.release()?;
+                }
+                SnapshotWriter::create(&spec).map(SnapshotProgress::Open)
+            }
+            Self::Write(mut writer, chunks) => {
+                let mut chunks = chunks.iter().filter(|chunk| chunk.locks > 0);
+                match chunks.try_for_each(|chunk| writer.chunk(chunk.locks, &chunk.bytes)) {
+                    Ok(()) => Ok(SnapshotProgress::Open(writer)),
+                    Err(error) => {
+                        // Report the original error. A leftover temporary file is deleted later.
+                        let _ = writer.abandon();
+                        Err(error)
                     }
-                    SnapshotWriter::create(&spec).inspect_err(|_| restore_reserve(&reserve))
-                })
-                .await,
-            )
-        }));
+                }
+            }
+            Self::Finish(writer) => writer.finish().map(SnapshotProgress::Finished),
+        };
+        result.inspect_err(|_| restore_reserve(reserve))
     }
 }
 
@@ -372,38 +382,6 @@ fn receive_chunks(
         chunks.push(chunk);
     }
     chunks
-}
-
-fn write(mut writer: SnapshotWriter, chunks: Vec<SnapshotChunk>, reserve: Reserve) -> Job {
-    Box::pin(async move {
-        Done::Written(
-            runtime::blocking(move || {
-                let written = chunks
-                    .iter()
-                    .filter(|chunk| chunk.locks > 0)
-                    .try_for_each(|chunk| writer.chunk(chunk.locks, &chunk.bytes));
-                match written {
-                    Ok(()) => Ok(writer),
-                    Err(error) => {
-                        // Report the original error. A leftover temporary file is deleted later.
-                        let _ = writer.abandon();
-                        restore_reserve(&reserve);
-                        Err(error)
-                    }
-                }
-            })
-            .await,
-        )
-    })
-}
-
-fn finish(writer: SnapshotWriter, reserve: Reserve) -> Job {
-    Box::pin(async move {
-        Done::Finished(
-            runtime::blocking(move || writer.finish().inspect_err(|_| restore_reserve(&reserve)))
-                .await,
-        )
-    })
 }
 
 #[cfg(test)]

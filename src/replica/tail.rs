@@ -28,17 +28,24 @@ pub(super) struct Entries {
     pub records: Bytes,
 }
 
-/// Newly proposed entries, kept here while the Raft core processes the proposal.
-#[derive(Debug)]
-pub(super) enum Proposing {
-    /// The entries are already part of the next batch to be written to disk.
-    Batch(Entries),
-    /// The disk is busy: replicate these entries now, and write them after the current append.
-    Ahead(Entries),
-}
-
 impl Entries {
-    fn last(&self) -> LogIndex {
+    /// Takes `count` of a peer's `records` after the first `skip`. They were validated on receipt.
+    pub(super) fn within(records: &[u8], skip: u32, first: LogIndex, count: u32) -> Self {
+        let next = |offset: usize, _| match RecordRef::read(&records[offset..]) {
+            Some((_, bytes)) => offset + bytes,
+            None => unreachable!("the Raft core appended more entries than were received"),
+        };
+        let start = (0..skip).fold(0, next);
+        // Copy, so that the cache's limit counts all the memory that these entries keep alive.
+        let records = Bytes::copy_from_slice(&records[start..(0..count).fold(start, next)]);
+        Self {
+            first,
+            count,
+            records,
+        }
+    }
+
+    pub(super) fn last(&self) -> LogIndex {
         self.first.plus(u64::from(self.count)).previous()
     }
 

@@ -17,12 +17,13 @@ use crate::runtime;
 use crate::security::port::{self, Claim};
 use crate::server::signals::{SignalAction, SignalWatcher};
 
+mod appender;
 pub mod crash;
 mod open;
 mod peer_transport;
 mod preflight;
 mod random;
-mod replica_driver;
+pub mod replica_driver;
 mod secrets;
 mod shard_driver;
 mod signals;

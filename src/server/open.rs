@@ -9,11 +9,11 @@ use ticketing_raftlog::limits::MAX_RETIRED_SEGMENTS;
 use ticketing_raftlog::peers::Incarnation;
 use ticketing_raftlog::raft::ConfigEntry;
 use ticketing_raftlog::{
-    BootId, ClusterId, DataDir, NodeId, OpenError, OpenOptions, Opened, PeersFile, RecoveryReport,
+    BootId, ClusterId, DataDir, NodeId, OpenOptions, Opened, PeersFile, RecoveryReport,
 };
 
 use crate::config::{ClusterConfig, Config, LogConfig};
-use crate::fatal::Fatal;
+use crate::fatal::{Fatal, FatalError};
 
 use super::random::random_id;
 
@@ -59,28 +59,11 @@ pub(super) fn open(config: &Config) -> Recovered {
             }),
         }),
     };
-    let recovered = recovered.unwrap_or_else(|error| {
-        let fatal = match &error {
-            OpenError::Corrupt { .. } => Fatal::Corrupt,
-            OpenError::Retired { code, .. } => {
-                code.and_then(Fatal::from_code).unwrap_or(Fatal::DataDir)
-            }
-            _ => Fatal::DataDir,
-        };
-        fatal.exit(error)
-    });
+    let recovered = recovered.unwrap_or_else(|error| FatalError::from(error).exit());
     if let (Some(cluster), Some(member)) = (&config.cluster, &recovered.member) {
         check_slot(cluster, recovered.opened.identity.node_id, member);
     }
-    let opened = &recovered.opened;
-    report(&opened.recovery, &config.data_dir);
-    let reserve = opened.log.reserve();
-    if let Err(error) = reserve.hold() {
-        tracing::warn!(
-            "cannot reserve disk space for snapshots ({error}); the node may not recover by \
-             itself from a full disk; free some space in the data directory's file system"
-        );
-    }
+    report(&recovered.opened.recovery, &config.data_dir);
     recovered
 }
 

@@ -1,4 +1,4 @@
-//! The glommio driver of the replica.
+//! Drives the [`Replica`] on a glommio executor.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -6,71 +6,88 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
 
-use crate::fatal::Fatal;
-use crate::peers::Peers;
-use crate::replica::{Replica, Setup};
-use crate::runtime::{self, Alarm};
-
+use super::appender::Appender;
 use super::peer_transport::PeerTransport;
+use crate::fatal::Fatal;
+use crate::replica::{Action, Now, Replica, Setup};
+use crate::runtime::{self, Alarm, Clock};
+use crate::security::shared::Shared;
+use crate::security::tls::PeerTls;
 
-/// Runs this node's Raft loop until graceful shutdown completes.
-pub async fn run(setup: Setup) {
+/// Runs this node's replica until graceful shutdown completes. A fatal error exits the process.
+pub async fn run(setup: Setup, clock: Clock, tls: Option<Shared<PeerTls>>) {
+    let now = || Now {
+        us: clock.now_us(),
+        unix_ms: runtime::unix_ms(),
+    };
     let doorbell = Arc::clone(&setup.doorbell);
-    let clock = setup.clock;
-    let mut alarm = Alarm::default();
-    let network = setup
-        .cluster
-        .as_ref()
-        .map(|c| (c.peers.listen, c.tls.clone()));
-    let replica = Rc::new(RefCell::new(Replica::new(setup)));
-    let transport = network.map(|(listen, tls)| {
+    let listen = setup.cluster.as_ref().map(|cluster| cluster.peers.listen);
+    let replica = Replica::new(now(), setup).unwrap_or_else(|error| error.exit());
+    let replica = Rc::new(RefCell::new(replica));
+    let transport = listen.map(|listen| {
         PeerTransport::start(Rc::clone(&replica), listen, tls, clock).unwrap_or_else(|error| {
             Fatal::Listen.exit(format_args!(
                 "cannot listen for peers on {listen}: {error}; is another process using it?"
             ))
         })
     });
-    let mut is_busy = false;
-    loop {
-        if is_busy {
-            // Without this yield, a busy loop would never submit its writes or read its sockets.
-            runtime::yield_to_reactor().await;
+    // Runs one turn and its actions. Returns whether an append completed at once.
+    let turn = |appender: &mut Appender| {
+        let mut state = replica.borrow_mut();
+        state.turn(now()).unwrap_or_else(|error| error.exit());
+        let mut has_appended = false;
+        while let Some(action) = state.poll_action() {
+            match action {
+                Action::Append(append) if append.sync => appender.start(append),
+                // Without a sync, an append only copies into the page cache.
+                Action::Append(append) => {
+                    state.disk_done(append.run());
+                    has_appended = true;
+                }
+                Action::CloseSegment => appender.close_segment(),
+                Action::Disk(op) => {
+                    let running = runtime::blocking(|| op.run());
+                    let (replica, doorbell) = (Rc::clone(&replica), Arc::clone(&doorbell));
+                    runtime::spawn_local(async move {
+                        let done = running.await;
+                        replica.borrow_mut().disk_done(done);
+                        doorbell.ring();
+                    });
+                }
+            }
         }
-        if replica.borrow_mut().turn() {
-            break;
+        has_appended
+    };
+    let (mut appender, mut alarm) = (Appender::default(), Alarm::default());
+    loop {
+        // Commit an append that completed at once without first yielding to the other tasks.
+        if turn(&mut appender) && turn(&mut appender) {
+            doorbell.ring();
         }
         if let Some(transport) = &transport {
             transport.flush();
         }
-        while let Some(op) = replica
-            .borrow_mut()
-            .peers_mut()
-            .and_then(Peers::poll_disk_op)
-        {
-            let (replica, doorbell) = (Rc::clone(&replica), Arc::clone(&doorbell));
-            runtime::spawn_local(async move {
-                let done = runtime::blocking(|| op.run()).await;
-                if let Some(peers) = replica.borrow_mut().peers_mut()
-                    && let Err(error) = peers.disk_done(clock.now_us(), done)
-                {
-                    error.exit();
-                }
-                doorbell.ring();
-            });
+        if replica.borrow().is_stopped() {
+            return;
         }
         let deadline_ms = replica.borrow().next_deadline_ms();
-        is_busy = true;
+        let mut has_waited = false;
         poll_fn(|cx| {
             let rung = doorbell.poll_rung(cx).is_ready();
-            let done = replica.borrow_mut().poll_jobs(cx).is_ready();
+            let appended = appender
+                .poll(cx)
+                .map(|done| replica.borrow_mut().disk_done(done));
             let due = alarm.poll_due(cx, &clock, deadline_ms).is_ready();
-            if rung || done || due {
-                Poll::Ready(())
-            } else {
-                is_busy = false;
-                Poll::Pending
+            if rung || appended.is_ready() || due {
+                return Poll::Ready(());
             }
+            has_waited = true;
+            Poll::Pending
         })
         .await;
+        if !has_waited {
+            // Without this yield, a busy loop would never submit its writes or read its sockets.
+            runtime::yield_to_reactor().await;
+        }
     }
 }

@@ -17,7 +17,7 @@ use crate::config::Config;
 use crate::fatal::Fatal;
 use crate::limits::{
     COMMITTED_MESSAGES_WAITING, DISK_HUNG_MS, ELECTION_MS, HEARTBEAT_MS, PROPOSAL_MESSAGES,
-    SHARD_CHANNEL_MESSAGES, SNAPSHOT_CHUNKS_WAITING,
+    SHARD_CHANNEL_MESSAGES, SNAPSHOT_CHUNKS_WAITING, STATE_HASH_EVERY,
 };
 use crate::locks::TableLimits;
 use crate::metrics::cluster_view::ClusterView;
@@ -168,21 +168,15 @@ impl Wiring {
     ) -> (Vec<Executor>, Vec<ExecutorProbe>) {
         let gate = gate(config, &self.secrets, &recovered.opened);
         let cluster = self.cluster_setup(config, &recovered.opened, recovered.member);
-        let opened = recovered.opened;
+
         let mut probes = Vec::new();
         let consensus = replica::Setup {
-            clock: self.clock,
+            opened: recovered.opened,
             key_seed: self.key_seed,
             durability: config.durability,
-            node_id: opened.identity.node_id,
-            hard_state: opened.hard_state,
-            hard_state_store: opened.store,
-            last: (opened.recovery.last_index, opened.recovery.last_term),
-            log: opened.log,
-            data_dir: opened.data_dir,
             doorbell: Arc::clone(&self.replica_doorbell),
             from_shards: self.from_shards,
-            snapshot: opened.snapshot,
+
             snapshots: SnapshotPolicy {
                 log_bytes: config.log.snapshot_log_bytes,
                 log_entries: config.log.snapshot_log_entries,
@@ -193,14 +187,13 @@ impl Wiring {
             flags: Arc::clone(&self.flags),
             cluster,
         };
-        let mut shared = Some(consensus);
+        let (clock, tls) = (self.clock, self.secrets.peer_tls.clone());
+        let mut shared = Some(move || super::replica_driver::run(consensus, clock, tls));
         let mut running = Vec::new();
         if !config.consensus_shared
             && let Some(consensus) = shared.take()
         {
-            running.push(executor("consensus", cores.first().copied(), move || {
-                super::replica_driver::run(consensus)
-            }));
+            running.push(executor("consensus", cores.first().copied(), consensus));
         }
         for (id, part) in self.shards.into_iter().enumerate() {
             let name = format!("shard-{id}");
@@ -226,12 +219,11 @@ impl Wiring {
                 counters: Arc::clone(&part.counters),
                 flags: Arc::clone(&self.flags),
             };
-            let (clock, listen, gate) = (self.clock, self.listen, gate.clone());
+            let (listen, gate) = (self.listen, gate.clone());
             let colocated = shared.take();
             let core = cores.get(running.len()).copied();
             let shard = executor(&name, core, move || async move {
-                let consensus =
-                    colocated.map(|setup| runtime::spawn_local(super::replica_driver::run(setup)));
+                let consensus = colocated.map(|run| runtime::spawn_local(run()));
                 super::shard_driver::run(setup, clock, listen, gate).await;
                 if let Some(consensus) = consensus {
                     consensus.await;
@@ -281,7 +273,7 @@ impl Wiring {
                 nonce_seed: random_id(),
                 doorbell: Arc::clone(&self.replica_doorbell),
             },
-            tls: self.secrets.peer_tls.clone(),
+            state_hash_every: STATE_HASH_EVERY,
             file: member.peers,
             configs: member.configs,
             seed: secret_seed(),

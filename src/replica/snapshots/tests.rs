@@ -1,8 +1,5 @@
 //! Tests for snapshots on a full disk, and for how much log is kept after a snapshot.
 
-use std::future::ready;
-use std::task::Waker;
-
 use ticketing_raftlog::raft::{Config, ConfigEntry};
 use ticketing_raftlog::{DataDir, EntryKind, NodeId, OpenOptions, Term, blocking};
 
@@ -51,16 +48,13 @@ fn fails(snapshots: &mut Snapshots, log: &Log, index: LogIndex, is_disk_full: bo
         index: LogIndex(0),
         config: Config::new(&[NodeId([1; 16])], &[]).expect("one voter"),
     };
-    snapshots.begin(log.snapshot_spec(index, config));
+    snapshots.begin(log.snapshot_spec(index, config), &mut Actions::default());
     if is_disk_full {
         snapshots.on_disk_full();
     }
     let full = io::Error::from(io::ErrorKind::StorageFull);
-    snapshots.job = Some(Box::pin(ready(Done::Written(Err(full)))));
-    let mut cx = Context::from_waker(Waker::noop());
-    let counters = ReplicaCounters::default();
-    let failed = snapshots.poll_job(&mut cx, NOW_MS, log, &counters);
-    assert!(matches!(failed, Poll::Ready(None)));
+    let failed = snapshots.disk_done(NOW_MS, Err(full), log, &ReplicaCounters::default());
+    assert!(matches!(failed, Ok(None)));
     assert!(matches!(snapshots.state, State::Discarding(1)));
     snapshots.state = State::Idle;
 }

@@ -26,7 +26,7 @@ pub(super) struct ProposalQueue {
     // How many units of the first message are already appended. A unit is one command, or two that
     // must be appended together.
     units_done: usize,
-    pub(super) bytes: usize,
+    bytes: usize,
 }
 
 /// How much of the proposal queue fit into a log batch.
@@ -39,6 +39,10 @@ pub(super) struct Filled {
 impl ProposalQueue {
     pub(super) fn is_empty(&self) -> bool {
         self.messages.is_empty()
+    }
+
+    pub(super) fn byte_len(&self) -> usize {
+        self.bytes
     }
 
     pub(super) fn add(&mut self, shard: u16, term: Term, proposals: Proposals, since_us: u32) {
@@ -132,11 +136,7 @@ impl ProposalQueue {
     /// shard that made it.
     pub(super) fn drop_stale(&mut self, term: Option<Term>) -> Vec<(u16, Proposals)> {
         let mut stale = Vec::new();
-        while let Some(message) = self.messages.pop_front() {
-            if Some(message.term) == term {
-                self.messages.push_front(message);
-                break;
-            }
+        while let Some(message) = self.messages.pop_front_if(|m| Some(m.term) != term) {
             self.bytes -= message.proposals.byte_len();
             let mut rest = Proposals::new();
             for unit in message.proposals.units().skip(self.units_done) {

@@ -1,0 +1,204 @@
+//! Allocates log segments before they are needed, and detects a full disk.
+
+use std::io;
+
+use ticketing_raftlog::raft::Input;
+use ticketing_raftlog::{Log, Reserve, Segment, SegmentSpec};
+
+use super::disk::{Actions, Op};
+use super::log_writer::LogWriter;
+use super::snapshots::Snapshots;
+use crate::disk::{disk_error, is_full, restore_reserve};
+use crate::fatal::FatalError;
+use crate::limits::{
+    FULL_REMINDER_MS, SPARE_RETRY_MS, SPARES_AHEAD_FREE, SPARES_AHEAD_IDLE_MS,
+    SPARES_AHEAD_RETRY_MS,
+};
+
+/// Allocates one segment at a time.
+#[derive(Debug, Default)]
+pub(super) struct SegmentAllocator {
+    in_flight: Option<Purpose>,
+    // When allocation first failed on a full disk.
+    full_since_ms: Option<u64>,
+    warned_ms: Option<u64>,
+    next_retry_ms: u64,
+    extra_retry_ms: u64,
+    deadline_ms: Option<u64>,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Purpose {
+    /// The segment that follows the current one.
+    Next,
+    /// Like `Next`, but it may use the disk space reserved for snapshots.
+    NextFromReserve,
+    /// An additional segment, so that none has to be zero-filled under load.
+    Extra,
+}
+
+impl SegmentAllocator {
+    /// Also reserves disk space for snapshots, which blocks.
+    pub(super) fn new(log: &Log) -> Self {
+        if let Err(error) = log.reserve().hold() {
+            tracing::warn!(
+                "cannot reserve disk space for snapshots ({error}); the node may not recover by \
+                 itself from a full disk; free some space in the data directory's file system"
+            );
+        }
+        Self::default()
+    }
+
+    pub(super) fn is_busy(&self) -> bool {
+        self.in_flight.is_some()
+    }
+
+    pub(super) fn is_disk_full(&self) -> bool {
+        self.full_since_ms.is_some()
+    }
+
+    pub(super) fn next_deadline_ms(&self) -> Option<u64> {
+        self.deadline_ms
+    }
+
+    /// Starts allocating the next segment if the log has none.
+    pub(super) fn allocate_next(
+        &mut self,
+        now_ms: u64,
+        may_use_reserve: bool,
+        writer: &mut LogWriter,
+        actions: &mut Actions,
+    ) {
+        if !self.is_busy()
+            && now_ms >= self.next_retry_ms
+            && let Some(spec) = writer.log_mut().wants_spare()
+        {
+            let is_stuck = self.is_disk_full() && writer.needs_segment() && spec.reuse.is_none();
+            let purpose = match is_stuck && may_use_reserve {
+                true => Purpose::NextFromReserve,
+                false => Purpose::Next,
+            };
+            self.start(purpose, spec, writer.log(), actions);
+        }
+    }
+
+    /// Starts allocating an extra segment if the log has been idle, and updates the deadline.
+    pub(super) fn preallocate(
+        &mut self,
+        now_ms: u64,
+        is_allowed: bool,
+        writer: &mut LogWriter,
+        actions: &mut Actions,
+    ) {
+        self.deadline_ms = (self.next_retry_ms > now_ms).then_some(self.next_retry_ms);
+        if !is_allowed || !writer.log().could_use_spare_ahead() {
+            return;
+        }
+        let due_ms = self
+            .extra_retry_ms
+            .max(writer.idle_since_ms() + SPARES_AHEAD_IDLE_MS);
+        if now_ms < due_ms {
+            self.deadline_ms = Some(due_ms);
+        } else if let Some(spec) = writer.log_mut().wants_spare_ahead() {
+            self.start(Purpose::Extra, spec, writer.log(), actions);
+        }
+    }
+
+    /// Completes an allocation. Returns the disk status to report to Raft.
+    pub(super) fn allocated(
+        &mut self,
+        now_ms: u64,
+        result: io::Result<Segment>,
+        writer: &mut LogWriter,
+        snapshots: &mut Snapshots,
+    ) -> Result<Option<Input>, FatalError> {
+        let purpose = self.in_flight.take();
+        match result {
+            Ok(segment) => {
+                writer.add_segment(segment);
+                let since_ms = self.full_since_ms.take();
+                if since_ms.is_some() && self.warned_ms >= since_ms {
+                    tracing::warn!("disk space is available again; accepting acquires");
+                }
+            }
+            Err(error) if !is_full(&error) => {
+                return Err(disk_error(&error, "creating a log segment"));
+            }
+            Err(_) if purpose == Some(Purpose::Extra) => {
+                writer.log_mut().spare_failed();
+                self.extra_retry_ms = now_ms + SPARES_AHEAD_RETRY_MS;
+            }
+            Err(error) => {
+                writer.log_mut().spare_failed();
+                snapshots.on_disk_full();
+                self.on_disk_full(now_ms, &error);
+            }
+        }
+        let has_space = !self.is_disk_full();
+        Ok(Some(Input::DiskSpace { has_space }))
+    }
+
+    fn on_disk_full(&mut self, now_ms: u64, error: &io::Error) {
+        self.next_retry_ms = now_ms + SPARE_RETRY_MS;
+        let since_ms = *self.full_since_ms.get_or_insert(now_ms);
+        // Rate-limit the warning even if space was freed in between: the disk may fill up again
+        // after each snapshot.
+        if self
+            .warned_ms
+            .is_none_or(|warned_ms| now_ms >= warned_ms + FULL_REMINDER_MS)
+        {
+            self.warned_ms = Some(now_ms);
+            tracing::warn!(
+                full_ms = now_ms - since_ms,
+                "cannot allocate a log segment ({error}); acquires get Busy while releases and \
+                 expiries continue; free some space in the data directory's file system"
+            );
+        }
+    }
+
+    fn start(&mut self, purpose: Purpose, spec: SegmentSpec, log: &Log, actions: &mut Actions) {
+        self.in_flight = Some(purpose);
+        let reserve = log.reserve();
+        actions.start(Op::Allocate(Allocate {
+            purpose,
+            spec,
+            reserve,
+        }));
+    }
+}
+
+/// The blocking part of an allocation.
+#[derive(Debug)]
+pub(super) struct Allocate {
+    purpose: Purpose,
+    spec: SegmentSpec,
+    reserve: Reserve,
+}
+
+impl Allocate {
+    pub(super) fn run(self) -> io::Result<Segment> {
+        let Self {
+            purpose,
+            spec,
+            reserve,
+        } = self;
+        // Delete obsolete segment files first: on a full disk, that may be the only way to get
+        // space.
+        spec.remove_surplus()?;
+        let extra_needs_bytes = SPARES_AHEAD_FREE * u64::from(spec.segment_bytes);
+        match purpose {
+            Purpose::Extra if spec.fs.free_bytes(&spec.dir)? < extra_needs_bytes => {
+                return Err(io::ErrorKind::StorageFull.into());
+            }
+            Purpose::NextFromReserve => reserve.release()?,
+            // Take the reserve first, so that a new file cannot use its space.
+            _ if spec.reuse.is_none() => reserve.hold()?,
+            _ => {}
+        }
+        let segment = Segment::create(&spec).inspect_err(|_| restore_reserve(&reserve))?;
+        match reserve.hold() {
+            Err(error) if !is_full(&error) => Err(error),
+            _ => Ok(segment),
+        }
+    }
+}

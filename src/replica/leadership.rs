@@ -1,0 +1,160 @@
+//! Tracks whether this node may serve clients, and keeps the shards informed of the leader.
+
+use ticketing_raftlog::raft::Core;
+use ticketing_raftlog::{LogIndex, NodeId, Term, bug};
+
+use super::dispatch::Dispatcher;
+use crate::channels::messages::{FromReplica, LeaderState};
+
+#[derive(Debug)]
+pub(super) struct Leadership {
+    node_id: NodeId,
+    state: State,
+}
+
+#[derive(Clone, Copy, Debug)]
+enum State {
+    Follower {
+        /// The slot to which the shards redirect clients.
+        redirect: Option<u8>,
+        leader_is_ready: bool,
+    },
+    /// Waiting for every shard to apply the entries before the term's no-op (Raft paper, section 8).
+    Elected {
+        term: Term,
+        noop: LogIndex,
+        shards_left: usize,
+    },
+    Ready(Term),
+}
+
+const NO_LEADER: State = State::Follower {
+    redirect: None,
+    leader_is_ready: false,
+};
+
+impl Leadership {
+    pub(super) fn new(node_id: NodeId) -> Self {
+        Self {
+            node_id,
+            state: NO_LEADER,
+        }
+    }
+
+    /// The current term, if this node is the leader.
+    pub(super) fn term(&self) -> Option<Term> {
+        match self.state {
+            State::Follower { .. } => None,
+            State::Elected { term, .. } | State::Ready(term) => Some(term),
+        }
+    }
+
+    pub(super) fn is_ready(&self) -> bool {
+        matches!(self.state, State::Ready(_))
+    }
+
+    pub(super) fn elected(&mut self, term: Term, noop: LogIndex, dispatcher: &mut Dispatcher) {
+        let shards_left = dispatcher.shards();
+        self.state = State::Elected {
+            term,
+            noop,
+            shards_left,
+        };
+        dispatcher.lead_from(noop, term);
+        notify(dispatcher, LeaderState::Elected);
+        if bug::injected("ServesBeforeApplied") {
+            self.become_ready(term, dispatcher);
+        }
+    }
+
+    /// Records that a shard has applied the log up to `index`. Returns `true` if this node thereby
+    /// became ready.
+    pub(super) fn barrier_reached(&mut self, index: LogIndex, dispatcher: &mut Dispatcher) -> bool {
+        if let State::Elected {
+            term,
+            noop,
+            ref mut shards_left,
+        } = self.state
+            && noop == index
+        {
+            *shards_left -= 1;
+            if *shards_left == 0 {
+                self.become_ready(term, dispatcher);
+                return true;
+            }
+        }
+        false
+    }
+
+    /// Ends this node's leadership. Returns the term that it led, if any.
+    pub(super) fn step_down(&mut self) -> Option<Term> {
+        self.term().inspect(|_| self.state = NO_LEADER)
+    }
+
+    /// Handles a new term or leader on a node that does not lead.
+    pub(super) fn follow(&mut self, core: &Core, dispatcher: &mut Dispatcher) {
+        self.redirect_to(self.leader_slot(core), false, dispatcher);
+    }
+
+    /// Handles the leader's announcement that it serves clients.
+    pub(super) fn leader_ready(&mut self, dispatcher: &mut Dispatcher) {
+        if let State::Follower { redirect, .. } = self.state {
+            self.redirect_to(redirect, true, dispatcher);
+        }
+    }
+
+    /// Looks up the leader's slot again. A lagging follower can hear from a newly promoted leader
+    /// before it has the configuration that gives that leader a slot.
+    pub(super) fn config_changed(&mut self, core: &Core, dispatcher: &mut Dispatcher) {
+        if let State::Follower {
+            redirect,
+            leader_is_ready,
+        } = self.state
+            && redirect != self.leader_slot(core)
+            && !bug::injected("LeaderLookedUpOnce")
+        {
+            self.redirect_to(self.leader_slot(core), leader_is_ready, dispatcher);
+        }
+    }
+
+    fn become_ready(&mut self, term: Term, dispatcher: &mut Dispatcher) {
+        self.state = State::Ready(term);
+        notify(dispatcher, LeaderState::Ready(term));
+    }
+
+    fn redirect_to(
+        &mut self,
+        redirect: Option<u8>,
+        leader_is_ready: bool,
+        dispatcher: &mut Dispatcher,
+    ) {
+        self.state = State::Follower {
+            redirect,
+            leader_is_ready,
+        };
+        notify(dispatcher, LeaderState::Follower(redirect));
+        if leader_is_ready && let Some(slot) = redirect {
+            dispatcher.broadcast(|| FromReplica::LeaderReady(slot));
+        }
+    }
+
+    /// The leader's slot, unless it is also this node's. A node shares its slot with its
+    /// replacement, and a redirect to that slot would bring clients back here.
+    fn leader_slot(&self, core: &Core) -> Option<u8> {
+        let own = core
+            .config()
+            .config
+            .slot_of(self.node_id)
+            .map(|slot| slot.0);
+        leader_slot(core).filter(|slot| Some(*slot) != own)
+    }
+}
+
+/// The leader's position in the clients' address list, if known.
+pub(super) fn leader_slot(core: &Core) -> Option<u8> {
+    Some(core.config().config.slot_of(core.leader()?)?.0)
+}
+
+fn notify(dispatcher: &mut Dispatcher, state: LeaderState) {
+    dispatcher.broadcast(|| FromReplica::LeaderState(state));
+}

@@ -1,0 +1,447 @@
+//! Orders the writes to the log and the Raft state file, and closes the log at shutdown.
+
+use std::io;
+use std::sync::Arc;
+
+use ticketing_raftlog::raft::{Epoch, Input};
+use ticketing_raftlog::{
+    BatchBuilder, Control, Durability, HardState, HardStateStore, Log, LogIndex, NeedSegment,
+    PendingWrite, RecordRef, Segment, Term,
+};
+
+use super::Now;
+use super::disk::{Action, Actions, Append, Op};
+use super::tail::{self, Entries, Tail};
+use crate::disk::disk_error;
+use crate::fatal::FatalError;
+use crate::limits::{IDLE_MARK_MS, PROPOSALS_AHEAD};
+use crate::metrics::counters::ReplicaCounters;
+
+/// Runs one write at a time. A new term or vote is written before any later entry.
+pub(super) struct LogWriter {
+    log: Log,
+    tail: Tail,
+    durability: Durability,
+    // The last entry, written or not. Unlike `Core::last_index`, it does not count outputs of the
+    // current step that have not been executed yet.
+    last: LogIndex,
+    // `None` while the state file is being written.
+    store: Option<HardStateStore>,
+    hard_state_due: Option<HardState>,
+    in_flight: Option<InFlight>,
+    stalled: Option<Stalled>,
+    phase: Phase,
+    buffer: Vec<u8>,
+    idle_since_ms: u64,
+}
+
+enum InFlight {
+    Append { write: PendingWrite, since_us: u64 },
+    Other,
+}
+
+/// A write that is waiting for a new segment.
+enum Stalled {
+    Batch(BatchBuilder),
+    /// An empty batch that records how far the log is synced. It is rebuilt later.
+    Mark,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Phase {
+    Open,
+    /// The remaining entries are being written.
+    Flushing,
+    /// Every segment is being synced, since memory durability skips syncs while running.
+    Syncing,
+    /// A final empty batch is being written, to record that the whole log is synced.
+    Marking,
+    /// The clean shutdown is being recorded in the state file.
+    Recording,
+    Closed,
+}
+
+/// A write to the Raft state file.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum StateChange {
+    /// The first of the two copies of term and vote.
+    HardState(HardState),
+    /// The redundant copy. Appends do not wait for it.
+    SecondCopy,
+    /// A higher bound on log indexes. With memory durability it keeps tokens monotonic after a
+    /// power loss.
+    Ceiling(LogIndex),
+    CleanStop,
+}
+
+impl StateChange {
+    pub(super) fn write(self, store: &mut HardStateStore) -> io::Result<()> {
+        match self {
+            Self::HardState(state) => store.write_first(&state),
+            Self::SecondCopy => store.write_second(),
+            Self::Ceiling(ceiling) => store.raise_ceiling(ceiling),
+            Self::CleanStop => store.record_clean_stop(),
+        }
+    }
+
+    fn description(self) -> &'static str {
+        match self {
+            Self::HardState(_) => "persisting term and vote",
+            Self::SecondCopy => "persisting the second copy of term and vote",
+            Self::Ceiling(_) => "persisting the upper bound on log indexes",
+            Self::CleanStop => "recording the clean shutdown",
+        }
+    }
+}
+
+impl LogWriter {
+    pub(super) fn new(
+        now: Now,
+        log: Log,
+        store: HardStateStore,
+        durability: Durability,
+        last: LogIndex,
+    ) -> Self {
+        Self {
+            log,
+            // Sync mode writes with O_DIRECT, bypassing the page cache, so keep recent entries in
+            // memory to avoid reading them back from disk.
+            tail: Tail::new(durability == Durability::Sync),
+            durability,
+            last,
+            store: Some(store),
+            hard_state_due: None,
+            in_flight: None,
+            stalled: None,
+            phase: Phase::Open,
+            buffer: Vec::new(),
+            idle_since_ms: now.ms(),
+        }
+    }
+
+    pub(super) fn log(&self) -> &Log {
+        &self.log
+    }
+
+    /// For allocating and recycling segments. Entries are written only through the writer.
+    pub(super) fn log_mut(&mut self) -> &mut Log {
+        &mut self.log
+    }
+
+    pub(super) fn tail(&self) -> &Tail {
+        &self.tail
+    }
+
+    pub(super) fn last_index(&self) -> LogIndex {
+        self.last
+    }
+
+    /// When the last entry was written.
+    pub(super) fn idle_since_ms(&self) -> u64 {
+        self.idle_since_ms
+    }
+
+    pub(super) fn is_open(&self) -> bool {
+        self.phase == Phase::Open
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.phase == Phase::Closed
+    }
+
+    /// Whether log changes are waiting for a new segment.
+    pub(super) fn is_blocked(&self) -> bool {
+        matches!(self.stalled, Some(Stalled::Batch(_)))
+    }
+
+    /// Whether the last write did not fit in the current segment.
+    pub(super) fn needs_segment(&self) -> bool {
+        self.stalled.is_some()
+    }
+
+    /// Whether all unwritten changes fit in the segments already allocated.
+    pub(super) fn has_space(&self) -> bool {
+        !self.is_blocked() && self.tail.has_space(&self.log)
+    }
+
+    /// Whether new proposals may be queued behind the append in progress.
+    pub(super) fn accepts_ahead(&self) -> bool {
+        self.is_appending() && self.tail.len() < PROPOSALS_AHEAD
+    }
+
+    /// When to record how far the log is synced, if no other write comes first.
+    pub(super) fn next_deadline_ms(&self) -> Option<u64> {
+        let is_due =
+            self.is_open() && self.is_idle() && self.stalled.is_none() && self.log.needs_mark();
+        is_due.then_some(self.idle_since_ms + IDLE_MARK_MS)
+    }
+
+    /// See [`Tail::read`].
+    pub(super) fn read(
+        &self,
+        first: LogIndex,
+        count: u64,
+        each: impl FnMut(RecordRef<'_>),
+    ) -> bool {
+        self.tail.read(&self.log, first, count, each)
+    }
+
+    pub(super) fn persist_hard_state(&mut self, state: HardState) {
+        self.hard_state_due = Some(state);
+    }
+
+    pub(super) fn append(&mut self, entries: Entries, epoch: Epoch) {
+        self.last = entries.last();
+        self.tail.push(tail::Op::Entries(entries), epoch);
+    }
+
+    pub(super) fn truncate(&mut self, from: LogIndex, previous_term: Term, epoch: Epoch) {
+        let control = Control::Truncate {
+            from,
+            previous_term,
+        };
+        self.tail.push(tail::Op::Control(control), epoch);
+        self.last = from.previous();
+    }
+
+    /// Drops the whole log, which then continues after an installed snapshot.
+    pub(super) fn reset(&mut self, index: LogIndex, term: Term, epoch: Epoch) {
+        // A batch that is waiting for disk space is obsolete, and would block the reset.
+        self.stalled = None;
+        self.tail.reset(index, term, epoch, self.is_appending());
+        self.last = index;
+    }
+
+    pub(super) fn add_segment(&mut self, segment: Segment) {
+        self.log.add_spare(segment);
+        self.stalled
+            .take_if(|stalled| matches!(stalled, Stalled::Mark));
+    }
+
+    /// Starts to close the log.
+    pub(super) fn close(&mut self) {
+        self.phase = self.phase.max(Phase::Flushing);
+    }
+
+    /// Starts writing the next change that Raft has requested, unless a write is in progress.
+    pub(super) fn write_queued(&mut self, now: Now, actions: &mut Actions) {
+        if self.in_flight.is_some() || self.phase > Phase::Flushing {
+            return;
+        }
+        if let Some(change) = self.state_change_due() {
+            if self.write_state(change, actions) {
+                self.hard_state_due = None;
+            }
+            return;
+        }
+        let batch = match self
+            .stalled
+            .take_if(|stalled| matches!(stalled, Stalled::Batch(_)))
+        {
+            Some(Stalled::Batch(batch)) => Some(batch),
+            _ => self.tail.next_batch(&self.log, &mut self.buffer),
+        };
+        if let Some(batch) = batch {
+            self.write_batch(now, batch, actions);
+        }
+    }
+
+    /// Returns an empty batch for new proposals, if it could be written at once.
+    pub(super) fn begin_batch(&mut self) -> Option<BatchBuilder> {
+        let is_free = self.phase <= Phase::Flushing && self.is_idle() && !self.is_blocked();
+        is_free.then(|| self.log.begin(std::mem::take(&mut self.buffer)))
+    }
+
+    /// Writes a batch from [`LogWriter::begin_batch`] whose proposals Raft has accepted.
+    pub(super) fn write_proposals(
+        &mut self,
+        now: Now,
+        batch: BatchBuilder,
+        is_replicated: bool,
+        epoch: Epoch,
+        actions: &mut Actions,
+    ) {
+        // Copy the records only if replication or the entry cache needs them. Otherwise shards read
+        // them from the mapped segment.
+        let entries = (is_replicated || self.tail.keeps_recent()).then(|| Entries {
+            first: batch.first_index(),
+            count: batch.entries(),
+            records: bytes::Bytes::copy_from_slice(batch.record_bytes()),
+        });
+        self.tail.writes_own(entries, epoch);
+        self.last = batch.next_index().previous();
+        self.write_batch(now, batch, actions);
+    }
+
+    /// With no entries left to write, records the synced position or continues closing the log.
+    pub(super) fn write_if_idle(&mut self, now: Now, actions: &mut Actions) {
+        match self.phase {
+            Phase::Open
+                if self
+                    .next_deadline_ms()
+                    .is_some_and(|at_ms| now.ms() >= at_ms) =>
+            {
+                let mark = self.log.mark(std::mem::take(&mut self.buffer));
+                self.write(now, mark, self.durability, actions);
+            }
+            Phase::Open | Phase::Closed => {}
+            _ if self.in_flight.is_some() || self.store.is_none() => {}
+            Phase::Flushing => {
+                // Dropping entries is safe: they were never acknowledged by this node.
+                if let Some(Stalled::Batch(batch)) = self.stalled.take() {
+                    tracing::warn!(
+                        entries = batch.entries(),
+                        "shutting down with unwritten entries because the disk is full"
+                    );
+                    self.tail.discard();
+                }
+                self.phase = Phase::Syncing;
+                self.in_flight = Some(InFlight::Other);
+                actions.start(Op::SyncLog(self.log.segments().cloned().collect()));
+            }
+            Phase::Syncing => {
+                let mark = self.log.clean_stop_mark(Vec::new());
+                self.phase = Phase::Marking;
+                if mark.is_err() {
+                    tracing::warn!(
+                        "shutting down without a clean-shutdown record because the disk is full"
+                    );
+                    self.phase = Phase::Closed;
+                }
+                self.write(now, mark, Durability::Sync, actions);
+            }
+            Phase::Marking => {
+                self.phase = Phase::Recording;
+                self.write_state(StateChange::CleanStop, actions);
+            }
+            Phase::Recording => self.phase = Phase::Closed,
+        }
+    }
+
+    /// Completes an append. Returns the number of entries written, and the report for Raft.
+    pub(super) fn appended(
+        &mut self,
+        now: Now,
+        append: Append,
+        result: io::Result<()>,
+        counters: &ReplicaCounters,
+    ) -> Result<(u64, Option<Input>), FatalError> {
+        result.map_err(|error| disk_error(&error, "appending to the log"))?;
+        let Some(InFlight::Append { write, since_us }) = self.in_flight.take() else {
+            unreachable!("an append completed without being started");
+        };
+        self.buffer = append.bytes;
+        self.log.written(&write);
+        if append.sync {
+            self.log.synced(write.position_end);
+            counters.syncs.add(1);
+        }
+        let entries = u64::from(write.entries);
+        counters.batches.add(1);
+        counters.commands.add(entries);
+        counters.append_us.record(now.us - since_us);
+        let (epoch, up_to) = (self.tail.written(), write.last_index);
+        if entries == 0 {
+            return Ok((0, None));
+        }
+        counters.batch_entries.record(entries);
+        self.idle_since_ms = now.ms();
+        Ok((entries, Some(Input::Persisted { epoch, up_to })))
+    }
+
+    /// Completes a write to the state file. Returns the report for Raft.
+    pub(super) fn state_written(
+        &mut self,
+        store: HardStateStore,
+        change: StateChange,
+        result: io::Result<()>,
+        actions: &mut Actions,
+    ) -> Result<Option<Input>, FatalError> {
+        result.map_err(|error| disk_error(&error, change.description()))?;
+        if !matches!(change, StateChange::SecondCopy) {
+            self.in_flight = None;
+        }
+        match change {
+            StateChange::HardState(state) => {
+                let change = StateChange::SecondCopy;
+                actions.start(Op::State { store, change });
+                return Ok(Some(Input::HardStatePersisted(state)));
+            }
+            StateChange::Ceiling(ceiling) => self.log.ceiling_raised(ceiling),
+            StateChange::SecondCopy | StateChange::CleanStop => {}
+        }
+        self.store = Some(store);
+        Ok(None)
+    }
+
+    pub(super) fn log_synced(&mut self, result: io::Result<()>) -> Result<(), FatalError> {
+        result.map_err(|error| disk_error(&error, "syncing the log"))?;
+        self.in_flight = None;
+        self.log.synced(self.log.written_end());
+        Ok(())
+    }
+
+    fn is_appending(&self) -> bool {
+        matches!(self.in_flight, Some(InFlight::Append { .. }))
+    }
+
+    fn is_idle(&self) -> bool {
+        self.in_flight.is_none() && self.tail.is_empty() && self.state_change_due().is_none()
+    }
+
+    /// The change to the state file that must be durable before the next append.
+    fn state_change_due(&self) -> Option<StateChange> {
+        let reset_to = self.tail.pending_reset().map(LogIndex::next);
+        let ceiling = self.log.ceiling_due(reset_to).map(StateChange::Ceiling);
+        self.hard_state_due.map(StateChange::HardState).or(ceiling)
+    }
+
+    /// Returns `false` if the state file is still being written.
+    fn write_state(&mut self, change: StateChange, actions: &mut Actions) -> bool {
+        let Some(store) = self.store.take() else {
+            return false;
+        };
+        self.in_flight = Some(InFlight::Other);
+        actions.start(Op::State { store, change });
+        true
+    }
+
+    fn write_batch(&mut self, now: Now, mut batch: BatchBuilder, actions: &mut Actions) {
+        batch.set_time(now.unix_ms);
+        let sealed = self.log.finish(batch);
+        self.write(now, sealed, self.durability, actions);
+    }
+
+    fn write(
+        &mut self,
+        now: Now,
+        sealed: Result<PendingWrite, NeedSegment>,
+        durability: Durability,
+        actions: &mut Actions,
+    ) {
+        match sealed {
+            Ok(mut write) => {
+                actions.push(Action::Append(Append {
+                    segment: Arc::clone(&write.segment),
+                    offset: write.offset,
+                    bytes: std::mem::take(&mut write.bytes),
+                    sync: durability == Durability::Sync,
+                }));
+                self.in_flight = Some(InFlight::Append {
+                    write,
+                    since_us: now.us,
+                });
+            }
+            Err(NeedSegment { batch }) => {
+                actions.push(Action::CloseSegment);
+                if let Some(index) = self.tail.pending_reset() {
+                    self.log.discard_if_superseded(index);
+                }
+                self.stalled = Some(match batch.is_empty() {
+                    true => Stalled::Mark,
+                    false => Stalled::Batch(batch),
+                });
+            }
+        }
+    }
+}

@@ -1,0 +1,102 @@
+//! Publishes the cluster state for the admin server.
+
+use std::sync::Arc;
+
+use ticketing_protocol::handshake::cluster_fingerprint;
+use ticketing_raftlog::raft::{Core, Role};
+use ticketing_raftlog::{Identity, NodeId};
+
+use super::Now;
+use super::leadership::leader_slot;
+use crate::limits::PUBLISH_CLUSTER_MS;
+use crate::metrics::cluster_view::{ClusterState, ClusterView, MemberView};
+use crate::peers::Peers;
+
+#[derive(Debug)]
+pub(super) struct StatusPublisher {
+    view: Arc<ClusterView>,
+    node_id: NodeId,
+    // The fields of the state that never change.
+    template: ClusterState,
+    due_ms: u64,
+    // This node's readiness and the leader's slot, as last published.
+    published: (bool, Option<u8>),
+}
+
+impl StatusPublisher {
+    pub(super) fn new(view: Arc<ClusterView>, identity: &Identity, slot: u8) -> Self {
+        let fingerprint = cluster_fingerprint(&identity.cluster_id.0);
+        let template = ClusterState {
+            cluster_id: identity.cluster_id.to_string(),
+            fingerprint: fingerprint.map(|byte| format!("{byte:02x}")).concat(),
+            slot,
+            ..ClusterState::default()
+        };
+        Self {
+            view,
+            node_id: identity.node_id,
+            template,
+            due_ms: 0,
+            published: (false, None),
+        }
+    }
+
+    /// Publishes periodically, and at once when leadership changes. Returns whether it changed.
+    pub(super) fn publish(&mut self, now: Now, core: &Core, is_ready: bool, peers: &Peers) -> bool {
+        let leader_slot = leader_slot(core);
+        let changed = self.published != (is_ready, leader_slot);
+        if !changed && now.ms() < self.due_ms {
+            return false;
+        }
+        self.published = (is_ready, leader_slot);
+        self.due_ms = now.ms() + PUBLISH_CLUSTER_MS;
+        let entry = core.config();
+        let non_member = (!entry.config.is_member(self.node_id)).then_some(self.node_id);
+        let nodes = entry.config.members().chain(non_member);
+        let state = ClusterState {
+            term: core.term().0,
+            leader_slot,
+            is_ready,
+            last_index: core.last_index().0,
+            config_index: entry.index.0,
+            config_committed: entry.index <= core.commit(),
+            members: nodes
+                .map(|node| self.member(now.ms(), node, core, peers))
+                .collect(),
+            ..self.template.clone()
+        };
+        self.view.set(now.unix_ms, state);
+        changed
+    }
+
+    fn member(&self, now_ms: u64, node: NodeId, core: &Core, peers: &Peers) -> MemberView {
+        let (config, is_leader) = (core.config().config, core.role() == Role::Leader);
+        let is_self = node == self.node_id;
+        let progress = core.peers().find(|peer| peer.node == node);
+        let is_connected = is_self || peers.is_connected(node);
+        let role = if config.learners().contains(&node) {
+            "learner"
+        } else if config.replacement().is_some_and(|r| r.new == node) {
+            "joining"
+        } else if core.leader() == Some(node) {
+            "leader"
+        } else if is_self && core.role() != Role::Follower {
+            "candidate"
+        } else {
+            "follower"
+        };
+        let heard = progress.filter(|_| is_leader && !is_self);
+        MemberView {
+            slot: config.slot_of(node).map(|slot| slot.0),
+            node_id: node.to_string(),
+            role,
+            is_self,
+            synced_index: match heard {
+                Some(peer) => Some(peer.matched.0),
+                None => is_self.then(|| core.persisted().0),
+            },
+            last_contact_ms: heard.map(|peer| now_ms.saturating_sub(peer.heard_ms)),
+            is_connected,
+        }
+    }
+}
