@@ -447,15 +447,15 @@ impl Replica {
     /// Updates the metrics, and the flag that makes the shards reject acquires.
     fn publish(&mut self) {
         let (core, counters) = (&self.core, &self.counters);
+        let is_leader = self.leadership.term().is_some();
         // Rejecting acquires leaves the rest of the segment for releases, expiries and waiters.
         let log_full = self.allocator.is_disk_full()
-            || self.cluster.is_some() && !core.quorum_has_space()
+            || is_leader && !core.quorum_has_space()
             || self.has_diverged();
         // Every shard reads this flag, so do not invalidate its cache line needlessly.
         if log_full != self.flags.log_full() {
             self.flags.set_log_full(log_full);
         }
-        let is_leader = self.leadership.term().is_some();
         self.commits
             .committed(is_leader, core.commit(), self.now.us, counters);
         counters.rounds.add(1);

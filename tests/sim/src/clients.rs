@@ -12,7 +12,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
 
-use crate::node::messages::{Reply, Request, Verdict, keys_of};
+use crate::host::SocketId;
+use crate::messages::{Operation, Reply, Request, Verdict, keys_of};
 use crate::plan::{MS, Plan, SECOND};
 use crate::world::events::Us;
 use crate::world::rng::Rng;
@@ -40,9 +41,9 @@ const ABANDON_TIMER: u64 = 1;
 pub enum ClientEvent {
     /// A timer fired. Timer 0 starts the next task.
     Timer(u64),
-    Opened(usize, u32),
+    Opened(usize, SocketId),
     Reply(Reply),
-    Closed(usize, u32),
+    Closed(usize, SocketId),
 }
 
 #[derive(Debug)]
@@ -50,8 +51,8 @@ pub enum ClientAction {
     /// Sets a timer, given a delay and a timer ID.
     Timer(Us, u64),
     Connect(usize),
-    Send(u32, Request),
-    Close(u32),
+    Send(SocketId, Request),
+    Close(SocketId),
     /// Informs the invariant checkers what the client now believes about its locks.
     Report(ClientView),
 }
@@ -159,30 +160,19 @@ fn encoded(keys: impl Iterator<Item = String>) -> Rc<[u8]> {
 /// one key of a set, or names a set in place of a single key.
 fn release(id: u64, token: u64, name: Rc<[u8]>, mismatched: bool) -> Request {
     let keys = keys_of(&name);
-    match (&keys[..], mismatched) {
-        ([_], false) => Request::Release {
-            id,
-            token,
-            key: name,
-        },
-        ([key], true) => {
+    let name = match &keys[..] {
+        [key] if mismatched => {
             let key = String::from_utf8_lossy(key);
-            let keys = encoded([format!("{key}~"), key.into_owned()].into_iter());
-            Request::ReleaseSet { id, token, keys }
+            encoded([format!("{key}~"), key.into_owned()].into_iter())
         }
-        ([first, .., last], true) => {
-            let key = if id.is_multiple_of(3) { last } else { first };
-            Request::Release {
-                id,
-                token,
-                key: key.clone(),
-            }
-        }
-        (_, _) => Request::ReleaseSet {
-            id,
-            token,
-            keys: name,
-        },
+        [first, .., last] if mismatched => if id.is_multiple_of(3) { last } else { first }.clone(),
+        _ => name,
+    };
+    let operation = Operation::Release { token };
+    Request {
+        id,
+        name,
+        operation,
     }
 }
 
@@ -229,7 +219,7 @@ struct Task {
 enum Link {
     Down,
     Opening,
-    Open(u32),
+    Open(SocketId),
 }
 
 #[derive(Debug)]
@@ -241,34 +231,27 @@ pub struct Client {
     think_us: Us,
     misbehave_per_mille: u32,
     misroute_per_mille: u32,
-    misroute_rng: Rng,
     sets_per_mille: u32,
-    sets_rng: Rng,
     links: Vec<(Link, Us)>,
     leader: Option<usize>,
     round_robin: usize,
     tasks: BTreeMap<u64, Task>,
     task_count: u64,
-    requests: BTreeMap<u64, (u64, u32)>,
+    requests: BTreeMap<u64, (u64, SocketId)>,
     request_count: u64,
 }
 
 impl Client {
     /// Creates a client. All clients of a run share `key_generator`.
-    #[must_use]
     pub fn new(
         number: usize,
         plan: &Plan,
         key_generator: Rc<RefCell<KeyGenerator>>,
         rng: Rng,
-        misroute_rng: Rng,
-        sets_rng: Rng,
     ) -> Self {
         Self {
             misroute_per_mille: plan.misroute_per_mille,
-            misroute_rng,
             sets_per_mille: plan.sets_per_mille,
-            sets_rng,
             number,
             rng,
             key_generator,
@@ -285,7 +268,6 @@ impl Client {
         }
     }
 
-    #[must_use]
     pub fn unfinished(&self) -> usize {
         self.tasks.len()
     }
@@ -383,20 +365,16 @@ impl Client {
         // Odd-numbered keys are always acquired alone. This leaves some keys for the lock handoff
         // checker, which ignores any key used in a multi-key acquire.
         let alone = key % 2 == 1 || self.sets_per_mille == 0;
-        if alone || !self.sets_rng.chance(self.sets_per_mille) {
+        if alone || !self.rng.chance(self.sets_per_mille) {
             return vec![key];
         }
-        let extra_max = if self.sets_rng.chance(50) { 15 } else { 3 };
-        let count = self.sets_rng.range(1, extra_max);
+        let extra_max = if self.rng.chance(50) { 15 } else { 3 };
+        let count = self.rng.range(1, extra_max);
         let mut keys = vec![key];
         for _ in 0..count {
             // Sometimes widen the key range to include keys that single-key requests never use.
-            let extra_range = if self.sets_rng.chance(300) { 20 } else { 0 };
-            keys.push(
-                self.sets_rng
-                    .below(self.keys.max(3).div_ceil(2) + extra_range)
-                    * 2,
-            );
+            let extra_range = if self.rng.chance(300) { 20 } else { 0 };
+            keys.push(self.rng.below(self.keys.max(3).div_ceil(2) + extra_range) * 2);
         }
         keys.sort_unstable();
         keys.dedup();
@@ -404,7 +382,7 @@ impl Client {
     }
 
     /// Picks the connection to the leader, or else the next open connection.
-    fn link(&mut self) -> Option<(usize, u32)> {
+    fn link(&mut self) -> Option<(usize, SocketId)> {
         if let Some(leader) = self.leader
             && let Link::Open(connection) = self.links[leader].0
         {
@@ -420,11 +398,11 @@ impl Client {
     }
 
     /// Occasionally picks a random node, as if the connection to the leader had just broken.
-    fn misrouted_link(&mut self) -> Option<(usize, u32)> {
-        if self.misroute_per_mille == 0 || !self.misroute_rng.chance(self.misroute_per_mille) {
+    fn misrouted_link(&mut self) -> Option<(usize, SocketId)> {
+        if self.misroute_per_mille == 0 || !self.rng.chance(self.misroute_per_mille) {
             return None;
         }
-        let node = self.misroute_rng.index(self.links.len());
+        let node = self.rng.index(self.links.len());
         match self.links[node].0 {
             Link::Open(connection) => Some((node, connection)),
             _ => None,
@@ -471,20 +449,10 @@ impl Client {
                 0 => TRY_TIMEOUT_US,
                 wait_s => u64::from(wait_s) * SECOND + ACQUIRE_GRACE_US,
             };
-            let id = request_id;
-            let request = match task.keys.len() {
-                1 => Request::Acquire {
-                    id,
-                    wait_s,
-                    lease_s,
-                    key,
-                },
-                _ => Request::AcquireSet {
-                    id,
-                    wait_s,
-                    lease_s,
-                    keys: key,
-                },
+            let request = Request {
+                id: request_id,
+                name: key,
+                operation: Operation::Acquire { wait_s, lease_s },
             };
             (request, timeout_us)
         } else {
@@ -502,7 +470,7 @@ impl Client {
                 task.token
             };
             let forges = task.behavior == Behavior::ForgesRelease && self.sets_per_mille > 0;
-            let mismatched = forges && self.sets_rng.chance(400);
+            let mismatched = forges && self.rng.chance(400);
             (
                 release(request_id, token, key, mismatched),
                 RELEASE_TIMEOUT_US,
@@ -645,7 +613,7 @@ impl Client {
         }
     }
 
-    fn close(&mut self, now_us: Us, connection: u32, actions: &mut Vec<ClientAction>) {
+    fn close(&mut self, now_us: Us, connection: SocketId, actions: &mut Vec<ClientAction>) {
         actions.push(ClientAction::Close(connection));
         let link = Link::Open(connection);
         if let Some(node) = self.links.iter().position(|(open, _)| *open == link) {
@@ -657,7 +625,7 @@ impl Client {
         &mut self,
         now_us: Us,
         node: usize,
-        connection: u32,
+        connection: SocketId,
         actions: &mut Vec<ClientAction>,
     ) {
         if let Link::Open(open) = self.links[node].0

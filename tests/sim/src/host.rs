@@ -1,410 +1,327 @@
 //! A simulated machine: a disk, a clock and at most one server process.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+use std::sync::Arc;
 
+use ticketing::channels::flags::NodeFlags;
+use ticketing::channels::messages::{ToReplica, ToShard};
+use ticketing::channels::{Doorbell, Sender, channel};
+use ticketing::fatal::FatalError;
 use ticketing::locks::TableLimits;
-use ticketing_raftlog::peers::{Incarnation, PeerRegistry, RefusalTracker};
-#[cfg(feature = "bugs")]
-use ticketing_raftlog::raft::Bug;
-use ticketing_raftlog::raft::{Config, ConfigEntry, EntryId, Epoch, Input, Start, Timing};
+use ticketing::metrics::cluster_view::ClusterView;
+use ticketing::metrics::counters::ReplicaCounters;
+use ticketing::peers::{self, Peers};
+use ticketing::replica::{self, ClusterSetup, DiskDone, Now, Replica};
+use ticketing::security::shared::Shared;
+use ticketing::security::token::{Token, Tokens};
+use ticketing::shard::{self, Shard};
+use ticketing_raftlog::fs::MemFs;
+use ticketing_raftlog::peers::{Incarnation, ProcessId};
+use ticketing_raftlog::raft::{Config, ConfigEntry, Timing};
 use ticketing_raftlog::{
-    BatchSummary, ClusterId, HardState, LogIndex, NodeId, Position, Scan, SegmentBytes, SegmentId,
-    Term, Verdict,
+    BootId, ClusterId, DataDir, Genesis, HardState, LogIndex, NewMember, NodeId, OpenOptions,
 };
 
-use crate::memlog::{CLUSTER, MemLog, RecoveryBugs, Write};
-use crate::node::bugs::NodeBug;
-use crate::node::messages::{Effect, PeerFrame, SnapshotFile, ToReplica, ToShard};
-use crate::node::replica::{Replica, ReplicaSetup};
-use crate::node::shard::{Shard, ShardSetup};
+use crate::plan::Plan;
 use crate::world::clock::Clock;
-use crate::world::disk::{Disk, Sync};
 use crate::world::events::Us;
 use crate::world::rng::Rng;
 
-/// The initial log position that `cluster init` gives every voter. Entries start right after it.
-pub const GENESIS: EntryId = EntryId {
-    term: Term(0),
-    index: LogIndex(1 << 20),
-};
+pub const CLUSTER: ClusterId = ClusterId([7; 16]);
+const DATA_DIR: &str = "/data";
+const CREATED_UNIX_S: u64 = 1;
+/// The index before the first entry of a log created at [`CREATED_UNIX_S`].
+pub const GENESIS: LogIndex = LogIndex((1 << 20) - 1);
+/// State hashes are compared at log indexes that are multiples of this value.
+pub const HASH_EVERY: u64 = 16;
 
-#[must_use]
+/// Indexes the run's sockets. The two ends of a connection differ in the lowest bit.
+pub type SocketId = usize;
+
 pub fn node_id(host: usize) -> NodeId {
     NodeId([host as u8 + 1; 16])
 }
 
-#[must_use]
 pub fn host_of(node: NodeId) -> usize {
     usize::from(node.0[0]) - 1
 }
 
-/// The initial configuration. Panics if `voters` is not a valid cluster size.
-#[must_use]
-pub fn genesis(voters: usize) -> ConfigEntry {
-    let ids: Vec<NodeId> = (0..voters).map(node_id).collect();
-    match Config::new(&ids, &[]) {
-        Ok(config) => ConfigEntry {
-            index: GENESIS.index,
-            config,
-        },
-        Err(error) => panic!("{error}"),
+pub fn peer_address(host: usize) -> SocketAddr {
+    ([10, 0, 0, host as u8 + 1], 6225).into()
+}
+
+pub fn host_at(address: SocketAddr) -> usize {
+    match address.ip() {
+        IpAddr::V4(ip) => usize::from(ip.octets()[3]) - 1,
+        IpAddr::V6(ip) => panic!("no host has the address {ip}"),
     }
 }
 
-/// The size of a log batch's header. The checksum always covers at least this many bytes.
-const HEADER_BYTES: u64 = 64;
-
-/// State hashes are compared at log indexes that are multiples of this value.
-pub const HASH_EVERY: u64 = 16;
-
-#[derive(Debug)]
-pub enum ReplicaInput {
-    Shard(ToReplica),
-    Frame(usize, PeerFrame),
-    Core(Input),
-    /// A snapshot is durable. The flag is true if it came from the leader.
-    SnapshotSaved(SnapshotFile, bool),
-    /// A snapshot did not fit on the disk.
-    SnapshotFailed(SnapshotFile, bool),
-    /// Restarts a snapshot transfer that failed for lack of disk space.
-    RetrySnapshot,
+/// The initial configuration.
+pub fn genesis(voters: usize) -> ConfigEntry {
+    let ids: Vec<NodeId> = (0..voters).map(node_id).collect();
+    let config = Config::new(&ids, &[]).expect("a valid number of voters");
+    ConfigEntry {
+        index: GENESIS,
+        config,
+    }
 }
 
-/// A queued disk operation.
-#[derive(Debug)]
-pub enum Job {
-    Hard(HardState),
-    Write(Write),
+/// A disk as `cluster init` or `cluster add-node` leaves it. A single node starts on an empty one.
+pub fn new_disk(plan: &Plan, cluster_id: ClusterId, host: usize) -> MemFs {
+    let disk = MemFs::new();
+    let (first_index, config) = (GENESIS.next(), genesis(plan.nodes).config);
+    let member = NewMember {
+        cluster_id,
+        node_id: node_id(host),
+        genesis: (host < plan.nodes).then_some(Genesis {
+            first_index,
+            config,
+        }),
+        now_unix_s: CREATED_UNIX_S,
+        segment_bytes: plan.segment_bytes,
+    };
+    if plan.nodes > 1 {
+        DataDir::create_member(&disk.fs(), Path::new(DATA_DIR), &member).expect("an empty disk");
+    }
+    disk.sync_all();
+    disk
 }
 
-/// The disk operation in progress.
-#[derive(Debug)]
-pub enum ActiveJob {
-    Hard(HardState),
-    /// A log sync, with the batches to report when it completes.
-    Sync(Sync, Vec<SyncedBatch>),
-}
-
-#[derive(Debug)]
-pub struct SyncedBatch {
-    pub summary: BatchSummary,
-    pub epoch: Epoch,
-    pub up_to: LogIndex,
-    /// The snapshot index, if the batch resets the log.
-    pub reset: Option<LogIndex>,
-}
-
-/// The volatile state of a running server.
-pub struct Process {
-    pub replica: Replica,
-    pub log: MemLog,
-    pub shards: Vec<Shard>,
-    pub replica_inbox: VecDeque<ReplicaInput>,
-    /// Whether this node's Raft loop is already scheduled to run.
-    pub replica_due: bool,
-    pub shard_inbox: Vec<VecDeque<ToShard>>,
-    /// Whether each shard is already scheduled to run.
-    pub shard_due: Vec<bool>,
-    /// When each shard's next timer fires. The last element is the Raft loop's timer.
-    pub timers_us: Vec<Us>,
-    pub jobs: VecDeque<Job>,
-    pub active_job: Option<ActiveJob>,
-    /// Whether preallocation of the next log segment is scheduled.
-    pub spare_due: bool,
-    /// The last segment allocation failed for lack of disk space.
-    pub full: bool,
-    /// Maps each client connection to its shard.
-    pub connections: BTreeMap<u32, u16>,
-    /// Graceful shutdown has begun, so new connections are refused.
-    pub stopping: bool,
-    /// Whether the client port is open.
-    pub open: bool,
-    /// A peer reported that this node was replaced. The client port stays closed until the node
-    /// hears from a leader.
-    pub port_disabled: bool,
-    /// Another process holds the client port, and a retry is scheduled.
-    pub opening: bool,
-    pub refusals: RefusalTracker,
-}
-
-/// Settings shared by all hosts of a run.
-#[derive(Clone, Debug)]
-pub struct HostSetup {
-    pub timing: Timing,
-    /// See [`ReplicaSetup::snapshot_every`].
-    pub snapshot_every: u64,
-    #[cfg(feature = "bugs")]
-    pub bug: Option<Bug>,
-    #[cfg(feature = "bugs")]
-    pub table_bug: Option<ticketing::locks::TableBug>,
-    pub node_bug: Option<NodeBug>,
-    pub disk_bug: Option<DiskBug>,
-}
-
-/// A bug that can be injected into storage or recovery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DiskBug {
-    /// Recovery mistakes corrupt synced data for an interrupted write and discards it.
-    TrimsBelowMark,
-    /// A sync reports success without making data durable.
-    SyncsNothing,
-    /// A truncation is not recorded in the log.
-    TruncatesWithoutRecord,
-    /// Recovery accepts stale batches in a recycled segment.
-    #[cfg(feature = "bugs")]
-    AcceptsStaleBytes,
+pub enum Status {
+    /// The operator has not added the host to the cluster.
+    Unused,
+    InService,
+    /// Recovery rejected the log, so the node never starts again.
+    Corrupt,
+    /// The node was replaced or removed.
+    Retired,
 }
 
 pub struct Host {
-    pub id: NodeId,
+    pub status: Status,
     pub clock: Clock,
+    pub disk: MemFs,
+    /// The slot in the node's config file.
+    pub slot: u8,
+    /// The hosts whose peer addresses are in the node's config file.
+    pub dials: Vec<usize>,
     /// Incremented at each process start. Events for earlier generations are dropped.
     pub generation: u64,
+    /// `None` while the power is off.
+    pub boot_id: Option<BootId>,
     pub process: Option<Process>,
-    /// The process is paused, as if by SIGSTOP.
-    pub frozen: bool,
-    pub disk: Disk,
-    /// The durable term and vote.
-    pub hard: HardState,
-    pub snapshot: Option<SnapshotFile>,
-    /// A snapshot from the leader that is saved, but has not yet durably replaced the log.
-    pub installing: Option<SnapshotFile>,
-    /// The host has not lost power since the process last ran.
-    pub same_boot: bool,
-    /// New syncs do not complete before this time.
+    /// Disk operations do not run before this time.
     pub hung_until_us: Us,
-    /// Cross-core channels are slow until this time.
-    pub slow_until_us: Us,
-    /// Recovery rejected the log, so the node never starts again.
-    pub broken: bool,
-    /// The configuration written by `cluster init` or `cluster add-node`.
-    pub first_config: ConfigEntry,
-    /// Whether the host is in use. A standby host is unused until the operator adds it to the
-    /// cluster.
-    pub in_use: bool,
-    /// The node was replaced or removed, and never starts again.
-    pub retired: bool,
-    pub registry: PeerRegistry,
-    /// The durable copy of `registry`.
-    pub saved_registry: PeerRegistry,
-    /// When `registry` was last saved by the periodic flush.
-    pub saved_us: Us,
-    pub cluster_id: ClusterId,
-    /// The data directory's random id, chosen when the directory is first used.
-    pub incarnation: Option<Incarnation>,
-    /// How many times a process has started on this data directory.
-    pub starts: u64,
+    /// Whether an I/O error has been injected since the process started.
+    pub disk_fails: bool,
+}
+
+/// A running server, and the state of its drivers.
+pub struct Process {
+    pub replica: Replica,
+    pub shards: Vec<Shard>,
+    /// One executor per shard, then the replica's.
+    pub executors: Vec<Executor>,
+    pub key_seed: u64,
+    pub flags: Arc<NodeFlags>,
+    pub counters: Arc<ReplicaCounters>,
+    pub view: Arc<ClusterView>,
+    pub to_replica: Sender<ToReplica>,
+    pub to_shards: Vec<Sender<ToShard>>,
+    pub peer_sockets: BTreeMap<peers::ConnectionId, SocketId>,
+    /// The disk operations that have not run yet.
+    pub disk_ops: BTreeMap<u64, Box<dyn FnOnce() -> DiskDone>>,
+}
+
+/// The scheduling state of one core.
+#[derive(Default)]
+pub struct Executor {
+    pub doorbell: Arc<Doorbell>,
+    /// The time of the next turn.
+    pub wake_us: Option<Us>,
+    pub stalled_until_us: Us,
+    /// The sockets that this executor reads.
+    pub sockets: Vec<SocketId>,
+    /// Consecutive turns that ended with their deadline already passed.
+    pub overdue_turns: u32,
+    pub is_listening: bool,
+    pub has_stopped: bool,
+}
+
+impl Process {
+    pub fn peers(&mut self) -> &mut Peers {
+        self.replica.peers_mut().expect("a cluster node")
+    }
+
+    pub fn ring_all(&self) {
+        self.executors
+            .iter()
+            .for_each(|executor| executor.doorbell.ring());
+    }
+
+    /// The last configuration that this node knows to be committed.
+    pub fn committed_config(&self) -> ConfigEntry {
+        let core = self.replica.core();
+        core.config_at(core.commit()).unwrap_or(core.config())
+    }
 }
 
 impl Host {
-    /// Creates a host with a new data directory. `first` is the initial configuration, or `None`
-    /// for a node that joins later with an empty log.
-    #[must_use]
-    pub fn new(id: NodeId, clock: Clock, first: Option<ConfigEntry>) -> Self {
-        let mut disk = Disk::default();
-        let base = first.map_or(EntryId::default(), |_| GENESIS);
-        let mut log = MemLog::create(&mut disk, base);
-        while let Some(write) = log.take_write() {
-            disk.write(write.segment_id, write.offset, &write.bytes);
-        }
-        let sync = disk.begin_sync();
-        disk.end_sync(&sync);
+    pub fn new(plan: &Plan, host: usize, clock: Clock) -> Self {
         Self {
-            id,
+            status: if host < plan.nodes {
+                Status::InService
+            } else {
+                Status::Unused
+            },
             clock,
+            disk: new_disk(plan, CLUSTER, host),
+            slot: host as u8,
+            dials: (0..plan.nodes).filter(|other| *other != host).collect(),
             generation: 0,
+            boot_id: None,
             process: None,
-            frozen: false,
-            disk,
-            hard: HardState::default(),
-            snapshot: None,
-            installing: None,
-            same_boot: true,
             hung_until_us: 0,
-            slow_until_us: 0,
-            broken: false,
-            first_config: first.unwrap_or(ConfigEntry {
-                index: base.index,
-                config: Config::unknown(),
-            }),
-            in_use: first.is_some(),
-            retired: false,
-            registry: PeerRegistry::default(),
-            saved_registry: PeerRegistry::default(),
-            saved_us: 0,
-            cluster_id: CLUSTER,
-            incarnation: None,
-            starts: 0,
+            disk_fails: false,
         }
     }
 
-    /// Whether the host runs a process or may start one again.
-    #[must_use]
-    pub fn is_in_service(&self) -> bool {
-        self.in_use && !self.retired
+    pub fn now(&self, now_us: Us) -> Now {
+        Now {
+            us: self.clock.local_us(now_us),
+            unix_ms: now_us / 1_000,
+        }
     }
 
-    /// Whether a process exists, even if paused.
-    #[must_use]
-    pub fn is_up(&self) -> bool {
-        self.process.is_some()
-    }
-
-    /// Recovers the log and starts a process. Returns whether recovery discarded a partial write at
-    /// the end of the log. Fails if the log is corrupt.
+    /// Recovers the data directory and starts a process with a random number of shards. Returns the
+    /// recovered term and vote.
     pub fn start(
         &mut self,
+        host: usize,
         now_us: Us,
-        setup: &HostSetup,
+        plan: &Plan,
         rng: &mut Rng,
-        effects: &mut Vec<Effect>,
-    ) -> Result<bool, Verdict> {
+    ) -> Result<HardState, FatalError> {
         self.generation += 1;
-        self.frozen = false;
-        self.starts += 1;
-        let bugs = RecoveryBugs {
-            trims_below_mark: setup.disk_bug == Some(DiskBug::TrimsBelowMark),
-            #[cfg(feature = "bugs")]
-            accepts_stale_bytes: setup.disk_bug == Some(DiskBug::AcceptsStaleBytes),
+        let options = OpenOptions {
+            fs: self.disk.fs(),
+            durability: plan.durability,
+            boot_id: *self.boot_id.get_or_insert(BootId(rng.bytes())),
+            now_unix_s: CREATED_UNIX_S,
+            segment_bytes: plan.segment_bytes,
+            retired_segments: rng.range(1, 4) as usize,
+            new_cluster_id: CLUSTER,
+            new_node_id: node_id(host),
+            new_incarnation: Incarnation(rng.bytes()),
         };
-        let same_boot = self.same_boot;
-        // Use the newest snapshot, even if the node crashed before resetting its log to it.
-        self.snapshot = self.installing.take().or(self.snapshot.take());
-        let newest = self.snapshot.as_ref().map(SnapshotFile::meta);
-        let recovered = MemLog::recover(&mut self.disk, newest, same_boot, bugs)?;
-        self.same_boot = true;
-        let snapshot = self.snapshot.clone();
-        let shards = rng.range(1, 4) as usize;
-        let key_seed = rng.draw();
-        let base = recovered.log.base();
-        let first = snapshot
-            .as_ref()
-            .map_or(self.first_config, |file| file.config);
-        let configs = ConfigEntry::list(Some(first), &recovered.configs);
-        let replica_setup = ReplicaSetup {
-            start: Start {
-                node_id: self.id,
-                hard_state: self.hard,
-                base,
-                extents: recovered.extents,
-                snapshot: snapshot.as_ref().map(|file| file.snapshot),
-                configs,
-                timing: setup.timing,
-                seed: rng.draw(),
-                #[cfg(feature = "bugs")]
-                bug: setup.bug,
-            },
-            shards,
-            key_seed,
-            snapshot_every: setup.snapshot_every,
-            hash_every: HASH_EVERY,
-            snapshot,
-            bug: setup.node_bug,
-        };
-        let replica = match Replica::new(replica_setup, effects) {
-            Ok(replica) => replica,
-            Err(error) => panic!("the Raft core rejected the recovered state: {error}"),
-        };
-        let now_ms = self.clock.local_ms(now_us);
-        let shard = |id: usize| {
-            let setup = ShardSetup {
-                id: id as u16,
-                shards,
-                key_seed,
-                limits: table_limits(),
-                bug: setup.node_bug,
-                #[cfg(feature = "bugs")]
-                table_bug: setup.table_bug,
+        let (count, key_seed, now) = (rng.range(1, 4) as usize, rng.draw(), self.now(now_us));
+        let executors: Vec<Executor> = (0..=count).map(|_| Executor::default()).collect();
+        let doorbell = &executors[count].doorbell;
+        let (flags, view) = (Arc::<NodeFlags>::default(), Arc::<ClusterView>::default());
+        let (opened, cluster) = if plan.nodes == 1 {
+            (DataDir::open_single(Path::new(DATA_DIR), &options)?, None)
+        } else {
+            let member = DataDir::open_member(Path::new(DATA_DIR), &options)?;
+            let peers = peers::Setup {
+                cluster_id: member.opened.identity.cluster_id,
+                node_id: member.opened.identity.node_id,
+                slot: Some(self.slot),
+                incarnation: member.incarnation,
+                starts: member.opened.store.state().starts,
+                process: ProcessId(rng.bytes()),
+                listen: peer_address(host),
+                dial: self.dials.iter().copied().map(peer_address).collect(),
+                data_dir: DATA_DIR.into(),
+                tokens: Shared::new(Tokens::one(Token::none())),
+                fs: options.fs,
+                nonce_seed: rng.bytes(),
+                doorbell: Arc::clone(doorbell),
             };
-            Shard::new(setup, now_ms)
+            let cluster = ClusterSetup {
+                slot: self.slot,
+                peers,
+                file: member.peers,
+                configs: member.configs,
+                seed: rng.draw(),
+                timing: Timing::default(),
+                state_hash_every: HASH_EVERY,
+                view: Arc::clone(&view),
+            };
+            (member.opened, Some(cluster))
         };
-        let mut log = recovered.log;
-        log.forgets_truncations(setup.disk_bug == Some(DiskBug::TruncatesWithoutRecord));
+
+        let mut capacity = || rng.range(plan.channel_capacity.0, plan.channel_capacity.1) as usize;
+        let (to_replica, proposals) = channel(capacity(), doorbell);
+        let (to_snapshot, snapshot_chunks) = channel(capacity(), doorbell);
+        let between = executors[..count]
+            .iter()
+            .map(|e| channel(capacity(), &e.doorbell));
+        let (to_shards, from_shards): (Vec<_>, Vec<_>) = between.unzip();
+        let (mut shards, mut commits) = (Vec::new(), Vec::new());
+        for (id, from_shards) in from_shards.into_iter().enumerate() {
+            let doorbell = Arc::clone(&executors[id].doorbell);
+            let (to_shard, from_replica) = channel(capacity(), &doorbell);
+            let setup = shard::Setup {
+                id: id as u16,
+                unix_ms: || 0,
+                key_seed,
+                is_cluster: cluster.is_some(),
+                // Small enough for simulated workloads to reach.
+                table: TableLimits {
+                    waiters_per_key: 40,
+                    waiters_total: 120,
+                    locks_total: 64,
+                    parked_releases: 16,
+                    ..TableLimits::default()
+                },
+                limits: plan.shard_limits,
+                doorbell,
+                from_shards,
+                from_replica,
+                to_shards: to_shards.clone(),
+                to_replica: to_replica.clone(),
+                to_snapshot: to_snapshot.clone(),
+                counters: Arc::default(),
+                flags: Arc::clone(&flags),
+            };
+            commits.push(to_shard);
+            shards.push(Shard::new(setup, now.us));
+        }
+        let (hard_state, counters) = (opened.hard_state, Arc::new(ReplicaCounters::new(count)));
+        let setup = replica::Setup {
+            opened,
+            key_seed,
+            durability: plan.durability,
+            snapshots: plan.snapshots,
+            doorbell: Arc::clone(doorbell),
+            from_shards: proposals,
+            snapshot_chunks,
+            to_shards: commits,
+            counters: Arc::clone(&counters),
+            flags: Arc::clone(&flags),
+            cluster,
+        };
+        let mut replica = Replica::new(now, setup)?;
+        replica.take_raft_events();
+        doorbell.ring();
         self.process = Some(Process {
             replica,
-            log,
-            shards: (0..shards).map(shard).collect(),
-            replica_inbox: VecDeque::new(),
-            replica_due: false,
-            shard_inbox: (0..shards).map(|_| VecDeque::new()).collect(),
-            shard_due: vec![false; shards],
-            timers_us: vec![Us::MAX; shards + 1],
-            jobs: VecDeque::new(),
-            active_job: None,
-            spare_due: false,
-            full: false,
-            connections: BTreeMap::new(),
-            stopping: false,
-            open: false,
-            port_disabled: false,
-            opening: false,
-            refusals: RefusalTracker::new(self.id),
+            shards,
+            executors,
+            key_seed,
+            flags,
+            counters,
+            view,
+            to_replica,
+            to_shards,
+            peer_sockets: BTreeMap::new(),
+            disk_ops: BTreeMap::new(),
         });
-        Ok(recovered.trimmed)
-    }
-
-    /// Kills the process. A hard state write in progress may or may not become durable.
-    pub fn kill(&mut self, rng: &mut Rng) {
-        if let Some(process) = self.process.take()
-            && let Some(ActiveJob::Hard(hard)) = process.active_job
-            && rng.chance(500)
-        {
-            self.hard = hard;
-        }
-        self.frozen = false;
-    }
-
-    /// Completes the installation of the snapshot at `index` once the log's Reset record is synced.
-    pub fn reset_is_durable(&mut self, index: LogIndex) {
-        if self
-            .installing
-            .as_ref()
-            .is_some_and(|file| file.snapshot.last.index == index)
-        {
-            self.snapshot = self.installing.take();
-        }
-    }
-
-    /// Picks a random log byte that recovery knows was synced, because a later batch header says
-    /// so.
-    #[must_use]
-    pub fn acknowledged_byte(&self, rng: &mut Rng) -> Option<(SegmentId, u32)> {
-        let mut scan = match &self.snapshot {
-            Some(file) => Scan::after_snapshot(CLUSTER, file.meta()),
-            None => Scan::new(CLUSTER),
-        };
-        let mut batches = Vec::new();
-        for file in self.disk.segments() {
-            let segment = SegmentBytes {
-                segment_id: file.segment_id,
-                recycled_from: file.recycled_from,
-                bytes: file.durable(),
-            };
-            scan.segment(&segment, |batch| {
-                let end = batch.position().offset() + batch.padded_bytes();
-                batches.push((batch.position(), Position::new(file.segment_id, end)));
-            });
-        }
-        batches.retain(|(_, end)| *end < scan.mark());
-        if batches.is_empty() || self.installing.is_some() {
-            return None;
-        }
-        let (start, _) = *rng.pick(&batches);
-        Some((
-            start.segment_id(),
-            start.offset() + rng.below(HEADER_BYTES) as u32,
-        ))
-    }
-}
-
-/// Limits that are small enough for simulated workloads to reach.
-fn table_limits() -> TableLimits {
-    TableLimits {
-        waiters_per_key: 40,
-        waiters_total: 120,
-        locks_total: 64,
-        parked_releases: 16,
-        ..TableLimits::default()
+        Ok(hard_state)
     }
 }
 

@@ -1,292 +1,192 @@
-//! The simulator's command line. See [`USAGE`].
+//! The simulator's command line.
 
+use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-use ticketing_sim::{Keep, Outcome, run};
+use clap::Parser;
+use ticketing_sim::{Coverage, Focus, Keep, MUTANTS, Outcome, run};
 
-/// The number of event-log lines printed for a failing seed.
-const LAST_LINES: usize = 200;
+/// The number of seeds within which the checkers must catch an injected bug.
+const MUTANT_SEEDS_MAX: u64 = 1_000;
 
-const USAGE: &str = "\
-Usage: sim [OPTIONS]
-
-  --seed N      Run one seed and print its event log
-  --quiet       With --seed, print only the result
-  --seeds FILE  Run the seeds listed in FILE
-  --count N     Run N consecutive seeds
-  --from N      First seed for --count and --mutants [default: 1]
-  --hashes      With --seeds or --count, print only each seed's event-log hash
-  --mutants     Check that every injected bug is caught
-  --only NAME   With --mutants, inject only bugs whose name contains NAME";
-
+/// Runs simulated clusters and checks their invariants.
+#[derive(Parser)]
+#[command(arg_required_else_help = true)]
 struct Options {
+    /// Run one seed and print its events and the servers' logs
+    #[arg(long)]
     seed: Option<u64>,
-    from: u64,
+    /// Run the seeds listed in this file
+    #[arg(long)]
+    seeds: Option<PathBuf>,
+    /// Run this many consecutive seeds
+    #[arg(long, default_value_t = 0)]
     count: u64,
-    file: Option<String>,
-    quiet: bool,
+    /// The first seed for --count and --mutants
+    #[arg(long, default_value_t = 1)]
+    from: u64,
+    /// Concentrate the workload and faults on one area
+    #[arg(long, default_value = "any")]
+    focus: Focus,
+    /// Print only each seed's event-log hash
+    #[arg(long)]
     hashes: bool,
+    /// Check that every injected bug is caught
+    #[arg(long)]
     mutants: bool,
-    only: Option<String>,
+    /// Inject only the bugs whose name contains this text
+    #[arg(long, default_value = "")]
+    only: String,
 }
 
 fn main() -> ExitCode {
-    if std::env::args().any(|arg| arg == "--help" || arg == "-h") {
-        println!("{USAGE}");
-        return ExitCode::SUCCESS;
-    }
-    // Print only the location of a panic. Its message is reported later, with the seed.
-    std::panic::set_hook(Box::new(|info| {
-        eprintln!(
-            "{}",
-            info.location().map(ToString::to_string).unwrap_or_default()
-        );
-    }));
-    let options = match parse() {
-        Ok(options) => options,
-        Err(error) => {
-            eprintln!("sim: {error}\n\n{USAGE}");
-            return ExitCode::from(2);
-        }
+    let options = Options::parse();
+    let result = match options.seed {
+        Some(seed) => replay(seed, options.focus),
+        None if options.mutants => mutants(&options),
+        None => run_seeds(&options),
     };
-    if options.mutants {
-        return mutants(options.only.as_deref(), options.from);
-    }
-    if let Some(seed) = options.seed {
-        let keep = if options.quiet {
-            Keep::Nothing
-        } else {
-            Keep::Print
-        };
-        let outcome = run(seed, keep, None);
-        println!("{}", summary(seed, &outcome));
-        if let Some(failure) = &outcome.failure {
-            println!("FAILED: {}: {}", failure.checker, failure.message);
-        }
-        // Print the hash last, because scripts read it from the final line of output.
-        println!("event-log hash {:016x}", outcome.hash);
-        return if outcome.failure.is_some() {
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("sim: {error}");
             ExitCode::FAILURE
-        } else {
-            ExitCode::SUCCESS
-        };
+        }
     }
-    let mut seeds: Vec<u64> = Vec::new();
-    if let Some(file) = &options.file {
-        match std::fs::read_to_string(file) {
-            Ok(text) => seeds.extend(text.lines().filter_map(|line| {
-                line.split('#')
-                    .next()
-                    .unwrap_or_default()
-                    .trim()
-                    .parse::<u64>()
-                    .ok()
-            })),
-            Err(error) => {
-                eprintln!("sim: cannot read {file}: {error}");
-                return ExitCode::from(2);
-            }
+}
+
+fn replay(seed: u64, focus: Focus) -> Result<(), String> {
+    let logger = tracing_subscriber::fmt().without_time().with_ansi(false);
+    logger.with_target(false).init();
+    let outcome = run(seed, focus, Keep::Print);
+    print_coverage(&outcome.coverage);
+    println!("event-log hash {:016x}", outcome.hash);
+    outcome
+        .failure
+        .map_or(Ok(()), |failure| Err(failure.to_string()))
+}
+
+fn run_seeds(options: &Options) -> Result<(), String> {
+    let mut seeds = Vec::new();
+    if let Some(file) = &options.seeds {
+        let in_file = |error: &dyn std::error::Error| format!("{}: {error}", file.display());
+        let text = std::fs::read_to_string(file).map_err(|error| in_file(&error))?;
+        for seed in text
+            .lines()
+            .filter_map(|line| line.split('#').next()?.split_whitespace().next())
+        {
+            seeds.push(seed.parse().map_err(|error| in_file(&error))?);
         }
     }
     seeds.extend((0..options.count).map(|n| options.from.wrapping_add(n)));
-    if options.hashes {
-        for seed in seeds {
-            println!("{seed} {:016x}", run(seed, Keep::Nothing, None).hash);
-        }
-        return ExitCode::SUCCESS;
-    }
-    println!(
-        "running {} seeds; the range of generated seeds starts at {}",
-        seeds.len(),
-        options.from
+    let (started, mut coverage, mut failed) = (Instant::now(), Coverage::new(), 0);
+    in_parallel(
+        &seeds,
+        |seed| run(seed, options.focus, Keep::Nothing),
+        |seed, outcome| {
+            if options.hashes {
+                println!("{seed} {:016x}", outcome.hash);
+            }
+            if let Some(failure) = outcome.failure {
+                println!("seed {seed}: {failure}");
+                failed += 1;
+            }
+            for (situation, count) in outcome.coverage {
+                *coverage.entry(situation).or_default() += count;
+            }
+            true
+        },
     );
-    run_seeds(&seeds)
+    if !options.hashes {
+        print_coverage(&coverage);
+        let (passed, seconds) = (seeds.len() - failed, started.elapsed().as_secs());
+        println!(
+            "{passed} seeds passed in {seconds} s (FROM={})",
+            options.from
+        );
+    }
+    match failed {
+        0 => Ok(()),
+        _ => Err(format!(
+            "{failed} seeds failed; replay one with `make sim SEED=n`"
+        )),
+    }
 }
 
 /// Injects each bug in turn, and prints the first seed and the checker that catch it.
-#[cfg(feature = "bugs")]
-fn mutants(only: Option<&str>, from: u64) -> ExitCode {
-    use ticketing_sim::{Mutant, run_without_bug};
-
-    println!(
-        "{:<45} {:<28} {:>6} {:>6}",
-        "injected bug", "caught by", "seed", "limit"
-    );
-    let (mut missed, false_positives) = (0, AtomicU64::new(0));
-    for &(mutant, limit) in Mutant::ALL {
-        let name = format!("{mutant:?}");
-        if only.is_some_and(|only| !name.contains(only)) {
-            continue;
-        }
-        let (next, found) = (
-            AtomicU64::new(from),
-            std::sync::Mutex::new(None::<(u64, &str)>),
-        );
-        let threads = std::thread::available_parallelism().map_or(1, usize::from);
-        std::thread::scope(|scope| {
-            for _ in 0..threads {
-                scope.spawn(|| {
-                    loop {
-                        let seed = next.fetch_add(1, Ordering::Relaxed);
-                        let earlier = found.lock().map(|found| found.is_some_and(|f| f.0 < seed));
-                        if seed > limit || earlier.unwrap_or(true) {
-                            return;
-                        }
-                        let outcome = run(seed, Keep::Nothing, Some(mutant));
-                        let Some(failure) = outcome.failure else {
-                            continue;
-                        };
-                        // Rerun the seed without the injected bug, to confirm that the bug caused
-                        // the failure.
-                        if let Some(failure) = run_without_bug(seed, Keep::Nothing, mutant).failure
-                        {
-                            println!("seed {seed} fails without {mutant:?}: {}", failure.message);
-                            false_positives.fetch_add(1, Ordering::Relaxed);
-                            continue;
-                        }
-                        if let Ok(mut found) = found.lock()
-                            && found.is_none_or(|first| seed < first.0)
-                        {
-                            if only.is_some() {
-                                println!("seed {seed}: {}", failure.message);
-                            }
-                            *found = Some((seed, failure.checker));
-                        }
-                    }
-                });
-            }
+fn mutants(options: &Options) -> Result<(), String> {
+    if !cfg!(feature = "bugs") {
+        return Err("--mutants requires the `bugs` feature; run `make sim-mutants`".to_owned());
+    }
+    let seeds: Vec<u64> = (options.from..).take(MUTANT_SEEDS_MAX as usize).collect();
+    let mut problems = Vec::new();
+    for &(name, focus) in MUTANTS
+        .iter()
+        .filter(|(name, _)| name.contains(&options.only))
+    {
+        let with_bug = |seed| {
+            #[cfg(feature = "bugs")]
+            ticketing_raftlog::bug::inject(Some(name));
+            run(seed, focus, Keep::Nothing)
+        };
+        let mut caught = None;
+        in_parallel(&seeds, with_bug, |seed, outcome| {
+            caught = outcome.failure.map(|failure| (seed, failure));
+            caught.is_none()
         });
-        let found = found.into_inner().ok().flatten();
-        missed += u32::from(found.is_none());
-        let (seeds, checker) = found.map_or_else(
-            || ("-".to_owned(), "NOT CAUGHT"),
-            |(seed, checker)| (seed.to_string(), checker),
-        );
-        println!("{name:<45} {checker:<28} {seeds:>6} {limit:>6}");
+        match caught {
+            None => problems.push(format!("{name} was not caught")),
+            // The bug is not injected on this thread.
+            Some((seed, _)) if run(seed, focus, Keep::Nothing).failure.is_some() => {
+                problems.push(format!(
+                    "seed {seed} with focus {focus:?} fails without {name}"
+                ));
+            }
+            Some((seed, failure)) => println!("{name:<29} seed {seed:<4} {failure}"),
+        }
     }
-    let false_positives = false_positives.into_inner();
-    if missed > 0 || false_positives > 0 {
-        println!(
-            "{missed} injected bugs were not caught; {false_positives} seeds failed without an \
-             injected bug"
-        );
-        return ExitCode::FAILURE;
+    match problems.is_empty() {
+        true => Ok(()),
+        false => Err(problems.join("\n")),
     }
-    ExitCode::SUCCESS
 }
 
-#[cfg(not(feature = "bugs"))]
-fn mutants(_only: Option<&str>, _from: u64) -> ExitCode {
-    eprintln!("sim: --mutants requires the `bugs` feature; run `make sim-mutants`");
-    ExitCode::from(2)
-}
-
-/// Runs `seeds` on all cores, stopping at the first failure.
-fn run_seeds(seeds: &[u64]) -> ExitCode {
-    let started = Instant::now();
-    let (next, done, virtual_ms) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
-    let failed = AtomicBool::new(false);
-    let threads = std::thread::available_parallelism().map_or(1, usize::from);
+/// Runs `seeds` on all cores, and passes the outcomes to `report` in order until it returns false.
+fn in_parallel(
+    seeds: &[u64],
+    run: impl Fn(u64) -> Outcome + Sync,
+    mut report: impl FnMut(u64, Outcome) -> bool,
+) {
+    let (next, run) = (&AtomicUsize::new(0), &run);
     std::thread::scope(|scope| {
-        for _ in 0..threads {
-            scope.spawn(|| {
-                loop {
-                    let at = next.fetch_add(1, Ordering::Relaxed);
-                    let Some(&seed) = seeds.get(at as usize) else {
-                        return;
-                    };
-                    if failed.load(Ordering::Relaxed) {
-                        return;
-                    }
-                    let outcome = run(seed, Keep::Nothing, None);
-                    virtual_ms.fetch_add(outcome.virtual_us / 1_000, Ordering::Relaxed);
-                    if outcome.failure.is_some() {
-                        if !failed.swap(true, Ordering::Relaxed) {
-                            report_failure(seed);
-                        }
-                        return;
-                    }
-                    let done = done.fetch_add(1, Ordering::Relaxed) + 1;
-                    if done.is_multiple_of(100) {
-                        println!("{done} seeds, {:.0} s", started.elapsed().as_secs_f64());
-                    }
-                }
+        let (sender, receiver) = std::sync::mpsc::channel();
+        for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
+            let sender = sender.clone();
+            scope.spawn(move || {
+                while let position = next.fetch_add(1, Ordering::Relaxed)
+                    && let Some(&seed) = seeds.get(position)
+                    && sender.send((position, run(seed))).is_ok()
+                {}
             });
         }
-    });
-    let real_s = started.elapsed().as_secs_f64();
-    let virtual_s = virtual_ms.into_inner() as f64 / 1_000.0;
-    println!(
-        "{} seeds passed in {real_s:.1} s ({virtual_s:.0} s of virtual time, {:.0}x real time)",
-        done.into_inner(),
-        virtual_s / real_s
-    );
-    if failed.into_inner() {
-        ExitCode::FAILURE
-    } else {
-        ExitCode::SUCCESS
-    }
-}
-
-/// Replays a failing seed and prints the end of its event log.
-fn report_failure(seed: u64) {
-    let outcome = run(seed, Keep::Last(LAST_LINES), None);
-    for line in &outcome.event_log {
-        println!("{line}");
-    }
-    println!("{}", summary(seed, &outcome));
-    match &outcome.failure {
-        Some(failure) => println!(
-            "FAILED: seed {seed}: {}: {} (at {} ms); replay with `make sim SEED={seed}`",
-            failure.checker,
-            failure.message,
-            failure.at_us / 1_000
-        ),
-        None => println!("FAILED: seed {seed} passed on replay, so the run is not deterministic"),
-    }
-}
-
-fn summary(seed: u64, outcome: &Outcome) -> String {
-    format!(
-        "seed {seed}: {} events, hash {:016x}; {}; {}",
-        outcome.events, outcome.hash, outcome.summary, outcome.coverage
-    )
-}
-
-fn parse() -> Result<Options, String> {
-    let mut options = Options {
-        seed: None,
-        from: 1,
-        count: 0,
-        file: None,
-        quiet: false,
-        hashes: false,
-        mutants: false,
-        only: None,
-    };
-    let mut args = std::env::args().skip(1);
-    let number = |arg: Option<String>, name: &str| -> Result<u64, String> {
-        let arg = arg.ok_or_else(|| format!("{name} needs a number"))?;
-        arg.parse()
-            .map_err(|error| format!("{name} {arg}: {error}"))
-    };
-    while let Some(arg) = args.next() {
-        match arg.as_str() {
-            "--seed" => options.seed = Some(number(args.next(), "--seed")?),
-            "--count" => options.count = number(args.next(), "--count")?,
-            "--from" => options.from = number(args.next(), "--from")?,
-            "--seeds" => options.file = Some(args.next().ok_or("--seeds needs a file")?),
-            "--mutants" => options.mutants = true,
-            "--only" => options.only = args.next(),
-            "--quiet" => options.quiet = true,
-            "--hashes" => options.hashes = true,
-            other => return Err(format!("unknown argument {other}")),
+        drop(sender);
+        let (mut finished, mut reported) = (std::collections::BTreeMap::new(), 0);
+        for (position, outcome) in receiver {
+            finished.insert(position, outcome);
+            while let Some(outcome) = finished.remove(&reported) {
+                if !report(seeds[reported], outcome) {
+                    return;
+                }
+                reported += 1;
+            }
         }
+    });
+}
+
+fn print_coverage(coverage: &Coverage) {
+    for (situation, count) in coverage {
+        println!("{count:>10} {situation}");
     }
-    if !options.mutants && options.seed.is_none() && options.count == 0 && options.file.is_none() {
-        return Err("one of --seed, --seeds, --count or --mutants is required".to_owned());
-    }
-    Ok(options)
 }

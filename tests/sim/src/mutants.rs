@@ -1,173 +1,73 @@
-//! Injected bugs, which prove that the checkers can fail.
+//! The bugs that can be injected into production code, to prove that the checkers can fail. Search
+//! for a name to find its `bug::injected` call.
 
-#[cfg(feature = "bugs")]
-use ticketing::locks::TableBug;
-#[cfg(feature = "bugs")]
-use ticketing_raftlog::raft::Bug;
+use crate::plan::Focus;
 
-use crate::host::DiskBug;
-use crate::node::bugs::NodeBug;
-use crate::plan::{Fault, MS, Plan, SECOND};
+/// A bug's name, and the kind of run that exposes it.
+pub type Mutant = (&'static str, Focus);
 
-/// An injected bug.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mutant {
-    /// A bug in the Raft core.
-    #[cfg(feature = "bugs")]
-    Core(Bug),
-    /// A bug in the lock table.
-    #[cfg(feature = "bugs")]
-    Table(TableBug),
-    /// A bug in the simulator's replica, shard or peer admission code.
-    Node(NodeBug),
-    /// A bug in storage or recovery.
-    Disk(DiskBug),
-}
-
-impl Mutant {
-    /// Each injected bug, with the number of seeds within which the checkers must catch it.
-    #[cfg(feature = "bugs")]
-    pub const ALL: &[(Self, u64)] = &[
-        (Self::Core(Bug::VotesTwice), 200),
-        (Self::Core(Bug::RepliesBeforePersisting), 400),
-        (Self::Core(Bug::LeaderCountsUnpersisted), 400),
-        (Self::Core(Bug::NoNoop), 200),
-        (Self::Core(Bug::JointCountsOneMajority), 100),
-        (Self::Core(Bug::LearnersVote), 100),
-        (Self::Core(Bug::CommitsEarlierTermByCounting), 50),
-        (Self::Table(TableBug::LifoQueue), 50),
-        (Self::Table(TableBug::GrantsAfterTimedOut), 400),
-        (Self::Table(TableBug::KeepsAbandonedGrants), 200),
-        (Self::Table(TableBug::ReservesOutOfOrder), 50),
-        (Self::Table(TableBug::RepliesBeforeAllApplied), 100),
-        (Self::Table(TableBug::ReleasesPartOfSet), 50),
-        (Self::Node(NodeBug::ServesBeforeApplied), 1_000),
-        (Self::Node(NodeBug::AcquiredFromSnapshot), 1_000),
-        (Self::Node(NodeBug::MovedAtTruncation), 50),
-        (Self::Node(NodeBug::ExpireWithoutToken), 50),
-        (Self::Node(NodeBug::NotFoundUnapplied), 200),
-        (Self::Node(NodeBug::SplitsHandoff), 50),
-        (Self::Node(NodeBug::OrphansForgotten), 1_000),
-        (Self::Node(NodeBug::LeaseRestarted), 1_000),
-        (Self::Node(NodeBug::JoiningNodeServesEarly), 100),
-        (Self::Node(NodeBug::ReplacedStays), 100),
-        (Self::Node(NodeBug::LeaderLookedUpOnce), 100),
-        (Self::Node(NodeBug::AdmitsDuplicateProcess), 50),
-        (Self::Node(NodeBug::AdmitsStaleDataDir), 50),
-        (Self::Disk(DiskBug::TrimsBelowMark), 400),
-        (Self::Disk(DiskBug::SyncsNothing), 200),
-        (Self::Disk(DiskBug::TruncatesWithoutRecord), 400),
-        (Self::Disk(DiskBug::AcceptsStaleBytes), 400),
-    ];
-
-    #[cfg(feature = "bugs")]
-    #[must_use]
-    pub(crate) fn core_bug(self) -> Option<Bug> {
-        match self {
-            Self::Core(bug) => Some(bug),
-            _ => None,
-        }
-    }
-
-    #[cfg(feature = "bugs")]
-    #[must_use]
-    pub(crate) fn table_bug(self) -> Option<TableBug> {
-        match self {
-            Self::Table(bug) => Some(bug),
-            _ => None,
-        }
-    }
-
-    #[must_use]
-    pub(crate) fn node_bug(self) -> Option<NodeBug> {
-        match self {
-            Self::Node(bug) => Some(bug),
-            _ => None,
-        }
-    }
-
-    #[must_use]
-    pub(crate) fn disk_bug(self) -> Option<DiskBug> {
-        match self {
-            Self::Disk(bug) => Some(bug),
-            _ => None,
-        }
-    }
-
-    /// Adds the faults and workload that are likely to expose this bug.
-    pub(crate) fn tune_plan(self, plan: &mut Plan) {
-        let faults: &[Fault] = match self {
-            Self::Disk(DiskBug::TrimsBelowMark) => &[Fault::BitFlip],
-            Self::Disk(_) => &[Fault::PowerLoss, Fault::Blackout, Fault::Split],
-            Self::Node(NodeBug::MovedAtTruncation) => {
-                plan.nodes = 5;
-                plan.scenario_interval_us = Some(SECOND);
-                plan.think_us = 20 * MS;
-                &[]
-            }
-            #[cfg(feature = "bugs")]
-            Self::Table(
-                TableBug::ReservesOutOfOrder
-                | TableBug::RepliesBeforeAllApplied
-                | TableBug::ReleasesPartOfSet,
-            ) => {
-                plan.sets_per_mille = 600;
-                plan.keys = plan.keys.max(4);
-                plan.misbehave_per_mille = plan.misbehave_per_mille.max(300);
-                &[Fault::SlowChannel]
-            }
-            #[cfg(feature = "bugs")]
-            Self::Core(Bug::CommitsEarlierTermByCounting) => {
-                plan.scenario_interval_us = Some(SECOND);
-                plan.think_us = 20 * MS;
-                &[]
-            }
-            Self::Node(NodeBug::AdmitsDuplicateProcess | NodeBug::AdmitsStaleDataDir) => {
-                plan.enable_wrong_dirs(500 * MS);
-                &[]
-            }
-            Self::Node(NodeBug::ExpireWithoutToken) => {
-                plan.late_expire_interval_us = Some(500 * MS);
-                &[]
-            }
-            Self::Node(NodeBug::NotFoundUnapplied) => {
-                plan.misroute_per_mille = 400;
-                plan.think_us = 20 * MS;
-                plan.scenario_interval_us = Some(SECOND);
-                &[]
-            }
-            Self::Node(NodeBug::AcquiredFromSnapshot) => {
-                plan.snapshot_every = 30;
-                &[Fault::Split, Fault::Isolate, Fault::Heal]
-            }
-            Self::Node(NodeBug::ServesBeforeApplied) => {
-                plan.think_us = 10 * MS;
-                plan.fault_interval_us = 300 * MS;
-                &[Fault::Transfer, Fault::SlowChannel]
-            }
-            Self::Node(NodeBug::LeaseRestarted) => {
-                plan.heal_at_us = plan.heal_at_us.max(25 * SECOND);
-                &[Fault::Transfer]
-            }
-            Self::Node(
-                NodeBug::JoiningNodeServesEarly
-                | NodeBug::ReplacedStays
-                | NodeBug::LeaderLookedUpOnce,
-            ) => {
-                plan.enable_membership_changes();
-                &[]
-            }
-            #[cfg(feature = "bugs")]
-            Self::Core(Bug::JointCountsOneMajority | Bug::LearnersVote) => {
-                plan.enable_membership_changes();
-                &[]
-            }
-            _ => &[],
-        };
-        for fault in faults {
-            if !plan.faults.contains(fault) {
-                plan.faults.push(*fault);
-            }
-        }
-    }
-}
+/// Every injectable bug.
+pub const MUTANTS: &[Mutant] = &[
+    // A node votes for several candidates in one term (Raft paper, section 5.2).
+    ("VotesTwice", Focus::Crashes),
+    // A node votes and acknowledges before persisting (figure 2).
+    ("RepliesBeforePersisting", Focus::Any),
+    // A leader counts itself toward the commit quorum before it has persisted the entry.
+    ("LeaderCountsUnpersisted", Focus::Any),
+    // A new leader appends no no-op (section 8).
+    ("NoNoop", Focus::Any),
+    // Joint consensus needs only a majority of the new voters (section 6).
+    ("JointCountsOneMajority", Focus::Membership),
+    // Learners count toward election and commit quorums.
+    ("LearnersVote", Focus::Membership),
+    // A leader commits entries from an earlier term by counting replicas (section 5.4.2).
+    ("CommitsEarlierTermByCounting", Focus::Scenarios),
+    // The wait queue is LIFO.
+    ("LifoQueue", Focus::Any),
+    // A Grant is proposed for a waiter that has timed out.
+    ("GrantsAfterTimedOut", Focus::Any),
+    // A grant whose requester is gone is left to expire.
+    ("KeepsAbandonedGrants", Focus::Partitions),
+    // Some key sets reserve their keys in reverse order, which can deadlock.
+    ("ReservesOutOfOrder", Focus::KeySets),
+    // A key set is acknowledged before all of its shards have applied the grant.
+    ("RepliesBeforeAllApplied", Focus::KeySets),
+    // A single key of a key set can be released.
+    ("ReleasesPartOfSet", Focus::KeySets),
+    // A leader serves requests before its shards have applied the earlier terms' entries.
+    ("ServesBeforeApplied", Focus::Stalls),
+    // An acquire counts as granted just because a snapshot covers its log index.
+    ("AcquiredFromSnapshot", Focus::Partitions),
+    // An acquire is refused when its entry is truncated, although another node may commit it.
+    ("MovedAtTruncation", Focus::Scenarios),
+    // An Expire removes the current grant regardless of its token.
+    ("ExpireWithoutToken", Focus::Any),
+    // A release with a token above the applied index gets NotFound without ReadIndex.
+    ("NotFoundUnapplied", Focus::Scenarios),
+    // The Release and the Grant of a lock handoff are proposed separately.
+    ("SplitsHandoff", Focus::Any),
+    // A former leader never releases the grants that it could not deliver.
+    ("OrphansForgotten", Focus::Partitions),
+    // Every election restarts all leases.
+    ("LeaseRestarted", Focus::Maintenance),
+    // A shard handles a message with its previous clock reading, so a lease can expire early.
+    ("StaleClock", Focus::Stalls),
+    // A joining node serves clients before its promotion to voter has committed.
+    ("JoiningNodeServesEarly", Focus::Membership),
+    // A node keeps running after it has been replaced.
+    ("ReplacedStays", Focus::Membership),
+    // The slot to which clients are redirected is not refreshed after a membership change.
+    ("LeaderLookedUpOnce", Focus::Membership),
+    // A peer is admitted while another process with its node ID is connected.
+    ("AdmitsDuplicateProcess", Focus::WrongDirs),
+    // A peer is admitted although its start counter shows that it runs on an old backup.
+    ("AdmitsStaleDataDir", Focus::WrongDirs),
+    // Recovery mistakes corrupt synced data for an interrupted write and discards it.
+    ("TrimsBelowMark", Focus::Crashes),
+    // A sync reports success without making data durable.
+    ("SyncsNothing", Focus::Crashes),
+    // A truncation is not recorded in the log.
+    ("TruncatesWithoutRecord", Focus::Crashes),
+    // Recovery accepts stale batches in a recycled segment.
+    ("AcceptsStaleBytes", Focus::Crashes),
+];

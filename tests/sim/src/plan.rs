@@ -1,6 +1,10 @@
 //! The parameters of a run, drawn from its seed: cluster size, workload, latencies and faults.
 
-use ticketing_raftlog::raft::Timing;
+use clap::ValueEnum;
+use ticketing::replica::SnapshotPolicy;
+use ticketing::shard::ShardLimits;
+use ticketing_raftlog::Durability;
+use ticketing_raftlog::limits::MIN_SEGMENT_BYTES;
 
 use crate::world::events::Us;
 use crate::world::network::NetworkProfile;
@@ -12,7 +16,34 @@ pub const SECOND: Us = 1_000_000;
 pub const MS: Us = 1_000;
 
 /// Maximum number of hosts available to replace voters.
-pub const SPARES_MAX: u64 = 2;
+const SPARES_MAX: usize = 2;
+/// Maximum clock drift in either direction.
+const DRIFT_PPM_MAX: u64 = 400;
+
+/// Concentrates a run on situations that independent random choices rarely combine.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub enum Focus {
+    /// The seed decides. About half of the seeds choose one of the other values.
+    Any,
+    /// Power loss, I/O errors and corruption.
+    Crashes,
+    /// Full disks, and restarts on them.
+    FullDisks,
+    /// Key sets that contend across shards.
+    KeySets,
+    /// Only leadership transfers, drains and graceful restarts, under load.
+    Maintenance,
+    /// Replacing voters.
+    Membership,
+    /// Leaders that are cut off with proposals in flight.
+    Partitions,
+    /// Scripted sequences, such as figure 8 of the Raft paper.
+    Scenarios,
+    /// Stalled cores.
+    Stalls,
+    /// Wiped, restored, cloned and foreign data directories.
+    WrongDirs,
+}
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Fault {
@@ -42,9 +73,19 @@ pub enum Fault {
     Full,
     ClockJump,
     ClockDrift,
-    /// A node's cross-core channels are temporarily slow.
-    SlowChannel,
+    /// One executor pauses while the others keep running.
+    CoreStall,
+    /// The disk fails with EIO, possibly during recovery.
+    DiskError,
     ClientDisconnect,
+    /// A client stops reading its replies for a while.
+    SlowClient,
+    /// A client sends a malformed frame.
+    Garbage,
+    /// The leader proposes an Expire with an old token. The server never does, but such an entry
+    /// must not end a newer grant.
+    StaleExpire,
+    Drain,
     /// A leadership transfer.
     Transfer,
     /// A graceful shutdown, followed by a restart.
@@ -52,7 +93,7 @@ pub enum Fault {
 }
 
 /// Each fault, with the per-mille probability that a run enables it.
-const ALL: [(Fault, u32); 20] = [
+const ALL: [(Fault, u32); 25] = [
     (Fault::Kill, 600),
     (Fault::PowerLoss, 500),
     (Fault::Blackout, 150),
@@ -69,7 +110,12 @@ const ALL: [(Fault, u32); 20] = [
     (Fault::Full, 200),
     (Fault::ClockJump, 100),
     (Fault::ClockDrift, 300),
-    (Fault::SlowChannel, 400),
+    (Fault::CoreStall, 400),
+    (Fault::DiskError, 150),
+    (Fault::SlowClient, 300),
+    (Fault::Garbage, 100),
+    (Fault::StaleExpire, 150),
+    (Fault::Drain, 100),
     (Fault::ClientDisconnect, 500),
     (Fault::Transfer, 400),
     (Fault::Stop, 300),
@@ -77,7 +123,8 @@ const ALL: [(Fault, u32); 20] = [
 
 #[derive(Clone, Debug)]
 pub struct Plan {
-    /// The number of voters.
+    pub focus: Focus,
+    /// The number of voters; 1 is single mode.
     pub nodes: usize,
     pub clients: usize,
     /// The number of keys that clients contend for.
@@ -86,15 +133,14 @@ pub struct Plan {
     pub profile: NetworkProfile,
     /// Minimum and maximum sync latency.
     pub sync_us: (Us, Us),
-    /// Maximum latency of a cross-core channel.
-    pub channel_delay_us: Us,
-    pub timing: Timing,
-    /// The number of applied entries between snapshots.
-    pub snapshot_every: u64,
-    /// Maximum clock drift in either direction.
-    pub drift_ppm: u64,
-    /// Clocks may jump forward, which disables the checkers that depend on time.
-    pub clocks_jump: bool,
+    /// The longest that a shard takes to wake up.
+    pub wake_delay_us: Us,
+    /// Minimum and maximum capacity of a cross-core channel.
+    pub channel_capacity: (u64, u64),
+    pub shard_limits: ShardLimits,
+    pub durability: Durability,
+    pub segment_bytes: u32,
+    pub snapshots: SnapshotPolicy,
     pub faults: Vec<Fault>,
     /// Mean time between faults.
     pub fault_interval_us: Us,
@@ -110,12 +156,7 @@ pub struct Plan {
     pub shared_addresses: bool,
     /// Mean time between scripted scenarios, if enabled.
     pub scenario_interval_us: Option<Us>,
-    /// Mean time between injected Expire commands that carry an outdated token, if enabled.
-    pub late_expire_interval_us: Option<Us>,
-    /// Whether peers run admission checks when they connect.
-    pub checks_identity: bool,
-    /// Mean interval between faults that start a node with a wrong data directory. `None` disables
-    /// them. Requires `checks_identity`.
+    /// Mean time between starts on a wrong data directory, if enabled.
     pub wrong_dir_interval_us: Option<Us>,
     /// The share of releases sent to a random node instead of the leader.
     pub misroute_per_mille: u32,
@@ -124,107 +165,159 @@ pub struct Plan {
 }
 
 impl Plan {
-    /// Randomly chooses a simulation's basic settings. The `draw_*` methods choose the others, each
-    /// with its own random number generator.
-    #[must_use]
-    pub fn draw(rng: &mut Rng) -> Self {
-        let lossy_network = rng.chance(500);
+    pub fn draw(rng: &mut Rng, focus: Focus) -> Self {
+        let mut plan = Self::draw_unfocused(rng);
+        plan.focus = match focus {
+            Focus::Any if rng.chance(500) => *rng.pick(Focus::value_variants()),
+            focus => focus,
+        };
+        plan.apply_focus(rng);
+        let mut excluded = Vec::new();
+        if plan.nodes == 1 {
+            (
+                plan.spares,
+                plan.scenario_interval_us,
+                plan.wrong_dir_interval_us,
+            ) = (0, None, None);
+            excluded.push(Fault::BitFlip);
+        }
+        if plan.durability == Durability::Memory {
+            // This mode does not promise to keep locks through the loss of the page cache.
+            excluded.extend([Fault::PowerLoss, Fault::Blackout, Fault::BitFlip]);
+        }
+        plan.faults.retain(|fault| !excluded.contains(fault));
+        plan
+    }
+
+    pub fn draw_drift_ppm(rng: &mut Rng) -> i64 {
+        rng.range(0, 2 * DRIFT_PPM_MAX) as i64 - DRIFT_PPM_MAX as i64
+    }
+
+    fn draw_unfocused(rng: &mut Rng) -> Self {
+        let lossy = u32::from(rng.chance(500));
         let profile = NetworkProfile {
             delay_us: (rng.range(10, 80), rng.range(100, 3_000)),
-            slow_us: if rng.chance(300) {
-                rng.range(5, 200) * MS
-            } else {
-                0
-            },
-            lose_per_mille: if lossy_network && rng.chance(700) {
-                rng.range(1, 80) as u32
-            } else {
-                0
-            },
-            duplicate_per_mille: if lossy_network && rng.chance(700) {
-                rng.range(1, 80) as u32
-            } else {
-                0
-            },
-            reorders: lossy_network && rng.chance(600),
+            slow_us: sometimes(rng, 300, 5, 200) * MS,
+            lose_per_mille: sometimes(rng, 700 * lossy, 1, 80) as u32,
+            duplicate_per_mille: sometimes(rng, 700 * lossy, 1, 80) as u32,
+            reorders: rng.chance(600 * lossy),
         };
-        let faults: Vec<Fault> = ALL
-            .iter()
-            .filter(|(_, per_mille)| rng.chance(*per_mille))
-            .map(|(fault, _)| *fault)
-            .collect();
-        let quiet = rng.chance(50);
-        let clocks_jump = faults.contains(&Fault::ClockJump);
+        // Slow shards with tiny channels could not keep up with any load, so they are not combined.
+        let (wake_delay_us, channel_capacity, shard_limits) = match rng.below(4) {
+            0 => (rng.range(1, 30) * MS, (64, 64), ShardLimits::default()),
+            1 => (100, (1, 64), ShardLimits::default()),
+            2 => (rng.range(50, 1_000), (1, 3), ShardLimits::default()),
+            _ => (rng.range(50, 500), (1, 3), tight_limits(rng)),
+        };
+        let faults = ALL.iter().filter(|(_, per_mille)| rng.chance(*per_mille));
         Self {
-            nodes: if rng.chance(650) { 3 } else { 5 },
+            faults: faults.map(|(fault, _)| *fault).collect(),
+            focus: Focus::Any,
+            nodes: *rng.pick(&[1, 3, 3, 3, 3, 3, 3, 5, 5, 5]),
             clients: rng.range(2, 8) as usize,
             keys: rng.range(1, 6) as usize,
             profile,
             sync_us: (rng.range(50, 300), rng.range(400, 8_000)),
-            channel_delay_us: if rng.chance(300) {
-                rng.range(1, 30) * MS
+            wake_delay_us,
+            channel_capacity,
+            shard_limits,
+            durability: if rng.chance(100) {
+                Durability::Memory
             } else {
-                100
+                Durability::Sync
             },
-            timing: Timing::default(),
-            snapshot_every: rng.range(30, 400),
-            drift_ppm: 400,
-            clocks_jump,
-            faults: if quiet { Vec::new() } else { faults },
+            segment_bytes: MIN_SEGMENT_BYTES * rng.pick(&[1, 1, 2, 5]),
+            snapshots: SnapshotPolicy {
+                log_bytes: rng.range(64, 2_048) << 10,
+                log_entries: rng.range(16, 400),
+            },
             fault_interval_us: rng.range(150, 3_000) * MS,
             heal_at_us: rng.range(8, 30) * SECOND,
             think_us: rng.range(5, 400) * MS,
-            misbehave_per_mille: if rng.chance(700) {
-                rng.range(50, 400) as u32
-            } else {
-                0
-            },
-            spares: 0,
-            shared_addresses: false,
-            scenario_interval_us: None,
-            late_expire_interval_us: None,
-            misroute_per_mille: 0,
-            sets_per_mille: 0,
-            checks_identity: false,
-            wrong_dir_interval_us: None,
+            misbehave_per_mille: sometimes(rng, 700, 50, 400) as u32,
+            spares: sometimes(rng, 400, 1, SPARES_MAX as u64) as usize,
+            shared_addresses: rng.chance(400),
+            scenario_interval_us: rng.chance(50).then(|| rng.range(1, 5) * SECOND),
+            wrong_dir_interval_us: rng.chance(100).then(|| rng.range(300, 2_000) * MS),
+            misroute_per_mille: sometimes(rng, 150, 50, 600) as u32,
+            sets_per_mille: sometimes(rng, 600, 50, 800) as u32,
         }
     }
 
-    pub fn enable_wrong_dirs(&mut self, interval_us: Us) {
-        self.checks_identity = true;
-        self.wrong_dir_interval_us = Some(interval_us);
+    fn apply_focus(&mut self, rng: &mut Rng) {
+        use Fault::*;
+        if matches!(
+            self.focus,
+            Focus::Maintenance | Focus::Partitions | Focus::Scenarios | Focus::Stalls
+        ) {
+            // These need proposals in flight at a leader change, so keep many keys changing hands.
+            (self.nodes, self.keys, self.think_us) =
+                (self.nodes.max(3), 30, self.clients as u64 * 25 * MS);
+            self.heal_at_us = self.heal_at_us.min(15 * SECOND);
+        }
+        let faults: &[Fault] = match self.focus {
+            Focus::Any => return,
+            Focus::Crashes => &[PowerLoss, Blackout, Kill, DiskError, BitFlip, Split, Heal],
+            Focus::FullDisks => {
+                self.nodes = *rng.pick(&[1, 3]);
+                &[Full, Full, Kill, Stop]
+            }
+            Focus::KeySets => {
+                (self.sets_per_mille, self.misbehave_per_mille, self.keys) = (600, 300, 6);
+                &[CoreStall]
+            }
+            Focus::Maintenance => {
+                (
+                    self.spares,
+                    self.scenario_interval_us,
+                    self.wrong_dir_interval_us,
+                ) = (0, None, None);
+                self.profile = NetworkProfile::RELIABLE;
+                self.faults.clear();
+                &[Transfer, Transfer, Drain, Stop]
+            }
+            Focus::Membership => {
+                (self.nodes, self.spares) = (self.nodes.max(3), SPARES_MAX);
+                &[Isolate, Heal, Transfer]
+            }
+            Focus::Partitions => {
+                self.snapshots.log_entries = 16;
+                &[Isolate, Split, Heal, Heal, ClientDisconnect, SlowClient]
+            }
+            Focus::Scenarios => {
+                (self.nodes, self.misroute_per_mille) = (*rng.pick(&[3, 5]), 400);
+                self.scenario_interval_us = Some(SECOND);
+                &[]
+            }
+            Focus::Stalls => &[CoreStall, Transfer, Kill],
+            Focus::WrongDirs => {
+                (self.nodes, self.wrong_dir_interval_us) = (self.nodes.max(3), Some(500 * MS));
+                return;
+            }
+        };
+        self.faults.retain(|_| rng.chance(300));
+        self.faults.extend(faults);
+        self.fault_interval_us = self.fault_interval_us.min(SECOND);
     }
+}
 
-    pub fn enable_membership_changes(&mut self) {
-        self.spares = SPARES_MAX as usize;
-    }
+/// A number in `low..=high` with probability `per_mille / 1000`, and otherwise 0.
+fn sometimes(rng: &mut Rng, per_mille: u32, low: u64, high: u64) -> u64 {
+    rng.range(low, high) * u64::from(rng.chance(per_mille))
+}
 
-    /// Enables situations that random faults would rarely produce.
-    pub fn draw_rare(&mut self, rng: &mut Rng) {
-        if rng.chance(100) {
-            self.scenario_interval_us = Some(rng.range(1_000, 5_000) * MS);
-        }
-        if rng.chance(100) {
-            self.late_expire_interval_us = Some(rng.range(200, 2_000) * MS);
-        }
-        if rng.chance(150) {
-            self.misroute_per_mille = rng.range(50, 600) as u32;
-        }
-        if rng.chance(200) {
-            self.enable_wrong_dirs(rng.range(300, 2_000) * MS);
-        }
-    }
-
-    pub fn draw_sets(&mut self, rng: &mut Rng) {
-        if rng.chance(600) {
-            self.sets_per_mille = rng.range(50, 800) as u32;
-        }
-    }
-
-    pub fn draw_members(&mut self, rng: &mut Rng) {
-        if rng.chance(450) {
-            self.spares = rng.range(1, SPARES_MAX) as usize;
-        }
-        self.shared_addresses = rng.chance(400);
+/// Limits that are small enough for a few clients to reach.
+fn tight_limits(rng: &mut Rng) -> ShardLimits {
+    ShardLimits {
+        in_flight: rng.range(4, 12) as u32,
+        release_reserve: rng.range(1, 4) as u32,
+        output_bytes: rng.range(20, 200) as u32,
+        parked: rng.range(1, 4) as usize,
+        forwarded_acquires: rng.range(1, 4) as usize,
+        proposal_bytes: rng.range(30, 300) as usize,
+        messages_per_turn: rng.range(1, 3) as usize,
+        locks_per_chunk: rng.range(1, 4) as u32,
+        locks_per_scan: 2,
+        ..ShardLimits::default()
     }
 }

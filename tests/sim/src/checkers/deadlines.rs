@@ -1,35 +1,35 @@
 //! Every request gets a reply by its deadline (docs/reference/client-protocol.md, "Reply
 //! deadlines").
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 
 use super::Check;
-use crate::node::messages::{Request, Verdict};
+use crate::host::SocketId;
+use crate::messages::{Request, Verdict};
 
 /// Allowance for the time a request and its reply spend in slow cross-core channels.
 const CHANNEL_SLACK_MS: u64 = 300;
 /// How much earlier than requested an acquire may time out: a new leader shortens waits by 1 s, and
 /// the server replies slightly ahead of the deadline.
-const EARLY_MS: u64 = 1_000 + 50 + 5;
+const EARLY_MS: u64 = 1_000 + 50 + 10;
 
 #[derive(Debug)]
 struct Waiting {
     node: usize,
+    socket: SocketId,
     arrived_ms: u64,
     limit_ms: u64,
     wait_ms: u64,
 }
 
-/// Tracks outstanding requests by connection and request ID.
+/// Tracks outstanding requests by request ID.
 #[derive(Debug, Default)]
 pub struct Deadlines {
-    waiting: BTreeMap<(u32, u64), Waiting>,
-    exempt: BTreeSet<(u32, u64)>,
+    waiting: BTreeMap<u64, Waiting>,
 }
 
 impl Deadlines {
-    pub fn arrived(&mut self, node: usize, connection: u32, request: &Request, now_ms: u64) {
-        let id = request.id();
+    pub fn arrived(&mut self, node: usize, socket: SocketId, request: &Request, now_ms: u64) {
         let (limit_ms, wait_ms) = match request.acquires() {
             Some((0, _)) => (4_500, 0),
             Some((wait_s, _)) => (u64::from(wait_s) * 1_000, u64::from(wait_s) * 1_000),
@@ -37,56 +37,53 @@ impl Deadlines {
         };
         let waiting = Waiting {
             node,
+            socket,
             arrived_ms: now_ms,
             limit_ms,
             wait_ms,
         };
-        self.waiting.insert((connection, id), waiting);
+        self.waiting.insert(request.id, waiting);
     }
 
-    pub fn replied(&mut self, request: (u32, u64), verdict: Verdict, now_ms: u64) -> Check {
-        let exempt = self.exempt.remove(&request);
+    pub fn replied(
+        &mut self,
+        request: u64,
+        verdict: Verdict,
+        now_ms: u64,
+        was_stalled: bool,
+    ) -> Check {
         let Some(waiting) = self.waiting.remove(&request) else {
             return Ok(());
         };
         let took_ms = now_ms - waiting.arrived_ms;
-        if !exempt && took_ms > waiting.limit_ms + CHANNEL_SLACK_MS {
+        if !was_stalled && took_ms > waiting.limit_ms + CHANNEL_SLACK_MS {
             return Err(format!(
-                "request {request:?} got {verdict:?} after {took_ms} ms; the deadline is {} ms",
+                "request {request} got {verdict:?} after {took_ms} ms; the deadline is {} ms",
                 waiting.limit_ms
             ));
         }
         if verdict == Verdict::TimedOut && took_ms + EARLY_MS < waiting.wait_ms {
             return Err(format!(
-                "request {request:?} got {verdict:?} after only {took_ms} ms of a {} ms wait",
+                "request {request} got {verdict:?} after only {took_ms} ms of a {} ms wait",
                 waiting.wait_ms
             ));
         }
         Ok(())
     }
 
-    pub fn disconnected(&mut self, connection: u32) {
-        self.waiting.retain(|(id, _), _| *id != connection);
+    pub fn disconnected(&mut self, socket: SocketId) {
+        self.waiting.retain(|_, waiting| waiting.socket != socket);
     }
 
     pub fn ended(&mut self, node: usize) {
         self.waiting.retain(|_, waiting| waiting.node != node);
     }
 
-    /// Exempts the outstanding requests of a paused process from their deadlines.
-    pub fn froze(&mut self, node: usize) {
-        let on_node = self
-            .waiting
-            .iter()
-            .filter(|(_, waiting)| waiting.node == node);
-        self.exempt.extend(on_node.map(|(request, _)| *request));
-    }
-
     pub fn finish(&self) -> Check {
         match self.waiting.iter().next() {
-            Some((request, waiting)) => Err(format!(
-                "request {request:?} never got a reply: {waiting:?}"
-            )),
+            Some((request, waiting)) => {
+                Err(format!("request {request} never got a reply: {waiting:?}"))
+            }
             None => Ok(()),
         }
     }

@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use super::Check;
 use super::history::History;
-use crate::node::messages::{Verdict, display_name, keys_of};
+use crate::messages::{Verdict, display_name, keys_of};
 use crate::world::events::Us;
 
 /// Tracks refused acquires by lock name and lease, which together identify an attempt.

@@ -22,7 +22,7 @@ impl Leases {
         self.applied.insert((node, token), now_us);
     }
 
-    /// Forgets when `node` applied its grants. Called when it exits, pauses or installs a snapshot.
+    /// Forgets when `node` applied its grants. Called when it exits or installs a snapshot.
     pub fn forget(&mut self, node: usize) {
         self.applied.retain(|(of, _), _| *of != node);
     }

@@ -20,14 +20,7 @@ impl ElectionSafety {
         ))
     }
 
-    #[must_use]
     pub fn leader(&self, term: u64) -> Option<usize> {
         self.led.get(&term).copied()
-    }
-
-    /// The number of terms that had a leader.
-    #[must_use]
-    pub fn terms(&self) -> usize {
-        self.led.len()
     }
 }

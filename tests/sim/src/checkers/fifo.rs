@@ -1,4 +1,4 @@
-//! Within one term, waiters get a key in arrival order (docs/reference/client-protocol.md, "Lock
+//! On one node, waiters get a key in arrival order (docs/reference/client-protocol.md, "Lock
 //! semantics").
 
 use std::collections::BTreeMap;
@@ -8,13 +8,14 @@ use ticketing::locks::Reservation;
 
 use super::Check;
 
-type QueueId = (usize, u64, u64, Rc<[u8]>);
+/// A node and a key.
+type QueueId = (usize, Rc<[u8]>);
 
-/// Checks that requests get a key in the order in which they reached the lock table.
+/// Checks that requests get a key in the order in which they reached the key's shard.
 #[derive(Debug, Default)]
 pub struct Fifo {
     arrivals: u64,
-    requests: BTreeMap<(u32, u64), (QueueId, u64)>,
+    requests: BTreeMap<u64, (QueueId, u64)>,
     sets: BTreeMap<(usize, u16, u32, u8), (QueueId, u64)>,
     /// For each wait queue, maps a request's arrival number to its rank in grant order. A Grant at
     /// log index `i` has rank `2i`. A key set that reserves the key between entries `i` and `i+1`
@@ -23,42 +24,29 @@ pub struct Fifo {
 }
 
 impl Fifo {
-    /// Records that a request reached the lock table, and returns its arrival number.
-    pub fn arrived(
-        &mut self,
-        request: (u32, u64),
-        node: usize,
-        generation: u64,
-        term: u64,
-        key: &Rc<[u8]>,
-    ) -> u64 {
+    pub fn arrived(&mut self, request: u64, node: usize, key: &[u8]) {
         self.arrivals += 1;
-        let queue = (node, generation, term, key.clone());
-        self.requests.insert(request, (queue, self.arrivals));
-        self.arrivals
+        self.requests
+            .insert(request, ((node, key.into()), self.arrivals));
     }
 
-    #[must_use]
-    pub fn arrival_order(&self, request: (u32, u64)) -> Option<u64> {
+    pub fn arrival_order(&self, request: u64) -> Option<u64> {
         self.requests
             .get(&request)
             .map(|(_, arrival_order)| *arrival_order)
     }
 
     /// The number of acquire requests that have arrived so far.
-    #[must_use]
     pub fn count(&self) -> u64 {
         self.arrivals
     }
 
-    pub fn granted(&mut self, request: (u32, u64), token: u64) -> Check {
+    pub fn granted(&mut self, request: u64, token: u64) -> Check {
         let Some((queue, arrival_order)) = self.requests.get(&request).cloned() else {
             return Ok(());
         };
         self.served(queue, arrival_order, 2 * token)
-            .map_err(|others| {
-                format!("request {request:?} got token {token} out of order: {others}")
-            })
+            .map_err(|others| format!("request {request} got token {token} out of order: {others}"))
     }
 
     /// Forgets the key sets of a restarted node, because its shards reuse set IDs.
@@ -67,15 +55,9 @@ impl Fifo {
     }
 
     /// Records that a key set joined the wait queue of `key` (ADR 0012).
-    pub fn set_arrived(
-        &mut self,
-        id: (usize, Reservation),
-        generation: u64,
-        term: u64,
-        key: &Rc<[u8]>,
-    ) {
+    pub fn set_arrived(&mut self, id: (usize, Reservation), key: &[u8]) {
         self.arrivals += 1;
-        let queue = (id.0, generation, term, key.clone());
+        let queue = (id.0, key.into());
         self.sets.insert(id_of(id), (queue, self.arrivals));
     }
 

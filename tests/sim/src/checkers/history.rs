@@ -3,29 +3,41 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use ticketing::locks::{Applied, Command};
-use ticketing_raftlog::LogIndex;
-use ticketing_raftlog::raft::{AppendKind, ConfigEntry};
-use xxhash_rust::xxh3::{xxh3_64, xxh3_128};
+use ticketing::locks::Command;
+use ticketing_raftlog::raft::{Config, ConfigEntry};
+use ticketing_raftlog::{RecordKind, RecordRef};
+use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128};
 
 use crate::host::{GENESIS, HASH_EVERY};
-use crate::node::journal::Entry;
-use crate::node::messages::keys_of;
+
+use crate::messages::keys_of;
 use crate::world::events::Us;
 
 #[derive(Clone, Debug)]
-pub struct Committed {
+pub struct Entry {
+    pub index: u64,
     pub term: u64,
     /// Hash of the log up to and including this entry.
     pub chain: u64,
-    /// The term that a node was in when it became the first to see this entry committed.
-    pub known_in_term: u64,
-    /// The result of applying the entry to the reference lock model, or `None` if it is not a
-    /// command.
-    pub applied: Option<Applied>,
-    /// Whether the entry involves a multi-key grant that got only some of its keys. If so, the
-    /// result of applying the entry can differ between shards.
-    pub is_partial: bool,
+    /// The encoded command. Empty for other kinds of entry.
+    pub payload: Rc<[u8]>,
+    pub config: Option<Box<ConfigEntry>>,
+}
+
+impl Entry {
+    /// `chain` is the hash of the log before `record`.
+    pub fn new(record: &RecordRef<'_>, chain: u64) -> Self {
+        let mut bytes = Vec::new();
+        record.encode(&mut bytes);
+        let is_command = record.kind == RecordKind::Command;
+        Self {
+            index: record.index.0,
+            term: record.term.0,
+            chain: xxh3_64_with_seed(&bytes, chain),
+            payload: if is_command { record.payload } else { &[] }.into(),
+            config: record.config().map(Box::new),
+        }
+    }
 }
 
 #[derive(Clone, Debug)]
@@ -46,17 +58,21 @@ pub struct Granted {
     pub after_removal: Option<u64>,
 }
 
-/// The effect of an entry on the lock state. Grants are identified by token.
-#[derive(Clone, Debug)]
+/// The effect of an entry on the lock state.
+#[derive(Debug)]
 pub enum Change {
-    Granted(u64),
-    Ended(u64),
+    Granted(Granted),
+    Released,
+    /// The grant with this token expired.
+    Expired(u64, Granted),
+    Config,
     None,
 }
 
 #[derive(Debug, Default)]
 pub struct History {
-    entries: Vec<Committed>,
+    /// Each entry, with the term of the node that first saw it committed.
+    entries: BTreeMap<u64, (Entry, u64)>,
     held: BTreeMap<Rc<[u8]>, u64>,
     last_removal: BTreeMap<Rc<[u8]>, u64>,
     grants: BTreeMap<u64, Granted>,
@@ -65,25 +81,7 @@ pub struct History {
     configs: Vec<ConfigEntry>,
 }
 
-/// Extends the log hash `chain` with `entry`.
-#[must_use]
-pub fn chain_with(chain: u64, entry: &Entry) -> u64 {
-    let mut bytes = chain.to_le_bytes().to_vec();
-    bytes.extend_from_slice(&entry.term.0.to_le_bytes());
-    bytes.push(match entry.kind {
-        AppendKind::Noop => 1,
-        AppendKind::Commands => 2,
-        AppendKind::Config(_) => 3,
-    });
-    bytes.extend_from_slice(&entry.payload);
-    if let AppendKind::Config(config) = entry.kind {
-        config.encode(&mut bytes);
-    }
-    xxh3_64(&bytes)
-}
-
 impl History {
-    #[must_use]
     pub fn new(genesis: ConfigEntry) -> Self {
         Self {
             configs: vec![genesis],
@@ -92,84 +90,69 @@ impl History {
     }
 
     /// The committed configurations, oldest first.
-    #[must_use]
     pub fn configs(&self) -> &[ConfigEntry] {
         &self.configs
     }
 
     /// The committed configuration in effect at `index`.
-    #[must_use]
     pub fn config_at(&self, index: u64) -> Option<&ConfigEntry> {
         self.configs.iter().rfind(|entry| entry.index.0 <= index)
     }
 
-    #[must_use]
-    pub fn last(&self) -> u64 {
-        GENESIS.index.0 + self.entries.len() as u64
+    /// The latest committed configuration.
+    pub fn config(&self) -> Config {
+        self.configs[self.configs.len() - 1].config
     }
 
-    #[must_use]
-    pub fn at(&self, index: u64) -> Option<&Committed> {
-        self.entries
-            .get(index.checked_sub(GENESIS.index.0 + 1)? as usize)
+    pub fn last(&self) -> u64 {
+        self.last_known_before(u64::MAX)
+    }
+
+    /// The last index that was known to be committed in a term before `term`.
+    pub fn last_known_before(&self, term: u64) -> u64 {
+        let known = self
+            .entries
+            .values()
+            .rfind(|(_, known_in)| *known_in < term);
+        known.map_or(GENESIS.0, |(entry, _)| entry.index)
+    }
+
+    pub fn at(&self, index: u64) -> Option<&Entry> {
+        Some(&self.entries.get(&index)?.0)
     }
 
     /// Hash of the log up to `index`; 0 at [`GENESIS`].
-    #[must_use]
     pub fn chain(&self, index: u64) -> Option<u64> {
-        if index == GENESIS.index.0 {
+        if index == GENESIS.0 {
             return Some(0);
         }
         self.at(index).map(|entry| entry.chain)
     }
 
     /// All grants by token.
-    #[must_use]
     pub fn grants(&self) -> &BTreeMap<u64, Granted> {
         &self.grants
     }
 
     /// The token granted to the acquire attempt with this lock name and lease.
-    #[must_use]
     pub fn granted_to(&self, name: &Rc<[u8]>, lease_s: u64) -> Option<u64> {
         self.attempts.get(&(name.clone(), lease_s)).copied()
     }
 
     /// The current token of each held key.
-    #[must_use]
     pub fn held(&self) -> &BTreeMap<Rc<[u8]>, u64> {
         &self.held
     }
 
-    /// The number of committed Expires that matched no grant.
-    #[must_use]
-    pub fn noop_expires(&self) -> usize {
-        let idle = |entry: &&Committed| entry.applied == Some(Applied::Expired { existed: false });
-        self.entries.iter().filter(idle).count()
-    }
-
     /// The model's state hash at `index`, available at multiples of [`HASH_EVERY`].
-    #[must_use]
     pub fn sum(&self, index: u64) -> Option<u128> {
         self.state_hashes.get(&index).copied()
     }
 
     /// Applies the next committed entry, first seen by a node in term `known_in_term`.
     pub fn push(&mut self, entry: &Entry, known_in_term: u64, now_us: Us) -> Change {
-        let index = self.last() + 1;
-        let chain = chain_with(self.chain(self.last()).unwrap_or(0), entry);
-        let (applied, is_partial, change) = self.apply(index, entry, now_us);
-        self.entries.push(Committed {
-            is_partial,
-            term: entry.term.0,
-            chain,
-            known_in_term,
-            applied,
-        });
-        if let AppendKind::Config(config) = entry.kind {
-            let index = LogIndex(index);
-            self.configs.push(ConfigEntry { index, config });
-        }
+        let (index, change) = (entry.index, self.apply(entry, now_us));
+        self.entries.insert(index, (entry.clone(), known_in_term));
         if index.is_multiple_of(HASH_EVERY) {
             let sum = self.current_state_hash();
             self.state_hashes.insert(index, sum);
@@ -177,12 +160,13 @@ impl History {
         change
     }
 
-    fn apply(&mut self, index: u64, entry: &Entry, now_us: Us) -> (Option<Applied>, bool, Change) {
-        if entry.kind != AppendKind::Commands {
-            return (None, false, Change::None);
+    fn apply(&mut self, entry: &Entry, now_us: Us) -> Change {
+        if let Some(config) = &entry.config {
+            self.configs.push(**config);
+            return Change::Config;
         }
-        let Ok(command) = Command::decode(&entry.payload) else {
-            return (Some(Applied::Noop), false, Change::None);
+        let (index, Ok(command)) = (entry.index, Command::decode(&entry.payload)) else {
+            return Change::None;
         };
         let name: Rc<[u8]> = match command.keys() {
             Some(keys) => Rc::from(keys.as_bytes()),
@@ -190,7 +174,7 @@ impl History {
         };
         let (token, expires) = match command {
             Command::Grant { lease_ms, .. } | Command::GrantSet { lease_ms, .. } => {
-                return self.grant(index, entry.term.0, &name, lease_ms, now_us);
+                return self.grant(index, entry.term, &name, lease_ms, now_us);
             }
             Command::Release { token, .. } | Command::ReleaseSet { token, .. } => (token, false),
             Command::Expire { token, .. } | Command::ExpireSet { token, .. } => (token, true),
@@ -211,22 +195,14 @@ impl History {
                 false => self.last_removal.insert(key, index),
             };
         }
-        let granted = self.grants.get_mut(&token);
-        let is_partial = granted.as_ref().is_some_and(|granted| !granted.is_complete);
-        if existed && let Some(granted) = granted {
-            granted.ended = Some((index, now_us, expires));
+        let Some(granted) = self.grants.get_mut(&token).filter(|_| existed) else {
+            return Change::None;
+        };
+        granted.ended = Some((index, now_us, expires));
+        match expires {
+            true => Change::Expired(token, granted.clone()),
+            false => Change::Released,
         }
-        let applied = match (expires, existed) {
-            (true, existed) => Applied::Expired { existed },
-            (false, true) => Applied::Released,
-            (false, false) => Applied::NotFound,
-        };
-        let change = if existed {
-            Change::Ended(token)
-        } else {
-            Change::None
-        };
-        (Some(applied), is_partial, change)
     }
 
     fn grant(
@@ -236,7 +212,7 @@ impl History {
         name: &Rc<[u8]>,
         lease_ms: u32,
         now_us: Us,
-    ) -> (Option<Applied>, bool, Change) {
+    ) -> Change {
         let requested = keys_of(name);
         let free: Vec<Rc<[u8]>> = requested
             .iter()
@@ -245,7 +221,7 @@ impl History {
             .collect();
         let is_complete = free.len() == requested.len();
         if free.is_empty() {
-            return (Some(Applied::GrantRejected), false, Change::None);
+            return Change::None;
         }
         for key in &free {
             self.held.insert(key.clone(), index);
@@ -268,15 +244,13 @@ impl History {
             ended: None,
             after_removal,
         };
-        self.grants.insert(index, granted);
-        let applied = Applied::Granted { token: index };
-        let change = match is_complete {
-            true => Change::Granted(index),
+        self.grants.insert(index, granted.clone());
+        match is_complete {
+            true => Change::Granted(granted),
             // Only some of the requested keys were granted. No client is notified of such a grant,
             // so there is nothing to check yet.
             false => Change::None,
-        };
-        (Some(applied), !is_complete, change)
+        }
     }
 
     fn current_state_hash(&self) -> u128 {

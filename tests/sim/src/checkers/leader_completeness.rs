@@ -7,13 +7,7 @@ use super::logs::ShadowLog;
 
 /// Called when `node` becomes leader in `term`.
 pub fn leads(node: usize, term: u64, log: &ShadowLog, history: &History) -> Check {
-    let mut index = history.last();
-    while history
-        .at(index)
-        .is_some_and(|entry| entry.known_in_term >= term)
-    {
-        index -= 1;
-    }
+    let index = history.last_known_before(term);
     let Some(committed) = history.chain(index) else {
         return Ok(());
     };

@@ -50,6 +50,14 @@ impl Liveness {
         if self.unserved_requests > 0 && self.served_us.is_none() {
             return Err("no request was served after faults stopped".to_owned());
         }
+        if let Some((node, _)) = processes
+            .iter()
+            .find(|(_, p)| p.flags.shutdown_requested() || p.flags.log_full())
+        {
+            return Err(format!(
+                "node {node} is stuck in shutdown or still reports a full disk"
+            ));
+        }
         let ready = processes
             .iter()
             .filter(|(_, process)| process.replica.is_ready())
@@ -61,7 +69,7 @@ impl Liveness {
         }
         let ends: Vec<u64> = processes
             .iter()
-            .map(|(_, process)| process.replica.dispatched_index().0)
+            .map(|(_, process)| process.counters.dispatched_index.get())
             .collect();
         if ends.iter().any(|end| *end != ends[0]) {
             return Err(format!(
@@ -69,7 +77,9 @@ impl Liveness {
             ));
         }
         if unfinished > 0 {
-            return Err(format!("{unfinished} client tasks did not finish"));
+            return Err(format!(
+                "{unfinished} tasks of the clients or the operator did not finish"
+            ));
         }
         Ok(())
     }

@@ -32,7 +32,6 @@ impl LogMatching {
         ))
     }
     /// When the leader appended the entry.
-    #[must_use]
     pub fn proposed_us(&self, index: u64, term: u64) -> Option<Us> {
         self.seen.get(&(index, term)).map(|(_, _, at_us)| *at_us)
     }

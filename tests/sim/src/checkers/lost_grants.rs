@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use super::Check;
 use super::history::{Granted, History};
 use crate::host::Process;
-use crate::node::messages::display_name;
+use crate::messages::display_name;
 
 /// Tracks the tokens that were sent to clients.
 #[derive(Debug, Default)]
@@ -18,6 +18,10 @@ pub struct LostGrants {
 impl LostGrants {
     pub fn replied(&mut self, token: u64) {
         self.replied.insert(token);
+    }
+
+    pub fn was_replied(&self, token: u64) -> bool {
+        self.replied.contains(&token)
     }
 
     /// Fails if a grant that was never sent to its client was left to expire instead of being

@@ -10,8 +10,8 @@ use super::logs::ShadowLog;
 use crate::host::{Process, node_id};
 
 /// Checks the newly committed configuration against its predecessor.
-pub fn committed(history: &History) -> Check {
-    let [.., before, now] = history.configs() else {
+pub fn committed(configs: &[ConfigEntry]) -> Check {
+    let [.., before, now] = configs else {
         return Ok(());
     };
     let (old, new) = (&before.config, &now.config);
@@ -88,12 +88,10 @@ pub fn role_changed(node: usize, id: NodeId, role: Role, config: Option<&ConfigE
 
 /// Checks that the last membership change completed and that removed nodes exited. A removed node
 /// is excused unless a majority of the voters in its configuration can notify it of its removal.
-///
-/// `knows_removed(voter, node)` says whether `voter` is running and knows that `node` was removed.
 pub fn finish(
     processes: &[(usize, &Process)],
     history: &History,
-    knows_removed: &dyn Fn(NodeId, NodeId) -> bool,
+    knows_removed: &[(NodeId, NodeId)],
 ) -> Check {
     let Some(last) = history.configs().last() else {
         return Ok(());
@@ -106,7 +104,7 @@ pub fn finish(
             continue;
         }
         let config = process.replica.core().config().config;
-        let is_informed = |voter: &&NodeId| knows_removed(**voter, node_id(*node));
+        let is_informed = |voter: &&NodeId| knows_removed.contains(&(**voter, node_id(*node)));
         let informed = config.voters().iter().filter(is_informed).count();
         if informed * 2 > config.voters().len() {
             return Err(format!(
@@ -130,8 +128,6 @@ mod tests {
     use ticketing_raftlog::LogIndex;
     use ticketing_raftlog::raft::Slot;
 
-    use crate::node::journal::Entry;
-
     fn ids<const N: usize>(ids: [u8; N]) -> Vec<NodeId> {
         ids.iter().map(|n| NodeId([*n; 16])).collect()
     }
@@ -142,19 +138,8 @@ mod tests {
     }
 
     fn step(from: Config, to: Config) -> Check {
-        let index = crate::host::GENESIS.index;
-        let mut history = History::new(ConfigEntry {
-            index,
-            config: from,
-        });
-        let entry = Entry {
-            term: ticketing_raftlog::Term(1),
-            kind: ticketing_raftlog::raft::AppendKind::Config(to),
-            payload: crate::memlog::empty_payload(),
-        };
-        history.push(&entry, 1, 0);
-        assert_eq!(history.configs()[1].index, LogIndex(index.0 + 1));
-        committed(&history)
+        let index = LogIndex(1);
+        committed(&[from, to].map(|config| ConfigEntry { index, config }))
     }
 
     #[test]

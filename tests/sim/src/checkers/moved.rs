@@ -8,7 +8,7 @@ use ticketing_raftlog::NodeId;
 use super::Check;
 use super::logs::ShadowLog;
 use crate::host::node_id;
-use crate::node::messages::Verdict;
+use crate::messages::Verdict;
 use crate::plan::SECOND;
 use crate::world::events::Us;
 
@@ -24,11 +24,6 @@ pub struct Moved {
 impl Moved {
     pub fn changed(&mut self, node: usize, now_us: Us) {
         self.since_us.insert(node, now_us);
-    }
-
-    /// Stops checking the redirects of a paused or exited node, since they may be out of date.
-    pub fn stalled(&mut self, node: usize) {
-        self.since_us.remove(&node);
     }
 
     /// Checks a reply from `node`, whose Raft core follows `leader`.

@@ -3,18 +3,18 @@
 use std::collections::BTreeMap;
 
 use super::Check;
-use crate::node::messages::Verdict;
+use crate::messages::Verdict;
 
 #[derive(Debug, Default)]
 pub struct OneReply {
-    replied: BTreeMap<(u32, u64), Verdict>,
+    replied: BTreeMap<u64, Verdict>,
 }
 
 impl OneReply {
-    pub fn replied(&mut self, request: (u32, u64), verdict: Verdict) -> Check {
+    pub fn replied(&mut self, request: u64, verdict: Verdict) -> Check {
         match self.replied.insert(request, verdict) {
             Some(before) => Err(format!(
-                "request {request:?} got two replies: {before:?}, then {verdict:?}"
+                "request {request} got two replies: {before:?}, then {verdict:?}"
             )),
             None => Ok(()),
         }

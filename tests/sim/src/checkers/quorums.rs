@@ -8,7 +8,7 @@ use ticketing_raftlog::raft::{Config, ConfigEntry};
 use ticketing_raftlog::{HardState, NodeId};
 
 use super::Check;
-use super::logs::Logs;
+use super::logs::ShadowLog;
 use crate::host::{host_of, node_id};
 
 /// Tracks durable votes by term and voter.
@@ -46,14 +46,13 @@ impl Quorums {
 }
 
 /// Called when the leader `node` advances its commit index to `index`.
-pub fn committed(node: usize, index: u64, logs: &Logs) -> Check {
-    let Some(log) = logs.of(node) else {
-        return Ok(());
-    };
+pub fn committed(node: usize, index: u64, logs: &[ShadowLog]) -> Check {
+    let log = &logs[node];
     let (Some(ConfigEntry { config, .. }), Some(chain)) = (log.config(), log.chain(index)) else {
         return Ok(());
     };
-    let copies: Vec<NodeId> = logs.with_durable(index, chain).map(node_id).collect();
+    let copies = (0..logs.len()).filter(|host| logs[*host].has_durable(index, chain));
+    let copies: Vec<NodeId> = copies.map(node_id).collect();
     majorities(config, &copies).map_err(|voter_set| {
         let (copies, voter_set) = (hosts(&copies), hosts(&voter_set));
         format!(

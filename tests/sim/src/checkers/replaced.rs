@@ -1,5 +1,5 @@
 //! Once a node learns that it was replaced or removed, it must exit promptly, and must not become
-//! leader or reply to clients as a follower. A leader first transfers leadership.
+//! leader. A leader first transfers leadership.
 
 use std::collections::BTreeMap;
 
@@ -20,7 +20,7 @@ struct Node {
     was_member: bool,
     /// The node has committed the configuration that removes it from the cluster.
     removed: bool,
-    /// When the node learned that it must exit. Cleared if the process pauses.
+    /// When the node learned that it must exit.
     since_us: Option<Us>,
 }
 
@@ -42,13 +42,6 @@ impl Replaced {
 
     pub fn ended(&mut self, node: usize) {
         self.nodes.remove(&node);
-    }
-
-    /// Cancels the exit timeout of a paused process.
-    pub fn froze(&mut self, node: usize) {
-        if let Some(known) = self.nodes.get_mut(&node) {
-            known.since_us = None;
-        }
     }
 
     /// Records the new commit index of `node` and the membership changes that it has now seen. A
@@ -106,13 +99,10 @@ impl Replaced {
 /// Fails if `node` became leader in `term` despite having been removed as a voter in an earlier
 /// term.
 pub fn leads(node: usize, term: u64, history: &History) -> Check {
-    let known_before = |index: u64| {
-        let entry = history.at(index);
-        entry.is_none_or(|entry| entry.known_in_term < term)
-    };
+    let known = history.last_known_before(term);
     let mut was_voter = false;
     for entry in history.configs() {
-        if !known_before(entry.index.0) {
+        if entry.index.0 > known {
             break;
         }
         let is_voter = entry.config.is_voter(node_id(node));

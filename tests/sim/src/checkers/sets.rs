@@ -9,7 +9,7 @@ use ticketing::locks::Reservation;
 use super::Check;
 use super::history::History;
 use crate::host::Process;
-use crate::node::messages::{Request, display_name, keys_of};
+use crate::messages::{Request, display_name, keys_of};
 
 #[derive(Debug, Default)]
 pub struct Sets {
@@ -22,12 +22,12 @@ pub struct Sets {
 
 impl Sets {
     pub fn sent(&mut self, request: &Request) {
-        if let Request::AcquireSet { keys, .. } = request {
-            self.keys.extend(keys_of(keys));
+        let keys = keys_of(&request.name);
+        if keys.len() > 1 && request.acquires().is_some() {
+            self.keys.extend(keys);
         }
     }
 
-    #[must_use]
     pub fn is_set_key(&self, key: &Rc<[u8]>) -> bool {
         self.keys.contains(key)
     }

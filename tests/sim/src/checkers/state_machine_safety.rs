@@ -1,32 +1,30 @@
 //! State machine safety: all nodes commit and apply the same entry at each index (Raft paper,
 //! figure 3 and section 5.4.3). Their lock state also matches the reference model.
 
-use ticketing::locks::Applied;
+use ticketing_raftlog::RecordRef;
 
 use super::Check;
 use super::history::History;
+use super::logs::ShadowLog;
 
-/// Compares `chain`, the log hash of `node` at a committed index, with the history.
-pub fn committed(node: usize, index: u64, chain: u64, history: &History) -> Check {
-    match history.chain(index) {
-        Some(known) if known != chain => Err(format!(
-            "node {node} committed a conflicting entry at index {index}"
-        )),
-        _ => Ok(()),
-    }
-}
-
-pub fn applied(node: usize, index: u64, applied: Applied, history: &History) -> Check {
-    let Some(entry) = history.at(index) else {
-        return Err(format!("node {node} applied uncommitted index {index}"));
-    };
-    if entry.applied != Some(applied) && !entry.is_partial {
+/// Compares the log of `node` up to a committed index with the history.
+pub fn committed(node: usize, index: u64, log: &ShadowLog, history: &History) -> Check {
+    if log.chain(index) != history.chain(index) {
         return Err(format!(
-            "node {node} applied index {index} with result {applied:?}; the model expects {:?}",
-            entry.applied
+            "node {node} committed a conflicting entry at or before index {index}"
         ));
     }
     Ok(())
+}
+
+pub fn applied(node: usize, record: &RecordRef<'_>, history: &History) -> Check {
+    match history.at(record.index.0) {
+        Some(entry) if *entry.payload == *record.payload => Ok(()),
+        _ => Err(format!(
+            "node {node} applied an uncommitted entry at index {}",
+            record.index
+        )),
+    }
 }
 
 /// Compares the state hash of `node` at `index` with the model's.

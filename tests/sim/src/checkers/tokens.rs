@@ -10,21 +10,20 @@ use super::history::History;
 
 #[derive(Debug, Default)]
 pub struct Tokens {
-    given: BTreeMap<u64, (u32, u64)>,
+    given: BTreeMap<u64, u64>,
     highest: u64,
 }
 
 impl Tokens {
     /// The highest token that any client has received.
-    #[must_use]
     pub fn highest(&self) -> u64 {
         self.highest
     }
 
-    /// Called when a node replies `Acquired` to `request`, a connection and request ID.
+    /// Called when a node replies `Acquired` to `request`.
     pub fn replied(
         &mut self,
-        request: (u32, u64),
+        request: u64,
         name: &Rc<[u8]>,
         lease_s: u64,
         token: u64,
@@ -32,7 +31,7 @@ impl Tokens {
     ) -> Check {
         if let Some(other) = self.given.insert(token, request) {
             return Err(format!(
-                "token {token} was issued to requests {other:?} and {request:?}"
+                "token {token} was issued to requests {other:?} and {request}"
             ));
         }
         let right = history
@@ -41,7 +40,7 @@ impl Tokens {
             .is_some_and(|granted| granted.name == *name && granted.lease_s == lease_s);
         if !right {
             return Err(format!(
-                "request {request:?} got token {token}, but its Grant is not committed at that \
+                "request {request} got token {token}, but its Grant is not committed at that \
                  index"
             ));
         }

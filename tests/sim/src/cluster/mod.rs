@@ -1,13 +1,11 @@
-//! The simulated cluster: hosts, processes, faults and the event loop.
+//! The simulated cluster: the event loop, the drivers of the production code, and the faults.
 
-pub mod admission;
-mod disk;
-mod dispatch;
-pub mod faults;
-mod members;
-pub mod operator;
+mod faults;
+mod operator;
 mod processes;
+mod replica_driver;
 mod scenarios;
+mod shard_driver;
 pub mod sim;
 mod transport;
-pub mod wrong_dirs;
+mod wrong_dirs;

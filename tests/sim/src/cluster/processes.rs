@@ -1,192 +1,243 @@
-//! Process start, exit and pause, and the socket events that peers see as a result.
+//! Starts and ends processes, and schedules their executors.
+//!
+//! As in production, an executor runs only when its doorbell rings, a socket is ready or its
+//! deadline passes. A missing wake-up therefore shows as a missed deadline or a hang.
 
-use ticketing_raftlog::Verdict as LogVerdict;
-use ticketing_raftlog::peers::Incarnation;
-use ticketing_raftlog::raft::Input;
+use std::task::{Context, Waker};
 
-use super::sim::{ClientMessage, Event, Sim, SocketEvent};
-use crate::plan::{MS, SECOND};
+use ticketing::fatal::{Fatal, FatalError};
+
+use super::sim::{Event, Sim};
+use crate::host::{Process, Status};
+use crate::plan::{Fault, MS};
 use crate::world::events::Us;
 
+/// An executor is in a busy loop once this many consecutive turns have not moved its deadline into
+/// the future.
+const OVERDUE_TURNS_MAX: u32 = 200;
+
 impl Sim {
-    pub(super) fn start(&mut self, node: usize) {
-        let has_wrong_dir = self.wrong_dirs.kind_of(node).is_some();
-        if !has_wrong_dir && !self.hosts[node].is_up() {
-            self.stop_cloned_node();
-        }
-        let host = &self.hosts[node];
-        if host.is_up() || host.broken || !host.is_in_service() {
-            return;
-        }
-        if self.wrong_dirs.restarts_stale_dir(node) {
-            return self.restore_data_dir();
-        }
-        let now_us = self.events.now_us();
-        let mut effects = Vec::new();
-        let setup = self.setup.clone();
-        if self.hosts[node].incarnation.is_none() {
-            let bytes = [self.wrong_dirs.rng.draw(), self.wrong_dirs.rng.draw()];
-            let mut incarnation = [0; 16];
-            incarnation[..8].copy_from_slice(&bytes[0].to_le_bytes());
-            incarnation[8..].copy_from_slice(&bytes[1].to_le_bytes());
-            self.hosts[node].incarnation = Some(Incarnation(incarnation));
-        }
-        let started = self.hosts[node].start(now_us, &setup, &mut self.rng, &mut effects);
-        let generation = self.hosts[node].generation;
-        self.event_log.record(&[2, node as u64, generation, now_us]);
-        match started {
-            Ok(trimmed) => {
-                let (hard, last, base) = match &self.hosts[node].process {
-                    Some(p) => (self.hosts[node].hard, p.log.last(), p.log.base()),
-                    None => return,
-                };
-                self.trace(|| {
-                    let torn = if trimmed { ", trimmed a torn tail" } else { "" };
-                    format!(
-                        "node {node} starts (generation {generation}): term {}, log ({}, {}]{torn}",
-                        hard.term, base.index, last.index
-                    )
-                });
-                let Some(process) = &self.hosts[node].process else {
-                    return;
-                };
-                let first = process.replica.committed_config();
-                if !has_wrong_dir {
-                    self.checkers
-                        .started(now_us, node, hard, &process.log, first);
-                }
-            }
-            Err(_) if has_wrong_dir => return,
-            Err(verdict) => {
-                self.hosts[node].broken = true;
-                let LogVerdict::Corrupt { at, reason } = verdict else {
-                    return;
-                };
-                self.trace(|| format!("node {node} finds its log corrupt at {at:?}: {reason}"));
-                self.checkers.refused(now_us, node, reason);
-                return;
-            }
-        }
-        self.execute(node, effects);
-        self.open_client_port(node);
-        self.mark_fit(node);
-        for peer in 0..self.hosts.len() {
-            let connects = peer != node
-                && self.hosts[peer].is_up()
-                && self.net.reaches(node, peer)
-                && self.net.reaches(peer, node);
-            if connects {
-                let delay_us = self.net_rng.range(100, 5_000);
-                self.events
-                    .after(delay_us, Event::Socket(node, peer, SocketEvent::Connected));
-                self.events
-                    .after(delay_us, Event::Socket(peer, node, SocketEvent::Connected));
-            }
-        }
-        self.wake_replica(node);
-    }
-
-    /// Ends the process. With `power_lost`, unsynced writes may be lost and peers are not notified.
-    pub(super) fn end_process(&mut self, node: usize, power_lost: bool) {
-        let now_us = self.events.now_us();
-        if !self.hosts[node].is_up() {
-            return;
-        }
-        let has_wrong_dir = self.wrong_dirs.kind_of(node).is_some();
-        if !has_wrong_dir {
-            self.stop_cloned_node();
-        }
-        let connections: Vec<u32> = match &self.hosts[node].process {
-            Some(process) => process.connections.keys().copied().collect(),
-            None => Vec::new(),
-        };
-        self.close_links(node, power_lost);
-        self.hosts[node].kill(&mut self.disk_rng);
-        for event in std::mem::take(&mut self.deferred[node]) {
-            // Close the connections that clients opened while the process was paused.
-            if let Event::ToNode(connection, ClientMessage::Open) = event {
-                self.close_at_client(connection, 0);
-            }
-        }
-        if power_lost {
-            self.hosts[node].same_boot = false;
-            let report = self.hosts[node].disk.lose_power(&mut self.disk_rng);
-            self.trace(|| format!("node {node} loses power: {report:?}"));
-        } else {
-            self.trace(|| format!("node {node} stops running"));
-        }
-        self.event_log
-            .record(&[3, node as u64, u64::from(power_lost), now_us]);
-        if !has_wrong_dir {
-            self.checkers.ended(now_us, node);
-        }
-        let silent_us = if power_lost { SECOND } else { 0 };
-        for connection in connections {
-            self.close_at_client(connection, silent_us);
-        }
-        let is_elsewhere = has_wrong_dir && node + 1 == self.hosts.len();
-        if power_lost || is_elsewhere {
-            return;
-        }
-        // Simulate what peers see when a process dies: the connection closes, and their attempt to
-        // reconnect is refused.
-        for peer in 0..self.hosts.len() {
-            if peer != node && self.net.reaches(node, peer) {
-                let lost_us = self.net_rng.range(1_000, 12_000);
-                self.events
-                    .after(lost_us, Event::Socket(peer, node, SocketEvent::Lost));
-                self.events.after(
-                    lost_us + 800,
-                    Event::Socket(peer, node, SocketEvent::Refused),
-                );
-            }
-        }
-    }
-
-    pub(super) fn freeze(&mut self, node: usize, for_us: Us) {
-        let generation = self.hosts[node].generation;
-        if self.hosts[node].is_up() && !self.hosts[node].frozen {
-            self.silence_links(node, self.events.now_us());
-            self.hosts[node].frozen = true;
-            self.checkers.froze(node);
-            self.trace(|| format!("node {node} pauses for {} ms", for_us / MS));
-            self.events.after(for_us, Event::Thaw(node, generation));
-        }
-    }
-
-    pub(super) fn thaw(&mut self, node: usize, generation: u64) {
-        if self.hosts[node].generation != generation || !self.hosts[node].frozen {
-            return;
-        }
-        self.hosts[node].frozen = false;
-        self.event_log
-            .record(&[4, node as u64, self.events.now_us()]);
-        self.trace(|| format!("node {node} resumes"));
-        for event in std::mem::take(&mut self.deferred[node]) {
-            self.events.after(0, event);
-        }
-    }
-
-    pub(super) fn socket_event(&mut self, node: usize, peer: usize, socket_event: SocketEvent) {
-        if self.hosts[node].frozen {
-            self.deferred[node].push(Event::Socket(node, peer, socket_event));
-            return;
-        }
-        // Drop stale events: `Refused` if the peer has restarted, or `Connected` if it is down.
-        if (socket_event == SocketEvent::Refused) == self.hosts[peer].is_up()
-            && socket_event != SocketEvent::Lost
+    pub fn start(&mut self, host: usize) {
+        if self.hosts[host].process.is_some()
+            || self.hosts[host].status != Status::InService
+            || !self.may_start(host)
         {
             return;
         }
-        if socket_event == SocketEvent::Connected && !self.accepts_peer(node, peer) {
+        self.trace(|| format!("node {host} starts"));
+        let (now_us, is_genuine) = (self.now_us(), self.wrong_dirs.kind_of(host).is_none());
+        let fails = self.plan.faults.contains(&Fault::DiskError)
+            && !self.faults_stopped()
+            && self.rng.chance(200);
+        let machine = &mut self.hosts[host];
+        machine.disk_fails = fails;
+        machine.disk.fail_after(fails.then(|| self.rng.below(150)));
+        let started = machine.start(host, now_us, &self.plan, &mut self.rng);
+        self.resend_held();
+        match (started, &self.hosts[host].process) {
+            (Ok(hard_state), Some(process)) if is_genuine => {
+                self.checkers.started(host, hard_state, process)
+            }
+            (Ok(_), _) => {}
+            (Err(error), _) => self.exit(host, &error),
+        }
+        self.schedule(host);
+    }
+
+    /// Handles a fatal error as a service manager would, and checks that a fault explains it.
+    pub fn exit(&mut self, host: usize, error: &FatalError) {
+        self.trace(|| format!("node {host} exits: {error}"));
+        self.end_process(host, false);
+        let machine = &mut self.hosts[host];
+        match error.kind {
+            _ if self.wrong_dirs.kind_of(host).is_some() => {
+                self.checkers.reached("exits on a wrong data directory")
+            }
+            Fatal::Replaced if !self.checkers.is_member(host) => {
+                machine.status = Status::Retired;
+                self.checkers.reached("exits after replacement");
+            }
+            Fatal::Disk | Fatal::DataDir if machine.disk_fails => {
+                self.checkers.reached("exits on an I/O error");
+                self.restart_later(host);
+            }
+            Fatal::Corrupt => {
+                machine.status = Status::Corrupt;
+                self.checkers.refused(host, &error.message);
+            }
+            _ => self
+                .checkers
+                .check("exits", Err(format!("node {host} exited: {error}"))),
+        }
+    }
+
+    /// Ends the process. With `power_lost`, unsynced writes may be lost and peers are not notified.
+    pub fn end_process(&mut self, host: usize, power_lost: bool) {
+        if let Some(process) = self.hosts[host].process.take() {
+            self.trace(|| format!("node {host} stops running"));
+            for &socket in process
+                .executors
+                .iter()
+                .flat_map(|executor| &executor.sockets)
+            {
+                self.close(socket, !power_lost);
+            }
+            // Each disk operation in progress gets through a random number of its steps.
+            let disk = &self.hosts[host].disk;
+            for op in process.disk_ops.into_values() {
+                let steps_max = *self.rng.pick(&[2, 8, 40]);
+                disk.fail_after(Some(self.rng.range(0, steps_max)));
+                op();
+            }
+            disk.fail_after(None);
+            if self.wrong_dirs.kind_of(host).is_none() {
+                self.checkers.ended(host);
+                self.stop_cloned_node();
+            }
+        }
+        if power_lost {
+            self.hosts[host].boot_id = None;
+            let report = self.hosts[host].disk.lose_power(self.rng.draw());
+            self.trace(|| format!("node {host} loses power: {report:?}"));
+        }
+    }
+
+    pub fn crash(&mut self, host: usize, power_lost: bool) {
+        self.end_process(host, power_lost);
+        self.restart_later(host);
+    }
+
+    fn restart_later(&mut self, host: usize) {
+        let delay_max_ms = if self.faults_stopped() { 100 } else { 3_000 };
+        self.events
+            .after(self.rng.range(1, delay_max_ms) * MS, Event::Start(host));
+    }
+
+    /// Whether the process is running, none of its cores is stalled, and it is not shutting down.
+    pub fn is_responsive(&self, host: usize) -> bool {
+        self.hosts[host].process.as_ref().is_some_and(|process| {
+            let mut executors = process.executors.iter();
+            executors.all(|e| e.stalled_until_us <= self.now_us())
+                && !process.flags.shutdown_requested()
+        })
+    }
+
+    /// Wakes the executors whose doorbells have rung.
+    pub fn schedule(&mut self, host: usize) {
+        let mut cx = Context::from_waker(Waker::noop());
+        let count = self.hosts[host]
+            .process
+            .as_ref()
+            .map_or(0, |p| p.executors.len());
+        for executor in 0..count {
+            if self.process(host).executors[executor]
+                .doorbell
+                .poll_rung(&mut cx)
+                .is_ready()
+            {
+                self.wake(host, executor, self.now_us());
+            }
+        }
+    }
+
+    /// Schedules a turn shortly after `at_us`, unless an earlier one is scheduled.
+    pub fn wake(&mut self, host: usize, executor: usize, at_us: Us) {
+        let is_replica = executor == self.process(host).shards.len();
+        let delay_max_us = if is_replica {
+            60
+        } else {
+            self.plan.wake_delay_us
+        };
+        let delay_us = self.rng.range(1, delay_max_us);
+        let state = &mut self.process(host).executors[executor];
+        let at_us = at_us.max(state.stalled_until_us);
+        if !state.has_stopped
+            && state
+                .wake_us
+                .is_none_or(|wake_us| at_us + delay_max_us < wake_us)
+        {
+            state.wake_us = Some(at_us + delay_us);
+            self.events
+                .at(at_us + delay_us, Event::Turn { host, executor });
+        }
+    }
+
+    pub fn turn(&mut self, host: usize, executor: usize) {
+        let now_us = self.now_us();
+        let process = self.hosts[host].process.as_mut();
+        let Some(state) = process.and_then(|p| p.executors.get_mut(executor)) else {
+            return;
+        };
+        if state
+            .wake_us
+            .take_if(|wake_us| *wake_us == now_us)
+            .is_none()
+        {
             return;
         }
-        let peer_id = self.ids[peer];
-        let input = match socket_event {
-            SocketEvent::Lost => Input::PeerLost { peer: peer_id },
-            SocketEvent::Refused => Input::PeerRefused { peer: peer_id },
-            SocketEvent::Connected => Input::PeerConnected { peer: peer_id },
+        if now_us < state.stalled_until_us {
+            return self.wake(host, executor, now_us);
+        }
+        let result = match executor < self.process(host).shards.len() {
+            true => self.run_shard(host, executor),
+            false => self.run_replica(host),
         };
-        self.core_input(node, input);
+        match (result, &self.hosts[host].process) {
+            (Err(error), _) => self.exit(host, &error),
+            (Ok(()), None) => {}
+            (Ok(()), Some(process)) if process.executors.iter().all(|e| e.has_stopped) => {
+                self.checkers.reached("graceful shutdowns");
+                self.crash(host, false);
+            }
+            (Ok(()), Some(_)) => {
+                self.open_client_port(host);
+                self.schedule(host);
+                self.arm_timer(host, executor);
+            }
+        }
+    }
+
+    fn arm_timer(&mut self, host: usize, executor: usize) {
+        let (now_us, process) = (self.now_us(), self.process(host));
+        let deadline_ms = match process.shards.get(executor) {
+            Some(shard) => shard.next_deadline_ms(),
+            None => process.replica.next_deadline_ms(),
+        };
+        let deadline_ms = deadline_ms.filter(|at_ms| *at_ms < u64::MAX);
+        let at_us = deadline_ms.map(|at_ms| self.hosts[host].clock.when_us(now_us, at_ms));
+        let turns = &mut self.process(host).executors[executor].overdue_turns;
+        *turns = if at_us == Some(now_us) { *turns + 1 } else { 0 };
+        assert!(
+            *turns < OVERDUE_TURNS_MAX,
+            "executor {executor} of node {host} is in a busy loop"
+        );
+        if let Some(at_us) = at_us {
+            self.wake(host, executor, at_us);
+        }
+    }
+
+    /// Binds the client port once the replica wants it. A replacement node that reuses its
+    /// predecessor's address first waits for the predecessor to close the port.
+    fn open_client_port(&mut self, host: usize) {
+        let flags = &self.process(host).flags;
+        // A node on a wrong data directory could only reply NoLeader, so keep clients away from it.
+        if !flags.port_wanted() || flags.port_open() || self.wrong_dirs.kind_of(host).is_some() {
+            return;
+        }
+        let process = self.hosts[host]
+            .process
+            .as_ref()
+            .expect("a running process");
+        self.checkers.opens(host, process);
+        let holder = &mut self.addresses[usize::from(self.hosts[host].slot)];
+        let is_bound = |process: &Process| process.flags.port_open() && !process.flags.suspended();
+        if !(self.plan.shared_addresses
+            && self.hosts[*holder].process.as_ref().is_some_and(is_bound))
+        {
+            // Replacements have higher host indexes than their predecessors.
+            *holder = host.max(*holder);
+            process.flags.open_port();
+            process.ring_all();
+        }
     }
 }

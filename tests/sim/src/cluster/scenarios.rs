@@ -1,15 +1,18 @@
 //! Scripted scenarios that random faults rarely produce, such as figure 8 of the Raft paper. A
 //! script watches the nodes and steers them with partitions, message loss and leadership transfers.
 
-use ticketing_raftlog::raft::{Body, Input, Role};
+use ticketing::channels::admin::AdminCommand;
+use ticketing::peers::{self, Received};
+use ticketing_protocol::peer::Frame;
+use ticketing_raftlog::raft::{Body, EntryId, Role};
 use ticketing_raftlog::{LogIndex, Term};
 
 use super::sim::{Event, Sim};
 use crate::host::host_of;
-use crate::node::messages::{Observation, PeerFrame};
+
 use crate::plan::MS;
 use crate::world::events::Us;
-use crate::world::rng::Rng;
+use crate::world::network::Block;
 
 const POLL_INTERVAL_US: Us = MS;
 /// A scenario is abandoned after this time.
@@ -51,7 +54,7 @@ enum Phase {
 }
 
 #[derive(Debug)]
-struct Scenario {
+pub struct Scenario {
     kind: Kind,
     phase: Phase,
     minority: Vec<usize>,
@@ -69,61 +72,27 @@ struct Scenario {
     until_us: Us,
 }
 
-#[derive(Debug)]
-pub struct Scenarios {
-    rng: Rng,
-    active: Option<Scenario>,
-    completed: [u64; 3],
-}
-
-impl Scenarios {
-    #[must_use]
-    pub fn new(rng: Rng) -> Self {
-        Self {
-            rng,
-            active: None,
-            completed: [0; 3],
-        }
-    }
-
-    /// The number of completed scenarios of each [`Kind`].
-    #[must_use]
-    pub fn completed(&self) -> [u64; 3] {
-        self.completed
-    }
-
-    #[must_use]
-    pub fn is_active(&self) -> bool {
-        self.active.is_some()
-    }
-}
-
 impl Sim {
     /// Starts, advances or abandons a scenario, and schedules the next poll.
-    pub(super) fn scenario(&mut self) {
-        let now_us = self.events.now_us();
-        if self.scenarios.active.is_none() {
-            if self.faults_stopped {
-                return;
-            }
-            if !self.begin_scenario() {
-                return self.events.after(100 * MS, Event::Scenario);
-            }
+    pub fn step_scenario(&mut self) {
+        let Some(mean_us) = self.plan.scenario_interval_us else {
+            return;
+        };
+        if self.scenario.is_none() && !self.begin_scenario() {
+            return self.events.after(100 * MS, Event::Scenario);
         }
         self.advance_scenario();
-        let over = |scenario: &Scenario| now_us >= scenario.until_us || self.faults_stopped;
-        if self.scenarios.active.as_ref().is_some_and(over) {
+        if self
+            .scenario
+            .as_ref()
+            .is_some_and(|scenario| self.now_us() >= scenario.until_us)
+        {
             self.end_scenario("abandoned");
         }
-        let next_us = match (
-            self.scenarios.active.is_some(),
-            self.plan.scenario_interval_us,
-        ) {
-            (true, _) => POLL_INTERVAL_US,
-            (false, Some(mean_us)) => self.scenarios.rng.range(mean_us / 4, mean_us * 7 / 4),
-            (false, None) => return,
-        };
-        self.events.after(next_us, Event::Scenario);
+        match self.scenario {
+            Some(_) => self.events.after(POLL_INTERVAL_US, Event::Scenario),
+            None => self.repeat(mean_us, Event::Scenario),
+        }
     }
 
     /// Starts a scenario if the leader is ready, all voters are running in its term, and no
@@ -136,10 +105,7 @@ impl Sim {
         let Some(process) = &self.hosts[leader].process else {
             return false;
         };
-        let (term, committed) = (
-            process.replica.core().term(),
-            process.replica.committed_config(),
-        );
+        let (term, committed) = (process.replica.core().term(), process.committed_config());
         let config = process.replica.core().config();
         let mut others: Vec<usize> = config
             .config
@@ -152,7 +118,7 @@ impl Sim {
         let agrees = |node: &usize| {
             let process = self.hosts[*node].process.as_ref();
             process.is_some_and(|process| process.replica.core().term() == term)
-                && !self.hosts[*node].frozen
+                && self.is_responsive(*node)
         };
         if !process.replica.is_ready()
             || config.index != committed.index
@@ -162,7 +128,7 @@ impl Sim {
         {
             return false;
         }
-        let rng = &mut self.scenarios.rng;
+        let rng = &mut self.rng;
         rng.shuffle(&mut others);
         let kind = match rng.below(3) {
             0 if others.len() == 4 => Kind::TruncatedThenCommitted,
@@ -174,16 +140,16 @@ impl Sim {
         let mut minority = vec![leader];
         minority.append(&mut others);
         self.trace(|| format!("scenario {kind:?}: minority {minority:?}, majority {majority:?}"));
-        self.net.heal();
+        self.heal();
         let phase = match kind {
             Kind::StaleLeader => Phase::Transferring,
             Kind::Figure8 | Kind::TruncatedThenCommitted => Phase::Partitioned,
         };
         match phase {
-            Phase::Transferring => self.core_input(leader, Input::Transfer { to: None }),
-            _ => self.partition(&minority, &majority),
+            Phase::Transferring => self.admin(leader, AdminCommand::Transfer(None)),
+            _ => self.partition(&minority, &majority, Block::Frames),
         }
-        self.scenarios.active = Some(Scenario {
+        self.scenario = Some(Scenario {
             kind,
             phase,
             term,
@@ -199,47 +165,37 @@ impl Sim {
         true
     }
 
-    fn partition(&mut self, left: &[usize], right: &[usize]) {
-        for &a in left {
-            for &b in right {
-                if a != b {
-                    self.net.block(a, b, true);
-                    self.net.block(b, a, true);
-                }
-            }
-        }
-    }
-
     /// Heals the network, then isolates each group from all other hosts.
     fn regroup(&mut self, groups: &[&[usize]]) {
-        self.net.heal();
+        self.heal();
         let all: Vec<usize> = (0..self.hosts.len()).collect();
         for group in groups {
             let others: Vec<usize> = all.iter().copied().filter(|n| !group.contains(n)).collect();
-            self.partition(group, &others);
+            self.partition(group, &others, Block::Frames);
         }
     }
 
     fn complete_scenario(&mut self) {
-        if let Some(scenario) = &self.scenarios.active {
-            self.scenarios.completed[scenario.kind as usize] += 1;
+        if let Some(scenario) = &self.scenario {
+            self.checkers.reached(match scenario.kind {
+                Kind::Figure8 => "scenarios: figure 8",
+                Kind::TruncatedThenCommitted => "scenarios: truncated, then committed",
+                Kind::StaleLeader => "scenarios: stale leader",
+            });
         }
         self.end_scenario("completed");
     }
 
     fn end_scenario(&mut self, result: &str) {
-        self.scenarios.active = None;
+        self.scenario = None;
         self.trace(|| format!("scenario {result}"));
         self.heal();
     }
 
     /// Repartitions the network as soon as a new candidate or leader appears, before it can send
     /// any message.
-    pub(super) fn observe_for_scenario(&mut self, node: usize, observation: &Observation) {
-        let Some(scenario) = &self.scenarios.active else {
-            return;
-        };
-        let &Observation::Role { role, term, .. } = observation else {
+    pub fn observe_for_scenario(&mut self, node: usize, role: Role, term: Term) {
+        let Some(scenario) = &self.scenario else {
             return;
         };
         let deposed = scenario.minority[0];
@@ -258,7 +214,7 @@ impl Sim {
         {
             return;
         }
-        let last = |node: &usize| self.hosts[*node].process.as_ref().map(|p| p.log.last());
+        let last = |node: &usize| self.last_entry(*node);
         let begins = self.core(node).and_then(|core| core.term_start());
         let entry = scenario
             .minority
@@ -279,7 +235,7 @@ impl Sim {
             Kind::Figure8 | Kind::StaleLeader => self.regroup(&[&[node]]),
         }
         let now_us = self.events.now_us();
-        if let Some(scenario) = &mut self.scenarios.active {
+        if let Some(scenario) = &mut self.scenario {
             scenario.phase = Phase::NewLeaderIsolated;
             scenario.new_leader = node;
             scenario.entry = entry.index;
@@ -294,11 +250,11 @@ impl Sim {
 
     /// Whether the running scenario drops `frame`. To reproduce figure 8 of the Raft paper, one
     /// follower (`scenario.helper`) must get only entries from before the leader's current term.
-    pub(super) fn scenario_drops(&self, to: usize, frame: &PeerFrame) -> bool {
-        let Some(scenario) = &self.scenarios.active else {
+    pub fn scenario_drops(&self, to: Option<usize>, frame: &Frame<'_>) -> bool {
+        let (Some(scenario), Some(to)) = (&self.scenario, to) else {
             return false;
         };
-        let PeerFrame::Raft { message, .. } = frame else {
+        let Some(Received::Raft { message, .. }) = peers::received(frame) else {
             return false;
         };
         let Body::Append { previous, run, .. } = message.body else {
@@ -306,8 +262,9 @@ impl Sim {
         };
         // Never drop an append that starts beyond the receiver's log: the leader needs the
         // rejection to find where their logs match.
-        let process = self.hosts[to].process.as_ref();
-        let fits = process.is_some_and(|process| process.log.last().index >= previous.index);
+        let fits = self
+            .last_entry(to)
+            .is_some_and(|last| last.index >= previous.index);
         scenario.phase == Phase::MinorityReelected
             && to == scenario.helper
             && fits
@@ -315,9 +272,10 @@ impl Sim {
             && run.term > scenario.term
     }
 
-    fn core(&self, node: usize) -> Option<&ticketing_raftlog::raft::Core> {
-        let process = self.hosts[node].process.as_ref();
-        process.map(|process| process.replica.core())
+    fn last_entry(&self, node: usize) -> Option<EntryId> {
+        let index = self.core(node)?.last_index();
+        let term = self.core(node)?.term_at(index)?;
+        Some(EntryId { term, index })
     }
 
     /// Finds a leader among `nodes` whose term is greater than `above`.
@@ -331,7 +289,7 @@ impl Sim {
 
     fn advance_scenario(&mut self) {
         let now_us = self.events.now_us();
-        let Some(scenario) = &self.scenarios.active else {
+        let Some(scenario) = &self.scenario else {
             return;
         };
         let (entry, minority, helper) =
@@ -356,10 +314,7 @@ impl Sim {
                 Some(Phase::MinorityReelected)
             }
             (Phase::NewLeaderIsolated, Kind::TruncatedThenCommitted) => {
-                let log = self.hosts[minority[0]]
-                    .process
-                    .as_ref()
-                    .map(|p| p.log.last());
+                let log = self.last_entry(minority[0]);
                 let truncated = log.is_some_and(|last| last.term > scenario.term);
                 truncated.then(|| {
                     let group: Vec<usize> = [minority[1]].into_iter().chain(others).collect();
@@ -375,7 +330,7 @@ impl Sim {
                 let leads = self.leader_among(&minority, before);
                 match leads {
                     Some((_, term)) if persisted && elapsed_us >= SETTLE_US => {
-                        if let Some(scenario) = &mut self.scenarios.active {
+                        if let Some(scenario) = &mut self.scenario {
                             scenario.reelected_term = term;
                         }
                         let group: Vec<usize> = [self.scenario_new_leader()]
@@ -417,15 +372,14 @@ impl Sim {
     fn enter_phase(&mut self, phase: Phase) {
         let now_us = self.events.now_us();
         self.trace(|| format!("scenario enters phase {phase:?}"));
-        if let Some(scenario) = &mut self.scenarios.active {
+        if let Some(scenario) = &mut self.scenario {
             scenario.phase = phase;
             scenario.since_us = now_us;
         }
     }
 
     fn scenario_new_leader(&self) -> usize {
-        self.scenarios
-            .active
+        self.scenario
             .as_ref()
             .map_or(0, |scenario| scenario.new_leader)
     }

@@ -1,202 +1,294 @@
-//! Carries peer frames and client connections over the simulated network.
+//! TCP connections over the simulated network, and the clients' ends of them.
 
-use super::sim::{ClientMessage, Connection, Event, LAST_REQUEST_US, NodeMessage, Sim};
-use crate::clients::ClientEvent;
-use crate::node::messages::{PeerFrame, Reply, ToShard};
+use std::collections::VecDeque;
+
+use ticketing::limits::PEER_TCP_USER_TIMEOUT;
+use ticketing::{peers, shard};
+use ticketing_protocol::{ParsedReply, parse_reply};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::sim::{Event, LAST_REQUEST_US, Sim};
+use crate::clients::{ClientAction, ClientEvent};
+use crate::host::SocketId;
+use crate::messages::Reply;
 use crate::plan::MS;
 use crate::world::events::Us;
+use crate::world::network::Block;
+
+const SEND_TIMEOUT_US: Us = PEER_TCP_USER_TIMEOUT.as_micros() as Us;
+
+#[derive(Debug)]
+pub enum Packet {
+    Connect,
+    /// The connection is established. For a client, it has also authenticated.
+    Accepted,
+    Data(Vec<u8>),
+    /// The sender has closed its side.
+    End,
+    Reset,
+    /// Not a real packet: the local kernel has given up on the connection.
+    TimedOut,
+}
+
+/// The code that reads a socket.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Owner {
+    /// The first packet has not arrived.
+    Unconnected,
+    /// The socket is in this executor's accept queue.
+    Backlog(usize),
+    Peers(peers::ConnectionId),
+    Shard(usize, shard::ConnectionId),
+    Client {
+        client: usize,
+        slot: usize,
+    },
+    Closed,
+}
+
+/// One end of a connection. Even IDs are the dialing ends.
+#[derive(Debug)]
+pub struct Socket {
+    /// `None` for a client's end.
+    pub host: Option<usize>,
+    pub owner: Owner,
+    pub inbox: VecDeque<Packet>,
+    /// Received bytes of an incomplete reply.
+    partial: Vec<u8>,
+    pub sent_bytes: usize,
+    /// How many bytes of replies the checkers have seen, sent or not.
+    pub observed_bytes: usize,
+    /// The unsent grants, as the stream offset at which the reply ends and the token.
+    pub unsent_grants: VecDeque<(usize, u64)>,
+    /// The socket accepts no data before this time.
+    pub full_until_us: Us,
+    pub is_severed: bool,
+    /// Packets that a partition holds back, with the time at which they were sent.
+    held: Vec<(Us, Packet)>,
+    last_arrival_us: Us,
+}
 
 impl Sim {
-    pub(super) fn send_frame(&mut self, from: usize, to: usize, frame: PeerFrame) {
-        if self.scenario_drops(to, &frame) || !self.connected(from, to) {
-            return;
+    /// Opens a connection and returns the dialing end.
+    pub fn dial(&mut self, from: Option<usize>, owner: Owner, to: usize) -> SocketId {
+        let socket = self.sockets.len();
+        for (host, owner) in [(from, owner), (Some(to), Owner::Unconnected)] {
+            self.sockets.push(Socket {
+                host,
+                owner,
+                inbox: VecDeque::new(),
+                partial: Vec::new(),
+                sent_bytes: 0,
+                observed_bytes: 0,
+                unsent_grants: VecDeque::new(),
+                full_until_us: 0,
+                is_severed: false,
+                held: Vec::new(),
+                last_arrival_us: 0,
+            });
         }
-        let now_us = self.events.now_us();
-        for at_us in self
-            .net
-            .send(now_us, from, to, &mut self.net_rng)
-            .into_iter()
-            .flatten()
-        {
-            let frame = frame.clone();
-            self.events.at(at_us, Event::Frame { to, from, frame });
+        self.send(socket, Packet::Connect);
+        socket
+    }
+
+    /// The failure, if any, of the link on which `socket` sends.
+    pub fn block_of(&self, socket: SocketId) -> Option<Block> {
+        let to = self.sockets[socket ^ 1].host?;
+        if self.hosts[to].boot_id.is_none() {
+            return Some(Block::Packets);
+        }
+        let from = self.sockets[socket].host?;
+        let hidden = self
+            .wrong_dirs
+            .is_undetectable(from, to)
+            .then_some(Block::Packets);
+        hidden.or(self.partitions.get(&(from, to)).copied())
+    }
+
+    pub fn send(&mut self, socket: SocketId, packet: Packet) {
+        if let Some(at_us) = self.send_unordered(socket, packet) {
+            self.sockets[socket].last_arrival_us = at_us;
         }
     }
 
-    pub(super) fn client(&mut self, client: usize, event: ClientEvent) {
-        let now_us = self.events.now_us();
+    /// Sends a packet that later packets may overtake. Returns its arrival time.
+    pub fn send_unordered(&mut self, socket: SocketId, packet: Packet) -> Option<Us> {
+        let (now_us, block) = (self.now_us(), self.block_of(socket));
+        let state = &mut self.sockets[socket];
+        if state.is_severed {
+            return None;
+        }
+        if block == Some(Block::Packets) || !state.held.is_empty() {
+            if state.held.is_empty() {
+                self.events
+                    .after(SEND_TIMEOUT_US, Event::SendTimeout(socket));
+            }
+            state.held.push((now_us, packet));
+            return None;
+        }
+        let at_us = state
+            .last_arrival_us
+            .max(now_us + self.plan.profile.draw_delay_us(&mut self.rng));
+        self.events.at(at_us, Event::Packet(socket ^ 1, packet));
+        Some(at_us)
+    }
+
+    pub fn send_timed_out(&mut self, socket: SocketId) {
+        let (now_us, state) = (self.now_us(), &mut self.sockets[socket]);
+        if state
+            .held
+            .first()
+            .is_some_and(|(since_us, _)| since_us + SEND_TIMEOUT_US <= now_us)
+        {
+            self.sever(socket);
+            self.deliver(socket, Packet::TimedOut);
+        }
+    }
+
+    /// Sends the held packets whose links work again.
+    pub fn resend_held(&mut self) {
+        for socket in 0..self.sockets.len() {
+            if !self.sockets[socket].held.is_empty()
+                && self.block_of(socket) != Some(Block::Packets)
+            {
+                for (_, packet) in std::mem::take(&mut self.sockets[socket].held) {
+                    self.send(socket, packet);
+                }
+            }
+        }
+    }
+
+    /// Drops all further packets of a connection. Each end notices after its own random delay.
+    pub fn sever(&mut self, socket: SocketId) {
+        for end in [socket, socket ^ 1] {
+            self.sockets[end].is_severed = true;
+            self.sockets[end].held.clear();
+            self.events.after(
+                self.rng.range(1, 1_000) * MS,
+                Event::Packet(end, Packet::TimedOut),
+            );
+        }
+    }
+
+    pub fn close(&mut self, socket: SocketId, notifies: bool) {
+        let state = &mut self.sockets[socket];
+        state.owner = Owner::Closed;
+        state.inbox.clear();
+        if let Some(process) = state
+            .host
+            .and_then(|host| self.hosts[host].process.as_mut())
+        {
+            for executor in &mut process.executors {
+                executor.sockets.retain(|open| *open != socket);
+            }
+        }
+        if notifies {
+            self.send(socket, Packet::End);
+        }
+    }
+
+    pub fn deliver(&mut self, socket: SocketId, packet: Packet) {
+        if let Packet::Data(bytes) = &packet {
+            self.event_log.record(xxh3_64(bytes));
+        }
+        match (self.sockets[socket].owner, packet) {
+            (Owner::Unconnected, Packet::Connect) => self.accept(socket),
+            (Owner::Closed, Packet::Data(_)) => self.send(socket, Packet::Reset),
+            (Owner::Closed | Owner::Unconnected, _) => self.sockets[socket].owner = Owner::Closed,
+            (Owner::Client { client, slot }, packet) => {
+                self.deliver_to_client(socket, client, slot, packet)
+            }
+            (_, packet) => {
+                self.sockets[socket].inbox.push_back(packet);
+                self.notify_owner(socket);
+            }
+        }
+    }
+
+    /// Wakes the executor that owns a server's socket.
+    pub fn notify_owner(&mut self, socket: SocketId) {
+        match (self.sockets[socket].host, self.sockets[socket].owner) {
+            (Some(host), Owner::Backlog(executor) | Owner::Shard(executor, _)) => {
+                self.wake(host, executor, self.now_us())
+            }
+            (Some(host), Owner::Peers(_)) => self.peer_socket_ready(host, socket),
+            _ => {}
+        }
+    }
+
+    /// Puts a new connection into the accept queue of the replica, or of a random listening shard.
+    fn accept(&mut self, socket: SocketId) {
+        let is_peer = self.sockets[socket ^ 1].host.is_some();
+        let process = self.sockets[socket]
+            .host
+            .and_then(|host| self.hosts[host].process.as_mut());
+        let listener = process.and_then(|process| {
+            let shards = process.shards.len();
+            let index = if is_peer {
+                shards
+            } else {
+                self.rng.index(shards)
+            };
+            let executor = &mut process.executors[index];
+            ((is_peer || executor.is_listening) && !executor.has_stopped)
+                .then_some((index, executor))
+        });
+        let Some((index, executor)) = listener else {
+            self.close(socket, false);
+            return self.send(socket, Packet::Reset);
+        };
+        executor.sockets.push(socket);
+        self.sockets[socket].owner = Owner::Backlog(index);
+        if is_peer {
+            self.send(socket, Packet::Accepted);
+        }
+        self.notify_owner(socket);
+    }
+
+    fn deliver_to_client(&mut self, socket: SocketId, client: usize, slot: usize, packet: Packet) {
+        match packet {
+            Packet::Accepted => self.client(client, ClientEvent::Opened(slot, socket)),
+            Packet::Data(bytes) => {
+                self.sockets[socket].partial.extend(bytes);
+                while let ParsedReply::Frame { reply, consumed } =
+                    parse_reply(&self.sockets[socket].partial)
+                {
+                    self.sockets[socket].partial.drain(..consumed);
+                    let reply = Reply::from(reply);
+                    self.checkers.reply_received(reply);
+                    self.client(client, ClientEvent::Reply(reply));
+                }
+            }
+            _ => {
+                self.close(socket, true);
+                self.client(client, ClientEvent::Closed(slot, socket));
+            }
+        }
+    }
+
+    pub fn client(&mut self, client: usize, event: ClientEvent) {
+        let (now_us, last_us) = (self.now_us(), self.plan.heal_at_us + LAST_REQUEST_US);
         let mut actions = Vec::new();
-        let last_us = self.plan.heal_at_us + LAST_REQUEST_US;
         self.clients[client].handle(now_us, last_us, event, &mut actions);
         for action in actions {
-            self.run_client_action(client, action);
-        }
-    }
-
-    pub(super) fn run_client_action(
-        &mut self,
-        client: usize,
-        action: crate::clients::ClientAction,
-    ) {
-        use crate::clients::ClientAction;
-        let now_us = self.events.now_us();
-        match action {
-            ClientAction::Timer(after_us, timer) => {
-                self.events.after(after_us, Event::Client(client, timer));
-            }
-            ClientAction::Connect(slot) => {
-                let node = self.addresses[slot].node;
-                self.connection_count += 1;
-                let connection = self.connection_count;
-                self.connections.insert(
-                    connection,
-                    Connection {
-                        client,
-                        slot,
-                        node,
-                        open_at_client: true,
-                    },
-                );
-                self.send_to_node(connection, ClientMessage::Open);
-            }
-            ClientAction::Send(connection, request) => {
-                self.checkers.sent(now_us, connection, &request);
-                self.trace(|| format!("client {client} on connection {connection}: {request}"));
-                self.send_to_node(connection, ClientMessage::Request(request));
-            }
-            ClientAction::Close(connection) => {
-                if let Some(connection) = self.connections.get_mut(&connection) {
-                    connection.open_at_client = false;
+            match action {
+                ClientAction::Timer(after_us, timer) => {
+                    self.events.after(after_us, Event::Client(client, timer))
                 }
-                self.send_to_node(connection, ClientMessage::Close);
-            }
-            ClientAction::Report(event) => {
-                self.trace(|| format!("client {client} {event}"));
-                self.checkers.client(now_us, &event);
-            }
-        }
-    }
-
-    pub(super) fn send_to_node(&mut self, connection: u32, payload: ClientMessage) {
-        let now_us = self.events.now_us();
-        let Some(&Connection { client, node, .. }) = self.connections.get(&connection) else {
-            return;
-        };
-        let endpoint = self.hosts.len() + client;
-        match self.net.send(now_us, endpoint, node, &mut self.net_rng)[0] {
-            Some(at_us) => self.events.at(at_us, Event::ToNode(connection, payload)),
-            None => self.break_connection(connection),
-        }
-    }
-
-    pub(super) fn send_to_client(&mut self, connection: u32, payload: NodeMessage) {
-        let now_us = self.events.now_us();
-        let Some(&Connection { client, node, .. }) = self.connections.get(&connection) else {
-            return;
-        };
-        let endpoint = self.hosts.len() + client;
-        match self.net.send(now_us, node, endpoint, &mut self.net_rng)[0] {
-            Some(at_us) => self.events.at(at_us, Event::ToClient(connection, payload)),
-            None => self.break_connection(connection),
-        }
-    }
-
-    /// Breaks a client connection. Each end notices after its own random delay.
-    pub(super) fn break_connection(&mut self, connection: u32) {
-        let seen_us = self.net_rng.range(10, 1_500) * MS;
-        self.close_at_client(connection, seen_us);
-        let seen_us = self.net_rng.range(10, 1_500) * MS;
-        self.events
-            .after(seen_us, Event::ToNode(connection, ClientMessage::Close));
-    }
-
-    pub(super) fn close_at_client(&mut self, connection: u32, min_delay_us: Us) {
-        let seen_us = min_delay_us + self.net_rng.range(1_000, 20_000);
-        self.events
-            .after(seen_us, Event::ToClient(connection, NodeMessage::Closed));
-    }
-
-    pub(super) fn deliver_to_node(&mut self, connection: u32, payload: ClientMessage) {
-        let Some(&Connection { node, .. }) = self.connections.get(&connection) else {
-            return;
-        };
-        if self.hosts[node].frozen {
-            self.deferred[node].push(Event::ToNode(connection, payload));
-            return;
-        }
-        let shard = self.rng.draw();
-        let Some(process) = &mut self.hosts[node].process else {
-            if matches!(payload, ClientMessage::Open) {
-                self.close_at_client(connection, 0);
-            }
-            return;
-        };
-        self.event_log
-            .record(&[11, u64::from(connection), self.events.now_us()]);
-        if matches!(payload, ClientMessage::Open) {
-            if process.stopping || !process.open {
-                return self.close_at_client(connection, 0);
-            }
-            let shard = (shard % process.shards.len() as u64) as u16;
-            process.connections.insert(connection, shard);
-        }
-        let Some(&shard) = process.connections.get(&connection) else {
-            return;
-        };
-        let message = match payload {
-            ClientMessage::Open => ToShard::Connected(connection),
-            ClientMessage::Request(request) => ToShard::Requested(connection, request),
-            ClientMessage::Close => {
-                process.connections.remove(&connection);
-                ToShard::Closed(connection)
-            }
-        };
-        let opened = matches!(message, ToShard::Connected(_));
-        if let ToShard::Requested(_, request) = &message {
-            let now_us = self.events.now_us();
-            let now_ms = self.hosts[node].clock.local_ms(now_us);
-            self.checkers
-                .arrived(now_us, now_ms, node, connection, request);
-        }
-        if let ToShard::Closed(_) = &message {
-            self.checkers.disconnected(connection);
-        }
-        if let Some(process) = &mut self.hosts[node].process {
-            process.shard_inbox[usize::from(shard)].push_back(message);
-        }
-        self.wake_shard(node, usize::from(shard));
-        if opened {
-            self.send_to_client(connection, NodeMessage::Opened);
-        }
-    }
-
-    pub(super) fn deliver_to_client(&mut self, connection: u32, payload: NodeMessage) {
-        let now_us = self.events.now_us();
-        let Some(entry) = self.connections.get_mut(&connection) else {
-            return;
-        };
-        if !entry.open_at_client {
-            return;
-        }
-        let Connection { client, slot, .. } = *entry;
-        self.event_log.record(&[12, u64::from(connection), now_us]);
-        let event = match payload {
-            NodeMessage::Opened => ClientEvent::Opened(slot, connection),
-            NodeMessage::Reply(reply) => {
-                if let Reply::LockReply(id, verdict) = reply {
-                    self.checkers
-                        .reply_received(now_us, connection, id, verdict);
+                ClientAction::Connect(slot) => {
+                    self.dial(None, Owner::Client { client, slot }, self.addresses[slot]);
                 }
-                ClientEvent::Reply(reply)
+                ClientAction::Send(socket, request) => {
+                    self.trace(|| format!("client {client} on socket {socket}: {request}"));
+                    self.send(socket, Packet::Data(request.encode()));
+                    self.checkers.sent(request);
+                }
+                ClientAction::Close(socket) => self.close(socket, true),
+                ClientAction::Report(view) => {
+                    self.trace(|| format!("client {client} {view}"));
+                    self.checkers.client(&view);
+                }
             }
-            NodeMessage::Closed => {
-                entry.open_at_client = false;
-                // The client's side of the connection is now closed; instruct the node to close its
-                // side.
-                self.send_to_node(connection, ClientMessage::Close);
-                ClientEvent::Closed(slot, connection)
-            }
-        };
-        self.client(client, event);
+        }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::events::Us;
 
-const MILLION: i128 = 1_000_000;
+const MILLION: i64 = 1_000_000;
 
 #[derive(Clone, Debug)]
 pub struct Clock {
@@ -14,7 +14,6 @@ pub struct Clock {
 
 impl Clock {
     /// Creates a clock that starts at `local_us` and gains `rate_ppm` microseconds per second.
-    #[must_use]
     pub fn new(local_us: Us, rate_ppm: i64) -> Self {
         Self {
             rate_ppm,
@@ -24,23 +23,16 @@ impl Clock {
     }
 
     /// The clock's reading at simulation time `now_us`.
-    #[must_use]
     pub fn local_us(&self, now_us: Us) -> Us {
-        let passed = i128::from(now_us.saturating_sub(self.since_us));
-        let local = passed * (MILLION + i128::from(self.rate_ppm)) / MILLION;
+        let passed = (now_us - self.since_us) as i64;
+        let local = passed * (MILLION + self.rate_ppm) / MILLION;
         self.local_us + u64::try_from(local).unwrap_or(0)
     }
 
-    #[must_use]
-    pub fn local_ms(&self, now_us: Us) -> u64 {
-        self.local_us(now_us) / 1_000
-    }
-
     /// The simulation time at which the clock reaches `local_ms`, or `now_us` if it already has.
-    #[must_use]
     pub fn when_us(&self, now_us: Us, local_ms: u64) -> Us {
         let ahead = (local_ms.saturating_mul(1_000)).saturating_sub(self.local_us(now_us));
-        let wait = i128::from(ahead) * MILLION / (MILLION + i128::from(self.rate_ppm));
+        let wait = ahead as i64 * MILLION / (MILLION + self.rate_ppm);
         now_us + u64::try_from(wait).unwrap_or(0) + u64::from(ahead > 0)
     }
 
@@ -64,7 +56,7 @@ mod tests {
         let mut clock = Clock::new(5_000_000, 500);
         assert_eq!(clock.local_us(1_000_000), 6_000_500);
         let when = clock.when_us(1_000_000, 7_000);
-        assert!(clock.local_ms(when) == 7_000 && clock.local_ms(when - 2_000) < 7_000);
+        assert!((7_000_000..7_000_010).contains(&clock.local_us(when)));
         let mut last = clock.local_us(1_000_000);
         for (step, rate) in [(1, -400), (2, 900), (3, 0)] {
             clock.set_rate(1_000_000 + step, rate);

@@ -50,7 +50,6 @@ impl<E> Default for Events<E> {
 }
 
 impl<E> Events<E> {
-    #[must_use]
     pub fn now_us(&self) -> Us {
         self.now_us
     }

@@ -8,7 +8,6 @@ pub struct Rng {
 }
 
 impl Rng {
-    #[must_use]
     pub fn new(seed: u64) -> Self {
         let mut x = seed;
         let mut next = || {
@@ -24,7 +23,6 @@ impl Rng {
     }
 
     /// Derives an independent stream, so that draws in one component do not affect another.
-    #[must_use]
     pub fn fork(&mut self, label: u64) -> Self {
         Self::new(self.draw() ^ label.wrapping_mul(0x9e37_79b9_7f4a_7c15))
     }
@@ -60,6 +58,19 @@ impl Rng {
     pub fn index(&mut self, len: usize) -> usize {
         assert!(len > 0, "cannot pick from an empty range");
         self.below(len as u64) as usize
+    }
+
+    pub fn bytes<const N: usize>(&mut self) -> [u8; N] {
+        std::array::from_fn(|_| self.draw() as u8)
+    }
+
+    /// How many of `len` bytes one read or write transfers: usually all, and otherwise at least one.
+    pub fn short_count(&mut self, len: usize) -> usize {
+        if len > 1 && self.chance(50) {
+            1 + self.index(len)
+        } else {
+            len
+        }
     }
 
     pub fn pick<'a, T>(&mut self, items: &'a [T]) -> &'a T {

@@ -1,0 +1,248 @@
+//! Passes the events of a node's replica to the checkers.
+
+use ticketing::replica::RaftEvent;
+use ticketing_raftlog::raft::{Output, Role};
+use ticketing_raftlog::{HardState, RecordRef};
+
+use super::history::{Change, Entry, Granted};
+use super::logs::ShadowLog;
+use super::{
+    Checkers, leader_append_only, leader_completeness, membership, quorums, replaced,
+    state_machine_safety, status,
+};
+use crate::host::{Process, node_id};
+use crate::plan::SECOND;
+
+impl Checkers {
+    pub fn started(&mut self, node: usize, hard_state: HardState, process: &Process) {
+        let log = process.replica.log();
+        let base = log.index().base().0;
+        self.logs[node] = ShadowLog::after(base, &self.history);
+        for location in log.batches() {
+            location
+                .entries()
+                .for_each(|(_, record)| self.appended(node, &record));
+        }
+        // Recovery syncs every entry that it keeps.
+        self.logs[node].written(log);
+        self.replaced.started(node, base, &self.history);
+        self.since_us.insert(node, self.now_us);
+        self.sets.started(node);
+        self.fifo.started(node);
+        self.state_sums.retain(|(of, _), _| *of != node);
+        self.hard_state(node, hard_state);
+        self.check("corruption", self.corruption.accepted(node));
+        if !log.has_capacity_for(1, 0) && !log.reserve().is_held() {
+            self.reached("starts with a full segment and no reserve");
+        }
+    }
+
+    /// Called when the term and vote of `node` become durable.
+    pub fn hard_state(&mut self, node: usize, hard_state: HardState) {
+        self.quorums.durable(node, hard_state);
+        let check = self.one_vote.durable(node, hard_state);
+        self.check("one vote", check);
+    }
+
+    /// Called after every turn. `is_running` is false if the turn ended with a fatal error.
+    pub fn replica_turn(
+        &mut self,
+        node: usize,
+        process: &Process,
+        events: &[RaftEvent],
+        is_running: bool,
+    ) {
+        self.logs[node].written(process.replica.log());
+        for event in events {
+            self.raft_event(node, event);
+            if is_running && matches!(event.output, Output::RoleChanged { .. }) {
+                self.check("status", status::published(node, process));
+            }
+        }
+        if process.replica.is_ready() {
+            self.ready
+                .entry(process.replica.core().term().0)
+                .or_insert((node, self.now_us));
+        }
+        if !self.is_delayed(node) && !process.flags.shutdown_requested() {
+            self.check("replaced", self.replaced.still_running(node, self.now_us));
+        }
+    }
+
+    fn raft_event(&mut self, node: usize, event: &RaftEvent) {
+        let (now_us, leads) = (self.now_us, event.role == Role::Leader);
+        match event.output {
+            Output::RoleChanged { role, term, .. } => {
+                self.moved.changed(node, now_us);
+                let config = self.logs[node].config();
+                self.check(
+                    "membership",
+                    membership::role_changed(node, node_id(node), role, config),
+                );
+                if role == Role::Leader {
+                    self.elected(node, term.0);
+                }
+            }
+            Output::ConfigChanged { .. } => {
+                self.moved.changed(node, now_us);
+                if leads {
+                    self.check(
+                        "membership",
+                        membership::appended(node, &self.logs[node], &self.history),
+                    );
+                }
+            }
+            Output::Truncate { from, .. } => {
+                self.reached("truncations");
+                self.logs[node].truncate(from.0);
+                self.check(
+                    "leader append-only",
+                    leader_append_only::truncated(node, from.0, leads),
+                );
+            }
+            Output::Reset { index, .. } => {
+                self.reached("snapshots installed");
+                self.logs[node] = ShadowLog::after(index.0, &self.history);
+                self.replaced
+                    .committed(node, index.0, true, now_us, &self.history);
+                self.since_us.insert(node, now_us);
+                self.check(
+                    "leader append-only",
+                    leader_append_only::truncated(node, 0, leads),
+                );
+            }
+            Output::Append { .. } => {
+                let mut records = &event.records[..];
+                while let Some((record, bytes)) = RecordRef::read(records) {
+                    self.appended(node, &record);
+                    records = &records[bytes..];
+                }
+            }
+            Output::Commit { up_to } => {
+                if leads {
+                    self.check("quorums", quorums::committed(node, up_to.0, &self.logs));
+                }
+                self.committed(node, up_to.0, event.term.0);
+                self.replaced
+                    .committed(node, up_to.0, false, now_us, &self.history);
+            }
+            _ => {}
+        }
+    }
+
+    fn elected(&mut self, node: usize, term: u64) {
+        self.reached("elections");
+        self.check(
+            "quorums",
+            self.quorums.leads(node, term, self.logs[node].config()),
+        );
+        self.check("replaced", replaced::leads(node, term, &self.history));
+        self.check("replaced", self.replaced.acts(node, "became leader"));
+        let check = self.election_safety.leads(node, term);
+        self.check("election safety", check);
+        self.check(
+            "leader completeness",
+            leader_completeness::leads(node, term, &self.logs[node], &self.history),
+        );
+    }
+
+    fn appended(&mut self, node: usize, record: &RecordRef<'_>) {
+        let &Entry {
+            index, term, chain, ..
+        } = self.logs[node].append(record);
+        let check = self
+            .log_matching
+            .appended(node, index, term, chain, self.now_us);
+        self.check("log matching", check);
+    }
+
+    /// Compares the node's committed entries with the history, and extends the history with the rest.
+    fn committed(&mut self, node: usize, up_to: u64, observed_term: u64) {
+        let known = up_to.min(self.history.last());
+        self.check(
+            "state machine safety",
+            state_machine_safety::committed(node, known, &self.logs[node], &self.history),
+        );
+        while let Some(entry) = self.logs[node].next_after(self.history.last()).cloned()
+            && entry.index <= up_to
+        {
+            match self.history.push(&entry, observed_term, self.now_us) {
+                Change::Granted(granted) => self.granted(entry.index, &granted),
+                Change::Released => self
+                    .handoff
+                    .removed(entry.index, entry.term, &entry.payload),
+                Change::Expired(token, granted) => {
+                    self.expired(
+                        token,
+                        &granted,
+                        (observed_term == entry.term).then_some(entry.term),
+                    );
+                }
+                Change::Config => {
+                    self.check("membership", membership::committed(self.history.configs()))
+                }
+                Change::None => {}
+            }
+        }
+    }
+
+    fn granted(&mut self, token: u64, granted: &Granted) {
+        self.reached(if granted.keys.len() > 1 {
+            "key sets granted"
+        } else {
+            "keys granted"
+        });
+        self.check(
+            "definite replies",
+            self.definite.granted(&granted.name, granted.lease_s, token),
+        );
+        if let Some(request) = self.attempts.get(&(granted.name.clone(), granted.lease_s))
+            && let Some(arrival) = self.fifo.arrival_order(*request)
+            && let Some(removal) = granted.after_removal
+            && self
+                .history
+                .at(removal)
+                .is_some_and(|removal| removal.term == granted.term)
+            && !self.sets.is_set_key(&granted.name)
+        {
+            self.check(
+                "lock handoff",
+                self.handoff.granted(token, removal, arrival),
+            );
+        }
+    }
+
+    /// `term` is the Expire's term, if the leader that proposed it also committed it.
+    fn expired(&mut self, token: u64, granted: &Granted, term: Option<u64>) {
+        self.reached(if granted.keys.len() > 1 {
+            "key sets expired"
+        } else {
+            "keys expired"
+        });
+        let leader = term.and_then(|term| self.ready.get(&term));
+        let leader =
+            leader.map(|&(node, ready_us)| (node, ready_us.max(self.commits_stall_until_us)));
+        if !self.clocks_jump {
+            self.check(
+                "early expiry",
+                self.leases.expired(token, granted, self.now_us, leader),
+            );
+        }
+        // The node that proposed a grant must release it if it is undelivered, unless the node has
+        // lost its state or left the cluster.
+        let proposer = self
+            .election_safety
+            .leader(granted.term)
+            .filter(|node| self.is_member(*node));
+        let since_us = proposer.and_then(|node| self.since_us.get(&node));
+        let proposed_us = self.log_matching.proposed_us(token, granted.term);
+        let alive = since_us
+            .zip(proposed_us)
+            .is_some_and(|(since, at)| *since < at);
+        let healed = self.now_us > self.heal_at_us + 5 * SECOND;
+        self.check(
+            "lost grants",
+            self.lost_grants.expired(token, granted, alive && healed),
+        );
+    }
+}

@@ -1,0 +1,255 @@
+//! Drives the production replica and its peer connections, in place of glommio.
+
+use std::io::ErrorKind;
+
+use ticketing::fatal::FatalError;
+use ticketing::peers::{self, ConnectionId};
+use ticketing::replica::{Action, DiskDone, RaftEvent};
+use ticketing_protocol::peer::hello::{DIALER_REPLY_LEN, HELLO_LEN, VERDICT_LEN};
+use ticketing_protocol::peer::{Body, Parsed, parse};
+use ticketing_raftlog::raft::Output;
+
+use super::sim::{Event, Sim};
+use super::transport::{Owner, Packet};
+use crate::checkers::identity;
+use crate::host::{SocketId, host_at, peer_address};
+use crate::plan::{Fault, MS};
+use crate::world::events::Us;
+use crate::world::network::Block;
+
+impl Sim {
+    pub fn run_replica(&mut self, host: usize) -> Result<(), FatalError> {
+        let (now, executor) = (
+            self.hosts[host].now(self.now_us()),
+            self.process(host).shards.len(),
+        );
+        for position in 0..self.process(host).executors[executor].sockets.len() {
+            let socket = self.process(host).executors[executor].sockets[position];
+            self.read_peer_socket(host, socket);
+        }
+        let replica = &mut self.process(host).replica;
+        let result = replica.turn(now);
+        let events = replica.take_raft_events();
+        self.observe_replica(host, &events, result.is_ok());
+        result?;
+
+        let has_installed = events
+            .iter()
+            .any(|event| matches!(event.output, Output::Reset { .. }));
+        if has_installed
+            && self.plan.faults.contains(&Fault::Kill)
+            && !self.faults_stopped()
+            && self.rng.chance(250)
+        {
+            self.checkers
+                .reached("crashes between installing a snapshot and dropping the log");
+            self.crash(host, self.plan.faults.contains(&Fault::PowerLoss));
+            return Ok(());
+        }
+        while let Some(action) = self.process(host).replica.poll_action() {
+            let mut delay_us = self.rng.range(self.plan.sync_us.0, self.plan.sync_us.1);
+            match action {
+                Action::Append(append) => {
+                    self.start_disk_op(host, if append.sync { delay_us } else { 1 }, || {
+                        append.run()
+                    });
+                }
+                Action::Disk(op) => {
+                    if self.rng.chance(100) {
+                        delay_us += self.rng.below(50 * MS);
+                    }
+                    self.start_disk_op(host, delay_us, || op.run());
+                }
+                Action::CloseSegment => {}
+            }
+        }
+        self.flush_peers(host);
+        let process = self.process(host);
+        process.executors[executor].has_stopped = process.replica.is_stopped();
+        Ok(())
+    }
+
+    fn observe_replica(&mut self, host: usize, events: &[RaftEvent], is_running: bool) {
+        let wrong_dir = self.wrong_dirs.kind_of(host);
+        for event in events {
+            self.trace(|| format!("node {host}: {:?}", event.output));
+            if let Output::RoleChanged { role, term, .. } = event.output {
+                self.checkers
+                    .check("identity", identity::role_changed(host, role, wrong_dir));
+                self.observe_for_scenario(host, role, term);
+            }
+        }
+        if let (Some(process), None) = (&self.hosts[host].process, wrong_dir) {
+            self.checkers
+                .replica_turn(host, process, events, is_running);
+        }
+    }
+
+    fn start_disk_op(
+        &mut self,
+        host: usize,
+        delay_us: Us,
+        op: impl FnOnce() -> DiskDone + 'static,
+    ) {
+        let (id, begin_us) = (
+            self.rng.draw(),
+            self.now_us().max(self.hosts[host].hung_until_us),
+        );
+        self.process(host).disk_ops.insert(id, Box::new(op));
+        self.events
+            .at(begin_us + delay_us, Event::DiskOp { host, id });
+    }
+
+    pub fn run_disk_op(&mut self, host: usize, id: u64) {
+        if let Some(process) = &mut self.hosts[host].process
+            && let Some(op) = process.disk_ops.remove(&id)
+        {
+            let done = op();
+            if let (Some(hard_state), None) = (done.hard_state(), self.wrong_dirs.kind_of(host)) {
+                self.checkers.hard_state(host, hard_state);
+            }
+            process.replica.disk_done(done);
+            let executor = process.shards.len();
+            self.wake(host, executor, self.now_us());
+        }
+    }
+
+    /// Reads a peer's bytes between turns, as the connection's task does in production.
+    pub fn peer_socket_ready(&mut self, host: usize, socket: SocketId) {
+        let (now_us, executor) = (self.now_us(), self.process(host).shards.len());
+        if now_us < self.process(host).executors[executor].stalled_until_us {
+            return self.wake(host, executor, now_us);
+        }
+        self.read_peer_socket(host, socket);
+        self.flush_peers(host);
+        self.schedule(host);
+    }
+
+    fn read_peer_socket(&mut self, host: usize, socket: SocketId) {
+        let (now_us, remote) = (self.now_us(), self.sockets[socket ^ 1].host);
+        let (state, machine) = (&mut self.sockets[socket], &mut self.hosts[host]);
+        if state.inbox.is_empty() && matches!(state.owner, Owner::Peers(_)) {
+            return;
+        }
+        let now_us = machine.clock.local_us(now_us);
+        let process = machine.process.as_mut().expect("a running process");
+        let id = match state.owner {
+            Owner::Peers(id) => id,
+            _ => process
+                .peers()
+                .accepted(now_us, remote.map(|host| peer_address(host).ip())),
+        };
+        state.owner = Owner::Peers(id);
+        process.peer_sockets.insert(id, socket);
+        let peers = process.peers();
+        while let Some(packet) = state.inbox.front_mut() {
+            match packet {
+                Packet::Data(bytes) => {
+                    let Some(buffer) = peers.read_buffer(id) else {
+                        return;
+                    };
+                    let count = self.rng.short_count(bytes.len().min(buffer.len()));
+                    buffer[..count].copy_from_slice(&bytes[..count]);
+                    peers.received(now_us, id, count);
+                    bytes.drain(..count);
+                    if !bytes.is_empty() {
+                        continue;
+                    }
+                }
+                Packet::Connect | Packet::Accepted => peers.connected(now_us, id),
+                Packet::End => peers.closed(now_us, id, ErrorKind::UnexpectedEof.into()),
+                Packet::Reset => peers.closed(now_us, id, ErrorKind::ConnectionRefused.into()),
+                Packet::TimedOut => peers.closed(now_us, id, ErrorKind::TimedOut.into()),
+            }
+            state.inbox.pop_front();
+        }
+    }
+
+    fn flush_peers(&mut self, host: usize) {
+        use peers::Action::{Close, Dial, Finish, Read, Write};
+        while let Some(action) = self
+            .process(host)
+            .replica
+            .peers_mut()
+            .and_then(peers::Peers::poll_action)
+        {
+            let (Dial(id, _) | Write(id) | Read(id) | Finish(id) | Close(id)) = action;
+            match (action, self.process(host).peer_sockets.get(&id).copied()) {
+                (Dial(_, address), _) => {
+                    let socket = self.dial(Some(host), Owner::Peers(id), host_at(address));
+                    let process = self.process(host);
+                    process.peer_sockets.insert(id, socket);
+                    process.executors[process.shards.len()].sockets.push(socket);
+                }
+                (_, None) => panic!("{action:?} follows the connection's Close"),
+                (Write(_), Some(socket)) => self.write_peer_socket(host, id, socket),
+                (Read(_), Some(socket)) => {
+                    // Every admission decision is followed by this action.
+                    self.check_admission(host, id, socket);
+                    self.read_peer_socket(host, socket);
+                }
+                (Finish(_), Some(socket)) => self.send(socket, Packet::End),
+                (Close(_), Some(socket)) => {
+                    self.process(host).peer_sockets.remove(&id);
+                    self.close(socket, true);
+                }
+            }
+        }
+    }
+
+    fn check_admission(&mut self, host: usize, id: ConnectionId, socket: SocketId) {
+        // A closed socket may belong to a process that ran on another data directory.
+        if let Some((_, verdict)) = self.process(host).peers().admission(id)
+            && let Some(peer) = self.sockets[socket ^ 1].host
+            && self.sockets[socket ^ 1].owner != Owner::Closed
+            && self.wrong_dirs.kind_of(host).is_none()
+        {
+            let check = identity::admission(host, peer, self.wrong_dirs.kind_of(peer), verdict);
+            self.checkers.check("identity", check);
+        }
+    }
+
+    /// Sends the handshake reliably, and applies the network's faults to each later frame.
+    fn write_peer_socket(&mut self, host: usize, id: ConnectionId, socket: SocketId) {
+        let peers = self.process(host).peers();
+        let output = peers.output(id).to_vec();
+        peers.written(id, output.len());
+        let handshake_bytes = [DIALER_REPLY_LEN, HELLO_LEN + VERDICT_LEN][socket % 2];
+        let sent_bytes = &mut self.sockets[socket].sent_bytes;
+        let (handshake, mut frames) = output.split_at(
+            handshake_bytes
+                .saturating_sub(*sent_bytes)
+                .min(output.len()),
+        );
+        *sent_bytes += output.len();
+        let mut ordered = handshake.to_vec();
+        let mut unordered = Vec::new();
+        while let Parsed::Frame { frame, consumed } = parse(frames) {
+            let bytes = frames.split_off(..consumed).unwrap_or_default();
+            let profile = &self.plan.profile;
+            if matches!(frame.body, Body::Alive | Body::Addresses(_)) {
+                ordered.extend(bytes);
+            } else if self.block_of(socket) != Some(Block::Frames)
+                && !self.scenario_drops(self.sockets[socket ^ 1].host, &frame)
+                && !self.rng.chance(profile.lose_per_mille)
+            {
+                match profile.reorders {
+                    true => unordered.push(bytes),
+                    false => ordered.extend(bytes),
+                }
+                unordered.extend(
+                    self.rng
+                        .chance(profile.duplicate_per_mille)
+                        .then_some(bytes),
+                );
+            }
+        }
+        assert!(frames.is_empty(), "node {host} sent a malformed frame");
+        if !ordered.is_empty() {
+            self.send(socket, Packet::Data(ordered));
+        }
+        for bytes in unordered {
+            self.send_unordered(socket, Packet::Data(bytes.to_vec()));
+        }
+    }
+}

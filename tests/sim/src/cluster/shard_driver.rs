@@ -1,0 +1,234 @@
+//! Drives the production shards and their client connections, in place of glommio.
+
+use ticketing::channels::messages::{Committed, FromReplica};
+use ticketing::fatal::FatalError;
+use ticketing::locks::Command;
+use ticketing::shard::{Action, ConnectionId, Event, Message, Shard};
+use ticketing_protocol::{ParsedReply, parse_reply};
+
+use super::faults::STALE_TOKEN;
+use super::sim::{self, Sim};
+use super::transport::{Owner, Packet};
+use crate::host::SocketId;
+use crate::messages::{Reply, Verdict};
+
+/// A host and one of its shards.
+type At = (usize, usize);
+
+impl Sim {
+    pub fn run_shard(&mut self, host: usize, shard: usize) -> Result<(), FatalError> {
+        let at = (host, shard);
+        for socket in self.process(host).executors[shard].sockets.clone() {
+            self.poll_client_socket(at, socket)?;
+        }
+        while let Some(message) = self.shard(at).next_message() {
+            self.handle_message(at, message)?;
+            if self.rng.chance(30) {
+                // The core is preempted in mid-turn, so other cores' messages arrive during it.
+                self.wake(host, shard, self.now_us());
+                return Ok(());
+            }
+        }
+        let now_us = self.hosts[host].clock.local_us(self.now_us());
+        self.shard(at).tick(now_us);
+        while let Some(action) = self.shard(at).poll_action() {
+            match action {
+                Action::Listen => self.process(host).executors[shard].is_listening = true,
+                Action::Stopped => self.process(host).executors[shard].has_stopped = true,
+                Action::ResumeReading(_) => self.wake(host, shard, self.now_us()),
+                Action::Write(id) | Action::Close(id) => match self.socket_of(at, id) {
+                    Some(socket) if action == Action::Write(id) => {
+                        self.write_replies(at, id, socket)?
+                    }
+                    Some(socket) => self.close_client_socket(at, id, socket)?,
+                    None => {}
+                },
+            }
+        }
+        Ok(())
+    }
+
+    fn shard(&mut self, (host, shard): At) -> &mut Shard {
+        &mut self.process(host).shards[shard]
+    }
+
+    fn socket_of(&self, (host, shard): At, id: ConnectionId) -> Option<SocketId> {
+        let mut sockets = self.hosts[host].process.as_ref()?.executors[shard]
+            .sockets
+            .iter()
+            .copied();
+        sockets.find(|socket| self.sockets[*socket].owner == Owner::Shard(shard, id))
+    }
+
+    /// Passes a message to the shard. An injected Expire is presented as another node's proposal,
+    /// because the lock table knows which commands it has proposed itself.
+    fn handle_message(&mut self, at: At, message: Message) -> Result<(), FatalError> {
+        let is_injected = |payload: &[u8]| {
+            matches!(
+                Command::decode(payload),
+                Ok(Command::Expire {
+                    token: STALE_TOKEN,
+                    ..
+                })
+            )
+        };
+        match message {
+            Message::Replica(FromReplica::Dropped { commands, .. })
+                if commands.iter().any(|command| is_injected(command)) =>
+            {
+                Ok(())
+            }
+            Message::Replica(FromReplica::Committed(all)) if all.own => {
+                let is_own = |offset| !is_injected(all.buffer.record(offset).payload);
+                let mut runs = all
+                    .records
+                    .chunk_by(|a, b| is_own(a.offset) == is_own(b.offset));
+                runs.try_for_each(|records| {
+                    let (buffer, own, records) = (
+                        all.buffer.clone(),
+                        is_own(records[0].offset),
+                        records.to_vec(),
+                    );
+                    let committed = FromReplica::Committed(Committed {
+                        buffer,
+                        own,
+                        records,
+                        ..all
+                    });
+                    self.handle_event(at, Event::Message(Message::Replica(committed)))
+                })
+            }
+            message => self.handle_event(at, Event::Message(message)),
+        }
+    }
+
+    fn handle_event(&mut self, (host, shard): At, event: Event<'_>) -> Result<(), FatalError> {
+        if let Event::Message(message) = &event {
+            self.trace(|| match message {
+                Message::Replica(FromReplica::Committed(c)) => {
+                    let indexes: Vec<_> = c
+                        .records
+                        .iter()
+                        .map(|r| c.buffer.record(r.offset).index.0)
+                        .collect();
+                    format!("node {host} shard {shard} applies {indexes:?}")
+                }
+                _ => format!("node {host} shard {shard}: {message:?}"),
+            });
+        }
+        let now_us = self.hosts[host].clock.local_us(self.now_us());
+        let process = self.hosts[host]
+            .process
+            .as_mut()
+            .expect("a running process");
+        if self.wrong_dirs.kind_of(host).is_some() {
+            return process.shards[shard].handle(now_us, event);
+        }
+        let waiters = self
+            .checkers
+            .before_shard_event(host, process, shard, &event);
+        process.shards[shard].handle(now_us, event)?;
+        self.checkers
+            .after_shard_event(host, process, shard, waiters);
+        Ok(())
+    }
+
+    fn poll_client_socket(&mut self, at: At, socket: SocketId) -> Result<(), FatalError> {
+        let Owner::Shard(_, id) = self.sockets[socket].owner else {
+            self.accept_client(at, socket);
+            return Ok(());
+        };
+        let state = &self.sockets[socket];
+        if state.sent_bytes < state.observed_bytes {
+            self.write_replies(at, id, socket)?;
+        }
+        while self.shard(at).wants_read(id)
+            && let Some(packet) = self.sockets[socket].inbox.pop_front()
+        {
+            let Packet::Data(bytes) = packet else {
+                return self.close_client_socket(at, id, socket);
+            };
+            let process = self.hosts[at.0]
+                .process
+                .as_ref()
+                .expect("a running process");
+            self.checkers.arrived(at.0, process, at.1, socket, &bytes);
+            for part in bytes.chunks(self.rng.short_count(bytes.len())) {
+                self.handle_event(at, Event::Bytes(id, part))?;
+            }
+        }
+        Ok(())
+    }
+
+    fn accept_client(&mut self, at: At, socket: SocketId) {
+        if !self.shard(at).admit() {
+            self.close(socket, true);
+        } else if !self.sockets[socket].inbox.is_empty() {
+            self.shard(at).handshake_failed();
+            self.close(socket, true);
+        } else {
+            let now_us = self.hosts[at.0].clock.local_us(self.now_us());
+            self.sockets[socket].owner = Owner::Shard(at.1, self.shard(at).connect(now_us));
+            self.send(socket, Packet::Accepted);
+        }
+    }
+
+    fn write_replies(
+        &mut self,
+        at: At,
+        id: ConnectionId,
+        socket: SocketId,
+    ) -> Result<(), FatalError> {
+        let (now_us, (host, shard)) = (self.now_us(), at);
+        let process = self.hosts[host]
+            .process
+            .as_ref()
+            .expect("a running process");
+        let (output, state) = (process.shards[shard].output(id), &mut self.sockets[socket]);
+        while let Some(unseen @ [_, ..]) = output.get(state.observed_bytes - state.sent_bytes..) {
+            let ParsedReply::Frame { reply, consumed } = parse_reply(unseen) else {
+                panic!("node {host} sent a malformed reply");
+            };
+            self.event_log
+                .trace(now_us, || format!("node {host} replies {reply:?}"));
+            state.observed_bytes += consumed;
+            if let Reply::LockReply(request, verdict) = reply.into() {
+                self.checkers.replied(host, process, request, verdict);
+                if let Verdict::Acquired { token } = verdict {
+                    state.unsent_grants.push_back((state.observed_bytes, token));
+                }
+            }
+        }
+        let count = if now_us < state.full_until_us {
+            0
+        } else {
+            self.rng.short_count(output.len())
+        };
+        if 0 < count && count < output.len() {
+            self.events.after(100, sim::Event::Writable(socket));
+        }
+        state.sent_bytes += count;
+        while let Some((_, token)) = state
+            .unsent_grants
+            .pop_front_if(|(end, _)| *end <= state.sent_bytes)
+        {
+            self.checkers.grant_written(token);
+        }
+        if count > 0 {
+            self.send(socket, Packet::Data(output[..count].to_vec()));
+        }
+        self.handle_event(at, Event::Written(id, count))
+    }
+
+    fn close_client_socket(
+        &mut self,
+        at: At,
+        id: ConnectionId,
+        socket: SocketId,
+    ) -> Result<(), FatalError> {
+        self.trace(|| format!("node {} closes socket {}", at.0, socket ^ 1));
+        self.checkers.disconnected(socket);
+        self.close(socket, true);
+        self.handle_event(at, Event::Closed(id))
+    }
+}
