@@ -18,7 +18,7 @@ enum FromReplica {
     Apply(u64, Vec<u8>),
     Dropped(Vec<u8>, ProposalOutcome),
     Ready,
-    SteppedDown,
+    SteppedDown { planned: bool },
 }
 
 /// A client request and its reply.
@@ -319,12 +319,11 @@ impl Node {
                 self.terms[at] += 1;
                 table.set_ready(self.now_ms);
             }
-            FromReplica::SteppedDown => {
+            FromReplica::SteppedDown { planned } => {
                 self.terms[at] += 1;
-                // Every second step-down is a leadership transfer.
-                match self.terms[at] % 4 {
-                    0 => table.step_down_planned(self.now_ms, &mut self.out),
-                    _ => table.step_down(self.now_ms, &mut self.out),
+                match planned {
+                    true => table.step_down_planned(self.now_ms, &mut self.out),
+                    false => table.step_down(self.now_ms, &mut self.out),
                 }
             }
         }
@@ -341,11 +340,16 @@ impl Node {
 
     /// Steps down. Each shard learns of it when its message is delivered.
     pub fn step_down(&mut self) {
+        self.lose_leadership(false);
+    }
+
+    /// Steps down, as after a leadership transfer if `planned`.
+    pub fn lose_leadership(&mut self, planned: bool) {
         assert!(self.leads());
         self.term += 1;
         self.open.append(&mut self.proposed);
         for channel in &mut self.from_replica {
-            channel.push_back(FromReplica::SteppedDown);
+            channel.push_back(FromReplica::SteppedDown { planned });
         }
     }
 

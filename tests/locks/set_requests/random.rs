@@ -72,7 +72,7 @@ fn run(seed: u64, changes_leader: bool) -> usize {
             90..94 => node.pass(rng.u64(..300)),
             94..97 => node.settle(),
             _ if !changes_leader => {}
-            97 if node.leads() => node.step_down(),
+            97 if node.leads() => node.lose_leadership(rng.bool()),
             97 => {
                 let mut is_truncated = false;
                 for _ in 0..rng.u64(..8) {
