@@ -101,6 +101,9 @@ pub const PEER_ADDRESSES_MAX: usize = 32;
 /// after this long without contact with a majority.
 pub const ELECTION_MS: u64 = 300;
 
+/// Delay before disconnecting a removed peer, so that a removed leader can transfer leadership.
+pub const REMOVED_PEER_CLOSE_MS: u64 = 1_000;
+
 /// Delay before a replaced leader exits, so that its last messages reach its successor.
 pub const REMOVED_LEADER_EXIT_DELAY_MS: u64 = 50;
 

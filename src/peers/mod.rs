@@ -28,7 +28,9 @@ use ticketing_raftlog::raft::{Config, EntryId};
 use ticketing_raftlog::{ClusterId, LogIndex, NodeId, PeersFile, Reserve, Term};
 
 use crate::channels::Doorbell;
-use crate::limits::{PEER_ALIVE_MS, PEER_CONNECT_TIMEOUT, PEER_INPUT_BYTES, PEER_OUTPUT_BYTES};
+use crate::limits::{
+    PEER_ALIVE_MS, PEER_CONNECT_TIMEOUT, PEER_INPUT_BYTES, PEER_OUTPUT_BYTES, REMOVED_PEER_CLOSE_MS,
+};
 use crate::security::shared::Shared;
 use crate::security::token::Tokens;
 
@@ -120,6 +122,8 @@ pub struct Peers {
     event_bytes: usize,
     actions: VecDeque<Action>,
     now_ms: u64,
+    // When the last membership change committed.
+    committed_ms: u64,
     // No timer expires before this time.
     deadline_ms: Option<u64>,
     ended: bool,
@@ -148,6 +152,7 @@ impl Peers {
             event_bytes: 0,
             actions: VecDeque::new(),
             now_ms: now_us / 1_000,
+            committed_ms: 0,
             deadline_ms: None,
             ended: false,
         };
@@ -163,11 +168,18 @@ impl Peers {
             return;
         }
         for id in self.select(|connection| connection.deadline_ms <= now_ms) {
-            let connection = self.connection(id);
-            if connection.admitted().is_none() {
+            let Some(node) = self.connection(id).admitted() else {
                 self.close(id, &CloseReason::TimedOut);
                 continue;
+            };
+            // A node can miss the commit of its own removal. It then learns of it by being refused.
+            if now_ms >= self.committed_ms + REMOVED_PEER_CLOSE_MS
+                && self.was_removed(node) == Some(true)
+            {
+                self.close(id, &CloseReason::Evicted);
+                continue;
             }
+            let connection = self.connection(id);
             // Align the keepalives of all connections, so that they share one wake-up.
             connection.deadline_ms = (now_ms + 1).next_multiple_of(PEER_ALIVE_MS);
             if connection.output.unsent().is_empty() {
@@ -247,6 +259,7 @@ impl Peers {
 
     /// Records the members removed by the committed change from `before` to `now`.
     pub fn committed(&mut self, before: Config, now: Config) {
+        self.committed_ms = self.now_ms;
         self.store.committed(&before, &now, self.now_ms);
         self.wake_at(self.store.due_ms());
     }
