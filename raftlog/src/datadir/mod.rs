@@ -486,10 +486,11 @@ pub(crate) fn make_dir(fs: &Fs, dir: &Path) -> io::Result<()> {
     match fs.create_dir(dir) {
         Ok(()) => fs.sync_dir(parent_of(dir)),
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-            if fs.stat(dir)?.is_dir {
-                Ok(())
-            } else {
-                Err(io::ErrorKind::NotADirectory.into())
+            match fs.stat(dir) {
+                Ok(stat) if stat.is_dir => Ok(()),
+                Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+                // A file, or a dangling symbolic link.
+                _ => Err(io::ErrorKind::NotADirectory.into()),
             }
         }
         Err(error) => Err(error),
