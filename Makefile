@@ -53,7 +53,7 @@ fix: ## Apply clippy's fixes, format, regenerate the config reference, then veri
 	@scripts/fix.sh
 	@$(MAKE) --no-print-directory verify
 
-coverage: ## Measure test coverage of Raft and recovery (needs cargo-llvm-cov)
+coverage: ## Measure test coverage of the shard, replica and log (needs cargo-llvm-cov)
 	@scripts/coverage.sh
 
 ## Fault testing (docs/internals/testing.md)

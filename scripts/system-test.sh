@@ -69,13 +69,13 @@ powercut-nosync) # Checks that make powercut fails if the server does not sync; 
 sim)
 	build_debug --bin sim
 	[ -z "${SEED:-}" ] || exec "$debug/sim" --seed "$SEED"
-	"$debug/sim" --seeds tests/sim/seeds.txt --count "${COUNT:-200}" --from "${FROM:-$(date +%s)}"
+	"$debug/sim" --count "${COUNT:-200}" --from "${FROM:-$(date +%s)}"
 	;;
 sim-determinism) # Checks that seeds replay identically in debug and release builds
 	build_debug --bin sim
 	build_release --bin sim
 	for profile in debug release; do
-		"$target/$profile/sim" --hashes --seeds tests/sim/seeds.txt --count 60 --from 1 >"$target/sim-$profile.txt"
+		"$target/$profile/sim" --hashes --count 60 --from 1 >"$target/sim-$profile.txt"
 	done
 	cmp "$target"/sim-{debug,release}.txt
 	echo "$(wc -l <"$target/sim-debug.txt") seeds have the same event-log hash in both builds"

@@ -25,7 +25,7 @@ use ticketing_protocol::peer::{Body, Frame};
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::peers::{Incarnation, ProcessId, Reason};
 use ticketing_raftlog::raft::{Config, EntryId};
-use ticketing_raftlog::{ClusterId, LogIndex, NodeId, PeersFile, Reserve, Term};
+use ticketing_raftlog::{ClusterId, LogIndex, NodeId, PeersFile, Reserve, Term, bug};
 
 use crate::channels::Doorbell;
 use crate::limits::{
@@ -175,6 +175,7 @@ impl Peers {
             // A node can miss the commit of its own removal. It then learns of it by being refused.
             if now_ms >= self.committed_ms + REMOVED_PEER_CLOSE_MS
                 && self.was_removed(node) == Some(true)
+                && !bug::injected("KeepsRemovedPeers")
             {
                 self.close(id, &CloseReason::Evicted);
                 continue;

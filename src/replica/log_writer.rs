@@ -257,13 +257,13 @@ impl LogWriter {
         &mut self,
         now: Now,
         batch: BatchBuilder,
-        is_replicated: bool,
+        is_read_early: bool,
         epoch: Epoch,
         actions: &mut Actions,
     ) {
-        // Copy the records only if replication or the entry cache needs them. Otherwise shards read
-        // them from the mapped segment.
-        let entries = (is_replicated || self.tail.keeps_recent()).then(|| Entries {
+        // Copy the records only if they are read before the write completes, or cached. Otherwise
+        // shards read them from the mapped segment.
+        let entries = (is_read_early || self.tail.keeps_recent()).then(|| Entries {
             first: batch.first_index(),
             count: batch.entries(),
             records: bytes::Bytes::copy_from_slice(batch.record_bytes()),

@@ -196,7 +196,7 @@ impl Replica {
                 .admin
                 .change_ended(Some(reason), &self.core),
             Output::TransferEnded { result } => {
-                if result == TransferResult::SteppedDown {
+                if result == TransferResult::SteppedDown && !bug::injected("DrainFailsReleases") {
                     self.dispatcher.broadcast(|| FromReplica::Transferred);
                 }
                 cluster::of(&mut self.cluster)
@@ -231,11 +231,11 @@ impl Replica {
             AppendKind::Commands => match std::mem::replace(payload, Payload::None) {
                 Payload::Ahead(entries) if entries.first == first => entries,
                 Payload::Batch(batch) if batch.first_index() == first => {
-                    let is_replicated = self.cluster.is_some();
+                    let is_read_early = self.cluster.is_some() || self.trace.is_some();
                     return self.writer.write_proposals(
                         self.now,
                         batch,
-                        is_replicated,
+                        is_read_early,
                         epoch,
                         &mut self.actions,
                     );

@@ -155,7 +155,7 @@ impl Shard {
     /// # Errors
     /// A committed entry or a snapshot is corrupt.
     pub fn handle(&mut self, now_us: u64, event: Event<'_>) -> Result<(), FatalError> {
-        if !(bug::injected("StaleClock") && matches!(event, Event::Message(_))) {
+        if !(bug::injected("StaleClock") && matches!(event, Event::Message(Message::Replica(_)))) {
             self.now_us = now_us;
         }
         match event {

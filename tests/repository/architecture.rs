@@ -118,9 +118,26 @@ fn pure_modules_are_deterministic() {
         "raftlog/src/recovery/scan.rs",
         "raftlog/src/snapshot/format.rs",
         "raftlog/src/wal/planner.rs",
-        "tests/sim/src/node",
     ] {
         forbid(path, IMPURE, "this module must be deterministic");
+    }
+    for path in ["src/replica", "src/peers"] {
+        let words = [
+            "Instant",
+            "SystemTime",
+            "getrandom",
+            "HashMap",
+            "thread",
+            "async",
+            "std::fs",
+            "runtime",
+            "process::exit",
+        ];
+        forbid(
+            path,
+            &words,
+            "the simulator must be able to run this module",
+        );
     }
     forbid(
         "protocol/src",
@@ -187,9 +204,11 @@ fn imports_go_one_way() {
 #[test]
 fn server_modules_have_no_import_cycles() {
     // Each module may import only those listed before it.
-    const LAYERS: [&str; 13] = [
+    const LAYERS: [&str; 15] = [
         "locks",
         "limits.rs",
+        "fatal.rs",
+        "disk.rs",
         "metrics",
         "channels",
         "runtime",

@@ -197,7 +197,7 @@ impl SetRequests {
 
 /// The set's keys with their positions, in ascending order so that two sets cannot deadlock.
 fn reservation_order(number: u32, keys: KeySet<'_>) -> impl Iterator<Item = (usize, &[u8])> {
-    let start = usize::from(bug::injected("ReservesOutOfOrder") && number % 2 == 1);
+    let start = 2 * usize::from(bug::injected("ReservesOutOfOrder") && number % 2 == 1);
     let all = || keys.iter().enumerate();
     all().skip(start).chain(all().take(start))
 }

@@ -533,7 +533,11 @@ impl Client {
             (State::Acquiring, Verdict::Moved(_) | Verdict::NoLeader) => {
                 task.state = State::Pending;
                 let pause_us = match verdict {
-                    Verdict::Moved(Some(_)) => 1,
+                    Verdict::Moved(Some(slot))
+                        if matches!(self.links[usize::from(slot)].0, Link::Open(_)) =>
+                    {
+                        MS
+                    }
                     _ => self.rng.range(50, 400) * MS,
                 };
                 actions.push(ClientAction::Timer(pause_us, id));

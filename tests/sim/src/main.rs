@@ -1,6 +1,5 @@
 //! The simulator's command line.
 
-use std::path::PathBuf;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
@@ -18,9 +17,6 @@ struct Options {
     /// Run one seed and print its events and the servers' logs
     #[arg(long)]
     seed: Option<u64>,
-    /// Run the seeds listed in this file
-    #[arg(long)]
-    seeds: Option<PathBuf>,
     /// Run this many consecutive seeds
     #[arg(long, default_value_t = 0)]
     count: u64,
@@ -69,18 +65,9 @@ fn replay(seed: u64, focus: Focus) -> Result<(), String> {
 }
 
 fn run_seeds(options: &Options) -> Result<(), String> {
-    let mut seeds = Vec::new();
-    if let Some(file) = &options.seeds {
-        let in_file = |error: &dyn std::error::Error| format!("{}: {error}", file.display());
-        let text = std::fs::read_to_string(file).map_err(|error| in_file(&error))?;
-        for seed in text
-            .lines()
-            .filter_map(|line| line.split('#').next()?.split_whitespace().next())
-        {
-            seeds.push(seed.parse().map_err(|error| in_file(&error))?);
-        }
-    }
-    seeds.extend((0..options.count).map(|n| options.from.wrapping_add(n)));
+    let seeds: Vec<u64> = (0..options.count)
+        .map(|n| options.from.wrapping_add(n))
+        .collect();
     let (started, mut coverage, mut failed) = (Instant::now(), Coverage::new(), 0);
     in_parallel(
         &seeds,

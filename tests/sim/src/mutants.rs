@@ -28,7 +28,7 @@ pub const MUTANTS: &[Mutant] = &[
     ("GrantsAfterTimedOut", Focus::Any),
     // A grant whose requester is gone is left to expire.
     ("KeepsAbandonedGrants", Focus::Partitions),
-    // Some key sets reserve their keys in reverse order, which can deadlock.
+    // Some key sets reserve their keys out of order, which can deadlock.
     ("ReservesOutOfOrder", Focus::KeySets),
     // A key set is acknowledged before all of its shards have applied the grant.
     ("RepliesBeforeAllApplied", Focus::KeySets),
@@ -50,8 +50,12 @@ pub const MUTANTS: &[Mutant] = &[
     ("OrphansForgotten", Focus::Partitions),
     // Every election restarts all leases.
     ("LeaseRestarted", Focus::Maintenance),
-    // A shard handles a message with its previous clock reading, so a lease can expire early.
+    // A shard applies entries with its previous clock reading, so a lease can expire early.
     ("StaleClock", Focus::Stalls),
+    // Releases in flight during a leadership transfer get Indeterminate.
+    ("DrainFailsReleases", Focus::Maintenance),
+    // A removed node stays connected, so it never learns of a removal whose commit it missed.
+    ("KeepsRemovedPeers", Focus::Membership),
     // A joining node serves clients before its promotion to voter has committed.
     ("JoiningNodeServesEarly", Focus::Membership),
     // A node keeps running after it has been replaced.

@@ -67,17 +67,11 @@ pub fn release(
                  holds an overlapping set of keys"
             ))
         }
-        Verdict::GroupMismatch
-            if other.is_none_or(|g| {
-                g.ended
-                    .is_some_and(|(_, ended_us, _)| ended_us < arrived_us)
-            }) =>
-        {
-            Err(format!(
-                "release of {key} got GroupMismatch, which requires token {token} to hold a \
+        // A deposed leader may not know that the grant has ended, but the request is wrong anyway.
+        Verdict::GroupMismatch if other.is_none() => Err(format!(
+            "release of {key} got GroupMismatch, which requires token {token} to hold a \
                  different but overlapping set of keys, and it does not"
-            ))
-        }
+        )),
         Verdict::NotFound
             if granted.is_some_and(|g| g.ended.is_none() && g.at_us <= arrived_us) =>
         {

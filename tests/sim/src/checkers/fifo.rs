@@ -49,8 +49,9 @@ impl Fifo {
             .map_err(|others| format!("request {request} got token {token} out of order: {others}"))
     }
 
-    /// Forgets the key sets of a restarted node, because its shards reuse set IDs.
+    /// Forgets the wait queues of a restarted node.
     pub fn started(&mut self, node: usize) {
+        self.granted.retain(|(id, _), _| *id != node);
         self.sets.retain(|(id, ..), _| *id != node);
     }
 

@@ -26,7 +26,7 @@ impl OneHolder {
             .find(|other| !self.release_requested.contains(other))
             .copied();
         holders.insert(token, until_us);
-        match other {
+        match other.filter(|_| !self.release_requested.contains(&token)) {
             Some(other) => Err(format!(
                 "{} is held with tokens {other} and {token} at the same time",
                 String::from_utf8_lossy(key)

@@ -67,11 +67,13 @@ impl Sim {
                 self.checkers.commits_stall(until_us);
             }
             Fault::Full => {
-                let free_bytes = rng.below(3 * u64::from(self.plan.segment_bytes)) * rng.below(2);
-                machine.disk.set_capacity(
-                    rng.chance(700)
-                        .then(|| machine.disk.used_bytes() + free_bytes),
-                );
+                // A capacity below the usage models another program that takes any space freed.
+                let range = 3 * u64::from(self.plan.segment_bytes);
+                let capacity =
+                    (machine.disk.used_bytes() + rng.below(2 * range)).saturating_sub(range);
+                machine
+                    .disk
+                    .set_capacity(rng.chance(700).then_some(capacity));
                 self.checkers.commits_stall(self.plan.heal_at_us);
             }
             Fault::ClockJump => machine.clock.jump(rng.range(1, 20) * SECOND),

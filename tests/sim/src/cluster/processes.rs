@@ -8,6 +8,7 @@ use std::task::{Context, Waker};
 use ticketing::fatal::{Fatal, FatalError};
 
 use super::sim::{Event, Sim};
+use super::transport::Owner;
 use crate::host::{Process, Status};
 use crate::plan::{Fault, MS};
 use crate::world::events::Us;
@@ -80,6 +81,10 @@ impl Sim {
                 .iter()
                 .flat_map(|executor| &executor.sockets)
             {
+                if power_lost && matches!(self.sockets[socket].owner, Owner::Backlog(_)) {
+                    // The client's handshake times out.
+                    self.sever(socket);
+                }
                 self.close(socket, !power_lost);
             }
             // Each disk operation in progress gets through a random number of its steps.
