@@ -62,6 +62,10 @@ impl Sim {
                 self.checkers.reached("exits on an I/O error");
                 self.restart_later(host);
             }
+            // Only the first start on a data directory needs free space.
+            Fatal::DataDir if error.message.contains("incarnation: No space") => {
+                self.restart_later(host)
+            }
             Fatal::Corrupt => {
                 machine.status = Status::Corrupt;
                 self.checkers.refused(host, &error.message);
