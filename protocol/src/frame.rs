@@ -39,6 +39,9 @@ pub enum Malformed {
     /// A reply carries an error code that does not exist.
     #[error("unknown error code {0}")]
     UnknownErrorCode(u8),
+    /// The named field of an extension frame is out of range.
+    #[error("invalid {0} in an extension frame")]
+    InvalidField(&'static str),
 }
 
 /// The shortest and longest body of one kind of frame, in bytes.

@@ -45,7 +45,10 @@
 //!
 //! [`Parsed::Malformed`] means that the connection must be closed. [`Refused`] is a well-formed
 //! frame with an invalid value and gets an error reply. See [`request`] and [`limits`].
+//!
+//! The [`extension`] adds owners, cancellation and resumption.
 
+pub mod extension;
 mod frame;
 pub mod handshake;
 mod key;

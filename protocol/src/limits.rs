@@ -84,6 +84,26 @@ pub const REPLY_BODY_MAX: usize = REPLY_TOKEN_BODY;
 /// Longest reply frame, header included.
 pub const REPLY_FRAME_MAX: usize = HEADER_BYTES + REPLY_BODY_MAX;
 
+/// Longest client name in a Hello.
+pub const CLIENT_NAME_MAX_BYTES: usize = 64;
+/// Maximum wait time of an extended acquire, in milliseconds.
+pub const WAIT_MS_MAX: u32 = WAIT_S_MAX as u32 * 1000;
+/// Fixed part of a Hello body: version, client id.
+pub const HELLO_FIXED_BYTES: usize = 1 + 16;
+/// Fixed part of an extended acquire: request id, acquire id, attempt, sequence number, wait, lease.
+pub const EXT_ACQUIRE_FIXED_BYTES: usize = U64_BYTES + U64_BYTES + 4 + 16 + 4 + 1;
+/// Fixed part of an extended key set acquire, which adds the count.
+pub const EXT_ACQUIRE_SET_FIXED_BYTES: usize = EXT_ACQUIRE_FIXED_BYTES + COUNT_BYTES;
+/// Fixed part of a Cancel body: request id, acquire id.
+pub const CANCEL_FIXED_BYTES: usize = U64_BYTES + U64_BYTES;
+/// Size of a Queued body: request id, sequence number, waiters ahead.
+pub const QUEUED_BODY: usize = U64_BYTES + 16 + 4;
+/// Longest request frame on an extended connection, header included.
+pub const EXT_REQUEST_FRAME_MAX: usize =
+    HEADER_BYTES + EXT_ACQUIRE_SET_FIXED_BYTES + SET_RECORDS_MAX_BYTES;
+/// Longest reply frame on an extended connection, header included.
+pub const EXT_REPLY_FRAME_MAX: usize = HEADER_BYTES + QUEUED_BODY;
+
 /// Size of a peer frame header.
 pub const PEER_HEADER_BYTES: usize = 24;
 /// Maximum entries per peer frame.
@@ -115,6 +135,9 @@ const _: () = assert!(REPLY_LEADER_BODY <= REPLY_BODY_MAX);
 const _: () = assert!(RELEASE_SET_BODY_MAX >= ACQUIRE_SET_BODY_MAX);
 const _: () = assert!(RELEASE_SET_BODY_MAX >= RELEASE_BODY_MAX);
 const _: () = assert!(RELEASE_SET_BODY_MAX >= ACQUIRE_BODY_MAX);
+// Extended connections also carry version 3 frames.
+const _: () = assert!(EXT_REQUEST_FRAME_MAX >= REQUEST_FRAME_MAX);
+const _: () = assert!(EXT_REPLY_FRAME_MAX >= REPLY_FRAME_MAX);
 // Body lengths must fit in a u16; key lengths and key counts must fit in a u8.
 const _: () = assert!(RELEASE_SET_BODY_MAX <= u16::MAX as usize);
 const _: () = assert!(KEY_MAX_BYTES <= u8::MAX as usize);

@@ -318,7 +318,7 @@ fn parse_values(kind: RequestKind, request_id: u64, rest: &[u8]) -> Result<Reque
 }
 
 #[inline]
-fn check_lease(lease_s: u8) -> Result<(), ErrorCode> {
+pub(crate) fn check_lease(lease_s: u8) -> Result<(), ErrorCode> {
     if (LEASE_S_MIN..=LEASE_S_MAX).contains(&lease_s) {
         Ok(())
     } else {
@@ -336,7 +336,7 @@ fn check_token(token: u64) -> Result<(), ErrorCode> {
 }
 
 #[inline]
-fn check_key(key: &[u8]) -> Result<(), ErrorCode> {
+pub(crate) fn check_key(key: &[u8]) -> Result<(), ErrorCode> {
     if is_valid_key(key) {
         Ok(())
     } else {
@@ -344,7 +344,7 @@ fn check_key(key: &[u8]) -> Result<(), ErrorCode> {
     }
 }
 
-fn parse_set(encoded: &[u8]) -> Result<KeySetRef<'_>, ErrorCode> {
+pub(crate) fn parse_set(encoded: &[u8]) -> Result<KeySetRef<'_>, ErrorCode> {
     KeySetRef::parse(encoded).map_err(|error| match error {
         KeySetError::Key { .. } => ErrorCode::BadKey,
         KeySetError::Count(_)
