@@ -36,6 +36,10 @@ pub const LOCKS_SCANNED_PER_ROUND: u32 = 1_000;
 pub const LOCK_LISTING_TIMEOUT: Duration = Duration::from_secs(2);
 /// The most locks that one admin query returns.
 pub const LOCKS_LISTED_MAX: usize = 10_000;
+/// The most waiters that an admin query names per lock.
+pub const WAITERS_LISTED_MAX: usize = 10;
+/// Closed connections per shard whose client name and address are kept for lock listings.
+pub const DEPARTED_CLIENTS_KEPT: usize = 8_192;
 /// How many recent leader changes, and lease expiries per shard, the dashboard keeps.
 pub const EVENTS_KEPT: usize = 32;
 /// Pending admin queries per shard. Further ones fail.
@@ -218,6 +222,25 @@ pub const WAIT_MARGIN_MS: RangeInclusive<u32> = 0..=500;
 /// The default for how many milliseconds before its deadline a waiter is sent TimedOut.
 pub const WAIT_MARGIN_MS_DEFAULT: u32 = 50;
 
+/// How long a new leader parks acquires, so that resumed waiters can reclaim their positions.
+pub const RESUME_GRACE_MS: RangeInclusive<u32> = 0..=2_000;
+/// The default of [`RESUME_GRACE_MS`] in a cluster.
+pub const RESUME_GRACE_MS_DEFAULT: u32 = 50;
+/// The default of [`RESUME_GRACE_MS`] for a single node, whose clients must reconnect first.
+pub const RESUME_GRACE_MS_SINGLE: u32 = 500;
+
+/// For this long after a start that lost the locks, a resume may stem from before that start.
+pub const LOST_STATE_MS: u64 =
+    ticketing_protocol::limits::WAIT_MS_MAX as u64 + crate::locks::limits::TRY_REPLY_MS;
+
+/// An extended connection with requests in flight is closed once it has sent nothing for this long.
+pub const CLIENT_SILENCE_MS: RangeInclusive<u32> = 1_000..=300_000;
+/// See [`CLIENT_SILENCE_MS`].
+pub const CLIENT_SILENCE_MS_DEFAULT: u32 = 3_000;
+/// The time between TCP keepalive probes on a client connection. Its `TCP_USER_TIMEOUT` exceeds
+/// [`CLIENT_SILENCE_MS`] by this much.
+pub const CLIENT_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+
 /// Unauthenticated client connections per node. Further ones are closed without a reply.
 pub const UNAUTHENTICATED: RangeInclusive<u32> = 1..=1_000_000;
 /// The default for the limit described at [`UNAUTHENTICATED`].
@@ -391,7 +414,10 @@ pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
 pub const KEEPALIVE_PROBES: u32 = 3;
 
 // The read buffer must never fill up with a single incomplete frame.
-const _: () = assert!(READ_BUFFER_BYTES >= 4 * ticketing_protocol::limits::REQUEST_FRAME_MAX);
+const _: () = assert!(READ_BUFFER_BYTES >= 4 * ticketing_protocol::limits::EXT_REQUEST_FRAME_MAX);
+// An acquire with wait 0 must outlast the grace period.
+const _: () =
+    assert!(PARKED_MS + (*RESUME_GRACE_MS.end() as u64) < crate::locks::limits::TRY_REPLY_MS);
 // The locks that a shard sends in one snapshot message must fit in one snapshot file chunk.
 const _: () = assert!(
     SNAPSHOT_LOCKS_PER_CHUNK as usize * crate::locks::HELD_LOCK_BYTES_MAX

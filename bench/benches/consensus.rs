@@ -241,7 +241,11 @@ impl Driver {
         }
         for key in &self.keys {
             let lease_ms = LEASE_MS;
-            self.proposals.push(Command::Grant { key, lease_ms });
+            self.proposals.push(Command::Grant {
+                key,
+                lease_ms,
+                attempt: None,
+            });
         }
         self.send_proposals()
     }
@@ -321,6 +325,7 @@ impl Driver {
                 true => Command::Grant {
                     key,
                     lease_ms: LEASE_MS,
+                    attempt: None,
                 },
                 false => Command::Release { key, token },
             };
@@ -335,7 +340,11 @@ impl Driver {
                     let lease_ms = LEASE_MS;
                     self.proposals.push_pair(
                         Command::Release { key, token },
-                        Command::Grant { key, lease_ms },
+                        Command::Grant {
+                            key,
+                            lease_ms,
+                            attempt: None,
+                        },
                     );
                 }
             }
@@ -396,6 +405,7 @@ impl Driver {
                     token: **token,
                     lease_ms: LEASE_MS,
                     left_ms: LEASE_MS,
+                    attempt: None,
                 }
                 .encode(&mut bytes);
             }

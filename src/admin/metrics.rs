@@ -58,7 +58,19 @@ const COUNTERS: &[(&str, &str, OfShard)] = &[
         "Connections closed for not reading replies or for too many requests in flight",
         |s| &s.stalled,
     ),
+    (
+        "connections_silent",
+        "Connections closed for missing heartbeats",
+        |s| &s.silent,
+    ),
     ("acquires", "Acquires received", |s| &s.acquires),
+    ("resumes", "Acquires that were resumes", |s| &s.resumes),
+    ("cancels", "Cancels received", |s| &s.cancels),
+    (
+        "stale_attempts",
+        "Acquire attempts that were superseded or cancelled",
+        |s| &s.stale_attempts,
+    ),
     ("releases", "Releases received", |s| &s.releases),
     (
         "requests_forwarded",

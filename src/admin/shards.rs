@@ -1,12 +1,14 @@
 //! Blocking queries from the admin server to the shards.
 
 use std::cmp::Reverse;
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::sync::mpsc::{SyncSender, sync_channel};
 use std::time::{Duration, Instant};
 
-use crate::channels::inspect::{Expiry, ForceReleaseResult, LockFilter, LockStatus, ShardQuery};
+use crate::channels::inspect::{
+    ClientStatus, Expiry, ForceReleaseResult, LockFilter, LockStatus, ShardQuery,
+};
 use crate::channels::messages::ToShard;
 use crate::channels::{Sender, owner_of};
 use crate::limits::EVENTS_KEPT;
@@ -37,7 +39,33 @@ impl Shards {
         if let LockFilter::Hottest(limit) = wanted {
             all.truncate(*limit);
         }
+        let clients = all
+            .iter_mut()
+            .flat_map(|lock| lock.waiters.iter_mut().chain([&mut lock.holder]));
+        self.identify(clients.flatten().collect(), within)?;
         Some(all)
+    }
+
+    /// Fills in the names and addresses that any shard knows.
+    fn identify(&self, clients: Vec<&mut ClientStatus>, within: Duration) -> Option<()> {
+        if clients.is_empty() {
+            return Some(());
+        }
+        let ids: HashSet<String> = clients.iter().map(|client| client.id.clone()).collect();
+        let make_query = |reply| ShardQuery::Clients {
+            ids: ids.iter().cloned().collect(),
+            reply,
+        };
+        let mut known = self.query_all(make_query, within)?;
+        // A client may have reconnected to another shard, so let open connections win.
+        known.sort_by_key(|client| client.connected);
+        let known: HashMap<_, _> = known.iter().map(|client| (&client.id, client)).collect();
+        for client in clients {
+            if let Some(known) = known.get(&client.id) {
+                client.clone_from(known);
+            }
+        }
+        Some(())
     }
 
     /// Returns recent lease expiries, newest first, or `None` if a shard does not reply in time.

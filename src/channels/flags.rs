@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, Ordering};
 pub struct NodeFlags {
     connections: AtomicU32,
     unauthenticated: AtomicU32,
+    extended: AtomicU32,
     stop: AtomicBool,
     log_full: AtomicBool,
     listening: AtomicU16,
@@ -95,6 +96,22 @@ impl NodeFlags {
             return false;
         }
         true
+    }
+
+    /// Records that a connection has sent Hello.
+    pub fn extended_opened(&self) {
+        self.extended.fetch_add(1, Ordering::AcqRel);
+    }
+
+    /// Records that an extended connection has closed.
+    pub fn extended_closed(&self) {
+        self.extended.fetch_sub(1, Ordering::AcqRel);
+    }
+
+    /// Whether any shard has an extended connection.
+    #[must_use]
+    pub fn has_extended_clients(&self) -> bool {
+        self.extended.load(Ordering::Acquire) > 0
     }
 
     /// Records the end of a handshake, successful or not.

@@ -14,6 +14,13 @@ pub enum ShardQuery {
         /// Receives the matching locks.
         reply: SyncSender<Vec<LockStatus>>,
     },
+    /// Look up clients that are or recently were connected to the shard.
+    Clients {
+        /// The values of [`ClientStatus::id`] to look up.
+        ids: Vec<String>,
+        /// Receives the known clients.
+        reply: SyncSender<Vec<ClientStatus>>,
+    },
     /// List recent lease expiries.
     Expiries {
         /// Receives the expiries, oldest first.
@@ -56,6 +63,24 @@ pub struct LockStatus {
     pub lease_left_ms: u64,
     /// Length of the wait queue. Only the leader has wait queues.
     pub waiting: u32,
+    /// The holder; `None` for a version 3 client.
+    pub holder: Option<ClientStatus>,
+    /// The first [`crate::limits::WAITERS_LISTED_MAX`] waiters; `None` for a version 3 client.
+    #[serde(default)]
+    pub waiters: Vec<Option<ClientStatus>>,
+}
+
+/// A client that uses the resume extension.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClientStatus {
+    /// The client ID, in hexadecimal.
+    pub id: String,
+    /// The name from its Hello, if the reporting node remembers one.
+    pub name: Option<String>,
+    /// The address that it connected from.
+    pub address: Option<String>,
+    /// Whether it is connected to the reporting node.
+    pub connected: bool,
 }
 
 impl LockStatus {

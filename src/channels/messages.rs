@@ -7,7 +7,9 @@ use ticketing_raftlog::{LogIndex, NodeId, RecordRef, Segment, Term};
 
 use crate::channels::admin::AdminRequest;
 use crate::channels::inspect::ShardQuery;
-use crate::locks::{GrantRef, LockReply, Origin, ProposalOutcome, Proposals, SetMessage};
+use crate::locks::{
+    GrantRef, LockReply, Origin, Owner, ProposalOutcome, Proposals, SetMessage, Waiter,
+};
 
 /// From one shard to another.
 #[derive(Debug)]
@@ -50,8 +52,8 @@ pub enum ForwardedRequest {
     Acquire {
         /// Arrival time on the process clock.
         arrived_ms: u64,
-        /// Maximum time in the wait queue, in seconds.
-        wait_s: u8,
+        /// The acquire's identity and wait.
+        waiter: Waiter,
         /// The requested lease, in seconds.
         lease_s: u8,
     },
@@ -66,8 +68,8 @@ pub enum ForwardedRequest {
     AcquireSet {
         /// Arrival time on the process clock.
         arrived_ms: u64,
-        /// Maximum time in the wait queues, in seconds.
-        wait_s: u8,
+        /// The acquire's identity and wait.
+        waiter: Waiter,
         /// The requested lease, in seconds.
         lease_s: u8,
     },
@@ -77,6 +79,13 @@ pub enum ForwardedRequest {
         arrived_ms: u64,
         /// The grant's fencing token.
         token: u64,
+    },
+    /// End an owner's acquire. Sent to the shard of its key, or of its set's first key.
+    Cancel {
+        /// Arrival time on the process clock.
+        arrived_ms: u64,
+        /// The acquire to end.
+        owner: Owner,
     },
     /// Cancel the request because its connection has closed.
     Disconnect,
@@ -108,6 +117,12 @@ impl Forwarded {
     #[must_use]
     pub fn len(&self) -> usize {
         self.items.len()
+    }
+
+    /// The total length of the keys.
+    #[must_use]
+    pub fn key_bytes(&self) -> usize {
+        self.keys.len()
     }
 
     /// Whether the batch has no requests.
@@ -215,9 +230,13 @@ pub enum FromReplica {
     /// This node is stepping down during a leadership transfer. Sent just before the new
     /// [`LeaderState`], so that in-flight releases wait for their outcome.
     Transferred,
-    /// Notify clients that a new leader is ready. Holds the leader's position in their address
-    /// list.
-    LeaderReady(u8),
+    /// Notify clients that a new leader is ready.
+    LeaderReady {
+        /// The leader's term.
+        term: Term,
+        /// The leader's position in the clients' address list.
+        slot: u8,
+    },
     /// Clear the lock table, because a snapshot from the leader follows.
     Reset,
     /// This shard's proposals that it will never see applied, because a leader change lost them or
@@ -365,7 +384,7 @@ mod tests {
         assert!(forwarded.is_empty());
         let acquire = ForwardedRequest::Acquire {
             arrived_ms: 7,
-            wait_s: 1,
+            waiter: 1.into(),
             lease_s: 2,
         };
         forwarded.push(origin(1), 11, b"first", acquire);

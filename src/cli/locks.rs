@@ -6,17 +6,17 @@ use super::Failure;
 use super::admin::Nodes;
 use super::member::{is_leader, retry_printer};
 use crate::admin::CommandBody;
-use crate::channels::inspect::LockStatus;
+use crate::channels::inspect::{ClientStatus, LockStatus};
 
 /// How long to retry a forced release.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
-/// List held locks with their leases and waiters, longest wait queue first.
+/// List held locks with their holders, leases and waiters, longest wait queue first.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     #[command(flatten)]
     nodes: Nodes,
-    /// Show only this key.
+    /// Show only this key, and name its first waiters.
     #[arg(long, value_name = "K", conflicts_with = "top")]
     key: Option<String>,
     /// Maximum number of locks to show.
@@ -83,6 +83,9 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
         );
     } else {
         super::write_stdout(table(&locks));
+        if let (Some(_), [lock]) = (&args.key, &locks[..]) {
+            super::write_stdout(queue(lock));
+        }
     }
     Ok(())
 }
@@ -107,20 +110,47 @@ fn table(locks: &[LockStatus]) -> String {
     let width = locks.iter().map(|lock| lock.key.chars().count()).max();
     let width = width.unwrap_or(0).max("key".len());
     let mut text = format!(
-        "{:<width$}  {:<9}  {:>17}  {:>9}  {:>10}  {:>7}\n",
+        "{:<width$}  {:<9}  {:>17}  {:>9}  {:>10}  {:>7}  holder\n",
         "key", "state", "token", "held", "lease left", "waiting"
     );
     for lock in locks {
         let seconds = |ms: u64| format!("{:.1} s", ms as f64 / 1e3);
         let token = lock.token.map_or("-".to_owned(), |token| token.to_string());
         text += &format!(
-            "{:<width$}  {:<9}  {token:>17}  {:>9}  {:>10}  {:>7}\n",
+            "{:<width$}  {:<9}  {token:>17}  {:>9}  {:>10}  {:>7}  {}\n",
             lock.key,
             lock.state,
             seconds(lock.held_ms),
             seconds(lock.lease_left_ms),
-            lock.waiting
+            lock.waiting,
+            client(lock.holder.as_ref())
         );
+    }
+    text
+}
+
+fn queue(lock: &LockStatus) -> String {
+    let mut text = String::new();
+    for (position, waiter) in (1..).zip(&lock.waiters) {
+        text += &format!(
+            "waiter {position} of {}: {}\n",
+            lock.waiting,
+            client(waiter.as_ref())
+        );
+    }
+    text
+}
+
+fn client(client: Option<&ClientStatus>) -> String {
+    let Some(client) = client else {
+        return "-".to_owned();
+    };
+    let mut text = client.name.as_ref().unwrap_or(&client.id).clone();
+    if let Some(address) = &client.address {
+        text += &format!(" at {address}");
+    }
+    if !client.connected {
+        text += " (disconnected)";
     }
     text
 }
@@ -140,11 +170,13 @@ mod tests {
             lease_ms: 30_000,
             lease_left_ms: 28_750,
             waiting: 3,
+            holder: None,
+            waiters: Vec::new(),
         };
         assert_eq!(
             table(&[lock]),
-            "key        state                  token       held  lease left  waiting\n\
-             seat/A-12  held        1883323119960065      1.2 s      28.8 s        3\n"
+            "key        state                  token       held  lease left  waiting  holder\n\
+             seat/A-12  held        1883323119960065      1.2 s      28.8 s        3  -\n"
         );
     }
 }

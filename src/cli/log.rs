@@ -13,7 +13,7 @@ use ticketing_raftlog::raft::Config;
 use ticketing_raftlog::{BootId, LogReader, LogReport, NodeId, RecordKind, RecordRef, Verdict};
 
 use super::Failure;
-use crate::locks::{Command as LockCommand, Shape, held_locks};
+use crate::locks::{Attempt, Command as LockCommand, Shape, held_locks};
 
 /// Inspect the log of a stopped or running node.
 #[derive(Debug, clap::Subcommand)]
@@ -163,7 +163,7 @@ fn show_snapshot(args: &DumpArgs, reader: &LogReader) -> Result<(), Failure> {
     };
     let meta = snapshot.meta();
     if args.key.is_none() {
-        let locks = Some(("locks", snapshot.items()));
+        let locks = &details(("locks", snapshot.items()), None);
         print_line(
             args,
             meta.index.0,
@@ -185,7 +185,7 @@ fn show_snapshot(args: &DumpArgs, reader: &LogReader) -> Result<(), Failure> {
                 Shape::Lock | Shape::SetMember => ("held", names([lock.key])),
             };
             if is_wanted(args, &keys) {
-                let token = Some(("token", lock.token));
+                let token = &details(("token", lock.token), lock.attempt);
                 print_line(args, meta.index.0, meta.term.0, what, &keys, token, None);
             }
         }
@@ -212,7 +212,7 @@ fn show(args: &DumpArgs, record: &RecordRef<'_>, written_unix_ms: Option<u64>) {
             if args.key.is_none() {
                 match record.config() {
                     Some(entry) => print_config(args, index, term, &entry.config, at.as_deref()),
-                    None => print_line(args, index, term, "unreadable", &[], None, at),
+                    None => print_line(args, index, term, "unreadable", &[], &[], at),
                 }
             }
             return;
@@ -220,13 +220,13 @@ fn show(args: &DumpArgs, record: &RecordRef<'_>, written_unix_ms: Option<u64>) {
         other => {
             if args.key.is_none() {
                 let what = format!("{other:?}").to_lowercase();
-                print_line(args, index, term, &what, &[], None, at);
+                print_line(args, index, term, &what, &[], &[], at);
             }
             return;
         }
     };
     let Ok(command) = command else {
-        print_line(args, index, term, "unreadable", &[], None, at);
+        print_line(args, index, term, "unreadable", &[], &[], at);
         return;
     };
     let keys = match command.keys() {
@@ -244,7 +244,27 @@ fn show(args: &DumpArgs, record: &RecordRef<'_>, written_unix_ms: Option<u64>) {
         LockCommand::ReleaseSet { token, .. } => ("release-set", ("token", token)),
         LockCommand::ExpireSet { token, .. } => ("expire-set", ("token", token)),
     };
-    print_line(args, index, term, what, &keys, Some(detail), at);
+    print_line(
+        args,
+        index,
+        term,
+        what,
+        &keys,
+        &details(detail, command.attempt()),
+        at,
+    );
+}
+
+/// A line's named values: one number, then the owner if there is one.
+fn details((name, value): (&str, u64), attempt: Option<Attempt>) -> Vec<(&str, serde_json::Value)> {
+    let mut details = vec![(name, json!(value))];
+    if let Some(Attempt { owner, number }) = attempt {
+        details.extend([
+            ("owner", json!(owner.to_string())),
+            ("attempt", json!(number)),
+        ]);
+    }
+    details
 }
 
 /// Formats a timestamp as RFC 3339 with milliseconds.
@@ -309,7 +329,7 @@ fn print_line(
     term: u64,
     what: &str,
     keys: &[Cow<'_, str>],
-    detail: Option<(&str, u64)>,
+    details: &[(&str, serde_json::Value)],
     at: Option<String>,
 ) {
     if args.json {
@@ -319,7 +339,7 @@ fn print_line(
             [key] => line["key"] = json!(key),
             keys => line["keys"] = json!(keys),
         }
-        if let Some((name, value)) = detail {
+        for (name, value) in details {
             line[name] = json!(value);
         }
         if let Some(at) = at {
@@ -329,7 +349,13 @@ fn print_line(
     } else {
         // Keys cannot contain spaces, so a space is a safe separator.
         let key: String = keys.iter().map(|key| format!(" {key}")).collect();
-        let detail = detail.map_or(String::new(), |(name, value)| format!(" {name}={value}"));
+        let detail: String = details
+            .iter()
+            .map(|(name, value)| match value.as_str() {
+                Some(text) => format!(" {name}={text}"),
+                None => format!(" {name}={value}"),
+            })
+            .collect();
         let at = at.map_or(String::new(), |at| format!(" at={at}"));
         outln!("{index} term={term} {what}{key}{detail}{at}");
     }

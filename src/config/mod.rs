@@ -126,6 +126,10 @@ pub struct Limits {
     pub waiters_per_key: u32,
     /// How long before its deadline a waiter is sent TimedOut, in milliseconds.
     pub wait_margin_ms: u32,
+    /// A new leader's grace period in milliseconds; `None` for the mode's default.
+    pub resume_grace_ms: Option<u32>,
+    /// How long a client with requests in flight may be silent, in milliseconds.
+    pub client_silence_ms: u32,
 }
 
 impl Default for Limits {
@@ -140,6 +144,8 @@ impl Default for Limits {
             waiters_per_shard: limits::WAITERS_PER_SHARD_DEFAULT,
             waiters_per_key: limits::WAITERS_PER_KEY_DEFAULT,
             wait_margin_ms: limits::WAIT_MARGIN_MS_DEFAULT,
+            resume_grace_ms: None,
+            client_silence_ms: limits::CLIENT_SILENCE_MS_DEFAULT,
         }
     }
 }
@@ -304,6 +310,8 @@ struct FileLimits {
     waiters_per_shard: Option<u32>,
     waiters_per_key: Option<u32>,
     wait_margin_ms: Option<u32>,
+    resume_grace_ms: Option<u32>,
+    client_silence_ms: Option<u32>,
 }
 
 impl Config {
@@ -556,6 +564,20 @@ impl FileLimits {
                 self.wait_margin_ms,
                 default.wait_margin_ms,
                 limits::WAIT_MARGIN_MS,
+            ),
+            resume_grace_ms: self.resume_grace_ms.map(|ms| {
+                bounded(
+                    "resume_grace_ms",
+                    Some(ms),
+                    limits::RESUME_GRACE_MS_DEFAULT,
+                    limits::RESUME_GRACE_MS,
+                )
+            }),
+            client_silence_ms: bounded(
+                "client_silence_ms",
+                self.client_silence_ms,
+                default.client_silence_ms,
+                limits::CLIENT_SILENCE_MS,
             ),
         }
     }

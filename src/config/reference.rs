@@ -229,6 +229,20 @@ fn bounds() -> Section {
                 "How long before its deadline a waiter is sent TimedOut, so that the reply \
                  arrives in time.",
             ),
+            bounded(
+                "resume_grace_ms",
+                limits::RESUME_GRACE_MS_DEFAULT,
+                &limits::RESUME_GRACE_MS,
+                "How long a new leader holds back acquires, so that resuming waiters keep their \
+                 order. A restarted single node defaults to 500.",
+            ),
+            bounded(
+                "client_silence_ms",
+                default.client_silence_ms,
+                &limits::CLIENT_SILENCE_MS,
+                "A client with requests in flight is disconnected after this long without a \
+                 heartbeat. TCP drops any unreachable client one second later.",
+            ),
         ],
     }
 }

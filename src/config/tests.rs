@@ -66,6 +66,8 @@ fn enforces_limit_ranges() {
         ("waiters_per_shard", limits::WAITERS_PER_SHARD),
         ("waiters_per_key", limits::WAITERS_PER_KEY),
         ("wait_margin_ms", limits::WAIT_MARGIN_MS),
+        ("resume_grace_ms", limits::RESUME_GRACE_MS),
+        ("client_silence_ms", limits::CLIENT_SILENCE_MS),
     ];
     for (name, range) in cases {
         let with = |value: i64| {

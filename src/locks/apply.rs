@@ -3,8 +3,10 @@
 use super::command::Command;
 use super::entry::{PendingGrant, Removal, lease_end_ms, lock_hash};
 use super::limits::{KEY_BYTES_MAX, LEASE_MS_MAX};
+use super::owner::Attempt;
+use super::queues::FRONT;
 use super::requests::Phase;
-use super::table::{LockTable, Role, grant_command};
+use super::table::{LockTable, Role};
 use super::types::{Applied, GrantRef, LockReply, Orphan, Outputs};
 use super::wheel::NIL;
 use crate::bug;
@@ -36,9 +38,11 @@ impl LockTable {
             Command::GrantSet { .. } | Command::ReleaseSet { .. } | Command::ExpireSet { .. } => {
                 self.apply_set(index, command, own, out)
             }
-            Command::Grant { key, lease_ms } => {
-                self.apply_grant(index, key_hash, key, lease_ms, own, out)
-            }
+            Command::Grant {
+                key,
+                lease_ms,
+                attempt,
+            } => self.apply_grant(index, key_hash, key, (lease_ms, attempt), own, out),
             Command::Release { key, token } => {
                 let removed = self.apply_removal(key_hash, key, token, Removal::Release, own, out);
                 if removed {
@@ -68,7 +72,7 @@ impl LockTable {
         index: u64,
         key_hash: u64,
         key: &[u8],
-        lease_ms: u32,
+        (lease_ms, attempt): (u32, Option<Attempt>),
         own: bool,
         out: &mut Outputs,
     ) -> Applied {
@@ -83,7 +87,7 @@ impl LockTable {
         if let Some(lock) = found.filter(|&lock| self.locks.get(lock).is_held()) {
             self.stats.grants_rejected += 1;
             if let PendingGrant::For(request) = pending {
-                self.requeue(lock, request, out);
+                self.requeue(request, out);
             }
             self.settle(lock, out);
             return Applied::GrantRejected;
@@ -92,7 +96,7 @@ impl LockTable {
         let lock = found.unwrap_or_else(|| self.locks.insert(key_hash, key, self.epoch));
         // An overlong lease would panic the timer wheel. Decoding rejects those, but clamp anyway.
         let lease_ms = lease_ms.min(LEASE_MS_MAX);
-        self.take_lock(lock, index, lease_ms, false);
+        self.take_lock(lock, index, lease_ms, attempt, false);
         let lease_end_ms = lease_end_ms(self.now_ms, lease_ms);
         self.leases.arm(&mut self.locks, lock, lease_end_ms);
         self.stats.grants += 1;
@@ -102,7 +106,14 @@ impl LockTable {
     }
 
     /// Marks the free `lock` as held with `token`.
-    pub(super) fn take_lock(&mut self, lock: u32, token: u64, lease_ms: u32, is_set_member: bool) {
+    pub(super) fn take_lock(
+        &mut self,
+        lock: u32,
+        token: u64,
+        lease_ms: u32,
+        attempt: Option<Attempt>,
+        is_set_member: bool,
+    ) {
         self.preserve(lock);
         let granted_ms = self.now_ms;
         let entry = self.locks.get_mut(lock);
@@ -110,7 +121,9 @@ impl LockTable {
         entry.lease_ms = lease_ms;
         entry.granted_ms = granted_ms;
         entry.is_set_member = is_set_member;
-        let hash = lock_hash(&entry.key, token, lease_ms);
+        entry.attempt = attempt;
+        self.stats.owned += u64::from(attempt.is_some());
+        let hash = lock_hash(entry);
         self.state_sum = self.state_sum.wrapping_add(hash);
         self.stats.held += 1;
     }
@@ -119,7 +132,8 @@ impl LockTable {
     pub(super) fn free_lock(&mut self, lock: u32) {
         self.preserve(lock);
         let entry = self.locks.get_mut(lock);
-        let hash = lock_hash(&entry.key, entry.token, entry.lease_ms);
+        let hash = lock_hash(entry);
+        self.stats.owned -= u64::from(entry.attempt.take().is_some());
         entry.token = 0;
         entry.is_set_member = false;
         self.state_sum = self.state_sum.wrapping_sub(hash);
@@ -138,9 +152,14 @@ impl LockTable {
                 if self.now_ms < self.requests.get(request).timer.deadline_ms() {
                     let token = self.locks.get(lock).token;
                     let grant = GrantRef { slot: lock, token };
+                    let queued_ms = self.requests.get(request).queued_ms;
                     return self.reply_and_remove(
                         request,
-                        LockReply::Acquired { token, grant },
+                        LockReply::Acquired {
+                            token,
+                            grant,
+                            queued_ms,
+                        },
                         out,
                     );
                 }
@@ -178,11 +197,12 @@ impl LockTable {
 
     /// Returns a request whose Grant was rejected to the head of the queue, or fails it if it
     /// cannot wait.
-    fn requeue(&mut self, lock: u32, request: u32, out: &mut Outputs) {
+    fn requeue(&mut self, request: u32, out: &mut Outputs) {
         self.waits.cancel(&mut self.requests, request);
-        let indeterminate_ms = self.requests.get(request).timer.deadline_ms();
-        let timeout_ms = indeterminate_ms - self.indeterminate_delay_ms();
-        let reply = if self.requests.get(request).try_once {
+        let entry = self.requests.get(request);
+        let timeout_ms =
+            entry.timer.deadline_ms() - self.indeterminate_delay_ms(entry.try_once, entry.attempt);
+        let reply = if entry.try_once {
             LockReply::Busy
         } else if self.role != Role::Serving {
             LockReply::NotActive
@@ -190,11 +210,7 @@ impl LockTable {
             LockReply::TimedOut
         } else {
             self.requests.get_mut(request).phase = Phase::Queued;
-            self.locks
-                .get_mut(lock)
-                .waiters
-                .push_front(&mut self.requests, request);
-            self.stats.waiting += 1;
+            self.enqueue(request, FRONT);
             return self.waits.arm(&mut self.requests, request, timeout_ms);
         };
         self.reply_and_remove(request, reply, out);
@@ -255,6 +271,9 @@ impl LockTable {
             return PendingGrant::None;
         }
         let grant = std::mem::replace(&mut self.locks.get_mut(lock).grant, PendingGrant::None);
+        if grant == PendingGrant::Abandoned {
+            self.abandoned.remove(&lock);
+        }
         if grant != PendingGrant::None {
             self.stats.in_flight -= 1;
         }
@@ -281,8 +300,7 @@ impl LockTable {
         } else if entry.awaits_grant()
             && let Some(lease_s) = self.choose_next(lock, out)
         {
-            out.proposals
-                .push(grant_command(self.locks.get(lock), lease_s));
+            out.proposals.push(self.grant_command(lock, lease_s));
         }
         if self.locks.get(lock).is_idle() {
             self.locks.remove(lock);

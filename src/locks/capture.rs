@@ -4,7 +4,7 @@
 //! first (copy-on-write), so even a large table never pauses the shard
 //! (`docs/adr/0003-incremental-snapshots.md`).
 
-use super::entry::{Lock, lease_end_ms, lock_hash};
+use super::entry::{Lock, lease_end_ms};
 use super::held::{HELD_LOCK_BYTES_MAX, HELD_SET_BYTES_MAX, HeldLock, Shape};
 use super::keyset::KeySet;
 use super::limits::{LEASE_MS_MAX, SET_KEYS_MAX};
@@ -142,18 +142,18 @@ impl LockTable {
         // than that of the node that wrote the snapshot.
         let whole_ms = lease_end_ms(now_ms, held.lease_ms);
         let end_ms = lease_end_ms(now_ms, held.left_ms.min(LEASE_MS_MAX)).min(whole_ms);
+        self.take_lock(
+            lock,
+            held.token,
+            held.lease_ms,
+            held.attempt,
+            held.shape == Shape::SetMember,
+        );
         let entry = self.locks.get_mut(lock);
-        entry.token = held.token;
-        entry.lease_ms = held.lease_ms;
-        self.state_sum =
-            self.state_sum
-                .wrapping_add(lock_hash(&entry.key, held.token, held.lease_ms));
         entry.granted_ms = now_ms.saturating_sub(whole_ms - end_ms);
-        entry.is_set_member = held.shape == Shape::SetMember;
         if !entry.is_set_member {
             self.leases.arm(&mut self.locks, lock, end_ms);
         }
-        self.stats.held += 1;
         true
     }
 
@@ -241,6 +241,7 @@ fn held(lock: &Lock, at_ms: u64) -> HeldLock<'_> {
         key: &lock.key,
         shape,
         token: lock.token,
+        attempt: lock.attempt,
         lease_ms: lock.lease_ms,
         // The remaining time cannot exceed the full lease, so it fits in 32 bits.
         left_ms: left_ms.min(lease_end_ms(0, lock.lease_ms)) as u32,

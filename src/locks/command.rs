@@ -11,6 +11,9 @@
 //! | 8 | 8 | non-zero token (absent in a Grant or GrantSet) |
 //! | 8 or 16 | | the key, or the keys of the set (see [`KeySet`]), then zeros up to a multiple of 8 |
 //!
+//! A Grant or GrantSet with an owner adds 128 to its kind. Its [`Attempt`] takes 28 bytes at offset
+//! 8, before the keys: client ID (16), acquire ID (8) and non-zero attempt number (4).
+//!
 //! The encoding is canonical: each command has exactly one encoding. Key bytes are not checked
 //! for UTF-8 here; that is done before a key is accepted from a client.
 
@@ -18,6 +21,7 @@ use thiserror::Error;
 
 use super::keyset::{KEY_SET_BYTES_MAX, KeySet};
 use super::limits::{KEY_BYTES_MAX, LEASE_MS_MAX};
+use super::owner::{ATTEMPT_BYTES, Attempt, HAS_ATTEMPT};
 
 pub use super::proposals::{Proposals, Unit, Units};
 
@@ -33,7 +37,7 @@ const TOKEN_BYTES: usize = 8;
 
 /// Longest payload of a command, in bytes.
 pub const COMMAND_BYTES_MAX: usize =
-    HEADER_BYTES + TOKEN_BYTES + KEY_SET_BYTES_MAX.next_multiple_of(8);
+    (HEADER_BYTES + ATTEMPT_BYTES + KEY_SET_BYTES_MAX).next_multiple_of(8);
 const _: () = assert!(COMMAND_BYTES_MAX.is_multiple_of(8));
 
 /// A replicated change of lock state.
@@ -45,6 +49,8 @@ pub enum Command<'a> {
         key: &'a [u8],
         /// How long the grant lasts, in milliseconds.
         lease_ms: u32,
+        /// The extended acquire that the grant is for.
+        attempt: Option<Attempt>,
     },
     /// Release `key`, only if `token` is the current one.
     Release {
@@ -66,6 +72,8 @@ pub enum Command<'a> {
         keys: KeySet<'a>,
         /// How long the grant lasts, in milliseconds.
         lease_ms: u32,
+        /// The extended acquire that the grant is for.
+        attempt: Option<Attempt>,
     },
     /// Release each key in `keys` that is currently held with `token`.
     ReleaseSet {
@@ -109,6 +117,9 @@ pub enum CommandError {
     /// The key set is malformed.
     #[error("command has an invalid key set: expected 2 to 16 ascending keys of 1 to 128 bytes")]
     KeySet,
+    /// The owner is truncated or has attempt number 0.
+    #[error("command has an invalid owner")]
+    Owner,
     /// A padding or reserved byte is not zero.
     #[error("command has non-zero padding")]
     Padding,
@@ -137,6 +148,14 @@ impl<'a> Command<'a> {
         }
     }
 
+    /// The attempt of a Grant or GrantSet that has an owner.
+    pub fn attempt(&self) -> Option<Attempt> {
+        match *self {
+            Command::Grant { attempt, .. } | Command::GrantSet { attempt, .. } => attempt,
+            _ => None,
+        }
+    }
+
     /// Returns `(kind, lease_ms, token)` as encoded.
     fn fields(&self) -> (u8, u32, Option<u64>) {
         match *self {
@@ -161,7 +180,8 @@ impl<'a> Command<'a> {
     pub fn encoded_len(&self) -> usize {
         let (_, _, token) = self.fields();
         let token_bytes = token.map_or(0, |_| TOKEN_BYTES);
-        HEADER_BYTES + token_bytes + self.tail().len().next_multiple_of(8)
+        let attempt_bytes = self.attempt().map_or(0, |_| ATTEMPT_BYTES);
+        (HEADER_BYTES + token_bytes + attempt_bytes + self.tail().len()).next_multiple_of(8)
     }
 
     /// Appends the payload to `out`.
@@ -187,14 +207,18 @@ impl<'a> Command<'a> {
             "lease out of bounds in a command"
         );
 
-        out.extend_from_slice(&[kind, key_len, 0, 0]);
+        let end = out.len() + self.encoded_len();
+        let tag = kind | self.attempt().map_or(0, |_| HAS_ATTEMPT);
+        out.extend_from_slice(&[tag, key_len, 0, 0]);
         out.extend_from_slice(&lease_ms.to_le_bytes());
         if let Some(token) = token {
             out.extend_from_slice(&token.to_le_bytes());
         }
+        if let Some(attempt) = self.attempt() {
+            out.extend_from_slice(&attempt.to_bytes());
+        }
         out.extend_from_slice(tail);
-        let padding = tail.len().next_multiple_of(8) - tail.len();
-        out.extend_from_slice(&[0; 8][..padding]);
+        out.resize(end, 0);
     }
 
     /// Decodes a payload. Never panics.
@@ -208,12 +232,13 @@ impl<'a> Command<'a> {
                 actual: payload.len(),
             });
         };
-        let [kind, key_len, zero_0, zero_1, lease @ ..] = *header;
+        let [tag, key_len, zero_0, zero_1, lease @ ..] = *header;
+        let kind = tag & !HAS_ATTEMPT;
         let lease_ms = u32::from_le_bytes(lease);
         let grants = matches!(kind, KIND_GRANT | KIND_GRANT_SET);
         let is_set = matches!(kind, KIND_GRANT_SET..=KIND_EXPIRE_SET);
-        let token_bytes = match kind {
-            KIND_GRANT | KIND_GRANT_SET => 0,
+        let token_bytes = match tag {
+            _ if grants => 0,
             KIND_RELEASE | KIND_EXPIRE | KIND_RELEASE_SET | KIND_EXPIRE_SET => TOKEN_BYTES,
             other => return Err(CommandError::Kind(other)),
         };
@@ -223,6 +248,7 @@ impl<'a> Command<'a> {
                 actual: payload.len(),
             });
         };
+        let (attempt, tail) = Attempt::split(tag, tail).ok_or(CommandError::Owner)?;
         let (set, tail_len) = if is_set {
             let (keys, _) = KeySet::split(tail).ok_or(CommandError::KeySet)?;
             (Some(keys), keys.as_bytes().len())
@@ -233,7 +259,7 @@ impl<'a> Command<'a> {
             }
             (None, key_len)
         };
-        let expected = HEADER_BYTES + token_bytes + tail_len.next_multiple_of(8);
+        let expected = (payload.len() - tail.len() + tail_len).next_multiple_of(8);
         if payload.len() != expected {
             return Err(CommandError::Length {
                 expected,
@@ -250,8 +276,16 @@ impl<'a> Command<'a> {
                 return Err(CommandError::Lease(lease_ms));
             }
             return Ok(match set {
-                Some(keys) => Command::GrantSet { keys, lease_ms },
-                None => Command::Grant { key, lease_ms },
+                Some(keys) => Command::GrantSet {
+                    keys,
+                    lease_ms,
+                    attempt,
+                },
+                None => Command::Grant {
+                    key,
+                    lease_ms,
+                    attempt,
+                },
             });
         }
         if lease_ms != 0 {

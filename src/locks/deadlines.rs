@@ -68,7 +68,7 @@ impl LockTable {
 
     fn time_out(&mut self, request: u32, out: &mut Outputs) {
         let reply = match self.requests.get(request).phase {
-            Phase::Queued => LockReply::TimedOut,
+            Phase::Queued => self.requests.get(request).timeout_reply(),
             Phase::Granting | Phase::Releasing | Phase::Parked => LockReply::Indeterminate,
         };
         self.detach(request);

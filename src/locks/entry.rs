@@ -5,9 +5,11 @@ use slab::Slab;
 use xxhash_rust::xxh3::xxh3_128;
 
 use super::limits::{KEY_BYTES_MAX, LEASE_GRACE_MS, LEASE_STRETCH_PER_MILLE};
+use super::owner::{ATTEMPT_BYTES, Attempt, Owner};
 use super::requests::RequestQueue;
 use super::reservations::Reservation;
 use super::wheel::{NIL, TimerArena, TimerNode};
+use crate::bug;
 
 /// Bits to rotate a key's hash by before using it in the hash table. Keys on the same shard may
 /// have equal low or high hash bits, which would otherwise cause collisions.
@@ -27,7 +29,7 @@ pub(super) enum PendingGrant {
     None,
     /// A Grant is in flight for this request.
     For(u32),
-    /// A Grant is in flight, but its requester has disconnected or was sent Indeterminate.
+    /// A Grant is in flight, but its requester has disconnected or already has a reply.
     Abandoned,
     /// The key is reserved for a key set.
     Reserved(Reservation),
@@ -40,6 +42,8 @@ pub(super) struct Lock {
     pub(super) key_hash: u64,
     /// The holder's fencing token, or 0 if the lock is free.
     pub(super) token: u64,
+    /// The holder, if it used an extended acquire.
+    pub(super) attempt: Option<Attempt>,
     /// When the current grant was applied.
     pub(super) granted_ms: u64,
     /// Fires at [`lease_end_ms`]. Disarmed while a Release or Expire is in flight.
@@ -70,6 +74,7 @@ impl Lock {
             key: key.into(),
             key_hash,
             token: 0,
+            attempt: None,
             granted_ms: 0,
             lease_timer: TimerNode::idle(),
             lease_ms: 0,
@@ -86,6 +91,17 @@ impl Lock {
 
     pub(super) fn is_held(&self) -> bool {
         self.token != 0
+    }
+
+    /// The attempt with which `owner` holds the lock.
+    pub(super) fn held_by(&self, owner: Owner) -> Option<Attempt> {
+        self.attempt.filter(|attempt| attempt.owner == owner)
+    }
+
+    /// Whether a release of `token` frees the lock. The token of an owner's earlier attempt must not.
+    pub(super) fn is_released_by(&self, token: u64) -> bool {
+        (self.is_held() && self.token == token)
+            || (bug::injected("ReleasesByOwner") && self.attempt.is_some_and(Attempt::is_resume))
     }
 
     /// Whether the next waiter can be granted the lock: no other grant is pending, and the lock is
@@ -108,13 +124,18 @@ pub(super) fn lease_end_ms(granted_ms: u64, lease_ms: u32) -> u64 {
 }
 
 /// One held lock's contribution to the state hash.
-pub(super) fn lock_hash(key: &[u8], token: u64, lease_ms: u32) -> u128 {
+pub(super) fn lock_hash(lock: &Lock) -> u128 {
+    let (key, token, lease_ms) = (&lock.key, lock.token, lock.lease_ms);
     const NUMBERS: usize = size_of::<u64>() + size_of::<u32>();
-    let mut bytes = [0; KEY_BYTES_MAX + NUMBERS];
-    let end = key.len() + NUMBERS;
+    let mut bytes = [0; KEY_BYTES_MAX + NUMBERS + ATTEMPT_BYTES];
+    let mut end = key.len() + NUMBERS;
     bytes[..key.len()].copy_from_slice(key);
     bytes[key.len()..end - 4].copy_from_slice(&token.to_le_bytes());
     bytes[end - 4..end].copy_from_slice(&lease_ms.to_le_bytes());
+    if let Some(attempt) = lock.attempt {
+        bytes[end..end + ATTEMPT_BYTES].copy_from_slice(&attempt.to_bytes());
+        end += ATTEMPT_BYTES;
+    }
     xxh3_128(&bytes[..end])
 }
 
@@ -225,10 +246,10 @@ mod tests {
     use super::{Lock, lease_end_ms};
 
     #[test]
-    fn a_lock_is_at_most_128_bytes() {
+    fn a_lock_is_at_most_160_bytes() {
         // Keep `Lock` small: a million locks, with their keys and hash table entries, must fit in
         // 300 MiB.
-        assert!(size_of::<Lock>() <= 128, "{}", size_of::<Lock>());
+        assert!(size_of::<Lock>() <= 160, "{}", size_of::<Lock>());
     }
 
     #[test]

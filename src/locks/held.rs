@@ -11,6 +11,9 @@
 //! | 16 | 1 | key length, 1 to 128; for a key set, the number of keys |
 //! | 17 | key length | the key; for a key set, length-prefixed keys (see [`KeySet`]) |
 //!
+//! A lock with an owner adds 128 to its shape. Its [`Attempt`] takes 28 bytes at offset 16, encoded
+//! as in a command.
+//!
 //! Each member of a key set is written by the shard that owns it. The owner of the first key also
 //! writes a record for the set, which carries the lease.
 //!
@@ -22,6 +25,7 @@ use thiserror::Error;
 use super::entry::lease_end_ms;
 use super::keyset::{KEY_SET_BYTES_MAX, KeySet};
 use super::limits::{KEY_BYTES_MAX, LEASE_MS_MAX};
+use super::owner::{ATTEMPT_BYTES, Attempt, HAS_ATTEMPT};
 
 const HEADER_BYTES: usize = 16;
 const SHAPE_LOCK: u8 = 0;
@@ -29,9 +33,9 @@ const SHAPE_SET_MEMBER: u8 = 1;
 const SHAPE_SET: u8 = 2;
 
 /// Longest encoding of one held lock, in bytes.
-pub const HELD_LOCK_BYTES_MAX: usize = HEADER_BYTES + 1 + KEY_BYTES_MAX;
+pub const HELD_LOCK_BYTES_MAX: usize = HEADER_BYTES + ATTEMPT_BYTES + 1 + KEY_BYTES_MAX;
 /// Longest encoding of one held set, in bytes.
-pub const HELD_SET_BYTES_MAX: usize = HEADER_BYTES + KEY_SET_BYTES_MAX;
+pub const HELD_SET_BYTES_MAX: usize = HEADER_BYTES + ATTEMPT_BYTES + KEY_SET_BYTES_MAX;
 
 /// The kind of a snapshot record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -57,6 +61,8 @@ pub struct HeldLock<'a> {
     pub lease_ms: u32,
     /// The time left until the leader may expire this lock, in milliseconds.
     pub left_ms: u32,
+    /// The holder, if it used an extended acquire.
+    pub attempt: Option<Attempt>,
 }
 
 /// An error from decoding a [`HeldLock`].
@@ -77,6 +83,9 @@ pub enum HeldLockError {
     /// The key set is malformed.
     #[error("held lock has an invalid key set: expected 2 to 16 ascending keys of 1 to 128 bytes")]
     KeySet,
+    /// The owner is truncated or has attempt number 0.
+    #[error("held lock has an invalid owner")]
+    Owner,
     /// The lease is too long.
     #[error("held lock has a lease of {0} ms, expected at most 250,000")]
     Lease(u32),
@@ -107,8 +116,11 @@ impl<'a> HeldLock<'a> {
         };
         // Store the lease in three bytes; even the maximum lease leaves the fourth byte zero.
         let [e0, e1, e2, _] = self.lease_ms.to_le_bytes();
-        out.extend_from_slice(&[e0, e1, e2, shape]);
+        out.extend_from_slice(&[e0, e1, e2, shape | self.attempt.map_or(0, |_| HAS_ATTEMPT)]);
         out.extend_from_slice(&self.left_ms.to_le_bytes());
+        if let Some(attempt) = self.attempt {
+            out.extend_from_slice(&attempt.to_bytes());
+        }
         match self.shape {
             Shape::Set(keys) => out.extend_from_slice(keys.as_bytes()),
             Shape::Lock | Shape::SetMember => {
@@ -127,7 +139,9 @@ impl<'a> HeldLock<'a> {
             return Err(HeldLockError::Truncated);
         };
         let [t0, t1, t2, t3, t4, t5, t6, t7, lease @ .., l0, l1, l2, l3] = *header;
-        let [e0, e1, e2, shape] = lease;
+        let [e0, e1, e2, tag] = lease;
+        let shape = tag & !HAS_ATTEMPT;
+        let (attempt, rest) = Attempt::split(tag, rest).ok_or(HeldLockError::Owner)?;
         let (shape, key, rest) = match shape {
             SHAPE_SET => {
                 let (keys, rest) = KeySet::split(rest).ok_or(HeldLockError::KeySet)?;
@@ -146,7 +160,7 @@ impl<'a> HeldLock<'a> {
                 };
                 (shape, key, rest)
             }
-            other => return Err(HeldLockError::Shape(other)),
+            _ => return Err(HeldLockError::Shape(tag)),
         };
         let lock = Self {
             key,
@@ -154,6 +168,7 @@ impl<'a> HeldLock<'a> {
             token: u64::from_le_bytes([t0, t1, t2, t3, t4, t5, t6, t7]),
             lease_ms: u32::from_le_bytes([e0, e1, e2, 0]),
             left_ms: u32::from_le_bytes([l0, l1, l2, l3]),
+            attempt,
         };
         lock.check()?;
         Ok((lock, rest))

@@ -22,6 +22,8 @@ pub const LEASE_STRETCH_PER_MILLE: u64 = 1_001;
 
 /// Reply deadline for an acquire with wait 0.
 pub const TRY_REPLY_MS: u64 = 4_500;
+/// How long after the end of its wait an extended acquire still waits for its grant to commit.
+pub const GRANT_REPLY_MS: u64 = 1_000;
 /// Reply deadline for a release.
 pub const RELEASE_REPLY_MS: u64 = 1_500;
 /// A new leader times out waiters early for this long after it starts serving.
@@ -67,7 +69,8 @@ const _: () = assert!(KEY_BYTES_MAX <= u8::MAX as usize);
 // The timer wheel must cover the longest lease and the longest wait.
 const LEASE_END_MS_MAX: u64 =
     (LEASE_MS_MAX as u64 * LEASE_STRETCH_PER_MILLE).div_ceil(1_000) + LEASE_GRACE_MS;
-const _: () = assert!(LEASE_END_MS_MAX < HORIZON_MS && u8::MAX as u64 * 1_000 < HORIZON_MS);
+const _: () =
+    assert!(LEASE_END_MS_MAX < HORIZON_MS && u8::MAX as u64 * 1_000 + GRANT_REPLY_MS < HORIZON_MS);
 
 /// The bounds of one shard's lock table.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -25,6 +25,7 @@
 pub mod command;
 pub mod limits;
 
+mod acquire;
 mod apply;
 mod capture;
 mod deadlines;
@@ -32,7 +33,9 @@ mod entry;
 mod held;
 mod keyset;
 mod leadership;
+mod owner;
 mod proposals;
+mod queues;
 mod requests;
 mod reservations;
 mod set_requests;
@@ -42,6 +45,7 @@ mod table;
 mod types;
 mod wheel;
 
+pub use acquire::Remaining;
 pub use capture::CaptureChunk;
 pub use command::{Command, CommandError};
 pub use held::{
@@ -50,6 +54,7 @@ pub use held::{
 pub use keyset::{KEY_SET_BYTES_MAX, KeySet};
 pub use leadership::ProposalOutcome;
 pub use limits::TableLimits;
+pub use owner::{Attempt, ClientId, Owner, Sequence, Waiter};
 pub use proposals::{Proposals, Unit, Units};
 pub use reservations::{Reservation, SetMessage};
 pub use stats::{LockState, LockView, TableStats};

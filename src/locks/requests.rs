@@ -4,8 +4,10 @@ use hashbrown::HashTable;
 use slab::Slab;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::owner::{Attempt, Owner, Sequence};
+use super::queues::FRONT;
 use super::reservations::Reservation;
-use super::types::Origin;
+use super::types::{LockReply, Origin};
 use super::wheel::{NIL, TimerArena, TimerNode};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +35,12 @@ pub(super) struct Request {
     pub(super) try_once: bool,
     /// The requested lease; 0 for a release.
     pub(super) lease_s: u8,
+    pub(super) attempt: Option<Attempt>,
+    /// The position in the wait queue.
+    pub(super) sequence: Sequence,
+    pub(super) arrived_ms: u64,
+    /// Set when the Grant is proposed.
+    pub(super) queued_ms: u32,
 }
 
 impl Request {
@@ -46,6 +54,27 @@ impl Request {
             phase,
             try_once: false,
             lease_s: 0,
+            attempt: None,
+            sequence: FRONT,
+            arrived_ms: 0,
+            queued_ms: 0,
+        }
+    }
+
+    /// The next request in the same queue.
+    pub(super) fn next(&self) -> Option<u32> {
+        (self.next != NIL).then_some(self.next)
+    }
+
+    pub(super) fn single_key_owner(&self) -> Option<Owner> {
+        Some(self.attempt.filter(|_| !self.is_reservation())?.owner)
+    }
+
+    /// The reply if the deadline passes in the wait queue.
+    pub(super) fn timeout_reply(&self) -> LockReply {
+        match self.try_once {
+            true => LockReply::Busy,
+            false => LockReply::TimedOut,
         }
     }
 
@@ -90,28 +119,21 @@ impl RequestQueue {
     }
 
     pub(super) fn push_back(&mut self, requests: &mut Requests, id: u32) {
-        let tail = self.tail;
-        let request = requests.get_mut(id);
-        (request.prev, request.next) = (tail, NIL);
-        if tail == NIL {
-            self.head = id;
-        } else {
-            requests.get_mut(tail).next = id;
-        }
-        self.tail = id;
-        self.len += 1;
+        self.insert_before(requests, id, NIL);
     }
 
-    pub(super) fn push_front(&mut self, requests: &mut Requests, id: u32) {
-        let head = self.head;
-        let request = requests.get_mut(id);
-        (request.prev, request.next) = (NIL, head);
-        if head == NIL {
-            self.tail = id;
-        } else {
-            requests.get_mut(head).prev = id;
+    /// Links `id` before `next`, or at the tail if `next` is `NIL`.
+    pub(super) fn insert_before(&mut self, requests: &mut Requests, id: u32, next: u32) {
+        let prev = match next {
+            NIL => std::mem::replace(&mut self.tail, id),
+            _ => std::mem::replace(&mut requests.get_mut(next).prev, id),
+        };
+        match prev {
+            NIL => self.head = id,
+            _ => requests.get_mut(prev).next = id,
         }
-        self.head = id;
+        let request = requests.get_mut(id);
+        (request.prev, request.next) = (prev, next);
         self.len += 1;
     }
 
@@ -225,8 +247,8 @@ mod tests {
     use super::Request;
 
     #[test]
-    fn a_request_is_at_most_72_bytes() {
+    fn a_request_is_at_most_128_bytes() {
         // 100,000 waiters must fit well within 64 MiB.
-        assert!(size_of::<Request>() <= 72, "{}", size_of::<Request>());
+        assert!(size_of::<Request>() <= 128, "{}", size_of::<Request>());
     }
 }

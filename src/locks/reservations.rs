@@ -4,6 +4,8 @@
 //! GrantSet (`docs/adr/0012-key-sets.md`).
 
 use super::entry::{PendingGrant, Removal};
+use super::owner::{Attempt, Sequence};
+use super::queues::FRONT;
 use super::requests::{Phase, Request};
 use super::table::{LockTable, Role};
 use super::types::{LockReply, Origin, Outputs, key_hash};
@@ -67,6 +69,8 @@ pub enum SetMessage {
         key: Box<[u8]>,
         /// Fail instead of queueing if the key is busy.
         try_once: bool,
+        /// The set's attempt, if it has an owner.
+        attempt: Option<Attempt>,
     },
     /// To the shard that owns a key: cancel a reservation.
     Withdraw {
@@ -83,6 +87,13 @@ pub enum SetMessage {
         key: Box<[u8]>,
         /// The fencing token to check.
         token: u64,
+    },
+    /// To the coordinating shard of a set that has an owner: the set has to wait for the key.
+    Queued {
+        /// The reservation that is waiting.
+        reservation: Reservation,
+        /// About how many waiters are ahead.
+        ahead: u32,
     },
     /// To the set's coordinating shard: the key is reserved.
     Reserved {
@@ -117,6 +128,8 @@ impl LockTable {
     /// Handles a message from another shard's table.
     pub fn handle_set_message(&mut self, now_ms: u64, message: SetMessage, out: &mut Outputs) {
         self.observe(now_ms);
+        // A Withdraw must not overtake a deferred Reserve that has just been requeued.
+        self.flush_set_messages(out);
         self.process_set_message(message, out);
         self.flush_set_messages(out);
     }
@@ -149,11 +162,13 @@ impl LockTable {
             SetMessage::Reserve { reservation, .. } if self.role == Role::Stopping => {
                 self.refuse_reservation(reservation, LockReply::NotActive);
             }
+            SetMessage::Reserve { .. } if self.in_grace => self.deferred.push(message),
             SetMessage::Reserve {
                 reservation,
                 key,
                 try_once,
-            } => match self.reserve(reservation, &key, try_once) {
+                attempt,
+            } => match self.reserve(reservation, &key, try_once, attempt, None) {
                 ReserveResult::Reserved => {
                     self.send_set_message(reservation.home, SetMessage::Reserved { reservation })
                 }
@@ -179,6 +194,9 @@ impl LockTable {
                     },
                 );
             }
+            SetMessage::Queued { reservation, ahead } => {
+                self.on_queued(reservation.set, ahead, out)
+            }
             SetMessage::Reserved { reservation } => self.on_reserved(reservation.set, out),
             SetMessage::Refused { reservation, reply } => {
                 self.on_refused(reservation.set, reply, out)
@@ -196,11 +214,14 @@ impl LockTable {
     }
 
     /// Reserves a local key for a key set. If the key is busy, queues for it unless `try_once` is set.
+    /// Without a `sequence` number, the set joins the queue at the tail.
     pub(super) fn reserve(
         &mut self,
         reservation: Reservation,
         key: &[u8],
         try_once: bool,
+        attempt: Option<Attempt>,
+        sequence: Option<Sequence>,
     ) -> ReserveResult {
         let hash = key_hash(self.owners.key_seed, key);
         let Some(lock) = self.locks.find(hash, key) else {
@@ -211,24 +232,32 @@ impl LockTable {
             self.locks.get_mut(lock).grant = PendingGrant::Reserved(reservation);
             return ReserveResult::Reserved;
         };
-        if try_once {
+        let entry = self.locks.get(lock);
+        // A resumed set may always wait for the release of its own earlier grant.
+        let follows_itself = sequence == Some(FRONT)
+            || (attempt.is_some_and(|attempt| entry.held_by(attempt.owner).is_some())
+                && entry.waiters.is_empty()
+                && entry.grant == PendingGrant::None);
+        if try_once && !follows_itself {
             return ReserveResult::Refused;
         }
-        let entry = self.locks.get(lock);
         if entry.waiters.is_empty() && self.can_reserve(lock, reservation) {
             self.locks.get_mut(lock).grant = PendingGrant::Reserved(reservation);
             return ReserveResult::Reserved;
         }
-        if entry.waiters.len() >= self.limits.waiters_per_key
-            || self.stats.waiting >= self.limits.waiters_total as u64
-        {
+        if self.is_queue_full(lock) && !follows_itself {
             return ReserveResult::Refused;
         }
-        let request = Request::new(reservation.origin(), lock, Phase::Queued);
-        let request = self.requests.insert(request);
-        let entry = self.locks.get_mut(lock);
-        entry.waiters.push_back(&mut self.requests, request);
-        self.stats.waiting += 1;
+        let mut request = Request::new(reservation.origin(), lock, Phase::Queued);
+        request.attempt = attempt;
+        let (request, sequence) = (
+            self.requests.insert(request),
+            self.queues.sequence(sequence),
+        );
+        let ahead = self.enqueue(request, sequence);
+        if attempt.is_some() && !try_once {
+            self.send_set_message(reservation.home, SetMessage::Queued { reservation, ahead });
+        }
         ReserveResult::Queued
     }
 

@@ -11,6 +11,7 @@ use super::held::{HeldLock, Shape};
 use super::keyset::KeySet;
 use super::leadership::ProposalOutcome;
 use super::limits::LEASE_MS_MAX;
+use super::owner::Attempt;
 use super::reservations::SetMessage;
 use super::table::{LockTable, Role};
 use super::types::{Applied, Orphan, Outputs};
@@ -46,6 +47,8 @@ impl HeldSet {
             key: keys.first(),
             shape: Shape::Set(keys),
             token: self.token,
+            // The members' records carry the owner.
+            attempt: None,
             lease_ms: self.lease_ms,
             // The remaining time cannot exceed the full lease, so it fits in 32 bits.
             left_ms: left_ms.min(lease_end_ms(0, self.lease_ms)) as u32,
@@ -190,13 +193,15 @@ impl LockTable {
             .iter()
             .filter_map(|key| Some((owners.hash_if_owned(key)?, key)));
         let applied = match command {
-            Command::GrantSet { lease_ms, .. } => {
+            Command::GrantSet {
+                lease_ms, attempt, ..
+            } => {
                 // A lease above the maximum would panic the timer wheel. Decoding already rejects
                 // such leases, so this clamp is only a safeguard.
                 let lease_ms = lease_ms.min(LEASE_MS_MAX);
                 let mut all = true;
                 for (hash, key) in owned {
-                    all &= self.grant_member(index, hash, key, lease_ms, out);
+                    all &= self.grant_member(index, hash, key, lease_ms, attempt, out);
                 }
                 if is_home {
                     let end_ms = lease_end_ms(self.now_ms, lease_ms);
@@ -251,13 +256,14 @@ impl LockTable {
         key_hash: u64,
         key: &[u8],
         lease_ms: u32,
+        attempt: Option<Attempt>,
         out: &mut Outputs,
     ) -> bool {
         let found = self.locks.find(key_hash, key);
         let free = !found.is_some_and(|lock| self.locks.get(lock).is_held());
         let lock = found.unwrap_or_else(|| self.locks.insert(key_hash, key, self.epoch));
         if free {
-            self.take_lock(lock, token, lease_ms, true);
+            self.take_lock(lock, token, lease_ms, attempt, true);
             self.stats.grants += 1;
         } else {
             self.stats.grants_rejected += 1;

@@ -1,10 +1,14 @@
 //! Statistics and read-only views of the lock table.
 
+use super::owner::Attempt;
+
 /// Gauges and counters of one table.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct TableStats {
     /// Gauge: locks held.
     pub held: u64,
+    /// Gauge: held locks that have an owner.
+    pub owned: u64,
     /// Gauge: keys that are held or have a command in flight.
     pub locks: u64,
     /// Gauge: acquires in wait queues.
@@ -81,6 +85,8 @@ pub struct LockView<'a> {
     pub key_hash: u64,
     /// The current token; `None` while the lock is not held.
     pub token: Option<u64>,
+    /// The holder, if it used an extended acquire.
+    pub attempt: Option<Attempt>,
     /// The current grant's lease, in milliseconds; 0 without a holder.
     pub lease_ms: u32,
     /// The remaining lease in milliseconds, excluding the grace period.

@@ -1,16 +1,16 @@
-//! The lock table's state and its single-key requests.
+//! The lock table's state and its single-key releases.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
 
 use super::capture::Capture;
 use super::command::Command;
 use super::entry::{Lock, Locks, PendingGrant, Removal};
 use super::limits::{
-    COUNT_MAX, FRESH_LEADER_MS, FRESH_LEADER_SHORTEN_MS, FRESH_LEADER_WAIT_S_MIN, KEY_BYTES_MAX,
-    LEASE_S_MAX, LEASE_S_MIN, PREALLOCATED_LOCKS_MAX, PREALLOCATED_REQUESTS_MAX, RELEASE_REPLY_MS,
-    TRY_REPLY_MS, TableLimits,
+    COUNT_MAX, PREALLOCATED_LOCKS_MAX, PREALLOCATED_REQUESTS_MAX, RELEASE_REPLY_MS, TableLimits,
 };
+use super::owner::Attempt;
+use super::queues::QueueIndex;
 use super::requests::{Phase, Request, Requests};
 use super::reservations::{Reservation, SetMessage};
 use super::set_requests::SetRequests;
@@ -46,6 +46,11 @@ pub struct LockTable {
     pub(super) state_sum: u128,
     pub(super) locks: Locks,
     pub(super) requests: Requests,
+    pub(super) queues: QueueIndex,
+    /// The attempts of the in-flight Grants that are [`PendingGrant::Abandoned`], by lock.
+    pub(super) abandoned: BTreeMap<u32, Attempt>,
+    /// See [`LockTable::begin_grace`].
+    pub(super) in_grace: bool,
     /// Deadlines of requests.
     pub(super) waits: TimerWheel,
     /// Lease timers.
@@ -54,7 +59,7 @@ pub struct LockTable {
     pub(super) set_requests: SetRequests,
     /// Queued key set messages with their destination shard, which may be this one.
     pub(super) set_messages: VecDeque<(u16, SetMessage)>,
-    /// Key set messages that arrived before this table became ready.
+    /// Key set messages that arrived before this table became ready, or in its grace period.
     pub(super) deferred: Vec<SetMessage>,
     pub(super) owners: Owners,
     /// Some gauges are left at zero here and computed by [`LockTable::stats`].
@@ -82,6 +87,9 @@ impl LockTable {
             state_sum: 0,
             locks: Locks::with_capacity(locks),
             requests: Requests::with_capacity(requests, limits.origin_seed),
+            queues: QueueIndex::new(),
+            abandoned: BTreeMap::new(),
+            in_grace: false,
             waits: TimerWheel::new(now_ms),
             leases: TimerWheel::new(now_ms),
             sets: HeldSets::new(now_ms),
@@ -129,6 +137,24 @@ impl LockTable {
     pub fn set_ready(&mut self, now_ms: u64) {
         self.ready_ms = self.observe(now_ms);
         self.role = Role::Serving;
+        self.requeue_deferred();
+    }
+
+    /// Keeps key sets from reserving any but their first key until [`LockTable::end_grace`], so
+    /// that they cannot overtake the waiters that are about to resume on the other keys.
+    pub fn begin_grace(&mut self) {
+        self.in_grace = true;
+    }
+
+    /// Lets key sets reserve their remaining keys.
+    pub fn end_grace(&mut self, out: &mut Outputs) {
+        self.flush_set_messages(out);
+        self.requeue_deferred();
+        self.flush_set_messages(out);
+    }
+
+    fn requeue_deferred(&mut self) {
+        self.in_grace = false;
         let shard = self.owners.shard;
         self.set_messages
             .extend(self.deferred.drain(..).map(|message| (shard, message)));
@@ -162,88 +188,6 @@ impl LockTable {
         self.flush_set_messages(out);
     }
 
-    /// Handles an acquire of `key`. The wait counts from `arrived_ms`.
-    ///
-    /// # Panics
-    /// If the key or lease is out of range. The caller validates requests.
-    #[expect(
-        clippy::too_many_arguments,
-        reason = "avoids copying the request into a struct"
-    )]
-    pub fn acquire(
-        &mut self,
-        now_ms: u64,
-        origin: Origin,
-        arrived_ms: u64,
-        key_hash: u64,
-        key: &[u8],
-        wait_s: u8,
-        lease_s: u8,
-        out: &mut Outputs,
-    ) {
-        assert!(
-            (1..=KEY_BYTES_MAX).contains(&key.len()),
-            "acquire: key length out of bounds"
-        );
-        assert!(
-            (LEASE_S_MIN..=LEASE_S_MAX).contains(&lease_s),
-            "acquire: lease out of bounds"
-        );
-        let now_ms = self.observe(now_ms);
-        if self.role != Role::Serving {
-            return self.reply(origin, LockReply::NotActive, out);
-        }
-        let try_once = wait_s == 0;
-        let deadlines = self.acquire_deadlines(arrived_ms.min(now_ms), wait_s);
-        if now_ms >= deadlines.timeout_ms {
-            let reply = if try_once {
-                LockReply::Busy
-            } else {
-                LockReply::TimedOut
-            };
-            return self.reply(origin, reply, out);
-        }
-
-        let found = self.locks.find(key_hash, key);
-        // A lock that is being released can be granted right away only if no request is queued for
-        // it. A multi-key acquire from another shard may still be in the queue.
-        let immediate = found.is_none_or(|lock| {
-            let lock = self.locks.get(lock);
-            !try_once && lock.awaits_grant() && lock.waiters.is_empty()
-        });
-        let full = if immediate {
-            // `locks_total` also applies to a key that is being released, because a new grant would
-            // keep the key in the table.
-            self.locks.len() >= self.limits.locks_total
-        } else {
-            let queued = found.map_or(0, |lock| self.locks.get(lock).waiters.len());
-            queued >= self.limits.waiters_per_key
-                || self.stats.waiting >= self.limits.waiters_total as u64
-        };
-        if full || (try_once && !immediate) {
-            return self.reply(origin, LockReply::Busy, out);
-        }
-
-        let lock = found.unwrap_or_else(|| self.locks.insert(key_hash, key, self.epoch));
-        let mut request = Request::new(origin, lock, Phase::Queued);
-        request.try_once = try_once;
-        request.lease_s = lease_s;
-        let request = self.requests.insert(request);
-        if immediate {
-            self.mark_granting(request, deadlines.indeterminate_ms);
-            let command = grant_command(self.locks.get(lock), lease_s);
-            out.proposals.push(command);
-        } else {
-            self.locks
-                .get_mut(lock)
-                .waiters
-                .push_back(&mut self.requests, request);
-            self.stats.waiting += 1;
-            self.waits
-                .arm(&mut self.requests, request, deadlines.timeout_ms);
-        }
-    }
-
     /// Handles a release of `key`.
     ///
     /// In a cluster, the caller must first complete a ReadIndex round if `token` is above
@@ -268,7 +212,7 @@ impl LockTable {
         }
         let current = self.locks.find(key_hash, key).filter(|&lock| {
             let lock = self.locks.get(lock);
-            lock.is_held() && lock.token == token
+            lock.is_released_by(token)
         });
         // NotFound is safe even for a token above `applied_index`, since no acknowledged grant can
         // still be unapplied: a single node applies before replying, and a cluster leader has done
@@ -322,9 +266,10 @@ impl LockTable {
         if grant.is_set() {
             return self.undelivered_set(grant.token, out);
         }
-        let current = self.locks.lookup(grant.slot).is_some_and(|lock| {
-            lock.is_held() && lock.token == grant.token && lock.removal == Removal::None
-        });
+        let current = self
+            .locks
+            .lookup(grant.slot)
+            .is_some_and(|lock| lock.is_released_by(grant.token) && lock.removal == Removal::None);
         if current && self.role == Role::Following {
             self.stats.grants_abandoned += 1;
             self.orphan(grant.slot, out);
@@ -345,8 +290,8 @@ impl LockTable {
         self.applied_index
     }
 
-    /// The wrapping sum of the hashes of all held locks (key, token and lease). The total over a
-    /// node's shards does not depend on how keys are distributed.
+    /// The wrapping sum of the hashes of all held locks (key, token, lease and attempt). The total
+    /// over a node's shards does not depend on how keys are distributed.
     pub fn state_sum(&self) -> u128 {
         self.state_sum
     }
@@ -393,13 +338,6 @@ impl LockTable {
     }
 }
 
-pub(super) struct AcquireDeadlines {
-    /// A queued request gets TimedOut at this time, and no Grant is proposed after it.
-    pub(super) timeout_ms: u64,
-    /// A request whose Grant is still in flight gets Indeterminate at this time.
-    pub(super) indeterminate_ms: u64,
-}
-
 impl LockTable {
     /// Advances the timer wheels and returns the table's current time.
     pub(super) fn observe(&mut self, now_ms: u64) -> u64 {
@@ -410,33 +348,6 @@ impl LockTable {
             self.sets.advance_to(now_ms);
         }
         self.now_ms
-    }
-
-    pub(super) fn acquire_deadlines(&self, arrived_ms: u64, wait_s: u8) -> AcquireDeadlines {
-        if wait_s == 0 {
-            let indeterminate_ms = arrived_ms.saturating_add(TRY_REPLY_MS);
-            return AcquireDeadlines {
-                timeout_ms: indeterminate_ms,
-                indeterminate_ms,
-            };
-        }
-        let fresh = arrived_ms <= self.ready_ms.saturating_add(FRESH_LEADER_MS);
-        let shorten_ms = if fresh && wait_s >= FRESH_LEADER_WAIT_S_MIN {
-            FRESH_LEADER_SHORTEN_MS
-        } else {
-            0
-        };
-        let end_ms = arrived_ms.saturating_add(u64::from(wait_s) * 1_000 - shorten_ms);
-        let margin_ms = self.limits.wait_margin_ms;
-        AcquireDeadlines {
-            timeout_ms: end_ms - margin_ms,
-            indeterminate_ms: end_ms - margin_ms / 2,
-        }
-    }
-
-    /// The time from an acquire's TimedOut deadline to its later Indeterminate deadline.
-    pub(super) fn indeterminate_delay_ms(&self) -> u64 {
-        self.limits.wait_margin_ms - self.limits.wait_margin_ms / 2
     }
 
     /// Proposes a Release or Expire of the current grant. The next waiter's Grant is proposed with
@@ -474,7 +385,7 @@ impl LockTable {
         match next {
             Some(lease_s) => out
                 .proposals
-                .push_pair(removal, grant_command(entry, lease_s)),
+                .push_pair(removal, self.grant_command(lock, lease_s)),
             None => out.proposals.push(removal),
         }
     }
@@ -490,7 +401,7 @@ impl LockTable {
             self.dequeue(lock, waiter);
             let timeout_ms = self.requests.get(waiter).timer.deadline_ms();
             if self.now_ms < timeout_ms {
-                self.mark_granting(waiter, timeout_ms + self.indeterminate_delay_ms());
+                self.mark_granting(waiter, timeout_ms);
                 return Some(self.requests.get(waiter).lease_s);
             }
             if bug::injected("GrantsAfterTimedOut") {
@@ -500,7 +411,7 @@ impl LockTable {
                 self.stats.in_flight += 1;
                 return Some(lease_s);
             }
-            self.reply_and_remove(waiter, LockReply::TimedOut, out);
+            self.reply_and_remove(waiter, self.requests.get(waiter).timeout_reply(), out);
         }
         None
     }
@@ -515,11 +426,16 @@ impl LockTable {
 
     /// Records that the request is waiting for its Grant to commit. The caller must then propose
     /// the Grant.
-    fn mark_granting(&mut self, request: u32, indeterminate_ms: u64) {
+    pub(super) fn mark_granting(&mut self, request: u32, timeout_ms: u64) {
+        let entry = self.requests.get(request);
+        let indeterminate_ms =
+            timeout_ms + self.indeterminate_delay_ms(entry.try_once, entry.attempt);
+        let queued_ms = self.queued_ms(entry.arrived_ms);
         self.waits
             .arm(&mut self.requests, request, indeterminate_ms);
         let entry = self.requests.get_mut(request);
         entry.phase = Phase::Granting;
+        entry.queued_ms = queued_ms;
         let lock = self.locks.get_mut(entry.lock);
         assert!(
             lock.grant == PendingGrant::None,
@@ -529,24 +445,32 @@ impl LockTable {
         self.stats.in_flight += 1;
     }
 
-    /// Removes a waiter from its queue and cancels its timer.
-    pub(super) fn dequeue(&mut self, lock: u32, waiter: u32) {
-        self.locks
-            .get_mut(lock)
-            .waiters
-            .remove(&mut self.requests, waiter);
-        self.stats.waiting -= 1;
-        self.waits.cancel(&mut self.requests, waiter);
+    /// The Grant for the lock's chosen next holder.
+    pub(super) fn grant_command(&self, lock: u32, lease_s: u8) -> Command<'_> {
+        Command::Grant {
+            key: &self.locks.get(lock).key,
+            lease_ms: u32::from(lease_s) * 1_000,
+            attempt: self.granting_attempt(lock),
+        }
     }
 
     /// Removes the lock's reference to a request and cancels the request's timer. A command that
     /// was already proposed for the request can still commit.
     pub(super) fn detach(&mut self, request: u32) {
         self.waits.cancel(&mut self.requests, request);
-        let Request { lock, phase, .. } = *self.requests.get(request);
+        let Request {
+            lock,
+            phase,
+            attempt,
+            ..
+        } = *self.requests.get(request);
         match phase {
             Phase::Queued => self.dequeue(lock, request),
-            Phase::Granting => self.locks.get_mut(lock).grant = PendingGrant::Abandoned,
+            Phase::Granting => {
+                self.locks.get_mut(lock).grant = PendingGrant::Abandoned;
+                self.abandoned
+                    .extend(attempt.map(|attempt| (lock, attempt)));
+            }
             Phase::Releasing => self.locks.get_mut(lock).releaser = NIL,
             Phase::Parked => {
                 self.locks
@@ -570,6 +494,9 @@ impl LockTable {
 
     pub(super) fn reply(&mut self, origin: Origin, reply: LockReply, out: &mut Outputs) {
         let counter = match reply {
+            LockReply::Queued { .. } | LockReply::Stale => {
+                return out.replies.push((origin, reply));
+            }
             LockReply::Acquired { .. } => &mut self.stats.acquired,
             LockReply::Released => &mut self.stats.released,
             LockReply::NotFound => &mut self.stats.not_found,
@@ -581,13 +508,6 @@ impl LockTable {
         };
         *counter += 1;
         out.replies.push((origin, reply));
-    }
-}
-
-pub(super) fn grant_command(lock: &Lock, lease_s: u8) -> Command<'_> {
-    Command::Grant {
-        key: &lock.key,
-        lease_ms: u32::from(lease_s) * 1_000,
     }
 }
 
@@ -603,6 +523,7 @@ fn view(lock: &Lock, now_ms: u64) -> LockView<'_> {
         key: &lock.key,
         key_hash: lock.key_hash,
         token: lock.is_held().then_some(lock.token),
+        attempt: lock.attempt,
         lease_ms,
         lease_left_ms: u64::from(lease_ms).saturating_sub(held_for_ms),
         held_for_ms,

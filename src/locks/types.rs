@@ -2,6 +2,7 @@
 
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::owner::Sequence;
 use super::proposals::Proposals;
 use super::reservations::SetMessage;
 use super::wheel::NIL;
@@ -90,7 +91,8 @@ impl GrantRef {
     }
 }
 
-/// The table's reply to a request. Each request gets exactly one, unless its client disconnects.
+/// The table's reply to a request. Each request gets exactly one final reply, unless its client
+/// disconnects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum LockReply {
     /// The lock was granted.
@@ -99,7 +101,18 @@ pub enum LockReply {
         token: u64,
         /// Used to release the grant if this reply cannot be delivered.
         grant: GrantRef,
+        /// A lower bound on the time from the request's arrival until its grant was proposed.
+        queued_ms: u32,
     },
+    /// Interim reply to an extended acquire that has to wait.
+    Queued {
+        /// The waiter's position, which a resume can reclaim.
+        sequence: Sequence,
+        /// About how many waiters are ahead.
+        ahead: u32,
+    },
+    /// Not granted: the attempt was cancelled, or the same or a higher attempt is known.
+    Stale,
     /// The lock was released.
     Released,
     /// The key is not held with that token.

@@ -131,6 +131,14 @@ pub struct ShardCounters {
     pub malformed: Counter,
     /// Connections closed for not reading replies or for too many requests in flight.
     pub stalled: Counter,
+    /// Extended connections closed for missing heartbeats.
+    pub silent: Counter,
+    /// Acquires received with an attempt number above 1.
+    pub resumes: Counter,
+    /// Cancels received.
+    pub cancels: Counter,
+    /// Attempts that got a Stale reply.
+    pub stale_attempts: Counter,
     /// Acquires received.
     pub acquires: Counter,
     /// Releases received.

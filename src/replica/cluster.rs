@@ -244,7 +244,8 @@ impl Replica {
             }
             Received::Ready { term } => {
                 if term == self.core.term() && self.core.leader() == Some(from) {
-                    self.leadership.leader_ready(&mut self.dispatcher);
+                    self.leadership
+                        .leader_ready(&self.core, &mut self.dispatcher);
                 }
             }
             Received::Release { number, token, key } => {
@@ -298,8 +299,10 @@ impl Replica {
     pub(super) fn announce_ready(&mut self) {
         if let Some(cluster) = &mut self.cluster {
             cluster.broadcast(&self.core, WireBody::Ready);
-            self.dispatcher
-                .broadcast(|| FromReplica::LeaderReady(cluster.slot));
+            self.dispatcher.broadcast(|| FromReplica::LeaderReady {
+                term: self.core.term(),
+                slot: cluster.slot,
+            });
         }
     }
 

@@ -93,13 +93,13 @@ impl Leadership {
 
     /// Handles a new term or leader on a node that does not lead.
     pub(super) fn follow(&mut self, core: &Core, dispatcher: &mut Dispatcher) {
-        self.redirect_to(self.leader_slot(core), false, dispatcher);
+        self.redirect_to(core.term(), self.leader_slot(core), false, dispatcher);
     }
 
     /// Handles the leader's announcement that it serves clients.
-    pub(super) fn leader_ready(&mut self, dispatcher: &mut Dispatcher) {
+    pub(super) fn leader_ready(&mut self, core: &Core, dispatcher: &mut Dispatcher) {
         if let State::Follower { redirect, .. } = self.state {
-            self.redirect_to(redirect, true, dispatcher);
+            self.redirect_to(core.term(), redirect, true, dispatcher);
         }
     }
 
@@ -113,7 +113,12 @@ impl Leadership {
             && redirect != self.leader_slot(core)
             && !bug::injected("LeaderLookedUpOnce")
         {
-            self.redirect_to(self.leader_slot(core), leader_is_ready, dispatcher);
+            self.redirect_to(
+                core.term(),
+                self.leader_slot(core),
+                leader_is_ready,
+                dispatcher,
+            );
         }
     }
 
@@ -124,6 +129,7 @@ impl Leadership {
 
     fn redirect_to(
         &mut self,
+        term: Term,
         redirect: Option<u8>,
         leader_is_ready: bool,
         dispatcher: &mut Dispatcher,
@@ -134,7 +140,7 @@ impl Leadership {
         };
         notify(dispatcher, LeaderState::Follower(redirect));
         if leader_is_ready && let Some(slot) = redirect {
-            dispatcher.broadcast(|| FromReplica::LeaderReady(slot));
+            dispatcher.broadcast(|| FromReplica::LeaderReady { term, slot });
         }
     }
 

@@ -164,7 +164,11 @@ mod tests {
             let lease_ms = 1_000;
             proposals.push_pair(
                 Command::Release { key, token },
-                Command::Grant { key, lease_ms },
+                Command::Grant {
+                    key,
+                    lease_ms,
+                    attempt: None,
+                },
             );
         }
         proposals

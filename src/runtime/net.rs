@@ -9,6 +9,7 @@ use std::os::fd::{AsFd as _, BorrowedFd};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
 use futures_lite::{AsyncRead as _, AsyncWrite as _};
 use glommio::net::{TcpListener, TcpStream};
@@ -16,7 +17,8 @@ use rustix::net::{Shutdown, shutdown};
 use socket2::{Domain, Protocol, Type};
 
 use crate::limits::{
-    KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES, LISTEN_BACKLOG, PEER_TCP_USER_TIMEOUT,
+    CLIENT_PROBE_INTERVAL, KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES, LISTEN_BACKLOG,
+    PEER_TCP_USER_TIMEOUT,
 };
 
 use super::fd;
@@ -81,7 +83,7 @@ impl ThreadedListener {
         let domain = Domain::for_address(address);
         let socket = socket2::Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
         prepare(socket.as_fd())?;
-        set_user_timeout(socket.as_fd())?;
+        set_user_timeout(socket.as_fd(), PEER_TCP_USER_TIMEOUT)?;
         socket.bind(&address.into())?;
         socket.listen(LISTEN_BACKLOG)?;
         Ok(Self {
@@ -117,7 +119,7 @@ impl Socket {
         let socket = socket2::Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
         socket.set_nonblocking(true)?;
         prepare(socket.as_fd())?;
-        set_user_timeout(socket.as_fd())?;
+        set_user_timeout(socket.as_fd(), PEER_TCP_USER_TIMEOUT)?;
         if !from.is_unspecified() && from.is_ipv4() == address.is_ipv4() {
             socket.bind(&SocketAddr::new(from, 0).into())?;
         }
@@ -158,8 +160,28 @@ impl Socket {
     /// The remote IP address, if still connected.
     #[must_use]
     pub fn peer_ip(&self) -> Option<IpAddr> {
+        Some(self.peer_addr()?.ip())
+    }
+
+    /// The remote address, if still connected.
+    #[must_use]
+    pub fn peer_addr(&self) -> Option<SocketAddr> {
         let address = self.stream.borrow().peer_addr().ok()?;
-        Some(address.ip().to_canonical())
+        Some(SocketAddr::new(address.ip().to_canonical(), address.port()))
+    }
+
+    /// Makes the connection fail once the remote host has been unreachable for `timeout`, which must be
+    /// at least two seconds. A waiting client is sent no data, so this needs keepalive probes too.
+    ///
+    /// # Errors
+    /// `setsockopt` failed.
+    pub fn fail_if_unreachable(&self, timeout: Duration) -> io::Result<()> {
+        use rustix::net::sockopt;
+        let stream = self.stream.borrow();
+        let fd = fd::of_stream(&stream);
+        sockopt::set_tcp_keepidle(fd, timeout / 2)?;
+        sockopt::set_tcp_keepintvl(fd, CLIENT_PROBE_INTERVAL)?;
+        set_user_timeout(fd, timeout)
     }
 
     /// Shuts down both directions, which wakes a pending read.
@@ -188,9 +210,8 @@ fn prepare(fd: BorrowedFd<'_>) -> io::Result<()> {
     Ok(())
 }
 
-/// For peer connections; see [`PEER_TCP_USER_TIMEOUT`].
-fn set_user_timeout(fd: BorrowedFd<'_>) -> io::Result<()> {
-    let ms = u32::try_from(PEER_TCP_USER_TIMEOUT.as_millis()).unwrap_or(u32::MAX);
+fn set_user_timeout(fd: BorrowedFd<'_>, timeout: Duration) -> io::Result<()> {
+    let ms = u32::try_from(timeout.as_millis()).unwrap_or(u32::MAX);
     rustix::net::sockopt::set_tcp_user_timeout(fd, ms)?;
     Ok(())
 }

@@ -13,7 +13,7 @@ use std::time::Duration;
 use hashbrown::HashMap;
 
 use crate::fatal::Fatal;
-use crate::limits::{ACCEPT_BURST, ACCEPT_BURST_PAUSE, READ_BUFFER_BYTES};
+use crate::limits::{ACCEPT_BURST, ACCEPT_BURST_PAUSE, CLIENT_PROBE_INTERVAL, READ_BUFFER_BYTES};
 use crate::metrics::counters::ShardCounters;
 use crate::runtime::{self, Alarm, Clock, Listener, Socket};
 use crate::security::handshake::{self, HandshakeConfig, Outcome};
@@ -33,6 +33,7 @@ struct Driver {
     /// Each connection's socket and the waker of its task.
     sockets: HashMap<ConnectionId, (ClientStream, Waker)>,
     read_buffer: Vec<u8>,
+    tcp_timeout: Duration,
     /// The time of the first read since the last turn.
     read_since_us: Option<u64>,
 }
@@ -42,6 +43,7 @@ pub(super) async fn run(setup: Setup, clock: Clock, address: SocketAddr, gate: H
     let (doorbell, flags) = (Arc::clone(&setup.doorbell), Arc::clone(&setup.flags));
     let driver = Rc::new(RefCell::new(Driver {
         counters: Arc::clone(&setup.counters),
+        tcp_timeout: Duration::from_millis(setup.limits.silence_ms.into()) + CLIENT_PROBE_INTERVAL,
         shard: Shard::new(setup, clock.now_us()),
         clock,
         sockets: HashMap::new(),
@@ -101,6 +103,10 @@ async fn accept(driver: Rc<RefCell<Driver>>, listener: Listener, gate: Handshake
 }
 
 async fn connection(driver: Rc<RefCell<Driver>>, socket: Socket, gate: HandshakeConfig) {
+    let address = socket.peer_addr();
+    if let Err(error) = socket.fail_if_unreachable(driver.borrow().tcp_timeout) {
+        tracing::warn!("cannot set a client connection's TCP timeout: {error}");
+    }
     let stream = match &gate.tls {
         None => ClientStream::Plain(socket),
         Some(tls) => tls.get().accept(socket).unwrap_or_else(|error| {
@@ -109,7 +115,10 @@ async fn connection(driver: Rc<RefCell<Driver>>, socket: Socket, gate: Handshake
     };
     let outcome = handshake::accept(&stream, &gate).await;
     let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
-    let Some(id) = driver.borrow_mut().end_handshake(outcome, stream, waker) else {
+    let Some(id) = driver
+        .borrow_mut()
+        .end_handshake(outcome, stream, waker, address)
+    else {
         return;
     };
     let read = || poll_fn(|cx| driver.borrow_mut().poll_connection(id, cx));
@@ -159,10 +168,14 @@ impl Driver {
         outcome: Outcome,
         stream: ClientStream,
         waker: Waker,
+        address: Option<SocketAddr>,
     ) -> Option<ConnectionId> {
         match outcome {
             Outcome::Accepted => {
-                let id = self.shard.connect(self.clock.now_us());
+                let id = self.shard.connect(
+                    self.clock.now_us(),
+                    address.map(|address| address.to_string()),
+                );
                 self.sockets.insert(id, (stream, waker));
                 return Some(id);
             }

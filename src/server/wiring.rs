@@ -17,7 +17,8 @@ use crate::config::Config;
 use crate::fatal::Fatal;
 use crate::limits::{
     COMMITTED_MESSAGES_WAITING, DISK_HUNG_MS, ELECTION_MS, HEARTBEAT_MS, PROPOSAL_MESSAGES,
-    SHARD_CHANNEL_MESSAGES, SNAPSHOT_CHUNKS_WAITING, STATE_HASH_EVERY,
+    RESUME_GRACE_MS_DEFAULT, RESUME_GRACE_MS_SINGLE, SHARD_CHANNEL_MESSAGES,
+    SNAPSHOT_CHUNKS_WAITING, STATE_HASH_EVERY,
 };
 use crate::locks::TableLimits;
 use crate::metrics::cluster_view::ClusterView;
@@ -28,7 +29,7 @@ use crate::runtime::{self, Clock, Executor};
 use crate::security::handshake::HandshakeConfig;
 use crate::server::preflight;
 use crate::server::watchdog::ExecutorProbe;
-use crate::shard::{self, ShardLimits};
+use crate::shard::{self, ShardLimits, Start};
 
 use super::open::{Member, Recovered};
 use super::random::{random_id, secret_seed};
@@ -169,6 +170,7 @@ impl Wiring {
         let gate = gate(config, &self.secrets, &recovered.opened);
         let cluster = self.cluster_setup(config, &recovered.opened, recovered.member);
 
+        let start = Start::of(&recovered.opened.recovery);
         let mut probes = Vec::new();
         let consensus = replica::Setup {
             opened: recovered.opened,
@@ -202,14 +204,9 @@ impl Wiring {
                 unix_ms: runtime::unix_ms,
                 key_seed: self.key_seed,
                 is_cluster: config.cluster.is_some(),
+                start,
                 table: table_limits(config),
-                limits: ShardLimits {
-                    connections: self.connections,
-                    unauthenticated: config.limits.unauthenticated_connections,
-                    in_flight: config.limits.requests_in_flight,
-                    output_bytes: config.limits.output_bytes,
-                    ..ShardLimits::default()
-                },
+                limits: shard_limits(config, self.connections),
                 doorbell: Arc::clone(&part.doorbell),
                 from_shards: part.from_shards,
                 from_replica: part.from_replica,
@@ -316,6 +313,22 @@ where
     Executor::spawn(name, core, main).unwrap_or_else(|error| {
         Fatal::Environment.exit(preflight::explain_executor_failure(&error))
     })
+}
+
+fn shard_limits(config: &Config, connections: u32) -> ShardLimits {
+    let grace_ms = match config.cluster {
+        Some(_) => RESUME_GRACE_MS_DEFAULT,
+        None => RESUME_GRACE_MS_SINGLE,
+    };
+    ShardLimits {
+        connections,
+        unauthenticated: config.limits.unauthenticated_connections,
+        in_flight: config.limits.requests_in_flight,
+        output_bytes: config.limits.output_bytes,
+        resume_grace_ms: config.limits.resume_grace_ms.unwrap_or(grace_ms),
+        silence_ms: config.limits.client_silence_ms,
+        ..ShardLimits::default()
+    }
 }
 
 fn table_limits(config: &Config) -> TableLimits {

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use hashbrown::HashTable;
 use slab::Slab;
+use ticketing_protocol::extension::{ClientId, ExtReply};
 use ticketing_protocol::reply::Reply;
 
 use crate::channels::flags::NodeFlags;
@@ -48,14 +49,42 @@ impl ConnectionId {
     }
 }
 
+/// The frame that made a request, which determines the frame of its reply.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Acquire,
+    AcquireSet,
+    ExtendedAcquire,
+    Release,
+    ReleaseSet,
+    Cancel,
+}
+
+impl Kind {
+    pub fn is_acquire(self) -> bool {
+        matches!(
+            self,
+            Self::Acquire | Self::AcquireSet | Self::ExtendedAcquire
+        )
+    }
+}
+
+/// The protocol of a connection, chosen by its first frame.
+#[derive(Clone, Copy, Default, PartialEq, Eq)]
+pub(super) enum Dialect {
+    #[default]
+    Undecided,
+    V3,
+    Extended(ClientId),
+}
+
 /// A request awaiting its reply.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct InFlight {
     pub request_id: u64,
     /// The shard that owns the request's key.
     pub owner: u16,
-    pub is_acquire: bool,
-    pub is_set: bool,
+    pub kind: Kind,
     /// Wraps after 71 minutes, far longer than any request lasts.
     pub arrived_us: u32,
 }
@@ -71,7 +100,7 @@ pub(super) struct Connections {
     handshakes: u32,
     /// Connections with replies added in this turn.
     dirty: Vec<ConnectionId>,
-    /// When each stalled connection will be closed.
+    /// When to check whether a connection is stalled or silent.
     deadlines: BTreeSet<(u64, ConnectionId)>,
     actions: VecDeque<Action>,
 }
@@ -110,7 +139,7 @@ impl Connections {
         self.flags.connection_closed();
     }
 
-    pub fn insert(&mut self, now_ms: u64) -> ConnectionId {
+    pub fn insert(&mut self, now_ms: u64, address: Option<String>) -> ConnectionId {
         self.handshakes -= 1;
         self.flags.handshake_finished();
         self.generation = self.generation.wrapping_add(1);
@@ -119,6 +148,7 @@ impl Connections {
             generation,
             seed: self.seed,
             active_ms: now_ms,
+            address,
             ..Connection::default()
         }) as u32;
         ConnectionId { index, generation }
@@ -164,13 +194,14 @@ impl Connections {
     pub fn end_read(&mut self, now_ms: u64, id: ConnectionId, partial: Vec<u8>) {
         if let Some(connection) = self.get_mut(id) {
             connection.partial = partial;
+            connection.heard_ms = now_ms;
             connection.active_ms = now_ms;
             self.apply_backpressure(now_ms, id);
         }
     }
 
     /// Buffers a reply until the end of the turn.
-    pub fn reply(&mut self, id: ConnectionId, reply: Reply) {
+    pub fn reply(&mut self, id: ConnectionId, reply: ExtReply) {
         if let Some(connection) = self.get_mut(id) {
             reply.encode(&mut connection.output.bytes);
             if !std::mem::replace(&mut connection.dirty, true) {
@@ -179,9 +210,13 @@ impl Connections {
         }
     }
 
-    pub fn broadcast(&mut self, reply: Reply) {
+    pub fn announce_leader(&mut self, term: u64, slot: u8) {
         for id in self.select(|_| true) {
-            self.reply(id, reply);
+            let notice = match self.slab[id.index as usize].dialect {
+                Dialect::Extended(_) => ExtReply::Leader { term, slot },
+                Dialect::Undecided | Dialect::V3 => Reply::Leader { slot }.into(),
+            };
+            self.reply(id, notice);
         }
     }
 
@@ -241,8 +276,17 @@ impl Connections {
             && at_ms <= now_ms
         {
             self.deadlines.pop_first();
-            if self.close(id) {
-                self.counters.stalled.add(1);
+            let connection = &mut self.slab[id.index as usize];
+            (connection.deadline_ms, connection.silence_check_ms) = (None, None);
+            let is_due = |due_ms: Option<u64>| due_ms.is_some_and(|due_ms| due_ms <= now_ms);
+            if is_due(connection.read_due_ms) || is_due(connection.write_due_ms) {
+                let closed = self.close(id);
+                self.counters.stalled.add(closed.into());
+            } else if is_due(connection.silent_at_ms(&self.limits)) {
+                let closed = self.close(id);
+                self.counters.silent.add(closed.into());
+            } else {
+                self.apply_backpressure(now_ms, id);
             }
         }
     }
@@ -279,6 +323,7 @@ impl Connections {
             State::Reading if pause => connection.state = State::Paused,
             State::Paused if !pause => {
                 connection.state = State::Reading;
+                connection.heard_ms = now_ms;
                 self.actions.push_back(Action::ResumeReading(id));
             }
             _ => {}
@@ -287,7 +332,17 @@ impl Connections {
             .read_due_ms
             .or(Some(now_ms + millis(STALLED_READ)));
         connection.read_due_ms = read_due_ms.filter(|_| at_limit);
-        let deadline_ms = earliest([connection.read_due_ms, connection.write_due_ms]);
+        connection.silence_check_ms = connection
+            .silence_check_ms
+            .or(connection.silent_at_ms(limits));
+        let deadline_ms = earliest([
+            connection.read_due_ms,
+            connection.write_due_ms,
+            connection.silence_check_ms,
+        ]);
+        if deadline_ms == connection.deadline_ms {
+            return;
+        }
         if let Some(at_ms) = std::mem::replace(&mut connection.deadline_ms, deadline_ms) {
             self.deadlines.remove(&(at_ms, id));
         }
@@ -310,6 +365,9 @@ enum State {
 pub(super) struct Connection {
     generation: u32,
     state: State,
+    dialect: Dialect,
+    /// The remote address, until Hello moves it to the client table.
+    address: Option<String>,
     /// The hash seed of `in_flight`. It is secret, because clients choose request IDs.
     seed: u64,
     in_flight: HashTable<InFlight>,
@@ -319,6 +377,10 @@ pub(super) struct Connection {
     dirty: bool,
     /// The time of the last read or write.
     active_ms: u64,
+    /// The time of the last read, or of the end of the last pause in reading.
+    heard_ms: u64,
+    /// When to check for silence. Reads do not move it, which keeps them cheap.
+    silence_check_ms: Option<u64>,
     /// The deadline for getting below the limit of in-flight requests.
     read_due_ms: Option<u64>,
     /// The deadline for the socket to accept more output.
@@ -328,6 +390,16 @@ pub(super) struct Connection {
 }
 
 impl Connection {
+    pub fn dialect(&self) -> Dialect {
+        self.dialect
+    }
+
+    /// Records the first frame's choice, and returns the remote address.
+    pub fn choose(&mut self, dialect: Dialect) -> Option<String> {
+        self.dialect = dialect;
+        self.address.take()
+    }
+
     pub fn in_flight(&self) -> usize {
         self.in_flight.len()
     }
@@ -356,7 +428,12 @@ impl Connection {
 
     /// The acquires in flight, sorted because the hash table's order depends on the CPU.
     pub fn acquires(&self) -> Vec<InFlight> {
-        let mut acquires = Vec::from_iter(self.in_flight.iter().copied().filter(|r| r.is_acquire));
+        let mut acquires = Vec::from_iter(
+            self.in_flight
+                .iter()
+                .copied()
+                .filter(|r| r.kind.is_acquire()),
+        );
         acquires.sort_unstable_by_key(|request| request.request_id);
         acquires
     }
@@ -371,6 +448,14 @@ impl Connection {
     pub fn unwritten_grants(&self) -> impl Iterator<Item = (u16, GrantRef)> {
         let grants = self.output.grants.iter();
         grants.map(|&(_, owner, grant)| (owner, grant))
+    }
+
+    /// When the client counts as silent. `None` if it owes no heartbeats or they are not being read.
+    fn silent_at_ms(&self, limits: &ShardLimits) -> Option<u64> {
+        let owes_heartbeats =
+            matches!(self.dialect, Dialect::Extended(_)) && !self.in_flight.is_empty();
+        (owes_heartbeats && self.state == State::Reading)
+            .then(|| self.heard_ms + u64::from(limits.silence_ms))
     }
 
     fn is_idle(&self, now_ms: u64) -> bool {

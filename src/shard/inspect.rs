@@ -3,9 +3,11 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::mpsc::SyncSender;
 
-use crate::channels::inspect::{Expiry, ForceReleaseResult, LockFilter, LockStatus, ShardQuery};
-use crate::limits::{EVENTS_KEPT, PENDING_QUERIES_MAX};
-use crate::locks::{Command, LockReply, LockState, LockTable, LockView};
+use crate::channels::inspect::{
+    ClientStatus, Expiry, ForceReleaseResult, LockFilter, LockStatus, ShardQuery,
+};
+use crate::limits::{EVENTS_KEPT, PENDING_QUERIES_MAX, WAITERS_LISTED_MAX};
+use crate::locks::{Command, LockReply, LockState, LockTable, LockView, Owner};
 
 use super::Shard;
 use super::requests::OPERATOR;
@@ -42,7 +44,10 @@ impl Shard {
                 reply,
             } => {
                 let hash = self.hash(&key);
-                let found = self.table.lock(self.now_ms(), hash, &key).map(status);
+                let found = self
+                    .table
+                    .lock(self.now_ms(), hash, &key)
+                    .map(|lock| status(&self.table, lock));
                 // Ignore a failed send: the admin server may have timed out and dropped the
                 // receiver.
                 let _ = reply.try_send(found.into_iter().collect());
@@ -51,6 +56,10 @@ impl Shard {
                 wanted: LockFilter::Hottest(limit),
                 reply,
             } => self.inspection.begin_scan(limit, reply),
+            ShardQuery::Clients { ids, reply } => {
+                let known = ids.into_iter().filter_map(|id| self.clients.status(id));
+                let _ = reply.try_send(known.collect());
+            }
             ShardQuery::Expiries { reply } => {
                 let _ = reply.try_send(self.inspection.expiries.iter().cloned().collect());
             }
@@ -115,7 +124,7 @@ impl Inspection {
             if is_full {
                 scan.hottest.pop_first();
             }
-            scan.hottest.insert(heat, status(lock));
+            scan.hottest.insert(heat, status(table, lock));
         }
         scan.next = end;
         if end < table.index_bound() {
@@ -148,7 +157,15 @@ fn count(waiters: usize) -> u32 {
     u32::try_from(waiters).unwrap_or(u32::MAX)
 }
 
-fn status(lock: LockView<'_>) -> LockStatus {
+fn status(table: &LockTable, lock: LockView<'_>) -> LockStatus {
+    // The admin server adds the names, because the clients may be connected to other shards.
+    let client = |owner: Owner| ClientStatus {
+        id: owner.client.to_string(),
+        ..ClientStatus::default()
+    };
+    let waiters = table
+        .waiters(lock.key_hash, lock.key)
+        .take(WAITERS_LISTED_MAX);
     LockStatus {
         key: String::from_utf8_lossy(lock.key).into_owned(),
         state: match lock.state {
@@ -163,5 +180,7 @@ fn status(lock: LockView<'_>) -> LockStatus {
         lease_ms: lock.lease_ms,
         lease_left_ms: lock.lease_left_ms,
         waiting: count(lock.waiters),
+        holder: lock.attempt.map(|attempt| client(attempt.owner)),
+        waiters: waiters.map(|owner| owner.map(client)).collect(),
     }
 }

@@ -1,13 +1,14 @@
 //! Serves, redirects or holds back (parks) requests, depending on the node's leadership state
 //! (`docs/internals/raft.md`).
 
+use ticketing_protocol::SLOT_UNKNOWN;
 use ticketing_protocol::reply::{ErrorCode, Reply};
 use ticketing_raftlog::{Term, bug};
 
 use crate::channels::messages::{LeaderState, ToReplica};
 use crate::limits::PARKED_MS;
 use crate::locks::limits::RELEASE_REPLY_MS;
-use crate::locks::{Command, KeySet, LockReply, Origin, Orphan, Outputs, ProposalOutcome};
+use crate::locks::{Command, KeySet, LockReply, Origin, Orphan, Outputs, Owner, ProposalOutcome};
 
 use super::requests::{OPERATOR, OWN_ORPHAN, Operation, Request};
 use super::waitlist::Waitlist;
@@ -16,18 +17,21 @@ use super::{Shard, earliest};
 /// The leadership state, and the requests that depend on it.
 pub(super) struct Leadership {
     state: LeaderState,
+    /// The term of the last ready leader, and its slot while it is known to lead.
+    announced: (u64, u8),
     /// Whether the next change of state results from a leadership transfer.
     transferred: bool,
     /// Requests waiting until this node can serve them or knows the new leader.
-    parked: Waitlist<PARKED_MS>,
-    /// Releases waiting for ReadIndex.
-    reads: Waitlist<RELEASE_REPLY_MS>,
+    parked: Waitlist,
+    /// Releases and Cancels waiting for ReadIndex.
+    reads: Waitlist,
 }
 
 impl Leadership {
     pub fn new() -> Self {
         Self {
             state: LeaderState::Follower(None),
+            announced: (0, SLOT_UNKNOWN),
             transferred: false,
             parked: Waitlist::default(),
             reads: Waitlist::default(),
@@ -44,6 +48,15 @@ impl Leadership {
             LeaderState::Ready(term) => Some(term),
             LeaderState::Follower(_) | LeaderState::Elected => None,
         }
+    }
+
+    /// The term and slot for the reply to Hello.
+    pub fn announced(&self) -> (u64, u8) {
+        self.announced
+    }
+
+    pub fn take_parked(&mut self, owner: Owner) -> Vec<Request<'static>> {
+        self.parked.take_acquires(owner)
     }
 
     pub fn transferred(&mut self) {
@@ -83,7 +96,12 @@ impl Shard {
     pub(super) fn submit(&mut self, request: Request<'_>) {
         match self.decide(request.operation) {
             Decision::Serve if self.needs_read_index(request.operation) => {
-                let (shard, request) = (self.setup.id, self.leadership.reads.push(request));
+                let (shard, request) = (
+                    self.setup.id,
+                    self.leadership
+                        .reads
+                        .push(request.arrived_ms + RELEASE_REPLY_MS, request),
+                );
                 self.to_replica
                     .push(ToReplica::ReadIndex { shard, request });
             }
@@ -91,7 +109,7 @@ impl Shard {
         }
     }
 
-    /// Resumes a release after its ReadIndex round.
+    /// Continues a release or Cancel after its ReadIndex round.
     pub(super) fn on_read_index(&mut self, id: u64, is_leader: bool) {
         if let Some(request) = self.leadership.reads.remove(id) {
             match is_leader {
@@ -107,18 +125,29 @@ impl Shard {
         }
     }
 
+    pub(super) fn on_leader_ready(&mut self, term: Term, slot: u8) {
+        self.leadership.announced = (term.0, slot);
+        self.connections.announce_leader(term.0, slot);
+    }
+
     pub(super) fn on_leader_state(&mut self, state: LeaderState) {
         let (now_ms, stopping) = (self.now_ms(), self.shutdown.is_requested());
         let transferred = std::mem::take(&mut self.leadership.transferred);
         self.leadership.state = state;
         let out = &mut self.outputs;
-        if let LeaderState::Ready(_) = state {
+        if let LeaderState::Ready(term) = state {
+            self.table.set_term(term.0);
             assert!(out.proposals.is_empty(), "proposed before becoming ready");
             self.table.set_ready(now_ms);
             if stopping {
                 self.table.stop_acquires(now_ms, out);
             }
+            if !self.setup.is_cluster {
+                self.leadership.announced.0 = term.0;
+            }
+            self.begin_grace();
         } else {
+            self.leadership.announced.1 = SLOT_UNKNOWN;
             // During shutdown, the target of a timed-out transfer may still take over.
             match transferred || stopping {
                 true => self.table.step_down_planned(now_ms, out),
@@ -128,6 +157,7 @@ impl Shard {
             for command in std::mem::take(&mut out.proposals).payloads() {
                 self.dropped(command, ProposalOutcome::Dropped);
             }
+            self.abort_resumption();
             for request in self.leadership.reads.take_all() {
                 self.submit(request);
             }
@@ -150,7 +180,7 @@ impl Shard {
         let blocked = self.retry_at_ms.is_some() && !self.to_replica.is_empty();
         while let Some(Orphan { key, token }) = self.orphans.next_due(self.now_ms()) {
             if self.leadership.term().is_some() {
-                self.serve(&self.internal_release(OWN_ORPHAN, 0, &key, token));
+                self.serve(self.internal_release(OWN_ORPHAN, 0, &key, token));
             } else if !blocked {
                 self.to_replica.push(ToReplica::Orphan { key, token });
             }
@@ -174,7 +204,11 @@ impl Shard {
         let leaving = self.setup.is_cluster && self.shutdown.is_requested();
         match self.leadership.state {
             LeaderState::Ready(_) if leaving => match operation {
-                Operation::Release { .. } if !self.shutdown.is_transferring() => Decision::Serve,
+                Operation::Release { .. } | Operation::Cancel { .. }
+                    if !self.shutdown.is_transferring() =>
+                {
+                    Decision::Serve
+                }
                 _ => Decision::Park,
             },
             LeaderState::Ready(_) => Decision::Serve,
@@ -185,18 +219,26 @@ impl Shard {
     }
 
     /// A token above the applied index may come from a newer leader, so NotFound could be wrong.
+    /// Likewise, a newer leader may have granted the lock to a cancelled owner.
     fn needs_read_index(&self, operation: Operation) -> bool {
-        matches!(operation, Operation::Release { token } if token > self.table.applied_index())
-            && self.setup.is_cluster
-            && !bug::injected("NotFoundUnapplied")
+        self.setup.is_cluster
+            && match operation {
+                Operation::Release { token } => {
+                    token > self.table.applied_index() && !bug::injected("NotFoundUnapplied")
+                }
+                Operation::Cancel { .. } => true,
+                Operation::Acquire { .. } => false,
+            }
     }
 
     fn execute(&mut self, decision: Decision, request: Request<'_>) {
-        let (parked, limit) = (&mut self.leadership.parked, self.setup.limits.parked);
+        let parked = &mut self.leadership.parked;
         match decision {
-            Decision::Serve => self.serve(&request),
-            Decision::Park if parked.len() < limit && !self.shutdown.refuses() => {
-                parked.push(request);
+            Decision::Serve => self.serve(request),
+            Decision::Park
+                if parked.has_capacity(&request, &self.setup) && !self.shutdown.refuses() =>
+            {
+                parked.push(request.arrived_ms + PARKED_MS, request);
             }
             Decision::Park | Decision::Refuse => {
                 self.outputs
@@ -206,7 +248,18 @@ impl Shard {
         }
     }
 
-    fn serve(&mut self, request: &Request<'_>) {
+    fn serve(&mut self, request: Request<'_>) {
+        if let Some(waiter) = request.waiter() {
+            if self.predates_lost_state(waiter) {
+                return self
+                    .outputs
+                    .replies
+                    .push((request.origin, LockReply::Indeterminate));
+            }
+            if self.poll_grace() {
+                return self.park_for_grace(request, waiter);
+            }
+        }
         let (now_ms, arrived_ms) = (self.now_ms(), request.arrived_ms);
         let (origin, hash, key) = (request.origin, request.key_hash, &*request.key);
         let (setup, table, out) = (&self.setup, &mut self.table, &mut self.outputs);
@@ -214,18 +267,21 @@ impl Shard {
             Some(keys) => keys,
             None => unreachable!("key sets are validated on arrival"),
         });
-        let backlogged = out.proposals.byte_len() >= setup.limits.proposal_bytes;
+        // Resumes arrive in a burst. Their proposals are bounded by one grant in flight per lock.
+        let backlogged =
+            out.proposals.byte_len() >= setup.limits.proposal_bytes && !request.is_resume();
         match (request.operation, keys) {
             (Operation::Acquire { .. }, _) if backlogged || setup.flags.log_full() => {
                 setup.counters.admission_refused.add(1);
                 out.replies.push((origin, LockReply::Busy));
             }
-            (Operation::Acquire { wait_s, lease_s }, None) => {
-                table.acquire(now_ms, origin, arrived_ms, hash, key, wait_s, lease_s, out);
+            (Operation::Acquire { waiter, lease_s }, None) => {
+                table.acquire(now_ms, origin, arrived_ms, hash, key, waiter, lease_s, out);
             }
-            (Operation::Acquire { wait_s, lease_s }, Some(keys)) => {
-                table.acquire_set(now_ms, origin, arrived_ms, keys, wait_s, lease_s, out);
+            (Operation::Acquire { waiter, lease_s }, Some(keys)) => {
+                table.acquire_set(now_ms, origin, arrived_ms, keys, waiter, lease_s, out);
             }
+            (Operation::Cancel { owner }, _) => self.serve_cancel(request, owner),
             // Peer, orphan and admin releases identify a key set by its first key.
             (Operation::Release { token }, None) if origin.shard >= OPERATOR => {
                 table.release_grant(now_ms, origin, arrived_ms, hash, key, token, out);

@@ -2,8 +2,6 @@
 
 use std::cell::LazyCell;
 
-use ticketing_protocol::reply::Reply;
-
 use crate::channels::messages::{Committed, FromReplica, Restored, ToReplica, ToShard};
 use crate::fatal::{Fatal, FatalError};
 use crate::locks::{Applied, Command, held_locks};
@@ -69,7 +67,7 @@ impl Shard {
             }
             FromReplica::Transferred => self.leadership.transferred(),
             FromReplica::LeaderState(state) => self.on_leader_state(state),
-            FromReplica::LeaderReady(slot) => self.connections.broadcast(Reply::Leader { slot }),
+            FromReplica::LeaderReady { term, slot } => self.on_leader_ready(term, slot),
             FromReplica::Dropped { commands, outcome } => {
                 for command in &commands {
                     self.dropped(command, outcome);
@@ -112,6 +110,7 @@ impl Shard {
                 }
             }
             ToShard::SetMessages(messages) => {
+                self.poll_grace();
                 for message in messages {
                     self.table
                         .handle_set_message(self.now_ms(), message, &mut self.outputs);
@@ -141,6 +140,9 @@ impl Shard {
             })?;
             let (hash, out) = (record.key_hash, &mut self.outputs);
             let applied = self.table.apply(now_ms, index, hash, command, own, out);
+            if let Some(attempt) = command.attempt() {
+                self.continue_cancels(attempt.owner);
+            }
             // Expiries replayed at startup are not recent, so the dashboard omits them.
             if applied == (Applied::Expired { existed: true }) && self.may_listen() {
                 self.inspection.record_expiry(*unix_ms, command);

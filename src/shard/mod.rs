@@ -7,6 +7,7 @@
 //! 2. Call [`Shard::tick`], which fires timers and sends the outputs in batches.
 //! 3. Execute each action from [`Shard::poll_action`].
 
+mod clients;
 mod connections;
 mod inspect;
 mod leadership;
@@ -15,6 +16,7 @@ mod orphans;
 mod outbox;
 mod replies;
 mod requests;
+mod resume;
 mod setup;
 mod shutdown;
 mod snapshot;
@@ -27,7 +29,7 @@ use crate::fatal::FatalError;
 use crate::locks::{LockTable, Outputs, Owners, key_hash};
 
 pub use connections::ConnectionId;
-pub use setup::{Setup, ShardLimits};
+pub use setup::{Setup, ShardLimits, Start};
 
 /// How soon to retry a full channel. Nothing wakes the shard when capacity frees up.
 const CHANNEL_RETRY_MS: u64 = 1;
@@ -88,6 +90,8 @@ pub struct Shard {
     outputs: Outputs,
     connections: connections::Connections,
     leadership: leadership::Leadership,
+    resumption: resume::Resumption,
+    clients: clients::Clients,
     orphans: orphans::Orphans,
     shutdown: shutdown::Shutdown,
     capture: snapshot::Capture,
@@ -115,6 +119,8 @@ impl Shard {
             outputs: Outputs::default(),
             connections: connections::Connections::new(&setup),
             leadership: leadership::Leadership::new(),
+            resumption: Default::default(),
+            clients: Default::default(),
             orphans: Default::default(),
             shutdown: Default::default(),
             capture: Default::default(),
@@ -134,9 +140,9 @@ impl Shard {
         self.connections.admit(open)
     }
 
-    /// Adds an admitted connection that has authenticated.
-    pub fn connect(&mut self, now_us: u64) -> ConnectionId {
-        self.connections.insert(now_us / 1_000)
+    /// Adds an admitted connection that has authenticated. Lock listings show its `address`.
+    pub fn connect(&mut self, now_us: u64, address: Option<String>) -> ConnectionId {
+        self.connections.insert(now_us / 1_000, address)
     }
 
     /// Stops counting an admitted connection that did not authenticate.
@@ -186,6 +192,7 @@ impl Shard {
             self.connections.close_all();
         }
         self.leadership.time_out(now_ms, &mut self.outputs);
+        self.advance_resumption();
         self.release_orphans();
         self.connections.close_stalled(now_ms);
         self.advance_shutdown();
@@ -227,6 +234,7 @@ impl Shard {
             self.table.next_deadline_ms(),
             self.connections.next_deadline_ms(),
             self.leadership.next_deadline_ms(),
+            self.resumption.next_deadline_ms(),
             self.orphans.next_deadline_ms(),
             self.shutdown.next_deadline_ms(),
             self.retry_at_ms,

@@ -80,6 +80,12 @@ impl Outbox {
         self.acquires
     }
 
+    /// The total length of the buffered keys.
+    #[must_use]
+    pub fn key_bytes(&self) -> usize {
+        self.forwarded.key_bytes()
+    }
+
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.replies.is_empty() && self.forwarded.is_empty() && self.set_messages.is_empty()
@@ -172,7 +178,7 @@ mod tests {
             b"k",
             ForwardedRequest::Acquire {
                 arrived_ms: 0,
-                wait_s: 0,
+                waiter: 0.into(),
                 lease_s: 1,
             },
         );

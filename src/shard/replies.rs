@@ -1,11 +1,13 @@
 //! Routes the lock table's replies to their requesters.
 
+use ticketing_protocol::extension::ExtReply;
 use ticketing_protocol::reply::{ErrorCode, Reply};
 
 use crate::channels::messages::{ForwardedRequest, ToReplica};
 use crate::locks::{LockReply, Origin};
 use crate::metrics::counters::between_us;
 
+use super::connections::Kind;
 use super::requests::{OPERATOR, OWN_ORPHAN, PEER};
 use super::{ConnectionId, Shard};
 
@@ -55,15 +57,20 @@ impl Shard {
     /// Passes a reply from shard `owner` to a client of this shard.
     pub(super) fn deliver(&mut self, owner: u16, origin: Origin, reply: LockReply) {
         let (id, request_id) = (ConnectionId::of(origin), origin.request_id);
+        if let LockReply::Queued { .. } = reply {
+            return self.reply(id, self.frame(request_id, Kind::ExtendedAcquire, reply));
+        }
         if let Some(connection) = self.connections.get_mut(id) {
             let request = connection.end_request(request_id);
             let elapsed_us = between_us(request.arrived_us, self.now_us as u32);
             match reply {
                 LockReply::Acquired { .. } => self.setup.counters.acquire_us.record(elapsed_us),
-                LockReply::Released => self.setup.counters.release_us.record(elapsed_us),
+                LockReply::Released if request.kind != Kind::Cancel => {
+                    self.setup.counters.release_us.record(elapsed_us)
+                }
                 _ => {}
             }
-            self.reply(id, self.frame(request_id, request.is_set, reply));
+            self.reply(id, self.frame(request_id, request.kind, reply));
         }
         if let LockReply::Acquired { grant, .. } = reply {
             match self.connections.get_mut(id) {
@@ -74,37 +81,63 @@ impl Shard {
     }
 
     /// Counts and buffers the reply to a request.
-    pub(super) fn reply(&mut self, id: ConnectionId, reply: Reply) {
-        let counters = &self.setup.counters;
+    pub(super) fn reply(&mut self, id: ConnectionId, reply: impl Into<ExtReply>) {
+        use ExtReply::V3;
+        let (counters, reply) = (&self.setup.counters, reply.into());
         match reply {
-            Reply::Acquired { .. } | Reply::SetAcquired { .. } => counters.replies_acquired.add(1),
-            Reply::Released { .. } | Reply::SetReleased { .. } => counters.replies_released.add(1),
-            Reply::NotFound { .. } => counters.replies_not_found.add(1),
-            Reply::TimedOut { .. } => counters.replies_timed_out.add(1),
-            Reply::Busy { .. } => counters.replies_busy.add(1),
-            Reply::Indeterminate { .. } => counters.replies_indeterminate.add(1),
-            Reply::Moved { .. } => counters.replies_moved.add(1),
-            Reply::Error { .. } => counters.replies_error.add(1),
-            Reply::Leader { .. } => {}
+            V3(Reply::Acquired { .. } | Reply::SetAcquired { .. }) | ExtReply::Acquired { .. } => {
+                counters.replies_acquired.add(1)
+            }
+            V3(Reply::Released { .. } | Reply::SetReleased { .. }) => {
+                counters.replies_released.add(1)
+            }
+            V3(Reply::NotFound { .. }) => counters.replies_not_found.add(1),
+            V3(Reply::TimedOut { .. }) => counters.replies_timed_out.add(1),
+            V3(Reply::Busy { .. }) => counters.replies_busy.add(1),
+            V3(Reply::Indeterminate { .. }) => counters.replies_indeterminate.add(1),
+            V3(Reply::Moved { .. }) => counters.replies_moved.add(1),
+            V3(Reply::Error { .. }) => counters.replies_error.add(1),
+            ExtReply::Stale { .. } => counters.stale_attempts.add(1),
+            _ => {}
         }
         self.connections.reply(id, reply);
     }
 
-    fn frame(&self, request_id: u64, is_set: bool, reply: LockReply) -> Reply {
+    fn frame(&self, request_id: u64, kind: Kind, reply: LockReply) -> ExtReply {
         match reply {
-            LockReply::Acquired { token, .. } if is_set => Reply::SetAcquired { request_id, token },
-            LockReply::Acquired { token, .. } => Reply::Acquired { request_id, token },
-            LockReply::Released if is_set => Reply::SetReleased { request_id },
-            LockReply::Released => Reply::Released { request_id },
-            LockReply::NotFound => Reply::NotFound { request_id },
-            LockReply::TimedOut => Reply::TimedOut { request_id },
-            LockReply::Busy => Reply::Busy { request_id },
-            LockReply::Indeterminate => Reply::Indeterminate { request_id },
-            LockReply::NotActive => self.refusal(request_id),
-            LockReply::GroupMismatch => Reply::Error {
-                request_id,
-                code: ErrorCode::GroupMismatch,
+            LockReply::Acquired {
+                token, queued_ms, ..
+            } => match kind {
+                Kind::ExtendedAcquire => ExtReply::Acquired {
+                    request_id,
+                    token,
+                    queued_ms,
+                },
+                Kind::AcquireSet => Reply::SetAcquired { request_id, token }.into(),
+                _ => Reply::Acquired { request_id, token }.into(),
             },
+            LockReply::Queued { sequence, ahead } => ExtReply::Queued {
+                request_id,
+                sequence,
+                ahead,
+            },
+            LockReply::Stale => ExtReply::Stale { request_id },
+            LockReply::Released | LockReply::NotFound if kind == Kind::Cancel => {
+                ExtReply::Cancelled { request_id }
+            }
+            LockReply::Released if kind == Kind::ReleaseSet => {
+                Reply::SetReleased { request_id }.into()
+            }
+            LockReply::Released => Reply::Released { request_id }.into(),
+            LockReply::NotFound => Reply::NotFound { request_id }.into(),
+            LockReply::TimedOut => Reply::TimedOut { request_id }.into(),
+            LockReply::Busy => Reply::Busy { request_id }.into(),
+            LockReply::Indeterminate => Reply::Indeterminate { request_id }.into(),
+            LockReply::NotActive => self.refusal(request_id).into(),
+            LockReply::GroupMismatch => {
+                let code = ErrorCode::GroupMismatch;
+                Reply::Error { request_id, code }.into()
+            }
         }
     }
 }

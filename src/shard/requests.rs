@@ -1,15 +1,18 @@
 //! Parses client requests and routes them to the shards that own their keys.
 
 use std::borrow::Cow;
+use std::num::NonZeroU32;
 
-use ticketing_protocol::KeySetRef;
+use ticketing_protocol::extension::{
+    ExtReply, ExtRequest, ParsedExt, Target, VERSION, parse_ext_request,
+};
 use ticketing_protocol::reply::{ErrorCode, Reply};
-use ticketing_protocol::request::{Parsed, Refused, Request as Frame, parse_request};
+use ticketing_protocol::request::{Refused, Request as Frame, parse_request};
 
 use crate::channels::messages::ForwardedRequest;
-use crate::locks::{Origin, owner_of};
+use crate::locks::{Attempt, Origin, Owner, Waiter, owner_of};
 
-use super::connections::InFlight;
+use super::connections::{Dialect, InFlight, Kind};
 use super::{ConnectionId, Shard};
 
 /// The `Origin::shard` of a release that a former leader requested.
@@ -31,10 +34,24 @@ pub(super) struct Request<'a> {
     pub operation: Operation,
 }
 
+impl Request<'_> {
+    pub fn waiter(&self) -> Option<Waiter> {
+        match self.operation {
+            Operation::Acquire { waiter, .. } => Some(waiter),
+            Operation::Release { .. } | Operation::Cancel { .. } => None,
+        }
+    }
+
+    pub fn is_resume(&self) -> bool {
+        self.waiter().is_some_and(Waiter::is_resume)
+    }
+}
+
 #[derive(Clone, Copy)]
 pub(super) enum Operation {
-    Acquire { wait_s: u8, lease_s: u8 },
+    Acquire { waiter: Waiter, lease_s: u8 },
     Release { token: u64 },
+    Cancel { owner: Owner },
 }
 
 /// The client violated the protocol.
@@ -59,6 +76,11 @@ impl Shard {
         let Some(connection) = self.connections.remove(id) else {
             return;
         };
+        if let Dialect::Extended(client) = connection.dialect() {
+            self.setup.flags.extended_closed();
+            self.clients
+                .disconnected(client, self.setup.limits.departed_clients);
+        }
         for acquire in connection.acquires() {
             let origin = id.origin(self.setup.id, acquire.request_id);
             self.route(acquire.owner, origin, 0, &[], ForwardedRequest::Disconnect);
@@ -69,35 +91,41 @@ impl Shard {
         }
     }
 
-    /// Handles a request if this shard is its `owner`, and forwards it otherwise.
+    /// Handles a request if `shard` is this shard, and forwards it otherwise.
     pub(super) fn route(
         &mut self,
-        owner: u16,
+        shard: u16,
         origin: Origin,
         key_hash: u64,
         key: &[u8],
         request: ForwardedRequest,
     ) {
         use ForwardedRequest::{Acquire, AcquireSet, Disconnect, Release, ReleaseSet, Undelivered};
-        if owner != self.setup.id {
-            return self.to_shards[usize::from(owner)].forward(origin, key_hash, key, request);
+        if shard != self.setup.id {
+            return self.to_shards[usize::from(shard)].forward(origin, key_hash, key, request);
         }
         let now_ms = self.now_ms();
         let (arrived_ms, operation) = match request {
             Acquire {
                 arrived_ms,
-                wait_s,
+                waiter,
                 lease_s,
             }
             | AcquireSet {
                 arrived_ms,
-                wait_s,
+                waiter,
                 lease_s,
-            } => (arrived_ms, Operation::Acquire { wait_s, lease_s }),
+            } => (arrived_ms, Operation::Acquire { waiter, lease_s }),
             Release { arrived_ms, token } | ReleaseSet { arrived_ms, token } => {
                 (arrived_ms, Operation::Release { token })
             }
+            ForwardedRequest::Cancel { arrived_ms, owner } => {
+                // Do not wait for ReadIndex, during which the waiter could be granted the lock.
+                self.dismiss(owner, key_hash, key);
+                (arrived_ms, Operation::Cancel { owner })
+            }
             Disconnect => {
+                self.resumption.disconnect(origin);
                 self.leadership.cancel(origin);
                 return self.table.disconnect(now_ms, origin);
             }
@@ -147,15 +175,22 @@ impl Shard {
     ) -> Result<(), Malformed> {
         loop {
             let in_place = partial.is_empty();
-            match parse_request(if in_place { bytes } else { partial }) {
-                Parsed::Malformed(_) => return Err(Malformed),
-                Parsed::Incomplete { .. } if bytes.is_empty() => return Ok(()),
-                Parsed::Incomplete { need } => {
+            let input = if in_place { bytes } else { &partial[..] };
+            let dialect = self.connections.get(id).ok_or(Malformed)?.dialect();
+            let parsed = match (dialect, input.first()) {
+                (Dialect::Extended(_), _)
+                | (Dialect::Undecided, Some(&ExtRequest::HELLO_OPCODE)) => parse_ext_request(input),
+                _ => parse_request(input).into(),
+            };
+            match parsed {
+                ParsedExt::Malformed(_) => return Err(Malformed),
+                ParsedExt::Incomplete { .. } if bytes.is_empty() => return Ok(()),
+                ParsedExt::Incomplete { need } => {
                     let (head, rest) = bytes.split_at(bytes.len().min(need - partial.len()));
                     partial.extend_from_slice(head);
                     bytes = rest;
                 }
-                Parsed::Frame { request, consumed } => {
+                ParsedExt::Frame { request, consumed } => {
                     self.on_frame(id, request)?;
                     match in_place {
                         true => bytes = &bytes[consumed..],
@@ -169,94 +204,176 @@ impl Shard {
     fn on_frame(
         &mut self,
         id: ConnectionId,
-        frame: Result<Frame<'_>, Refused>,
+        frame: Result<ExtRequest<'_>, Refused>,
     ) -> Result<(), Malformed> {
+        let connection = self.connections.get_mut(id).ok_or(Malformed)?;
+        let dialect = connection.dialect();
+        if dialect == Dialect::Undecided {
+            if let Ok(ExtRequest::Hello {
+                client_id, name, ..
+            }) = frame
+            {
+                let address = connection.choose(Dialect::Extended(client_id));
+                self.clients.connected(client_id, name, address);
+                self.setup.flags.extended_opened();
+                let (version, (term, slot)) = (VERSION, self.leadership.announced());
+                self.reply(
+                    id,
+                    ExtReply::Hello {
+                        version,
+                        term,
+                        slot,
+                    },
+                );
+                return Ok(());
+            }
+            connection.choose(Dialect::V3);
+        }
         let request_id = match &frame {
-            Ok(frame) => frame.request_id(),
+            Ok(ExtRequest::Ping) => {
+                self.reply(id, ExtReply::Pong);
+                return Ok(());
+            }
+            Ok(frame) => frame.request_id().ok_or(Malformed)?,
             Err(refused) => refused.request_id,
         };
-        let connection = self.connections.get(id);
-        if connection.is_some_and(|c| c.is_in_flight(request_id)) {
+        if connection.is_in_flight(request_id) {
             return Err(Malformed);
         }
         match frame {
-            Ok(frame) => self.on_request(id, &frame),
+            Ok(frame) => {
+                let (kind, target, request) =
+                    translate(&frame, dialect, self.now_ms()).ok_or(Malformed)?;
+                self.on_request(id, request_id, kind, target, request);
+            }
             Err(Refused { code, .. }) => self.reply(id, Reply::Error { request_id, code }),
         }
         Ok(())
     }
 
-    fn on_request(&mut self, id: ConnectionId, frame: &Frame<'_>) {
-        let request_id = frame.request_id();
-        let (first_key, key) = match *frame {
-            Frame::Acquire { key, .. } | Frame::Release { key, .. } => (key, key),
-            Frame::AcquireSet { keys, .. } | Frame::ReleaseSet { keys, .. } => {
-                (first_of(keys), keys.as_bytes())
-            }
-        };
-        let key_hash = self.hash(first_key);
-        let owner = owner_of(key_hash, self.to_shards.len());
-        let is_acquire = matches!(frame, Frame::Acquire { .. } | Frame::AcquireSet { .. });
+    fn on_request(
+        &mut self,
+        id: ConnectionId,
+        request_id: u64,
+        kind: Kind,
+        target: Target<'_>,
+        request: ForwardedRequest,
+    ) {
+        let key_hash = self.hash(target.first_key());
+        let shard = owner_of(key_hash, self.to_shards.len());
         let Some(connection) = self.connections.get_mut(id) else {
             return;
         };
         let (counters, limits) = (&self.setup.counters, &self.setup.limits);
-        if is_acquire {
-            counters.acquires.add(1);
-            if self.shutdown.is_requested() && !self.setup.is_cluster {
-                let code = ErrorCode::NotActive;
-                return self.reply(id, Reply::Error { request_id, code });
+        match request {
+            ForwardedRequest::Acquire { waiter, .. }
+            | ForwardedRequest::AcquireSet { waiter, .. } => {
+                counters.acquires.add(1);
+                counters.resumes.add(waiter.is_resume().into());
+                if self.shutdown.is_requested() && !self.setup.is_cluster {
+                    let code = ErrorCode::NotActive;
+                    return self.reply(id, Reply::Error { request_id, code });
+                }
+                let outbox = &self.to_shards[usize::from(shard)];
+                let (count, limit) = (outbox.acquires_waiting(), limits.forwarded_acquires);
+                let fits = match waiter.is_resume() {
+                    true => self.setup.fits_resumes(count, outbox.key_bytes(), limit),
+                    false => count < limit,
+                };
+                if connection.in_flight() >= limits.in_flight as usize || !fits {
+                    counters.admission_refused.add(1);
+                    return self.reply(id, Reply::Busy { request_id });
+                }
             }
-            let forwarded = self.to_shards[usize::from(owner)].acquires_waiting();
-            if connection.in_flight() >= limits.in_flight as usize
-                || forwarded >= limits.forwarded_acquires
-            {
-                counters.admission_refused.add(1);
-                return self.reply(id, Reply::Busy { request_id });
-            }
-        } else {
-            counters.releases.add(1);
+            ForwardedRequest::Cancel { .. } => counters.cancels.add(1),
+            _ => counters.releases.add(1),
         }
-        if owner != self.setup.id {
+        if shard != self.setup.id {
             counters.forwarded.add(1);
         }
         connection.begin_request(InFlight {
             request_id,
-            owner,
-            is_acquire,
-            is_set: matches!(frame, Frame::AcquireSet { .. } | Frame::ReleaseSet { .. }),
+            owner: shard,
+            kind,
             arrived_us: self.now_us as u32,
         });
-        let origin = id.origin(self.setup.id, request_id);
-        let request = to_forwarded(frame, self.now_ms());
-        self.route(owner, origin, key_hash, key, request);
+        let key = match target {
+            Target::Key(key) => key,
+            Target::Set(keys) => keys.as_bytes(),
+        };
+        self.route(
+            shard,
+            id.origin(self.setup.id, request_id),
+            key_hash,
+            key,
+            request,
+        );
     }
 }
 
-fn to_forwarded(frame: &Frame<'_>, arrived_ms: u64) -> ForwardedRequest {
-    match *frame {
-        Frame::Acquire {
-            wait_s, lease_s, ..
-        } => ForwardedRequest::Acquire {
-            arrived_ms,
+/// Converts a frame into a request for its key's shard. `None` if the frame is not such a request.
+fn translate<'a>(
+    frame: &ExtRequest<'a>,
+    dialect: Dialect,
+    arrived_ms: u64,
+) -> Option<(Kind, Target<'a>, ForwardedRequest)> {
+    use ForwardedRequest::{Acquire, AcquireSet, Cancel, Release, ReleaseSet};
+    use Target::{Key, Set};
+    let acquire = |kind, target, waiter, lease_s| {
+        let request = match target {
+            Key(_) => Acquire {
+                arrived_ms,
+                waiter,
+                lease_s,
+            },
+            Set(_) => AcquireSet {
+                arrived_ms,
+                waiter,
+                lease_s,
+            },
+        };
+        (kind, target, request)
+    };
+    let owner = |acquire_id| match dialect {
+        Dialect::Extended(client) => Some(Owner { client, acquire_id }),
+        Dialect::Undecided | Dialect::V3 => None,
+    };
+    Some(match *frame {
+        ExtRequest::V3(Frame::Acquire {
+            key,
             wait_s,
             lease_s,
-        },
-        Frame::AcquireSet {
-            wait_s, lease_s, ..
-        } => ForwardedRequest::AcquireSet {
-            arrived_ms,
+            ..
+        }) => acquire(Kind::Acquire, Key(key), wait_s.into(), lease_s),
+        ExtRequest::V3(Frame::AcquireSet {
+            keys,
             wait_s,
             lease_s,
-        },
-        Frame::Release { token, .. } => ForwardedRequest::Release { arrived_ms, token },
-        Frame::ReleaseSet { token, .. } => ForwardedRequest::ReleaseSet { arrived_ms, token },
-    }
-}
-
-fn first_of(keys: KeySetRef<'_>) -> &[u8] {
-    match keys.iter().next() {
-        Some(first) => first,
-        None => unreachable!("a set has at least two keys"),
-    }
+            ..
+        }) => acquire(Kind::AcquireSet, Set(keys), wait_s.into(), lease_s),
+        ExtRequest::V3(Frame::Release { key, token, .. }) => {
+            (Kind::Release, Key(key), Release { arrived_ms, token })
+        }
+        ExtRequest::V3(Frame::ReleaseSet { keys, token, .. }) => (
+            Kind::ReleaseSet,
+            Set(keys),
+            ReleaseSet { arrived_ms, token },
+        ),
+        ExtRequest::Acquire(frame) => {
+            let (owner, number) = (owner(frame.acquire_id)?, NonZeroU32::new(frame.attempt)?);
+            let waiter = Waiter::Owned {
+                attempt: Attempt { owner, number },
+                sequence: frame.sequence,
+                wait_ms: frame.wait_ms,
+            };
+            acquire(Kind::ExtendedAcquire, frame.target, waiter, frame.lease_s)
+        }
+        ExtRequest::Cancel {
+            acquire_id, key, ..
+        } => {
+            let owner = owner(acquire_id)?;
+            (Kind::Cancel, Key(key), Cancel { arrived_ms, owner })
+        }
+        ExtRequest::Hello { .. } | ExtRequest::Ping => return None,
+    })
 }

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use ticketing_raftlog::RecoveryReport;
+
 use crate::channels::flags::NodeFlags;
 use crate::channels::messages::{FromReplica, SnapshotChunk, ToReplica, ToShard};
 use crate::channels::{Doorbell, Receiver, Sender};
@@ -20,6 +22,8 @@ pub struct Setup {
     pub key_seed: u64,
     /// Whether the node runs in cluster mode.
     pub is_cluster: bool,
+    /// The state that the node found when it started.
+    pub start: Start,
     /// Limits of the lock table.
     pub table: TableLimits,
     /// Limits on connections and queues.
@@ -42,7 +46,39 @@ pub struct Setup {
     pub flags: Arc<NodeFlags>,
 }
 
-/// A shard's bounds, each at least 1. [`crate::limits`] explains the defaults.
+impl Setup {
+    /// Whether a buffer that takes `limit` new acquires has capacity for another resume. A whole wait
+    /// queue resumes at once, so the waiter limits apply if they are higher.
+    pub(super) fn fits_resumes(&self, count: usize, key_bytes: usize, limit: usize) -> bool {
+        count < limit
+            || (count < self.table.waiters_total && key_bytes < self.table.set_bytes_total)
+    }
+}
+
+/// The state that a node found when it started.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Start {
+    /// A new data directory. A single node then has no earlier waiters and needs no grace period.
+    Fresh,
+    /// An existing data directory.
+    Recovered,
+    /// The locks were lost, because the machine crashed under memory durability.
+    LostState,
+}
+
+impl Start {
+    /// Classifies the result of recovery.
+    #[must_use]
+    pub fn of(recovery: &RecoveryReport) -> Self {
+        match recovery.lost_memory_log {
+            Some(_) => Self::LostState,
+            None if recovery.created => Self::Fresh,
+            None => Self::Recovered,
+        }
+    }
+}
+
+/// A shard's bounds. Each count is at least 1. [`crate::limits`] explains the defaults.
 #[derive(Clone, Copy, Debug)]
 pub struct ShardLimits {
     /// Client connections per node.
@@ -57,6 +93,12 @@ pub struct ShardLimits {
     pub output_bytes: u32,
     /// Requests held during a leader change. Further requests are refused.
     pub parked: usize,
+    /// How long a new leader parks acquires for resumes to arrive.
+    pub resume_grace_ms: u32,
+    /// How long an extended connection with requests in flight may be silent.
+    pub silence_ms: u32,
+    /// Closed connections whose client name and address are kept.
+    pub departed_clients: usize,
     /// Orphaned grants awaiting release. Further ones are left to expire.
     pub orphans: usize,
     /// Acquires buffered for one other shard. Further acquires get Busy.
@@ -80,6 +122,9 @@ impl Default for ShardLimits {
             release_reserve: limits::IN_FLIGHT_RELEASE_RESERVE,
             output_bytes: limits::OUTPUT_BYTES_DEFAULT,
             parked: limits::PARKED_MAX,
+            resume_grace_ms: limits::RESUME_GRACE_MS_DEFAULT,
+            silence_ms: limits::CLIENT_SILENCE_MS_DEFAULT,
+            departed_clients: limits::DEPARTED_CLIENTS_KEPT,
             orphans: limits::ORPHANS_MAX,
             forwarded_acquires: limits::FORWARD_WAITING_ACQUIRES,
             proposal_bytes: limits::PROPOSAL_BYTES_WAITING,

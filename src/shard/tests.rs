@@ -40,6 +40,7 @@ impl Fixture {
             unix_ms: || 0,
             key_seed: 0,
             is_cluster: true,
+            start: Start::Recovered,
             table: TableLimits::default(),
             limits: ShardLimits::default(),
             from_shards,
@@ -55,7 +56,7 @@ impl Fixture {
         let mut shard = Shard::new(setup, 0);
         assert!(shard.admit());
         let mut f = Self {
-            client: shard.connect(0),
+            client: shard.connect(0, None),
             shard,
             now_ms: 0,
             replica,
@@ -155,7 +156,11 @@ fn encode(command: Command<'_>) -> Vec<u8> {
 
 fn grant(key: &[u8]) -> Command<'_> {
     let lease_ms = 60_000;
-    Command::Grant { key, lease_ms }
+    Command::Grant {
+        key,
+        lease_ms,
+        attempt: None,
+    }
 }
 
 fn acquire(request_id: u64, key: &[u8]) -> Request<'_> {
@@ -292,7 +297,14 @@ fn releases_get_definite_replies_after_a_transfer() {
 fn set_release_is_redirected_after_a_transfer() {
     let mut f = Fixture::new();
     let (keys, lease_ms) = (KeySet::parse(SET).unwrap(), 60_000);
-    f.commit(&encode(Command::GrantSet { keys, lease_ms }), false);
+    f.commit(
+        &encode(Command::GrantSet {
+            keys,
+            lease_ms,
+            attempt: None,
+        }),
+        false,
+    );
     let (arrived_ms, token) = (0, 3);
     f.forward(7, SET, ForwardedRequest::ReleaseSet { arrived_ms, token });
     f.send(FromReplica::Transferred);

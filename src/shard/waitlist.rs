@@ -2,39 +2,63 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use crate::locks::Origin;
+use crate::locks::{Origin, Owner};
 
-use super::requests::Request;
+use super::Setup;
+use super::requests::{Operation, Request};
 
-/// Holds requests in insertion order, each for at most `TIMEOUT_MS` after it arrived at the node.
-/// Forwarding delays some requests, so deadlines are not in insertion order.
+/// Holds requests in insertion order, each until its own deadline.
 #[derive(Default)]
-pub(super) struct Waitlist<const TIMEOUT_MS: u64> {
+pub(super) struct Waitlist {
     last_id: u64,
-    requests: BTreeMap<u64, Request<'static>>,
-    by_arrival: BTreeSet<(u64, u64)>,
+    requests: BTreeMap<u64, (u64, Request<'static>)>,
+    by_deadline: BTreeSet<(u64, u64)>,
     by_origin: BTreeMap<Origin, u64>,
+    by_owner: BTreeSet<(Owned, u64)>,
+    resumes: usize,
+    key_bytes: usize,
 }
 
-impl<const TIMEOUT_MS: u64> Waitlist<TIMEOUT_MS> {
-    pub fn len(&self) -> usize {
-        self.requests.len()
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Owned {
+    Acquire(Owner),
+    Cancel(Owner),
+}
+
+impl Waitlist {
+    /// Resumes were waiters before, so they are bounded by the waiter limits.
+    pub fn has_capacity(&self, request: &Request<'_>, setup: &Setup) -> bool {
+        match request.is_resume() {
+            true => setup.fits_resumes(self.resumes, self.key_bytes, setup.limits.parked),
+            false => self.requests.len() - self.resumes < setup.limits.parked,
+        }
     }
 
     /// Adds a request and returns its ID, which is never reused.
-    pub fn push(&mut self, request: Request<'_>) -> u64 {
+    pub fn push(&mut self, deadline_ms: u64, request: Request<'_>) -> u64 {
         self.last_id += 1;
-        let (id, key) = (self.last_id, request.key.into_owned().into());
-        self.by_arrival.insert((request.arrived_ms, id));
+        let id = self.last_id;
+        self.by_deadline.insert((deadline_ms, id));
         self.by_origin.insert(request.origin, id);
-        self.requests.insert(id, Request { key, ..request });
+        self.by_owner
+            .extend(owned(&request).map(|owned| (owned, id)));
+        self.resumes += usize::from(request.is_resume());
+        self.key_bytes += request.key.len();
+        let key = request.key.into_owned().into();
+        self.requests
+            .insert(id, (deadline_ms, Request { key, ..request }));
         id
     }
 
     pub fn remove(&mut self, id: u64) -> Option<Request<'static>> {
-        let request = self.requests.remove(&id)?;
-        self.by_arrival.remove(&(request.arrived_ms, id));
+        let (deadline_ms, request) = self.requests.remove(&id)?;
+        self.by_deadline.remove(&(deadline_ms, id));
         self.by_origin.remove(&request.origin);
+        if let Some(owned) = owned(&request) {
+            self.by_owner.remove(&(owned, id));
+        }
+        self.resumes -= usize::from(request.is_resume());
+        self.key_bytes -= request.key.len();
         Some(request)
     }
 
@@ -44,18 +68,45 @@ impl<const TIMEOUT_MS: u64> Waitlist<TIMEOUT_MS> {
         }
     }
 
+    pub fn take_acquires(&mut self, owner: Owner) -> Vec<Request<'static>> {
+        self.take(Owned::Acquire(owner))
+    }
+
+    pub fn take_cancels(&mut self, owner: Owner) -> Vec<Request<'static>> {
+        self.take(Owned::Cancel(owner))
+    }
+
     pub fn take_all(&mut self) -> Vec<Request<'static>> {
-        self.by_arrival.clear();
-        self.by_origin.clear();
-        std::mem::take(&mut self.requests).into_values().collect()
+        let old = std::mem::take(self);
+        self.last_id = old.last_id;
+        old.requests
+            .into_values()
+            .map(|(_, request)| request)
+            .collect()
     }
 
     pub fn next_deadline_ms(&self) -> Option<u64> {
-        self.by_arrival.first().map(|(at_ms, _)| at_ms + TIMEOUT_MS)
+        self.by_deadline.first().map(|&(at_ms, _)| at_ms)
     }
 
     pub fn pop_due(&mut self, now_ms: u64) -> Option<Request<'static>> {
-        let &(arrived_ms, id) = self.by_arrival.first()?;
-        (arrived_ms + TIMEOUT_MS <= now_ms).then(|| self.remove(id))?
+        let &(at_ms, id) = self.by_deadline.first()?;
+        (at_ms <= now_ms).then(|| self.remove(id))?
+    }
+
+    fn take(&mut self, owned: Owned) -> Vec<Request<'static>> {
+        let mut taken = Vec::new();
+        while let Some(&(_, id)) = self.by_owner.range((owned, 0)..=(owned, u64::MAX)).next() {
+            taken.extend(self.remove(id));
+        }
+        taken
+    }
+}
+
+fn owned(request: &Request<'_>) -> Option<Owned> {
+    match request.operation {
+        Operation::Acquire { waiter, .. } => Some(Owned::Acquire(waiter.attempt()?.owner)),
+        Operation::Cancel { owner } => Some(Owned::Cancel(owner)),
+        Operation::Release { .. } => None,
     }
 }

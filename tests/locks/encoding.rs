@@ -14,7 +14,11 @@ fn encoded(command: Command<'_>) -> Vec<u8> {
 
 fn command<'a>(kind: u8, key: &'a [u8], lease_ms: u32, token: u64) -> Command<'a> {
     match kind {
-        0 => Command::Grant { key, lease_ms },
+        0 => Command::Grant {
+            key,
+            lease_ms,
+            attempt: None,
+        },
         1 => Command::Release { key, token },
         _ => Command::Expire { key, token },
     }
@@ -27,6 +31,7 @@ fn the_layout_of_sets_is_fixed() {
     let grant = encoded(Command::GrantSet {
         keys,
         lease_ms: 0x0001_0203,
+        attempt: None,
     });
     assert_eq!(grant, b"\x04\0\0\0\x03\x02\x01\0\x02\x01a\x02bc\0\0");
     let token = 0x0102_0304_0506_0708;
@@ -59,7 +64,11 @@ fn the_largest_set_is_the_longest_command() {
 fn reports_malformed_key_set_commands() {
     let bytes = key_set(["a", "bc"]);
     let keys = KeySet::parse(&bytes).expect("a set");
-    let grant = encoded(Command::GrantSet { keys, lease_ms: 1 });
+    let grant = encoded(Command::GrantSet {
+        keys,
+        lease_ms: 1,
+        attempt: None,
+    });
     let changed = |at: usize, byte: u8| {
         let mut payload = grant.clone();
         payload[at] = byte;
@@ -95,6 +104,7 @@ fn the_layout_is_fixed() {
     let grant = Command::Grant {
         key: b"seat-1",
         lease_ms: 0x0001_0203,
+        attempt: None,
     };
     assert_eq!(encoded(grant), b"\x01\x06\0\0\x03\x02\x01\0seat-1\0\0");
     let release = Command::Release {
@@ -128,6 +138,7 @@ fn validates_field_ranges() {
     let grant = encoded(Command::Grant {
         key: b"k",
         lease_ms: LEASE_MS_MAX,
+        attempt: None,
     });
     assert!(Command::decode(&grant).is_ok());
     let changed = |at: usize, bytes: &[u8]| {
@@ -189,6 +200,7 @@ fn encode_rejects_long_key() {
     encoded(Command::Grant {
         key: &[b'x'; KEY_BYTES_MAX + 1],
         lease_ms: 1,
+        attempt: None,
     });
 }
 
@@ -198,6 +210,7 @@ fn encode_rejects_long_lease() {
     encoded(Command::Grant {
         key: b"k",
         lease_ms: LEASE_MS_MAX + 1,
+        attempt: None,
     });
 }
 
@@ -242,7 +255,7 @@ proptest! {
         let mut expected: Vec<Vec<Vec<u8>>> = Vec::new();
         for &(kind, pair, key_len) in &units {
             let first = command(kind, &key[..key_len], 5, 6);
-            let second = Command::Grant { key: &key[..key_len], lease_ms: 7 };
+            let second = Command::Grant { key: &key[..key_len], lease_ms: 7, attempt: None };
             if pair {
                 buffer.push_pair(first, second);
                 expected.push(vec![encoded(first), encoded(second)]);

@@ -120,6 +120,7 @@ fn ignores_replayed_and_invalid_entries() {
     let grant = Command::Grant {
         key: b"k",
         lease_ms: 5,
+        attempt: None,
     };
     assert_eq!(apply(0, grant), Applied::Noop);
     assert_eq!(apply(7, grant), Applied::Granted { token: 7 });
@@ -138,7 +139,8 @@ fn ignores_replayed_and_invalid_entries() {
             8,
             Command::Grant {
                 key: &[b'x'; 129],
-                lease_ms: 5
+                lease_ms: 5,
+                attempt: None
             }
         ),
         Applied::Noop
@@ -148,7 +150,8 @@ fn ignores_replayed_and_invalid_entries() {
             9,
             Command::Grant {
                 key: b"",
-                lease_ms: 5
+                lease_ms: 5,
+                attempt: None
             }
         ),
         Applied::Noop
@@ -179,7 +182,8 @@ fn counts_unexpected_own_commands() {
             1,
             Command::Grant {
                 key: b"k",
-                lease_ms: 5
+                lease_ms: 5,
+                attempt: None
             }
         ),
         Applied::Granted { token: 1 }
@@ -222,6 +226,7 @@ fn matches_own_removals_by_token() {
         Command::Grant {
             key: b"k",
             lease_ms: 5,
+            attempt: None,
         },
         false,
         &mut out,
@@ -345,6 +350,7 @@ impl Mixed {
                     0 => Command::Grant {
                         key: &key,
                         lease_ms: 1_000,
+                        attempt: None,
                     },
                     1 => Command::Release { key: &key, token },
                     _ => Command::Expire { key: &key, token },

@@ -133,6 +133,7 @@ fn expires_a_burst_in_bounded_steps() {
             Command::Grant {
                 key: &key,
                 lease_ms: 1_000,
+                attempt: None,
             },
             false,
             &mut out,
@@ -168,7 +169,11 @@ fn clamps_excessive_lease_on_apply() {
             0,
             index,
             hash,
-            Command::Grant { key, lease_ms },
+            Command::Grant {
+                key,
+                lease_ms,
+                attempt: None,
+            },
             false,
             &mut out,
         );

@@ -351,7 +351,7 @@ impl World {
             );
             let key = self.waiting.remove(&origin);
             replies.push((origin, self.reply(reply)));
-            if let (LockReply::Acquired { grant, token }, Some(key)) = (reply, key) {
+            if let (LockReply::Acquired { grant, token, .. }, Some(key)) = (reply, key) {
                 self.delivered.push((grant, key));
                 assert_eq!(self.held.get(&key), Some(&token));
                 // FIFO: no earlier acquire of this key may still be waiting.
@@ -428,7 +428,7 @@ impl World {
             LockReply::Busy => Reply::Busy,
             LockReply::Indeterminate => Reply::Indeterminate,
             LockReply::NotActive => Reply::NotActive,
-            LockReply::GroupMismatch => {
+            LockReply::Queued { .. } | LockReply::Stale | LockReply::GroupMismatch => {
                 panic!("unexpected GroupMismatch reply: this test uses only single keys")
             }
         }

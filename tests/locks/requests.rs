@@ -139,6 +139,7 @@ fn overdue_request_is_not_proposed() {
             Command::Grant {
                 key: b"k",
                 lease_ms: 1,
+                attempt: None,
             },
             true,
             &mut out,

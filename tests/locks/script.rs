@@ -94,6 +94,7 @@ impl Runner {
                 applied = self.foreign(Command::Grant {
                     key: b"k",
                     lease_ms: 100_000,
+                    attempt: None,
                 });
             }
             ["foreign", "release", token] => {
@@ -205,11 +206,15 @@ impl Runner {
         for (origin, reply) in self.out.replies.drain(..) {
             let name = &self.names[origin.request_id as usize - 1];
             let reply = match reply {
-                LockReply::Acquired { token, grant } => {
+                LockReply::Acquired { token, grant, .. } => {
                     assert_eq!(grant.token(), token);
                     self.grants.insert(name.clone(), grant);
                     format!("A{token}")
                 }
+                LockReply::Queued { sequence, ahead } => {
+                    format!("Q{}.{}+{ahead}", sequence.term, sequence.arrival)
+                }
+                LockReply::Stale => "S".into(),
                 LockReply::Released => "R".into(),
                 LockReply::NotFound => "N".into(),
                 LockReply::TimedOut => "T".into(),

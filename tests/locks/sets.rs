@@ -122,6 +122,7 @@ fn grants_and_releases_all_keys() {
         let grant = Command::GrantSet {
             keys,
             lease_ms: LEASE_MS,
+            attempt: None,
         };
         let (token, applied) = node.apply(5, grant, false);
         assert!(applied.iter().all(|a| *a == Applied::Granted { token }));
@@ -162,11 +163,13 @@ fn held_key_keeps_its_holder() {
         let single = Command::Grant {
             key: b"c",
             lease_ms: LEASE_MS,
+            attempt: None,
         };
         let (holder, _) = node.apply(1, single, false);
         let grant = Command::GrantSet {
             keys,
             lease_ms: LEASE_MS,
+            attempt: None,
         };
         let (token, applied) = node.apply(2, grant, false);
         assert!(applied.contains(&Applied::GrantRejected));
@@ -188,6 +191,7 @@ fn home_shard_expires_the_set_once() {
         let grant = Command::GrantSet {
             keys,
             lease_ms: LEASE_MS,
+            attempt: None,
         };
         let (token, _) = node.apply(0, grant, false);
         let timers: u64 = node.tables.iter().map(|t| t.stats().timers).sum();
@@ -244,6 +248,7 @@ fn waiter_for_a_member_is_granted_after_the_set() {
     let grant = Command::GrantSet {
         keys,
         lease_ms: LEASE_MS,
+        attempt: None,
     };
     let (token, _) = node.apply(0, grant, false);
     node.serve(0);
@@ -271,6 +276,7 @@ fn waiter_for_a_member_is_granted_after_the_set() {
     let next = Command::Grant {
         key: b"d",
         lease_ms: 1_000,
+        attempt: None,
     };
     assert_eq!(proposed.len(), 1);
     assert_eq!(Command::decode(&proposed[0]), Ok(next));
@@ -285,6 +291,7 @@ fn snapshot_keeps_a_set_released_during_capture() {
         let grant = Command::GrantSet {
             keys,
             lease_ms: LEASE_MS,
+            attempt: None,
         };
         let (token, _) = node.apply(0, grant, false);
         let sum = node.sum();

@@ -33,8 +33,7 @@ proptest! {
                 shape: Shape::Lock,
                 token: *token,
                 lease_ms: *lease_ms,
-                left_ms: (u64::from(*lease_ms) * u64::from(*share) / 1_000) as u32,
-            })
+                left_ms: (u64::from(*lease_ms) * u64::from(*share) / 1_000) as u32, attempt: None })
             .collect();
         let bytes: Vec<u8> = locks.iter().flat_map(encode).collect();
         let read: Result<Vec<_>, _> = held_locks(&bytes).collect();
@@ -69,6 +68,7 @@ fn validates_field_ranges() {
         token: u64::MAX,
         lease_ms: LEASE_MS_MAX,
         left_ms: LONGEST_LEFT_MS,
+        attempt: None,
     };
     let bytes = encode(&lock);
     assert_eq!(bytes.len(), HELD_LOCK_BYTES_MAX);
@@ -137,6 +137,7 @@ fn table_of(count: u32) -> LockTable {
         let grant = Command::Grant {
             key: &name,
             lease_ms: 30_000,
+            attempt: None,
         };
         table.apply(7, u64::from(key) + 1, hash, grant, false, &mut out);
     }
@@ -191,6 +192,7 @@ fn capture_ignores_concurrent_changes() {
             Command::Grant {
                 key: &name,
                 lease_ms: 1_000,
+                attempt: None,
             },
         ] {
             index += 1;
@@ -228,6 +230,7 @@ fn restored_lease_resumes_its_remaining_time() {
             token: 9,
             lease_ms,
             left_ms,
+            attempt: None,
         };
         assert!(table.restore_lock(1_000, hash, &lock));
         table.restored_up_to(12);

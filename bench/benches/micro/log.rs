@@ -51,6 +51,7 @@ fn commands() -> Vec<Vec<u8>> {
             _ => Command::Grant {
                 key,
                 lease_ms: 30_000,
+                attempt: None,
             }
             .encode(&mut bytes),
         }

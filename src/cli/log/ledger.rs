@@ -262,7 +262,11 @@ mod tests {
     const KEY: &[u8] = b"seat";
 
     fn grant(key: &[u8]) -> Command<'_> {
-        Command::Grant { key, lease_ms: 9 }
+        Command::Grant {
+            key,
+            lease_ms: 9,
+            attempt: None,
+        }
     }
 
     fn release(key: &[u8], token: u64) -> Command<'_> {
@@ -312,12 +316,26 @@ mod tests {
     fn key_set_is_one_hold() {
         let mut ledger = Ledger::new(false);
         let keys = KeySet::parse(b"\x02\x01a\x01b").expect("a set");
-        ledger.apply(1, Command::GrantSet { keys, lease_ms: 9 });
+        ledger.apply(
+            1,
+            Command::GrantSet {
+                keys,
+                lease_ms: 9,
+                attempt: None,
+            },
+        );
         assert_eq!(ledger.apply(2, grant(b"b")), []);
         let finished = ledger.apply(3, Command::ReleaseSet { keys, token: 1 });
         assert_eq!(finished.len(), 1);
         assert_eq!(finished[0].keys, [Box::from(*b"a"), Box::from(*b"b")]);
-        ledger.apply(4, Command::GrantSet { keys, lease_ms: 9 });
+        ledger.apply(
+            4,
+            Command::GrantSet {
+                keys,
+                lease_ms: 9,
+                attempt: None,
+            },
+        );
         assert_eq!(ledger.finish()[0].keys.len(), 2);
     }
 

@@ -1,9 +1,11 @@
 //! Acquiring key sets.
 
 use crate::bug;
+use crate::locks::acquire::Earlier;
 use crate::locks::command::Command;
 use crate::locks::keyset::KeySet;
 use crate::locks::limits::{LEASE_S_MAX, LEASE_S_MIN};
+use crate::locks::owner::Waiter;
 use crate::locks::reservations::{ReserveResult, SetMessage};
 use crate::locks::table::{LockTable, Role};
 use crate::locks::types::{GrantRef, LockReply, Origin, Outputs};
@@ -25,7 +27,7 @@ impl LockTable {
         origin: Origin,
         arrived_ms: u64,
         keys: KeySet<'_>,
-        wait_s: u8,
+        waiter: impl Into<Waiter>,
         lease_s: u8,
         out: &mut Outputs,
     ) {
@@ -33,36 +35,45 @@ impl LockTable {
             (LEASE_S_MIN..=LEASE_S_MAX).contains(&lease_s),
             "acquire_set: lease out of bounds"
         );
-        let now_ms = self.observe(now_ms);
-        if self.role != Role::Serving {
-            return self.reply(origin, LockReply::NotActive, out);
-        }
-        let try_once = wait_s == 0;
-        let deadlines = self.acquire_deadlines(arrived_ms.min(now_ms), wait_s);
-        if now_ms >= deadlines.timeout_ms {
-            let reply = if try_once {
-                LockReply::Busy
-            } else {
-                LockReply::TimedOut
-            };
-            return self.reply(origin, reply, out);
-        }
-        let bytes = self.set_requests.key_bytes() + keys.as_bytes().len();
-        if self.set_requests.len() >= self.limits.waiters_total
-            || bytes > self.limits.set_bytes_total
-        {
-            return self.reply(origin, LockReply::Busy, out);
-        }
-        let number = self.set_requests.insert(SetRequest {
-            origin: Some(origin),
-            state: State::Reserving { requested: 0 },
-            deadline_ms: deadlines.timeout_ms,
-            indeterminate_ms: deadlines.indeterminate_ms,
-            try_once,
+        let (waiter, arrived_ms) = (waiter.into(), arrived_ms.min(self.observe(now_ms)));
+        self.flush_set_messages(out);
+        let timeout_ms = match self.admit(arrived_ms, waiter) {
+            Ok(timeout_ms) => timeout_ms,
+            Err(reply) => return self.reply(origin, reply, out),
+        };
+        let mut request = SetRequest {
+            try_once: waiter.tries_once(),
             lease_s,
-            keys: keys.as_bytes().into(),
-        });
-        self.reserve_remaining(number, out);
+            attempt: waiter.attempt(),
+            ..SetRequest::new(
+                origin,
+                State::Reserving { requested: 0 },
+                keys,
+                arrived_ms,
+                timeout_ms,
+            )
+        };
+        let earlier = waiter
+            .attempt()
+            .map_or(Earlier::Nothing, |attempt| self.earlier_set(attempt, keys));
+        let full = self.set_requests.len() >= self.limits.waiters_total
+            || self.set_requests.key_bytes() + keys.as_bytes().len() > self.limits.set_bytes_total;
+        match earlier {
+            Earlier::Conflict => return self.reply(origin, LockReply::Stale, out),
+            Earlier::Nothing if full => return self.reply(origin, LockReply::Busy, out),
+            _ => {}
+        }
+        request.sequence = Some(
+            self.queues
+                .sequence(earlier.position().or(waiter.sequence())),
+        );
+        if let Some(request) = self.take_over_set(request, out) {
+            let number = self.set_requests.insert(request);
+            self.reserve_remaining(number, out);
+        }
+        if let Earlier::Holder(token) = earlier {
+            self.propose_set_release(token, None, out);
+        }
         self.flush_set_messages(out);
     }
 
@@ -79,7 +90,7 @@ impl LockTable {
         let State::Reserving { mut requested } = request.state else {
             return;
         };
-        let try_once = request.try_once;
+        let (try_once, attempt, sequence) = (request.try_once, request.attempt, request.sequence);
         // Move the keys out temporarily, so that `self` can be borrowed mutably.
         let encoded = std::mem::take(&mut request.keys);
         let keys = KeySet::known(&encoded);
@@ -91,8 +102,15 @@ impl LockTable {
             requested += 1;
             let (reservation, owner) =
                 (self.reservation(number, key_index), self.owners.owner(key));
-            last = if owner == self.owners.shard {
-                self.reserve(reservation, key, try_once)
+            let is_first = key_index == 0;
+            last = if owner == self.owners.shard && (is_first || !self.in_grace) {
+                self.reserve(
+                    reservation,
+                    key,
+                    try_once,
+                    attempt,
+                    sequence.filter(|_| is_first),
+                )
             } else {
                 let key = key.into();
                 self.send_set_message(
@@ -101,6 +119,7 @@ impl LockTable {
                         reservation,
                         key,
                         try_once,
+                        attempt,
                     },
                 );
                 ReserveResult::Queued
@@ -120,22 +139,30 @@ impl LockTable {
 
     /// Proposes the GrantSet once all keys are reserved.
     fn propose_set(&mut self, number: u32, out: &mut Outputs) {
-        let now_ms = self.now_ms;
-        let Some(request) = self.set_requests.requests.get_mut(&number) else {
+        let Some(request) = self.set_requests.requests.get(&number) else {
             return;
         };
-        if now_ms >= request.deadline_ms {
+        if self.now_ms >= request.deadline_ms {
             // The deadline has passed; the timer will fail the request.
             return;
         }
-        request.state = State::Granting;
-        let deadlines = &mut self.set_requests.deadlines;
-        deadlines.remove(&(request.deadline_ms, number));
-        request.deadline_ms = request.indeterminate_ms;
-        deadlines.insert((request.deadline_ms, number));
+        let (keys, attempt) = (request.keys(), request.attempt);
+        let lease_ms = u32::from(request.lease_s) * 1_000;
+        out.proposals.push(Command::GrantSet {
+            keys,
+            lease_ms,
+            attempt,
+        });
         self.stats.in_flight += 1;
-        let (keys, lease_ms) = (request.keys(), u32::from(request.lease_s) * 1_000);
-        out.proposals.push(Command::GrantSet { keys, lease_ms });
+        let delay_ms = self.indeterminate_delay_ms(request.try_once, attempt);
+        let queued_ms = self.queued_ms(request.arrived_ms);
+        if let Some(request) = self.set_requests.requests.get_mut(&number) {
+            (request.state, request.queued_ms) = (State::Granting, queued_ms);
+            let deadlines = &mut self.set_requests.deadlines;
+            deadlines.remove(&(request.deadline_ms, number));
+            request.deadline_ms += delay_ms;
+            deadlines.insert((request.deadline_ms, number));
+        }
     }
 
     pub(in crate::locks) fn on_refused(
@@ -192,7 +219,11 @@ impl LockTable {
         let is_wanted = request.origin.is_some() && in_time && all;
         let reply = if is_wanted {
             let grant = GrantRef::of_set(token);
-            LockReply::Acquired { token, grant }
+            LockReply::Acquired {
+                token,
+                grant,
+                queued_ms: request.queued_ms,
+            }
         } else if all {
             LockReply::Indeterminate
         } else if request.try_once {

@@ -3,11 +3,13 @@
 
 mod acquire;
 mod release;
+mod resume;
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use crate::bug;
 use crate::locks::keyset::KeySet;
+use crate::locks::owner::{Attempt, Owner, Sequence};
 use crate::locks::reservations::{Reservation, SetMessage};
 use crate::locks::table::LockTable;
 use crate::locks::types::{LockReply, Origin, Outputs};
@@ -36,16 +38,45 @@ struct SetRequest {
     /// Where to send the reply. `None` once the reply is sent or the client has disconnected.
     origin: Option<Origin>,
     state: State,
-    /// When the request times out. Once the grant is proposed, this is set to `indeterminate_ms`,
-    /// the time at which to reply Indeterminate.
+    /// When the request times out. Once the grant is proposed, this is the time at which to reply
+    /// Indeterminate.
     deadline_ms: u64,
-    indeterminate_ms: u64,
+    arrived_ms: u64,
+    /// Set when the GrantSet is proposed.
+    queued_ms: u32,
+    attempt: Option<Attempt>,
+    /// An acquire's position in the queue of its first key.
+    sequence: Option<Sequence>,
+    /// The number of waiters ahead, once it has been reported in a Queued reply.
+    ahead: Option<u32>,
     try_once: bool,
     lease_s: u8,
     keys: Box<[u8]>,
 }
 
 impl SetRequest {
+    fn new(
+        origin: Origin,
+        state: State,
+        keys: KeySet<'_>,
+        arrived_ms: u64,
+        deadline_ms: u64,
+    ) -> Self {
+        Self {
+            origin: Some(origin),
+            state,
+            deadline_ms,
+            arrived_ms,
+            queued_ms: 0,
+            attempt: None,
+            sequence: None,
+            ahead: None,
+            try_once: false,
+            lease_s: 0,
+            keys: keys.as_bytes().into(),
+        }
+    }
+
     fn keys(&self) -> KeySet<'_> {
         KeySet::known(&self.keys)
     }
@@ -81,6 +112,8 @@ pub(in crate::locks) struct SetRequests {
     last: u32,
     requests: BTreeMap<u32, SetRequest>,
     by_origin: BTreeMap<Origin, u32>,
+    /// An owner has at most two requests: one with a GrantSet in flight, and its resume.
+    by_owner: BTreeSet<(Owner, u32)>,
     deadlines: BTreeSet<(u64, u32)>,
     progress: BTreeMap<u64, Progress>,
     key_bytes: usize,
@@ -166,18 +199,27 @@ impl SetRequests {
             number = number.wrapping_add(1);
         }
         self.last = number;
+        self.insert_as(number, request);
+        number
+    }
+
+    fn insert_as(&mut self, number: u32, request: SetRequest) {
+        self.by_owner
+            .extend(request.attempt.map(|attempt| (attempt.owner, number)));
         self.deadlines.insert((request.deadline_ms, number));
         if let Some(origin) = request.origin {
             self.by_origin.insert(origin, number);
         }
         self.key_bytes += request.keys.len();
         self.requests.insert(number, request);
-        number
     }
 
     fn remove(&mut self, number: u32) -> Option<SetRequest> {
         let request = self.requests.remove(&number)?;
         self.key_bytes -= request.keys.len();
+        if let Some(attempt) = request.attempt {
+            self.by_owner.remove(&(attempt.owner, number));
+        }
         Some(request)
     }
 

@@ -26,15 +26,7 @@ impl LockTable {
             return self.reply(origin, LockReply::NotActive, out);
         }
         let deadline_ms = arrived_ms.min(now_ms).saturating_add(RELEASE_REPLY_MS);
-        let mut request = SetRequest {
-            origin: Some(origin),
-            state: State::Releasing,
-            deadline_ms,
-            indeterminate_ms: deadline_ms,
-            try_once: false,
-            lease_s: 0,
-            keys: keys.as_bytes().into(),
-        };
+        let mut request = SetRequest::new(origin, State::Releasing, keys, arrived_ms, deadline_ms);
         match self.sets.keys_of(token) {
             Some(of) if of != keys => {
                 // The token belongs to a different key set than the one requested. Reply

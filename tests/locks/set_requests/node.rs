@@ -226,6 +226,8 @@ impl Node {
             Some(LockReply::Busy) => "B",
             Some(LockReply::Indeterminate) => "I",
             Some(LockReply::NotActive) => "E4",
+            Some(LockReply::Queued { .. }) => "Q",
+            Some(LockReply::Stale) => "S",
             Some(LockReply::GroupMismatch) => "E6",
         }
     }
@@ -437,7 +439,7 @@ impl Node {
                 "request {id} got a second reply: {reply:?}"
             );
             request.reply = Some(reply);
-            if let LockReply::Acquired { token, grant } = reply {
+            if let LockReply::Acquired { token, grant, .. } = reply {
                 self.grants.insert(id, (shard, grant));
                 for key in self.requests[&id].keys.clone() {
                     let here = self.token_of(&key);

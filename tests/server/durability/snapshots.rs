@@ -398,6 +398,7 @@ fn grant(key: usize, payload: &mut Vec<u8>) {
     Command::Grant {
         key: key.as_bytes(),
         lease_ms: 250_000,
+        attempt: None,
     }
     .encode(payload);
 }

@@ -27,6 +27,7 @@ fn append_grants(data: &Path, count: u32) {
         Command::Grant {
             key: key.as_bytes(),
             lease_ms: 250_000,
+            attempt: None,
         }
         .encode(&mut payload);
         let mut batch = opened.log.begin(std::mem::take(&mut buffer));

@@ -271,6 +271,7 @@ impl Host {
                 key_seed,
                 is_cluster: cluster.is_some(),
                 // Small enough for simulated workloads to reach.
+                start: shard::Start::of(&opened.recovery),
                 table: TableLimits {
                     waiters_per_key: 40,
                     waiters_total: 120,

@@ -94,6 +94,7 @@ pub fn inject_lock(cluster: &Cluster, lease_ms: u32) -> Result<(), String> {
         token: 1,
         lease_ms,
         left_ms: lease_ms,
+        attempt: None,
     };
     lock.encode(&mut body);
     let failed = |error: std::io::Error| error.to_string();

@@ -99,7 +99,9 @@ impl Checkers {
         match message {
             ToShard::Forwarded(forwarded) => {
                 for (origin, _, key, request) in forwarded.iter() {
-                    if let ForwardedRequest::Acquire { wait_s: 1.., .. } = request {
+                    if let ForwardedRequest::Acquire { waiter, .. } = request
+                        && !waiter.tries_once()
+                    {
                         self.fifo.arrived(origin.request_id, node, key);
                     }
                 }
@@ -110,6 +112,7 @@ impl Checkers {
                         reservation,
                         key,
                         try_once,
+                        ..
                     } = message
                     {
                         let check = self.sets.reserves(node, *reservation);

@@ -1,0 +1,122 @@
+//! The order of the wait queues. Each queue is a linked list sorted by sequence number, and an
+//! index finds a resumed waiter's position in O(log n).
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::owner::{Owner, Sequence};
+use super::table::LockTable;
+use super::wheel::NIL;
+
+/// The position of a waiter whose turn has already come. It precedes every real sequence number.
+pub(super) const FRONT: Sequence = Sequence {
+    term: 0,
+    arrival: 0,
+};
+
+/// Indexes the waiters of all locks.
+pub(super) struct QueueIndex {
+    /// The last sequence number issued.
+    last: Sequence,
+    /// `(lock, sequence number, request)`.
+    by_sequence: BTreeSet<(u32, Sequence, u32)>,
+    /// Single-key waiters by lock and owner.
+    by_owner: BTreeMap<(u32, Owner), u32>,
+}
+
+impl QueueIndex {
+    pub(super) fn new() -> Self {
+        Self {
+            last: FRONT,
+            by_sequence: BTreeSet::new(),
+            by_owner: BTreeMap::new(),
+        }
+    }
+
+    /// Returns the `presented` sequence number, or a new one if it is absent or not issued yet.
+    pub(super) fn sequence(&mut self, presented: Option<Sequence>) -> Sequence {
+        presented
+            .filter(|presented| *presented <= self.last)
+            .unwrap_or_else(|| {
+                self.last.arrival += 1;
+                self.last
+            })
+    }
+
+    pub(super) fn find(&self, lock: u32, owner: Owner) -> Option<u32> {
+        self.by_owner.get(&(lock, owner)).copied()
+    }
+}
+
+impl LockTable {
+    /// Sets the term of the sequence numbers issued from now on.
+    pub fn set_term(&mut self, term: u64) {
+        self.queues.last.term = term;
+    }
+
+    /// The owners of the key's waiters in queue order; `None` for a version 3 waiter.
+    pub fn waiters(&self, key_hash: u64, key: &[u8]) -> impl Iterator<Item = Option<Owner>> {
+        let head = self
+            .locks
+            .find(key_hash, key)
+            .and_then(|lock| self.locks.get(lock).waiters.head());
+        std::iter::successors(head, |&id| self.requests.get(id).next())
+            .map(|id| Some(self.requests.get(id).attempt?.owner))
+    }
+
+    pub(super) fn is_queue_full(&self, lock: u32) -> bool {
+        self.locks.get(lock).waiters.len() >= self.limits.waiters_per_key
+            || self.stats.waiting >= self.limits.waiters_total as u64
+    }
+
+    /// Inserts a waiter by sequence number. Returns about how many waiters are ahead of it.
+    pub(super) fn enqueue(&mut self, waiter: u32, sequence: Sequence) -> u32 {
+        let request = self.requests.get_mut(waiter);
+        request.sequence = sequence;
+        let (lock, index) = (request.lock, &mut self.queues);
+        if let Some(owner) = request.single_key_owner() {
+            index.by_owner.insert((lock, owner), waiter);
+        }
+        let queue = &mut self.locks.get_mut(lock).waiters;
+        let next = if sequence == FRONT {
+            queue.head()
+        } else if sequence == index.last {
+            None
+        } else {
+            let mut later = index
+                .by_sequence
+                .range((lock, sequence, NIL)..(lock + 1, FRONT, 0));
+            later.next().map(|&(_, _, next)| next)
+        };
+        let ahead = match queue.head().map(|head| self.requests.get(head).sequence) {
+            _ if next == queue.head() => 0,
+            // Counting would take linear time, so use the distance as an upper bound.
+            Some(head) if next.is_some() && head.term == sequence.term => sequence
+                .arrival
+                .saturating_sub(head.arrival)
+                .min(queue.len() as u64 - 1)
+                as u32,
+            _ => queue.len() as u32,
+        };
+        index.by_sequence.insert((lock, sequence, waiter));
+        queue.insert_before(&mut self.requests, waiter, next.unwrap_or(NIL));
+        self.stats.waiting += 1;
+        ahead
+    }
+
+    /// Removes a waiter from its queue and cancels its timer.
+    pub(super) fn dequeue(&mut self, lock: u32, waiter: u32) {
+        let request = self.requests.get(waiter);
+        self.queues
+            .by_sequence
+            .remove(&(lock, request.sequence, waiter));
+        if let Some(owner) = request.single_key_owner() {
+            self.queues.by_owner.remove(&(lock, owner));
+        }
+        self.locks
+            .get_mut(lock)
+            .waiters
+            .remove(&mut self.requests, waiter);
+        self.stats.waiting -= 1;
+        self.waits.cancel(&mut self.requests, waiter);
+    }
+}

@@ -1,0 +1,129 @@
+//! Resuming and cancelling acquires of key sets.
+
+use crate::locks::acquire::Earlier;
+use crate::locks::keyset::KeySet;
+use crate::locks::owner::{Attempt, Owner};
+use crate::locks::queues::FRONT;
+use crate::locks::table::LockTable;
+use crate::locks::types::{LockReply, Outputs, key_hash};
+
+use super::{SetRequest, State};
+
+impl LockTable {
+    /// Sends the attempt's only Queued reply, when the set first has to wait for one of its keys.
+    pub(in crate::locks) fn on_queued(&mut self, number: u32, ahead: u32, out: &mut Outputs) {
+        if let Some(request) = self.set_requests.requests.get_mut(&number)
+            && let (Some(origin), Some(sequence), None) =
+                (request.origin, request.sequence, request.ahead)
+            && sequence != FRONT
+        {
+            request.ahead = Some(ahead);
+            self.reply(origin, LockReply::Queued { sequence, ahead }, out);
+        }
+    }
+
+    /// Replies Stale to the owner's request. Returns whether the owner has a GrantSet in flight.
+    pub(in crate::locks) fn cancel_set(
+        &mut self,
+        owner: Owner,
+        first_key: &[u8],
+        out: &mut Outputs,
+    ) -> bool {
+        let mut in_flight = false;
+        for number in self.sets_of(owner) {
+            let request = &self.set_requests.requests[&number];
+            if request.keys().first() == first_key {
+                in_flight |= request.state == State::Granting;
+                self.reply_stale(number, out);
+                if !self.set_requests.is_in_flight(number) {
+                    self.remove_set_request(number, Some(out));
+                }
+            }
+        }
+        self.flush_set_messages(out);
+        in_flight
+    }
+
+    /// Looks up the attempt's owner.
+    pub(super) fn earlier_set(&self, attempt: Attempt, keys: KeySet<'_>) -> Earlier {
+        let mut earlier = Earlier::Nothing;
+        for number in self.sets_of(attempt.owner) {
+            let request = &self.set_requests.requests[&number];
+            if request.keys() != keys
+                || !request
+                    .attempt
+                    .is_some_and(|known| attempt.supersedes(known))
+            {
+                return Earlier::Conflict;
+            }
+            earlier = match (request.state, request.sequence) {
+                (State::Reserving { .. }, Some(sequence)) if sequence != FRONT => {
+                    Earlier::Waiter(sequence)
+                }
+                _ => Earlier::Granting,
+            };
+        }
+        let hash = key_hash(self.owners.key_seed, keys.first());
+        if let Some(lock) = self
+            .locks
+            .find(hash, keys.first())
+            .map(|lock| self.locks.get(lock))
+            && let Some(holder) = lock.held_by(attempt.owner)
+        {
+            if !attempt.supersedes(holder) || self.sets.keys_of(lock.token) != Some(keys) {
+                return Earlier::Conflict;
+            }
+            if self.sets.is_releasable(lock.token) {
+                return Earlier::Holder(lock.token);
+            }
+        }
+        earlier
+    }
+
+    /// Replies Stale to the owner's lower attempt, and passes its position and reservations on to
+    /// `request`. Returns `request` if it must start at its first key instead.
+    pub(super) fn take_over_set(
+        &mut self,
+        mut request: SetRequest,
+        out: &mut Outputs,
+    ) -> Option<SetRequest> {
+        let Some(attempt) = request.attempt else {
+            return Some(request);
+        };
+        for number in self.sets_of(attempt.owner) {
+            self.reply_stale(number, out);
+            if self.set_requests.is_in_flight(number) {
+                continue;
+            }
+            let old = &self.set_requests.requests[&number];
+            // A request past its deadline may have skipped its GrantSet, so it cannot continue.
+            if self.now_ms >= old.deadline_ms || old.try_once != request.try_once {
+                self.remove_set_request(number, Some(out));
+                continue;
+            }
+            let ahead = old.ahead;
+            request.state = old.state;
+            self.set_requests.remove(number);
+            self.set_requests.insert_as(number, request);
+            if let Some(ahead) = ahead {
+                self.on_queued(number, ahead, out);
+            }
+            return None;
+        }
+        Some(request)
+    }
+
+    fn reply_stale(&mut self, number: u32, out: &mut Outputs) {
+        if let Some(origin) = self.set_requests.detach(number) {
+            self.reply(origin, LockReply::Stale, out);
+        }
+    }
+
+    fn sets_of(&self, owner: Owner) -> Vec<u32> {
+        let found = self
+            .set_requests
+            .by_owner
+            .range((owner, 0)..=(owner, u32::MAX));
+        found.map(|&(_, number)| number).collect()
+    }
+}

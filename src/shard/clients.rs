@@ -1,0 +1,61 @@
+//! The names and addresses of a shard's extended clients, for lock listings.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use crate::channels::inspect::ClientStatus;
+use crate::locks::ClientId;
+
+/// Current and recently departed clients. A lock outlives its holder's connection.
+#[derive(Default)]
+pub(super) struct Clients {
+    known: BTreeMap<ClientId, Client>,
+    /// One entry per closed connection, oldest first.
+    departures: VecDeque<ClientId>,
+}
+
+#[derive(Default)]
+struct Client {
+    name: String,
+    address: Option<String>,
+    connections: u32,
+    departures: u32,
+}
+
+impl Clients {
+    pub fn connected(&mut self, id: ClientId, name: &str, address: Option<String>) {
+        let client = self.known.entry(id).or_default();
+        (client.name, client.address) = (name.to_owned(), address);
+        client.connections += 1;
+    }
+
+    /// Records a closed connection, and forgets the oldest one beyond `kept`.
+    pub fn disconnected(&mut self, id: ClientId, kept: usize) {
+        if let Some(client) = self.known.get_mut(&id) {
+            client.connections -= 1;
+            client.departures += 1;
+            self.departures.push_back(id);
+        }
+        if self.departures.len() > kept
+            && let Some(oldest) = self.departures.pop_front()
+            && let Some(client) = self.known.get_mut(&oldest)
+        {
+            client.departures -= 1;
+            if client.connections == 0 && client.departures == 0 {
+                self.known.remove(&oldest);
+            }
+        }
+    }
+
+    /// Looks up a client by its hexadecimal ID.
+    pub fn status(&self, id: String) -> Option<ClientStatus> {
+        let client = self
+            .known
+            .get(&ClientId(u128::from_str_radix(&id, 16).ok()?.to_be_bytes()))?;
+        Some(ClientStatus {
+            id,
+            name: Some(client.name.clone()),
+            address: client.address.clone(),
+            connected: client.connections > 0,
+        })
+    }
+}

@@ -1,0 +1,186 @@
+//! A new leader's grace period, and Cancel (`docs/adr/0016-resuming.md`).
+
+use crate::limits::LOST_STATE_MS;
+use crate::locks::limits::RELEASE_REPLY_MS;
+use crate::locks::{LockReply, Origin, Owner, Remaining, Waiter};
+
+use super::requests::Request;
+use super::waitlist::Waitlist;
+use super::{Shard, Start, earliest};
+
+/// A ready leader's requests that wait because of the resume extension.
+#[derive(Default)]
+pub(super) struct Resumption {
+    ready_ms: u64,
+    grace: Grace,
+    /// Acquires waiting for the end of the grace period.
+    acquires: Waitlist,
+    /// Cancels waiting for their owner's in-flight grant, whose token is not known yet.
+    cancels: Waitlist,
+}
+
+#[derive(Clone, Copy, Default)]
+enum Grace {
+    #[default]
+    Over,
+    /// No extended client is known, so acquires are served until one connects.
+    Dormant {
+        ends_ms: u64,
+    },
+    Parking {
+        ends_ms: u64,
+    },
+}
+
+impl Resumption {
+    /// Forgets a parked acquire whose client has disconnected.
+    pub fn disconnect(&mut self, origin: Origin) {
+        self.acquires.cancel(origin);
+    }
+
+    pub fn next_deadline_ms(&self) -> Option<u64> {
+        let ends_ms = match self.grace {
+            Grace::Parking { ends_ms } => Some(ends_ms),
+            Grace::Over | Grace::Dormant { .. } => None,
+        };
+        earliest([
+            ends_ms,
+            self.acquires.next_deadline_ms(),
+            self.cancels.next_deadline_ms(),
+        ])
+    }
+}
+
+impl Shard {
+    /// Starts the grace period of a leader that has just become ready.
+    pub(super) fn begin_grace(&mut self) {
+        self.resumption.ready_ms = self.now_ms();
+        if self.setup.is_cluster || self.setup.start != Start::Fresh {
+            let ends_ms = self.now_ms() + u64::from(self.setup.limits.resume_grace_ms);
+            self.resumption.grace = Grace::Dormant { ends_ms };
+            self.poll_grace();
+        }
+    }
+
+    /// Returns whether acquires must be parked.
+    pub(super) fn poll_grace(&mut self) -> bool {
+        if let Grace::Dormant { ends_ms } = self.resumption.grace {
+            if self.now_ms() >= ends_ms {
+                self.resumption.grace = Grace::Over;
+            } else if self.setup.flags.has_extended_clients() || self.table.stats().owned > 0 {
+                self.resumption.grace = Grace::Parking { ends_ms };
+                self.table.begin_grace();
+            }
+        }
+        matches!(self.resumption.grace, Grace::Parking { .. })
+    }
+
+    pub(super) fn park_for_grace(&mut self, request: Request<'_>, waiter: Waiter) {
+        let parked = &mut self.resumption.acquires;
+        if parked.has_capacity(&request, &self.setup) {
+            parked.push(self.table.timeout_ms(request.arrived_ms, waiter), request);
+        } else {
+            self.outputs
+                .replies
+                .push((request.origin, LockReply::NotActive));
+        }
+    }
+
+    pub(super) fn advance_resumption(&mut self) {
+        let now_ms = self.now_ms();
+        if matches!(self.resumption.grace, Grace::Parking { ends_ms } if ends_ms <= now_ms || self.shutdown.is_requested())
+        {
+            self.end_grace();
+        }
+        while let Some(request) = self.resumption.acquires.pop_due(now_ms) {
+            let reply = match request.waiter().is_some_and(Waiter::tries_once) {
+                true => LockReply::Busy,
+                false => LockReply::TimedOut,
+            };
+            self.outputs.replies.push((request.origin, reply));
+        }
+        while let Some(request) = self.resumption.cancels.pop_due(now_ms) {
+            self.outputs
+                .replies
+                .push((request.origin, LockReply::Indeterminate));
+        }
+    }
+
+    /// Redirects the waiting requests after a loss of leadership.
+    pub(super) fn abort_resumption(&mut self) {
+        self.end_grace();
+        for request in self.resumption.cancels.take_all() {
+            self.submit(request);
+        }
+    }
+
+    fn end_grace(&mut self) {
+        self.resumption.grace = Grace::Over;
+        let mut acquires = self.resumption.acquires.take_all();
+        // The sort is stable, so acquires without a sequence number stay in arrival order.
+        acquires.sort_by_cached_key(|request| {
+            let sequence = request.waiter().and_then(Waiter::sequence);
+            (sequence.is_none(), sequence)
+        });
+        for request in acquires {
+            self.submit(request);
+        }
+        self.table.end_grace(&mut self.outputs);
+    }
+
+    /// Whether the acquire may have been sent before this node lost its locks.
+    pub(super) fn predates_lost_state(&self, waiter: Waiter) -> bool {
+        self.setup.start == Start::LostState
+            && waiter.is_resume()
+            && self.now_ms() < self.resumption.ready_ms + LOST_STATE_MS
+            && waiter.sequence().map(|sequence| sequence.term)
+                != self.leadership.term().map(|term| term.0)
+    }
+
+    /// Replies Stale to the owner's parked or pending acquires.
+    pub(super) fn dismiss(&mut self, owner: Owner, key_hash: u64, key: &[u8]) -> Remaining {
+        let parked = self.leadership.take_parked(owner);
+        for request in parked
+            .into_iter()
+            .chain(self.resumption.acquires.take_acquires(owner))
+        {
+            self.outputs
+                .replies
+                .push((request.origin, LockReply::Stale));
+        }
+        self.table
+            .cancel(self.now_ms(), owner, key_hash, key, &mut self.outputs)
+    }
+
+    /// Serves a Cancel once ReadIndex has confirmed leadership. It continues as a release of the
+    /// owner's token, so both Released and NotFound mean success.
+    pub(super) fn serve_cancel(&mut self, request: Request<'_>, owner: Owner) {
+        let Request {
+            origin,
+            arrived_ms,
+            key_hash,
+            ref key,
+            ..
+        } = request;
+        match self.dismiss(owner, key_hash, key) {
+            Remaining::Nothing => self.outputs.replies.push((origin, LockReply::NotFound)),
+            Remaining::InFlight => {
+                self.resumption
+                    .cancels
+                    .push(arrived_ms + RELEASE_REPLY_MS, request);
+            }
+            Remaining::Held(token) => {
+                let (now_ms, out) = (self.now_ms(), &mut self.outputs);
+                self.table
+                    .release_grant(now_ms, origin, arrived_ms, key_hash, key, token, out);
+            }
+        }
+    }
+
+    /// Continues the Cancels that were waiting for a grant that has now been applied.
+    pub(super) fn continue_cancels(&mut self, owner: Owner) {
+        for request in self.resumption.cancels.take_cancels(owner) {
+            self.serve_cancel(request, owner);
+        }
+    }
+}
