@@ -4,20 +4,20 @@
 
 use std::time::Duration;
 
-use ticketing_client::Client;
+use ticketing_client::{AcquireOptions, Client};
 
 #[tokio::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let secs = Duration::from_secs;
-    let client = Client::single("127.0.0.1:5225").connect()?;
+    let client = Client::single("127.0.0.1:5225").resume(true).connect()?;
     if let Err(error) = client.ready(secs(5)).await {
         eprintln!("{error}\nStart a server with: ticketing serve --data-dir DIR");
         std::process::exit(1);
     }
 
-    // The lease should be longer than the wait and the work combined.
-    let (wait, lease, work) = (secs(5), secs(30), secs(1));
-    let ticket = client.acquire("seat/A-12", wait, lease, work).await?;
+    // The lease counts from the grant, so it only needs to cover the work.
+    let options = AcquireOptions::lease(secs(5)).wait(secs(60));
+    let ticket = client.acquire("seat/A-12", options).await?;
     println!("acquired seat/A-12, fencing token {}", ticket.token());
 
     // Write to the database here. In the same transaction, check that the token is higher than

@@ -16,7 +16,11 @@ const SET_COST_RATIO_MAX: f64 = 2.0;
 /// minimal in-memory server.
 pub async fn client_cpu(launcher: &Launcher, pairs: u64) -> Result<()> {
     let service = System::Ceiling("memory").start(launcher)?;
-    let client = connect(&service).await?;
+    // The minimal server does not implement the protocol extension.
+    let client = Client::single(&service.target.addresses[0])
+        .plain_v3()
+        .connect()?;
+    client.ready(LEASE).await?;
     let published = PublishedClient::connect(&service.target).await?;
     let workload = workload(32, KeyOrder::RoundRobin, 1);
     let (length, pids) = (Length::Pairs(pairs), service.pids());

@@ -93,6 +93,7 @@ client_config() {
 	echo "identity = \"$(fingerprint)\""
 	echo "token_file = \"$(slot_dir 0)/client.token\""
 	[[ ! -f $STATE/client.toml ]] || sed -E '/^(connect|identity|token_file) *=/d' "$STATE/client.toml"
+	grep -qsE '^resume *=' "$STATE/client.toml" || echo 'resume = true'
 }
 
 write_client_config() {

@@ -264,6 +264,7 @@ SETTINGS=$WORK/settings
 echo '[tls]' > "$SETTINGS"
 write_client_config
 grep -qx 'tls_ca = "ca.pem"' "$STATE/client.toml" || fail 'tls_ca is gone from client.toml'
+grep -qx 'resume = true' "$STATE/client.toml" || fail 'client.toml does not enable resuming'
 [[ $(grep -c '^connect' "$STATE/client.toml") -eq 1 && $(client_config) == "$(cat "$STATE/client.toml")" ]] \
 	|| fail "client.toml: $(cat "$STATE/client.toml")"
 ! lacks_tls_ca || fail 'tls_ca was wrongly reported missing'

@@ -1,10 +1,12 @@
 //! Fuzzes the request and reply parsers. They must not panic or over-read, and accepted frames must
-//! re-encode to the same bytes.
+//! re-encode to the same bytes. The extension's parsers pass all other frames to those of version 3.
 
 #![no_main]
 
 use libfuzzer_sys::fuzz_target;
-use ticketing_protocol::{Parsed, ParsedReply, parse_reply, parse_request};
+use ticketing_protocol::extension::{
+    ParsedExt, ParsedExtReply, parse_ext_reply, parse_ext_request,
+};
 
 fuzz_target!(|bytes: &[u8]| {
     requests(bytes);
@@ -14,13 +16,13 @@ fuzz_target!(|bytes: &[u8]| {
 fn requests(bytes: &[u8]) {
     let mut rest = bytes;
     loop {
-        match parse_request(rest) {
-            Parsed::Incomplete { need } => {
+        match parse_ext_request(rest) {
+            ParsedExt::Incomplete { need } => {
                 assert!(need > rest.len());
                 return;
             }
-            Parsed::Malformed(_) => return,
-            Parsed::Frame { request, consumed } => {
+            ParsedExt::Malformed(_) => return,
+            ParsedExt::Frame { request, consumed } => {
                 assert!(consumed > 0 && consumed <= rest.len());
                 if let Ok(request) = request {
                     let mut round_tripped = Vec::new();
@@ -36,13 +38,13 @@ fn requests(bytes: &[u8]) {
 fn replies(bytes: &[u8]) {
     let mut rest = bytes;
     loop {
-        match parse_reply(rest) {
-            ParsedReply::Incomplete { need } => {
+        match parse_ext_reply(rest) {
+            ParsedExtReply::Incomplete { need } => {
                 assert!(need > rest.len());
                 return;
             }
-            ParsedReply::Malformed(_) => return,
-            ParsedReply::Frame { reply, consumed } => {
+            ParsedExtReply::Malformed(_) => return,
+            ParsedExtReply::Frame { reply, consumed } => {
                 assert!(consumed > 0 && consumed <= rest.len());
                 let mut round_tripped = Vec::new();
                 reply.encode(&mut round_tripped);

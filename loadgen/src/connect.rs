@@ -5,7 +5,8 @@ use std::time::Duration;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use ticketing_client::limits::{MAX_PENDING_MAX, SINGLE_CONNECTIONS};
 use ticketing_client::{
-    AcquireError, Builder, Client, NotAcquired, Released, Ticket, TicketSet, Unknown,
+    AcquireError, AcquireOptions, Builder, Client, NotAcquired, Released, Ticket, TicketSet,
+    Unknown,
 };
 use tokio::time::{Instant, sleep, timeout};
 
@@ -137,11 +138,17 @@ impl LockClient for Client {
     async fn acquire(&self, keys: &[u32], params: &Params) -> Result<Grant<Self::Lock>, Failure> {
         let (wait, lease, min_work) = (params.wait, params.lease, params.min_work);
         let result = if let [key] = keys {
-            let ticket = self.acquire(params.key_name(*key), wait, lease, min_work);
+            let ticket = self.acquire(
+                params.key_name(*key),
+                AcquireOptions::lease(lease).wait(wait).min_work(min_work),
+            );
             ticket.await.map(Held::Key)
         } else {
             let names: Vec<_> = keys.iter().map(|key| params.key_name(*key)).collect();
-            let set = self.acquire_set(&names, wait, lease, min_work);
+            let set = self.acquire_set(
+                &names,
+                AcquireOptions::lease(lease).wait(wait).min_work(min_work),
+            );
             set.await.map(Held::Set)
         };
         let lock = result.map_err(|error| Failure::new(classify(&error), error))?;

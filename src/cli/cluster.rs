@@ -204,7 +204,7 @@ fn client_file(cluster: &ClusterFile) -> String {
         .map(|address| format!("\"{address}\""))
         .collect();
     format!(
-        "connect = [{}]\nidentity = \"{}\"\ntoken_file = \"slot-0/client.token\"\n# tls_ca = \"ca.pem\"\n",
+        "connect = [{}]\nidentity = \"{}\"\ntoken_file = \"slot-0/client.token\"\nresume = true\n# tls_ca = \"ca.pem\"\n",
         addresses.join(", "),
         cluster.identity_fingerprint
     )

@@ -7,7 +7,7 @@ use std::ffi::OsString;
 use std::future::Future;
 use std::time::Duration;
 
-use ticketing_client::{AcquireError, Client, NotAcquired, Released, Ticket};
+use ticketing_client::{AcquireError, AcquireOptions, Client, NotAcquired, Released, Ticket};
 use tokio::runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
@@ -34,11 +34,11 @@ const BY_SIGNAL: u8 = 128;
 /// write.
 ///
 /// Leases cannot be renewed. A command still running shortly before the lease expires gets SIGTERM,
-/// then SIGKILL. Unless stdin is a terminal, both signals go to its whole process group. The lease
-/// is counted from the start of the wait, so it must be longer than the wait.
+/// then SIGKILL. Unless stdin is a terminal, both signals go to its whole process group.
 /// If an operator force-releases the lock, the command keeps running, and only a warning is printed
 /// when it exits.
 ///
+/// A waiting request keeps its place in the queue if its connection or the leader fails.
 /// Signals cancel the wait, or are forwarded to the command once it runs.
 ///
 /// The exit code is the command's (128 + N if signal N killed it), or:
@@ -54,10 +54,10 @@ const BY_SIGNAL: u8 = 128;
 pub(super) struct Args {
     /// The key: 1 to 128 bytes of UTF-8 without spaces or line breaks.
     key: String,
-    /// Seconds to wait for the lock, 0 to 249; 0 tries once.
+    /// Seconds to wait for the lock, 0 to 255; 0 tries once.
     #[arg(long, value_name = "S", default_value_t = LOCK_WAIT_S)]
     wait: u8,
-    /// Lease in seconds, counted from the start of the wait, 1 to 250.
+    /// Lease in seconds, counted from the grant, 1 to 250.
     #[arg(long, value_name = "S", default_value_t = LOCK_LEASE_S)]
     lease: u8,
     #[command(flatten)]
@@ -74,13 +74,6 @@ pub(super) fn run(args: &Args) -> Result<u8, Failure> {
         return Err(Failure::bad_usage(format!(
             "--lease {}: must be 1 to {longest} seconds",
             args.lease
-        )));
-    }
-    if args.wait >= args.lease {
-        return Err(Failure::bad_usage(format!(
-            "--wait {} --lease {}: the lease includes the wait, so it must be longer (at most \
-             {longest} s)",
-            args.wait, args.lease
         )));
     }
     let runtime = runtime::Builder::new_current_thread().enable_all().build();
@@ -100,8 +93,10 @@ async fn hold_and_run(args: &Args, client: &Client) -> Result<u8, Failure> {
     let lease = seconds(args.lease);
     // Require a quarter of the lease to remain, or the command could be stopped as soon as it
     // starts.
-    let min_work = lease / 4;
-    let acquire = client.acquire(&*args.key, seconds(args.wait), lease, min_work);
+    let options = AcquireOptions::lease(lease)
+        .wait(seconds(args.wait))
+        .min_work(lease / 4);
+    let acquire = client.acquire(&*args.key, options);
     let ticket = tokio::select! {
         result = acquire => result.map_err(|error| not_acquired(&args.key, &error))?,
         number = signals.next() => return Ok(BY_SIGNAL + number),
@@ -169,6 +164,10 @@ async fn release(key: &str, ticket: Ticket) {
         Ok(Released::NotCurrent) => ticketing_diagnostics::report(format_args!(
             "ticketing: {key}: the lock was lost before the command exited; another holder may \
              have run, so writes are safe only if the database checks TICKETING_TOKEN"
+        )),
+        Ok(Released::NotCurrentAfterRetry) => ticketing_diagnostics::report(format_args!(
+            "ticketing: {key}: the lock is released, but a reply was lost, so it is unknown \
+             whether the lock was still held when the command exited"
         )),
         Err(error) => ticketing_diagnostics::report(format_args!("ticketing: {key}: {error}")),
     }

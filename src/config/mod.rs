@@ -632,8 +632,7 @@ impl FileLog {
 }
 
 /// Formats a TOML error without quoting the offending line, which might contain a secret.
-#[must_use]
-pub fn describe_toml_error(text: &str, error: &toml::de::Error) -> String {
+fn describe_toml_error(text: &str, error: &toml::de::Error) -> String {
     let line = error
         .span()
         .map_or(1, |span| text[..span.start].matches('\n').count() + 1);

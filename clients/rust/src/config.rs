@@ -1,5 +1,8 @@
 //! Client configuration and its validation.
 
+mod error;
+mod file;
+
 use std::fmt;
 use std::net::IpAddr;
 use std::path::PathBuf;
@@ -9,80 +12,23 @@ use std::time::Duration;
 
 use rustls::ClientConfig;
 use rustls::pki_types::ServerName;
+use ticketing_protocol::extension::is_valid_client_name;
 use ticketing_protocol::handshake::{FINGERPRINT_LEN, single_fingerprint};
-use ticketing_protocol::limits::CLIENT_TOKEN_MIN_BYTES;
+use ticketing_protocol::limits::{CLIENT_NAME_MAX_BYTES, CLIENT_TOKEN_MIN_BYTES};
 
+pub use self::error::ConfigError;
+pub use self::file::ConfigFile;
 use crate::client::Client;
-use crate::limits::{ADDRESS_MAX_BYTES, MAX_PENDING_DEFAULT, MAX_PENDING_MAX, SINGLE_CONNECTIONS};
+use crate::driver::Shared;
+use crate::limits::{
+    ADDRESS_MAX_BYTES, MAX_PENDING_DEFAULT, MAX_PENDING_MAX, SILENCE_TIMEOUT, SILENCE_TIMEOUT_MAX,
+    SILENCE_TIMEOUT_MIN, SINGLE_CONNECTIONS,
+};
+use crate::sans_io::{self, ClientId, Core, Mode, Recovery};
 use crate::timing::{Hook, Outcome};
 use crate::tls;
 
-/// An invalid client configuration. Never contains a secret.
-#[derive(Debug, thiserror::Error)]
-#[non_exhaustive]
-pub enum ConfigError {
-    /// Not `host:port`.
-    #[error("address {address:?}: {reason}; expected host:port, with an IPv6 host in brackets")]
-    Address {
-        /// The address.
-        address: String,
-        /// Why it is invalid.
-        reason: &'static str,
-    },
-    /// The number of cluster addresses is not 3 or 5.
-    #[error("got {0} addresses, but a cluster has 3 or 5; use Client::single for one server")]
-    AddressCount(usize),
-    /// The same address is listed twice.
-    #[error("address {0:?} is listed twice; each slot needs its own")]
-    SameAddress(String),
-    /// The configured cluster fingerprint is not 64 hex digits.
-    #[error(
-        "the identity fingerprint is not 64 hex digits: `ticketing cluster fingerprint` prints it"
-    )]
-    Fingerprint,
-    /// A token that is too short.
-    #[error("the client token has {bytes} bytes: at least {CLIENT_TOKEN_MIN_BYTES} are needed")]
-    TokenTooShort {
-        /// The token's length.
-        bytes: usize,
-    },
-    /// No client token was set, but a non-loopback address requires one.
-    #[error("no client token, and {address:?} is not a loopback address: set the token")]
-    TokenMissing {
-        /// The address.
-        address: String,
-    },
-    /// A file that cannot be read.
-    #[error("{}: {error}", .path.display())]
-    File {
-        /// The file.
-        path: PathBuf,
-        /// The I/O error.
-        error: std::io::Error,
-    },
-    /// A CA file without a usable certificate.
-    #[error("{}: {reason}: a CA file must contain one or more PEM certificates", .path.display())]
-    CaFile {
-        /// The file.
-        path: PathBuf,
-        /// Why it is unusable.
-        reason: String,
-    },
-    /// TLS cannot be set up.
-    #[error("TLS: {0}")]
-    Tls(String),
-    /// An invalid TLS server name.
-    #[error(
-        "{0:?} is neither a DNS name nor an IP address, so no certificate can be checked against it"
-    )]
-    ServerName(String),
-    /// `max_pending` is out of range.
-    #[error("max_pending is {0}, but must be 1 to {MAX_PENDING_MAX}")]
-    MaxPending(usize),
-    /// There is no tokio runtime for the client's background tasks.
-    #[error("connect() must be called inside a tokio runtime")]
-    NoRuntime,
-}
+const TOKEN_VARIABLE: &str = "TICKETING_CLIENT_TOKEN";
 
 /// The identity fingerprint of a cluster: 32 bytes, written as 64 hex digits.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
@@ -165,8 +111,8 @@ pub(crate) struct Settings {
     pub(crate) fingerprint: [u8; FINGERPRINT_LEN],
     pub(crate) tls: Option<Arc<ClientConfig>>,
     pub(crate) max_pending: usize,
-    /// The number of connections to a single server.
-    pub(crate) connections: usize,
+    /// One endpoint per link.
+    pub(crate) endpoints: Vec<Endpoint>,
     pub(crate) on_timing: Option<Hook>,
 }
 
@@ -214,6 +160,9 @@ pub struct Builder {
     server_name: Option<String>,
     max_pending: usize,
     connections: usize,
+    recovery: Recovery,
+    name: Option<String>,
+    silence_timeout: Duration,
     on_timing: Option<Hook>,
 }
 
@@ -227,7 +176,49 @@ impl Builder {
             server_name: None,
             max_pending: MAX_PENDING_DEFAULT,
             connections: SINGLE_CONNECTIONS,
+            recovery: Recovery::Cancel,
+            name: None,
+            silence_timeout: SILENCE_TIMEOUT,
             on_timing: None,
+        }
+    }
+
+    /// Whether an acquire keeps its place in the wait queue when its connection or the leader
+    /// fails. Off by default, so that such an acquire fails as Indeterminate and is not sent again.
+    pub fn resume(self, resume: bool) -> Self {
+        let recovery = if resume {
+            Recovery::Resume
+        } else {
+            Recovery::Cancel
+        };
+        Self { recovery, ..self }
+    }
+
+    /// Speaks version 3 without its extension, for benchmarks. There are no resumes, Cancels or
+    /// heartbeats, and leases count from the request. A later call of `resume` undoes this.
+    #[doc(hidden)]
+    pub fn plain_v3(self) -> Self {
+        Self {
+            recovery: Recovery::PlainV3,
+            ..self
+        }
+    }
+
+    /// Sets the name that operators see for this client's locks: at most 64 bytes of printable
+    /// ASCII, by default `host:pid`.
+    pub fn name(self, name: impl Into<String>) -> Self {
+        Self {
+            name: Some(name.into()),
+            ..self
+        }
+    }
+
+    /// Closes a connection with outstanding requests after this much silence: 1 s to 1 h, by
+    /// default 3 s.
+    pub fn silence_timeout(self, silence_timeout: Duration) -> Self {
+        Self {
+            silence_timeout,
+            ..self
         }
     }
 
@@ -253,6 +244,17 @@ impl Builder {
         Self {
             token: TokenFrom::File(path.into()),
             ..self
+        }
+    }
+
+    /// Takes the client token from `TICKETING_CLIENT_TOKEN`, unless that is unset or empty.
+    pub fn token_from_env(self) -> Self {
+        match std::env::var_os(TOKEN_VARIABLE) {
+            Some(value) if !value.is_empty() => {
+                let bytes = value.as_encoded_bytes();
+                self.token(bytes.strip_suffix(b"\n").unwrap_or(bytes))
+            }
+            _ => self,
         }
     }
 
@@ -322,16 +324,45 @@ impl Builder {
             Some(fingerprint) => Domain::Cluster(fingerprint),
             None => Domain::Single(Arc::clone(&endpoints[0].address)),
         };
+        let core = self.core(&endpoints)?;
         let settings = Settings {
             token,
             fingerprint: fingerprint.map_or_else(single_fingerprint, |it| *it.bytes()),
             tls,
             max_pending: self.max_pending,
-            connections: self.connections,
+            endpoints,
             on_timing: self.on_timing,
         };
         let runtime = tokio::runtime::Handle::try_current().map_err(|_| ConfigError::NoRuntime)?;
-        Ok(Client::start(settings, endpoints, domain, &runtime))
+        Ok(Client::start(Shared::new(settings, domain, core), &runtime))
+    }
+
+    fn core(&self, endpoints: &[Endpoint]) -> Result<Core, ConfigError> {
+        let name = self
+            .name
+            .clone()
+            .unwrap_or_else(|| default_name(&host_name()));
+        if !is_valid_client_name(&name) {
+            return Err(ConfigError::Name);
+        }
+        if !(SILENCE_TIMEOUT_MIN..=SILENCE_TIMEOUT_MAX).contains(&self.silence_timeout) {
+            return Err(ConfigError::SilenceTimeout(self.silence_timeout));
+        }
+        let mut id = [0; 16];
+        getrandom::fill(&mut id).map_err(|error| ConfigError::Random(error.to_string()))?;
+        Ok(Core::new(sans_io::Config {
+            client_id: ClientId(id),
+            name,
+            mode: if self.fingerprint.is_some() {
+                Mode::Cluster
+            } else {
+                Mode::Single
+            },
+            addresses: endpoints.iter().map(|it| Arc::clone(&it.address)).collect(),
+            recovery: self.recovery,
+            silence_timeout: self.silence_timeout,
+            seed: u128::from_be_bytes(id) as u64,
+        }))
     }
 
     fn check_addresses(&self) -> Result<(), ConfigError> {
@@ -395,8 +426,30 @@ impl Builder {
                     .map_err(|_| ConfigError::ServerName(name.to_owned()))?,
             });
         }
+        if let [only] = endpoints.as_slice() {
+            endpoints = vec![only.clone(); self.connections];
+        }
         Ok(endpoints)
     }
+}
+
+/// `host:pid`, with the host shortened to fit.
+fn default_name(host: &str) -> String {
+    let pid = format!(":{}", std::process::id());
+    let host = host.chars().filter(char::is_ascii_graphic);
+    host.take(CLIENT_NAME_MAX_BYTES - pid.len())
+        .chain(pid.chars())
+        .collect()
+}
+
+#[cfg(unix)]
+fn host_name() -> String {
+    rustix::system::uname().nodename().to_string_lossy().into()
+}
+
+#[cfg(not(unix))]
+fn host_name() -> String {
+    std::env::var("COMPUTERNAME").unwrap_or_default()
 }
 
 /// Extracts the host from `host:port`, removing IPv6 brackets.

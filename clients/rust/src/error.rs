@@ -9,11 +9,11 @@ use ticketing_protocol::{ErrorCode, KeyError, KeySetError, Malformed};
 /// A failed acquire. Each variant needs different handling.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum AcquireError {
-    /// The lock was not granted by this call, and will not be. Trying again is safe.
+    /// The caller does not hold the lock. Trying again is safe.
     #[error("not acquired: {0}")]
     NotAcquired(NotAcquired),
-    /// The request was sent and its outcome is unknown. The lock may be held until its lease
-    /// expires. Do not enter the critical section.
+    /// The request was sent and its outcome is unknown. The client cancels it in the background.
+    /// Do not enter the critical section.
     #[error("outcome unknown; do not enter the critical section: {0}")]
     Indeterminate(Unknown),
     /// An argument or the configuration is invalid. Nothing was acquired, and retrying will not
@@ -59,8 +59,7 @@ pub enum NotAcquired {
     ClientFull,
     /// The grant had less than `min_work` of its lease left, so the client released it.
     #[error(
-        "granted with {left:?} of the lease left, but {needed:?} is needed; choose lease >= wait \
-         + min_work"
+        "granted with {left:?} of the lease left, but {needed:?} is needed; use a longer lease"
     )]
     LeaseTooShort {
         /// A lower bound on the remaining lease.
@@ -83,6 +82,9 @@ pub enum Unknown {
     /// The connection was lost after the request was sent.
     #[error("the connection was lost before the reply ({0})")]
     ConnectionLost(LinkError),
+    /// Another node became the leader before the reply.
+    #[error("the leader changed before the reply")]
+    LeaderChanged,
     /// No reply arrived in time.
     #[error("timed out waiting for the server's reply")]
     NoReply,
@@ -234,14 +236,14 @@ pub enum LinkError {
         /// The violation.
         fault: Fault,
     },
-    /// A partial reply or a write made no progress.
-    #[error("{address}: no progress within {:?}", crate::limits::PROGRESS_TIMEOUT)]
+    /// The connection is up, but did not take the request in time.
+    #[error("{address}: the connection is congested")]
     Stalled {
         /// The server's address.
         address: Arc<str>,
     },
-    /// Replies are long overdue, so the connection is presumed dead.
-    #[error("{address}: replies are overdue; the connection is presumed dead")]
+    /// The server did not reply to heartbeats, so the connection is presumed dead.
+    #[error("{address}: the server is silent; the connection is presumed dead")]
     Silent {
         /// The server's address.
         address: Arc<str>,
@@ -281,6 +283,9 @@ pub enum Fault {
     /// The server named an invalid leader: the slot is out of range, or the server is standalone.
     #[error("an invalid leader slot")]
     Slot,
+    /// The reply to Hello was repeated or named an unsupported extension version.
+    #[error("an invalid reply to Hello")]
+    Hello,
     /// The handshake result was neither acceptance nor refusal.
     #[error("invalid handshake result {0}")]
     Verdict(u8),

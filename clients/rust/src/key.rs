@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 
+use ticketing_protocol::extension::Target;
 use ticketing_protocol::{KeySetBuf, KeySetError, validate_key};
 
 use crate::error::InvalidArgument;
@@ -64,36 +65,54 @@ impl From<&Key> for Key {
 
 /// The validated key or key set of a request.
 #[derive(Clone, Debug)]
-pub(crate) enum Keys {
+pub struct Keys(Repr);
+
+#[derive(Clone, Debug)]
+enum Repr {
     One(Key),
     Set(Arc<KeySetBuf>),
 }
 
 impl Keys {
-    pub(crate) fn one(key: Key) -> Result<Self, InvalidArgument> {
+    /// One key.
+    ///
+    /// # Errors
+    /// The key is invalid.
+    pub fn one(key: Key) -> Result<Self, InvalidArgument> {
         validate_key(key.as_str().as_bytes()).map_err(InvalidArgument::Key)?;
-        Ok(Self::One(key))
+        Ok(Self(Repr::One(key)))
     }
 
-    pub(crate) fn set<K: AsRef<str>>(keys: &[K]) -> Result<Self, InvalidArgument> {
+    /// A key set, in any order.
+    ///
+    /// # Errors
+    /// The keys are not 2 to 16 distinct valid keys.
+    pub fn set<K: AsRef<str>>(keys: &[K]) -> Result<Self, InvalidArgument> {
         let bytes: Vec<&[u8]> = keys.iter().map(|key| key.as_ref().as_bytes()).collect();
         let set = KeySetBuf::from_unsorted(&bytes).map_err(|error| match error {
             KeySetError::Key { error, .. } => InvalidArgument::Key(error),
             other => InvalidArgument::KeySet(other),
         })?;
-        Ok(Self::Set(Arc::new(set)))
+        Ok(Self(Repr::Set(Arc::new(set))))
     }
 
     pub(crate) fn is_set(&self) -> bool {
-        matches!(self, Self::Set(_))
+        matches!(self.0, Repr::Set(_))
+    }
+
+    pub(crate) fn target(&self) -> Target<'_> {
+        match &self.0 {
+            Repr::One(key) => Target::Key(key.as_str().as_bytes()),
+            Repr::Set(set) => Target::Set(set.as_set()),
+        }
     }
 }
 
 impl fmt::Display for Keys {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            Self::One(key) => key.fmt(f),
-            Self::Set(set) => fmt::Debug::fmt(set, f),
+        match &self.0 {
+            Repr::One(key) => key.fmt(f),
+            Repr::Set(set) => fmt::Debug::fmt(set, f),
         }
     }
 }
@@ -116,7 +135,7 @@ mod tests {
 
     #[test]
     fn sorts_and_validates_sets() {
-        let Ok(Keys::Set(set)) = Keys::set(&["b", "a"]) else {
+        let Ok(Keys(Repr::Set(set))) = Keys::set(&["b", "a"]) else {
             panic!("expected a valid set");
         };
         assert_eq!(set.as_set().iter().collect::<Vec<_>>(), [b"a", b"b"]);

@@ -7,17 +7,17 @@
 //! ```
 //! # use ticketing_harness::fake::{FakeServer, grant_all};
 //! use std::time::Duration;
-//! use ticketing_client::{AcquireError, Client, Released};
+//! use ticketing_client::{AcquireError, AcquireOptions, Client, Released};
 //!
 //! # #[tokio::main(flavor = "current_thread")]
 //! # async fn main() -> Result<(), Box<dyn std::error::Error>> {
 //! # let server = FakeServer::single(grant_all()).await;
 //! # let address = server.address.to_string();
 //! let seconds = Duration::from_secs;
-//! let client = Client::single(address).connect()?;
+//! let client = Client::single(address).resume(true).connect()?;
 //!
-//! // Wait up to 2 s for a 30 s lease, of which at least 5 s must remain for the work.
-//! let ticket = match client.acquire("seat/A-12", seconds(2), seconds(30), seconds(5)).await {
+//! let options = AcquireOptions::lease(seconds(10)).wait(seconds(60));
+//! let ticket = match client.acquire("seat/A-12", options).await {
 //!     Ok(ticket) => ticket,
 //!     // Definitely not granted; retrying is safe.
 //!     Err(AcquireError::NotAcquired(why)) => return Err(why.into()),
@@ -40,13 +40,14 @@
 //!
 //! # Guarantees
 //!
-//! - **At most one grant per call.** An acquire is retried only if none of it was sent, or if the
-//!   reply proves that it was not granted. Other failures are
-//!   [`Indeterminate`](AcquireError::Indeterminate). A retry uses the remaining wait, rounded down
-//!   to seconds, so the last one may return [`Busy`](NotAcquired::Busy).
-//! - **Cancellation safety.** If a future is dropped or times out, a later grant is released. Other
-//!   requests on the connection are unaffected.
-//! - **Conservative leases.** [`Ticket::time_left`] counts from just before the request was sent.
+//! - **At most one ticket per call.** With [`Builder::resume`], an acquire whose connection or
+//!   leader fails is sent again and keeps its place in the wait queue. It is
+//!   [`Indeterminate`](AcquireError::Indeterminate) only if no leader gives a definite reply within
+//!   the wait. Without it, an acquire is retried only after a reply that proves it was not granted.
+//! - **Cancellation safety.** If a future is dropped or ends as Indeterminate, the client cancels
+//!   the acquire at the server, which removes its waiter or releases its grant.
+//! - **Conservative leases.** The lease counts from the grant, so it may be shorter than the wait.
+//!   [`Ticket::time_left`] is a lower bound that allows for network and commit delays.
 //! - **Acknowledged releases.** [`Ticket::release`] returns the server's result. A dropped ticket
 //!   is released in the background, with retries for up to 5 s.
 //! - **Bounded memory.** See [`limits`].
@@ -54,16 +55,12 @@
 //! # Connections
 //!
 //! The client keeps one connection per cluster node, or two to a single server. It reconnects with
-//! jittered backoff from 0.1 s to 3.2 s. After an authentication or configuration failure it
-//! retries every 15 to 30 s; while that applies to every address, acquires fail with
-//! [`InvalidArgument::Refused`].
+//! jittered backoff from 0.1 s to 3.2 s, or every 0.1 s while acquires are pending. After an
+//! authentication or configuration failure it retries every 15 to 30 s; while that applies to every
+//! address, acquires fail with [`InvalidArgument::Refused`].
 //!
-//! A connection is closed on a protocol violation, after 3 s without progress on a frame or a
-//! write, or when a reply is overdue by 3 s on a silent connection (30 s on an active one). Its
-//! sent acquires then fail as Indeterminate, and its unsent ones are retried.
-//!
-//! A silent connection is avoided only after a call on it has timed out. Until then it can cost
-//! calls several seconds of their wait.
+//! A connection with outstanding requests exchanges heartbeats, and either side closes it after 3 s
+//! of silence. So do not block the client's runtime for that long. [`sans_io`] lists every rule.
 //!
 //! # Monitoring
 //!
@@ -71,31 +68,33 @@
 //! `tracing` spans and events, which never contain the client token.
 #![forbid(unsafe_code)]
 
-mod backoff;
 mod client;
 mod config;
+mod driver;
 mod error;
 mod key;
 pub mod limits;
-mod link;
-mod release;
+mod options;
+pub mod sans_io;
 mod stats;
 mod ticket;
-mod times;
 mod timing;
 mod tls;
 
 pub use client::Client;
-pub use config::{Builder, ConfigError, Domain, Fingerprint};
+pub use config::{Builder, ConfigError, ConfigFile, Domain, Fingerprint};
 pub use error::{
     AcquireError, Fault, InvalidArgument, LinkError, NotAcquired, ReleaseError, Unconfirmed,
     Unknown,
 };
 pub use key::Key;
+pub use options::AcquireOptions;
 pub use rustls;
+pub use sans_io::QueuePosition;
 pub use stats::{LinkStatus, Stats};
 pub use ticket::{Released, Ticket, TicketSet};
 pub use ticketing_protocol::ErrorCode;
+pub use ticketing_protocol::extension::Sequence;
 pub use ticketing_protocol::handshake::HelloError;
 pub use ticketing_protocol::{KeyError, KeySetError, Malformed};
 pub use timing::Outcome;

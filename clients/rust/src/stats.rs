@@ -2,8 +2,10 @@
 
 use std::sync::Arc;
 
+use ticketing_protocol::Reply;
+use ticketing_protocol::extension::ExtReply;
+
 use crate::error::LinkError;
-use crate::link::counters::Counters;
 
 /// A snapshot of a client's counters and gauges.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -19,6 +21,10 @@ pub struct Stats {
     pub refused: u64,
     /// Acquires sent, including retries.
     pub acquires_sent: u64,
+    /// Acquires sent again although an earlier attempt may have taken effect.
+    pub resumed: u64,
+    /// Cancels sent, including retries.
+    pub cancels_sent: u64,
     /// Releases sent, including retries.
     pub releases_sent: u64,
     /// Grants received.
@@ -39,13 +45,13 @@ pub struct Stats {
     pub not_current: u64,
     /// Acquires whose future was dropped before completion.
     pub cancelled: u64,
-    /// Sent requests that were canceled or timed out.
+    /// Acquires that ended with their last attempt unanswered.
     pub abandoned: u64,
-    /// Grants released because their call was canceled or timed out.
+    /// Grants released because their call had ended or was sent again.
     pub unwanted_grants: u64,
     /// Sent acquires whose connection closed before the reply.
     pub lost: u64,
-    /// Releases abandoned because too many were pending, or after 5 s of retries.
+    /// Releases and Cancels abandoned because too many were pending, or after 5 s of retries.
     pub releases_dropped: u64,
     /// Non-empty socket reads.
     pub reads: u64,
@@ -55,34 +61,30 @@ pub struct Stats {
     pub links_up: usize,
     /// Gauge: queued and in-flight requests.
     pub in_flight: usize,
-    /// Gauge: in-flight requests whose call was canceled or timed out.
+    /// Gauge: in-flight requests whose call had ended or was sent again.
     pub in_flight_abandoned: usize,
-    /// Gauge: pending releases.
+    /// Gauge: pending releases and Cancels.
     pub releases_pending: usize,
 }
 
 impl Stats {
-    pub(crate) fn add(&mut self, from: &Counters) {
-        self.connected += from.connected;
-        self.disconnected += from.disconnected;
-        self.protocol_errors += from.protocol_errors;
-        self.refused += from.refused;
-        self.acquires_sent += from.acquires_sent;
-        self.releases_sent += from.releases_sent;
-        self.granted += from.granted;
-        self.timed_out += from.timed_out;
-        self.busy += from.busy;
-        self.moved += from.moved;
-        self.indeterminate += from.indeterminate;
-        self.errors += from.errors;
-        self.released += from.released;
-        self.not_current += from.not_current;
-        self.cancelled += from.cancelled;
-        self.abandoned += from.abandoned;
-        self.unwanted_grants += from.unwanted_grants;
-        self.lost += from.lost;
-        self.reads += from.reads;
-        self.writes += from.writes;
+    pub(crate) fn count(&mut self, reply: ExtReply) {
+        let counter = match reply {
+            ExtReply::Acquired { .. } => &mut self.granted,
+            ExtReply::V3(reply) => match reply {
+                Reply::Acquired { .. } | Reply::SetAcquired { .. } => &mut self.granted,
+                Reply::Released { .. } | Reply::SetReleased { .. } => &mut self.released,
+                Reply::NotFound { .. } => &mut self.not_current,
+                Reply::TimedOut { .. } => &mut self.timed_out,
+                Reply::Busy { .. } => &mut self.busy,
+                Reply::Moved { .. } => &mut self.moved,
+                Reply::Indeterminate { .. } => &mut self.indeterminate,
+                Reply::Error { .. } => &mut self.errors,
+                Reply::Leader { .. } => return,
+            },
+            _ => return,
+        };
+        *counter += 1;
     }
 }
 

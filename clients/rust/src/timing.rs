@@ -54,7 +54,7 @@ impl Outcome {
     pub(crate) fn of_release(result: &Result<Released, ReleaseError>) -> Self {
         match result {
             Ok(Released::Released) => Self::Released,
-            Ok(Released::NotCurrent) => Self::NotCurrent,
+            Ok(Released::NotCurrent | Released::NotCurrentAfterRetry) => Self::NotCurrent,
             Err(_) => Self::Unconfirmed,
         }
     }

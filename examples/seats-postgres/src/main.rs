@@ -10,11 +10,11 @@
 use std::time::Duration;
 
 use seats_postgres::{Opened, Purchase, Strategy, create_hall};
-use ticketing_client::{AcquireError, Client};
+use ticketing_client::{AcquireError, AcquireOptions, Client};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio_postgres::NoTls;
 
-/// The lease duration, which must be at least `WAIT` plus `WORK`.
+/// The lease counts from the grant and must be longer than `WORK`.
 const LEASE: Duration = Duration::from_secs(2);
 const WAIT: Duration = Duration::from_secs(1);
 const WORK: Duration = Duration::from_secs(1);
@@ -63,8 +63,9 @@ async fn buy(
     strategy: Strategy,
 ) -> Result<(), Failure> {
     let database = &connect(database).await?;
-    let client = Client::single(server).connect()?;
-    let ticket = match client.acquire(hall, WAIT, LEASE, WORK).await {
+    let client = Client::single(server).resume(true).connect()?;
+    let options = AcquireOptions::lease(LEASE).wait(WAIT).min_work(WORK);
+    let ticket = match client.acquire(hall, options).await {
         Ok(ticket) => ticket,
         Err(AcquireError::InvalidArgument(error)) => return Err(error.into()),
         Err(error) => {

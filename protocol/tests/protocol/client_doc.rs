@@ -1,10 +1,14 @@
 //! Round-trips the examples in `docs/reference/client-protocol.md`.
 
 use crate::document::Document;
+use ticketing_protocol::extension::{
+    ExtAcquire, ExtReply, ExtRequest, ParsedExt, ParsedExtReply, Sequence, Target, parse_ext_reply,
+    parse_ext_request,
+};
 use ticketing_protocol::handshake::{
     HELLO_LEN, ServerHello, client_auth, single_fingerprint, verify_client_auth,
 };
-use ticketing_protocol::{Parsed, ParsedReply, parse_reply, parse_request};
+use ticketing_protocol::{ErrorCode, Parsed, parse_request};
 
 const DOCUMENT: Document = Document(include_str!("../../../docs/reference/client-protocol.md"));
 
@@ -28,19 +32,19 @@ fn frame_examples_round_trip() {
     for (name, bytes) in DOCUMENT.examples() {
         let mut round_tripped = Vec::new();
         if let Some(opcode) = name.strip_prefix("request ") {
-            let Parsed::Frame {
+            let ParsedExt::Frame {
                 request: Ok(request),
                 consumed,
-            } = parse_request(&bytes)
+            } = parse_ext_request(&bytes)
             else {
-                panic!("{name}: {:?}", parse_request(&bytes));
+                panic!("{name}: {:?}", parse_ext_request(&bytes));
             };
             assert_eq!(consumed, bytes.len());
             request.encode(&mut round_tripped);
             requests += opcode;
         } else if let Some(opcode) = name.strip_prefix("reply ") {
-            let ParsedReply::Frame { reply, consumed } = parse_reply(&bytes) else {
-                panic!("{name}: {:?}", parse_reply(&bytes));
+            let ParsedExtReply::Frame { reply, consumed } = parse_ext_reply(&bytes) else {
+                panic!("{name}: {:?}", parse_ext_reply(&bytes));
             };
             assert_eq!(consumed, bytes.len());
             reply.encode(&mut round_tripped);
@@ -54,5 +58,83 @@ fn frame_examples_round_trip() {
             "the name of example `{name}` should end with its frame's opcode"
         );
     }
-    assert_eq!((requests.as_str(), replies.as_str()), ("ARS", "AREML"));
+    assert_eq!(
+        (requests.as_str(), replies.as_str()),
+        ("ARShascp", "AREMLhqlxacp")
+    );
+}
+
+#[test]
+fn resume_example_means_what_the_text_says() {
+    let sequence = Sequence {
+        term: 4,
+        arrival: 17,
+    };
+    let resume = ExtAcquire {
+        request_id: 6,
+        acquire_id: 9,
+        attempt: 2,
+        sequence: Some(sequence),
+        wait_ms: 59_000,
+        lease_s: 30,
+        target: Target::Key(b"seat/A-12"),
+    };
+    let mut bytes = Vec::new();
+    ExtReply::Queued {
+        request_id: 5,
+        sequence,
+        ahead: 3,
+    }
+    .encode(&mut bytes);
+    ExtRequest::Acquire(resume).encode(&mut bytes);
+    ExtReply::Acquired {
+        request_id: 6,
+        token: 7002,
+        queued_ms: 1_500,
+    }
+    .encode(&mut bytes);
+    assert_eq!(
+        bytes,
+        ["reply q", "request a", "reply a"]
+            .map(|name| DOCUMENT.example(name))
+            .concat()
+    );
+}
+
+#[test]
+fn invalid_extension_fields_are_rejected() {
+    // Each case overwrites an example at an offset. Without an error code, the frame is malformed.
+    let cases: [(&str, usize, &[u8], Option<ErrorCode>); 17] = [
+        ("h", 1, &82_u16.to_be_bytes(), None),
+        ("h", 3, &[0], None),
+        ("h", 20, b"\x1b", None),
+        ("a", 1, &40_u16.to_be_bytes(), None),
+        ("a", 1, &170_u16.to_be_bytes(), None),
+        ("a", 3, &[0; 8], None),
+        ("a", 11, &[0; 8], None),
+        ("a", 19, &[0; 4], None),
+        ("a", 39, &255_001_u32.to_be_bytes(), None),
+        ("a", 43, &[251], Some(ErrorCode::BadLease)),
+        ("a", 44, b" ", Some(ErrorCode::BadKey)),
+        ("s", 1, &2_107_u16.to_be_bytes(), None),
+        ("s", 44, &[1], Some(ErrorCode::BadKeySet)),
+        ("c", 1, &145_u16.to_be_bytes(), None),
+        ("c", 11, &[0; 8], None),
+        ("c", 19, b" ", None),
+        ("p", 2, &[1], None),
+    ];
+    for (opcode, at, patch, expected) in cases {
+        let mut bytes = DOCUMENT.example(&format!("request {opcode}"));
+        assert!(matches!(parse_request(&bytes), Parsed::Malformed(_)));
+        bytes[at..at + patch.len()].copy_from_slice(patch);
+        let code = match parse_ext_request(&bytes) {
+            ParsedExt::Malformed(_) => None,
+            ParsedExt::Frame {
+                request: Err(refused),
+                ..
+            } => Some(refused.code),
+            other => panic!("{opcode} at {at}: {other:?}"),
+        };
+        assert_eq!(code, expected, "{opcode} at {at}");
+    }
 }

@@ -5,10 +5,13 @@ use std::net::SocketAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
+use ticketing_protocol::extension::{
+    ExtReply, ExtRequest, ParsedExt, Target, VERSION, parse_ext_request,
+};
 use ticketing_protocol::handshake::{
     ACCEPTED, AUTH_LEN, Mode, REFUSED, ServerHello, single_fingerprint, verify_client_auth,
 };
-use ticketing_protocol::{Parsed, Reply, Request, RequestKind, parse_request};
+use ticketing_protocol::{Reply, Request, RequestKind, SLOT_UNKNOWN};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -16,6 +19,8 @@ use tokio::task::JoinHandle;
 
 /// The identity fingerprint of every fake cluster.
 pub const FINGERPRINT: [u8; 32] = [7; 32];
+/// The term of every fake server.
+const TERM: u64 = 1;
 
 /// A request received by a [`FakeServer`]. Fields that do not apply to its kind are zero.
 #[derive(Clone, Debug, PartialEq)]
@@ -26,7 +31,7 @@ pub struct Received {
     pub at: Instant,
     pub id: u64,
     pub kind: RequestKind,
-    pub wait_s: u8,
+    pub wait_ms: u32,
     pub lease_s: u8,
     pub token: u64,
     pub keys: Vec<String>,
@@ -100,7 +105,8 @@ struct State {
     received: Vec<Received>,
 }
 
-/// A server that passes each request to a script. All connections are closed on drop.
+/// A server that passes each acquire and release to a script, and replies to Hello, Ping and Cancel
+/// itself. All connections are closed on drop.
 pub struct FakeServer {
     /// The address that clients connect to.
     pub address: SocketAddr,
@@ -230,11 +236,14 @@ impl Drop for FakeServer {
     }
 }
 
-/// Encodes `replies` back to back.
+/// Encodes `replies` back to back, adding the term to leader notices.
 pub fn encoded(replies: &[Reply]) -> Vec<u8> {
     let mut bytes = Vec::new();
     for reply in replies {
-        reply.encode(&mut bytes);
+        match *reply {
+            Reply::Leader { slot } => ExtReply::Leader { term: TERM, slot }.encode(&mut bytes),
+            reply => reply.encode(&mut bytes),
+        }
     }
     bytes
 }
@@ -272,16 +281,25 @@ async fn serve(
                 _ => return,
             },
         }
-        while let Parsed::Frame { request, consumed } = parse_request(&buffer) {
+        while let ParsedExt::Frame { request, consumed } = parse_ext_request(&buffer) {
             let request = request.expect("the client should send valid requests");
-            let received = to_received(index, request);
+            let action = match to_received(index, request) {
+                Ok(received) => {
+                    state
+                        .lock()
+                        .expect("lock mutex")
+                        .received
+                        .push(received.clone());
+                    script(&received)
+                }
+                Err(reply) => {
+                    let mut bytes = Vec::new();
+                    reply.encode(&mut bytes);
+                    Action::Bytes(bytes)
+                }
+            };
             buffer.drain(..consumed);
-            state
-                .lock()
-                .expect("lock mutex")
-                .received
-                .push(received.clone());
-            let bytes = match script(&received) {
+            let bytes = match action {
                 Action::Reply(replies) => encoded(&replies),
                 Action::Bytes(bytes) => bytes,
                 Action::Ignore => continue,
@@ -317,34 +335,41 @@ async fn authenticate(stream: &mut TcpStream, handshake: &Handshake) -> Option<(
     (verdict == ACCEPTED).then_some(())
 }
 
-fn to_received(connection: usize, request: Request<'_>) -> Received {
-    let text = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
-    let (wait_s, lease_s, token, keys) = match request {
-        Request::Acquire {
-            wait_s,
-            lease_s,
-            key,
-            ..
-        } => (wait_s, lease_s, 0, vec![text(key)]),
-        Request::Release { token, key, .. } => (0, 0, token, vec![text(key)]),
-        Request::AcquireSet {
-            wait_s,
-            lease_s,
-            keys,
-            ..
-        } => (wait_s, lease_s, 0, keys.iter().map(text).collect()),
-        Request::ReleaseSet { token, keys, .. } => (0, 0, token, keys.iter().map(text).collect()),
+/// Converts a request for the script, or returns the reply to a request that scripts do not see.
+fn to_received(connection: usize, request: ExtRequest<'_>) -> Result<Received, ExtReply> {
+    let (kind, wait_ms, lease_s, token, target) = match request {
+        ExtRequest::Hello { .. } => {
+            return Err(ExtReply::Hello {
+                version: VERSION,
+                term: TERM,
+                slot: SLOT_UNKNOWN,
+            });
+        }
+        ExtRequest::Ping => return Err(ExtReply::Pong),
+        ExtRequest::Cancel { request_id, .. } => return Err(ExtReply::Cancelled { request_id }),
+        ExtRequest::Acquire(it) => (it.kind(), it.wait_ms, it.lease_s, 0, it.target),
+        ExtRequest::V3(it @ Request::Release { token, key, .. }) => {
+            (it.kind(), 0, 0, token, Target::Key(key))
+        }
+        ExtRequest::V3(it @ Request::ReleaseSet { token, keys, .. }) => {
+            (it.kind(), 0, 0, token, Target::Set(keys))
+        }
+        ExtRequest::V3(other) => panic!("expected an extended acquire, got {other:?}"),
     };
-    Received {
+    let text = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
+    Ok(Received {
         connection,
         at: Instant::now(),
-        id: request.request_id(),
-        kind: request.kind(),
-        wait_s,
+        id: request.request_id().expect("request id"),
+        kind,
+        wait_ms,
         lease_s,
         token,
-        keys,
-    }
+        keys: match target {
+            Target::Key(key) => vec![text(key)],
+            Target::Set(keys) => keys.iter().map(text).collect(),
+        },
+    })
 }
 
 /// A script that grants every acquire immediately, with increasing tokens, and confirms every

@@ -92,9 +92,7 @@ fn busy_and_timeout_have_distinct_exit_codes() {
     let server = Server::start(Options::shards(1));
     let mut holder = RawClient::connect(server.address);
     let token = holder.hold("k", 60);
-    // Use `--wait 2`, not 1. The wait left after connecting is rounded down to whole seconds, and a
-    // wait of 0 would give Busy instead of a timeout.
-    for (wait, expected) in [("0", 120), ("2", 121)] {
+    for (wait, expected) in [("0", 120), ("1", 121)] {
         let output = lock(server.address, "k", &["--wait", wait, "--", "echo", "ran"]).output();
         let output = output.expect("run command");
         assert_eq!(code(&output), expected, "{output:?}");
@@ -105,19 +103,28 @@ fn busy_and_timeout_have_distinct_exit_codes() {
 }
 
 #[test]
-fn lost_grant_does_not_run_the_command() {
+fn lost_connection_runs_the_command_only_if_resuming() {
     let server = Server::start(Options::shards(1));
     let runtime = tokio::runtime::Runtime::new().expect("start runtime");
     let proxy = runtime.block_on(FaultProxy::to(server.address));
     let mut holder = RawClient::connect(server.address);
-    let token = holder.hold("k", 60);
-    let child = start(lock(proxy.address, "k", &["--", "echo", "ran"]));
-    server.wait_metric("waiting", 1);
-    proxy.set(NetworkFault::TruncateReplies(0));
-    holder.release_held("k", token);
-    let output = child.wait_with_output().expect("wait for exit");
-    assert_eq!(code(&output), 122, "{output:?}");
-    assert!(output.stdout.is_empty(), "{output:?}");
+    for (flag, expected) in [("--no-resume", (122, "")), ("--lease=30", (0, "ran\n"))] {
+        let token = holder.hold("k", 60);
+        let child = start(lock(proxy.address, "k", &[flag, "--", "echo", "ran"]));
+        server.wait_metric("waiting", 1);
+        proxy.set(NetworkFault::BlackHole);
+        proxy.reset_all();
+        server.wait_metric("waiting", 0);
+        proxy.set(NetworkFault::None);
+        proxy.reset_all();
+        holder.release_held("k", token);
+        let output = child.wait_with_output().expect("wait for exit");
+        assert_eq!(
+            (code(&output), text(&output.stdout)),
+            expected,
+            "{output:?}"
+        );
+    }
 }
 
 #[test]
@@ -224,14 +231,8 @@ fn path_str(path: &Path) -> &str {
 fn distinguishes_usage_and_connection_errors() {
     let token = "a-client-token-of-enough-bytes";
     let server = Server::start(Options::shards(1).token(token));
-    let cases: [(&str, &[&str], i32, &str); 7] = [
-        ("k", &["--wait", "250", "--", "true"], 2, "--lease"),
-        (
-            "k",
-            &["--wait", "9", "--lease", "9", "--", "true"],
-            2,
-            "must be longer",
-        ),
+    let cases: [(&str, &[&str], i32, &str); 6] = [
+        ("k", &["--wait", "256", "--", "true"], 2, "--wait"),
         ("k", &["--lease", "251", "--", "true"], 2, "1 to 250"),
         ("a b", &["--", "true"], 2, "key"),
         ("k", &["true"], 2, "--"),

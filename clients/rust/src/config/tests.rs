@@ -141,3 +141,38 @@ fn fingerprint_round_trips() {
     assert_eq!(fingerprint.to_string(), hex());
     assert_eq!(*fingerprint.bytes(), single_fingerprint());
 }
+
+#[test]
+fn validates_name_and_silence_timeout() {
+    let builder = || Client::single("127.0.0.1:1");
+    for name in ["x".repeat(65), "a\n".into(), "é".into()] {
+        assert!(matches!(refusal(builder().name(name)), ConfigError::Name));
+    }
+    assert!(is_valid_client_name(&default_name(&"hôte".repeat(40))));
+    for timeout in [SILENCE_TIMEOUT_MIN / 2, SILENCE_TIMEOUT_MAX * 2] {
+        let error = refusal(builder().silence_timeout(timeout));
+        assert!(matches!(error, ConfigError::SilenceTimeout(_)));
+    }
+}
+
+#[test]
+fn loads_a_config_file() {
+    let dir = tempfile::tempdir().unwrap();
+    let load = |line: &str| {
+        let path = dir.path().join("client.toml");
+        std::fs::write(&path, format!("connect = ['a:1']\n{line}")).unwrap();
+        ConfigFile::load(path)
+    };
+    let recovery = |line| load(line).unwrap().builder().unwrap().recovery;
+    assert_eq!(recovery(""), Recovery::Cancel);
+    assert_eq!(recovery("resume = true"), Recovery::Resume);
+    assert_eq!(
+        load("tls_ca = 'ca.pem'").unwrap().tls_ca,
+        Some(dir.path().join("ca.pem"))
+    );
+    let error = load("token = 'hunter2'").unwrap_err().to_string();
+    assert!(
+        error.contains("line 2") && !error.contains("hunter2"),
+        "{error}"
+    );
+}

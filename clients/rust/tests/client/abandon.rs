@@ -3,12 +3,10 @@
 
 use std::time::Instant;
 
-use ticketing_client::limits::ABANDONED_MAX;
-use ticketing_client::{AcquireError, Unknown};
+use ticketing_client::{AcquireError, AcquireOptions, Unknown};
 use ticketing_harness::fake::{Action, FakeServer, grant_all};
 use ticketing_harness::{eventually, millis, secs, time_limit};
 use ticketing_protocol::{Reply, RequestKind};
-use tokio::task::JoinSet;
 
 use crate::support::{acquire, connect, wait_connected};
 
@@ -26,11 +24,17 @@ async fn local_timeout_affects_only_its_own_request() {
     wait_connected(&client, 2).await;
     let other = {
         let client = client.clone();
-        tokio::spawn(async move { client.acquire("late", secs(10), secs(30), secs(1)).await })
+        tokio::spawn(async move {
+            client
+                .acquire("late", AcquireOptions::lease(secs(30)).wait(secs(10)))
+                .await
+        })
     };
     fake.wait_received(ACQUIRE, 1).await;
     let started = Instant::now();
-    let result = client.acquire("ignored", secs(1), secs(30), secs(1)).await;
+    let result = client
+        .acquire("ignored", AcquireOptions::lease(secs(30)).wait(secs(1)))
+        .await;
     assert_eq!(
         result.err(),
         Some(AcquireError::Indeterminate(Unknown::NoReply))
@@ -72,27 +76,6 @@ async fn local_timeout_affects_only_its_own_request() {
     let released = fake.wait_received(RELEASE, 1).await;
     assert_eq!((released[0].token, &*released[0].keys[0]), (66, "ignored"));
     assert_eq!(client.stats().unwanted_grants, 1);
-}
-
-#[tokio::test]
-async fn avoids_connection_full_of_abandoned_requests() {
-    let fake = FakeServer::single(|received| match &*received.keys[0] {
-        "held" => Action::Ignore,
-        _ => grant_all()(received),
-    })
-    .await;
-    let client = connect(fake.address).await;
-    wait_connected(&client, 2).await;
-    let mut calls = JoinSet::new();
-    for _ in 0..ABANDONED_MAX {
-        let client = client.clone();
-        calls.spawn(async move { client.acquire("held", secs(100), secs(130), secs(1)).await });
-    }
-    fake.wait_received(ACQUIRE, ABANDONED_MAX).await;
-    calls.shutdown().await;
-    assert_eq!(client.stats().in_flight_abandoned, ABANDONED_MAX);
-    let ticket = acquire(&client, "free").await;
-    ticket.expect("acquired").release().await.expect("released");
 }
 
 #[tokio::test]
@@ -143,4 +126,17 @@ async fn request_canceled_while_queued_is_never_sent() {
             .all(|received| received.keys[0] != "never")
     );
     assert_eq!(client.stats().cancelled, 1);
+}
+
+#[tokio::test]
+async fn releases_a_grant_that_the_caller_never_took() {
+    let fake = FakeServer::single(grant_all()).await;
+    let client = connect(fake.address).await;
+    let mut call = Box::pin(acquire(&client, "k"));
+    let polled = std::future::poll_fn(|cx| std::task::Poll::Ready(call.as_mut().poll(cx)));
+    assert!(polled.await.is_pending());
+    eventually("the grant has arrived", || client.stats().granted == 1).await;
+    drop(call);
+    fake.wait_received(RELEASE, 1).await;
+    assert_eq!(client.stats().cancels_sent, 0);
 }

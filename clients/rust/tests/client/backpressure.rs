@@ -5,7 +5,9 @@ use std::collections::{HashMap, HashSet};
 use std::ops::Range;
 use std::time::Instant;
 
-use ticketing_client::{AcquireError, Client, LinkError, NotAcquired, TicketSet, Unknown, limits};
+use ticketing_client::{
+    AcquireError, AcquireOptions, Client, LinkError, NotAcquired, TicketSet, Unknown, limits,
+};
 use ticketing_harness::fake::{Action, FakeServer, Handshake, Received, grant_all};
 use ticketing_harness::{FaultProxy, NetworkFault, TIMEOUT, eventually, millis, secs, time_limit};
 use ticketing_protocol::{Reply, RequestKind};
@@ -48,7 +50,7 @@ async fn acquire_all(
         calls.spawn(async move {
             let lease = secs(wait_s + 30);
             let keys = keys(number);
-            let result = client.acquire_set(&keys, secs(wait_s), lease, secs(1));
+            let result = client.acquire_set(&keys, AcquireOptions::lease(lease).wait(secs(wait_s)));
             (number, result.await)
         });
     }
@@ -133,7 +135,7 @@ async fn deadlines_and_limits_hold_while_stalled() {
     }
     assert!(unknown.len() > 100 && unsent.len() > 100);
     // The client must close the stalled connection and stop tracking the requests on it.
-    let stats = wait_stats(&client, "the stalled connection is closed", |stats| {
+    wait_stats(&client, "the stalled connection is closed", |stats| {
         stats.disconnected == 1
     })
     .await;
@@ -142,8 +144,11 @@ async fn deadlines_and_limits_hold_while_stalled() {
         "{:?}",
         started.elapsed()
     );
-    assert_eq!((stats.in_flight, stats.releases_pending), (0, 0));
     proxy.set(NetworkFault::None);
+    wait_stats(&client, "all Cancels are answered", |stats| {
+        stats.in_flight == 0
+    })
+    .await;
     // Requests in the socket buffer still arrive; those reported as unsent never do.
     let delivered = arrived_after_drain(&fake).await;
     assert!(delivered.len() > 100 && delivered.is_disjoint(&unsent));
@@ -156,7 +161,9 @@ async fn deadlines_and_limits_hold_while_stalled() {
         "{undelivered}"
     );
     wait_connected(&client, 2).await;
-    let next = client.acquire("k", secs(5), secs(30), secs(1)).await;
+    let next = client
+        .acquire("k", AcquireOptions::lease(secs(30)).wait(secs(5)))
+        .await;
     next.expect("acquired").release().await.expect("released");
 }
 
@@ -186,7 +193,7 @@ async fn unsent_requests_fail_over_after_three_seconds() {
     for (number, outcome) in &outcomes {
         match outcome {
             Ok(_) => granted.insert(*number),
-            Err(AcquireError::Indeterminate(Unknown::ConnectionLost(LinkError::Stalled {
+            Err(AcquireError::Indeterminate(Unknown::ConnectionLost(LinkError::Silent {
                 ..
             }))) => unknown.insert(*number),
             other => panic!("{other:?}"),
@@ -195,13 +202,12 @@ async fn unsent_requests_fail_over_after_three_seconds() {
     assert!(unknown.len() > 100 && granted.len() > 100);
     proxy.set(NetworkFault::None);
     let delivered = arrived_after_drain(&fakes[0]).await;
-    // Every indeterminate request must have reached the server, except at most one that was partly
-    // written.
+    // Every indeterminate request must have reached the server, except those in the last,
+    // incomplete write.
     assert!(delivered.is_disjoint(&granted) && delivered.is_subset(&unknown));
     assert!(
-        unknown.len() - delivered.len() <= 1,
-        "only {} of {} requests with an unknown outcome reached the server; at most one may be \
-         missing",
+        unknown.len() - delivered.len() <= limits::WRITE_CHUNK / 1_900 + 2,
+        "only {} of {} requests with an unknown outcome reached the server",
         delivered.len(),
         unknown.len()
     );

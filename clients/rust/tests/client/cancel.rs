@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use fastrand::Rng;
-use ticketing_client::Client;
+use ticketing_client::{AcquireOptions, Client};
 use ticketing_harness::{Options, Server, eventually, millis, secs};
 use tokio::task::JoinSet;
 
@@ -60,7 +60,7 @@ async fn cancel_many(acquires: u64) {
     );
     assert!(canceled.load(Ordering::Relaxed) >= acquires);
     assert!(
-        stats.abandoned > 100 && stats.unwanted_grants > 100,
+        stats.abandoned > 100 && stats.cancels_sent >= stats.abandoned,
         "{stats:?}"
     );
     assert_eq!((stats.releases_dropped, stats.disconnected), (0, 0));
@@ -85,10 +85,13 @@ async fn shutdown_after_cancellation_leaks_no_lock() {
     let mut rng = Rng::with_seed(7);
     for round in 0..SHUTDOWN_ROUNDS {
         let key = format!("ending-{round}");
-        let held = holder.acquire(&*key, secs(5), secs(200), secs(1)).await;
+        let held = holder
+            .acquire(&*key, AcquireOptions::lease(secs(200)).wait(secs(5)))
+            .await;
         let held = held.expect("key is free");
         let client = connect(server.address).await;
-        let mut acquire = Box::pin(client.acquire(&*key, secs(100), secs(200), secs(1)));
+        let mut acquire =
+            Box::pin(client.acquire(&*key, AcquireOptions::lease(secs(200)).wait(secs(100))));
         tokio::select! {
             biased;
             result = &mut acquire => panic!("acquire of a held key returned early: {result:?}"),
@@ -117,7 +120,7 @@ async fn shutdown_after_cancellation_leaks_no_lock() {
 /// Races one acquire against a random delay. Returns true if the acquire was canceled.
 async fn acquire_or_cancel(client: &Client, rng: &mut Rng) -> bool {
     let key = format!("key-{}", rng.u64(..KEYS));
-    let acquire = client.acquire(key, secs(5), secs(30), secs(1));
+    let acquire = client.acquire(key, AcquireOptions::lease(secs(30)).wait(secs(5)));
     let delay_kind = rng.u64(..4);
     let amount = rng.u64(..40);
     let result = tokio::select! {

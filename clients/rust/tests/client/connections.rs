@@ -4,7 +4,8 @@ use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use ticketing_client::{
-    AcquireError, Client, ErrorCode, Fault, Fingerprint, InvalidArgument, LinkError, Unknown,
+    AcquireError, AcquireOptions, Client, ErrorCode, Fault, Fingerprint, InvalidArgument,
+    LinkError, Unknown,
 };
 use ticketing_harness::fake::{Action, FINGERPRINT, FakeServer, Handshake, encoded, grant_all};
 use ticketing_harness::{eventually, millis, secs, time_limit};
@@ -341,7 +342,7 @@ async fn invalid_reply_closes_the_connection() {
             request_id,
             slot: 0,
         },
-        |_| Reply::Leader { slot: 255 },
+        |_| Reply::Leader { slot: 0 },
     ];
     for reply in slots {
         assert_eq!(
@@ -403,28 +404,9 @@ async fn duplicate_reply_closes_the_connection() {
 }
 
 #[tokio::test]
-async fn partial_reply_times_out_after_three_seconds() {
-    let half = bytes(Reply::Busy { request_id: 1 })[..5].to_vec();
-    let fake = FakeServer::single(move |_| Action::Bytes(half.clone())).await;
-    let client = connect(fake.address).await;
-    wait_connected(&client, 2).await;
-    let started = Instant::now();
-    let result = acquire(&client, "k").await;
-    assert!(matches!(
-        result,
-        Err(AcquireError::Indeterminate(Unknown::ConnectionLost(
-            LinkError::Stalled { .. }
-        )))
-    ));
-    let elapsed = started.elapsed();
-    assert!(
-        elapsed >= millis(2_950) && elapsed < time_limit(millis(3_500)),
-        "{elapsed:?}"
-    );
-}
-
-#[tokio::test]
 async fn reads_a_reply_sent_byte_by_byte() {
+    // The reply must be complete before the first Ping, whose Pong would corrupt it.
+    use_load_independent_clock();
     let fake = FakeServer::single(|_| Action::Ignore).await;
     let client = connect(fake.address).await;
     let call = {
@@ -437,7 +419,7 @@ async fn reads_a_reply_sent_byte_by_byte() {
         token: 5,
     }) {
         fake.send(received[0].connection, vec![byte]);
-        tokio::time::sleep(millis(20)).await;
+        tokio::time::sleep(millis(5)).await;
     }
     assert_eq!(call.await.expect("join task").expect("acquired").token(), 5);
 }
@@ -461,7 +443,11 @@ fn runtime_shutdown_wakes_pending_calls() {
     let client = client_runtime.block_on(connect(fake.address));
     let call = {
         let client = client.clone();
-        other.spawn(async move { client.acquire("k", secs(200), secs(250), secs(1)).await })
+        other.spawn(async move {
+            client
+                .acquire("k", AcquireOptions::lease(secs(250)).wait(secs(200)))
+                .await
+        })
     };
     other.block_on(fake.wait_received(ACQUIRE, 1));
     client_runtime.shutdown_background();

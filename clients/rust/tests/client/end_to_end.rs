@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Instant;
 
-use ticketing_client::{AcquireError, Client, NotAcquired, Released};
+use ticketing_client::{AcquireError, AcquireOptions, Client, NotAcquired, Released};
 use ticketing_harness::{
     Certificate, Cluster, FaultProxy, NetworkFault, Options, Result, Server, eventually, millis,
     secs, time_limit,
@@ -39,7 +39,9 @@ async fn coalesces_writes_during_lock_handoff() {
         let client = client.clone();
         tasks.spawn(async move {
             for _ in 0..ROUNDS {
-                let ticket = client.acquire("seat", secs(60), secs(90), secs(1)).await;
+                let ticket = client
+                    .acquire("seat", AcquireOptions::lease(secs(90)).wait(secs(60)))
+                    .await;
                 tokio::task::yield_now().await;
                 ticket.expect("acquired").release().await.expect("released");
             }
@@ -90,7 +92,7 @@ async fn at_most_once(mut server: Server, proxy: &FaultProxy, client: &Client, b
             let _permit = permit;
             let key = format!("once-{number}");
             let result = client
-                .acquire(key.as_str(), secs(3), secs(30), secs(1))
+                .acquire(key.as_str(), AcquireOptions::lease(secs(30)).wait(secs(3)))
                 .await;
             // Keep the ticket until the end, so that the log contains no releases.
             (key, result)
@@ -141,7 +143,7 @@ async fn reconnects_after_a_server_restart() {
     let mut server = Server::start(Options::in_memory());
     let client = connect(server.address).await;
     let ticket = client
-        .acquire("k", secs(2), secs(30), secs(1))
+        .acquire("k", AcquireOptions::lease(secs(30)).wait(secs(2)))
         .await
         .expect("acquired");
     let token = ticket.token();
@@ -150,14 +152,18 @@ async fn reconnects_after_a_server_restart() {
         stats.links_up == 0
     })
     .await;
-    let error = not_acquired(client.acquire("other", secs(1), secs(30), secs(1)).await);
+    let error = not_acquired(
+        client
+            .acquire("other", AcquireOptions::lease(secs(30)).wait(secs(1)))
+            .await,
+    );
     assert!(matches!(error, NotAcquired::NotConnected { .. }), "{error}");
     server.restart();
     // The lock survived the restart, so the ticket is still valid.
     client.ready(secs(10)).await.expect("connected again");
     assert_eq!(ticket.release().await, Ok(Released::Released));
     let next = client
-        .acquire("k", secs(2), secs(30), secs(1))
+        .acquire("k", AcquireOptions::lease(secs(30)).wait(secs(2)))
         .await
         .expect("acquired");
     assert!(next.token() > token);
@@ -168,13 +174,15 @@ async fn held_key_gives_busy_timeout_or_fifo_grant() {
     let server = Server::start(Options::in_memory());
     let client = connect(server.address).await;
     let held = client
-        .acquire("k", secs(0), secs(30), secs(1))
+        .acquire("k", AcquireOptions::lease(secs(30)))
         .await
         .expect("acquired");
-    let attempt = client.acquire("k", secs(0), secs(30), secs(1)).await;
+    let attempt = client.acquire("k", AcquireOptions::lease(secs(30))).await;
     assert_eq!(not_acquired(attempt), NotAcquired::Busy);
     let started = Instant::now();
-    let waited = client.acquire("k", secs(1), secs(30), secs(1)).await;
+    let waited = client
+        .acquire("k", AcquireOptions::lease(secs(30)).wait(secs(1)))
+        .await;
     assert_eq!(not_acquired(waited), NotAcquired::TimedOut);
     assert!(started.elapsed() > millis(900) && started.elapsed() < time_limit(millis(1_200)));
     // Waiters are granted in FIFO order.
@@ -182,7 +190,9 @@ async fn held_key_gives_busy_timeout_or_fifo_grant() {
     for number in 0..5_usize {
         let (waiter, order) = (client.clone(), order.clone());
         tokio::spawn(async move {
-            let ticket = waiter.acquire("k", secs(9), secs(30), secs(1)).await;
+            let ticket = waiter
+                .acquire("k", AcquireOptions::lease(secs(30)).wait(secs(9)))
+                .await;
             let _ = order.send(number);
             drop(ticket);
         });
@@ -217,7 +227,9 @@ async fn tls_verifies_the_server_name() {
         tasks.spawn(async move {
             for round in 0..50_u32 {
                 let key = format!("key-{}", (task + round) % 8);
-                let ticket = client.acquire(key, secs(30), secs(40), secs(1)).await;
+                let ticket = client
+                    .acquire(key, AcquireOptions::lease(secs(40)).wait(secs(30)))
+                    .await;
                 ticket.expect("acquired").release().await.expect("released");
             }
         });
@@ -252,7 +264,7 @@ async fn lock_survives_leader_failover() -> Result {
         .expect("valid config");
     client.ready(secs(20)).await.expect("ready");
     let first = client
-        .acquire("k", secs(20), secs(60), secs(1))
+        .acquire("k", AcquireOptions::lease(secs(60)).wait(secs(20)))
         .await
         .expect("acquired");
     assert_eq!(
@@ -264,7 +276,9 @@ async fn lock_survives_leader_failover() -> Result {
     let old_leader = leader().expect("the leader should be known");
     cluster.kill(old_leader)?;
     // The lock stays held after failover, and the new leader accepts its release.
-    let attempt = client.acquire("k", secs(1), secs(60), secs(1)).await;
+    let attempt = client
+        .acquire("k", AcquireOptions::lease(secs(60)).wait(secs(1)))
+        .await;
     assert!(
         !matches!(attempt, Ok(_) | Err(AcquireError::InvalidArgument(_))),
         "{attempt:?}"
@@ -272,7 +286,7 @@ async fn lock_survives_leader_failover() -> Result {
     let token = first.token();
     assert_eq!(first.release().await, Ok(Released::Released));
     let second = client
-        .acquire("k", secs(10), secs(60), secs(1))
+        .acquire("k", AcquireOptions::lease(secs(60)).wait(secs(10)))
         .await
         .expect("acquired");
     assert!(second.token() > token && leader() != Some(old_leader));
@@ -290,18 +304,18 @@ async fn key_set_is_acquired_and_released_atomically() {
     let client = connect(server.address).await;
     let keys = ["b", "a", "d", "c", "f", "e"];
     let set = client
-        .acquire_set(&keys, secs(2), secs(30), secs(1))
+        .acquire_set(&keys, AcquireOptions::lease(secs(30)).wait(secs(2)))
         .await
         .expect("acquired");
     for key in keys {
-        let attempt = client.acquire(key, secs(0), secs(30), secs(1)).await;
+        let attempt = client.acquire(key, AcquireOptions::lease(secs(30))).await;
         let is_busy = matches!(attempt, Err(AcquireError::NotAcquired(NotAcquired::Busy)));
         assert!(is_busy, "{key}: {attempt:?}");
     }
     let token = set.token();
     assert_eq!(set.release().await, Ok(Released::Released));
     for key in keys {
-        let ticket = client.acquire(key, secs(0), secs(30), secs(1)).await;
+        let ticket = client.acquire(key, AcquireOptions::lease(secs(30))).await;
         assert!(ticket.expect("acquired").token() > token);
     }
     assert_eq!(client.stats().disconnected, 0);

@@ -10,5 +10,6 @@ mod five_nodes;
 mod network_faults;
 mod observability;
 mod release;
+mod resume;
 mod smoke;
 mod support;

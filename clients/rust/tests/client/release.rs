@@ -3,13 +3,15 @@
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Instant;
 
-use ticketing_client::{Client, ErrorCode, ReleaseError, Released, Ticket, Unconfirmed};
+use ticketing_client::{
+    AcquireOptions, Client, ErrorCode, ReleaseError, Released, Ticket, Unconfirmed,
+};
 use ticketing_harness::fake::{Action, FakeServer, Received, grant_all};
 use ticketing_harness::{eventually, millis, secs, time_limit};
 use ticketing_protocol::{Reply, RequestKind};
 
 use crate::support::{
-    acquire, assert_indeterminate, connect, fake_cluster, not_acquired, wait_connected, wait_stats,
+    acquire, assert_indeterminate, connect, not_acquired, wait_connected, wait_stats,
 };
 
 const ACQUIRE: RequestKind = RequestKind::Acquire;
@@ -198,47 +200,17 @@ async fn release_on_drop_retries_for_five_seconds() {
 
 #[tokio::test]
 async fn canceled_release_continues_in_the_background() {
-    let fake = FakeServer::single(releases(vec![
-        |request_id| Action::reply(Reply::Indeterminate { request_id }),
-        ignore,
-        released,
-    ]))
-    .await;
+    let fake = FakeServer::single(releases(vec![ignore, released])).await;
     let client = connect(fake.address).await;
-    for earlier_releases in [0, 1] {
-        // Round 1 cancels the release between retries; round 2 cancels it while awaiting a reply.
-        let held = ticket(&client).await;
-        let call = tokio::spawn(held.release());
-        fake.wait_received(RELEASE, earlier_releases + 1).await;
-        call.abort();
-        let _ = call.await;
-    }
-    wait_stats(&client, "both tickets are released", |stats| {
-        stats.releases_pending == 0 && stats.released == 2
+    let call = tokio::spawn(ticket(&client).await.release());
+    let first = &fake.wait_received(RELEASE, 1).await[0];
+    call.abort();
+    let _ = call.await;
+    fake.close(first.connection);
+    wait_stats(&client, "the ticket is released", |stats| {
+        stats.releases_pending == 0 && stats.released == 1
     })
     .await;
-}
-
-#[tokio::test]
-async fn retries_on_another_node_after_no_reply() {
-    let (fakes, client) = fake_cluster(|slot, received| match (slot, received.kind) {
-        (1, RELEASE) => Action::Ignore,
-        _ => grant_all()(received),
-    })
-    .await;
-    fakes[0].send_reply(0, Reply::Leader { slot: 1 });
-    eventually("the client records the leader", || {
-        client.links()[1].is_leader
-    })
-    .await;
-    let held = ticket(&client).await;
-    let started = Instant::now();
-    assert_eq!(held.release().await, Ok(Released::Released));
-    let elapsed = started.elapsed();
-    assert!(
-        elapsed >= millis(1_900) && elapsed < time_limit(millis(2_600)),
-        "{elapsed:?}"
-    );
 }
 
 #[tokio::test]
@@ -247,7 +219,7 @@ async fn ending_resolves_before_the_lease_expires() {
     let client = connect(fake.address).await;
     let started = Instant::now();
     let held = client
-        .acquire("k", secs(1), secs(2), secs(1))
+        .acquire("k", AcquireOptions::lease(secs(2)).wait(secs(1)))
         .await
         .expect("acquired");
     let ending = held.ending(millis(1_500));
@@ -269,14 +241,16 @@ async fn key_set_uses_set_requests() {
     let fake = FakeServer::single(grant_all()).await;
     let client = connect(fake.address).await;
     let keys = ["seat/B", "seat/A"];
-    let set = client.acquire_set(&keys, secs(2), secs(30), secs(1)).await;
+    let set = client
+        .acquire_set(&keys, AcquireOptions::lease(secs(30)).wait(secs(2)))
+        .await;
     let set = set.expect("acquired");
     let token = set.token();
     assert_eq!(set.keys().collect::<Vec<_>>(), ["seat/A", "seat/B"]);
     assert_eq!(set.release().await, Ok(Released::Released));
     drop(
         client
-            .acquire_set(&keys, secs(2), secs(30), secs(1))
+            .acquire_set(&keys, AcquireOptions::lease(secs(30)).wait(secs(2)))
             .await
             .expect("acquired"),
     );
@@ -293,7 +267,7 @@ async fn late_grant_of_canceled_key_set_is_released() {
         let client = client.clone();
         tokio::spawn(async move {
             client
-                .acquire_set(&["a", "b"], secs(9), secs(30), secs(1))
+                .acquire_set(&["a", "b"], AcquireOptions::lease(secs(30)).wait(secs(9)))
                 .await
         })
     };

@@ -1,6 +1,6 @@
 //! The basic acquire and release flow against a real server.
 
-use ticketing_client::{Client, Released};
+use ticketing_client::{AcquireOptions, Client, Released};
 use ticketing_harness::{Options, Server, millis, secs};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -12,18 +12,20 @@ async fn acquires_and_releases_a_key() {
         .expect("valid config");
     client.ready(secs(10)).await.expect("ready");
     let ticket = client
-        .acquire("k", secs(2), secs(30), secs(1))
+        .acquire("k", AcquireOptions::lease(secs(30)).wait(secs(2)))
         .await
         .expect("acquired");
     assert!(ticket.token() > 0 && ticket.time_left() > secs(28));
     assert_eq!(ticket.release().await, Ok(Released::Released));
     drop(
         client
-            .acquire("k", secs(2), secs(30), secs(1))
+            .acquire("k", AcquireOptions::lease(secs(30)).wait(secs(2)))
             .await
             .expect("acquired"),
     );
-    let held = client.acquire("k", secs(2), secs(30), secs(1)).await;
+    let held = client
+        .acquire("k", AcquireOptions::lease(secs(30)).wait(secs(2)))
+        .await;
     assert!(
         held.expect("dropping the ticket should release the key")
             .time_left()

@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use ticketing_client::{AcquireError, Client, NotAcquired, Stats};
+use ticketing_client::{AcquireError, AcquireOptions, Client, NotAcquired, Stats};
 use ticketing_harness::{TIMEOUT, fake, millis, secs, strict_timing};
 
 /// Waits until the client's statistics satisfy `predicate` and returns them.
@@ -85,7 +85,9 @@ pub fn connect_cluster(addresses: Vec<std::net::SocketAddr>) -> Client {
 
 /// Acquires with a 10 s wait and a 30 s lease, of which at least 1 s must remain.
 pub async fn acquire(client: &Client, key: &str) -> Result<ticketing_client::Ticket, AcquireError> {
-    client.acquire(key, secs(10), secs(30), secs(1)).await
+    client
+        .acquire(key, AcquireOptions::lease(secs(30)).wait(secs(10)))
+        .await
 }
 
 /// Makes Tokio's clock stand still while this thread is busy or descheduled, so that machine load

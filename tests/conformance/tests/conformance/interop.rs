@@ -5,7 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use published::{BrokerMode, ReleaseOutcome, TicketBroker, TlsMode};
-use ticketing_client::{Client, Released};
+use ticketing_client::{AcquireOptions, Client, Released};
 use ticketing_harness::{Options, Server, TIMEOUT, millis, secs};
 use tokio::task::JoinSet;
 
@@ -87,7 +87,12 @@ async fn both_clients_exclude_each_other() {
                 let (wait, lease, work) = (secs(60), secs(30), secs(1));
                 match (worker % 2, &names[..]) {
                     (0, [name]) => {
-                        let ticket = client.acquire(*name, wait, lease, work).await;
+                        let ticket = client
+                            .acquire(
+                                *name,
+                                AcquireOptions::lease(lease).wait(wait).min_work(work),
+                            )
+                            .await;
                         let ticket = ticket.expect("acquired");
                         enter(ticket.token());
                         tokio::time::sleep(millis(1)).await;
@@ -95,7 +100,12 @@ async fn both_clients_exclude_each_other() {
                         assert_eq!(ticket.release().await, Ok(Released::Released));
                     }
                     (0, names) => {
-                        let set = client.acquire_set(names, wait, lease, work).await;
+                        let set = client
+                            .acquire_set(
+                                names,
+                                AcquireOptions::lease(lease).wait(wait).min_work(work),
+                            )
+                            .await;
                         let set = set.expect("acquired");
                         enter(set.token());
                         tokio::time::sleep(millis(1)).await;
@@ -143,7 +153,9 @@ async fn both_clients_share_one_fifo_queue() {
     let server = Server::start(Options::in_memory().token(TOKEN));
     let (client, broker) = connect_both(&server).await;
     let holder = client_with_token(&server).await;
-    let held = holder.acquire("k1", secs(5), secs(60), secs(1)).await;
+    let held = holder
+        .acquire("k1", AcquireOptions::lease(secs(60)).wait(secs(5)))
+        .await;
     let held = held.expect("acquired");
     let order: Arc<std::sync::Mutex<Vec<usize>>> = Arc::default();
     let mut waiters = JoinSet::new();
@@ -158,7 +170,9 @@ async fn both_clients_share_one_fifo_queue() {
             let set = ["k1", private_key.as_str()];
             match number % 4 {
                 0 => {
-                    let ticket = client.acquire("k1", wait, lease, work).await;
+                    let ticket = client
+                        .acquire("k1", AcquireOptions::lease(lease).wait(wait).min_work(work))
+                        .await;
                     record();
                     ticket.expect("acquired").release().await.expect("released");
                 }
@@ -168,7 +182,9 @@ async fn both_clients_share_one_fifo_queue() {
                     ticket.expect("acquired").release().await.expect("released");
                 }
                 2 => {
-                    let ticket = client.acquire_set(&set, wait, lease, work).await;
+                    let ticket = client
+                        .acquire_set(&set, AcquireOptions::lease(lease).wait(wait).min_work(work))
+                        .await;
                     record();
                     ticket.expect("acquired").release().await.expect("released");
                 }

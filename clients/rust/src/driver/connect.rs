@@ -1,74 +1,24 @@
 //! Connecting and authenticating.
 
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
 use socket2::{SockRef, TcpKeepalive};
 use ticketing_protocol::SLOT_UNKNOWN;
 use ticketing_protocol::handshake::{ACCEPTED, HELLO_LEN, Mode, REFUSED, ServerHello, client_auth};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
-use tokio_rustls::client::TlsStream;
 
 use crate::config::{Endpoint, Settings};
 use crate::error::{Fault, LinkError};
 use crate::limits::{HANDSHAKE_TIMEOUT, KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, TCP_USER_TIMEOUT};
 
 /// A connection, with or without TLS.
-pub(crate) enum Stream {
-    Plain(TcpStream),
-    Tls(Box<TlsStream<TcpStream>>),
-}
+pub(crate) type Stream = Box<dyn Duplex>;
 
-impl Stream {
-    /// Whether the stream is plain TCP. With TLS, a failed write does not prove that its bytes were
-    /// not sent.
-    pub(crate) fn is_plain(&self) -> bool {
-        matches!(self, Self::Plain(_))
-    }
-}
+pub(crate) trait Duplex: AsyncRead + AsyncWrite + Send + Unpin {}
 
-impl AsyncRead for Stream {
-    fn poll_read(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &mut ReadBuf<'_>,
-    ) -> Poll<std::io::Result<()>> {
-        match self.get_mut() {
-            Self::Plain(stream) => Pin::new(stream).poll_read(cx, buf),
-            Self::Tls(stream) => Pin::new(stream.as_mut()).poll_read(cx, buf),
-        }
-    }
-}
-
-impl AsyncWrite for Stream {
-    fn poll_write(
-        self: Pin<&mut Self>,
-        cx: &mut Context<'_>,
-        buf: &[u8],
-    ) -> Poll<std::io::Result<usize>> {
-        match self.get_mut() {
-            Self::Plain(stream) => Pin::new(stream).poll_write(cx, buf),
-            Self::Tls(stream) => Pin::new(stream.as_mut()).poll_write(cx, buf),
-        }
-    }
-
-    fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        match self.get_mut() {
-            Self::Plain(stream) => Pin::new(stream).poll_flush(cx),
-            Self::Tls(stream) => Pin::new(stream.as_mut()).poll_flush(cx),
-        }
-    }
-
-    fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<std::io::Result<()>> {
-        match self.get_mut() {
-            Self::Plain(stream) => Pin::new(stream).poll_shutdown(cx),
-            Self::Tls(stream) => Pin::new(stream.as_mut()).poll_shutdown(cx),
-        }
-    }
-}
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> Duplex for T {}
 
 /// Connects and completes the TLS and token handshakes, with a timeout.
 pub(crate) async fn connect(settings: &Settings, endpoint: &Endpoint) -> Result<Stream, LinkError> {
@@ -83,8 +33,8 @@ async fn attempt(settings: &Settings, endpoint: &Endpoint) -> Result<Stream, Lin
     let tcp = TcpStream::connect(&*endpoint.address).await.map_err(io)?;
     tcp.set_nodelay(true).map_err(io)?;
     set_keepalive(&tcp).map_err(io)?;
-    let mut stream = match &settings.tls {
-        None => Stream::Plain(tcp),
+    let mut stream: Stream = match &settings.tls {
+        None => Box::new(tcp),
         Some(tls) => {
             let connector = TlsConnector::from(Arc::clone(tls));
             let connected = connector.connect(endpoint.server_name.clone(), tcp).await;
@@ -92,7 +42,7 @@ async fn attempt(settings: &Settings, endpoint: &Endpoint) -> Result<Stream, Lin
                 address: Arc::clone(&endpoint.address),
                 error: error.to_string(),
             })?;
-            Stream::Tls(Box::new(stream))
+            Box::new(stream)
         }
     };
     handshake(settings, endpoint, &mut stream).await?;

@@ -1,6 +1,5 @@
 //! Exponential backoff. The caller supplies the random number for jitter.
 
-use std::hash::{BuildHasher, Hasher, RandomState};
 use std::time::Duration;
 
 use crate::limits::{RECONNECT_MAX, RECONNECT_MIN, REFUSED_RETRY, RETRY_MIN};
@@ -42,15 +41,10 @@ impl Reconnect {
 }
 
 /// A duration between `pause / 2` and `pause`.
-fn jittered(pause: Duration, random: u64) -> Duration {
+pub(crate) fn jittered(pause: Duration, random: u64) -> Duration {
     let half = pause / 2;
     let micros = half.as_micros() as u64;
     half + Duration::from_micros(random % (micros + 1))
-}
-
-/// A random number for jitter. Not cryptographically secure.
-pub(crate) fn random() -> u64 {
-    RandomState::new().build_hasher().finish()
 }
 
 #[cfg(test)]
@@ -92,7 +86,5 @@ mod tests {
         let pause = Duration::from_millis(100);
         assert_eq!(jittered(pause, 0), Duration::from_millis(50));
         assert_eq!(jittered(pause, 50_000), pause);
-        let drawn: std::collections::HashSet<_> = (0..64).map(|_| random()).collect();
-        assert!(drawn.len() > 60);
     }
 }

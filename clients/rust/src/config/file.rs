@@ -1,0 +1,69 @@
+//! The `client.toml` file.
+
+use std::path::{Path, PathBuf};
+
+use super::{Builder, ConfigError};
+
+/// The contents of a `client.toml`, as written by `ticketing cluster init`.
+///
+/// [`Client::from_config_file`](crate::Client::from_config_file) loads it and connects in one call.
+#[derive(Clone, Debug, Default, PartialEq, Eq, serde::Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct ConfigFile {
+    /// The server's address, or the cluster's addresses in slot order.
+    pub connect: Vec<String>,
+    /// The cluster's fingerprint; `None` for a single server.
+    pub identity: Option<String>,
+    /// See [`Builder::tls_ca_file`].
+    pub tls_ca: Option<PathBuf>,
+    /// See [`Builder::token_file`].
+    pub token_file: Option<PathBuf>,
+    /// See [`Builder::resume`].
+    pub resume: Option<bool>,
+}
+
+impl ConfigFile {
+    /// Reads the file. Relative paths in it are resolved against its directory.
+    ///
+    /// # Errors
+    /// The file cannot be read or is not a client config.
+    pub fn load(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
+        let path = path.as_ref();
+        let text = std::fs::read_to_string(path).map_err(|error| ConfigError::File {
+            path: path.to_owned(),
+            error,
+        })?;
+        // Do not display the TOML error itself: it quotes the line, which might contain a secret.
+        let mut file: Self = toml::from_str(&text).map_err(|error| {
+            let before = text.bytes().take(error.span().map_or(0, |span| span.start));
+            ConfigError::Syntax {
+                path: path.to_owned(),
+                line: before.filter(|&byte| byte == b'\n').count() + 1,
+                reason: error.message().to_owned(),
+            }
+        })?;
+        let base = path.parent().unwrap_or(Path::new(""));
+        for path in file.tls_ca.iter_mut().chain(&mut file.token_file) {
+            *path = base.join(&path);
+        }
+        Ok(file)
+    }
+
+    /// Returns a builder with these settings.
+    ///
+    /// # Errors
+    /// There is no identity, and not exactly one address.
+    pub fn builder(&self) -> Result<Builder, ConfigError> {
+        if self.identity.is_none() && self.connect.len() != 1 {
+            return Err(ConfigError::IdentityMissing(self.connect.len()));
+        }
+        let mut builder = Builder::new(self.connect.clone(), self.identity.clone());
+        if let Some(path) = &self.token_file {
+            builder = builder.token_file(path);
+        }
+        if let Some(path) = &self.tls_ca {
+            builder = builder.tls_ca_file(path);
+        }
+        Ok(builder.resume(self.resume.unwrap_or(false)))
+    }
+}

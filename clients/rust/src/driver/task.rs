@@ -1,0 +1,271 @@
+//! The background task, which owns the sockets and the timer.
+
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::task::{Context, Poll, Waker};
+
+use tokio::runtime::{Handle, RuntimeFlavor};
+use tokio::time::Sleep;
+
+use super::connect::{Stream, connect, io_error};
+use super::socket::Socket;
+use super::{Shared, State};
+use crate::error::LinkError;
+use crate::limits::{READ_BUFFER, WRITE_CHUNK};
+use crate::sans_io::{Event, Time};
+
+/// Consecutive reads from one socket before writes get a turn.
+const READS_IN_A_ROW: usize = 8;
+/// How many times the task yields before a write, so that other tasks can add requests to the
+/// batch, including tasks that have just yielded themselves (`docs/adr/0014-fewer-writes.md`).
+const YIELDS_PER_WRITE: u8 = 2;
+
+enum Connection {
+    Closed,
+    Connecting(Pin<Box<dyn Future<Output = Result<Stream, LinkError>> + Send>>),
+    Open(Socket),
+}
+
+impl Connection {
+    /// The output buffer, if the socket has taken all earlier output.
+    fn free_output(&mut self) -> Option<&mut Vec<u8>> {
+        match self {
+            Self::Open(socket) if socket.output.is_empty() => Some(&mut socket.output),
+            _ => None,
+        }
+    }
+}
+
+/// Completes when the core stops.
+pub(crate) struct Task {
+    shared: Arc<Shared>,
+    io: Io,
+    timer: Pin<Box<Sleep>>,
+    /// The timer is reset only for a deadline earlier than this one.
+    armed: Option<Time>,
+    yields: u8,
+    /// False on a multi-threaded runtime, where `yield_now` can delay this task until its worker
+    /// thread is idle.
+    may_defer: bool,
+    /// Whether a connection attempt has started but was not polled yet.
+    has_new_attempt: bool,
+    wakers: Vec<Waker>,
+    events: Vec<Event>,
+}
+
+struct Io {
+    connections: Vec<Connection>,
+    input: Box<[u8]>,
+}
+
+impl Future for Task {
+    type Output = ();
+
+    fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
+        let task = self.get_mut();
+        // Read before running timers, so that a reply which has arrived is not treated as missing.
+        for link in 0..task.io.connections.len() {
+            task.read(cx, link);
+        }
+        loop {
+            task.write(cx);
+            let (has_output, timeout, is_stopped) = task.step(|state, io| {
+                let mut connections = io.connections.iter_mut().enumerate();
+                let has_output = connections.any(|(link, connection)| {
+                    connection.free_output().is_some() && state.core.wants_transmit(link)
+                });
+                state.task = (!has_output).then(|| cx.waker().clone());
+                (
+                    has_output,
+                    state.core.next_timeout(),
+                    state.core.is_stopped(),
+                )
+            });
+            if is_stopped {
+                return Poll::Ready(());
+            }
+            if std::mem::take(&mut task.has_new_attempt) {
+                cx.waker().wake_by_ref();
+            }
+            if task.run_timer(cx, timeout) {
+                continue;
+            }
+            if !has_output {
+                task.yields = 0;
+                return Poll::Pending;
+            }
+            if task.yield_before_write(cx) {
+                return Poll::Pending;
+            }
+            task.transmit();
+        }
+    }
+}
+
+impl Task {
+    pub(crate) fn new(shared: Arc<Shared>, runtime: &Handle) -> Self {
+        let endpoints = shared.settings.endpoints.iter();
+        Self {
+            io: Io {
+                connections: endpoints.map(|_| Connection::Closed).collect(),
+                input: vec![0; READ_BUFFER].into(),
+            },
+            timer: Box::pin(tokio::time::sleep_until(shared.epoch)),
+            armed: None,
+            yields: 0,
+            may_defer: runtime.runtime_flavor() == RuntimeFlavor::CurrentThread,
+            has_new_attempt: false,
+            wakers: Vec::new(),
+            events: Vec::new(),
+            shared,
+        }
+    }
+
+    /// Runs `input` under the lock, then acts on the core's events outside it.
+    fn step<T>(&mut self, input: impl FnOnce(&mut State, &mut Io) -> T) -> T {
+        let mut state = self.shared.lock();
+        let result = input(&mut state, &mut self.io);
+        state.deliver(&mut self.wakers, &mut self.events);
+        drop(state);
+        self.wakers.drain(..).for_each(Waker::wake);
+        let mut events = std::mem::take(&mut self.events);
+        events.drain(..).for_each(|event| self.on_event(event));
+        self.events = events;
+        result
+    }
+
+    fn on_event(&mut self, event: Event) {
+        match event {
+            Event::Connect(link) => {
+                let shared = Arc::clone(&self.shared);
+                self.io.connections[link] = Connection::Connecting(Box::pin(async move {
+                    connect(&shared.settings, &shared.settings.endpoints[link]).await
+                }));
+                self.has_new_attempt = true;
+            }
+            Event::Up(link) => {
+                let address = &self.shared.settings.endpoints[link].address;
+                tracing::debug!(%address, "connected");
+                self.shared.changed.notify_waiters();
+            }
+            Event::Down(link, reason) => {
+                if reason.is_refusal() {
+                    tracing::warn!(%reason, "handshake rejected; retrying in 15 to 30 s");
+                } else {
+                    tracing::debug!(%reason, "disconnected");
+                }
+                self.io.connections[link] = Connection::Closed;
+                self.shared.changed.notify_waiters();
+            }
+            Event::Stopped => {
+                self.shared.pending.close();
+                self.shared.changed.notify_waiters();
+            }
+            Event::Released(_, Err(error)) => tracing::warn!(%error, "background release failed"),
+            Event::Queued(..) | Event::Acquired(..) | Event::Released(..) => {}
+        }
+    }
+
+    fn read(&mut self, cx: &mut Context<'_>, link: usize) {
+        for _ in 0..READS_IN_A_ROW {
+            match &mut self.io.connections[link] {
+                Connection::Closed => return,
+                Connection::Connecting(attempt) => match attempt.as_mut().poll(cx) {
+                    Poll::Pending => return,
+                    Poll::Ready(Err(reason)) => self.disconnect(link, reason),
+                    Poll::Ready(Ok(stream)) => {
+                        self.io.connections[link] = Connection::Open(Socket::new(stream));
+                        let now = self.shared.now();
+                        self.step(|state, _| state.core.connected(now, link));
+                    }
+                },
+                Connection::Open(socket) => match socket.poll_read(cx, &mut self.io.input) {
+                    Poll::Pending => return,
+                    Poll::Ready(Err(error)) => self.on_io_error(link, &error),
+                    Poll::Ready(Ok(count)) => {
+                        let now = self.shared.now();
+                        self.step(|state, io| state.core.received(now, link, &io.input[..count]));
+                    }
+                },
+            }
+        }
+        cx.waker().wake_by_ref();
+    }
+
+    fn write(&mut self, cx: &mut Context<'_>) {
+        for link in 0..self.io.connections.len() {
+            if let Connection::Open(socket) = &mut self.io.connections[link]
+                && !socket.output.is_empty()
+                && let Poll::Ready(Err(error)) = socket.poll_write(cx)
+            {
+                self.on_io_error(link, &error);
+            }
+        }
+    }
+
+    fn transmit(&mut self) {
+        let (now, mut bytes) = (self.shared.now(), 0);
+        self.step(|state, io| {
+            for (link, connection) in io.connections.iter_mut().enumerate() {
+                if let Some(output) = connection.free_output() {
+                    state.core.transmit(now, link, output);
+                    bytes += output.len();
+                }
+            }
+        });
+        // After a full batch more requests are probably ready, so the next write does not yield.
+        if bytes < WRITE_CHUNK {
+            self.yields = 0;
+        }
+    }
+
+    /// Returns whether the task has rescheduled itself to let the batch grow.
+    fn yield_before_write(&mut self, cx: &mut Context<'_>) -> bool {
+        if self.yields == YIELDS_PER_WRITE {
+            return false;
+        }
+        self.yields += 1;
+        if self.yields == 1 && self.may_defer {
+            let _ = pin!(tokio::task::yield_now()).poll(cx);
+        } else {
+            cx.waker().wake_by_ref();
+        }
+        true
+    }
+
+    /// Returns whether the timer fired.
+    fn run_timer(&mut self, cx: &mut Context<'_>, timeout: Option<Time>) -> bool {
+        let Some(timeout) = timeout else { return false };
+        if self.armed.is_none_or(|armed| timeout < armed) {
+            self.timer.as_mut().reset(self.shared.epoch + timeout);
+            self.armed = Some(timeout);
+        }
+        if self.timer.as_mut().poll(cx).is_pending() {
+            return false;
+        }
+        self.armed = None;
+        let now = self.shared.now();
+        self.step(|state, _| state.core.handle_timeout(now));
+        true
+    }
+
+    fn on_io_error(&mut self, link: usize, error: &std::io::Error) {
+        self.disconnect(link, io_error(&self.shared.settings.endpoints[link], error));
+    }
+
+    fn disconnect(&mut self, link: usize, reason: LinkError) {
+        let now = self.shared.now();
+        self.step(|state, _| state.core.disconnected(now, link, reason));
+    }
+}
+
+impl Drop for Task {
+    /// Fails pending calls if the runtime shuts down.
+    fn drop(&mut self) {
+        let now = self.shared.now();
+        self.step(|state, _| {
+            state.task = None;
+            state.core.stop(now);
+        });
+    }
+}

@@ -1,0 +1,315 @@
+//! Links: reconnects, heartbeats and leader tracking.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use ticketing_protocol::SLOT_UNKNOWN;
+
+use super::backoff::{Reconnect, jittered};
+use super::call::Stage;
+use super::{CallId, Core, Event, IdMap, Keys, Mode, NEVER, Time};
+use crate::LinkStatus;
+use crate::error::{LinkError, Unknown};
+use crate::limits::{OLD_LEADER_GRACE, PING_INTERVAL, RECONNECT_MAX, RECONNECT_MIN};
+
+/// The successive connections to one address.
+#[derive(Debug)]
+pub(super) struct Link {
+    pub(super) state: State,
+    /// Every unanswered request by request id, even if its call has ended or moved on.
+    pub(super) requests: IdMap<Request>,
+    pub(super) ready_cancels: BTreeSet<CallId>,
+    /// Whether to send Hello (while negotiating) or Ping (while up).
+    pub(super) is_control_due: bool,
+    /// The start of an incomplete frame.
+    pub(super) partial: Vec<u8>,
+    /// The last term that this server announced.
+    pub(super) term: u64,
+    pub(super) sent_at: Time,
+    /// When bytes last arrived, or the link last stopped being idle.
+    pub(super) silent_since: Time,
+    pub(super) backoff: Reconnect,
+    pinged_at: Time,
+    problem: LinkError,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum State {
+    /// `urgent_at` replaces `retry_at` while acquires are pending.
+    Down {
+        retry_at: Time,
+        urgent_at: Time,
+    },
+    Connecting,
+    /// Awaiting the reply to Hello.
+    Negotiating,
+    Up {
+        since: Time,
+    },
+}
+
+/// One attempt of a call.
+#[derive(Debug)]
+pub(super) struct Request {
+    pub(super) call: CallId,
+    pub(super) attempt: u32,
+    /// [`Core::notices`] at the time of sending.
+    pub(super) notices: u64,
+    pub(super) sent: Sent,
+}
+
+#[derive(Debug)]
+pub(super) enum Sent {
+    /// `valid_until` is the send time plus the lease.
+    Acquire {
+        keys: Keys,
+        valid_until: Time,
+    },
+    Release {
+        is_set: bool,
+    },
+    Cancel,
+}
+
+impl Link {
+    pub(super) fn new(address: &Arc<str>) -> Self {
+        Self {
+            state: State::Connecting,
+            requests: IdMap::default(),
+            ready_cancels: BTreeSet::new(),
+            is_control_due: false,
+            partial: Vec::new(),
+            term: 0,
+            sent_at: Time::ZERO,
+            silent_since: Time::ZERO,
+            backoff: Reconnect::new(),
+            pinged_at: Time::ZERO,
+            problem: LinkError::Connecting {
+                address: Arc::clone(address),
+            },
+        }
+    }
+
+    pub(super) fn is_up(&self) -> bool {
+        matches!(self.state, State::Up { .. })
+    }
+}
+
+impl Core {
+    /// Reports that the handshake requested by [`Event::Connect`] succeeded.
+    pub fn connected(&mut self, now: Time, index: usize) {
+        let address = self.address(index);
+        let link = &mut self.links[index];
+        if link.state != State::Connecting {
+            return;
+        }
+        link.problem = LinkError::Connecting { address };
+        link.state = State::Negotiating;
+        link.is_control_due = true;
+        link.silent_since = now;
+        if !self.is_extended() {
+            self.link_up(now, index);
+        }
+    }
+
+    /// Reports that a connection or connection attempt failed. Ignored if the link is down.
+    pub fn disconnected(&mut self, now: Time, index: usize, reason: LinkError) {
+        let link = &mut self.links[index];
+        let was_up = link.is_up();
+        match link.state {
+            State::Down { .. } => return,
+            State::Up { since } if now >= since + RECONNECT_MAX => link.backoff.reset(),
+            _ => {}
+        }
+        let random = self.rng.u64(..);
+        let (pause, urgent_pause) = if reason.is_refusal() {
+            let pause = link.backoff.refused_pause(random);
+            (pause, pause)
+        } else {
+            (link.backoff.pause(random), jittered(RECONNECT_MIN, random))
+        };
+        link.state = State::Down {
+            retry_at: now + pause,
+            urgent_at: now + urgent_pause,
+        };
+        link.requests.clear();
+        link.partial.clear();
+        link.is_control_due = false;
+        link.problem = reason.clone();
+        self.stats.refused += u64::from(reason.is_refusal());
+        self.stats.protocol_errors += u64::from(matches!(reason, LinkError::Protocol { .. }));
+        if was_up {
+            self.fail_over(index, &reason);
+        } else if self.is_refused() {
+            for id in self.select(|call| call.is_acquire()) {
+                self.give_up(id, Unknown::NoReply);
+            }
+        }
+        self.events.push_back(Event::Down(index, reason));
+    }
+
+    /// The status of each link.
+    pub fn links(&self) -> Vec<LinkStatus> {
+        let status = |(index, link): (usize, &Link)| LinkStatus {
+            address: self.address(index),
+            slot: (self.config.mode == Mode::Cluster).then_some(index as u8),
+            is_leader: self.leader == Some(index),
+            problem: (!link.is_up()).then(|| link.problem.clone()),
+        };
+        self.links.iter().enumerate().map(status).collect()
+    }
+
+    /// The link that takes requests now. Using one link at a time batches writes and preserves
+    /// their order (`docs/adr/0014-fewer-writes.md`).
+    pub(crate) fn route(&self) -> Option<usize> {
+        let others = (self.fallback..self.links.len()).chain(0..self.fallback);
+        let mut candidates = self.leader.into_iter().chain(others);
+        candidates.find(|&index| self.links[index].is_up())
+    }
+
+    /// Whether every server rejects this client.
+    pub(crate) fn is_refused(&self) -> bool {
+        self.links.iter().all(|link| link.problem.is_refusal())
+    }
+
+    /// Why a request could not be sent.
+    pub(crate) fn problem(&self) -> LinkError {
+        match self.route() {
+            _ if self.is_closed() => LinkError::Closed {
+                address: self.address(0),
+            },
+            Some(index) => LinkError::Stalled {
+                address: self.address(index),
+            },
+            None => self.links[self.leader.unwrap_or(0)].problem.clone(),
+        }
+    }
+
+    pub(super) fn address(&self, index: usize) -> Arc<str> {
+        Arc::clone(&self.config.addresses[index])
+    }
+
+    pub(super) fn link_up(&mut self, now: Time, index: usize) {
+        // Stay on the current link, because requests on a new one could overtake earlier ones.
+        self.fallback = self.route().unwrap_or(index);
+        self.links[index].state = State::Up { since: now };
+        self.links[index].is_control_due = false;
+        self.stats.connected += 1;
+        self.events.push_back(Event::Up(index));
+    }
+
+    pub(super) fn link_timeout(&self, link: &Link) -> Time {
+        let dead_at = || {
+            link.silent_since
+                .saturating_add(self.config.silence_timeout)
+        };
+        match link.state {
+            State::Down { urgent_at, .. } if self.acquires > 0 => urgent_at,
+            State::Down { retry_at, .. } => retry_at,
+            State::Negotiating => dead_at(),
+            State::Up { .. } if self.is_extended() && !link.requests.is_empty() => {
+                let quiet_since = link.sent_at.min(link.silent_since).max(link.pinged_at);
+                dead_at().min(quiet_since + PING_INTERVAL)
+            }
+            State::Connecting | State::Up { .. } => NEVER,
+        }
+    }
+
+    pub(super) fn handle_link_timeout(&mut self, now: Time, index: usize) {
+        if now < self.link_timeout(&self.links[index]) {
+            return;
+        }
+        let link = &mut self.links[index];
+        if let State::Down { .. } = link.state {
+            link.state = State::Connecting;
+            self.events.push_back(Event::Connect(index));
+        } else if now.saturating_sub(link.silent_since) >= self.config.silence_timeout {
+            let address = self.address(index);
+            self.disconnected(now, index, LinkError::Silent { address });
+        } else {
+            link.is_control_due = true;
+            link.pinged_at = now;
+        }
+    }
+
+    /// Handles the term and slot of a leader notice or a reply to Hello.
+    pub(super) fn on_notice(&mut self, now: Time, from: usize, term: u64, slot: u8) {
+        self.links[from].term = term;
+        if term < self.term {
+            return;
+        }
+        let leader = if self.config.mode == Mode::Single {
+            from
+        } else {
+            self.on_leader_hint(from, slot);
+            if slot == SLOT_UNKNOWN {
+                // The election may fail, and there is no leader to resume at yet.
+                return;
+            }
+            usize::from(slot)
+        };
+        if term > self.term {
+            self.term = term;
+            self.fallback = leader;
+            self.leave_old_leaders(now, leader);
+        }
+        self.notices += 1;
+        for id in self.select(|call| matches!(call.stage, Stage::Paused { .. })) {
+            self.call(id).pauses = 0;
+            self.set_stage(id, Stage::Ready);
+        }
+    }
+
+    /// Follows a server's opinion of the leader, unless the client has better information.
+    pub(super) fn on_leader_hint(&mut self, from: usize, slot: u8) {
+        let hint = (slot != SLOT_UNKNOWN).then_some(usize::from(slot));
+        let is_current = hint.is_some() && self.links[from].term >= self.term;
+        if is_current || self.leader == Some(from) {
+            self.leader = hint;
+        }
+    }
+
+    fn leave_old_leaders(&mut self, now: Time, leader: usize) {
+        for id in self.select(|_| true) {
+            match self.calls[&id].stage {
+                Stage::ReadyOn(_) => self.set_stage(id, Stage::Ready),
+                Stage::Sent {
+                    link,
+                    term,
+                    lost_at: NEVER,
+                } if link != leader && term < self.term => {
+                    if self.may_repeat(id) {
+                        self.call(id).pauses = 0;
+                        self.lose_attempt(id, Unknown::LeaderChanged);
+                    } else {
+                        let lost_at = now + OLD_LEADER_GRACE;
+                        self.set_stage(
+                            id,
+                            Stage::Sent {
+                                link,
+                                term,
+                                lost_at,
+                            },
+                        );
+                    }
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn fail_over(&mut self, index: usize, reason: &LinkError) {
+        self.stats.disconnected += 1;
+        if self.route().is_none() {
+            // Servers that lost their state come back with lower terms.
+            self.term = 0;
+        }
+        while let Some(&id) = self.links[index].ready_cancels.first() {
+            self.set_stage(id, Stage::Ready);
+        }
+        for id in self.select(|call| call.sent_on() == Some(index)) {
+            self.stats.lost += u64::from(self.calls[&id].is_acquire());
+            self.lose_attempt(id, Unknown::ConnectionLost(reason.clone()));
+        }
+    }
+}
