@@ -65,6 +65,11 @@ const COUNTERS: &[(&str, &str, OfShard)] = &[
     ),
     ("acquires", "Acquires received", |s| &s.acquires),
     ("resumes", "Acquires that were resumes", |s| &s.resumes),
+    (
+        "late_resumes",
+        "Resumes with a sequence number that arrived outside a grace period",
+        |s| &s.late_resumes,
+    ),
     ("cancels", "Cancels received", |s| &s.cancels),
     (
         "stale_attempts",

@@ -135,6 +135,8 @@ pub struct ShardCounters {
     pub silent: Counter,
     /// Acquires received with an attempt number above 1.
     pub resumes: Counter,
+    /// Resumes with a sequence number that arrived outside a grace period.
+    pub late_resumes: Counter,
     /// Cancels received.
     pub cancels: Counter,
     /// Attempts that got a Stale reply.

@@ -86,6 +86,13 @@ impl Shard {
         }
     }
 
+    pub(super) fn count_if_late(&self, arrived_ms: u64, waiter: Waiter) {
+        let grace_ms = u64::from(self.setup.limits.resume_grace_ms);
+        if waiter.sequence().is_some() && arrived_ms >= self.resumption.ready_ms + grace_ms {
+            self.setup.counters.late_resumes.add(1);
+        }
+    }
+
     pub(super) fn advance_resumption(&mut self) {
         let now_ms = self.now_ms();
         if matches!(self.resumption.grace, Grace::Parking { ends_ms } if ends_ms <= now_ms || self.shutdown.is_requested())

@@ -102,6 +102,8 @@ pub struct QueuePosition {
     pub ahead: u32,
     /// Orders the waiters of one key, also across leader changes.
     pub sequence: Sequence,
+    /// The number of the attempt that joined the queue, from 1.
+    pub attempt: u32,
 }
 
 /// An accepted grant.

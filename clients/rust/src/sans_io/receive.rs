@@ -118,7 +118,14 @@ impl Core {
             ExtReply::Queued {
                 sequence, ahead, ..
             } => {
-                self.on_queued(&request, QueuePosition { ahead, sequence });
+                self.on_queued(
+                    &request,
+                    QueuePosition {
+                        ahead,
+                        sequence,
+                        attempt: request.attempt,
+                    },
+                );
                 self.links[index].requests.insert(request_id, request);
                 return Ok(());
             }
