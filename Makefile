@@ -18,10 +18,9 @@ help:
 
 ## Getting started
 
-# The lease is short because a grant whose reply dies with the leader blocks its key until it expires.
 demo: build ## Run a ticket sale on three local nodes and kill the leader halfway
 	@exec $(RELEASE)/loadgen sale --local-cluster $(RELEASE)/ticketing --buyers 10000 --seconds 20 --hold 20 \
-		--wait 3 --lease 4 --chaos --gap-at-most $(or $(DEMO_GAP_MS),1000) --html $(TARGET_DIR)/demo.html
+		--chaos --stall-at-most $(or $(DEMO_STALL_MS),1000) --html $(TARGET_DIR)/demo.html
 
 test: ## Run every test that needs neither root nor extra packages
 	cargo test $(WORKSPACE)
@@ -70,8 +69,8 @@ fuzz: ## Run each fuzz target for FUZZ_SECONDS=60
 powercut: ## Simulate power loss under load (root); ROUNDS=50 SEED=7
 	@scripts/system-test.sh powercut
 
-failover: ## Measure the pause in grants when the leader fails (root); ROUNDS=20
-	@$(MAKE) --no-print-directory cluster-test SCENARIO='failover --rounds $(or $(ROUNDS),20)'
+failover: ## Measure stalls, failed calls and order across faults (root); ROUNDS=50 FAULTS=a,b NODES=3 ARGS=
+	@$(MAKE) --no-print-directory cluster-test SCENARIO='failover --rounds $(or $(ROUNDS),50) $(FAULTS:%=--faults %)'
 
 soak: ## Inject random faults under load (root); MINUTES=10 SEED=n SETS=1
 	@$(MAKE) --no-print-directory cluster-test \
@@ -86,7 +85,7 @@ system-test: ## Run a SUITE=name that is slow or needs extra packages, or list t
 
 ## Benchmarks (docs/reference/benchmarks.md)
 
-bench: ## Run SUITE=micro, consensus, single, cluster, ceiling, baseline, scaling, client-cpu or set-cost; ARGS=
+bench: ## Run SUITE=micro, consensus, single, cluster, ceiling, baseline, scaling, extension, client-cpu or set-cost; ARGS=
 	@scripts/bench.sh $(or $(SUITE),micro) $(ARGS)
 
 compare: build ## Run the same load against etcd, ZooKeeper, Redis and PostgreSQL; ARGS=

@@ -29,8 +29,8 @@ const WORKLOADS: [(&str, System, Option<&str>); 6] = [
 /// How long to wait after starting a server, so that it can finish preallocating log files.
 const SETTLE: Duration = Duration::from_millis(500);
 
-/// Prints a Markdown table of the median ratios and their geometric mean. `loadgen` must be in
-/// the same directory as the current binary.
+/// Prints a Markdown table of the median ratios and their geometric mean. Each server is loaded
+/// by the `loadgen` in its own directory, because an older server may lack a protocol extension.
 pub fn run(launcher: &Launcher, baseline: &Path, rounds: usize) -> Result<()> {
     let baseline = Launcher {
         binary: baseline.to_owned(),
@@ -64,7 +64,7 @@ fn pairs_per_s(system: System, launcher: &Launcher, args: Option<&str>) -> Resul
     let Some(args) = args else {
         return Ok(run_published(target, Workload::contended(1), 8_000, 80_000, &[])?.pairs_per_s);
     };
-    let mut command = Command::new(std::env::current_exe()?.with_file_name("loadgen"));
+    let mut command = Command::new(launcher.binary.with_file_name("loadgen"));
     command
         .args(args.split(' '))
         .args(["--warm-up", "1", "--seconds", "2", "--json", "-"])
@@ -78,6 +78,8 @@ fn pairs_per_s(system: System, launcher: &Launcher, args: Option<&str>) -> Resul
         let stderr = String::from_utf8_lossy(&output.stderr);
         return Err(format!("`loadgen {args}` failed: {stderr}").into());
     }
-    let report: ticketing_loadgen::report::Report = serde_json::from_slice(&output.stdout)?;
-    Ok(report.pairs_per_s)
+    let report: serde_json::Value = serde_json::from_slice(&output.stdout)?;
+    Ok(report["pairs_per_s"]
+        .as_f64()
+        .ok_or("loadgen reported no throughput")?)
 }

@@ -72,6 +72,12 @@ enum Suite {
     /// Measure how performance scales with the number of keys, waiters, connections and shards, and
     /// with the age of the log.
     Scaling(scaling::Args),
+    /// Compare the throughput and memory use of the resume extension with plain version 3.
+    Extension {
+        /// Number of rounds.
+        #[arg(long, default_value = "7")]
+        rounds: NonZeroUsize,
+    },
     /// Compare the CPU time of ticketing-client and the published client.
     ClientCpu {
         /// Acquire/release pairs per run.
@@ -157,6 +163,7 @@ fn run(cli: Cli) -> Result<()> {
         Suite::Ceiling(args) => compare(args, &[]),
         Suite::Baseline { binary, rounds } => baseline::run(&launcher, &binary, rounds.get()),
         Suite::Scaling(args) => scaling::run(&args, launcher, &machine),
+        Suite::Extension { rounds } => scaling::extension::run(&launcher, rounds.get()),
         Suite::ClientCpu { pairs } => {
             Runtime::new()?.block_on(client_cost::client_cpu(&launcher, pairs.get()))
         }

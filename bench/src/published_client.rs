@@ -58,6 +58,7 @@ impl LockClient for PublishedClient {
             lock,
             token: Some(token),
             valid_until_ns: None,
+            queued: None,
         })
     }
 

@@ -5,6 +5,8 @@ use std::time::Duration;
 
 use clap::{Args, Parser, Subcommand};
 
+use crate::chaos::Fault;
+
 /// Generate load for Ticketing and check the replies for correctness.
 ///
 /// Checks that a key has one holder at a time, fencing tokens increase, waiters are served in FIFO
@@ -72,8 +74,11 @@ pub enum Scenario {
         #[command(flatten)]
         common: Common,
     },
-    /// Make all tasks contend for one key.
+    /// Make all tasks contend for one key, or for a few.
     HotKey {
+        /// Number of keys. Each task moves to the next key after every acquire.
+        #[arg(long, value_name = "N", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+        keys: u32,
         /// Number of concurrent tasks.
         #[arg(long, value_name = "N", default_value_t = 256, value_parser = clap::value_parser!(u32).range(1..=100_000))]
         tasks: u32,
@@ -121,6 +126,13 @@ impl Scenario {
             Self::Steady { rate, keys, .. } => {
                 format!("Sending {rate} acquires/s across {keys} keys for {seconds} s.")
             }
+            Self::HotKey {
+                tasks,
+                keys: keys @ 2..,
+                ..
+            } => {
+                format!("Running {tasks} tasks that move between {keys} keys for {seconds} s.")
+            }
             Self::HotKey { tasks, .. } => {
                 format!("Running {tasks} tasks on one key for {seconds} s.")
             }
@@ -156,12 +168,15 @@ pub struct Output {
 /// Options common to all scenarios.
 #[derive(Clone, Debug, Args)]
 pub struct Common {
+    /// A client config file, such as the `client.toml` written by `ticketing cluster init`.
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["connect", "identity", "tls_ca", "token_file", "local_cluster"])]
+    pub config: Option<PathBuf>,
     /// Server address, or the cluster's addresses in slot order.
     #[arg(
         long,
         value_name = "HOST:PORT",
         value_delimiter = ',',
-        required_unless_present = "local_cluster",
+        required_unless_present_any = ["local_cluster", "config"],
         conflicts_with = "local_cluster"
     )]
     pub connect: Vec<String>,
@@ -193,16 +208,19 @@ pub struct Common {
     /// Wait timeout of each acquire, in seconds.
     #[arg(long, value_name = "S", default_value_t = 60, value_parser = clap::value_parser!(u64).range(0..=255))]
     pub wait: u64,
-    /// Lease duration in seconds. Time spent waiting counts against it.
+    /// Lease duration in seconds.
     #[arg(long, value_name = "S", default_value_t = 120, value_parser = clap::value_parser!(u64).range(1..=250))]
     pub lease: u64,
     /// Key prefix. Processes with the same prefix contend for the same keys.
     #[arg(long, value_name = "TEXT", default_value = "load")]
     pub prefix: String,
-    /// Kill the leader (SIGKILL) halfway through and report the longest gap between grants.
-    /// Requires `--local-cluster` or `--pids`.
+    /// Fail an acquire that gets no reply, instead of resuming it.
     #[arg(long)]
-    pub chaos: bool,
+    pub no_resume: bool,
+    /// Inject a leader fault halfway through, by default `kill`. Requires `--local-cluster` or
+    /// `--pids`.
+    #[arg(long, value_name = "FAULT", num_args = 0..=1, default_missing_value = "kill")]
+    pub chaos: Option<Fault>,
     /// With `--chaos`: the nodes' process IDs, in slot order.
     #[arg(
         long,
@@ -212,9 +230,9 @@ pub struct Common {
         conflicts_with = "local_cluster"
     )]
     pub pids: Vec<u32>,
-    /// With `--chaos`: fail if the gap between grants exceeds this many milliseconds.
-    #[arg(long, value_name = "MS", requires = "chaos")]
-    pub gap_at_most: Option<u64>,
+    /// Fail if any key has waiters but no holder for more than this many milliseconds.
+    #[arg(long, value_name = "MS")]
+    pub stall_at_most: Option<u64>,
     /// Record every grant in this file (about 20 bytes each) for `loadgen merge` to cross-check.
     #[arg(long, value_name = "FILE")]
     pub history: Option<PathBuf>,
@@ -245,29 +263,21 @@ impl Common {
         Duration::from_millis(self.hold)
     }
 
-    /// Validates combinations of options.
+    /// Validates combinations of options, for a target with `nodes` addresses.
     ///
     /// # Errors
     ///
     /// Describes the first conflict.
-    pub fn check(&self) -> Result<(), String> {
-        if self.wait >= self.lease {
-            return Err(format!(
-                "--wait {} must be less than --lease {}, because waiting counts against the lease",
-                self.wait, self.lease
-            ));
+    pub fn check(&self, nodes: usize) -> Result<(), String> {
+        match self.chaos.filter(|_| self.local_cluster.is_none()) {
+            Some(Fault::Transfer) => Err("--chaos transfer requires --local-cluster".to_owned()),
+            Some(_) if self.pids.len() != nodes => Err(format!(
+                "--chaos requires --local-cluster, or --pids with the process IDs of all {nodes} \
+                 nodes in slot order"
+            )),
+            Some(_) if nodes == 1 => Err("--chaos requires a cluster".to_owned()),
+            _ => Ok(()),
         }
-        if self.chaos && self.local_cluster.is_none() && self.pids.len() != self.connect.len() {
-            return Err(format!(
-                "--chaos requires --local-cluster, or --pids with the process IDs of all {} \
-                 nodes in slot order",
-                self.connect.len()
-            ));
-        }
-        if self.chaos && self.local_cluster.is_none() && self.identity.is_none() {
-            return Err("--chaos requires a cluster; pass --identity".to_owned());
-        }
-        Ok(())
     }
 }
 

@@ -1,127 +1,148 @@
-//! Kills the leader during a run (`--chaos`).
+//! Injects a leader fault during a run (`--chaos`).
 
+use std::io;
 use std::os::fd::OwnedFd;
+use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::{Pid, PidfdFlags, Signal, pidfd_open, pidfd_send_signal};
+use serde::{Deserialize, Serialize};
 use ticketing_client::Client;
 use tokio::time::{Instant, sleep};
 
-use crate::clock::{millis, now_ns};
-use crate::progress::Progress;
-use crate::stats::Stats;
+use crate::clock::now_ns;
 
-const LEADER_TIMEOUT: Duration = Duration::from_secs(5);
-/// How long to wait for a new leader before giving up on printing the recovery message. The
-/// failover measurement is not affected.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(30);
+const LEADER_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
 
-/// The nodes' processes in slot order, held as pidfds so that a reused PID is never killed.
-pub struct NodeProcesses(Vec<(u32, OwnedFd)>);
+/// A way to lose the leader.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, clap::ValueEnum)]
+#[serde(rename_all = "kebab-case")]
+pub enum Fault {
+    /// Send the leader SIGKILL.
+    Kill,
+    /// Stop the leader with SIGSTOP until the run ends.
+    Freeze,
+    /// Transfer leadership to the next slot.
+    Transfer,
+}
 
-/// A record of killing the leader.
+impl Fault {
+    /// The description in reports.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Kill => "leader killed",
+            Self::Freeze => "leader frozen",
+            Self::Transfer => "leadership transferred",
+        }
+    }
+}
+
+/// A record of an injected fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Killed {
-    /// The leader's position in the list of server addresses.
+pub struct Injected {
+    /// The fault.
+    pub fault: Fault,
+    /// The old leader's position in the list of server addresses.
     pub slot: usize,
-    /// Monotonic time of the kill.
+    /// Monotonic time of the fault.
     pub at_ns: u64,
 }
 
-impl NodeProcesses {
-    /// Opens a pidfd for each process.
+/// Injects one fault. Dropping it lets a frozen node continue.
+pub struct Chaos {
+    fault: Fault,
+    /// The nodes' processes in slot order, held as pidfds so that a reused PID is never signaled.
+    nodes: Vec<OwnedFd>,
+    transfer: Option<Command>,
+}
+
+impl Chaos {
+    /// Prepares `fault`. A transfer requires a `transfer-leader` command that lacks only `--to`.
     ///
     /// # Errors
     ///
     /// Fails if a process does not exist.
-    pub fn open(pids: &[u32]) -> Result<Self, String> {
-        let open_one = |pid: &u32| {
+    pub fn new(fault: Fault, pids: &[u32], transfer: Option<Command>) -> Result<Self, String> {
+        let open = |pid: &u32| {
             let parsed = i32::try_from(*pid).ok().and_then(Pid::from_raw);
             let parsed =
                 parsed.ok_or_else(|| format!("--pids: {pid} is not a valid process ID"))?;
-            match pidfd_open(parsed, PidfdFlags::empty()) {
-                Ok(process) => Ok((*pid, process)),
-                Err(error) => Err(format!("--pids: cannot open process {pid}: {error}")),
-            }
+            pidfd_open(parsed, PidfdFlags::empty())
+                .map_err(|error| format!("--pids: cannot open process {pid}: {error}"))
         };
-        pids.iter()
-            .map(open_one)
-            .collect::<Result<_, _>>()
-            .map(Self)
+        let nodes = pids.iter().map(open).collect::<Result<_, _>>()?;
+        Ok(Self {
+            fault,
+            nodes,
+            transfer,
+        })
     }
 
-    /// Sends SIGKILL to the leader.
+    /// Injects the fault into the leader at `slot`.
     ///
     /// # Errors
     ///
-    /// Fails if no leader is known or its process has exited.
-    pub async fn kill_leader(
-        &self,
-        clients: &[Client],
-        stats: &Stats,
-        progress: &Progress,
-    ) -> Result<Killed, String> {
-        let deadline = Instant::now() + LEADER_TIMEOUT;
-        let slot = loop {
-            match leader(clients) {
-                Some(slot) => break slot,
-                None if Instant::now() > deadline => {
-                    return Err(format!(
-                        "--chaos: found no leader to kill within {LEADER_TIMEOUT:?}"
-                    ));
-                }
-                None => sleep(POLL_INTERVAL).await,
-            }
+    /// Fails if the leader's process has exited or the transfer is rejected.
+    pub async fn inject(&mut self, slot: usize) -> Result<Injected, String> {
+        let (fault, at_ns) = (self.fault, now_ns());
+        let result = match fault {
+            Fault::Kill => self.signal(slot, Signal::KILL),
+            Fault::Freeze => self.signal(slot, Signal::STOP),
+            Fault::Transfer => self.transfer((slot + 1) % self.nodes.len()).await,
         };
-        let (pid, process) = self
-            .0
-            .get(slot)
-            .ok_or("cannot kill the leader: no process ID is known for that node")?;
-        progress.print(&format!("Killing the leader: slot {slot}, pid {pid}."));
-        let at_ns = now_ns();
-        stats.killed(at_ns);
-        pidfd_send_signal(process, Signal::KILL)
-            .map_err(|error| format!("cannot kill the leader (pid {pid}): {error}"))?;
-        Ok(Killed { slot, at_ns })
+        result.map_err(|error| format!("cannot inject the fault into slot {slot}: {error}"))?;
+        Ok(Injected { fault, slot, at_ns })
     }
-}
 
-impl Killed {
-    /// Prints a message once a new leader grants locks.
-    pub async fn announce_recovery(&self, clients: &[Client], stats: &Stats, progress: &Progress) {
-        let deadline = Instant::now() + RECOVERY_TIMEOUT;
-        let mut next = None;
-        while Instant::now() < deadline {
-            if next.is_none() {
-                let leader = leader(clients).filter(|slot| *slot != self.slot);
-                next = leader.map(|slot| (slot, now_ns()));
-            }
-            // Count only a grant received after the new leader became known. Earlier grants may
-            // have come from the old leader.
-            if let (Some((slot, since_ns)), Some(gaps)) = (next, stats.gaps_since_kill())
-                && gaps.last_ns > since_ns
-            {
-                let gap_ms = millis(gaps.longest_ns.1);
-                progress.print(&format!(
-                    "Slot {slot} is the new leader. Grants paused for {gap_ms:.0} ms."
-                ));
-                return;
-            }
-            sleep(POLL_INTERVAL).await;
+    fn signal(&self, slot: usize, signal: Signal) -> io::Result<()> {
+        let process = self.nodes.get(slot);
+        let process = process.ok_or_else(|| io::Error::other("its process ID is unknown"))?;
+        Ok(pidfd_send_signal(process, signal)?)
+    }
+
+    async fn transfer(&mut self, to: usize) -> io::Result<()> {
+        let mut command = self.transfer.take().ok_or(io::ErrorKind::Unsupported)?;
+        command.arg(format!("--to={to}"));
+        let output = tokio::task::spawn_blocking(move || command.output()).await??;
+        match output.status.success() {
+            true => Ok(()),
+            false => Err(io::Error::other(
+                String::from_utf8_lossy(&output.stderr).trim(),
+            )),
         }
-        progress.print(&format!(
-            "No new leader granted a lock within {RECOVERY_TIMEOUT:?}."
-        ));
     }
 }
 
-/// The leader's slot, according to the first client that knows it.
-#[must_use]
-pub fn leader(clients: &[Client]) -> Option<usize> {
-    clients.iter().find_map(|client| {
-        let mut links = client.links().into_iter();
-        let leading = links.find(|link| link.is_leader && link.problem.is_none());
-        leading?.slot.map(usize::from)
-    })
+impl Drop for Chaos {
+    fn drop(&mut self) {
+        if self.fault == Fault::Freeze {
+            for process in &self.nodes {
+                let _ = pidfd_send_signal(process, Signal::CONT);
+            }
+        }
+    }
+}
+
+/// Waits until a client knows a leader other than `except`, and returns its slot.
+///
+/// # Errors
+///
+/// Fails after 30 seconds.
+pub async fn leader(clients: &[Client], except: Option<usize>) -> Result<usize, String> {
+    let deadline = Instant::now() + LEADER_TIMEOUT;
+    while Instant::now() < deadline {
+        let found = clients
+            .iter()
+            .flat_map(Client::links)
+            .filter(|link| link.is_leader && link.problem.is_none())
+            .filter_map(|link| link.slot.map(usize::from))
+            .find(|&slot| Some(slot) != except);
+        match found {
+            Some(slot) => return Ok(slot),
+            None => sleep(POLL_INTERVAL).await,
+        }
+    }
+    Err(format!("no leader was elected within {LEADER_TIMEOUT:?}"))
 }

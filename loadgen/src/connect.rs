@@ -5,16 +5,15 @@ use std::time::Duration;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use ticketing_client::limits::{MAX_PENDING_MAX, SINGLE_CONNECTIONS};
 use ticketing_client::{
-    AcquireError, AcquireOptions, Builder, Client, NotAcquired, Released, Ticket, TicketSet,
-    Unknown,
+    AcquireError, AcquireOptions, Builder, Client, ConfigError, ConfigFile, NotAcquired,
+    QueuePosition, Released, Ticket, TicketSet, Unknown,
 };
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::args::Common;
 use crate::clock::now_ns;
-use crate::engine::{Failure, Grant, LockClient, Outcome, Params};
+use crate::engine::{Failure, Grant, LockClient, Outcome, Params, Queued};
 
-const TOKEN_VARIABLE: &str = "TICKETING_CLIENT_TOKEN";
 /// File descriptors needed in addition to the connections.
 pub const FILES_RESERVED: u64 = 64;
 const FIRST_CONNECTION_TIMEOUT: Duration = Duration::from_secs(15);
@@ -37,19 +36,43 @@ pub struct Target {
     pub tls_ca: Option<std::path::PathBuf>,
     /// Whether `TICKETING_CLIENT_TOKEN` overrides `token_file`.
     pub reads_environment: bool,
+    /// Whether an acquire that gets no reply fails instead of resuming.
+    pub no_resume: bool,
+}
+
+impl From<ConfigFile> for Target {
+    fn from(file: ConfigFile) -> Self {
+        Self {
+            addresses: file.connect,
+            identity: file.identity,
+            token_file: file.token_file,
+            tls_ca: file.tls_ca,
+            reads_environment: false,
+            no_resume: file.resume == Some(false),
+        }
+    }
 }
 
 impl Target {
     /// The target given on the command line.
-    #[must_use]
-    pub fn from_args(common: &Common) -> Self {
-        Self {
-            addresses: common.connect.clone(),
-            identity: common.identity.clone(),
-            token_file: common.token_file.clone(),
-            tls_ca: common.tls_ca.clone(),
-            reads_environment: true,
-        }
+    ///
+    /// # Errors
+    /// Fails if the `--config` file is invalid.
+    pub fn from_args(common: &Common) -> Result<Self, String> {
+        let file = match &common.config {
+            Some(path) => ConfigFile::load(path).map_err(|error| error.to_string())?,
+            None => ConfigFile {
+                connect: common.connect.clone(),
+                identity: common.identity.clone(),
+                token_file: common.token_file.clone(),
+                tls_ca: common.tls_ca.clone(),
+                resume: None,
+            },
+        };
+        let mut target = Self::from(file);
+        target.reads_environment = true;
+        target.no_resume |= common.no_resume;
+        Ok(target)
     }
 
     /// Returns how many connections each client should open, for a total of about `connections`.
@@ -79,7 +102,8 @@ impl Target {
         for batch in shares.chunks(CONNECT_BATCH) {
             let from = clients.len();
             for share in batch {
-                let builder = self.builder()?.max_pending(MAX_PENDING_MAX);
+                let builder = self.builder().map_err(|error| error.to_string())?;
+                let builder = builder.max_pending(MAX_PENDING_MAX);
                 let builder = match share {
                     1 => builder.one_connection(),
                     _ => builder,
@@ -98,29 +122,22 @@ impl Target {
         Ok(clients)
     }
 
-    fn builder(&self) -> Result<Builder, String> {
-        let builder = match (&self.addresses[..], &self.identity) {
-            (addresses, Some(identity)) => Client::cluster(addresses.iter().cloned(), identity),
-            ([address], None) => Client::single(address),
-            (addresses, None) => {
-                return Err(format!(
-                    "connecting to {} addresses requires --identity; get it from `ticketing \
-                     cluster fingerprint`",
-                    addresses.len()
-                ));
-            }
+    /// A client builder for this target.
+    ///
+    /// # Errors
+    /// Fails if there are several addresses but no identity.
+    pub fn builder(&self) -> Result<Builder, ConfigError> {
+        let file = ConfigFile {
+            connect: self.addresses.clone(),
+            identity: self.identity.clone(),
+            token_file: self.token_file.clone(),
+            tls_ca: self.tls_ca.clone(),
+            resume: Some(!self.no_resume),
         };
-        let in_environment = std::env::var(TOKEN_VARIABLE).ok();
-        let in_environment = in_environment.filter(|it| self.reads_environment && !it.is_empty());
-        let builder = match (in_environment, &self.token_file) {
-            (Some(token), _) => builder.token(token.trim_end_matches('\n')),
-            (None, Some(file)) => builder.token_file(file),
-            (None, None) => builder,
-        };
-        Ok(match &self.tls_ca {
-            Some(file) => builder.tls_ca_file(file),
-            None => builder,
-        })
+        match self.reads_environment {
+            true => Ok(file.builder()?.token_from_env()),
+            false => file.builder(),
+        }
     }
 }
 
@@ -136,22 +153,43 @@ impl LockClient for Client {
     type Lock = Held<Ticket, TicketSet>;
 
     async fn acquire(&self, keys: &[u32], params: &Params) -> Result<Grant<Self::Lock>, Failure> {
-        let (wait, lease, min_work) = (params.wait, params.lease, params.min_work);
-        let result = if let [key] = keys {
-            let ticket = self.acquire(
-                params.key_name(*key),
-                AcquireOptions::lease(lease).wait(wait).min_work(min_work),
-            );
-            ticket.await.map(Held::Key)
-        } else {
-            let names: Vec<_> = keys.iter().map(|key| params.key_name(*key)).collect();
-            let set = self.acquire_set(
-                &names,
-                AcquireOptions::lease(lease).wait(wait).min_work(min_work),
-            );
-            set.await.map(Held::Set)
+        let options = AcquireOptions::lease(params.lease)
+            .wait(params.wait)
+            .min_work(params.min_work);
+        let (mut first_ns, mut last_ns, mut queued_attempt) = (None, 0, 0);
+        let on_queued = |position: QueuePosition| {
+            (last_ns, queued_attempt) = (now_ns(), position.attempt);
+            first_ns.get_or_insert(last_ns);
         };
-        let lock = result.map_err(|error| Failure::new(classify(&error), error))?;
+        let result = match *keys {
+            [key] if params.reports_queued => {
+                let ticket = self.acquire_with_position(params.key_name(key), options, on_queued);
+                ticket.await.map(Held::Key)
+            }
+            [key] => self
+                .acquire(params.key_name(key), options)
+                .await
+                .map(Held::Key),
+            _ => {
+                let names: Vec<_> = keys.iter().map(|key| params.key_name(*key)).collect();
+                self.acquire_set(&names, options).await.map(Held::Set)
+            }
+        };
+        let queued = first_ns.map(|first_ns| {
+            let is_last_attempt = match &result {
+                Ok(Held::Key(ticket)) => ticket.attempts() == queued_attempt,
+                // An error does not name its attempt.
+                _ => self.stats().resumed == 0,
+            };
+            Queued {
+                first_ns,
+                last_attempt_ns: is_last_attempt.then_some(last_ns),
+            }
+        });
+        let lock = result.map_err(|error| Failure {
+            queued,
+            ..Failure::new(classify(&error), error)
+        })?;
         // Read the clock before `time_left`, so that a pause between the two calls cannot make the
         // lease appear to end later than it does.
         let now_ns = now_ns();
@@ -163,6 +201,7 @@ impl LockClient for Client {
             lock,
             token: Some(token),
             valid_until_ns: Some(now_ns + lease_left.as_nanos() as u64),
+            queued,
         })
     }
 
@@ -171,7 +210,7 @@ impl LockClient for Client {
             Held::Key(ticket) => ticket.release().await,
             Held::Set(set) => set.release().await,
         };
-        Ok(result.map_err(|error| Failure::new(Outcome::Unknown, error))? == Released::Released)
+        Ok(result.map_err(|error| Failure::new(Outcome::Unknown, error))? != Released::NotCurrent)
     }
 }
 
@@ -236,9 +275,7 @@ mod tests {
         let target = |addresses: &[&str], identity: Option<&str>| Target {
             addresses: addresses.iter().map(|it| (*it).to_owned()).collect(),
             identity: identity.map(str::to_owned),
-            token_file: None,
-            tls_ca: None,
-            reads_environment: false,
+            ..Target::default()
         };
         let single = target(&["a"], None);
         assert_eq!(single.shares(None), [2]);

@@ -22,7 +22,7 @@ pub trait LockClient: Send + Sync + 'static {
         params: &Params,
     ) -> impl Future<Output = Result<Grant<Self::Lock>, Failure>> + Send;
 
-    /// Releases a lock and returns whether it was still held.
+    /// Releases a lock. Returns false only if the lock was certainly lost before this call.
     fn release(&self, lock: Self::Lock) -> impl Future<Output = Result<bool, Failure>> + Send;
 }
 
@@ -59,6 +59,8 @@ pub struct Params {
     /// Whether a task yields while holding its lock, so that two holders can be detected even when
     /// `hold` is zero.
     pub yields: bool,
+    /// Whether to fill in [`Op::queued`], which costs a wake-up per waiter.
+    pub reports_queued: bool,
     /// The pause after a failed acquire in a closed loop.
     pub retry_delay: Duration,
 }
@@ -71,6 +73,15 @@ impl Params {
     }
 }
 
+/// When the Queued replies of an acquire arrived.
+#[derive(Clone, Copy, Debug)]
+pub struct Queued {
+    /// The first reply, which fixed the acquire's position.
+    pub first_ns: u64,
+    /// The reply to the acquire's last attempt, if that attempt got one.
+    pub last_attempt_ns: Option<u64>,
+}
+
 /// A successful acquire.
 pub struct Grant<L> {
     /// The handle to release.
@@ -79,6 +90,8 @@ pub struct Grant<L> {
     pub token: Option<u64>,
     /// The earliest monotonic time at which the lease can expire, if known.
     pub valid_until_ns: Option<u64>,
+    /// When the server confirmed that the acquire was waiting, if it did.
+    pub queued: Option<Queued>,
 }
 
 impl<L> Grant<L> {
@@ -88,6 +101,7 @@ impl<L> Grant<L> {
             lock,
             token: None,
             valid_until_ns: None,
+            queued: None,
         }
     }
 }
@@ -99,6 +113,8 @@ pub struct Failure {
     pub outcome: Outcome,
     /// The client's error message.
     pub message: String,
+    /// When the server confirmed that the acquire was waiting, if it did.
+    pub queued: Option<Queued>,
 }
 
 impl Failure {
@@ -107,6 +123,7 @@ impl Failure {
         Self {
             outcome,
             message: error.to_string(),
+            queued: None,
         }
     }
 }
@@ -177,6 +194,8 @@ pub struct Op {
     pub scheduled_ns: u64,
     /// When the acquire was sent.
     pub sent_ns: u64,
+    /// When the server confirmed that the acquire was waiting, if it did.
+    pub queued: Option<Queued>,
     /// When the acquire completed.
     pub replied_ns: u64,
     /// The earliest time at which the lease can expire.
@@ -292,6 +311,7 @@ impl<C: LockClient, O: Observer> Engine<C, O> {
         op.replied_ns = now_ns();
         match result {
             Ok(grant) => {
+                op.queued = grant.queued;
                 (op.outcome, op.token) = (Outcome::Granted, grant.token);
                 op.valid_until_ns = grant.valid_until_ns.unwrap_or(u64::MAX);
                 observer.replied(pending, &op);
@@ -311,6 +331,7 @@ impl<C: LockClient, O: Observer> Engine<C, O> {
                 op.done_ns = now_ns();
             }
             Err(failure) => {
+                op.queued = failure.queued;
                 (op.outcome, op.error) = (failure.outcome, failure.message);
                 observer.replied(pending, &op);
             }

@@ -96,8 +96,13 @@ fn figures(report: &Report, page: &mut String) {
     if let Some(sale) = &report.sale {
         figures.insert(0, (sale.oversold.to_string(), "seats sold twice"));
     }
-    if let Some(failover) = &report.failover {
-        figures.push((format!("{:.0} ms", failover.gap_ms), "failover gap"));
+    if report.failover.is_some() {
+        let queues = &report.queues;
+        figures.push((
+            format!("{:.0} ms", queues.longest_stall_ms),
+            "longest stall of a key",
+        ));
+        figures.push((queues.failed_calls.to_string(), "failed calls"));
     }
     let _ = writeln!(page, "<div class=\"figures\">");
     for (figure, label) in figures {
@@ -124,14 +129,11 @@ fn steps(report: &Report) -> impl Iterator<Item = (f64, Option<&Latencies>)> {
 }
 
 fn marks(report: &Report) -> Vec<Mark> {
-    let killed = report.failover.iter().map(|failover| {
+    let faults = report.failover.iter().map(|failover| {
         let at_s = (failover.at_unix_ms as f64 - report.began_unix_ms as f64) / 1e3;
-        Mark::new(
-            at_s,
-            format!("leader killed, {:.0} ms gap", failover.gap_ms),
-        )
+        Mark::new(at_s, failover.fault.name())
     });
-    killed.collect()
+    faults.collect()
 }
 
 fn rate(report: &Report) -> LinePlot {

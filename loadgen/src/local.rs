@@ -15,6 +15,7 @@ use std::time::{Duration, Instant};
 use rustix::process::{Pid, Signal, kill_process};
 use serde_json::Value;
 use tempfile::TempDir;
+use ticketing_client::ConfigFile;
 
 use crate::connect::Target;
 
@@ -127,14 +128,9 @@ impl Launcher {
                 stderr.trim()
             )));
         }
-        let cluster: Value = serde_json::from_slice(&fs::read(root.join("cluster.json"))?)?;
         service.admin_addresses = by_purpose[2].to_vec();
-        service.target = Target {
-            addresses: by_purpose[0].iter().map(ToString::to_string).collect(),
-            identity: cluster["identity_fingerprint"].as_str().map(str::to_owned),
-            token_file: Some(root.join("slot-0/client.token")),
-            ..Target::default()
-        };
+        let config = ConfigFile::load(root.join("client.toml"));
+        service.target = config.map_err(Error::other)?.into();
         let durability = format!("durability = \"{}\"", self.durability);
         for slot in 0..NODES {
             let config = root.join(format!("slot-{slot}/ticketing.toml"));
@@ -149,6 +145,20 @@ impl Launcher {
             false => service.leader().map(Ok),
         })??;
         Ok(service)
+    }
+
+    /// A `transfer-leader` command for `cluster`, without the `--to` argument.
+    ///
+    /// # Errors
+    ///
+    /// Fails if the admin token cannot be read.
+    pub fn transfer_command(&self, cluster: &LocalService) -> Result<Command> {
+        let token = fs::read_to_string(cluster.dir().join("cluster/slot-0/admin.token"))?;
+        let admins = Vec::from_iter(cluster.admin_addresses.iter().map(ToString::to_string));
+        let mut command = self.command();
+        command.args(["transfer-leader", "--admin", &admins.join(",")]);
+        command.env("TICKETING_ADMIN_TOKEN", token.trim_end());
+        Ok(command)
     }
 
     fn command(&self) -> Command {

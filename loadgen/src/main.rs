@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use ticketing_diagnostics::{flush, parse_args, report_fatal};
 use ticketing_loadgen::args::{Cli, Command, Output, Scenario};
-use ticketing_loadgen::chaos::NodeProcesses;
+use ticketing_loadgen::chaos::Chaos;
 use ticketing_loadgen::connect::{Target, raise_file_limit};
 use ticketing_loadgen::history::{Header, VERSION, Writer};
 use ticketing_loadgen::local::{Launcher, LocalService, NODES};
@@ -47,14 +47,17 @@ fn main() -> ExitCode {
 /// Runs the scenario and returns whether it was free of violations.
 fn run_scenario(scenario: &Scenario) -> Result<bool, (u8, String)> {
     let common = scenario.common();
-    common.check().map_err(|reason| (BAD_USAGE, reason))?;
+    let target = Target::from_args(common).map_err(|reason| (BAD_USAGE, reason))?;
+    common
+        .check(target.addresses.len())
+        .map_err(|reason| (BAD_USAGE, reason))?;
     let failed = |reason: String| (FAILED, reason);
     let runtime = tokio::runtime::Runtime::new().map_err(|error| failed(error.to_string()))?;
     let progress = Progress::default();
     let done = runtime.block_on(async {
         let signals = Signals::listen().map_err(|error| error.to_string())?;
         tokio::select! {
-            report = run_against_target(scenario, &progress, &signals) => report,
+            report = run_against_target(scenario, target, &progress, &signals) => report,
             () = signals.wait_for(2) => Err("interrupted twice; exiting without a report".to_owned()),
         }
     });
@@ -63,11 +66,11 @@ fn run_scenario(scenario: &Scenario) -> Result<bool, (u8, String)> {
     runtime.shutdown_timeout(SHUTDOWN_TIMEOUT);
     let report = done.map_err(failed)?;
     write_report(&report, &common.output).map_err(failed)?;
-    let gap_ms = report.failover.as_ref().map_or(0.0, |it| it.gap_ms);
-    if let Some(max_ms) = common.gap_at_most
-        && gap_ms > max_ms as f64
+    let stall_ms = report.queues.longest_stall_ms;
+    if let Some(max_ms) = common.stall_at_most
+        && stall_ms > max_ms as f64
     {
-        let reason = format!("the failover gap was {gap_ms:.0} ms, but --gap-at-most is {max_ms}");
+        let reason = format!("a key stalled for {stall_ms:.0} ms, but --stall-at-most is {max_ms}");
         return Err(failed(reason));
     }
     Ok(report.violations == 0)
@@ -76,16 +79,17 @@ fn run_scenario(scenario: &Scenario) -> Result<bool, (u8, String)> {
 /// Runs the scenario, starting and stopping a local cluster if requested.
 async fn run_against_target(
     scenario: &Scenario,
+    mut target: Target,
     progress: &Progress,
     signals: &Signals,
 ) -> Result<Report, String> {
     let common = scenario.common();
-    let mut target = Target::from_args(common);
     let mut service = Service {
-        nodes: common.connect.len(),
+        nodes: target.addresses.len(),
         ..Service::default()
     };
     let mut pids = common.pids.clone();
+    let mut transfer = None;
     let cluster = match &common.local_cluster {
         None => None,
         Some(binary) => {
@@ -100,15 +104,20 @@ async fn run_against_target(
             let starting = tokio::task::spawn_blocking(move || launcher.cluster());
             let cluster = starting.await.map_err(|error| error.to_string())?;
             let cluster = cluster.map_err(|error| error.to_string())?;
-            target = cluster.target.clone();
+            target = Target {
+                no_resume: common.no_resume,
+                ..cluster.target.clone()
+            };
+            let command = Launcher::new(binary).transfer_command(&cluster);
+            transfer = Some(command.map_err(|error| error.to_string())?);
             pids = cluster.pids();
             service = describe(&cluster, progress);
             Some(cluster)
         }
     };
-    let nodes = common
+    let chaos = common
         .chaos
-        .then(|| NodeProcesses::open(&pids))
+        .map(|fault| Chaos::new(fault, &pids, transfer))
         .transpose()?;
     let history = common
         .history
@@ -118,7 +127,7 @@ async fn run_against_target(
     let done = run(
         scenario,
         &target,
-        nodes,
+        chaos,
         history.transpose()?,
         signals,
         progress,

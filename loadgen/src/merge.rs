@@ -110,7 +110,8 @@ fn combine(reports: &[Report]) -> Result<Report, String> {
         // Use the smallest of the load generators' longest gaps. The service was not down as long
         // as any of them was getting grants.
         all.longest_gap_ms = all.longest_gap_ms.min(report.longest_gap_ms);
-        all.unordered_s = all.unordered_s.max(report.unordered_s);
+        all.disturbed_s = all.disturbed_s.max(report.disturbed_s);
+        all.queues.merge(&report.queues);
         all.failover = all.failover.or_else(|| report.failover.clone());
         all.sale = match (all.sale.take(), &report.sale) {
             (Some(one), Some(other)) => Some(one.with(other)),
@@ -193,7 +194,8 @@ mod tests {
             outcomes: [("granted".to_owned(), rates.iter().sum())].into(),
             longest_gap_ms: 3.0,
             disconnected: 1,
-            unordered_s: 0.0,
+            disturbed_s: 0.0,
+            queues: Default::default(),
             failover: None,
             sale: None,
             violations: 0,

@@ -7,6 +7,8 @@ use std::path::PathBuf;
 use procfs::Current;
 use serde::{Deserialize, Serialize};
 
+use crate::chaos::Fault;
+use crate::checker::QueueSummary;
 use crate::clock::{millis, seconds};
 use crate::latency::Latencies;
 use crate::run::RunResult;
@@ -14,9 +16,7 @@ use crate::sale::SaleResult;
 use crate::stats::Timeline;
 
 /// The version of the JSON format.
-pub const VERSION: u32 = 2;
-
-const FIFO_CHECK: &str = "FIFO order";
+pub const VERSION: u32 = 3;
 
 fn command() -> String {
     let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
@@ -56,9 +56,11 @@ pub struct Report {
     pub longest_gap_ms: f64,
     /// Connections that were lost.
     pub disconnected: u64,
-    /// Seconds during which FIFO order was not checked, because of a disconnect or a client stall.
-    pub unordered_s: f64,
-    /// The effect of `--chaos`.
+    /// Seconds during which late replies were excused by a disconnect or a client stall.
+    pub disturbed_s: f64,
+    /// Stalls, failed calls and order. The counts include the warm-up.
+    pub queues: QueueSummary,
+    /// The fault injected by `--chaos`.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub failover: Option<Failover>,
     /// The result of the `sale` scenario.
@@ -106,23 +108,15 @@ pub struct Service {
     pub shards: Option<u64>,
 }
 
-/// The effect of killing the leader.
+/// An injected leader fault.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 pub struct Failover {
-    /// The slot of the leader that was killed.
+    /// The fault.
+    pub fault: Fault,
+    /// The slot of the old leader.
     pub slot: usize,
-    /// When the leader was killed.
+    /// When the fault was injected.
     pub at_unix_ms: u64,
-    /// The longest gap between grants after the kill.
-    pub gap_ms: f64,
-    /// When the longest gap between grants began.
-    pub gap_from_unix_ms: u64,
-    /// Acquires with an unknown outcome, over the whole run.
-    pub indeterminate: u64,
-    /// Keys blocked by an orphaned grant: one that committed but never reached its client.
-    pub orphaned_keys: u64,
-    /// The longest time that a key was blocked by a grant that never reached its client.
-    pub orphaned_longest_s: f64,
 }
 
 impl Machine {
@@ -194,17 +188,11 @@ impl Report {
         if oversold > 0 {
             examples.push(format!("oversold: {oversold} seats were sold twice"));
         }
-        let failover = result.killed.zip(totals.gaps_since_kill.as_ref());
-        let failover = failover.map(|(killed, gaps)| Failover {
-            slot: killed.slot,
-            at_unix_ms: unix_ms(killed.at_ns),
-            gap_ms: millis(gaps.longest_ns.1),
-            gap_from_unix_ms: unix_ms(gaps.longest_ns.0),
-            indeterminate: totals.outcomes.get("unknown").copied().unwrap_or(0),
-            orphaned_keys: result.orphaned.0,
-            orphaned_longest_s: seconds(result.orphaned.1),
+        let failover = result.injected.map(|injected| Failover {
+            fault: injected.fault,
+            slot: injected.slot,
+            at_unix_ms: unix_ms(injected.at_ns),
         });
-        let unordered_s = seconds(result.disturbed_ns);
         Self {
             version: VERSION,
             scenario: scenario.to_owned(),
@@ -221,7 +209,8 @@ impl Report {
             outcomes: totals.outcomes.clone(),
             longest_gap_ms: millis(totals.gaps.longest_ns.1),
             disconnected: result.disconnected,
-            unordered_s,
+            disturbed_s: seconds(result.disturbed_ns),
+            queues: result.queues,
             failover,
             sale: result.sale.clone(),
             violations: result.violations.count() + oversold,
@@ -229,15 +218,7 @@ impl Report {
             checked: vec![
                 "mutual exclusion".to_owned(),
                 "increasing and unique tokens".to_owned(),
-                match unordered_s {
-                    _ if !result.is_order_checked => {
-                        "NOT checked: FIFO order (requires --wait of 2 or more)".to_owned()
-                    }
-                    0.0 => FIFO_CHECK.to_owned(),
-                    skipped => format!(
-                        "{FIFO_CHECK} (except for {skipped:.1} s of reconnects or local stalls)"
-                    ),
-                },
+                "FIFO order".to_owned(),
                 "replies within the wait timeout".to_owned(),
                 "no early lease expiry".to_owned(),
             ],
@@ -293,19 +274,17 @@ impl Report {
         if self.violations > 0 {
             return format!("FAILED: {} violations.", self.violations);
         }
-        let is_order_checked = self.checked.iter().any(|name| name.starts_with(FIFO_CHECK));
-        let summary = match (&self.sale, is_order_checked) {
-            (Some(_), true) => {
+        let summary = match (&self.sale, self.queues.late) {
+            (Some(_), 0) => {
                 "No violations: no seat was sold twice, and buyers were served in order"
             }
-            (Some(_), false) => "No violations: no seat was sold twice",
-            (None, true) => "No violations",
-            (None, false) => "No violations (FIFO order was not checked)",
+            (Some(_), _) => "No violations: no seat was sold twice",
+            (None, _) => "No violations",
         };
         match &self.failover {
-            Some(failover) => format!(
-                "{summary}. Failover paused grants for {:.0} ms.",
-                failover.gap_ms
+            Some(_) => format!(
+                "{summary}. The longest stall was {:.0} ms, and {} calls failed.",
+                self.queues.longest_stall_ms, self.queues.failed_calls
             ),
             None => format!("{summary}."),
         }
@@ -319,7 +298,7 @@ impl Report {
         outcomes.join(", ")
     }
 
-    /// Lines that describe the sale and the failover, if any.
+    /// Lines that describe the sale, the fault and the wait queues.
     #[must_use]
     pub fn notes(&self) -> Vec<String> {
         let mut notes = Vec::new();
@@ -343,23 +322,12 @@ impl Report {
         }
         if let Some(failover) = &self.failover {
             notes.push(format!(
-                "failover: killed the leader (slot {}); grants paused for {:.0} ms",
-                failover.slot, failover.gap_ms
+                "fault: {} (slot {})",
+                failover.fault.name(),
+                failover.slot
             ));
-            if failover.indeterminate > 0 {
-                notes.push(format!(
-                    "  {} in-flight acquires got no reply, so their outcome is unknown",
-                    failover.indeterminate
-                ));
-            }
-            if failover.orphaned_keys > 0 {
-                notes.push(format!(
-                    "  {} keys were blocked for up to {:.1} s: their grants never reached a client, \
-                     so the leases had to expire",
-                    failover.orphaned_keys, failover.orphaned_longest_s
-                ));
-            }
         }
+        notes.push(format!("wait queues: {}", self.queues));
         notes
     }
 }

@@ -1,17 +1,17 @@
 //! Runs one scenario of the `loadgen` binary with the history checker and statistics attached.
 
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
 use ticketing_client::Client;
-use ticketing_client::limits::MAX_PENDING_MAX;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use crate::args::Scenario;
-use crate::chaos::{Killed, NodeProcesses};
-use crate::checker::{Disturbance, FIFO_WAIT_MIN_NS, HistoryChecker, Pending, Violations};
+use crate::chaos::{Chaos, Injected, leader};
+use crate::checker::{
+    Disturbance, HistoryChecker, Pending, QueueChecker, QueueSummary, Violations,
+};
 use crate::clock::{now_ns, unix_offset_ns};
 use crate::connect::{self, Target};
 use crate::engine::{Engine, Observer, Op, Outcome, Params, Release};
@@ -43,33 +43,30 @@ pub struct RunResult {
     pub connections: usize,
     /// Connections lost.
     pub disconnected: u64,
-    /// How long FIFO order went unchecked because of disconnects or load generator stalls.
+    /// How long reply times went unchecked because of disconnects or load generator stalls.
     pub disturbed_ns: u64,
-    /// Whether the wait timeout was long enough for the FIFO check.
-    pub is_order_checked: bool,
     /// Whether the run ended early.
     pub interrupted: bool,
     /// The result of the `sale` scenario.
     pub sale: Option<SaleResult>,
-    /// The leader killed by `--chaos`.
-    pub killed: Option<Killed>,
-    /// The number of keys blocked by a grant that never reached its client, and the longest
-    /// blockage in nanoseconds.
-    pub orphaned: (u64, u64),
+    /// The fault injected by `--chaos`.
+    pub injected: Option<Injected>,
+    /// Stalls, failed calls and order.
+    pub queues: QueueSummary,
     /// The violations found.
     pub violations: Violations,
 }
 
-/// Runs the scenario until it ends or is interrupted. If `nodes` is given, kills the leader halfway.
+/// Runs the scenario until it ends or is interrupted. Injects `chaos` halfway.
 ///
 /// # Errors
 ///
-/// Fails if no server is reachable, the service cannot sustain the request rate, or the leader
-/// cannot be killed. Safety violations are returned in the result, not as errors.
+/// Fails if no server is reachable, the service cannot sustain the request rate, or the fault
+/// cannot be injected. Safety violations are returned in the result, not as errors.
 pub async fn run(
     scenario: &Scenario,
     target: &Target,
-    nodes: Option<NodeProcesses>,
+    mut chaos: Option<Chaos>,
     history: Option<Writer>,
     signals: &Signals,
     progress: &Progress,
@@ -99,11 +96,12 @@ pub async fn run(
         wait: common.wait(),
         lease: common.lease(),
         hold: common.hold(),
+        reports_queued: true,
         ..Params::default()
     };
     let monitor = Monitor {
         wait_ns: params.wait.as_nanos() as u64,
-        in_flight: clients.iter().map(|_| AtomicUsize::new(0)).collect(),
+        queues: QueueChecker::new(params.wait),
         stats: Stats::new((at(from), at(until)), unix_offset_ns),
         checker: HistoryChecker::default(),
         history,
@@ -111,16 +109,23 @@ pub async fn run(
     };
     let engine = Engine::new(clients.clone(), params, monitor);
     let monitor = &engine.observer;
-    let Monitor { stats, checker, .. } = monitor;
+    let Monitor {
+        stats,
+        checker,
+        queues,
+        ..
+    } = monitor;
+    queues.measure_stalls_from(at(from));
 
     let load = async {
         let running = match (scenario, &inventory) {
             (&Scenario::Steady { rate, keys, .. }, _) => {
                 workloads::steady(&engine, start_ns, rate, keys).await?
             }
-            (&Scenario::HotKey { tasks, .. }, _) => {
-                engine.closed_loop(tasks as usize, |_, _| Some(vec![0]))
-            }
+            (&Scenario::HotKey { tasks, keys, .. }, _) => engine
+                .closed_loop(tasks as usize, move |task, iteration| {
+                    Some(vec![((task + iteration) % keys as usize) as u32])
+                }),
             (&Scenario::Uncontended { tasks, .. }, _) => {
                 engine.closed_loop(tasks as usize, |task, _| Some(vec![task as u32]))
             }
@@ -136,18 +141,25 @@ pub async fn run(
         };
         drain(running, signals, stats).await
     };
-    let chaos = async {
-        let Some(nodes) = nodes else { return Ok(None) };
+    let fault = async {
+        let Some(chaos) = &mut chaos else {
+            return Ok(None);
+        };
         engine.sleep_until(at(from + duration / 2)).await;
         if engine.is_stopping() {
             return Ok(None);
         }
-        let killed = nodes.kill_leader(&clients, stats, progress).await?;
+        let slot = leader(&clients, None).await?;
+        let injected = chaos.inject(slot).await?;
+        progress.print(&format!("Slot {slot}: {}.", injected.fault.name()));
         tokio::select! {
-            () = killed.announce_recovery(&clients, stats, progress) => {}
+            next = leader(&clients, Some(slot)) => progress.print(&match next {
+                Ok(next) => format!("Slot {next} is the new leader."),
+                Err(error) => format!("Warning: {error}."),
+            }),
             () = signals.wait_for(1) => {}
         }
-        Ok(Some(killed))
+        Ok(Some(injected))
     };
     let stop = async {
         tokio::select! {
@@ -164,8 +176,8 @@ pub async fn run(
     };
     let status = || inventory.as_ref().map(|inventory| inventory.status());
     let display = progress.show(stats, from + duration, status);
-    let ((), killed) = tokio::select! {
-        result = async { tokio::try_join!(load, chaos) } => result?,
+    let ((), injected) = tokio::select! {
+        result = async { tokio::try_join!(load, fault) } => result?,
         _ = async { tokio::join!(stop, poll, display) } => unreachable!("polling never ends"),
     };
     progress.done();
@@ -177,12 +189,11 @@ pub async fn run(
         connections,
         disconnected: clients.iter().map(|it| it.stats().disconnected).sum(),
         disturbed_ns: checker.disturbed_ns(),
-        is_order_checked: monitor.wait_ns > FIFO_WAIT_MIN_NS,
         interrupted: signals.received() || (inventory.is_some() && engine.is_stopping()),
         sale: inventory.map(|inventory| inventory.result()),
-        killed,
-        orphaned: checker.orphaned(),
-        violations: checker.violations(),
+        injected,
+        queues: queues.summary(),
+        violations: checker.violations().with(queues.violations()),
     };
     connect::close(clients, CLOSE_TIMEOUT).await;
     Ok(result)
@@ -212,8 +223,7 @@ async fn drain(mut running: JoinSet<()>, signals: &Signals, stats: &Stats) -> Re
 /// Feeds operations to the checker, the statistics and the history file.
 struct Monitor {
     wait_ns: u64,
-    /// Pending acquires per client.
-    in_flight: Vec<AtomicUsize>,
+    queues: QueueChecker,
     stats: Stats,
     checker: HistoryChecker,
     history: Option<Writer>,
@@ -237,9 +247,7 @@ impl Monitor {
         if count != last_count {
             checker.disturbed(last_ns, now_ns, Disturbance::Disconnected);
         }
-        if let Some(recovered_ns) = self.stats.recovered() {
-            checker.recovered(recovered_ns);
-        }
+        self.queues.prune(now_ns);
         checker.settle(now_ns);
     }
 
@@ -257,28 +265,24 @@ impl Monitor {
         let written = self.history.iter().try_for_each(Writer::finish);
         written.map_err(|error| format!("cannot write the --history file: {error}"))
     }
-
-    fn in_flight(&self, op: &Op) -> &AtomicUsize {
-        &self.in_flight[op.task % self.in_flight.len()]
-    }
 }
 
 impl Observer for Monitor {
-    type Pending = Pending;
+    type Pending = (u32, Pending);
 
-    fn requested(&self, op: &Op) -> Pending {
-        let is_sent_at_once = self.in_flight(op).fetch_add(1, Ordering::Relaxed) < MAX_PENDING_MAX;
-        self.checker
-            .requested(op.keys[0], op.sent_ns, self.wait_ns, is_sent_at_once)
+    fn requested(&self, op: &Op) -> Self::Pending {
+        let key = self.queues.requested(op);
+        (key, self.checker.requested(key, op.sent_ns, self.wait_ns))
     }
 
-    fn canceled(&self, pending: Pending) {
+    fn canceled(&self, (key, pending): Self::Pending) {
+        self.queues.canceled(key);
         self.checker.canceled(&pending);
     }
 
-    fn replied(&self, pending: Pending, op: &Op) {
+    fn replied(&self, (key, pending): Self::Pending, op: &Op) {
         let Self { checker, stats, .. } = self;
-        self.in_flight(op).fetch_sub(1, Ordering::Relaxed);
+        self.queues.replied(key, op);
         if let Some(token) = op.token {
             checker.granted(&pending, token, op.replied_ns, op.valid_until_ns);
             stats.granted(op.scheduled_ns, op.replied_ns);
@@ -295,9 +299,9 @@ impl Observer for Monitor {
 
     fn releasing(&self, op: &Op) {
         if let Some(token) = op.token {
-            self.checker
-                .releasing(op.keys[0], token, op.release_sent_ns);
+            self.checker.releasing(op.keys[0], token);
         }
+        self.queues.releasing(op);
         if let Some(history) = &self.history {
             history.add(op);
         }
@@ -305,18 +309,18 @@ impl Observer for Monitor {
 
     fn finished(&self, op: &Op) {
         if let (Release::NotCurrent, Some(token)) = (op.release, op.token) {
-            let (key, sent_ns) = (op.keys[0], op.release_sent_ns);
             self.checker
-                .release_rejected(key, token, sent_ns, op.done_ns, op.valid_until_ns);
+                .release_rejected(op.keys[0], token, op.done_ns, op.valid_until_ns);
         }
+        self.queues.finished(op);
         self.stats.done(op);
     }
 }
 
-/// Counts the events that may have cost a waiter its position in a wait queue.
+/// Counts the events that may have cost a request its reply.
 fn disruptions(clients: &[Client]) -> u64 {
     let stats = clients.iter().map(Client::stats);
     stats
-        .map(|it| it.disconnected + it.moved + it.errors + it.indeterminate)
+        .map(|it| it.disconnected + it.moved + it.errors + it.indeterminate + it.resumed)
         .sum()
 }

@@ -36,8 +36,6 @@ pub struct Totals {
     pub pairs: u64,
     /// Gaps between grants.
     pub gaps: GapTracker,
-    /// Gaps between grants since the leader was killed.
-    pub gaps_since_kill: Option<GapTracker>,
     /// Grants over time.
     pub timeline: Timeline,
     recent: Latencies,
@@ -84,9 +82,6 @@ impl Stats {
         let mut totals = self.locked();
         let elapsed_ns = now_ns.saturating_sub(scheduled_ns);
         totals.recent.add(elapsed_ns);
-        if let Some(gaps) = &mut totals.gaps_since_kill {
-            gaps.record(now_ns);
-        }
         let (from_ns, until_ns) = totals.measured_ns;
         if (from_ns..until_ns).contains(&now_ns) {
             totals.gaps.record(now_ns);
@@ -145,30 +140,9 @@ impl Stats {
         }
     }
 
-    /// Starts measuring the failover gap.
-    pub fn killed(&self, now_ns: u64) {
-        self.locked().gaps_since_kill = Some(GapTracker::since(now_ns));
-    }
-
-    /// Gaps between grants since the leader was killed.
-    #[must_use]
-    pub fn gaps_since_kill(&self) -> Option<GapTracker> {
-        self.locked().gaps_since_kill.clone()
-    }
-
-    /// The time of the first grant after the leader was killed.
-    #[must_use]
-    pub fn recovered(&self) -> Option<u64> {
-        self.locked().gaps_since_kill.as_ref()?.first_ns
-    }
-
     /// Stops measuring gaps between grants, because no new requests will be sent.
     pub fn end_of_demand(&self, now_ns: u64) {
-        let mut totals = self.locked();
-        totals.gaps.close(now_ns);
-        if let Some(gaps) = &mut totals.gaps_since_kill {
-            gaps.close(now_ns);
-        }
+        self.locked().gaps.close(now_ns);
     }
 
     /// Closes the measurement window if it is still open.
@@ -203,7 +177,6 @@ impl Stats {
 pub struct GapTracker {
     /// When tracking began.
     pub since_ns: u64,
-    first_ns: Option<u64>,
     /// The time of the latest grant.
     pub last_ns: u64,
     /// The start and length of the longest gap.
@@ -227,7 +200,6 @@ impl GapTracker {
     pub fn record(&mut self, now_ns: u64) {
         // Ignore grants from before tracking began, which a task may report late.
         if now_ns >= self.since_ns && !self.is_closed {
-            self.first_ns.get_or_insert(now_ns);
             self.advance(now_ns);
         }
     }

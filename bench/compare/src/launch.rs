@@ -56,6 +56,21 @@ pub fn start(system: System, data_root: &Path) -> Result<LocalService, Box<dyn E
     Ok(service)
 }
 
+/// The index of a cluster's leader.
+pub fn leader(family: Family, service: &LocalService) -> Option<usize> {
+    let (request, reply): (&[u8], _) = match family {
+        Family::Etcd => (
+            b"GET /metrics HTTP/1.0\r\n\r\n",
+            "\netcd_server_is_leader 1",
+        ),
+        Family::Zookeeper => (b"srvr", "Mode: leader"),
+        _ => return service.leader().map(|(slot, _)| slot),
+    };
+    let probe = Probe { request, reply };
+    let mut addrs = service.target.addresses.iter();
+    addrs.position(|addr| addr.parse().is_ok_and(|addr| probe.succeeds(addr)))
+}
+
 impl Probe {
     fn of(family: Family) -> Probe {
         let (request, reply): (&[u8], _) = match family {
@@ -77,7 +92,7 @@ impl Probe {
             stream.set_read_timeout(Some(PROBE_TIMEOUT))?;
             stream.write_all(self.request)?;
             let mut reply = Vec::new();
-            let mut part = [0; 1_024];
+            let mut part = [0; 65_536];
             while !String::from_utf8_lossy(&reply).contains(self.reply) {
                 match stream.read(&mut part)? {
                     0 => return Ok(false),

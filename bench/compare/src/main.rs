@@ -1,11 +1,9 @@
 //! Runs the same workloads against Ticketing and other lock services, interleaved in one run.
 
-mod floors;
-
 mod clients;
-
+mod failover;
+mod floors;
 mod launch;
-
 mod report;
 mod run;
 mod systems;
@@ -72,13 +70,17 @@ struct Compare {
         default_value = "etcd,zookeeper,redis,postgresql"
     )]
     only: Vec<Family>,
-    /// Workloads to run, comma-separated.
+    /// Workloads to run, comma-separated. Give no value to run none.
     #[arg(
         long,
+num_args = 0..,
         value_delimiter = ',',
         default_value = "contended,uncontended,hot-key"
     )]
     loads: Vec<Load>,
+    /// Leader faults for the failover table, comma-separated. Give no value to skip the table.
+    #[arg(long, num_args = 0.., value_delimiter = ',', default_value = "kill,freeze")]
+    faults: Vec<failover::Fault>,
     /// Number of rounds.
     #[arg(long, default_value_t = 3, default_value_if("quick", "true", "1"), value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
@@ -159,9 +161,15 @@ fn compare(args: &Compare) -> Result<ExitCode, Box<dyn Error>> {
     let awake = Awake::keep(!args.let_cores_sleep);
     let machine = describe(&args.data_root, &awake)?;
     let versions = versions(&args.server, &args.only)?;
-    let runs = run::rounds(args)?;
+    let (runs, failovers) = run::rounds(args)?;
     write_report(
-        &Report::new(machine, versions, args.window_ms as f64 / 1e3, runs),
+        &Report::new(
+            machine,
+            versions,
+            args.window_ms as f64 / 1e3,
+            runs,
+            failovers,
+        ),
         &args.output,
     )
 }
@@ -173,7 +181,9 @@ fn write_report(report: &Report, output: &Output) -> Result<ExitCode, Box<dyn Er
     if let Some(path) = &output.json {
         fs::write(path, serde_json::to_string_pretty(report)? + "\n")?;
     }
-    if let Some(path) = &output.plot {
+    if let Some(path) = &output.plot
+        && !report.runs.is_empty()
+    {
         fs::write(path, report.plot()?)?;
     }
     let failed = report

@@ -9,6 +9,7 @@ use ticketing_bench::measure::Measured;
 use ticketing_bench::median;
 use ticketing_loadgen::plot::{Axis, BarChart, PlotError, format_number};
 
+use crate::failover::{self, Failover};
 use crate::floors::{Ratio, evaluate};
 use crate::systems::{Load, System};
 
@@ -50,6 +51,7 @@ pub struct Report {
     pub versions: BTreeMap<String, String>,
     pub window_s: f64,
     pub runs: Vec<Run>,
+    pub failovers: Vec<Failover>,
     /// Recomputed from `runs` when reports are combined.
     #[serde(skip_deserializing)]
     pub ratios: Vec<Ratio>,
@@ -68,11 +70,13 @@ impl Report {
         versions: BTreeMap<String, String>,
         window_s: f64,
         runs: Vec<Run>,
+        failovers: Vec<Failover>,
     ) -> Report {
         Report {
             machine,
             versions,
             window_s,
+            failovers,
             ratios: evaluate(&runs),
             runs,
         }
@@ -95,6 +99,7 @@ impl Report {
                     run.round += rounds;
                     run
                 }));
+                all.failovers.extend(next.failovers);
                 Ok(Some(all))
             });
         let mut report = joined?.ok_or("no reports")?;
@@ -178,6 +183,10 @@ impl Display for Report {
         for (name, version) in &self.versions {
             writeln!(f, "{name}: {version}")?;
         }
+        failover::write_table(f, &self.failovers)?;
+        if self.runs.is_empty() {
+            return Ok(());
+        }
         let window = self.window_s;
         writeln!(f, "medians of {rounds} rounds of {window} s each\n")?;
         writeln!(
@@ -242,6 +251,7 @@ pub mod tests {
             machine: "here".to_owned(),
             versions: BTreeMap::new(),
             window_s: 1.0,
+            failovers: Vec::new(),
             ratios: evaluate(&runs),
             runs,
         }

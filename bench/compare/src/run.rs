@@ -8,11 +8,12 @@ use std::time::Duration;
 use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
 use ticketing_bench::Result;
 use ticketing_bench::handoff_limit::Limit;
-use ticketing_bench::measure::{Length, Measured};
+use ticketing_bench::measure::Length;
 use ticketing_bench::throughput::System::{Cluster, Single};
 use ticketing_loadgen::local::{Launcher, LocalService};
 use tokio::runtime::Builder;
 
+use crate::failover::{self, Failover, Fault};
 use crate::report::Run;
 use crate::systems::{Family, Load, PAIRINGS, System};
 use crate::{Compare, clients, launch};
@@ -21,22 +22,47 @@ use crate::{Compare, clients, launch};
 const SETTLE: Duration = Duration::from_secs(6);
 
 /// Runs all rounds, printing each measurement to stderr.
-pub fn rounds(args: &Compare) -> Result<Vec<Run>> {
+pub fn rounds(args: &Compare) -> Result<(Vec<Run>, Vec<Failover>)> {
     // Turn signals into errors, so that the data directories are removed.
     let interrupted = Arc::new(AtomicBool::new(false));
     for signal in [SIGHUP, SIGINT, SIGTERM] {
         signal_hook::flag::register(signal, Arc::clone(&interrupted))?;
     }
-    let mut runs = Vec::new();
+    let (mut runs, mut failovers) = (Vec::new(), Vec::new());
     for round in 1..=args.rounds {
         for (pairing, (ticketing, other)) in PAIRINGS.into_iter().enumerate() {
-            if args.only.contains(&other.family()) {
+            if args.only.contains(&other.family()) && !args.loads.is_empty() {
                 runs.extend(measure(args, round, pairing, ticketing, &interrupted)?);
                 runs.extend(measure(args, round, pairing, other, &interrupted)?);
             }
         }
+        for &fault in &args.faults {
+            for system in failover::SYSTEMS {
+                if system.family() == Family::Ticketing || args.only.contains(&system.family()) {
+                    failovers.push(measure_failover(args, round, system, fault, &interrupted)?);
+                }
+            }
+        }
     }
-    Ok(runs)
+    Ok((runs, failovers))
+}
+
+fn measure_failover(
+    args: &Compare,
+    round: u32,
+    system: System,
+    fault: Fault,
+    interrupted: &AtomicBool,
+) -> Result<Failover> {
+    let label = format!("round {round}, {}, {fault:?}", system.name());
+    rustix::fs::sync();
+    let mut service = start(args, system).map_err(|error| format!("{label}: {error}"))?;
+    service.drop_signal = rustix::process::Signal::KILL;
+    let run = failover::run(system, fault, &service);
+    let result = block_on(args.multi_thread, interrupted, run)
+        .map_err(|error| service.with_logs(format!("{label}: {error}")))?;
+    eprintln!("{label:<50} {}", result.queues);
+    Ok(result)
 }
 
 fn measure(
@@ -107,11 +133,11 @@ fn start(args: &Compare, system: System) -> Result<LocalService> {
 }
 
 /// Runs a client on a new runtime, so that its connections and background tasks end with it.
-fn block_on(
+fn block_on<T>(
     multi_thread: bool,
     interrupted: &AtomicBool,
-    run: impl Future<Output = Result<Measured>>,
-) -> Result<Measured> {
+    run: impl Future<Output = Result<T>>,
+) -> Result<T> {
     const HANG_TIMEOUT: Duration = Duration::from_secs(450);
     let mut builder = match multi_thread {
         true => Builder::new_multi_thread(),

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use clap::ValueEnum;
 use ticketing_loadgen::local::{Launcher, LocalService};
 
+use super::connections::Wire;
 use super::driver::{Driver, Shape};
 use super::report::{AxisReport, Event, Step, is_cliff};
 use crate::Result;
@@ -205,9 +206,14 @@ fn measure(axis: Axis, point: &Point, settings: &Settings) -> Result<Step> {
     launcher.durability = axis.durability();
     launcher.args.push(format!("--shards={}", point.shards));
     let mut server = launcher.single()?;
-    let mut step = Driver::start(server.target.addresses[0].parse()?, point.shape, SEED)
-        .and_then(|mut driver| sample(&mut driver, &server, settings.time, point.at as f64))
-        .map_err(|error| server.with_logs(format!("{} {}: {error}", point.at, axis.unit())))?;
+    let mut step = Driver::start(
+        server.target.addresses[0].parse()?,
+        point.shape,
+        Wire::V3,
+        SEED,
+    )
+    .and_then(|mut driver| sample(&mut driver, &server, settings.time, point.at as f64))
+    .map_err(|error| server.with_logs(format!("{} {}: {error}", point.at, axis.unit())))?;
     server.stop()?;
     step.reason = point.reason;
     Ok(step)
@@ -239,7 +245,12 @@ fn measure_log_age(settings: &Settings) -> Result<AxisReport> {
     let mut steps: Vec<Step> = Vec::new();
     let mut events = Vec::new();
     let mut server = settings.launcher.single()?;
-    let mut driver = Driver::start(server.target.addresses[0].parse()?, DEFAULT_SHAPE, SEED)?;
+    let mut driver = Driver::start(
+        server.target.addresses[0].parse()?,
+        DEFAULT_SHAPE,
+        Wire::V3,
+        SEED,
+    )?;
     let first = driver.highest_token();
     let mut measured = |driver: &mut Driver, server: &LocalService| -> Result<f64> {
         let at = million(driver.highest_token() - first);

@@ -6,18 +6,30 @@ use std::time::Duration;
 
 use mio::net::TcpStream;
 use mio::{Events, Interest, Poll, Token};
+use ticketing_protocol::extension::{
+    ClientId, ExtAcquire, ExtReply, ExtRequest, ParsedExtReply, Target, VERSION, parse_ext_reply,
+};
 use ticketing_protocol::handshake::{
     ACCEPTED, HELLO_LEN, ServerHello, client_auth, single_fingerprint,
 };
-use ticketing_protocol::limits::REPLY_FRAME_MAX;
-use ticketing_protocol::{ParsedReply, Reply, Request, parse_reply};
+use ticketing_protocol::limits::EXT_REPLY_FRAME_MAX;
+use ticketing_protocol::{Reply, Request};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 const READ_MAX: usize = 256 * 1024;
 const EVENTS_MAX: usize = 1_024;
 
+/// The protocol on the wire. Callers always use version 3 requests and replies.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Wire {
+    V3,
+    Extended,
+}
+
 /// Connections to a single node that requires no client token.
 pub struct Connections {
+    wire: Wire,
+    last_acquire_id: u64,
     poll: Poll,
     events: Events,
     connections: Vec<Connection>,
@@ -36,11 +48,11 @@ struct Connection {
 
 impl Connections {
     /// Opens and authenticates `count` connections.
-    pub fn connect(addr: SocketAddr, count: usize) -> io::Result<Self> {
+    pub fn connect(addr: SocketAddr, count: usize, wire: Wire) -> io::Result<Self> {
         let poll = Poll::new()?;
         let mut connections = Vec::with_capacity(count);
         for index in 0..count {
-            let mut stream = TcpStream::from_std(handshake(addr)?);
+            let mut stream = TcpStream::from_std(handshake(addr, wire)?);
             let interest = Interest::READABLE | Interest::WRITABLE;
             poll.registry()
                 .register(&mut stream, Token(index), interest)?;
@@ -52,12 +64,18 @@ impl Connections {
             });
         }
         Ok(Self {
+            wire,
+            last_acquire_id: 0,
             poll,
             events: Events::with_capacity(EVENTS_MAX),
             connections,
             dirty: Vec::new(),
-            scratch: vec![0; REPLY_FRAME_MAX + READ_MAX].into(),
+            scratch: vec![0; EXT_REPLY_FRAME_MAX + READ_MAX].into(),
         })
+    }
+
+    pub fn wire(&self) -> Wire {
+        self.wire
     }
 
     pub fn count(&self) -> usize {
@@ -67,7 +85,30 @@ impl Connections {
     /// Queues a request on one connection.
     pub fn send(&mut self, index: usize, request: &Request<'_>) {
         let connection = &mut self.connections[index];
-        request.encode(&mut connection.out);
+        match (self.wire, *request) {
+            (
+                Wire::Extended,
+                Request::Acquire {
+                    request_id,
+                    wait_s,
+                    lease_s,
+                    key,
+                },
+            ) => {
+                self.last_acquire_id += 1;
+                let acquire = ExtAcquire {
+                    request_id,
+                    acquire_id: self.last_acquire_id,
+                    attempt: 1,
+                    sequence: None,
+                    wait_ms: u32::from(wait_s) * 1_000,
+                    lease_s,
+                    target: Target::Key(key),
+                };
+                ExtRequest::Acquire(acquire).encode(&mut connection.out);
+            }
+            _ => request.encode(&mut connection.out),
+        }
         if !connection.is_dirty {
             connection.is_dirty = true;
             self.dirty.push(index);
@@ -132,13 +173,13 @@ impl Connections {
             let filled = kept + received;
             let mut rest = &self.scratch[..filled];
             loop {
-                match parse_reply(rest) {
-                    ParsedReply::Frame { reply, consumed } => {
-                        replies.push(reply);
+                match parse_ext_reply(rest) {
+                    ParsedExtReply::Frame { reply, consumed } => {
+                        replies.extend(final_reply(reply)?);
                         rest = &rest[consumed..];
                     }
-                    ParsedReply::Incomplete { .. } => break,
-                    ParsedReply::Malformed(error) => {
+                    ParsedExtReply::Incomplete { .. } => break,
+                    ParsedExtReply::Malformed(error) => {
                         return Err(io::Error::new(ErrorKind::InvalidData, error));
                     }
                 }
@@ -154,7 +195,18 @@ impl Connections {
     }
 }
 
-fn handshake(addr: SocketAddr) -> io::Result<std::net::TcpStream> {
+fn final_reply(reply: ExtReply) -> io::Result<Option<Reply>> {
+    match reply {
+        ExtReply::V3(reply) => Ok(Some(reply)),
+        ExtReply::Acquired {
+            request_id, token, ..
+        } => Ok(Some(Reply::Acquired { request_id, token })),
+        ExtReply::Hello { .. } | ExtReply::Queued { .. } | ExtReply::Leader { .. } => Ok(None),
+        other => Err(io::Error::other(format!("unexpected reply: {other:?}"))),
+    }
+}
+
+fn handshake(addr: SocketAddr, wire: Wire) -> io::Result<std::net::TcpStream> {
     let mut stream = std::net::TcpStream::connect_timeout(&addr, CONNECT_TIMEOUT)?;
     stream.set_nodelay(true)?;
     stream.set_read_timeout(Some(CONNECT_TIMEOUT))?;
@@ -167,6 +219,16 @@ fn handshake(addr: SocketAddr) -> io::Result<std::net::TcpStream> {
     stream.read_exact(&mut verdict)?;
     if verdict != [ACCEPTED] {
         return Err(ErrorKind::PermissionDenied.into());
+    }
+    if wire == Wire::Extended {
+        let hello = ExtRequest::Hello {
+            version: VERSION,
+            client_id: ClientId(fastrand::u128(..).to_be_bytes()),
+            name: "bench",
+        };
+        let mut frame = Vec::new();
+        hello.encode(&mut frame);
+        stream.write_all(&frame)?;
     }
     stream.set_nonblocking(true)?;
     Ok(stream)

@@ -13,7 +13,7 @@ use ticketing_loadgen::checker::Violation;
 use ticketing_loadgen::latency::Latencies;
 use ticketing_protocol::{Reply, Request};
 
-use super::connections::Connections;
+use super::connections::{Connections, Wire};
 use crate::Result;
 
 /// The protocol's maximum wait and lease, so that nothing times out or expires.
@@ -91,14 +91,14 @@ pub struct Driver {
 
 impl Driver {
     /// Connects and acquires every key.
-    pub fn start(addr: SocketAddr, shape: Shape, seed: u64) -> Result<Self> {
+    pub fn start(addr: SocketAddr, shape: Shape, wire: Wire, seed: u64) -> Result<Self> {
         let requester = Requester {
             key: 0,
             sent_at: Instant::now(),
             previous: 0,
         };
         let mut driver = Self {
-            connections: Connections::connect(addr, shape.connections)?,
+            connections: Connections::connect(addr, shape.connections, wire)?,
             keys: vec![Key::default(); shape.keys],
             requesters: vec![requester; shape.requesters.max(SETUP_BATCH.min(shape.keys))],
             rng: fastrand::Rng::with_seed(seed),
@@ -154,7 +154,8 @@ impl Driver {
     /// Reconnects after a server restart.
     pub fn reconnect(&mut self, addr: SocketAddr) -> Result<()> {
         assert_eq!(self.outstanding, 0, "call settle before reconnect");
-        self.connections = Connections::connect(addr, self.connections.count())?;
+        self.connections =
+            Connections::connect(addr, self.connections.count(), self.connections.wire())?;
         Ok(())
     }
 
@@ -311,7 +312,7 @@ mod tests {
             requesters,
             connections,
         };
-        Driver::start(addr, shape, 1).unwrap()
+        Driver::start(addr, shape, Wire::V3, 1).unwrap()
     }
 
     #[test]

@@ -3,6 +3,7 @@
 mod axes;
 mod connections;
 mod driver;
+pub mod extension;
 mod report;
 
 use std::path::PathBuf;

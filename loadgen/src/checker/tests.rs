@@ -5,7 +5,7 @@ const WAIT: u64 = 60_000 * MS;
 const LEASE: u64 = 120_000 * MS;
 
 fn requested(checker: &HistoryChecker, key: u32, at_ms: u64) -> Pending {
-    checker.requested(key, at_ms * MS, WAIT, true)
+    checker.requested(key, at_ms * MS, WAIT)
 }
 
 fn grant(checker: &HistoryChecker, pending: &Pending, token: u64, at_ms: u64) {
@@ -22,13 +22,13 @@ fn violation_kinds(checker: &HistoryChecker) -> Vec<String> {
 }
 
 #[test]
-fn accepts_fifo_grants_and_forgets_idle_keys() {
+fn accepts_handoffs_and_forgets_idle_keys() {
     let checker = HistoryChecker::default();
     let waiting: Vec<Pending> = (0..10).map(|n| requested(&checker, 7, n * 300)).collect();
     for (pending, token) in waiting.iter().zip(100..) {
         grant(&checker, pending, token, 3_000 + token);
         assert_eq!(checker.active_keys(), 1);
-        checker.releasing(7, token, (3_000 + token) * MS);
+        checker.releasing(7, token);
     }
     assert_eq!(violation_kinds(&checker), [""; 0]);
     assert_eq!(checker.active_keys(), 0);
@@ -43,7 +43,7 @@ fn detects_overlap() {
     assert_eq!(violation_kinds(&checker), ["overlap"]);
     // After the first holder releases, the second still holds the key, so a third grant overlaps
     // too.
-    checker.releasing(1, 100, 4 * MS);
+    checker.releasing(1, 100);
     grant(&checker, &requested(&checker, 1, 5), 102, 6);
     assert_eq!(violation_kinds(&checker), ["overlap", "overlap"]);
 }
@@ -78,7 +78,7 @@ fn detects_duplicate_and_decreasing_tokens() {
     // Tokens of one key must increase even for concurrent acquires.
     let (third, fourth) = (requested(&checker, 9, 6), requested(&checker, 9, 6));
     grant(&checker, &third, 201, 7);
-    checker.releasing(9, 201, 8 * MS);
+    checker.releasing(9, 201);
     grant(&checker, &fourth, 200, 9);
     assert_eq!(
         violation_kinds(&checker).last().unwrap(),
@@ -89,15 +89,12 @@ fn detects_duplicate_and_decreasing_tokens() {
 #[test]
 fn detects_regression_without_waiting() {
     let checker = HistoryChecker::default();
-    let (first, second) = (
-        checker.requested(1, 0, 0, true),
-        checker.requested(1, 0, 0, true),
-    );
+    let (first, second) = (checker.requested(1, 0, 0), checker.requested(1, 0, 0));
     grant(&checker, &first, 201, 1);
-    checker.releasing(1, 201, 2 * MS);
+    checker.releasing(1, 201);
     grant(&checker, &second, 200, 3);
     assert_eq!(violation_kinds(&checker), ["token regression"]);
-    checker.releasing(1, 200, 4 * MS);
+    checker.releasing(1, 200);
     assert_eq!(checker.active_keys(), 0);
 }
 
@@ -119,54 +116,10 @@ fn detects_duplicates_across_token_window() {
 }
 
 #[test]
-fn detects_reordering_unless_disturbed() {
-    let overtaken = |later_ns: u64, disturbance: Option<(u64, u64, Disturbance)>| {
-        let checker = HistoryChecker::default();
-        requested(&checker, 1, 1_000);
-        let late = checker.requested(1, 1_000 * MS + later_ns, WAIT, true);
-        grant(&checker, &late, 100, 3_000);
-        if let Some((from_ms, until_ms, kind)) = disturbance {
-            checker.disturbed(from_ms * MS, until_ms * MS, kind);
-        }
-        violation_kinds(&checker)
-    };
-    assert_eq!(
-        overtaken(FIFO_MARGIN_NS, None),
-        [""; 0],
-        "reordering within the margin should be allowed"
-    );
-    assert_eq!(overtaken(FIFO_MARGIN_NS + 1, None), ["out of order"]);
-    for kind in [Disturbance::Stalled, Disturbance::Disconnected] {
-        assert_eq!(
-            overtaken(FIFO_MARGIN_NS + 1, Some((2_000, 2_100, kind))),
-            [""; 0]
-        );
-        for (from, until) in [(100, 699), (3_301, 3_400)] {
-            let elsewhere = Some((from, until, kind));
-            assert_eq!(overtaken(FIFO_MARGIN_NS + 1, elsewhere), ["out of order"]);
-        }
-    }
-}
-
-#[test]
-fn fifo_check_skips_exempt_waiters() {
-    let checker = HistoryChecker::default();
-    let gone = requested(&checker, 1, 0);
-    checker.not_granted(&gone, 500 * MS);
-    checker.requested(1, 0, WAIT, false);
-    grant(&checker, &requested(&checker, 1, 600), 100, 700);
-    // Overtaking a waiter that is about to time out is not a FIFO violation, because the server may
-    // already have removed it from the queue.
-    requested(&checker, 2, 0);
-    grant(&checker, &requested(&checker, 2, 30_000), 101, 59_000);
-    assert_eq!(violation_kinds(&checker), [""; 0]);
-}
-
-#[test]
 fn detects_late_reply_unless_stalled() {
     let late = |wait_ns: u64, elapsed_ns: u64, disturbance: Option<Disturbance>| {
         let checker = HistoryChecker::default();
-        checker.not_granted(&checker.requested(1, 0, wait_ns, true), elapsed_ns);
+        checker.not_granted(&checker.requested(1, 0, wait_ns), elapsed_ns);
         if let Some(kind) = disturbance {
             checker.disturbed(elapsed_ns - MS, elapsed_ns, kind);
         }
@@ -213,51 +166,20 @@ fn detects_missing_reply_unless_disconnected() {
 #[test]
 fn detects_early_expiry() {
     let checker = HistoryChecker::default();
-    checker.release_rejected(1, 100, 5 * MS, 10 * MS, 10 * MS);
+    checker.release_rejected(1, 100, 10 * MS, 10 * MS);
     assert_eq!(violation_kinds(&checker), [""; 0]);
-    checker.release_rejected(1, 100, 5 * MS, 10 * MS, 11 * MS);
-    assert_eq!(violation_kinds(&checker), ["early expiry"]);
-    // After a disconnect, the client may resend a release that already succeeded, so a rejection
-    // must not be reported as another early expiry.
-    checker.disturbed(6 * MS, 7 * MS, Disturbance::Disconnected);
-    checker.release_rejected(1, 101, 5 * MS, 10 * MS, 11 * MS);
+    checker.release_rejected(1, 100, 10 * MS, 11 * MS);
     assert_eq!(violation_kinds(&checker), ["early expiry"]);
 }
 
 #[test]
 fn defers_suspects_until_disturbances_are_known() {
     let checker = HistoryChecker::default();
-    checker.release_rejected(1, 100, 5 * MS, 1_000 * MS, 2_000 * MS);
+    checker.not_granted(&checker.requested(1, 0, MS), 1_000 * MS);
     checker.settle(1_000 * MS + DETECTION_DELAY_NS - 1);
     assert_eq!(checker.violations().count(), 0);
     checker.settle(1_000 * MS + DETECTION_DELAY_NS);
     assert_eq!(checker.violations().count(), 1);
-}
-
-#[test]
-fn counts_orphaned_grants_after_failover() {
-    let checker = HistoryChecker::default();
-    let waits = |key, from_ms, until_ms| {
-        grant(
-            &checker,
-            &requested(&checker, key, from_ms),
-            until_ms,
-            until_ms,
-        );
-        checker.releasing(key, until_ms, until_ms * MS);
-    };
-    waits(1, 0, 9_000);
-    assert_eq!(
-        checker.orphaned(),
-        (0, 0),
-        "keys must not be reported as blocked by an undelivered grant before any failover"
-    );
-    checker.recovered(10_000 * MS);
-    waits(2, 9_990, 10_999);
-    assert_eq!(checker.orphaned(), (0, 0));
-    waits(3, 9_990, 11_000);
-    checker.not_granted(&requested(&checker, 4, 11_000), 14_000 * MS);
-    assert_eq!(checker.orphaned(), (2, 3_000 * MS));
 }
 
 #[test]

@@ -146,6 +146,14 @@ impl Violations {
         }
     }
 
+    /// Adds the violations of a checker that looks for other kinds.
+    #[must_use]
+    pub fn with(mut self, other: Self) -> Self {
+        self.counts.extend(other.counts);
+        self.examples.extend(other.examples);
+        self
+    }
+
     /// The total number of violations.
     #[must_use]
     pub fn count(&self) -> usize {

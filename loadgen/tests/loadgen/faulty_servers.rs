@@ -9,6 +9,7 @@ use std::time::Instant;
 
 use ticketing_harness::fake::{Action, FakeServer, Received, grant_all};
 use ticketing_harness::{Signal, millis, secs, strict_timing, time_limit};
+use ticketing_protocol::extension::{ExtReply, Sequence};
 use ticketing_protocol::{Reply, RequestKind};
 
 use crate::{against, assert_stderr, parse, run, send};
@@ -26,7 +27,20 @@ fn queue_server(lifo: bool) -> impl Fn(&Received) -> Action + Send + Sync {
         if request.kind == RequestKind::Acquire {
             queue.push_back(request_id);
             if queue.len() > 1 {
-                return Action::Ignore;
+                let (sequence, mut bytes) = (
+                    Sequence {
+                        term: 1,
+                        arrival: request_id,
+                    },
+                    Vec::new(),
+                );
+                ExtReply::Queued {
+                    request_id,
+                    sequence,
+                    ahead: 0,
+                }
+                .encode(&mut bytes);
+                return Action::Bytes(bytes);
             }
         } else {
             replies.push(Reply::Released { request_id });
@@ -56,7 +70,7 @@ fn assert_detects(kind: &str, server: &FakeServer, args: &str) {
         let output = against(server.address, args).output().unwrap();
         // Loadgen ignores timing violations while it is itself stalled (on an overloaded machine,
         // say), so retry such a run.
-        let stalled = output.status.success() && parse(&output, 0)["unordered_s"] != 0.0;
+        let stalled = output.status.success() && parse(&output, 0)["disturbed_s"] != 0.0;
         if !stalled || attempts_left == 0 {
             let report = parse(&output, 1);
             assert!(report["violations"].as_u64() > Some(0), "{report}");
@@ -124,6 +138,25 @@ async fn detects_early_expiry() {
     .await;
     let args = "uncontended --tasks 1 --hold 100 --seconds 1";
     assert_detects("early expiry", &server, args);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retried_release_is_no_early_expiry() {
+    let (grant_all, released) = (grant_all(), AtomicU64::new(0));
+    let server = FakeServer::single(move |request| {
+        let (request_id, token) = (request.id, request.token);
+        match request.kind {
+            RequestKind::Acquire => grant_all(request),
+            _ if released.swap(token, Ordering::Relaxed) == token => {
+                Action::reply(Reply::NotFound { request_id })
+            }
+            _ => Action::Close,
+        }
+    })
+    .await;
+    let args = "uncontended --tasks 1 --hold 100 --seconds 1";
+    let report = run(against(server.address, args), 0);
+    assert!(report["disconnected"].as_u64() > Some(0), "{report}");
 }
 
 /// A one-second stall in a three-second run delays a third of the requests. A closed loop would

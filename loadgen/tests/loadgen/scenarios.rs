@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::process::{Child, Stdio};
 
 use ticketing_harness::process::clean_command;
-use ticketing_harness::{Options, Process, Server, Signal, strict_timing, wait_until};
+use ticketing_harness::{Cluster, Options, Process, Server, Signal, strict_timing, wait_until};
 
 use crate::{LOADGEN, against, assert_stderr, loadgen, parse, run, send};
 
@@ -14,7 +14,7 @@ fn scenarios_run_without_violations() {
     let common = format!("--connect {} --seconds 2", server.address);
     for (name, args, floor) in [
         ("steady", "--rate 500 --keys 40 --hold 2", 400.0),
-        ("hot-key", "--tasks 40", 100.0),
+        ("hot-key", "--tasks 40 --keys 2", 100.0),
         ("uncontended", "--tasks 20", 100.0),
     ] {
         let args = format!("{name} {args} {common} --connections 3 --warm-up 1 --json -");
@@ -36,6 +36,26 @@ fn scenarios_run_without_violations() {
         table.contains("No violations.") && table.contains("p99.9"),
         "{table}"
     );
+}
+
+#[test]
+fn waiters_survive_a_frozen_leader_only_by_resuming() {
+    for (flag, calls_fail) in [("", false), (" --no-resume", true)] {
+        let cluster = Cluster::start().unwrap();
+        let pids = [0, 1, 2]
+            .map(|slot| cluster.pid(slot).to_string())
+            .join(",");
+        let mut command = loadgen(&format!(
+            "hot-key --tasks 32 --warm-up 0 --seconds 3 --lease 30 --stall-at-most 25000 \
+             --chaos freeze --pids {pids} --json -{flag}"
+        ));
+        command
+            .arg("--config")
+            .arg(cluster.root().join("client.toml"));
+        let queues = &run(command, 0)["queues"];
+        assert_eq!(queues["failed_calls"] != 0, calls_fail, "{queues}");
+        assert!(queues["waiters"].as_u64() > Some(0), "{queues}");
+    }
 }
 
 #[test]
@@ -153,12 +173,16 @@ fn checks_open_file_limit_before_connecting() {
 fn rejects_invalid_arguments() {
     for (args, exit_code, expected) in [
         ("--tasks 1", 2, "--connect"),
-        ("--connect 127.0.0.1:1 --wait 9 --lease 9", 2, "--lease"),
-        ("--connect 127.0.0.1:1,127.0.0.1:2", 1, "--identity"),
+        ("--config /no/such/client.toml", 2, "/no/such/client.toml"),
+        ("--connect 127.0.0.1:1,127.0.0.1:2", 1, "identity"),
         ("--connect 127.0.0.1:1 --tasks 0", 2, "1..=100000"),
         ("--connect 127.0.0.1:1 --connections 20001", 2, "1..=20000"),
         ("--connect 127.0.0.1:1 --chaos", 2, "--pids"),
-        ("--connect 127.0.0.1:1 --gap-at-most 9", 2, "--chaos"),
+        (
+            "--connect 127.0.0.1:1 --chaos transfer",
+            2,
+            "transfer requires",
+        ),
         ("--local-cluster /no/such/binary", 1, "make build"),
     ] {
         let output = loadgen(&format!("hot-key {args}")).output().unwrap();

@@ -1,19 +1,21 @@
-//! Background load from the published client, checked for mutual exclusion and token order.
+//! Background load that is checked for mutual exclusion, token order and FIFO order.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use ticketing_bench::published_client::PublishedClient;
-use ticketing_harness::{Result, millis, secs};
-use ticketing_loadgen::checker::ExclusionChecker;
+use ticketing_client::Client;
+use ticketing_harness::{Result, TIMEOUT, millis, secs};
+use ticketing_loadgen::checker::{ExclusionChecker, QueueChecker};
 use ticketing_loadgen::clock::{self, now_ns};
-use ticketing_loadgen::connect::{Held, Target};
-use ticketing_loadgen::engine::{Engine, LockClient, Observer, Op, Outcome, Params, Release};
+use ticketing_loadgen::connect::Target;
+use ticketing_loadgen::engine::{
+    Engine, Failure, LockClient, Observer, Op, Outcome, Params, Release,
+};
 use tokio::runtime::Runtime;
+use tokio::task::JoinSet;
 
-pub const LEASE: Duration = Duration::from_secs(10);
-const WAIT: Duration = Duration::from_secs(4);
 const MIN_WORK: Duration = Duration::from_secs(1);
 /// Completed operations kept to help diagnose a failure.
 const RECENT_OPS: usize = 128;
@@ -21,62 +23,154 @@ const RECENT_OPS: usize = 128;
 #[derive(Clone, Debug)]
 pub struct Workload {
     pub target: Target,
+    /// Client objects, each with its own connections.
+    pub clients: usize,
     pub workers: usize,
+    pub prefix: String,
+    /// Each worker moves to the next key after every acquire.
     pub keys: usize,
-    /// Whether each worker keeps one key instead of rotating through all of them.
-    pub pinned: bool,
     /// Whether workers also acquire sets of adjacent keys.
     pub sets: bool,
     pub hold: Duration,
+    pub wait: Duration,
+    pub lease: Duration,
+}
+
+/// A client library.
+pub trait Library: LockClient + Sized {
+    async fn open(target: &Target, count: usize) -> Result<Vec<Self>>;
+
+    /// The number of acquires that were sent again although they may have taken effect.
+    fn resumed(&self) -> u64 {
+        0
+    }
+}
+
+impl Library for Client {
+    async fn open(target: &Target, count: usize) -> Result<Vec<Self>> {
+        target.connect(&target.shares(None).repeat(count)).await
+    }
+
+    fn resumed(&self) -> u64 {
+        self.stats().resumed
+    }
+}
+
+impl Library for PublishedClient {
+    async fn open(target: &Target, count: usize) -> Result<Vec<Self>> {
+        let mut clients = Vec::new();
+        for _ in 0..count {
+            clients.push(Self::connect(target).await.map_err(|it| it.to_string())?);
+        }
+        Ok(clients)
+    }
 }
 
 /// A workload that runs until it is dropped.
-pub struct Load {
-    engine: Arc<Engine<PublishedClient, Recorder>>,
+pub struct Load<C = Client> {
+    engine: Arc<Engine<C, Recorder>>,
+    workers: JoinSet<()>,
     runtime: Runtime,
 }
 
 impl Load {
-    /// Connects, checks that one acquire and release succeed, and starts the workers.
+    /// Starts the workload with `ticketing-client`.
     pub fn start(workload: &Workload) -> Result<Self> {
+        Self::start_with_library(workload)
+    }
+}
+
+impl<C: Library> Load<C> {
+    /// Connects, checks that one acquire succeeds, and starts the workers.
+    pub fn start_with_library(workload: &Workload) -> Result<Self> {
+        let recorder = Recorder {
+            checker: Arc::new(ExclusionChecker::new(workload.keys)),
+            queues: (!workload.sets).then(|| Arc::new(QueueChecker::new(workload.wait))),
+            state: Arc::default(),
+        };
+        Self::spawn(workload, recorder)
+    }
+
+    /// Starts more clients on the same keys. Both loads share their checkers and results.
+    pub fn join<D: Library>(&self, workload: &Workload) -> Result<Load<D>> {
+        Load::spawn(workload, self.engine.observer.clone())
+    }
+
+    fn spawn(workload: &Workload, recorder: Recorder) -> Result<Self> {
         let &Workload {
-            keys,
-            pinned,
-            sets,
-            hold,
-            ..
+            keys, sets, hold, ..
         } = workload;
         let runtime = Runtime::new().map_err(|error| error.to_string())?;
-        let client = runtime.block_on(connect(&workload.target));
-        let client = client.map_err(|error| format!("cannot start the load: {error}"))?;
+        let context = |error| format!("cannot start the load: {error}");
+        let clients = runtime.block_on(C::open(&workload.target, workload.clients));
         let params = Params {
-            prefix: "chaos".to_owned(),
-            wait: WAIT,
-            lease: LEASE,
+            prefix: workload.prefix.clone(),
+            wait: workload.wait,
+            lease: workload.lease,
             min_work: hold + MIN_WORK,
             hold,
             yields: false,
+            reports_queued: true,
             retry_delay: millis(5),
         };
-        let recorder = Recorder {
-            checker: ExclusionChecker::new(keys),
-            state: Mutex::default(),
+        let mut load = Self {
+            engine: Engine::new(clients.map_err(context)?, params, recorder),
+            workers: JoinSet::new(),
+            runtime,
         };
-        recorder.state().last_grant = vec![None; keys];
-        let engine = Engine::new(vec![client], params, recorder);
+        load.acquire_within("smoke", TIMEOUT).map_err(context)?;
         let next_keys = move |worker: usize, iteration: usize| {
-            let step = worker + iteration + 1;
-            let first = if pinned { worker } else { step };
-            let last = first + if sets { step % keys } else { 0 };
+            let first = worker + iteration + 1;
+            let last = first + if sets { first % keys } else { 0 };
             Some((first..=last).map(|key| (key % keys) as u32).collect())
         };
-        runtime.block_on(async { engine.closed_loop(workload.workers, next_keys).detach_all() });
-        Ok(Self { engine, runtime })
+        let handle = load.runtime.handle().clone();
+        let _context = handle.enter();
+        load.workers = load.engine.closed_loop(workload.workers, next_keys);
+        Ok(load)
     }
 
-    /// Fails if there has been a safety violation or a non-retryable error.
+    /// Stops the workers and waits for their acquires and releases in flight.
+    pub fn drain(&mut self) -> Result {
+        self.engine.stop();
+        let (workers, limit) = (std::mem::take(&mut self.workers), self.hang_limit());
+        let drained = async { tokio::time::timeout(limit, workers.join_all()).await };
+        let drained = self.runtime.block_on(drained);
+        drained.map_err(|_| format!("a call did not return within {limit:?}"))?;
+        self.check()
+    }
+
+    /// Waits until an acquire that is sent after this call has passed through the wait queue.
+    pub fn wait_for_turnover(&self) -> Result {
+        let (since_ns, deadline) = (now_ns(), Instant::now() + self.hang_limit());
+        while self.state().latest_sent_ns < since_ns {
+            if Instant::now() > deadline {
+                return Err(format!("the wait queue is stuck; {}", self.summary()));
+            }
+            std::thread::sleep(millis(10));
+        }
+        self.check()
+    }
+
+    fn hang_limit(&self) -> Duration {
+        self.engine.params.wait + TIMEOUT
+    }
+
+    pub fn resumed(&self) -> u64 {
+        self.engine.clients.iter().map(C::resumed).sum()
+    }
+
+    pub fn queues(&self) -> &QueueChecker {
+        let queues = self.engine.observer.queues.as_ref();
+        queues.expect("the workload has no key sets")
+    }
+
+    /// Fails if there has been a violation or a non-retryable error.
     pub fn check(&self) -> Result {
-        self.state().violation.clone().map_or(Ok(()), Err)
+        let queues = self.engine.observer.queues.as_ref();
+        let out_of_order = queues.and_then(|it| it.violations().examples().first().cloned());
+        let violation = self.state().violation.clone();
+        violation.or(out_of_order).map_or(Ok(()), Err)
     }
 
     /// Like [`Self::check`], but also fails on any failed request.
@@ -107,10 +201,6 @@ impl Load {
         text
     }
 
-    pub fn recent_ops(&self) -> String {
-        self.state().recent_ops()
-    }
-
     /// The time and acquire latency of each grant since `since`, in time order.
     pub fn grants_since(&self, since: Instant) -> Vec<(Instant, Duration)> {
         let grants = &self.state().grants;
@@ -135,12 +225,6 @@ impl Load {
         gaps.max().unwrap_or_default()
     }
 
-    /// The number of keys with no grant since `since`.
-    pub fn keys_not_granted(&self, since: Instant) -> usize {
-        let last_grant = &self.state().last_grant;
-        last_grant.iter().filter(|at| **at < Some(since)).count()
-    }
-
     /// Waits for the next grant and returns how long it took. Fails on any violation so far.
     pub fn wait_for_grant(&self, timeout: Duration) -> Result<Duration> {
         let start = Instant::now();
@@ -158,11 +242,21 @@ impl Load {
 
     /// Sends one acquire and returns the client's error, or `None` if the key was granted.
     pub fn try_once(&self, key: &str, timeout: Duration) -> Result<Option<String>> {
-        let PublishedClient(client) = &self.engine.clients[0];
+        let client = &self.engine.clients[0];
+        let params = Params {
+            prefix: key.to_owned(),
+            wait: secs(1),
+            ..self.engine.params.clone()
+        };
+        let pair = async {
+            let grant = client.acquire(&[0], &params).await?;
+            // A failed release must not hide the grant.
+            let _ = client.release(grant.lock).await;
+            Ok::<_, Failure>(())
+        };
         self.runtime.block_on(async {
-            let acquire = client.acquire(key, secs(1), LEASE, MIN_WORK);
-            match tokio::time::timeout(timeout, acquire).await {
-                Ok(result) => Ok(result.err().map(|error| error.to_string())),
+            match tokio::time::timeout(timeout, pair).await {
+                Ok(result) => Ok(result.err().map(|failure| failure.message)),
                 Err(_) => Err(format!("no reply within {timeout:?}")),
             }
         })
@@ -185,21 +279,12 @@ impl Load {
     }
 }
 
-async fn connect(target: &Target) -> ticketing_bench::Result<PublishedClient> {
-    let client = PublishedClient::connect(target).await?;
-    let ticket = client.0.acquire("smoke", secs(15), LEASE, MIN_WORK).await?;
-    match client.release(Held::Key(ticket)).await {
-        Ok(true) => Ok(client),
-        Ok(false) => {
-            Err("the smoke test's lock was no longer held when the client released it".into())
-        }
-        Err(failure) => Err(failure.message.into()),
-    }
-}
-
+#[derive(Clone)]
 struct Recorder {
-    checker: ExclusionChecker,
-    state: Mutex<State>,
+    checker: Arc<ExclusionChecker>,
+    /// `None` for workloads with key sets.
+    queues: Option<Arc<QueueChecker>>,
+    state: Arc<Mutex<State>>,
 }
 
 #[derive(Default)]
@@ -207,8 +292,8 @@ struct State {
     pairs: u64,
     failures: BTreeMap<&'static str, u64>,
     grants: Vec<(Instant, Duration)>,
-    /// When each key was last granted, indexed by key number.
-    last_grant: Vec<Option<Instant>>,
+    /// The latest send time of any granted acquire.
+    latest_sent_ns: u64,
     recent: VecDeque<Op>,
     violation: Option<String>,
 }
@@ -220,11 +305,18 @@ impl Recorder {
 }
 
 impl Observer for Recorder {
-    type Pending = ();
+    type Pending = u32;
 
-    fn requested(&self, _: &Op) {}
+    fn requested(&self, op: &Op) -> u32 {
+        self.queues.as_ref().map_or(0, |it| it.requested(op))
+    }
 
-    fn replied(&self, (): (), op: &Op) {
+    fn canceled(&self, key: u32) {
+        self.queues.iter().for_each(|it| it.canceled(key));
+    }
+
+    fn replied(&self, key: u32, op: &Op) {
+        self.queues.iter().for_each(|it| it.replied(key, op));
         if op.outcome != Outcome::Granted {
             return;
         }
@@ -233,19 +325,19 @@ impl Observer for Recorder {
         let (mut state, now) = (self.state(), Instant::now());
         let latency = Duration::from_nanos(op.replied_ns - op.sent_ns);
         state.grants.push((now, latency));
-        for &key in &op.keys {
-            state.last_grant[key as usize] = Some(now);
-        }
+        state.latest_sent_ns = state.latest_sent_ns.max(op.sent_ns);
         if let Err(violation) = checked {
             state.violated(&violation.to_string());
         }
     }
 
     fn releasing(&self, op: &Op) {
+        self.queues.iter().for_each(|it| it.releasing(op));
         self.checker.releasing(&op.keys);
     }
 
     fn finished(&self, op: &Op) {
+        self.queues.iter().for_each(|it| it.finished(op));
         let mut state = self.state();
         state.recent.truncate(RECENT_OPS - 1);
         state.recent.push_front(op.clone());

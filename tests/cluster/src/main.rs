@@ -19,7 +19,7 @@ use scenarios::{
     lease_expiry, peer_port, rotation, upgrade, wait_queue,
 };
 
-const QUICK: [&str; 10] = [
+const QUICK: [&str; 11] = [
     "identity",
     "rotation",
     "wait-queue",
@@ -29,9 +29,8 @@ const QUICK: [&str; 10] = [
     "chaos --seconds 30 --seed 2 --sets --shards 4",
     "large-snapshot",
     "upgrade",
-    // The large `--slack` means that only hangs fail. Tighter bounds would be flaky, because a
-    // grant whose reply was lost blocks its key for a whole 10 s lease.
-    "failover --rounds 3 --slack 25",
+    "failover --rounds 1 --lease 8 --no-bounds",
+    "failover --rounds 1 --faults kill,freeze --keys 4 --no-resume --no-bounds",
 ];
 
 /// Run a fault-injection scenario against a real cluster. Requires root.
@@ -55,15 +54,8 @@ struct Cli {
 enum Scenario {
     /// Run the short scenarios, as CI does.
     Quick,
-    /// Measure the gap in grants when the leader is killed, partitioned or shut down.
-    Failover {
-        /// How many times to repeat each kind of leader failure.
-        #[arg(long, default_value_t = 20)]
-        rounds: usize,
-        /// Multiply the time bounds by this, for shared machines such as CI.
-        #[arg(long, default_value_t = 1)]
-        slack: u32,
-    },
+    /// Measure stalls, failed calls and order across leader and connection faults.
+    Failover(failover::Args),
     /// Check that full load causes no election.
     StableLeader {
         /// Duration of the load.
@@ -164,7 +156,7 @@ fn run() -> Result<(), String> {
     let server = absolute(cli.server.unwrap_or(this.with_file_name("ticketing")))?;
     match cli.scenario {
         Scenario::Quick => quick(&this, &server, cli.nodes, cli.shards),
-        Scenario::Failover { rounds, slack } => failover::run(&server, cli.nodes, rounds, slack),
+        Scenario::Failover(args) => failover::run(&server, cli.nodes, &args),
         Scenario::StableLeader { seconds } => latency::stable_leader(&server, cli.nodes, seconds),
         Scenario::ReplaceNode { rounds } => latency::replace_node(&server, cli.nodes, rounds),
         Scenario::SlowDisk { rounds } => latency::slow_disk(&server, rounds),

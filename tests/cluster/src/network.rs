@@ -1,8 +1,12 @@
 //! A private network namespace, and partitions within it.
 
+use std::collections::BTreeSet;
+use std::net::SocketAddr;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
 use std::process::Command;
+
+use ticketing_harness::process::stdout_of;
 
 use crate::nodes::host;
 
@@ -15,7 +19,7 @@ pub fn enter() -> Result<(), String> {
         if !rustix::process::geteuid().is_root() {
             return Err("run as root: the scenarios create a network namespace".to_owned());
         }
-        for tool in ["unshare", "ip", "nft"] {
+        for tool in ["unshare", "ip", "ss", "nft"] {
             if !in_path(tool) {
                 return Err(format!(
                     "{tool} is not installed (Debian packages util-linux, iproute2, nftables)"
@@ -42,38 +46,65 @@ pub fn enter() -> Result<(), String> {
 
 /// Drops every packet that node `from` sends to node `to`.
 pub fn drop_packets(from: usize, to: usize) -> Result<(), String> {
-    let (from, to) = (host(from), host(to));
-    run(
-        "nft",
-        &[
-            "add",
-            "rule",
-            "inet",
-            "partitions",
-            "input",
-            "ip",
-            "saddr",
-            &from,
-            "ip",
-            "daddr",
-            &to,
-            "drop",
-        ],
-    )
+    drop_matching([between(from, to)])
 }
 
 /// Partitions a node from all its peers. Clients can still reach it.
 pub fn isolate(slot: usize, slots: usize) -> Result<(), String> {
-    for other in (0..slots).filter(|&other| other != slot) {
-        drop_packets(slot, other)?;
-        drop_packets(other, slot)?;
-    }
-    Ok(())
+    let others = (0..slots).filter(|&other| other != slot);
+    drop_matching(others.flat_map(|other| [between(slot, other), between(other, slot)]))
+}
+
+/// Drops every packet to or from a node.
+pub fn blackhole(slot: usize) -> Result<(), String> {
+    drop_matching(["saddr", "daddr"].map(|field| format!("ip {field} {}", host(slot))))
+}
+
+/// The client ports of all established connections to `server`.
+pub fn client_ports(server: SocketAddr) -> Result<BTreeSet<u16>, String> {
+    let filter = ["-Htn", "state", "established", "dst", &server.to_string()];
+    let table = stdout_of(Command::new("ss").args(filter))?;
+    let addresses = table
+        .split_whitespace()
+        .filter_map(|it| it.parse::<SocketAddr>().ok());
+    Ok(addresses
+        .filter(|it| *it != server)
+        .map(|it| it.port())
+        .collect())
+}
+
+/// Drops every packet of the connection from client `port` to `server`.
+pub fn drop_flow(port: u16, server: SocketAddr) -> Result<(), String> {
+    // Keep new connections from reusing the port.
+    const RESERVED: &str = "/proc/sys/net/ipv4/ip_local_reserved_ports";
+    std::fs::read_to_string(RESERVED)
+        .and_then(|ports| {
+            std::fs::write(
+                RESERVED,
+                format!("{port},{ports}").trim_end_matches([',', '\n']),
+            )
+        })
+        .map_err(|error| format!("{RESERVED}: {error}"))?;
+    let (ip, server_port) = (server.ip(), server.port());
+    drop_matching([
+        format!("tcp sport {port} ip daddr {ip} tcp dport {server_port}"),
+        format!("tcp dport {port} ip saddr {ip} tcp sport {server_port}"),
+    ])
 }
 
 /// Removes all partitions.
 pub fn heal() -> Result<(), String> {
     run("nft", &["flush", "chain", "inet", "partitions", "input"])
+}
+
+fn between(from: usize, to: usize) -> String {
+    format!("ip saddr {} ip daddr {}", host(from), host(to))
+}
+
+/// Adds all the rules atomically.
+fn drop_matching(filters: impl IntoIterator<Item = String>) -> Result<(), String> {
+    let rule = |filter| format!("add rule inet partitions input {filter} drop;");
+    run("nft", &[&String::from_iter(filters.into_iter().map(rule))])
 }
 
 fn in_path(tool: &str) -> bool {
@@ -84,5 +115,5 @@ fn in_path(tool: &str) -> bool {
 }
 
 fn run(tool: &str, arguments: &[&str]) -> Result<(), String> {
-    ticketing_harness::process::stdout_of(Command::new(tool).args(arguments)).map(drop)
+    stdout_of(Command::new(tool).args(arguments)).map(drop)
 }

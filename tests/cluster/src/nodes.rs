@@ -77,11 +77,14 @@ impl Cluster {
                 token_file: Some(self.node_dir(0).join("client.token")),
                 ..Target::default()
             },
+            clients: 1,
             workers: 32,
+            prefix: "load".to_owned(),
             keys: 4,
-            pinned: false,
             sets: false,
             hold: Duration::from_millis(5),
+            wait: Duration::from_secs(4),
+            lease: Duration::from_secs(10),
         }
     }
 

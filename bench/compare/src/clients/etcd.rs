@@ -1,45 +1,102 @@
 //! etcd's Lock API, which blocks on the server until the lock is free.
+//!
+//! Lock and Unlock are idempotent for one lease, so a failed request is retried. As etcd's client
+//! design advises, keepalive pings detect a silent node, and the client then uses another.
 
-use etcd_client::{Client, LockOptions};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::time::{Duration, Instant};
+
+use etcd_client::{Client, ConnectOptions, Error, LockOptions};
 use ticketing_bench::Result;
 use ticketing_loadgen::engine::{Failure, Grant, LockClient, Params};
 use tokio::time::sleep;
 
-use super::LEASE;
+use super::{LEASE, RETRY_DELAY};
+
+/// The shortest interval that the server accepts by default.
+const PING_INTERVAL: Duration = Duration::from_secs(5);
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// One task's client. Each task needs its own lease, which etcd treats as the lock's owner.
 pub struct Etcd {
-    client: Client,
+    endpoints: Arc<Endpoints>,
     lease: i64,
+}
+
+struct Endpoints {
+    clients: Vec<Client>,
+    current: AtomicUsize,
 }
 
 impl Etcd {
     /// Spreads the tasks over `connections`, each of which balances over all nodes.
     pub async fn connect(addrs: &[String], connections: usize, tasks: usize) -> Result<Vec<Self>> {
-        let mut clients = Vec::new();
-        for _ in 0..connections {
-            clients.push(Client::connect(addrs, None).await?);
+        Self::open(&[addrs], connections, tasks).await
+    }
+
+    /// Spreads the tasks over `connections`, each of which uses one node until it fails. Unlike
+    /// the Go client's balancer, this library's would keep sending requests to a frozen node.
+    pub async fn pinned(addrs: &[String], connections: usize, tasks: usize) -> Result<Vec<Self>> {
+        Self::open(&Vec::from_iter(addrs.chunks(1)), connections, tasks).await
+    }
+
+    async fn open(groups: &[&[String]], connections: usize, tasks: usize) -> Result<Vec<Self>> {
+        let mut shared = Vec::new();
+        for connection in 0..connections {
+            let mut clients = Vec::new();
+            for addrs in groups {
+                let options = ConnectOptions::new()
+                    .with_keep_alive(PING_INTERVAL, PING_TIMEOUT)
+                    .with_keep_alive_while_idle(false);
+                clients.push(Client::connect(addrs, Some(options)).await?);
+            }
+            shared.push(Arc::new(Endpoints {
+                clients,
+                current: connection.into(),
+            }));
         }
         let mut all = Vec::new();
-        for client in clients.iter().cycle().take(tasks) {
-            let mut client = client.clone();
-            let granted = client.lease_grant(LEASE.as_secs() as i64, None).await?;
-            let lease = granted.id();
-            tokio::spawn(keep_alive(client.clone(), lease));
-            all.push(Self { client, lease });
+        for endpoints in shared.into_iter().cycle().take(tasks) {
+            let mut client = endpoints.clients[0].lease_client();
+            let lease = client.grant(LEASE.as_secs() as i64, None).await?.id();
+            tokio::spawn(Arc::clone(&endpoints).keep_alive(lease));
+            all.push(Self { endpoints, lease });
         }
         Ok(all)
     }
 }
 
-/// Renews a lease at a third of its TTL, as etcd's own sessions do.
-async fn keep_alive(mut client: Client, lease: i64) -> Result<(), etcd_client::Error> {
-    sleep(LEASE / 3).await;
-    let (mut keeper, mut replies) = client.lease_keep_alive(lease).await?;
-    loop {
-        keeper.keep_alive().await?;
-        replies.message().await?;
-        sleep(LEASE / 3).await;
+impl Endpoints {
+    /// Renews a lease at a third of its TTL, as etcd's own sessions do.
+    async fn keep_alive(self: Arc<Self>, lease: i64) -> Result<(), Error> {
+        loop {
+            sleep(LEASE / 3).await;
+            // Opening the stream renews the lease once.
+            self.retry(|client| async move { client.lease_client().keep_alive(lease).await })
+                .await?;
+        }
+    }
+
+    /// Retries a request for one lease after its first failure.
+    async fn retry<'a, T, F>(&'a self, request: impl Fn(&'a Client) -> F) -> Result<T, Error>
+    where
+        F: Future<Output = Result<T, Error>>,
+    {
+        let mut first_failure = None;
+        loop {
+            let current = self.current.load(Relaxed);
+            match request(&self.clients[current % self.clients.len()]).await {
+                Err(error) if first_failure.get_or_insert_with(Instant::now).elapsed() < LEASE => {
+                    // An error from the server itself shows that the node is alive.
+                    if !error.to_string().contains("etcdserver:") {
+                        self.current.fetch_max(current + 1, Relaxed);
+                    }
+                    sleep(RETRY_DELAY).await;
+                }
+                result => return result,
+            }
+        }
     }
 }
 
@@ -47,17 +104,20 @@ impl LockClient for Etcd {
     type Lock = Vec<u8>;
 
     async fn acquire(&self, keys: &[u32], params: &Params) -> Result<Grant<Self::Lock>, Failure> {
-        let options = LockOptions::new().with_lease(self.lease);
-        let reply = self
-            .client
-            .lock_client()
-            .lock(params.key_name(keys[0]), Some(options))
-            .await?;
-        Ok(Grant::unfenced(reply.key().to_vec()))
+        let reply = self.endpoints.retry(|client| {
+            let (mut client, name) = (client.lock_client(), params.key_name(keys[0]));
+            let options = LockOptions::new().with_lease(self.lease);
+            async move { client.lock(name, Some(options)).await }
+        });
+        Ok(Grant::unfenced(reply.await?.key().to_vec()))
     }
 
     async fn release(&self, held: Vec<u8>) -> Result<bool, Failure> {
-        self.client.lock_client().unlock(held).await?;
+        let reply = self.endpoints.retry(|client| {
+            let (mut client, held) = (client.lock_client(), held.clone());
+            async move { client.unlock(held).await }
+        });
+        reply.await?;
         Ok(true)
     }
 }

@@ -1,9 +1,9 @@
 //! Adapts each system's client library to the workload engine.
 
-mod etcd;
+pub mod etcd;
 mod postgres;
 mod redis;
-mod zookeeper;
+pub mod zookeeper;
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -15,6 +15,8 @@ use ticketing_loadgen::local::LocalService;
 use crate::systems::Family;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
+/// The pause before a retry, as in etcd's Go client.
+const RETRY_DELAY: Duration = Duration::from_millis(25);
 
 /// Connects to `service` with the client of `family` and runs the workload.
 pub async fn run(

@@ -1,5 +1,8 @@
 //! ZooKeeper's documented lock recipe: each contender creates an ephemeral sequential znode under
 //! the key. The lowest number holds the lock, and every waiter watches its predecessor.
+//!
+//! As the recipe advises, requests are retried after a connection loss, and a znode's name
+//! identifies its creator, so that a create whose reply was lost can be found.
 
 use std::collections::BTreeSet;
 
@@ -8,11 +11,13 @@ use ticketing_loadgen::engine::{Failure, Grant, LockClient, Params};
 use tokio::sync::Mutex;
 use zookeeper_client::{Acls, Client, CreateMode, Error};
 
-use super::{CONNECT_TIMEOUT, LEASE};
+use super::{LEASE, RETRY_DELAY};
 
 /// One task's client. Several tasks share each session.
 pub struct ZooKeeper {
     client: Client,
+    /// The prefix of this task's znodes.
+    name: String,
     /// Parent znodes known to exist.
     parents: Mutex<BTreeSet<String>>,
 }
@@ -27,16 +32,36 @@ impl ZooKeeper {
             let mut addrs = addrs.to_vec();
             let first = session % addrs.len();
             addrs.rotate_left(first);
-            let connector = Client::connector()
-                .with_session_timeout(LEASE)
-                .with_connection_timeout(CONNECT_TIMEOUT);
+            let connector = Client::connector().with_session_timeout(LEASE);
             clients.push(connector.connect(&addrs.join(",")).await?);
         }
-        let all = clients.iter().cycle().take(tasks).map(|client| Self {
-            client: client.clone(),
-            parents: Mutex::default(),
-        });
+        let all = clients
+            .iter()
+            .cycle()
+            .zip(0..tasks)
+            .map(|(client, task)| Self {
+                name: format!("{task}-"),
+                client: client.clone(),
+                parents: Mutex::default(),
+            });
         Ok(all.collect())
+    }
+
+    /// Creates this task's znode and returns its name.
+    async fn enqueue(&self, parent: &str) -> Result<String, Error> {
+        let options = CreateMode::EphemeralSequential.with_acls(Acls::anyone_all());
+        let prefix = format!("{parent}/{}", self.name);
+        loop {
+            match self.client.create(&prefix, b"", &options).await {
+                Err(error) if is_connection_loss(&error) => {}
+                result => return Ok(format!("{}{}", self.name, result?.1)),
+            }
+            retry(|| self.client.sync(parent)).await?;
+            let nodes = retry(|| self.client.list_children(parent)).await?;
+            if let Some(own) = nodes.into_iter().find(|node| node.starts_with(&self.name)) {
+                return Ok(own);
+            }
+        }
     }
 
     async fn create_parent(&self, parent: &str) -> Result<(), Error> {
@@ -59,18 +84,15 @@ impl LockClient for ZooKeeper {
         if !self.parents.lock().await.contains(&parent) {
             self.create_parent(&parent).await?;
         }
-        let options = CreateMode::EphemeralSequential.with_acls(Acls::anyone_all());
-        let prefix = format!("{parent}/lock-");
-        let (_, number) = self.client.create(&prefix, b"", &options).await?;
-        let own = format!("lock-{number}");
+        let own = self.enqueue(&parent).await?;
         loop {
-            // Sequence numbers are zero-padded, so names sort numerically.
-            let nodes = self.client.list_children(&parent).await?;
-            let Some(predecessor) = nodes.into_iter().filter(|node| *node < own).max() else {
+            let nodes = retry(|| self.client.list_children(&parent)).await?;
+            let ahead = nodes.iter().filter(|node| sequence(node) < sequence(&own));
+            let Some(predecessor) = ahead.max_by_key(|node| sequence(node)) else {
                 return Ok(Grant::unfenced(format!("{parent}/{own}")));
             };
             let predecessor = format!("{parent}/{predecessor}");
-            let (stat, watcher) = self.client.check_and_watch_stat(&predecessor).await?;
+            let (stat, watcher) = retry(|| self.client.check_and_watch_stat(&predecessor)).await?;
             if stat.is_some() {
                 watcher.changed().await;
             }
@@ -78,7 +100,31 @@ impl LockClient for ZooKeeper {
     }
 
     async fn release(&self, held: String) -> Result<bool, Failure> {
-        self.client.delete(&held, None).await?;
-        Ok(true)
+        match retry(|| self.client.delete(&held, None)).await {
+            Ok(()) | Err(Error::NoNode) => Ok(true),
+            Err(error) => Err(error.into()),
+        }
+    }
+}
+
+/// The ten zero-padded digits at the end of a znode's name, which sort numerically.
+fn sequence(node: &str) -> &str {
+    &node[node.len() - 10..]
+}
+
+/// The library reports I/O errors and timeouts of a connection as `Custom`.
+fn is_connection_loss(error: &Error) -> bool {
+    matches!(error, Error::ConnectionLoss | Error::Custom(_))
+}
+
+/// Retries until the request gets a reply or the session expires.
+async fn retry<T, F: Future<Output = Result<T, Error>>>(
+    request: impl Fn() -> F,
+) -> Result<T, Error> {
+    loop {
+        match request().await {
+            Err(error) if is_connection_loss(&error) => tokio::time::sleep(RETRY_DELAY).await,
+            result => return result,
+        }
     }
 }

@@ -7,7 +7,7 @@ use fastrand::Rng;
 use rustix::process::Signal;
 use ticketing_harness::TIMEOUT;
 
-use crate::load::{LEASE, Load, Workload};
+use crate::load::{Load, Workload};
 use crate::network;
 use crate::nodes::Cluster;
 
@@ -45,7 +45,7 @@ const FAULTS: [Fault; 9] = [
     Fault::Transfer,
 ];
 
-/// After each fault ends, an acquire of a free key must succeed within this time.
+/// After each fault ends, a free key and a contended key must each be granted within this time.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Runs every kind of fault in random order, repeatedly, for `seconds`.
@@ -103,11 +103,7 @@ fn inject_faults(
         let context = |error| format!("after {fault:?} of slot {slot}: {error}");
         let recovery = load.acquire_within(&format!("fresh-{faults}"), RECOVERY_TIMEOUT);
         let recovery = recovery.map_err(context)?;
-        // Allow one extra lease: a grant that was never delivered blocks its key until it expires,
-        // and all workers may be waiting for that key.
-        let after = load
-            .wait_for_grant(LEASE + RECOVERY_TIMEOUT)
-            .map_err(context)?;
+        let after = load.wait_for_grant(RECOVERY_TIMEOUT).map_err(context)?;
         println!(
             "  recovered: a new key was granted after {:.0} ms, a contended key {:.0} ms later",
             recovery.as_secs_f64() * 1e3,

@@ -1,185 +1,360 @@
-//! Measures the gap in grants when the cluster loses its leader.
+//! Measures the stall, failed calls and order that the waiters of a hot key see across a fault.
+//!
+//! Each round has new clients and its own key. It lets the queue turn over once, so that the order
+//! of all waiters is known, injects the fault, and ends when those waiters have been served.
 
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::thread;
+use std::time::Duration;
 
-use rustix::process::Signal;
-use ticketing_harness::TIMEOUT;
-use ticketing_loadgen::engine::Outcome;
+use clap::{ValueEnum, value_parser};
+use ticketing_bench::published_client::PublishedClient;
+use ticketing_bench::spread;
+use ticketing_client::Client;
+use ticketing_harness::admin::metric;
+use ticketing_harness::{Result, Signal, millis, secs};
+use ticketing_loadgen::checker::QueueSummary;
+use ticketing_loadgen::clock::now_ns;
+use ticketing_loadgen::connect::raise_file_limit;
 
-use crate::load::{Load, Workload};
+use crate::load::{Library, Load, Workload};
 use crate::network;
 use crate::nodes::Cluster;
 
-/// How the leader is lost.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Event {
-    /// The leader is killed with SIGKILL.
-    Killed,
-    /// The leader is partitioned from its peers, but clients can still reach it.
+const CLIENTS: usize = 8;
+const WAITERS: usize = 256;
+/// The waiters of the additional client that a connection fault affects.
+const VICTIM_WAITERS: usize = 20;
+const WAIT: Duration = Duration::from_secs(120);
+/// No bound is tighter than this if there are more than [`WAITERS`] waiters.
+const LONG_QUEUE_STALL_MS: u64 = 500;
+/// A client that does not resume waits this long for the old leader's reply before it cancels.
+const NO_RESUME_DELAY_MS: u64 = 250;
+/// The pause between rounds that overlap.
+const STAGGER: Duration = Duration::from_millis(500);
+
+#[derive(clap::Args)]
+pub struct Args {
+    /// Rounds of each fault.
+    #[arg(long, default_value_t = 50, value_parser = value_parser!(u32).range(1..))]
+    rounds: u32,
+    /// The faults to inject, comma-separated. Defaults to all.
+    #[arg(long, value_delimiter = ',')]
+    faults: Vec<Fault>,
+    /// Waiters, spread over 8 clients.
+    #[arg(long, default_value_t = WAITERS)]
+    waiters: usize,
+    /// Number of keys. Each worker moves to the next key after every acquire.
+    #[arg(long, default_value_t = 1, value_parser = value_parser!(u16).range(1..))]
+    keys: u16,
+    /// The lease, in seconds.
+    #[arg(long, default_value_t = 30, value_parser = value_parser!(u64).range(5..=50))]
+    lease: u64,
+    /// Do not resume. Calls may then fail, but none may be sent twice.
+    #[arg(long)]
+    no_resume: bool,
+    /// Allow any stall that does not cost an extra lease, for shared machines such as CI.
+    #[arg(long)]
+    no_bounds: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Fault {
+    /// The leader gets SIGKILL.
+    Kill,
+    /// The leader gets SIGSTOP.
+    Freeze,
+    /// All of the leader's packets are dropped.
+    Blackhole,
+    /// The leader is frozen with one waiter, and the key is released on the new leader.
+    LoneWaiter,
+    /// The leader loses its peers, but clients can still reach it.
     Partition,
-    /// Graceful shutdown.
-    Stopped,
+    /// Leadership is transferred.
+    Transfer,
+    /// The leader gets SIGTERM.
+    Shutdown,
+    /// The packets of one client's connection to the leader are dropped.
+    DroppedFlow,
+    /// A client with 20 waiters vanishes without closing its connection.
+    Vanish,
+    /// Like `vanish`, with the published version 3 client.
+    VanishV3,
 }
 
-/// Limits on how long grants may pause during a failover.
-struct Bound {
-    p50: Option<Duration>,
-    worst: Duration,
-}
-
-impl Event {
-    pub const ALL: [Event; 3] = [Event::Killed, Event::Partition, Event::Stopped];
-
-    fn name(self) -> &'static str {
-        match self {
-            Self::Killed => "leader killed",
-            Self::Partition => "leader partitioned",
-            Self::Stopped => "leader shut down gracefully",
-        }
-    }
-
-    fn bound(self, slack: u32) -> Bound {
-        match self {
-            Self::Killed => Bound {
-                p50: Some(slack * Duration::from_millis(100)),
-                worst: slack * Duration::from_millis(500),
-            },
-            Self::Partition => Bound {
-                p50: None,
-                worst: slack * Duration::from_secs(1),
-            },
-            Self::Stopped => Bound {
-                p50: None,
-                worst: slack * Duration::from_millis(100),
-            },
-        }
+impl Fault {
+    fn name(self) -> String {
+        let value = self.to_possible_value().expect("no variant is skipped");
+        value.get_name().to_owned()
     }
 }
 
-/// A killed node is restarted within this time.
-const RESTART_WITHIN: Duration = Duration::from_secs(3);
-const OBSERVATION: Duration = Duration::from_millis(2_000);
-/// Time for clients to reconnect to a restarted node.
-const SETTLE: Duration = Duration::from_millis(4_500);
+impl Args {
+    /// The bounds on the p50 and the worst stall, in milliseconds.
+    fn bounds_ms(&self, fault: Fault) -> [u64; 2] {
+        let lease_ms = self.lease * 1_000;
+        // The lease of a lost grant can begin before the stall does.
+        let almost_lease_ms = lease_ms - 500;
+        let bounds = match fault {
+            Fault::Vanish | Fault::VanishV3 if self.no_bounds => {
+                return [lease_ms + almost_lease_ms; 2];
+            }
+            _ if self.no_bounds => return [almost_lease_ms; 2],
+            Fault::Vanish | Fault::VanishV3 => return [lease_ms + 4_000; 2],
+            Fault::DroppedFlow => return [4_000; 2],
+            Fault::Kill => [150, 500],
+            Fault::Freeze | Fault::Blackhole | Fault::LoneWaiter | Fault::Partition => [1_000; 2],
+            Fault::Transfer | Fault::Shutdown => [150; 2],
+        };
+        let floor = if self.waiters > WAITERS {
+            LONG_QUEUE_STALL_MS
+        } else {
+            0
+        };
+        let delay = if self.no_resume {
+            NO_RESUME_DELAY_MS
+        } else {
+            0
+        };
+        bounds.map(|bound| bound.max(floor) + delay)
+    }
+}
 
-/// Triggers each kind of failover `rounds` times. `slack` multiplies the allowed recovery times.
-pub fn run(binary: &Path, nodes: usize, rounds: usize, slack: u32) -> Result<(), String> {
+/// Runs all rounds and prints a Markdown table.
+pub fn run(binary: &Path, nodes: usize, args: &Args) -> Result {
+    raise_file_limit(0)?;
     let mut cluster = Cluster::start(binary, nodes)?;
-    // Give each worker a fixed key. A grant whose reply is lost blocks its key for a whole lease.
-    // If workers switched keys, all would soon be stuck on that key, which would look like an
-    // outage.
-    let load = Load::start(&Workload {
-        pinned: true,
-        ..cluster.workload()
-    })?;
-    let mut failed = Vec::new();
-    for event in Event::ALL {
-        let mut gaps = Vec::new();
-        let mut blocked = 0;
-        let before = load.summary();
-        for round in 0..rounds {
-            std::thread::sleep(SETTLE);
-            load.wait_for_grant(TIMEOUT)
-                .inspect_err(|_| cluster.print_logs())?;
-            let (gap, blocked_now) =
-                run_round(&mut cluster, &load, event).inspect_err(|_| cluster.print_logs())?;
-            println!("{}, round {}: {:.1} ms", event.name(), round + 1, ms(gap));
-            blocked += blocked_now;
-            if gap > event.bound(slack).worst {
-                println!("{}", load.recent_ops());
-                cluster.print_logs();
-            }
-            gaps.push(gap);
+    let faults = match &args.faults[..] {
+        [] => Fault::value_variants(),
+        faults => faults,
+    };
+    let mut table = "| fault | stall p50 ms | worst ms | bounds | failed calls | waiters | late \
+                     resumes | overtaken when late |\n|---|--:|--:|--:|--:|--:|--:|--:|\n"
+        .to_owned();
+    let mut problems = Vec::new();
+    for &fault in faults {
+        let rounds = (1..=args.rounds).map(|number| Round {
+            args,
+            fault,
+            number,
+        });
+        let results = match fault {
+            Fault::DroppedFlow | Fault::Vanish => connection_faults::<Client>(&cluster, rounds),
+            Fault::VanishV3 => connection_faults::<PublishedClient>(&cluster, rounds),
+            _ => rounds
+                .map(|round| round.leader_fault(&mut cluster))
+                .collect(),
+        };
+        let results = results.inspect_err(|_| cluster.print_logs())?;
+        let [_, p50, worst] = spread(results.iter().map(|it| it.queues.longest_stall_ms));
+        let (name, [p50_max, worst_max]) = (fault.name(), args.bounds_ms(fault));
+        if p50 >= p50_max as f64 || worst >= worst_max as f64 {
+            problems.push(format!("{name}: the stall exceeded its bound"));
         }
-        gaps.sort_unstable();
-        let (p50, worst) = (gaps[gaps.len() / 2], gaps[gaps.len() - 1]);
-        let bound = event.bound(slack);
-        let passed = worst < bound.worst && bound.p50.is_none_or(|max| p50 < max);
-        println!(
-            "{}: p50 {:.1} ms, worst {:.1} ms of {rounds} rounds (bound: {}worst {:.0} ms): {}",
-            event.name(),
-            ms(p50),
-            ms(worst),
-            bound
-                .p50
-                .map_or(String::new(), |p50| format!("p50 {:.0} ms, ", ms(p50))),
-            ms(bound.worst),
-            if passed { "ok" } else { "FAILED" }
+        let (mut total, mut late_resumes) = (QueueSummary::default(), 0);
+        for result in results {
+            total.merge(&result.queues);
+            late_resumes += result.late_resumes;
+            problems.extend(result.problem);
+        }
+        table += &format!(
+            "| {name} | {p50:.0} | {worst:.0} | {p50_max}, {worst_max} | {} | {} | {late_resumes} | {} |\n",
+            total.failed_calls, total.waiters, total.late
         );
-        println!("  keys blocked by an undelivered grant: {blocked}");
-        println!("  before: {before}");
-        println!("  now:    {}", load.summary());
-        if !passed {
-            failed.push(event.name());
-        }
     }
-    load.check()?;
-    match failed.is_empty() {
+    let Args {
+        rounds,
+        waiters,
+        lease,
+        no_resume,
+        ..
+    } = args;
+    println!(
+        "\n{nodes} nodes, {waiters} waiters, lease {lease} s, resume = {}, {rounds} rounds\n{table}",
+        !no_resume
+    );
+    match problems.is_empty() {
         true => Ok(()),
-        false => Err(format!(
-            "grants paused for longer than allowed: {}",
-            failed.join(", ")
-        )),
+        false => Err(problems.join("\n")),
     }
 }
 
-/// Triggers one failover. Returns the longest pause in grants, and the number of keys that got no
-/// grant in the second half of the observation period.
-fn run_round(
-    cluster: &mut Cluster,
-    load: &Load,
-    event: Event,
-) -> Result<(Duration, usize), String> {
-    let leader = cluster.leader()?;
-    let indeterminate = load.failed(Outcome::Unknown);
-    // Wait for all client connections, so that the measured gap does not include reconnect backoff.
-    let is_connected = |slot| cluster.status(slot).is_some_and(|s| s["connections"] != 0);
-    cluster.wait_until("the client is connected to every node", || {
-        (0..cluster.slots()).all(is_connected)
-    })?;
-    let began = Instant::now();
-    match event {
-        Event::Killed => cluster.kill(leader)?,
-        Event::Partition => network::isolate(leader, cluster.slots())?,
-        Event::Stopped => cluster.signal(leader, Signal::TERM)?,
+/// The rounds overlap, because they leave the cluster intact and mostly wait for a timeout.
+fn connection_faults<'a, C: Library>(
+    cluster: &Cluster,
+    rounds: impl Iterator<Item = Round<'a>>,
+) -> Result<Vec<RoundResult>> {
+    let results = thread::scope(|scope| {
+        let mut running = Vec::new();
+        for round in rounds {
+            running.push(scope.spawn(round.connection_fault::<C>(cluster)?));
+            thread::sleep(STAGGER);
+        }
+        running
+            .into_iter()
+            .map(|it| it.join().map_err(|_| "a round panicked")?)
+            .collect()
+    });
+    network::heal()?;
+    results
+}
+
+#[derive(Clone, Copy)]
+struct Round<'a> {
+    args: &'a Args,
+    fault: Fault,
+    number: u32,
+}
+
+struct RoundResult {
+    queues: QueueSummary,
+    /// Resumes that no grace period protected.
+    late_resumes: u64,
+    problem: Option<String>,
+}
+
+impl<'a> Round<'a> {
+    fn leader_fault(self, cluster: &mut Cluster) -> Result<RoundResult> {
+        wait_healthy(cluster)?;
+        let mut load = Load::start(&self.workload(cluster))?;
+        warm_up(&load)?;
+        let (leader, slots) = (cluster.leader()?, cluster.slots());
+        let late_resumes = |cluster: &Cluster| -> u64 {
+            let others = (0..slots).filter(|&slot| slot != leader);
+            others
+                .map(|slot| metric(cluster.admin(slot), "late_resumes"))
+                .sum()
+        };
+        let late_before = late_resumes(cluster);
+        load.queues().measure_stalls_from(now_ns());
+        match self.fault {
+            Fault::Kill => cluster.kill(leader)?,
+            Fault::Freeze | Fault::LoneWaiter => cluster.signal(leader, Signal::STOP)?,
+            Fault::Blackhole => network::blackhole(leader)?,
+            Fault::Partition => network::isolate(leader, slots)?,
+            Fault::Transfer => cluster.make_leader((leader + 1) % slots)?,
+            Fault::Shutdown => cluster.shut_down(leader)?,
+            other => unreachable!("{other:?} is a connection fault"),
+        }
+        load.wait_for_turnover()?;
+        load.drain()?;
+        let result = self.evaluate(&load, load.resumed(), late_resumes(cluster) - late_before);
+        match self.fault {
+            Fault::Kill | Fault::Shutdown => cluster.spawn(leader)?,
+            Fault::Freeze | Fault::LoneWaiter => cluster.signal(leader, Signal::CONT)?,
+            _ => network::heal()?,
+        }
+        Ok(result)
     }
-    std::thread::sleep(OBSERVATION);
-    let blocked = load.keys_not_granted(began + OBSERVATION / 2);
-    let gap = measure_gap(load, began)?;
-    match event {
-        Event::Killed => {
-            std::thread::sleep(
-                (began + RESTART_WITHIN).saturating_duration_since(Instant::now()) / 2,
+
+    /// Injects the fault and returns the rest of the round.
+    fn connection_fault<C: Library>(
+        self,
+        cluster: &Cluster,
+    ) -> Result<impl FnOnce() -> Result<RoundResult> + use<'a, C>> {
+        wait_healthy(cluster)?;
+        let workload = self.workload(cluster);
+        let mut load = Load::start(&workload)?;
+        let server = cluster.client_address(cluster.leader()?);
+        // A client of an earlier round may reconnect meanwhile, which makes the port ambiguous.
+        let (mut victim, port) = loop {
+            let before = network::client_ports(server)?;
+            let mut victim = load.join::<C>(&Workload {
+                clients: 1,
+                workers: VICTIM_WAITERS,
+                ..workload.clone()
+            })?;
+            match Vec::from_iter(&network::client_ports(server)? - &before)[..] {
+                [] => return Err("the client did not connect to the leader".to_owned()),
+                [port] => break (Some(victim), port),
+                _ => victim.drain()?,
+            }
+        };
+        warm_up(&load)?;
+        load.queues().measure_stalls_from(now_ns());
+        network::drop_flow(port, server)?;
+        victim.take_if(|_| self.fault != Fault::DroppedFlow);
+        Ok(move || {
+            load.wait_for_turnover()?;
+            load.drain()?;
+            victim.iter_mut().try_for_each(Load::drain)?;
+            let resumed = load.resumed() + victim.map_or(0, |victim| victim.resumed());
+            // Without a leader change there is no grace period, so every resume is late. The client
+            // counts a redirected resume more than once.
+            Ok(self.evaluate(&load, resumed, resumed.min(VICTIM_WAITERS as u64)))
+        })
+    }
+
+    fn workload(self, cluster: &Cluster) -> Workload {
+        let (waiters, hold_ms) = match self.fault {
+            Fault::LoneWaiter => (1, 50),
+            // With no hold time, a fault usually finds a grant in flight. With one, it usually
+            // finds a holder, but a long queue would take too long to turn over.
+            _ => (
+                self.args.waiters,
+                u64::from(self.number.is_multiple_of(2) && self.args.waiters <= WAITERS),
+            ),
+        };
+        let mut workload = Workload {
+            clients: CLIENTS,
+            workers: waiters + 1,
+            prefix: format!("{}-{}", self.fault.name(), self.number),
+            keys: self.args.keys.into(),
+            hold: millis(hold_ms),
+            wait: WAIT,
+            lease: secs(self.args.lease),
+            ..cluster.workload()
+        };
+        workload.target.no_resume = self.args.no_resume;
+        workload
+    }
+
+    fn evaluate(self, load: &Load, resumed: u64, late_resumes: u64) -> RoundResult {
+        let (queues, no_resume) = (load.queues().summary(), self.args.no_resume);
+        let label = format!("{}, round {}", self.fault.name(), self.number);
+        println!("{label}: {queues}");
+        let may_fail = no_resume
+            && !matches!(
+                self.fault,
+                Fault::Transfer | Fault::Shutdown | Fault::Vanish | Fault::VanishV3
             );
-            cluster.spawn(leader)?;
-        }
-        Event::Partition => network::heal()?,
-        Event::Stopped => {
-            let status = cluster.wait_exit(leader)?;
-            if !status.success() {
-                return Err(format!("graceful shutdown failed ({status})"));
-            }
-            let now = load.failed(Outcome::Unknown);
-            if now != indeterminate {
-                return Err(format!(
-                    "{} requests ended with an unknown outcome during a graceful shutdown; \
-                     expected none",
-                    now - indeterminate
-                ));
-            }
-            cluster.spawn(leader)?;
+        let problem = if queues.failed_calls > 0 && !may_fail {
+            Some(format!("calls failed: {}", load.summary()))
+        } else if no_resume && resumed > 0 {
+            Some(format!("{resumed} acquires were sent twice"))
+        } else if queues.late > late_resumes {
+            Some(format!(
+                "{} waiters were overtaken, but only {late_resumes} resumed late",
+                queues.late
+            ))
+        } else if queues.waiters == 0 {
+            Some("no waiter was queued, so the order was not checked".to_owned())
+        } else {
+            None
+        };
+        RoundResult {
+            queues,
+            late_resumes,
+            problem: problem.map(|problem| format!("{label}: {problem}")),
         }
     }
-    cluster.wait_listening(leader)?;
-    Ok((gap, blocked))
 }
 
-fn measure_gap(load: &Load, began: Instant) -> Result<Duration, String> {
-    load.wait_for_grant(TIMEOUT)?;
-    Ok(load.longest_gap(began))
+fn warm_up(load: &Load) -> Result {
+    // This lets all workers start, and varies the point of the queue at which the fault strikes.
+    thread::sleep(millis(fastrand::u64(50..150)));
+    load.wait_for_turnover()
 }
 
-fn ms(duration: Duration) -> f64 {
-    duration.as_secs_f64() * 1_000.0
+/// Waits until the cluster has recovered from the previous round.
+fn wait_healthy(cluster: &Cluster) -> Result {
+    let slots = || 0..cluster.slots();
+    slots().try_for_each(|slot| cluster.wait_listening(slot))?;
+    let committed = |slot| cluster.status_field(slot, "commit_index");
+    let highest = slots().filter_map(committed).max();
+    cluster.wait_until("all nodes are connected and have caught up", || {
+        slots().all(|slot| {
+            committed(slot) >= highest && (0..slot).all(|peer| cluster.is_connected(slot, peer))
+        })
+    })
 }

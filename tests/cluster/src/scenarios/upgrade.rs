@@ -8,6 +8,8 @@ use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
 use serde_json::Value;
+use ticketing_bench::published_client::PublishedClient;
+use ticketing_client::Client;
 use ticketing_harness::TIMEOUT;
 use ticketing_protocol::peer::hello::{
     HELLO_LEN, SUPPORTED_VERSIONS, VERDICT_LEN, dialer_proof, parse_verdict,
@@ -25,14 +27,17 @@ pub fn run(binary: &Path, older: Option<&Path>) -> Result<(), String> {
     let older = older.unwrap_or(binary);
     let mut cluster = Cluster::create(older, 3)?;
     cluster.start_all()?;
-    let load = Load::start(&cluster.workload())?;
+    let load = Load::start_with_library(&cluster.workload())?;
+    // Both client libraries share the wait queues, unless the older binary may lack the extension.
+    let extended = (older == binary).then(|| load.join::<Client>(&cluster.workload()));
+    let _extended = extended.transpose()?;
     let result = upgrade_and_roll_back(&mut cluster, &load, older, binary);
     result.inspect_err(|_| cluster.print_logs())
 }
 
 fn upgrade_and_roll_back(
     cluster: &mut Cluster,
-    load: &Load,
+    load: &Load<PublishedClient>,
     older: &Path,
     newest: &Path,
 ) -> Result<(), String> {
@@ -58,7 +63,7 @@ fn upgrade_and_roll_back(
 }
 
 /// Restarts every node with the binary `to`. The leader goes last, after a leadership transfer.
-fn roll(cluster: &mut Cluster, load: &Load, to: &Path) -> Result<(), String> {
+fn roll(cluster: &mut Cluster, load: &Load<PublishedClient>, to: &Path) -> Result<(), String> {
     let leader = cluster.leader()?;
     let slots = cluster.slots();
     for slot in (1..=slots).map(|by| (leader + by) % slots) {
