@@ -115,7 +115,10 @@ fn mutants(options: &Options) -> Result<(), String> {
     {
         let with_bug = |seed| {
             #[cfg(feature = "bugs")]
-            ticketing_raftlog::bug::inject(Some(name));
+            {
+                ticketing_raftlog::bug::inject(Some(name));
+                ticketing_client::sans_io::bug::inject(Some(name));
+            }
             run(seed, focus, Keep::Nothing)
         };
         let mut caught = None;

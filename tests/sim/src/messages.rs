@@ -3,12 +3,15 @@
 use std::fmt;
 use std::rc::Rc;
 
-use ticketing::locks::KeySet;
-use ticketing_protocol::{self as wire, ErrorCode, KeySetRef, SLOT_UNKNOWN};
+use ticketing::locks::{Attempt, KeySet, Owner, Sequence, Waiter};
+use ticketing_protocol::extension::{ExtReply, ExtRequest, ParsedExt, Target, parse_ext_request};
+use ticketing_protocol::{ErrorCode, Reply, Request as V3, SLOT_UNKNOWN};
+
+use crate::clients::client_id;
 
 #[derive(Clone, Debug)]
 pub struct Request {
-    /// Unique among all requests of a run.
+    /// See [`unique_id`].
     pub id: u64,
     /// A key or an encoded [`KeySet`]. No simulated key parses as a set.
     pub name: Rc<[u8]>,
@@ -17,55 +20,93 @@ pub struct Request {
 
 #[derive(Clone, Copy, Debug)]
 pub enum Operation {
-    Acquire { wait_s: u8, lease_s: u8 },
+    Acquire { waiter: Waiter, lease_s: u8 },
     Release { token: u64 },
+    Cancel(Owner),
+}
+
+/// The fields that an acquire shares with its Grant: lock name, lease in seconds and attempt. Only
+/// the retries of a version 3 acquire have equal values.
+pub type AcquireId = (Rc<[u8]>, u64, Option<Attempt>);
+
+/// Makes a request ID unique among all clients.
+pub fn unique_id(client: usize, request_id: u64) -> u64 {
+    request_id * 100 + client as u64
 }
 
 impl Request {
-    /// The wait time and lease in seconds, if this is an acquire.
-    pub fn acquires(&self) -> Option<(u8, u8)> {
-        match self.operation {
-            Operation::Acquire { wait_s, lease_s } => Some((wait_s, lease_s)),
-            Operation::Release { .. } => None,
-        }
-    }
-
-    /// The token, if this is a release.
-    pub fn releases(&self) -> Option<u64> {
-        match self.operation {
-            Operation::Release { token } => Some(token),
-            Operation::Acquire { .. } => None,
-        }
-    }
-
-    pub fn encode(&self) -> Vec<u8> {
-        let (request_id, key, mut bytes) = (self.id, &*self.name, Vec::new());
-        let frame = match (self.operation, KeySetRef::parse(key).ok()) {
-            (Operation::Acquire { wait_s, lease_s }, None) => wire::Request::Acquire {
-                request_id,
-                wait_s,
-                lease_s,
-                key,
-            },
-            (Operation::Acquire { wait_s, lease_s }, Some(keys)) => wire::Request::AcquireSet {
-                request_id,
-                wait_s,
-                lease_s,
-                keys,
-            },
-            (Operation::Release { token }, None) => wire::Request::Release {
-                request_id,
-                token,
-                key,
-            },
-            (Operation::Release { token }, Some(keys)) => wire::Request::ReleaseSet {
-                request_id,
-                token,
-                keys,
-            },
+    /// Parses a client's frame, and returns its length. Hello and Ping are not requests.
+    pub fn parse(client: usize, bytes: &[u8]) -> Option<(Option<Self>, usize)> {
+        let ParsedExt::Frame {
+            request: Ok(frame),
+            consumed,
+        } = parse_ext_request(bytes)
+        else {
+            return None;
         };
-        frame.encode(&mut bytes);
-        bytes
+        let owner = |acquire_id| Owner {
+            client: client_id(client),
+            acquire_id,
+        };
+        let acquire = |waiter, lease_s| Operation::Acquire { waiter, lease_s };
+        let (name, operation) = match frame {
+            ExtRequest::Hello { .. } | ExtRequest::Ping => return Some((None, consumed)),
+            ExtRequest::V3(V3::Acquire {
+                key,
+                wait_s,
+                lease_s,
+                ..
+            }) => (key, acquire(wait_s.into(), lease_s)),
+            ExtRequest::V3(V3::AcquireSet {
+                keys,
+                wait_s,
+                lease_s,
+                ..
+            }) => (keys.as_bytes(), acquire(wait_s.into(), lease_s)),
+            ExtRequest::V3(V3::Release { key, token, .. }) => (key, Operation::Release { token }),
+            ExtRequest::V3(V3::ReleaseSet { keys, token, .. }) => {
+                (keys.as_bytes(), Operation::Release { token })
+            }
+            ExtRequest::Cancel {
+                acquire_id, key, ..
+            } => (key, Operation::Cancel(owner(acquire_id))),
+            ExtRequest::Acquire(frame) => {
+                let (owner, number) = (owner(frame.acquire_id), frame.attempt.try_into().ok()?);
+                let waiter = Waiter::Owned {
+                    attempt: Attempt { owner, number },
+                    sequence: frame.sequence,
+                    wait_ms: frame.wait_ms,
+                };
+                let name = match frame.target {
+                    Target::Key(key) => key,
+                    Target::Set(keys) => keys.as_bytes(),
+                };
+                (name, acquire(waiter, frame.lease_s))
+            }
+        };
+        let (id, name) = (unique_id(client, frame.request_id()?), name.into());
+        Some((
+            Some(Self {
+                id,
+                name,
+                operation,
+            }),
+            consumed,
+        ))
+    }
+
+    pub fn wire_id(&self) -> u64 {
+        self.id / 100
+    }
+
+    pub fn acquires(&self) -> Option<(AcquireId, Waiter)> {
+        let Operation::Acquire { waiter, lease_s } = self.operation else {
+            return None;
+        };
+        Some((
+            (self.name.clone(), lease_s.into(), waiter.attempt()),
+            waiter,
+        ))
     }
 }
 
@@ -87,32 +128,19 @@ pub fn display_name(name: &[u8]) -> String {
 impl fmt::Display for Request {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (id, name) = (self.id, display_name(&self.name));
-        match (self.acquires(), self.releases()) {
-            (Some((wait_s, lease_s)), _) => write!(
-                f,
-                "acquire {name} wait {wait_s} s lease {lease_s} s (request {id})"
-            ),
-            (None, token) => {
-                let token = token.unwrap_or_default();
-                write!(f, "release {name} token {token} (request {id})")
-            }
-        }
+        write!(f, "request {id} for {name}: {:?}", self.operation)
     }
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reply {
-    /// The result of the request with this ID.
-    LockReply(u64, Verdict),
-    /// Informs the client which node (by position in its address list) is now serving as leader.
-    Leader(u8),
 }
 
 /// The result of a client request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
+    Queued(Sequence),
+    Stale,
+    Cancelled,
     Acquired {
         token: u64,
+        queued_ms: u32,
     },
     Released,
     NotFound,
@@ -129,6 +157,9 @@ impl Verdict {
     pub fn description(self) -> &'static str {
         match self {
             Self::Acquired { .. } => "replies: Acquired",
+            Self::Queued(_) => "replies: Queued",
+            Self::Stale => "replies: Stale",
+            Self::Cancelled => "replies: Cancelled",
             Self::Released => "replies: Released",
             Self::NotFound => "replies: NotFound",
             Self::TimedOut => "replies: TimedOut",
@@ -147,28 +178,38 @@ impl Verdict {
             Self::TimedOut | Self::Busy | Self::Moved(_) | Self::NoLeader
         )
     }
-}
 
-impl From<wire::Reply> for Reply {
-    fn from(reply: wire::Reply) -> Self {
-        use wire::Reply as Wire;
+    /// The request ID and result in a reply; `None` for a notice.
+    pub fn of(reply: ExtReply) -> Option<(u64, Self)> {
         let verdict = match reply {
-            Wire::Leader { slot } => return Self::Leader(slot),
-            Wire::Acquired { token, .. } | Wire::SetAcquired { token, .. } => {
-                Verdict::Acquired { token }
-            }
-            Wire::Released { .. } | Wire::SetReleased { .. } => Verdict::Released,
-            Wire::NotFound { .. } => Verdict::NotFound,
-            Wire::TimedOut { .. } => Verdict::TimedOut,
-            Wire::Busy { .. } => Verdict::Busy,
-            Wire::Indeterminate { .. } => Verdict::Indeterminate,
-            Wire::Moved { slot, .. } => Verdict::Moved((slot != SLOT_UNKNOWN).then_some(slot)),
-            Wire::Error { code, .. } => match code {
-                ErrorCode::NoLeader | ErrorCode::NotActive => Verdict::NoLeader,
-                ErrorCode::GroupMismatch => Verdict::GroupMismatch,
-                _ => panic!("a valid request got {reply:?}"),
+            ExtReply::Hello { .. } | ExtReply::Pong | ExtReply::Leader { .. } => return None,
+            ExtReply::Queued { sequence, .. } => Self::Queued(sequence),
+            ExtReply::Acquired {
+                token, queued_ms, ..
+            } => Self::Acquired { token, queued_ms },
+            ExtReply::Stale { .. } => Self::Stale,
+            ExtReply::Cancelled { .. } => Self::Cancelled,
+            ExtReply::V3(reply) => match reply {
+                Reply::Leader { .. } => return None,
+                Reply::Acquired { token, .. } | Reply::SetAcquired { token, .. } => {
+                    Self::Acquired {
+                        token,
+                        queued_ms: 0,
+                    }
+                }
+                Reply::Released { .. } | Reply::SetReleased { .. } => Self::Released,
+                Reply::NotFound { .. } => Self::NotFound,
+                Reply::TimedOut { .. } => Self::TimedOut,
+                Reply::Busy { .. } => Self::Busy,
+                Reply::Indeterminate { .. } => Self::Indeterminate,
+                Reply::Moved { slot, .. } => Self::Moved((slot != SLOT_UNKNOWN).then_some(slot)),
+                Reply::Error { code, .. } => match code {
+                    ErrorCode::NoLeader | ErrorCode::NotActive => Self::NoLeader,
+                    ErrorCode::GroupMismatch => Self::GroupMismatch,
+                    _ => panic!("a valid request got {reply:?}"),
+                },
             },
         };
-        Self::LockReply(reply.request_id().unwrap_or_default(), verdict)
+        Some((reply.request_id()?, verdict))
     }
 }

@@ -9,7 +9,7 @@ pub type Mutant = (&'static str, Focus);
 /// Every injectable bug.
 pub const MUTANTS: &[Mutant] = &[
     // A node votes for several candidates in one term (Raft paper, section 5.2).
-    ("VotesTwice", Focus::Crashes),
+    ("VotesTwice", Focus::Partitions),
     // A node votes and acknowledges before persisting (figure 2).
     ("RepliesBeforePersisting", Focus::Any),
     // A leader counts itself toward the commit quorum before it has persisted the entry.
@@ -56,6 +56,16 @@ pub const MUTANTS: &[Mutant] = &[
     ("DrainFailsReleases", Focus::Maintenance),
     // A removed node stays connected, so it never learns of a removal whose commit it missed.
     ("KeepsRemovedPeers", Focus::Membership),
+    // The server lets a delayed attempt replace a later one.
+    ("IgnoresAttempts", Focus::Resumes),
+    // The release of an earlier attempt's token frees the owner's current grant.
+    ("ReleasesByOwner", Focus::Resumes),
+    // The client accepts the grant of an attempt that it has given up.
+    ("AcceptsOlderAttempt", Focus::Resumes),
+    // The client accepts a grant after it has sent Cancel.
+    ("AcceptsAfterCancel", Focus::Resumes),
+    // The client returns an earlier attempt's grant by Cancel instead of by token.
+    ("ReturnsGrantByCancel", Focus::Resumes),
     // A joining node serves clients before its promotion to voter has committed.
     ("JoiningNodeServesEarly", Focus::Membership),
     // A node keeps running after it has been replaced.

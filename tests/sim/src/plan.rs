@@ -3,6 +3,7 @@
 use clap::ValueEnum;
 use ticketing::replica::SnapshotPolicy;
 use ticketing::shard::ShardLimits;
+use ticketing_client::sans_io::Recovery;
 use ticketing_raftlog::Durability;
 use ticketing_raftlog::limits::MIN_SEGMENT_BYTES;
 
@@ -21,12 +22,15 @@ const SPARES_MAX: usize = 2;
 const DRIFT_PPM_MAX: u64 = 400;
 
 /// Concentrates a run on situations that independent random choices rarely combine.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum Focus {
     /// The seed decides. About half of the seeds choose one of the other values.
+    #[default]
     Any,
     /// Power loss, I/O errors and corruption.
     Crashes,
+    /// One node fails at a time. No grant may then block its key without a client that holds it.
+    Failover,
     /// Full disks, and restarts on them.
     FullDisks,
     /// Key sets that contend across shards.
@@ -37,6 +41,8 @@ pub enum Focus {
     Membership,
     /// Leaders that are cut off with proposals in flight.
     Partitions,
+    /// Attempts and replies that arrive after the acquire was resumed or cancelled.
+    Resumes,
     /// Scripted sequences, such as figure 8 of the Raft paper.
     Scenarios,
     /// Stalled cores.
@@ -80,6 +86,8 @@ pub enum Fault {
     ClientDisconnect,
     /// A client stops reading its replies for a while.
     SlowClient,
+    /// One direction of a client's connection is delayed for seconds.
+    DelayedFlow,
     /// A client sends a malformed frame.
     Garbage,
     /// The leader proposes an Expire with an old token. The server never does, but such an entry
@@ -93,7 +101,7 @@ pub enum Fault {
 }
 
 /// Each fault, with the per-mille probability that a run enables it.
-const ALL: [(Fault, u32); 25] = [
+const ALL: [(Fault, u32); 26] = [
     (Fault::Kill, 600),
     (Fault::PowerLoss, 500),
     (Fault::Blackout, 150),
@@ -113,6 +121,7 @@ const ALL: [(Fault, u32); 25] = [
     (Fault::CoreStall, 400),
     (Fault::DiskError, 150),
     (Fault::SlowClient, 300),
+    (Fault::DelayedFlow, 400),
     (Fault::Garbage, 100),
     (Fault::StaleExpire, 150),
     (Fault::Drain, 100),
@@ -158,8 +167,8 @@ pub struct Plan {
     pub scenario_interval_us: Option<Us>,
     /// Mean time between starts on a wrong data directory, if enabled.
     pub wrong_dir_interval_us: Option<Us>,
-    /// The share of releases sent to a random node instead of the leader.
-    pub misroute_per_mille: u32,
+    /// Each client uses one of these.
+    pub recoveries: &'static [Recovery],
     /// How many of every 1,000 acquires of an even-numbered key also request other keys.
     pub sets_per_mille: u32,
 }
@@ -239,7 +248,16 @@ impl Plan {
             shared_addresses: rng.chance(400),
             scenario_interval_us: rng.chance(50).then(|| rng.range(1, 5) * SECOND),
             wrong_dir_interval_us: rng.chance(100).then(|| rng.range(300, 2_000) * MS),
-            misroute_per_mille: sometimes(rng, 150, 50, 600) as u32,
+            recoveries: match rng.below(5) {
+                0 => &[Recovery::PlainV3],
+                1 => &[Recovery::Resume],
+                _ => &[
+                    Recovery::Resume,
+                    Recovery::Resume,
+                    Recovery::Cancel,
+                    Recovery::PlainV3,
+                ],
+            },
             sets_per_mille: sometimes(rng, 600, 50, 800) as u32,
         }
     }
@@ -248,7 +266,11 @@ impl Plan {
         use Fault::*;
         if matches!(
             self.focus,
-            Focus::Maintenance | Focus::Partitions | Focus::Scenarios | Focus::Stalls
+            Focus::Failover
+                | Focus::Maintenance
+                | Focus::Partitions
+                | Focus::Scenarios
+                | Focus::Stalls
         ) {
             // These need proposals in flight at a leader change, so keep many keys changing hands.
             (self.nodes, self.keys, self.think_us) =
@@ -266,7 +288,7 @@ impl Plan {
                 (self.sets_per_mille, self.misbehave_per_mille, self.keys) = (600, 300, 6);
                 &[CoreStall]
             }
-            Focus::Maintenance => {
+            Focus::Maintenance | Focus::Failover => {
                 (
                     self.spares,
                     self.scenario_interval_us,
@@ -274,7 +296,10 @@ impl Plan {
                 ) = (0, None, None);
                 self.profile = NetworkProfile::RELIABLE;
                 self.faults.clear();
-                &[Transfer, Transfer, Drain, Stop]
+                match self.focus {
+                    Focus::Maintenance => &[Transfer, Transfer, Drain, Stop],
+                    _ => &[Kill, PowerLoss, Freeze, ClientDisconnect],
+                }
             }
             Focus::Membership => {
                 (self.nodes, self.spares) = (self.nodes.max(3), SPARES_MAX);
@@ -285,9 +310,20 @@ impl Plan {
                 &[Isolate, Split, Heal, Heal, ClientDisconnect, SlowClient]
             }
             Focus::Scenarios => {
-                (self.nodes, self.misroute_per_mille) = (*rng.pick(&[3, 5]), 400);
+                self.nodes = *rng.pick(&[3, 5]);
                 self.scenario_interval_us = Some(SECOND);
                 &[]
+            }
+            Focus::Resumes => {
+                (self.recoveries, self.misbehave_per_mille) = (&[Recovery::Resume], 300);
+                (self.keys, self.fault_interval_us) = (*rng.pick(&[2, 30]), 200 * MS);
+                &[
+                    DelayedFlow,
+                    DelayedFlow,
+                    DelayedFlow,
+                    Transfer,
+                    ClientDisconnect,
+                ]
             }
             Focus::Stalls => &[CoreStall, Transfer, Kill],
             Focus::WrongDirs => {

@@ -3,15 +3,20 @@
 
 use std::collections::BTreeMap;
 
+use ticketing::locks::Waiter;
+use ticketing::locks::limits::GRANT_REPLY_MS;
+
 use super::Check;
 use crate::host::SocketId;
 use crate::messages::{Request, Verdict};
 
 /// Allowance for the time a request and its reply spend in slow cross-core channels.
 const CHANNEL_SLACK_MS: u64 = 300;
-/// How much earlier than requested an acquire may time out: a new leader shortens waits by 1 s, and
-/// the server replies slightly ahead of the deadline.
-const EARLY_MS: u64 = 1_000 + 50 + 10;
+/// How much earlier than requested a version 3 acquire may time out: a new leader shortens waits by
+/// 1 s, and the server replies slightly ahead of the deadline.
+const EARLY_MS: u64 = 1_000 + 50;
+/// Allowance for rounding and for a fast clock.
+const DRIFT_MS: u64 = 10;
 
 #[derive(Debug)]
 struct Waiting {
@@ -30,9 +35,15 @@ pub struct Deadlines {
 
 impl Deadlines {
     pub fn arrived(&mut self, node: usize, socket: SocketId, request: &Request, now_ms: u64) {
-        let (limit_ms, wait_ms) = match request.acquires() {
-            Some((0, _)) => (4_500, 0),
-            Some((wait_s, _)) => (u64::from(wait_s) * 1_000, u64::from(wait_s) * 1_000),
+        let (limit_ms, wait_ms) = match request.acquires().map(|(_, waiter)| waiter) {
+            Some(waiter) if waiter.tries_once() => (4_500, 0),
+            Some(Waiter::Anonymous { wait_s }) => {
+                let wait_ms = u64::from(wait_s) * 1_000;
+                (wait_ms, wait_ms.saturating_sub(EARLY_MS))
+            }
+            Some(Waiter::Owned { wait_ms, .. }) => {
+                (u64::from(wait_ms) + GRANT_REPLY_MS, wait_ms.into())
+            }
             None => (1_500, 0),
         };
         let waiting = Waiting {
@@ -62,7 +73,7 @@ impl Deadlines {
                 waiting.limit_ms
             ));
         }
-        if verdict == Verdict::TimedOut && took_ms + EARLY_MS < waiting.wait_ms {
+        if verdict == Verdict::TimedOut && took_ms + DRIFT_MS < waiting.wait_ms {
             return Err(format!(
                 "request {request} got {verdict:?} after only {took_ms} ms of a {} ms wait",
                 waiting.wait_ms

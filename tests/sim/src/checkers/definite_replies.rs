@@ -5,42 +5,57 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
+use ticketing::locks::Owner;
+
 use super::Check;
-use super::history::History;
-use crate::messages::{Verdict, display_name, keys_of};
+use super::history::{Granted, History};
+use crate::messages::{AcquireId, Verdict, display_name, keys_of};
 use crate::world::events::Us;
 
-/// Tracks refused acquires by lock name and lease, which together identify an attempt.
 #[derive(Debug, Default)]
 pub struct DefiniteReplies {
-    refused: BTreeMap<(Rc<[u8]>, u64), Verdict>,
+    refused: BTreeMap<AcquireId, Verdict>,
 }
 
 impl DefiniteReplies {
-    /// Checks the reply to an acquire against the grants committed so far.
-    pub fn acquire(
-        &mut self,
-        key: &Rc<[u8]>,
-        lease_s: u64,
-        verdict: Verdict,
-        history: &History,
-    ) -> Check {
-        if !verdict.is_refusal() {
-            return Ok(());
-        }
-        self.refused.insert((key.clone(), lease_s), verdict);
-        match history.granted_to(key, lease_s) {
-            Some(token) => Err(contradiction(key, lease_s, verdict, token)),
-            None => Ok(()),
-        }
+    /// The retry of a refused version 3 acquire may be granted. If the refused request is granted
+    /// after all, the retry is then either refused or granted a second time.
+    pub fn sent(&mut self, acquire: &AcquireId) {
+        self.refused.remove(acquire);
     }
 
-    /// Fails if this committed grant is for an acquire that was reported to the client as failed.
-    pub fn granted(&self, key: &Rc<[u8]>, lease_s: u64, token: u64) -> Check {
-        match self.refused.get(&(key.clone(), lease_s)) {
-            Some(verdict) => Err(contradiction(key, lease_s, *verdict, token)),
-            None => Ok(()),
-        }
+    pub fn refused(&mut self, acquire: &AcquireId, verdict: Verdict, history: &History) -> Check {
+        self.refused.insert(acquire.clone(), verdict);
+        history
+            .granted_to(acquire)
+            .map_or(Ok(()), |token| self.granted(acquire, token, history))
+    }
+
+    pub fn granted(&self, acquire: &AcquireId, token: u64, history: &History) -> Check {
+        let earlier = match self.refused.get(acquire) {
+            Some(verdict) => format!("{verdict:?}"),
+            None if history.granted_to(acquire) == Some(token) => return Ok(()),
+            None => "another grant".to_owned(),
+        };
+        Err(format!(
+            "an acquire of {} got {earlier}, but was granted token {token}",
+            display_name(&acquire.0)
+        ))
+    }
+}
+
+/// Checks that `owner` has lost every grant that it had when its Cancel reached the node.
+pub fn cancelled(owner: Owner, arrived_us: Us, history: &History) -> Check {
+    let remains = |granted: &Granted| granted.at_us <= arrived_us && granted.ended.is_none();
+    match history
+        .tokens_of(owner)
+        .iter()
+        .find(|token| remains(&history.grants()[token]))
+    {
+        Some(token) => Err(format!(
+            "owner {owner} got Cancelled, but still holds token {token}"
+        )),
+        None => Ok(()),
     }
 }
 
@@ -84,11 +99,4 @@ pub fn release(
         )),
         _ => Ok(()),
     }
-}
-
-fn contradiction(key: &[u8], lease_s: u64, verdict: Verdict, token: u64) -> String {
-    format!(
-        "acquire of {} with a {lease_s} s lease got {verdict:?}, but was granted token {token}",
-        display_name(key)
-    )
 }

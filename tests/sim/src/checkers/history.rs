@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
-use ticketing::locks::Command;
+use ticketing::locks::{Attempt, Command, Owner};
 use ticketing_raftlog::raft::{Config, ConfigEntry};
 use ticketing_raftlog::{RecordKind, RecordRef};
 use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128};
 
 use crate::host::{GENESIS, HASH_EVERY};
 
-use crate::messages::keys_of;
+use crate::messages::{AcquireId, keys_of};
 use crate::world::events::Us;
 
 #[derive(Clone, Debug)]
@@ -49,6 +49,7 @@ pub struct Granted {
     /// Whether all requested keys were granted.
     pub is_complete: bool,
     pub lease_s: u64,
+    pub attempt: Option<Attempt>,
     pub term: u64,
     /// When a node first saw the Grant committed.
     pub at_us: Us,
@@ -58,11 +59,17 @@ pub struct Granted {
     pub after_removal: Option<u64>,
 }
 
+impl Granted {
+    pub fn acquire_id(&self) -> AcquireId {
+        (self.name.clone(), self.lease_s, self.attempt)
+    }
+}
+
 /// The effect of an entry on the lock state.
 #[derive(Debug)]
 pub enum Change {
     Granted(Granted),
-    Released,
+    Released(u64),
     /// The grant with this token expired.
     Expired(u64, Granted),
     Config,
@@ -76,7 +83,8 @@ pub struct History {
     held: BTreeMap<Rc<[u8]>, u64>,
     last_removal: BTreeMap<Rc<[u8]>, u64>,
     grants: BTreeMap<u64, Granted>,
-    attempts: BTreeMap<(Rc<[u8]>, u64), u64>,
+    attempts: BTreeMap<AcquireId, u64>,
+    owners: BTreeMap<Owner, Vec<u64>>,
     state_hashes: BTreeMap<u64, u128>,
     configs: Vec<ConfigEntry>,
 }
@@ -134,9 +142,14 @@ impl History {
         &self.grants
     }
 
-    /// The token granted to the acquire attempt with this lock name and lease.
-    pub fn granted_to(&self, name: &Rc<[u8]>, lease_s: u64) -> Option<u64> {
-        self.attempts.get(&(name.clone(), lease_s)).copied()
+    /// The first token granted to an acquire.
+    pub fn granted_to(&self, acquire: &AcquireId) -> Option<u64> {
+        self.attempts.get(acquire).copied()
+    }
+
+    /// The tokens granted to all attempts of `owner`, in order.
+    pub fn tokens_of(&self, owner: Owner) -> &[u64] {
+        self.owners.get(&owner).map_or(&[], Vec::as_slice)
     }
 
     /// The current token of each held key.
@@ -174,7 +187,14 @@ impl History {
         };
         let (token, expires) = match command {
             Command::Grant { lease_ms, .. } | Command::GrantSet { lease_ms, .. } => {
-                return self.grant(index, entry.term, &name, lease_ms, now_us);
+                return self.grant(
+                    index,
+                    entry.term,
+                    &name,
+                    lease_ms,
+                    command.attempt(),
+                    now_us,
+                );
             }
             Command::Release { token, .. } | Command::ReleaseSet { token, .. } => (token, false),
             Command::Expire { token, .. } | Command::ExpireSet { token, .. } => (token, true),
@@ -201,7 +221,7 @@ impl History {
         granted.ended = Some((index, now_us, expires));
         match expires {
             true => Change::Expired(token, granted.clone()),
-            false => Change::Released,
+            false => Change::Released(token),
         }
     }
 
@@ -211,6 +231,7 @@ impl History {
         term: u64,
         name: &Rc<[u8]>,
         lease_ms: u32,
+        attempt: Option<Attempt>,
         now_us: Us,
     ) -> Change {
         let requested = keys_of(name);
@@ -228,7 +249,12 @@ impl History {
         }
         let lease_s = u64::from(lease_ms / 1_000);
         if is_complete {
-            self.attempts.insert((name.clone(), lease_s), index);
+            self.attempts
+                .entry((name.clone(), lease_s, attempt))
+                .or_insert(index);
+        }
+        if let Some(attempt) = attempt {
+            self.owners.entry(attempt.owner).or_default().push(index);
         }
         let after_removal = match &requested[..] {
             [key] => self.last_removal.get(key).copied(),
@@ -239,6 +265,7 @@ impl History {
             keys: free,
             is_complete,
             lease_s,
+            attempt,
             term,
             at_us: now_us,
             ended: None,
@@ -255,10 +282,17 @@ impl History {
 
     fn current_state_hash(&self) -> u128 {
         self.held.iter().fold(0, |sum, (key, token)| {
-            let lease_s = self.grants.get(token).map_or(0, |granted| granted.lease_s);
+            let Granted {
+                lease_s, attempt, ..
+            } = self.grants[token];
             let mut bytes = key.to_vec();
             bytes.extend_from_slice(&token.to_le_bytes());
             bytes.extend_from_slice(&(lease_s as u32 * 1_000).to_le_bytes());
+            if let Some(Attempt { owner, number }) = attempt {
+                bytes.extend(owner.client.0);
+                bytes.extend(owner.acquire_id.to_le_bytes());
+                bytes.extend(number.get().to_le_bytes());
+            }
             sum.wrapping_add(xxh3_128(&bytes))
         })
     }

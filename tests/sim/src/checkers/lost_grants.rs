@@ -39,6 +39,17 @@ impl LostGrants {
     }
 }
 
+/// A client resumes or cancels an acquire whose reply it did not get, so a single failure must not
+/// block a key for a long lease.
+pub fn expired_unused(token: u64, granted: &Granted, was_accepted: bool) -> Check {
+    if granted.attempt.is_some() && granted.lease_s >= 10 && !was_accepted {
+        return Err(format!(
+            "token {token} blocked its key for a whole lease, although no client held it"
+        ));
+    }
+    Ok(())
+}
+
 pub fn finish(processes: &[(usize, &Process)], history: &History) -> Check {
     if let Some((key, token)) = history.held().iter().next() {
         let key = String::from_utf8_lossy(key);

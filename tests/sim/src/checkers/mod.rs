@@ -25,6 +25,7 @@ mod one_reply;
 mod one_vote;
 mod quorums;
 mod replaced;
+mod sequence_order;
 mod sets;
 mod state_machine_safety;
 mod status;
@@ -34,11 +35,12 @@ use std::collections::BTreeMap;
 use std::fmt;
 use std::rc::Rc;
 
+use ticketing::locks::{Origin, Sequence};
 use ticketing_raftlog::NodeId;
 
 use self::history::History;
 use crate::host::{Process, genesis, node_id};
-use crate::messages::Request;
+use crate::messages::{AcquireId, Request};
 use crate::plan::{Fault, Focus, Plan, SECOND};
 use crate::world::events::Us;
 
@@ -79,13 +81,16 @@ struct SentRequest {
     request: Request,
     highest_before: u64,
     arrived_us: Us,
+    /// When the request reached its key's shard.
+    queued_us: Us,
+    sequence: Option<Sequence>,
 }
 
 #[derive(Debug, Default)]
 pub struct Checkers {
     /// Clock jumps disable the checkers that depend on time.
     clocks_jump: bool,
-    is_maintenance: bool,
+    focus: Focus,
     heal_at_us: Us,
     now_us: Us,
     failure: Option<Failure>,
@@ -94,8 +99,10 @@ pub struct Checkers {
     history: History,
     logs: Vec<logs::ShadowLog>,
     requests: BTreeMap<u64, SentRequest>,
-    /// The request ID of each acquire, by lock name and lease.
-    attempts: BTreeMap<(Rc<[u8]>, u64), u64>,
+    /// The latest request of each acquire.
+    attempts: BTreeMap<AcquireId, u64>,
+    /// The acquires on their way to their key's shard, by node and origin.
+    forwarded: BTreeMap<(usize, Origin), u64>,
     /// When each running node last started or installed a snapshot.
     since_us: BTreeMap<usize, Us>,
     /// For each term, the leader and the time it became ready.
@@ -121,6 +128,7 @@ pub struct Checkers {
     one_vote: one_vote::OneVote,
     quorums: quorums::Quorums,
     replaced: replaced::Replaced,
+    sequence_order: sequence_order::SequenceOrder,
     sets: sets::Sets,
     tokens: tokens::Tokens,
 }
@@ -129,7 +137,7 @@ impl Checkers {
     pub fn new(plan: &Plan) -> Self {
         Self {
             clocks_jump: plan.faults.contains(&Fault::ClockJump),
-            is_maintenance: plan.focus == Focus::Maintenance,
+            focus: plan.focus,
             heal_at_us: plan.heal_at_us,
             history: History::new(genesis(plan.nodes)),
             logs: (0..plan.nodes + plan.spares)

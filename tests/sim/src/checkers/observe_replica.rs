@@ -7,11 +7,11 @@ use ticketing_raftlog::{HardState, RecordRef};
 use super::history::{Change, Entry, Granted};
 use super::logs::ShadowLog;
 use super::{
-    Checkers, leader_append_only, leader_completeness, membership, quorums, replaced,
+    Checkers, leader_append_only, leader_completeness, lost_grants, membership, quorums, replaced,
     state_machine_safety, status,
 };
 use crate::host::{Process, node_id};
-use crate::plan::SECOND;
+use crate::plan::{Focus, SECOND};
 
 impl Checkers {
     pub fn started(&mut self, node: usize, hard_state: HardState, process: &Process) {
@@ -29,6 +29,7 @@ impl Checkers {
         self.since_us.insert(node, self.now_us);
         self.sets.started(node);
         self.fifo.started(node);
+        self.forwarded.retain(|(of, _), _| *of != node);
         self.state_sums.retain(|(of, _), _| *of != node);
         self.hard_state(node, hard_state);
         self.check("corruption", self.corruption.accepted(node));
@@ -168,9 +169,11 @@ impl Checkers {
         {
             match self.history.push(&entry, observed_term, self.now_us) {
                 Change::Granted(granted) => self.granted(entry.index, &granted),
-                Change::Released => self
-                    .handoff
-                    .removed(entry.index, entry.term, &entry.payload),
+                Change::Released(token) => {
+                    self.grant_ended(token);
+                    self.handoff
+                        .removed(entry.index, entry.term, &entry.payload);
+                }
                 Change::Expired(token, granted) => {
                     self.expired(
                         token,
@@ -194,9 +197,10 @@ impl Checkers {
         });
         self.check(
             "definite replies",
-            self.definite.granted(&granted.name, granted.lease_s, token),
+            self.definite
+                .granted(&granted.acquire_id(), token, &self.history),
         );
-        if let Some(request) = self.attempts.get(&(granted.name.clone(), granted.lease_s))
+        if let Some(request) = self.attempts.get(&granted.acquire_id())
             && let Some(arrival) = self.fifo.arrival_order(*request)
             && let Some(removal) = granted.after_removal
             && self
@@ -226,6 +230,13 @@ impl Checkers {
             self.check(
                 "early expiry",
                 self.leases.expired(token, granted, self.now_us, leader),
+            );
+        }
+        self.grant_ended(token);
+        if matches!(self.focus, Focus::Failover | Focus::Maintenance) {
+            self.check(
+                "lost grants",
+                lost_grants::expired_unused(token, granted, self.one_holder.was_accepted(token)),
             );
         }
         // The node that proposed a grant must release it if it is undelivered, unless the node has

@@ -1,41 +1,40 @@
 //! Passes the events of clients and shards to the checkers.
 
-use ticketing::channels::messages::{ForwardedRequest, FromReplica, LeaderState, ToShard};
-use ticketing::locks::{LockReply, SetMessage, key_hash, owner_of};
+use ticketing::channels::messages::{FromReplica, LeaderState, ToShard};
+use ticketing::locks::{KeySet, LockReply, Origin, SetMessage, Waiter, key_hash, owner_of};
 use ticketing::shard::{Event, Message};
-use ticketing_protocol::{Parsed, parse_request};
+use ticketing_client::sans_io::Grant;
 use ticketing_raftlog::raft::Role;
 
+use super::sequence_order::Served;
 use super::{Checkers, SentRequest, definite_replies, sets, state_machine_safety};
-use crate::clients::ClientView;
 use crate::host::{Process, SocketId};
-use crate::messages::{Reply, Request, Verdict};
+use crate::messages::{Operation, Request, Verdict};
+use crate::plan::{Focus, SECOND};
 use crate::world::events::Us;
 
 impl Checkers {
     pub fn sent(&mut self, request: Request) {
         self.liveness.requested(self.now_us);
         self.sets.sent(&request);
-        if let Some(token) = request.releases() {
-            self.release_sent(token);
+        let mut sequence = None;
+        if let Some((acquire, waiter)) = request.acquires() {
+            self.definite.sent(&acquire);
+            self.attempts.insert(acquire, request.id);
+            sequence = waiter.sequence();
         }
-        if let Some((_, lease_s)) = request.acquires() {
-            self.attempts
-                .insert((request.name.clone(), lease_s.into()), request.id);
-        }
-        let (highest_before, arrived_us) = (self.tokens.highest(), Us::MAX);
-        self.requests.insert(
-            request.id,
-            SentRequest {
-                request,
-                highest_before,
-                arrived_us,
-            },
-        );
+        let sent = SentRequest {
+            request,
+            highest_before: self.tokens.highest(),
+            arrived_us: Us::MAX,
+            queued_us: Us::MAX,
+            sequence,
+        };
+        self.requests.insert(sent.request.id, sent);
     }
 
-    pub fn release_sent(&mut self, token: u64) {
-        self.one_holder.release_sent(token);
+    pub fn release_requested(&mut self, token: u64) {
+        self.one_holder.release_requested(token);
     }
 
     /// Called when a shard reads a request's bytes.
@@ -43,33 +42,41 @@ impl Checkers {
         &mut self,
         node: usize,
         process: &Process,
-        shard: usize,
+        origin: Origin,
         socket: SocketId,
-        bytes: &[u8],
+        request: &Request,
     ) {
-        if let Parsed::Frame {
-            request: Ok(frame), ..
-        } = parse_request(bytes)
-            && let Some(sent) = self.requests.get_mut(&frame.request_id())
-        {
-            sent.arrived_us = self.now_us;
-            if !self.clocks_jump {
-                self.deadlines
-                    .arrived(node, socket, &sent.request, self.now_us / 1_000);
-            }
-            if let ticketing_protocol::Request::Acquire {
-                request_id,
-                wait_s: 1..,
-                key,
-                ..
-            } = frame
-                && usize::from(owner_of(
-                    key_hash(process.key_seed, key),
-                    process.shards.len(),
-                )) == shard
+        self.request(request.id).arrived_us = self.now_us;
+        if !self.clocks_jump {
+            self.deadlines
+                .arrived(node, socket, request, self.now_us / 1_000);
+        }
+        if request.acquires().is_some() && KeySet::parse(&request.name).is_none() {
+            match owner_of(
+                key_hash(process.key_seed, &request.name),
+                process.shards.len(),
+            ) == origin.shard
             {
-                self.fifo.arrived(request_id, node, key);
+                true => self.reached_owner(node, request.id),
+                false => drop(self.forwarded.insert((node, origin), request.id)),
             }
+        }
+    }
+
+    fn request(&mut self, id: u64) -> &mut SentRequest {
+        self.requests
+            .get_mut(&id)
+            .expect("a request that a client sent")
+    }
+
+    /// Called when the acquire of a single key reaches the key's shard.
+    fn reached_owner(&mut self, node: usize, id: u64) {
+        self.request(id).queued_us = self.now_us;
+        if let Some(((key, ..), waiter)) = self.requests[&id].request.acquires()
+            && !waiter.tries_once()
+            && !waiter.is_resume()
+        {
+            self.fifo.arrived(id, node, &key);
         }
     }
 
@@ -82,9 +89,15 @@ impl Checkers {
         shard: usize,
         event: &Event<'_>,
     ) -> u64 {
-        let arrivals = self.fifo.count();
+        // During a new leader's grace period, acquires that have arrived are not queued yet.
+        let ready = self.ready.get(&process.replica.core().term().0);
+        let is_settled = ready.is_some_and(|(_, ready_us)| self.now_us > ready_us + SECOND)
+            && !self.is_delayed(node);
+        let arrivals = if is_settled { self.fifo.count() } else { 0 };
         match event {
-            Event::Message(Message::Shard(message)) => self.shard_message(node, message),
+            Event::Message(Message::Shard(message)) => {
+                self.shard_message(node, message, is_settled)
+            }
             Event::Message(Message::Replica(message)) => {
                 self.replica_message(node, process, shard, message);
                 // A parked release may precede acquires that have already arrived.
@@ -95,14 +108,12 @@ impl Checkers {
         arrivals
     }
 
-    fn shard_message(&mut self, node: usize, message: &ToShard) {
+    fn shard_message(&mut self, node: usize, message: &ToShard, is_settled: bool) {
         match message {
             ToShard::Forwarded(forwarded) => {
-                for (origin, _, key, request) in forwarded.iter() {
-                    if let ForwardedRequest::Acquire { waiter, .. } = request
-                        && !waiter.tries_once()
-                    {
-                        self.fifo.arrived(origin.request_id, node, key);
+                for (origin, ..) in forwarded.iter() {
+                    if let Some(id) = self.forwarded.remove(&(node, origin)) {
+                        self.reached_owner(node, id);
                     }
                 }
             }
@@ -117,7 +128,7 @@ impl Checkers {
                     {
                         let check = self.sets.reserves(node, *reservation);
                         self.check("sets", check);
-                        if !try_once {
+                        if !try_once && is_settled {
                             self.fifo.set_arrived((node, *reservation), key);
                         }
                     }
@@ -202,6 +213,10 @@ impl Checkers {
         ) {
             self.liveness.served(self.now_us);
         }
+        if let Verdict::Queued(sequence) = verdict {
+            self.request(id).sequence = Some(sequence);
+            return;
+        }
         let core = process.replica.core();
         let leader = core
             .leader()
@@ -223,33 +238,64 @@ impl Checkers {
             arrived_us,
             ..
         } = self.requests[&id].clone();
-        if let Some(token) = request.releases() {
-            self.check(
-                "definite replies",
-                definite_replies::release(&request.name, token, arrived_us, verdict, &self.history),
-            );
-            if self.is_maintenance && verdict == Verdict::Indeterminate {
-                self.check(
-                    "maintenance",
-                    Err(format!(
-                        "{request} got Indeterminate, although nothing failed"
-                    )),
-                );
+        let check = match (request.operation, request.acquires(), verdict) {
+            (Operation::Release { .. }, _, Verdict::Indeterminate)
+                if self.focus == Focus::Maintenance =>
+            {
+                Err(format!(
+                    "{request} got Indeterminate, although nothing failed"
+                ))
             }
-        }
-        if let Some((_, lease_s)) = request.acquires() {
-            let check =
-                self.definite
-                    .acquire(&request.name, lease_s.into(), verdict, &self.history);
-            self.check("definite replies", check);
-            if let Verdict::Acquired { token } = verdict {
-                let check =
-                    self.tokens
-                        .replied(id, &request.name, lease_s.into(), token, &self.history);
+            (Operation::Release { token }, ..) => {
+                definite_replies::release(&request.name, token, arrived_us, verdict, &self.history)
+            }
+            (Operation::Cancel(owner), _, Verdict::Cancelled) => {
+                definite_replies::cancelled(owner, arrived_us, &self.history)
+            }
+            (_, Some((acquire, _)), _) if verdict.is_refusal() => {
+                self.definite.refused(&acquire, verdict, &self.history)
+            }
+            (_, Some((acquire, waiter)), Verdict::Acquired { token, queued_ms }) => {
+                let check = self.tokens.replied(id, &acquire, token, &self.history);
                 self.check("tokens", check);
-                let check = self.fifo.granted(id, token);
-                self.check("FIFO order", check);
+                return self.check_order(id, waiter, token, queued_ms);
             }
+            _ => Ok(()),
+        };
+        self.check("definite replies", check);
+    }
+
+    fn check_order(&mut self, id: u64, waiter: Waiter, token: u64, queued_ms: u32) {
+        let check = self.fifo.granted(id, token);
+        self.check("FIFO order", check);
+        let SentRequest {
+            arrived_us,
+            queued_us,
+            sequence,
+            ..
+        } = self.requests[&id];
+        // An owner that was granted before keeps its turn, whatever its sequence number.
+        if let (Some(attempt), Some(sequence)) = (waiter.attempt(), sequence)
+            && self.history.tokens_of(attempt.owner).first() == Some(&token)
+            && !self.clocks_jump
+        {
+            let (granted, proposed_us) = (
+                &self.history.grants()[&token],
+                arrived_us + u64::from(queued_ms) * 999,
+            );
+            let served = Served {
+                token,
+                sequence,
+                queued_us,
+                proposed_us,
+            };
+            let check = self
+                .sequence_order
+                .granted(granted.term, &granted.name, served);
+            if sequence.term < granted.term {
+                self.reached("grants to waiters that an earlier leader queued");
+            }
+            self.check("sequence order", check);
         }
     }
 
@@ -261,27 +307,20 @@ impl Checkers {
         self.deadlines.disconnected(socket);
     }
 
-    pub fn reply_received(&mut self, reply: Reply) {
-        if let Reply::LockReply(id, Verdict::Acquired { token }) = reply {
-            let check = self
-                .tokens
-                .learned(token, self.requests[&id].highest_before);
-            self.check("tokens", check);
+    /// Called when a client accepts a grant, which it considers valid until `until_us`.
+    pub fn holds(&mut self, Grant { token, .. }: Grant, until_us: Us) {
+        let before = self.requests[&self.tokens.request_of(token)].highest_before;
+        let check = self.tokens.learned(token, before);
+        self.check("tokens", check);
+        self.one_holder.holds(token, until_us);
+        if self.history.grants()[&token].ended.is_some() {
+            self.grant_ended(token);
         }
     }
 
-    pub fn client(&mut self, view: &ClientView) {
-        match view {
-            ClientView::Holds {
-                key,
-                token,
-                until_us,
-            } if !self.clocks_jump => {
-                let check = self.one_holder.holds(key, *token, *until_us, self.now_us);
-                self.check("one holder", check);
-            }
-            ClientView::StoppedHolding { key, token } => self.one_holder.releases(key, *token),
-            _ => {}
+    pub(super) fn grant_ended(&mut self, token: u64) {
+        if !self.clocks_jump {
+            self.check("one holder", self.one_holder.ended(token, self.now_us));
         }
     }
 }

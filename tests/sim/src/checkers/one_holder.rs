@@ -1,47 +1,45 @@
-//! Mutual exclusion: no client acquires a key while another client still considers its own lease on
-//! that key valid.
+//! Mutual exclusion: no two clients believe that they hold a key. The committed log never has two
+//! holders, so it is enough to check that a grant outlasts its client's belief in it.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::rc::Rc;
 
 use super::Check;
+use crate::plan::MS;
 use crate::world::events::Us;
 
 #[derive(Debug, Default)]
 pub struct OneHolder {
-    holders: BTreeMap<Rc<[u8]>, BTreeMap<u64, Us>>,
-    /// Tokens that any client has tried to release. Their holders are exempt from the mutual
-    /// exclusion check, because a release by another client ends a grant without its holder
-    /// knowing.
+    /// For each token that a client has accepted, when its lease ends by that client's clock.
+    accepted: BTreeMap<u64, Us>,
+    /// The tokens that an application or the operator has asked to release. Releases and Cancels
+    /// that the client library or the server start by themselves do not count.
     release_requested: BTreeSet<u64>,
 }
 
 impl OneHolder {
-    /// Called when a client starts to hold `key` with a lease that ends at `until_us`.
-    pub fn holds(&mut self, key: &Rc<[u8]>, token: u64, until_us: Us, now_us: Us) -> Check {
-        let holders = self.holders.entry(key.clone()).or_default();
-        holders.retain(|_, until_us| *until_us > now_us);
-        let other = holders
-            .keys()
-            .find(|other| !self.release_requested.contains(other))
-            .copied();
-        holders.insert(token, until_us);
-        match other.filter(|_| !self.release_requested.contains(&token)) {
-            Some(other) => Err(format!(
-                "{} is held with tokens {other} and {token} at the same time",
-                String::from_utf8_lossy(key)
-            )),
-            None => Ok(()),
-        }
+    pub fn holds(&mut self, token: u64, until_us: Us) {
+        self.accepted.insert(token, until_us);
     }
 
-    pub fn releases(&mut self, key: &Rc<[u8]>, token: u64) {
-        if let Some(holders) = self.holders.get_mut(key) {
-            holders.remove(&token);
-        }
+    pub fn was_accepted(&self, token: u64) -> bool {
+        self.accepted.contains_key(&token)
     }
 
-    pub fn release_sent(&mut self, token: u64) {
+    pub fn release_requested(&mut self, token: u64) {
         self.release_requested.insert(token);
+    }
+
+    /// Checks a grant that has ended, so that its keys can go to another client.
+    pub fn ended(&self, token: u64, now_us: Us) -> Check {
+        match self.accepted.get(&token) {
+            Some(&until_us) if now_us < until_us && !self.release_requested.contains(&token) => {
+                Err(format!(
+                    "the grant with token {token} has ended, but its client believes that it holds the \
+                 lock until {} ms",
+                    until_us / MS
+                ))
+            }
+            _ => Ok(()),
+        }
     }
 }

@@ -3,10 +3,10 @@
 //! semantics").
 
 use std::collections::BTreeMap;
-use std::rc::Rc;
 
 use super::Check;
 use super::history::History;
+use crate::messages::AcquireId;
 
 #[derive(Debug, Default)]
 pub struct Tokens {
@@ -20,12 +20,16 @@ impl Tokens {
         self.highest
     }
 
+    /// The request that was granted `token`.
+    pub fn request_of(&self, token: u64) -> u64 {
+        self.given[&token]
+    }
+
     /// Called when a node replies `Acquired` to `request`.
     pub fn replied(
         &mut self,
         request: u64,
-        name: &Rc<[u8]>,
-        lease_s: u64,
+        acquire: &AcquireId,
         token: u64,
         history: &History,
     ) -> Check {
@@ -34,11 +38,7 @@ impl Tokens {
                 "token {token} was issued to requests {other:?} and {request}"
             ));
         }
-        let right = history
-            .grants()
-            .get(&token)
-            .is_some_and(|granted| granted.name == *name && granted.lease_s == lease_s);
-        if !right {
+        if history.granted_to(acquire) != Some(token) {
             return Err(format!(
                 "request {request} got token {token}, but its Grant is not committed at that \
                  index"

@@ -5,7 +5,7 @@ use ticketing::channels::messages::ToReplica;
 use ticketing::locks::{Command, Proposals};
 
 use super::sim::{Event, Sim};
-use super::transport::{Owner, Packet};
+use super::transport::Packet;
 use crate::host::{SocketId, Status};
 use crate::plan::{Fault, Focus, MS, Plan, SECOND};
 use crate::world::events::Us;
@@ -24,8 +24,8 @@ impl Sim {
 
     /// Injects one of the plan's faults, unless a scripted scenario is running.
     pub fn inject_any(&mut self) {
-        // During maintenance, the operator takes down one node at a time.
-        let waits = self.plan.focus == Focus::Maintenance
+        // These runs take down one node at a time, and expect more of the cluster in return.
+        let waits = matches!(self.plan.focus, Focus::Maintenance | Focus::Failover)
             && !(0..self.plan.nodes).all(|host| self.is_responsive(host));
         if self.scenario.is_some() || self.plan.faults.is_empty() || waits {
             return;
@@ -103,12 +103,15 @@ impl Sim {
                 self.process(host).ring_all();
             }
             Fault::StaleExpire => self.propose_stale_expire(host),
-            Fault::Reconnect | Fault::ClientDisconnect | Fault::SlowClient | Fault::Garbage => {
+            Fault::Reconnect
+            | Fault::ClientDisconnect
+            | Fault::SlowClient
+            | Fault::Garbage
+            | Fault::DelayedFlow => {
                 let executors = self.process(host).executors.iter();
                 let mut sockets: Vec<_> = executors.flat_map(|e| &e.sockets).copied().collect();
                 sockets.retain(|socket| {
-                    matches!(self.sockets[*socket].owner, Owner::Peers(_))
-                        == (fault == Fault::Reconnect)
+                    self.sockets[socket ^ 1].host.is_some() == (fault == Fault::Reconnect)
                 });
                 if !sockets.is_empty() {
                     self.disrupt(fault, *rng.pick(&sockets), until_us);
@@ -122,6 +125,16 @@ impl Sim {
             Fault::SlowClient => {
                 self.sockets[socket].full_until_us = until_us;
                 self.events.at(until_us, Event::Writable(socket));
+            }
+            Fault::DelayedFlow => {
+                let arrival_us = &mut self.sockets[socket ^ self.rng.index(2)].last_arrival_us;
+                *arrival_us = until_us.max(*arrival_us);
+                if self.rng.chance(500) {
+                    // The client gives up on the connection first, so its delayed requests arrive after their retries.
+                    let at_us = self.rng.range(self.now_us(), until_us);
+                    self.events
+                        .at(at_us, Event::Packet(socket ^ 1, Packet::Reset));
+                }
             }
             Fault::Garbage => self.deliver(socket, Packet::Data(vec![0xff; 8])),
             _ => self.sever(socket),

@@ -1,5 +1,6 @@
 //! The simulated cluster: the event loop, the drivers of the production code, and the faults.
 
+mod client_driver;
 mod faults;
 mod operator;
 mod processes;

@@ -166,7 +166,7 @@ impl Sim {
                 reply: sync_channel(1).0,
             },
             _ => {
-                self.checkers.release_sent(token);
+                self.checkers.release_requested(token);
                 ShardQuery::Release {
                     key,
                     token,

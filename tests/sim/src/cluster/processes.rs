@@ -8,9 +8,9 @@ use std::task::{Context, Waker};
 use ticketing::fatal::{Fatal, FatalError};
 
 use super::sim::{Event, Sim};
-use super::transport::Owner;
+use super::transport::{Owner, Packet};
 use crate::host::{Process, Status};
-use crate::plan::{Fault, MS};
+use crate::plan::{Fault, MS, SECOND};
 use crate::world::events::Us;
 
 /// An executor is in a busy loop once this many consecutive turns have not moved its deadline into
@@ -85,9 +85,12 @@ impl Sim {
                 .iter()
                 .flat_map(|executor| &executor.sockets)
             {
-                if power_lost && matches!(self.sockets[socket].owner, Owner::Backlog(_)) {
-                    // The client's handshake times out.
-                    self.sever(socket);
+                if power_lost {
+                    // The other end finds out by a handshake timeout, or at the latest by TCP keepalive.
+                    let is_new = matches!(self.sockets[socket].owner, Owner::Backlog(_));
+                    let timeout_us = if is_new { SECOND } else { 15 * SECOND };
+                    self.events
+                        .after(timeout_us, Event::Packet(socket ^ 1, Packet::TimedOut));
                 }
                 self.close(socket, !power_lost);
             }

@@ -4,13 +4,13 @@ use ticketing::channels::messages::{Committed, FromReplica};
 use ticketing::fatal::FatalError;
 use ticketing::locks::Command;
 use ticketing::shard::{Action, ConnectionId, Event, Message, Shard};
-use ticketing_protocol::{ParsedReply, parse_reply};
+use ticketing_protocol::extension::{ParsedExtReply, parse_ext_reply};
 
 use super::faults::STALE_TOKEN;
 use super::sim::{self, Sim};
 use super::transport::{Owner, Packet};
 use crate::host::SocketId;
-use crate::messages::{Reply, Verdict};
+use crate::messages::{Request, Verdict, unique_id};
 
 /// A host and one of its shards.
 type At = (usize, usize);
@@ -152,7 +152,15 @@ impl Sim {
                 .process
                 .as_ref()
                 .expect("a running process");
-            self.checkers.arrived(at.0, process, at.1, socket, &bytes);
+            if let Some((Some(request), _)) = Request::parse(self.sockets[socket].client, &bytes) {
+                self.checkers.arrived(
+                    at.0,
+                    process,
+                    id.origin(at.1 as u16, request.wire_id()),
+                    socket,
+                    &request,
+                );
+            }
             for part in bytes.chunks(self.rng.short_count(bytes.len())) {
                 self.handle_event(at, Event::Bytes(id, part))?;
             }
@@ -186,15 +194,17 @@ impl Sim {
             .expect("a running process");
         let (output, state) = (process.shards[shard].output(id), &mut self.sockets[socket]);
         while let Some(unseen @ [_, ..]) = output.get(state.observed_bytes - state.sent_bytes..) {
-            let ParsedReply::Frame { reply, consumed } = parse_reply(unseen) else {
+            let ParsedExtReply::Frame { reply, consumed } = parse_ext_reply(unseen) else {
                 panic!("node {host} sent a malformed reply");
             };
-            self.event_log
-                .trace(now_us, || format!("node {host} replies {reply:?}"));
             state.observed_bytes += consumed;
-            if let Reply::LockReply(request, verdict) = reply.into() {
+            if let Some((request, verdict)) = Verdict::of(reply) {
+                let request = unique_id(state.client, request);
+                self.event_log.trace(now_us, || {
+                    format!("node {host} replies to request {request}: {verdict:?}")
+                });
                 self.checkers.replied(host, process, request, verdict);
-                if let Verdict::Acquired { token } = verdict {
+                if let Verdict::Acquired { token, .. } = verdict {
                     state.unsent_grants.push_back((state.observed_bytes, token));
                 }
             }

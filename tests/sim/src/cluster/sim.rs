@@ -1,17 +1,16 @@
 //! The setup and event loop of one simulation run.
 
-use std::cell::RefCell;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::rc::Rc;
 
 use ticketing_raftlog::raft::{Core, Role};
 
+use super::client_driver::Timer;
 use super::operator::Operator;
 use super::scenarios::Scenario;
 use super::transport::{Packet, Socket};
 use super::wrong_dirs::WrongDirs;
 use crate::checkers::{Checkers, Coverage, Failure};
-use crate::clients::{Client, ClientEvent, KeyGenerator};
+use crate::clients::{Client, Workload};
 use crate::host::{Host, Process, SocketId, node_id};
 use crate::plan::{Focus, MS, Plan, SECOND};
 use crate::world::clock::Clock;
@@ -45,7 +44,7 @@ pub enum Event {
     /// A full socket accepts data again.
     Writable(SocketId),
     /// A client timer fires.
-    Client(usize, u64),
+    Client(usize, Timer),
     Operator,
     /// The operator queries a node or releases a lock.
     Inspect,
@@ -78,6 +77,7 @@ pub(super) struct Sim {
     pub checkers: Checkers,
     pub hosts: Vec<Host>,
     pub clients: Vec<Client>,
+    pub workload: Workload,
     pub sockets: Vec<Socket>,
     pub partitions: Partitions,
     /// The host behind each entry (slot) of the clients' address list.
@@ -117,8 +117,7 @@ impl Sim {
         let hosts = (0..host_count)
             .map(|host| Host::new(&plan, host, clock()))
             .collect();
-        let keys = Rc::new(RefCell::new(KeyGenerator::default()));
-        let client = |number| Client::new(number, &plan, Rc::clone(&keys), rng.fork(2));
+        let client = |number| Client::new(number, &plan, &mut rng);
         let clients = (0..plan.clients).map(client).collect();
 
         let mut events = Events::default();
@@ -126,7 +125,7 @@ impl Sim {
             events.at(rng.below(20 * MS), Event::Start(host));
         }
         for client in 0..plan.clients {
-            events.at(rng.below(SECOND), Event::Client(client, 0));
+            events.at(rng.below(SECOND), Event::Client(client, Timer::NextTask));
         }
         events.at(rng.range(500 * MS, 6 * SECOND), Event::Operator);
         events.at(SECOND, Event::Inspect);
@@ -141,6 +140,7 @@ impl Sim {
             checkers: Checkers::new(&plan),
             hosts,
             clients,
+            workload: Workload::default(),
             sockets: Vec::new(),
             partitions: Partitions::new(),
             addresses: (0..plan.nodes).collect(),
@@ -217,7 +217,7 @@ impl Sim {
             Event::Packet(socket, packet) => self.deliver(socket, packet),
             Event::SendTimeout(socket) => self.send_timed_out(socket),
             Event::Writable(socket) => self.notify_owner(socket),
-            Event::Client(client, timer) => self.client(client, ClientEvent::Timer(timer)),
+            Event::Client(client, timer) => self.client_timer(client, &timer),
             Event::Operator => self.operate(),
             Event::Inspect => self.inspect(),
             Event::StopFaults => self.stop_faults(),

@@ -1,16 +1,16 @@
-//! TCP connections over the simulated network, and the clients' ends of them.
+//! TCP connections over the simulated network.
 
 use std::collections::VecDeque;
 
 use ticketing::limits::PEER_TCP_USER_TIMEOUT;
 use ticketing::{peers, shard};
-use ticketing_protocol::{ParsedReply, parse_reply};
+
 use xxhash_rust::xxh3::xxh3_64;
 
-use super::sim::{Event, LAST_REQUEST_US, Sim};
-use crate::clients::{ClientAction, ClientEvent};
+use super::sim::{Event, Sim};
+
 use crate::host::SocketId;
-use crate::messages::Reply;
+
 use crate::plan::MS;
 use crate::world::events::Us;
 use crate::world::network::Block;
@@ -53,8 +53,8 @@ pub struct Socket {
     pub host: Option<usize>,
     pub owner: Owner,
     pub inbox: VecDeque<Packet>,
-    /// Received bytes of an incomplete reply.
-    partial: Vec<u8>,
+    /// The client at the other end of a shard's socket.
+    pub client: usize,
     pub sent_bytes: usize,
     /// How many bytes of replies the checkers have seen, sent or not.
     pub observed_bytes: usize,
@@ -65,7 +65,8 @@ pub struct Socket {
     pub is_severed: bool,
     /// Packets that a partition holds back, with the time at which they were sent.
     held: Vec<(Us, Packet)>,
-    last_arrival_us: Us,
+    /// No packet arrives before this time.
+    pub last_arrival_us: Us,
 }
 
 impl Sim {
@@ -77,7 +78,7 @@ impl Sim {
                 host,
                 owner,
                 inbox: VecDeque::new(),
-                partial: Vec::new(),
+                client: 0,
                 sent_bytes: 0,
                 observed_bytes: 0,
                 unsent_grants: VecDeque::new(),
@@ -196,7 +197,7 @@ impl Sim {
             (Owner::Closed, Packet::Data(_)) => self.send(socket, Packet::Reset),
             (Owner::Closed | Owner::Unconnected, _) => self.sockets[socket].owner = Owner::Closed,
             (Owner::Client { client, slot }, packet) => {
-                self.deliver_to_client(socket, client, slot, packet)
+                self.deliver_to_client(client, slot, packet)
             }
             (_, packet) => {
                 self.sockets[socket].inbox.push_back(packet);
@@ -243,52 +244,5 @@ impl Sim {
             self.send(socket, Packet::Accepted);
         }
         self.notify_owner(socket);
-    }
-
-    fn deliver_to_client(&mut self, socket: SocketId, client: usize, slot: usize, packet: Packet) {
-        match packet {
-            Packet::Accepted => self.client(client, ClientEvent::Opened(slot, socket)),
-            Packet::Data(bytes) => {
-                self.sockets[socket].partial.extend(bytes);
-                while let ParsedReply::Frame { reply, consumed } =
-                    parse_reply(&self.sockets[socket].partial)
-                {
-                    self.sockets[socket].partial.drain(..consumed);
-                    let reply = Reply::from(reply);
-                    self.checkers.reply_received(reply);
-                    self.client(client, ClientEvent::Reply(reply));
-                }
-            }
-            _ => {
-                self.close(socket, true);
-                self.client(client, ClientEvent::Closed(slot, socket));
-            }
-        }
-    }
-
-    pub fn client(&mut self, client: usize, event: ClientEvent) {
-        let (now_us, last_us) = (self.now_us(), self.plan.heal_at_us + LAST_REQUEST_US);
-        let mut actions = Vec::new();
-        self.clients[client].handle(now_us, last_us, event, &mut actions);
-        for action in actions {
-            match action {
-                ClientAction::Timer(after_us, timer) => {
-                    self.events.after(after_us, Event::Client(client, timer))
-                }
-                ClientAction::Connect(slot) => {
-                    self.dial(None, Owner::Client { client, slot }, self.addresses[slot]);
-                }
-                ClientAction::Send(socket, request) => {
-                    self.trace(|| format!("client {client} on socket {socket}: {request}"));
-                    self.send(socket, Packet::Data(request.encode()));
-                    self.checkers.sent(request);
-                }
-                ClientAction::Close(socket) => self.close(socket, true),
-                ClientAction::Report(view) => {
-                    self.trace(|| format!("client {client} {view}"));
-                    self.checkers.client(&view);
-                }
-            }
-        }
     }
 }

@@ -1,0 +1,255 @@
+//! Drives the production client core in place of tokio, and plays the application that calls it.
+
+use std::time::Duration;
+
+use ticketing_client::sans_io::{self, CallId, Grant, Recovery};
+use ticketing_client::{AcquireError, AcquireOptions, LinkError};
+use ticketing_raftlog::raft::Role;
+
+use super::sim::{Event, LAST_REQUEST_US, Sim};
+use super::transport::{Owner, Packet};
+use crate::clients::{Behavior, Task, to_keys};
+use crate::messages::Request;
+use crate::plan::MS;
+
+/// Concurrent tasks per client.
+const TASKS_MAX: usize = 12;
+
+#[derive(Debug)]
+pub enum Timer {
+    NextTask,
+    Cancel(CallId),
+    Release(CallId),
+    Core,
+}
+
+impl Sim {
+    pub fn client_timer(&mut self, client: usize, timer: &Timer) {
+        let (now_us, state) = (self.now_us(), &mut self.clients[client]);
+        match *timer {
+            Timer::NextTask if now_us < self.plan.heal_at_us + LAST_REQUEST_US => {
+                if state.tasks.len() < TASKS_MAX {
+                    self.begin_task(client);
+                }
+                let think_us = self.rng.range(1, 2 * self.plan.think_us);
+                self.events
+                    .after(think_us, Event::Client(client, Timer::NextTask));
+            }
+            Timer::Cancel(call) if state.core.cancel(call) => drop(state.tasks.remove(&call)),
+            Timer::Release(call) => {
+                self.strand_on_deposed_leader(client);
+                self.release(client, call);
+            }
+            Timer::Core if state.timer_us == Some(now_us) => {
+                state.timer_us = None;
+                state.core.handle_timeout(state.now(now_us));
+            }
+            _ => return,
+        }
+        self.flush_client(client);
+    }
+
+    pub fn deliver_to_client(&mut self, client: usize, slot: usize, packet: Packet) {
+        let (now, core) = (
+            self.clients[client].now(self.now_us()),
+            &mut self.clients[client].core,
+        );
+        match packet {
+            Packet::Accepted => core.connected(now, slot),
+            Packet::Data(bytes) => core.received(now, slot, &bytes),
+            _ => core.disconnected(
+                now,
+                slot,
+                LinkError::ClosedByServer {
+                    address: "node".into(),
+                },
+            ),
+        }
+        self.flush_client(client);
+    }
+
+    fn begin_task(&mut self, client: usize) {
+        use Behavior::{Cancels, ForgesRelease, NeverReleases, Normal, RepeatsRelease};
+        let (now_us, state, rng) = (self.now_us(), &mut self.clients[client], &mut self.rng);
+        let behavior = match rng.chance(self.plan.misbehave_per_mille) {
+            true => *rng.pick(&[
+                Cancels,
+                Cancels,
+                RepeatsRelease,
+                ForgesRelease,
+                NeverReleases,
+            ]),
+            false => Normal,
+        };
+        let (keys, mut lease_s) = self.workload.next(&self.plan, rng);
+        if state.recovery != Recovery::PlainV3 && rng.chance(500) {
+            // The lease counts from the grant, so it may be much shorter than the wait.
+            lease_s = rng.range(1, 2);
+        }
+        let wait = Duration::from_millis(if rng.chance(150) {
+            0
+        } else {
+            rng.range(1, 12_000)
+        });
+        let (now, options) = (
+            state.now(now_us),
+            AcquireOptions::lease(Duration::from_secs(lease_s)).wait(wait),
+        );
+        let call = state
+            .core
+            .acquire(now, to_keys(&keys), options)
+            .expect("a valid acquire");
+        state.tasks.insert(
+            call,
+            Task {
+                behavior,
+                keys,
+                wait_until: now + wait,
+                token: None,
+            },
+        );
+        if behavior == Cancels {
+            let delay_max_us = *rng.pick(&[10 * MS, 3_000 * MS]);
+            self.events.after(
+                rng.below(delay_max_us),
+                Event::Client(client, Timer::Cancel(call)),
+            );
+        }
+    }
+
+    fn granted(&mut self, client: usize, call: CallId, grant: Grant) {
+        let (now_us, state) = (self.now_us(), &mut self.clients[client]);
+        let until_us = state
+            .clock
+            .when_us(now_us, grant.valid_until.as_millis() as u64);
+        self.checkers.holds(grant, until_us);
+        if let Some(task) = state.tasks.get_mut(&call) {
+            task.token = Some(grant.token);
+            let release_us = match task.behavior {
+                Behavior::NeverReleases => until_us,
+                _ => until_us.min(now_us + self.rng.range(1, 600) * MS),
+            };
+            self.events
+                .at(release_us, Event::Client(client, Timer::Release(call)));
+        }
+    }
+
+    /// While two nodes believe that they lead, leaves the client connected only to the deposed one.
+    fn strand_on_deposed_leader(&mut self, client: usize) {
+        let is_deposed = |host: &usize| {
+            self.core(*host)
+                .is_some_and(|core| core.role() == Role::Leader)
+                && self.leader() != Some(*host)
+        };
+        if self.scenario.is_some()
+            && let Some(deposed) = self.addresses.iter().position(is_deposed)
+        {
+            for slot in (0..self.plan.nodes).filter(|slot| *slot != deposed) {
+                self.deliver_to_client(client, slot, Packet::Reset);
+            }
+        }
+    }
+
+    fn release(&mut self, client: usize, call: CallId) {
+        let (now, state) = (
+            self.clients[client].now(self.now_us()),
+            &mut self.clients[client],
+        );
+        let Some(Task {
+            behavior,
+            keys,
+            token: Some(token),
+            ..
+        }) = state.tasks.remove(&call)
+        else {
+            unreachable!("only a holder has a release timer");
+        };
+        let mut release = |keys: &[String], token| {
+            self.checkers.release_requested(token);
+            state.core.release_in_background(now, to_keys(keys), token);
+        };
+        match (behavior, &keys[..]) {
+            (Behavior::NeverReleases, _) => return,
+            (Behavior::Normal | Behavior::Cancels, _) => {}
+            (Behavior::RepeatsRelease, _) => release(&keys, token),
+            (Behavior::ForgesRelease, _) if self.rng.chance(500) => {
+                release(&keys, token + self.rng.below(120) - 60)
+            }
+            (Behavior::ForgesRelease, [key]) => release(&[key.clone(), format!("{key}~")], token),
+            (Behavior::ForgesRelease, _) => {
+                release(std::slice::from_ref(self.rng.pick(&keys)), token)
+            }
+        }
+        release(&keys, token);
+    }
+
+    fn failed(&mut self, client: usize, call: CallId, error: &AcquireError) {
+        let (now, state) = (
+            self.clients[client].now(self.now_us()),
+            &mut self.clients[client],
+        );
+        let has_time = state
+            .tasks
+            .remove(&call)
+            .is_some_and(|task| now < task.wait_until);
+        if has_time
+            && state.recovery == Recovery::Resume
+            && matches!(error, AcquireError::Indeterminate(_))
+        {
+            let message =
+                format!("acquire {call} of client {client} failed instead of resuming: {error}");
+            self.checkers.check("resume", Err(message));
+        }
+    }
+
+    fn flush_client(&mut self, client: usize) {
+        for slot in 0..self.plan.nodes {
+            self.transmit(client, slot);
+        }
+        while let Some(event) = self.clients[client].core.poll_event() {
+            self.trace(|| format!("client {client}: {event:?}"));
+            match event {
+                sans_io::Event::Connect(slot) => {
+                    let socket =
+                        self.dial(None, Owner::Client { client, slot }, self.addresses[slot]);
+                    self.sockets[socket ^ 1].client = client;
+                    self.clients[client].sockets[slot] = Some(socket);
+                }
+                sans_io::Event::Down(_, error @ LinkError::Protocol { .. }) => panic!("{error}"),
+                sans_io::Event::Down(slot, _) => {
+                    if let Some(socket) = self.clients[client].sockets[slot].take() {
+                        self.close(socket, true);
+                    }
+                }
+                sans_io::Event::Acquired(call, Ok(grant)) => self.granted(client, call, grant),
+                sans_io::Event::Acquired(call, Err(error)) => self.failed(client, call, &error),
+                _ => {}
+            }
+        }
+        let (now_us, state) = (self.now_us(), &mut self.clients[client]);
+        if let Some(timeout) = state.core.next_timeout() {
+            let at_us = state.clock.when_us(now_us, timeout.as_millis() as u64 + 1);
+            if state.timer_us.is_none_or(|timer_us| at_us < timer_us) {
+                state.timer_us = Some(at_us);
+                self.events.at(at_us, Event::Client(client, Timer::Core));
+            }
+        }
+    }
+
+    /// Sends each frame as its own packet, so that the checkers can tell when a request arrives.
+    fn transmit(&mut self, client: usize, slot: usize) {
+        let (now_us, state, mut output) = (self.now_us(), &mut self.clients[client], Vec::new());
+        while state.core.wants_transmit(slot) {
+            state.core.transmit(state.now(now_us), slot, &mut output);
+        }
+        while let Some(socket) = self.clients[client].sockets[slot]
+            && let Some((request, bytes)) = Request::parse(client, &output)
+        {
+            if let Some(request) = request {
+                self.trace(|| format!("client {client} on socket {socket}: {request}"));
+                self.checkers.sent(request);
+            }
+            self.send(socket, Packet::Data(output.drain(..bytes).collect()));
+        }
+    }
+}
