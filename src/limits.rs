@@ -406,7 +406,7 @@ pub const LOG_LINES_PER_SECOND: NonZeroU32 = NonZeroU32::new(1).unwrap();
 /// How often lost log lines are reported, in watchdog intervals (five seconds in total).
 pub const LOG_LOSS_REPORT_CHECKS: u32 = 20;
 
-/// TCP keepalive idle time. A vanished host is detected within idle + interval x probes.
+/// TCP keepalive idle time of a peer connection. For clients, see [`CLIENT_PROBE_INTERVAL`].
 pub const KEEPALIVE_IDLE: Duration = Duration::from_secs(15);
 /// The time between TCP keepalive probes.
 pub const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);

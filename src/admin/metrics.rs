@@ -60,7 +60,7 @@ const COUNTERS: &[(&str, &str, OfShard)] = &[
     ),
     (
         "connections_silent",
-        "Connections closed for missing heartbeats",
+        "Connections closed for missing heartbeats or a TCP timeout",
         |s| &s.silent,
     ),
     ("acquires", "Acquires received", |s| &s.acquires),

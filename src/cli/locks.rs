@@ -131,7 +131,10 @@ fn table(locks: &[LockStatus]) -> String {
 
 fn queue(lock: &LockStatus) -> String {
     let mut text = String::new();
-    for (position, waiter) in (1..).zip(&lock.waiters) {
+    for (position, waiter) in (1..)
+        .zip(&lock.waiters)
+        .filter(|(_, waiter)| waiter.is_some())
+    {
         text += &format!(
             "waiter {position} of {}: {}\n",
             lock.waiting,

@@ -461,6 +461,10 @@ mod tests {
         assert_eq!(whole.durability as u8, written.durability as u8);
         let mut limits = whole.limits.checked(&mut problems);
         assert_eq!(limits.connections.take(), Some(limits::CONNECTIONS_DEFAULT));
+        assert_eq!(
+            limits.resume_grace_ms.take(),
+            Some(limits::RESUME_GRACE_MS_DEFAULT)
+        );
         assert_eq!(limits, written.limits.checked(&mut problems));
         assert_eq!(problems, [""; 0]);
     }

@@ -131,7 +131,7 @@ pub struct ShardCounters {
     pub malformed: Counter,
     /// Connections closed for not reading replies or for too many requests in flight.
     pub stalled: Counter,
-    /// Extended connections closed for missing heartbeats.
+    /// Connections closed for missing heartbeats or a TCP timeout.
     pub silent: Counter,
     /// Acquires received with an attempt number above 1.
     pub resumes: Counter,

@@ -3,6 +3,7 @@
 
 use std::cell::RefCell;
 use std::future::poll_fn;
+use std::io;
 use std::net::SocketAddr;
 use std::ops::ControlFlow;
 use std::rc::Rc;
@@ -201,7 +202,11 @@ impl Driver {
                 return Poll::Pending;
             }
             match ready!(stream.poll_read(cx, &mut self.read_buffer)) {
-                Ok(0) | Err(_) => self.close(id),
+                Ok(0) => self.close(id),
+                Err(error) => {
+                    self.count_timeout(&error);
+                    self.close(id);
+                }
                 Ok(read) => {
                     let buffer = std::mem::take(&mut self.read_buffer);
                     let now_us = self.handle(Event::Bytes(id, &buffer[..read]));
@@ -222,7 +227,11 @@ impl Driver {
         let (mut written, mut failed) = (0, false);
         while written < output.len() && !failed {
             match stream.poll_write(&mut cx, &output[written..]) {
-                Poll::Ready(Ok(0) | Err(_)) => failed = true,
+                Poll::Ready(Ok(0)) => failed = true,
+                Poll::Ready(Err(error)) => {
+                    self.count_timeout(&error);
+                    failed = true;
+                }
                 Poll::Ready(Ok(bytes)) => written += bytes,
                 Poll::Pending => break,
             }
@@ -231,6 +240,12 @@ impl Driver {
         self.handle(Event::Written(id, written));
         if failed {
             self.close(id);
+        }
+    }
+
+    fn count_timeout(&self, error: &io::Error) {
+        if error.kind() == io::ErrorKind::TimedOut {
+            self.counters.silent.add(1);
         }
     }
 

@@ -259,7 +259,7 @@ impl Shard {
             if self.poll_grace() {
                 return self.park_for_grace(request, waiter);
             }
-            self.count_if_late(request.arrived_ms, waiter);
+            self.count_if_late(waiter);
         }
         let (now_ms, arrived_ms) = (self.now_ms(), request.arrived_ms);
         let (origin, hash, key) = (request.origin, request.key_hash, &*request.key);

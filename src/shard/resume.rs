@@ -30,6 +30,8 @@ enum Grace {
     Parking {
         ends_ms: u64,
     },
+    /// The parked acquires are being queued.
+    Ending,
 }
 
 impl Resumption {
@@ -41,7 +43,7 @@ impl Resumption {
     pub fn next_deadline_ms(&self) -> Option<u64> {
         let ends_ms = match self.grace {
             Grace::Parking { ends_ms } => Some(ends_ms),
-            Grace::Over | Grace::Dormant { .. } => None,
+            Grace::Over | Grace::Ending | Grace::Dormant { .. } => None,
         };
         earliest([
             ends_ms,
@@ -86,9 +88,8 @@ impl Shard {
         }
     }
 
-    pub(super) fn count_if_late(&self, arrived_ms: u64, waiter: Waiter) {
-        let grace_ms = u64::from(self.setup.limits.resume_grace_ms);
-        if waiter.sequence().is_some() && arrived_ms >= self.resumption.ready_ms + grace_ms {
+    pub(super) fn count_if_late(&self, waiter: Waiter) {
+        if waiter.sequence().is_some() && !matches!(self.resumption.grace, Grace::Ending) {
             self.setup.counters.late_resumes.add(1);
         }
     }
@@ -122,7 +123,7 @@ impl Shard {
     }
 
     fn end_grace(&mut self) {
-        self.resumption.grace = Grace::Over;
+        self.resumption.grace = Grace::Ending;
         let mut acquires = self.resumption.acquires.take_all();
         // The sort is stable, so acquires without a sequence number stay in arrival order.
         acquires.sort_by_cached_key(|request| {
@@ -132,6 +133,7 @@ impl Shard {
         for request in acquires {
             self.submit(request);
         }
+        self.resumption.grace = Grace::Over;
         self.table.end_grace(&mut self.outputs);
     }
 

@@ -1,5 +1,7 @@
 //! Tests that drive one shard through its channels and one client connection.
 
+mod resume;
+
 use std::sync::Arc;
 
 use ticketing_protocol::reply::{ErrorCode, Reply};

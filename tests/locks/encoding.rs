@@ -48,6 +48,31 @@ fn the_layout_of_sets_is_fixed() {
 }
 
 #[test]
+fn the_layout_of_owners_is_fixed() {
+    let grant = Command::Grant {
+        key: b"k",
+        lease_ms: 5,
+        attempt: Some(crate::attempt(7, 2)),
+    };
+    let mut bytes = encoded(grant);
+    assert_eq!(
+        bytes,
+        [
+            &b"\x81\x01\0\0\x05\0\0\0"[..],
+            &[0xc1; 16],
+            b"\x07\0\0\0\0\0\0\0\x02\0\0\0k\0\0\0"
+        ]
+        .concat()
+    );
+    assert_eq!(Command::decode(&bytes), Ok(grant));
+    assert_eq!(Command::decode(&bytes[..32]), Err(CommandError::Owner));
+    bytes[32] = 0;
+    assert_eq!(Command::decode(&bytes), Err(CommandError::Owner));
+    bytes[0] = 0x82;
+    assert_eq!(Command::decode(&bytes), Err(CommandError::Kind(0x82)));
+}
+
+#[test]
 fn the_largest_set_is_the_longest_command() {
     let keys: Vec<Vec<u8>> = (0..16)
         .map(|number| format!("{number:0128}").into_bytes())
@@ -55,7 +80,11 @@ fn the_largest_set_is_the_longest_command() {
     let keys: Vec<&[u8]> = keys.iter().map(Vec::as_slice).collect();
     let bytes = key_set(keys);
     let keys = KeySet::parse(&bytes).expect("a set");
-    let largest = encoded(Command::ReleaseSet { keys, token: 1 });
+    let largest = encoded(Command::GrantSet {
+        keys,
+        lease_ms: 1,
+        attempt: Some(crate::attempt(1, 1)),
+    });
     assert_eq!(largest.len(), COMMAND_BYTES_MAX);
     assert!(Command::decode(&largest).is_ok());
 }
@@ -232,7 +261,7 @@ proptest! {
     /// Decoding arbitrary bytes never panics, and accepts only canonical encodings.
     #[test]
     fn any_bytes_decode_or_fail(
-        kind in 0..5_u8,
+        kind in prop_oneof![0..5_u8, 128..133_u8],
         key_len in prop_oneof![0..20_u8, any::<u8>()],
         zeros in prop_oneof![3 => Just([0_u8; 2]), 1 => any::<[u8; 2]>()],
         rest in prop::collection::vec(prop_oneof![Just(0_u8), any::<u8>()], 0..160),

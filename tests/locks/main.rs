@@ -13,7 +13,15 @@ mod sets;
 mod snapshot;
 mod step_down;
 
-use ticketing::locks::Origin;
+use ticketing::locks::{Attempt, ClientId, Origin, Owner};
+
+fn attempt(acquire_id: u64, number: u32) -> Attempt {
+    let client = ClientId([0xc1; 16]);
+    Attempt {
+        owner: Owner { client, acquire_id },
+        number: number.try_into().expect("a positive number"),
+    }
+}
 
 fn origin(request_id: u64) -> Origin {
     Origin {

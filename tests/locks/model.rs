@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use ticketing::locks::{Origin, TableLimits};
+use ticketing::locks::{Attempt, Origin, Owner, Remaining, TableLimits, Waiter};
 
 /// A key, by number.
 pub type Key = usize;
@@ -11,6 +11,8 @@ pub type Key = usize;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reply {
     Acquired(u64),
+    Queued(u64),
+    Stale,
     Released,
     NotFound,
     TimedOut,
@@ -22,9 +24,16 @@ pub enum Reply {
 /// A command without its key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Change {
-    Grant { lease_ms: u64 },
-    Release { token: u64 },
-    Expire { token: u64 },
+    Grant {
+        lease_ms: u64,
+        attempt: Option<Attempt>,
+    },
+    Release {
+        token: u64,
+    },
+    Expire {
+        token: u64,
+    },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -45,6 +54,10 @@ struct Pending {
     deadline: (u64, u64),
     /// The time at which an acquire fails with Indeterminate if its Grant has not committed.
     indeterminate_ms: u64,
+    attempt: Option<Attempt>,
+    /// The sequence number, or 0 at the front of the queue.
+    position: u64,
+    timeout_reply: Reply,
     lease_ms: u64,
 }
 
@@ -52,6 +65,7 @@ struct Pending {
 struct Holder {
     token: u64,
     lease_end_ms: u64,
+    attempt: Option<Attempt>,
 }
 
 /// A command in the log, and the request that waits for it.
@@ -74,6 +88,7 @@ pub struct Model {
     ready_ms: u64,
     serving: bool,
     timers_set: u64,
+    positions: u64,
     /// The last call's replies.
     pub replies: Vec<(Origin, Reply)>,
     /// The last call's proposals. The commands in each inner list must be appended together.
@@ -90,6 +105,7 @@ impl Model {
             ready_ms,
             serving: true,
             timers_set: 0,
+            positions: 0,
             replies: Vec::new(),
             units: Vec::new(),
         }
@@ -101,34 +117,47 @@ impl Model {
         origin: Origin,
         arrived: u64,
         key: Key,
-        wait_s: u64,
+        waiter: Waiter,
         lease_s: u64,
     ) {
         if !self.serving {
             return self.reply(origin, Reply::NotActive);
         }
-        let shorten_ms = if wait_s >= 2 && arrived <= self.ready_ms + 5_000 {
-            1_000
+        let (try_once, attempt) = (waiter.tries_once(), waiter.attempt());
+        let (timeout_ms, indeterminate_ms) = self.deadlines(now, arrived, waiter);
+        let timeout_reply = if try_once {
+            Reply::Busy
         } else {
-            0
-        };
-        let margin = self.limits.wait_margin_ms;
-        let (timeout_ms, indeterminate_ms) = match wait_s {
-            0 => (arrived + 4_500, arrived + 4_500),
-            _ => (
-                arrived + wait_s * 1_000 - shorten_ms - margin,
-                arrived + wait_s * 1_000 - shorten_ms - margin / 2,
-            ),
+            Reply::TimedOut
         };
         if now >= timeout_ms {
-            return self.reply(
-                origin,
-                if wait_s == 0 {
-                    Reply::Busy
-                } else {
-                    Reply::TimedOut
-                },
-            );
+            return self.reply(origin, timeout_reply);
+        }
+        let (mut inherited, mut old_token) = (None, None);
+        if let Some(new) = attempt {
+            let pending = self.pending.iter().filter(|pending| pending.key == key);
+            let granted = [
+                self.granting(key),
+                self.holders[key].and_then(|holder| holder.attempt),
+            ];
+            let mut known = pending
+                .map(|pending| pending.attempt)
+                .chain(granted)
+                .flatten();
+            if known.any(|known| known.owner == new.owner && known.number >= new.number) {
+                return self.reply(origin, Reply::Stale);
+            }
+            inherited = self
+                .request_of(key, new.owner)
+                .filter(|_| !try_once)
+                .map(|old| old.position);
+            match self.cancel(key, new.owner) {
+                Remaining::InFlight => inherited = Some(0),
+                Remaining::Held(token) if !self.removal_in_log(key) => {
+                    (inherited, old_token) = (Some(0), Some(token))
+                }
+                _ => {}
+            }
         }
         let held = self.holders[key].is_some();
         let (granting, removing) = (self.grant_in_log(key), self.removal_in_log(key));
@@ -141,8 +170,11 @@ impl Model {
             deadline: (0, 0),
             indeterminate_ms,
             lease_ms: lease_s * 1_000,
+            attempt,
+            position: 0,
+            timeout_reply,
         };
-        if free || (no_next && wait_s > 0) {
+        if free || (no_next && !try_once) {
             if self.locks() >= self.limits.locks_total {
                 return self.reply(origin, Reply::Busy);
             }
@@ -150,20 +182,44 @@ impl Model {
             let grant = self.grant(&pending);
             self.pending.push(pending);
             self.propose(vec![grant]);
-        } else if wait_s == 0
-            || self.queue(key).len() >= self.limits.waiters_per_key
-            || self
-                .pending
-                .iter()
-                .filter(|pending| pending.phase == Phase::Queued)
-                .count()
-                >= self.limits.waiters_total
+        } else if inherited.is_none()
+            && (try_once
+                || self.queue(key).len() >= self.limits.waiters_per_key
+                || self
+                    .pending
+                    .iter()
+                    .filter(|pending| pending.phase == Phase::Queued)
+                    .count()
+                    >= self.limits.waiters_total)
         {
             self.reply(origin, Reply::Busy);
         } else {
             pending.phase = Phase::Queued;
             pending.deadline = self.timer(timeout_ms);
+            let presented = waiter.sequence().map(|sequence| sequence.arrival);
+            pending.position = inherited.or(presented).unwrap_or_else(|| {
+                self.positions += 1;
+                self.positions
+            });
+            if attempt.is_some() && pending.position > 0 {
+                self.reply(origin, Reply::Queued(pending.position));
+            }
             self.pending.push(pending);
+            if let Some(token) = old_token {
+                self.remove(now, key, Change::Release { token }, None);
+            }
+        }
+    }
+
+    pub fn cancel(&mut self, key: Key, owner: Owner) -> Remaining {
+        if let Some(origin) = self.request_of(key, owner).map(|pending| pending.origin) {
+            self.disconnect(origin);
+            self.reply(origin, Reply::Stale);
+        }
+        match self.holders[key] {
+            _ if is_of(self.granting(key), owner) => Remaining::InFlight,
+            Some(holder) if is_of(holder.attempt, owner) => Remaining::Held(holder.token),
+            _ => Remaining::Nothing,
         }
     }
 
@@ -193,6 +249,9 @@ impl Model {
             deadline,
             indeterminate_ms: 0,
             lease_ms: 0,
+            attempt: None,
+            position: 0,
+            timeout_reply: Reply::Indeterminate,
         });
         if first {
             self.remove(now, key, Change::Release { token }, Some(origin));
@@ -222,7 +281,7 @@ impl Model {
             return;
         };
         match change {
-            Change::Grant { lease_ms } => {
+            Change::Grant { lease_ms, attempt } => {
                 assert!(
                     self.holders[key].is_none(),
                     "granted a key that is already held"
@@ -231,6 +290,7 @@ impl Model {
                 self.holders[key] = Some(Holder {
                     token: index,
                     lease_end_ms,
+                    attempt,
                 });
                 let in_time = requester.map(|origin| (origin, self.take(origin)));
                 if let Some((origin, pending)) = in_time {
@@ -283,7 +343,7 @@ impl Model {
             self.reply(
                 pending.origin,
                 if queued {
-                    Reply::TimedOut
+                    pending.timeout_reply
                 } else {
                     Reply::Indeterminate
                 },
@@ -371,8 +431,8 @@ impl Model {
                 .position(|pending| pending.origin == origin)
                 .unwrap_or_default();
             if now >= self.pending[at].deadline.0 {
-                self.pending.remove(at);
-                self.reply(origin, Reply::TimedOut);
+                let reply = self.pending.remove(at).timeout_reply;
+                self.reply(origin, reply);
             } else {
                 self.pending[at].phase = Phase::GrantInLog;
                 self.pending[at].deadline = self.timer(self.pending[at].indeterminate_ms);
@@ -385,6 +445,7 @@ impl Model {
     fn grant(&self, pending: &Pending) -> InLog {
         let change = Change::Grant {
             lease_ms: pending.lease_ms,
+            attempt: pending.attempt,
         };
         InLog {
             key: pending.key,
@@ -430,7 +491,44 @@ impl Model {
             .pending
             .iter()
             .filter(|pending| pending.key == key && pending.phase == Phase::Queued);
-        queued.map(|pending| pending.origin).collect()
+        let mut queued = Vec::from_iter(queued);
+        queued.sort_by_key(|pending| pending.position);
+        queued.iter().map(|pending| pending.origin).collect()
+    }
+
+    /// When an acquire times out in the queue, and when it stops waiting for its Grant.
+    fn deadlines(&self, now: u64, arrived: u64, waiter: Waiter) -> (u64, u64) {
+        match waiter {
+            _ if waiter.tries_once() => (arrived + 4_500, arrived + 4_500),
+            Waiter::Anonymous { wait_s } => {
+                let shortened = wait_s >= 2 && arrived <= self.ready_ms + 5_000;
+                let end = arrived + u64::from(wait_s - u8::from(shortened)) * 1_000;
+                let margin = self.limits.wait_margin_ms;
+                (end - margin, end - margin / 2)
+            }
+            Waiter::Owned { wait_ms, .. } => {
+                let end = arrived + u64::from(wait_ms);
+                let end = if now < end + 1_000 {
+                    end.max(now + 1)
+                } else {
+                    end
+                };
+                (end, end + 1_000)
+            }
+        }
+    }
+
+    fn request_of(&self, key: Key, owner: Owner) -> Option<&Pending> {
+        self.pending
+            .iter()
+            .find(|pending| pending.key == key && is_of(pending.attempt, owner))
+    }
+
+    fn granting(&self, key: Key) -> Option<Attempt> {
+        self.log.iter().find_map(|in_log| match in_log.change {
+            Change::Grant { attempt, .. } if in_log.key == key => attempt,
+            _ => None,
+        })
     }
 
     fn grant_in_log(&self, key: Key) -> bool {
@@ -463,4 +561,8 @@ impl Model {
         self.timers_set += 1;
         (deadline_ms, self.timers_set)
     }
+}
+
+fn is_of(attempt: Option<Attempt>, owner: Owner) -> bool {
+    attempt.is_some_and(|attempt| attempt.owner == owner)
 }

@@ -2,11 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
+use crate::attempt;
 use crate::model::{Change, Key, Model, Reply};
 use proptest::prelude::*;
 use ticketing::locks::{
-    Applied, Command, GrantRef, LockReply, LockState, LockTable, Origin, Outputs, TableLimits,
-    held_locks, key_hash,
+    Applied, Command, GrantRef, LockReply, LockState, LockTable, Origin, Outputs, Sequence,
+    TableLimits, Waiter, held_locks, key_hash,
 };
 
 const KEYS: usize = 4;
@@ -19,6 +20,18 @@ enum Step {
         wait_s: u8,
         lease_s: u8,
         ago_ms: u64,
+    },
+    /// An extended acquire. Attempt numbers arrive in any order.
+    Attempt {
+        key: Key,
+        owner: u64,
+        number: u32,
+        wait_ms: u32,
+        ago_ms: u64,
+    },
+    Cancel {
+        key: Key,
+        owner: u64,
     },
     /// Releases with the holder's fencing token plus `off`, so a non-zero `off` gives a wrong
     /// token.
@@ -62,6 +75,11 @@ fn step() -> impl Strategy<Value = Step> {
         12 => (key(), wait_s, 1..4_u8, ago_ms()).prop_map(|(key, wait_s, lease_s, ago_ms)| {
             Step::Acquire { key, wait_s, lease_s, ago_ms }
         }),
+        14 => (key(), 0..4_u64, 1..9_u32, prop_oneof![Just(0), 1..900_u32, Just(30_000)], ago_ms())
+            .prop_map(|(key, owner, number, wait_ms, ago_ms)| {
+                Step::Attempt { key, owner, number, wait_ms, ago_ms }
+            }),
+        3 => (key(), 0..4_u64).prop_map(|(key, owner)| Step::Cancel { key, owner }),
         6 => (key(), prop_oneof![4 => Just(0), 1 => 1..3_u64], ago_ms())
             .prop_map(|(key, off, ago_ms)| Step::Release { key, off, ago_ms }),
         2 => any::<usize>().prop_map(|pick| Step::Disconnect { pick }),
@@ -112,8 +130,10 @@ struct World {
     /// Delivered grants with their keys, in token order.
     delivered: Vec<(GrantRef, Key)>,
     pending: BTreeSet<Origin>,
-    /// Pending acquires with a non-zero wait.
+    /// Pending version 3 acquires with a non-zero wait.
     waiting: BTreeMap<Origin, Key>,
+    /// Each owner's first sequence number.
+    sequences: BTreeMap<(Key, u64), Sequence>,
     held: BTreeMap<Key, u64>,
     /// The earliest allowed expiry of each token.
     lease_over_ms: BTreeMap<u64, u64>,
@@ -141,6 +161,7 @@ impl World {
             delivered: Vec::new(),
             pending: BTreeSet::new(),
             waiting: BTreeMap::new(),
+            sequences: BTreeMap::new(),
             held: BTreeMap::new(),
             lease_over_ms: BTreeMap::new(),
             lease_ms: BTreeMap::new(),
@@ -175,6 +196,38 @@ impl World {
                 );
                 self.model
                     .acquire(now, origin, arrived, key, wait_s.into(), lease_s.into());
+            }
+            Step::Attempt {
+                key,
+                owner,
+                number,
+                wait_ms,
+                ago_ms,
+            } => {
+                let (origin, arrived) = (self.origin(), now.saturating_sub(ago_ms));
+                // Some attempts are sent before the Queued reply arrives.
+                let sequence = self
+                    .sequences
+                    .get(&(key, owner))
+                    .copied()
+                    .filter(|_| number % 3 != 0);
+                let waiter = Waiter::Owned {
+                    attempt: attempt(owner, number),
+                    sequence,
+                    wait_ms,
+                };
+                let ((name, hash), out) = (name(key), &mut self.out);
+                self.table
+                    .acquire(now, origin, arrived, hash, &name, waiter, 2, out);
+                self.model.acquire(now, origin, arrived, key, waiter, 2);
+                if let Some((_, LockReply::Queued { sequence, .. })) = out.replies.last() {
+                    self.sequences.entry((key, owner)).or_insert(*sequence);
+                }
+            }
+            Step::Cancel { key, owner } => {
+                let ((name, hash), owner) = (name(key), attempt(owner, 1).owner);
+                let remaining = self.table.cancel(now, owner, hash, &name, &mut self.out);
+                assert_eq!(remaining, self.model.cancel(key, owner));
             }
             Step::Release { key, off, ago_ms } => {
                 let (origin, arrived) = (self.origin(), now.saturating_sub(ago_ms));
@@ -345,7 +398,7 @@ impl World {
         let mut replies = Vec::new();
         for (origin, reply) in std::mem::take(&mut self.out.replies) {
             assert!(
-                self.pending.remove(&origin),
+                matches!(reply, LockReply::Queued { .. }) || self.pending.remove(&origin),
                 "got a reply to a request that was already completed or whose client \
                  disconnected"
             );
@@ -428,7 +481,9 @@ impl World {
             LockReply::Busy => Reply::Busy,
             LockReply::Indeterminate => Reply::Indeterminate,
             LockReply::NotActive => Reply::NotActive,
-            LockReply::Queued { .. } | LockReply::Stale | LockReply::GroupMismatch => {
+            LockReply::Queued { sequence, .. } => Reply::Queued(sequence.arrival),
+            LockReply::Stale => Reply::Stale,
+            LockReply::GroupMismatch => {
                 panic!("unexpected GroupMismatch reply: this test uses only single keys")
             }
         }
@@ -481,7 +536,10 @@ fn number(name: &[u8]) -> Key {
 fn change(payload: &[u8]) -> (Key, Change) {
     let command = Command::decode(payload).expect("the proposal should decode");
     let change = match command {
-        Command::Grant { lease_ms, .. } => Change::Grant {
+        Command::Grant {
+            lease_ms, attempt, ..
+        } => Change::Grant {
+            attempt,
             lease_ms: lease_ms.into(),
         },
         Command::Release { token, .. } => Change::Release { token },

@@ -33,7 +33,9 @@ proptest! {
                 shape: Shape::Lock,
                 token: *token,
                 lease_ms: *lease_ms,
-                left_ms: (u64::from(*lease_ms) * u64::from(*share) / 1_000) as u32, attempt: None })
+                left_ms: (u64::from(*lease_ms) * u64::from(*share) / 1_000) as u32,
+                attempt: (share % 2 == 1).then(|| crate::attempt(*token, *share)),
+            })
             .collect();
         let bytes: Vec<u8> = locks.iter().flat_map(encode).collect();
         let read: Result<Vec<_>, _> = held_locks(&bytes).collect();
@@ -71,7 +73,11 @@ fn validates_field_ranges() {
         attempt: None,
     };
     let bytes = encode(&lock);
-    assert_eq!(bytes.len(), HELD_LOCK_BYTES_MAX);
+    let attempt = Some(crate::attempt(1, 1));
+    assert_eq!(
+        encode(&HeldLock { attempt, ..lock }).len(),
+        HELD_LOCK_BYTES_MAX
+    );
     assert_eq!(HeldLock::decode(&bytes), Ok((lock, &[][..])));
     for size in 0..bytes.len() {
         assert_eq!(
@@ -274,4 +280,36 @@ fn restored_lease_resumes_its_remaining_time() {
         expire_at(LEASE_MS_MAX, LONGEST_LEFT_MS),
         u64::from(LONGEST_LEFT_MS)
     );
+}
+
+#[test]
+fn snapshot_and_state_hash_include_the_attempt() {
+    let (key, hash, lease_ms) = (b"k", key_hash(0, b"k"), 9);
+    let attempts = [(1, 1), (1, 2), (2, 1)].map(|(id, number)| Some(crate::attempt(id, number)));
+    let mut sums = std::collections::BTreeSet::new();
+    for attempt in attempts.into_iter().chain([None]) {
+        let [mut table, mut restored] = [(); 2].map(|()| LockTable::new(TableLimits::default(), 0));
+        table.apply(
+            0,
+            1,
+            hash,
+            Command::Grant {
+                key,
+                lease_ms,
+                attempt,
+            },
+            false,
+            &mut Outputs::default(),
+        );
+        let mut bytes = Vec::new();
+        table.begin_snapshot(0);
+        table.snapshot_chunk(100, &mut bytes);
+        assert!(restored.restore_lock(0, hash, &HeldLock::decode(&bytes).expect("a lock").0));
+        assert_eq!(restored.lock(0, hash, key).expect("held").attempt, attempt);
+        assert_eq!(restored.state_sum(), table.state_sum());
+        assert!(sums.insert(table.state_sum()));
+    }
+    assert!(sums.contains(&xxhash_rust::xxh3::xxh3_128(
+        b"k\x01\0\0\0\0\0\0\0\x09\0\0\0"
+    )));
 }

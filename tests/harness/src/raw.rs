@@ -4,10 +4,13 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Shutdown, SocketAddr, TcpStream};
 use std::time::{Duration, Instant};
 
+use ticketing_protocol::extension::{
+    ClientId, ExtReply, ExtRequest, ParsedExtReply, VERSION, parse_ext_reply,
+};
 use ticketing_protocol::handshake::{
     ACCEPTED, HELLO_LEN, Mode, ServerHello, client_auth, single_fingerprint,
 };
-use ticketing_protocol::{KeySetBuf, ParsedReply, Reply, Request, parse_reply};
+use ticketing_protocol::{KeySetBuf, Reply, Request};
 
 use crate::TIMEOUT;
 
@@ -110,18 +113,52 @@ impl RawClient {
     /// Waits for the next reply, skipping a cluster's leader notifications. Fails with `TimedOut`
     /// after `timeout`, or with an [`is_closed`] error.
     pub fn try_reply(&mut self, timeout: Duration) -> io::Result<Reply> {
+        match self.try_ext_reply(timeout)? {
+            ExtReply::V3(reply) => Ok(reply),
+            other => panic!("not a version 3 reply: {other:?}"),
+        }
+    }
+
+    /// Opts in to the resume extension and returns the server's term.
+    pub fn hello(&mut self, client_id: ClientId, name: &str) -> u64 {
+        self.send_ext([ExtRequest::Hello {
+            version: VERSION,
+            client_id,
+            name,
+        }]);
+        match self.ext_reply() {
+            ExtReply::Hello { term, .. } => term,
+            other => panic!("expected Hello, got {other:?}"),
+        }
+    }
+
+    /// Sends extension frames in one write.
+    pub fn send_ext<'a>(&mut self, requests: impl IntoIterator<Item = ExtRequest<'a>>) {
+        let mut bytes = Vec::new();
+        requests
+            .into_iter()
+            .for_each(|request| request.encode(&mut bytes));
+        self.send_bytes(&bytes);
+    }
+
+    /// Waits for the next reply on an extended connection.
+    pub fn ext_reply(&mut self) -> ExtReply {
+        self.try_ext_reply(TIMEOUT).expect("reply")
+    }
+
+    fn try_ext_reply(&mut self, timeout: Duration) -> io::Result<ExtReply> {
         let deadline = Instant::now() + timeout;
         loop {
-            match parse_reply(&self.received) {
-                ParsedReply::Frame { reply, consumed } => {
+            match parse_ext_reply(&self.received) {
+                ParsedExtReply::Frame { reply, consumed } => {
                     self.received.drain(..consumed);
-                    if self.is_cluster && matches!(reply, Reply::Leader { .. }) {
+                    if self.is_cluster && matches!(reply, ExtReply::V3(Reply::Leader { .. })) {
                         continue;
                     }
                     return Ok(reply);
                 }
-                ParsedReply::Malformed(error) => panic!("malformed reply: {error}"),
-                ParsedReply::Incomplete { .. } => {}
+                ParsedExtReply::Malformed(error) => panic!("malformed reply: {error}"),
+                ParsedExtReply::Incomplete { .. } => {}
             }
             let remaining = deadline.saturating_duration_since(Instant::now());
             if remaining.is_zero() {

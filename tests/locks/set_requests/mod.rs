@@ -2,6 +2,7 @@
 
 mod node;
 mod random;
+mod resume;
 
 use node::Node;
 use ticketing::locks::limits::RELEASE_REPLY_MS;

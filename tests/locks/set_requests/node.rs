@@ -4,10 +4,10 @@
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, VecDeque};
 
-use crate::key_set;
+use crate::{attempt, key_set};
 use ticketing::locks::{
     Command, GrantRef, KeySet, LockReply, LockTable, Origin, Orphan, Outputs, Owners,
-    ProposalOutcome, SetMessage, TableLimits, key_hash, owner_of,
+    ProposalOutcome, Remaining, Sequence, SetMessage, TableLimits, Waiter, key_hash, owner_of,
 };
 
 const SEED: u64 = 9;
@@ -28,6 +28,8 @@ pub struct Request {
     pub is_acquire: bool,
     pub reply: Option<LockReply>,
     pub is_gone: bool,
+    /// From the Queued reply.
+    pub sequence: Option<Sequence>,
 }
 
 impl Request {
@@ -126,7 +128,12 @@ impl Node {
     }
 
     /// Acquires a key or key set, and returns the request ID.
-    pub fn acquire<S: AsRef<str>>(&mut self, keys: &[S], wait_s: u8, lease_s: u8) -> u64 {
+    pub fn acquire<S: AsRef<str>>(
+        &mut self,
+        keys: &[S],
+        waiter: impl Into<Waiter>,
+        lease_s: u8,
+    ) -> u64 {
         let id = self.register(keys, true);
         let owner = self.owner(keys[0].as_ref());
         let (now_ms, origin) = (self.now_ms, Self::origin(id));
@@ -135,14 +142,51 @@ impl Node {
             let key = key.as_ref().as_bytes();
             let hash = key_hash(SEED, key);
             let out = &mut self.out;
-            table.acquire(now_ms, origin, now_ms, hash, key, wait_s, lease_s, out);
+            table.acquire(now_ms, origin, now_ms, hash, key, waiter, lease_s, out);
         } else {
             let bytes = key_set(keys.iter().map(AsRef::as_ref));
             let keys = KeySet::parse(&bytes).expect("a set");
-            table.acquire_set(now_ms, origin, now_ms, keys, wait_s, lease_s, &mut self.out);
+            table.acquire_set(now_ms, origin, now_ms, keys, waiter, lease_s, &mut self.out);
         }
         self.drain(owner);
         id
+    }
+
+    /// Sends an extended acquire with a lease of 2 s, and returns the request ID.
+    pub fn attempt<S: AsRef<str>>(
+        &mut self,
+        keys: &[S],
+        (owner, number): (u64, u32),
+        sequence: Option<Sequence>,
+        wait_ms: u32,
+    ) -> u64 {
+        self.acquire(
+            keys,
+            Waiter::Owned {
+                attempt: attempt(owner, number),
+                sequence,
+                wait_ms,
+            },
+            2,
+        )
+    }
+
+    pub fn cancel(&mut self, key: &str, owner: u64) -> Remaining {
+        let (shard, key, owner) = (self.owner(key), key.as_bytes(), attempt(owner, 1).owner);
+        let remaining = self.tables[usize::from(shard)].cancel(
+            self.now_ms,
+            owner,
+            key_hash(SEED, key),
+            key,
+            &mut self.out,
+        );
+        self.drain(shard);
+        remaining
+    }
+
+    pub fn end_grace(&mut self, shard: u16) {
+        self.tables[usize::from(shard)].end_grace(&mut self.out);
+        self.drain(shard);
     }
 
     /// Releases a key or key set, and returns the request ID.
@@ -171,6 +215,7 @@ impl Node {
             is_acquire,
             reply: None,
             is_gone: false,
+            sequence: None,
         };
         self.requests.insert(id, request);
         id
@@ -319,6 +364,7 @@ impl Node {
             }
             FromReplica::Ready => {
                 self.terms[at] += 1;
+                table.set_term(self.terms[at]);
                 table.set_ready(self.now_ms);
             }
             FromReplica::SteppedDown { planned } => {
@@ -438,6 +484,10 @@ impl Node {
                 request.reply, None,
                 "request {id} got a second reply: {reply:?}"
             );
+            if let LockReply::Queued { sequence, .. } = reply {
+                assert_eq!(request.sequence.replace(sequence), None, "queued twice");
+                continue;
+            }
             request.reply = Some(reply);
             if let LockReply::Acquired { token, grant, .. } = reply {
                 self.grants.insert(id, (shard, grant));

@@ -21,8 +21,26 @@ fn run(seed: u64, changes_leader: bool) -> usize {
     let mut rng = Rng::with_seed(seed);
     let shards = 1 + rng.u64(..4) as u16;
     let mut node = Node::serving(usize::from(shards), &TableLimits::default());
-    for _ in 0..600 {
-        match rng.u64(..100) {
+    // Odd seeds add extended acquires. Some reuse an owner for other keys, or another's sequence number.
+    let (extended, owners) = (seed % 2 == 1, [(); 4].map(|()| keys(&mut rng)));
+    for step in 0..600 {
+        match rng.u64(..if extended { 106 } else { 100 }) {
+            0..10 if extended => {
+                let owner = rng.usize(..4);
+                let keys = &owners[if rng.u8(..10) == 0 { 0 } else { owner }];
+                let earlier = node.requests.get(&rng.u64(..=node.requests.len() as u64));
+                let (sequence, number) = (
+                    earlier.and_then(|request| request.sequence),
+                    step + rng.u32(1..40),
+                );
+                node.attempt(keys, (owner as u64, number), sequence, rng.u32(..4) * 300);
+            }
+            100..102 => {
+                let owner = rng.usize(..4);
+                node.cancel(&owners[owner][0], owner as u64);
+            }
+            102 => node.tables[usize::from(rng.u16(..shards))].begin_grace(),
+            103.. => node.end_grace(rng.u16(..shards)),
             0..15 => {
                 let keys = keys(&mut rng);
                 node.acquire(&keys, rng.u64(..4) as u8, 1 + rng.u64(..3) as u8);
@@ -84,6 +102,7 @@ fn run(seed: u64, changes_leader: bool) -> usize {
             _ => node.release_orphans(),
         }
     }
+    (0..shards).for_each(|shard| node.end_grace(shard));
     let case = format!("seed {seed}");
     if !node.leads() {
         node.lead();
@@ -107,12 +126,12 @@ fn run(seed: u64, changes_leader: bool) -> usize {
 
 #[test]
 fn all_requests_finish_with_a_stable_leader() {
-    let granted: usize = (0..400).map(|seed| run(seed, false)).sum();
+    let granted: usize = (0..800).map(|seed| run(seed, false)).sum();
     assert!(granted > 2_000, "only {granted} sets were granted");
 }
 
 #[test]
 fn all_requests_finish_across_leader_changes() {
-    let granted: usize = (0..600).map(|seed| run(seed, true)).sum();
+    let granted: usize = (0..1_200).map(|seed| run(seed, true)).sum();
     assert!(granted > 1_000, "only {granted} sets were granted");
 }

@@ -5,4 +5,5 @@ mod key_sets;
 mod limits;
 mod malformed;
 mod pipelining;
+mod resume;
 mod validation;

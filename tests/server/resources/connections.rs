@@ -18,7 +18,8 @@ fn stalled_reader_is_closed_and_its_unsent_grants_released() {
     let server = Server::start(
         Options::shards(2)
             .durability("memory")
-            .limits("output_bytes = 4096"),
+            // Keep the TCP user timeout from closing the connection first.
+            .limits("output_bytes = 4096\nclient_silence_ms = 60000"),
     );
     let mut stalled = RawClient::connect(server.address);
     let mut sent = 0_u64;
@@ -93,6 +94,20 @@ fn releases_beyond_the_reserve_are_delayed_not_rejected() {
         next_id += releases;
     }
     assert_eq!(server.metric("connections_stalled"), 0);
+}
+
+#[test]
+fn tcp_user_timeout_closes_a_version_3_connection_that_accepts_no_data() {
+    let server = Server::start(Options::in_memory().limits("client_silence_ms = 1000"));
+    let mut client = RawClient::connect(server.address);
+    loop {
+        let frames = (0..256).flat_map(|_| release(client.new_id(), "free", 1));
+        let bytes = Vec::from_iter(frames);
+        if client.try_send_bytes(&bytes).is_err() {
+            break;
+        }
+    }
+    server.wait_metric("connections_silent", 1);
 }
 
 #[test]

@@ -4,6 +4,7 @@ use std::time::{Duration, Instant};
 
 use ticketing_harness::usage::{anonymous_kib, cpu_time, raise_open_files};
 use ticketing_harness::{Options, RawClient, Server};
+use ticketing_protocol::extension::{ClientId, ExtAcquire, ExtReply, ExtRequest, Target};
 
 /// Allowance for hash tables, which grow by doubling.
 const SLACK_KIB: u64 = 8 * 1024;
@@ -20,7 +21,7 @@ const SEGMENTS: u64 = 6;
 const PREALLOCATION_TIMEOUT: Duration = Duration::from_secs(60);
 
 fn server() -> Server {
-    let limits = "connections = 19000";
+    let limits = "connections = 19000\nclient_silence_ms = 60000";
     let server = Server::start(
         Options::shards(2)
             .durability("memory")
@@ -121,8 +122,23 @@ fn held_keys(count: usize, bound_kib: u64) {
     let server = server();
     let before = anonymous_kib(server.pid());
     let mut client = RawClient::connect(server.address);
+    client.hello(ClientId([1; 16]), "holder");
     for from in (0..count).step_by(BATCH) {
-        client.hold_all(&numbered("held", from, BATCH.min(count - from)), 250);
+        let keys = numbered("held", from, BATCH.min(count - from));
+        client.send_ext(keys.iter().zip(from as u64 + 1..).map(|(key, id)| {
+            ExtRequest::Acquire(ExtAcquire {
+                request_id: id,
+                acquire_id: id,
+                attempt: 1,
+                sequence: None,
+                wait_ms: 0,
+                lease_s: 250,
+                target: Target::Key(key.as_bytes()),
+            })
+        }));
+        for _ in &keys {
+            assert!(matches!(client.ext_reply(), ExtReply::Acquired { .. }));
+        }
     }
     server.wait_metric("locks_held", count as u64);
     assert_growth_within(&server, &format!("{count} held keys"), before, bound_kib);

@@ -1,0 +1,307 @@
+//! Tests of the resume extension.
+
+use ticketing_protocol::extension::ExtReply::{Acquired, Cancelled, Queued, Stale, V3};
+use ticketing_protocol::extension::{
+    ClientId, ExtAcquire, ExtReply, ExtRequest, ParsedExtReply, Sequence, Target, parse_ext_reply,
+};
+
+use super::*;
+use crate::limits::LOST_STATE_MS;
+
+impl Fixture {
+    /// Sends Hello after the first grace period.
+    fn extended(mut self) -> Self {
+        self.now_ms = 1_000;
+        self.frame(hello(1));
+        self.replies();
+        self
+    }
+
+    fn frame(&mut self, request: ExtRequest<'_>) {
+        let mut bytes = Vec::new();
+        request.encode(&mut bytes);
+        self.handle(Event::Bytes(self.client, &bytes));
+    }
+
+    /// Sends an attempt whose request ID is `10 * acquire_id + attempt`.
+    fn attempt(&mut self, key: &[u8], acquire_id: u64, attempt: u32, arrival: Option<u64>) {
+        self.frame(ExtRequest::Acquire(ExtAcquire {
+            request_id: 10 * acquire_id + u64::from(attempt),
+            acquire_id,
+            attempt,
+            sequence: arrival.map(|arrival| Sequence { term: 1, arrival }),
+            wait_ms: 1_500,
+            lease_s: 60,
+            target: Target::Key(key),
+        }));
+    }
+
+    fn cancel(&mut self, key: &[u8], acquire_id: u64) {
+        self.frame(ExtRequest::Cancel {
+            request_id: 9,
+            acquire_id,
+            key,
+        });
+    }
+
+    fn read_index(&mut self, is_leader: bool) {
+        let [ToReplica::ReadIndex { request, .. }] = self.tick()[..] else {
+            panic!("expected ReadIndex");
+        };
+        assert!(!self.replies().contains(&Cancelled { request_id: 9 }));
+        self.send(FromReplica::ReadIndexResult { request, is_leader });
+    }
+
+    fn commit_proposals(&mut self) {
+        for message in self.tick() {
+            if let ToReplica::Proposals { proposals, .. } = message {
+                proposals
+                    .payloads()
+                    .for_each(|payload| self.commit(payload, true));
+            }
+        }
+    }
+
+    fn replies(&mut self) -> Vec<ExtReply> {
+        self.shard.tick(self.now_ms * 1_000);
+        let (mut replies, mut at) = (Vec::new(), 0);
+        while let ParsedExtReply::Frame { reply, consumed } =
+            parse_ext_reply(&self.shard.output(self.client)[at..])
+        {
+            replies.push(reply);
+            at += consumed;
+        }
+        self.handle(Event::Written(self.client, at));
+        replies
+    }
+
+    fn is_closed(&mut self) -> bool {
+        self.replies();
+        self.actions().contains(&Action::Close(self.client))
+    }
+}
+
+fn hello(client: u8) -> ExtRequest<'static> {
+    ExtRequest::Hello {
+        version: 1,
+        client_id: ClientId([client; 16]),
+        name: "buyer",
+    }
+}
+
+fn queued(request_id: u64, term: u64, arrival: u64, ahead: u32) -> ExtReply {
+    Queued {
+        request_id,
+        sequence: Sequence { term, arrival },
+        ahead,
+    }
+}
+
+fn acquired(request_id: u64, token: u64, queued_ms: u32) -> ExtReply {
+    Acquired {
+        request_id,
+        token,
+        queued_ms,
+    }
+}
+
+#[test]
+fn hello_and_leader_notices_carry_the_term() {
+    let (mut f, slot) = (Fixture::new(), 2);
+    f.send(FromReplica::LeaderReady {
+        term: Term(4),
+        slot,
+    });
+    f.frame(hello(1));
+    f.send(FromReplica::LeaderReady {
+        term: Term(5),
+        slot,
+    });
+    assert_eq!(
+        f.replies(),
+        [
+            V3(Reply::Leader { slot }),
+            ExtReply::Hello {
+                version: 1,
+                term: 4,
+                slot
+            },
+            ExtReply::Leader { term: 5, slot }
+        ]
+    );
+}
+
+#[test]
+fn extension_needs_hello_as_the_first_frame() {
+    let v3 = ExtRequest::V3(release(1, b"free", 1));
+    for frames in [
+        &[ExtRequest::Ping][..],
+        &[v3, hello(1)],
+        &[hello(1), hello(2)],
+    ] {
+        let mut f = Fixture::new();
+        for frame in frames {
+            assert!(!f.is_closed());
+            f.frame(*frame);
+        }
+        assert!(f.is_closed(), "{frames:?}");
+    }
+}
+
+#[test]
+fn queued_time_counts_from_the_latest_attempt_to_the_proposal() {
+    let mut f = Fixture::new().extended();
+    f.attempt(b"a", 1, 1, None);
+    f.now_ms += 700;
+    f.attempt(b"a", 1, 2, None);
+    assert_eq!(
+        f.replies(),
+        [
+            queued(11, 1, 1, 0),
+            Stale { request_id: 11 },
+            queued(12, 1, 1, 0)
+        ]
+    );
+    f.now_ms += 1_499;
+    f.request(release(7, b"a", 1));
+    f.now_ms += 100;
+    f.commit_proposals();
+    assert_eq!(f.replies()[0], acquired(12, 4, 1_498));
+}
+
+#[test]
+fn grace_period_restores_the_order_of_a_long_queue() {
+    const WAITERS: u64 = 10_000;
+    let mut f = Fixture::with(|limits| limits.parked = 1).extended();
+    f.lead(Elected);
+    f.attempt(b"a", WAITERS + 1, 1, None);
+    (1..=WAITERS)
+        .rev()
+        .filter(|id| id % 2 == 1)
+        .for_each(|id| f.attempt(b"a", id, 2, Some(id)));
+    f.lead(Ready(Term(2)));
+    f.request(release(7, b"a", 1));
+    f.commit_proposals();
+    f.expect(&[Reply::Released { request_id: 7 }]);
+    f.now_ms += 50;
+    assert_eq!(f.shard.next_deadline_ms(), Some(f.now_ms));
+    f.commit_proposals();
+    assert_eq!(f.replies().last(), Some(&acquired(12, 4, 49)));
+    // The other half resumes late.
+    (2..=WAITERS)
+        .step_by(2)
+        .for_each(|id| f.attempt(b"a", id, 2, Some(id)));
+    assert_eq!(f.replies()[..2], [queued(22, 1, 2, 0), queued(42, 1, 4, 2)]);
+    assert_eq!(f.shard.setup.counters.late_resumes.get(), WAITERS / 2);
+    let queue = f.shard.table().waiters(key_hash(0, b"a"), b"a").flatten();
+    assert!(queue.map(|owner| owner.acquire_id).eq(2..=WAITERS + 1));
+}
+
+#[test]
+fn parked_resumes_are_bounded_and_can_end_early() {
+    let mut f =
+        Fixture::with(|limits| (limits.parked, limits.resume_grace_ms) = (1, 2_000)).extended();
+    f.shard.setup.table.waiters_total = 2;
+    f.lead(Ready(Term(2)));
+    (1..=3).for_each(|id| f.attempt(b"c", id, 2, Some(id)));
+    f.cancel(b"c", 1);
+    assert_eq!(
+        f.replies(),
+        [V3(error(32, ErrorCode::NoLeader)), Stale { request_id: 12 }]
+    );
+    f.read_index(true);
+    assert_eq!(f.replies(), [Cancelled { request_id: 9 }]);
+    f.now_ms += 1_500;
+    f.attempt(b"c", 4, 1, None);
+    f.expect(&[Reply::TimedOut { request_id: 22 }]);
+    f.lead(Follower(Some(1)));
+    f.expect(&[moved(41)]);
+}
+
+#[test]
+fn cancel_waits_for_read_index_and_the_release() {
+    for in_flight in [false, true] {
+        let mut f = Fixture::new().extended();
+        f.attempt(b"c", 1, 1, None);
+        let grant = f.proposal();
+        if !in_flight {
+            f.commit(&grant, true);
+        }
+        f.cancel(b"c", 1);
+        f.read_index(true);
+        if in_flight {
+            f.expect(&[]);
+            f.commit(&grant, true);
+        }
+        let release = f.proposal();
+        assert_eq!(
+            release,
+            encode(Command::Release {
+                key: b"c",
+                token: 3
+            })
+        );
+        f.expect(&[]);
+        f.commit(&release, true);
+        assert_eq!(f.replies(), [Cancelled { request_id: 9 }]);
+        f.cancel(b"c", 1);
+        f.read_index(false);
+        f.expect(&[error(9, ErrorCode::NoLeader)]);
+    }
+}
+
+#[test]
+fn silence_drops_waiters_but_not_delivered_grants() {
+    let mut f = Fixture::with(|limits| limits.silence_ms = 1_000).extended();
+    f.attempt(b"c", 1, 1, None);
+    f.commit_proposals();
+    f.replies();
+    f.now_ms += 5_000;
+    assert!(!f.is_closed(), "an idle connection needs no heartbeats");
+    f.attempt(b"c", 2, 1, None);
+    f.now_ms += 400;
+    f.frame(ExtRequest::Ping);
+    assert!(f.replies().contains(&ExtReply::Pong));
+    f.now_ms += 999;
+    assert!(!f.is_closed());
+    f.now_ms += 1;
+    assert_eq!(f.shard.next_deadline_ms(), Some(f.now_ms));
+    assert!(f.is_closed());
+    f.handle(Event::Closed(f.client));
+    f.expect(&[]);
+    assert_eq!(f.shard.table().stats().waiting, 0);
+}
+
+#[test]
+fn resumes_from_before_a_loss_of_state_are_indeterminate() {
+    let mut f = Fixture::new().extended();
+    f.shard.setup.start = Start::LostState;
+    f.attempt(b"a", 1, 2, None);
+    f.expect(&[Reply::Indeterminate { request_id: 12 }]);
+    f.attempt(b"a", 2, 1, None);
+    f.attempt(b"a", 2, 2, Some(1));
+    assert_eq!(f.replies().last(), Some(&queued(22, 1, 1, 0)));
+    f.now_ms = LOST_STATE_MS;
+    f.attempt(b"b", 3, 2, None);
+    assert_eq!(f.replies()[0], queued(32, 1, 2, 0));
+}
+
+#[test]
+fn only_recently_departed_clients_are_remembered() {
+    let mut f = Fixture::with(|limits| limits.departed_clients = 1).extended();
+    for client in [2, 1, 3] {
+        assert!(f.shard.admit());
+        f.client = f.shard.connect(0, None);
+        f.frame(hello(client));
+        f.handle(Event::Closed(f.client));
+    }
+    let connected = |id| {
+        Some(
+            f.shard
+                .clients
+                .status(ClientId([id; 16]).to_string())?
+                .connected,
+        )
+    };
+    assert_eq!([1, 2, 3].map(connected), [Some(true), None, Some(false)]);
+}
