@@ -60,5 +60,5 @@ pub use reservations::{Reservation, SetMessage};
 pub use stats::{LockState, LockView, TableStats};
 pub use table::LockTable;
 pub use types::{
-    Applied, GrantRef, LockReply, Origin, Orphan, Outputs, Owners, key_hash, owner_of,
+    Applied, GrantRef, LockReply, Origin, Orphan, Outputs, Sharding, key_hash, owner_of,
 };

@@ -142,7 +142,7 @@ impl LockTable {
     /// Handles the queued key set messages addressed to this shard, and moves the rest to `out`.
     pub(super) fn flush_set_messages(&mut self, out: &mut Outputs) {
         while let Some((to, message)) = self.set_messages.pop_front() {
-            if to == self.owners.shard {
+            if to == self.sharding.shard {
                 self.process_set_message(message, out);
             } else {
                 out.set_messages.push((to, message));
@@ -181,7 +181,7 @@ impl LockTable {
                 key,
                 token,
             } => {
-                let hash = key_hash(self.owners.key_seed, &key);
+                let hash = key_hash(self.sharding.key_seed, &key);
                 let is_current = self.locks.find(hash, &key).is_some_and(|lock| {
                     let lock = self.locks.get(lock);
                     lock.is_held() && lock.token == token
@@ -223,7 +223,7 @@ impl LockTable {
         attempt: Option<Attempt>,
         sequence: Option<Sequence>,
     ) -> ReserveResult {
-        let hash = key_hash(self.owners.key_seed, key);
+        let hash = key_hash(self.sharding.key_seed, key);
         let Some(lock) = self.locks.find(hash, key) else {
             if self.locks.len() >= self.limits.locks_total {
                 return ReserveResult::Refused;
@@ -267,7 +267,7 @@ impl LockTable {
     /// qualify. A GrantSet from another shard could enter the log before the key is freed.
     fn can_reserve(&self, lock: u32, reservation: Reservation) -> bool {
         let entry = self.locks.get(lock);
-        let is_own = reservation.home == self.owners.shard;
+        let is_own = reservation.home == self.sharding.shard;
         entry.awaits_grant() && (entry.removal == Removal::None || is_own)
     }
 
@@ -288,7 +288,7 @@ impl LockTable {
             let of = |message: &SetMessage| matches!(message, SetMessage::Reserve { reservation: of, .. } if *of == reservation);
             self.deferred.retain(|message| !of(message));
         }
-        let hash = key_hash(self.owners.key_seed, key);
+        let hash = key_hash(self.sharding.key_seed, key);
         let Some(lock) = self.locks.find(hash, key) else {
             return;
         };
@@ -319,7 +319,7 @@ impl LockTable {
         let Some(reservation) = self.reserved_for(lock) else {
             return;
         };
-        let is_first = reservation.home == self.owners.shard && reservation.key_index == 0;
+        let is_first = reservation.home == self.sharding.shard && reservation.key_index == 0;
         if !(is_first && self.set_requests.is_in_flight(reservation.set)) {
             self.locks.get_mut(lock).grant = PendingGrant::None;
             self.settle(lock, out);

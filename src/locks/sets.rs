@@ -187,11 +187,11 @@ impl LockTable {
         let Some(keys) = command.keys() else {
             return Applied::Noop;
         };
-        let owners = self.owners;
-        let is_home = owners.hash_if_owned(keys.first()).is_some();
+        let sharding = self.sharding;
+        let is_home = sharding.hash_if_owned(keys.first()).is_some();
         let owned = keys
             .iter()
-            .filter_map(|key| Some((owners.hash_if_owned(key)?, key)));
+            .filter_map(|key| Some((sharding.hash_if_owned(key)?, key)));
         let applied = match command {
             Command::GrantSet {
                 lease_ms, attempt, ..
@@ -298,7 +298,7 @@ impl LockTable {
 
     /// Notifies the shard that owns the set's first key that this table has applied the entry.
     fn notify_home(&mut self, index: u64, keys: KeySet<'_>, all: bool) {
-        let home = self.owners.owner(keys.first());
+        let home = self.sharding.shard_of(keys.first());
         self.send_set_message(home, SetMessage::Applied { index, all });
     }
 
@@ -313,7 +313,7 @@ impl LockTable {
         own: bool,
         out: &mut Outputs,
     ) -> bool {
-        if self.owners.hash_if_owned(keys.first()).is_none() {
+        if self.sharding.hash_if_owned(keys.first()).is_none() {
             if own {
                 self.notify_home(index, keys, true);
             }
@@ -378,7 +378,7 @@ impl LockTable {
     fn local_members(&self, token: u64) -> Vec<u32> {
         let keys = self.sets.keys_of(token);
         let own = keys.iter().flat_map(KeySet::iter).filter_map(|key| {
-            let lock = self.locks.find(self.owners.hash_if_owned(key)?, key)?;
+            let lock = self.locks.find(self.sharding.hash_if_owned(key)?, key)?;
             let entry = self.locks.get(lock);
             (entry.is_held() && entry.token == token).then_some(lock)
         });

@@ -16,7 +16,7 @@ use super::reservations::{Reservation, SetMessage};
 use super::set_requests::SetRequests;
 use super::sets::HeldSets;
 use super::stats::{LockState, LockView, TableStats};
-use super::types::{GrantRef, LockReply, Origin, Outputs, Owners};
+use super::types::{GrantRef, LockReply, Origin, Outputs, Sharding};
 use super::wheel::{NIL, TimerWheel};
 use crate::bug;
 
@@ -61,7 +61,7 @@ pub struct LockTable {
     pub(super) set_messages: VecDeque<(u16, SetMessage)>,
     /// Key set messages that arrived before this table became ready, or in its grace period.
     pub(super) deferred: Vec<SetMessage>,
-    pub(super) owners: Owners,
+    pub(super) sharding: Sharding,
     /// Some gauges are left at zero here and computed by [`LockTable::stats`].
     pub(super) stats: TableStats,
     /// A sequence number that increases each time the table starts copying its locks for a
@@ -96,7 +96,7 @@ impl LockTable {
             set_requests: SetRequests::default(),
             set_messages: VecDeque::new(),
             deferred: Vec::new(),
-            owners: Owners::ALONE,
+            sharding: Sharding::ALONE,
             stats: TableStats::default(),
             epoch: 0,
             capture: None,
@@ -106,8 +106,8 @@ impl LockTable {
 
     /// Configures an empty table as one shard of several.
     #[must_use]
-    pub fn of(self, owners: Owners) -> Self {
-        Self { owners, ..self }
+    pub fn of(self, sharding: Sharding) -> Self {
+        Self { sharding, ..self }
     }
 
     /// Clears the table before a snapshot is restored. Call it only after stepping down and
@@ -122,7 +122,7 @@ impl LockTable {
                 false => self.reply_and_remove(request, LockReply::Indeterminate, out),
             }
         }
-        let fresh = Self::new(self.limits.clone(), self.now_ms).of(self.owners);
+        let fresh = Self::new(self.limits.clone(), self.now_ms).of(self.sharding);
         // Keep the request counter across the reset, so that a late message about an old request
         // cannot be mistaken for one about a new request.
         let set_requests = self.set_requests.renewed();
@@ -155,7 +155,7 @@ impl LockTable {
 
     fn requeue_deferred(&mut self) {
         self.in_grace = false;
-        let shard = self.owners.shard;
+        let shard = self.sharding.shard;
         self.set_messages
             .extend(self.deferred.drain(..).map(|message| (shard, message)));
     }

@@ -23,7 +23,7 @@ pub fn owner_of(key_hash: u64, shards: usize) -> u16 {
 
 /// The assignment of keys to a node's shards.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Owners {
+pub struct Sharding {
     /// The table's shard.
     pub shard: u16,
     /// How many shards the node has.
@@ -32,7 +32,7 @@ pub struct Owners {
     pub key_seed: u64,
 }
 
-impl Owners {
+impl Sharding {
     /// A table that owns every key, and hashes them with seed 0.
     pub const ALONE: Self = Self {
         shard: 0,
@@ -41,7 +41,7 @@ impl Owners {
     };
 
     /// The shard that owns the key.
-    pub fn owner(&self, key: &[u8]) -> u16 {
+    pub fn shard_of(&self, key: &[u8]) -> u16 {
         if self.shards == 1 {
             return self.shard;
         }

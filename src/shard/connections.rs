@@ -83,7 +83,7 @@ pub(super) enum Dialect {
 pub(super) struct InFlight {
     pub request_id: u64,
     /// The shard that owns the request's key.
-    pub owner: u16,
+    pub shard: u16,
     pub kind: Kind,
     /// Wraps after 71 minutes, far longer than any request lasts.
     pub arrived_us: u32,
@@ -438,16 +438,16 @@ impl Connection {
         acquires
     }
 
-    /// Marks the last buffered reply as a grant from shard `owner`.
-    pub fn track_grant(&mut self, owner: u16, grant: GrantRef) {
+    /// Marks the last buffered reply as a grant from `shard`.
+    pub fn track_grant(&mut self, shard: u16, grant: GrantRef) {
         let end = self.output.written + self.output.pending().len() as u64;
-        self.output.grants.push_back((end, owner, grant));
+        self.output.grants.push_back((end, shard, grant));
     }
 
     /// The grants whose replies were not written in full, with their owning shards.
     pub fn unwritten_grants(&self) -> impl Iterator<Item = (u16, GrantRef)> {
         let grants = self.output.grants.iter();
-        grants.map(|&(_, owner, grant)| (owner, grant))
+        grants.map(|&(_, shard, grant)| (shard, grant))
     }
 
     /// When the client counts as silent. `None` if it owes no heartbeats or they are not being read.

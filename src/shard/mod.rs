@@ -26,7 +26,7 @@ use ticketing_raftlog::bug;
 
 use crate::channels::messages::{FromReplica, LeaderState, ToShard};
 use crate::fatal::FatalError;
-use crate::locks::{LockTable, Outputs, Owners, key_hash};
+use crate::locks::{LockTable, Outputs, Sharding, key_hash};
 
 pub use connections::ConnectionId;
 pub use setup::{Setup, ShardLimits, Start};
@@ -107,7 +107,7 @@ impl Shard {
     /// Creates a follower's shard with an empty lock table.
     #[must_use]
     pub fn new(setup: Setup, now_us: u64) -> Self {
-        let owners = Owners {
+        let sharding = Sharding {
             shard: setup.id,
             shards: setup.to_shards.len(),
             key_seed: setup.key_seed,
@@ -115,7 +115,7 @@ impl Shard {
         Self {
             now_us,
             lifecycle: Lifecycle::Starting,
-            table: LockTable::new(setup.table.clone(), now_us / 1_000).of(owners),
+            table: LockTable::new(setup.table.clone(), now_us / 1_000).of(sharding),
             outputs: Outputs::default(),
             connections: connections::Connections::new(&setup),
             leadership: leadership::Leadership::new(),
@@ -127,7 +127,7 @@ impl Shard {
             inspection: Default::default(),
             inbox: Default::default(),
             to_replica: Default::default(),
-            to_shards: (0..owners.shards).map(|_| Default::default()).collect(),
+            to_shards: (0..sharding.shards).map(|_| Default::default()).collect(),
             retry_at_ms: None,
             setup,
         }

@@ -54,8 +54,8 @@ impl Shard {
         }
     }
 
-    /// Passes a reply from shard `owner` to a client of this shard.
-    pub(super) fn deliver(&mut self, owner: u16, origin: Origin, reply: LockReply) {
+    /// Passes a reply from `shard` to a client of this shard.
+    pub(super) fn deliver(&mut self, shard: u16, origin: Origin, reply: LockReply) {
         let (id, request_id) = (ConnectionId::of(origin), origin.request_id);
         if let LockReply::Queued { .. } = reply {
             return self.reply(id, self.frame(request_id, Kind::ExtendedAcquire, reply));
@@ -74,8 +74,8 @@ impl Shard {
         }
         if let LockReply::Acquired { grant, .. } = reply {
             match self.connections.get_mut(id) {
-                Some(connection) => connection.track_grant(owner, grant),
-                None => self.route(owner, origin, 0, &[], ForwardedRequest::Undelivered(grant)),
+                Some(connection) => connection.track_grant(shard, grant),
+                None => self.route(shard, origin, 0, &[], ForwardedRequest::Undelivered(grant)),
             }
         }
     }

@@ -83,11 +83,11 @@ impl Shard {
         }
         for acquire in connection.acquires() {
             let origin = id.origin(self.setup.id, acquire.request_id);
-            self.route(acquire.owner, origin, 0, &[], ForwardedRequest::Disconnect);
+            self.route(acquire.shard, origin, 0, &[], ForwardedRequest::Disconnect);
         }
-        for (owner, grant) in connection.unwritten_grants() {
+        for (shard, grant) in connection.unwritten_grants() {
             let origin = id.origin(self.setup.id, 0);
-            self.route(owner, origin, 0, &[], ForwardedRequest::Undelivered(grant));
+            self.route(shard, origin, 0, &[], ForwardedRequest::Undelivered(grant));
         }
     }
 
@@ -293,7 +293,7 @@ impl Shard {
         }
         connection.begin_request(InFlight {
             request_id,
-            owner: shard,
+            shard,
             kind,
             arrived_us: self.now_us as u32,
         });

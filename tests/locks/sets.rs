@@ -2,7 +2,7 @@
 
 use crate::key_set;
 use ticketing::locks::{
-    Applied, Command, HeldLock, KeySet, LockReply, LockTable, Origin, Outputs, Owners, Shape,
+    Applied, Command, HeldLock, KeySet, LockReply, LockTable, Origin, Outputs, Shape, Sharding,
     TableLimits, held_locks, key_hash,
 };
 
@@ -21,7 +21,7 @@ struct Node {
 impl Node {
     fn new(shards: usize) -> Self {
         let table = |shard| {
-            LockTable::new(TableLimits::default(), 0).of(Owners {
+            LockTable::new(TableLimits::default(), 0).of(Sharding {
                 shard,
                 shards,
                 key_seed: SEED,

@@ -100,10 +100,12 @@ impl LockTable {
             && let Some((key_index, key)) = rest.next()
         {
             requested += 1;
-            let (reservation, owner) =
-                (self.reservation(number, key_index), self.owners.owner(key));
+            let (reservation, shard) = (
+                self.reservation(number, key_index),
+                self.sharding.shard_of(key),
+            );
             let is_first = key_index == 0;
-            last = if owner == self.owners.shard && (is_first || !self.in_grace) {
+            last = if shard == self.sharding.shard && (is_first || !self.in_grace) {
                 self.reserve(
                     reservation,
                     key,
@@ -114,7 +116,7 @@ impl LockTable {
             } else {
                 let key = key.into();
                 self.send_set_message(
-                    owner,
+                    shard,
                     SetMessage::Reserve {
                         reservation,
                         key,
@@ -200,10 +202,10 @@ impl LockTable {
     /// Finds the request that proposed the GrantSet for `keys`, by looking up which request has
     /// reserved the first key.
     fn granting(&self, keys: KeySet<'_>) -> Option<u32> {
-        let hash = self.owners.hash_if_owned(keys.first())?;
+        let hash = self.sharding.hash_if_owned(keys.first())?;
         let reservation = self.reserved_for(self.locks.find(hash, keys.first())?)?;
         let request = self.set_requests.requests.get(&reservation.set)?;
-        let matches = reservation.home == self.owners.shard
+        let matches = reservation.home == self.sharding.shard
             && request.state == State::Granting
             && *request.keys == *keys.as_bytes();
         matches.then_some(reservation.set)

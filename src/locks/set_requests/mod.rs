@@ -247,7 +247,7 @@ fn reservation_order(number: u32, keys: KeySet<'_>) -> impl Iterator<Item = (usi
 impl LockTable {
     fn reservation(&self, number: u32, key_index: usize) -> Reservation {
         Reservation {
-            home: self.owners.shard,
+            home: self.sharding.shard,
             set: number,
             // The cast is safe: a set has at most 16 keys.
             key_index: key_index as u8,
@@ -278,13 +278,15 @@ impl LockTable {
             State::Releasing | State::Checking { .. } => 0,
         };
         for (key_index, key) in reservation_order(number, request.keys()).take(requested) {
-            let (reservation, owner) =
-                (self.reservation(number, key_index), self.owners.owner(key));
+            let (reservation, shard) = (
+                self.reservation(number, key_index),
+                self.sharding.shard_of(key),
+            );
             match &mut out {
-                Some(out) if owner == self.owners.shard => self.withdraw(reservation, key, out),
+                Some(out) if shard == self.sharding.shard => self.withdraw(reservation, key, out),
                 _ => {
                     let key = key.into();
-                    self.send_set_message(owner, SetMessage::Withdraw { reservation, key });
+                    self.send_set_message(shard, SetMessage::Withdraw { reservation, key });
                 }
             }
         }
@@ -298,8 +300,8 @@ impl LockTable {
         all: bool,
         out: &mut Outputs,
     ) {
-        let owners = keys.iter().map(|key| self.owners.owner(key));
-        let mut others: Vec<u16> = owners.filter(|&o| o != self.owners.shard).collect();
+        let shards = keys.iter().map(|key| self.sharding.shard_of(key));
+        let mut others: Vec<u16> = shards.filter(|&o| o != self.sharding.shard).collect();
         others.sort_unstable();
         others.dedup();
         if bug::injected("RepliesBeforeAllApplied") {

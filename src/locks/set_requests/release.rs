@@ -77,11 +77,13 @@ impl LockTable {
         };
         let number = self.set_requests.insert(request);
         for (key_index, key) in keys.iter().enumerate() {
-            let (reservation, owner) =
-                (self.reservation(number, key_index), self.owners.owner(key));
+            let (reservation, shard) = (
+                self.reservation(number, key_index),
+                self.sharding.shard_of(key),
+            );
             let key = key.into();
             self.send_set_message(
-                owner,
+                shard,
                 SetMessage::Check {
                     reservation,
                     key,

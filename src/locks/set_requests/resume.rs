@@ -63,7 +63,7 @@ impl LockTable {
                 _ => Earlier::Granting,
             };
         }
-        let hash = key_hash(self.owners.key_seed, keys.first());
+        let hash = key_hash(self.sharding.key_seed, keys.first());
         if let Some(lock) = self
             .locks
             .find(hash, keys.first())

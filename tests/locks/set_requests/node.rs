@@ -6,8 +6,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use crate::{attempt, key_set};
 use ticketing::locks::{
-    Command, GrantRef, KeySet, LockReply, LockTable, Origin, Orphan, Outputs, Owners,
-    ProposalOutcome, Remaining, Sequence, SetMessage, TableLimits, Waiter, key_hash, owner_of,
+    Command, GrantRef, KeySet, LockReply, LockTable, Origin, Orphan, Outputs, ProposalOutcome,
+    Remaining, Sequence, SetMessage, Sharding, TableLimits, Waiter, key_hash, owner_of,
 };
 
 const SEED: u64 = 9;
@@ -65,7 +65,7 @@ impl Node {
     /// A leader with all shards ready.
     pub fn serving(shards: usize, limits: &TableLimits) -> Self {
         let table = |shard| {
-            LockTable::new(limits.clone(), 0).of(Owners {
+            LockTable::new(limits.clone(), 0).of(Sharding {
                 shard,
                 shards,
                 key_seed: SEED,
