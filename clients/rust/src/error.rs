@@ -67,7 +67,7 @@ pub enum NotAcquired {
         /// The caller's `min_work`.
         needed: Duration,
     },
-    /// The client was closed before anything was sent.
+    /// The client was closed before the request was sent, or before the caller took its grant.
     #[error("the client is closed")]
     Closed,
 }

@@ -12,7 +12,7 @@ use tokio::sync::{Notify, Semaphore};
 use tokio::time::Instant;
 
 use crate::config::{Domain, Settings};
-use crate::error::{AcquireError, ReleaseError};
+use crate::error::{AcquireError, NotAcquired, ReleaseError};
 use crate::sans_io::{CallId, Core, Event, Grant, IdMap, Keys, QueuePosition, Time};
 use crate::timing::{Hook, Outcome};
 use crate::{AcquireOptions, Released};
@@ -41,6 +41,7 @@ pub(crate) struct State {
 
 /// Holds a call's latest event until the caller's task runs.
 struct Mailbox {
+    keys: Keys,
     event: Option<Event>,
     waker: Option<Waker>,
     wants_position: bool,
@@ -126,7 +127,7 @@ impl Shared {
 
     pub(crate) fn start_close(&self) {
         self.pending.close();
-        self.update(|state| state.core.close(self.now()));
+        self.update(|state| state.close(self.now()));
         self.changed.notify_waiters();
     }
 
@@ -152,6 +153,7 @@ impl Shared {
         poll_fn(|cx| {
             let wants_position = on_queued.is_some();
             let mailbox = || Mailbox {
+                keys: keys.clone(),
                 event: None,
                 waker: Some(cx.waker().clone()),
                 wants_position,
@@ -185,6 +187,21 @@ impl Shared {
 }
 
 impl State {
+    /// Closes the core, and releases the grants that callers have not taken yet. By the time those
+    /// callers run, the core may have stopped and could no longer send a release.
+    fn close(&mut self, now: Time) {
+        for mailbox in self.mailboxes.values_mut() {
+            if let Some(Event::Acquired(_, result)) = &mut mailbox.event
+                && let Ok(grant) = result
+            {
+                self.core
+                    .release_in_background(now, mailbox.keys.clone(), grant.token);
+                *result = Err(AcquireError::NotAcquired(NotAcquired::Closed));
+            }
+        }
+        self.core.close(now);
+    }
+
     /// Removes a call's mailbox and returns its contents.
     fn take_event(&mut self, id: CallId) -> Option<Event> {
         self.mailboxes.remove(&id)?.event

@@ -49,7 +49,7 @@ pub(super) enum Stage {
     /// A Cancel to be sent on its acquire's link, so that it cannot overtake the acquire.
     ReadyOn(usize),
     /// The latest attempt awaits its reply. `term` is the link's term when it was sent, and
-    /// `lost_at` is set once a later term has another leader.
+    /// `lost_at` is set once another node is announced as the leader of a later term.
     Sent {
         link: usize,
         term: u64,

@@ -26,7 +26,8 @@ pub(super) struct Link {
     /// The last term that this server announced.
     pub(super) term: u64,
     pub(super) sent_at: Time,
-    /// When bytes last arrived, or the link last stopped being idle.
+    /// The start of the silence timeout. It restarts whenever bytes arrive, and when a request is
+    /// sent while no other is outstanding.
     pub(super) silent_since: Time,
     pub(super) backoff: Reconnect,
     pinged_at: Time,

@@ -1,6 +1,7 @@
 //! Tests of `Ticket`: explicit release, release on drop, and retries of a failed release.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::task::{Context, Waker};
 use std::time::Instant;
 
 use ticketing_client::{
@@ -324,4 +325,20 @@ async fn ticket_outlives_its_client() {
     drop(held);
     assert_eq!(fake.wait_received(RELEASE, 1).await.len(), 1);
     eventually("every connection is closed", || fake.open() == 0).await;
+}
+
+#[tokio::test]
+async fn close_releases_a_grant_that_was_not_polled() {
+    let fake = FakeServer::single(grant_all()).await;
+    let client = connect(fake.address).await;
+    let mut call = Box::pin(acquire(&client, "k"));
+    let mut context = Context::from_waker(Waker::noop());
+    assert!(call.as_mut().poll(&mut context).is_pending());
+    wait_stats(&client, "the grant arrives", |stats| stats.granted == 1).await;
+    client.close().await;
+    assert_eq!(fake.received_of(RELEASE).len(), 1);
+    assert_eq!(
+        not_acquired(call.await),
+        ticketing_client::NotAcquired::Closed
+    );
 }
