@@ -6,7 +6,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Instant;
 
 use ticketing_protocol::extension::{
-    ExtReply, ExtRequest, ParsedExt, Target, VERSION, parse_ext_request,
+    ClientId, ExtReply, ExtRequest, ParsedExt, Sequence, Target, VERSION, parse_ext_request,
 };
 use ticketing_protocol::handshake::{
     ACCEPTED, AUTH_LEN, Mode, REFUSED, ServerHello, single_fingerprint, verify_client_auth,
@@ -31,6 +31,9 @@ pub struct Received {
     pub at: Instant,
     pub id: u64,
     pub kind: RequestKind,
+    pub acquire_id: u64,
+    pub attempt: u32,
+    pub sequence: Option<Sequence>,
     pub wait_ms: u32,
     pub lease_s: u8,
     pub token: u64,
@@ -103,6 +106,23 @@ struct State {
     accepted: Vec<Instant>,
     open: HashMap<usize, mpsc::UnboundedSender<Option<Vec<u8>>>>,
     received: Vec<Received>,
+    hellos: Vec<(ClientId, String)>,
+    cancels: Vec<(u64, String)>,
+}
+
+impl State {
+    /// Records the requests that scripts do not see.
+    fn record_control(&mut self, request: &ExtRequest<'_>) {
+        match *request {
+            ExtRequest::Hello {
+                client_id, name, ..
+            } => self.hellos.push((client_id, name.to_owned())),
+            ExtRequest::Cancel {
+                acquire_id, key, ..
+            } => self.cancels.push((acquire_id, text(key))),
+            _ => {}
+        }
+    }
 }
 
 /// A server that passes each acquire and release to a script, and replies to Hello, Ping and Cancel
@@ -197,6 +217,16 @@ impl FakeServer {
         self.received_of(kind)
     }
 
+    /// The client id and name of each Hello received so far.
+    pub fn hellos(&self) -> Vec<(ClientId, String)> {
+        self.state.lock().expect("lock mutex").hellos.clone()
+    }
+
+    /// The acquire id and key of each Cancel received so far.
+    pub fn cancels(&self) -> Vec<(u64, String)> {
+        self.state.lock().expect("lock mutex").cancels.clone()
+    }
+
     /// When each connection was accepted.
     pub fn accepted(&self) -> Vec<Instant> {
         self.state.lock().expect("lock mutex").accepted.clone()
@@ -283,6 +313,7 @@ async fn serve(
         }
         while let ParsedExt::Frame { request, consumed } = parse_ext_request(&buffer) {
             let request = request.expect("the client should send valid requests");
+            state.lock().expect("lock mutex").record_control(&request);
             let action = match to_received(index, request) {
                 Ok(received) => {
                     state
@@ -356,12 +387,18 @@ fn to_received(connection: usize, request: ExtRequest<'_>) -> Result<Received, E
         }
         ExtRequest::V3(other) => panic!("expected an extended acquire, got {other:?}"),
     };
-    let text = |key: &[u8]| String::from_utf8_lossy(key).into_owned();
+    let (acquire_id, attempt, sequence) = match request {
+        ExtRequest::Acquire(it) => (it.acquire_id, it.attempt, it.sequence),
+        _ => (0, 0, None),
+    };
     Ok(Received {
         connection,
         at: Instant::now(),
         id: request.request_id().expect("request id"),
         kind,
+        acquire_id,
+        attempt,
+        sequence,
         wait_ms,
         lease_s,
         token,
@@ -370,6 +407,10 @@ fn to_received(connection: usize, request: ExtRequest<'_>) -> Result<Received, E
             Target::Set(keys) => keys.iter().map(text).collect(),
         },
     })
+}
+
+fn text(key: &[u8]) -> String {
+    String::from_utf8_lossy(key).into_owned()
 }
 
 /// A script that grants every acquire immediately, with increasing tokens, and confirms every

@@ -63,9 +63,13 @@ impl Drop for Process {
     }
 }
 
-/// The `ticketing` binary built with the same profile as the running test.
+/// `TEST_SERVER_BINARY` if set, else the `ticketing` binary built with the same profile as the
+/// running test.
 pub fn binary() -> &'static Path {
-    static BINARY: LazyLock<Option<PathBuf>> = LazyLock::new(|| find_above_executable("ticketing"));
+    static BINARY: LazyLock<Option<PathBuf>> = LazyLock::new(|| {
+        let prebuilt = env::var_os("TEST_SERVER_BINARY").map(PathBuf::from);
+        prebuilt.or_else(|| find_above_executable("ticketing"))
+    });
     BINARY
         .as_deref()
         .expect("the server binary is missing; run `cargo build` first")

@@ -61,8 +61,9 @@ impl FaultProxy {
                 let rng = seeds.fork();
                 connections.spawn(async move {
                     tokio::select! {
-                        () = relay(client, server, faults, rng) => {}
+                        biased;
                         _ = reset.changed() => {}
+                        () = relay(client, server, faults, rng) => {}
                     }
                 });
             }
@@ -83,6 +84,16 @@ impl FaultProxy {
     /// Resets every open connection.
     pub fn reset_all(&self) {
         self.resets.send_modify(|count| *count += 1);
+    }
+
+    /// Ends the fault and resets every connection that it affected.
+    pub fn reset_and_heal(&self) {
+        // Connections cannot read the fault while it is being modified, so no new connection sees
+        // the old fault.
+        self.fault.send_modify(|fault| {
+            self.reset_all();
+            *fault = NetworkFault::None;
+        });
     }
 }
 

@@ -2,12 +2,10 @@
 
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::time::Instant;
 
 use ticketing_client::{AcquireError, AcquireOptions, Client, NotAcquired, Released};
 use ticketing_harness::{
-    Certificate, Cluster, FaultProxy, NetworkFault, Options, Result, Server, eventually, millis,
-    secs, time_limit,
+    Certificate, Cluster, FaultProxy, NetworkFault, Options, Result, Server, eventually, secs,
 };
 use tokio::sync::Semaphore;
 use tokio::task::JoinSet;
@@ -170,48 +168,6 @@ async fn reconnects_after_a_server_restart() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn held_key_gives_busy_timeout_or_fifo_grant() {
-    let server = Server::start(Options::in_memory());
-    let client = connect(server.address).await;
-    let held = client
-        .acquire("k", AcquireOptions::lease(secs(30)))
-        .await
-        .expect("acquired");
-    let attempt = client.acquire("k", AcquireOptions::lease(secs(30))).await;
-    assert_eq!(not_acquired(attempt), NotAcquired::Busy);
-    let started = Instant::now();
-    let waited = client
-        .acquire("k", AcquireOptions::lease(secs(30)).wait(secs(1)))
-        .await;
-    assert_eq!(not_acquired(waited), NotAcquired::TimedOut);
-    assert!(started.elapsed() > millis(900) && started.elapsed() < time_limit(millis(1_200)));
-    // Waiters are granted in FIFO order.
-    let (order, mut served) = tokio::sync::mpsc::unbounded_channel();
-    for number in 0..5_usize {
-        let (waiter, order) = (client.clone(), order.clone());
-        tokio::spawn(async move {
-            let ticket = waiter
-                .acquire("k", AcquireOptions::lease(secs(30)).wait(secs(9)))
-                .await;
-            let _ = order.send(number);
-            drop(ticket);
-        });
-        wait_stats(&client, "the acquire is in flight", |stats| {
-            stats.in_flight == number + 1
-        })
-        .await;
-        eventually("the server has queued the waiter", || {
-            server.metric("waiting") == number as u64 + 1
-        })
-        .await;
-    }
-    held.release().await.expect("released");
-    for number in 0..5 {
-        assert_eq!(served.recv().await, Some(number));
-    }
-}
-
-#[tokio::test(flavor = "multi_thread")]
 async fn tls_verifies_the_server_name() {
     let certificate = Certificate::new("locks.example");
     let server = Server::start(Options::in_memory().sections(&certificate.client_section()));
@@ -296,27 +252,4 @@ async fn lock_survives_leader_failover() -> Result {
     })
     .await;
     Ok(())
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn key_set_is_acquired_and_released_atomically() {
-    let server = Server::start(Options::in_memory());
-    let client = connect(server.address).await;
-    let keys = ["b", "a", "d", "c", "f", "e"];
-    let set = client
-        .acquire_set(&keys, AcquireOptions::lease(secs(30)).wait(secs(2)))
-        .await
-        .expect("acquired");
-    for key in keys {
-        let attempt = client.acquire(key, AcquireOptions::lease(secs(30))).await;
-        let is_busy = matches!(attempt, Err(AcquireError::NotAcquired(NotAcquired::Busy)));
-        assert!(is_busy, "{key}: {attempt:?}");
-    }
-    let token = set.token();
-    assert_eq!(set.release().await, Ok(Released::Released));
-    for key in keys {
-        let ticket = client.acquire(key, AcquireOptions::lease(secs(30))).await;
-        assert!(ticket.expect("acquired").token() > token);
-    }
-    assert_eq!(client.stats().disconnected, 0);
 }

@@ -1,4 +1,5 @@
-//! Integration tests of the client, against scripted fake servers and real ones.
+//! Integration tests of the client, against scripted fake servers and real ones. The behavior
+//! that all client libraries share is tested in `clients/conformance`.
 
 mod abandon;
 mod acquire;
@@ -10,6 +11,5 @@ mod five_nodes;
 mod network_faults;
 mod observability;
 mod release;
-mod resume;
 mod smoke;
 mod support;

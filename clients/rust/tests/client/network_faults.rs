@@ -1,4 +1,4 @@
-//! Tests the client with dropped traffic, truncated frames and connection resets. A request that
+//! Tests the client with dropped traffic and connection resets. A request that
 //! was already sent must fail as indeterminate and never be resent, and later requests must work.
 
 use std::time::Instant;
@@ -75,48 +75,6 @@ async fn one_missing_reply_does_not_close_an_active_connection() {
     assert_indeterminate(forgotten);
     let stats = client.stats();
     assert_eq!((stats.disconnected, stats.in_flight_abandoned), (0, 1));
-}
-
-#[tokio::test]
-async fn truncated_reply_is_indeterminate() {
-    for bytes in [1, 2, 3, 10, 18] {
-        let fake = FakeServer::single(grant_all()).await;
-        let proxy = FaultProxy::to(fake.address).await;
-        let client = connect(proxy.address).await;
-        wait_connected(&client, 2).await;
-        proxy.set(NetworkFault::TruncateReplies(bytes));
-        assert_indeterminate(acquire(&client, "k").await);
-        proxy.set(NetworkFault::None);
-        drop(acquire(&client, "next").await.expect("acquired"));
-        assert_eq!(
-            fake.received_of(ACQUIRE)
-                .iter()
-                .filter(|received| received.keys[0] == "k")
-                .count(),
-            1
-        );
-    }
-}
-
-#[tokio::test]
-async fn truncated_request_is_indeterminate_and_not_resent() {
-    for bytes in [1, 3, 12] {
-        let fake = FakeServer::single(grant_all()).await;
-        let proxy = FaultProxy::to(fake.address).await;
-        let client = connect(proxy.address).await;
-        wait_connected(&client, 2).await;
-        proxy.set(NetworkFault::TruncateRequests(bytes));
-        assert_indeterminate(acquire(&client, "k").await);
-        proxy.set(NetworkFault::None);
-        drop(acquire(&client, "next").await.expect("acquired"));
-        assert_eq!(
-            fake.received_of(ACQUIRE)
-                .iter()
-                .filter(|received| received.keys[0] == "k")
-                .count(),
-            0
-        );
-    }
 }
 
 #[tokio::test]

@@ -4,9 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::task::{Context, Waker};
 use std::time::Instant;
 
-use ticketing_client::{
-    AcquireOptions, Client, ErrorCode, ReleaseError, Released, Ticket, Unconfirmed,
-};
+use ticketing_client::{AcquireOptions, Client, ErrorCode, ReleaseError, Released, Ticket};
 use ticketing_harness::fake::{Action, FakeServer, Received, grant_all};
 use ticketing_harness::{eventually, millis, secs, time_limit};
 use ticketing_protocol::{Reply, RequestKind};
@@ -83,70 +81,6 @@ async fn maps_each_reply_to_an_outcome() {
         assert_eq!(received.len(), 1, "the release must not be retried");
         assert_eq!((received[0].token, &*received[0].keys[0]), (token, "k"));
     }
-}
-
-#[tokio::test]
-async fn retries_with_the_same_key_and_token() {
-    let fake = FakeServer::single(releases(vec![
-        |request_id| {
-            Action::reply(Reply::Moved {
-                request_id,
-                slot: 255,
-            })
-        },
-        |request_id| Action::reply(Reply::Indeterminate { request_id }),
-        |request_id| {
-            Action::reply(Reply::Error {
-                request_id,
-                code: ErrorCode::NoLeader,
-            })
-        },
-        |request_id| {
-            Action::reply(Reply::Error {
-                request_id,
-                code: ErrorCode::NotActive,
-            })
-        },
-        |_| Action::Close,
-        released,
-    ]))
-    .await;
-    let client = connect(fake.address).await;
-    wait_connected(&client, 2).await;
-    let ticket = ticket(&client).await;
-    let token = ticket.token();
-    assert_eq!(ticket.release().await, Ok(Released::Released));
-    let received = fake.received_of(RELEASE);
-    assert_eq!(received.len(), 6);
-    assert!(
-        received
-            .iter()
-            .all(|received| (received.token, &*received.keys[0]) == (token, "k"))
-    );
-}
-
-#[tokio::test]
-async fn unconfirmed_after_five_seconds_without_reply() {
-    let fake = FakeServer::single(releases(vec![ignore])).await;
-    let client = connect(fake.address).await;
-    let ticket = ticket(&client).await;
-    let started = Instant::now();
-    let result = ticket.release().await;
-    assert_eq!(result, Err(ReleaseError::Unconfirmed(Unconfirmed::NoReply)));
-    let elapsed = started.elapsed();
-    assert!(
-        elapsed >= millis(4_500) && elapsed < time_limit(millis(5_500)),
-        "{elapsed:?}"
-    );
-    let last = fake
-        .received_of(RELEASE)
-        .last()
-        .expect("release was sent")
-        .at;
-    assert!(
-        last - started < time_limit(secs(5)),
-        "the release must not be retried after its deadline"
-    );
 }
 
 #[tokio::test]
@@ -258,35 +192,6 @@ async fn key_set_uses_set_requests() {
     let received = fake.wait_received(RequestKind::ReleaseSet, 2).await;
     assert_eq!((received[0].token, received[0].keys.len()), (token, 2));
     assert!(fake.received_of(ACQUIRE).is_empty() && fake.received_of(RELEASE).is_empty());
-}
-
-#[tokio::test]
-async fn late_grant_of_canceled_key_set_is_released() {
-    let fake = FakeServer::single(|_| Action::Ignore).await;
-    let client = connect(fake.address).await;
-    let call = {
-        let client = client.clone();
-        tokio::spawn(async move {
-            client
-                .acquire_set(&["a", "b"], AcquireOptions::lease(secs(30)).wait(secs(9)))
-                .await
-        })
-    };
-    let received = fake.wait_received(RequestKind::AcquireSet, 1).await;
-    call.abort();
-    let _ = call.await;
-    fake.send_reply(
-        received[0].connection,
-        Reply::SetAcquired {
-            request_id: received[0].id,
-            token: 3,
-        },
-    );
-    let releases = fake.wait_received(RequestKind::ReleaseSet, 1).await;
-    assert_eq!(
-        (releases[0].token, releases[0].keys.join("+")),
-        (3, "a+b".to_owned())
-    );
 }
 
 #[tokio::test]

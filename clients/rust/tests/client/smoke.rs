@@ -36,3 +36,18 @@ async fn acquires_and_releases_a_key() {
     assert_eq!(log.matches(" grant k ").count(), 3, "{log}");
     assert_eq!(log.matches(" release k ").count(), 3, "{log}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn plain_version_3_gets_no_queue_position() -> Result<(), Box<dyn std::error::Error>> {
+    const LONG: AcquireOptions = AcquireOptions::lease(secs(200)).wait(secs(30));
+    let server = Server::start(Options::in_memory());
+    let client = Client::single(server.address.to_string())
+        .plain_v3()
+        .connect()?;
+    let held = client.acquire_set(&["k", "z"], LONG).await?;
+    let waiter = tokio::spawn(async move { client.acquire("k", LONG).await });
+    server.wait_metric("waiting", 1);
+    assert_eq!(held.release().await?, Released::Released);
+    assert_eq!(waiter.await??.queue_position(), None);
+    Ok(())
+}

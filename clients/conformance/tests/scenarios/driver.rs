@@ -1,0 +1,272 @@
+//! The runner's side of the driver protocol.
+
+use std::collections::HashMap;
+use std::fmt::Display;
+use std::io::{BufRead, BufReader, Write};
+use std::path::Path;
+use std::process::{ChildStdout, Command, Stdio};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::mpsc::{Receiver, Sender, channel};
+use std::sync::{Arc, Mutex};
+
+use tempfile::TempDir;
+use ticketing_harness::process::{clean_command, temp_dir};
+use ticketing_harness::{Process, Signal, TIMEOUT};
+
+/// The default wait. The default lease is longer, so a leaked grant fails the scenario.
+pub const WAIT_MS: u64 = 30_000;
+pub const LEASE_MS: u64 = 200_000;
+
+/// The recipients of events, by command id.
+type Routes = Mutex<HashMap<u64, Sender<String>>>;
+
+/// A temporary directory with a `client.toml`.
+pub struct Config(TempDir);
+
+impl Config {
+    pub fn new(text: &str) -> Self {
+        Self(temp_dir()).with_file("client.toml", text)
+    }
+
+    /// A config for a single node, followed by the `extra` lines.
+    pub fn single(address: impl Display, extra: &str) -> Self {
+        Self::new(&format!("connect = [\"{address}\"]\n{extra}\n"))
+    }
+
+    pub fn with_file(self, name: &str, text: &str) -> Self {
+        std::fs::write(self.0.path().join(name), text).expect("write file");
+        self
+    }
+
+    pub fn command(&self) -> Command {
+        command(self.0.path())
+    }
+
+    pub fn start(&self) -> Driver {
+        Driver::start(&mut self.command())
+    }
+}
+
+/// The command that starts the selected driver with the `client.toml` in `dir`.
+pub fn command(dir: &Path) -> Command {
+    command_of(std::env::var("DRIVER").as_deref().unwrap_or("rust"), dir)
+}
+
+pub fn command_of(driver: &str, dir: &Path) -> Command {
+    let mut command = match driver {
+        "rust" => clean_command(env!("CARGO_BIN_EXE_rust-driver")),
+        _ => clean_command(Path::new("drivers").join(driver)),
+    };
+    command.arg(dir.join("client.toml"));
+    command
+}
+
+/// A driver process, which is killed on drop.
+pub struct Driver {
+    process: Mutex<Process>,
+    routes: Arc<Routes>,
+    next_id: AtomicU64,
+}
+
+impl Driver {
+    /// Starts a client of a single node.
+    pub fn single(address: impl Display, resume: bool) -> Self {
+        Config::single(address, &format!("resume = {resume}")).start()
+    }
+
+    pub fn start(command: &mut Command) -> Self {
+        let (driver, startup) = Self::spawn(command);
+        startup.expect("started");
+        driver
+    }
+
+    /// Also returns the call that reports whether the client was created.
+    pub fn spawn(command: &mut Command) -> (Self, Call) {
+        let mut process = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
+        let stdout = process.0.stdout.take().expect("piped stdout");
+        let driver = Self {
+            process: Mutex::new(process),
+            routes: Arc::default(),
+            next_id: AtomicU64::new(0),
+        };
+        let startup = driver.register("start");
+        let routes = Arc::clone(&driver.routes);
+        std::thread::spawn(move || route_events(stdout, &routes));
+        (driver, startup)
+    }
+
+    pub fn acquire(&self, keys: &[&str]) -> Call {
+        self.acquire_with(keys, WAIT_MS, LEASE_MS, 0)
+    }
+
+    pub fn acquire_with(
+        &self,
+        keys: &[&str],
+        wait_ms: u64,
+        lease_ms: u64,
+        min_work_ms: u64,
+    ) -> Call {
+        let keys = keys.join("\t");
+        self.send(&format!(
+            "acquire\t{wait_ms}\t{lease_ms}\t{min_work_ms}\t{keys}"
+        ))
+    }
+
+    /// Acquires and releases `key`.
+    #[track_caller]
+    pub fn assert_usable(&self, key: &str) {
+        self.release(&self.acquire(&[key]).ticket())
+            .expect("released");
+    }
+
+    pub fn cancel(&self, acquire: &Call) {
+        self.send(&format!("cancel\t{}", acquire.id));
+    }
+
+    pub fn release(&self, ticket: &Ticket) -> Call {
+        self.send(&format!("release\t{}", ticket.id))
+    }
+
+    pub fn ending(&self, ticket: &Ticket, margin_ms: u64) -> Call {
+        self.send(&format!("ending\t{}\t{margin_ms}", ticket.id))
+    }
+
+    pub fn close(&self) -> Call {
+        self.send("close")
+    }
+
+    pub fn signal(&self, signal: Signal) {
+        self.process.lock().expect("lock mutex").signal(signal);
+    }
+
+    fn send(&self, command: &str) -> Call {
+        let call = self.register(command);
+        let mut process = self.process.lock().expect("lock mutex");
+        let stdin = process.0.stdin.as_mut().expect("piped stdin");
+        let line = format!("{}\t{command}\n", call.id);
+        stdin
+            .write_all(line.as_bytes())
+            .expect("write to the driver");
+        call
+    }
+
+    fn register(&self, command: &str) -> Call {
+        let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+        let (sender, events) = channel();
+        self.routes.lock().expect("lock mutex").insert(id, sender);
+        Call {
+            id,
+            command: command.to_owned(),
+            events,
+        }
+    }
+}
+
+fn route_events(stdout: ChildStdout, routes: &Routes) {
+    for line in BufReader::new(stdout).lines().map_while(Result::ok) {
+        let (id, event) = line.split_once('\t').unwrap_or_default();
+        let routes = routes.lock().expect("lock mutex");
+        match id.parse().ok().and_then(|id| routes.get(&id)) {
+            Some(route) => drop(route.send(event.to_owned())),
+            None => eprintln!("unexpected output from the driver: {line}"),
+        }
+    }
+    // Fail the pending calls now instead of at their timeout.
+    routes.lock().expect("lock mutex").clear();
+}
+
+/// A running command. Its methods wait for an event, and panic if it is not the expected one.
+pub struct Call {
+    id: u64,
+    command: String,
+    events: Receiver<String>,
+}
+
+pub struct Ticket {
+    id: u64,
+    pub token: u64,
+    pub time_left_ms: u64,
+}
+
+impl Call {
+    /// Returns the number of waiters ahead.
+    #[track_caller]
+    pub fn queued(&self) -> usize {
+        self.fields(&self.next_event(), "queued")
+            .parse()
+            .expect("a number")
+    }
+
+    #[track_caller]
+    pub fn ticket(&self) -> Ticket {
+        self.parse_ticket(&self.result())
+    }
+
+    /// Like [`Call::ticket`], but tolerates one kind of error.
+    #[track_caller]
+    pub fn ticket_unless(&self, kind: &str) -> Option<Ticket> {
+        let event = self.result();
+        (!event.starts_with(&format!("error\t{kind}"))).then(|| self.parse_ticket(&event))
+    }
+
+    /// Expects an error of this kind whose message contains all of `words`.
+    #[track_caller]
+    pub fn fails(&self, kind: &str, words: &[&str]) -> String {
+        let message = self.expect(&format!("error\t{kind}"));
+        for word in words {
+            assert!(message.contains(word), "`{message}` lacks `{word}`");
+        }
+        message
+    }
+
+    /// Expects a release to succeed. After a fault, a retry may find the lock released already.
+    #[track_caller]
+    pub fn released_or_not_current(&self) -> String {
+        let event = self.result();
+        assert!(matches!(&*event, "released" | "not_current"), "{event}");
+        event
+    }
+
+    /// Expects the final event to have this name, and returns its other fields.
+    #[track_caller]
+    pub fn expect(&self, name: &str) -> String {
+        self.fields(&self.result(), name)
+    }
+
+    #[track_caller]
+    fn result(&self) -> String {
+        loop {
+            let event = self.next_event();
+            if !event.starts_with("queued") {
+                return event;
+            }
+        }
+    }
+
+    #[track_caller]
+    fn next_event(&self) -> String {
+        match self.events.recv_timeout(2 * TIMEOUT) {
+            Ok(event) => event,
+            Err(error) => panic!("`{}` got no event: {error}", self.command),
+        }
+    }
+
+    #[track_caller]
+    fn fields(&self, event: &str, name: &str) -> String {
+        match event.strip_prefix(name) {
+            Some(fields) => fields.trim_start().to_owned(),
+            None => panic!("`{}`: expected `{name}`, got `{event}`", self.command),
+        }
+    }
+
+    #[track_caller]
+    fn parse_ticket(&self, event: &str) -> Ticket {
+        let fields = self.fields(event, "acquired");
+        let (token, time_left_ms) = fields.split_once('\t').expect("two fields");
+        Ticket {
+            id: self.id,
+            token: token.parse().expect("an unsigned token"),
+            time_left_ms: time_left_ms.parse().expect("whole milliseconds"),
+        }
+    }
+}

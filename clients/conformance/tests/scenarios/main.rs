@@ -1,0 +1,30 @@
+//! The scenarios that every client library must pass. `DRIVER` selects the library, by default
+//! `rust`. See `README.md`.
+
+mod config;
+mod driver;
+mod faults;
+mod locking;
+mod mixed;
+mod replies;
+mod resume;
+mod script;
+
+use std::sync::LazyLock;
+
+use ticketing_harness::{Options, Server};
+use tokio::runtime::Runtime;
+
+/// Runs `future` on the runtime that serves the proxies and scripted servers in the background.
+fn block_on<T>(future: impl Future<Output = T>) -> T {
+    static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().expect("start runtime"));
+    RUNTIME.block_on(future)
+}
+
+fn server_options() -> Options {
+    Options::shards(1).durability("memory")
+}
+
+fn start_server() -> Server {
+    Server::start(server_options())
+}
