@@ -1,0 +1,21 @@
+# Called by `make test-clients`; see ../conformance/README.md.
+
+.PHONY: lint test package driver
+
+lint:
+	! gofmt -l . ../conformance/checker ../../bench/clients/go | grep .
+	go mod tidy -diff
+	go vet ./...
+	go vet -C ../conformance/checker .
+
+test:
+	go test -race -count 1 -timeout 2m .
+
+# A Go module is distributed as its source files.
+package:
+	rm -rf build/example && mkdir -p build/example
+	cd build/example && go mod init example && ../../../conformance/install-readme.sh ../../README.md go main.go
+	cd build/example && go run . | grep 'sold A-12 with fencing token'
+
+driver:
+	go build -o build/driver ./internal/driver

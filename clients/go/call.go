@@ -1,0 +1,273 @@
+package ticketing
+
+// This file implements the life cycle of calls in clients/rust/src/sans_io/states.md. Its methods
+// require Client.mu.
+
+import (
+	"cmp"
+	"container/heap"
+	"time"
+)
+
+type stage uint8
+
+const (
+	stageReady stage = iota
+	stageSent
+	stagePaused
+	stageEnded
+)
+
+// call is an acquire, a release or a Cancel.
+type call struct {
+	id      uint64 // also an acquire's id on the wire
+	opcode  byte
+	stage   stage
+	attempt uint32
+	keys    []string
+	sent    *request // the latest attempt, in stageSent
+	// doubt tells why an earlier attempt may have taken effect. It is never cleared, because later
+	// replies speak only for their own attempt.
+	doubt error
+
+	queue      *callQueue // in stageReady
+	queueIndex int
+
+	// A zero time means never.
+	sendBy    time.Time
+	replyBy   time.Time
+	wakeAt    time.Time
+	timer     *time.Timer
+	lastPause time.Duration
+
+	lease     time.Duration
+	waitUntil time.Time // zero for wait 0
+	sequence  sequence
+	positions chan int // nil without OnQueued
+	acquireID uint64   // of the acquire that a Cancel ends
+
+	done       chan struct{}
+	err        error
+	token      uint64
+	validUntil time.Time
+	outcome    ReleaseOutcome
+}
+
+// request is one attempt of a call. It stays known until it is answered or its connection closes.
+type request struct {
+	call    *call
+	link    *link
+	sentAt  time.Time
+	term    uint64 // link.term at sentAt
+	notices uint64 // Client.notices at sentAt
+	attempt uint32
+	deposed bool // another node has become the leader since sentAt
+}
+
+func newAcquire(keys []string, options *Options) *call {
+	call := &call{opcode: opAcquire, keys: keys, lease: options.roundedLease()}
+	if len(keys) > 1 {
+		call.opcode = opAcquireSet
+	}
+	if options.OnQueued != nil {
+		call.positions = make(chan int, 1)
+	}
+	if now := time.Now(); options.Wait == 0 {
+		call.sendBy, call.replyBy = now.Add(trySendWindow), now.Add(tryTimeout)
+	} else {
+		call.waitUntil = now.Add(options.Wait)
+		call.sendBy = now.Add(max(options.Wait, minSendWindow))
+		call.replyBy = call.sendBy.Add(replyGrace)
+	}
+	return call
+}
+
+func (call *call) isAcquire() bool { return call.opcode == opAcquire || call.opcode == opAcquireSet }
+
+// suspendCancelDeadline clears a Cancel's deadline until it is next sent, because only time with a
+// ready leader counts.
+func (call *call) suspendCancelDeadline() {
+	if call.opcode == opCancel {
+		call.sendBy, call.replyBy = time.Time{}, time.Time{}
+	}
+}
+
+func (c *Client) startRelease(keys []string, token uint64) *call {
+	deadline := time.Now().Add(releaseTimeout)
+	call := &call{opcode: opRelease, keys: keys, token: token, sendBy: deadline, replyBy: deadline}
+	if len(keys) > 1 {
+		call.opcode = opReleaseSet
+	}
+	c.start(call, nil)
+	return call
+}
+
+// start queues a call for the given link, or for the leader if that is nil.
+func (c *Client) start(call *call, on *link) {
+	c.lastID++
+	call.id, call.done = c.lastID, make(chan struct{})
+	c.calls[call] = struct{}{}
+	switch {
+	case c.stopped:
+		c.finish(call, wrap(ErrUnconfirmed, "%v", errClientClosed))
+	case len(c.calls)-c.acquires > MaxPending:
+		c.finish(call, wrap(ErrUnconfirmed, "%d releases are pending", MaxPending))
+	case on != nil:
+		heap.Push(&on.readyCancels, call)
+		on.wake()
+	default:
+		c.makeReady(call)
+	}
+}
+
+func (c *Client) setStage(call *call, next stage, wakeAt time.Time) {
+	if call.queue != nil {
+		heap.Remove(call.queue, call.queueIndex)
+	}
+	call.stage, call.sent = next, nil
+	c.setTimer(call, wakeAt)
+}
+
+func (c *Client) setTimer(call *call, wakeAt time.Time) {
+	call.wakeAt = wakeAt
+	switch {
+	case call.timer != nil && wakeAt.IsZero():
+		call.timer.Stop()
+	case call.timer != nil:
+		call.timer.Reset(time.Until(wakeAt))
+	case !wakeAt.IsZero():
+		call.timer = time.AfterFunc(time.Until(wakeAt), func() {
+			c.mu.Lock()
+			defer c.mu.Unlock()
+			c.onTimer(call)
+		})
+	}
+}
+
+func (c *Client) onTimer(call *call) {
+	switch now := time.Now(); {
+	case !isDue(call.wakeAt, now): // The timer was changed after it fired.
+	case call.stage == stagePaused && !isDue(call.sendBy, now):
+		c.makeReady(call)
+	case call.sent != nil && call.sent.deposed:
+		c.giveUp(call, errLeaderChanged)
+	default:
+		c.giveUp(call, errNoReply)
+	}
+}
+
+func isDue(deadline, now time.Time) bool { return !deadline.IsZero() && !now.Before(deadline) }
+
+func (c *Client) makeReady(call *call) {
+	c.setStage(call, stageReady, call.sendBy)
+	if call.isAcquire() {
+		heap.Push(&c.readyAcquires, call)
+	} else {
+		heap.Push(&c.readyReleases, call)
+	}
+	c.wakeRoute()
+}
+
+// retry sends a call again after a pause, unless a leader was announced since its last attempt.
+func (c *Client) retry(last *request) {
+	call, limit := last.call, maxReleasePause
+	if last.notices != c.notices {
+		call.lastPause = 0
+		c.makeReady(call)
+		return
+	}
+	if call.isAcquire() {
+		limit = maxAcquirePause
+	}
+	call.lastPause = min(max(2*call.lastPause, minRetryPause), limit)
+	c.setStage(call, stagePaused, time.Now().Add(call.lastPause))
+}
+
+// mayRepeat reports whether a call may be sent again although it may have taken effect.
+func (c *Client) mayRepeat(call *call) bool { return c.config.Resume || !call.isAcquire() }
+
+// loseAttempt stops waiting for the reply to the latest attempt.
+func (c *Client) loseAttempt(call *call, why error) {
+	if !c.mayRepeat(call) {
+		c.giveUp(call, why)
+		return
+	}
+	call.doubt, call.lastPause = why, 0
+	call.suspendCancelDeadline()
+	c.makeReady(call)
+}
+
+// giveUp ends a call that has no definite reply. It reports why if an attempt is outstanding.
+func (c *Client) giveUp(call *call, why error) {
+	if call.sent != nil {
+		call.doubt = why
+	}
+	switch {
+	case !call.isAcquire():
+		c.finish(call, wrap(ErrUnconfirmed, "%v", cmp.Or(call.doubt, c.problem())))
+	case call.doubt != nil:
+		c.fail(call, wrap(ErrIndeterminate, "%v", call.doubt))
+	default:
+		c.fail(call, cmp.Or(c.unusable(), wrap(ErrUnavailable, "%v", c.problem())))
+	}
+}
+
+func (c *Client) giveUpAcquires(why error) {
+	for call := range c.calls {
+		if call.isAcquire() {
+			c.giveUp(call, why)
+		}
+	}
+}
+
+// fail ends an acquire without a grant, and sends Cancel if the server may still know it.
+func (c *Client) fail(acquire *call, err error) {
+	sent := acquire.sent
+	c.finish(acquire, err)
+	if sent == nil && acquire.doubt == nil {
+		return
+	}
+	var on *link
+	if sent != nil && sent.link.up && !sent.deposed {
+		on = sent.link // so that the Cancel cannot overtake the acquire
+	}
+	c.start(&call{opcode: opCancel, keys: acquire.keys[:1], acquireID: acquire.id}, on)
+}
+
+func (c *Client) finish(call *call, err error) {
+	c.setStage(call, stageEnded, time.Time{})
+	delete(c.calls, call)
+	if call.isAcquire() {
+		c.acquires--
+	}
+	call.err = err
+	close(call.done)
+	if c.closed && len(c.calls) == 0 {
+		c.notifyChanged()
+	}
+}
+
+// callQueue is a [heap.Interface] with the oldest call first.
+type callQueue []*call
+
+func (q *callQueue) Len() int           { return len(*q) }
+func (q *callQueue) Less(i, j int) bool { return (*q)[i].id < (*q)[j].id }
+
+func (q *callQueue) Swap(i, j int) {
+	calls := *q
+	calls[i], calls[j] = calls[j], calls[i]
+	calls[i].queueIndex, calls[j].queueIndex = i, j
+}
+
+func (q *callQueue) Push(value any) {
+	call := value.(*call)
+	call.queue, call.queueIndex = q, len(*q)
+	*q = append(*q, call)
+}
+
+func (q *callQueue) Pop() any {
+	calls, last := *q, len(*q)-1
+	call := calls[last]
+	call.queue, calls[last], *q = nil, nil, calls[:last]
+	return call
+}

@@ -1,0 +1,252 @@
+// Package ticketing is the client of Ticketing, a distributed lock server with FIFO queues, leases
+// and fencing tokens.
+//
+// Create one [Client] per process and share it:
+//
+//	ticket, err := client.Acquire(ctx, "seat/A-12", ticketing.Options{Lease: 5 * time.Second, Wait: time.Minute})
+//	if err != nil {
+//		return err
+//	}
+//	defer ticket.Release()
+//	ctx, cancel := ticket.Context(ctx, time.Second)
+//	defer cancel()
+//	return sell(ctx, "A-12", ticket.Token())
+//
+// A paused process can outlive its lease, so the database must check the fencing token.
+package ticketing
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"slices"
+	"sync"
+	"time"
+)
+
+// Client is a client of one server or cluster. It reconnects by itself, and is safe for concurrent
+// use.
+type Client struct {
+	config     *Config
+	id         [16]byte
+	links      []*link
+	disconnect context.CancelFunc
+	goroutines sync.WaitGroup
+	closeOnce  sync.Once
+
+	// mu guards the fields below, and all links and calls. It is never held during I/O or callbacks.
+	mu      sync.Mutex
+	closed  bool          // no new acquires
+	stopped bool          // no new releases either
+	changed chan struct{} // closed and replaced to wake waitUntil
+
+	lastID        uint64             // of calls and requests
+	calls         map[*call]struct{} // the calls that have not ended
+	acquires      int                // how many of them are acquires
+	untaken       map[*call]struct{} // granted acquires whose callers have not run yet
+	readyAcquires callQueue
+	readyReleases callQueue // includes Cancels
+
+	leader   *link  // nil if unknown
+	term     uint64 // the highest term whose leader was announced
+	notices  uint64 // counts leader notices, to recognize a redirect that predates the last one
+	fallback int    // the first link to try while the leader is unknown or unreachable
+}
+
+// Open calls [LoadConfig] and [New].
+func Open(path string) (*Client, error) {
+	config, err := LoadConfig(path)
+	if err != nil {
+		return nil, err
+	}
+	return New(config)
+}
+
+// New returns a client that connects in the background. Errors match [ErrInvalidArgument].
+func New(config Config) (*Client, error) {
+	config.Name = cmp.Or(config.Name, defaultName())
+	config.SilenceTimeout = cmp.Or(config.SilenceTimeout, defaultSilenceTimeout)
+	if err := config.validate(); err != nil {
+		return nil, wrap(ErrInvalidArgument, "%v", err)
+	}
+	ctx, disconnect := context.WithCancel(context.Background())
+	c := &Client{
+		config:     &config,
+		disconnect: disconnect,
+		changed:    make(chan struct{}),
+		calls:      map[*call]struct{}{},
+		untaken:    map[*call]struct{}{},
+	}
+	rand.Read(c.id[:])
+	addresses := config.Addresses
+	if !config.isCluster() {
+		// With a standby connection, one broken socket does not stop service.
+		addresses = slices.Repeat(addresses, 2)
+	}
+	for index, address := range addresses {
+		c.links = append(c.links, newLink(index, address))
+	}
+	for _, l := range c.links {
+		c.goroutines.Add(1)
+		go c.maintain(ctx, l)
+	}
+	return c, nil
+}
+
+// Ready waits for a connection, which is useful for checking the configuration at startup. It fails
+// with [ErrInvalidArgument], [ErrClosed], or ctx's error together with the last connection error.
+func (c *Client) Ready(ctx context.Context) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if !c.waitUntil(ctx, func() bool { return c.route() != nil || c.unusable() != nil }) {
+		return wrap(ctx.Err(), "%v", c.problem())
+	}
+	return c.unusable()
+}
+
+// Acquire acquires a key: 1 to 128 bytes of UTF-8 without space, LF or CR. It returns at most 0.5 s
+// after the wait ends, or within 5 s if the wait is zero.
+//
+// If ctx ends first, Acquire leaves the queue and returns ctx.Err(). Other errors match
+// [ErrNotAcquired], [ErrIndeterminate] or [ErrInvalidArgument]. Once Acquire has returned, ctx has
+// no effect on the lock.
+func (c *Client) Acquire(ctx context.Context, key string, options Options) (*Ticket, error) {
+	return c.acquire(ctx, []string{key}, &options)
+}
+
+// AcquireSet is like [Client.Acquire] for 1 to 16 distinct keys in any order. They are granted
+// atomically, with one token and one lease.
+func (c *Client) AcquireSet(ctx context.Context, keys []string, options Options) (*Ticket, error) {
+	return c.acquire(ctx, slices.Sorted(slices.Values(keys)), &options)
+}
+
+// Close fails and cancels pending acquires, waits up to 5 s for pending releases and cancellations,
+// and stops the client's goroutines. It always returns nil.
+//
+// Release your tickets first. Close leaves them to expire, because their work may still be running.
+func (c *Client) Close() error {
+	c.closeOnce.Do(func() {
+		c.drain()
+		c.disconnect()
+		c.goroutines.Wait()
+	})
+	return nil
+}
+
+func (c *Client) drain() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.closed = true
+	c.notifyChanged()
+	c.giveUpAcquires(errClientClosed)
+	for call := range c.untaken {
+		c.returnGrant(call, ErrClosed)
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), releaseTimeout)
+	defer cancel()
+	c.waitUntil(ctx, func() bool { return len(c.calls) == 0 })
+	c.stopped = true
+	for call := range c.calls {
+		c.giveUp(call, errClientClosed)
+	}
+}
+
+func (c *Client) acquire(ctx context.Context, keys []string, options *Options) (*Ticket, error) {
+	if err := cmp.Or(validateKeys(keys), options.validate(), ctx.Err()); err != nil {
+		return nil, err
+	}
+	call := newAcquire(keys, options)
+	if err := c.startAcquire(call); err != nil {
+		return nil, err
+	}
+	// Deferred, so that it also runs if OnQueued panics.
+	defer c.abandon(call)
+	for {
+		select {
+		case ahead := <-call.positions:
+			options.OnQueued(ahead)
+		case <-ctx.Done():
+			return nil, ctx.Err()
+		case <-call.done:
+			if err := ctx.Err(); err != nil {
+				return nil, err
+			}
+			return c.take(call, options.MinWork)
+		}
+	}
+}
+
+func (c *Client) startAcquire(call *call) error {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if err := c.unusable(); err != nil {
+		return err
+	}
+	if c.acquires >= MaxPending {
+		return wrap(ErrUnavailable, "%d acquires are pending; lower the concurrency", MaxPending)
+	}
+	c.acquires++
+	c.start(call, nil)
+	for _, l := range c.links {
+		if !l.up {
+			l.wake() // to end its reconnect backoff
+		}
+	}
+	return nil
+}
+
+// take hands the result of an ended acquire to its caller.
+func (c *Client) take(call *call, minWork time.Duration) (*Ticket, error) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if call.err != nil {
+		return nil, call.err
+	}
+	if left := time.Until(call.validUntil); left <= 0 || left < minWork {
+		const format = "%v, but the work needs %v; use a longer lease"
+		c.returnGrant(call, wrap(ErrLeaseTooShort, format, max(left, 0), minWork))
+		return nil, call.err
+	}
+	delete(c.untaken, call)
+	return newTicket(c, call), nil
+}
+
+// abandon undoes an acquire, unless its caller has taken the result.
+func (c *Client) abandon(call *call) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	if _, granted := c.untaken[call]; granted {
+		c.returnGrant(call, context.Canceled)
+	} else if call.stage != stageEnded {
+		c.fail(call, context.Canceled)
+	}
+}
+
+// returnGrant releases a grant that its caller has not taken, and replaces it with err.
+func (c *Client) returnGrant(call *call, err error) {
+	delete(c.untaken, call)
+	call.err = err
+	c.startRelease(call.keys, call.token)
+}
+
+// waitUntil unlocks c.mu while it waits. It returns false if ctx ends first.
+func (c *Client) waitUntil(ctx context.Context, condition func() bool) bool {
+	for !condition() {
+		if ctx.Err() != nil {
+			return false
+		}
+		changed := c.changed
+		c.mu.Unlock()
+		select {
+		case <-changed:
+		case <-ctx.Done():
+		}
+		c.mu.Lock()
+	}
+	return true
+}
+
+func (c *Client) notifyChanged() {
+	close(c.changed)
+	c.changed = make(chan struct{})
+}

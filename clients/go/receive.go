@@ -1,0 +1,122 @@
+package ticketing
+
+// This file applies replies to their calls. Its methods require Client.mu.
+
+import (
+	"cmp"
+	"time"
+)
+
+// queuedCreditPerMS is slightly under a millisecond, because the server's clock may run fast.
+const queuedCreditPerMS = 999 * time.Microsecond
+
+func (c *Client) onFrame(l *link, r *reply) error {
+	if r.slot != slotUnknown && (!c.config.isCluster() || int(r.slot) >= len(c.links)) {
+		return wrap(errProtocol, "invalid leader slot %d", r.slot)
+	}
+	switch r.opcode {
+	case replyPong, replyPlainLeader:
+	case replyHello:
+		if l.up || r.version != extensionVersion {
+			return wrap(errProtocol, "invalid reply to Hello")
+		}
+		c.onLinkUp(l)
+		c.onNotice(l, r.term, r.slot)
+	case replyLeader:
+		c.onNotice(l, r.term, r.slot)
+	default:
+		request := l.requests[r.requestID]
+		if request == nil || !r.answers(request.call.opcode) {
+			return wrap(errProtocol, "unexpected reply %q to request %d", r.opcode, r.requestID)
+		}
+		if r.opcode != replyQueued {
+			delete(l.requests, r.requestID)
+		}
+		l.backoff = 0
+		c.onReply(request, r)
+	}
+	return nil
+}
+
+func (c *Client) onReply(request *request, r *reply) {
+	call := request.call
+	isLatest := call.stage != stageEnded && call.attempt == request.attempt
+	switch r.opcode {
+	case replyQueued:
+		if isLatest {
+			call.onQueued(r)
+		}
+	case replyAcquired:
+		if !isLatest {
+			// Release by token, because Cancel would also release a later attempt's grant.
+			c.startRelease(call.keys, r.token)
+			return
+		}
+		call.token = r.token
+		call.validUntil = request.sentAt.Add(call.lease + time.Duration(r.queuedMS)*queuedCreditPerMS)
+		c.untaken[call] = struct{}{}
+		c.finish(call, nil)
+	case replyReleased, replySetReleased, replyCanceled:
+		// The success of any attempt completes a release or Cancel.
+		if call.stage != stageEnded {
+			call.outcome = Released
+			c.finish(call, nil)
+		}
+	default:
+		if r.isRedirect() && c.config.isCluster() && c.route() == request.link {
+			c.fallback = request.link.index + 1
+		}
+		if r.opcode == replyMoved {
+			c.onLeaderHint(request.link, r.slot)
+		}
+		if call.sent == request {
+			c.onFailure(request, r)
+		}
+	}
+}
+
+func (call *call) onQueued(r *reply) {
+	call.sequence, call.lastPause = cmp.Or(call.sequence, r.sequence), 0
+	if call.positions == nil {
+		return
+	}
+	// Replace a position that the caller has not read yet.
+	select {
+	case <-call.positions:
+	default:
+	}
+	call.positions <- int(r.ahead)
+}
+
+func (c *Client) onFailure(request *request, r *reply) {
+	call := request.call
+	call.sent = nil // This attempt needs no Cancel, unless it is marked as in doubt below.
+	switch {
+	case r.isRedirect():
+		call.suspendCancelDeadline()
+		c.retry(request)
+	case r.opcode == replyTimedOut:
+		c.fail(call, ErrTimedOut)
+	case r.opcode == replyBusy && call.isAcquire():
+		c.fail(call, ErrBusy)
+	case r.opcode == replyError && call.isAcquire():
+		c.fail(call, wrap(ErrInvalidArgument, "the server replied: %s", errorTexts[r.code]))
+	case r.opcode == replyError:
+		c.finish(call, wrap(ErrUnconfirmed, "the server replied: %s", errorTexts[r.code]))
+	case r.opcode == replyNotFound:
+		call.outcome = NotCurrent
+		if call.doubt != nil {
+			call.outcome = NotCurrentAfterRetry
+		}
+		c.finish(call, nil)
+	default: // Indeterminate, Stale, or Busy for a Cancel
+		call.doubt = errServerUnsure
+		// A single node that lost its state gives this reply to every resume.
+		isFutile := call.isAcquire() && call.attempt > 1 && !c.config.isCluster()
+		if c.mayRepeat(call) && !isFutile {
+			c.retry(request)
+		} else {
+			c.giveUp(call, errServerUnsure)
+		}
+	}
+}

@@ -1,0 +1,188 @@
+package ticketing
+
+// This file encodes and decodes the frames of docs/reference/client-protocol.md.
+
+import (
+	"encoding/binary"
+	"time"
+)
+
+const (
+	headerBytes      = 3
+	extensionVersion = 1
+	slotUnknown      = 255
+	codeNotServing   = 3
+	codeNoLeader     = 4
+)
+
+const (
+	opHello      = 'h'
+	opPing       = 'p'
+	opAcquire    = 'a'
+	opAcquireSet = 's'
+	opCancel     = 'c'
+	opRelease    = 'R'
+	opReleaseSet = 'G'
+)
+
+const (
+	replyHello         = 'h'
+	replyPong          = 'p'
+	replyLeader        = 'l'
+	replyPlainLeader   = 'L'
+	replyQueued        = 'q'
+	replyAcquired      = 'a'
+	replyStale         = 'x'
+	replyCanceled      = 'c'
+	replyReleased      = 'R'
+	replySetReleased   = 'G'
+	replyNotFound      = 'N'
+	replyTimedOut      = 'T'
+	replyBusy          = 'B'
+	replyMoved         = 'M'
+	replyIndeterminate = 'I'
+	replyError         = 'E'
+)
+
+var replyBodyBytes = map[byte]int{
+	replyHello: 10, replyPong: 0, replyLeader: 9, replyPlainLeader: 1,
+	replyQueued: 28, replyAcquired: 20, replyStale: 8, replyCanceled: 8,
+	replyReleased: 8, replySetReleased: 8, replyNotFound: 8, replyTimedOut: 8,
+	replyBusy: 8, replyMoved: 9, replyIndeterminate: 8, replyError: 9,
+}
+
+var errorTexts = map[byte]string{
+	1: "invalid key",
+	2: "invalid lease",
+	5: "invalid key set",
+	6: "the token was granted for different keys",
+	7: "invalid token",
+}
+
+var bigEndian = binary.BigEndian
+
+// sequence orders a key's waiters across leaders. It is zero until the acquire has been queued.
+type sequence [16]byte
+
+// reply is a decoded frame. Its opcode determines which fields are set.
+type reply struct {
+	opcode, version, slot, code byte
+	requestID, term, token      uint64
+	ahead, queuedMS             uint32
+	sequence                    sequence
+}
+
+// parseReply decodes the frame at the start of in. Its size is 0 if it is incomplete.
+func parseReply(in []byte) (r reply, size int, err error) {
+	if len(in) < headerBytes {
+		return r, 0, nil
+	}
+	r = reply{opcode: in[0], slot: slotUnknown}
+	length, body := int(bigEndian.Uint16(in[1:])), in[headerBytes:]
+	if expected, known := replyBodyBytes[r.opcode]; !known || length != expected {
+		return r, 0, wrap(errProtocol, "invalid frame with opcode %q and %d bytes", r.opcode, length)
+	}
+	if len(body) < length {
+		return r, 0, nil
+	}
+	switch r.opcode {
+	case replyPong, replyPlainLeader:
+	case replyHello:
+		r.version, r.term, r.slot = body[0], bigEndian.Uint64(body[1:]), body[9]
+	case replyLeader:
+		r.term, r.slot = bigEndian.Uint64(body), body[8]
+	default:
+		r.requestID = bigEndian.Uint64(body)
+		if !r.parseFields(body[8:]) {
+			return r, 0, wrap(errProtocol, "invalid field in a frame with opcode %q", r.opcode)
+		}
+	}
+	return r, headerBytes + length, nil
+}
+
+// parseFields decodes the fields after the request id, and reports whether they are valid.
+func (r *reply) parseFields(fields []byte) bool {
+	switch r.opcode {
+	case replyQueued:
+		r.sequence, r.ahead = sequence(fields), bigEndian.Uint32(fields[16:])
+		return r.sequence != sequence{}
+	case replyAcquired:
+		r.token, r.queuedMS = bigEndian.Uint64(fields), bigEndian.Uint32(fields[8:])
+		return r.token != 0
+	case replyMoved:
+		r.slot = fields[0]
+	case replyError:
+		r.code = fields[0]
+		return r.isRedirect() || errorTexts[r.code] != ""
+	}
+	return true
+}
+
+func (r *reply) isRedirect() bool {
+	return r.opcode == replyMoved || r.code == codeNotServing || r.code == codeNoLeader
+}
+
+// answers reports whether the reply is allowed for a request with this opcode.
+func (r *reply) answers(request byte) bool {
+	isAcquire := request == opAcquire || request == opAcquireSet
+	switch r.opcode {
+	case replyQueued, replyAcquired, replyStale, replyTimedOut:
+		return isAcquire
+	case replyBusy:
+		return isAcquire || request == opCancel
+	case replyNotFound:
+		return request == opRelease || request == opReleaseSet
+	case replyReleased, replySetReleased, replyCanceled:
+		return r.opcode == request
+	}
+	return true
+}
+
+func appendHello(out []byte, clientID [16]byte, name string) []byte {
+	out = bigEndian.AppendUint16(append(out, opHello), uint16(1+len(clientID)+len(name)))
+	out = append(out, extensionVersion)
+	out = append(out, clientID[:]...)
+	return append(out, name...)
+}
+
+func appendPing(out []byte) []byte { return append(out, opPing, 0, 0) }
+
+func appendRequest(out []byte, requestID uint64, call *call, now time.Time) []byte {
+	start := len(out)
+	out = bigEndian.AppendUint64(append(out, call.opcode, 0, 0), requestID)
+	switch call.opcode {
+	case opAcquire, opAcquireSet:
+		out = bigEndian.AppendUint64(out, call.id)
+		out = bigEndian.AppendUint32(out, call.attempt)
+		out = append(out, call.sequence[:]...)
+		out = bigEndian.AppendUint32(out, waitMS(call.waitUntil, now))
+		out = append(out, byte(call.lease/time.Second))
+	case opRelease, opReleaseSet:
+		out = bigEndian.AppendUint64(out, call.token)
+	case opCancel:
+		out = bigEndian.AppendUint64(out, call.acquireID)
+	}
+	out = appendKeys(out, call.keys)
+	bigEndian.PutUint16(out[start+1:], uint16(len(out)-start-headerBytes))
+	return out
+}
+
+func appendKeys(out []byte, keys []string) []byte {
+	if len(keys) == 1 {
+		return append(out, keys[0]...)
+	}
+	out = append(out, byte(len(keys)))
+	for _, key := range keys {
+		out = append(append(out, byte(len(key))), key...)
+	}
+	return out
+}
+
+// waitMS rounds the remaining wait up. An elapsed wait gives 1, because 0 would turn TimedOut into
+// Busy.
+func waitMS(until, now time.Time) uint32 {
+	if until.IsZero() {
+		return 0
+	}
+	return uint32(max((until.Sub(now) + time.Millisecond - 1).Milliseconds(), 1))
+}
