@@ -1,0 +1,369 @@
+import { Acquire, type Call, CallQueue, Cancel, Release, type Request } from "./call.js";
+import type { Settings } from "./config.js";
+import {
+  IndeterminateError,
+  InvalidArgumentError,
+  NotAcquiredError,
+  UnconfirmedError,
+} from "./errors.js";
+import * as limits from "./limits.js";
+import { Link, type LinkOwner } from "./link.js";
+import { Router } from "./router.js";
+import type { ReleaseOutcome } from "./ticket.js";
+import { Timer } from "./timer.js";
+import { encodeRequest, type Reply } from "./wire.js";
+
+const NO_REPLY = "timed out waiting for the server's reply";
+const LEADER_CHANGED = "the leader changed before the reply";
+const SERVER_UNSURE = "the server does not know whether the request committed";
+const CLOSED = "the client was closed";
+
+/** The share of the time queued that extends a deadline, since the server's clock may run fast. */
+const QUEUED_CREDIT = 0.999;
+
+/**
+ * The life cycle of calls, as specified in clients/rust/src/sans_io/states.md. Only the timers of
+ * pending calls keep the process alive.
+ */
+export class Core implements LinkOwner {
+  readonly #router: Router;
+  readonly #calls = new Set<Call>();
+  readonly #readyAcquires = new CallQueue();
+  /** Includes Cancels. */
+  readonly #readyReleases = new CallQueue();
+  readonly #watchers = new Set<() => void>();
+  #state: "open" | "closing" | "stopped" = "open";
+  #acquires = 0;
+  #lastId = 0;
+  #flushing: NodeJS.Immediate | undefined;
+
+  constructor(private readonly settings: Settings) {
+    const { endpoints, isCluster } = settings;
+    // With a standby connection to a single node, one broken socket does not stop service.
+    const targets = isCluster ? endpoints : [...endpoints, ...endpoints];
+    const links = targets.map((endpoint, index) => new Link(index, endpoint, settings, this));
+    this.#router = new Router(links, isCluster);
+  }
+
+  get hasAcquires(): boolean {
+    return this.#acquires > 0;
+  }
+
+  /** Returns an error if the client is closed, or if every server refuses it. */
+  unusable(): Error | undefined {
+    if (this.#state !== "open") return new NotAcquiredError("closed", CLOSED);
+    return this.#router.isRefused ? new InvalidArgumentError(this.#router.problem) : undefined;
+  }
+
+  async ready(timeoutMs: number): Promise<void> {
+    await this.#waitUntil(() => this.#router.route ?? this.unusable(), timeoutMs);
+    if (!this.#router.route || this.unusable()) throw this.#unavailable();
+  }
+
+  acquire(call: Acquire): void {
+    if (this.unusable()) throw this.unusable();
+    if (this.#acquires >= limits.PENDING_MAX) {
+      const detail = `${limits.PENDING_MAX} acquires are pending; lower the concurrency`;
+      throw new NotAcquiredError("unavailable", detail);
+    }
+    this.#acquires++;
+    this.#start(call);
+    for (const link of this.#router.links) link.hurry();
+  }
+
+  release(call: Release | Cancel, queue?: CallQueue): void {
+    if (this.#state === "stopped") {
+      this.fail(call, new UnconfirmedError(CLOSED));
+    } else if (this.#calls.size - this.#acquires >= limits.PENDING_MAX) {
+      this.fail(call, new UnconfirmedError(`${limits.PENDING_MAX} releases are pending`));
+    } else {
+      this.#start(call, queue);
+    }
+  }
+
+  /** Ends a call, unless it has ended already. Cancels an acquire that the server may still know. */
+  fail(call: Call, error: unknown): void {
+    if (call.stage === "ended") return;
+    const { sent } = call;
+    if (call instanceof Acquire && (sent || call.doubt)) {
+      // On the same link, the Cancel cannot overtake the acquire.
+      const queue = sent?.link.isUp && !sent.deposed ? sent.link.readyCancels : undefined;
+      this.release(new Cancel(call), queue);
+    }
+    this.#finish(call);
+    if (!(call instanceof Cancel)) call.listener?.fail(error);
+  }
+
+  async close(): Promise<void> {
+    this.#state = "closing";
+    this.#giveUpAcquires(CLOSED);
+    this.#notifyWatchers();
+    // Grants on their way to their callers are released before this immediate runs.
+    await new Promise(setImmediate);
+    await this.#waitUntil(() => this.#calls.size === 0, limits.RELEASE_TIMEOUT_MS);
+    this.#state = "stopped";
+    for (const call of this.#calls) this.#giveUp(call, CLOSED);
+    for (const link of this.#router.links) link.close();
+  }
+
+  onUp(link: Link): void {
+    this.#router.onUp(link);
+    this.#notifyWatchers();
+  }
+
+  onDown(link: Link): void {
+    this.#router.onDown(link);
+    for (const call of link.readyCancels) this.#makeReady(call);
+    for (const request of link.requests.values()) {
+      if (request.call.sent === request) this.#loseAttempt(request.call, link.problem);
+    }
+    if (this.#router.isRefused) this.#giveUpAcquires(link.problem);
+    this.scheduleFlush();
+    this.#notifyWatchers();
+  }
+
+  onNotice(link: Link, slot: number): void {
+    const isNewTerm = link.term > this.#router.term;
+    const leader = this.#router.onNotice(link, slot);
+    if (!leader) return;
+    for (const call of this.#calls) {
+      const { sent } = call;
+      if (call.stage === "paused" || (isNewTerm && call.stage === "ready")) {
+        call.lastPauseMs = 0;
+        this.#makeReady(call);
+      } else if (isNewTerm && sent && sent.link !== leader && sent.term < link.term) {
+        this.#onDeposed(sent);
+      }
+    }
+  }
+
+  onReply(request: Request, reply: Reply): void {
+    const { call } = request;
+    const isLatest =
+      call instanceof Acquire && call.stage !== "ended" && call.attempt === request.attempt;
+    switch (reply.type) {
+      case "queued":
+        if (!isLatest) break;
+        call.sequence ??= reply.sequence;
+        call.lastPauseMs = 0;
+        call.listener.queued(reply.ahead);
+        break;
+      case "acquired":
+        if (isLatest) {
+          const validUntil = request.sentAt + QUEUED_CREDIT * reply.queuedMs + call.leaseMs;
+          this.#finish(call);
+          call.listener.succeed({ token: reply.token, validUntil });
+        } else {
+          // Release by token, because Cancel would also release a later attempt's grant.
+          this.release(new Release(call.keys, reply.token));
+        }
+        break;
+      case "released":
+      case "setReleased":
+      case "canceled":
+        // The success of any attempt completes a release or Cancel.
+        if (call.stage !== "ended") this.#finishRelease(call, "released");
+        break;
+      default:
+        if (reply.type === "redirect") this.#router.onRedirect(request.link, reply.slot);
+        if (call.sent === request) this.#onFailure(request, reply);
+    }
+  }
+
+  /** Writes after this turn of the event loop, so that its requests share one system call. */
+  scheduleFlush(): void {
+    const { links } = this.#router;
+    const routed = this.#readyAcquires.size + this.#readyReleases.size;
+    if (routed === 0 && links.every((link) => link.readyCancels.size === 0)) return;
+    this.#flushing ??= setImmediate(() => {
+      this.#flushing = undefined;
+      for (const link of links) {
+        if (link.isUp && !link.connection.isCongested) this.#flush(link);
+      }
+    });
+  }
+
+  #flush(link: Link): void {
+    const [now, wasIdle] = [performance.now(), !link.awaitsReply];
+    const frames: Buffer[] = [];
+    let bytes = 0;
+    for (const call of this.#readyFor(link)) {
+      const limit =
+        call instanceof Acquire ? limits.IN_FLIGHT_MAX : limits.IN_FLIGHT_FOR_RELEASES_MAX;
+      if (link.requests.size >= limit || bytes >= limits.WRITE_BATCH_BYTES) break;
+      if (now >= call.sendBy) {
+        this.#giveUp(call, NO_REPLY);
+        continue;
+      }
+      const frame = this.#send(link, call, now);
+      frames.push(frame);
+      bytes += frame.length;
+    }
+    if (bytes === 0) return;
+    link.connection.write(Buffer.concat(frames, bytes), wasIdle);
+    this.scheduleFlush();
+  }
+
+  /** Cancels and releases go first, because other clients are waiting for them. */
+  *#readyFor(link: Link): Iterable<Call> {
+    yield* link.readyCancels;
+    if (link !== this.#router.route) return;
+    yield* this.#readyReleases;
+    yield* this.#readyAcquires;
+  }
+
+  /** Encodes the next attempt. From here on, grants of earlier attempts are not used. */
+  #send(link: Link, call: Call, now: number): Buffer {
+    if (call instanceof Cancel) call.startDeadline(now);
+    this.#setStage(call, "sent", call.replyBy);
+    const [attempt, notices] = [++call.attempt, this.#router.notices];
+    call.sent = { call, link, attempt, sentAt: now, term: link.term, notices, deposed: false };
+    link.requests.set(++this.#lastId, call.sent);
+    return encodeRequest(this.#lastId, call, now);
+  }
+
+  #onFailure(request: Request, reply: Reply): void {
+    const { call } = request;
+    const isAcquire = call instanceof Acquire;
+    // This attempt needs no Cancel, unless it is marked as in doubt below.
+    call.sent = undefined;
+    if (reply.type === "redirect") {
+      if (call instanceof Cancel) call.clearDeadline();
+      this.#retry(request);
+    } else if (reply.type === "timedOut") {
+      this.fail(call, new NotAcquiredError("timed_out", "the wait timed out"));
+    } else if (reply.type === "busy" && isAcquire) {
+      this.fail(call, new NotAcquiredError("busy", "the key is held, or the server is full"));
+    } else if (reply.type === "error") {
+      this.fail(call, new (isAcquire ? InvalidArgumentError : UnconfirmedError)(reply.text));
+    } else if (reply.type === "notFound") {
+      this.#finishRelease(call, call.doubt ? "not_current_after_retry" : "not_current");
+    } else {
+      call.doubt = SERVER_UNSURE;
+      // A single node that lost its state gives this reply to every resume.
+      const isFutile = isAcquire && call.attempt > 1 && !this.settings.isCluster;
+      if (this.#mayRepeat(call) && !isFutile) this.#retry(request);
+      else this.#giveUp(call, SERVER_UNSURE);
+    }
+  }
+
+  #onDeposed(request: Request): void {
+    const { call } = request;
+    request.deposed = true;
+    if (this.#mayRepeat(call)) {
+      this.#loseAttempt(call, LEADER_CHANGED);
+    } else {
+      this.#setTimer(call, Math.min(call.replyBy, performance.now() + limits.OLD_LEADER_GRACE_MS));
+    }
+  }
+
+  /** Sends a call again after a pause, unless a leader was announced since its last attempt. */
+  #retry({ call, notices }: Request): void {
+    if (notices !== this.#router.notices) {
+      call.lastPauseMs = 0;
+      this.#makeReady(call);
+      return;
+    }
+    const max = call instanceof Acquire ? limits.ACQUIRE_RETRY_MAX_MS : limits.RELEASE_RETRY_MAX_MS;
+    call.lastPauseMs = Math.min(2 * call.lastPauseMs || limits.RETRY_MIN_MS, max);
+    this.#setStage(call, "paused", performance.now() + call.lastPauseMs);
+    // Without a leader, a Cancel is retried indefinitely.
+    if (call.sendBy === Infinity) call.timer?.unref();
+  }
+
+  /** Whether a call may be sent again although it may have taken effect. */
+  #mayRepeat(call: Call): boolean {
+    return this.settings.resume || !(call instanceof Acquire);
+  }
+
+  /** Stops waiting for the reply to the latest attempt. */
+  #loseAttempt(call: Call, why: string): void {
+    call.doubt = why;
+    call.lastPauseMs = 0;
+    if (call instanceof Cancel) call.clearDeadline();
+    if (this.#mayRepeat(call)) this.#makeReady(call);
+    else this.#giveUp(call, why);
+  }
+
+  /** Ends a call that has no definite reply. `why` is reported if an attempt is outstanding. */
+  #giveUp(call: Call, why: string): void {
+    const doubt = call.sent ? why : call.doubt;
+    if (call instanceof Acquire) {
+      this.fail(call, doubt ? new IndeterminateError(doubt) : this.#unavailable());
+    } else {
+      this.fail(call, new UnconfirmedError(doubt ?? this.#router.problem));
+    }
+  }
+
+  #giveUpAcquires(why: string): void {
+    for (const call of this.#calls) {
+      if (call instanceof Acquire) this.#giveUp(call, why);
+    }
+  }
+
+  #unavailable(): Error {
+    return this.unusable() ?? new NotAcquiredError("unavailable", this.#router.problem);
+  }
+
+  #start(call: Call, queue?: CallQueue): void {
+    call.id = ++this.#lastId;
+    this.#calls.add(call);
+    this.#makeReady(call, queue);
+  }
+
+  #makeReady(
+    call: Call,
+    queue = call instanceof Acquire ? this.#readyAcquires : this.#readyReleases,
+  ): void {
+    this.#setStage(call, "ready", call.sendBy);
+    queue.add(call);
+    this.scheduleFlush();
+  }
+
+  #finishRelease(call: Call, outcome: ReleaseOutcome): void {
+    this.#finish(call);
+    if (call instanceof Release) call.listener?.succeed(outcome);
+  }
+
+  #finish(call: Call): void {
+    this.#setStage(call, "ended", Infinity);
+    this.#calls.delete(call);
+    if (call instanceof Acquire) this.#acquires--;
+    if (this.#calls.size === 0) this.#notifyWatchers();
+  }
+
+  #setStage(call: Call, stage: Call["stage"], wakeAt: number): void {
+    call.queue?.delete(call);
+    call.stage = stage;
+    call.sent = undefined;
+    this.#setTimer(call, wakeAt);
+  }
+
+  #setTimer(call: Call, wakeAt: number): void {
+    call.timer?.cancel();
+    if (wakeAt === Infinity) return;
+    call.timer = new Timer(wakeAt - performance.now(), () => {
+      if (call.stage === "paused") this.#makeReady(call);
+      else this.#giveUp(call, call.sent?.deposed ? LEADER_CHANGED : NO_REPLY);
+    });
+  }
+
+  /** Resolves when the condition holds or the timeout has passed. */
+  #waitUntil(condition: () => unknown, timeoutMs: number): Promise<void> {
+    return new Promise((resolve) => {
+      const done = () => {
+        timer.cancel();
+        this.#watchers.delete(watcher);
+        resolve();
+      };
+      const timer = new Timer(timeoutMs, done);
+      const watcher = () => condition() && done();
+      this.#watchers.add(watcher);
+      watcher();
+    });
+  }
+
+  #notifyWatchers(): void {
+    for (const watcher of this.#watchers) watcher();
+  }
+}

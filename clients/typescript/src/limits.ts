@@ -1,0 +1,33 @@
+export const WAIT_MAX_MS = 255_000;
+export const LEASE_MAX_MS = 250_000;
+export const KEY_MAX_BYTES = 128;
+export const SET_KEYS_MAX = 16;
+export const TOKEN_MIN_BYTES = 16;
+export const NAME_MAX_BYTES = 64;
+
+/** Limits a client's concurrent acquires and, separately, its releases and Cancels. */
+export const PENDING_MAX = 65_536;
+/** The server's default limit on unanswered requests per connection. Further ones wait here. */
+export const IN_FLIGHT_MAX = 32_768;
+export const IN_FLIGHT_FOR_RELEASES_MAX = IN_FLIGHT_MAX + 4_096;
+export const WRITE_BATCH_BYTES = 65_536;
+
+// clients/rust/src/sans_io/states.md explains these timeouts.
+export const HANDSHAKE_TIMEOUT_MS = 10_000;
+export const RECONNECT_MIN_MS = 100;
+export const RECONNECT_MAX_MS = 3_200;
+export const REFUSED_PAUSE_MS = 30_000;
+export const PING_INTERVAL_MS = 500;
+export const SILENCE_DEFAULT_MS = 3_000;
+export const SILENCE_MIN_MS = 1_000;
+export const SILENCE_MAX_MS = 3_600_000;
+
+export const RETRY_MIN_MS = 10;
+export const ACQUIRE_RETRY_MAX_MS = 100;
+export const RELEASE_RETRY_MAX_MS = 200;
+export const SEND_WINDOW_MIN_MS = 250;
+export const REPLY_GRACE_MS = 250;
+export const OLD_LEADER_GRACE_MS = 250;
+export const TRY_SEND_WINDOW_MS = 4_500;
+export const TRY_TIMEOUT_MS = 5_000;
+export const RELEASE_TIMEOUT_MS = 5_000;

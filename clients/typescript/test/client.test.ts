@@ -1,0 +1,157 @@
+// Behavior that is specific to Node. The rest is tested in clients/conformance. The test runner
+// fails on any unhandled rejection.
+
+import assert from "node:assert/strict";
+import { execFile } from "node:child_process";
+import { getEventListeners, once } from "node:events";
+import { test } from "node:test";
+import { setImmediate } from "node:timers/promises";
+import { promisify } from "node:util";
+import { Client, IndeterminateError, LockLostError, UnconfirmedError } from "../src/index.js";
+
+const CONFIG = process.env.TEST_CLIENT_CONFIG ?? assert.fail("run `make test-clients`");
+/** The lease exceeds the wait, so a leaked grant fails the test. */
+const LONG = { leaseMs: 200_000, waitMs: 30_000 };
+
+async function connect(): Promise<Client> {
+  const client = Client.fromFile(CONFIG);
+  await client.ready();
+  return client;
+}
+
+function blockEventLoop(ms: number): void {
+  Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, ms);
+}
+
+test("only pending calls keep the process alive", async () => {
+  const script = `
+    import { Client } from "${new URL("../src/index.js", import.meta.url)}";
+    new Client({ addresses: ["127.0.0.1:1"] });
+    const client = Client.fromFile(process.env.TEST_CLIENT_CONFIG);
+    const options = ${JSON.stringify(LONG)};
+    (await client.acquire("exit/held", options)).ending();
+    client.acquire("exit", options).then((ticket) => ticket.release()).then(console.log);`;
+  const args = ["--input-type=module", "--eval", script];
+  const { stdout } = await promisify(execFile)(process.execPath, args, { timeout: 25_000 });
+  assert.equal(stdout, "released\n");
+});
+
+test("withLock and await using release on return and on throw", async () => {
+  await using client = await connect();
+  const failure = new Error("the work failed");
+  assert.equal(await client.withLock("scope", LONG, () => 7), 7);
+  await assert.rejects(
+    client.withLock("scope", LONG, () => Promise.reject(failure)),
+    failure,
+  );
+  let signal: AbortSignal | undefined;
+  await assert.rejects(async () => {
+    await using ticket = await client.acquire("scope", LONG);
+    signal = ticket.ending();
+    throw failure;
+  }, failure);
+  assert.ok(signal?.aborted);
+  await client.acquire("scope", { leaseMs: 30_000 });
+});
+
+test("close settles every promise before it resolves", async () => {
+  const [client, offline] = [await connect(), new Client({ addresses: ["127.0.0.1:1"] })];
+  const results: Record<string, unknown> = {};
+  const track = async (name: string, promise: Promise<unknown>) => {
+    results[name] = await promise.catch((error) => error.reason ?? error.constructor);
+  };
+  const held = await client.acquire("close", LONG);
+  const other = await client.acquire("close/other", LONG);
+  await new Promise((onQueued) => track("sent", client.acquire("close", { ...LONG, onQueued })));
+  track("release", other.release());
+  track("unsent", offline.acquire("close", LONG));
+  track("ready", offline.ready());
+  await Promise.all([client.close(), offline.close()]);
+  assert.deepEqual(results, {
+    sent: IndeterminateError,
+    release: "released",
+    unsent: "closed",
+    ready: "closed",
+  });
+  // This rejection stays unobserved for a turn of the event loop.
+  held.release();
+  await setImmediate();
+  await assert.rejects(held.release(), UnconfirmedError);
+});
+
+test("close releases a grant that has arrived but was not delivered", async () => {
+  await using other = await connect();
+  const client = await connect();
+  const first = client.acquire("untaken/1", LONG).then(() => client.close());
+  const second = assert.rejects(client.acquire("untaken/2", LONG));
+  // Send both requests, then read both grants at once.
+  await setImmediate();
+  blockEventLoop(200);
+  await Promise.all([first, second]);
+  await other.acquire("untaken/2", LONG);
+});
+
+test("a lost lock rejects withLock, unless the work has its own error", async () => {
+  await using client = await connect();
+  const outliveLease = (key: string, failure?: Error) =>
+    client.withLock(key, { leaseMs: 2_000 }, async (ticket) => {
+      const signal = ticket.ending(100);
+      await client.acquire(key, LONG);
+      assert.ok(signal.reason instanceof LockLostError);
+      if (failure) throw failure;
+    });
+  await Promise.all([
+    assert.rejects(outliveLease("lost/1"), LockLostError),
+    assert.rejects(outliveLease("lost/2", new RangeError()), RangeError),
+  ]);
+});
+
+test("an unconfirmed release is a warning, and keeps the work's result", async () => {
+  const client = await connect();
+  const warned = once(process, "warning");
+  assert.equal(await client.withLock("warning", LONG, () => client.close().then(() => 7)), 7);
+  assert.ok((await warned)[0] instanceof UnconfirmedError);
+});
+
+test("a blocked event loop neither overstates the lease nor loses a reply", async () => {
+  await using client = await connect();
+  const pending = client.acquire("blocked", { ...LONG, waitMs: 1_000 });
+  // Send the request, then block past its deadline.
+  await setImmediate();
+  blockEventLoop(2_000);
+  const ticket = await pending;
+  const leftMs = ticket.timeLeftMs;
+  assert.ok(leftMs <= LONG.leaseMs - 1_000, `${leftMs}`);
+  blockEventLoop(100);
+  assert.ok(ticket.timeLeftMs <= leftMs - 99);
+  assert.ok(ticket.ending(leftMs - 50).aborted);
+});
+
+test("many acquires share one abort listener, and remove it", async () => {
+  await using client = await connect();
+  const controller = new AbortController();
+  const options = { ...LONG, signal: controller.signal };
+  const listeners = () => getEventListeners(controller.signal, "abort").length;
+  const held = await client.acquire("abort", options);
+  assert.equal(listeners(), 0);
+  const waiters = Array.from({ length: 50 }, () => client.acquire("abort", options));
+  await setImmediate();
+  assert.equal(listeners(), 1);
+  controller.abort(new RangeError());
+  waiters.push(client.acquire("abort", options));
+  await Promise.all(waiters.map((waiter) => assert.rejects(waiter, RangeError)));
+  assert.equal(listeners(), 0);
+  assert.equal(await held.release(), "released");
+  await client.acquire("abort", LONG);
+});
+
+test("an exception in onQueued cancels the acquire", async () => {
+  await using client = await connect();
+  const held = await client.acquire("callback", LONG);
+  const onQueued = () => {
+    throw new RangeError();
+  };
+  await assert.rejects(client.acquire("callback", { ...LONG, onQueued }), RangeError);
+  await held.release();
+  await client.acquire("callback", LONG);
+});
