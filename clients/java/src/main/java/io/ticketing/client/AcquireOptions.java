@@ -1,0 +1,65 @@
+package io.ticketing.client;
+
+import static io.ticketing.client.InvalidArgumentException.check;
+
+import java.time.Duration;
+import java.util.function.IntConsumer;
+
+/**
+ * How long to wait for a lock and how long to hold it. Instances are immutable. A value that is out
+ * of range throws {@link InvalidArgumentException}.
+ */
+public final class AcquireOptions {
+  final Duration lease;
+  final Duration maxWait;
+  final Duration minWork;
+  final IntConsumer onQueued;
+
+  private AcquireOptions(Duration lease, Duration maxWait, Duration minWork, IntConsumer onQueued) {
+    this.lease = lease;
+    this.maxWait = maxWait;
+    this.minWork = minWork;
+    this.onQueued = onQueued;
+  }
+
+  /**
+   * Holds the lock for at most {@code lease}, counted from the grant: 1 to 250 s, rounded up to
+   * whole seconds. Leases cannot be renewed.
+   */
+  public static AcquireOptions ofLease(Duration lease) {
+    check(
+        !lease.isZero() && isWithin(lease, Limits.LEASE_MAX),
+        "lease of %s: must be 1 to 250 s",
+        lease);
+    var rounded = lease.minusNanos(1).withNanos(0).plusSeconds(1);
+    return new AcquireOptions(rounded, Duration.ZERO, Duration.ZERO, null);
+  }
+
+  /** Waits in the queue for up to {@code wait}, at most 255 s. The default of zero tries once. */
+  public AcquireOptions withWait(Duration wait) {
+    check(isWithin(wait, Limits.WAIT_MAX), "wait of %s: must be 0 to 255 s", wait);
+    return new AcquireOptions(lease, wait, minWork, onQueued);
+  }
+
+  /**
+   * Releases a grant with less than {@code minWork} of its lease left, and reports it as not
+   * acquired.
+   */
+  public AcquireOptions withMinWork(Duration minWork) {
+    check(isWithin(minWork, lease), "minWork of %s: must be from 0 to the lease", minWork);
+    return new AcquireOptions(lease, maxWait, minWork, onQueued);
+  }
+
+  /**
+   * Calls {@code onQueued} with the approximate number of waiters ahead, when the acquire joins the
+   * wait queue or rejoins it after a resume. It runs on the caller's thread, or on the client's
+   * executor for an asynchronous acquire. If it throws, the acquire fails with that exception.
+   */
+  public AcquireOptions withQueueListener(IntConsumer onQueued) {
+    return new AcquireOptions(lease, maxWait, minWork, onQueued);
+  }
+
+  private static boolean isWithin(Duration value, Duration max) {
+    return !value.isNegative() && value.compareTo(max) <= 0;
+  }
+}

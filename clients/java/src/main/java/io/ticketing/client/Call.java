@@ -1,0 +1,166 @@
+package io.ticketing.client;
+
+import static io.ticketing.client.Limits.NEVER;
+
+import java.nio.ByteBuffer;
+import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Executor;
+
+/**
+ * An operation that is sent, possibly several times, until it gets a definite reply. Times are
+ * readings of {@link Driver#now}.
+ */
+abstract sealed class Call {
+  enum Stage {
+    NEW,
+    READY,
+    SENT,
+    PAUSED,
+    ENDED
+  }
+
+  final Keys keys;
+
+  /** Completed on one of the client's threads, so it must never be exposed to callers. */
+  final CompletableFuture<Void> ended = new CompletableFuture<>();
+
+  TicketingException error;
+  long id;
+  Stage stage = Stage.NEW;
+  int attempt;
+  long pauseNs = Limits.RETRY_MIN_NS;
+  long sendBy = NEVER;
+  long replyBy = NEVER;
+
+  /** When the pause ends, or when the client stops waiting for a replaced leader. */
+  long wakeAt = NEVER;
+
+  /** The link of the unanswered attempt, or the link that a ready Cancel must use. */
+  Link link;
+
+  /** The link's term when the attempt was sent. */
+  long term;
+
+  /** Why an earlier attempt may have taken effect. Later replies never clear it. */
+  String doubt;
+
+  Call(Keys keys) {
+    this.keys = keys;
+  }
+
+  long timeout() {
+    return Math.min(wakeAt, stage == Stage.SENT ? replyBy : sendBy);
+  }
+
+  void encode(ByteBuffer out, long requestId, long now) {
+    int start = out.position();
+    out.put((byte) opcode()).putShort((short) 0).putLong(requestId);
+    encodeFields(out, now);
+    out.putShort(start + 1, (short) (out.position() - start - Reply.HEADER_BYTES));
+  }
+
+  /** Throws the ended call's error, with the stack trace of the current thread. */
+  void throwIfFailed() {
+    if (error != null) {
+      error.fillInStackTrace();
+      throw error;
+    }
+  }
+
+  /** Handles a redirect or a lost attempt. */
+  void onLeaderLost() {}
+
+  abstract char opcode();
+
+  abstract void encodeFields(ByteBuffer out, long now);
+
+  static final class Acquire extends Call {
+    final AcquireOptions options;
+
+    /** Runs the caller's code. */
+    final Executor executor;
+
+    final CompletableFuture<Ticket> result = new CompletableFuture<>();
+    final byte[] sequence = new byte[16];
+    private final long waitUntil;
+    boolean hasSequence;
+    long validUntil;
+
+    /** The release of the accepted grant. Everything that gives the grant up shares this call. */
+    Release release;
+
+    Acquire(Keys keys, AcquireOptions options, Executor executor, long now) {
+      super(keys);
+      this.options = options;
+      this.executor = executor;
+      waitUntil = now + options.maxWait.toNanos();
+      if (options.maxWait.isZero()) {
+        sendBy = now + Limits.TRY_SEND_WINDOW_NS;
+        replyBy = now + Limits.TRY_TIMEOUT_NS;
+      } else {
+        sendBy = Math.max(waitUntil, now + Limits.SEND_WINDOW_MIN_NS);
+        replyBy = sendBy + Limits.REPLY_GRACE_NS;
+      }
+    }
+
+    @Override
+    char opcode() {
+      return keys.isSet() ? 's' : 'a';
+    }
+
+    @Override
+    void encodeFields(ByteBuffer out, long now) {
+      // Never round down to 0, which would turn TimedOut into Busy.
+      long leftMs = Math.max(1, (waitUntil - now + Limits.NS_PER_MS - 1) / Limits.NS_PER_MS);
+      out.putLong(id).putInt(attempt).put(sequence);
+      out.putInt(options.maxWait.isZero() ? 0 : (int) leftMs).put((byte) options.lease.toSeconds());
+      keys.encode(out);
+    }
+  }
+
+  static final class Release extends Call {
+    final long token;
+    boolean wasCurrent = true;
+
+    Release(Keys keys, long token) {
+      super(keys);
+      this.token = token;
+    }
+
+    @Override
+    char opcode() {
+      return keys.isSet() ? 'G' : 'R';
+    }
+
+    @Override
+    void encodeFields(ByteBuffer out, long now) {
+      keys.encode(out.putLong(token));
+    }
+  }
+
+  /** Its deadline runs only while a leader is reachable. */
+  static final class Cancel extends Call {
+    private final long acquireId;
+
+    Cancel(Call acquire) {
+      super(acquire.keys);
+      acquireId = acquire.id;
+    }
+
+    @Override
+    char opcode() {
+      return 'c';
+    }
+
+    @Override
+    void encodeFields(ByteBuffer out, long now) {
+      sendBy = replyBy = Math.min(sendBy, now + Limits.RELEASE_TIMEOUT_NS);
+      out.putLong(acquireId).put(keys.sorted().get(0));
+    }
+
+    @Override
+    void onLeaderLost() {
+      sendBy = replyBy = NEVER;
+    }
+  }
+}

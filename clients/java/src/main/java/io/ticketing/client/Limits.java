@@ -1,0 +1,52 @@
+package io.ticketing.client;
+
+import java.time.Duration;
+
+/** Limits and timeouts. {@code clients/rust/src/sans_io/states.md} shows where each one applies. */
+final class Limits {
+  static final long NEVER = Long.MAX_VALUE;
+  static final long NS_PER_MS = 1_000_000;
+
+  /** The credit for time in the queue, which allows for a server clock that runs fast. */
+  static final long NS_PER_QUEUED_MS = 999_000;
+
+  static final int KEY_MAX_BYTES = 128;
+  static final int KEYS_MAX = 16;
+  static final int NAME_MAX_BYTES = 64;
+  static final int TOKEN_MIN_BYTES = 16;
+  static final Duration WAIT_MAX = Duration.ofSeconds(255);
+  static final Duration LEASE_MAX = Duration.ofSeconds(250);
+
+  static final int ACQUIRES_MAX = 16_384;
+
+  /** Pending releases and Cancels. */
+  static final int RELEASES_MAX = 16_384;
+
+  /** Unanswered requests per connection, including abandoned ones; the server's default. */
+  static final int IN_FLIGHT_MAX = 32_768;
+
+  static final int IN_FLIGHT_RELEASE_RESERVE = 4_096;
+  static final int CHUNK_BYTES = 64 << 10;
+
+  /** An upper bound on the size of a request. */
+  static final int FRAME_MAX_BYTES = 64 + KEYS_MAX * (1 + KEY_MAX_BYTES);
+
+  static final int HANDSHAKE_TIMEOUT_MS = 10_000;
+  static final long RECONNECT_MIN_NS = 100 * NS_PER_MS;
+  static final long RECONNECT_MAX_NS = 3_200 * NS_PER_MS;
+  static final long REFUSED_RETRY_NS = 30_000 * NS_PER_MS;
+  static final long PING_INTERVAL_NS = 500 * NS_PER_MS;
+
+  static final long RETRY_MIN_NS = 10 * NS_PER_MS;
+  static final long ACQUIRE_RETRY_MAX_NS = 100 * NS_PER_MS;
+  static final long RELEASE_RETRY_MAX_NS = 200 * NS_PER_MS;
+  static final long RELEASE_TIMEOUT_NS = 5_000 * NS_PER_MS;
+  static final long TRY_SEND_WINDOW_NS = 4_500 * NS_PER_MS;
+  static final long TRY_TIMEOUT_NS = 5_000 * NS_PER_MS;
+  static final long SEND_WINDOW_MIN_NS = 250 * NS_PER_MS;
+  static final long REPLY_GRACE_NS = 250 * NS_PER_MS;
+  static final long OLD_LEADER_GRACE_NS = 250 * NS_PER_MS;
+  static final long SWEEP_INTERVAL_NS = 10 * NS_PER_MS;
+
+  private Limits() {}
+}

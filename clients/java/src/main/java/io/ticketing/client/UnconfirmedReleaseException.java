@@ -1,0 +1,10 @@
+package io.ticketing.client;
+
+/** A release may not have taken effect. The lease expires regardless. */
+public final class UnconfirmedReleaseException extends TicketingException {
+  private static final long serialVersionUID = 1;
+
+  UnconfirmedReleaseException(String why) {
+    super("release not acknowledged; the lease will expire instead: " + why);
+  }
+}
