@@ -22,6 +22,9 @@ demo: build ## Run a ticket sale on three local nodes and kill the leader halfwa
 	@exec $(RELEASE)/loadgen sale --local-cluster $(RELEASE)/ticketing --buyers 10000 --seconds 20 --hold 20 \
 		--chaos --stall-at-most $(or $(DEMO_STALL_MS),1000) --html $(TARGET_DIR)/demo.html
 
+shop: $(if $(BINARY),,build) ## Run the example web shop (needs Python and PostgreSQL); PORT=8000 BINARY=PATH
+	@exec scripts/shop.sh launch.py $(DEPLOY_BINARY) $(PORT:%=--port %)
+
 test: ## Run every test that needs neither root nor extra packages
 	cargo test $(WORKSPACE)
 
@@ -88,7 +91,7 @@ system-test: ## Run a SUITE=name that is slow or needs extra packages, or list t
 
 ## Benchmarks (docs/reference/benchmarks.md)
 
-bench: ## Run SUITE=micro, consensus, single, cluster, ceiling, baseline, scaling, extension, client-cpu or set-cost; ARGS=
+bench: ## Run SUITE=micro, consensus, single, cluster, ceiling, baseline, scaling, extension, clients, client-cpu or set-cost; ARGS=
 	@scripts/bench.sh $(or $(SUITE),micro) $(ARGS)
 
 compare: build ## Run the same load against etcd, ZooKeeper, Redis and PostgreSQL; ARGS=

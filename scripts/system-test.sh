@@ -24,6 +24,10 @@ fencing) # A seat sale with paused holders and server crashes; needs postgresql
 	compgen -G '/usr/lib/postgresql/*/bin/initdb' >/dev/null || require initdb "Debian's postgresql"
 	run_tests --test fencing -- --ignored
 	;;
+shop) # The example shop under HTTP load, with a paused worker and a killed leader; needs postgresql and python3-venv
+	[ -n "${BINARY:-}" ] || build_debug
+	TEST_SERVER_BINARY=${BINARY:-$debug/ticketing} scripts/shop.sh test_sale.py
+	;;
 dashboard) # The dashboard in a real browser; needs chromium-driver
 	require chromedriver "Debian's chromium-driver"
 	build_debug --bin loadgen

@@ -1,0 +1,134 @@
+"""The state of acquires, releases and Cancels."""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections.abc import Callable
+from typing import TYPE_CHECKING
+
+from . import _limits as limits
+from ._errors import InvalidArgumentError, TicketingError
+from ._limits import NEVER
+from ._wire import NO_SEQUENCE, Keys, Reply, request
+
+if TYPE_CHECKING:
+    from ._link import Link
+
+# Receives the number of waiters ahead, or None once the call has ended. It must not block.
+Listener = Callable[[int | None], None]
+
+_FAILURES = (Reply.MOVED, Reply.INDETERMINATE, Reply.ERROR)
+
+
+class Stage(enum.Enum):
+    NEW = enum.auto()
+    READY = enum.auto()
+    SENT = enum.auto()
+    PAUSED = enum.auto()
+    ENDED = enum.auto()
+
+
+class Call:
+    """An operation that is sent, possibly several times, until it gets a definite reply."""
+
+    replies: tuple[Reply, ...]
+    retry_max_s = limits.RELEASE_RETRY_MAX_S
+
+    def __init__(self, keys: Keys) -> None:
+        self.keys = keys
+        self.id = 0
+        self.stage = Stage.NEW
+        self.attempt = 0
+        # The link of the unanswered attempt, or the link that a ready Cancel must use.
+        self.link: Link | None = None
+        # The link's term when the attempt was sent.
+        self.term = 0
+        # Why an earlier attempt may have taken effect. Later replies never clear it.
+        self.doubt = ""
+        self.pause_s = limits.RETRY_MIN_S
+        # When the pause ends, or when the client stops waiting for a replaced leader.
+        self.wake_at = NEVER
+        self.send_by = self.reply_by = NEVER
+        self.error: TicketingError | None = None
+        self.listeners: list[Listener] = []
+
+    def timeout(self) -> float:
+        return min(self.wake_at, self.reply_by if self.stage is Stage.SENT else self.send_by)
+
+    def notify(self, ahead: int | None) -> None:
+        for listener in self.listeners:
+            listener(ahead)
+
+    def encode(self, request_id: int, now: float) -> bytes:
+        raise NotImplementedError
+
+    def on_leader_lost(self) -> None:
+        """Handle a redirect or a lost attempt."""
+
+
+class Acquire(Call):
+    replies = (Reply.QUEUED, Reply.ACQUIRED, Reply.STALE, Reply.TIMED_OUT, Reply.BUSY, *_FAILURES)
+    retry_max_s = limits.ACQUIRE_RETRY_MAX_S
+
+    def __init__(self, keys: Keys, now: float, lease: float, wait: float, min_work: float) -> None:
+        super().__init__(keys)
+        if not 0 < lease <= limits.LEASE_MAX_S:
+            raise InvalidArgumentError(f"lease of {lease} s: must be 1 to {limits.LEASE_MAX_S} s")
+        if not 0 <= wait <= limits.WAIT_MAX_S:
+            raise InvalidArgumentError(f"wait of {wait} s: must be 0 to {limits.WAIT_MAX_S} s")
+        self.lease_s = math.ceil(lease)
+        if not 0 <= min_work <= self.lease_s:
+            raise InvalidArgumentError(f"min_work of {min_work} s: must be from 0 to the lease")
+        self.min_work_s = min_work
+        self.wait_until = now + wait if wait else None
+        if wait:
+            self.send_by = now + max(wait, limits.SEND_WINDOW_MIN_S)
+            self.reply_by = self.send_by + limits.REPLY_GRACE_S
+        else:
+            self.send_by = now + limits.TRY_SEND_WINDOW_S
+            self.reply_by = now + limits.TRY_TIMEOUT_S
+        self.sequence = NO_SEQUENCE
+        self.reports_position = False
+        self.valid_until = 0.0
+        # The release of the accepted grant. Everything that gives the grant up shares this call.
+        self.release: Release | None = None
+
+    def encode(self, request_id: int, now: float) -> bytes:
+        wait_ms = 0
+        if self.wait_until is not None:
+            # Never round down to 0, which would turn TimedOut into Busy.
+            wait_ms = max(1, math.ceil(min(self.wait_until - now, limits.WAIT_MAX_S) * 1000))
+        opcode = b"s" if self.keys.is_set else b"a"
+        fields = request_id, self.id, self.attempt, self.sequence, wait_ms, self.lease_s
+        return request(opcode, ">QQI16sIB", *fields, keys=self.keys.encoded)
+
+
+class Release(Call):
+    def __init__(self, keys: Keys, token: int) -> None:
+        super().__init__(keys)
+        success = Reply.SET_RELEASED if keys.is_set else Reply.RELEASED
+        self.replies = (success, Reply.NOT_FOUND, *_FAILURES)
+        self.token = token
+        self.was_current = True
+
+    def encode(self, request_id: int, now: float) -> bytes:
+        opcode = b"G" if self.keys.is_set else b"R"
+        return request(opcode, ">QQ", request_id, self.token, keys=self.keys.encoded)
+
+
+class Cancel(Call):
+    """Its deadline runs only while a leader is reachable."""
+
+    replies = (Reply.CANCELLED, Reply.BUSY, *_FAILURES)
+
+    def __init__(self, acquire: Acquire) -> None:
+        super().__init__(acquire.keys)
+        self.acquire_id = acquire.id
+
+    def encode(self, request_id: int, now: float) -> bytes:
+        self.send_by = self.reply_by = min(self.send_by, now + limits.RELEASE_TIMEOUT_S)
+        return request(b"c", ">QQ", request_id, self.acquire_id, keys=self.keys.first)
+
+    def on_leader_lost(self) -> None:
+        self.send_by = self.reply_by = NEVER

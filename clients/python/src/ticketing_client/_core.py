@@ -1,0 +1,414 @@
+"""The client's decisions, without sockets, clocks or threads.
+
+This implements the tables in `clients/rust/src/sans_io/states.md`.
+"""
+
+import itertools
+from typing import Any
+
+from . import _limits as limits
+from . import _wire as wire
+from ._calls import Acquire, Call, Cancel, Listener, Release, Stage
+from ._config import Config
+from ._errors import (
+    IndeterminateError,
+    InvalidArgumentError,
+    NotAcquiredError,
+    ProtocolError,
+    Reason,
+    TicketingError,
+    UnconfirmedReleaseError,
+    log,
+)
+from ._limits import NEVER
+from ._link import Link, Request, Router, State
+from ._wire import Reply
+
+_NO_REPLY = "timed out waiting for the server's reply"
+_LEADER_CHANGED = "the leader changed before the reply"
+
+
+class Core:
+    """The state machine of one client. The driver sets `now` before each input."""
+
+    def __init__(self, config: Config, hello: bytes) -> None:
+        self.now = 0.0
+        self.router = Router(config)
+        self.is_closed = self.is_stopped = False
+        self._config = config
+        self._hello = hello
+        self._ids = itertools.count(1)
+        self._calls: dict[int, Call] = {}
+        self._acquires = 0
+        self._ready_acquires: dict[int, Call] = {}
+        self._ready_releases: dict[int, Call] = {}
+        # Accepted grants that their callers have not taken yet.
+        self._unclaimed: dict[int, Acquire] = {}
+        # Counts leader notices, to recognize a redirect that is older than the last one.
+        self._notices = 0
+        self._sweep_at = self._stop_at = NEVER
+
+    # Inputs from callers
+
+    def acquire(self, call: Acquire) -> None:
+        if self.is_closed or self.router.is_refused():
+            self._give_up(call, _NO_REPLY)
+        elif self._acquires >= limits.ACQUIRES_MAX:
+            self._end(call, NotAcquiredError(Reason.CLIENT_FULL))
+        else:
+            self._acquires += 1
+            self._start(call)
+
+    def claim(self, call: Acquire) -> bool:
+        """Take ownership of a grant. This is atomic, so any thread may call it."""
+        return self._unclaimed.pop(call.id, None) is not None
+
+    def abandon(self, call: Acquire) -> None:
+        """Cancel an acquire, or release its grant. Repeating this is harmless."""
+        if call.release:
+            self.claim(call)
+            self.release(call.release)
+        elif call.stage is not Stage.ENDED:
+            self._fail_acquire(call, None)
+
+    def release(self, call: Release, listener: Listener | None = None) -> None:
+        if call.stage is Stage.NEW:
+            call.send_by = call.reply_by = self.now + limits.RELEASE_TIMEOUT_S
+            self._start_release(call)
+        if listener and call.stage is Stage.ENDED:
+            listener(None)
+        elif listener:
+            call.listeners.append(listener)
+
+    def close(self) -> None:
+        """Fail all acquires, and stop once the releases and Cancels have ended."""
+        self.is_closed = True
+        self._stop_at = min(self._stop_at, self.now + limits.RELEASE_TIMEOUT_S)
+        for call in self._unclaimed.copy().values():
+            if self.claim(call):
+                self.abandon(call)
+        self._give_up_acquires("the client was closed before the reply")
+
+    def stop(self) -> None:
+        self.close()
+        self.is_stopped = True
+        for call in list(self._calls.values()):
+            self._give_up(call, Reason.CLOSED.value)
+
+    # Inputs from the driver
+
+    def connected(self, link: Link) -> None:
+        link.state = State.NEGOTIATING
+        link.is_refused = False
+        link.silent_since = self.now
+        link.output += self._hello
+
+    def disconnected(self, link: Link, error: Exception) -> None:
+        was_up, previous = link.state is State.UP, link.problem
+        link.go_down(self.now, error)
+        if was_up or link.problem != previous:
+            log.warning("%s; reconnecting", link.problem)
+        if self.router.is_refused():
+            self._give_up_acquires(_NO_REPLY)
+        if not was_up:
+            return
+        if not self.router.route():
+            # Servers that lost their state come back with lower terms.
+            self.router.term = 0
+        for call in [call for call in self._calls.values() if call.link is link]:
+            self._lose_attempt(call, f"the connection was lost before the reply ({link.problem})")
+
+    def received(self, link: Link, data: bytes) -> None:
+        link.silent_since = self.now
+        link.input += data
+        try:
+            while frame := wire.take_reply(link.input):
+                self._on_frame(link, *frame)
+        except ProtocolError as error:
+            self.disconnected(link, error)
+
+    def transmit(self) -> None:
+        """Encode ready calls into the links' output. Releases go first: others wait for them."""
+        if not (self._ready_releases or self._ready_acquires) or not (route := self.router.route()):
+            return
+        for _, call in sorted(self._ready_releases.items()):
+            link = call.link or route
+            if link.has_capacity(limits.IN_FLIGHT_MAX + limits.IN_FLIGHT_RELEASE_RESERVE):
+                self._send(call, link)
+        for _, call in sorted(self._ready_acquires.items()):
+            if not route.has_capacity(limits.IN_FLIGHT_MAX):
+                break
+            self._send(call, route)
+
+    def next_timeout(self) -> float:
+        if self.is_closed and not self._calls:
+            return self.now
+        return min(self._sweep_at, self._stop_at, *map(self._link_timeout, self.router.links))
+
+    def handle_timeout(self) -> list[Link]:
+        """Run the timers that are due, and return the links that the driver must connect."""
+        if self.is_closed and (not self._calls or self._stop_at <= self.now):
+            self.stop()
+            return []
+        due = [link for link in self.router.links if self._link_timeout(link) <= self.now]
+        for link in due:
+            if link.state is State.DOWN:
+                link.state = State.CONNECTING
+            elif self.now >= link.silent_since + self._config.silence_timeout:
+                self.disconnected(link, TimeoutError("the server is silent"))
+            else:
+                link.output += wire.PING
+                link.pinged_at = link.sent_at = self.now
+        if self._sweep_at <= self.now:
+            self._sweep()
+        return [link for link in due if link.state is State.CONNECTING]
+
+    def _link_timeout(self, link: Link) -> float:
+        return link.timeout(self._config.silence_timeout, self._acquires > 0)
+
+    # The life cycle of a call
+
+    def _start(self, call: Call, link: Link | None = None) -> None:
+        call.id = next(self._ids)
+        self._calls[call.id] = call
+        self._move(call, Stage.READY, link)
+
+    def _start_release(self, call: Release | Cancel, link: Link | None = None) -> None:
+        if self.is_stopped:
+            self._fail_release(call, Reason.CLOSED.value)
+        elif len(self._calls) - self._acquires >= limits.RELEASES_MAX:
+            self._fail_release(call, f"{limits.RELEASES_MAX} releases are already pending")
+        else:
+            self._start(call, link)
+
+    def _move(
+        self, call: Call, stage: Stage, link: Link | None = None, wake_at: float = NEVER
+    ) -> None:
+        call.stage, call.link, call.wake_at = stage, link, wake_at
+        ready = self._ready_acquires if isinstance(call, Acquire) else self._ready_releases
+        if stage is Stage.READY:
+            ready[call.id] = call
+        else:
+            ready.pop(call.id, None)
+        self._sweep_at = min(self._sweep_at, call.timeout())
+
+    def _send(self, call: Call, link: Link) -> None:
+        if self.now >= call.send_by:
+            self._give_up(call, _NO_REPLY)
+            return
+        # From here on, grants of earlier attempts are no longer accepted.
+        call.attempt += 1
+        call.term = link.term
+        if not link.requests:
+            link.silent_since = self.now
+        request_id = next(self._ids)
+        link.requests[request_id] = Request(call, call.attempt, self.now, self._notices)
+        link.output += call.encode(request_id, self.now)
+        link.sent_at = self.now
+        self._move(call, Stage.SENT, link)
+
+    def _end(self, call: Call, error: TicketingError | None = None) -> None:
+        if self._calls.pop(call.id, None) and isinstance(call, Acquire):
+            self._acquires -= 1
+        call.error = error
+        self._move(call, Stage.ENDED)
+        call.notify(None)
+        call.listeners.clear()
+
+    def _fail_acquire(self, call: Acquire, error: TicketingError | None) -> None:
+        if call.link or call.doubt:
+            # On the attempt's own link, the Cancel cannot overtake the acquire.
+            is_usable = call.link and call.link.state is State.UP and call.wake_at == NEVER
+            self._start_release(Cancel(call), call.link if is_usable else None)
+        self._end(call, error)
+
+    def _fail_release(self, call: Call, why: str) -> None:
+        error = UnconfirmedReleaseError(why)
+        log.warning("%s: %s", call.keys.names[0], error)
+        self._end(call, error)
+
+    def _give_up(self, call: Call, why: str) -> None:
+        """End a call without a definite reply. `why` is reported if an attempt is unanswered."""
+        doubt = why if call.stage is Stage.SENT else call.doubt
+        if not isinstance(call, Acquire):
+            self._fail_release(call, doubt or self.router.problem())
+        elif doubt:
+            self._fail_acquire(call, IndeterminateError(doubt))
+        elif self.is_closed:
+            self._end(call, NotAcquiredError(Reason.CLOSED))
+        elif self.router.is_refused():
+            self._end(call, InvalidArgumentError(self.router.problem()))
+        elif call.attempt and self.router.route():
+            self._end(call, NotAcquiredError(Reason.NO_LEADER))
+        else:
+            self._end(call, NotAcquiredError(Reason.NOT_CONNECTED, self.router.problem()))
+
+    def _give_up_acquires(self, why: str) -> None:
+        for call in [call for call in self._calls.values() if isinstance(call, Acquire)]:
+            self._give_up(call, why)
+
+    def _may_repeat(self, call: Call) -> bool:
+        return self._config.resume or not isinstance(call, Acquire)
+
+    def _lose_attempt(self, call: Call, why: str) -> None:
+        if self._may_repeat(call):
+            call.doubt = why
+            call.on_leader_lost()
+            self._retry_now(call)
+        else:
+            self._give_up(call, why)
+
+    def _retry_now(self, call: Call) -> None:
+        call.pause_s = limits.RETRY_MIN_S
+        self._move(call, Stage.READY)
+
+    def _retry(self, request: Request) -> None:
+        call = request.call
+        if request.notices == self._notices:
+            self._move(call, Stage.PAUSED, wake_at=self.now + call.pause_s)
+            call.pause_s = min(2 * call.pause_s, call.retry_max_s)
+        else:
+            # The notice that would end the pause has arrived already.
+            self._retry_now(call)
+
+    def _sweep(self) -> None:
+        """Run the calls' timers. Few calls time out, so a rare scan is cheaper than a heap."""
+        for call in [call for call in self._calls.values() if call.timeout() <= self.now]:
+            if call.stage is Stage.PAUSED and self.now < call.send_by:
+                self._move(call, Stage.READY)
+            else:
+                self._give_up(call, _LEADER_CHANGED if call.wake_at <= self.now else _NO_REPLY)
+        earliest = min(map(Call.timeout, self._calls.values()), default=NEVER)
+        self._sweep_at = max(earliest, self.now + limits.SWEEP_INTERVAL_S)
+
+    # Replies
+
+    def _on_frame(self, link: Link, reply: Reply, fields: tuple[Any, ...]) -> None:
+        match reply:
+            case Reply.HELLO:
+                self._on_hello(link, *fields)
+            case Reply.LEADER:
+                self._on_notice(link, *fields)
+            case Reply.LEADER_V3 | Reply.PONG:
+                pass
+            case _:
+                self._on_reply(link, reply, *fields)
+
+    def _on_reply(self, link: Link, reply: Reply, request_id: int, *fields: Any) -> None:
+        request = link.requests.get(request_id)
+        if not request or reply not in request.call.replies:
+            raise ProtocolError(f"an unexpected {reply.name} reply to request {request_id}")
+        link.backoff_s = limits.RECONNECT_MIN_S
+        if reply is Reply.QUEUED:
+            self._on_queued(request, *fields)
+            return
+        del link.requests[request_id]
+        if reply is Reply.ACQUIRED:
+            self._on_grant(request, *fields)
+        elif reply not in (Reply.RELEASED, Reply.SET_RELEASED, Reply.CANCELLED):
+            self._on_failure(link, request, reply, *fields)
+        elif request.call.stage is not Stage.ENDED:
+            self._end(request.call)
+
+    def _on_queued(self, request: Request, sequence: bytes, ahead: int) -> None:
+        call = request.call
+        assert isinstance(call, Acquire)
+        if call.attempt == request.attempt and call.stage is not Stage.ENDED:
+            if call.sequence == wire.NO_SEQUENCE:
+                call.sequence = sequence
+            call.pause_s = limits.RETRY_MIN_S
+            if call.reports_position:
+                call.notify(ahead)
+
+    def _on_grant(self, request: Request, token: int, queued_ms: int) -> None:
+        """The safety rule: accept a grant only for the latest attempt of a pending acquire."""
+        call = request.call
+        assert isinstance(call, Acquire)
+        if token == 0:
+            raise ProtocolError("a grant with token 0")
+        if call.attempt != request.attempt or call.stage is Stage.ENDED:
+            # Release by token, because Cancel would also release a later attempt's grant.
+            self.release(Release(call.keys, token))
+            return
+        call.valid_until = request.sent_at + limits.QUEUED_CREDIT * queued_ms / 1000 + call.lease_s
+        call.release = Release(call.keys, token)
+        self._unclaimed[call.id] = call
+        self._end(call)
+
+    def _on_failure(self, link: Link, request: Request, reply: Reply, detail: int = 0) -> None:
+        """`detail` is the slot of a Moved reply or the code of an Error reply."""
+        if reply is Reply.ERROR and detail not in wire.ERROR_CODES:
+            raise ProtocolError(f"unknown error code {detail}")
+        is_redirect = reply is Reply.MOVED or detail in wire.REDIRECT_CODES
+        if is_redirect:
+            self.router.on_redirect(link)
+        if reply is Reply.MOVED:
+            self.router.on_hint(link, self.router.link_of(detail))
+        call = request.call
+        if call.attempt != request.attempt or call.stage is not Stage.SENT:
+            return
+        # The attempt is answered, so the call needs no Cancel unless it is in doubt.
+        self._move(call, Stage.PAUSED)
+        match call, reply:
+            case _ if is_redirect:
+                call.on_leader_lost()
+                self._retry(request)
+            case Acquire() as acquire, Reply.TIMED_OUT | Reply.BUSY:
+                self._fail_acquire(acquire, NotAcquiredError(Reason[reply.name]))
+            case Acquire() as acquire, Reply.ERROR:
+                error = InvalidArgumentError(f"the server rejected the acquire: error {detail}")
+                self._fail_acquire(acquire, error)
+            case _, Reply.ERROR:
+                self._fail_release(call, f"the server rejected it: error {detail}")
+            case Release() as release, Reply.NOT_FOUND:
+                release.was_current = False
+                self._end(release)
+            case _:
+                self._on_indeterminate(request)
+
+    def _on_indeterminate(self, request: Request) -> None:
+        call = request.call
+        call.doubt = "the server does not know whether the request committed"
+        # A single node that lost its state gives this reply to every resume.
+        is_futile = isinstance(call, Acquire) and call.attempt > 1 and not self.router.is_cluster
+        if self._may_repeat(call) and not is_futile:
+            self._retry(request)
+        else:
+            self._give_up(call, call.doubt)
+
+    # Leader changes
+
+    def _on_hello(self, link: Link, version: int, term: int, slot: int) -> None:
+        if version != wire.EXTENSION_VERSION or link.state is State.UP:
+            raise ProtocolError("an invalid reply to Hello")
+        # Stay on the current link, because requests on a new one could overtake earlier ones.
+        self.router.fallback = (self.router.route() or link).index
+        link.state, link.up_since = State.UP, self.now
+        self._on_notice(link, term, slot)
+
+    def _on_notice(self, link: Link, term: int, slot: int) -> None:
+        router = self.router
+        named = router.link_of(slot)
+        link.term = term
+        if term < router.term:
+            return
+        router.on_hint(link, named)
+        if not (leader := named if router.is_cluster else link):
+            return
+        if term > router.term:
+            router.term, router.fallback = term, leader.index
+            self._leave_old_leaders(leader)
+        self._notices += 1
+        for call in self._calls.values():
+            if call.stage is Stage.PAUSED:
+                self._retry_now(call)
+
+    def _leave_old_leaders(self, leader: Link) -> None:
+        for call in self._calls.values():
+            if call.link in (None, leader) or call.term >= self.router.term:
+                continue
+            if self._may_repeat(call):
+                self._lose_attempt(call, _LEADER_CHANGED)
+            else:
+                lost_at = min(call.wake_at, self.now + limits.OLD_LEADER_GRACE_S)
+                self._move(call, Stage.SENT, call.link, lost_at)
