@@ -16,6 +16,12 @@ compare)
 	cargo run --release --locked --manifest-path bench/compare/Cargo.toml --target-dir "$out" -- \
 		--server "$release/ticketing" --data-root /var/tmp --json "$out/compare.json" --plot "$out/compare.svg" "$@"
 	;;
+clients)
+	require python3 "Debian's python3-venv"
+	require redis-server "Debian's redis-server"
+	[ -n "${BINARY:-}" ] || build_release
+	python3 bench/clients/run.py --server "${BINARY:-$release/ticketing}" --data-root "$target" "$@"
+	;;
 *)
 	build_release --bin loadgen --bin bench
 	"$release/bench" --data-root "$target" "$suite" "$@"
