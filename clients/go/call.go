@@ -37,16 +37,14 @@ type call struct {
 	sendBy    time.Time
 	replyBy   time.Time
 	wakeAt    time.Time
-	timer     *time.Timer
 	lastPause time.Duration
 
 	lease     time.Duration
 	waitUntil time.Time // zero for wait 0
 	sequence  sequence
-	positions chan int // nil without OnQueued
-	acquireID uint64   // of the acquire that a Cancel ends
+	acquireID uint64 // of the acquire that a Cancel ends
 
-	done       chan struct{}
+	events     chan int // carries queue positions, and is closed when the call ends
 	err        error
 	token      uint64
 	validUntil time.Time
@@ -68,9 +66,6 @@ func newAcquire(keys []string, options *Options) *call {
 	call := &call{opcode: opAcquire, keys: keys, lease: options.roundedLease()}
 	if len(keys) > 1 {
 		call.opcode = opAcquireSet
-	}
-	if options.OnQueued != nil {
-		call.positions = make(chan int, 1)
 	}
 	if now := time.Now(); options.Wait == 0 {
 		call.sendBy, call.replyBy = now.Add(trySendWindow), now.Add(tryTimeout)
@@ -105,7 +100,7 @@ func (c *Client) startRelease(keys []string, token uint64) *call {
 // start queues a call for the given link, or for the leader if that is nil.
 func (c *Client) start(call *call, on *link) {
 	c.lastID++
-	call.id, call.done = c.lastID, make(chan struct{})
+	call.id, call.events = c.lastID, make(chan int, 1)
 	c.calls[call] = struct{}{}
 	switch {
 	case c.stopped:
@@ -130,23 +125,27 @@ func (c *Client) setStage(call *call, next stage, wakeAt time.Time) {
 
 func (c *Client) setTimer(call *call, wakeAt time.Time) {
 	call.wakeAt = wakeAt
-	switch {
-	case call.timer != nil && wakeAt.IsZero():
-		call.timer.Stop()
-	case call.timer != nil:
-		call.timer.Reset(time.Until(wakeAt))
-	case !wakeAt.IsZero():
-		call.timer = time.AfterFunc(time.Until(wakeAt), func() {
-			c.mu.Lock()
-			defer c.mu.Unlock()
-			c.onTimer(call)
-		})
+	if !wakeAt.IsZero() && !isDue(c.sweepAt, wakeAt) {
+		c.sweepAt = wakeAt
+		c.sweeper.Reset(max(time.Until(wakeAt), time.Until(c.sweptAt)+minSweepInterval))
 	}
 }
 
-func (c *Client) onTimer(call *call) {
-	switch now := time.Now(); {
-	case !isDue(call.wakeAt, now): // The timer was changed after it fired.
+// sweep runs the calls' timers, and locks c.mu itself. Few calls ever time out, so an occasional
+// scan is cheaper than a runtime timer for each call.
+func (c *Client) sweep() {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.sweptAt, c.sweepAt = time.Now(), time.Time{}
+	for call := range c.calls {
+		c.checkTimer(call, c.sweptAt)
+	}
+}
+
+func (c *Client) checkTimer(call *call, now time.Time) {
+	switch {
+	case !isDue(call.wakeAt, now):
+		c.setTimer(call, call.wakeAt)
 	case call.stage == stagePaused && !isDue(call.sendBy, now):
 		c.makeReady(call)
 	case call.sent != nil && call.sent.deposed:
@@ -241,7 +240,7 @@ func (c *Client) finish(call *call, err error) {
 		c.acquires--
 	}
 	call.err = err
-	close(call.done)
+	close(call.events)
 	if c.closed && len(c.calls) == 0 {
 		c.notifyChanged()
 	}

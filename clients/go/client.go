@@ -19,6 +19,7 @@ import (
 	"cmp"
 	"context"
 	"crypto/rand"
+	"math"
 	"slices"
 	"sync"
 	"time"
@@ -46,6 +47,10 @@ type Client struct {
 	untaken       map[*call]struct{} // granted acquires whose callers have not run yet
 	readyAcquires callQueue
 	readyReleases callQueue // includes Cancels
+
+	sweeper *time.Timer
+	sweepAt time.Time // the earliest wakeAt of any call; zero if no sweep is scheduled
+	sweptAt time.Time
 
 	leader   *link  // nil if unknown
 	term     uint64 // the highest term whose leader was announced
@@ -77,6 +82,7 @@ func New(config Config) (*Client, error) {
 		calls:      map[*call]struct{}{},
 		untaken:    map[*call]struct{}{},
 	}
+	c.sweeper = time.AfterFunc(math.MaxInt64, c.sweep)
 	rand.Read(c.id[:])
 	addresses := config.Addresses
 	if !config.isCluster() {
@@ -129,6 +135,7 @@ func (c *Client) Close() error {
 		c.drain()
 		c.disconnect()
 		c.goroutines.Wait()
+		c.sweeper.Stop()
 	})
 	return nil
 }
@@ -151,8 +158,10 @@ func (c *Client) drain() {
 	}
 }
 
+// acquire and its callees keep their stack frames small. A waiting caller then usually fits into a
+// goroutine's initial 2 KiB of stack, which `make bench SUITE=clients` checks.
 func (c *Client) acquire(ctx context.Context, keys []string, options *Options) (*Ticket, error) {
-	if err := cmp.Or(validateKeys(keys), options.validate(), ctx.Err()); err != nil {
+	if err := validateAcquire(ctx, keys, options); err != nil {
 		return nil, err
 	}
 	call := newAcquire(keys, options)
@@ -161,19 +170,24 @@ func (c *Client) acquire(ctx context.Context, keys []string, options *Options) (
 	}
 	// Deferred, so that it also runs if OnQueued panics.
 	defer c.abandon(call)
-	for {
+	for waiting := true; waiting; {
+		var ahead int
 		select {
-		case ahead := <-call.positions:
-			options.OnQueued(ahead)
+		case ahead, waiting = <-call.events:
 		case <-ctx.Done():
-			return nil, ctx.Err()
-		case <-call.done:
-			if err := ctx.Err(); err != nil {
-				return nil, err
-			}
-			return c.take(call, options.MinWork)
+		}
+		if err := ctx.Err(); err != nil {
+			return nil, err
+		}
+		if waiting && options.OnQueued != nil {
+			options.OnQueued(ahead)
 		}
 	}
+	return c.take(call, options.MinWork)
+}
+
+func validateAcquire(ctx context.Context, keys []string, options *Options) error {
+	return cmp.Or(validateKeys(keys), options.validate(), ctx.Err())
 }
 
 func (c *Client) startAcquire(call *call) error {

@@ -36,13 +36,14 @@ const (
 	pingInterval          = 500 * time.Millisecond
 	defaultSilenceTimeout = 3 * time.Second
 
-	minRetryPause   = 10 * time.Millisecond
-	maxAcquirePause = 100 * time.Millisecond
-	maxReleasePause = 200 * time.Millisecond
-	minSendWindow   = 250 * time.Millisecond
-	replyGrace      = 250 * time.Millisecond
-	oldLeaderGrace  = 250 * time.Millisecond
-	trySendWindow   = 4500 * time.Millisecond
-	tryTimeout      = 5 * time.Second
-	releaseTimeout  = 5 * time.Second
+	minSweepInterval = 10 * time.Millisecond
+	minRetryPause    = 10 * time.Millisecond
+	maxAcquirePause  = 100 * time.Millisecond
+	maxReleasePause  = 200 * time.Millisecond
+	minSendWindow    = 250 * time.Millisecond
+	replyGrace       = 250 * time.Millisecond
+	oldLeaderGrace   = 250 * time.Millisecond
+	trySendWindow    = 4500 * time.Millisecond
+	tryTimeout       = 5 * time.Second
+	releaseTimeout   = 5 * time.Second
 )

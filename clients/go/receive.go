@@ -77,15 +77,12 @@ func (c *Client) onReply(request *request, r *reply) {
 
 func (call *call) onQueued(r *reply) {
 	call.sequence, call.lastPause = cmp.Or(call.sequence, r.sequence), 0
-	if call.positions == nil {
-		return
-	}
 	// Replace a position that the caller has not read yet.
 	select {
-	case <-call.positions:
+	case <-call.events:
 	default:
 	}
-	call.positions <- int(r.ahead)
+	call.events <- int(r.ahead)
 }
 
 func (c *Client) onFailure(request *request, r *reply) {

@@ -91,6 +91,6 @@ func (t *Ticket) Release() (ReleaseOutcome, error) {
 		t.client.mu.Unlock()
 	}
 	t.mu.Unlock()
-	<-t.release.done
+	<-t.release.events
 	return t.release.outcome, t.release.err
 }
