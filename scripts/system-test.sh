@@ -45,7 +45,7 @@ alert-rules) # Unit tests of the alert rules; needs prometheus
 	;;
 deploy-unit) # Lints all shell scripts and tests the deployment logic; needs shellcheck
 	require shellcheck "Debian's shellcheck"
-	shellcheck .ci/run scripts/*.sh clients/conformance/drivers/* deploy/*.sh deploy/*/*.sh
+	shellcheck .ci/run scripts/*.sh clients/conformance/{*.sh,drivers/*} deploy/*.sh deploy/*/*.sh
 	deploy/test/unit.sh
 	;;
 deploy) # Deploys to simulated hosts; needs root, systemd and openssh-server

@@ -69,6 +69,7 @@ for language in "${languages[@]}"; do
 done
 
 mkdir -p "$target"
+# shellcheck disable=SC2119
 [ -n "${BINARY:-}" ] || build_debug
 TEST_SERVER_BINARY=$(realpath -e "${BINARY:-$debug/ticketing}")
 export TEST_SERVER_BINARY
