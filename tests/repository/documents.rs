@@ -95,7 +95,12 @@ fn links_resolve() {
         "README.md",
         "CHANGELOG.md",
         "CONTRIBUTING.md",
+        "clients/conformance/README.md",
+        "clients/go/README.md",
+        "clients/java/README.md",
+        "clients/python/README.md",
         "clients/rust/README.md",
+        "clients/typescript/README.md",
         "SECURITY.md",
     ]
     .map(PathBuf::from)
