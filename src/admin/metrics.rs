@@ -350,7 +350,7 @@ impl Snapshot {
                 ),
                 (
                     "log_append",
-                    "Time to write and sync a log batch",
+                    "Time from building a log batch until it is written and synced",
                     of_log(&consensus.append_us),
                 ),
             ],

@@ -1,4 +1,4 @@
-//! Acquires of single keys, their resumption and cancellation (`docs/adr/0016-resuming.md`).
+//! Acquires of single keys, their resumption and cancellation (`docs/adr/0017-resuming.md`).
 
 use super::entry::{PendingGrant, Removal};
 use super::limits::{
@@ -194,7 +194,8 @@ impl LockTable {
         } else if waiter.tries_once() {
             Err(LockReply::Busy)
         } else if waiter.attempt().is_some() && self.now_ms < timeout_ms + GRANT_REPLY_MS {
-            // A short wait can end on the way to this shard. It must still get a free lock.
+            // The wait ran out while the request was forwarded or parked. Extend it just enough to
+            // grant the lock if it is free.
             Ok(self.now_ms + 1)
         } else {
             Err(LockReply::TimedOut)

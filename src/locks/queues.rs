@@ -7,7 +7,7 @@ use super::owner::{Owner, Sequence};
 use super::table::LockTable;
 use super::wheel::NIL;
 
-/// The position of a waiter whose turn has already come. It precedes every real sequence number.
+/// Sorts before every real sequence number. A resume gets it if an earlier attempt was granted.
 pub(super) const FRONT: Sequence = Sequence {
     term: 0,
     arrival: 0,

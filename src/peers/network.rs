@@ -81,7 +81,8 @@ impl Peers {
     /// The space to read into, before calling [`Peers::received`]. `None` pauses reading until
     /// [`Action::Read`].
     pub fn read_buffer(&mut self, id: ConnectionId) -> Option<&mut [u8]> {
-        // Pause handshakes too. A paused peer seems silent, so a copy of it would be admitted.
+        // Pause handshakes too. While reading is paused, connected peers look dead, so a second
+        // process with one of their node IDs would be admitted.
         if self.is_input_full() {
             return None;
         }

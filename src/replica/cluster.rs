@@ -166,7 +166,7 @@ impl Replica {
         self.step(retry)?;
         self.step(Input::FitToLead { fit })?;
         self.step(drains.then_some(Input::Transfer { to: None }))?;
-        // The second iteration handles a transfer that failed at once.
+        // Loop, because Raft can refuse a transfer immediately, and the shards must then be notified.
         while self.writer.is_open()
             && let Some(input) = self
                 .shutdown
@@ -336,7 +336,8 @@ impl Replica {
             Some(cluster) => {
                 let input = cluster.admin.begin(request, &self.core, &mut cluster.peers);
                 self.step(input)?;
-                // Raft refuses a membership change within the step, so one still pending has begun.
+                // If Raft had refused a membership change, the step above would have replied. So a
+                // change that is still unanswered was accepted.
                 of(&mut self.cluster).admin.change_ended(None, &self.core);
             }
         }

@@ -22,8 +22,8 @@ pub(super) struct LogWriter {
     log: Log,
     tail: Tail,
     durability: Durability,
-    // The last entry, written or not. Unlike `Core::last_index`, it does not count outputs of the
-    // current step that have not been executed yet.
+    // The last entry passed to the writer. `Core::last_index` is ahead of it while the replica is
+    // still executing the core's outputs.
     last: LogIndex,
     // `None` while the state file is being written.
     store: Option<HardStateStore>,

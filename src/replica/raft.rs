@@ -147,7 +147,8 @@ impl Replica {
                 previous_term,
                 epoch,
             } => {
-                // The role change may follow in this step, when the proposals are already gone.
+                // Stepping down reads this node's proposals from the log. Do it before they are
+                // truncated, because Raft may emit RoleChanged only afterward.
                 self.step_down();
                 tracing::info!(%from, "truncating entries that conflict with the leader's log");
                 self.writer.truncate(from, previous_term, epoch);

@@ -60,7 +60,8 @@ pub async fn run(setup: Setup, clock: Clock, tls: Option<Shared<PeerTls>>) {
     };
     let (mut appender, mut alarm) = (Appender::default(), Alarm::default());
     loop {
-        // Commit an append that completed at once without first yielding to the other tasks.
+        // An append without a sync completes within its turn. Run a second turn right away to
+        // commit it, but let the other tasks run before a third.
         if turn(&mut appender) && turn(&mut appender) {
             doorbell.ring();
         }

@@ -450,7 +450,8 @@ impl Connection {
         grants.map(|&(_, shard, grant)| (shard, grant))
     }
 
-    /// When the client counts as silent. `None` if it owes no heartbeats or they are not being read.
+    /// The deadline for the client's next heartbeat. `None` if it need not send heartbeats, or
+    /// while the server has paused reading.
     fn silent_at_ms(&self, limits: &ShardLimits) -> Option<u64> {
         let owes_heartbeats =
             matches!(self.dialect, Dialect::Extended(_)) && !self.in_flight.is_empty();

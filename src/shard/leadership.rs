@@ -8,7 +8,9 @@ use ticketing_raftlog::{Term, bug};
 use crate::channels::messages::{LeaderState, ToReplica};
 use crate::limits::PARKED_MS;
 use crate::locks::limits::RELEASE_REPLY_MS;
-use crate::locks::{Command, KeySet, LockReply, Origin, Orphan, Outputs, Owner, ProposalOutcome};
+use crate::locks::{
+    Command, KeySet, LockReply, Origin, Orphan, Outputs, Owner, ProposalOutcome, Waiter,
+};
 
 use super::requests::{OPERATOR, OWN_ORPHAN, Operation, Request};
 use super::waitlist::Waitlist;
@@ -25,6 +27,8 @@ pub(super) struct Leadership {
     parked: Waitlist,
     /// Releases and Cancels waiting for ReadIndex.
     reads: Waitlist,
+    /// The ID of the newest request that the ReadIndex round in progress confirms.
+    read_round: Option<u64>,
 }
 
 impl Leadership {
@@ -35,6 +39,7 @@ impl Leadership {
             transferred: false,
             parked: Waitlist::default(),
             reads: Waitlist::default(),
+            read_round: None,
         }
     }
 
@@ -96,22 +101,29 @@ impl Shard {
     pub(super) fn submit(&mut self, request: Request<'_>) {
         match self.decide(request.operation) {
             Decision::Serve if self.needs_read_index(request.operation) => {
-                let (shard, request) = (
-                    self.setup.id,
-                    self.leadership
-                        .reads
-                        .push(request.arrived_ms + RELEASE_REPLY_MS, request),
-                );
-                self.to_replica
-                    .push(ToReplica::ReadIndex { shard, request });
+                let deadline_ms = request.arrived_ms + RELEASE_REPLY_MS;
+                self.leadership.reads.push(deadline_ms, request);
             }
             decision => self.execute(decision, request),
         }
     }
 
-    /// Continues a release or Cancel after its ReadIndex round.
+    /// Starts one ReadIndex round for all waiting requests, unless a round is in progress.
+    pub(super) fn request_read_index(&mut self) {
+        if self.leadership.read_round.is_none()
+            && let Some(request) = self.leadership.reads.newest_id()
+        {
+            self.leadership.read_round = Some(request);
+            let shard = self.setup.id;
+            self.to_replica
+                .push(ToReplica::ReadIndex { shard, request });
+        }
+    }
+
+    /// Continues the releases and Cancels that arrived before the ReadIndex round began.
     pub(super) fn on_read_index(&mut self, id: u64, is_leader: bool) {
-        if let Some(request) = self.leadership.reads.remove(id) {
+        self.leadership.read_round.take_if(|round| *round == id);
+        while let Some(request) = self.leadership.reads.pop_through(id) {
             match is_leader {
                 true => self.execute(self.decide(request.operation), request),
                 false => self.execute(Decision::Refuse, request),
@@ -158,6 +170,7 @@ impl Shard {
                 self.dropped(command, ProposalOutcome::Dropped);
             }
             self.abort_resumption();
+            self.leadership.read_round = None;
             for request in self.leadership.reads.take_all() {
                 self.submit(request);
             }
@@ -271,8 +284,11 @@ impl Shard {
         // Resumes arrive in a burst. Their proposals are bounded by one grant in flight per lock.
         let backlogged =
             out.proposals.byte_len() >= setup.limits.proposal_bytes && !request.is_resume();
+        // Waiters are still served when the disk is full, so a resumed waiter is too.
+        let is_full =
+            setup.flags.log_full() && request.waiter().and_then(Waiter::sequence).is_none();
         match (request.operation, keys) {
-            (Operation::Acquire { .. }, _) if backlogged || setup.flags.log_full() => {
+            (Operation::Acquire { .. }, _) if backlogged || is_full => {
                 setup.counters.admission_refused.add(1);
                 out.replies.push((origin, LockReply::Busy));
             }

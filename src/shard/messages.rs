@@ -141,7 +141,7 @@ impl Shard {
             let (hash, out) = (record.key_hash, &mut self.outputs);
             let applied = self.table.apply(now_ms, index, hash, command, own, out);
             if let Some(attempt) = command.attempt() {
-                self.continue_cancels(attempt.owner);
+                self.continue_cancels(attempt.owner, hash);
             }
             // Expiries replayed at startup are not recent, so the dashboard omits them.
             if applied == (Applied::Expired { existed: true }) && self.may_listen() {

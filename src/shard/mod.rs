@@ -196,6 +196,7 @@ impl Shard {
         self.release_orphans();
         self.connections.close_stalled(now_ms);
         self.advance_shutdown();
+        self.request_read_index();
         self.flush();
         let channel = &self.setup.to_snapshot;
         let capturing = self

@@ -1,7 +1,7 @@
-//! A new leader's grace period, and Cancel (`docs/adr/0016-resuming.md`).
+//! A new leader's grace period, and Cancel (`docs/adr/0017-resuming.md`).
 
 use crate::limits::LOST_STATE_MS;
-use crate::locks::limits::RELEASE_REPLY_MS;
+use crate::locks::limits::{GRANT_REPLY_MS, RELEASE_REPLY_MS};
 use crate::locks::{LockReply, Origin, Owner, Remaining, Waiter};
 
 use super::requests::Request;
@@ -80,7 +80,12 @@ impl Shard {
     pub(super) fn park_for_grace(&mut self, request: Request<'_>, waiter: Waiter) {
         let parked = &mut self.resumption.acquires;
         if parked.has_capacity(&request, &self.setup) {
-            parked.push(self.table.timeout_ms(request.arrived_ms, waiter), request);
+            let mut deadline_ms = self.table.timeout_ms(request.arrived_ms, waiter);
+            if waiter.attempt().is_some() && !waiter.tries_once() {
+                // A wait that is shorter than the grace period must still get a free lock.
+                deadline_ms += GRANT_REPLY_MS;
+            }
+            parked.push(deadline_ms, request);
         } else {
             self.outputs
                 .replies
@@ -161,8 +166,8 @@ impl Shard {
             .cancel(self.now_ms(), owner, key_hash, key, &mut self.outputs)
     }
 
-    /// Serves a Cancel once ReadIndex has confirmed leadership. It continues as a release of the
-    /// owner's token, so both Released and NotFound mean success.
+    /// Serves a Cancel once ReadIndex has confirmed leadership. If the owner holds the lock, the
+    /// Cancel is handled as a release. The client sees Released and NotFound as Cancelled.
     pub(super) fn serve_cancel(&mut self, request: Request<'_>, owner: Owner) {
         let Request {
             origin,
@@ -187,8 +192,8 @@ impl Shard {
     }
 
     /// Continues the Cancels that were waiting for a grant that has now been applied.
-    pub(super) fn continue_cancels(&mut self, owner: Owner) {
-        for request in self.resumption.cancels.take_cancels(owner) {
+    pub(super) fn continue_cancels(&mut self, owner: Owner, key_hash: u64) {
+        for request in self.resumption.cancels.take_cancels(owner, key_hash) {
             self.serve_cancel(request, owner);
         }
     }

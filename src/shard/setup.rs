@@ -47,8 +47,8 @@ pub struct Setup {
 }
 
 impl Setup {
-    /// Whether a buffer that takes `limit` new acquires has capacity for another resume. A whole wait
-    /// queue resumes at once, so the waiter limits apply if they are higher.
+    /// Whether a buffer of `count` requests can take another resume. A whole wait queue resumes at
+    /// once, so resumes may exceed the buffer's usual `limit`, up to the limits on waiters.
     pub(super) fn fits_resumes(&self, count: usize, key_bytes: usize, limit: usize) -> bool {
         count < limit
             || (count < self.table.waiters_total && key_bytes < self.table.set_bytes_total)

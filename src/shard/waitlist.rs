@@ -22,7 +22,8 @@ pub(super) struct Waitlist {
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Owned {
     Acquire(Owner),
-    Cancel(Owner),
+    /// With the hash of the key, so that a grant wakes only the Cancels that wait for it.
+    Cancel(Owner, u64),
 }
 
 impl Waitlist {
@@ -34,8 +35,8 @@ impl Waitlist {
         }
     }
 
-    /// Adds a request and returns its ID, which is never reused.
-    pub fn push(&mut self, deadline_ms: u64, request: Request<'_>) -> u64 {
+    /// Adds a request under an ID that is higher than every earlier one.
+    pub fn push(&mut self, deadline_ms: u64, request: Request<'_>) {
         self.last_id += 1;
         let id = self.last_id;
         self.by_deadline.insert((deadline_ms, id));
@@ -47,10 +48,19 @@ impl Waitlist {
         let key = request.key.into_owned().into();
         self.requests
             .insert(id, (deadline_ms, Request { key, ..request }));
-        id
     }
 
-    pub fn remove(&mut self, id: u64) -> Option<Request<'static>> {
+    pub fn newest_id(&self) -> Option<u64> {
+        self.requests.last_key_value().map(|(id, _)| *id)
+    }
+
+    /// Removes the oldest request, if its ID is at most `last_id`.
+    pub fn pop_through(&mut self, last_id: u64) -> Option<Request<'static>> {
+        let (&id, _) = self.requests.range(..=last_id).next()?;
+        self.remove(id)
+    }
+
+    fn remove(&mut self, id: u64) -> Option<Request<'static>> {
         let (deadline_ms, request) = self.requests.remove(&id)?;
         self.by_deadline.remove(&(deadline_ms, id));
         self.by_origin.remove(&request.origin);
@@ -72,8 +82,8 @@ impl Waitlist {
         self.take(Owned::Acquire(owner))
     }
 
-    pub fn take_cancels(&mut self, owner: Owner) -> Vec<Request<'static>> {
-        self.take(Owned::Cancel(owner))
+    pub fn take_cancels(&mut self, owner: Owner, key_hash: u64) -> Vec<Request<'static>> {
+        self.take(Owned::Cancel(owner, key_hash))
     }
 
     pub fn take_all(&mut self) -> Vec<Request<'static>> {
@@ -106,7 +116,7 @@ impl Waitlist {
 fn owned(request: &Request<'_>) -> Option<Owned> {
     match request.operation {
         Operation::Acquire { waiter, .. } => Some(Owned::Acquire(waiter.attempt()?.owner)),
-        Operation::Cancel { owner } => Some(Owned::Cancel(owner)),
+        Operation::Cancel { owner } => Some(Owned::Cancel(owner, request.key_hash)),
         Operation::Release { .. } => None,
     }
 }

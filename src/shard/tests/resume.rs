@@ -200,7 +200,7 @@ fn grace_period_restores_the_order_of_a_long_queue() {
 #[test]
 fn parked_resumes_are_bounded_and_can_end_early() {
     let mut f =
-        Fixture::with(|limits| (limits.parked, limits.resume_grace_ms) = (1, 2_000)).extended();
+        Fixture::with(|limits| (limits.parked, limits.resume_grace_ms) = (1, 3_000)).extended();
     f.shard.setup.table.waiters_total = 2;
     f.lead(Ready(Term(2)));
     (1..=3).for_each(|id| f.attempt(b"c", id, 2, Some(id)));
@@ -211,7 +211,7 @@ fn parked_resumes_are_bounded_and_can_end_early() {
     );
     f.read_index(true);
     assert_eq!(f.replies(), [Cancelled { request_id: 9 }]);
-    f.now_ms += 1_500;
+    f.now_ms += 2_500;
     f.attempt(b"c", 4, 1, None);
     f.expect(&[Reply::TimedOut { request_id: 22 }]);
     f.lead(Follower(Some(1)));
@@ -248,6 +248,54 @@ fn cancel_waits_for_read_index_and_the_release() {
         f.read_index(false);
         f.expect(&[error(9, ErrorCode::NoLeader)]);
     }
+}
+
+#[test]
+fn wait_that_ends_during_the_grace_period_gets_a_free_key() {
+    let mut f = Fixture::with(|limits| limits.resume_grace_ms = 2_000).extended();
+    f.lead(Ready(Term(2)));
+    f.attempt(b"c", 1, 1, None);
+    f.now_ms += 1_500;
+    f.expect(&[]);
+    f.now_ms += 500;
+    f.commit_proposals();
+    assert_eq!(f.replies(), [acquired(11, 3, 1_999)]);
+}
+
+#[test]
+fn full_disk_refuses_new_acquires_but_not_resumed_waiters() {
+    let mut f = Fixture::new().extended();
+    f.attempt(b"a", 1, 1, None);
+    f.replies();
+    f.shard.setup.flags.set_log_full(true);
+    f.attempt(b"a", 2, 1, None);
+    f.expect(&[Reply::Busy { request_id: 21 }]);
+    f.attempt(b"a", 1, 2, Some(1));
+    assert_eq!(f.replies().last(), Some(&queued(12, 1, 1, 0)));
+}
+
+#[test]
+fn one_read_index_round_confirms_all_earlier_cancels() {
+    let mut f = Fixture::new().extended();
+    for request_id in 100..5_100 {
+        f.frame(ExtRequest::Cancel {
+            request_id,
+            acquire_id: request_id,
+            key: b"c",
+        });
+    }
+    let [ToReplica::ReadIndex { request, .. }] = f.tick()[..] else {
+        panic!("expected one ReadIndex");
+    };
+    f.cancel(b"c", 1);
+    f.expect(&[]);
+    f.send(FromReplica::ReadIndexResult {
+        request,
+        is_leader: true,
+    });
+    assert_eq!(f.replies().len(), 5_000);
+    f.read_index(true);
+    assert_eq!(f.replies(), [Cancelled { request_id: 9 }]);
 }
 
 #[test]
