@@ -103,7 +103,9 @@ pub const PEER_ADDRESSES_MAX: usize = 32;
 
 /// Minimum election timeout; the actual one is randomized up to twice this. A leader steps down
 /// after this long without contact with a majority.
-pub const ELECTION_MS: u64 = 300;
+pub const ELECTION_TIMEOUT_MS: RangeInclusive<u64> = 100..=2_000;
+/// See [`ELECTION_TIMEOUT_MS`].
+pub const ELECTION_TIMEOUT_MS_DEFAULT: u64 = 300;
 
 /// Delay before disconnecting a removed peer, so that a removed leader can transfer leadership.
 pub const REMOVED_PEER_CLOSE_MS: u64 = 1_000;
@@ -112,11 +114,20 @@ pub const REMOVED_PEER_CLOSE_MS: u64 = 1_000;
 pub const REMOVED_LEADER_EXIT_DELAY_MS: u64 = 50;
 
 /// Interval between the leader's heartbeats.
-pub const HEARTBEAT_MS: u64 = 40;
+pub const HEARTBEAT_INTERVAL_MS: RangeInclusive<u64> = 10..=400;
+/// See [`HEARTBEAT_INTERVAL_MS`].
+pub const HEARTBEAT_INTERVAL_MS_DEFAULT: u64 = 40;
+/// The election timeout must span at least this many heartbeat intervals.
+pub const HEARTBEATS_PER_ELECTION_MIN: u64 = 5;
 
-/// A leader steps down if a write takes this long. The value tolerates latency spikes but allows
+/// Delay before a leader that is shutting down retries a failed leadership transfer.
+pub const SHUTDOWN_TRANSFER_RETRY_MS: u64 = 40;
+
+/// A leader steps down if a write takes this long. The default tolerates latency spikes but allows
 /// failover within a second.
-pub const DISK_HUNG_MS: u64 = 700;
+pub const DISK_TIMEOUT_MS: RangeInclusive<u64> = 100..=30_000;
+/// See [`DISK_TIMEOUT_MS`].
+pub const DISK_TIMEOUT_MS_DEFAULT: u64 = 700;
 
 /// The nodes compare hashes of their lock state once per this many log entries.
 pub const STATE_HASH_EVERY: u64 = 65_536;
@@ -128,7 +139,7 @@ pub const PUBLISH_CLUSTER_MS: u64 = 50;
 pub const DRAIN_RETRY_MS: u64 = 2_000;
 
 /// How long the admin server waits for the Raft loop to accept a command.
-pub const ADMIN_COMMAND_TIMEOUT: Duration = Duration::from_secs(2);
+pub const ADMIN_COMMAND_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// How long a request is held back while a new leader becomes ready or leadership is transferred.
 pub const PARKED_MS: u64 = 300;
@@ -363,6 +374,19 @@ pub const SNAPSHOT_LOCKS_PER_CHUNK: u32 = 4_096;
 /// Capacity of the snapshot chunk channel. Shards stop producing chunks while it is full.
 pub const SNAPSHOT_CHUNKS_WAITING: usize = 4;
 
+/// The pause before each pass of the scrubber.
+pub const SCRUB_INTERVAL_MS: RangeInclusive<u64> = 10..=7 * 24 * 3_600_000;
+/// See [`SCRUB_INTERVAL_MS`].
+pub const SCRUB_INTERVAL_MS_DEFAULT: u64 = 30_000;
+/// The scrubber's highest read rate.
+pub const SCRUB_BYTES_PER_SECOND: RangeInclusive<u64> = 64 << 10..=128 << 20;
+/// See [`SCRUB_BYTES_PER_SECOND`].
+pub const SCRUB_BYTES_PER_SECOND_DEFAULT: u64 = 4 << 20;
+/// The size of the scrubber's reads. It is small so that an append never waits long for the disk.
+pub const SCRUB_STEP_BYTES: usize = 128 << 10;
+/// How often the replica checks whether a repair can proceed.
+pub const REPAIR_POLL_MS: u64 = 100;
+
 /// Delay before retrying a snapshot that failed on a full disk.
 pub const SNAPSHOT_RETRY_MS: u64 = 1_000;
 
@@ -415,6 +439,10 @@ pub const KEEPALIVE_PROBES: u32 = 3;
 
 // The read buffer must never fill up with a single incomplete frame.
 const _: () = assert!(READ_BUFFER_BYTES >= 4 * ticketing_protocol::limits::EXT_REQUEST_FRAME_MAX);
+// An acquire with wait 0 must outlast the longest randomized election timeout.
+const _: () = assert!(2 * *ELECTION_TIMEOUT_MS.end() < crate::locks::limits::TRY_REPLY_MS);
+// A leadership transfer can take one election timeout to fail.
+const _: () = assert!(*ELECTION_TIMEOUT_MS.end() < ADMIN_COMMAND_TIMEOUT.as_millis() as u64);
 // An acquire with wait 0 must outlast the grace period.
 const _: () =
     assert!(PARKED_MS + (*RESUME_GRACE_MS.end() as u64) < crate::locks::limits::TRY_REPLY_MS);

@@ -176,6 +176,7 @@ fn start(
         opened,
         key_seed: 0,
         durability: Durability::Memory,
+        scrub: Default::default(),
         snapshots: SnapshotPolicy {
             log_bytes: SNAPSHOT_LOG_BYTES_DEFAULT,
             log_entries: SNAPSHOT_LOG_ENTRIES_DEFAULT,

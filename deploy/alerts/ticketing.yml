@@ -42,6 +42,20 @@ groups:
           summary: "{{ $labels.instance }} has less than 10% free disk space"
           runbook: "docs/reference/metrics.md#ticketingdiskfilling"
 
+      - alert: TicketingStorageDamaged
+        expr: increase(ticketing_storage_errors_total[10m]) > 0 or ticketing_storage_damaged == 1
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.instance }} found damage in its log or snapshot"
+          runbook: "docs/reference/metrics.md#ticketingstoragedamaged"
+
+      - alert: TicketingStorageNotDurable
+        expr: ticketing_storage_volatile == 1
+        labels: { severity: ticket }
+        annotations:
+          summary: "The data directory of {{ $labels.instance }} is not on durable storage"
+          runbook: "docs/reference/metrics.md#ticketingstoragenotdurable"
+
       - alert: TicketingMemberDisconnected
         expr: ticketing_member_connected == 0 and on (job, instance) ticketing_leading == 1
         for: 1m

@@ -116,4 +116,5 @@ pub use wal::index::{BatchIndex, Span};
 pub use wal::log::{Location, Log, NeedSegment, PendingWrite};
 pub use wal::parse::{BatchRef, RecordRef, Records};
 pub use wal::planner::{Planned, Planner, SegmentInfo, Start as PlannerStart};
+pub use wal::scrub::SegmentScrub;
 pub use wal::segment::{Segment, SegmentSpec};

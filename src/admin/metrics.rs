@@ -215,6 +215,21 @@ impl Snapshot {
             ("log_syncs", "Log syncs", consensus.syncs.get()),
             ("snapshots", "Snapshots written", consensus.snapshots.get()),
             (
+                "scrubbed_bytes",
+                "Bytes of log and snapshot verified in the background",
+                consensus.scrubbed_bytes.get(),
+            ),
+            (
+                "scrub_passes",
+                "Completed scrubs of the log and snapshot",
+                consensus.scrub_passes.get(),
+            ),
+            (
+                "storage_errors",
+                "Damaged files found while running",
+                consensus.storage_errors.get(),
+            ),
+            (
                 "leader_changes",
                 "Leader changes seen by this node",
                 view.cluster
@@ -255,6 +270,16 @@ impl Snapshot {
                 "1 while the disk is too full for a new log segment and acquires are rejected as \
                  Busy",
                 consensus.log_full.get(),
+            ),
+            (
+                "storage_damaged",
+                "1 until the damaged files have been replaced",
+                consensus.storage_damaged.get(),
+            ),
+            (
+                "storage_volatile",
+                "1 if the data directory is on storage that is not durable",
+                consensus.storage_volatile.get(),
             ),
             (
                 "snapshot_index",

@@ -17,11 +17,13 @@ use crate::security::token::{ADMIN_TOKEN_VARIABLE, CLIENT_TOKEN_VARIABLE, Token,
 
 mod cluster;
 mod cores;
+mod raft;
 mod reference;
 
 pub use cluster::ClusterConfig;
 use cluster::FilePeers;
 pub use cores::CoreChoice;
+pub use raft::{LogConfig, RaftConfig};
 pub use reference::reference;
 
 /// A node's validated configuration.
@@ -51,31 +53,12 @@ pub struct Config {
     pub limits: Limits,
     /// Segment size and snapshot thresholds.
     pub log: LogConfig,
+    /// Raft's timeouts. A single node ignores them.
+    pub raft: RaftConfig,
     /// The config file's path; `None` if configured by flags.
     pub source: Option<PathBuf>,
     /// `None` in single mode.
     pub cluster: Option<ClusterConfig>,
-}
-
-/// The `[log]` section (see [`crate::limits`]).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct LogConfig {
-    /// Size of a segment file.
-    pub segment_bytes: u32,
-    /// Log bytes between snapshots.
-    pub snapshot_log_bytes: u64,
-    /// Log entries between snapshots.
-    pub snapshot_log_entries: u64,
-}
-
-impl Default for LogConfig {
-    fn default() -> Self {
-        Self {
-            segment_bytes: limits::SEGMENT_BYTES_DEFAULT,
-            snapshot_log_bytes: limits::SNAPSHOT_LOG_BYTES_DEFAULT,
-            snapshot_log_entries: limits::SNAPSHOT_LOG_ENTRIES_DEFAULT,
-        }
-    }
 }
 
 /// Which executor thread runs this node's Raft loop.
@@ -210,7 +193,9 @@ struct FileConfig {
     #[serde(default)]
     limits: FileLimits,
     #[serde(default)]
-    log: FileLog,
+    log: LogConfig,
+    #[serde(default)]
+    raft: RaftConfig,
     slot: Option<u8>,
     admin_token_file: Option<PathBuf>,
     peers: Option<FilePeers>,
@@ -266,14 +251,6 @@ pub fn unicast(ip: IpAddr) -> Result<IpAddr, String> {
         ));
     }
     Ok(ip)
-}
-
-#[derive(Debug, Default, Deserialize)]
-#[serde(deny_unknown_fields)]
-struct FileLog {
-    segment_bytes: Option<u32>,
-    snapshot_log_bytes: Option<u64>,
-    snapshot_log_entries: Option<u64>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -336,6 +313,7 @@ impl Config {
             cores: CoreChoice::default(),
             limits: Limits::default(),
             log: LogConfig::default(),
+            raft: RaftConfig::default(),
             source: None,
             cluster: None,
         };
@@ -403,6 +381,7 @@ impl Config {
             cores: parsed.cores,
             limits: parsed.limits.checked(&mut problems),
             log: parsed.log.checked(&mut problems),
+            raft: parsed.raft.checked(&mut problems),
             source: Some(path.to_path_buf()),
             cluster,
         };
@@ -580,54 +559,6 @@ impl FileLimits {
                 limits::CLIENT_SILENCE_MS,
             ),
         }
-    }
-}
-
-impl FileLog {
-    fn checked(&self, problems: &mut Vec<String>) -> LogConfig {
-        let default = LogConfig::default();
-        let mut bounded =
-            |name: &str, value: Option<u64>, default: u64, range: RangeInclusive<u64>| {
-                let value = value.unwrap_or(default);
-                if !range.contains(&value) {
-                    problems.push(format!(
-                        "log.{name} = {value}: must be {} to {}",
-                        range.start(),
-                        range.end()
-                    ));
-                }
-                value
-            };
-        let sizes = limits::SEGMENT_BYTES;
-        bounded(
-            "segment_bytes",
-            self.segment_bytes.map(u64::from),
-            u64::from(default.segment_bytes),
-            u64::from(*sizes.start())..=u64::from(*sizes.end()),
-        );
-        let log = LogConfig {
-            segment_bytes: self.segment_bytes.unwrap_or(default.segment_bytes),
-            snapshot_log_bytes: bounded(
-                "snapshot_log_bytes",
-                self.snapshot_log_bytes,
-                default.snapshot_log_bytes,
-                limits::SNAPSHOT_LOG_BYTES,
-            ),
-            snapshot_log_entries: bounded(
-                "snapshot_log_entries",
-                self.snapshot_log_entries,
-                default.snapshot_log_entries,
-                limits::SNAPSHOT_LOG_ENTRIES,
-            ),
-        };
-        if !(log.segment_bytes as usize).is_multiple_of(ticketing_raftlog::limits::BLOCK_BYTES) {
-            problems.push(format!(
-                "log.segment_bytes = {}: must be a multiple of {}",
-                log.segment_bytes,
-                ticketing_raftlog::limits::BLOCK_BYTES
-            ));
-        }
-        log
     }
 }
 

@@ -3,7 +3,7 @@
 use std::fmt::{Display, Write as _};
 use std::ops::RangeInclusive;
 
-use super::{Limits, LogConfig};
+use super::{Limits, LogConfig, RaftConfig};
 use crate::limits;
 use crate::security::token::{ADMIN_TOKEN_VARIABLE, CLIENT_TOKEN_VARIABLE, PEER_TOKEN_VARIABLE};
 
@@ -272,6 +272,48 @@ fn log() -> Section {
                 &limits::SNAPSHOT_LOG_ENTRIES,
                 "Log entries between snapshots. This bounds the replay at startup.",
             ),
+            bounded(
+                "scrub_interval_ms",
+                default.scrub_interval_ms,
+                &limits::SCRUB_INTERVAL_MS,
+                "The pause between background checks of the log and snapshot for damage.",
+            ),
+            bounded(
+                "scrub_bytes_per_second",
+                default.scrub_bytes_per_second,
+                &limits::SCRUB_BYTES_PER_SECOND,
+                "The highest rate at which those checks read the disk.",
+            ),
+        ],
+    }
+}
+
+fn raft() -> Section {
+    let default = RaftConfig::default();
+    Section {
+        table: Some("raft"),
+        description: "Cluster mode only: timeouts. Use the same values on every node.",
+        optional: true,
+        keys: vec![
+            bounded(
+                "election_timeout_ms",
+                default.election_timeout_ms,
+                &limits::ELECTION_TIMEOUT_MS,
+                "A follower starts an election after one to two times this long without hearing \
+                 from the leader.",
+            ),
+            bounded(
+                "heartbeat_interval_ms",
+                default.heartbeat_interval_ms,
+                &limits::HEARTBEAT_INTERVAL_MS,
+                "The time between heartbeats; at most a fifth of the election timeout.",
+            ),
+            bounded(
+                "disk_timeout_ms",
+                default.disk_timeout_ms,
+                &limits::DISK_TIMEOUT_MS,
+                "A leader steps down if a write to its log takes this long.",
+            ),
         ],
     }
 }
@@ -349,7 +391,7 @@ pub fn reference() -> String {
          example",
     );
     line("# if there is none. Unknown settings are rejected.");
-    for section in [top(), tls(), bounds(), log(), peers(), peer_tls()] {
+    for section in [top(), tls(), bounds(), log(), raft(), peers(), peer_tls()] {
         line("");
         for text in wrapped(section.description) {
             line(&format!("# {text}"));
@@ -430,12 +472,12 @@ mod tests {
 
     #[test]
     fn reference_lists_exactly_the_accepted_keys() {
-        for section in [top(), tls(), bounds(), log(), peers(), peer_tls()] {
+        for section in [top(), tls(), bounds(), log(), raft(), peers(), peer_tls()] {
             let table = section.table.unwrap_or_default();
             let mut expected: BTreeSet<String> =
                 section.keys.iter().map(|key| key.name.to_owned()).collect();
             match table {
-                "" => expected.extend(["tls", "limits", "log", "peers"].map(str::to_owned)),
+                "" => expected.extend(["tls", "limits", "log", "raft", "peers"].map(str::to_owned)),
                 "peers" => expected.extend(["tls".to_owned()]),
                 _ => {}
             }
@@ -457,6 +499,7 @@ mod tests {
             whole.log.checked(&mut problems),
             written.log.checked(&mut problems)
         );
+        assert_eq!(whole.raft, written.raft);
         assert_eq!(whole.consensus_core, written.consensus_core);
         assert_eq!(whole.durability as u8, written.durability as u8);
         let mut limits = whole.limits.checked(&mut problems);

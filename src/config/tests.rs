@@ -55,6 +55,47 @@ fn syntax_errors_name_the_line() {
 }
 
 #[test]
+fn validates_timeouts_and_scrubbing() {
+    for (section, name, range, others) in [
+        (
+            "raft",
+            "election_timeout_ms",
+            limits::ELECTION_TIMEOUT_MS,
+            "heartbeat_interval_ms = 10",
+        ),
+        (
+            "raft",
+            "heartbeat_interval_ms",
+            limits::HEARTBEAT_INTERVAL_MS,
+            "election_timeout_ms = 2000",
+        ),
+        ("raft", "disk_timeout_ms", limits::DISK_TIMEOUT_MS, ""),
+        ("log", "scrub_interval_ms", limits::SCRUB_INTERVAL_MS, ""),
+        (
+            "log",
+            "scrub_bytes_per_second",
+            limits::SCRUB_BYTES_PER_SECOND,
+            "",
+        ),
+    ] {
+        let text = |value| format!("{SMALLEST}[{section}]\n{name} = {value}\n{others}");
+        let (start, end) = range.into_inner();
+        assert!(
+            parse(&text(start)).is_ok() && parse(&text(end)).is_ok(),
+            "{name}"
+        );
+        for value in [start - 1, end + 1] {
+            assert!(
+                problems_of(&text(value))
+                    .contains(&format!("{name} = {value}: must be {start} to {end}"))
+            );
+        }
+    }
+    let refused = problems_of(&format!("{SMALLEST}[raft]\nheartbeat_interval_ms = 61"));
+    assert!(refused.contains("at least 5 times"), "{refused}");
+}
+
+#[test]
 fn enforces_limit_ranges() {
     let cases = [
         ("connections", limits::CONNECTIONS),

@@ -230,6 +230,16 @@ pub struct ReplicaCounters {
     pub segments: Counter,
     /// 1 while the disk is too full for a new segment.
     pub log_full: Counter,
+    /// Bytes that the scrubber has verified.
+    pub scrubbed_bytes: Counter,
+    /// Completed passes of the scrubber.
+    pub scrub_passes: Counter,
+    /// Damaged files found.
+    pub storage_errors: Counter,
+    /// 1 until the damaged files have been replaced.
+    pub storage_damaged: Counter,
+    /// 1 if synced writes to the data directory would not survive a power loss.
+    pub storage_volatile: Counter,
     /// Snapshots written.
     pub snapshots: Counter,
     /// Last log index in the newest snapshot.

@@ -367,13 +367,14 @@ impl Replica {
     /// Compacts the log after a local snapshot has been written.
     pub(super) fn compact(&mut self, written: Written) -> Result<(), FatalError> {
         let (meta, log) = (written.meta, self.writer.log_mut());
+        self.scrubber.snapshot_replaced(meta.last());
         let Some(cluster) = &mut self.cluster else {
             log.recycle(&meta);
             return Ok(());
         };
         let needed = self.core.needed_from().map(LogIndex::previous);
         let index = compaction_index(log, meta.index, needed, written.log_for_peers);
-        if let Some(term) = log.term_at(index)
+        if let Some(term) = self.core.term_at(index)
             && index > log.index().base()
         {
             log.recycle(&SnapshotMeta {
@@ -426,6 +427,7 @@ impl Replica {
         cluster.snapshot_sender.add(&reader.meta(), file)?;
         cluster.hashes.forget();
         self.snapshots.forget();
+        self.scrubber.snapshot_replaced(snapshot.last);
         self.dispatcher.reset(snapshot.last);
         self.restore = Restore::new(Some(reader));
         self.step(Input::SnapshotInstalled {

@@ -10,6 +10,7 @@ use ticketing_raftlog::{HardState, HardStateStore, Reserve, Segment, SnapshotRea
 use super::allocator::Allocate;
 use super::log_writer::StateChange;
 use super::restore::Chunk;
+use super::scrubber::{Scrub, Scrubbed};
 use super::snapshot_transfer::{Install, Installed};
 use super::snapshots::{SnapshotOp, SnapshotProgress};
 use crate::disk::restore_reserve;
@@ -97,6 +98,7 @@ impl DiskOp {
                 restore_reserve(&reserve);
                 Done::RestoreReserve
             }
+            Op::Scrub(scrub) => Done::Scrub(Box::new(scrub.run())),
             Op::Peers(op) => Done::Peers(op.run()),
         })
     }
@@ -129,6 +131,7 @@ pub(super) enum Op {
     Restore(SnapshotReader),
     Install(Install),
     RestoreReserve(Reserve),
+    Scrub(Scrub),
     Peers(peers::DiskOp),
 }
 
@@ -152,6 +155,7 @@ pub(super) enum Done {
         result: io::Result<Option<Box<Installed>>>,
     },
     RestoreReserve,
+    Scrub(Box<Scrubbed>),
     Peers(peers::DiskDone),
 }
 

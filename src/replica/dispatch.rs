@@ -7,12 +7,14 @@ use ticketing_raftlog::{Log, LogIndex, RecordKind, RecordRef, Term};
 
 use crate::channels::messages::{Committed, CommittedRecord, FromReplica, Records, Restored};
 use crate::channels::{Sender, owner_of};
+use crate::fatal::{Fatal, FatalError};
 use crate::limits::COMMITTED_RECORDS_PER_MESSAGE;
 use crate::locks::{Command, HeldLockError, KeySet, ProposalOutcome, held_locks, key_hash};
 use crate::metrics::counters::ReplicaCounters;
 
 use super::log_writer::LogWriter;
 use super::outcomes::{Pending, PendingOutcomes};
+use super::scrubber::damage_at;
 use super::tail::Tail;
 
 /// A cursor over the committed log that pauses while a shard's channel is full.
@@ -24,7 +26,7 @@ pub(super) struct Dispatcher {
     // until all of these are sent.
     parked: Vec<Vec<FromReplica>>,
     cursor: LogIndex,
-    dispatched: Option<LogIndex>,
+    dispatched: Option<EntryId>,
     // Per shard, the index of the last entry or snapshot sent to it.
     dispatched_to: Vec<LogIndex>,
     // The index of this leader's no-op, until it is dispatched.
@@ -112,8 +114,8 @@ impl Dispatcher {
         self.parked.iter().any(|messages| !messages.is_empty())
     }
 
-    /// The index of the last entry that was sent to the shards or queued for sending.
-    pub(super) fn dispatched(&self) -> Option<LogIndex> {
+    /// The last entry that was sent to the shards or queued for sending.
+    pub(super) fn dispatched(&self) -> Option<EntryId> {
         self.dispatched
     }
 
@@ -169,7 +171,13 @@ impl Dispatcher {
     ///
     /// This may include entries not yet on the local disk. A majority has them, so clients need not
     /// wait for a slow local write.
-    pub(super) fn run(&mut self, now_us: u64, log: &Log, tail: &Tail, commit: LogIndex) {
+    pub(super) fn run(
+        &mut self,
+        now_us: u64,
+        log: &Log,
+        tail: &Tail,
+        commit: LogIndex,
+    ) -> Result<(), FatalError> {
         // Limit reads from the log file to entries that no pending truncation will remove.
         let in_file = commit.min(tail.stale_from().previous());
         let holds_nothing = tail.is_resetting();
@@ -195,6 +203,9 @@ impl Dispatcher {
             } else if self.cursor <= in_file
                 && let Some(location) = log.locate_at_or_after(self.cursor)
             {
+                if !location.is_intact() {
+                    return Err(Fatal::Corrupt.error(damage_at(&location)));
+                }
                 let segment = || Records::Segment(Arc::clone(&location.segment));
                 let taken = self.dispatch(location.entries(), in_file, segment, now_us);
                 if !taken {
@@ -205,6 +216,7 @@ impl Dispatcher {
                 break;
             }
         }
+        Ok(())
     }
 
     /// Informs the shards which of their proposals were lost, given that the entry at `index`
@@ -266,7 +278,10 @@ impl Dispatcher {
             }
             taken += 1;
             self.cursor = record.index.next();
-            self.dispatched = Some(record.index);
+            self.dispatched = Some(EntryId {
+                term: record.term,
+                index: record.index,
+            });
             match record.kind {
                 RecordKind::Command => {
                     // An undecodable command goes to shard 0, which reports the corruption and

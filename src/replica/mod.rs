@@ -22,6 +22,7 @@ mod proposals;
 mod raft;
 mod read_index;
 mod restore;
+mod scrubber;
 mod shutdown;
 mod snapshot_transfer;
 mod snapshots;
@@ -55,6 +56,8 @@ use log_writer::LogWriter;
 use proposals::ProposalQueue;
 pub use raft::RaftEvent;
 use restore::Restore;
+pub use scrubber::ScrubPolicy;
+use scrubber::Scrubber;
 use shutdown::Shutdown;
 pub use snapshots::SnapshotPolicy;
 use snapshots::Snapshots;
@@ -71,6 +74,8 @@ pub struct Setup {
     pub durability: Durability,
     /// When to take snapshots.
     pub snapshots: SnapshotPolicy,
+    /// How often and how fast to verify the files.
+    pub scrub: ScrubPolicy,
     /// Rings when the replica needs another turn.
     pub doorbell: Arc<Doorbell>,
     /// Proposals and other messages from the shards.
@@ -113,6 +118,7 @@ pub struct Replica {
     allocator: SegmentAllocator,
     dispatcher: Dispatcher,
     snapshots: Snapshots,
+    scrubber: Scrubber,
     restore: Restore,
     shutdown: Shutdown,
     // `None` in single mode.
@@ -164,6 +170,11 @@ impl Replica {
             dispatcher: Dispatcher::new(setup.key_seed, setup.to_shards, first, hash_every),
             snapshots: Snapshots::new(setup.snapshots, setup.snapshot_chunks, shards, &log),
             writer: LogWriter::new(now, log, opened.store, setup.durability, last_index),
+            scrubber: Scrubber::new(
+                now.ms(),
+                setup.scrub,
+                opened.snapshot.as_ref().map(|reader| reader.meta()),
+            ),
             restore: Restore::new(opened.snapshot),
             shutdown: Shutdown::default(),
             cluster,
@@ -208,7 +219,7 @@ impl Replica {
             // Backpressure left messages in the channel, and their wake-up is already consumed.
             self.doorbell.ring();
         }
-        self.dispatch();
+        self.dispatch()?;
         self.manage_storage()?;
         self.maintain_cluster()?;
         self.publish();
@@ -237,6 +248,7 @@ impl Replica {
             self.writer.next_deadline_ms(),
             self.allocator.next_deadline_ms(),
             self.snapshots.next_deadline_ms(now_ms),
+            self.scrubber.next_deadline_ms(now_ms),
             cluster.and_then(Cluster::next_deadline_ms),
             cluster.map(|_| self.core.next_deadline_ms()),
         ];
@@ -304,6 +316,11 @@ impl Replica {
             Done::Restore(chunk) => return self.restore.chunk_read(*chunk, &mut self.dispatcher),
             Done::Install { snapshot, result } => return self.installed(snapshot, result),
             Done::RestoreReserve => None,
+            Done::Scrub(done) => {
+                self.scrubber
+                    .disk_done(now_ms, *done, self.writer.log_mut(), &self.counters);
+                None
+            }
             Done::Peers(done) => {
                 return cluster::of(&mut self.cluster)
                     .peers
@@ -383,7 +400,7 @@ impl Replica {
     }
 
     /// Sends the shards the next part of the snapshot being restored, or else committed entries.
-    fn dispatch(&mut self) {
+    fn dispatch(&mut self) -> Result<(), FatalError> {
         self.dispatcher.unpark();
         if self.writer.is_closed() {
             self.dispatcher.end();
@@ -399,13 +416,21 @@ impl Replica {
                 up_to = up_to.min(log.index().next_index().previous());
             }
             self.dispatcher
-                .run(self.now.us, log, self.writer.tail(), up_to);
+                .run(self.now.us, log, self.writer.tail(), up_to)?;
         }
+        Ok(())
     }
 
-    /// Allocates log segments and takes snapshots.
+    /// Scrubs the files, allocates log segments and takes snapshots.
     fn manage_storage(&mut self) -> Result<(), FatalError> {
         let now_ms = self.now.ms();
+        self.scrubber
+            .turn(now_ms, self.writer.log(), &self.counters, &mut self.actions);
+        // A local snapshot must lie within the log, so an installed one can be rewritten only after
+        // the log has been reset to it.
+        let damaged = self.scrubber.damaged_snapshot();
+        self.snapshots
+            .set_damaged(damaged.filter(|_| !self.writer.tail().is_resetting()));
         let has_replayed = self.cluster.is_some() || self.is_ready();
         let may_snapshot = has_replayed && self.restore.is_done() && self.writer.is_open();
         // The disk reserve is meant for a snapshot. A segment may use it only if no snapshot can

@@ -8,7 +8,7 @@ use ticketing_raftlog::{BatchBuilder, LogIndex, NodeId, RecordKind, Term, bug};
 use super::leadership::leader_slot;
 use super::proposals::Filled;
 use super::tail::{Entries, one};
-use super::{Replica, cluster};
+use super::{Replica, cluster, scrubber};
 use crate::channels::messages::FromReplica;
 use crate::fatal::FatalError;
 use crate::peers;
@@ -281,12 +281,18 @@ impl Replica {
         let (mut payload, mut config) = (Vec::new(), Vec::new());
         match message.body {
             Body::Append { previous, run, .. } => {
-                let (first, count) = (previous.index.next(), run.count.into());
-                if !self
-                    .writer
-                    .read(first, count, |record| record.encode(&mut payload))
-                {
-                    return Ok(());
+                let mut next = previous.index.next();
+                let is_complete = self.writer.read(next, run.count.into(), |record| {
+                    record.encode(&mut payload);
+                    next = record.index.next();
+                });
+                if !is_complete {
+                    return scrubber::check_entry(
+                        next,
+                        self.dispatcher.next(),
+                        self.writer.log_mut(),
+                        &self.counters,
+                    );
                 }
             }
             Body::SnapshotChunk {

@@ -5,7 +5,7 @@ use ticketing_raftlog::raft::{Core, Input, Role};
 
 use super::dispatch::Dispatcher;
 use crate::channels::messages::FromReplica;
-use crate::limits::HEARTBEAT_MS;
+use crate::limits::SHUTDOWN_TRANSFER_RETRY_MS;
 
 #[derive(Debug, Default)]
 pub(super) struct Shutdown {
@@ -73,7 +73,7 @@ impl Shutdown {
                 return Some(Input::TransferForShutdown);
             }
             Transfer::Started if is_leader => {
-                let retry_ms = now_ms + HEARTBEAT_MS;
+                let retry_ms = now_ms + SHUTDOWN_TRANSFER_RETRY_MS;
                 self.transfer = Transfer::Failed { retry_ms };
                 self.drained = 0;
                 dispatcher.broadcast(|| FromReplica::TransferFailed);

@@ -27,12 +27,10 @@ impl SnapshotSender {
     /// Adds the newest snapshot and returns its identifier. Notify Raft only afterward, because it
     /// may send a chunk immediately.
     pub(super) fn add(&mut self, meta: &SnapshotMeta, file: File) -> Result<Snapshot, FatalError> {
-        let last = EntryId {
-            term: meta.term,
-            index: meta.index,
-        };
-        let snapshot =
-            identify(&file, last).map_err(|error| disk_error(&error, "reading a snapshot"))?;
+        let snapshot = identify(&file, meta.last())
+            .map_err(|error| disk_error(&error, "reading a snapshot"))?;
+        // A repair can rewrite a snapshot with the same content.
+        self.files.retain(|(known, _)| *known != snapshot);
         self.files.push((snapshot, file));
         Ok(snapshot)
     }
@@ -41,7 +39,9 @@ impl SnapshotSender {
     pub(super) fn close_unused(&mut self, core: &Core) {
         if let [_, .., (newest, _)] = self.files[..] {
             self.files.retain(|(known, _)| {
-                known.last.index >= newest.last.index || core.sends_snapshot(known)
+                *known == newest
+                    || known.last.index > newest.last.index
+                    || core.sends_snapshot(known)
             });
         }
     }

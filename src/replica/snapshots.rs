@@ -6,7 +6,7 @@
 use std::io;
 
 use ticketing_raftlog::fs::File;
-use ticketing_raftlog::raft::Core;
+use ticketing_raftlog::raft::{Core, EntryId};
 use ticketing_raftlog::{
     Log, LogIndex, Reserve, SnapshotMeta, SnapshotSpec, SnapshotWriter, SnapshotWritten,
 };
@@ -45,6 +45,8 @@ pub(super) struct Snapshots {
     retry_ms: u64,
     // A lagging peer needs a snapshot.
     wanted: bool,
+    // The newest snapshot's last entry, if that snapshot must be written again.
+    damaged: Option<EntryId>,
     state: State,
 }
 
@@ -120,6 +122,7 @@ impl Snapshots {
             space: Space::Available,
             retry_ms: 0,
             wanted: false,
+            damaged: None,
             state: State::Idle,
         }
     }
@@ -148,6 +151,10 @@ impl Snapshots {
     /// Requests a snapshot for a lagging peer.
     pub(super) fn want(&mut self) {
         self.wanted = true;
+    }
+
+    pub(super) fn set_damaged(&mut self, last: Option<EntryId>) {
+        self.damaged = last;
     }
 
     /// Cancels the local snapshot in progress, because a snapshot from the leader was installed.
@@ -183,7 +190,9 @@ impl Snapshots {
 
     /// Whether a snapshot is due but has not started.
     pub(super) fn is_waiting(&self, now_ms: u64, log: &Log) -> bool {
-        matches!(self.state, State::Idle) && now_ms >= self.retry_ms && self.is_due(log)
+        matches!(self.state, State::Idle)
+            && now_ms >= self.retry_ms
+            && (self.is_due(log) || log.repair_index().is_some())
     }
 
     /// Starts or continues taking a snapshot. It covers only entries that are already on disk.
@@ -225,13 +234,15 @@ impl Snapshots {
             }
         }
         if self.is_waiting(now_ms, log)
-            && let Some(index) = dispatcher.dispatched()
-            && index <= core.persisted()
-            && index > log.index().base()
-            && let Some(config) = core.config_at(index)
+            && let Some(last @ EntryId { index, .. }) = dispatcher.dispatched().or(self.damaged)
+&& index <= core.persisted()
+&& (index > log.index().base() || self.damaged.is_some())
+// A snapshot below the repair index would free no damaged segment.
+&& (self.is_due(log) || log.repair_index() <= Some(index))
+&& let Some(config) = core.config_at(index)
         {
             dispatcher.broadcast(|| FromReplica::Snapshot { index });
-            self.begin(log.snapshot_spec(index, config), actions);
+            self.begin(log.snapshot_spec_at(last, config), actions);
         }
         Ok(())
     }
@@ -285,12 +296,13 @@ impl Snapshots {
     }
 
     fn is_due(&self, log: &Log) -> bool {
-        self.log_entries > 0
-            && (self.log_bytes >= self.policy.log_bytes
-                || self.log_entries >= self.policy.log_entries
-                || log.segment_files() >= SNAPSHOT_SEGMENT_FILES
-                || self.wanted
-                || self.is_disk_full() && log.could_recycle())
+        self.damaged.is_some()
+            || self.log_entries > 0
+                && (self.log_bytes >= self.policy.log_bytes
+                    || self.log_entries >= self.policy.log_entries
+                    || log.segment_files() >= SNAPSHOT_SEGMENT_FILES
+                    || self.wanted
+                    || self.is_disk_full() && log.could_recycle())
     }
 
     fn begin(&mut self, spec: SnapshotSpec, actions: &mut Actions) {
@@ -342,7 +354,7 @@ impl SnapshotOp {
 ///
 /// For each reachable peer, `needed` gives the index after which that peer still needs entries.
 /// Peers more than `max_bytes` behind are ignored, so that a stuck peer cannot fill this node's
-/// disk.
+/// disk. Damaged segments are not kept for peers.
 pub(super) fn compaction_index(
     log: &Log,
     index: LogIndex,
@@ -351,6 +363,7 @@ pub(super) fn compaction_index(
 ) -> LogIndex {
     needed
         .filter(|needed| log.bytes_after(*needed) <= max_bytes)
+        .map(|needed| needed.max(log.repair_index().unwrap_or(needed)))
         .fold(index, LogIndex::min)
 }
 

@@ -344,7 +344,7 @@ impl Tail {
     }
 
     /// Calls `each` for `count` entries starting at `first`, from memory or the file. Returns
-    /// `false` if any is missing.
+    /// `false` if any is missing or damaged.
     pub(super) fn read(
         &self,
         log: &Log,
@@ -366,6 +366,7 @@ impl Tail {
                 }
             } else if next < stale_from
                 && let Some(location) = log.locate(next)
+                && location.is_intact()
             {
                 for (_, record) in location.entries() {
                     let is_next = record.index == next && next < end && next < stale_from;

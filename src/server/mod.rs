@@ -27,6 +27,7 @@ pub mod replica_driver;
 mod secrets;
 mod shard_driver;
 mod signals;
+mod storage;
 mod watchdog;
 mod wiring;
 

@@ -7,7 +7,6 @@ use std::time::Duration;
 use ticketing_protocol::handshake::{Mode, cluster_fingerprint};
 use ticketing_raftlog::Opened;
 use ticketing_raftlog::peers::ProcessId;
-use ticketing_raftlog::raft::Timing;
 
 use crate::admin::{AuditLog, Channels, CommandHandler, NodeView, Shards};
 use crate::channels::flags::NodeFlags;
@@ -16,15 +15,14 @@ use crate::channels::{Doorbell, Receiver, Sender, channel};
 use crate::config::Config;
 use crate::fatal::Fatal;
 use crate::limits::{
-    COMMITTED_MESSAGES_WAITING, DISK_HUNG_MS, ELECTION_MS, HEARTBEAT_MS, PROPOSAL_MESSAGES,
-    RESUME_GRACE_MS_DEFAULT, RESUME_GRACE_MS_SINGLE, SHARD_CHANNEL_MESSAGES,
-    SNAPSHOT_CHUNKS_WAITING, STATE_HASH_EVERY,
+    COMMITTED_MESSAGES_WAITING, PROPOSAL_MESSAGES, RESUME_GRACE_MS_DEFAULT, RESUME_GRACE_MS_SINGLE,
+    SHARD_CHANNEL_MESSAGES, SNAPSHOT_CHUNKS_WAITING, STATE_HASH_EVERY,
 };
 use crate::locks::TableLimits;
 use crate::metrics::cluster_view::ClusterView;
 use crate::metrics::counters::{ReplicaCounters, ShardCounters};
 use crate::peers;
-use crate::replica::{self, ClusterSetup, SnapshotPolicy};
+use crate::replica::{self, ClusterSetup, ScrubPolicy, SnapshotPolicy};
 use crate::runtime::{self, Clock, Executor};
 use crate::security::handshake::HandshakeConfig;
 use crate::server::preflight;
@@ -172,6 +170,10 @@ impl Wiring {
 
         let start = Start::of(&recovered.opened.recovery);
         let mut probes = Vec::new();
+        let is_volatile = super::storage::warn_if_volatile(&config.data_dir);
+        self.replica_counters
+            .storage_volatile
+            .set(is_volatile.into());
         let consensus = replica::Setup {
             opened: recovered.opened,
             key_seed: self.key_seed,
@@ -182,6 +184,10 @@ impl Wiring {
             snapshots: SnapshotPolicy {
                 log_bytes: config.log.snapshot_log_bytes,
                 log_entries: config.log.snapshot_log_entries,
+            },
+            scrub: ScrubPolicy {
+                interval_ms: config.log.scrub_interval_ms,
+                bytes_per_second: config.log.scrub_bytes_per_second,
             },
             snapshot_chunks: self.snapshot_chunks,
             to_shards: self.commits,
@@ -274,11 +280,7 @@ impl Wiring {
             file: member.peers,
             configs: member.configs,
             seed: secret_seed(),
-            timing: Timing {
-                election_ms: ELECTION_MS,
-                heartbeat_ms: HEARTBEAT_MS,
-                disk_hung_ms: DISK_HUNG_MS,
-            },
+            timing: config.raft.timing(),
             view: Arc::clone(&self.cluster_view),
         })
     }

@@ -12,3 +12,4 @@ mod sandbox;
 mod security;
 mod shutdown;
 mod startup;
+mod timeouts;

@@ -12,6 +12,7 @@ mod os;
 
 use std::fmt::Debug;
 use std::io;
+use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
@@ -19,6 +20,7 @@ pub(crate) use mapping::Mapping;
 pub use memory::{MemFs, PowerLossReport};
 
 use crate::bug;
+use crate::limits::BLOCK_BYTES;
 
 /// Whether the error means that the disk is full or the user's quota is exhausted.
 #[must_use]
@@ -178,6 +180,28 @@ impl Fs {
         self.0.open(path, Access::Create)
     }
 
+    /// Reads whole blocks with direct I/O, if the file system supports it. The page cache could
+    /// hide damage on the disk.
+    pub(crate) fn read_uncached(&self, path: &Path, range: Range<usize>) -> io::Result<Vec<u8>> {
+        let file = self.open(path)?;
+        if let Some(file) = file.as_os() {
+            let _ = rustix::fs::fcntl_setfl(file, rustix::fs::OFlags::DIRECT);
+        }
+        let mut buffer = vec![0; range.len() + BLOCK_BYTES];
+        let padding = buffer.as_ptr().align_offset(BLOCK_BYTES);
+        buffer.truncate(padding + range.len());
+        let (bytes, offset) = (&mut buffer[padding..], range.start as u64);
+        match file.read_exact_at(bytes, offset) {
+            // The device needs a larger alignment for direct I/O.
+            Err(error) if error.kind() == io::ErrorKind::InvalidInput => {
+                self.open(path)?.read_exact_at(bytes, offset)?
+            }
+            result => result?,
+        }
+        buffer.drain(..padding);
+        Ok(buffer)
+    }
+
     pub(crate) fn stat(&self, path: &Path) -> io::Result<Stat> {
         self.0.stat(path)
     }
@@ -226,6 +250,13 @@ impl File {
         bytes.resize(size, 0);
         self.read_exact_at(&mut bytes, 0)?;
         Ok(bytes)
+    }
+
+    /// Advises the kernel to evict the file from the page cache. Mapped pages stay.
+    pub(crate) fn drop_cache(&self) {
+        if let Some(file) = self.as_os() {
+            let _ = rustix::fs::fadvise(file, 0, None, rustix::fs::Advice::DontNeed);
+        }
     }
 
     pub(crate) fn truncate(&self, size: u64) -> io::Result<()> {

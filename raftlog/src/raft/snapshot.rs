@@ -155,10 +155,9 @@ impl Core {
         if sending.snapshot != snapshot || next_offset > snapshot.bytes {
             return;
         }
-        let is_older = |newest: Snapshot| newest.last.index > snapshot.last.index;
-        if next_offset == 0 && self.snapshot.is_some_and(is_older) {
-            // Send the newest snapshot instead, because the log entries that follow the older
-            // snapshot may have been compacted away.
+        if next_offset == 0 && self.snapshot.is_some_and(|newest| newest != snapshot) {
+            // Send the newest snapshot instead. The older one may be damaged, or the log entries
+            // that follow it may have been compacted away.
             self.begin_snapshot(pos, outputs);
             return;
         }

@@ -10,7 +10,7 @@ use crate::snapshot::SnapshotMeta;
 use crate::types::{ClusterId, Position, SegmentId, Term};
 use crate::wal::batch::{BatchSummary, Control};
 use crate::wal::index::BatchIndex;
-use crate::wal::parse::{BatchRef, Block, claimed_position, inspect, trailer_of};
+use crate::wal::parse::{BatchRef, Block, claimed_position, inspect, is_zero, trailer_of};
 
 /// A segment's bytes, header block included.
 #[derive(Debug, Clone, Copy)]
@@ -435,8 +435,3 @@ impl Scan {
 }
 
 const COMPLETE_BUT_CORRUPT: &str = "a completely written batch is corrupt";
-
-fn is_zero(block: &[u8]) -> bool {
-    // Deliberately no early exit: this form vectorizes, and most blocks are all zero anyway.
-    block.iter().fold(0, |all, byte| all | byte) == 0
-}

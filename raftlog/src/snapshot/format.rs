@@ -4,7 +4,7 @@ use bytemuck::{Pod, Zeroable};
 
 use crate::format::{BlockFault, SNAPSHOT, open_block, read, seal_block};
 use crate::limits::{BLOCK_BYTES, CONFIG_BYTES, MAX_SNAPSHOT_CHUNK_BYTES};
-use crate::raft::{Config, ConfigEntry};
+use crate::raft::{Config, ConfigEntry, EntryId};
 use crate::types::{ClusterId, LogIndex, Position, Term};
 
 /// The magic number of the snapshot trailer.
@@ -93,6 +93,17 @@ pub struct SnapshotMeta {
     pub term: Term,
     /// The log's synced position when the snapshot was started; zero for a received snapshot.
     pub position: Position,
+}
+
+impl SnapshotMeta {
+    /// The last entry that the snapshot covers.
+    #[must_use]
+    pub fn last(self) -> EntryId {
+        EntryId {
+            term: self.term,
+            index: self.index,
+        }
+    }
 }
 
 /// An error decoding a snapshot.

@@ -17,7 +17,7 @@ pub use format::{
     padded_chunk_bytes,
 };
 pub use install::InstallSpec;
-pub use reader::SnapshotReader;
+pub use reader::{SnapshotReader, SnapshotScrub};
 pub use reserve::Reserve;
 pub use writer::{SnapshotSpec, SnapshotWriter, SnapshotWritten};
 

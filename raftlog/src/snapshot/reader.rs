@@ -2,7 +2,7 @@
 
 use std::path::{Path, PathBuf};
 
-use super::files::path_of;
+use super::files::{list, path_of};
 use super::format::{Decoder, Fault, SnapshotMeta};
 use crate::error::OpenError;
 use crate::fs::{File, Fs};
@@ -45,10 +45,22 @@ impl SnapshotReader {
         cluster_id: ClusterId,
         index: LogIndex,
     ) -> Result<Self, OpenError> {
-        let path = path.to_path_buf();
         let file = fs
-            .open(&path)
-            .map_err(|e| OpenError::io(&path, "open the snapshot", e))?;
+            .open(path)
+            .map_err(|e| OpenError::io(path, "open the snapshot", e))?;
+        let mut reader = Self::read_header(file, path.into(), cluster_id, index)?;
+        while reader.next_chunk(&mut Vec::new())?.is_some() {}
+        reader.items = reader.decoder.items();
+        reader.rewind()?;
+        Ok(reader)
+    }
+
+    fn read_header(
+        file: File,
+        path: PathBuf,
+        cluster_id: ClusterId,
+        index: LogIndex,
+    ) -> Result<Self, OpenError> {
         let file_bytes = file
             .size()
             .map_err(|e| OpenError::io(&path, "stat the snapshot", e))?;
@@ -57,7 +69,7 @@ impl SnapshotReader {
             let reason = "the snapshot index does not match the file name";
             return Err(OpenError::corrupt(&path, 32, reason));
         }
-        let mut reader = Self {
+        Ok(Self {
             path,
             cluster_id,
             file,
@@ -66,11 +78,7 @@ impl SnapshotReader {
             decoder,
             buffer: Vec::new(),
             items: 0,
-        };
-        while reader.next_chunk(&mut Vec::new())?.is_some() {}
-        reader.items = reader.decoder.items();
-        reader.rewind()?;
-        Ok(reader)
+        })
     }
 
     /// The log position that the snapshot covers.
@@ -129,6 +137,51 @@ impl SnapshotReader {
         self.offset = BLOCK_BYTES as u64;
         self.decoder = begin(&self.path, &self.file, self.file_bytes, self.cluster_id)?;
         Ok(())
+    }
+}
+
+/// Verifies the newest snapshot file in steps.
+#[derive(Debug)]
+pub struct SnapshotScrub {
+    pub(crate) fs: Fs,
+    pub(crate) dir: PathBuf,
+    pub(crate) cluster_id: ClusterId,
+    pub(crate) index: LogIndex,
+    pub(crate) reader: Option<Box<SnapshotReader>>,
+}
+
+impl SnapshotScrub {
+    /// Reads about `bytes` from the disk and verifies them. Returns how many were verified, or 0 at
+    /// the end of the file. Blocks.
+    ///
+    /// # Errors
+    /// The file is damaged, unreadable or missing.
+    pub fn step(&mut self, bytes: usize) -> Result<usize, OpenError> {
+        let Some(reader) = &mut self.reader else {
+            self.reader = Some(Box::new(self.open()?));
+            return Ok(BLOCK_BYTES);
+        };
+        let (start, mut body) = (reader.offset, Vec::new());
+        while reader.offset - start < bytes as u64 && reader.next_chunk(&mut body)?.is_some() {}
+        Ok((reader.offset - start) as usize)
+    }
+
+    fn open(&mut self) -> Result<SnapshotReader, OpenError> {
+        loop {
+            let path = path_of(&self.dir, self.index);
+            let failed = |error| OpenError::io(&path, "open the snapshot", error);
+            match self.fs.open(&path) {
+                Ok(file) => {
+                    file.drop_cache();
+                    return SnapshotReader::read_header(file, path, self.cluster_id, self.index);
+                }
+                // A newer snapshot may just have replaced the file.
+                Err(error) => match list(&self.fs, &self.dir).map_err(failed)?.pop() {
+                    Some(newest) if newest > self.index => self.index = newest,
+                    _ => return Err(failed(error)),
+                },
+            }
+        }
     }
 }
 

@@ -4,13 +4,15 @@ use std::collections::VecDeque;
 use std::path::PathBuf;
 use std::sync::Arc;
 
+use crate::bug;
 use crate::fs::Fs;
+use crate::limits::SEGMENT_HEADER_BYTES;
 use crate::types::{ClusterId, LogIndex, Position, SegmentId, Term};
 use crate::wal::batch::{BatchBuilder, BatchSummary, Control};
 use crate::wal::index::{BatchIndex, Span};
 use crate::wal::parse::RecordRef;
 use crate::wal::planner::{Planner, SegmentInfo};
-use crate::wal::segment::Segment;
+use crate::wal::segment::{Segment, SegmentLayout};
 
 /// No segment has space for the batch. Create another ([`Log::wants_spare`]) and retry.
 #[derive(Debug)]
@@ -57,6 +59,13 @@ pub struct Location {
 }
 
 impl Location {
+    /// Verifies the batch's checksum. The other methods do not, although the mapping may have been
+    /// read from the disk long after recovery.
+    #[must_use]
+    pub fn is_intact(&self) -> bool {
+        self.segment.has_intact_batch(self.batch_offset) || bug::injected("ReadsUnverified")
+    }
+
     /// The entry at `index` and its offset in the segment's file; `None` outside the batch.
     #[must_use]
     pub fn entry(&self, index: LogIndex) -> Option<(u32, RecordRef<'_>)> {
@@ -106,7 +115,7 @@ pub struct Log {
     pub(super) spare_requested: bool,
     pub(super) next_id: SegmentId,
     // Compacted segments kept for reuse, oldest first. Even older ones are in `surplus`.
-    pub(super) retired: VecDeque<Retired>,
+    pub(super) retired: VecDeque<SegmentLayout>,
     pub(super) retired_max: usize,
     // Compacted segments to delete before the next segment is created, oldest first.
     pub(super) surplus: Vec<SegmentId>,
@@ -116,13 +125,8 @@ pub struct Log {
     pub(super) index: BatchIndex,
     // The last index of the newest durable snapshot, if any.
     pub(super) covered: Option<LogIndex>,
-}
-
-/// A log segment that a snapshot has made obsolete. Its file is no longer memory-mapped.
-#[derive(Debug, Clone, Copy)]
-pub(super) struct Retired {
-    pub(super) segment_id: SegmentId,
-    pub(super) segment_bytes: u32,
+    // The newest segment in which damage was found, or 0.
+    pub(super) damaged: SegmentId,
 }
 
 /// The recovered state from which a [`Log`] is built.
@@ -144,6 +148,10 @@ pub(crate) struct Parts {
 impl Log {
     pub(crate) fn new(parts: Parts) -> Self {
         assert!(!parts.segments.is_empty(), "the log has no active segment");
+        let first = SEGMENT_HEADER_BYTES as u32;
+        for segment in parts.segments.iter().filter(|s| s.written_bytes() > first) {
+            segment.set_first_index(LogIndex(segment.batch(first).header().first_index));
+        }
         Self {
             fs: parts.fs,
             dir: parts.dir,
@@ -161,6 +169,7 @@ impl Log {
             planner: parts.planner,
             index: parts.index,
             covered: None,
+            damaged: SegmentId(0),
         }
     }
 
@@ -246,6 +255,7 @@ impl Log {
     /// If batches are reported out of order.
     pub fn written(&mut self, write: &PendingWrite) {
         self.planner.written(&write.summary);
+        write.segment.set_first_index(write.first_index);
         write.segment.set_written(write.position_end.offset());
         if let Err(reason) = self.index.apply(&write.summary) {
             panic!(
@@ -269,10 +279,11 @@ impl Log {
 
     /// Whether the log is fully synced, but no batch header on disk records that yet. If so, an
     /// idle writer should append an empty batch to record the synced position. Recovery uses that
-    /// position to tell corruption from a torn write.
+    /// position to tell corruption from a torn write. An empty batch also moves an idle log out
+    /// of a damaged segment.
     #[must_use]
     pub fn needs_mark(&self) -> bool {
-        self.planner.needs_mark()
+        self.planner.needs_mark() || self.leaves_segment()
     }
 
     /// Whether a preallocated segment is ready for when the active one fills up.
@@ -362,6 +373,9 @@ impl Log {
 
     fn seal(&mut self, batch: BatchBuilder, clean: bool) -> Result<PendingWrite, NeedSegment> {
         let spare = self.spares.front().map(segment_info);
+        if self.leaves_segment() {
+            self.planner.close_segment();
+        }
         let planned = self
             .planner
             .plan(batch, spare, clean)

@@ -7,4 +7,5 @@ pub(crate) mod log;
 pub(crate) mod parse;
 pub(crate) mod planner;
 mod recycling;
+pub(crate) mod scrub;
 pub(crate) mod segment;

@@ -287,3 +287,8 @@ pub(crate) fn trailer_of(block: &[u8]) -> Position {
     let raw = read::<u64>(&block[BLOCK_BYTES - TRAILER_BYTES..]).unwrap_or(0);
     Position::from_u64(!raw)
 }
+
+pub(crate) fn is_zero(block: &[u8]) -> bool {
+    // Deliberately no early exit: this form vectorizes, and most blocks are all zero anyway.
+    block.iter().fold(0, |all, byte| all | byte) == 0
+}

@@ -296,6 +296,16 @@ impl Planner {
         self.next_index
     }
 
+    /// Gives up the active segment's free space, so that the next batch starts a new segment.
+    pub(super) fn close_segment(&mut self) {
+        self.offset = self.active.segment_bytes;
+    }
+
+    /// The end position of the last planned batch.
+    pub(super) fn planned_end(&self) -> Position {
+        Position::new(self.active.segment_id, self.offset)
+    }
+
     /// The end position of the written data.
     #[must_use]
     pub fn written_end(&self) -> Position {

@@ -2,10 +2,13 @@
 
 use std::sync::Arc;
 
-use super::log::{Log, Retired};
+use super::log::Log;
+
 use crate::limits::{MAX_SEGMENTS, SEGMENT_HEADER_BYTES};
-use crate::raft::ConfigEntry;
-use crate::snapshot::{InstallSpec, Reserve, SnapshotMeta, SnapshotSpec, path_of, received_path};
+use crate::raft::{ConfigEntry, EntryId};
+use crate::snapshot::{
+    InstallSpec, Reserve, SnapshotMeta, SnapshotScrub, SnapshotSpec, path_of, received_path,
+};
 use crate::types::{LogIndex, SegmentId};
 use crate::wal::segment::{Segment, SegmentSpec};
 
@@ -18,7 +21,9 @@ impl Log {
     /// [`crate::limits::MAX_SEGMENTS`].
     pub fn wants_spare(&mut self) -> Option<SegmentSpec> {
         self.retire();
-        if self.has_spare() || self.spare_requested {
+        // Damaged files are deleted as part of creating a segment, which replaces one of them.
+        let can_delete = self.is_damaged() && self.segments[0].segment_id() > self.damaged;
+        if self.has_spare() && !can_delete || self.spare_requested {
             return None;
         }
         self.next_spare()
@@ -44,10 +49,9 @@ impl Log {
 
     fn next_spare(&mut self) -> Option<SegmentSpec> {
         while self.retired.len() > self.retired_max
-            || self
-                .retired
-                .front()
-                .is_some_and(|oldest| oldest.segment_bytes != self.segment_bytes)
+            || self.retired.front().is_some_and(|oldest| {
+                oldest.segment_bytes != self.segment_bytes || oldest.segment_id <= self.damaged
+            })
         {
             let oldest = self.retired.pop_front().map(|oldest| oldest.segment_id);
             self.surplus.extend(oldest);
@@ -104,6 +108,13 @@ impl Log {
         let Some(term) = self.term_at(index) else {
             panic!("no log entry at snapshot index {index}");
         };
+        self.snapshot_spec_at(EntryId { term, index }, config)
+    }
+
+    /// Like [`Log::snapshot_spec`], but does not read the entry, which may be damaged.
+    #[must_use]
+    pub fn snapshot_spec_at(&self, last: EntryId, config: ConfigEntry) -> SnapshotSpec {
+        let EntryId { term, index } = last;
         SnapshotSpec {
             fs: self.fs.clone(),
             dir: self.snapshot_dir.clone(),
@@ -114,6 +125,18 @@ impl Log {
                 position: self.planner.synced_end(),
             },
             config,
+        }
+    }
+
+    /// Starts to verify the newest snapshot, whose index is at least `index`.
+    #[must_use]
+    pub fn scrub_snapshot(&self, index: LogIndex) -> SnapshotScrub {
+        SnapshotScrub {
+            fs: self.fs.clone(),
+            dir: self.snapshot_dir.clone(),
+            cluster_id: self.cluster_id,
+            index,
+            reader: None,
         }
     }
 
@@ -211,17 +234,12 @@ impl Log {
         };
         let needed_from = covered.min(self.index.base()).next();
         while let (Some(oldest), Some(next)) = (self.segments.front(), self.segments.get(1)) {
-            let first = SEGMENT_HEADER_BYTES as u32;
-            if next.written_bytes() <= first
-                || next.batch(first).header().first_index > needed_from.0
+            if next.first_index().is_none_or(|first| first > needed_from)
                 || Arc::strong_count(oldest) > 1
             {
                 return;
             }
-            let retired = Retired {
-                segment_id: oldest.segment_id(),
-                segment_bytes: oldest.segment_bytes(),
-            };
+            let retired = oldest.layout();
             // Dropping the segment unmaps its file, which must happen before the file is reused.
             self.segments.pop_front();
             self.retired.push_back(retired);

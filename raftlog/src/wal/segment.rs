@@ -7,17 +7,18 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
 use crate::error::OpenError;
-use crate::format::{SEGMENT, SegmentHeader, open_block, seal_block};
+use crate::format::{SEGMENT, SegmentHeader, crc_seed, open_block, seal_block};
 use crate::fs::{File, Fs, Lock, Mapping};
 use crate::limits::{
     AWAIT_WRITES_INTERVAL, BLOCK_BYTES, MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES,
 };
-use crate::types::{ClusterId, Position, SegmentId};
-use crate::wal::parse::{BatchRef, RecordRef};
+use crate::types::{ClusterId, LogIndex, Position, SegmentId};
+use crate::wal::parse::{BatchRef, Block, RecordRef, inspect};
 
 /// Parameters for [`Segment::create`].
 #[derive(Debug, Clone)]
@@ -49,6 +50,17 @@ pub struct Segment {
     map: Mapping,
     // Bytes below this offset are immutable until the segment is recycled.
     written: AtomicU32,
+    first_index: OnceLock<LogIndex>,
+    crc_seed: u32,
+}
+
+/// Describes a segment file without keeping it open.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct SegmentLayout {
+    pub segment_id: SegmentId,
+    pub segment_bytes: u32,
+    pub written_bytes: u32,
+    pub is_zero_filled: bool,
 }
 
 // `Segment` must be `Send + Sync`, because shards on other cores read records from it.
@@ -206,6 +218,33 @@ impl Segment {
         self.written.store(bytes, Ordering::Release);
     }
 
+    /// The index at which the first batch starts; `None` until that batch is written.
+    pub(super) fn first_index(&self) -> Option<LogIndex> {
+        self.first_index.get().copied()
+    }
+
+    /// Has no effect after the first call.
+    pub(super) fn set_first_index(&self, index: LogIndex) {
+        self.first_index.get_or_init(|| index);
+    }
+
+    pub(super) fn has_intact_batch(&self, offset: u32) -> bool {
+        let (bytes, position) = (
+            &self.readable()[offset as usize..],
+            Position::new(self.segment_id, offset),
+        );
+        matches!(inspect(bytes, position, self.crc_seed), Block::Batch(_))
+    }
+
+    pub(super) fn layout(&self) -> SegmentLayout {
+        SegmentLayout {
+            segment_id: self.segment_id,
+            segment_bytes: self.segment_bytes,
+            written_bytes: self.written_bytes(),
+            is_zero_filled: self.recycled_from == SegmentId(0),
+        }
+    }
+
     fn readable(&self) -> &[u8] {
         self.map.prefix(self.written_bytes() as usize)
     }
@@ -260,6 +299,8 @@ impl Segment {
             file,
             map,
             written: AtomicU32::new(written),
+            first_index: OnceLock::new(),
+            crc_seed: crc_seed(ClusterId(header.cluster_id), SegmentId(header.segment_id)),
         })
     }
 }
@@ -353,7 +394,7 @@ pub(crate) fn read_header(
     validate_header(&block, size, path, cluster_id, segment_id)
 }
 
-fn validate_header(
+pub(super) fn validate_header(
     block: &[u8],
     size: u64,
     path: &Path,

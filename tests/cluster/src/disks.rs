@@ -65,6 +65,23 @@ impl Disk {
         Ok(Self { mount })
     }
 
+    pub fn remount(&self, option: &str) -> Result<(), String> {
+        stdout_of(
+            Command::new("mount")
+                .arg(format!("-oremount,{option}"))
+                .arg(&self.mount),
+        )
+        .map(drop)
+    }
+
+    /// Overwrites the start of the first segment's header.
+    pub fn damage_log(&self) -> Result<(), String> {
+        let path = self.mount.join("data/log/00000001.seg");
+        let file = std::fs::File::options().write(true).open(&path);
+        file.and_then(|mut file| std::io::Write::write_all(&mut file, b"?"))
+            .map_err(|error| format!("{}: {error}", path.display()))
+    }
+
     /// Moves a data directory onto this disk and returns its new path.
     fn move_here(&self, data: &Path) -> Result<PathBuf, String> {
         let target = self.mount.join("data");

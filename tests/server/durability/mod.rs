@@ -2,4 +2,5 @@
 
 mod crash;
 mod full_disk;
+mod scrub;
 mod snapshots;

@@ -217,7 +217,11 @@ fn public_address_requires_a_16_byte_token() {
         stderr.contains("WARN") && stderr.contains("not encrypted")
     });
     let loopback = Server::start(Options::shards(1));
-    assert!(!loopback.stderr().contains("WARN"), "{}", loopback.stderr());
+    assert!(
+        !loopback.stderr().contains("not encrypted"),
+        "{}",
+        loopback.stderr()
+    );
 }
 
 #[test]

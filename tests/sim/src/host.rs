@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use ticketing::channels::flags::NodeFlags;
@@ -19,7 +19,7 @@ use ticketing::security::token::{Token, Tokens};
 use ticketing::shard::{self, Shard};
 use ticketing_raftlog::fs::MemFs;
 use ticketing_raftlog::peers::{Incarnation, ProcessId};
-use ticketing_raftlog::raft::{Config, ConfigEntry, Timing};
+use ticketing_raftlog::raft::{Config, ConfigEntry};
 use ticketing_raftlog::{
     BootId, ClusterId, DataDir, Genesis, HardState, LogIndex, NewMember, NodeId, OpenOptions,
 };
@@ -197,6 +197,16 @@ impl Host {
         }
     }
 
+    /// The segment and snapshot files.
+    pub fn files(&self) -> Vec<PathBuf> {
+        let lists =
+            ["log", "snapshots"].map(|dir| self.disk.fs().list(&Path::new(DATA_DIR).join(dir)));
+        let paths = lists.into_iter().flatten().flatten();
+        paths
+            .filter(|path| path.extension().is_some_and(|e| e == "seg" || e == "snap"))
+            .collect()
+    }
+
     /// Recovers the data directory and starts a process with a random number of shards. Returns the
     /// recovered term and vote.
     pub fn start(
@@ -247,7 +257,7 @@ impl Host {
                 file: member.peers,
                 configs: member.configs,
                 seed: rng.draw(),
-                timing: Timing::default(),
+                timing: plan.timing,
                 state_hash_every: HASH_EVERY,
                 view: Arc::clone(&view),
             };
@@ -270,8 +280,8 @@ impl Host {
                 unix_ms: || 0,
                 key_seed,
                 is_cluster: cluster.is_some(),
-                // Small enough for simulated workloads to reach.
                 start: shard::Start::of(&opened.recovery),
+                // Small enough for simulated workloads to reach.
                 table: TableLimits {
                     waiters_per_key: 40,
                     waiters_total: 120,
@@ -298,6 +308,7 @@ impl Host {
             key_seed,
             durability: plan.durability,
             snapshots: plan.snapshots,
+            scrub: plan.scrub,
             doorbell: Arc::clone(doorbell),
             from_shards: proposals,
             snapshot_chunks,

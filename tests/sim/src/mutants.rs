@@ -84,4 +84,8 @@ pub const MUTANTS: &[Mutant] = &[
     ("TruncatesWithoutRecord", Focus::Crashes),
     // Recovery accepts stale batches in a recycled segment.
     ("AcceptsStaleBytes", Focus::Crashes),
+    // A damaged segment is left in place, so the node cannot restart.
+    ("IgnoresDamage", Focus::BitRot),
+    // Entries are read from the disk without checking their checksum, so damage spreads to peers.
+    ("ReadsUnverified", Focus::BitRot),
 ];

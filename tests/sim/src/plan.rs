@@ -1,11 +1,13 @@
 //! The parameters of a run, drawn from its seed: cluster size, workload, latencies and faults.
 
 use clap::ValueEnum;
-use ticketing::replica::SnapshotPolicy;
+use ticketing::config::RaftConfig;
+use ticketing::replica::{ScrubPolicy, SnapshotPolicy};
 use ticketing::shard::ShardLimits;
 use ticketing_client::sans_io::Recovery;
 use ticketing_raftlog::Durability;
 use ticketing_raftlog::limits::MIN_SEGMENT_BYTES;
+use ticketing_raftlog::raft::Timing;
 
 use crate::world::events::Us;
 use crate::world::network::NetworkProfile;
@@ -27,6 +29,8 @@ pub enum Focus {
     /// The seed decides. About half of the seeds choose one of the other values.
     #[default]
     Any,
+    /// Bits that flip in the files of running nodes, some of which have peers to catch up.
+    BitRot,
     /// Power loss, I/O errors and corruption.
     Crashes,
     /// One node fails at a time. No grant may then block its key without a client that holds it.
@@ -60,6 +64,8 @@ pub enum Fault {
     Blackout,
     /// A bit of acknowledged data flips on disk, and the process restarts.
     BitFlip,
+    /// A bit flips anywhere in the log or snapshot of a node that keeps running.
+    BitRot,
     /// A process pauses, as if by SIGSTOP.
     Freeze,
     PartitionOneWay,
@@ -101,11 +107,12 @@ pub enum Fault {
 }
 
 /// Each fault, with the per-mille probability that a run enables it.
-const ALL: [(Fault, u32); 26] = [
+const ALL: [(Fault, u32); 27] = [
     (Fault::Kill, 600),
     (Fault::PowerLoss, 500),
     (Fault::Blackout, 150),
     (Fault::BitFlip, 80),
+    (Fault::BitRot, 150),
     (Fault::Freeze, 400),
     (Fault::PartitionOneWay, 400),
     (Fault::PartitionBothWays, 400),
@@ -150,6 +157,8 @@ pub struct Plan {
     pub durability: Durability,
     pub segment_bytes: u32,
     pub snapshots: SnapshotPolicy,
+    pub scrub: ScrubPolicy,
+    pub timing: Timing,
     pub faults: Vec<Fault>,
     /// Mean time between faults.
     pub fault_interval_us: Us,
@@ -193,6 +202,20 @@ impl Plan {
         if plan.durability == Durability::Memory {
             // This mode does not promise to keep locks through the loss of the page cache.
             excluded.extend([Fault::PowerLoss, Fault::Blackout, Fault::BitFlip]);
+        }
+        if plan.nodes == 1 && plan.faults.contains(&Fault::BitRot) {
+            // A restart before the repair would stop the only node for good.
+            excluded.extend([
+                Fault::Kill,
+                Fault::PowerLoss,
+                Fault::Blackout,
+                Fault::DiskError,
+                Fault::Stop,
+            ]);
+        }
+        if plan.wrong_dir_interval_us.is_some() {
+            // These runs restore copies of data directories, which would bring repaired damage back.
+            excluded.push(Fault::BitRot);
         }
         plan.faults.retain(|fault| !excluded.contains(fault));
         plan
@@ -240,6 +263,11 @@ impl Plan {
                 log_bytes: rng.range(64, 2_048) << 10,
                 log_entries: rng.range(16, 400),
             },
+            scrub: ScrubPolicy {
+                interval_ms: rng.range(500, 2_000),
+                bytes_per_second: rng.range(2, 16) << 20,
+            },
+            timing: *rng.pick(&[Timing::default(), RaftConfig::default().timing()]),
             fault_interval_us: rng.range(150, 3_000) * MS,
             heal_at_us: rng.range(8, 30) * SECOND,
             think_us: rng.range(5, 400) * MS,
@@ -279,6 +307,11 @@ impl Plan {
         }
         let faults: &[Fault] = match self.focus {
             Focus::Any => return,
+            Focus::BitRot => {
+                // Memory durability reads every entry from the file instead of caching it.
+                self.durability = *rng.pick(&[Durability::Sync, Durability::Memory]);
+                &[BitRot, BitRot, BitRot, Isolate, Heal]
+            }
             Focus::Crashes => &[PowerLoss, Blackout, Kill, DiskError, BitFlip, Split, Heal],
             Focus::FullDisks => {
                 self.nodes = *rng.pick(&[1, 3]);

@@ -1,13 +1,19 @@
 //! Recovery rejects a log if and only if acknowledged data is corrupt. A torn tail is not
-//! corruption (docs/reference/log-format.md, "Recovery").
+//! corruption (docs/reference/log-format.md, "Recovery"). A running node repairs damage that the
+//! scrubber finds, and reports none that was not injected.
 
 use std::collections::BTreeSet;
+
+use ticketing::metrics::counters::ReplicaCounters;
 
 use super::Check;
 
 #[derive(Debug, Default)]
 pub struct Corruption {
     corrupted: BTreeSet<usize>,
+    /// The running node that has unrepaired damage, and its count of scrub passes at the time.
+    rotted: Option<(usize, u64)>,
+    ever_rotted: BTreeSet<usize>,
 }
 
 impl Corruption {
@@ -16,9 +22,44 @@ impl Corruption {
         self.corrupted.insert(node);
     }
 
+    pub fn bit_rotted(&mut self, node: usize, passes: u64) {
+        self.rotted = Some((node, passes));
+        self.ever_rotted.insert(node);
+    }
+
+    /// Whether any node may be unable to restart.
+    pub fn has_damage(&self) -> bool {
+        self.rotted.is_some() || !self.corrupted.is_empty()
+    }
+
+    /// Returns `true` once, when the damage on `node` must be gone.
+    pub fn is_repaired(&mut self, node: usize, counters: &ReplicaCounters) -> bool {
+        // The pass in progress may have been past the damage. The next one can miss damage in
+        // unused space, if it is overtaken by appends.
+        self.rotted
+            .take_if(|(rotted, passes)| {
+                *rotted == node
+                    && counters.scrub_passes.get() >= *passes + 3
+                    && counters.storage_damaged.get() == 0
+            })
+            .is_some()
+    }
+
+    pub fn finish(&self, node: usize, counters: &ReplicaCounters, disk_failed: bool) -> Check {
+        if counters.storage_damaged.get() > 0 {
+            return Err(format!("node {node} never finished its repair"));
+        }
+        if counters.storage_errors.get() > 0 && !disk_failed && !self.ever_rotted.contains(&node) {
+            return Err(format!(
+                "node {node} reported damage, but none was injected"
+            ));
+        }
+        Ok(())
+    }
+
     /// Called when recovery rejects the log of `node`.
     pub fn refused(&self, node: usize, reason: &str) -> Check {
-        if self.corrupted.contains(&node) {
+        if self.corrupted.contains(&node) || self.rotted.is_some_and(|(rotted, _)| rotted == node) {
             return Ok(());
         }
         Err(format!(

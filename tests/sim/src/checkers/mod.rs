@@ -112,7 +112,7 @@ pub struct Checkers {
     /// Incomplete state hashes by node and index: the number of shards so far, and their sum.
     state_sums: BTreeMap<(usize, u64), (usize, u128)>,
 
-    corruption: corruption::Corruption,
+    pub corruption: corruption::Corruption,
     deadlines: deadlines::Deadlines,
     definite: definite_replies::DefiniteReplies,
     election_safety: election_safety::ElectionSafety,
@@ -194,10 +194,6 @@ impl Checkers {
         tokens
             .map(|token| (self.history.grants()[token].name.clone(), *token))
             .collect()
-    }
-
-    pub fn bit_flipped(&mut self, node: usize) {
-        self.corruption.bit_flipped(node);
     }
 
     /// Called when `node` exits because it finds its data corrupt.

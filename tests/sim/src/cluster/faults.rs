@@ -1,5 +1,7 @@
 //! Random fault injection.
 
+use std::sync::Arc;
+
 use ticketing::channels::admin::AdminCommand;
 use ticketing::channels::messages::ToReplica;
 use ticketing::locks::{Command, Proposals};
@@ -10,6 +12,7 @@ use crate::host::{SocketId, Status};
 use crate::plan::{Fault, Focus, MS, Plan, SECOND};
 use crate::world::events::Us;
 use crate::world::network::Block;
+use crate::world::rng::Rng;
 
 /// The token of an injected Expire. It precedes every real token.
 pub const STALE_TOKEN: u64 = 1;
@@ -85,6 +88,8 @@ impl Sim {
                 machine.disk_fails = true;
                 machine.disk.fail_after(Some(rng.below(60)));
             }
+            Fault::BitFlip | Fault::BitRot if self.checkers.corruption.has_damage() => {}
+            Fault::BitRot => self.rot_bit(host, &mut rng),
             Fault::BitFlip => self.flip_bit(host, rng.below(BATCH_HEADER_BITS)),
             Fault::Freeze => self.stall(host, None, until_us),
             Fault::CoreStall => {
@@ -192,9 +197,46 @@ impl Sim {
             let bit = u64::from(batch.batch_offset) * 8 + bit;
             self.hosts[host].disk.flip_bit(batch.segment.path(), bit);
             self.plan.faults.retain(|fault| *fault != Fault::BitFlip);
-            self.checkers.bit_flipped(host);
+            self.checkers.corruption.bit_flipped(host);
             self.crash(host, bit.is_multiple_of(2));
         }
+    }
+
+    fn rot_bit(&mut self, host: usize, rng: &mut Rng) {
+        let is_single = self.plan.nodes == 1;
+        let process = self.process(host);
+        let log = process.replica.log();
+        // A shard reads a batch from the page cache right after the replica has verified it, so a
+        // flip in between would be a fault of the memory, not of the disk.
+        let is_being_read = log.segments().any(|segment| Arc::strong_count(segment) > 1);
+        let has_unapplied =
+            process.counters.dispatched_index.get() < process.replica.core().last_index().0;
+        // Damage to the last batch is indistinguishable from a torn write after a power loss.
+        let last_batch = log
+            .batches()
+            .last()
+            .filter(|_| log.needs_mark())
+            .map(|batch| batch.segment.path().to_owned());
+        if is_being_read || is_single && has_unapplied || self.hosts[host].disk_fails {
+            return;
+        }
+        let (disk, files) = (&self.hosts[host].disk, self.hosts[host].files());
+        let path = rng.pick(&files);
+        if Some(path) == last_batch.as_ref() {
+            return;
+        }
+        let size = disk
+            .fs()
+            .open(path)
+            .and_then(|file| file.size())
+            .expect("a listed file");
+        // Batches are mostly padding, so prefer the start of a block.
+        let range = *rng.pick(&[128, 128, 4_096]);
+        let byte = (rng.below(size) / 4_096 * 4_096 + rng.below(range)).min(size - 1);
+        disk.flip_bit(path, byte * 8 + rng.below(8));
+        self.trace(|| format!("a bit flips at offset {byte} of {}", path.display()));
+        let passes = self.process(host).counters.scrub_passes.get();
+        self.checkers.corruption.bit_rotted(host, passes);
     }
 
     /// Blocks both directions between the two groups.

@@ -33,6 +33,17 @@ impl Sim {
         self.observe_replica(host, &events, result.is_ok());
         result?;
 
+        let counters = std::sync::Arc::clone(&self.process(host).counters);
+        if self.checkers.corruption.is_repaired(host, &counters) {
+            if counters.storage_errors.get() > 0 {
+                self.checkers.reached("repairs");
+            }
+            if !self.faults_stopped() && self.scenario.is_none() && self.rng.chance(500) {
+                // Recovery must now accept the files.
+                self.crash(host, false);
+                return Ok(());
+            }
+        }
         let has_installed = events
             .iter()
             .any(|event| matches!(event.output, Output::Reset { .. }));

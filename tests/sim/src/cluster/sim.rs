@@ -252,6 +252,13 @@ impl Sim {
     fn finish(&mut self) {
         let mut knows_removed = Vec::new();
         for (voter, host) in self.hosts.iter_mut().enumerate() {
+            if let Some(process) = &host.process {
+                let check =
+                    self.checkers
+                        .corruption
+                        .finish(voter, &process.counters, host.disk_fails);
+                self.checkers.check("corruption", check);
+            }
             if let Some(peers) = host.process.as_mut().and_then(|p| p.replica.peers_mut()) {
                 let nodes = (0..self.plan.nodes + self.plan.spares).map(node_id);
                 let removed = nodes.filter(|node| peers.was_removed(*node) == Some(true));

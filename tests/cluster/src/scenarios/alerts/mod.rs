@@ -68,7 +68,7 @@ pub fn run(binary: &Path, rules: &Path, dashboard: &Path) -> Result<(), String> 
     let disks = Disk::for_each(&cluster)?;
     let config = format!(
         "\n[limits]\nconnections = {CONNECTIONS}\nrequests_in_flight = {IN_FLIGHT}\n\n\
-         [log]\nsegment_bytes = {SEGMENT_BYTES}\n"
+         [log]\nsegment_bytes = {SEGMENT_BYTES}\nscrub_interval_ms = 1000\n"
     );
     for slot in 0..NODES {
         extend_config(&cluster.node_dir(slot), &config)?;
@@ -99,13 +99,16 @@ fn trigger_all(
     // This step needs a node with a diverged lock table, so run it first. The next state hash
     // comparison (every 65,536 entries) makes that node exit.
     reject_grant(cluster, &mut watch)?;
+    let damaged = watch.expect_alerts(&["TicketingStorageDamaged"], "damaged a log segment")?;
+    disks[0].damage_log()?;
+    watch.wait_firing(damaged)?;
     change_leaders(cluster, &mut watch)?;
     let load = Load::start(&Workload {
         workers: 8,
         ..cluster.workload()
     })?;
     watch.stays_quiet()?;
-    restart_often(cluster, &mut watch)?;
+    restart_often(cluster, disks, &mut watch)?;
     client_and_disk_faults(cluster, disks, &mut watch)?;
     lose_a_follower(cluster, &mut watch)?;
     let (panels, queries) = grafana::check_queries(&prometheus, dashboard, began)?;
@@ -166,17 +169,25 @@ fn acquire_and_release(client: &mut RawClient, wait_s: u8) -> Result<(), String>
     }
 }
 
-fn restart_often(cluster: &mut Cluster, watch: &mut Watch) -> Result<(), String> {
-    let description = format!("restarted a follower {RESTARTS} times");
-    let fault = watch.expect_alerts(&["TicketingFrequentRestarts"], &description)?;
+fn restart_often(cluster: &mut Cluster, disks: &[Disk], watch: &mut Watch) -> Result<(), String> {
+    let description = format!("restarted a follower {RESTARTS} times on a nobarrier mount");
+    let fault = watch.expect_alerts(
+        &["TicketingFrequentRestarts", "TicketingStorageNotDurable"],
+        &description,
+    )?;
     let slot = follower(cluster)?;
+    disks[slot].remount("nobarrier")?;
     for _ in 0..RESTARTS {
         cluster.kill(slot)?;
         cluster.spawn(slot)?;
         cluster.wait_listening(slot)?;
         std::thread::sleep(BETWEEN_RESTARTS);
     }
-    watch.wait_firing(fault)
+    watch.wait_firing(fault)?;
+    disks[slot].remount("barrier")?;
+    cluster.kill(slot)?;
+    cluster.spawn(slot)?;
+    cluster.wait_listening(slot)
 }
 
 /// Injects several client and disk faults at once, because their alerts are slow to fire.

@@ -1,0 +1,241 @@
+//! Rereads the snapshot and the log in the background, so that damage is found while the node can
+//! still repair it from its locks in memory (`docs/reference/log-format.md`, "Scrubbing").
+
+use std::collections::VecDeque;
+
+use ticketing_raftlog::raft::EntryId;
+use ticketing_raftlog::snapshot::SnapshotScrub;
+use ticketing_raftlog::{
+    Location, Log, LogIndex, OpenError, SegmentId, SegmentScrub, SnapshotMeta, bug,
+};
+
+use super::disk::{Actions, Op};
+use crate::disk::is_full;
+use crate::fatal::{Fatal, FatalError};
+use crate::limits::{
+    REPAIR_POLL_MS, SCRUB_BYTES_PER_SECOND_DEFAULT, SCRUB_INTERVAL_MS_DEFAULT, SCRUB_STEP_BYTES,
+};
+use crate::metrics::counters::ReplicaCounters;
+
+/// The pace of scrubbing.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ScrubPolicy {
+    /// The pause before each pass over the files.
+    pub interval_ms: u64,
+    /// The highest read rate during a pass. Must not be 0.
+    pub bytes_per_second: u64,
+}
+
+impl Default for ScrubPolicy {
+    fn default() -> Self {
+        Self {
+            interval_ms: SCRUB_INTERVAL_MS_DEFAULT,
+            bytes_per_second: SCRUB_BYTES_PER_SECOND_DEFAULT,
+        }
+    }
+}
+
+pub(super) struct Scrubber {
+    policy: ScrubPolicy,
+    state: State,
+    // When the next read may start.
+    due_ms: u64,
+    // The files that this pass has not reached yet.
+    remaining: VecDeque<SegmentId>,
+    // The newest snapshot's last entry.
+    snapshot: Option<EntryId>,
+    is_snapshot_damaged: bool,
+    is_repairing: bool,
+}
+
+enum State {
+    BetweenPasses,
+    BetweenFiles,
+    BetweenReads(Scrub),
+    Reading { is_snapshot_replaced: bool },
+}
+
+/// A partly verified file.
+#[derive(Debug)]
+pub(super) enum Scrub {
+    Snapshot(SnapshotScrub),
+    Segment(SegmentScrub),
+}
+
+/// The result of [`Scrub::run`].
+#[derive(Debug)]
+pub(super) struct Scrubbed(Scrub, Result<usize, OpenError>);
+
+impl Scrub {
+    /// Verifies the next part of the file. Blocks.
+    pub(super) fn run(mut self) -> Scrubbed {
+        let result = match &mut self {
+            Self::Snapshot(scrub) => scrub.step(SCRUB_STEP_BYTES),
+            Self::Segment(scrub) => scrub.step(SCRUB_STEP_BYTES),
+        };
+        Scrubbed(self, result)
+    }
+}
+
+impl Scrubber {
+    /// Recovery has just verified every file, so the first pass starts after a pause.
+    pub(super) fn new(now_ms: u64, policy: ScrubPolicy, snapshot: Option<SnapshotMeta>) -> Self {
+        Self {
+            policy,
+            state: State::BetweenPasses,
+            due_ms: now_ms + policy.interval_ms,
+            remaining: VecDeque::new(),
+            snapshot: snapshot.map(SnapshotMeta::last),
+            is_snapshot_damaged: false,
+            is_repairing: false,
+        }
+    }
+
+    pub(super) fn next_deadline_ms(&self, now_ms: u64) -> Option<u64> {
+        match self.state {
+            State::Reading { .. } => None,
+            // A shard does not wake the replica when it has finished reading a damaged segment.
+            _ if self.is_repairing => Some(self.due_ms.min(now_ms + REPAIR_POLL_MS)),
+            _ => Some(self.due_ms),
+        }
+    }
+
+    /// Starts the next read, if it is due.
+    pub(super) fn turn(
+        &mut self,
+        now_ms: u64,
+        log: &Log,
+        counters: &ReplicaCounters,
+        actions: &mut Actions,
+    ) {
+        let is_damaged = self.is_snapshot_damaged || log.is_damaged();
+        if std::mem::replace(&mut self.is_repairing, is_damaged) && !is_damaged {
+            tracing::warn!("storage repaired; the damaged files have been replaced");
+        }
+        counters.storage_damaged.set(is_damaged.into());
+        if now_ms < self.due_ms || matches!(self.state, State::Reading { .. }) {
+            return;
+        }
+        let current = match std::mem::replace(&mut self.state, State::BetweenPasses) {
+            State::BetweenPasses => {
+                self.remaining = log.segments_on_disk().collect();
+                let snapshot = self.snapshot.filter(|_| !self.is_snapshot_damaged);
+                snapshot.map(|last| Scrub::Snapshot(log.scrub_snapshot(last.index)))
+            }
+            State::BetweenReads(scrub) => Some(scrub),
+            State::BetweenFiles | State::Reading { .. } => None,
+        };
+        let mut remaining = std::iter::from_fn(|| self.remaining.pop_front());
+        if let Some(scrub) =
+            current.or_else(|| remaining.find_map(|id| log.scrub(id)).map(Scrub::Segment))
+        {
+            self.state = State::Reading {
+                is_snapshot_replaced: false,
+            };
+            actions.start(Op::Scrub(scrub));
+        } else {
+            counters.scrub_passes.add(1);
+            self.due_ms = now_ms + self.policy.interval_ms;
+        }
+    }
+
+    pub(super) fn disk_done(
+        &mut self,
+        now_ms: u64,
+        done: Scrubbed,
+        log: &mut Log,
+        counters: &ReplicaCounters,
+    ) {
+        let state = std::mem::replace(&mut self.state, State::BetweenFiles);
+        let is_replaced = matches!(
+            state,
+            State::Reading {
+                is_snapshot_replaced: true
+            }
+        );
+        let bytes = *done.1.as_ref().unwrap_or(&SCRUB_STEP_BYTES) as u64;
+        self.due_ms = now_ms + (bytes * 1_000).div_ceil(self.policy.bytes_per_second);
+        match done {
+            Scrubbed(Scrub::Snapshot(_), _) if is_replaced => {}
+            Scrubbed(_, Ok(0)) => {}
+            Scrubbed(scrub, Ok(_)) => {
+                counters.scrubbed_bytes.add(bytes);
+                self.state = State::BetweenReads(scrub);
+            }
+            // The process is out of file descriptors. The next pass tries again.
+            Scrubbed(_, Err(OpenError::Io { source, .. })) if is_full(&source) => {}
+            Scrubbed(Scrub::Snapshot(_), Err(error)) => {
+                self.is_snapshot_damaged = true;
+                report(&error, counters);
+            }
+            Scrubbed(Scrub::Segment(scrub), Err(error)) => {
+                if log.confirms_damage(&scrub)
+                    && !bug::injected("IgnoresDamage")
+                    && log.mark_damaged(scrub.segment_id())
+                {
+                    report(&error, counters);
+                }
+            }
+        }
+    }
+
+    /// Called when a snapshot has been written or installed.
+    pub(super) fn snapshot_replaced(&mut self, last: EntryId) {
+        (self.snapshot, self.is_snapshot_damaged) = (Some(last), false);
+        match &mut self.state {
+            State::Reading {
+                is_snapshot_replaced,
+            } => *is_snapshot_replaced = true,
+            // Close the old file, which frees its disk space.
+            State::BetweenReads(Scrub::Snapshot(_)) => self.state = State::BetweenFiles,
+            _ => {}
+        }
+    }
+
+    /// The newest snapshot's last entry, if the file is damaged.
+    pub(super) fn damaged_snapshot(&self) -> Option<EntryId> {
+        self.snapshot.filter(|_| self.is_snapshot_damaged)
+    }
+}
+
+/// Starts a repair if the entry at `index`, which could not be read, is damaged.
+///
+/// # Errors
+/// The entry is not below `next_to_apply`, so a snapshot cannot replace it.
+pub(super) fn check_entry(
+    index: LogIndex,
+    next_to_apply: LogIndex,
+    log: &mut Log,
+    counters: &ReplicaCounters,
+) -> Result<(), FatalError> {
+    match log.locate(index).filter(|location| !location.is_intact()) {
+        Some(location) if index >= next_to_apply => {
+            return Err(Fatal::Corrupt.error(damage_at(&location)));
+        }
+        Some(location) if log.mark_damaged(location.segment.segment_id()) => {
+            report(&damage_at(&location), counters)
+        }
+        _ => {}
+    }
+    Ok(())
+}
+
+pub(super) fn damage_at(location: &Location) -> OpenError {
+    OpenError::Corrupt {
+        file: location.segment.path().into(),
+        offset: location.batch_offset.into(),
+        reason: "checksum mismatch".into(),
+    }
+}
+
+fn report(error: &OpenError, counters: &ReplicaCounters) {
+    // Leave out the remedy, which is meant for a node that cannot start.
+    let message = error.to_string();
+    let finding = message.split("; ").next().unwrap_or_default();
+    counters.storage_damaged.set(1);
+    counters.storage_errors.add(1);
+    tracing::error!(
+        "{finding}; repairing from the locks in memory; do not restart this node until it logs \
+         \"storage repaired\", and check its disk"
+    );
+}

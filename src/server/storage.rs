@@ -1,0 +1,66 @@
+//! Recognizes storage on which a synced write is not durable.
+
+use std::path::Path;
+
+use procfs::process::{MountInfo, Process};
+
+/// Logs a warning and returns `true` if `data_dir` is known to be on such storage.
+pub(super) fn warn_if_volatile(data_dir: &Path) -> bool {
+    let Some(reason) = mount_of(data_dir).as_ref().and_then(volatility) else {
+        return false;
+    };
+    tracing::warn!(
+        "{} is not on durable storage: it is {reason}; acknowledged locks can be lost and fencing \
+         tokens reissued; put data_dir on a local disk",
+        data_dir.display()
+    );
+    true
+}
+
+fn mount_of(path: &Path) -> Option<MountInfo> {
+    let path = path.canonicalize().ok()?;
+    let mounts = Process::myself().ok()?.mountinfo().ok()?.into_iter();
+    // Of several mounts at one path, this picks the last, which hides the others.
+    mounts
+        .filter(|mount| path.starts_with(mount.mount_point.to_string_lossy().replace("\\040", " ")))
+        .max_by_key(|mount| mount.mount_point.components().count())
+}
+
+fn volatility(mount: &MountInfo) -> Option<&'static str> {
+    let (device, options) = (
+        mount.mount_source.as_deref().unwrap_or_default(),
+        &mount.super_options,
+    );
+    let skips_flushes = options.contains_key("nobarrier")
+        || options.values().flatten().any(|value| value == "nobarrier");
+    Some(match mount.fs_type.as_str() {
+        "tmpfs" | "devtmpfs" | "ramfs" | "rootfs" => "in memory (tmpfs or ramfs)",
+        "overlay" | "fuse.fuse-overlayfs" => {
+            "on an overlay file system, which is deleted with its container"
+        }
+        _ if device.starts_with("/dev/zram") || device.starts_with("/dev/ram") => "on a RAM disk",
+        _ if skips_flushes => "mounted with nobarrier, so syncs do not flush the disk's cache",
+        _ => return None,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn classifies_mounts() {
+        for (mount, is_volatile) in [
+            ("ext4 /dev/nvme0n1p1 rw", false),
+            ("xfs /dev/md0 rw,inode64", false),
+            ("tmpfs shm rw,size=65536k", true),
+            ("overlay overlay rw,lowerdir=/a", true),
+            ("ext4 /dev/zram0 rw", true),
+            ("ext4 /dev/sda1 rw,nobarrier", true),
+            ("f2fs /dev/sda1 rw,fsync_mode=nobarrier", true),
+        ] {
+            let info = MountInfo::from_line(&format!("25 1 8:1 / /data rw - {mount}")).unwrap();
+            assert_eq!(volatility(&info).is_some(), is_volatile, "{mount}");
+        }
+    }
+}

@@ -1,0 +1,140 @@
+//! A running node finds damaged files and repairs them, and warns about storage that is not durable.
+
+use std::fs;
+use std::os::unix::fs::FileExt;
+use std::path::{Path, PathBuf};
+use std::time::Instant;
+
+use ticketing_harness::admin::metric;
+use ticketing_harness::cluster::extend_config;
+use ticketing_harness::{Cluster, Options, Result, Server, wait_until};
+
+const LOG: &str =
+    "\n[log]\nsegment_bytes = 65536\nsnapshot_log_bytes = 262144\nscrub_interval_ms = 10\n";
+
+fn files(dir: &Path, extension: &str) -> Vec<PathBuf> {
+    let paths = fs::read_dir(dir)
+        .unwrap()
+        .map(|entry| entry.unwrap().path());
+    let mut paths: Vec<_> = paths
+        .filter(|path| path.extension() == Some(extension.as_ref()))
+        .collect();
+    paths.sort();
+    paths
+}
+
+fn flip_bit(path: &Path, offset: u64) {
+    let (file, mut byte) = (
+        fs::File::options()
+            .read(true)
+            .write(true)
+            .open(path)
+            .unwrap(),
+        [0],
+    );
+    file.read_exact_at(&mut byte, offset).unwrap();
+    file.write_all_at(&[byte[0] ^ 1], offset).unwrap();
+}
+
+fn wait_for_repair(admin: std::net::SocketAddr, errors: u64) {
+    wait_until("the damage is found", || {
+        metric(admin, "ticketing_storage_errors_total") == errors
+    });
+    wait_until("the damage is repaired", || {
+        metric(admin, "ticketing_storage_damaged") == 0
+    });
+}
+
+#[test]
+fn idle_node_repairs_every_part_of_its_files() {
+    for durability in ["sync", "memory"] {
+        let mut server = Server::start(Options::shards(2).durability(durability).sections(LOG));
+        let connect = |server: &Server| ticketing_harness::RawClient::connect(server.address);
+        let token = connect(&server).hold("seat", 250);
+        let segments = || files(&server.data_dir().join("log"), "seg");
+        let snapshot = || files(&server.data_dir().join("snapshots"), "snap").remove(0);
+        let damages: [&dyn Fn(); 7] = [
+            // A batch, a segment header, unused space, and a preallocated segment.
+            &|| flip_bit(&segments()[0], 8_192 + 32),
+            &|| flip_bit(&segments()[0], 20),
+            &|| flip_bit(&segments()[0], 65_000),
+            &|| flip_bit(&segments()[1], 30_000),
+            &|| fs::remove_file(&segments()[0]).unwrap(),
+            &|| flip_bit(&snapshot(), 4_096 + 20),
+            &|| fs::remove_file(snapshot()).unwrap(),
+        ];
+        for (errors, damage) in (1..).zip(damages) {
+            damage();
+            wait_for_repair(server.admin, errors);
+            server.log_command(&["verify"]).unwrap();
+        }
+        server.kill();
+        server.restart();
+        connect(&server).release_held("seat", token);
+    }
+}
+
+#[test]
+fn every_member_repairs_itself_and_can_restart() -> Result {
+    let mut cluster = Cluster::create()?;
+    (0..3).try_for_each(|slot| {
+        extend_config(
+            &cluster.node_dir(slot),
+            &format!("{LOG}scrub_bytes_per_second = 134217728\n"),
+        )
+    })?;
+    cluster.start_all()?;
+    let token = cluster.connect(cluster.leader()?)?.hold("seat", 250);
+    for slot in 0..3 {
+        cluster.wait_caught_up(slot)?;
+        flip_bit(
+            &files(&cluster.node_dir(slot).join("data/log"), "seg")[0],
+            4_096 + 70,
+        );
+        wait_for_repair(cluster.admin(slot), 1);
+    }
+    (0..3).try_for_each(|slot| cluster.kill(slot))?;
+    cluster.start_all()?;
+    cluster
+        .connect(cluster.leader()?)?
+        .release_held("seat", token);
+    Ok(())
+}
+
+#[test]
+fn scrubbing_under_load_keeps_its_rate_and_finds_nothing() {
+    let started = Instant::now();
+    let server = Server::start(
+        Options::shards(1).sections(&format!("{LOG}scrub_bytes_per_second = 1000000\n")),
+    );
+    let mut client = ticketing_harness::RawClient::connect(server.address);
+    wait_until("five passes are complete", || {
+        (0..10).for_each(|_| client.assert_usable());
+        server.metric("ticketing_scrub_passes_total") >= 5
+    });
+    assert_eq!(
+        server.metric("ticketing_storage_errors_total"),
+        0,
+        "{}",
+        server.stderr()
+    );
+    let bytes = server.metric("ticketing_scrubbed_bytes_total");
+    assert!(
+        bytes <= started.elapsed().as_micros() as u64 + 65_536,
+        "{bytes} bytes"
+    );
+}
+
+#[test]
+fn warns_about_tmpfs() {
+    let dir = tempfile::tempdir_in("/dev/shm").unwrap();
+    let server = Server::start(
+        Options::shards(1)
+            .sections(LOG)
+            .data_dir(dir.path().join("data")),
+    );
+    assert_eq!(server.metric("ticketing_storage_volatile"), 1);
+    wait_until("the warning is logged", || {
+        server.stderr().contains("not on durable storage")
+    });
+}
