@@ -1,6 +1,7 @@
 //! Background load that is checked for mutual exclusion, token order and FIFO order.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
@@ -87,13 +88,20 @@ impl<C: Library> Load<C> {
             checker: Arc::new(ExclusionChecker::new(workload.keys)),
             queues: (!workload.sets).then(|| Arc::new(QueueChecker::new(workload.wait))),
             state: Arc::default(),
+            has_vanished: Arc::default(),
         };
         Self::spawn(workload, recorder)
     }
 
     /// Starts more clients on the same keys. Both loads share their checkers and results.
     pub fn join<D: Library>(&self, workload: &Workload) -> Result<Load<D>> {
-        Load::spawn(workload, self.engine.observer.clone())
+        Load::spawn(
+            workload,
+            Recorder {
+                has_vanished: Arc::default(),
+                ..self.engine.observer.clone()
+            },
+        )
     }
 
     fn spawn(workload: &Workload, recorder: Recorder) -> Result<Self> {
@@ -128,6 +136,14 @@ impl<C: Library> Load<C> {
         let _context = handle.enter();
         load.workers = load.engine.closed_loop(workload.workers, next_keys);
         Ok(load)
+    }
+
+    /// Ends the clients as if their host had died. Their remaining calls do not count as failed.
+    pub fn vanish(self) {
+        self.engine
+            .observer
+            .has_vanished
+            .store(true, Ordering::SeqCst);
     }
 
     /// Stops the workers and waits for their acquires and releases in flight.
@@ -285,6 +301,7 @@ struct Recorder {
     /// `None` for workloads with key sets.
     queues: Option<Arc<QueueChecker>>,
     state: Arc<Mutex<State>>,
+    has_vanished: Arc<AtomicBool>,
 }
 
 #[derive(Default)]
@@ -337,6 +354,9 @@ impl Observer for Recorder {
     }
 
     fn finished(&self, op: &Op) {
+        if self.has_vanished.load(Ordering::SeqCst) {
+            return;
+        }
         self.queues.iter().for_each(|it| it.finished(op));
         let mut state = self.state();
         state.recent.truncate(RECENT_OPS - 1);

@@ -273,7 +273,9 @@ impl<'a> Round<'a> {
         warm_up(&load)?;
         load.queues().measure_stalls_from(now_ns());
         network::drop_flow(port, server)?;
-        victim.take_if(|_| self.fault != Fault::DroppedFlow);
+        if let Some(victim) = victim.take_if(|_| self.fault != Fault::DroppedFlow) {
+            victim.vanish();
+        }
         Ok(move || {
             load.wait_for_turnover()?;
             load.drain()?;

@@ -252,7 +252,10 @@ impl Sim {
     fn finish(&mut self) {
         let mut knows_removed = Vec::new();
         for (voter, host) in self.hosts.iter_mut().enumerate() {
-            if let Some(process) = &host.process {
+            // A node that never joined has no locks to write a snapshot from.
+            if let Some(process) = &host.process
+                && self.checkers.is_member(voter)
+            {
                 let check =
                     self.checkers
                         .corruption
