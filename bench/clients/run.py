@@ -22,6 +22,7 @@ import sys
 import tempfile
 import time
 from contextlib import contextmanager
+from operator import truediv
 from pathlib import Path
 from statistics import median
 
@@ -90,13 +91,14 @@ def compare(options, language):
     rates = {
         name: [run["pairs"] / options.seconds for run in runs] for name, runs in results.items()
     }
-    ours = median(rates["Ticketing"])
+    ratios = {name: median(map(truediv, rates["Ticketing"], rate)) for name, rate in rates.items()}
+    del ratios["Ticketing"]
     for name, rate in rates.items():
         wait_ms = max(run["max_wait_ms"] for run in results[name])
-        ratio = "" if name == "Ticketing" else f"{ours / median(rate):.2f}x"
+        ratio = f"{ratios[name]:.2f}x" if name in ratios else ""
         spread = f"{min(rate):,.0f} to {max(rate):,.0f}"
         print_row(language, name, f"{median(rate):,.0f}", spread, f"{wait_ms:,.0f}", ratio)
-    return all(ours >= RATIO_MIN * median(rates[name]) for name in rates.keys() - {"Ticketing"})
+    return min(ratios.values()) >= RATIO_MIN
 
 
 def check_pending(options, language):

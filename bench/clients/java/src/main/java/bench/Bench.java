@@ -1,19 +1,19 @@
 package bench;
 
-import java.util.Collections;
-import java.time.Duration;
-import java.nio.file.Path;
-import java.nio.file.Files;
-import java.io.IOException;
-import java.util.concurrent.Executors;
-import java.util.concurrent.CountDownLatch;
-import java.util.concurrent.Callable;
-import java.util.concurrent.TimeUnit;
-import java.util.concurrent.atomic.LongAdder;
-import java.util.concurrent.atomic.AtomicLong;
-import java.util.stream.Stream;
 import io.ticketing.client.AcquireOptions;
 import io.ticketing.client.TicketingClient;
+import java.io.IOException;
+import java.nio.file.Files;
+import java.nio.file.Path;
+import java.time.Duration;
+import java.util.Collections;
+import java.util.concurrent.Callable;
+import java.util.concurrent.CountDownLatch;
+import java.util.concurrent.Executors;
+import java.util.concurrent.TimeUnit;
+import java.util.concurrent.atomic.AtomicLong;
+import java.util.concurrent.atomic.LongAdder;
+import java.util.stream.Stream;
 import org.redisson.Redisson;
 import org.redisson.config.Config;
 
@@ -22,7 +22,8 @@ public final class Bench {
   private static final String KEY = "bench";
   private static final int LEASE_S = 30;
   private static final int WAIT_S = 60;
-  private static final AcquireOptions OPTIONS = AcquireOptions.ofLease(Duration.ofSeconds(LEASE_S)).withWait(Duration.ofSeconds(WAIT_S));
+  private static final AcquireOptions OPTIONS =
+      AcquireOptions.ofLease(Duration.ofSeconds(LEASE_S)).withWait(Duration.ofSeconds(WAIT_S));
 
   private interface Lock {
     /** Returns the action that releases the lock. */
@@ -63,23 +64,28 @@ public final class Bench {
     };
   }
 
-  private static void contend(Lock lock, int workers, int warmupSeconds, int seconds) throws Exception {
+  private static void contend(Lock lock, int workers, int warmupSeconds, int seconds)
+      throws Exception {
     long start = System.nanoTime() + TimeUnit.SECONDS.toNanos(warmupSeconds);
     long end = start + TimeUnit.SECONDS.toNanos(seconds);
     var pairs = new LongAdder();
     var maxWaitNs = new AtomicLong();
-    Callable<Void> work = () -> {
-      for (long now = System.nanoTime(); now < end; ) {
-        Runnable release = lock.acquire();
-        long granted = System.nanoTime();
-        maxWaitNs.accumulateAndGet(granted >= start ? granted - now : 0, Math::max);
-        release.run();
-        now = System.nanoTime();
-        pairs.add(now >= start && now < end ? 1 : 0);
-      }
-      return null;
-    };
-    for (var worker : Executors.newCachedThreadPool().invokeAll(Collections.nCopies(workers, work))) { worker.get(); }
+    Callable<Void> work =
+        () -> {
+          for (long now = System.nanoTime(); now < end; ) {
+            Runnable release = lock.acquire();
+            long granted = System.nanoTime();
+            maxWaitNs.accumulateAndGet(granted >= start ? granted - now : 0, Math::max);
+            release.run();
+            now = System.nanoTime();
+            pairs.add(now >= start && now < end ? 1 : 0);
+          }
+          return null;
+        };
+    for (var worker :
+        Executors.newCachedThreadPool().invokeAll(Collections.nCopies(workers, work))) {
+      worker.get();
+    }
     System.out.printf("{\"pairs\": %s, \"max_wait_ms\": %s}%n", pairs, maxWaitNs.get() / 1e6);
   }
 
@@ -91,9 +97,13 @@ public final class Bench {
       long threads = status("Threads");
       var queued = new CountDownLatch(count);
       var options = OPTIONS.withQueueListener(ahead -> queued.countDown());
-      for (int i = 0; i < count; i++) { client.acquireAsync(KEY, options); }
+      for (int i = 0; i < count; i++) {
+        client.acquireAsync(KEY, options);
+      }
       check(queued.await(LEASE_S, TimeUnit.SECONDS));
-      System.out.printf("{\"extra_bytes\": %s, \"extra_threads\": %s}%n", (status("VmRSS") - rssKib) * 1024, status("Threads") - threads);
+      System.out.printf(
+          "{\"extra_bytes\": %s, \"extra_threads\": %s}%n",
+          (status("VmRSS") - rssKib) * 1024, status("Threads") - threads);
     }
   }
 
@@ -103,6 +113,8 @@ public final class Bench {
   }
 
   private static void check(boolean succeeded) {
-    if (!succeeded) { throw new IllegalStateException("a call failed"); }
+    if (!succeeded) {
+      throw new IllegalStateException("a call failed");
+    }
   }
 }
