@@ -7,7 +7,7 @@ venv=$target/shop-venv
 requirements=examples/shop/requirements.txt
 if ! cmp -s $requirements "$venv/requirements.txt"; then
 	python3 -m venv "$venv"
-	"$venv/bin/pip" install -q --disable-pip-version-check --no-compile -r $requirements --editable clients/python
+	"$venv/bin/pip" install -q --disable-pip-version-check -r $requirements --editable clients/python
 	cp $requirements "$venv/"
 fi
 exec "$venv/bin/python" "examples/shop/$1" "${@:2}"
