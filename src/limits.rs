@@ -469,3 +469,5 @@ pub const LOCK_LEASE_S: u8 = 250;
 /// `ticketing lock` sends its command SIGTERM this long before the lease expires (at most a quarter
 /// of the lease). SIGKILL follows halfway between SIGTERM and expiry.
 pub const LOCK_STOP_MARGIN: Duration = Duration::from_secs(5);
+/// How long `ticketing lock` waits at least for processes to exit after SIGKILL.
+pub const LOCK_KILL_TIMEOUT: Duration = Duration::from_secs(5);

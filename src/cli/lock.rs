@@ -1,17 +1,23 @@
 //! `ticketing lock`
+//!
+//! This process, the wrapper, holds the lock. It starts a [`guard`] process, which starts the
+//! command. Both know when the lease expires and both adopt orphans, so if either is killed or
+//! stopped, the other still ends all of the command's processes in time.
 
-mod child;
+mod descendants;
+pub(super) mod guard;
 mod servers;
+mod signals;
 
 use std::ffi::OsString;
-use std::future::Future;
 use std::time::Duration;
 
+use rustix::process::kill_process;
 use ticketing_client::{AcquireError, AcquireOptions, Client, NotAcquired, Released, Ticket};
 use tokio::runtime;
-use tokio::signal::unix::{Signal, SignalKind, signal};
 
-use self::child::{Child, Exit};
+use self::descendants::{Descendants, Lease, exit_code, now_ms};
+use self::signals::Signals;
 use super::{BAD_USAGE, FAILED, Failure};
 use crate::limits::{LOCK_LEASE_S, LOCK_STOP_MARGIN, LOCK_WAIT_S};
 
@@ -33,8 +39,8 @@ const BY_SIGNAL: u8 = 128;
 /// The command receives the fencing token in TICKETING_TOKEN. Pass it to the database with every
 /// write.
 ///
-/// Leases cannot be renewed. A command still running shortly before the lease expires gets SIGTERM,
-/// then SIGKILL. Unless stdin is a terminal, both signals go to its whole process group.
+/// Leases cannot be renewed. The command and all its descendants get SIGTERM, then SIGKILL, shortly
+/// before the lease expires or if this process is killed. So do descendants that outlive the command.
 /// If an operator force-releases the lock, the command keeps running, and only a warning is printed
 /// when it exits.
 ///
@@ -78,17 +84,21 @@ pub(super) fn run(args: &Args) -> Result<u8, Failure> {
     }
     let runtime = runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(Failure::failed)?;
-    runtime.block_on(async {
+    let result = runtime.block_on(async {
         let client = args.servers.connect()?;
         let result = hold_and_run(args, &client).await;
         // Let background releases finish before exiting.
         client.close().await;
         result
-    })
+    });
+    // Do not wait for a slow host name lookup.
+    runtime.shutdown_background();
+    result
 }
 
 async fn hold_and_run(args: &Args, client: &Client) -> Result<u8, Failure> {
     let mut signals = Signals::new().map_err(Failure::failed)?;
+    let descendants = Descendants::adopt()?;
     let seconds = |s: u8| Duration::from_secs(s.into());
     let lease = seconds(args.lease);
     // Require a quarter of the lease to remain, or the command could be stopped as soon as it
@@ -99,61 +109,62 @@ async fn hold_and_run(args: &Args, client: &Client) -> Result<u8, Failure> {
     let acquire = client.acquire(&*args.key, options);
     let ticket = tokio::select! {
         result = acquire => result.map_err(|error| not_acquired(&args.key, &error))?,
-        number = signals.next() => return Ok(BY_SIGNAL + number),
-    };
-    let mut child = match Child::start(&args.command, ticket.token()) {
-        Ok(child) => child,
-        Err(error) => {
-            release(&args.key, ticket).await;
-            let code = match error.kind() {
-                std::io::ErrorKind::NotFound => NOT_FOUND,
-                _ => CANNOT_RUN,
-            };
-            let name = args.command[0].to_string_lossy();
-            return Err(Failure::with_code(code, format!("{name}: {error}")));
+        signal = signals.next() => {
+            return Ok(BY_SIGNAL + signal.map_err(Failure::failed)?.as_raw() as u8);
         }
     };
-    let stop_within = LOCK_STOP_MARGIN.min(lease / 4);
-    let ended = supervise(&mut child, &mut signals, ticket.ending(stop_within)).await;
-    let ended = match ended {
-        Some(ended) => ended.map_err(Failure::failed)?,
-        None => {
-            // The lease is about to expire. Give the command half of the remaining time to exit,
-            // which leaves the other half for SIGKILL to take effect.
-            let stopped = child.stop(ticket.ending(stop_within / 2)).await;
-            stopped.map_err(Failure::failed)?;
-            release(&args.key, ticket).await;
-            return Err(Failure::with_code(
-                LEASE_ENDS,
-                format!(
-                    "{}: the command was stopped because the lease of {} s was about to expire; \
-                     leases cannot be renewed",
-                    args.key, args.lease
-                ),
-            ));
-        }
-    };
+    let guard = guard::Args::new(
+        Lease {
+            expires_ms: now_ms() + ticket.time_left().as_millis() as u64,
+            margin_ms: LOCK_STOP_MARGIN.min(lease / 4).as_millis() as u64,
+        },
+        args.command.clone(),
+    );
+    let token = ticket.token();
+    // Use another thread, so that the client keeps its connections alive.
+    let result =
+        tokio::task::spawn_blocking(move || supervise(&guard, token, &descendants, signals));
+    let result = result.await;
     release(&args.key, ticket).await;
-    Ok(match ended {
-        Exit::Exited(code) => code,
-        Exit::BySignal(number) => BY_SIGNAL + number,
-    })
+    result.map_err(Failure::failed)?
 }
 
-/// Waits for the command and forwards signals. Returns `None` if the lease is about to expire.
-async fn supervise(
-    child: &mut Child,
-    signals: &mut Signals,
-    ending: impl Future<Output = ()>,
-) -> Option<std::io::Result<Exit>> {
-    tokio::pin!(ending);
-    loop {
-        tokio::select! {
-            ended = child.wait() => return Some(ended),
-            number = signals.next() => child.forward_signal(number),
-            () = &mut ending => return None,
+/// Runs the guard, and returns once no descendant is left or the lease has expired.
+fn supervise(
+    guard: &guard::Args,
+    token: u64,
+    descendants: &Descendants,
+    mut signals: Signals,
+) -> Result<u8, Failure> {
+    let pid = guard.spawn(token)?;
+    let result = loop {
+        if let Some(status) = descendants.reap(pid) {
+            break match status.terminating_signal() {
+                None => Ok(exit_code(status)),
+                Some(signal) => Err(Failure::with_code(
+                    exit_code(status),
+                    format!(
+                        "the command was stopped because signal {signal} killed its guard process"
+                    ),
+                )),
+            };
         }
-    }
+        if now_ms() >= guard.lease.takeover_ms() {
+            break Err(lease_ends());
+        }
+        for signal in signals.wait(guard.lease.takeover_ms()) {
+            let _ = kill_process(pid, signal);
+        }
+    };
+    descendants.stop(guard.lease)?;
+    result
+}
+
+fn lease_ends() -> Failure {
+    Failure::with_code(
+        LEASE_ENDS,
+        "the command was stopped because its lease was about to expire; leases cannot be renewed",
+    )
 }
 
 /// Releases the lock. A failure is reported but does not change the exit code, because the lease
@@ -185,42 +196,4 @@ fn not_acquired(key: &str, error: &AcquireError) -> Failure {
         AcquireError::InvalidArgument(_) => BAD_USAGE,
     };
     Failure::with_code(code, format!("{key}: {error}"))
-}
-
-/// The signals to forward, with their numbers.
-struct Signals(Vec<(u8, Signal)>);
-
-impl Signals {
-    fn new() -> std::io::Result<Self> {
-        let kinds = [
-            SignalKind::hangup(),
-            SignalKind::interrupt(),
-            SignalKind::quit(),
-            SignalKind::user_defined1(),
-            SignalKind::user_defined2(),
-            SignalKind::terminate(),
-        ];
-        let listen = |kind: SignalKind| {
-            // The cast is lossless: signal numbers are at most 64.
-            Ok((kind.as_raw_value() as u8, signal(kind)?))
-        };
-        kinds
-            .into_iter()
-            .map(listen)
-            .collect::<Result<_, _>>()
-            .map(Self)
-    }
-
-    /// Waits for a signal and returns its number.
-    async fn next(&mut self) -> u8 {
-        std::future::poll_fn(|cx| {
-            for (number, signal) in &mut self.0 {
-                if signal.poll_recv(cx).is_ready() {
-                    return std::task::Poll::Ready(*number);
-                }
-            }
-            std::task::Poll::Pending
-        })
-        .await
-    }
 }

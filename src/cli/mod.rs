@@ -53,6 +53,8 @@ enum Command {
     Cluster(cluster::Command),
     Status(status::Args),
     Lock(lock::Args),
+    #[command(hide = true)]
+    LockGuard(lock::guard::Args),
     Locks(locks::Args),
     ForceRelease(locks::ForceRelease),
     #[command(subcommand)]
@@ -129,7 +131,10 @@ pub fn run() -> ExitCode {
         ));
     }
     let command = parse_args::<Cli>().command;
-    if !matches!(command, Command::Serve(_) | Command::Lock(_)) {
+    if !matches!(
+        command,
+        Command::Serve(_) | Command::Lock(_) | Command::LockGuard(_)
+    ) {
         exit_on_sigpipe();
     }
     let done = match command {
@@ -146,6 +151,7 @@ pub fn run() -> ExitCode {
         Command::Completions(args) => help::completions(&args, &mut Cli::command()),
         Command::Man(args) => help::man(&args, Cli::command()),
         Command::Lock(args) => return finish(lock::run(&args)),
+        Command::LockGuard(args) => return finish(lock::guard::run(&args)),
     };
     finish(done.map(|()| 0))
 }

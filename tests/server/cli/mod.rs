@@ -2,4 +2,5 @@
 
 mod admin;
 mod lock;
+mod lock_descendants;
 mod log_dump;
