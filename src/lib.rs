@@ -12,6 +12,7 @@
 // `println!` panics if the write fails; use `cli::write_stdout`.
 #![cfg_attr(not(test), deny(clippy::print_stdout))]
 
+pub mod address;
 pub mod admin;
 pub mod channels;
 pub mod cli;

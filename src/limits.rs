@@ -82,7 +82,15 @@ pub const PEER_IDENTITY_CHECKS_MAX: usize = 4;
 /// Timeout of the peer handshake.
 pub const PEER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// How long connecting to a peer may take.
+/// How long a dial waits for a host name lookup. A slower lookup continues, and serves a later dial.
+pub const PEER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a dial waits for a lookup if it can fall back on the previous result. It is short
+/// because a refused dial is how followers detect that the leader has died.
+pub const PEER_LOOKUP_REFRESH_TIMEOUT: Duration = Duration::from_millis(10);
+/// How long a dial by name may take to try all of the name's IP addresses.
+pub const PEER_DIAL_BY_NAME_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// How long connecting to one IP address of a peer may take.
 pub const PEER_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// `TCP_USER_TIMEOUT` for peer connections. Without it, TCP's retransmission backoff could keep a

@@ -116,6 +116,8 @@ pub const PEER_CHUNK_MAX: usize = 256 << 10;
 pub const PEER_CONFIG_MAX_BYTES: usize = 255;
 /// Maximum nodes in an address list: 5 voters, 1 incoming voter and 4 learners.
 pub const PEER_ADDRESSES_MAX: usize = 10;
+/// The longest peer address: a DNS name of 253 bytes, a colon and a port.
+pub const PEER_ADDRESS_MAX_BYTES: usize = 259;
 /// Maximum peer frame body: the records plus an allowance for fixed fields.
 pub const PEER_BODY_MAX: usize = PEER_RECORDS_MAX_BYTES + 1024;
 

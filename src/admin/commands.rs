@@ -14,6 +14,7 @@ use serde::{Deserialize, Serialize};
 use ticketing_protocol::validate_key;
 use ticketing_raftlog::NodeId;
 
+use crate::address::Address;
 use crate::channels::Sender;
 use crate::channels::admin::{AdminCommand, AdminRequest, AdminResult};
 use crate::channels::inspect::ForceReleaseResult;
@@ -50,7 +51,7 @@ pub enum CommandBody {
         /// The learner's node ID, in hex.
         node_id: String,
         /// The learner's peer address.
-        peer_addr: SocketAddr,
+        peer_addr: String,
     },
     /// Remove a non-voting member.
     RemoveLearner {
@@ -116,7 +117,7 @@ impl CommandBody {
             }
             Self::AddLearner { node_id, peer_addr } => AdminCommand::AddLearner {
                 node: node(node_id)?,
-                address: *peer_addr,
+                address: Address::dialable(peer_addr)?,
             },
             Self::RemoveLearner { node_id } => AdminCommand::RemoveLearner(node(node_id)?),
             Self::Replace { slot, node_id } => AdminCommand::Replace {

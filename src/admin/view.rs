@@ -102,7 +102,7 @@ pub struct ClusterStatus {
 }
 
 /// One member as seen by the reporting node.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MemberStatus {
     /// Position in the clients' address list; `None` for learners and in single mode.
     pub slot: Option<u8>,
@@ -126,6 +126,19 @@ pub struct MemberStatus {
     pub lag: Option<u64>,
     /// Milliseconds since the leader last heard from this member, if known.
     pub last_contact_ms: Option<u64>,
+    /// The address of a disconnected member, and why the last attempt to reach it failed.
+    pub last_error: Option<String>,
+}
+
+impl MemberStatus {
+    /// `slot K`, or `node ID` for a member without a slot.
+    #[must_use]
+    pub fn name(&self) -> String {
+        match self.slot {
+            Some(slot) => format!("slot {slot}"),
+            None => format!("node {}", self.node_id),
+        }
+    }
 }
 
 impl NodeView {
@@ -208,6 +221,7 @@ impl NodeView {
             synced_index: Some(self.consensus.persisted_index.get()),
             lag: Some(0),
             last_contact_ms: None,
+            last_error: None,
         };
         let state = self.cluster.as_ref().map(|cluster| cluster.get());
         let members = match &state {
@@ -216,8 +230,13 @@ impl NodeView {
                 .members
                 .iter()
                 .map(|member| {
-                    let of_self =
-                        |of: &MemberStatus| if member.is_self { of.clone() } else { empty() };
+                    let of_self = |of: &MemberStatus| {
+                        if member.is_self {
+                            of.clone()
+                        } else {
+                            MemberStatus::default()
+                        }
+                    };
                     MemberStatus {
                         slot: member.slot,
                         node_id: member.node_id.clone(),
@@ -230,6 +249,7 @@ impl NodeView {
                             .filter(|_| !member.is_self)
                             .map(|synced| state.last_index.saturating_sub(synced)),
                         last_contact_ms: member.last_contact_ms,
+                        last_error: member.last_error.clone(),
                         ..of_self(&own)
                     }
                 })
@@ -274,22 +294,6 @@ pub fn cluster_phase(state: &ClusterState) -> &'static str {
     match state.leader_slot {
         Some(_) => "serving",
         None => "leaderless",
-    }
-}
-
-fn empty() -> MemberStatus {
-    MemberStatus {
-        slot: None,
-        node_id: String::new(),
-        role: String::new(),
-        is_self: false,
-        is_connected: false,
-        term: None,
-        commit_index: None,
-        applied_index: None,
-        synced_index: None,
-        lag: None,
-        last_contact_ms: None,
     }
 }
 

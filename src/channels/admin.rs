@@ -1,21 +1,22 @@
 //! Admin commands for the replica, and their results.
 
 use std::fmt;
-use std::net::SocketAddr;
 use std::sync::mpsc::SyncSender;
 
 use serde::{Deserialize, Serialize};
 use ticketing_raftlog::NodeId;
 
+use crate::address::Address;
+
 /// A membership or leadership command.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum AdminCommand {
     /// Add a non-voting member.
     AddLearner {
         /// The new learner.
         node: NodeId,
         /// The learner's peer address.
-        address: SocketAddr,
+        address: Address,
     },
     /// Remove a non-voting member.
     RemoveLearner(NodeId),

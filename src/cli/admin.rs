@@ -1,16 +1,16 @@
 //! HTTP client for the nodes' admin servers.
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use serde::de::DeserializeOwned;
 
 use super::Failure;
+use crate::address::Address;
 use crate::admin::{CommandBody, NodeStatus, Submission};
 use crate::channels::admin::AdminResult;
 use crate::channels::inspect::LockStatus;
-use crate::config::{self, Config};
+use crate::config::Config;
 use crate::security::token::{ADMIN_TOKEN_VARIABLE, Token};
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
@@ -25,12 +25,17 @@ pub(super) struct Nodes {
     #[arg(long, value_name = "FILE", conflicts_with = "admin")]
     config: Option<PathBuf>,
     /// Comma-separated admin addresses. Commands that change state also need TICKETING_ADMIN_TOKEN.
-    #[arg(long, value_name = "ADDR", value_delimiter = ',', required_unless_present = "config", value_parser = config::address)]
-    admin: Vec<SocketAddr>,
+    #[arg(
+        long,
+        value_name = "ADDR",
+        value_delimiter = ',',
+        required_unless_present = "config"
+    )]
+    admin: Vec<Address>,
 }
 
 pub(super) struct AdminClient {
-    addresses: Vec<SocketAddr>,
+    addresses: Vec<Address>,
     token: Token,
     agent: ureq::Agent,
 }
@@ -79,12 +84,12 @@ impl AdminClient {
     }
 
     /// Fetches every node's status.
-    pub(super) fn statuses(&self) -> Vec<(SocketAddr, Result<NodeStatus, Failure>)> {
-        let fetch = |&address: &SocketAddr| (address, self.status(address));
+    pub(super) fn statuses(&self) -> Vec<(Address, Result<NodeStatus, Failure>)> {
+        let fetch = |address: &Address| (address.clone(), self.status(address));
         self.addresses.iter().map(fetch).collect()
     }
 
-    fn status(&self, admin: SocketAddr) -> Result<NodeStatus, Failure> {
+    fn status(&self, admin: &Address) -> Result<NodeStatus, Failure> {
         let unreachable = |error: ureq::Error| {
             Failure::failed(format!(
                 "cannot fetch http://{admin}/status: {error}; is the node running with --admin \
@@ -97,7 +102,7 @@ impl AdminClient {
     /// Fetches the locks that match `query`, hottest first.
     pub(super) fn locks(
         &self,
-        admin: SocketAddr,
+        admin: &Address,
         query: &[(&str, &str)],
     ) -> Result<Vec<LockStatus>, Failure> {
         let unreachable = |error: ureq::Error| {
@@ -109,14 +114,14 @@ impl AdminClient {
     /// Fetches JSON. The outer error is a transport failure, the inner one a bad response.
     fn get<T: DeserializeOwned>(
         &self,
-        admin: SocketAddr,
+        admin: &Address,
         path: &str,
         query: &[(&str, &str)],
     ) -> Result<Result<T, Failure>, ureq::Error> {
         let url = format!("http://{admin}{path}");
         let mut request = self.agent.get(&url).query_pairs(query.iter().copied());
         // Send the admin token only to remote nodes; GET requests over loopback do not need it.
-        if !admin.ip().is_loopback()
+        if !admin.host.is_loopback()
             && let Ok(token) = std::str::from_utf8(self.token.bytes())
         {
             request = request.header("Authorization", format!("Bearer {token}"));
@@ -155,7 +160,7 @@ impl AdminClient {
         // Whether an earlier attempt may have executed the command without confirming it.
         let mut may_be_done = false;
         loop {
-            for &address in &self.addresses {
+            for address in &self.addresses {
                 match self.send(address, token, command) {
                     Ok(AdminResult::Accepted) => return Ok(()),
                     Ok(AdminResult::Refused { message }) if may_be_done => {
@@ -208,7 +213,7 @@ impl AdminClient {
 
     fn send(
         &self,
-        admin: SocketAddr,
+        admin: &Address,
         token: &str,
         command: &CommandBody,
     ) -> Result<AdminResult, Failure> {

@@ -2,7 +2,6 @@
 
 use std::fs::{self, OpenOptions};
 use std::io::{self, Write};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -13,7 +12,7 @@ use ticketing_raftlog::raft::Config as Members;
 use ticketing_raftlog::{ClusterId, DataDir, Genesis, NewMember, NodeId};
 
 use super::Failure;
-use crate::config;
+use crate::address::{Address, Host};
 use crate::limits::SEGMENT_BYTES_DEFAULT;
 use file::{AddedNode, CLUSTER_FILE, ClusterFile};
 
@@ -42,10 +41,10 @@ pub(super) struct Init {
     /// Number of nodes: 3 or 5.
     #[arg(long, value_name = "N")]
     nodes: usize,
-    /// Each node's IP address, in slot order [default: all on 127.0.0.1, where node K adds K to its
+    /// Each node's host name or IP address, in slot order [default: all on 127.0.0.1, where node K adds K to its
     /// port numbers].
-    #[arg(long, value_name = "ADDR", value_delimiter = ',', value_parser = host)]
-    hosts: Vec<IpAddr>,
+    #[arg(long, value_name = "HOST", value_delimiter = ',', value_parser = Host::dialable)]
+    hosts: Vec<Host>,
     /// Port for client connections.
     #[arg(long, value_name = "PORT", default_value_t = 5225)]
     client_port: u16,
@@ -74,9 +73,9 @@ pub(super) struct AddNode {
     /// The slot that the new node will take over.
     #[arg(long, value_name = "K")]
     slot: u8,
-    /// The new node's IP address [default: the IP address of the first node that had this slot].
-    #[arg(long, value_name = "ADDR", value_parser = host)]
-    host: Option<IpAddr>,
+    /// The new node's host name or IP address [default: that of the first node that had this slot].
+    #[arg(long, value_name = "HOST", value_parser = Host::dialable)]
+    host: Option<Host>,
     /// Port for connections between nodes [default: the replaced slot's peer port, increased by 100
     /// until unused].
     #[arg(long, value_name = "PORT")]
@@ -84,13 +83,6 @@ pub(super) struct AddNode {
     /// Port for metrics, health and status [default: chosen like --peer-port].
     #[arg(long, value_name = "PORT")]
     admin_port: Option<u16>,
-}
-
-fn host(text: &str) -> Result<IpAddr, String> {
-    let ip = text
-        .parse()
-        .map_err(|_| format!("\"{text}\" is not an IP address (host names are not supported)"))?;
-    config::unicast(ip)
 }
 
 pub(super) fn run(command: &Command) -> Result<(), Failure> {
@@ -159,9 +151,8 @@ fn init(args: &Init) -> Result<(), Failure> {
         let node = NodeDir {
             dir: dir.join(format!("slot-{slot}")),
             slot,
-            listen: addresses.client[slot],
-            peer_listen: addresses.peer[slot],
-            admin: addresses.admin[slot],
+            listen: addresses.client[slot].clone(),
+            admin: addresses.admin[slot].clone(),
             peers: &addresses.peer,
             tokens: &tokens,
         };
@@ -227,8 +218,8 @@ fn add_node(args: &AddNode) -> Result<(), Failure> {
             cluster.client_addrs.len().saturating_sub(1)
         )));
     };
-    let host = args.host.unwrap_or(peer.ip());
-    let (peer, admin) = (SocketAddr::new(host, peer.port()), *admin);
+    let host = args.host.as_ref().unwrap_or(&peer.host);
+    let (peer, admin) = (host.with_port(peer.port), admin.clone());
     let (free_peer, free_admin) = match (args.peer_port, args.admin_port) {
         (Some(_), Some(_)) => (peer, admin),
         _ => cluster.free_ports(peer, admin).ok_or_else(|| {
@@ -237,21 +228,21 @@ fn add_node(args: &AddNode) -> Result<(), Failure> {
             )
         })?,
     };
-    let at = |free: SocketAddr, requested: Option<u16>| {
-        SocketAddr::new(free.ip(), requested.unwrap_or(free.port()))
-    };
-    let peer_listen = at(free_peer, args.peer_port);
-    let admin_listen = at(free_admin, args.admin_port);
+    let peer_listen = host.with_port(args.peer_port.unwrap_or(free_peer.port));
+    let admin_listen = free_admin
+        .host
+        .with_port(args.admin_port.unwrap_or(free_admin.port));
+    let mut peers = cluster.peer_addrs.clone();
+    peers[slot] = peer_listen.clone();
     let node_id = NodeId(random_id()?);
     let name = format!("slot-{slot}-{}", &node_id.to_string()[..8]);
     let tokens = read_tokens(&args.dir, cluster.client_addrs.len())?;
     let node = NodeDir {
         dir: args.dir.join(name),
         slot,
-        listen: SocketAddr::new(host, client.port()),
-        peer_listen,
-        admin: admin_listen,
-        peers: &cluster.peer_addrs,
+        listen: host.with_port(client.port),
+        admin: admin_listen.clone(),
+        peers: &peers,
         tokens: &tokens,
     };
     let member = NewMember {
@@ -274,7 +265,7 @@ fn add_node(args: &AddNode) -> Result<(), Failure> {
         slot: args.slot,
         node_id: node_id.to_string(),
         client_addr: node.listen,
-        peer_addr: peer_listen,
+        peer_addr: peer_listen.clone(),
         admin_addr: admin_listen,
     });
     cluster.store(&args.dir)?;
@@ -293,31 +284,29 @@ fn add_node(args: &AddNode) -> Result<(), Failure> {
 
 /// The listen addresses of a new cluster, indexed by slot.
 struct Addresses {
-    client: Vec<SocketAddr>,
-    peer: Vec<SocketAddr>,
-    admin: Vec<SocketAddr>,
+    client: Vec<Address>,
+    peer: Vec<Address>,
+    admin: Vec<Address>,
 }
 
 impl Addresses {
     fn of(args: &Init) -> Self {
-        let local = IpAddr::V4(Ipv4Addr::LOCALHOST);
         let on_one_host = args.hosts.is_empty();
         let location = |slot: usize, port: u16| {
-            let host = args.hosts.get(slot).copied().unwrap_or(local);
+            let host = args.hosts.get(slot).cloned().unwrap_or(Host::LOOPBACK);
             // `init` has checked that `port + slot` does not overflow.
             let offset = if on_one_host { slot as u16 } else { 0 };
-            SocketAddr::new(host, port + offset)
+            host.with_port(port + offset)
         };
         let all = |port| (0..args.nodes).map(|slot| location(slot, port)).collect();
         // Always use a loopback address for the admin port, even if the node has a public IP.
         let admin = |slot: usize| {
             let address = location(slot, args.admin_port);
-            let host = if address.ip().is_loopback() {
-                address.ip()
+            if address.host.is_loopback() {
+                address
             } else {
-                local
-            };
-            SocketAddr::new(host, address.port())
+                Host::LOOPBACK.with_port(address.port)
+            }
         };
         Self {
             client: all(args.client_port),
@@ -329,9 +318,9 @@ impl Addresses {
     fn check(&self) -> Result<(), Failure> {
         let mut seen = Vec::new();
         for (slot, peer) in self.peer.iter().enumerate() {
-            for address in [self.client[slot], *peer, self.admin[slot]] {
+            for address in [&self.client[slot], peer, &self.admin[slot]] {
                 // Include the host: the same loopback address on two hosts is no conflict.
-                let location = (file::host_of(*peer), address);
+                let location = (file::host_of(peer), address);
                 if seen.contains(&location) {
                     return Err(Failure::bad_usage(format!(
                         "{address} is used twice, the second time by slot {slot}; choose \
@@ -349,10 +338,9 @@ impl Addresses {
 struct NodeDir<'a> {
     dir: PathBuf,
     slot: usize,
-    listen: SocketAddr,
-    peer_listen: SocketAddr,
-    admin: SocketAddr,
-    peers: &'a [SocketAddr],
+    listen: Address,
+    admin: Address,
+    peers: &'a [Address],
     tokens: &'a [Vec<u8>; 3],
 }
 
@@ -382,7 +370,7 @@ impl NodeDir<'_> {
             self.slot,
             self.listen,
             self.admin,
-            self.peer_listen,
+            self.peers[self.slot],
             peers.join(", "),
         )
     }
@@ -486,15 +474,5 @@ mod tests {
         );
         assert!(check(&hosts, 6225, 5226));
         assert!(!check(&hosts, 5225, 7225));
-    }
-
-    #[test]
-    fn hosts_must_be_unicast_ip_addresses() {
-        for ip in ["0.0.0.0", "::", "224.0.0.1", "255.255.255.255", "node-1"] {
-            assert!(host(ip).is_err(), "{ip}");
-        }
-        for ip in ["127.0.0.1", "::1", "10.0.0.1"] {
-            assert!(host(ip).is_ok(), "{ip}");
-        }
     }
 }

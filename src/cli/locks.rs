@@ -69,7 +69,7 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
         Some(key) => [("key", key.as_str())],
         None => [("top", top.as_str())],
     };
-    let locks = client.locks(address, &query)?;
+    let locks = client.locks(&address, &query)?;
     if !is_leader {
         ticketing_diagnostics::report(format_args!(
             "ticketing: the node at {address} is not the leader; it shows holders, but only the \

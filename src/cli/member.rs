@@ -1,14 +1,13 @@
 //! `ticketing member`, `transfer-leader` and `drain`.
 
-use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use ticketing_raftlog::NodeId;
 
 use super::Failure;
 use super::admin::{AdminClient, Nodes};
+use crate::address::Address;
 use crate::admin::{CommandBody, MemberStatus, NodeStatus, node_id};
-use crate::config;
 
 /// How long to wait for a change to be accepted and committed.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -45,8 +44,8 @@ pub(super) struct AddLearner {
     #[arg(long, value_name = "ID", value_parser = node_id)]
     node_id: NodeId,
     /// The learner's peer address.
-    #[arg(long, value_name = "ADDR", value_parser = config::reachable)]
-    peer_addr: SocketAddr,
+    #[arg(long, value_name = "HOST:PORT", value_parser = Address::dialable)]
+    peer_addr: Address,
 }
 
 /// Replace a voter with a learner that has caught up.
@@ -96,7 +95,7 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
             let node_id = args.node_id.to_string();
             let command = CommandBody::AddLearner {
                 node_id: node_id.clone(),
-                peer_addr: args.peer_addr,
+                peer_addr: args.peer_addr.to_string(),
             };
             let is_in = |status: &NodeStatus| status.members.iter().any(|m| m.node_id == node_id);
             change(&args.nodes, &command, is_in)?;

@@ -1,13 +1,13 @@
 //! `ticketing serve`
 
-use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use clap::ValueEnum;
 use ticketing_raftlog::Durability;
 
 use super::Failure;
-use crate::config::{self, Config, SingleFlags};
+use crate::address::Address;
+use crate::config::{Config, SingleFlags};
 use crate::runtime::{self, logging};
 use crate::server;
 
@@ -18,8 +18,8 @@ pub(super) struct Args {
     #[arg(long, value_name = "FILE", conflicts_with_all = ["listen", "data_dir", "shards", "durability", "admin"])]
     config: Option<PathBuf>,
     /// Client address; requires TICKETING_CLIENT_TOKEN unless on loopback.
-    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:5225", value_parser = config::address)]
-    listen: SocketAddr,
+    #[arg(long, value_name = "ADDR", default_value = "127.0.0.1:5225")]
+    listen: Address,
     /// The data directory; created if missing.
     #[arg(long, value_name = "DIR", required_unless_present = "config")]
     data_dir: Option<PathBuf>,
@@ -30,8 +30,8 @@ pub(super) struct Args {
     #[arg(long, value_enum, default_value_t = DurabilityFlag::Sync)]
     durability: DurabilityFlag,
     /// Address for metrics, health and status; requires TICKETING_ADMIN_TOKEN unless on loopback.
-    #[arg(long, value_name = "ADDR", value_parser = config::address)]
-    admin: Option<SocketAddr>,
+    #[arg(long, value_name = "ADDR")]
+    admin: Option<Address>,
     /// Format of the log lines on stderr.
     #[arg(long, value_enum, default_value_t = logging::Format::Text)]
     log_format: logging::Format,

@@ -120,4 +120,9 @@ fn print(status: &NodeStatus) {
             }
         );
     }
+    for member in &status.members {
+        if let Some(error) = &member.last_error {
+            outln!("{} is unreachable at {error}", member.name());
+        }
+    }
 }

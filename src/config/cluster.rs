@@ -1,11 +1,11 @@
 //! Settings that apply only in cluster mode.
 
-use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
 
-use super::{Config, FileAddress, TokenFiles, reachable};
+use super::{Config, TokenFiles};
+use crate::address::Address;
 use crate::security::tls::PeerTls;
 use crate::security::token::{PEER_TOKEN_VARIABLE, Tokens};
 
@@ -17,10 +17,12 @@ pub const VOTERS: [usize; 2] = [3, 5];
 pub struct ClusterConfig {
     /// This node's position in the clients' address list.
     pub slot: u8,
-    /// This node's peer address.
-    pub peer_listen: SocketAddr,
+    /// The address on which this node listens for peers.
+    pub peer_listen: Address,
+    /// The address at which peers reach this node.
+    pub advertised: Address,
     /// The peer address of each slot.
-    pub addresses: Vec<SocketAddr>,
+    pub addresses: Vec<Address>,
     /// The secrets that authenticate peers.
     pub peer_tokens: Tokens,
     /// TLS between the nodes.
@@ -30,8 +32,8 @@ pub struct ClusterConfig {
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct FilePeers {
-    listen: FileAddress,
-    addresses: Vec<FileAddress>,
+    listen: Address,
+    addresses: Vec<Address>,
     token_file: Option<PathBuf>,
     previous_token_file: Option<PathBuf>,
     tls: Option<FilePeerTls>,
@@ -94,33 +96,45 @@ impl FilePeers {
         }
         Some(ClusterConfig {
             slot,
-            peer_listen: self.listen.0,
-            addresses: self
-                .addresses
-                .into_iter()
-                .map(|address| address.0)
-                .collect(),
+            advertised: advertised(&self.listen, self.addresses.get(usize::from(slot))).clone(),
+            peer_listen: self.listen,
+            addresses: self.addresses,
             peer_tokens,
             peer_tls,
         })
     }
 }
 
+/// Chooses between the listen address and the one listed for this node's slot. Names win, because
+/// they survive a change of IP address.
+fn advertised<'a>(listen: &'a Address, listed: Option<&'a Address>) -> &'a Address {
+    match listed {
+        Some(listed) if listen.host.is_wildcard() => listed,
+        Some(listed) if listen.numeric().is_some() && listed.numeric().is_none() => listed,
+        _ => listen,
+    }
+}
+
 impl ClusterConfig {
     pub(super) fn check(&self, config: &Config, problems: &mut Vec<String>) {
-        let listen = self.peer_listen;
-        if listen.port() == 0 || config.listen.port() == 0 {
+        let listen = &self.peer_listen;
+        if listen.port == 0 || config.listen.port == 0 {
             problems.push(
                 "listen and peers.listen need a fixed port in cluster mode, not 0".to_owned(),
             );
         }
-        if listen == config.listen || Some(listen) == config.admin {
+        if config
+            .admin
+            .iter()
+            .chain([&config.listen])
+            .any(|other| other.overlaps(listen))
+        {
             problems.push(format!(
                 "peers.listen = {listen}: already used by listen or admin; choose another port"
             ));
         }
         for (slot, address) in self.addresses.iter().enumerate() {
-            if let Err(reason) = reachable(&address.to_string()) {
+            if let Err(reason) = Address::dialable(&address.to_string()) {
                 problems.push(format!("peers.addresses, slot {slot}: {reason}"));
             }
             if self.addresses[..slot].contains(address) {

@@ -1,7 +1,6 @@
 //! Parses and validates the configuration, reporting all problems at once.
 
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
@@ -9,6 +8,7 @@ use std::path::{Path, PathBuf};
 use serde::Deserialize;
 use ticketing_raftlog::Durability;
 
+use crate::address::Address;
 use crate::limits;
 use crate::runtime::allowed_cores;
 use crate::security::files;
@@ -30,7 +30,7 @@ pub use reference::reference;
 #[derive(Clone, Debug)]
 pub struct Config {
     /// The address for client connections.
-    pub listen: SocketAddr,
+    pub listen: Address,
     /// The data directory.
     pub data_dir: PathBuf,
     /// Number of shards.
@@ -38,7 +38,7 @@ pub struct Config {
     /// When a log entry counts as persisted.
     pub durability: Durability,
     /// The address of the admin server, if enabled.
-    pub admin: Option<SocketAddr>,
+    pub admin: Option<Address>,
     /// The secrets that authenticate clients.
     pub client_tokens: Tokens,
     /// The secret that authenticates operators. If empty, admin commands are disabled.
@@ -162,7 +162,7 @@ impl std::error::Error for Problems {}
 #[derive(Clone, Debug)]
 pub struct SingleFlags {
     /// The address for client connections.
-    pub listen: SocketAddr,
+    pub listen: Address,
     /// The data directory.
     pub data_dir: PathBuf,
     /// Number of shards; `None` for the default.
@@ -170,19 +170,19 @@ pub struct SingleFlags {
     /// When a log entry counts as persisted.
     pub durability: Durability,
     /// The address of the admin server, if enabled.
-    pub admin: Option<SocketAddr>,
+    pub admin: Option<Address>,
 }
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
 struct FileConfig {
     mode: FileMode,
-    listen: FileAddress,
+    listen: Address,
     data_dir: PathBuf,
     shards: Option<u16>,
     #[serde(default)]
     durability: FileDurability,
-    admin: Option<FileAddress>,
+    admin: Option<Address>,
     client_token_file: Option<PathBuf>,
     previous_client_token_file: Option<PathBuf>,
     #[serde(default)]
@@ -199,58 +199,6 @@ struct FileConfig {
     slot: Option<u8>,
     admin_token_file: Option<PathBuf>,
     peers: Option<FilePeers>,
-}
-
-#[derive(Debug, Deserialize)]
-#[serde(try_from = "String")]
-struct FileAddress(SocketAddr);
-
-impl TryFrom<String> for FileAddress {
-    type Error = String;
-
-    fn try_from(text: String) -> Result<Self, String> {
-        address(&text).map(Self)
-    }
-}
-
-/// Parses an IP address and port. Host names are rejected because they can resolve to several
-/// addresses, and only one would be bound.
-///
-/// # Errors
-/// A message with the expected format.
-pub fn address(text: &str) -> Result<SocketAddr, String> {
-    text.parse().map_err(|_| {
-        format!(
-            "\"{text}\" is not an IP address and port; write it like 127.0.0.1:5225 or \
-             [::1]:5225 (host names are not supported)"
-        )
-    })
-}
-
-/// Parses an address that other nodes will connect to.
-///
-/// # Errors
-/// The address is malformed, is not unicast, or has port 0.
-pub fn reachable(text: &str) -> Result<SocketAddr, String> {
-    let address = address(text)?;
-    if address.port() == 0 {
-        return Err(format!("{address} needs a fixed port, not 0"));
-    }
-    unicast(address.ip()).map(|_| address)
-}
-
-/// Checks that `ip` identifies one host.
-///
-/// # Errors
-/// It is a wildcard, multicast or broadcast address.
-pub fn unicast(ip: IpAddr) -> Result<IpAddr, String> {
-    let is_broadcast = ip == IpAddr::V4(Ipv4Addr::BROADCAST);
-    if ip.is_unspecified() || ip.is_multicast() || is_broadcast {
-        return Err(format!(
-            "{ip} is not a unicast address; use the address at which other hosts reach this node"
-        ));
-    }
-    Ok(ip)
 }
 
 #[derive(Debug, Deserialize)]
@@ -366,14 +314,14 @@ impl Config {
             (FileMode::Cluster, Some(peers)) => peers.checked(parsed.slot, base, &mut problems),
         };
         let config = Self {
-            listen: parsed.listen.0,
+            listen: parsed.listen,
             data_dir: base.join(parsed.data_dir),
             shards: shards(parsed.shards, &mut problems),
             durability: match parsed.durability {
                 FileDurability::Sync => Durability::Sync,
                 FileDurability::Memory => Durability::Memory,
             },
-            admin: parsed.admin.map(|admin| admin.0),
+            admin: parsed.admin,
             client_tokens,
             admin_token,
             tls: tls(parsed.tls, base, &mut problems),
@@ -394,10 +342,11 @@ impl Config {
     /// # Errors
     /// All validation problems.
     pub fn at_addresses_of(mut self, running: &Self) -> Result<Self, Problems> {
-        self.listen = running.listen;
-        self.admin = running.admin;
+        self.listen = running.listen.clone();
+        self.admin = running.admin.clone();
         if let (Some(cluster), Some(running)) = (&mut self.cluster, &running.cluster) {
-            cluster.peer_listen = running.peer_listen;
+            cluster.peer_listen = running.peer_listen.clone();
+            cluster.advertised = running.advertised.clone();
         }
         self.check(Vec::new())
     }
@@ -409,21 +358,21 @@ impl Config {
     }
 
     fn check(self, mut problems: Vec<String>) -> Result<Self, Problems> {
-        if self.client_tokens.current.is_none() && !self.listen.ip().is_loopback() {
+        if self.client_tokens.current.is_none() && !self.listen.host.is_loopback() {
             problems.push(format!(
                 "listen = {}: a non-loopback address requires a client token; set \
                  {CLIENT_TOKEN_VARIABLE} or client_token_file, or listen on 127.0.0.1",
                 self.listen
             ));
         }
-        if let Some(admin) = self.admin {
-            if !admin.ip().is_loopback() && self.admin_token.is_none() {
+        if let Some(admin) = &self.admin {
+            if !admin.host.is_loopback() && self.admin_token.is_none() {
                 problems.push(format!(
                     "admin = {admin}: a non-loopback address requires an admin token; set \
                      {ADMIN_TOKEN_VARIABLE} or admin_token_file, or use a loopback address"
                 ));
             }
-            if admin == self.listen && admin.port() != 0 {
+            if admin.overlaps(&self.listen) {
                 problems.push(format!(
                     "admin = {admin}: already used by listen; choose another port"
                 ));

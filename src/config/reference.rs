@@ -74,7 +74,7 @@ fn top() -> Section {
             required(
                 "listen",
                 "\"10.0.0.1:5225\"",
-                "IP address and port for client connections.",
+                "Host name or IP address, and port, for client connections.",
             ),
             required(
                 "data_dir",
@@ -324,12 +324,16 @@ fn peers() -> Section {
         description: "Cluster mode only: connections between nodes.",
         optional: false,
         keys: vec![
-            required("listen", "\"10.0.0.1:6225\"", "This node's peer address."),
+            required(
+                "listen",
+                "\"10.0.0.1:6225\"",
+                "This node's peer address. With 0.0.0.0 or [::], peers use its entry in addresses.",
+            ),
             required(
                 "addresses",
                 "[\"10.0.0.1:6225\", \"10.0.0.2:6225\", \"10.0.0.3:6225\"]",
                 "The peer address of each slot, 3 or 5 in total. Nodes learn changed addresses \
-                 from each other.",
+                 from each other, and resolve host names at every dial.",
             ),
             optional(
                 "token_file",
@@ -358,7 +362,7 @@ fn peer_tls() -> Section {
                 "certificate_file",
                 "\"peer.pem\"",
                 "The certificate chain in PEM format, starting with the node's certificate, which \
-                 must be valid for the IP address in peers.listen.",
+                 must be valid for the host that its peers dial.",
             ),
             required(
                 "key_file",

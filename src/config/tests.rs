@@ -140,6 +140,7 @@ fn public_address_requires_a_token() {
     let open = SMALLEST.replace("127.0.0.1", "0.0.0.0");
     let refused = problems_of(&open);
     assert!(refused.contains(CLIENT_TOKEN_VARIABLE), "{refused}");
+    assert!(problems_of(&SMALLEST.replace("127.0.0.1", "node-1")).contains(CLIENT_TOKEN_VARIABLE));
     let ipv6 = SMALLEST.replace("127.0.0.1", "[::]");
     assert!(problems_of(&ipv6).contains(CLIENT_TOKEN_VARIABLE));
     assert!(parse(&SMALLEST.replace("127.0.0.1", "[::1]")).is_ok());
@@ -218,4 +219,12 @@ fn pinned_executors_get_one_allowed_core_each() {
 #[test]
 fn the_default_shard_count_leaves_a_core_for_consensus_and_is_capped() {
     assert_eq!([1, 2, 4, 5, 64].map(default_shards), [1, 1, 3, 4, 4]);
+}
+
+#[test]
+fn rejects_listeners_that_overlap() {
+    for admin in ["0.0.0.0", "localhost", "[::ffff:127.0.0.1]"] {
+        let refused = problems_of(&format!("{SMALLEST}admin = \"{admin}:5225\"\n"));
+        assert!(refused.contains("already used by listen"), "{refused}");
+    }
 }

@@ -24,6 +24,8 @@ pub struct MemberView {
     pub last_contact_ms: Option<u64>,
     /// Whether this node is connected to the member.
     pub is_connected: bool,
+    /// The address of a disconnected member, and why the last attempt to reach it failed.
+    pub last_error: Option<String>,
 }
 
 /// A recent copy of the replica's view of the cluster.

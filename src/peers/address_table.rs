@@ -6,15 +6,15 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
-use ticketing_protocol::peer::{Address, Addresses, AddressesBuffer, Body};
+use ticketing_protocol::peer::{Addresses, AddressesBuffer, Body};
 use ticketing_raftlog::NodeId;
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::raft::Config;
 
+use crate::address::Address;
 use crate::limits::PEER_ADDRESSES_MAX;
 
 use super::{ConnectionId, DiskOp, Peers};
@@ -24,7 +24,7 @@ const FILE: &str = "peer-addresses.json";
 
 #[derive(Debug, Default)]
 pub(super) struct AddressTable {
-    entries: BTreeMap<NodeId, SocketAddr>,
+    entries: BTreeMap<NodeId, Address>,
     is_dirty: bool,
     is_saving: bool,
 }
@@ -32,7 +32,7 @@ pub(super) struct AddressTable {
 #[derive(Serialize, Deserialize)]
 struct SavedAddress {
     node_id: String,
-    address: SocketAddr,
+    address: Address,
 }
 
 impl AddressTable {
@@ -70,9 +70,9 @@ impl AddressTable {
             return None;
         }
         (self.is_dirty, self.is_saving) = (false, true);
-        let entry = |(node, &address): (&NodeId, _)| SavedAddress {
+        let entry = |(node, address): (&NodeId, &Address)| SavedAddress {
             node_id: node.to_string(),
-            address,
+            address: address.clone(),
         };
         let saved: Vec<_> = self.entries.iter().map(entry).collect();
         let bytes = serde_json::to_vec_pretty(&saved).expect("strings are serializable");
@@ -95,7 +95,7 @@ impl AddressTable {
 
     /// Records an address and returns whether the table changed. If the table is full, nodes that
     /// are not cluster members are evicted.
-    fn insert(&mut self, config: &Config, node: NodeId, address: SocketAddr) -> bool {
+    fn insert(&mut self, config: &Config, node: NodeId, address: Address) -> bool {
         if self.entries.get(&node) == Some(&address) {
             return false;
         }
@@ -110,15 +110,15 @@ impl AddressTable {
         true
     }
 
-    pub(super) fn of(&self, node: NodeId) -> Option<SocketAddr> {
-        self.entries.get(&node).copied()
+    pub(super) fn of(&self, node: NodeId) -> Option<&Address> {
+        self.entries.get(&node)
     }
 }
 
 impl Peers {
     /// Records a new learner's address, as given by the operator. An address that the node has
     /// announced itself takes precedence.
-    pub fn note_address(&mut self, node: NodeId, address: SocketAddr) {
+    pub fn note_address(&mut self, node: NodeId, address: Address) {
         if !self.has_announced(node) && self.addresses.insert(&self.raft.config, node, address) {
             self.dial();
             self.setup.doorbell.ring();
@@ -128,11 +128,12 @@ impl Peers {
     /// Sends this node's address and those of its connected peers.
     pub(super) fn send_addresses(&mut self, id: ConnectionId, to: NodeId) {
         let mut listed = AddressesBuffer::default();
-        listed.push(self.setup.node_id.0, on_wire(self.setup.listen));
-        for (&node, &address) in &self.addresses.entries {
+        listed.push(self.setup.node_id.0, &self.setup.advertised.to_string());
+        for (&node, address) in &self.addresses.entries {
             // Gossip a node's address only if that node announced it to us directly. Otherwise
             // stale addresses could circulate forever.
-            if node != to && self.has_announced(node) && !listed.push(node.0, on_wire(address)) {
+            if node != to && self.has_announced(node) && !listed.push(node.0, &address.to_string())
+            {
                 break;
             }
         }
@@ -142,17 +143,12 @@ impl Peers {
     pub(super) fn on_addresses(&mut self, id: ConnectionId, from: NodeId, listed: Addresses<'_>) {
         let mut updated = false;
         for (node, address) in listed.iter() {
-            let (node, mut address) = (NodeId(node), from_wire(address));
-            let is_wildcard = address.ip().is_unspecified();
+            let (node, Ok(address)) = (NodeId(node), Address::dialable(address)) else {
+                continue;
+            };
             if node == from {
-                let connection = self.connection(id);
-                match connection.remote_ip {
-                    _ if !is_wildcard => {}
-                    Some(ip) => address.set_ip(ip),
-                    None => continue,
-                }
-                updated |= !std::mem::replace(&mut connection.has_announced, true);
-            } else if is_wildcard || node == self.setup.node_id || self.has_announced(node) {
+                updated |= !std::mem::replace(&mut self.connection(id).has_announced, true);
+            } else if node == self.setup.node_id || self.has_announced(node) {
                 continue;
             }
             updated |= self.addresses.insert(&self.raft.config, node, address);
@@ -175,21 +171,6 @@ impl Peers {
     }
 }
 
-fn on_wire(address: SocketAddr) -> Address {
-    let ip = match address.ip() {
-        IpAddr::V4(ip) => ip.to_ipv6_mapped(),
-        IpAddr::V6(ip) => ip,
-    };
-    Address {
-        ip: ip.octets(),
-        port: address.port(),
-    }
-}
-
-fn from_wire(address: Address) -> SocketAddr {
-    SocketAddr::new(Ipv6Addr::from(address.ip).to_canonical(), address.port)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -198,21 +179,8 @@ mod tests {
         NodeId([number as u8 + 1; 16])
     }
 
-    fn address(number: usize) -> SocketAddr {
-        SocketAddr::from(([127, 0, 0, 1], 6_000 + number as u16))
-    }
-
-    #[test]
-    fn ipv4_and_ipv6_round_trip() {
-        for text in [
-            "10.0.0.1:6225",
-            "[2001:db8::1]:1",
-            "0.0.0.0:6225",
-            "[::]:65535",
-        ] {
-            let address: SocketAddr = text.parse().expect("an address");
-            assert_eq!(from_wire(on_wire(address)), address);
-        }
+    fn address(number: usize) -> Address {
+        format!("node-{number}:6225").parse().expect("an address")
     }
 
     #[test]
@@ -257,9 +225,9 @@ mod tests {
         let newcomer = PEER_ADDRESSES_MAX;
         assert!(addresses.insert(&config, node(newcomer), address(newcomer)));
         assert_eq!(addresses.entries.len(), members.len() + 1);
-        assert_eq!(addresses.of(node(newcomer)), Some(address(newcomer)));
+        assert_eq!(addresses.of(node(newcomer)), Some(&address(newcomer)));
         for (number, &member) in members.iter().enumerate() {
-            assert_eq!(addresses.of(member), Some(address(number)));
+            assert_eq!(addresses.of(member), Some(&address(number)));
         }
     }
 }

@@ -58,7 +58,7 @@ impl Peers {
         else {
             return;
         };
-        let (transcript, dialed) = (transcript.clone(), *dialed);
+        let (transcript, dialed) = (transcript.clone(), dialed.clone());
         let claim = transcript.claim();
         let refusal = self.register(&claim).err();
         if refusal.is_none() && !self.store.ensure_saved(claim.node_id) {
@@ -71,7 +71,7 @@ impl Peers {
         match refusal {
             None => self.admit(id, claim),
             Some(refusal) => {
-                self.handshake_failed(dialed, &refusal.to_string());
+                self.handshake_failed(dialed.as_ref(), &refusal.to_string());
                 self.finish(id, Some((claim, refusal.reason())));
             }
         }
@@ -115,8 +115,8 @@ impl Peers {
             Duration::from_millis(PEER_ALIVE_MS),
         );
         self.connection(id).heard_ms = self.now_ms;
-        if let Some(address) = self.connection(id).dialed {
-            self.dialer.target(address).admitted(node);
+        if let Some(address) = self.connection(id).dialed.clone() {
+            self.dialer.target(&address).admitted(node);
         }
         self.send_addresses(id, node);
         // Keep an existing route while it lasts, because switching can lose frames in flight.

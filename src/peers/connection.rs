@@ -1,12 +1,12 @@
 //! The state and buffers of one peer connection.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
 
 use ticketing_protocol::peer::hello::Hello;
 use ticketing_raftlog::NodeId;
 use ticketing_raftlog::peers::{Claim, Reason};
 
+use crate::address::Address;
 use crate::limits::PEER_OUTPUT_BYTES;
 use crate::security::token::Token;
 
@@ -16,8 +16,7 @@ use super::handshake::Transcript;
 pub(super) struct Connection {
     pub(super) state: State,
     /// `None` for an inbound connection.
-    pub(super) dialed: Option<SocketAddr>,
-    pub(super) remote_ip: Option<IpAddr>,
+    pub(super) dialed: Option<Address>,
     /// Whether the peer has announced its listen address.
     pub(super) has_announced: bool,
     pub(super) heard_ms: u64,
@@ -48,7 +47,7 @@ pub(super) enum State {
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CloseReason {
-    #[error("connection failed: {0}")]
+    #[error("{0}")]
     Io(io::Error),
     /// One side rejected the other's token, identity or data.
     #[error("{0}")]

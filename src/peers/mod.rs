@@ -17,7 +17,6 @@ mod handshake;
 mod network;
 
 use std::collections::{BTreeMap, VecDeque};
-use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 
@@ -27,9 +26,11 @@ use ticketing_raftlog::peers::{Incarnation, ProcessId, Reason};
 use ticketing_raftlog::raft::{Config, EntryId};
 use ticketing_raftlog::{ClusterId, LogIndex, NodeId, PeersFile, Reserve, Term, bug};
 
+use crate::address::Address;
 use crate::channels::Doorbell;
 use crate::limits::{
-    PEER_ALIVE_MS, PEER_CONNECT_TIMEOUT, PEER_INPUT_BYTES, PEER_OUTPUT_BYTES, REMOVED_PEER_CLOSE_MS,
+    PEER_ALIVE_MS, PEER_CONNECT_TIMEOUT, PEER_DIAL_BY_NAME_TIMEOUT, PEER_INPUT_BYTES,
+    PEER_OUTPUT_BYTES, REMOVED_PEER_CLOSE_MS,
 };
 use crate::security::shared::Shared;
 use crate::security::token::Tokens;
@@ -57,10 +58,10 @@ pub struct Setup {
     pub starts: u64,
     /// A random ID chosen at startup (not the PID).
     pub process: ProcessId,
-    /// This node's peer address.
-    pub listen: SocketAddr,
-    /// The configured peer addresses of the other voters.
-    pub dial: Vec<SocketAddr>,
+    /// The address at which peers reach this node.
+    pub advertised: Address,
+    /// The configured peer addresses in slot order.
+    pub dial: Vec<Address>,
     /// The data directory, where the address table is saved.
     pub data_dir: PathBuf,
     /// The secrets that authenticate peers.
@@ -238,6 +239,21 @@ impl Peers {
         self.routes.contains_key(&node)
     }
 
+    /// The address of a disconnected member, and why the last attempt to reach it there failed.
+    #[must_use]
+    pub fn last_error(&self, node: NodeId) -> Option<String> {
+        if self.is_connected(node) {
+            return None;
+        }
+        let configured = || {
+            self.setup
+                .dial
+                .get(usize::from(self.raft.config.slot_of(node)?.0))
+        };
+        let address = self.addresses.of(node).or_else(configured)?;
+        Some(format!("{address}: {}", self.dialer.last_error(address)?))
+    }
+
     /// Records that `node` has acknowledged the log up to `up_to`, so that a later loss of those
     /// entries is detected.
     pub fn acknowledged(
@@ -284,14 +300,20 @@ impl Peers {
             return;
         }
         let members = self.raft.config.members();
-        let wanted: Vec<SocketAddr> = members
+        let wanted: Vec<Address> = members
             .filter(|&node| node != self.setup.node_id)
             .filter_map(|node| self.addresses.of(node))
-            .chain(self.setup.dial.iter().copied())
+            .chain(&self.setup.dial)
+            .filter(|&address| *address != self.setup.advertised)
+            .cloned()
             .collect();
         for address in self.dialer.start_due(&wanted, self.now_ms) {
-            let id = self.open(Some(address), Some(address.ip()));
-            self.enter(id, State::Connecting, PEER_CONNECT_TIMEOUT);
+            let id = self.open(Some(address.clone()));
+            let timeout = match address.numeric() {
+                Some(_) => PEER_CONNECT_TIMEOUT,
+                None => PEER_DIAL_BY_NAME_TIMEOUT,
+            };
+            self.enter(id, State::Connecting, timeout);
             self.actions.push_back(Action::Dial(id, address));
         }
         self.wake_at(self.dialer.next_deadline_ms());

@@ -1,7 +1,6 @@
 //! The network driver's side of [`Peers`]: opening, reading, writing and closing connections.
 
 use std::io;
-use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use ticketing_protocol::peer::hello::DIALER_REPLY_LEN;
@@ -9,6 +8,7 @@ use ticketing_protocol::peer::{Body, Parsed, parse};
 use ticketing_raftlog::NodeId;
 use ticketing_raftlog::peers::{Claim, Reason};
 
+use crate::address::Address;
 use crate::limits::{PEER_HANDSHAKE_TIMEOUT, PEER_READ_BYTES, PEER_UNAUTHENTICATED_MAX};
 
 use super::connection::{CloseReason, Connection, State};
@@ -19,10 +19,10 @@ use super::{Event, Peers, convert};
 pub struct ConnectionId(pub u64);
 
 /// Work for the network driver.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
     /// Connect, then call [`Peers::connected`] or [`Peers::closed`].
-    Dial(ConnectionId, SocketAddr),
+    Dial(ConnectionId, Address),
     /// Write [`Peers::output`] until it is empty.
     Write(ConnectionId),
     /// Resume reading, if [`Peers::read_buffer`] had paused it.
@@ -41,7 +41,7 @@ impl Peers {
     }
 
     /// Registers an inbound connection.
-    pub fn accepted(&mut self, now_us: u64, remote_ip: Option<IpAddr>) -> ConnectionId {
+    pub fn accepted(&mut self, now_us: u64) -> ConnectionId {
         self.now_ms = now_us / 1_000;
         // Evict the oldest. A real peer authenticates quickly, so a flood of idle connections cannot
         // lock it out.
@@ -49,7 +49,7 @@ impl Peers {
         if unauthenticated.len() >= PEER_UNAUTHENTICATED_MAX {
             self.close(unauthenticated[0], &CloseReason::Evicted);
         }
-        let id = self.open(None, remote_ip);
+        let id = self.open(None);
         if self.ended {
             self.close(id, &CloseReason::Shutdown);
         } else {
@@ -63,7 +63,7 @@ impl Peers {
     /// Reports that an [`Action::Dial`] succeeded.
     pub fn connected(&mut self, now_us: u64, id: ConnectionId) {
         self.now_ms = now_us / 1_000;
-        if let Some(address) = self.connections.get(&id).and_then(|c| c.dialed) {
+        if let Some(address) = self.connections.get(&id).and_then(|c| c.dialed.as_ref()) {
             let token = self
                 .dialer
                 .target(address)
@@ -115,14 +115,10 @@ impl Peers {
         }
     }
 
-    pub(super) fn open(
-        &mut self,
-        dialed: Option<SocketAddr>,
-        remote_ip: Option<IpAddr>,
-    ) -> ConnectionId {
+    pub(super) fn open(&mut self, dialed: Option<Address>) -> ConnectionId {
         self.last_id.0 += 1;
         let connection = self.connections.entry(self.last_id).or_default();
-        (connection.dialed, connection.remote_ip) = (dialed, remote_ip);
+        connection.dialed = dialed;
         // The longest handshake message. Only admitted peers get a larger buffer.
         connection.input.set_capacity(DIALER_REPLY_LEN);
         self.last_id
@@ -152,6 +148,7 @@ impl Peers {
             return;
         };
         self.actions.push_back(Action::Close(id));
+        let dialed = dialed.as_ref();
         match (state, reason) {
             (State::Closing { .. }, _) => {}
             (State::Admitted(claim), _) => {
@@ -162,6 +159,7 @@ impl Peers {
                 self.reroute(claim.node_id, id);
             }
             (State::Connecting, CloseReason::Io(error)) => {
+                self.dial_failed(dialed, &error.to_string());
                 if error.kind() == io::ErrorKind::ConnectionRefused
                     && let Some(node) = dialed.and_then(|to| self.dialer.target(to).last_node())
                     && !self.is_connected(node)
@@ -177,6 +175,15 @@ impl Peers {
             (State::AwaitingProof(_), CloseReason::Io(_)) | (_, CloseReason::Rejected(_)) => {
                 self.handshake_failed(dialed, &reason.to_string());
             }
+            (State::Connecting, CloseReason::TimedOut) => self.dial_failed(dialed, "timed out"),
+            (State::AwaitingHello(_), CloseReason::Io(error)) => {
+                self.dial_failed(dialed, &format!("handshake failed: {error}"));
+            }
+            (State::AwaitingHello(_) | State::AwaitingVerdict(_), CloseReason::TimedOut) => {
+                let cause =
+                    "the handshake timed out; the peer is stalled, or only one side uses TLS";
+                self.dial_failed(dialed, cause);
+            }
             _ => tracing::debug!(?dialed, "peer handshake abandoned: {reason}"),
         }
         if let Some(address) = dialed {
@@ -185,7 +192,15 @@ impl Peers {
         }
     }
 
-    pub(super) fn handshake_failed(&mut self, dialed: Option<SocketAddr>, cause: &str) {
+    fn dial_failed(&mut self, dialed: Option<&Address>, cause: &str) {
+        if let Some(address) = dialed
+            && self.dialer.target(address).failed(cause)
+        {
+            tracing::warn!(%address, "cannot reach peer: {cause}");
+        }
+    }
+
+    pub(super) fn handshake_failed(&mut self, dialed: Option<&Address>, cause: &str) {
         let Some(address) = dialed else {
             return tracing::info!("inbound peer handshake failed: {cause}");
         };

@@ -34,7 +34,7 @@ fn node(slot: u8, starts: u8) -> Peers {
     let node_id = NODES[usize::from(slot)];
     PeersFile::create(&fs, &data_dir, CLUSTER, node_id).unwrap();
     let file = PeersFile::open(&fs, &data_dir, CLUSTER, node_id).unwrap();
-    let address = |slot| SocketAddr::from(([10, 0, 0, slot], 6225));
+    let address = |slot| Address::dialable(&format!("10.0.0.{slot}:6225")).unwrap();
     let setup = Setup {
         cluster_id: CLUSTER,
         node_id,
@@ -42,7 +42,7 @@ fn node(slot: u8, starts: u8) -> Peers {
         incarnation: Incarnation(node_id.0),
         starts: starts.into(),
         process: ProcessId([starts; 16]),
-        listen: address(slot),
+        advertised: address(slot),
         dial: Vec::from_iter((slot != 0).then(|| address(0))),
         data_dir,
         tokens: Shared::new(Tokens::one(Token::none())),
@@ -74,7 +74,7 @@ fn transfer(from: (&mut Peers, ConnectionId), to: (&mut Peers, ConnectionId), st
 
 /// Runs a handshake until the acceptor has the proof. Returns the acceptor's connection.
 fn authenticate(dialer: &mut Peers, acceptor: &mut Peers) -> ConnectionId {
-    let id = acceptor.accepted(acceptor.now_ms * 1_000, None);
+    let id = acceptor.accepted(acceptor.now_ms * 1_000);
     dialer.connected(0, DIALED);
     transfer((acceptor, id), (dialer, DIALED), 1);
     transfer((dialer, DIALED), (acceptor, id), 1);
@@ -99,7 +99,7 @@ fn is_closed(peers: &Peers, id: ConnectionId) -> bool {
 fn evicts_the_oldest_unauthenticated_connection() {
     let mut peers = node(0, 1);
     let authenticated = authenticate(&mut node(1, 1), &mut peers);
-    let idle = [(); PEER_UNAUTHENTICATED_MAX + 1].map(|()| peers.accepted(0, None));
+    let idle = [(); PEER_UNAUTHENTICATED_MAX + 1].map(|()| peers.accepted(0));
     assert!(is_closed(&peers, idle[0]));
     assert!(!is_closed(&peers, idle[1]) && !is_closed(&peers, authenticated));
     assert_ne!(peers.output(idle[1]), peers.output(idle[2]), "nonce reused");

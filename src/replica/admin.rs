@@ -47,7 +47,7 @@ impl Admin {
         core: &Core,
         peers: &mut Peers,
     ) -> Option<Input> {
-        let input = match self.input_for(request.command, core, peers) {
+        let input = match self.input_for(&request.command, core, peers) {
             Ok(input) => input,
             Err(result) => {
                 request.done(result);
@@ -71,16 +71,16 @@ impl Admin {
     /// Translates a command for Raft. The error is the result of a command that needs no input.
     fn input_for(
         &mut self,
-        command: AdminCommand,
+        command: &AdminCommand,
         core: &Core,
         peers: &mut Peers,
     ) -> Result<Input, AdminResult> {
         let config = core.config().config;
-        match command {
+        match *command {
             // Record the new node's address even on a follower, because this node may have become
             // the leader by the time the command is retried.
-            AdminCommand::AddLearner { node, address } if config.slot_of(node).is_none() => {
-                peers.note_address(node, address);
+            AdminCommand::AddLearner { node, ref address } if config.slot_of(node).is_none() => {
+                peers.note_address(node, address.clone());
             }
             AdminCommand::Drain => self.drained = true,
             _ => {}
@@ -105,7 +105,7 @@ impl Admin {
                 ))
             })
         };
-        Ok(match command {
+        Ok(match *command {
             AdminCommand::AddLearner { node, .. } => Input::Change(Change::AddLearner { node }),
             AdminCommand::RemoveLearner(node) => Input::Change(Change::RemoveLearner { node }),
             AdminCommand::Replace { slot, new } => {
@@ -187,11 +187,11 @@ pub(super) fn refused(message: impl Into<String>) -> AdminResult {
 /// unknown.
 fn precheck(
     config: &Config,
-    command: AdminCommand,
+    command: &AdminCommand,
     was_removed: impl Fn(NodeId) -> Option<bool>,
 ) -> Option<AdminResult> {
     let refused = |message: String| Some(AdminResult::Refused { message });
-    match command {
+    match *command {
         AdminCommand::AddLearner { node, .. } => {
             if config.learners().contains(&node) {
                 return Some(AdminResult::Accepted);
@@ -258,7 +258,7 @@ mod tests {
     fn result_of(command: AdminCommand) -> Option<AdminResult> {
         let voters = [voter(0), voter(1), voter(2)];
         let config = Config::new(&voters, &[LEARNER]).expect("valid");
-        precheck(&config, command, |node| Some(node == LEFT))
+        precheck(&config, &command, |node| Some(node == LEFT))
     }
 
     fn refusal(command: AdminCommand) -> String {
@@ -270,7 +270,7 @@ mod tests {
 
     #[test]
     fn completed_commands_are_idempotent() {
-        let address = ([127, 0, 0, 1], 6225).into();
+        let address = "node-1:6225".parse().expect("an address");
         let node = LEARNER;
         assert_eq!(
             result_of(AdminCommand::AddLearner { node, address }),
@@ -289,7 +289,7 @@ mod tests {
 
     #[test]
     fn rejects_a_voter_where_a_learner_is_expected() {
-        let address = ([127, 0, 0, 1], 6225).into();
+        let address = "node-1:6225".parse().expect("an address");
         let node = voter(2);
         assert!(
             refusal(AdminCommand::AddLearner { node, address }).contains("the voter of slot 2")
@@ -309,7 +309,7 @@ mod tests {
 
     #[test]
     fn real_changes_go_to_raft() {
-        let address = ([127, 0, 0, 1], 6225).into();
+        let address = "node-1:6225".parse().expect("an address");
         let node = NodeId([0xAB; 16]);
         assert_eq!(result_of(AdminCommand::AddLearner { node, address }), None);
         assert_eq!(result_of(AdminCommand::RemoveLearner(LEARNER)), None);

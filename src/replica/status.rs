@@ -97,6 +97,7 @@ impl StatusPublisher {
             },
             last_contact_ms: heard.map(|peer| now_ms.saturating_sub(peer.heard_ms)),
             is_connected,
+            last_error: peers.last_error(node).filter(|_| !is_self),
         }
     }
 }

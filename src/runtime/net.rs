@@ -110,7 +110,7 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// Connects to `address`, using `from` as the source IP unless it is a wildcard.
+    /// Connects to `address`, using `from` as the source IP if that address can reach it.
     ///
     /// # Errors
     /// The OS error, such as `ConnectionRefused`.
@@ -120,7 +120,9 @@ impl Socket {
         socket.set_nonblocking(true)?;
         prepare(socket.as_fd())?;
         set_user_timeout(socket.as_fd(), PEER_TCP_USER_TIMEOUT)?;
-        if !from.is_unspecified() && from.is_ipv4() == address.is_ipv4() {
+        let can_reach = from.is_ipv4() == address.is_ipv4()
+            && (address.ip().is_loopback() || !from.is_loopback());
+        if can_reach && !from.is_unspecified() {
             socket.bind(&SocketAddr::new(from, 0).into())?;
         }
         match socket.connect(&address.into()) {
@@ -155,12 +157,6 @@ impl Socket {
     /// The connection has failed.
     pub fn poll_write(&self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         Pin::new(&mut *self.stream.borrow_mut()).poll_write(cx, bytes)
-    }
-
-    /// The remote IP address, if still connected.
-    #[must_use]
-    pub fn peer_ip(&self) -> Option<IpAddr> {
-        Some(self.peer_addr()?.ip())
     }
 
     /// The remote address, if still connected.

@@ -394,7 +394,12 @@ fn connect_binds_the_source_address_and_reports_a_refusal() {
         let (listener, mut address) = listen();
         let _client = Socket::connect(from, address).await.expect("connected");
         assert_eq!(
-            listener.accept().await.expect("accepted").peer_ip(),
+            listener
+                .accept()
+                .await
+                .expect("accepted")
+                .peer_addr()
+                .map(|it| it.ip()),
             Some(from)
         );
         address.set_ip(from);

@@ -5,20 +5,20 @@
 
 use std::cell::RefCell;
 use std::io::{self, Read, Write};
-use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use rustls::server::WebPkiClientVerifier;
 use rustls::{
     ClientConfig, ClientConnection, Connection, RootCertStore, ServerConfig, ServerConnection,
 };
 
 use super::files;
+use crate::address::Host;
 use crate::limits::TLS_RECORD_BYTES;
 use crate::runtime::Socket;
 
@@ -116,8 +116,8 @@ impl PeerTls {
     ///
     /// # Errors
     /// As [`Acceptor::accept`].
-    pub fn connect(&self, socket: Socket, host: IpAddr) -> io::Result<ClientStream> {
-        let name = ServerName::IpAddress(host.into());
+    pub fn connect(&self, socket: Socket, host: &Host) -> io::Result<ClientStream> {
+        let name = host.server_name()?;
         let session =
             ClientConnection::new(Arc::clone(&self.connect), name).map_err(io::Error::other)?;
         Ok(ClientStream::under_tls(socket, Connection::Client(session)))
@@ -268,12 +268,6 @@ impl ClientStream {
     /// Shuts down the write side. Data already written is still delivered.
     pub fn finish(&self) {
         self.socket().finish();
-    }
-
-    /// The remote IP address, if still connected.
-    #[must_use]
-    pub fn peer_ip(&self) -> Option<IpAddr> {
-        self.socket().peer_ip()
     }
 
     fn socket(&self) -> &Socket {

@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use ticketing_raftlog::Durability;
 
+use crate::address::Address;
 use crate::admin::{self, CommandHandler, NodeView, Shards};
 use crate::channels::Doorbell;
 use crate::channels::flags::NodeFlags;
@@ -24,6 +25,7 @@ mod peer_transport;
 mod preflight;
 mod random;
 pub mod replica_driver;
+mod resolver;
 mod secrets;
 mod shard_driver;
 mod signals;
@@ -31,6 +33,7 @@ mod storage;
 mod watchdog;
 mod wiring;
 
+use peer_transport::TransportSetup;
 use secrets::Secrets;
 use wiring::Wiring;
 
@@ -51,15 +54,10 @@ pub fn serve(config: &Config) {
     // A cluster node claims its client port only once it is a voter, because the node it replaces
     // may still be using the port.
     let single = config.cluster.is_none();
-    let mut claims = Vec::new();
-    match &config.cluster {
-        None => claims.push(claim(config.listen)),
-        Some(cluster) => claims.push(claim(cluster.peer_listen)),
-    }
-    let listen = match (single, claims.first()) {
-        (true, Some(claim)) => claim.address(),
-        _ => config.listen,
-    };
+    let (listen, admin) = (resolve(&config.listen), config.admin.as_ref().map(resolve));
+    let peer_listen = config.cluster.as_ref().map(|it| resolve(&it.peer_listen));
+    let mut claims = vec![claim(peer_listen.unwrap_or(listen))];
+    let listen = if single { claims[0].address() } else { listen };
     let recovered = open::open(config);
     stop.opened();
     let flags = Arc::new(NodeFlags::default());
@@ -67,7 +65,7 @@ pub fn serve(config: &Config) {
     let secrets = Secrets::of(config);
     let wiring = Wiring::new(config, listen, capacity.connections, &flags, &secrets);
     let view = Arc::new(wiring.view(config, &recovered.opened));
-    let admin = config.admin.map(|address| {
+    let admin = admin.map(|address| {
         admin_address(
             address,
             &view,
@@ -77,7 +75,11 @@ pub fn serve(config: &Config) {
     });
     let doorbells = wiring.doorbells();
     let cores = cores_of(config);
-    let (running, probes) = wiring.start(config, recovered, &cores);
+    let transport = peer_listen.map(|listen| TransportSetup {
+        listen,
+        tls: secrets.peer_tls.clone(),
+    });
+    let (running, probes) = wiring.start(config, recovered, transport, &cores);
     watchdog::start(probes, Arc::clone(&view.stalls));
 
     let mut warned = false;
@@ -91,7 +93,7 @@ pub fn serve(config: &Config) {
             None => {}
         }
         if !single && flags.port_wanted() && !flags.port_open() {
-            match port::claim(config.listen) {
+            match port::claim(listen) {
                 Ok(claim) => {
                     claims.push(claim);
                     flags.open_port();
@@ -100,13 +102,12 @@ pub fn serve(config: &Config) {
                 Err(error) if error.kind() == io::ErrorKind::AddrInUse => {
                     if !std::mem::replace(&mut warned, true) {
                         tracing::warn!(
-                            "{} is in use, perhaps by the node being replaced; retrying until it \
-                             is free",
-                            config.listen
+                            "{listen} is in use, perhaps by the node being replaced; retrying until it \
+                             is free"
                         );
                     }
                 }
-                Err(error) => refused(config.listen, &error),
+                Err(error) => refused(listen, &error),
             }
         }
     }
@@ -150,6 +151,14 @@ fn cores_of(config: &Config) -> Vec<usize> {
         "starting executors"
     );
     cores
+}
+
+fn resolve(address: &Address) -> SocketAddr {
+    resolver::listen_address(address).unwrap_or_else(|error| {
+        Fatal::Listen.exit(format_args!(
+            "cannot listen on {address}: {error}; correct the name, or listen on an IP address or 0.0.0.0"
+        ))
+    })
 }
 
 fn claim(listen: SocketAddr) -> Claim {

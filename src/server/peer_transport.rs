@@ -4,19 +4,28 @@ use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::rc::{Rc, Weak};
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use futures_lite::future;
 
+use super::resolver::Resolver;
+use crate::address::Address;
 use crate::limits::{PEER_REDIAL_MAX_MS, PEER_YIELD_BYTES};
 use crate::peers::{Action, ConnectionId, Peers};
 use crate::replica::Replica;
-use crate::runtime::{self, Clock, Socket, ThreadedListener, spawn_local};
+use crate::runtime::{self, Clock, ThreadedListener, spawn_local};
 use crate::security::shared::Shared;
 use crate::security::tls::{ClientStream, PeerTls};
+
+/// The network settings of a cluster node.
+#[derive(Debug)]
+pub struct TransportSetup {
+    pub(super) listen: SocketAddr,
+    pub(super) tls: Option<Shared<PeerTls>>,
+}
 
 /// The sockets of the replica's peer connections.
 pub(super) struct PeerTransport(Rc<Transport>);
@@ -24,8 +33,8 @@ pub(super) struct PeerTransport(Rc<Transport>);
 struct Transport {
     // Weak, because glommio leaks detached tasks when the executor ends.
     replica: Weak<RefCell<Replica>>,
-    source_ip: IpAddr,
-    tls: Option<Shared<PeerTls>>,
+    setup: TransportSetup,
+    resolver: Resolver,
     clock: Clock,
     tasks: RefCell<BTreeMap<ConnectionId, Task>>,
 }
@@ -38,18 +47,17 @@ struct Task {
 }
 
 impl PeerTransport {
-    /// Listens for peers on `listen`.
+    /// Listens for peers.
     pub(super) fn start(
         replica: Rc<RefCell<Replica>>,
-        listen: SocketAddr,
-        tls: Option<Shared<PeerTls>>,
+        setup: TransportSetup,
         clock: Clock,
     ) -> io::Result<Self> {
-        let listener = ThreadedListener::bind(listen)?;
+        let listener = ThreadedListener::bind(setup.listen)?;
         let transport = Rc::new(Transport {
             replica: Rc::downgrade(&replica),
-            source_ip: listen.ip(),
-            tls,
+            setup,
+            resolver: Resolver::default(),
             clock,
             tasks: RefCell::default(),
         });
@@ -101,8 +109,8 @@ impl Transport {
                 continue;
             };
             self.with_peers(|peers| {
-                let id = peers.accepted(self.clock.now_us(), socket.peer_ip());
-                let stream = match &self.tls {
+                let id = peers.accepted(self.clock.now_us());
+                let stream = match &self.setup.tls {
                     None => Ok(ClientStream::Plain(socket)),
                     Some(tls) => tls.get().accept(socket),
                 };
@@ -112,11 +120,11 @@ impl Transport {
         }
     }
 
-    async fn dial(self: Rc<Self>, id: ConnectionId, address: SocketAddr) -> io::Result<()> {
-        let socket = Socket::connect(self.source_ip, address).await?;
-        let stream = match &self.tls {
+    async fn dial(self: Rc<Self>, id: ConnectionId, address: Address) -> io::Result<()> {
+        let socket = self.resolver.connect(self.setup.listen, &address).await?;
+        let stream = match &self.setup.tls {
             None => ClientStream::Plain(socket),
-            Some(tls) => tls.get().connect(socket, address.ip())?,
+            Some(tls) => tls.get().connect(socket, &address.host)?,
         };
         self.with_peers(|peers| peers.connected(self.clock.now_us(), id));
         self.run(id, stream).await

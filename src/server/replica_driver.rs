@@ -7,25 +7,23 @@ use std::sync::Arc;
 use std::task::Poll;
 
 use super::appender::Appender;
-use super::peer_transport::PeerTransport;
+use super::peer_transport::{PeerTransport, TransportSetup};
 use crate::fatal::Fatal;
 use crate::replica::{Action, Now, Replica, Setup};
 use crate::runtime::{self, Alarm, Clock};
-use crate::security::shared::Shared;
-use crate::security::tls::PeerTls;
 
 /// Runs this node's replica until graceful shutdown completes. A fatal error exits the process.
-pub async fn run(setup: Setup, clock: Clock, tls: Option<Shared<PeerTls>>) {
+pub async fn run(setup: Setup, clock: Clock, transport: Option<TransportSetup>) {
     let now = || Now {
         us: clock.now_us(),
         unix_ms: runtime::unix_ms(),
     };
     let doorbell = Arc::clone(&setup.doorbell);
-    let listen = setup.cluster.as_ref().map(|cluster| cluster.peers.listen);
     let replica = Replica::new(now(), setup).unwrap_or_else(|error| error.exit());
     let replica = Rc::new(RefCell::new(replica));
-    let transport = listen.map(|listen| {
-        PeerTransport::start(Rc::clone(&replica), listen, tls, clock).unwrap_or_else(|error| {
+    let transport = transport.map(|setup| {
+        let listen = setup.listen;
+        PeerTransport::start(Rc::clone(&replica), setup, clock).unwrap_or_else(|error| {
             Fatal::Listen.exit(format_args!(
                 "cannot listen for peers on {listen}: {error}; is another process using it?"
             ))

@@ -30,6 +30,7 @@ use crate::server::watchdog::ExecutorProbe;
 use crate::shard::{self, ShardLimits, Start};
 
 use super::open::{Member, Recovered};
+use super::peer_transport::TransportSetup;
 use super::random::{random_id, secret_seed};
 use super::secrets::Secrets;
 
@@ -163,6 +164,7 @@ impl Wiring {
         self,
         config: &Config,
         recovered: Recovered,
+        transport: Option<TransportSetup>,
         cores: &[usize],
     ) -> (Vec<Executor>, Vec<ExecutorProbe>) {
         let gate = gate(config, &self.secrets, &recovered.opened);
@@ -195,8 +197,8 @@ impl Wiring {
             flags: Arc::clone(&self.flags),
             cluster,
         };
-        let (clock, tls) = (self.clock, self.secrets.peer_tls.clone());
-        let mut shared = Some(move || super::replica_driver::run(consensus, clock, tls));
+        let clock = self.clock;
+        let mut shared = Some(move || super::replica_driver::run(consensus, clock, transport));
         let mut running = Vec::new();
         if !config.consensus_shared
             && let Some(consensus) = shared.take()
@@ -258,7 +260,6 @@ impl Wiring {
         member: Option<Member>,
     ) -> Option<ClusterSetup> {
         let (cluster, member) = (config.cluster.as_ref()?, member?);
-        let own = |address: &&SocketAddr| **address != cluster.peer_listen;
         Some(ClusterSetup {
             slot: cluster.slot,
             peers: peers::Setup {
@@ -268,8 +269,8 @@ impl Wiring {
                 incarnation: member.incarnation,
                 starts: opened.store.state().starts,
                 process: ProcessId(random_id()),
-                listen: cluster.peer_listen,
-                dial: cluster.addresses.iter().filter(own).copied().collect(),
+                advertised: cluster.advertised.clone(),
+                dial: cluster.addresses.clone(),
                 data_dir: config.data_dir.clone(),
                 tokens: self.secrets.peer_tokens.clone(),
                 fs: opened.log.fs().clone(),

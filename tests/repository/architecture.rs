@@ -204,7 +204,8 @@ fn imports_go_one_way() {
 #[test]
 fn server_modules_have_no_import_cycles() {
     // Each module may import only those listed before it.
-    const LAYERS: [&str; 15] = [
+    const LAYERS: [&str; 16] = [
+        "address.rs",
         "locks",
         "limits.rs",
         "fatal.rs",

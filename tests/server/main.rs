@@ -1,5 +1,6 @@
 //! Integration tests that run the `ticketing` binary.
 
+mod addresses;
 mod cli;
 mod client_failures;
 mod diagnostics;

@@ -2,22 +2,10 @@
 
 use super::body::NODE_ID_LEN;
 use super::wire::Reader;
-use crate::limits::PEER_ADDRESSES_MAX;
+use crate::limits::{PEER_ADDRESS_MAX_BYTES, PEER_ADDRESSES_MAX};
 
-const IP_LEN: usize = 16;
-/// Bytes of one entry: node id, IPv6 address (an IPv4 one as `::ffff:a.b.c.d`), port u16, 6 zeros.
-pub const ENTRY_LEN: usize = NODE_ID_LEN + IP_LEN + 2 + 6;
-
-/// A node's peer address.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Address {
-    /// An IPv6 or IPv4-mapped address. All zeros means that the node listens on every interface.
-    pub ip: [u8; IP_LEN],
-    /// The port; not 0.
-    pub port: u16,
-}
-
-/// An encoded list of up to [`PEER_ADDRESSES_MAX`] node ids and addresses.
+/// An encoded list of up to [`PEER_ADDRESSES_MAX`] entries. Layout of each: node id, length u16,
+/// `HOST:PORT` in UTF-8.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Addresses<'a>(&'a [u8]);
 
@@ -26,15 +14,15 @@ pub struct Addresses<'a>(&'a [u8]);
 pub struct AddressesBuffer(Vec<u8>);
 
 impl AddressesBuffer {
-    /// Adds a node; `false` when the list is full.
-    pub fn push(&mut self, node_id: [u8; NODE_ID_LEN], address: Address) -> bool {
-        if self.0.len() >= PEER_ADDRESSES_MAX * ENTRY_LEN {
+    /// Adds a node; `false` if the list is full, or the address is empty or too long.
+    pub fn push(&mut self, node_id: [u8; NODE_ID_LEN], address: &str) -> bool {
+        if self.addresses().iter().count() == PEER_ADDRESSES_MAX || !has_valid_length(address) {
             return false;
         }
         self.0.extend_from_slice(&node_id);
-        self.0.extend_from_slice(&address.ip);
-        self.0.extend_from_slice(&address.port.to_le_bytes());
-        self.0.extend_from_slice(&[0; 6]);
+        self.0
+            .extend_from_slice(&(address.len() as u16).to_le_bytes());
+        self.0.extend_from_slice(address.as_bytes());
         true
     }
 
@@ -47,31 +35,33 @@ impl AddressesBuffer {
 
 impl<'a> Addresses<'a> {
     pub(super) fn read(reader: &mut Reader<'a>) -> Option<Self> {
-        let bytes = reader.rest();
-        if !bytes.len().is_multiple_of(ENTRY_LEN) || bytes.len() > PEER_ADDRESSES_MAX * ENTRY_LEN {
-            return None;
+        let bytes = reader.0;
+        for _ in 0..PEER_ADDRESSES_MAX {
+            if !reader.0.is_empty() {
+                read_entry(reader)?;
+            }
         }
-        let all_valid = bytes
-            .chunks_exact(ENTRY_LEN)
-            .all(|entry| read_entry(entry).is_some());
-        all_valid.then_some(Self(bytes))
+        reader.0.is_empty().then_some(Self(bytes))
     }
 
     pub(super) fn bytes(&self) -> &'a [u8] {
         self.0
     }
 
-    /// Each node with its address.
-    pub fn iter(&self) -> impl Iterator<Item = ([u8; NODE_ID_LEN], Address)> + 'a {
-        self.0.chunks_exact(ENTRY_LEN).filter_map(read_entry)
+    /// Each node with its address. The caller must validate the address's syntax.
+    pub fn iter(&self) -> impl Iterator<Item = ([u8; NODE_ID_LEN], &'a str)> + use<'a> {
+        let mut reader = Reader(self.0);
+        std::iter::from_fn(move || read_entry(&mut reader))
     }
 }
 
-fn read_entry(bytes: &[u8]) -> Option<([u8; NODE_ID_LEN], Address)> {
-    let mut reader = Reader(bytes);
+fn read_entry<'a>(reader: &mut Reader<'a>) -> Option<([u8; NODE_ID_LEN], &'a str)> {
     let node_id = reader.array()?;
-    let ip = reader.array()?;
-    let port = u16::from_le_bytes(reader.array()?);
-    reader.zeros::<6>()?;
-    (port != 0).then_some((node_id, Address { ip, port }))
+    let length = u16::from_le_bytes(reader.array()?);
+    let address = str::from_utf8(reader.bytes(length.into())?).ok()?;
+    has_valid_length(address).then_some((node_id, address))
+}
+
+fn has_valid_length(address: &str) -> bool {
+    (1..=PEER_ADDRESS_MAX_BYTES).contains(&address.len())
 }

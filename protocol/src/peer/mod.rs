@@ -9,7 +9,7 @@ pub mod frame;
 pub mod hello;
 mod wire;
 
-pub use addresses::{Address, Addresses, AddressesBuffer};
+pub use addresses::{Addresses, AddressesBuffer};
 pub use body::{Body, EntryId, Kind, Report, Run, SnapshotId};
 pub use frame::{Frame, Malformed, Parsed, parse};
 pub use hello::{Hello, HelloError, Refusal, Verdict, Versions};

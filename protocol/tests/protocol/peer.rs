@@ -2,18 +2,17 @@
 
 use proptest::prelude::*;
 use ticketing_protocol::limits::{
-    PEER_ADDRESSES_MAX, PEER_BODY_MAX, PEER_CHUNK_MAX, PEER_CONFIG_MAX_BYTES, PEER_ENTRIES_MAX,
-    PEER_HEADER_BYTES, PEER_RECORDS_MAX_BYTES,
+    PEER_ADDRESS_MAX_BYTES, PEER_ADDRESSES_MAX, PEER_BODY_MAX, PEER_CHUNK_MAX,
+    PEER_CONFIG_MAX_BYTES, PEER_ENTRIES_MAX, PEER_HEADER_BYTES, PEER_RECORDS_MAX_BYTES,
 };
-use ticketing_protocol::peer::addresses::ENTRY_LEN;
 use ticketing_protocol::peer::body::KINDS;
 use ticketing_protocol::peer::hello::{
     self, HELLO_LEN, PROOF_LEN, VERDICT_LEN, dialer_proof, encode_verdict, parse_verdict,
     verify_dialer,
 };
 use ticketing_protocol::peer::{
-    Address, AddressesBuffer, Body, EntryId, Frame, Hello, HelloError, Kind, Malformed, Parsed,
-    Refusal, Report, Run, SnapshotId, Verdict, Versions, parse,
+    AddressesBuffer, Body, EntryId, Frame, Hello, HelloError, Kind, Malformed, Parsed, Refusal,
+    Report, Run, SnapshotId, Verdict, Versions, parse,
 };
 
 const TOKEN: &[u8] = b"a-token-that-only-peers-know";
@@ -45,16 +44,13 @@ fn members() -> Vec<u8> {
 fn address_list(count: usize) -> AddressesBuffer {
     let mut address_list = AddressesBuffer::default();
     for number in 1..=count {
-        assert!(address_list.push([number as u8; 16], address(number)));
+        assert!(address_list.push([number as u8; 16], &address(number)));
     }
     address_list
 }
 
-fn address(number: usize) -> Address {
-    Address {
-        ip: [number as u8 + 100; 16],
-        port: 6_224 + number as u16,
-    }
+fn address(number: usize) -> String {
+    format!("node-{number}:6225")
 }
 
 /// One body of each kind.
@@ -268,8 +264,8 @@ fn rejects_invalid_field_values() {
     };
     let address_list = address_list(PEER_ADDRESSES_MAX);
     let addresses = Body::Addresses(address_list.addresses());
-    refused(addresses, &|body| body[32..34].fill(0));
-    refused(addresses, &|body| body[39] = 1);
+    refused(addresses, &|body| body[16..18].fill(0));
+    refused(addresses, &|body| body[18] = 0xff);
     refused(chunk, &|body| body[16] = 0);
     refused(chunk, &|body| body[49] = 1);
     refused(chunk, &|body| body[48] = 85);
@@ -299,7 +295,9 @@ fn rejects_invalid_field_values() {
 #[test]
 fn address_list_round_trips_and_is_bounded() {
     let mut address_list = address_list(PEER_ADDRESSES_MAX);
-    assert!(!address_list.push([99; 16], address(99)));
+    assert!(!address_list.push([99; 16], &address(99)));
+    let fits = |bytes| AddressesBuffer::default().push([1; 16], &"a".repeat(bytes));
+    assert!(fits(PEER_ADDRESS_MAX_BYTES) && !fits(PEER_ADDRESS_MAX_BYTES + 1) && !fits(0));
     let body = Body::Addresses(address_list.addresses());
     let mut frame = encoded(&Frame { term: 9, body });
     let Parsed::Frame { frame: parsed, .. } = parse(&frame) else {
@@ -311,9 +309,9 @@ fn address_list_round_trips_and_is_bounded() {
     let read: Vec<_> = read.iter().collect();
     assert_eq!(read.len(), PEER_ADDRESSES_MAX);
     for (i, &entry) in read.iter().enumerate() {
-        assert_eq!(entry, ([i as u8 + 1; 16], address(i + 1)));
+        assert_eq!(entry, ([i as u8 + 1; 16], &*address(i + 1)));
     }
-    let one = frame[PEER_HEADER_BYTES..][..ENTRY_LEN].to_vec();
+    let one = frame[PEER_HEADER_BYTES..][..18 + address(1).len()].to_vec();
     frame.extend_from_slice(&one);
     let length = (frame.len() - PEER_HEADER_BYTES) as u32;
     frame[..4].copy_from_slice(&length.to_le_bytes());

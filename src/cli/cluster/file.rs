@@ -2,13 +2,13 @@
 
 use std::fs;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
 use super::super::Failure;
 use super::write_new;
+use crate::address::{Address, Host};
 
 pub(super) const CLUSTER_FILE: &str = "cluster.json";
 /// Added to a new node's port numbers if its host already runs another node.
@@ -18,9 +18,9 @@ const ADDED_PORT_STEP: u16 = 100;
 pub(super) struct ClusterFile {
     pub(super) cluster_id: String,
     pub(super) identity_fingerprint: String,
-    pub(super) client_addrs: Vec<SocketAddr>,
-    pub(super) peer_addrs: Vec<SocketAddr>,
-    pub(super) admin_addrs: Vec<SocketAddr>,
+    pub(super) client_addrs: Vec<Address>,
+    pub(super) peer_addrs: Vec<Address>,
+    pub(super) admin_addrs: Vec<Address>,
     /// The IDs of the nodes that the cluster was created with, indexed by slot.
     pub(super) node_ids: Vec<String>,
     /// Nodes created by `cluster add-node`.
@@ -33,9 +33,9 @@ pub(super) struct ClusterFile {
 pub(super) struct AddedNode {
     pub(super) slot: u8,
     pub(super) node_id: String,
-    pub(super) client_addr: SocketAddr,
-    pub(super) peer_addr: SocketAddr,
-    pub(super) admin_addr: SocketAddr,
+    pub(super) client_addr: Address,
+    pub(super) peer_addr: Address,
+    pub(super) admin_addr: Address,
 }
 
 impl ClusterFile {
@@ -70,45 +70,39 @@ impl ClusterFile {
     }
 
     /// Whether a current or former node on `host` uses `address`.
-    fn has(&self, host: IpAddr, address: SocketAddr) -> bool {
+    fn has(&self, host: &Host, address: &Address) -> bool {
         let first = self.client_addrs.iter().zip(&self.peer_addrs);
         let first = first.zip(&self.admin_addrs);
-        let first = first.map(|((client, peer), admin)| [*client, *peer, *admin]);
+        let first = first.map(|((client, peer), admin)| [client, peer, admin]);
         let added = self.added.iter();
-        let added = added.map(|node| [node.client_addr, node.peer_addr, node.admin_addr]);
+        let added = added.map(|node| [&node.client_addr, &node.peer_addr, &node.admin_addr]);
         first
             .chain(added)
-            .any(|of| host_of(of[1]) == host && of.contains(&address))
+            .any(|of| host_of(of[1]) == *host && of.contains(&address))
     }
 
     /// Picks a new node's peer and admin addresses by increasing the ports of `peer` and `admin`
     /// until both are unused.
     pub(super) fn free_ports(
         &self,
-        peer: SocketAddr,
-        admin: SocketAddr,
-    ) -> Option<(SocketAddr, SocketAddr)> {
-        let host = host_of(peer);
-        let mut at = Some((peer, admin));
-        while let Some((peer, admin)) = at {
-            if !self.has(host, peer) && !self.has(host, admin) {
-                break;
-            }
-            let up = |of: SocketAddr| {
-                let port = of.port().checked_add(ADDED_PORT_STEP)?;
-                Some(SocketAddr::new(of.ip(), port))
-            };
-            at = up(peer).zip(up(admin));
+        mut peer: Address,
+        mut admin: Address,
+    ) -> Option<(Address, Address)> {
+        let host = host_of(&peer);
+        while self.has(&host, &peer) || self.has(&host, &admin) {
+            peer.port = peer.port.checked_add(ADDED_PORT_STEP)?;
+            admin.port = admin.port.checked_add(ADDED_PORT_STEP)?;
         }
-        at
+        Some((peer, admin))
     }
 }
 
 /// The host of a peer address. All loopback addresses count as one host.
-pub(super) fn host_of(peer: SocketAddr) -> IpAddr {
-    match peer.ip() {
-        ip if ip.is_loopback() => IpAddr::V4(Ipv4Addr::LOCALHOST),
-        ip => ip,
+pub(super) fn host_of(peer: &Address) -> Host {
+    if peer.host.is_loopback() {
+        Host::LOOPBACK
+    } else {
+        peer.host.clone()
     }
 }
 
@@ -116,7 +110,7 @@ pub(super) fn host_of(peer: SocketAddr) -> IpAddr {
 mod tests {
     use super::*;
 
-    fn address(text: &str) -> SocketAddr {
+    fn address(text: &str) -> Address {
         text.parse().expect("an address")
     }
 
@@ -140,14 +134,17 @@ mod tests {
     fn repeated_replacements_get_distinct_ports() {
         let mut cluster = cluster();
         for port in [6326, 6426, 6526] {
-            let (peer, admin) = (cluster.peer_addrs[1], cluster.admin_addrs[1]);
+            let (peer, admin) = (
+                cluster.peer_addrs[1].clone(),
+                cluster.admin_addrs[1].clone(),
+            );
             let (peer_addr, admin_addr) = cluster.free_ports(peer, admin).expect("free");
             assert_eq!(peer_addr, address(&format!("127.0.0.1:{port}")));
             assert_eq!(admin_addr, address(&format!("127.0.0.1:{}", port + 1000)));
             cluster.added.push(AddedNode {
                 slot: 1,
                 node_id: String::new(),
-                client_addr: cluster.client_addrs[1],
+                client_addr: cluster.client_addrs[1].clone(),
                 peer_addr,
                 admin_addr,
             });
@@ -162,13 +159,13 @@ mod tests {
         let cluster = ClusterFile {
             client_addrs: on(5225).collect(),
             peer_addrs: on(6225).collect(),
-            admin_addrs: vec![admin; 3],
+            admin_addrs: vec![admin.clone(); 3],
             ..cluster()
         };
         let elsewhere = address("10.0.0.9:6225");
-        let free = cluster.free_ports(elsewhere, admin);
-        assert_eq!(free, Some((elsewhere, admin)));
-        let beside = cluster.free_ports(cluster.peer_addrs[1], admin);
+        let free = cluster.free_ports(elsewhere.clone(), admin.clone());
+        assert_eq!(free, Some((elsewhere.clone(), admin.clone())));
+        let beside = cluster.free_ports(cluster.peer_addrs[1].clone(), admin);
         let next = (address("10.0.0.2:6325"), address("127.0.0.1:7325"));
         assert_eq!(beside, Some(next));
     }
@@ -177,7 +174,10 @@ mod tests {
     fn ports_run_out() {
         let mut cluster = cluster();
         cluster.peer_addrs[0] = address("127.0.0.1:65500");
-        let (peer, admin) = (cluster.peer_addrs[0], cluster.admin_addrs[0]);
+        let (peer, admin) = (
+            cluster.peer_addrs[0].clone(),
+            cluster.admin_addrs[0].clone(),
+        );
         assert_eq!(cluster.free_ports(peer, admin), None);
     }
 }

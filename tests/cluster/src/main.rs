@@ -15,11 +15,12 @@ use std::process::{Command, ExitCode};
 use clap::{Parser, Subcommand};
 
 use scenarios::{
-    alerts, chaos, disk_full, divergence, failover, identity, large_snapshot, latency,
+    alerts, chaos, disk_full, divergence, failover, host_names, identity, large_snapshot, latency,
     lease_expiry, peer_port, rotation, upgrade, wait_queue,
 };
 
-const QUICK: [&str; 11] = [
+const QUICK: [&str; 12] = [
+    "host-names",
     "identity",
     "rotation",
     "wait-queue",
@@ -101,6 +102,8 @@ enum Scenario {
     Divergence,
     /// Flood the peer ports, and reconnect a peer while a disk hangs.
     PeerPort,
+    /// Move all nodes to new IP addresses, and make the resolver slow or silent.
+    HostNames,
     /// Check cloned nodes, stale backups, lost data directories and quorum loss.
     Identity,
     /// Rotate tokens and certificates under load.
@@ -169,6 +172,7 @@ fn run() -> Result<(), String> {
         Scenario::LargeSnapshot { count } => large_snapshot::run(&server, count),
         Scenario::Divergence => divergence::run(&server),
         Scenario::PeerPort => peer_port::run(&server),
+        Scenario::HostNames => host_names::run(&server),
         Scenario::Identity => identity::run(&server),
         Scenario::Rotation => rotation::run(&server),
         Scenario::Upgrade { older } => {

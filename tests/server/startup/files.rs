@@ -101,28 +101,31 @@ fn set_mode(path: &Path, mode: u32) {
 }
 
 #[test]
-fn rejects_host_names_in_addresses() {
+fn rejects_malformed_addresses() {
     let dir = tempfile::tempdir().expect("create directory");
     let data = dir.path().join("data");
     let remedy = [
-        "\"localhost:5225\"",
+        "\"tcp://localhost:5225\"",
         "127.0.0.1:5225",
-        "host names are not supported",
+        "is not a host and port",
     ];
     for flag in ["--listen", "--admin"] {
         let mut command = ticketing();
-        command.args(["serve", flag, "localhost:5225", "--data-dir"]);
+        command.args(["serve", flag, "tcp://localhost:5225", "--data-dir"]);
         assert_refused(command.arg(&data), EXIT_USAGE, &remedy);
     }
     let mut status = ticketing();
-    status.args(["status", "--admin", "localhost:5225"]);
+    status.args(["status", "--admin", "tcp://localhost:5225"]);
     assert_refused(&mut status, EXIT_USAGE, &remedy);
     let config = dir.path().join("ticketing.toml");
     for (line, text) in [
-        ("line 2", "mode = \"single\"\nlisten = \"localhost:5225\"\n"),
+        (
+            "line 2",
+            "mode = \"single\"\nlisten = \"tcp://localhost:5225\"\n",
+        ),
         (
             "line 3",
-            "mode = \"single\"\nlisten = \"127.0.0.1:0\"\nadmin = \"localhost:5225\"\n",
+            "mode = \"single\"\nlisten = \"127.0.0.1:0\"\nadmin = \"tcp://localhost:5225\"\n",
         ),
     ] {
         fs::write(&config, format!("{text}data_dir = \"data\"\n")).expect("write file");

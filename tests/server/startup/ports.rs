@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use ticketing::address::Host;
 use ticketing::security::port::claim;
 use ticketing_harness::process::{EXIT_LISTEN, run_to_exit, ticketing};
 use ticketing_harness::{Options, Process, RawClient, Server, wait_until};
@@ -33,8 +34,13 @@ fn assert_refused(listen: &str, port: u16) {
         "{listen}:{port}: {stderr}"
     );
     assert!(
-        stderr.contains(&format!("{listen}:{port}"))
-            && stderr.contains("choose another address or port"),
+        stderr.contains(
+            &listen
+                .parse::<Host>()
+                .expect("valid host")
+                .with_port(port)
+                .to_string()
+        ) && stderr.contains("choose another address or port"),
         "{stderr}"
     );
     assert!(!data.exists(), "a failed start created the data directory");

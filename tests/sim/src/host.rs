@@ -1,10 +1,11 @@
 //! A simulated machine: a disk, a clock and at most one server process.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use ticketing::address::{self, Address};
 use ticketing::channels::flags::NodeFlags;
 use ticketing::channels::messages::{ToReplica, ToShard};
 use ticketing::channels::{Doorbell, Sender, channel};
@@ -48,14 +49,14 @@ pub fn host_of(node: NodeId) -> usize {
     usize::from(node.0[0]) - 1
 }
 
-pub fn peer_address(host: usize) -> SocketAddr {
-    ([10, 0, 0, host as u8 + 1], 6225).into()
+pub fn peer_address(host: usize) -> Address {
+    address::Host::Ip([10, 0, 0, host as u8 + 1].into()).with_port(6225)
 }
 
-pub fn host_at(address: SocketAddr) -> usize {
-    match address.ip() {
-        IpAddr::V4(ip) => usize::from(ip.octets()[3]) - 1,
-        IpAddr::V6(ip) => panic!("no host has the address {ip}"),
+pub fn host_at(address: &Address) -> usize {
+    match address.host {
+        address::Host::Ip(IpAddr::V4(ip)) => usize::from(ip.octets()[3]) - 1,
+        _ => panic!("no host has the address {address}"),
     }
 }
 
@@ -243,7 +244,7 @@ impl Host {
                 incarnation: member.incarnation,
                 starts: member.opened.store.state().starts,
                 process: ProcessId(rng.bytes()),
-                listen: peer_address(host),
+                advertised: peer_address(host),
                 dial: self.dials.iter().copied().map(peer_address).collect(),
                 data_dir: DATA_DIR.into(),
                 tokens: Shared::new(Tokens::one(Token::none())),

@@ -5,6 +5,7 @@ pub mod chaos;
 pub mod disk_full;
 pub mod divergence;
 pub mod failover;
+pub mod host_names;
 pub mod identity;
 pub mod large_snapshot;
 pub mod latency;

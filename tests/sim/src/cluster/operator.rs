@@ -103,7 +103,7 @@ impl Sim {
         } else {
             leader
         };
-        self.admin(target, command);
+        self.admin(target, command.clone());
         // Replacing a voter is so quick that random faults rarely hit it.
         if matches!(command, AdminCommand::Replace { .. }) && self.rng.chance(600) {
             self.events

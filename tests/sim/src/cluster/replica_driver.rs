@@ -12,7 +12,7 @@ use ticketing_raftlog::raft::Output;
 use super::sim::{Event, Sim};
 use super::transport::{Owner, Packet};
 use crate::checkers::identity;
-use crate::host::{SocketId, host_at, peer_address};
+use crate::host::{SocketId, host_at};
 use crate::plan::{Fault, MS};
 use crate::world::events::Us;
 use crate::world::network::Block;
@@ -137,7 +137,7 @@ impl Sim {
     }
 
     fn read_peer_socket(&mut self, host: usize, socket: SocketId) {
-        let (now_us, remote) = (self.now_us(), self.sockets[socket ^ 1].host);
+        let now_us = self.now_us();
         let (state, machine) = (&mut self.sockets[socket], &mut self.hosts[host]);
         if state.inbox.is_empty() && matches!(state.owner, Owner::Peers(_)) {
             return;
@@ -146,9 +146,7 @@ impl Sim {
         let process = machine.process.as_mut().expect("a running process");
         let id = match state.owner {
             Owner::Peers(id) => id,
-            _ => process
-                .peers()
-                .accepted(now_us, remote.map(|host| peer_address(host).ip())),
+            _ => process.peers().accepted(now_us),
         };
         state.owner = Owner::Peers(id);
         process.peer_sockets.insert(id, socket);
@@ -185,7 +183,7 @@ impl Sim {
             .and_then(peers::Peers::poll_action)
         {
             let (Dial(id, _) | Write(id) | Read(id) | Finish(id) | Close(id)) = action;
-            match (action, self.process(host).peer_sockets.get(&id).copied()) {
+            match (&action, self.process(host).peer_sockets.get(&id).copied()) {
                 (Dial(_, address), _) => {
                     let socket = self.dial(Some(host), Owner::Peers(id), host_at(address));
                     let process = self.process(host);
