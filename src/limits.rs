@@ -469,6 +469,11 @@ const _: () = assert!(PEER_ALIVE_MS * 4 <= ticketing_raftlog::limits::PEER_SILEN
 // During shutdown, idle connections must time out before the deadline closes all of them.
 const _: () = assert!(SHUTDOWN_IDLE_TIMEOUT.as_millis() < SHUTDOWN_TIMEOUT.as_millis());
 
+/// A certificate that expires within this time causes warnings.
+pub const CERTIFICATE_WARNING: Duration = Duration::from_hours(30 * 24);
+/// How often a running node repeats those warnings.
+pub const CERTIFICATE_CHECK_INTERVAL: Duration = Duration::from_hours(1);
+
 /// Default wait of `ticketing lock`, in seconds.
 pub const LOCK_WAIT_S: u8 = 60;
 /// Default lease of `ticketing lock`, in seconds. It is the longest lease allowed, because the

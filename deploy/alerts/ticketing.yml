@@ -19,6 +19,13 @@ groups:
           summary: "{{ $labels.instance }} is not responding"
           runbook: "docs/reference/metrics.md#ticketingnodedown"
 
+      - alert: TicketingCertificateExpiryImminent
+        expr: ticketing_certificate_expiry_time_seconds - time() < 2 * 86400
+        labels: { severity: page }
+        annotations:
+          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} has less than 2 days left"
+          runbook: "docs/reference/metrics.md#ticketingcertificateexpiryimminent"
+
       - alert: TicketingLogFull
         expr: ticketing_log_full == 1
         for: 10s
@@ -101,6 +108,21 @@ groups:
         annotations:
           summary: "p99 log write latency on {{ $labels.instance }} is above 50 ms"
           runbook: "docs/reference/metrics.md#ticketingslowdisk"
+
+      - alert: TicketingCertificateExpiring
+        expr: ticketing_certificate_expiry_time_seconds - time() < 30 * 86400
+        labels: { severity: ticket }
+        annotations:
+          summary: "The {{ $labels.certificate }} certificate of {{ $labels.instance }} has less than 30 days left"
+          runbook: "docs/reference/metrics.md#ticketingcertificateexpiring"
+
+      - alert: TicketingConfigReloadFailed
+        expr: ticketing_config_reload_failed == 1
+        for: 1m
+        labels: { severity: ticket }
+        annotations:
+          summary: "{{ $labels.instance }} failed to reload its tokens and certificates"
+          runbook: "docs/reference/metrics.md#ticketingconfigreloadfailed"
 
       - alert: TicketingOverloaded
         expr: rate(ticketing_admission_refused_total[1m]) > 0

@@ -25,6 +25,37 @@ tests:
       - { eval_time: 18m, alertname: TicketingLeasesExpiring }
       - { eval_time: 18m, alertname: TicketingSlowReleases }
 
+  - name: a certificate runs out after a failed reload
+    interval: 1m
+    input_series:
+      - { series: 'ticketing_certificate_expiry_time_seconds{instance="a", certificate="peer"}', values: "173000x10" }
+      - { series: 'ticketing_certificate_expiry_time_seconds{instance="a", certificate="peer_ca"}', values: "2600000x10" }
+      - { series: 'ticketing_config_reload_failed{instance="a"}', values: "0 0 1x8" }
+    alert_rule_test:
+      - { eval_time: 1m, alertname: TicketingCertificateExpiryImminent }
+      - { eval_time: 1m, alertname: TicketingConfigReloadFailed }
+      - eval_time: 1m
+        alertname: TicketingCertificateExpiring
+        exp_alerts:
+          - exp_labels: { severity: ticket, instance: a, certificate: peer }
+            exp_annotations:
+              summary: "The peer certificate of a has less than 30 days left"
+              runbook: "docs/reference/metrics.md#ticketingcertificateexpiring"
+      - eval_time: 5m
+        alertname: TicketingCertificateExpiryImminent
+        exp_alerts:
+          - exp_labels: { severity: page, instance: a, certificate: peer }
+            exp_annotations:
+              summary: "The peer certificate of a has less than 2 days left"
+              runbook: "docs/reference/metrics.md#ticketingcertificateexpiryimminent"
+      - eval_time: 5m
+        alertname: TicketingConfigReloadFailed
+        exp_alerts:
+          - exp_labels: { severity: ticket, instance: a }
+            exp_annotations:
+              summary: "a failed to reload its tokens and certificates"
+              runbook: "docs/reference/metrics.md#ticketingconfigreloadfailed"
+
   - name: the majority is down
     interval: 5s
     input_series:

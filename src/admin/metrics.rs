@@ -308,6 +308,11 @@ impl Snapshot {
                 u64::from(knows_leader),
             ),
             (
+                "config_reload_failed",
+                "1 if the last config reload failed",
+                u64::from(status.secrets.reload_error.is_some()),
+            ),
+            (
                 "start_time_seconds",
                 "Process start as a Unix timestamp",
                 view.started_ms / 1_000,
@@ -438,6 +443,16 @@ impl Collector for Snapshot {
         let help = "Log entries by which the peer in the given slot lags; reported by the leader";
         by_label(&mut encoder, ("member_lag", help), "slot", lag)?;
         let status = &self.status;
+        let expiries = status
+            .secrets
+            .certificates
+            .iter()
+            .map(|it| (it.certificate.clone(), it.expires_at_s.cast_unsigned()));
+        let metric = (
+            "certificate_expiry_time_seconds",
+            "Expiry of a TLS certificate in use, as a Unix timestamp",
+        );
+        by_label(&mut encoder, metric, "certificate", expiries)?;
         let build = Info::new([
             ("version", status.version.clone()),
             ("mode", status.mode.clone()),

@@ -38,7 +38,9 @@ pub use audit::{AUDIT_FILES, AuditLog};
 pub use commands::{CommandBody, CommandHandler, Submission, node_id};
 use listener::Bounded;
 pub use shards::Shards;
-pub use view::{Channels, ClusterStatus, MemberStatus, NodeStatus, NodeView, cluster_phase};
+pub use view::{
+    Channels, ClusterStatus, MemberStatus, NodeStatus, NodeView, SecretsStatus, cluster_phase,
+};
 
 /// Starts the admin server and returns its bound address. On a non-loopback address, every route
 /// except the probes and the static dashboard page requires the admin token.

@@ -12,6 +12,8 @@ use crate::channels::messages::{FromReplica, ToReplica, ToShard};
 use crate::metrics::cluster_view::{ClusterState, ClusterView};
 use crate::metrics::counters::{Counter, ReplicaCounters, ShardCounters, StallCounters};
 use crate::runtime;
+use crate::security::certificate::Expiry;
+use crate::security::shared::Shared;
 
 const STARTING: u8 = 0;
 const SERVING: u8 = 1;
@@ -30,6 +32,7 @@ pub struct NodeView {
     pub(super) started_ms: u64,
     pub(super) channels: Option<Channels>,
     pub(super) data_dir: Option<PathBuf>,
+    secrets: Shared<SecretsStatus>,
 }
 
 /// The cross-core channels, kept only to report their depths.
@@ -75,11 +78,38 @@ pub struct NodeStatus {
     pub locks_held: u64,
     /// Requests in wait queues.
     pub waiting: u64,
+    /// The state of the settings that SIGHUP reloads.
+    #[serde(flatten)]
+    pub secrets: SecretsStatus,
     /// `None` in single mode.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterStatus>,
     /// The cluster's members; in single mode only this node.
     pub members: Vec<MemberStatus>,
+}
+
+/// The state of the settings that SIGHUP reloads.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SecretsStatus {
+    /// The certificates in use, which may be older than those on disk.
+    pub certificates: Vec<Expiry>,
+    /// Why the last reload failed, if it did.
+    pub reload_error: Option<String>,
+}
+
+impl SecretsStatus {
+    /// Messages for the operator.
+    pub fn warnings(&self) -> impl Iterator<Item = String> {
+        let failed = self
+            .reload_error
+            .iter()
+            .map(|error| format!("config reload failed: {error}"));
+        self.certificates
+            .iter()
+            .filter_map(Expiry::warning)
+            .chain(failed)
+    }
 }
 
 /// The cluster as seen by the reporting node.
@@ -162,15 +192,22 @@ impl NodeView {
             started_ms: runtime::unix_ms(),
             channels: None,
             data_dir: None,
+            secrets: Shared::new(SecretsStatus::default()),
         }
     }
 
-    /// Enables the channel depth and disk space metrics.
+    /// Enables the channel depth, disk space and certificate metrics.
     #[must_use]
-    pub fn with(self, channels: Channels, data_dir: PathBuf) -> Self {
+    pub fn with(
+        self,
+        channels: Channels,
+        data_dir: PathBuf,
+        secrets: Shared<SecretsStatus>,
+    ) -> Self {
         Self {
             channels: Some(channels),
             data_dir: Some(data_dir),
+            secrets,
             ..self
         }
     }
@@ -273,6 +310,7 @@ impl NodeView {
             connections: self.sum(|shard| &shard.connections),
             locks_held: self.sum(|shard| &shard.locks_held),
             waiting: self.sum(|shard| &shard.waiting),
+            secrets: (*self.secrets.get()).clone(),
             cluster: state.as_ref().map(|state| ClusterStatus {
                 cluster_id: state.cluster_id.clone(),
                 identity_fingerprint: state.fingerprint.clone(),

@@ -22,7 +22,10 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
         return Ok(());
     };
     let problems = match Config::from_file(file) {
-        Ok(_) => {
+        Ok(config) => {
+            for warning in config.certificates().iter().filter_map(|it| it.warning()) {
+                ticketing_diagnostics::report(format_args!("ticketing: warning: {warning}"));
+            }
             outln!("ok");
             return Ok(());
         }

@@ -1,32 +1,31 @@
 //! `ticketing cluster`: creates a cluster's identity and its node directories.
 
-use std::fs::{self, OpenOptions};
-use std::io::{self, Write};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use ticketing_protocol::handshake::cluster_fingerprint;
-use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::raft::Config as Members;
-use ticketing_raftlog::{ClusterId, DataDir, Genesis, NewMember, NodeId};
+use ticketing_raftlog::{ClusterId, Genesis, NewMember, NodeId};
 
 use super::Failure;
 use crate::address::{Address, Host};
 use crate::limits::SEGMENT_BYTES_DEFAULT;
-use file::{AddedNode, CLUSTER_FILE, ClusterFile};
+use certificates::Authority;
+use file::ClusterFile;
+use node_dir::{CONFIG_FILE, NodeDir, make_empty, write_file};
 
+mod add_node;
+mod certificates;
 mod file;
-
-const CONFIG_FILE: &str = "ticketing.toml";
-const TOKENS: [&str; 3] = ["client.token", "peer.token", "admin.token"];
+mod node_dir;
 
 /// Create the identity, config files and data directories of a cluster.
 #[derive(Debug, clap::Subcommand)]
 pub(super) enum Command {
     Init(Init),
     Fingerprint(Fingerprint),
-    AddNode(AddNode),
+    AddNode(add_node::AddNode),
+    RenewCerts(certificates::Renew),
 }
 
 /// Create a new cluster.
@@ -54,6 +53,9 @@ pub(super) struct Init {
     /// Port for metrics, health and status, on each node's loopback address.
     #[arg(long, value_name = "PORT", default_value_t = 7225)]
     admin_port: u16,
+    /// Create a CA and node certificates, and enable TLS for clients and peers.
+    #[arg(long)]
+    tls: bool,
 }
 
 /// Print the fingerprint that clients use to identify the cluster.
@@ -64,27 +66,6 @@ pub(super) struct Fingerprint {
     dir: PathBuf,
 }
 
-/// Create the directory for a replacement node, with a new node ID and an empty log.
-#[derive(Debug, clap::Args)]
-pub(super) struct AddNode {
-    /// The directory created by `cluster init`.
-    #[arg(long, value_name = "DIR")]
-    dir: PathBuf,
-    /// The slot that the new node will take over.
-    #[arg(long, value_name = "K")]
-    slot: u8,
-    /// The new node's host name or IP address [default: that of the first node that had this slot].
-    #[arg(long, value_name = "HOST", value_parser = Host::dialable)]
-    host: Option<Host>,
-    /// Port for connections between nodes [default: the replaced slot's peer port, increased by 100
-    /// until unused].
-    #[arg(long, value_name = "PORT")]
-    peer_port: Option<u16>,
-    /// Port for metrics, health and status [default: chosen like --peer-port].
-    #[arg(long, value_name = "PORT")]
-    admin_port: Option<u16>,
-}
-
 pub(super) fn run(command: &Command) -> Result<(), Failure> {
     match command {
         Command::Init(args) => init(args),
@@ -92,7 +73,8 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
             outln!("{}", ClusterFile::load(&args.dir)?.identity_fingerprint);
             Ok(())
         }
-        Command::AddNode(args) => add_node(args),
+        Command::AddNode(args) => add_node::run(args),
+        Command::RenewCerts(args) => certificates::renew(args),
     }
 }
 
@@ -146,6 +128,7 @@ fn init(args: &Init) -> Result<(), Failure> {
     };
     let dir = &args.dir;
     make_empty(dir)?;
+    let authority = args.tls.then(|| Authority::create(dir)).transpose()?;
     let tokens = [new_token()?, new_token()?, new_token()?];
     for (slot, &node_id) in node_ids.iter().enumerate() {
         let node = NodeDir {
@@ -155,6 +138,7 @@ fn init(args: &Init) -> Result<(), Failure> {
             admin: addresses.admin[slot].clone(),
             peers: &addresses.peer,
             tokens: &tokens,
+            authority: authority.as_ref(),
         };
         let member = NewMember {
             cluster_id,
@@ -165,11 +149,7 @@ fn init(args: &Init) -> Result<(), Failure> {
         };
         node.make(&member)?;
     }
-    write_new(
-        &dir.join("client.toml"),
-        client_file(&file).as_bytes(),
-        0o644,
-    )?;
+    write_file(dir, "client.toml", client_file(&file, args.tls), 0o644)?;
     // Write `cluster.json` last: its presence shows that initialization completed.
     file.store(dir)?;
     outln!(
@@ -188,98 +168,18 @@ fn init(args: &Init) -> Result<(), Failure> {
 }
 
 /// The contents of `client.toml`.
-fn client_file(cluster: &ClusterFile) -> String {
+fn client_file(cluster: &ClusterFile, tls: bool) -> String {
     let addresses: Vec<String> = cluster
         .client_addrs
         .iter()
         .map(|address| format!("\"{address}\""))
         .collect();
     format!(
-        "connect = [{}]\nidentity = \"{}\"\ntoken_file = \"slot-0/client.token\"\nresume = true\n# tls_ca = \"ca.pem\"\n",
+        "connect = [{}]\nidentity = \"{}\"\ntoken_file = \"slot-0/client.token\"\nresume = true\n{}tls_ca = \"ca.pem\"\n",
         addresses.join(", "),
-        cluster.identity_fingerprint
+        cluster.identity_fingerprint,
+        if tls { "" } else { "# " }
     )
-}
-
-fn add_node(args: &AddNode) -> Result<(), Failure> {
-    // Lock the directory, so that concurrent `add-node` commands do not pick the same ports.
-    let locked_dir = fs::File::open(&args.dir).and_then(|dir| dir.lock().map(|()| dir));
-    let _locked =
-        locked_dir.map_err(|error| Failure::failed(format!("{}: {error}", args.dir.display())))?;
-    let mut cluster = ClusterFile::load(&args.dir)?;
-    let slot = usize::from(args.slot);
-    let (Some(client), Some(peer), Some(admin)) = (
-        cluster.client_addrs.get(slot),
-        cluster.peer_addrs.get(slot),
-        cluster.admin_addrs.get(slot),
-    ) else {
-        return Err(Failure::bad_usage(format!(
-            "--slot {slot}: this cluster has slots 0 to {}",
-            cluster.client_addrs.len().saturating_sub(1)
-        )));
-    };
-    let host = args.host.as_ref().unwrap_or(&peer.host);
-    let (peer, admin) = (host.with_port(peer.port), admin.clone());
-    let (free_peer, free_admin) = match (args.peer_port, args.admin_port) {
-        (Some(_), Some(_)) => (peer, admin),
-        _ => cluster.free_ports(peer, admin).ok_or_else(|| {
-            Failure::bad_usage(
-                "no default port is available below 65536; pass --peer-port and --admin-port",
-            )
-        })?,
-    };
-    let peer_listen = host.with_port(args.peer_port.unwrap_or(free_peer.port));
-    let admin_listen = free_admin
-        .host
-        .with_port(args.admin_port.unwrap_or(free_admin.port));
-    let mut peers = cluster.peer_addrs.clone();
-    peers[slot] = peer_listen.clone();
-    let node_id = NodeId(random_id()?);
-    let name = format!("slot-{slot}-{}", &node_id.to_string()[..8]);
-    let tokens = read_tokens(&args.dir, cluster.client_addrs.len())?;
-    let node = NodeDir {
-        dir: args.dir.join(name),
-        slot,
-        listen: host.with_port(client.port),
-        admin: admin_listen.clone(),
-        peers: &peers,
-        tokens: &tokens,
-    };
-    let member = NewMember {
-        cluster_id: ClusterId::parse(&cluster.cluster_id).ok_or_else(|| {
-            Failure::failed(format!(
-                "{CLUSTER_FILE}: invalid cluster ID \"{}\"",
-                cluster.cluster_id
-            ))
-        })?,
-        node_id,
-        genesis: None,
-        now_unix_s: SystemTime::now()
-            .duration_since(UNIX_EPOCH)
-            .map_or(0, |since| since.as_secs()),
-        segment_bytes: SEGMENT_BYTES_DEFAULT,
-    };
-    node.make(&member)?;
-    let made = node.dir.clone();
-    cluster.added.push(AddedNode {
-        slot: args.slot,
-        node_id: node_id.to_string(),
-        client_addr: node.listen,
-        peer_addr: peer_listen.clone(),
-        admin_addr: admin_listen,
-    });
-    cluster.store(&args.dir)?;
-    outln!(
-        "created node {node_id} for slot {slot} in {}",
-        made.display()
-    );
-    outln!(
-        "ticketing serve --config {}",
-        made.join(CONFIG_FILE).display()
-    );
-    outln!("ticketing member add-learner --node-id {node_id} --peer-addr {peer_listen}");
-    outln!("ticketing member replace --slot {slot} --node-id {node_id}");
-    Ok(())
 }
 
 /// The listen addresses of a new cluster, indexed by slot.
@@ -334,96 +234,6 @@ impl Addresses {
     }
 }
 
-/// The contents of one node's directory.
-struct NodeDir<'a> {
-    dir: PathBuf,
-    slot: usize,
-    listen: Address,
-    admin: Address,
-    peers: &'a [Address],
-    tokens: &'a [Vec<u8>; 3],
-}
-
-impl NodeDir<'_> {
-    fn make(&self, member: &NewMember) -> Result<(), Failure> {
-        make_empty(&self.dir)?;
-        for (name, token) in TOKENS.iter().zip(self.tokens) {
-            write_new(&self.dir.join(name), token, 0o600)?;
-        }
-        write_new(&self.dir.join(CONFIG_FILE), self.config().as_bytes(), 0o644)?;
-        DataDir::create_member(&Fs::os(), &self.dir.join("data"), member).map_err(Failure::failed)
-    }
-
-    fn config(&self) -> String {
-        let peers: Vec<String> = self
-            .peers
-            .iter()
-            .map(|peer| format!("\"{peer}\""))
-            .collect();
-        format!(
-            "# `ticketing check-config --reference` describes every setting.\nmode = \
-             \"cluster\"\n# This node's position in the clients' address list.\nslot = \
-             {}\nlisten = \"{}\"\ndata_dir = \"data\"\ndurability = \"sync\"\nadmin = \
-             \"{}\"\nclient_token_file = \"client.token\"\nadmin_token_file = \
-             \"admin.token\"\n\n[peers]\nlisten = \"{}\"\n# In slot order.\naddresses = \
-             [{}]\ntoken_file = \"peer.token\"\n",
-            self.slot,
-            self.listen,
-            self.admin,
-            self.peers[self.slot],
-            peers.join(", "),
-        )
-    }
-}
-
-/// Reads the cluster's three secret tokens from any existing node's `slot-N` directory.
-fn read_tokens(dir: &Path, slots: usize) -> Result<[Vec<u8>; 3], Failure> {
-    let found = (0..slots).find_map(|slot| {
-        let dir = dir.join(format!("slot-{slot}"));
-        let read = |name: &str| fs::read(dir.join(name)).ok();
-        Some([read(TOKENS[0])?, read(TOKENS[1])?, read(TOKENS[2])?])
-    });
-    found.ok_or_else(|| {
-        Failure::failed(format!(
-            "no {}/slot-K directory contains {}; restore one, because the new node needs the \
-             same tokens",
-            dir.display(),
-            TOKENS.join(", ")
-        ))
-    })
-}
-
-fn make_empty(dir: &Path) -> Result<(), Failure> {
-    let failed = |error: io::Error| Failure::failed(format!("{}: {error}", dir.display()));
-    let made = fs::DirBuilder::new().mode(0o700).create(dir);
-    match made {
-        Ok(()) => Ok(()),
-        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-            if fs::read_dir(dir).map_err(failed)?.next().is_none() {
-                return Ok(());
-            }
-            Err(Failure::failed(format!(
-                "{} is not empty; choose a new directory (nothing was changed)",
-                dir.display()
-            )))
-        }
-        Err(error) => Err(failed(error)),
-    }
-}
-
-fn write_new(path: &Path, bytes: &[u8], mode: u32) -> Result<(), Failure> {
-    let written = OpenOptions::new()
-        .write(true)
-        .create_new(true)
-        .mode(mode)
-        .open(path)
-        .and_then(|mut file| {
-            file.write_all(bytes)?;
-            file.sync_all()
-        });
-    written.map_err(|error| Failure::failed(format!("{}: {error}", path.display())))
-}
-
 fn new_token() -> Result<Vec<u8>, Failure> {
     let id = [random_id()?, random_id()?].concat();
     Ok(format!("{}\n", hex(&id)).into_bytes())
@@ -453,6 +263,7 @@ mod tests {
                 nodes: 3,
                 hosts: hosts.iter().map(|ip| ip.parse().expect("an IP")).collect(),
                 client_port: 5225,
+                tls: false,
                 peer_port,
                 admin_port,
             });

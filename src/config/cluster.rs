@@ -133,6 +133,9 @@ impl ClusterConfig {
                 "peers.listen = {listen}: already used by listen or admin; choose another port"
             ));
         }
+        if let Some(tls) = &self.peer_tls {
+            problems.extend(tls.check_host(&self.advertised.host).err());
+        }
         for (slot, address) in self.addresses.iter().enumerate() {
             if let Err(reason) = Address::dialable(&address.to_string()) {
                 problems.push(format!("peers.addresses, slot {slot}: {reason}"));

@@ -11,8 +11,9 @@ use ticketing_raftlog::Durability;
 use crate::address::Address;
 use crate::limits;
 use crate::runtime::allowed_cores;
+use crate::security::certificate::Expiry;
 use crate::security::files;
-use crate::security::tls::Acceptor;
+use crate::security::tls::{Acceptor, PeerTls};
 use crate::security::token::{ADMIN_TOKEN_VARIABLE, CLIENT_TOKEN_VARIABLE, Token, Tokens};
 
 mod cluster;
@@ -349,6 +350,17 @@ impl Config {
             cluster.advertised = running.advertised.clone();
         }
         self.check(Vec::new())
+    }
+
+    /// When each of the configured certificates expires.
+    #[must_use]
+    pub fn certificates(&self) -> Vec<Expiry> {
+        let peer = self.cluster.iter().flat_map(|cluster| &cluster.peer_tls);
+        self.tls
+            .iter()
+            .map(Acceptor::expiry)
+            .chain(peer.flat_map(PeerTls::expiries))
+            .collect()
     }
 
     /// The number of executor threads: one per shard, plus one if the Raft loop has its own thread.

@@ -1,5 +1,6 @@
 //! Authentication, TLS and exclusive use of listening ports.
 
+pub mod certificate;
 pub mod files;
 pub mod handshake;
 pub mod port;

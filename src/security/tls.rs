@@ -9,14 +9,16 @@ use std::path::Path;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, verify_server_name};
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
-use rustls::server::WebPkiClientVerifier;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
+use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
     ClientConfig, ClientConnection, Connection, RootCertStore, ServerConfig, ServerConnection,
 };
 
+use super::certificate::{CertificateFile, Expiry};
 use super::files;
 use crate::address::Host;
 use crate::limits::TLS_RECORD_BYTES;
@@ -26,6 +28,7 @@ use crate::runtime::Socket;
 #[derive(Clone, Debug)]
 pub struct Acceptor {
     config: Arc<ServerConfig>,
+    expiry: Expiry,
 }
 
 impl Acceptor {
@@ -34,12 +37,18 @@ impl Acceptor {
     /// # Errors
     /// A message with the file, the cause and a remedy.
     pub fn from_files(certificate: &Path, key: &Path) -> Result<Self, String> {
-        let own = Identity::from_files(certificate, key)?;
+        let own = Identity::from_files("client", certificate, key)?;
         let config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .map_err(|error| format!("TLS: {error}"))?
             .with_no_client_auth();
         own.into_server(config)
+    }
+
+    /// When the certificate chain expires.
+    #[must_use]
+    pub fn expiry(&self) -> Expiry {
+        self.expiry.clone()
     }
 
     /// Wraps an accepted socket. The TLS handshake runs during the first read.
@@ -57,6 +66,8 @@ impl Acceptor {
 pub struct PeerTls {
     accept: Acceptor,
     connect: Arc<ClientConfig>,
+    leaf: CertificateDer<'static>,
+    authority_expiry: Expiry,
 }
 
 impl PeerTls {
@@ -71,37 +82,77 @@ impl PeerTls {
         authority: &Path,
         mutual: bool,
     ) -> Result<Self, String> {
-        let own = Identity::from_files(certificate, key)?;
-        let shown = authority.display();
+        let own = Identity::from_files("peer", certificate, key)?;
+        let bundle = CertificateFile::read("CA certificate file", authority)?;
+        let authority_expiry = bundle.check_issuer_of(&own.chain, "peer_ca")?;
+        let shown = format!("{own} and CA {}", authority.display());
+        Self::new(own, bundle, authority_expiry, mutual).map_err(|error| {
+            format!("{shown}: {error}; peers would reject this node, so replace the certificate")
+        })
+    }
+
+    /// Verifies this node's certificate as its peers will, so that a bad one is never put to use.
+    fn new(
+        own: Identity,
+        bundle: CertificateFile,
+        authority_expiry: Expiry,
+        mutual: bool,
+    ) -> Result<Self, Box<dyn std::error::Error>> {
         let mut roots = RootCertStore::empty();
-        for signer in chain("CA certificate file", authority)? {
-            roots
-                .add(signer)
-                .map_err(|error| format!("CA certificate file {shown}: {error}"))?;
-        }
-        let roots = Arc::new(roots);
+        bundle.der.into_iter().try_for_each(|ca| roots.add(ca))?;
+        let (roots, now) = (Arc::new(roots), UnixTime::now());
+        let (leaf, intermediates) = (own.chain.der[0].clone(), &own.chain.der[1..]);
+        let algorithms = provider().signature_verification_algorithms.all;
+        verify_server_cert_signed_by_trust_anchor(
+            &(&leaf).try_into()?,
+            &roots,
+            intermediates,
+            now,
+            algorithms,
+        )?;
         let server = ServerConfig::builder_with_provider(provider())
-            .with_safe_default_protocol_versions()
-            .map_err(|error| format!("TLS: {error}"))?;
+            .with_safe_default_protocol_versions()?;
         let server = if mutual {
             let verifier =
                 WebPkiClientVerifier::builder_with_provider(Arc::clone(&roots), provider())
-                    .build()
-                    .map_err(|error| format!("CA certificate file {shown}: {error}"))?;
+                    .build()?;
+            verifier.verify_client_cert(&leaf, intermediates, now)?;
             server.with_client_cert_verifier(verifier)
         } else {
             server.with_no_client_auth()
         };
-        let connect = ClientConfig::builder_with_provider(provider())
-            .with_safe_default_protocol_versions()
-            .map_err(|error| format!("TLS: {error}"))?
+        let mut connect = ClientConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()?
             .with_root_certificates(roots)
-            .with_client_auth_cert(own.chain.clone(), own.key.clone_key())
-            .map_err(|error| format!("{own}: {error}"))?;
+            .with_client_auth_cert(own.chain.der.clone(), own.key.clone_key())?;
+        // A resumed session would skip the check of the peer's certificate.
+        connect.resumption = Resumption::disabled();
         Ok(Self {
             accept: own.into_server(server)?,
             connect: Arc::new(connect),
+            leaf,
+            authority_expiry,
         })
+    }
+
+    /// Checks that this node's certificate is valid for `host`.
+    ///
+    /// # Errors
+    /// A message with the file, the cause and a remedy.
+    pub fn check_host(&self, host: &Host) -> Result<(), String> {
+        let name = host.server_name().map_err(|error| error.to_string())?;
+        ParsedCertificate::try_from(&self.leaf)
+            .and_then(|leaf| verify_server_name(&leaf, &name))
+            .map_err(|error| {
+                let file = &self.accept.expiry.file;
+                format!("{file}: {error}; peers dial this node as {host}, so issue a certificate for that host")
+            })
+    }
+
+    /// When this node's certificate and its CA's expire.
+    #[must_use]
+    pub fn expiries(&self) -> [Expiry; 2] {
+        [self.accept.expiry(), self.authority_expiry.clone()]
     }
 
     /// Wraps an inbound connection.
@@ -126,7 +177,8 @@ impl PeerTls {
 
 /// A certificate chain and its key.
 struct Identity {
-    chain: Vec<CertificateDer<'static>>,
+    chain: CertificateFile,
+    expiry: Expiry,
     key: PrivateKeyDer<'static>,
     shown: String,
 }
@@ -138,13 +190,14 @@ impl std::fmt::Display for Identity {
 }
 
 impl Identity {
-    fn from_files(certificate: &Path, key: &Path) -> Result<Self, String> {
-        let chain = chain("certificate file", certificate)?;
+    fn from_files(role: &str, certificate: &Path, key: &Path) -> Result<Self, String> {
+        let chain = CertificateFile::read("certificate file", certificate)?;
         let key_shown = key.display();
         let pem = files::read_secret("key file", key)?;
         let key = PrivateKeyDer::from_pem_slice(&pem)
             .map_err(|error| format!("key file {key_shown}: {error}; it must be PEM"))?;
         Ok(Self {
+            expiry: chain.check_chain(role)?,
             chain,
             key,
             shown: format!("certificate {} with key {key_shown}", certificate.display()),
@@ -156,32 +209,17 @@ impl Identity {
         config: rustls::ConfigBuilder<ServerConfig, rustls::server::WantsServerCert>,
     ) -> Result<Acceptor, String> {
         let config = config
-            .with_single_cert(self.chain, self.key)
+            .with_single_cert(self.chain.der, self.key)
             .map_err(|error| format!("{}: {error}", self.shown))?;
         Ok(Acceptor {
             config: Arc::new(config),
+            expiry: self.expiry,
         })
     }
 }
 
 fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
-}
-
-/// Reads one or more certificates from a PEM file.
-fn chain(what: &str, path: &Path) -> Result<Vec<CertificateDer<'static>>, String> {
-    let shown = path.display();
-    let pem = files::read(what, path)?;
-    let chain = CertificateDer::pem_slice_iter(&pem)
-        .collect::<Result<Vec<_>, _>>()
-        .map_err(|error| format!("{what} {shown}: {error}; it must be PEM"))?;
-    if chain.is_empty() {
-        return Err(format!(
-            "{what} {shown} contains no certificate; it must be PEM, with the leaf certificate \
-             first"
-        ));
-    }
-    Ok(chain)
 }
 
 /// A plaintext or TLS connection.

@@ -13,7 +13,7 @@ use crate::channels::Doorbell;
 use crate::channels::flags::NodeFlags;
 use crate::config::Config;
 use crate::fatal::Fatal;
-use crate::limits::CLAIM_TIMEOUT;
+use crate::limits::{CERTIFICATE_CHECK_INTERVAL, CLAIM_TIMEOUT};
 use crate::runtime;
 use crate::security::port::{self, Claim};
 use crate::server::signals::{SignalAction, SignalWatcher};
@@ -63,6 +63,7 @@ pub fn serve(config: &Config) {
     let flags = Arc::new(NodeFlags::default());
 
     let secrets = Secrets::of(config);
+    secrets.warn_of_expiry();
     let wiring = Wiring::new(config, listen, capacity.connections, &flags, &secrets);
     let view = Arc::new(wiring.view(config, &recovered.opened));
     let admin = admin.map(|address| {
@@ -115,11 +116,12 @@ pub fn serve(config: &Config) {
         view.set_serving();
         announce(config, listen, admin);
         loop {
-            match stop.wait(Duration::from_secs(3600)) {
+            match stop.wait(CERTIFICATE_CHECK_INTERVAL) {
                 Some(SignalAction::Stop) => break,
                 Some(SignalAction::Reload) => secrets.reload(config),
                 None => {}
             }
+            secrets.warn_of_expiry();
         }
         tracing::info!("shutting down; finishing in-flight requests");
         view.set_stopping();

@@ -1,5 +1,8 @@
 //! Reloads tokens and certificates without closing connections.
 
+use std::path::Path;
+
+use crate::admin::SecretsStatus;
 use crate::config::Config;
 use crate::security::shared::Shared;
 use crate::security::tls::{Acceptor, PeerTls};
@@ -13,6 +16,7 @@ pub(super) struct Secrets {
     pub(super) peer_tokens: Shared<Tokens>,
     pub(super) peer_tls: Option<Shared<PeerTls>>,
     pub(super) admin_token: Shared<Token>,
+    pub(super) status: Shared<SecretsStatus>,
 }
 
 impl Secrets {
@@ -25,6 +29,7 @@ impl Secrets {
             peer_tokens: Shared::new(cluster.map_or_else(none, |c| c.peer_tokens.clone())),
             peer_tls: cluster.and_then(|c| c.peer_tls.clone()).map(Shared::new),
             admin_token: Shared::new(config.admin_token.clone()),
+            status: Shared::new(status_of(config)),
         }
     }
 
@@ -34,39 +39,48 @@ impl Secrets {
             tracing::warn!("ignoring SIGHUP: the node was not started with a config file");
             return;
         };
-        let new = match Config::from_file(source) {
-            Ok(new) => new,
-            Err(problems) => {
-                tracing::error!("config reload failed; keeping the current config: {problems}");
-                return;
+        let result = self.try_reload(source, config);
+        self.status.set(SecretsStatus {
+            reload_error: result.clone().err(),
+            ..(*self.status.get()).clone()
+        });
+        match result {
+            Ok(()) => {
+                tracing::info!("reloaded tokens and certificates; other settings require a restart")
             }
-        };
-        if new.cluster.is_some() != config.cluster.is_some() {
-            tracing::error!(
-                "config reload failed; keeping the current config: changing the mode requires a \
-                 restart"
-            );
-            return;
+            Err(error) => {
+                tracing::error!("config reload failed; keeping the current config: {error}")
+            }
         }
-        let new = match new.at_addresses_of(config) {
-            Ok(new) => new,
-            Err(problems) => {
-                tracing::error!(
-                    "config reload failed; keeping the current config: the new one is invalid \
-                     for the addresses in use: {problems}"
-                );
-                return;
-            }
-        };
+    }
+
+    /// Logs a warning for each certificate in use that has expired or soon will.
+    pub(super) fn warn_of_expiry(&self) {
+        for warning in self
+            .status
+            .get()
+            .certificates
+            .iter()
+            .filter_map(|it| it.warning())
+        {
+            tracing::warn!("{warning}");
+        }
+    }
+
+    fn try_reload(&self, source: &Path, running: &Config) -> Result<(), String> {
+        let new = Config::from_file(source).map_err(|problems| problems.to_string())?;
+        if new.cluster.is_some() != running.cluster.is_some() {
+            return Err("changing the mode requires a restart".to_owned());
+        }
+        let new = new.at_addresses_of(running).map_err(|problems| {
+            format!("the new one is invalid for the addresses in use: {problems}")
+        })?;
         if new.tls.is_some() != self.client_tls.is_some()
             || new.cluster.as_ref().is_some_and(|c| c.peer_tls.is_some()) != self.peer_tls.is_some()
         {
-            tracing::error!(
-                "config reload failed; keeping the current config: enabling or disabling TLS \
-                 requires a restart"
-            );
-            return;
+            return Err("enabling or disabling TLS requires a restart".to_owned());
         }
+        let status = status_of(&new);
         self.client_tokens.set(new.client_tokens);
         self.admin_token.set(new.admin_token);
         if let (Some(shared), Some(tls)) = (&self.client_tls, new.tls) {
@@ -78,7 +92,15 @@ impl Secrets {
                 shared.set(tls);
             }
         }
-        tracing::info!("reloaded tokens and certificates; other settings require a restart");
+        self.status.set(status);
+        Ok(())
+    }
+}
+
+fn status_of(config: &Config) -> SecretsStatus {
+    SecretsStatus {
+        certificates: config.certificates(),
+        reload_error: None,
     }
 }
 
@@ -86,7 +108,6 @@ impl Secrets {
 mod tests {
     use std::fs;
     use std::os::unix::fs::PermissionsExt as _;
-    use std::path::Path;
 
     use super::*;
 

@@ -127,6 +127,7 @@ impl Wiring {
                 to_replica: self.to_replica.clone(),
             },
             config.data_dir.clone(),
+            self.secrets.status.clone(),
         )
     }
 

@@ -1,13 +1,12 @@
 //! `cluster.json`: the operator's record of a cluster's identity and addresses.
 
 use std::fs;
-use std::io;
 use std::path::Path;
 
 use serde::{Deserialize, Serialize};
 
 use super::super::Failure;
-use super::write_new;
+use super::node_dir::write_file;
 use crate::address::{Address, Host};
 
 pub(super) const CLUSTER_FILE: &str = "cluster.json";
@@ -38,6 +37,13 @@ pub(super) struct AddedNode {
     pub(super) admin_addr: Address,
 }
 
+/// A current or former node, and its subdirectory of the cluster's directory.
+pub(super) struct Node {
+    pub(super) slot: u8,
+    pub(super) dir_name: String,
+    pub(super) host: Host,
+}
+
 impl ClusterFile {
     pub(super) fn load(dir: &Path) -> Result<Self, Failure> {
         let path = dir.join(CLUSTER_FILE);
@@ -54,19 +60,22 @@ impl ClusterFile {
     /// Replaces `cluster.json` atomically.
     pub(super) fn store(&self, dir: &Path) -> Result<(), Failure> {
         let json = serde_json::to_string_pretty(self).map_err(Failure::failed)?;
-        let path = dir.join(CLUSTER_FILE);
-        let new = dir.join(format!("{CLUSTER_FILE}.new"));
-        let failed = |error: io::Error| Failure::failed(format!("{}: {error}", path.display()));
-        // Remove any temporary file that an interrupted run left behind.
-        match fs::remove_file(&new) {
-            Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(failed(error)),
-            _ => {}
-        }
-        write_new(&new, format!("{json}\n").as_bytes(), 0o644)?;
-        fs::rename(&new, &path).map_err(failed)?;
-        fs::File::open(dir)
-            .and_then(|dir| dir.sync_all())
-            .map_err(failed)
+        write_file(dir, CLUSTER_FILE, json + "\n", 0o644)
+    }
+
+    /// Every node ever created, oldest first.
+    pub(super) fn nodes(&self) -> Vec<Node> {
+        let first = (0..).zip(&self.peer_addrs).map(|(slot, peer)| Node {
+            slot,
+            dir_name: format!("slot-{slot}"),
+            host: peer.host.clone(),
+        });
+        let added = self.added.iter().map(|node| Node {
+            slot: node.slot,
+            dir_name: format!("slot-{}-{:.8}", node.slot, node.node_id),
+            host: node.peer_addr.host.clone(),
+        });
+        first.chain(added).collect()
     }
 
     /// Whether a current or former node on `host` uses `address`.

@@ -1,10 +1,14 @@
 //! Self-signed TLS certificates.
 
 use std::fs;
+use std::ops::Range;
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
+use std::time::SystemTime;
 
 use tempfile::TempDir;
+
+use crate::secs;
 
 /// A self-signed certificate and its private key. The files are removed on drop.
 pub struct Certificate {
@@ -21,20 +25,38 @@ impl Certificate {
         Self::new("127.0.0.1")
     }
 
-    /// Generates a certificate for a host name or IP address.
-    pub fn new(name: &str) -> Self {
+    /// Generates a certificate for comma-separated host names or IP addresses.
+    pub fn new(names: &str) -> Self {
+        Self::valid_during(names, -86_400..365 * 86_400)
+    }
+
+    /// Like [`Certificate::new`], with a validity period in seconds from now.
+    pub fn valid_during(names: &str, valid_s: Range<i64>) -> Self {
         let dir = crate::process::temp_dir();
         let (file, key_file) = (dir.path().join("node.pem"), dir.path().join("node.key"));
-        let generated =
-            rcgen::generate_simple_self_signed([name.to_owned()]).expect("generate certificate");
-        fs::write(&file, generated.cert.pem()).expect("write certificate");
-        fs::write(&key_file, generated.signing_key.serialize_pem()).expect("write key");
+        let mut params =
+            rcgen::CertificateParams::new(Vec::from_iter(names.split(',').map(String::from)))
+                .expect("valid names");
+        let at = |offset_s: i64| match offset_s {
+            ..0 => SystemTime::now() - secs(offset_s.unsigned_abs()),
+            _ => SystemTime::now() + secs(offset_s.unsigned_abs()),
+        };
+        (params.not_before, params.not_after) = (at(valid_s.start).into(), at(valid_s.end).into());
+        let key = rcgen::KeyPair::generate().expect("generate key");
+        fs::write(&file, params.self_signed(&key).expect("sign").pem()).expect("write certificate");
+        fs::write(&key_file, key.serialize_pem()).expect("write key");
         fs::set_permissions(&key_file, fs::Permissions::from_mode(0o600)).expect("chmod");
         Self {
             file,
             key_file,
             _dir: dir,
         }
+    }
+
+    /// Overwrites this certificate's files with those of `other`.
+    pub fn replace_with(&self, other: &Self) {
+        fs::copy(&other.file, &self.file).expect("copy certificate");
+        fs::copy(&other.key_file, &self.key_file).expect("copy key");
     }
 
     /// The config section that enables TLS on the client port.

@@ -1,6 +1,7 @@
 //! Resistance to replay, downgrade and man-in-the-middle attacks, and to leaking secrets.
 
 mod admin_port;
+mod certificates;
 mod client_port;
 mod core_dump;
 mod listening;

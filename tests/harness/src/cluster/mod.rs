@@ -49,6 +49,11 @@ struct Node {
 impl Cluster {
     /// Creates three one-shard nodes on reserved ports of 127.0.0.1, without starting them.
     pub fn create() -> Result<Self> {
+        Self::create_with(&[])
+    }
+
+    /// Like [`Cluster::create`], with extra `flags` for `cluster init`.
+    pub fn create_with(flags: &[&str]) -> Result<Self> {
         let ports = Ports::reserve();
         let [client, peer, admin] = [0, 3, 6].map(|offset| (ports.first + offset).to_string());
         let args = [
@@ -59,7 +64,7 @@ impl Cluster {
             "--admin-port",
             &admin,
         ];
-        let mut cluster = Self::init(binary(), 3, &args)?;
+        let mut cluster = Self::init(binary(), 3, &[&args, flags].concat())?;
         cluster._ports = Some(ports);
         // The default shard count grows with the number of cores, and would exhaust the memlock
         // limit.

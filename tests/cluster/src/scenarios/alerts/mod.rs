@@ -3,6 +3,7 @@
 //! Prometheus runs the shipped rules with all durations divided by [`DIVISOR`], because some take
 //! ten minutes to fire.
 
+mod certificates;
 mod grafana;
 mod prometheus;
 
@@ -16,7 +17,7 @@ use std::time::{Duration, Instant};
 use rustix::process::Signal;
 
 use ticketing_harness::cluster::extend_config;
-use ticketing_harness::{RawClient, TIMEOUT, raw};
+use ticketing_harness::{Certificate, RawClient, TIMEOUT, raw};
 use ticketing_protocol::Reply;
 
 use self::prometheus::{Prometheus, State, shorten};
@@ -73,6 +74,7 @@ pub fn run(binary: &Path, rules: &Path, dashboard: &Path) -> Result<(), String> 
     for slot in 0..NODES {
         extend_config(&cluster.node_dir(slot), &config)?;
     }
+    let certificate = certificates::enable_peer_tls(&cluster)?;
     // Start the diverged node last, so that it is a follower.
     for slot in (0..NODES).filter(|&slot| slot != divergence::SLOT) {
         cluster.spawn(slot)?;
@@ -80,13 +82,14 @@ pub fn run(binary: &Path, rules: &Path, dashboard: &Path) -> Result<(), String> 
     cluster.leader()?;
     cluster.spawn(divergence::SLOT)?;
     cluster.wait_listening(divergence::SLOT)?;
-    let result = trigger_all(&mut cluster, &disks, &rules, dashboard);
+    let result = trigger_all(&mut cluster, &disks, &certificate, &rules, dashboard);
     result.inspect_err(|_| cluster.print_logs())
 }
 
 fn trigger_all(
     cluster: &mut Cluster,
     disks: &[Disk],
+    certificate: &Certificate,
     rules: &str,
     dashboard: &Path,
 ) -> Result<(), String> {
@@ -108,6 +111,7 @@ fn trigger_all(
         ..cluster.workload()
     })?;
     watch.stays_quiet()?;
+    certificates::expire(cluster, certificate, &mut watch)?;
     restart_often(cluster, disks, &mut watch)?;
     client_and_disk_faults(cluster, disks, &mut watch)?;
     lose_a_follower(cluster, &mut watch)?;

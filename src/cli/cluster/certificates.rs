@@ -1,0 +1,267 @@
+//! The cluster's own certificate authority, and `ticketing cluster renew-certs`.
+
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use rcgen::{
+    BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
+    KeyUsagePurpose, PublicKeyData as _,
+};
+
+use super::file::ClusterFile;
+use super::node_dir::{lock, write_file};
+use super::{hex, random_id};
+use crate::address::Host;
+use crate::cli::Failure;
+use crate::security::certificate::CertificateFile;
+use crate::security::files;
+
+const CA_FILE: &str = "ca.pem";
+const CA_KEY_FILE: &str = "ca.key";
+const NODE_FILE: &str = "node.pem";
+const NODE_KEY_FILE: &str = "node.key";
+/// The comma-separated hosts of the node's certificate. `make deploy` reads this file too.
+const HOSTS_FILE: &str = "certified-hosts";
+const CA_DAYS: u16 = 3_650;
+const NODE_DAYS: u16 = 365;
+/// Certificates are valid from this long ago, so that hosts with slow clocks accept them.
+const BACKDATE: Duration = Duration::from_hours(1);
+
+/// The config sections that use the files above.
+pub(super) const TLS_SETTINGS: &str = r#"
+[tls]
+certificate_file = "node.pem"
+key_file = "node.key"
+
+[peers.tls]
+certificate_file = "node.pem"
+key_file = "node.key"
+authority_file = "ca.pem"
+mutual = true
+"#;
+
+/// Issue new node certificates from the CA that `cluster init --tls` created.
+///
+/// Afterwards, run `make deploy`, or copy each node's node.pem to its host and send SIGHUP. A node
+/// keeps its private key; delete node.key first to get a new one.
+#[derive(Debug, clap::Args)]
+pub(in crate::cli) struct Renew {
+    /// The directory created by `cluster init`.
+    #[arg(long, value_name = "DIR")]
+    dir: PathBuf,
+    /// Days for which the new certificates are valid.
+    #[arg(long, value_name = "N", default_value_t = NODE_DAYS, value_parser = clap::value_parser!(u16).range(1..i64::from(CA_DAYS)))]
+    days: u16,
+    /// Renew only the node in this subdirectory of DIR, such as slot-1.
+    #[arg(long, value_name = "NAME")]
+    node: Option<String>,
+    /// The host names and IP addresses to certify [default: those of the current certificate].
+    #[arg(long, value_name = "HOST", value_delimiter = ',', value_parser = Host::dialable, requires = "node")]
+    hosts: Vec<Host>,
+    /// Only create a new CA for later renewals, and add it to every ca.pem.
+    #[arg(long, conflicts_with_all = ["days", "node"])]
+    new_ca: bool,
+}
+
+pub(super) fn renew(args: &Renew) -> Result<(), Failure> {
+    let _locked = lock(&args.dir)?;
+    let mut nodes = ClusterFile::load(&args.dir)?.nodes();
+    nodes.retain(|node| {
+        args.dir.join(&node.dir_name).is_dir()
+            && args.node.as_ref().is_none_or(|name| *name == node.dir_name)
+    });
+    if nodes.is_empty() {
+        let name = args.node.as_deref().unwrap_or("slot-K");
+        return Err(invalid(
+            &args.dir.join(name),
+            "no such node directory; correct the name or create the directory",
+        ));
+    }
+    if args.new_ca {
+        let authority = Authority::create(&args.dir)?;
+        for node in nodes {
+            write_file(
+                &args.dir.join(node.dir_name),
+                CA_FILE,
+                &authority.bundle,
+                0o644,
+            )?;
+        }
+        outln!(
+            "created a CA; give {CA_FILE} to all nodes and clients, then renew without --new-ca"
+        );
+        return Ok(());
+    }
+    let authority = Authority::load(&args.dir)?.ok_or_else(|| {
+        invalid(
+            &args.dir.join(CA_KEY_FILE),
+            "not found; restore it, or pass --new-ca",
+        )
+    })?;
+    for node in nodes {
+        let dir = args.dir.join(node.dir_name);
+        let hosts = match args.hosts[..] {
+            [] => certified_hosts(&dir).unwrap_or(vec![node.host]),
+            _ => args.hosts.clone(),
+        };
+        authority.issue(&dir, &hosts, args.days)?;
+        let hosts = join(&hosts);
+        outln!(
+            "renewed {} for {hosts}, valid for {} days",
+            dir.join(NODE_FILE).display(),
+            args.days
+        );
+    }
+    Ok(())
+}
+
+pub(super) struct Authority {
+    issuer: Issuer<'static, KeyPair>,
+    expires: SystemTime,
+    /// The contents of `ca.pem`, which includes older CAs during a rotation.
+    bundle: Vec<u8>,
+}
+
+impl Authority {
+    /// Creates a CA in `dir`. Any previous CA stays trusted, but loses its key.
+    pub(super) fn create(dir: &Path) -> Result<Self, Failure> {
+        let key = KeyPair::generate().map_err(Failure::failed)?;
+        let params = ca_params(&key)?;
+        let mut bundle = params
+            .self_signed(&key)
+            .map_err(Failure::failed)?
+            .pem()
+            .into_bytes();
+        if dir.join(CA_FILE).exists() {
+            bundle.extend(read_bundle(dir)?);
+        }
+        write_file(dir, CA_FILE, &bundle, 0o644)?;
+        write_file(dir, CA_KEY_FILE, key.serialize_pem(), 0o600)?;
+        Ok(Self {
+            expires: params.not_after.into(),
+            issuer: Issuer::new(params, key),
+            bundle,
+        })
+    }
+
+    /// Returns `None` if `dir` has no CA key.
+    pub(super) fn load(dir: &Path) -> Result<Option<Self>, Failure> {
+        let Some(key) = read_key(&dir.join(CA_KEY_FILE))? else {
+            return Ok(None);
+        };
+        let path = dir.join(CA_FILE);
+        let expires = CertificateFile::read("CA certificate file", &path)
+            .map_err(Failure::failed)?
+            .expiry_of(&key.subject_public_key_info())
+            .ok_or_else(|| invalid(&path, "no certificate matches ca.key; restore both files"))?;
+        Ok(Some(Self {
+            issuer: Issuer::new(ca_params(&key)?, key),
+            expires: SystemTime::try_from(expires).map_err(Failure::failed)?,
+            bundle: read_bundle(dir)?,
+        }))
+    }
+
+    /// Writes a new node's certificate, key and CA bundle to `dir`.
+    pub(super) fn issue_first(&self, dir: &Path, host: &Host) -> Result<(), Failure> {
+        let mut hosts = vec![host.clone()];
+        if *host == Host::LOOPBACK {
+            hosts.push(Host::Name("localhost".to_owned()));
+        }
+        self.issue(dir, &hosts, NODE_DAYS)
+    }
+
+    fn issue(&self, dir: &Path, hosts: &[Host], days: u16) -> Result<(), Failure> {
+        let names = hosts
+            .iter()
+            .map(|host| host.to_string().trim_end_matches('.').to_owned());
+        let mut params = params("Ticketing node", names.collect(), days)?;
+        if self.expires < SystemTime::from(params.not_after) {
+            const REMEDY: &str = "replace it with `ticketing cluster renew-certs --new-ca`";
+            if self.expires < SystemTime::now() {
+                return Err(Failure::failed(format!("the CA has expired; {REMEDY}")));
+            }
+            ticketing_diagnostics::report(format_args!(
+                "ticketing: warning: the CA expires within {days} days; {REMEDY}"
+            ));
+        }
+        params.is_ca = IsCa::ExplicitNoCa;
+        params.key_usages = vec![KeyUsagePurpose::DigitalSignature];
+        params.extended_key_usages = vec![
+            ExtendedKeyUsagePurpose::ServerAuth,
+            ExtendedKeyUsagePurpose::ClientAuth,
+        ];
+        // Keeping the key makes a renewal a change to one file, which cannot be half installed.
+        let key = match read_key(&dir.join(NODE_KEY_FILE))? {
+            Some(key) => key,
+            None => {
+                let key = KeyPair::generate().map_err(Failure::failed)?;
+                write_file(dir, NODE_KEY_FILE, key.serialize_pem(), 0o600)?;
+                key
+            }
+        };
+        let certificate = params
+            .signed_by(&key, &self.issuer)
+            .map_err(Failure::failed)?;
+        write_file(dir, CA_FILE, &self.bundle, 0o644)?;
+        write_file(dir, NODE_FILE, certificate.pem(), 0o644)?;
+        write_file(dir, HOSTS_FILE, join(hosts) + "\n", 0o644)
+    }
+}
+
+/// The CA's name derives from its key, so the key alone is enough to issue certificates.
+fn ca_params(key: &KeyPair) -> Result<CertificateParams, Failure> {
+    let name = format!("Ticketing CA {:.16}", hex(key.public_key_raw()));
+    let mut params = params(&name, Vec::new(), CA_DAYS)?;
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
+    Ok(params)
+}
+
+fn params(common_name: &str, hosts: Vec<String>, days: u16) -> Result<CertificateParams, Failure> {
+    let mut params = CertificateParams::new(hosts).map_err(Failure::failed)?;
+    params
+        .distinguished_name
+        .push(DnType::CommonName, common_name);
+    // The default serial number derives from the key, so a renewal would repeat it.
+    params.serial_number = Some(random_id()?.to_vec().into());
+    params.not_before = (SystemTime::now() - BACKDATE).into();
+    params.not_after = (SystemTime::now() + Duration::from_hours(24 * u64::from(days))).into();
+    // RFC 5280 requires this, and Python 3.13 enforces it.
+    params.use_authority_key_identifier_extension = true;
+    Ok(params)
+}
+
+/// Returns `None` if the node has no readable list of hosts.
+fn certified_hosts(dir: &Path) -> Option<Vec<Host>> {
+    let text = std::fs::read_to_string(dir.join(HOSTS_FILE)).ok()?;
+    text.trim().split(',').map(|it| it.parse().ok()).collect()
+}
+
+fn join(hosts: &[Host]) -> String {
+    Vec::from_iter(hosts.iter().map(Host::to_string)).join(",")
+}
+
+fn read_bundle(dir: &Path) -> Result<Vec<u8>, Failure> {
+    files::read("CA certificate file", &dir.join(CA_FILE)).map_err(Failure::failed)
+}
+
+fn read_key(path: &Path) -> Result<Option<KeyPair>, Failure> {
+    if !path.try_exists().map_err(|error| invalid(path, error))? {
+        return Ok(None);
+    }
+    let pem = files::read_secret("key file", path).map_err(Failure::failed)?;
+    // Do not display the parser's error, which might quote the key.
+    KeyPair::from_pem(&String::from_utf8_lossy(&pem))
+        .map(Some)
+        .map_err(|_| {
+            invalid(
+                path,
+                "not a PKCS #8 private key in PEM format; restore or convert it",
+            )
+        })
+}
+
+fn invalid(path: &Path, problem: impl Display) -> Failure {
+    Failure::failed(format!("{}: {problem}", path.display()))
+}

@@ -1,0 +1,113 @@
+//! Writes a node's directory.
+
+use std::fs::{self, File};
+use std::io::{self, Write as _};
+use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::path::{Path, PathBuf};
+
+use ticketing_raftlog::fs::Fs;
+use ticketing_raftlog::{DataDir, NewMember};
+
+use super::certificates::{Authority, TLS_SETTINGS};
+use crate::address::Address;
+use crate::cli::Failure;
+
+pub(super) const CONFIG_FILE: &str = "ticketing.toml";
+pub(super) const TOKENS: [&str; 3] = ["client.token", "peer.token", "admin.token"];
+
+/// The contents of one node's directory.
+pub(super) struct NodeDir<'a> {
+    pub(super) dir: PathBuf,
+    pub(super) slot: usize,
+    pub(super) listen: Address,
+    pub(super) admin: Address,
+    pub(super) peers: &'a [Address],
+    pub(super) tokens: &'a [Vec<u8>; 3],
+    pub(super) authority: Option<&'a Authority>,
+}
+
+impl NodeDir<'_> {
+    pub(super) fn make(&self, member: &NewMember) -> Result<(), Failure> {
+        make_empty(&self.dir)?;
+        for (name, token) in TOKENS.iter().zip(self.tokens) {
+            write_file(&self.dir, name, token, 0o600)?;
+        }
+        let mut config = self.config();
+        if let Some(authority) = self.authority {
+            authority.issue_first(&self.dir, &self.listen.host)?;
+            config += TLS_SETTINGS;
+        }
+        write_file(&self.dir, CONFIG_FILE, config, 0o644)?;
+        DataDir::create_member(&Fs::os(), &self.dir.join("data"), member).map_err(Failure::failed)
+    }
+
+    fn config(&self) -> String {
+        let peers: Vec<String> = self
+            .peers
+            .iter()
+            .map(|peer| format!("\"{peer}\""))
+            .collect();
+        format!(
+            "# `ticketing check-config --reference` describes every setting.\nmode = \
+             \"cluster\"\n# This node's position in the clients' address list.\nslot = \
+             {}\nlisten = \"{}\"\ndata_dir = \"data\"\ndurability = \"sync\"\nadmin = \
+             \"{}\"\nclient_token_file = \"client.token\"\nadmin_token_file = \
+             \"admin.token\"\n\n[peers]\nlisten = \"{}\"\n# In slot order.\naddresses = \
+             [{}]\ntoken_file = \"peer.token\"\n",
+            self.slot,
+            self.listen,
+            self.admin,
+            self.peers[self.slot],
+            peers.join(", "),
+        )
+    }
+}
+
+pub(super) fn make_empty(dir: &Path) -> Result<(), Failure> {
+    let failed = |error: io::Error| Failure::failed(format!("{}: {error}", dir.display()));
+    let made = fs::DirBuilder::new().mode(0o700).create(dir);
+    match made {
+        Ok(()) => Ok(()),
+        Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
+            if fs::read_dir(dir).map_err(failed)?.next().is_none() {
+                return Ok(());
+            }
+            Err(Failure::failed(format!(
+                "{} is not empty; choose a new directory (nothing was changed)",
+                dir.display()
+            )))
+        }
+        Err(error) => Err(failed(error)),
+    }
+}
+
+/// Keeps other `ticketing cluster` commands out of `dir` until the result is dropped.
+pub(super) fn lock(dir: &Path) -> Result<File, Failure> {
+    File::open(dir)
+        .and_then(|dir| dir.lock().map(|()| dir))
+        .map_err(|error| Failure::failed(format!("{}: {error}", dir.display())))
+}
+
+/// Creates or replaces a file atomically and durably.
+pub(super) fn write_file(
+    dir: &Path,
+    name: &str,
+    bytes: impl AsRef<[u8]>,
+    mode: u32,
+) -> Result<(), Failure> {
+    let (path, temporary) = (dir.join(name), dir.join(format!("{name}.new")));
+    // An interrupted run may have left the temporary file behind.
+    let _ = fs::remove_file(&temporary);
+    let write = || {
+        let mut file = File::options()
+            .write(true)
+            .create_new(true)
+            .mode(mode)
+            .open(&temporary)?;
+        file.write_all(bytes.as_ref())?;
+        file.sync_all()?;
+        fs::rename(&temporary, &path)?;
+        File::open(dir)?.sync_all()
+    };
+    write().map_err(|error| Failure::failed(format!("{}: {error}", path.display())))
+}
