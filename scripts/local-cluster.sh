@@ -33,7 +33,7 @@ up)
 	;;
 status)
 	[ -e "$dir" ] || fail "there is no local cluster; run make cluster-up"
-	"$ticketing" status --admin 127.0.0.1:7225,127.0.0.1:7226,127.0.0.1:7227
+	"$ticketing" status --dir "$dir"
 	;;
 down)
 	[ -e "$dir" ] || fail "there is no local cluster in $dir"

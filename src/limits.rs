@@ -19,8 +19,24 @@ pub const SHARDS_DEFAULT_MAX: usize = 4;
 /// default. A separate thread would be slower, because of cross-thread wake-ups.
 pub const SHARED_CORES_MAX: usize = 2;
 
-/// Concurrent admin connections. Further ones wait in the listen backlog.
+/// Concurrent admin connections. At the limit, a new one evicts the one that has been idle longest.
 pub const ADMIN_CONNECTIONS: usize = 64;
+/// Concurrent admin requests other than health probes. Further ones get status 503.
+pub const ADMIN_REQUESTS: usize = 32;
+// Some connection must always be idle, so that a health probe can evict it.
+const _: () = assert!(ADMIN_REQUESTS < ADMIN_CONNECTIONS);
+/// Maximum size of an admin request's body.
+pub const ADMIN_BODY_BYTES: usize = 64 << 10;
+/// A reply relayed between admin servers is split into parts of this size.
+pub const ADMIN_RELAY_PART_BYTES: usize = 256 << 10;
+// Embedding a part in a JSON string at most doubles its size.
+const _: () = assert!(3 * ADMIN_RELAY_PART_BYTES < ticketing_protocol::limits::PEER_BODY_MAX);
+/// Relayed messages queued in each direction, and parts per reply. Further ones are dropped, and
+/// their request fails.
+pub const ADMIN_RELAY_MESSAGES: usize = 128;
+/// How long to wait for a peer's admin server. It exceeds that server's own timeouts.
+pub const ADMIN_RELAY_TIMEOUT: Duration =
+    ADMIN_COMMAND_TIMEOUT.saturating_add(Duration::from_millis(500));
 /// Idle timeout of an admin connection. It is long enough not to cut off a slow response.
 pub const ADMIN_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Size of the admin server's blocking thread pool.

@@ -27,10 +27,27 @@ pub struct AuditLog {
     file: Mutex<Option<File>>,
 }
 
+/// Where a command came from.
+#[derive(Serialize)]
+pub(super) struct Origin {
+    /// The address of the HTTP client.
+    pub(super) from: SocketAddr,
+    /// The ID of the node that received the request, if that node relayed it here.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) via: Option<String>,
+}
+
+impl From<SocketAddr> for Origin {
+    fn from(from: SocketAddr) -> Self {
+        Self { from, via: None }
+    }
+}
+
 #[derive(Serialize)]
 struct Line<'a> {
     at: String,
-    from: SocketAddr,
+    #[serde(flatten)]
+    origin: &'a Origin,
     #[serde(flatten)]
     submission: &'a Submission,
     /// The command's result. `None` in the audit line that is written before the command runs.
@@ -52,19 +69,19 @@ impl AuditLog {
     ///
     /// # Errors
     /// Any I/O error.
-    pub fn write(
+    pub(super) fn write(
         &self,
         submission: &Submission,
-        from: SocketAddr,
+        origin: &Origin,
         done: Option<&AdminResult>,
     ) -> io::Result<()> {
         let at = jiff::Timestamp::now().to_string();
         let json = serde_json::to_string(&submission.command)?;
         let result = done.map(ToString::to_string);
-        tracing::warn!(%from, by = submission.by, result, "admin command {json}");
+        tracing::warn!(from = %origin.from, via = origin.via, by = submission.by, result, "admin command {json}");
         let line = Line {
             at,
-            from,
+            origin,
             submission,
             done,
         };
@@ -111,7 +128,7 @@ mod tests {
             },
             by: "ann".to_owned(),
         };
-        let from = ([127, 0, 0, 1], 9).into();
+        let from = &Origin::from(SocketAddr::from(([127, 0, 0, 1], 9)));
         audit.write(&submission, from, None).expect("written");
         audit
             .write(&submission, from, Some(&AdminResult::Accepted))
@@ -145,7 +162,7 @@ mod tests {
             command: CommandBody::Drain,
             by: String::new(),
         };
-        let from = ([127, 0, 0, 1], 9).into();
+        let from = &Origin::from(SocketAddr::from(([127, 0, 0, 1], 9)));
         audit.write(&submission, from, None).expect("written");
         let path = dir.path().join(AUDIT_FILE);
         let grow = |bytes| {

@@ -23,11 +23,14 @@ use crate::limits::{ADMIN_COMMAND_TIMEOUT, REASON_BYTES};
 use crate::security::shared::Shared;
 use crate::security::token::Token;
 
-use super::audit::AuditLog;
+use super::audit::{AuditLog, Origin};
 use super::shards::Shards;
 
 /// How long to wait for a forced release. Exceeds the lock table's own 1.5 s reply deadline.
 const FORCE_RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+
+const DISABLED: &str = "admin commands are disabled because the node has no admin token; set \
+                        admin_token_file and send SIGHUP, or start it with TICKETING_ADMIN_TOKEN";
 
 /// State of the `/commands` route.
 #[derive(Debug)]
@@ -150,35 +153,9 @@ pub(super) async fn handle(
     headers: HeaderMap,
     Json(submission): Json<Submission>,
 ) -> Response {
-    if command_handler.token.get().is_none() {
-        let message = "admin commands are disabled because this node has no admin token; set \
-             admin_token_file and send SIGHUP, or start it with TICKETING_ADMIN_TOKEN";
-        return (StatusCode::UNAUTHORIZED, message).into_response();
-    }
-    if !has_token(&headers, &command_handler.token) {
-        let message = "the admin token is missing or wrong; pass this node's --config FILE or set \
-                       TICKETING_ADMIN_TOKEN";
-        return (StatusCode::UNAUTHORIZED, message).into_response();
-    }
-    let command = match submission.command.parse() {
-        Ok(command) => command,
-        Err(message) => return (StatusCode::BAD_REQUEST, message).into_response(),
-    };
-    let done = tokio::task::spawn_blocking(move || {
-        // Write the audit log entry first, and refuse the command if that write fails.
-        if let Err(error) = command_handler.audit.write(&submission, from, None) {
-            let message = format!("cannot write the audit log ({error}); the command was not run");
-            return AdminResult::Refused { message };
-        }
-        let done = command_handler.execute(command);
-        if let Err(error) = command_handler.audit.write(&submission, from, Some(&done)) {
-            tracing::error!("cannot write the command's result to the audit log: {error}");
-        }
-        done
-    });
-    match done.await {
-        Ok(done) => Json(done).into_response(),
-        Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
+    match command_handler.check(&headers, &submission) {
+        Ok(()) => Json(command_handler.run(submission, from.into()).await).into_response(),
+        Err(refusal) => refusal.into_response(),
     }
 }
 
@@ -191,6 +168,69 @@ pub(super) fn has_token(headers: &HeaderMap, token: &Shared<Token>) -> bool {
 }
 
 impl CommandHandler {
+    /// Checks an HTTP request's admin token and its command's arguments.
+    pub(super) fn check(
+        &self,
+        headers: &HeaderMap,
+        submission: &Submission,
+    ) -> Result<(), (StatusCode, String)> {
+        if self.token.get().is_none() {
+            return Err((StatusCode::UNAUTHORIZED, DISABLED.to_owned()));
+        }
+        if !has_token(headers, &self.token) {
+            let message = "the admin token is missing or wrong; pass this node's --config FILE or \
+                           set TICKETING_ADMIN_TOKEN";
+            return Err((StatusCode::UNAUTHORIZED, message.to_owned()));
+        }
+        submission
+            .command
+            .parse()
+            .map(drop)
+            .map_err(|message| (StatusCode::BAD_REQUEST, message))
+    }
+
+    /// Runs an authenticated command. A follower only names the leader, and audits nothing.
+    pub(super) async fn run(
+        self: &Arc<Self>,
+        submission: Submission,
+        origin: Origin,
+    ) -> AdminResult {
+        if let Some(state) = self.shards.cluster.as_ref().map(|cluster| cluster.get())
+            && !state.is_ready
+            && submission.command != CommandBody::Drain
+        {
+            return AdminResult::NotLeader {
+                leader_slot: state.leader_slot,
+            };
+        }
+        let this = Arc::clone(self);
+        tokio::task::spawn_blocking(move || this.audit_and_execute(&submission, &origin))
+            .await
+            .unwrap_or_else(|error| Err(error.to_string()))
+            .unwrap_or_else(|message| AdminResult::Refused { message })
+    }
+
+    fn audit_and_execute(
+        &self,
+        submission: &Submission,
+        origin: &Origin,
+    ) -> Result<AdminResult, String> {
+        if self.token.get().is_none() {
+            return Err(DISABLED.to_owned());
+        }
+        let command = submission.command.parse()?;
+        self.audit
+            .write(submission, origin, None)
+            .map_err(|error| {
+                format!("cannot write the audit log ({error}); the command was not run")
+            })?;
+        let done = self.execute(command);
+        if let Err(error) = self.audit.write(submission, origin, Some(&done)) {
+            tracing::error!("cannot write the command's result to the audit log: {error}");
+        }
+        Ok(done)
+    }
+
     fn execute(&self, command: Target) -> AdminResult {
         let done = match command {
             Target::Replica(command) => {

@@ -8,6 +8,7 @@ mod commands;
 mod dashboard;
 mod listener;
 mod metrics;
+mod relay;
 mod shards;
 mod view;
 
@@ -22,13 +23,15 @@ use axum::http::{StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
-use axum::serve::ListenerExt;
-
 use serde::{Deserialize, Serialize};
+use tokio::sync::Semaphore;
+use tokio::task::LocalSet;
 
-use crate::channels::inspect::{Expiry, LockFilter};
+use crate::channels::admin::RelayChannel;
+use crate::channels::inspect::{Expiry, LockFilter, LockStatus};
 use crate::limits::{
-    ADMIN_HELPER_KEEP_ALIVE, ADMIN_HELPERS, LOCK_LISTING_TIMEOUT, LOCKS_LISTED_MAX,
+    ADMIN_HELPER_KEEP_ALIVE, ADMIN_HELPERS, ADMIN_REQUESTS, LISTEN_BACKLOG, LOCK_LISTING_TIMEOUT,
+    LOCKS_LISTED_MAX,
 };
 use crate::metrics::cluster_view::LeaderChange;
 use crate::security::shared::Shared;
@@ -36,7 +39,7 @@ use crate::security::token::Token;
 
 pub use audit::{AUDIT_FILES, AuditLog};
 pub use commands::{CommandBody, CommandHandler, Submission, node_id};
-use listener::Bounded;
+use relay::Relay;
 pub use shards::Shards;
 pub use view::{
     Channels, ClusterStatus, MemberStatus, NodeStatus, NodeView, SecretsStatus, cluster_phase,
@@ -50,11 +53,13 @@ pub use view::{
 pub fn start(
     address: SocketAddr,
     view: Arc<NodeView>,
-    shards: Shards,
     command_handler: CommandHandler,
+    to_peers: RelayChannel,
 ) -> io::Result<SocketAddr> {
     let listener = TcpListener::bind(address)?;
     let bound = listener.local_addr()?;
+    // With the default backlog, a burst of connections would make the kernel drop a health probe.
+    rustix::net::listen(&listener, LISTEN_BACKLOG)?;
     listener.set_nonblocking(true)?;
     let guard = (!bound.ip().is_loopback()).then(|| command_handler.token.clone());
     let runtime = tokio::runtime::Builder::new_current_thread()
@@ -64,34 +69,31 @@ pub fn start(
         .build()?;
     // Start a blocking thread early. tokio panics if its pool is empty and spawning a thread fails.
     drop(runtime.spawn_blocking(|| ()));
+    let listener = {
+        let _context = runtime.enter();
+        tokio::net::TcpListener::from_std(listener)?
+    };
+    let command_handler = Arc::new(command_handler);
+    let relay = Relay::new(to_peers, &view, &command_handler);
+    let router = router(view, command_handler, relay.routes(), guard);
+    runtime.spawn(relay.run());
     std::thread::Builder::new()
         .name("admin".into())
-        .spawn(move || {
-            let served = runtime.block_on(async move {
-                let listener = tokio::net::TcpListener::from_std(listener)?;
-                let router = router(view, shards, command_handler, guard);
-                let service = router.into_make_service_with_connect_info::<SocketAddr>();
-                // The no-op `tap_io` is needed: without it, axum cannot give handlers the client's
-                // address (`ConnectInfo`) for a custom listener.
-                let listener = Bounded::new(listener).tap_io(|_| ());
-                axum::serve(listener, service).await
-            });
-            if let Err(error) = served {
-                tracing::error!("admin server stopped: {error}");
-            }
-        })?;
+        .spawn(move || LocalSet::new().block_on(&runtime, listener::serve(listener, router)))?;
     Ok(bound)
 }
 
 fn router(
     view: Arc<NodeView>,
-    shards: Shards,
-    command_handler: CommandHandler,
+    command_handler: Arc<CommandHandler>,
+    relay_routes: Router,
     guard: Option<Shared<Token>>,
 ) -> Router {
+    let shards = command_handler.shards.clone();
     let command_routes = Router::new()
         .route("/commands", post(commands::handle))
-        .with_state(Arc::new(command_handler));
+        .with_state(command_handler);
+    let permits = Arc::new(Semaphore::new(ADMIN_REQUESTS));
     let guarded = Router::new()
         .route("/metrics", get(exposition))
         .route("/status", get(status))
@@ -102,7 +104,9 @@ fn router(
                 .route("/events", get(events))
                 .with_state(shards),
         )
-        .merge(command_routes);
+        .merge(command_routes)
+        .merge(relay_routes)
+        .layer(middleware::from_fn_with_state(permits, limit_requests));
     let is_local = guard.is_none();
     let guarded = match guard {
         None => guarded,
@@ -118,6 +122,17 @@ fn router(
         all.layer(middleware::from_fn(dashboard::only_local_names))
     } else {
         all
+    }
+}
+
+async fn limit_requests(
+    State(permits): State<Arc<Semaphore>>,
+    request: Request,
+    next: Next,
+) -> Response {
+    match permits.try_acquire() {
+        Ok(_permit) => next.run(request).await,
+        Err(_) => TOO_MANY_REQUESTS.into_response(),
     }
 }
 
@@ -138,25 +153,27 @@ async fn require_admin_token(
         .into_response()
 }
 
-#[derive(Debug, Deserialize)]
+#[derive(Debug, Serialize, Deserialize)]
 struct LocksQuery {
     key: Option<String>,
     top: Option<usize>,
 }
 
-async fn locks(State(shards): State<Shards>, Query(query): Query<LocksQuery>) -> Response {
-    let wanted = match query {
-        LocksQuery { key: Some(key), .. } => LockFilter::Key(key.into_bytes().into()),
-        LocksQuery { top, .. } => {
-            LockFilter::Hottest(top.unwrap_or(LOCKS_LISTED_MAX).min(LOCKS_LISTED_MAX))
-        }
-    };
-    let found =
-        tokio::task::spawn_blocking(move || shards.locks(&wanted, LOCK_LISTING_TIMEOUT)).await;
-    match found {
-        Ok(Some(locks)) => Json(locks).into_response(),
-        _ => shards_timed_out(),
+impl LocksQuery {
+    /// Returns `None` if the shards do not reply in time.
+    async fn run(self, shards: Shards) -> Option<Vec<LockStatus>> {
+        let wanted = match self.key {
+            Some(key) => LockFilter::Key(key.into_bytes().into()),
+            None => LockFilter::Hottest(self.top.unwrap_or(LOCKS_LISTED_MAX).min(LOCKS_LISTED_MAX)),
+        };
+        tokio::task::spawn_blocking(move || shards.locks(&wanted, LOCK_LISTING_TIMEOUT))
+            .await
+            .ok()?
     }
+}
+
+async fn locks(State(shards): State<Shards>, Query(query): Query<LocksQuery>) -> impl IntoResponse {
+    query.run(shards).await.map(Json).ok_or(SHARDS_TIMED_OUT)
 }
 
 /// The response of `/events`.
@@ -176,18 +193,18 @@ async fn events(State(shards): State<Shards>) -> Response {
             expiries,
         })
         .into_response(),
-        _ => shards_timed_out(),
+        _ => SHARDS_TIMED_OUT.into_response(),
     }
 }
 
-fn shards_timed_out() -> Response {
-    (
-        StatusCode::SERVICE_UNAVAILABLE,
-        "the shards did not reply in time; try again\n",
-    )
-        .into_response()
-}
-
+const SHARDS_TIMED_OUT: (StatusCode, &str) = (
+    StatusCode::SERVICE_UNAVAILABLE,
+    "the shards did not reply in time; try again\n",
+);
+const TOO_MANY_REQUESTS: (StatusCode, &str) = (
+    StatusCode::SERVICE_UNAVAILABLE,
+    "too many admin requests are in progress; try again\n",
+);
 const STALLED: (StatusCode, &str) = (StatusCode::SERVICE_UNAVAILABLE, "an executor is stalled\n");
 
 async fn health(State(view): State<Arc<NodeView>>) -> impl IntoResponse {
@@ -252,12 +269,17 @@ mod tests {
         };
         let command_handler = CommandHandler {
             to_replica: channel(1, &Doorbell::new()).0,
-            shards: shards.clone(),
+            shards,
             token: Shared::new(token),
             audit: AuditLog::in_dir(std::path::Path::new("/nonexistent")),
         };
-        let bound =
-            start((address, 0).into(), Arc::new(view), shards, command_handler).expect("served");
+        let bound = start(
+            (address, 0).into(),
+            Arc::new(view),
+            command_handler,
+            RelayChannel::pair().0,
+        )
+        .expect("served");
         ([127, 0, 0, 1], bound.port()).into()
     }
 
@@ -327,6 +349,7 @@ mod tests {
         }
         for (has_token, right) in [(true, 200), (false, 401)] {
             let everywhere = serve([0, 0, 0, 0], has_token);
+            assert_eq!(code(everywhere, "/peers/any/status", None), 401);
             assert_eq!(code(everywhere, "/healthz", None), 200);
             assert_eq!(
                 code(everywhere, "/readyz", None),

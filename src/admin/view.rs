@@ -144,11 +144,11 @@ pub struct MemberStatus {
     pub is_self: bool,
     /// Whether the reporting node is connected to this member.
     pub is_connected: bool,
-    /// Current term. Known only for the reporting node.
+    /// Current term. `/status` has it only for the reporting node.
     pub term: Option<u64>,
-    /// Commit index. Known only for the reporting node.
+    /// Commit index. `/status` has it only for the reporting node.
     pub commit_index: Option<u64>,
-    /// Log index applied on every shard. Known only for the reporting node.
+    /// Log index applied on every shard. `/status` has it only for the reporting node.
     pub applied_index: Option<u64>,
     /// Last persisted log index. Only the leader knows it for other members.
     pub synced_index: Option<u64>,
@@ -158,6 +158,21 @@ pub struct MemberStatus {
     pub last_contact_ms: Option<u64>,
     /// The address of a disconnected member, and why the last attempt to reach it failed.
     pub last_error: Option<String>,
+}
+
+impl NodeStatus {
+    /// Whether the reporting node is the leader and ready to serve. Always true in single mode.
+    #[must_use]
+    pub fn is_leader(&self) -> bool {
+        self.cluster.as_ref().is_none_or(|cluster| cluster.is_ready)
+    }
+
+    /// The other members to which the reporting node is connected.
+    pub fn connected_peers(&self) -> impl Iterator<Item = &MemberStatus> {
+        self.members
+            .iter()
+            .filter(|it| it.is_connected && !it.is_self)
+    }
 }
 
 impl MemberStatus {

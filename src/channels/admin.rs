@@ -1,12 +1,16 @@
 //! Admin commands for the replica, and their results.
 
 use std::fmt;
+use std::sync::Arc;
 use std::sync::mpsc::SyncSender;
 
 use serde::{Deserialize, Serialize};
+use ticketing_protocol::limits::PEER_BODY_MAX;
 use ticketing_raftlog::NodeId;
 
+use super::{Doorbell, Receiver, Sender, channel};
 use crate::address::Address;
+use crate::limits::ADMIN_RELAY_MESSAGES;
 
 /// A membership or leadership command.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -79,5 +83,48 @@ impl AdminRequest {
     /// Sends the result, ignoring a caller that has stopped waiting.
     pub fn done(&self, done: AdminResult) {
         let _ = self.reply.try_send(done);
+    }
+}
+
+/// One end of the two-way channel between the admin server and the peer transport.
+#[derive(Debug)]
+pub struct RelayChannel {
+    sender: Sender<(NodeId, Vec<u8>)>,
+    receiver: Receiver<(NodeId, Vec<u8>)>,
+    doorbell: Arc<Doorbell>,
+}
+
+impl RelayChannel {
+    /// Creates both ends.
+    #[must_use]
+    pub fn pair() -> (Self, Self) {
+        let [mut one, mut other] = [Doorbell::new(), Doorbell::new()].map(|doorbell| {
+            let (sender, receiver) = channel(ADMIN_RELAY_MESSAGES, &doorbell);
+            Self {
+                sender,
+                receiver,
+                doorbell,
+            }
+        });
+        std::mem::swap(&mut one.sender, &mut other.sender);
+        (one, other)
+    }
+
+    /// Passes on a message for or from `peer`. If the channel is full or closed, or the message
+    /// cannot fit in a frame, the message is dropped and its request times out.
+    pub fn send(&self, peer: NodeId, message: Vec<u8>) {
+        if message.len() > PEER_BODY_MAX || self.sender.try_send((peer, message)).is_err() {
+            tracing::warn!(%peer, "cannot relay an admin message; dropping it");
+        }
+    }
+
+    /// Waits for the next message. Only one task may call this.
+    pub async fn recv(&self) -> (NodeId, Vec<u8>) {
+        loop {
+            if let Some(message) = self.receiver.try_recv() {
+                return message;
+            }
+            std::future::poll_fn(|cx| self.doorbell.poll_rung(cx)).await;
+        }
     }
 }

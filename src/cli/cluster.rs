@@ -1,6 +1,6 @@
 //! `ticketing cluster`: creates a cluster's identity and its node directories.
 
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use ticketing_protocol::handshake::cluster_fingerprint;
@@ -9,10 +9,11 @@ use ticketing_raftlog::{ClusterId, Genesis, NewMember, NodeId};
 
 use super::Failure;
 use crate::address::{Address, Host};
+use crate::config::AdminAccess;
 use crate::limits::SEGMENT_BYTES_DEFAULT;
 use certificates::Authority;
 use file::ClusterFile;
-use node_dir::{CONFIG_FILE, NodeDir, make_empty, write_file};
+use node_dir::{CONFIG_FILE, NodeDir, config_flag, make_empty, write_file};
 
 mod add_node;
 mod certificates;
@@ -76,6 +77,34 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
         Command::AddNode(args) => add_node::run(args),
         Command::RenewCerts(args) => certificates::renew(args),
     }
+}
+
+/// The ID of the cluster in `dir`, and how to reach each node that has a config there.
+pub(super) fn admin_access(dir: &Path) -> Result<(String, Vec<AdminAccess>), Failure> {
+    let cluster = ClusterFile::load(dir)?;
+    let (mut nodes, mut problem) = (
+        Vec::<AdminAccess>::new(),
+        format!("{} lists no nodes", dir.display()),
+    );
+    for node in cluster.nodes().into_iter().rev() {
+        match AdminAccess::from_file(&dir.join(node.dir_name).join(CONFIG_FILE)) {
+            Ok(mut access) => {
+                if access.address.host.is_wildcard() {
+                    access.address.host = node.host;
+                }
+                // Prefer the newest node at an address, because a replaced one may have an old token.
+                if nodes.iter().all(|it| it.address != access.address) {
+                    nodes.push(access);
+                }
+            }
+            // The directory of a replaced node may have been deleted.
+            Err(problems) => problem = problems.to_string(),
+        }
+    }
+    if nodes.is_empty() {
+        return Err(Failure::bad_usage(problem));
+    }
+    Ok((cluster.cluster_id, nodes))
 }
 
 fn init(args: &Init) -> Result<(), Failure> {
@@ -158,10 +187,10 @@ fn init(args: &Init) -> Result<(), Failure> {
         dir.display()
     );
     outln!("identity fingerprint {}", file.identity_fingerprint);
-    for slot in 0..nodes {
+    for node in file.nodes() {
         outln!(
-            "ticketing serve --config {}",
-            dir.join(format!("slot-{slot}")).join(CONFIG_FILE).display()
+            "ticketing serve {}",
+            config_flag(&dir.join(node.dir_name), &node.host)
         );
     }
     Ok(())

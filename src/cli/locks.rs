@@ -1,15 +1,9 @@
 //! `ticketing locks` and `ticketing force-release`
 
-use std::time::Duration;
-
 use super::Failure;
-use super::admin::Nodes;
-use super::member::{is_leader, retry_printer};
+use super::admin::{Nodes, execute, leader_or_any};
 use crate::admin::CommandBody;
 use crate::channels::inspect::{ClientStatus, LockStatus};
-
-/// How long to retry a forced release.
-const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// List held locks with their holders, leases and waiters, longest wait queue first.
 #[derive(Debug, clap::Args)]
@@ -47,32 +41,16 @@ pub(super) struct ForceRelease {
 }
 
 pub(super) fn run(args: &Args) -> Result<(), Failure> {
-    let client = args.nodes.find()?;
-    let mut failure = None;
-    let mut leader_or_any = None;
-    for (address, status) in client.statuses() {
-        match status {
-            Ok(status) => {
-                let is_leader = is_leader(&status);
-                if is_leader || leader_or_any.is_none() {
-                    leader_or_any = Some((address, is_leader));
-                }
-            }
-            Err(error) => failure = Some(error),
-        }
-    }
-    let Some((address, is_leader)) = leader_or_any else {
-        return Err(failure.unwrap_or_else(|| Failure::failed("no address was given")));
-    };
+    let (node, status) = leader_or_any(&args.nodes.endpoints()?)?;
     let top = args.top.to_string();
     let query = match &args.key {
         Some(key) => [("key", key.as_str())],
         None => [("top", top.as_str())],
     };
-    let locks = client.locks(&address, &query)?;
-    if !is_leader {
+    let locks: Vec<LockStatus> = node.get("/locks", &query)?;
+    if !status.is_leader() {
         ticketing_diagnostics::report(format_args!(
-            "ticketing: the node at {address} is not the leader; it shows holders, but only the \
+            "ticketing: no leader was found; a follower shows holders, but only the \
              leader has wait queues"
         ));
     }
@@ -96,9 +74,7 @@ pub(super) fn force_release(args: &ForceRelease) -> Result<(), Failure> {
         token: args.token,
         reason: args.reason.clone(),
     };
-    args.nodes
-        .find()?
-        .submit(&command, TIMEOUT, retry_printer())?;
+    execute(&args.nodes, &command, |_| true)?;
     outln!("released {} (token {})", args.key, args.token);
     Ok(())
 }

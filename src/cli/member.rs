@@ -1,20 +1,11 @@
 //! `ticketing member`, `transfer-leader` and `drain`.
 
-use std::time::{Duration, Instant};
-
 use ticketing_raftlog::NodeId;
 
 use super::Failure;
-use super::admin::{AdminClient, Nodes};
+use super::admin::{Nodes, execute, leader_or_any};
 use crate::address::Address;
 use crate::admin::{CommandBody, MemberStatus, NodeStatus, node_id};
-
-/// How long to wait for a change to be accepted and committed.
-const TIMEOUT: Duration = Duration::from_secs(60);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How long to wait for an accepted command to take effect before resending it. The leader may have
-/// crashed, or a leadership transfer may have elected the wrong node.
-const RESEND_INTERVAL: Duration = Duration::from_secs(2);
 
 /// List or change the cluster's members, one change at a time.
 #[derive(Debug, clap::Subcommand)]
@@ -125,7 +116,7 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
             let is_out = |status: &NodeStatus| {
                 // Only the leader can confirm the removal. A lagging follower may omit the learner
                 // just because it never saw it added.
-                is_leader(status) && status.members.iter().all(|m| m.node_id != node_id)
+                status.is_leader() && status.members.iter().all(|m| m.node_id != node_id)
             };
             change(&args.nodes, &command, is_out)?;
             outln!("node {node_id} was removed");
@@ -135,7 +126,7 @@ pub(super) fn run(command: &Command) -> Result<(), Failure> {
 }
 
 fn list(args: &List) -> Result<(), Failure> {
-    let status = leader_or_any(&args.nodes.find()?)?;
+    let (_, status) = leader_or_any(&args.nodes.endpoints()?)?;
     if args.json {
         outln!(
             "{}",
@@ -156,31 +147,19 @@ fn list(args: &List) -> Result<(), Failure> {
 
 pub(super) fn transfer(args: &TransferLeader) -> Result<(), Failure> {
     let command = CommandBody::Transfer { slot: args.to };
-    let condition = format!("slot {} is the leader", args.to);
-    submit_and_wait(&args.nodes.find()?, &command, &condition, |status| {
+    execute(&args.nodes, &command, |status| {
         let cluster = status.cluster.as_ref();
         cluster.is_some_and(|cluster| cluster.leader_slot == Some(args.to))
     })?;
-    outln!("{condition}");
+    outln!("slot {} is the leader", args.to);
     Ok(())
 }
 
 pub(super) fn drain(args: &Drain) -> Result<(), Failure> {
-    let client = args.nodes.find()?;
-    if client.len() != 1 {
-        return Err(Failure::bad_usage(
-            "drain applies to one node; give one address",
-        ));
-    }
-    submit_and_wait(
-        &client,
-        &CommandBody::Drain,
-        "another node is the leader",
-        |status| {
-            let cluster = status.cluster.as_ref();
-            cluster.is_some_and(|c| c.leader_slot.is_some_and(|leader| leader != c.slot))
-        },
-    )?;
+    execute(&args.nodes, &CommandBody::Drain, |status| {
+        let cluster = status.cluster.as_ref();
+        cluster.is_some_and(|c| c.leader_slot.is_some_and(|leader| leader != c.slot))
+    })?;
     outln!("drained: this node will avoid leadership until it restarts");
     Ok(())
 }
@@ -192,87 +171,10 @@ fn change(
     command: &CommandBody,
     is_done: impl Fn(&NodeStatus) -> bool,
 ) -> Result<(), Failure> {
-    submit_and_wait(
-        &nodes.find()?,
-        command,
-        "the change is committed",
-        |status| {
-            let committed = status.cluster.as_ref().is_some_and(|c| c.config_committed);
-            // Ignore the status of a node that has not joined yet and so knows no voters.
-            let has_config = status.members.iter().any(|member| member.slot.is_some());
-            committed && has_config && is_done(status)
-        },
-    )
-}
-
-/// Sends a command and waits until any node's status satisfies `holds`.
-fn submit_and_wait(
-    client: &AdminClient,
-    command: &CommandBody,
-    condition: &str,
-    holds: impl Fn(&NodeStatus) -> bool,
-) -> Result<(), Failure> {
-    let deadline = Instant::now() + TIMEOUT;
-    let mut retry_printer = retry_printer();
-    client.submit(command, TIMEOUT, &mut retry_printer)?;
-    let mut failure = None;
-    loop {
-        let again = deadline.min(Instant::now() + RESEND_INTERVAL);
-        while Instant::now() < again {
-            let statuses = client.statuses();
-            let mut replies = statuses
-                .iter()
-                .filter_map(|(_, status)| status.as_ref().ok());
-            if replies.any(&holds) {
-                return Ok(());
-            }
-            std::thread::sleep(POLL_INTERVAL);
-        }
-        if Instant::now() >= deadline {
-            return Err(failure.unwrap_or_else(|| {
-                Failure::failed(format!(
-                    "timed out after {TIMEOUT:?} waiting until {condition}; check `ticketing status`"
-                ))
-            }));
-        }
-        // Resend the command. If that fails, keep polling, because the membership change can still
-        // commit after the leader steps down.
-        failure = client
-            .submit(command, RESEND_INTERVAL, &mut retry_printer)
-            .err();
-    }
-}
-
-/// Fetches the leader's status, falling back to the status of any reachable node.
-fn leader_or_any(client: &AdminClient) -> Result<NodeStatus, Failure> {
-    let mut found: Option<NodeStatus> = None;
-    let mut failure = Failure::failed("no address was given");
-    for (_, status) in client.statuses() {
-        match status {
-            Ok(status) => {
-                if is_leader(&status) || found.is_none() {
-                    found = Some(status);
-                }
-            }
-            Err(error) => failure = error,
-        }
-    }
-    found.ok_or(failure)
-}
-
-/// Whether the reporting node believes it is the leader. Always true in single mode.
-pub(super) fn is_leader(status: &NodeStatus) -> bool {
-    let cluster = status.cluster.as_ref();
-    cluster.is_none_or(|c| c.leader_slot == Some(c.slot))
-}
-
-/// Returns a callback that prints retry reasons, skipping repeats.
-pub(super) fn retry_printer() -> impl FnMut(&str) {
-    let mut last_reason = String::new();
-    move |reason| {
-        if reason != last_reason {
-            ticketing_diagnostics::report(format_args!("waiting: {reason}"));
-            last_reason = reason.to_owned();
-        }
-    }
+    execute(nodes, command, |status| {
+        let committed = status.cluster.as_ref().is_some_and(|c| c.config_committed);
+        // Ignore the status of a node that has not joined yet and so knows no voters.
+        let has_config = status.members.iter().any(|member| member.slot.is_some());
+        committed && has_config && is_done(status)
+    })
 }

@@ -1,7 +1,9 @@
 //! `ticketing status`
 
+use std::cmp::Reverse;
+
 use super::Failure;
-use super::admin::Nodes;
+use super::admin::{Endpoint, Nodes, statuses};
 use crate::admin::NodeStatus;
 
 /// Show each member's role, term, indexes and lag, and the lock counts.
@@ -9,59 +11,133 @@ use crate::admin::NodeStatus;
 pub(super) struct Args {
     #[command(flatten)]
     nodes: Nodes,
-    /// Print JSON: an object for one node, or an array for several.
+    /// Print JSON: an object, or an array if --admin lists several nodes.
     #[arg(long)]
     json: bool,
 }
 
 pub(super) fn run(args: &Args) -> Result<(), Failure> {
-    let mut reachable = Vec::new();
-    let mut failures = Vec::new();
-    let statuses = args.nodes.find()?.statuses();
-    let requested = statuses.len();
-    for (address, status) in statuses {
-        match status {
-            Ok(status) => reachable.push((address, status)),
-            Err(error) => failures.push(error),
-        }
+    let endpoints = args.nodes.endpoints()?;
+    // A directory also lists replaced nodes and those on other hosts, so one reply is enough.
+    if endpoints.len() > 1 && args.nodes.dir.is_none() {
+        return show_each(args, &endpoints);
     }
-    let several = requested > 1;
+    let mut replies = Vec::from_iter(endpoints.iter().zip(statuses(&endpoints)));
+    replies.sort_by_key(|(_, status)| {
+        Reverse(
+            status
+                .as_ref()
+                .ok()
+                .map(|it| (it.is_leader(), it.connected_peers().count())),
+        )
+    });
+    let (endpoint, status) = replies.swap_remove(0);
+    let report = Report::collect(endpoint, status?);
     if args.json {
-        let list: Vec<&NodeStatus> = reachable.iter().map(|(_, status)| status).collect();
-        let text = match (&list[..], several) {
-            ([one], false) => serde_json::to_string_pretty(one),
-            _ => serde_json::to_string_pretty(&list),
-        };
-        if !list.is_empty() {
-            outln!("{}", text.map_err(Failure::failed)?);
-        }
-    } else {
-        for (at, (address, status)) in reachable.iter().enumerate() {
-            if at > 0 {
-                outln!("");
+        return print_json(&report.status);
+    }
+    report.print();
+    Ok(())
+}
+
+fn show_each(args: &Args, endpoints: &[Endpoint]) -> Result<(), Failure> {
+    let mut shown = Vec::new();
+    for (endpoint, status) in endpoints.iter().zip(statuses(endpoints)) {
+        match status.map(|status| Report::collect(endpoint, status)) {
+            Ok(report) => {
+                if !args.json {
+                    outln!(
+                        "{}{}",
+                        if shown.is_empty() { "" } else { "\n" },
+                        endpoint.url
+                    );
+                    report.print();
+                }
+                shown.push(report.status);
             }
-            if several {
-                outln!("http://{address}");
-            }
-            print(status);
+            Err(failure) => ticketing_diagnostics::report(format_args!("ticketing: {failure}")),
         }
     }
-    if several {
-        for failure in &failures {
-            ticketing_diagnostics::report(format_args!("ticketing: {failure}"));
-        }
+    if args.json && !shown.is_empty() {
+        print_json(&shown)?;
     }
-    match (failures.pop(), several) {
-        (None, _) => Ok(()),
-        (Some(failure), false) => Err(failure),
-        (Some(_), true) => Err(Failure::failed(format!(
-            "{} of {requested} nodes did not report a status",
-            requested - reachable.len()
+    match endpoints.len() - shown.len() {
+        0 => Ok(()),
+        failed => Err(Failure::failed(format!(
+            "{failed} of {} nodes did not report a status",
+            endpoints.len()
         ))),
     }
 }
 
-fn print(status: &NodeStatus) {
+/// One node's status, with its member list completed from its peers' statuses.
+struct Report {
+    status: NodeStatus,
+    /// Only the leader has wait queues.
+    waiting: u64,
+    warnings: Vec<String>,
+}
+
+impl Report {
+    fn collect(endpoint: &Endpoint, status: NodeStatus) -> Self {
+        let (names, peers): (Vec<_>, Vec<_>) = status
+            .connected_peers()
+            .map(|it| (it.name(), endpoint.peer(it)))
+            .unzip();
+        let mut report = Self {
+            warnings: status.secrets.warnings().collect(),
+            waiting: status.waiting,
+            status,
+        };
+        for (name, peer) in names.iter().zip(statuses(&peers)) {
+            match peer {
+                Ok(peer) => report.merge(name, &peer),
+                Err(failure) => report.warnings.push(format!("{name}: {failure}")),
+            }
+        }
+        report
+    }
+
+    fn merge(&mut self, name: &str, peer: &NodeStatus) {
+        self.warnings
+            .extend(peer.secrets.warnings().map(|it| format!("{name}: {it}")));
+        self.waiting += peer.waiting;
+        for member in &mut self.status.members {
+            match peer.members.iter().find(|it| it.node_id == member.node_id) {
+                Some(own) if own.is_self => {
+                    member.term = own.term;
+                    member.commit_index = own.commit_index;
+                    member.applied_index = own.applied_index;
+                    member.synced_index = own.synced_index;
+                }
+                Some(seen) if peer.is_leader() => {
+                    member.synced_index = member.synced_index.or(seen.synced_index);
+                    member.lag = seen.lag;
+                    member.last_contact_ms = seen.last_contact_ms;
+                }
+                _ => {}
+            }
+        }
+    }
+
+    fn print(&self) {
+        print_summary(&self.status, self.waiting);
+        print_members(&self.status);
+        for warning in &self.warnings {
+            outln!("warning: {warning}");
+        }
+    }
+}
+
+fn print_json(value: &impl serde::Serialize) -> Result<(), Failure> {
+    outln!(
+        "{}",
+        serde_json::to_string_pretty(value).map_err(Failure::failed)?
+    );
+    Ok(())
+}
+
+fn print_summary(status: &NodeStatus, waiting: u64) {
     outln!(
         "ticketing {} · {} · {} · {} · {} shard{}",
         status.version,
@@ -74,7 +150,7 @@ fn print(status: &NodeStatus) {
     outln!(
         "locks held {} · waiting {} · connections {}",
         status.locks_held,
-        status.waiting,
+        waiting,
         status.connections
     );
     if let Some(cluster) = &status.cluster {
@@ -88,6 +164,9 @@ fn print(status: &NodeStatus) {
             }
         );
     }
+}
+
+fn print_members(status: &NodeStatus) {
     outln!(
         "{:<4}  {:<32}  {:<9}  {:>6}  {:>17}  {:>17}  {:>17}  {:>6}  {:>9}",
         "slot",
@@ -111,7 +190,7 @@ fn print(status: &NodeStatus) {
             shown(member.commit_index),
             shown(member.applied_index),
             shown(member.synced_index),
-            shown(member.lag),
+            shown(member.lag.or((member.role == "leader").then_some(0))),
             match (member.is_self, member.last_contact_ms) {
                 (true, _) => "self".to_owned(),
                 (false, Some(ms)) => format!("{ms} ms"),

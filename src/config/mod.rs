@@ -6,6 +6,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use ticketing_raftlog::Durability;
 
 use crate::address::Address;
@@ -16,11 +17,13 @@ use crate::security::files;
 use crate::security::tls::{Acceptor, PeerTls};
 use crate::security::token::{ADMIN_TOKEN_VARIABLE, CLIENT_TOKEN_VARIABLE, Token, Tokens};
 
+mod admin;
 mod cluster;
 mod cores;
 mod raft;
 mod reference;
 
+pub use admin::AdminAccess;
 pub use cluster::ClusterConfig;
 use cluster::FilePeers;
 pub use cores::CoreChoice;
@@ -274,13 +277,7 @@ impl Config {
     /// # Errors
     /// The first syntax error, or all validation problems.
     pub fn from_file(path: &Path) -> Result<Self, Problems> {
-        let shown = path.display();
-        let bytes = files::read("configuration file", path).map_err(Problems::one)?;
-        let text = String::from_utf8(bytes)
-            .map_err(|_| Problems::one(format!("{shown}: not valid UTF-8")))?;
-        let parsed: FileConfig = toml::from_str(&text).map_err(|error| {
-            Problems::one(format!("{shown}, {}", describe_toml_error(&text, &error)))
-        })?;
+        let parsed: FileConfig = parse_file(path)?;
         let base = path.parent().unwrap_or(Path::new("."));
         let mut problems = Vec::new();
         let token_files = TokenFiles {
@@ -521,6 +518,15 @@ impl FileLimits {
             ),
         }
     }
+}
+
+fn parse_file<T: DeserializeOwned>(path: &Path) -> Result<T, Problems> {
+    let shown = path.display();
+    let bytes = files::read("configuration file", path).map_err(Problems::one)?;
+    let text =
+        String::from_utf8(bytes).map_err(|_| Problems::one(format!("{shown}: not valid UTF-8")))?;
+    toml::from_str(&text)
+        .map_err(|error| Problems::one(format!("{shown}, {}", describe_toml_error(&text, &error))))
 }
 
 /// Formats a TOML error without quoting the offending line, which might contain a secret.

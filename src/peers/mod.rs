@@ -122,6 +122,7 @@ pub struct Peers {
     events: VecDeque<Event>,
     event_bytes: usize,
     actions: VecDeque<Action>,
+    admin_messages: VecDeque<(NodeId, Vec<u8>)>,
     now_ms: u64,
     // When the last membership change committed.
     committed_ms: u64,
@@ -152,6 +153,7 @@ impl Peers {
             events: VecDeque::new(),
             event_bytes: 0,
             actions: VecDeque::new(),
+            admin_messages: VecDeque::new(),
             now_ms: now_us / 1_000,
             committed_ms: 0,
             deadline_ms: None,

@@ -40,6 +40,16 @@ impl Peers {
         self.actions.pop_front()
     }
 
+    /// Returns the next message from a peer's admin server. Drain these after [`Peers::received`].
+    pub fn poll_admin_message(&mut self) -> Option<(NodeId, Vec<u8>)> {
+        self.admin_messages.pop_front()
+    }
+
+    /// Sends a message to a peer's admin server, on a best-effort basis.
+    pub fn send_admin_message(&mut self, to: NodeId, message: &[u8]) {
+        self.send(to, self.raft.term, Body::Admin(message));
+    }
+
     /// Registers an inbound connection.
     pub fn accepted(&mut self, now_us: u64) -> ConnectionId {
         self.now_ms = now_us / 1_000;
@@ -274,6 +284,7 @@ impl Peers {
             start += consumed;
             match frame.body {
                 Body::Alive => {}
+                Body::Admin(message) => self.admin_messages.push_back((from, message.to_vec())),
                 Body::Addresses(addresses) => self.on_addresses(id, from, addresses),
                 _ => {
                     let received = convert::received(&frame)

@@ -8,8 +8,9 @@ use std::time::Duration;
 use ticketing_raftlog::Durability;
 
 use crate::address::Address;
-use crate::admin::{self, CommandHandler, NodeView, Shards};
+use crate::admin::{self, CommandHandler, NodeView};
 use crate::channels::Doorbell;
+use crate::channels::admin::RelayChannel;
 use crate::channels::flags::NodeFlags;
 use crate::config::Config;
 use crate::fatal::Fatal;
@@ -66,19 +67,15 @@ pub fn serve(config: &Config) {
     secrets.warn_of_expiry();
     let wiring = Wiring::new(config, listen, capacity.connections, &flags, &secrets);
     let view = Arc::new(wiring.view(config, &recovered.opened));
-    let admin = admin.map(|address| {
-        admin_address(
-            address,
-            &view,
-            wiring.shards_handle(config),
-            wiring.command_handler(config),
-        )
-    });
+    let (to_peers, to_admin) = RelayChannel::pair();
+    let admin = admin
+        .map(|address| admin_address(address, &view, wiring.command_handler(config), to_peers));
     let doorbells = wiring.doorbells();
     let cores = cores_of(config);
     let transport = peer_listen.map(|listen| TransportSetup {
         listen,
         tls: secrets.peer_tls.clone(),
+        admin: to_admin,
     });
     let (running, probes) = wiring.start(config, recovered, transport, &cores);
     watchdog::start(probes, Arc::clone(&view.stalls));
@@ -185,10 +182,10 @@ fn refused(listen: SocketAddr, error: &io::Error) -> ! {
 fn admin_address(
     address: SocketAddr,
     view: &Arc<NodeView>,
-    shards: Shards,
     command_handler: CommandHandler,
+    to_peers: RelayChannel,
 ) -> SocketAddr {
-    admin::start(address, Arc::clone(view), shards, command_handler).unwrap_or_else(|error| {
+    admin::start(address, Arc::clone(view), command_handler, to_peers).unwrap_or_else(|error| {
         Fatal::Listen.exit(format_args!(
             "cannot serve the admin address {address}: {error}; choose another"
         ))

@@ -13,6 +13,7 @@ use futures_lite::future;
 
 use super::resolver::Resolver;
 use crate::address::Address;
+use crate::channels::admin::RelayChannel;
 use crate::limits::{PEER_REDIAL_MAX_MS, PEER_YIELD_BYTES};
 use crate::peers::{Action, ConnectionId, Peers};
 use crate::replica::Replica;
@@ -25,6 +26,7 @@ use crate::security::tls::{ClientStream, PeerTls};
 pub struct TransportSetup {
     pub(super) listen: SocketAddr,
     pub(super) tls: Option<Shared<PeerTls>>,
+    pub(super) admin: RelayChannel,
 }
 
 /// The sockets of the replica's peer connections.
@@ -62,6 +64,7 @@ impl PeerTransport {
             tasks: RefCell::default(),
         });
         spawn_local(Rc::clone(&transport).accept(listener));
+        spawn_local(Rc::clone(&transport).send_admin_messages());
         Ok(Self(transport))
     }
 
@@ -81,6 +84,9 @@ impl Transport {
         while let Some(action) = peers.poll_action() {
             self.execute(action);
         }
+        while let Some((from, message)) = peers.poll_admin_message() {
+            self.setup.admin.send(from, message);
+        }
         Some(result)
     }
 
@@ -99,6 +105,14 @@ impl Transport {
             }
         }
         Some(())
+    }
+
+    async fn send_admin_messages(self: Rc<Self>) -> Option<()> {
+        loop {
+            let (to, message) = self.setup.admin.recv().await;
+            self.with_peers(|peers| peers.send_admin_message(to, &message))?;
+            runtime::yield_to_reactor().await;
+        }
     }
 
     async fn accept(self: Rc<Self>, listener: ThreadedListener) -> Option<()> {

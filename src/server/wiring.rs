@@ -142,7 +142,7 @@ impl Wiring {
         }
     }
 
-    pub(super) fn shards_handle(&self, config: &Config) -> Shards {
+    fn shards_handle(&self, config: &Config) -> Shards {
         Shards {
             to_shards: self.to_shards.clone(),
             key_seed: self.key_seed,

@@ -97,6 +97,7 @@ kinds! {
     READY = 35,
     ALIVE = 36,
     ADDRESSES = 37,
+    ADMIN = 38,
 }
 
 /// The body of a peer frame.
@@ -223,6 +224,8 @@ pub enum Body<'a> {
     Alive,
     /// Kind 37: the addresses of the sender and its connected peers.
     Addresses(Addresses<'a>),
+    /// Kind 38: a JSON message between the nodes' admin servers.
+    Admin(&'a [u8]),
 }
 
 impl<'a> Body<'a> {
@@ -252,6 +255,7 @@ impl<'a> Body<'a> {
             Self::Ready => kind::READY,
             Self::Alive => kind::ALIVE,
             Self::Addresses(_) => kind::ADDRESSES,
+            Self::Admin(_) => kind::ADMIN,
         }
     }
 
@@ -344,6 +348,7 @@ impl<'a> Body<'a> {
                 out.extend_from_slice(&hash.to_le_bytes());
             }
             Self::Addresses(addresses) => out.extend_from_slice(addresses.bytes()),
+            Self::Admin(message) => out.extend_from_slice(message),
         }
     }
 
@@ -440,6 +445,7 @@ impl<'a> Body<'a> {
             kind::READY => Self::Ready,
             kind::ALIVE => Self::Alive,
             kind::ADDRESSES => Self::Addresses(Addresses::read(reader)?),
+            kind::ADMIN => Self::Admin(reader.rest()),
             _ => return None,
         })
     }

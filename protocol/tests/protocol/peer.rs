@@ -126,6 +126,7 @@ fn bodies<'a>(config: &'a [u8], address_list: &'a AddressesBuffer) -> Vec<Body<'
         Body::Ready,
         Body::Alive,
         Body::Addresses(address_list.addresses()),
+        Body::Admin(b"{}"),
     ]
 }
 
@@ -177,7 +178,10 @@ fn validates_body_length_per_kind() {
         let bytes = encoded(&Frame { term: 9, body });
         let open_ended = matches!(
             body,
-            Body::Append { .. } | Body::SnapshotChunk { .. } | Body::Release { .. }
+            Body::Append { .. }
+                | Body::SnapshotChunk { .. }
+                | Body::Release { .. }
+                | Body::Admin(_)
         );
         // A truncated address list still parses if it ends between two addresses.
         let is_list = matches!(body, Body::Addresses(_));

@@ -8,7 +8,7 @@ use ticketing_raftlog::{ClusterId, NewMember, NodeId};
 
 use super::certificates::Authority;
 use super::file::{AddedNode, CLUSTER_FILE, ClusterFile};
-use super::node_dir::{CONFIG_FILE, NodeDir, TOKENS, lock};
+use super::node_dir::{NodeDir, TOKENS, config_flag, lock};
 use super::random_id;
 use crate::address::Host;
 use crate::cli::Failure;
@@ -111,12 +111,21 @@ pub(super) fn run(args: &AddNode) -> Result<(), Failure> {
         "created node {node_id} for slot {slot} in {}",
         made.display()
     );
-    outln!(
-        "ticketing serve --config {}",
-        made.join(CONFIG_FILE).display()
-    );
-    outln!("ticketing member add-learner --node-id {node_id} --peer-addr {peer_listen}");
-    outln!("ticketing member replace --slot {slot} --node-id {node_id}");
+    outln!("ticketing serve {}", config_flag(&made, &peer_listen.host));
+    // The node being replaced may be down, so go through the newest node of another slot. Prefer a slot
+    // that was never replaced, because a replacement may have been abandoned.
+    let was_replaced = |slot| cluster.added.iter().any(|it| it.slot == slot);
+    let others = cluster
+        .nodes()
+        .into_iter()
+        .filter(|it| it.slot != args.slot);
+    if let Some(other) = others.max_by_key(|it| !was_replaced(it.slot)) {
+        let config = config_flag(&args.dir.join(other.dir_name), &other.host);
+        outln!(
+            "ticketing member add-learner --node-id {node_id} --peer-addr {peer_listen} {config}"
+        );
+        outln!("ticketing member replace --slot {slot} --node-id {node_id} {config}");
+    }
     Ok(())
 }
 

@@ -9,7 +9,7 @@ use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::{DataDir, NewMember};
 
 use super::certificates::{Authority, TLS_SETTINGS};
-use crate::address::Address;
+use crate::address::{Address, Host};
 use crate::cli::Failure;
 
 pub(super) const CONFIG_FILE: &str = "ticketing.toml";
@@ -60,6 +60,22 @@ impl NodeDir<'_> {
             self.peers[self.slot],
             peers.join(", "),
         )
+    }
+}
+
+/// The end of a shell command that uses the config in `dir`, and must run on `host`.
+pub(super) fn config_flag(dir: &Path, host: &Host) -> String {
+    let mut path = dir.join(CONFIG_FILE).display().to_string();
+    if !path
+        .chars()
+        .all(|c| c.is_alphanumeric() || "/._-".contains(c))
+    {
+        path = format!("'{}'", path.replace('\'', r"'\''"));
+    }
+    if host.is_loopback() {
+        format!("--config {path}")
+    } else {
+        format!("--config {path}  # on {host}")
     }
 }
 

@@ -251,7 +251,7 @@ fn serve_failed_transfer(listener: TcpListener) -> usize {
                 "connections": 0, "locks_held": 0, "waiting": 0, "members": [],
                 "cluster": {
                     "cluster_id": "", "identity_fingerprint": "", "slot": 0, "leader_slot": leader,
-                    "is_ready": false, "config_index": 1, "config_committed": true,
+                    "is_ready": true, "config_index": 1, "config_committed": true,
                 },
             })
         };

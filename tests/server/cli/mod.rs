@@ -1,6 +1,7 @@
 //! The subcommands other than `serve`.
 
 mod admin;
+mod cluster;
 mod lock;
 mod lock_descendants;
 mod log_dump;

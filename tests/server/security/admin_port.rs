@@ -1,9 +1,12 @@
-//! Admin commands with a missing or wrong token, and replayed ones. The unit tests in `src/admin`
-//! cover read access.
+//! Admin commands with a missing or wrong token, replayed ones, and connection floods. The unit
+//! tests in `src/admin` cover read access.
 
-use std::net::SocketAddr;
+use std::io::Write as _;
+use std::net::{SocketAddr, TcpStream};
 
-use ticketing_harness::{Options, RawClient, Server};
+use ticketing::limits::{ADMIN_BODY_BYTES, ADMIN_CONNECTIONS};
+use ticketing_harness::admin::http_get;
+use ticketing_harness::{Cluster, Options, RawClient, Result, Server, wait_until};
 
 use super::wire::replay;
 
@@ -65,4 +68,66 @@ fn commands_need_the_token_and_replays_are_harmless() {
     let response = send(server.admin, &recorded);
     assert!(response.contains(r#""result":"refused""#), "{response}");
     RawClient::connect(server.address).release_held("seat", next);
+}
+
+#[test]
+fn idle_and_slow_connections_do_not_block_probes() {
+    let server = Server::start(Options::in_memory());
+    // No peer has this ID, so the handler waits for its timeout.
+    let slow = format!("GET /peers/{}/status HTTP/1.1\r\n\r\n", "1".repeat(32));
+    for sent in [
+        "",
+        "GET /healthz HT",
+        "POST /commands HTTP/1.1\r\nContent-Length: 9\r\n\r\n{",
+        &slow,
+    ] {
+        let flood = [(); 200].map(|()| {
+            let mut stream = TcpStream::connect(server.admin).expect("connect");
+            stream.write_all(sent.as_bytes()).expect("send");
+            stream.set_nonblocking(true).expect("set non-blocking");
+            stream
+        });
+        assert_eq!(http_get(server.admin, "/healthz").expect(sent), "alive\n");
+        let pending = || {
+            flood.iter().filter(|it| {
+                it.peek(&mut [0])
+                    .is_err_and(|error| error.kind() == std::io::ErrorKind::WouldBlock)
+            })
+        };
+        assert!(pending().count() <= ADMIN_CONNECTIONS, "{sent}");
+        if sent == slow {
+            wait_until("excess requests are refused", || {
+                let mut start = [0; 12];
+                flood
+                    .iter()
+                    .any(|it| it.peek(&mut start).is_ok() && &start == b"HTTP/1.1 503")
+            });
+        }
+    }
+}
+
+#[test]
+fn limits_the_request_body() {
+    let server = Server::start(Options::in_memory());
+    for (length, status) in [(ADMIN_BODY_BYTES, " 200 "), (ADMIN_BODY_BYTES + 1, " 400 ")] {
+        let head = format!(
+            "GET /healthz HTTP/1.1\r\nConnection: close\r\nContent-Length: {length}\r\n\r\n"
+        );
+        let response = send(server.admin, (head + &" ".repeat(length)).as_bytes());
+        assert!(response.contains(status), "{response}");
+    }
+}
+
+#[test]
+fn a_follower_does_not_audit_commands_for_the_leader() -> Result {
+    let mut cluster = Cluster::create()?;
+    cluster.start_node(0)?;
+    let header = format!("Authorization: Bearer {}\r\n", cluster.token("admin"));
+    let response = send(
+        cluster.admin(0),
+        &force_release(cluster.admin(0), 1, &header),
+    );
+    assert!(response.contains(r#""result":"not-leader""#), "{response}");
+    assert!(!cluster.node_dir(0).join("data/audit.jsonl").exists());
+    Ok(())
 }
