@@ -29,6 +29,9 @@ main() {
 	fi
 	lock_cluster
 	require_same_tokens
+	for ((slot = 0; slot < NODES; slot++)); do
+		certify "$slot" "$(slot_dir "$slot")"
+	done
 	[[ -n $DRY_RUN || $(cat "$STATE/client.toml") == "$(client_config)" ]] || write_client_config
 	check_configs
 	for ((slot = 0; slot < NODES; slot++)); do

@@ -6,7 +6,7 @@ set -euo pipefail
 # shellcheck source=lib/all.sh
 source "$(dirname "$0")/lib/all.sh"
 
-# `ticketing member` waits up to a minute for the new node to catch up, and another for the change to commit.
+# `ticketing member` waits about a minute for the new node to catch up and for the change to commit.
 MEMBER_TIMEOUT_S=130
 MEMBER_ATTEMPTS=5
 
@@ -56,7 +56,7 @@ prepare_node_dir() {
 	local slot=$1 output dir
 	dir=$(pending_dir "$slot")
 	if [[ -z $dir ]]; then
-		output=$("$BINARY" cluster add-node --dir "$STATE" --slot "$slot" --host "$(ip_of "${PEER[slot]}")" \
+		output=$("$BINARY" cluster add-node --dir "$STATE" --slot "$slot" --host "$(host_of "${PEER[slot]}")" \
 			--peer-port "${PEER[slot]##*:}" --admin-port "${ADMIN[slot]##*:}")
 		[[ $output =~ (slot-$slot-[0-9a-f]{8}) ]]
 		dir=${BASH_REMATCH[1]}
@@ -173,6 +173,7 @@ main() {
 	[[ -n $dir || ! -f $STATE/slot-$slot.next ]] || abandon_pending "$slot"
 	dir=$(prepare_node_dir "$slot")
 	id=$(node_id "$slot" "$dir")
+	certify "$slot" "$dir"
 	CURRENT_STEP=''
 	check_config "$slot" "$dir" || {
 		echo "put the missing files (such as the host's certificate and key) in $STATE/$dir, then rerun the command" >&2

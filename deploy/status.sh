@@ -11,4 +11,4 @@ if [[ -n $LEADER ]]; then
 	as_root "$LEADER" "$SSH_TIMEOUT_S" /opt/ticketing/current/ticketing status --config /etc/ticketing/ticketing.toml
 fi
 problems=$(health_problems)
-[[ -z $problems ]] || { echo "$problems" >&2; exit 1; }
+[[ -z $problems ]] || { echo "$problems" >&2; dial_errors >&2; exit 1; }

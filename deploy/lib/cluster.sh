@@ -47,11 +47,32 @@ lock_cluster() {
 
 # init_cluster DIR: generates the cluster's identity, tokens and data directories.
 init_cluster() {
-	local hosts=() slot
+	local hosts=() flags=() slot
+	! manages_tls || flags=(--tls)
 	for ((slot = 0; slot < NODES; slot++)); do
-		hosts+=("$(ip_of "${PEER[slot]}")")
+		hosts+=("$(host_of "${PEER[slot]}")")
 	done
-	"$BINARY" cluster init --dir "$1" --nodes "$NODES" --hosts "$(IFS=,; echo "${hosts[*]}")" > /dev/null
+	"$BINARY" cluster init --dir "$1" --nodes "$NODES" "${flags[@]}" --hosts "$(IFS=,; echo "${hosts[*]}")" > /dev/null
+}
+
+# True if the nodes use certificates from the cluster's own CA, instead of the operator's or none.
+manages_tls() { [[ $TLS == on ]] && ! grep -qE '^[[:space:]]*\[ *(peers\.)?tls *\]' "${SETTINGS:-/dev/null}"; }
+
+# certify SLOT DIR: issues a certificate if the node's client or peer host has changed since the last one.
+certify() {
+	local hosts
+	manages_tls || return 0
+	hosts=$({ host_of "${CLIENT[$1]}"; host_of "${PEER[$1]}"; } | uniq | paste -sd ,)
+	! grep -qsxF "$hosts" "$STATE/$2/certified-hosts" || return 0
+	[[ -f $STATE/ca.pem ]] || {
+		echo "this cluster has no CA; add \"tls off\" to the inventory, or turn TLS on as in docs/guide/deploying.md" >&2; return 1; }
+	if [[ -n ${DRY_RUN-} && $STATE != "$WORK/cluster" ]]; then
+		cp -a "$STATE/." "$WORK/cluster"
+		STATE=$WORK/cluster
+	fi
+	"$BINARY" cluster renew-certs --dir "$STATE" --node "$2" --hosts "$hosts" > /dev/null
+	# The command normalizes the hosts. Record them as the inventory spells them, for the comparison above.
+	echo "$hosts" > "$STATE/$2/certified-hosts"
 }
 
 # node_config SLOT DIR: prints the node's config file. remote/probe.sh parses its first line.
@@ -80,6 +101,18 @@ node_config() {
 		token_file = "peer.token"
 	END
 	previous_token "$dir" peer previous_token_file
+	! manages_tls || cat <<-END
+
+		[tls]
+		certificate_file = "node.pem"
+		key_file = "node.key"
+
+		[peers.tls]
+		certificate_file = "node.pem"
+		key_file = "node.key"
+		authority_file = "ca.pem"
+		mutual = true
+	END
 }
 
 # previous_token DIR KIND KEY: during a token rotation, prints the setting that keeps the old token valid.
@@ -92,8 +125,11 @@ client_config() {
 	echo "connect = [$(as_list "${CLIENT[@]}")]"
 	echo "identity = \"$(fingerprint)\""
 	echo "token_file = \"$(slot_dir 0)/client.token\""
-	[[ ! -f $STATE/client.toml ]] || sed -E '/^(connect|identity|token_file) *=/d' "$STATE/client.toml"
+	local generated='(connect|identity|token_file) *='
+	[[ $TLS == on ]] || grep -qsE '^ *\[tls\]' "$SETTINGS" || generated+='|tls_ca *='
+	[[ ! -f $STATE/client.toml ]] || sed -E "/^($generated)/d" "$STATE/client.toml"
 	grep -qsE '^resume *=' "$STATE/client.toml" || echo 'resume = true'
+	! manages_tls || grep -qsE '^tls_ca *=' "$STATE/client.toml" || echo 'tls_ca = "ca.pem"'
 }
 
 write_client_config() {
@@ -149,6 +185,7 @@ check_config() {
 		sed "s|$dest/ticketing.toml|its configuration|g; s|$dest/|$STATE/$dir/|g" "$WORK/problems" >&2
 		return 1
 	}
+	sed -n "s|$dest/|$STATE/$dir/|g; s|^ticketing: warning|$(name_of "$slot"): warning|p" "$WORK/stderr" >&2
 }
 
 # wanted_files SLOT DIR DEST: prints `FILE PATH MODE OWNER` for each file that the host needs. Generated files are

@@ -45,6 +45,14 @@ health_problems() {
 	[[ -n $LEADER ]] || echo 'the cluster has no leader'
 }
 
+# Prints why each node cannot reach its disconnected peers.
+dial_errors() {
+	local slot
+	for ((slot = 0; slot < NODES; slot++)); do
+		sed -n "s|^ *\"last_error\": \"\(.*\)\",*$|$(name_of "$slot") cannot reach \1|p" <<< "${STATUS[slot]-}"
+	done
+}
+
 # replication_problem SLOT: prints the follower's problem, if any, according to the leader's status.
 replication_problem() {
 	local member=${STATUS[LEADER]#*\"members\":} lag
@@ -84,7 +92,7 @@ wait_healthy() {
 		poll_cluster
 		problems=$(health_problems "${2-}")
 		[[ -n $problems ]] || return 0
-		((SECONDS < deadline)) || { echo "$problems" >&2; return 1; }
+		((SECONDS < deadline)) || { echo "$problems" >&2; dial_errors >&2; return 1; }
 		sleep "$POLL_INTERVAL_S"
 	done
 }

@@ -5,12 +5,12 @@ NODES=0
 HOST=() SSH_PORT=() SSH_USER=() DATA=() CLIENT=() PEER=() ADMIN=()
 # The line number of each slot's `node` entry.
 LINE=()
-STATE='' SETTINGS='' SSH_CONFIG=''
+STATE='' SETTINGS='' SSH_CONFIG='' TLS=on
 
 # read_inventory FILE: prints every error with its line number to stderr, and returns 1 if there was any.
 read_inventory() {
 	local file=$1 dir line number=0 bad=0 words
-	NODES=0 HOST=() SSH_PORT=() SSH_USER=() DATA=() CLIENT=() PEER=() ADMIN=() SETTINGS='' SSH_CONFIG=''
+	NODES=0 HOST=() SSH_PORT=() SSH_USER=() DATA=() CLIENT=() PEER=() ADMIN=() SETTINGS='' SSH_CONFIG='' TLS=on
 	[[ -f $file && -r $file ]] || { echo "cannot read the inventory $file; see deploy/example.inventory for an example" >&2; return 1; }
 	dir=$(cd "$(dirname "$file")" && pwd)
 	STATE=$dir/$(basename "$file").cluster
@@ -23,6 +23,7 @@ read_inventory() {
 			state) STATE=$(resolve_path "$dir" "${words[1]-}") ;;
 			settings) SETTINGS=$(resolve_path "$dir" "${words[1]-}") ;;
 			ssh_config) SSH_CONFIG=$(resolve_path "$dir" "${words[1]-}") ;;
+			tls) TLS=${words[1]-}; [[ $TLS == on || $TLS == off ]] || { PARSE_ERROR='expected on or off'; false; } ;;
 			*) false ;;
 		esac || { echo "$file line $number: invalid entry: $line${PARSE_ERROR:+ ($PARSE_ERROR)}" >&2; bad=1; PARSE_ERROR=''; }
 	done < "$file"
@@ -42,7 +43,7 @@ resolve_path() {
 read_node() {
 	local host=${1-} port=22 user=root data=/var/lib/ticketing admin=127.0.0.1:7225 client peer word
 	PARSE_ERROR=''
-	[[ $host =~ ^[A-Za-z0-9][A-Za-z0-9.:-]*$ ]] || { PARSE_ERROR='missing or invalid host'; return 1; }
+	[[ $host =~ ^[A-Za-z0-9][A-Za-z0-9._:-]*$ ]] || { PARSE_ERROR='missing or invalid host'; return 1; }
 	local in_url=$host
 	[[ $host != *:* ]] || in_url="[$host]"
 	client=$in_url:5225 peer=$in_url:6225
@@ -67,8 +68,8 @@ read_node() {
 			PARSE_ERROR="data=$data: not allowed by the service's sandbox; use /var/lib/ticketing or /srv/..."; return 1 ;;
 	esac
 	for word in "$client" "$peer" "$admin"; do
-		[[ $word =~ ^([0-9]+\.[0-9]+\.[0-9]+\.[0-9]+|\[[0-9a-f:]+\]):[0-9]{1,5}$ ]] || {
-			PARSE_ERROR="$word is not a numeric IP:PORT; set client= and peer= when using a host name"; return 1; }
+		[[ $word =~ ^([A-Za-z0-9][A-Za-z0-9._-]*|\[[0-9A-Fa-f:]+\]):[0-9]{1,5}$ ]] || {
+			PARSE_ERROR="$word is not HOST:PORT or [IPV6]:PORT"; return 1; }
 	done
 	HOST+=("$host") SSH_PORT+=("$port") SSH_USER+=("$user") DATA+=("$data")
 	CLIENT+=("$client") PEER+=("$peer") ADMIN+=("$admin")
@@ -110,7 +111,7 @@ as_list() {
 }
 
 # Strips the port and any IPv6 brackets.
-ip_of() { local ip=${1%:*}; ip=${ip#[}; echo "${ip%]}"; }
+host_of() { local host=${1%:*}; host=${host#[}; echo "${host%]}"; }
 
 # The label of a slot in messages.
 name_of() { echo "slot $1 (${HOST[$1]})"; }

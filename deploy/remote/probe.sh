@@ -45,6 +45,16 @@ has_address() {
 	echo no
 }
 
+# Replaces a host name with one of this host's addresses, preferring IPv4 as the server does. Fails if there is none.
+resolve() {
+	local ip
+	[[ ! $1 =~ ^(\[|[0-9.]+:) ]] || { echo "$1"; return; }
+	while read -r ip; do
+		[[ $(has_address "$ip:0") == no ]] || { echo "$ip:${1##*:}"; return; }
+	done < <(getent ahosts "${1%:*}" | sed 's/ .*//; s/.*:.*/[&]/' | LC_ALL=C sort -u)
+	return 1
+}
+
 echo "clock_ms=$(date +%s%3N)"
 echo "kernel=$(uname -r)"
 echo "io_uring_disabled=$(first_line /proc/sys/kernel/io_uring_disabled)"
@@ -63,8 +73,9 @@ sockets=''
 [[ ${pid:-0} -eq 0 ]] || sockets=$(for file in /proc/"$pid"/fd/*; do readlink "$file" || true; done | tr '\n' ' ')
 for index in 0 1 2; do
 	kind=(client peer admin)
-	echo "port_${kind[index]}=$(port "${addresses[index]}")"
-	echo "address_${kind[index]}=$(has_address "${addresses[index]}")"
+	address=$(resolve "${addresses[index]}") || { echo "address_${kind[index]}=no"; continue; }
+	echo "port_${kind[index]}=$(port "$address")"
+	echo "address_${kind[index]}=$(has_address "$address")"
 done
 echo "active=$(systemctl is-active ticketing.service 2> /dev/null || true)"
 echo "enabled=$(systemctl is-enabled ticketing.service 2> /dev/null || true)"

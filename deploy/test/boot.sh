@@ -30,6 +30,9 @@ rm -rf "$root"/etc/systemd/system/*.wants "$root"/etc/systemd/system/ticketing.s
 sed -i '/^ticketing:/d' "$root"/etc/passwd "$root"/etc/group "$root"/etc/shadow "$root"/etc/gshadow
 basename "$dir" > "$root/etc/hostname"
 echo "127.0.0.1 localhost $(basename "$dir")" > "$root/etc/hosts"
+cat /etc/hosts >> "$root/etc/hosts"
+# Host 0 maps its own name to loopback, as Debian's installer does.
+[[ $dir != */host-0 ]] || sed -i "s/^$address /127.0.1.1 /" "$root/etc/hosts"
 tr -d - < /proc/sys/kernel/random/uuid > "$root/etc/machine-id"
 cp "$key.pub" "$root/etc/ssh/test-key.pub"
 ssh-keygen -q -t ed25519 -N '' -f "$root/etc/ssh/test-host-key"

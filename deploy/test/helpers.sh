@@ -52,8 +52,8 @@ state_of_hosts() {
 	done
 }
 
-LOAD_ADDRESSES=10.99.0.10:5225,10.99.0.11:5225,10.99.0.12:5225
-LOAD_ARGS=()
+LOAD_ADDRESSES='host-0.test:5225,host-1.test:5225,locks-2.test:5225'
+LOAD_ARGS=(--tls-ca "$INVENTORY.cluster/ca.pem")
 
 # under_load COMMAND...: runs COMMAND during a loadgen run. Every acquire must be granted, and the history checker
 # must pass.

@@ -4,8 +4,8 @@
 
 BOOT_TIMEOUT_S=30
 
-# start_hosts DIR COUNT: host K is 10.99.0.1K and fd99::1K, reachable with DIR/ssh.conf. DIR must be on ext4 or
-# XFS.
+# start_hosts DIR COUNT: host K is host-K.test, 10.99.0.1K and fd99::1K, reachable with DIR/ssh.conf. DIR must be
+# on ext4 or XFS.
 start_hosts() {
 	local dir=$1 host address pid deadline=$((SECONDS + BOOT_TIMEOUT_S))
 	ssh-keygen -q -t ed25519 -N '' -f "$dir/key"
@@ -16,6 +16,8 @@ start_hosts() {
 		UserKnownHostsFile $dir/known
 		StrictHostKeyChecking accept-new
 	END
+	for ((host = 0; host < $2; host++)); do echo "10.99.0.1$host host-$host.test locks-$host.test"; done > "$dir/hosts"
+	mount --bind "$dir/hosts" /etc/hosts
 	ip link set lo up
 	ip link add hosts type bridge
 	ip address add 10.99.0.1/24 dev hosts

@@ -1,10 +1,10 @@
 # shellcheck shell=bash
-# The life cycle of a three-node cluster. Each case builds on the state left by the previous one.
+# The life cycle of a three-node cluster with host names and TLS. Each case builds on the state left by the previous one.
 
 cat > "$INVENTORY" <<END
-node 10.99.0.10
-node 10.99.0.11
-node 10.99.0.12 user=deployer port=2222
+node host-0.test
+node host-1.test
+node host-2.test client=locks-2.test:5225 user=deployer port=2222
 settings settings.toml
 ssh_config ssh.conf
 END
@@ -16,7 +16,7 @@ state_of_hosts > "$TEST_DIR/before"
 on_host "$TEST_DIR" 2 'systemd-run --quiet --unit=squatter /usr/sbin/sshd -D -f /etc/ssh/test.conf -o ListenAddress=10.99.0.12:6225'
 sleep 0.5
 expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
-expect_output 'slot 2 (10.99.0.12): the peer address 10.99.0.12:6225 is in use by another process'
+expect_output 'slot 2 (host-2.test): the peer address host-2.test:6225 is in use by another process'
 expect_output 'nothing was changed on any host'
 on_host "$TEST_DIR" 2 'systemctl stop squatter'
 state_of_hosts | diff "$TEST_DIR/before" - || fail 'a host was changed'
@@ -43,6 +43,19 @@ grep -qP '^Seccomp:\t2$' "$TEST_DIR/process" || fail 'system calls are not filte
 grep -qP '^CapBnd:\t0+$' "$TEST_DIR/process" || fail 'the server has capabilities'
 grep -qP '^Uid:\t[1-9]' "$TEST_DIR/process" || fail 'the server runs as root'
 grep -E '^(Uid|CapBnd|Seccomp|NoNewPrivs):' "$TEST_DIR/process"
+
+begin_case 'client.toml works as written, and certificates are renewed under load'
+"$BINARY" lock probe --config "$INVENTORY.cluster/client.toml" -- true
+"$BINARY" cluster renew-certs --dir "$INVENTORY.cluster"
+under_load "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
+openssl s_client -connect locks-2.test:5225 -verify_hostname locks-2.test -x509_strict -verify_return_error \
+	-CAfile "$INVENTORY.cluster/ca.pem" < /dev/null > "$TEST_DIR/output"
+openssl x509 < "$TEST_DIR/output" | diff - "$INVENTORY.cluster/slot-2/node.pem" || fail 'the old certificate is still in use'
+
+begin_case 'admin commands work on every host'
+for host in 0 1 2; do
+	on_host "$TEST_DIR" "$host" "/opt/ticketing/current/ticketing transfer-leader --to $host --config /etc/ticketing/ticketing.toml"
+done
 
 begin_case 'a rolling restart under load'
 under_load "$DEPLOY/roll.sh" restart "$INVENTORY"
@@ -74,10 +87,10 @@ expect_exit 0 "$DEPLOY/roll.sh" rollback "$INVENTORY"
 expect_version "$(short_checksum "$BINARY")"
 
 begin_case 'a killed replacement onto another host resumes under load'
-expect_exit 1 "$DEPLOY/replace.sh" "$INVENTORY" 1 10.99.0.13 data=/tmp/ticketing
-kill_on_output 'enable the service' "$DEPLOY/replace.sh" "$INVENTORY" 1 10.99.0.13
-under_load "$DEPLOY/replace.sh" "$INVENTORY" 1 10.99.0.13
-grep -qx 'node 10.99.0.13' "$INVENTORY" || fail 'the inventory still has the old host'
+expect_exit 1 "$DEPLOY/replace.sh" "$INVENTORY" 1 host-3.test data=/tmp/ticketing
+kill_on_output 'enable the service' "$DEPLOY/replace.sh" "$INVENTORY" 1 host-3.test
+under_load "$DEPLOY/replace.sh" "$INVENTORY" 1 host-3.test
+grep -qx 'node host-3.test' "$INVENTORY" || fail 'the inventory still has the old host'
 on_host "$TEST_DIR" 1 '! systemctl is-active --quiet ticketing.service' || fail 'the old node still runs'
 expect_exit 0 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
 expect_output 'nothing to change'
@@ -86,5 +99,5 @@ begin_case 'a node that lost its data is refused by deploy and replaced on the s
 on_host "$TEST_DIR" 2 'systemctl stop ticketing.service && rm -r /var/lib/ticketing/node-*'
 expect_exit 1 "$DEPLOY/deploy.sh" "$INVENTORY" "$BINARY"
 expect_output 'the data directory is missing and must not be recreated'
-expect_exit 0 "$DEPLOY/replace.sh" "$INVENTORY" 2 10.99.0.12 user=deployer port=2222
+expect_exit 0 "$DEPLOY/replace.sh" "$INVENTORY" 2 host-2.test user=deployer port=2222
 expect_exit 0 "$DEPLOY/status.sh" "$INVENTORY"

@@ -4,7 +4,7 @@
 wipe_hosts
 INVENTORY=$TEST_DIR/recovery.inventory
 printf 'node 10.99.0.1%s\n' 0 1 2 > "$INVENTORY"
-printf 'settings settings.toml\nssh_config ssh.conf\n' >> "$INVENTORY"
+printf 'tls off\nsettings settings.toml\nssh_config ssh.conf\n' >> "$INVENTORY"
 echo 'cores = "any"' > "$TEST_DIR/settings.toml"
 { cat "$BINARY"; echo fixed; } > "$TEST_DIR/fixed"
 printf '#!/bin/sh\n[ "$1" != --version ] || exec echo ticketing 9.9.9\nexit 3\n' > "$TEST_DIR/broken"

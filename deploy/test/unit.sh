@@ -25,13 +25,14 @@ inventory "$THREE" || fail "$(cat "$WORK/output")"
 [[ "${CLIENT[*]}" == '10.0.0.1:5225 10.0.0.2:5225 10.0.0.3:5225' && ${DATA[2]} == /var/lib/ticketing ]] || fail 'wrong node defaults'
 inventory $'# a comment\nnode a user=admin port=2222 client=[fd00::1]:5225 peer=[fd00::1]:6225 # another\nnode 10.0.0.2\nnode 10.0.0.3' \
 	|| fail "$(cat "$WORK/output")"
-[[ ${SSH_USER[0]} == admin && ${SSH_PORT[0]} == 2222 && ${LINE[0]} -eq 2 && $(ip_of "${PEER[0]}") == fd00::1 ]] || fail 'wrong node options'
+[[ ${SSH_USER[0]} == admin && ${SSH_PORT[0]} == 2222 && ${LINE[0]} -eq 2 && $(host_of "${PEER[0]}") == fd00::1 ]] || fail 'wrong node options'
 read_inventory "$(dirname "$0")/../example.inventory" || fail 'example.inventory is invalid'
 refused_inventory $'node 10.0.0.1\nnode 10.0.0.2' '3 or 5'
 refused_inventory "$THREE"$'\nnode 10.0.0.4' '3 or 5'
 refused_inventory $'node 10.0.0.1\nnode 10.0.0.1\nnode 10.0.0.3' 'listed twice'
 refused_inventory $'node 10.0.0.1\nnode 10.0.0.1 client=10.0.0.1:5226 peer=10.0.0.1:6226\nnode 10.0.0.3' 'one node per host'
-refused_inventory $'node db-1\nnode 10.0.0.2\nnode 10.0.0.3' 'line 1'
+refused_inventory $'node db-1 peer=db-1\nnode 10.0.0.2\nnode 10.0.0.3' 'line 1'
+refused_inventory "$THREE"$'\ntls no' 'expected on or off'
 refused_inventory "$THREE"$'\nnodes 4' 'line 4'
 refused_inventory $'node 10.0.0.1 dta=/srv\nnode 10.0.0.2\nnode 10.0.0.3' 'unknown setting: dta=/srv'
 refused_inventory $'node 10.0.0.1 data=/home/t\nnode 10.0.0.2\nnode 10.0.0.3' 'not allowed by the service'
@@ -271,6 +272,20 @@ grep -qx 'resume = true' "$STATE/client.toml" || fail 'client.toml does not enab
 sed -i 's/^tls_ca/# tls_ca/' "$STATE/client.toml"
 lacks_tls_ca || fail 'the missing tls_ca was not reported'
 SETTINGS=''
+
+# expect_tls SECTIONS CA_LINES: counts the TLS settings in a node's config and in client.toml.
+expect_tls() {
+	CASE_COUNT=$((CASE_COUNT + 1))
+	write_client_config
+	[[ "$(node_config 0 slot-0 | grep -c 'tls]') $(grep -c ^tls_ca "$STATE/client.toml")" == "$*" ]] || fail "wrong configs with tls $TLS"
+}
+expect_tls 2 1
+TLS=off expect_tls 0 0
+SETTINGS=$WORK/settings expect_tls 1 0
+! certify 0 slot-0 2> "$WORK/output" || fail 'TLS was enabled for a cluster without a CA'
+
+STATUS=('' '  "last_error": "a:1: timed out"' '  "last_error": null')
+[[ $(dial_errors) == 'slot 1 (10.0.0.2) cannot reach a:1: timed out' ]] || fail "wrong dial errors: $(dial_errors)"
 
 # problems_with SLOT=SED...: edits the statuses of a healthy cluster led by slot 1, and prints its problems.
 problems_with() {
