@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, Sender, channel};
 use std::sync::{Arc, Mutex};
 
-use tempfile::TempDir;
+use tempfile::{NamedTempFile, TempDir};
 use ticketing_harness::process::{clean_command, temp_dir};
 use ticketing_harness::{Process, Signal, TIMEOUT};
 
@@ -61,9 +61,10 @@ pub fn command_of(driver: &str, dir: &Path) -> Command {
     command
 }
 
-/// A driver process, which is killed on drop.
+/// A driver process, which is killed on drop. A failing scenario also prints its stderr.
 pub struct Driver {
     process: Mutex<Process>,
+    stderr: NamedTempFile,
     routes: Arc<Routes>,
     next_id: AtomicU64,
 }
@@ -82,10 +83,13 @@ impl Driver {
 
     /// Also returns the call that reports whether the client was created.
     pub fn spawn(command: &mut Command) -> (Self, Call) {
+        let stderr = NamedTempFile::new().expect("create temporary file");
+        command.stderr(stderr.reopen().expect("open file"));
         let mut process = Process::spawn(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
         let stdout = process.0.stdout.take().expect("piped stdout");
         let driver = Self {
             process: Mutex::new(process),
+            stderr,
             routes: Arc::default(),
             next_id: AtomicU64::new(0),
         };
@@ -158,6 +162,15 @@ impl Driver {
             id,
             command: command.to_owned(),
             events,
+        }
+    }
+}
+
+impl Drop for Driver {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let text = std::fs::read_to_string(&self.stderr).unwrap_or_default();
+            eprintln!("driver stderr:\n{text}");
         }
     }
 }
