@@ -94,7 +94,8 @@ async fn deadlines_and_limits_hold_while_stalled() {
     wait_connected(&client, 2).await;
     proxy.set(NetworkFault::Stall);
     let started = Instant::now();
-    // Starting thousands of acquires is slow, so pause tokio's clock to give them one deadline.
+    // A paused clock advances only when all tasks are idle. The acquires therefore share one
+    // deadline, and it precedes the silence timeout even on a loaded machine.
     tokio::time::pause();
     let calls = {
         let client = client.clone();
@@ -108,12 +109,11 @@ async fn deadlines_and_limits_hold_while_stalled() {
         tokio::task::yield_now().await;
     }
     let started = tokio::time::Instant::now();
-    tokio::time::resume();
     // Further calls wait for capacity and then fail.
     for (_, outcome) in acquire_all(&client, PENDING..PENDING + 500, 1).await {
         assert_eq!(not_acquired(outcome), NotAcquired::ClientFull);
-        assert_eq!(client.stats().in_flight, PENDING);
     }
+    assert_eq!(client.stats().in_flight, PENDING);
     let outcomes = calls.await.expect("join task");
     let elapsed = started.elapsed();
     assert!(
@@ -134,16 +134,14 @@ async fn deadlines_and_limits_hold_while_stalled() {
         }
     }
     assert!(unknown.len() > 100 && unsent.len() > 100);
+    tokio::time::sleep_until(started + millis(2_950)).await;
+    assert_eq!(client.stats().disconnected, 0);
     // The client must close the stalled connection and stop tracking the requests on it.
     wait_stats(&client, "the stalled connection is closed", |stats| {
         stats.disconnected == 1
     })
     .await;
-    assert!(
-        started.elapsed() >= millis(2_900),
-        "{:?}",
-        started.elapsed()
-    );
+    tokio::time::resume();
     proxy.set(NetworkFault::None);
     wait_stats(&client, "all Cancels are answered", |stats| {
         stats.in_flight == 0
