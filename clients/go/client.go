@@ -21,6 +21,7 @@ import (
 	"crypto/rand"
 	"math"
 	"slices"
+	"strings"
 	"sync"
 	"time"
 )
@@ -108,6 +109,15 @@ func (c *Client) Ready(ctx context.Context) error {
 		return wrap(ctx.Err(), "%v", c.problem())
 	}
 	return c.unusable()
+}
+
+// Domain identifies the server or cluster that issues the fencing tokens. Tokens are comparable
+// only within one domain.
+func (c *Client) Domain() string {
+	if c.config.isCluster() {
+		return "cluster:" + strings.ToLower(c.config.Identity)
+	}
+	return "single:" + c.links[0].address
 }
 
 // Acquire acquires a key: 1 to 128 bytes of UTF-8 without space, LF or CR. It returns at most 0.5 s

@@ -8,6 +8,7 @@ import (
 	"math/rand/v2"
 	"net"
 	"os"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"testing"
@@ -203,4 +204,26 @@ func TestRandomCancellationsLeakNoLock(t *testing.T) {
 		t.Errorf("%d grants, %d cancellations", grants.Load(), cancellations.Load())
 	}
 	hold(t, client)
+}
+
+func TestReleasedTicketHasNoTimeLeft(t *testing.T) {
+	ticket := hold(t, connect(t))
+	before := ticket.TimeLeft()
+	ticket.Release()
+	if after := ticket.TimeLeft(); before == 0 || after != 0 {
+		t.Fatalf("%v left before the release, and %v after it", before, after)
+	}
+}
+
+func TestDomainMatchesTheOtherLibraries(t *testing.T) {
+	if got := hold(t, connect(t)).Domain(); got != "single:"+os.Getenv("TEST_SERVER_ADDRESS") {
+		t.Errorf("a single node has the domain %q", got)
+	}
+	addresses := []string{"127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"}
+	cluster, err := New(Config{Addresses: addresses, Identity: strings.Repeat("AB", 32)})
+	wantError(t, err, nil)
+	defer cluster.Close()
+	if got := cluster.Domain(); got != "cluster:"+strings.Repeat("ab", 32) {
+		t.Errorf("a cluster has the domain %q", got)
+	}
 }

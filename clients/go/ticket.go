@@ -45,15 +45,25 @@ func newTicket(client *Client, call *call) *Ticket {
 // Token returns the fencing token. Pass it to the database with every write that the lock protects.
 func (t *Ticket) Token() uint64 { return t.token }
 
+// Domain identifies the issuer of the token; see [Client.Domain].
+func (t *Ticket) Domain() string { return t.client.Domain() }
+
 // Keys returns the keys in ascending order.
 func (t *Ticket) Keys() []string { return slices.Clone(t.keys) }
 
 // ValidUntil returns the earliest time at which the lease can expire.
 func (t *Ticket) ValidUntil() time.Time { return t.validUntil }
 
-// TimeLeft returns a lower bound on the remaining lease. The monotonic clock may stop while the
-// machine is suspended, so this does not replace fencing.
-func (t *Ticket) TimeLeft() time.Duration { return max(time.Until(t.validUntil), 0) }
+// TimeLeft returns a lower bound on the remaining lease, or zero once a release has started. The
+// monotonic clock may stop while the machine is suspended, so this does not replace fencing.
+func (t *Ticket) TimeLeft() time.Duration {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.release != nil {
+		return 0
+	}
+	return max(time.Until(t.validUntil), 0)
+}
 
 // Context returns a child of parent for the work under the lock. It ends when only margin is left
 // of the lease, with the cause [ErrLeaseEnding], or on release, with the cause [ErrReleased].

@@ -94,7 +94,7 @@ def interrupt_at(step, spared):
     return trace
 
 
-@pytest.mark.filterwarnings("ignore::ResourceWarning")
+@pytest.mark.filterwarnings("ignore::RuntimeWarning")
 @pytest.mark.parametrize("keeps_ticket", [False, True])
 def test_keyboard_interrupt_at_every_line_leaks_nothing(client, key, keeps_ticket):
     # No Python code can guard the entry into __exit__. There, only garbage collection helps.
@@ -124,7 +124,7 @@ def test_dropped_ticket_is_released_and_dropped_client_stops(config, key):
     before = set(threading.enumerate())
     ticket = Client(config).acquire(key, lease=250)
     threads = set(threading.enumerate()) - before
-    with pytest.warns(ResourceWarning):
+    with pytest.warns(RuntimeWarning):
         del ticket
     assert threads
     for thread in threads:

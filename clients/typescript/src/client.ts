@@ -36,6 +36,11 @@ export class Client {
     return new Client(loadConfig(path));
   }
 
+  /** The server or cluster that issues the tokens. They are comparable only within one domain. */
+  get domain(): string {
+    return this.#core.settings.domain;
+  }
+
   /**
    * Waits for a connection, which is useful for checking the configuration at startup.
    *

@@ -110,6 +110,7 @@ export class Settings {
   readonly isCluster: boolean;
   readonly endpoints: Endpoint[];
   readonly fingerprint: Buffer;
+  readonly domain: string;
   readonly token: Buffer;
   readonly tls: ConnectionOptions | undefined;
   readonly resume: boolean;
@@ -120,6 +121,9 @@ export class Settings {
     this.isCluster = config.identity !== undefined;
     this.endpoints = checkAddresses(config.addresses, this.isCluster);
     this.fingerprint = fingerprint(config.identity);
+    this.domain = this.isCluster
+      ? `cluster:${this.fingerprint.toString("hex")}`
+      : `single:${config.addresses[0]}`;
     this.token = checkToken(Buffer.from(config.token ?? ""), this.endpoints);
     this.tls = config.tls && withContext(config.tls);
     this.resume = config.resume ?? false;

@@ -37,7 +37,7 @@ export class Core implements LinkOwner {
   #lastId = 0;
   #flushing: NodeJS.Immediate | undefined;
 
-  constructor(private readonly settings: Settings) {
+  constructor(readonly settings: Settings) {
     const { endpoints, isCluster } = settings;
     // With a standby connection to a single node, one broken socket does not stop service.
     const targets = isCluster ? endpoints : [...endpoints, ...endpoints];
@@ -191,7 +191,9 @@ export class Core implements LinkOwner {
       const limit =
         call instanceof Acquire ? limits.IN_FLIGHT_MAX : limits.IN_FLIGHT_FOR_RELEASES_MAX;
       if (link.requests.size >= limit || bytes >= limits.WRITE_BATCH_BYTES) break;
-      if (now >= call.sendBy) {
+      // Send a release even if a blocked event loop made it late, or its key would stay held.
+      const isUnsentRelease = call instanceof Release && call.attempt === 0;
+      if (now >= call.sendBy && !isUnsentRelease) {
         this.#giveUp(call, NO_REPLY);
         continue;
       }

@@ -22,7 +22,8 @@ export interface AcquireOptions {
   signal?: AbortSignal | undefined;
   /**
    * Receives the approximate number of waiters ahead when the acquire joins the queue, and again
-   * after a resume. If it throws, the acquire is canceled and rejects with that error.
+   * after a resume. If it throws or rejects while the acquire is pending, the acquire is canceled
+   * and rejects with that error.
    */
   onQueued?: ((ahead: number) => void) | undefined;
 }

@@ -16,6 +16,8 @@ export type ReleaseOutcome = "released" | "not_current" | "not_current_after_ret
 export class Ticket {
   /** The fencing token. Pass it to the database with every write that the lock protects. */
   readonly token: bigint;
+  /** The issuer of the token. Tokens are comparable only within one domain. */
+  readonly domain: string;
   /** The keys, sorted by their UTF-8 bytes. */
   readonly keys: readonly string[];
   readonly #core: Core;
@@ -26,16 +28,19 @@ export class Ticket {
   /** @internal */
   constructor(core: Core, keys: readonly string[], grant: Grant) {
     this.token = grant.token;
+    this.domain = core.settings.domain;
     this.keys = Object.freeze(keys);
     this.#core = core;
     this.#validUntil = grant.validUntil;
   }
 
   /**
-   * A lower bound on the remaining lease, even after the event loop was blocked. The monotonic
-   * clock may stop while the machine is suspended, so this does not replace fencing.
+   * A lower bound on the remaining lease, even after the event loop was blocked. It is 0 once a
+   * release has started. The monotonic clock may stop while the machine is suspended, so this does
+   * not replace fencing.
    */
   get timeLeftMs(): number {
+    if (this.#release) return 0;
     return Math.max(Math.floor(this.#validUntil - performance.now()), 0);
   }
 
@@ -46,7 +51,7 @@ export class Ticket {
   ending(marginMs = 0): AbortSignal {
     const delayMs = this.timeLeftMs - checkRange("marginMs", marginMs, 0, Infinity);
     const controller = new AbortController();
-    if (delayMs <= 0 || this.#release) this.#abort(controller);
+    if (delayMs <= 0) this.#abort(controller);
     else this.#timers.set(controller, setTimeout(() => this.#abort(controller), delayMs).unref());
     return controller.signal;
   }

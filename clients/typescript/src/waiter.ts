@@ -1,3 +1,4 @@
+import { inspect } from "node:util";
 import { onAbort } from "./abort.js";
 import { Acquire, type Grant, Release } from "./call.js";
 import type { Core } from "./core.js";
@@ -35,10 +36,16 @@ export class Waiter {
   }
 
   queued(ahead: number): void {
+    const fail = (error: unknown) => {
+      if (this.#call.stage === "ended") process.emitWarning(`onQueued failed: ${inspect(error)}`);
+      else this.core.fail(this.#call, error);
+    };
     try {
-      this.#onQueued?.(ahead);
+      // An async callback must not end the process with an unhandled rejection.
+      const result: unknown = this.#onQueued?.(ahead);
+      if (result instanceof Promise) result.catch(fail);
     } catch (error) {
-      this.core.fail(this.#call, error);
+      fail(error);
     }
   }
 

@@ -152,6 +152,33 @@ test("an exception in onQueued cancels the acquire", async () => {
     throw new RangeError();
   };
   await assert.rejects(client.acquire("callback", { ...LONG, onQueued }), RangeError);
+  const rejecting = { ...LONG, onQueued: async () => onQueued() };
+  await assert.rejects(client.acquire("callback", rejecting), RangeError);
   await held.release();
   await client.acquire("callback", LONG);
+});
+
+test("a release is sent even if the event loop blocks past its deadline", async (context) => {
+  await using client = await connect();
+  const released = (await client.acquire("late", LONG)).release();
+  const now = performance.now.bind(performance);
+  context.mock.method(performance, "now", () => now() + 6_000);
+  await Promise.allSettled([released]);
+  await client.acquire("late", LONG);
+});
+
+test("a released ticket has no time left", async () => {
+  await using client = await connect();
+  const ticket = await client.withLock("released", LONG, (ticket) => ticket);
+  assert.equal(ticket.timeLeftMs, 0);
+  assert.ok(ticket.ending().aborted);
+});
+
+test("the domain matches the other libraries", async () => {
+  await using client = await connect();
+  await using ticket = await client.acquire("domain", LONG);
+  assert.equal(ticket.domain, `single:${process.env.TEST_SERVER_ADDRESS}`);
+  const addresses = ["127.0.0.1:1", "127.0.0.1:2", "127.0.0.1:3"];
+  await using cluster = new Client({ addresses, identity: "AB".repeat(32) });
+  assert.equal(cluster.domain, `cluster:${"ab".repeat(32)}`);
 });

@@ -123,5 +123,6 @@ class BaseTicket:
 def _release_dropped(_keep_open: BaseClient, driver: Driver, call: Acquire) -> None:
     if not driver.is_inherited():
         driver.submit(driver.core.abandon, call)
-        message = f"the ticket for {call.keys.names[0]} was dropped without a release"
-        warnings.warn(message, ResourceWarning, stacklevel=1)
+        message = "a lock was released because its ticket was garbage-collected; use a `with` block"
+        # Python hides a ResourceWarning by default, and the caller may still rely on the lock.
+        warnings.warn(message, RuntimeWarning, stacklevel=1)
