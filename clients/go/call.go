@@ -26,8 +26,8 @@ type call struct {
 	attempt uint32
 	keys    []string
 	sent    *request // the latest attempt, in stageSent
-	// doubt tells why an earlier attempt may have taken effect. It is never cleared, because later
-	// replies speak only for their own attempt.
+	// doubt tells why an earlier attempt may have taken effect. It is never cleared, because a reply
+	// describes only the attempt that it answers.
 	doubt error
 
 	queue      *callQueue // in stageReady

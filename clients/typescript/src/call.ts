@@ -37,8 +37,8 @@ abstract class BaseCall {
   /** The latest attempt, while it awaits its reply. */
   sent: Request | undefined;
   /**
-   * Why an earlier attempt may have taken effect. It is never cleared, because later replies speak
-   * only for their own attempt.
+   * Why an earlier attempt may have taken effect. It is never cleared, because a reply describes
+   * only the attempt that it answers.
    */
   doubt: string | undefined;
   queue: CallQueue | undefined;

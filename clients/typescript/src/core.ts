@@ -18,7 +18,7 @@ const LEADER_CHANGED = "the leader changed before the reply";
 const SERVER_UNSURE = "the server does not know whether the request committed";
 const CLOSED = "the client was closed";
 
-/** The share of the time queued that extends a deadline, since the server's clock may run fast. */
+/** Scales down the queue time that the server reports, because its clock may run fast. */
 const QUEUED_CREDIT = 0.999;
 
 /**

@@ -16,7 +16,10 @@ export interface AcquireOptions {
   leaseMs: number;
   /** The longest time in the queue, up to 255,000. The default of 0 tries once without queueing. */
   waitMs?: number | undefined;
-  /** The time that the work needs. A grant with less of its lease left is released as an error. */
+  /**
+   * The time that the work needs. A grant with less of its lease left is released, and the acquire
+   * rejects with {@link NotAcquiredError}.
+   */
   minWorkMs?: number | undefined;
   /** Cancels the acquire. It has no effect once the lock is held. */
   signal?: AbortSignal | undefined;

@@ -91,7 +91,7 @@ class Acquire(Call):
         self.sequence = NO_SEQUENCE
         self.reports_position = False
         self.valid_until = 0.0
-        # The release of the accepted grant. Everything that gives the grant up shares this call.
+        # The release of the accepted grant. It is shared, so the grant is released only once.
         self.release: Release | None = None
 
     def encode(self, request_id: int, now: float) -> bytes:
@@ -118,7 +118,7 @@ class Release(Call):
 
 
 class Cancel(Call):
-    """Its deadline runs only while a leader is reachable."""
+    """Withdraws an acquire. The deadline runs only while a leader is reachable."""
 
     replies = (Reply.CANCELLED, Reply.BUSY, *_FAILURES)
 

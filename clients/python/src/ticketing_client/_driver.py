@@ -178,7 +178,7 @@ def _finish_releases() -> None:
 
 
 def _close_inherited_sockets() -> None:
-    """Otherwise the parent's connections would stay open for as long as the child lives."""
+    """Close a forked child's copies of the sockets, which would keep the connections open."""
     while _running:
         _running.pop().close_sockets()
 

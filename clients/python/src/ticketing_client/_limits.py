@@ -17,7 +17,8 @@ RELEASES_MAX = 16_384
 # Unanswered requests per connection, including abandoned ones. These are the server's defaults.
 IN_FLIGHT_MAX = 32_768
 IN_FLIGHT_RELEASE_RESERVE = 4_096
-# Bytes per read or write. A read takes a whole TLS record, so none hides from poll().
+# Bytes per read or write. This exceeds a TLS record, because poll() cannot see the unread rest
+# of a record that has been decrypted.
 CHUNK_BYTES = 64 << 10
 
 HANDSHAKE_TIMEOUT_S = 10.0
@@ -38,5 +39,5 @@ REPLY_GRACE_S = 0.25
 OLD_LEADER_GRACE_S = 0.25
 SWEEP_INTERVAL_S = 0.01
 
-# The share of the time in the queue that extends a lease, since the server's clock may run fast.
+# Scales down the queue time that the server reports, because its clock may run fast.
 QUEUED_CREDIT = 0.999

@@ -86,7 +86,7 @@ abstract sealed class Call {
     boolean hasSequence;
     long validUntil;
 
-    /** The release of the accepted grant. Everything that gives the grant up shares this call. */
+    /** The release of the accepted grant. It is shared, so the grant is released only once. */
     Release release;
 
     Acquire(Keys keys, AcquireOptions options, Executor executor, long now) {
@@ -138,7 +138,7 @@ abstract sealed class Call {
     }
   }
 
-  /** Its deadline runs only while a leader is reachable. */
+  /** Withdraws an acquire. The deadline runs only while a leader is reachable. */
   static final class Cancel extends Call {
     private final long acquireId;
 

@@ -85,7 +85,8 @@ public final class TicketingClient implements AutoCloseable {
    * #acquire(String, AcquireOptions)}.
    *
    * <p>Completing the returned future yourself, as with {@code cancel} or {@code orTimeout},
-   * cancels the acquire. Canceling a dependent stage does not.
+   * cancels the acquire. Canceling a dependent stage does not: the lock is still granted, and stays
+   * held until its lease expires.
    */
   public CompletableFuture<Ticket> acquireAsync(String key, AcquireOptions options) {
     return acquireAsync(Set.of(key), options);
