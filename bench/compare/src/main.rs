@@ -73,7 +73,7 @@ struct Compare {
     /// Workloads to run, comma-separated. Give no value to run none.
     #[arg(
         long,
-num_args = 0..,
+        num_args = 0..,
         value_delimiter = ',',
         default_value = "contended,uncontended,hot-key"
     )]
