@@ -84,20 +84,24 @@ pub(super) fn run(args: &Args) -> Result<u8, Failure> {
     }
     let runtime = runtime::Builder::new_current_thread().enable_all().build();
     let runtime = runtime.map_err(Failure::failed)?;
+    let signals = Signals::new().map_err(Failure::failed)?;
+    let interrupt = signals::Interrupt::watch().map_err(Failure::failed)?;
     let result = runtime.block_on(async {
         let client = args.servers.connect()?;
-        let result = hold_and_run(args, &client).await;
+        let result = hold_and_run(args, &client, signals).await;
         // Let background releases finish before exiting.
         client.close().await;
         result
     });
     // Do not wait for a slow host name lookup.
     runtime.shutdown_background();
+    if matches!(result, Ok(code) if code == BY_SIGNAL + libc::SIGINT as u8) {
+        interrupt.propagate();
+    }
     result
 }
 
-async fn hold_and_run(args: &Args, client: &Client) -> Result<u8, Failure> {
-    let mut signals = Signals::new().map_err(Failure::failed)?;
+async fn hold_and_run(args: &Args, client: &Client, mut signals: Signals) -> Result<u8, Failure> {
     let descendants = Descendants::adopt()?;
     let seconds = |s: u8| Duration::from_secs(s.into());
     let lease = seconds(args.lease);

@@ -8,7 +8,8 @@ use std::time::Duration;
 use procfs::process::{Process, all_processes};
 use rustix::io::Errno;
 use rustix::process::{
-    Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process, set_child_subreaper, wait,
+    Pid, Signal, WaitOptions, WaitStatus, getpid, kill_process, kill_process_group,
+    set_child_subreaper, wait,
 };
 use rustix::time::{ClockId, clock_gettime};
 
@@ -54,27 +55,32 @@ pub(super) fn exit_code(status: WaitStatus) -> u8 {
     }
 }
 
-#[derive(Default)]
 pub(super) struct Descendants {
     /// Processes from before `exec`, such as the `tee` in `ticketing lock ... > >(tee log)`. They
     /// are not part of the command.
     inherited: Vec<Pid>,
+    /// The wrapper's process group. It is never killed as a whole, because /proc may hide members.
+    shared_group: Option<Pid>,
 }
 
 impl Descendants {
     /// Makes this process the parent of its orphaned descendants.
     pub(super) fn adopt() -> Result<Self, Failure> {
-        if !Process::myself().is_ok_and(|own| own.pid == getpid().as_raw_pid()) {
+        let own = Process::myself().and_then(|own| own.stat()).ok();
+        let Some(own) = own.filter(|own| own.pid == getpid().as_raw_pid()) else {
             return Err(Failure::failed(
                 "cannot track the command's processes; mount /proc for this PID namespace",
             ));
-        }
+        };
         set_child_subreaper(Some(getpid())).map_err(|error| {
             Failure::failed(format!(
                 "cannot track the command's processes: {error}; allow prctl(PR_SET_CHILD_SUBREAPER)"
             ))
         })?;
-        let mut descendants = Self::default();
+        let mut descendants = Self {
+            inherited: Vec::new(),
+            shared_group: Pid::from_raw(own.pgrp),
+        };
         if descendants.any_left() {
             descendants.inherited = descendants.list();
         }
@@ -97,13 +103,16 @@ impl Descendants {
             .max(began_ms + LOCK_KILL_TIMEOUT.as_millis() as u64);
         if began_ms < kill_ms && self.any_left() {
             // A stopped process cannot handle SIGTERM until it continues.
-            self.send(&[Signal::TERM, Signal::CONT]);
+            for pid in self.list() {
+                // The process may have exited already.
+                let _ = kill_process(pid, Signal::TERM).and(kill_process(pid, Signal::CONT));
+            }
         }
         while self.any_left() {
             let now_ms = now_ms();
             // Repeat SIGKILL, because a process may fork after it was listed.
             if now_ms >= kill_ms {
-                self.send(&[Signal::KILL]);
+                self.kill();
             }
             if now_ms >= give_up_ms {
                 let pids: Vec<_> = self.list().into_iter().map(Pid::as_raw_pid).collect();
@@ -127,31 +136,56 @@ impl Descendants {
         }
     }
 
-    fn send(&self, signals: &[Signal]) {
-        for pid in self.list() {
-            for &signal in signals {
-                // The process may have exited. `stop` reports any that survive.
-                let _ = kill_process(pid, signal);
+    /// Ignores errors, because `stop` reports any process that survives.
+    fn kill(&self) {
+        let (descendants, others) = self.scan();
+        for &Listed { pid, group, .. } in &descendants {
+            // A process that keeps forking and exiting outruns any list, but not a signal to its group.
+            if let Some(group) = group.filter(|_| {
+                group != self.shared_group && others.iter().all(|other| other.group != group)
+            }) {
+                let _ = kill_process_group(group, Signal::KILL);
             }
+            let _ = kill_process(pid, Signal::KILL);
         }
     }
 
-    /// Lists parents first, so that a shell is killed before it can start its next command.
     fn list(&self) -> Vec<Pid> {
+        self.scan().0.iter().map(|process| process.pid).collect()
+    }
+
+    /// Returns the descendants and all other processes. Parents come first, so that a shell is
+    /// killed before it can start its next command.
+    fn scan(&self) -> (Vec<Listed>, Vec<Listed>) {
         let stats = all_processes()
             .into_iter()
             .flatten()
             .flat_map(|process| process?.stat());
-        let mut others: Vec<(Pid, Pid)> = stats
-            .filter_map(|stat| Pid::from_raw(stat.pid).zip(Pid::from_raw(stat.ppid)))
-            .filter(|(pid, _)| !self.inherited.contains(pid))
+        // A process that is being reaped reports -1 as its group.
+        let id = |raw: i32| Pid::from_raw(raw.max(0));
+        let mut others: Vec<Listed> = stats
+            .filter_map(|stat| {
+                Some(Listed {
+                    pid: id(stat.pid)?,
+                    parent: id(stat.ppid),
+                    group: id(stat.pgrp),
+                })
+            })
             .collect();
-        let (mut found, mut next) = (vec![getpid()], 0);
-        while let Some(&pid) = found.get(next) {
-            let children = others.extract_if(.., |(_, parent)| *parent == pid);
-            found.extend(children.map(|(child, _)| child));
+        let (mut found, mut next, mut parent) = (Vec::new(), 0, Some(getpid()));
+        while parent.is_some() {
+            found.extend(others.extract_if(.., |other| {
+                other.parent == parent && !self.inherited.contains(&other.pid)
+            }));
+            parent = found.get(next).map(|process| process.pid);
             next += 1;
         }
-        found.split_off(1)
+        (found, others)
     }
+}
+
+struct Listed {
+    pid: Pid,
+    parent: Option<Pid>,
+    group: Option<Pid>,
 }

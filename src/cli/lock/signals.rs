@@ -6,6 +6,7 @@ use std::os::unix::net::UnixStream;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use rustix::process::Signal;
 use signal_hook::consts::{SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2};
+use signal_hook::iterator::SignalsInfo;
 use signal_hook::iterator::backend::SignalDelivery;
 use signal_hook::iterator::exfiltrator::WithRawSiginfo;
 use tokio::io::AsyncReadExt as _;
@@ -21,6 +22,12 @@ impl Signals {
     pub(super) fn new() -> io::Result<Self> {
         let (read, write) = UnixStream::pair()?;
         let signals = [SIGCHLD, SIGHUP, SIGINT, SIGQUIT, SIGTERM, SIGUSR1, SIGUSR2];
+        // Under `nohup`, SIGHUP must stay ignored, also for the command.
+        let status = procfs::process::Process::myself().and_then(|own| own.status());
+        let is_nohup = status.is_ok_and(|status| status.sigign & (1 << (SIGHUP - 1)) != 0);
+        let signals = signals
+            .into_iter()
+            .filter(|&signal| signal != SIGHUP || !is_nohup);
         SignalDelivery::with_pipe(read, write, WithRawSiginfo, signals).map(Self)
     }
 
@@ -54,6 +61,24 @@ impl Signals {
             .pending()
             .filter(|info| !is_from_keyboard(info))
             .filter_map(unless_sigchld)
+    }
+}
+
+/// Watches for Ctrl-C.
+pub(super) struct Interrupt(SignalsInfo<WithRawSiginfo>);
+
+impl Interrupt {
+    pub(super) fn watch() -> io::Result<Self> {
+        SignalsInfo::new([SIGINT]).map(Self)
+    }
+
+    /// Dies of SIGINT if Ctrl-C was pressed. A calling shell script stops only in that case, not
+    /// for exit code 130.
+    pub(super) fn propagate(mut self) {
+        if self.0.pending().any(|info| is_from_keyboard(&info)) {
+            ticketing_diagnostics::flush();
+            let _ = signal_hook::low_level::emulate_default_handler(SIGINT);
+        }
     }
 }
 

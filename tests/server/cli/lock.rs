@@ -173,6 +173,9 @@ fn sends_sigterm_before_sigkill() {
 
 #[test]
 fn forwards_signals_to_the_command() {
+    // Children inherit an ignored SIGHUP, but not a handler. This one acts like the default.
+    signal_hook::flag::register_conditional_default(libc::SIGHUP, std::sync::Arc::new(true.into()))
+        .expect("handle SIGHUP");
     let server = Server::start(Options::shards(1));
     let dir = tempfile::tempdir().expect("create directory");
     let ready = dir.path().join("ready");

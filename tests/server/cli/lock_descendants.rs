@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::Write as _;
-use std::os::unix::process::CommandExt as _;
+use std::os::unix::process::{CommandExt as _, ExitStatusExt as _};
 
 use rustix::process::{Pid, kill_process, kill_process_group};
 use tempfile::TempDir;
@@ -78,9 +78,14 @@ impl Job {
         assert!(are_gone(), "the command overlaps with the next holder");
     }
 
+    /// A negative `code` is the signal that the wrapper must die of.
     fn assert_ends_with(&mut self, code: i32) {
         self.assert_next_holder_is_alone();
-        assert_eq!(self.wrapper.wait().expect("exit").code(), Some(code));
+        let status = self.wrapper.wait().expect("exit");
+        assert_eq!(
+            status.code().or(status.signal().map(|signal| -signal)),
+            Some(code)
+        );
     }
 }
 
@@ -114,12 +119,11 @@ fn guard_or_command_is_killed_or_stopped() {
 
 #[test]
 fn command_on_a_terminal_exits_is_interrupted_or_expires() {
-    let jobs =
-        [("7\n", 16, 7), ("\x03", 16, 128 + 2), ("", 4, 123)].map(|(keys, lease_s, code)| {
-            let mut job = Job::start(true, lease_s, "read code < /dev/tty; exit $code");
-            job.terminal.write_all(keys.as_bytes()).expect("type");
-            (job, code)
-        });
+    let jobs = [("7\n", 16, 7), ("\x03", 16, -2), ("", 4, 123)].map(|(keys, lease_s, code)| {
+        let mut job = Job::start(true, lease_s, "read code < /dev/tty; exit $code");
+        job.terminal.write_all(keys.as_bytes()).expect("type");
+        (job, code)
+    });
     for (mut job, code) in jobs {
         job.assert_ends_with(code);
     }
@@ -139,4 +143,19 @@ fn spares_children_from_before_exec() {
     let pid = fs::read_to_string(dir.path().join("pid")).expect("read PID");
     assert!(is_alive(pid.trim().parse().expect("valid PID")));
     kill_process_group(Pid::from_child(&wrapper.0), Signal::KILL).expect("send signal");
+}
+
+#[test]
+fn sighup_stays_ignored_under_nohup() {
+    let server = Server::start(Options::in_memory());
+    let mut command = clean_command("nohup");
+    command
+        .arg(binary())
+        .args(["lock", "k", "--connect", &server.address.to_string()])
+        .args(["--", "sh", "-c", "kill -HUP $$"]);
+    assert!(
+        ticketing_harness::process::run_to_exit(&mut command)
+            .status
+            .success()
+    );
 }
