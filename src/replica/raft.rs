@@ -301,7 +301,11 @@ impl Replica {
                 bytes,
                 ..
             } => {
-                payload = cluster.snapshot_sender.read(&snapshot, offset, bytes)?;
+                if offset == 0 {
+                    self.scrubber
+                        .prioritize_snapshot(self.now.ms(), self.writer.log());
+                }
+                payload = cluster.snapshot_sender.read(&snapshot, offset, bytes);
             }
             _ => {}
         }

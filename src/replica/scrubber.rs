@@ -46,6 +46,8 @@ pub(super) struct Scrubber {
     snapshot: Option<EntryId>,
     is_snapshot_damaged: bool,
     is_repairing: bool,
+    // When `prioritize_snapshot` may next interrupt a pass.
+    interrupt_ms: u64,
 }
 
 enum State {
@@ -88,13 +90,14 @@ impl Scrubber {
             snapshot: snapshot.map(SnapshotMeta::last),
             is_snapshot_damaged: false,
             is_repairing: false,
+            interrupt_ms: 0,
         }
     }
 
     pub(super) fn next_deadline_ms(&self, now_ms: u64) -> Option<u64> {
         match self.state {
             State::Reading { .. } => None,
-            // A shard does not wake the replica when it has finished reading a damaged segment.
+            // Poll, because a shard does not signal when it stops using a damaged segment.
             _ if self.is_repairing => Some(self.due_ms.min(now_ms + REPAIR_POLL_MS)),
             _ => Some(self.due_ms),
         }
@@ -179,6 +182,26 @@ impl Scrubber {
         }
     }
 
+    /// Verifies the snapshot next, because a peer needs it. Has an effect at most once per interval,
+    /// and not during a read; a peer that gets a damaged snapshot keeps requesting it.
+    pub(super) fn prioritize_snapshot(&mut self, now_ms: u64, log: &Log) {
+        let Some(last) = self
+            .snapshot
+            .filter(|_| now_ms >= self.interrupt_ms && !self.is_snapshot_damaged)
+        else {
+            return;
+        };
+        match &self.state {
+            State::BetweenPasses => self.due_ms = now_ms,
+            State::BetweenReads(Scrub::Segment(scrub)) => {
+                self.remaining.push_front(scrub.segment_id());
+                self.state = State::BetweenReads(Scrub::Snapshot(log.scrub_snapshot(last.index)));
+            }
+            _ => return,
+        }
+        self.interrupt_ms = now_ms + self.policy.interval_ms;
+    }
+
     /// Called when a snapshot has been written or installed.
     pub(super) fn snapshot_replaced(&mut self, last: EntryId) {
         (self.snapshot, self.is_snapshot_damaged) = (Some(last), false);
@@ -201,7 +224,7 @@ impl Scrubber {
 /// Starts a repair if the entry at `index`, which could not be read, is damaged.
 ///
 /// # Errors
-/// The entry is not below `next_to_apply`, so a snapshot cannot replace it.
+/// The entry has not been applied, so no snapshot can replace it.
 pub(super) fn check_entry(
     index: LogIndex,
     next_to_apply: LogIndex,

@@ -46,19 +46,17 @@ impl SnapshotSender {
         }
     }
 
-    pub(super) fn read(
-        &self,
-        snapshot: &Snapshot,
-        offset: u64,
-        bytes: u32,
-    ) -> Result<Vec<u8>, FatalError> {
+    pub(super) fn read(&self, snapshot: &Snapshot, offset: u64, bytes: u32) -> Vec<u8> {
         let Some((_, file)) = self.files.iter().find(|(known, _)| known == snapshot) else {
             unreachable!("Raft sends {snapshot:?}, whose file is not open");
         };
         let mut chunk = vec![0; bytes as usize];
-        file.read_exact_at(&mut chunk, offset)
-            .map_err(|error| disk_error(&error, "reading a snapshot"))?;
-        Ok(chunk)
+        if let Err(error) = file.read_exact_at(&mut chunk, offset) {
+            // Send the chunk anyway. The peer rejects the snapshot and starts over, and meanwhile
+            // the scrubber repairs the file.
+            tracing::warn!("cannot read the snapshot for a peer: {error}");
+        }
+        chunk
     }
 }
 

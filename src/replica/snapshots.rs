@@ -233,13 +233,13 @@ impl Snapshots {
                 self.state = State::Idle;
             }
         }
+        // A snapshot for a repair waits until it can cover all damaged segments.
         if self.is_waiting(now_ms, log)
             && let Some(last @ EntryId { index, .. }) = dispatcher.dispatched().or(self.damaged)
-&& index <= core.persisted()
-&& (index > log.index().base() || self.damaged.is_some())
-// A snapshot below the repair index would free no damaged segment.
-&& (self.is_due(log) || log.repair_index() <= Some(index))
-&& let Some(config) = core.config_at(index)
+            && index <= core.persisted()
+            && (index > log.index().base() || self.damaged.is_some())
+            && (self.is_due(log) || log.repair_index() <= Some(index))
+            && let Some(config) = core.config_at(index)
         {
             dispatcher.broadcast(|| FromReplica::Snapshot { index });
             self.begin(log.snapshot_spec_at(last, config), actions);

@@ -38,10 +38,10 @@ fn flip_bit(path: &Path, offset: u64) {
 
 fn wait_for_repair(admin: std::net::SocketAddr, errors: u64) {
     wait_until("the damage is found", || {
-        metric(admin, "ticketing_storage_errors_total") == errors
+        metric(admin, "storage_errors") == errors
     });
     wait_until("the damage is repaired", || {
-        metric(admin, "ticketing_storage_damaged") == 0
+        metric(admin, "storage_damaged") == 0
     });
 }
 
@@ -102,6 +102,33 @@ fn every_member_repairs_itself_and_can_restart() -> Result {
 }
 
 #[test]
+fn leader_repairs_its_snapshot_when_a_peer_needs_it() -> Result {
+    let mut cluster = Cluster::create()?;
+    let log = "\n[log]\nsnapshot_log_entries = 100\nscrub_interval_ms = 600000\n\
+               [raft]\nelection_timeout_ms = 2000\ndisk_timeout_ms = 30000\n";
+    (0..3).try_for_each(|slot| extend_config(&cluster.node_dir(slot), log))?;
+    (0..2).try_for_each(|slot| cluster.spawn(slot))?;
+    let leader = cluster.leader()?;
+    cluster.wait_listening(leader)?;
+    // The leader keeps its log for the absent node until that has been silent for an election timeout.
+    std::thread::sleep(std::time::Duration::from_secs(2));
+    let keys: Vec<_> = (0..120).map(|key| format!("seat-{key}")).collect();
+    cluster.connect(leader)?.hold_all(&keys, 250);
+    wait_until("a snapshot is written", || {
+        metric(cluster.admin(leader), "snapshots") == 1
+    });
+    fs::write(
+        &files(&cluster.node_dir(leader).join("data/snapshots"), "snap")[0],
+        "",
+    )
+    .unwrap();
+    cluster.start_node(2)?;
+    cluster.wait_caught_up(2)?;
+    wait_for_repair(cluster.admin(leader), 1);
+    Ok(())
+}
+
+#[test]
 fn scrubbing_under_load_keeps_its_rate_and_finds_nothing() {
     let started = Instant::now();
     let server = Server::start(
@@ -110,15 +137,10 @@ fn scrubbing_under_load_keeps_its_rate_and_finds_nothing() {
     let mut client = ticketing_harness::RawClient::connect(server.address);
     wait_until("five passes are complete", || {
         (0..10).for_each(|_| client.assert_usable());
-        server.metric("ticketing_scrub_passes_total") >= 5
+        server.metric("scrub_passes") >= 5
     });
-    assert_eq!(
-        server.metric("ticketing_storage_errors_total"),
-        0,
-        "{}",
-        server.stderr()
-    );
-    let bytes = server.metric("ticketing_scrubbed_bytes_total");
+    assert_eq!(server.metric("storage_errors"), 0, "{}", server.stderr());
+    let bytes = server.metric("scrubbed_bytes");
     assert!(
         bytes <= started.elapsed().as_micros() as u64 + 65_536,
         "{bytes} bytes"
@@ -133,7 +155,7 @@ fn warns_about_tmpfs() {
             .sections(LOG)
             .data_dir(dir.path().join("data")),
     );
-    assert_eq!(server.metric("ticketing_storage_volatile"), 1);
+    assert_eq!(server.metric("storage_volatile"), 1);
     wait_until("the warning is logged", || {
         server.stderr().contains("not on durable storage")
     });
