@@ -173,7 +173,7 @@ impl Relay {
     }
 
     async fn call(&self, node: &str, request: Request) -> Reply {
-        // With a counter, a late reply could match another request after a restart.
+        // The ID is random, so that a late reply cannot match a request made after a restart.
         let id = getrandom::u64().map_err(|error| error.to_string())?;
         let (done, reply) = oneshot::channel();
         self.calls().retain(|_, call| !call.done.is_closed());

@@ -48,7 +48,7 @@ impl Resolver {
                 }
             }
         }
-        // A refusal suggests that the peer is dead, unless it may be listening on a silent address.
+        // Prefer TimedOut: the peer may be alive at the address that did not reply.
         let kind = [io::ErrorKind::TimedOut, io::ErrorKind::ConnectionRefused]
             .into_iter()
             .find(|kind| kinds.contains(kind));

@@ -67,10 +67,13 @@ pub(in crate::cli) struct Renew {
 pub(super) fn renew(args: &Renew) -> Result<(), Failure> {
     let _locked = lock(&args.dir)?;
     let mut nodes = ClusterFile::load(&args.dir)?.nodes();
-    nodes.retain(|node| {
-        args.dir.join(&node.dir_name).is_dir()
-            && args.node.as_ref().is_none_or(|name| *name == node.dir_name)
-    });
+    nodes.retain(|node| args.node.as_ref().is_none_or(|name| *name == node.dir_name));
+    for node in nodes.extract_if(.., |node| !args.dir.join(&node.dir_name).is_dir()) {
+        ticketing_diagnostics::report(format_args!(
+            "ticketing: skipping {}, which does not exist; create it if the node is still a member",
+            args.dir.join(node.dir_name).display()
+        ));
+    }
     if nodes.is_empty() {
         let name = args.node.as_deref().unwrap_or("slot-K");
         return Err(invalid(
@@ -101,6 +104,12 @@ pub(super) fn renew(args: &Renew) -> Result<(), Failure> {
     })?;
     for node in nodes {
         let dir = args.dir.join(node.dir_name);
+        if !args.hosts.is_empty() && !args.hosts.contains(&node.host) {
+            ticketing_diagnostics::report(format_args!(
+                "ticketing: --hosts omits {}; peers that dial that host will reject the certificate",
+                node.host
+            ));
+        }
         let hosts = match args.hosts[..] {
             [] => certified_hosts(&dir).unwrap_or(vec![node.host]),
             _ => args.hosts.clone(),
