@@ -175,7 +175,7 @@ mod tests {
             "a reload that changes the mode should be rejected"
         );
         // A reload does not rebind sockets, so it succeeds even if a new address is already in use.
-        write_config(dir, &[PRIVATE, CLIENT, ADMIN].join("\n"), "0.0.0.0:5225");
+        write_config(dir, &[PRIVATE, CLIENT, ADMIN].join("\n"), "10.0.0.1:5225");
         secrets.reload(&config);
         for (token, old) in tokens(&secrets).iter().zip(&old) {
             assert!(token != old && !token.is_none());

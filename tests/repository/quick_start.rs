@@ -25,11 +25,11 @@ fn quick_start() -> Vec<(String, Vec<String>)> {
     steps
 }
 
-/// Masks values that vary between runs: node IDs, tokens, timestamps and the shard count.
+/// Masks values that vary between runs: IDs, tokens, timestamps and the shard count.
 fn normalize(line: &str) -> String {
     let words = line.split(' ').map(|word| {
         let varies = word.len() >= 12 && word.chars().all(|c| c.is_ascii_hexdigit() || c == ',');
-        if varies {
+        if varies || word.starts_with("owner=") {
             "#".to_owned()
         } else {
             word.replace("shards", "shard")
