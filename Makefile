@@ -55,7 +55,7 @@ fix: ## Apply clippy's fixes, format, regenerate the config reference, then veri
 	@scripts/fix.sh
 	@$(MAKE) --no-print-directory verify
 
-test-clients: ## Test the client libraries (needs their toolchains); LANGUAGES='go java' STEPS= ONLY= BINARY=PATH
+test-clients: ## Test the client libraries (needs their toolchains); CLIENT='go java' STEPS= ONLY= BINARY=PATH
 	@scripts/test-clients.sh
 
 coverage: ## Measure test coverage of the shard, replica and log (needs cargo-llvm-cov)

@@ -2,7 +2,7 @@
 # Tests the client libraries; see clients/conformance/README.md. It installs no toolchains.
 . scripts/common.sh
 
-read -ra languages <<<"${LANGUAGES:-rust go typescript java python}"
+read -ra languages <<<"${CLIENT:-rust go typescript java python}"
 read -ra steps <<<"${STEPS:-lint test package conformance mixed}"
 
 require_toolchain() {

@@ -26,7 +26,7 @@ func connect(t *testing.T) *Client {
 	t.Helper()
 	client, err := Open(os.Getenv("TEST_CLIENT_CONFIG"))
 	if err != nil {
-		t.Fatalf("run these tests with `make test-clients LANGUAGES=go`: %v", err)
+		t.Fatalf("run these tests with `make test-clients CLIENT=go`: %v", err)
 	}
 	t.Cleanup(func() { client.Close() })
 	wantError(t, client.Ready(t.Context()), nil)

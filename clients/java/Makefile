@@ -1,4 +1,4 @@
-# `make test-clients LANGUAGES=java` in the repository root runs these targets with a server.
+# `make test-clients CLIENT=java` in the repository root runs these targets with a server.
 
 # Short runs finish sooner without the optimizing compiler.
 QUICK := -XX:TieredStopAtLevel=1 -XX:+UseSerialGC

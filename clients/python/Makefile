@@ -1,4 +1,4 @@
-# `make test-clients LANGUAGES=python` in the repository root runs these targets with a server.
+# `make test-clients CLIENT=python` in the repository root runs these targets with a server.
 
 PYTHON ?= python3
 BIN := .venv/bin

@@ -231,7 +231,7 @@ pub struct Common {
     )]
     pub pids: Vec<u32>,
     /// Fail if any key has waiters but no holder for more than this many milliseconds.
-    #[arg(long, value_name = "MS")]
+    #[arg(long, value_name = "MS", visible_alias = "gap-at-most")]
     pub stall_at_most: Option<u64>,
     /// Record every grant in this file (about 20 bytes each) for `loadgen merge` to cross-check.
     #[arg(long, value_name = "FILE")]

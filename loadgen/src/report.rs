@@ -117,6 +117,8 @@ pub struct Failover {
     pub slot: usize,
     /// When the fault was injected.
     pub at_unix_ms: u64,
+    /// The run's longest time without a grant on any key.
+    pub gap_ms: f64,
 }
 
 impl Machine {
@@ -192,6 +194,7 @@ impl Report {
             fault: injected.fault,
             slot: injected.slot,
             at_unix_ms: unix_ms(injected.at_ns),
+            gap_ms: millis(totals.gaps.longest_ns.1),
         });
         Self {
             version: VERSION,

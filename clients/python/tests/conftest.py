@@ -9,7 +9,7 @@ from ticketing_client import Client, Config
 @pytest.fixture
 def config():
     if "TEST_CLIENT_CONFIG" not in os.environ:
-        pytest.fail("this test needs a server; run `make test-clients LANGUAGES=python`")
+        pytest.fail("this test needs a server; run `make test-clients CLIENT=python`")
     return Config.from_file(os.environ["TEST_CLIENT_CONFIG"])
 
 

@@ -30,7 +30,7 @@ fn sale_survives_failover_and_cleans_up() {
         report["failover"]["gap_ms"].as_f64() > Some(1.0),
         "{report}"
     );
-    assert_stderr(&output, 0, "Killing the leader: slot");
+    assert_stderr(&output, 0, "leader killed");
     assert_stderr(&output, 0, "is the new leader");
 
     assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 0);
@@ -56,8 +56,8 @@ fn chaos_kills_only_the_leader() {
             .output()
             .unwrap()
     };
-    let output = run("--gap-at-most=0");
-    assert_stderr(&output, 1, "--gap-at-most is 0");
+    let output = run("--stall-at-most=0");
+    assert_stderr(&output, 1, "--stall-at-most is 0");
     let killed = parse(&output, 1)["failover"]["slot"].as_u64().unwrap();
     let dead: Vec<_> = (0..3).filter(|&slot| !is_alive(pids[slot])).collect();
     assert_eq!(dead, [killed as usize]);

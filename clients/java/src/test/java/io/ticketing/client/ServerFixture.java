@@ -21,7 +21,7 @@ abstract class ServerFixture {
 
   static ClientBuilder builder() {
     String config = System.getenv("TEST_CLIENT_CONFIG");
-    assertNotNull(config, "this test needs a server; run `make test-clients LANGUAGES=java`");
+    assertNotNull(config, "this test needs a server; run `make test-clients CLIENT=java`");
     return TicketingClient.fromConfigFile(Path.of(config));
   }
 
