@@ -192,7 +192,11 @@ impl Sim {
             .tasks
             .remove(&call)
             .is_some_and(|task| now < task.wait_until);
+        // A single node's Indeterminate reply to a resume is final, and a clock jump makes it early.
+        let is_excused =
+            self.plan.nodes == 1 && self.plan.faults.contains(&crate::plan::Fault::ClockJump);
         if has_time
+            && !is_excused
             && state.recovery == Recovery::Resume
             && matches!(error, AcquireError::Indeterminate(_))
         {

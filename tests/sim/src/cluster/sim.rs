@@ -11,7 +11,7 @@ use super::transport::{Packet, Socket};
 use super::wrong_dirs::WrongDirs;
 use crate::checkers::{Checkers, Coverage, Failure};
 use crate::clients::{Client, Workload};
-use crate::host::{Host, Process, SocketId, node_id};
+use crate::host::{Host, Process, SocketId, host_of, node_id};
 use crate::plan::{Focus, MS, Plan, SECOND};
 use crate::world::clock::Clock;
 use crate::world::event_log::{EventLog, Keep};
@@ -268,6 +268,9 @@ impl Sim {
                 knows_removed.extend(removed.map(|node| (node_id(voter), node)));
             }
         }
+        // A learner that was removed early may know only the addresses in its config file.
+        knows_removed
+            .retain(|(voter, node)| self.hosts[host_of(*node)].dials.contains(&host_of(*voter)));
         let hosts = self.hosts.iter().enumerate();
         let processes: Vec<_> = hosts
             .filter_map(|(index, host)| Some((index, host.process.as_ref()?)))
