@@ -161,3 +161,20 @@ fn warns_about_tmpfs() {
         server.stderr().contains("not on durable storage")
     });
 }
+
+#[test]
+fn member_does_not_start_with_a_damaged_snapshot() -> Result {
+    let mut cluster = Cluster::start()?;
+    let slot = cluster.leader()?;
+    wait_until("the log has an entry", || {
+        metric(cluster.admin(slot), "log_commands") > 0
+    });
+    cluster.kill(slot)?;
+    flip_bit(
+        &files(&cluster.node_dir(slot).join("data/snapshots"), "snap")[0],
+        100,
+    );
+    cluster.spawn(slot)?;
+    assert_eq!(cluster.wait_exit(slot)?.code(), Some(13));
+    Ok(())
+}

@@ -77,6 +77,8 @@ pub fn acknowledged(process: &Process, token: u64, history: &History) -> Check {
     match granted.keys.iter().find(|key| !is_held(key)) {
         // A key may be free if the grant was already released or expired, so this is no violation.
         Some(_) if granted.ended.is_some() => Ok(()),
+        // A former leader may already be replacing its lock tables with a snapshot.
+        Some(_) if !process.replica.is_ready() => Ok(()),
         Some(key) => Err(format!(
             "{name} was acknowledged with token {token} before the grant of {} was applied",
             display_name(key)

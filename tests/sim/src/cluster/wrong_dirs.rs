@@ -93,9 +93,9 @@ impl Sim {
             .collect();
         let node = witnesses.swap_remove(self.rng.index(witnesses.len()));
         if !self.is_responsive(node)
-            || !witnesses
-                .iter()
-                .all(|witness| self.has_admitted(*witness, node))
+            || !witnesses.iter().all(|witness| {
+                self.has_admitted(*witness, node) && self.has_admitted(node, *witness)
+            })
         {
             return false;
         }
