@@ -298,6 +298,7 @@ impl Driver {
                 self.term = term;
                 Ok(())
             }
+            FromReplica::LeaderState(_) => Ok(()),
             FromReplica::Snapshot { index } => self.capture_snapshot(index),
             FromReplica::End => {
                 self.ended = true;
