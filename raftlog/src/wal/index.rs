@@ -24,8 +24,8 @@ pub struct BatchIndex {
     next: LogIndex,
     last_term: Term,
     initialized: bool,
-    // True until a batch with records is seen. Until then `last_term` is just the snapshot's term,
-    // so a batch with a lower term is not an error: a later batch may truncate its entries.
+    // True until a batch with records is seen. Until then `last_term` is 0 or just the snapshot's
+    // term, so the next batch's term cannot be checked against it.
     only_marks: bool,
     // The snapshot's last index and term, if any. Entries up to there may be missing from the log.
     covered: Option<(LogIndex, Term)>,
@@ -216,7 +216,7 @@ impl BatchIndex {
                 }
             }
             Some(Control::Gap { next, last_term }) => {
-                if next <= self.next || last_term != self.last_term {
+                if next <= self.next || last_term != self.last_term && !self.only_marks {
                     return Err("gap record does not continue the previous entry");
                 }
             }
@@ -250,8 +250,8 @@ impl BatchIndex {
         {
             self.base_term = term;
             self.last_term = term;
-            self.only_marks = batch.entries == 0 && batch.control.is_none();
         }
+        self.only_marks = batch.entries == 0 && batch.control.is_none();
     }
 
     fn truncate(&mut self, from: LogIndex) {
@@ -293,6 +293,17 @@ mod tests {
         };
         index.apply(&batch(Some(reset), 11, 3, 5)).unwrap();
         index
+    }
+
+    #[test]
+    fn gap_may_follow_a_mark_at_the_start_of_a_compacted_log() {
+        let mut index = BatchIndex::after_snapshot(LogIndex(120), Term(4));
+        index.apply(&batch(None, 12, 0, 0)).unwrap();
+        let gap = Control::Gap {
+            next: LogIndex(100),
+            last_term: Term(3),
+        };
+        assert_eq!(index.apply(&batch(Some(gap), 100, 0, 3)), Ok(()));
     }
 
     #[test]

@@ -21,7 +21,7 @@ impl Log {
     /// [`crate::limits::MAX_SEGMENTS`].
     pub fn wants_spare(&mut self) -> Option<SegmentSpec> {
         self.retire();
-        // Damaged files are deleted as part of creating a segment, which replaces one of them.
+        // Request a spare even if one exists, because creating it deletes the damaged files.
         let can_delete = self.is_damaged() && self.segments[0].segment_id() > self.damaged;
         if self.has_spare() && !can_delete || self.spare_requested {
             return None;

@@ -13,7 +13,7 @@ use crate::fs::Fs;
 use crate::limits::{BLOCK_BYTES, MAX_BATCH_BYTES, SEGMENT_HEADER_BYTES};
 use crate::types::{ClusterId, LogIndex, Position, SegmentId};
 
-/// Verifies one segment file in steps. It does not keep the file open or in use.
+/// Verifies one segment file in steps. It does not prevent the file from being recycled.
 #[derive(Debug)]
 pub struct SegmentScrub {
     fs: Fs,
