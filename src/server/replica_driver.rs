@@ -45,11 +45,14 @@ pub async fn run(setup: Setup, clock: Clock, transport: Option<TransportSetup>) 
                 Action::CloseSegment => appender.close_segment(),
                 Action::Disk(op) => {
                     let running = runtime::blocking(|| op.run());
-                    let (replica, doorbell) = (Rc::clone(&replica), Arc::clone(&doorbell));
+                    // The executor leaks unfinished tasks, so they must not keep the replica alive.
+                    let (replica, doorbell) = (Rc::downgrade(&replica), Arc::clone(&doorbell));
                     runtime::spawn_local(async move {
                         let done = running.await;
-                        replica.borrow_mut().disk_done(done);
-                        doorbell.ring();
+                        if let Some(replica) = replica.upgrade() {
+                            replica.borrow_mut().disk_done(done);
+                            doorbell.ring();
+                        }
                     });
                 }
             }
