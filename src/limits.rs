@@ -404,8 +404,8 @@ pub const SCRUB_INTERVAL_MS: RangeInclusive<u64> = 10..=7 * 24 * 3_600_000;
 pub const SCRUB_INTERVAL_MS_DEFAULT: u64 = 30_000;
 /// The scrubber's highest read rate.
 pub const SCRUB_BYTES_PER_SECOND: RangeInclusive<u64> = 64 << 10..=128 << 20;
-/// See [`SCRUB_BYTES_PER_SECOND`].
-pub const SCRUB_BYTES_PER_SECOND_DEFAULT: u64 = 4 << 20;
+/// Low enough that under 1% of appends coincide with a read.
+pub const SCRUB_BYTES_PER_SECOND_DEFAULT: u64 = 1 << 20;
 /// The size of the scrubber's reads. It is small so that an append never waits long for the disk.
 pub const SCRUB_STEP_BYTES: usize = 128 << 10;
 /// How often the replica checks whether a repair can proceed.

@@ -69,7 +69,8 @@ pub fn run(binary: &Path, rules: &Path, dashboard: &Path) -> Result<(), String> 
     let disks = Disk::for_each(&cluster)?;
     let config = format!(
         "\n[limits]\nconnections = {CONNECTIONS}\nrequests_in_flight = {IN_FLIGHT}\n\n\
-         [log]\nsegment_bytes = {SEGMENT_BYTES}\nscrub_interval_ms = 1000\n"
+         [log]\nsegment_bytes = {SEGMENT_BYTES}\nscrub_interval_ms = 1000\n\
+         scrub_bytes_per_second = 16777216\n"
     );
     for slot in 0..NODES {
         extend_config(&cluster.node_dir(slot), &config)?;
