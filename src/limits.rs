@@ -293,6 +293,10 @@ pub const ACCEPT_BURST: u32 = 32;
 /// Yielding is not enough, because the accept task would be rescheduled immediately.
 pub const ACCEPT_BURST_PAUSE: Duration = Duration::from_micros(100);
 
+/// The time that a shard spends on handshakes before it serves its established connections again.
+/// Thousands of TLS handshakes in a row would take longer than an election timeout.
+pub const HANDSHAKE_SLICE: Duration = Duration::from_millis(1);
+
 /// Listen backlog per shard. The kernel caps it at `net.core.somaxconn`.
 pub const LISTEN_BACKLOG: i32 = 16_384;
 
@@ -307,6 +311,20 @@ pub const IN_FLIGHT_DEFAULT: u32 = 32_768;
 /// How many releases a connection may have in flight beyond [`IN_FLIGHT`]. Releases are never
 /// rejected as Busy, so at this limit the server stops reading from the connection.
 pub const IN_FLIGHT_RELEASE_RESERVE: u32 = 4_096;
+
+/// A shard sheds acquires while grants and releases take this much longer than usual.
+pub const QUEUE_DELAY_MS: RangeInclusive<u32> = 1..=60_000;
+/// See [`QUEUE_DELAY_MS`].
+pub const QUEUE_DELAY_MS_DEFAULT: u32 = 20;
+/// How long that delay must persist before shedding starts, so that bursts are absorbed.
+pub const OVERLOAD_PERSIST_US: u64 = 100_000;
+/// Shedding ends once it has not been needed for this long.
+pub const OVERLOAD_CLEAR_US: u64 = 1_000_000;
+/// Acquires per commit round trip that a shard always admits. A backlog this small is not the cause
+/// of a delay.
+pub const ROUND_ACQUIRES_MIN: u32 = 512;
+/// Acquires per commit round trip that a shard always admits from each connection.
+pub const ADMISSION_WINDOW_MIN: u32 = 2;
 
 /// A connection is closed if it stays at its limit of in-flight requests for this long.
 pub const STALLED_READ: Duration = Duration::from_secs(1);
@@ -325,6 +343,9 @@ pub const SHARD_MESSAGES_PER_TURN: usize = 256;
 
 /// Size of a shard's read buffer. Frames are parsed in place.
 pub const READ_BUFFER_BYTES: usize = 64 * 1024;
+
+/// Bytes read from one client before its task yields, so that a flood cannot starve other clients.
+pub const CLIENT_YIELD_BYTES: usize = 128 * 1024;
 
 /// Capacity of the channel from other shards to a shard. Each message is a batch.
 pub const SHARD_CHANNEL_MESSAGES: usize = 1_024;

@@ -87,6 +87,11 @@ const COUNTERS: &[(&str, &str, OfShard)] = &[
         "Acquires rejected as Busy because of backpressure",
         |s| &s.admission_refused,
     ),
+    (
+        "acquires_shed",
+        "Acquires rejected as Busy because of queueing delay",
+        |s| &s.shed,
+    ),
     ("expired", "Leases that expired", |s| &s.expired),
     (
         "grants_abandoned",

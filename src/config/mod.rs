@@ -117,6 +117,8 @@ pub struct Limits {
     pub resume_grace_ms: Option<u32>,
     /// How long a client with requests in flight may be silent, in milliseconds.
     pub client_silence_ms: u32,
+    /// The queueing delay above which new acquires are shed, in milliseconds.
+    pub queue_delay_ms: u32,
 }
 
 impl Default for Limits {
@@ -133,6 +135,7 @@ impl Default for Limits {
             wait_margin_ms: limits::WAIT_MARGIN_MS_DEFAULT,
             resume_grace_ms: None,
             client_silence_ms: limits::CLIENT_SILENCE_MS_DEFAULT,
+            queue_delay_ms: limits::QUEUE_DELAY_MS_DEFAULT,
         }
     }
 }
@@ -241,6 +244,7 @@ struct FileLimits {
     wait_margin_ms: Option<u32>,
     resume_grace_ms: Option<u32>,
     client_silence_ms: Option<u32>,
+    queue_delay_ms: Option<u32>,
 }
 
 impl Config {
@@ -515,6 +519,12 @@ impl FileLimits {
                 self.client_silence_ms,
                 default.client_silence_ms,
                 limits::CLIENT_SILENCE_MS,
+            ),
+            queue_delay_ms: bounded(
+                "queue_delay_ms",
+                self.queue_delay_ms,
+                default.queue_delay_ms,
+                limits::QUEUE_DELAY_MS,
             ),
         }
     }

@@ -243,6 +243,13 @@ fn bounds() -> Section {
                 "A client with requests in flight is disconnected after this long without a \
                  heartbeat. TCP drops any unreachable client one second later.",
             ),
+            bounded(
+                "queue_delay_ms",
+                default.queue_delay_ms,
+                &limits::QUEUE_DELAY_MS,
+                "While overload delays requests by more than this, the heaviest connections get \
+                 Busy for some new acquires. Waiting for a held key does not count.",
+            ),
         ],
     }
 }

@@ -109,6 +109,7 @@ fn enforces_limit_ranges() {
         ("wait_margin_ms", limits::WAIT_MARGIN_MS),
         ("resume_grace_ms", limits::RESUME_GRACE_MS),
         ("client_silence_ms", limits::CLIENT_SILENCE_MS),
+        ("queue_delay_ms", limits::QUEUE_DELAY_MS),
     ];
     for (name, range) in cases {
         let with = |value: i64| {

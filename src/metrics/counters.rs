@@ -149,6 +149,8 @@ pub struct ShardCounters {
     pub forwarded: Counter,
     /// Acquires rejected as Busy because of backpressure.
     pub admission_refused: Counter,
+    /// Those of `admission_refused` that were shed because of queueing delay.
+    pub shed: Counter,
     /// Locks held now.
     pub locks_held: Counter,
     /// Requests in wait queues.

@@ -9,6 +9,7 @@ mod fd;
 mod file;
 pub(crate) mod logging;
 mod net;
+mod throttle;
 
 use std::io;
 use std::pin::Pin;
@@ -25,6 +26,7 @@ pub use executor::{
 pub use file::DirectFile;
 pub use glommio::timer::sleep;
 pub use net::{Listener, Socket, ThreadedListener};
+pub use throttle::Throttle;
 
 /// The process clock: monotonic time since a start shared by all executors.
 #[derive(Clone, Copy, Debug)]

@@ -438,3 +438,27 @@ fn a_direct_file_holds_a_shared_lock_until_it_is_dropped() {
         std::thread::yield_now();
     }
 }
+
+#[test]
+fn throttled_work_lets_timers_run() {
+    const TASKS: u32 = 50;
+    const SLICE: Duration = Duration::from_millis(1);
+    run(|| async {
+        let (throttle, done) = (Rc::new(Throttle::new(SLICE)), Rc::new(Cell::new(0)));
+        // A pending future must not hold up the others.
+        let stuck = Rc::clone(&throttle);
+        spawn_local(async move { stuck.run(future::pending::<()>()).await });
+        for _ in 0..TASKS {
+            let (throttle, done) = (Rc::clone(&throttle), Rc::clone(&done));
+            spawn_local(async move {
+                throttle.run(async { std::thread::sleep(SLICE) }).await;
+                done.update(|done| done + 1);
+            });
+        }
+        while done.get() < TASKS {
+            let before = done.get();
+            yield_to_reactor().await;
+            assert!(done.get() - before <= 3, "{before} to {}", done.get());
+        }
+    });
+}

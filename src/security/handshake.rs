@@ -8,7 +8,7 @@ use ticketing_protocol::handshake::{
 };
 use ticketing_protocol::limits::SLOT_UNKNOWN;
 
-use crate::runtime;
+use crate::runtime::{self, Throttle};
 use crate::security::shared::Shared;
 use crate::security::tls::{Acceptor, ClientStream};
 use crate::security::token::{Token, Tokens};
@@ -61,9 +61,9 @@ pub enum Outcome {
     Dropped,
 }
 
-/// Runs the handshake on a fresh connection.
-pub async fn accept(stream: &ClientStream, gate: &HandshakeConfig) -> Outcome {
-    match runtime::timeout(gate.deadline, challenge(stream, gate)).await {
+/// Runs the handshake on a fresh connection. `throttle` limits its use of the executor.
+pub async fn accept(stream: &ClientStream, gate: &HandshakeConfig, throttle: &Throttle) -> Outcome {
+    match runtime::timeout(gate.deadline, throttle.run(challenge(stream, gate))).await {
         Ok(Ok(true)) => Outcome::Accepted,
         Ok(Ok(false)) => Outcome::Refused,
         Ok(Err(_)) | Err(_) => Outcome::Dropped,

@@ -14,18 +14,18 @@ use std::time::Duration;
 use hashbrown::HashMap;
 
 use crate::fatal::Fatal;
-use crate::limits::{ACCEPT_BURST, ACCEPT_BURST_PAUSE, CLIENT_PROBE_INTERVAL, READ_BUFFER_BYTES};
+use crate::limits::{
+    ACCEPT_BURST, ACCEPT_BURST_PAUSE, CLIENT_PROBE_INTERVAL, CLIENT_YIELD_BYTES, HANDSHAKE_SLICE,
+    READ_BUFFER_BYTES,
+};
 use crate::metrics::counters::ShardCounters;
-use crate::runtime::{self, Alarm, Clock, Listener, Socket};
+use crate::runtime::{self, Alarm, Clock, Listener, Socket, Throttle};
 use crate::security::handshake::{self, HandshakeConfig, Outcome};
 use crate::security::tls::ClientStream;
 use crate::shard::{Action, ConnectionId, Event, Setup, Shard};
 
 /// Backoff after a failed accept, which would otherwise spin while file descriptors are exhausted.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(10);
-
-/// Reads per poll of one connection, so that a flooding client cannot starve the others.
-const READS_PER_POLL: usize = 4;
 
 struct Driver {
     shard: Shard,
@@ -85,11 +85,13 @@ pub(super) async fn run(setup: Setup, clock: Clock, address: SocketAddr, gate: H
 }
 
 async fn accept(driver: Rc<RefCell<Driver>>, listener: Listener, gate: HandshakeConfig) {
+    let handshakes = Rc::new(Throttle::new(HANDSHAKE_SLICE));
     loop {
         for _ in 0..ACCEPT_BURST {
             match listener.accept().await {
                 Ok(socket) if driver.borrow_mut().shard.admit() => {
-                    runtime::spawn_local(connection(Rc::clone(&driver), socket, gate.clone()));
+                    let (driver, handshakes) = (Rc::clone(&driver), Rc::clone(&handshakes));
+                    runtime::spawn_local(connection(driver, socket, gate.clone(), handshakes));
                 }
                 Ok(socket) => socket.close(),
                 Err(error) => {
@@ -103,7 +105,12 @@ async fn accept(driver: Rc<RefCell<Driver>>, listener: Listener, gate: Handshake
     }
 }
 
-async fn connection(driver: Rc<RefCell<Driver>>, socket: Socket, gate: HandshakeConfig) {
+async fn connection(
+    driver: Rc<RefCell<Driver>>,
+    socket: Socket,
+    gate: HandshakeConfig,
+    handshakes: Rc<Throttle>,
+) {
     let address = socket.peer_addr();
     if let Err(error) = socket.fail_if_unreachable(driver.borrow().tcp_timeout) {
         tracing::warn!("cannot set a client connection's TCP timeout: {error}");
@@ -114,7 +121,7 @@ async fn connection(driver: Rc<RefCell<Driver>>, socket: Socket, gate: Handshake
             Fatal::Panic.exit(format_args!("cannot create a TLS session: {error}"))
         }),
     };
-    let outcome = handshake::accept(&stream, &gate).await;
+    let outcome = handshake::accept(&stream, &gate, &handshakes).await;
     let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
     let Some(id) = driver
         .borrow_mut()
@@ -194,7 +201,8 @@ impl Driver {
         if !self.shard.output(id).is_empty() {
             self.write(id);
         }
-        for _ in 0..READS_PER_POLL {
+        let mut bytes_read = 0;
+        while bytes_read < CLIENT_YIELD_BYTES {
             let Some((stream, _)) = self.sockets.get(&id) else {
                 return Poll::Ready(ControlFlow::Break(()));
             };
@@ -208,6 +216,7 @@ impl Driver {
                     self.close(id);
                 }
                 Ok(read) => {
+                    bytes_read += read;
                     let buffer = std::mem::take(&mut self.read_buffer);
                     let now_us = self.handle(Event::Bytes(id, &buffer[..read]));
                     self.read_since_us.get_or_insert(now_us);

@@ -328,6 +328,7 @@ fn shard_limits(config: &Config, connections: u32) -> ShardLimits {
         connections,
         unauthenticated: config.limits.unauthenticated_connections,
         in_flight: config.limits.requests_in_flight,
+        queue_delay_ms: config.limits.queue_delay_ms,
         output_bytes: config.limits.output_bytes,
         resume_grace_ms: config.limits.resume_grace_ms.unwrap_or(grace_ms),
         silence_ms: config.limits.client_silence_ms,

@@ -7,6 +7,7 @@
 //! 2. Call [`Shard::tick`], which fires timers and sends the outputs in batches.
 //! 3. Execute each action from [`Shard::poll_action`].
 
+mod admission;
 mod clients;
 mod connections;
 mod inspect;
@@ -89,6 +90,8 @@ pub struct Shard {
     table: LockTable,
     outputs: Outputs,
     connections: connections::Connections,
+    /// Indexed by the shard that owns the key.
+    admission: Vec<admission::Admission>,
     leadership: leadership::Leadership,
     resumption: resume::Resumption,
     clients: clients::Clients,
@@ -118,6 +121,9 @@ impl Shard {
             table: LockTable::new(setup.table.clone(), now_us / 1_000).of(sharding),
             outputs: Outputs::default(),
             connections: connections::Connections::new(&setup),
+            admission: (0..sharding.shards)
+                .map(|_| admission::Admission::new(&setup.limits))
+                .collect(),
             leadership: leadership::Leadership::new(),
             resumption: Default::default(),
             clients: Default::default(),

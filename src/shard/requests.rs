@@ -284,6 +284,13 @@ impl Shard {
                     counters.admission_refused.add(1);
                     return self.reply(id, Reply::Busy { request_id });
                 }
+                // A follower must redirect, whatever its load was while it led.
+                let may_shed = !waiter.is_resume() && self.leadership.term().is_some();
+                if may_shed && !self.admission[usize::from(shard)].admit(self.now_us, id) {
+                    counters.admission_refused.add(1);
+                    counters.shed.add(1);
+                    return self.reply(id, Reply::Busy { request_id });
+                }
             }
             ForwardedRequest::Cancel { .. } => counters.cancels.add(1),
             _ => counters.releases.add(1),

@@ -89,6 +89,10 @@ pub struct ShardLimits {
     pub in_flight: u32,
     /// Releases in flight beyond `in_flight`, at which reading pauses.
     pub release_reserve: u32,
+    /// The queueing delay above which new acquires are shed.
+    pub queue_delay_ms: u32,
+    /// Acquires per commit round trip that are never shed.
+    pub round_acquires_min: u32,
     /// Bytes of unsent replies per connection, at which reading pauses.
     pub output_bytes: u32,
     /// Requests held during a leader change. Further requests are refused.
@@ -120,6 +124,8 @@ impl Default for ShardLimits {
             unauthenticated: limits::UNAUTHENTICATED_DEFAULT,
             in_flight: limits::IN_FLIGHT_DEFAULT,
             release_reserve: limits::IN_FLIGHT_RELEASE_RESERVE,
+            queue_delay_ms: limits::QUEUE_DELAY_MS_DEFAULT,
+            round_acquires_min: limits::ROUND_ACQUIRES_MIN,
             output_bytes: limits::OUTPUT_BYTES_DEFAULT,
             parked: limits::PARKED_MAX,
             resume_grace_ms: limits::RESUME_GRACE_MS_DEFAULT,

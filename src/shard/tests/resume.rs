@@ -353,3 +353,69 @@ fn only_recently_departed_clients_are_remembered() {
     };
     assert_eq!([1, 2, 3].map(connected), [Some(true), None, Some(false)]);
 }
+
+/// Acquires a few free keys per round, with commits that take longer each time.
+fn overloaded() -> Fixture {
+    let mut f = Fixture::with(|limits| limits.round_acquires_min = 2).extended();
+    for (round, commit_ms) in (1..).zip([1, 200, 400, 800]) {
+        for acquire_id in 10 * round..10 * round + 8 {
+            f.attempt(format!("k{acquire_id}").as_bytes(), acquire_id, 1, None);
+        }
+        f.now_ms += commit_ms;
+        f.commit_proposals();
+        f.replies();
+    }
+    f
+}
+
+#[test]
+fn overload_sheds_only_new_acquires() {
+    let mut f = overloaded();
+    (100..108).for_each(|acquire_id| f.attempt(b"a", acquire_id, 1, None));
+    let busy = V3(Reply::Busy { request_id: 1_071 });
+    assert!(f.replies().contains(&busy));
+    let shed = f.shard.setup.counters.shed.get();
+
+    f.attempt(b"a", 200, 2, Some(1));
+    assert!(matches!(f.replies()[..], [Queued { .. }]));
+    f.cancel(b"a", 200);
+    f.read_index(true);
+    assert!(f.replies().contains(&Cancelled { request_id: 9 }));
+    let (request_id, token, key) = (8, 2, b"b");
+    f.request(Request::Release {
+        request_id,
+        token,
+        key,
+    });
+    f.commit_proposals();
+    assert_eq!(f.replies(), [V3(Reply::Released { request_id })]);
+    assert_eq!(f.shard.setup.counters.shed.get(), shed);
+}
+
+#[test]
+fn an_overloaded_leader_redirects_once_deposed() {
+    let mut f = overloaded();
+    f.lead(Follower(Some(1)));
+    (100..108).for_each(|acquire_id| f.attempt(b"a", acquire_id, 1, None));
+    let is_moved = |reply: &&ExtReply| matches!(reply, V3(Reply::Moved { .. }));
+    assert_eq!(f.replies().iter().filter(is_moved).count(), 8);
+}
+
+#[test]
+fn waiting_for_a_held_key_is_not_overload() {
+    let mut f = Fixture::with(|limits| limits.round_acquires_min = 2).extended();
+    let mut token = 1;
+    for round in 1..=7 {
+        (10 * round..10 * round + 8).for_each(|acquire_id| f.attempt(b"a", acquire_id, 1, None));
+        f.now_ms += 200;
+        // No client sends this release, so the waiters' grants are the only samples.
+        f.shard.submit(
+            f.shard
+                .internal_release(requests::OWN_ORPHAN, 0, b"a", token),
+        );
+        f.commit_proposals();
+        token = f.shard.table().applied_index();
+        assert!(f.replies().iter().any(|it| matches!(it, Acquired { .. })));
+    }
+    assert_eq!(f.shard.setup.counters.shed.get(), 0);
+}

@@ -17,6 +17,17 @@ use crate::{Process, Result, Signal, try_wait_for};
 /// Config for 4 MiB log segments. The default of 64 MiB would slow most tests down.
 pub(crate) const SMALL_SEGMENTS: &str = "\n[log]\nsegment_bytes = 4194304\n";
 
+/// Turns load shedding off unless `sections` configures it. Shedding depends on timing, so a test
+/// that pipelines thousands of acquires would otherwise fail on a busy machine.
+fn without_shedding(sections: &str) -> String {
+    const LIMITS: &str = "[limits]\nqueue_delay_ms = 60000\n";
+    match sections.split_once("[limits]\n") {
+        _ if sections.contains("queue_delay_ms") => sections.to_owned(),
+        Some((before, after)) => format!("{before}{LIMITS}{after}"),
+        None => format!("{sections}\n{LIMITS}"),
+    }
+}
+
 /// Settings for a [`Server`]. It uses small log segments unless given its own `[log]` section.
 #[derive(Clone, Debug, Default)]
 pub struct Options {
@@ -199,6 +210,7 @@ impl Server {
         } else {
             let data_dir = data_dir.as_deref().unwrap_or("data".as_ref());
             let file = self.dir.path().join("ticketing.toml");
+            let sections = without_shedding(sections);
             let text = format!(
                 "mode = \"single\"\nlisten = \"{listen}\"\nadmin = \"127.0.0.1:0\"\n\
                  data_dir = {data_dir:?}\nshards = {shards}\ndurability = \"{durability}\"\n\

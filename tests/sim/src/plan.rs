@@ -387,6 +387,8 @@ fn tight_limits(rng: &mut Rng) -> ShardLimits {
         messages_per_turn: rng.range(1, 3) as usize,
         locks_per_chunk: rng.range(1, 4) as u32,
         locks_per_scan: 2,
+        queue_delay_ms: 1,
+        round_acquires_min: 2,
         ..ShardLimits::default()
     }
 }

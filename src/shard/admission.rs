@@ -1,0 +1,296 @@
+//! Sheds new acquires when requests queue inside the server (`docs/adr/0018-load-shedding.md`).
+//!
+//! The signal is the *service time* of grants and releases, which excludes time in a wait queue.
+//! As in CoDel (Nichols and Jacobson, "Controlling Queue Delay", 2012), only a delay that persists
+//! counts as overload. As in TCP, the control is a window per round trip: a *round* ends with the
+//! first reply to a command that started in it. Every connection gets the same window, so only the
+//! heaviest connections are refused.
+
+use crate::limits::{
+    ADMISSION_WINDOW_MIN, OVERLOAD_CLEAR_US, OVERLOAD_PERSIST_US, ROUND_ACQUIRES_MIN,
+};
+
+use super::{ConnectionId, ShardLimits};
+
+/// The weight of the old baseline against one new sample.
+const BASELINE_INERTIA: u64 = 7;
+/// A heavy round delays this many more: one with its grants, and one with their releases.
+const DRAIN_ROUNDS: u32 = 2;
+/// The most that the window grows per round.
+const GROWTH_MAX: f64 = 1.25;
+
+/// Admission control for the acquires that this shard's connections send to one key shard.
+pub(super) struct Admission {
+    queue_delay_us: u64,
+    round_acquires_min: u32,
+    round: Round,
+    /// By connection index: the last round in which it sent an acquire, and how many were admitted.
+    admitted: Vec<(u32, u32)>,
+    /// The service time without queueing, which depends on the disks and the network.
+    baseline_us: Option<u64>,
+    /// Consecutive rounds that admitted no more than shedding would allow.
+    light_rounds: u32,
+    last_reply_us: u64,
+    window: Option<Window>,
+}
+
+#[derive(Default)]
+struct Round {
+    number: u32,
+    began_us: u64,
+    admitted: u32,
+    /// The most acquires admitted from one connection.
+    heaviest: u32,
+    has_refused: bool,
+}
+
+/// The limit on acquires while rounds are slow.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+struct Window {
+    /// Acquires per connection and round.
+    size: u32,
+    /// When the limit takes effect, unless a fast round comes first.
+    from_us: u64,
+    /// The end of the last round that was slow or refused an acquire.
+    needed_at_us: u64,
+}
+
+impl Admission {
+    pub fn new(limits: &ShardLimits) -> Self {
+        Self {
+            queue_delay_us: u64::from(limits.queue_delay_ms) * 1_000,
+            round_acquires_min: limits.round_acquires_min,
+            round: Round::default(),
+            admitted: Vec::new(),
+            baseline_us: None,
+            last_reply_us: 0,
+            light_rounds: 0,
+            window: None,
+        }
+    }
+
+    /// Decides whether to serve a new acquire.
+    pub fn admit(&mut self, now_us: u64, connection: ConnectionId) -> bool {
+        if now_us >= self.last_reply_us + OVERLOAD_CLEAR_US {
+            // No round ends while all admitted acquires wait for held keys.
+            self.window = None;
+        }
+        let (index, round) = (connection.index as usize, &mut self.round);
+        if self.admitted.len() <= index {
+            self.admitted.resize(index + 1, (round.number, 0));
+        }
+        let count = match self.admitted[index] {
+            (number, count) if number == round.number => count,
+            _ => 0,
+        };
+        if let Some(window) = self.window
+            && now_us >= window.from_us
+            && count >= window.size
+            && round.admitted >= self.round_acquires_min
+        {
+            round.has_refused = true;
+            return false;
+        }
+        let count = count.saturating_add(1);
+        self.admitted[index] = (round.number, count);
+        round.admitted = round.admitted.saturating_add(1);
+        round.heaviest = round.heaviest.max(count);
+        true
+    }
+
+    /// Records a grant or release that took `service_us`, not counting its wait for the key.
+    pub fn replied(&mut self, now_us: u64, service_us: u64) {
+        self.last_reply_us = now_us;
+        if now_us.saturating_sub(service_us) < self.round.began_us {
+            return;
+        }
+        let target_us = self.update_baseline(service_us) + self.queue_delay_us;
+        self.window = self.next_window(now_us, service_us, target_us);
+        self.round = Round {
+            number: self.round.number.wrapping_add(1),
+            began_us: now_us,
+            ..Round::default()
+        };
+    }
+
+    /// The baseline rises only in rounds that shedding could not have made lighter. So a slow disk
+    /// or network is not mistaken for overload, and overload is not mistaken for a slow disk.
+    fn update_baseline(&mut self, service_us: u64) -> u64 {
+        let is_light = self.round.admitted <= self.round_acquires_min
+            || self.round.heaviest <= ADMISSION_WINDOW_MIN;
+        self.light_rounds = match is_light {
+            true => self.light_rounds.saturating_add(1),
+            false => 0,
+        };
+        let baseline_us = self.baseline_us.get_or_insert(service_us);
+        if self.light_rounds > DRAIN_ROUNDS || service_us < *baseline_us {
+            *baseline_us = (BASELINE_INERTIA * *baseline_us + service_us) / (BASELINE_INERTIA + 1);
+        }
+        *baseline_us
+    }
+
+    fn next_window(&self, now_us: u64, service_us: u64, target_us: u64) -> Option<Window> {
+        // Service time grows in proportion to the window (Little's law).
+        let ratio = target_us as f64 / service_us.max(1) as f64;
+        let (is_slow, heaviest) = (service_us > target_us, self.round.heaviest);
+        let resized = |size: f64, from_us| Window {
+            size: (size as u32).max(ADMISSION_WINDOW_MIN),
+            from_us,
+            needed_at_us: now_us,
+        };
+        let Some(window) = self.window.filter(|window| now_us >= window.from_us) else {
+            let from_us = self
+                .window
+                .map_or(now_us + OVERLOAD_PERSIST_US, |it| it.from_us);
+            return is_slow.then(|| resized(f64::from(heaviest) * ratio, from_us));
+        };
+        // Go only part of the way, because a new window takes a round to show its full effect.
+        let step = ratio.sqrt().min(GROWTH_MAX);
+        let size = match is_slow {
+            true => f64::from(window.size.min(heaviest)) * step,
+            false if self.round.has_refused => (f64::from(window.size) * step).ceil(),
+            false => return (now_us < window.needed_at_us + OVERLOAD_CLEAR_US).then_some(window),
+        };
+        Some(resized(size, window.from_us))
+    }
+}
+
+const _: () = assert!(ADMISSION_WINDOW_MIN <= ROUND_ACQUIRES_MIN);
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+
+    use super::*;
+
+    const POLITE: u32 = 0;
+
+    /// A FIFO server that takes 20 us per acquire, followed by `latency_us` for the disk.
+    struct Model {
+        admission: Admission,
+        now_us: u64,
+        free_at_us: u64,
+        latency_us: u64,
+        /// The arrival and reply time of each admitted acquire.
+        in_service: VecDeque<(u64, u64)>,
+    }
+
+    const CAPACITY_PER_MS: u32 = 50;
+
+    #[derive(Debug, Default)]
+    struct Totals {
+        served: u32,
+        refused: u32,
+        polite_refused: u32,
+        slowest_us: u64,
+    }
+
+    impl Model {
+        /// Starts after a second of light load.
+        fn new() -> Self {
+            let mut model = Self {
+                admission: Admission::new(&ShardLimits::default()),
+                now_us: 0,
+                free_at_us: 0,
+                latency_us: 1_000,
+                in_service: VecDeque::new(),
+            };
+            model.run(1_000, 1);
+            model
+        }
+
+        /// Four connections offer `per_ms` acquires in total, and a polite one offers one more.
+        fn run(&mut self, duration_ms: u32, per_ms: u32) -> Totals {
+            let mut totals = Totals::default();
+            for _ in 0..duration_ms {
+                self.now_us += 1_000;
+                while let Some((arrived_us, _)) =
+                    self.in_service.pop_front_if(|it| it.1 <= self.now_us)
+                {
+                    let service_us = self.now_us - arrived_us;
+                    self.admission.replied(self.now_us, service_us);
+                    totals.served += 1;
+                    totals.slowest_us = totals.slowest_us.max(service_us);
+                }
+                for index in (0..per_ms).map(|n| 1 + n % 4).chain([POLITE]) {
+                    if self.admit(index) {
+                        self.free_at_us =
+                            self.free_at_us.max(self.now_us) + 1_000 / u64::from(CAPACITY_PER_MS);
+                        let reply_us = self.free_at_us + self.latency_us;
+                        self.in_service.push_back((self.now_us, reply_us));
+                    } else {
+                        totals.refused += 1;
+                        totals.polite_refused += u32::from(index == POLITE);
+                    }
+                }
+            }
+            totals
+        }
+
+        fn admit(&mut self, index: u32) -> bool {
+            let generation = 0;
+            self.admission
+                .admit(self.now_us, ConnectionId { index, generation })
+        }
+    }
+
+    #[test]
+    fn overload_keeps_goodput_and_bounds_delay() {
+        for factor in [2, 10] {
+            let mut model = Model::new();
+            model.run(5_000, factor * CAPACITY_PER_MS);
+            let totals = model.run(60_000, factor * CAPACITY_PER_MS);
+            assert!(totals.served >= 57_000 * CAPACITY_PER_MS, "{totals:?}");
+            assert!(totals.slowest_us < 100_000, "{totals:?}");
+            assert_eq!(totals.polite_refused, 0);
+        }
+    }
+
+    #[test]
+    fn shedding_ends_with_the_overload() {
+        let mut model = Model::new();
+        assert!(model.run(2_000, 2 * CAPACITY_PER_MS).refused > 0);
+        model.run(200, CAPACITY_PER_MS / 2);
+        let totals = model.run(1_000, CAPACITY_PER_MS / 2);
+        assert!(totals.refused == 0 && totals.slowest_us < 5_000);
+        assert_eq!(model.admission.window, None);
+    }
+
+    #[test]
+    fn a_burst_is_not_overload() {
+        let mut model = Model::new();
+        assert_eq!(model.run(1, 100 * CAPACITY_PER_MS).refused, 0);
+        assert_eq!(model.run(1_000, CAPACITY_PER_MS / 5).refused, 0);
+    }
+
+    #[test]
+    fn a_stall_is_not_overload() {
+        let mut model = Model::new();
+        model.free_at_us = model.now_us + 300_000;
+        assert_eq!(model.run(2_000, CAPACITY_PER_MS / 5).refused, 0);
+    }
+
+    #[test]
+    fn adapts_to_a_slow_disk() {
+        let mut model = Model::new();
+        model.latency_us = 100_000;
+        model.run(10_000, CAPACITY_PER_MS / 2);
+        assert_eq!(model.run(10_000, CAPACITY_PER_MS / 2).refused, 0);
+    }
+
+    #[test]
+    fn a_light_load_is_never_shed() {
+        let mut model = Model::new();
+        model.latency_us = 100_000;
+        assert_eq!(model.run(10_000, ROUND_ACQUIRES_MIN / 128).refused, 0);
+    }
+
+    #[test]
+    fn shedding_ends_if_all_acquires_are_waiting() {
+        let mut model = Model::new();
+        model.run(2_000, 2 * CAPACITY_PER_MS);
+        while model.admit(1) {}
+        model.now_us += OVERLOAD_CLEAR_US;
+        assert!(model.admit(1));
+    }
+}
