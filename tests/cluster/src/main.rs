@@ -3,6 +3,7 @@
 //! Requires root: each scenario runs in its own network and mount namespaces.
 
 mod disks;
+mod leaks;
 mod load;
 mod locks;
 mod network;
@@ -16,14 +17,15 @@ use clap::{Parser, Subcommand};
 
 use scenarios::{
     alerts, chaos, disk_full, divergence, failover, host_names, identity, large_snapshot, latency,
-    lease_expiry, peer_port, rotation, upgrade, wait_queue,
+    lease_expiry, overload, peer_port, rotation, upgrade, wait_queue,
 };
 
-const QUICK: [&str; 12] = [
+const QUICK: [&str; 13] = [
     "host-names",
     "identity",
     "rotation",
     "wait-queue",
+    "connection-storm --clients 2000",
     "divergence",
     "peer-port",
     "chaos --seconds 30 --seed 1",
@@ -57,6 +59,17 @@ enum Scenario {
     Quick,
     /// Measure stalls, failed calls and order across leader and connection faults.
     Failover(failover::Args),
+    /// Offer twice the capacity of a leader with a CPU quota. Requires the cgroup CPU controller.
+    Overload(overload::Args),
+    /// Connect many TLS clients at once during a steady load.
+    ConnectionStorm {
+        /// Number of clients. Each connects to all three nodes.
+        #[arg(long, default_value_t = 10_000)]
+        clients: usize,
+    },
+    /// The clients of `connection-storm`.
+    #[command(hide = true)]
+    Connect { count: usize, config: PathBuf },
     /// Check that full load causes no election.
     StableLeader {
         /// Duration of the load.
@@ -160,6 +173,9 @@ fn run() -> Result<(), String> {
     match cli.scenario {
         Scenario::Quick => quick(&this, &server, cli.nodes, cli.shards),
         Scenario::Failover(args) => failover::run(&server, cli.nodes, &args),
+        Scenario::Overload(args) => overload::flood(&server, &args),
+        Scenario::ConnectionStorm { clients } => overload::connection_storm(&server, clients),
+        Scenario::Connect { count, config } => overload::connect(count, &config),
         Scenario::StableLeader { seconds } => latency::stable_leader(&server, cli.nodes, seconds),
         Scenario::ReplaceNode { rounds } => latency::replace_node(&server, cli.nodes, rounds),
         Scenario::SlowDisk { rounds } => latency::slow_disk(&server, rounds),

@@ -37,10 +37,22 @@ impl Cluster {
         Ok(cluster)
     }
 
+    /// Like [`Cluster::start`], with three nodes that use TLS.
+    pub fn start_with_tls(binary: &Path) -> Result<Self, String> {
+        let mut cluster = Self::init(binary, 3, &["--tls"])?;
+        cluster.start_all()?;
+        Ok(cluster)
+    }
+
     /// Creates a cluster without starting it.
     pub fn create(binary: &Path, nodes: usize) -> Result<Self, String> {
+        Self::init(binary, nodes, &[])
+    }
+
+    fn init(binary: &Path, nodes: usize, flags: &[&str]) -> Result<Self, String> {
         let hosts = (0..nodes).map(host).collect::<Vec<_>>().join(",");
-        let mut cluster = ticketing_harness::Cluster::init(binary, nodes, &["--hosts", &hosts])?;
+        let flags = [&["--hosts", &hosts], flags].concat();
+        let mut cluster = ticketing_harness::Cluster::init(binary, nodes, &flags)?;
         if let Some(shards) = SHARDS.get() {
             cluster.add_settings(&format!("shards = {shards}\nconsensus_core = \"own\""))?;
         }

@@ -7,6 +7,7 @@ use fastrand::Rng;
 use rustix::process::Signal;
 use ticketing_harness::TIMEOUT;
 
+use crate::leaks::Usage;
 use crate::load::{Load, Workload};
 use crate::network;
 use crate::nodes::Cluster;
@@ -45,6 +46,11 @@ const FAULTS: [Fault; 9] = [
     Fault::Transfer,
 ];
 
+/// The node that is never stopped, because a restart would hide a leak.
+const SURVIVOR: usize = 0;
+/// Clients that connect, wait for a key and disconnect after each fault.
+const PASSING_CLIENTS: usize = 50;
+
 /// After each fault ends, a free key and a contended key must each be granted within this time.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(5);
 
@@ -56,7 +62,8 @@ pub fn run(binary: &Path, nodes: usize, seconds: u64, seed: u64, sets: bool) -> 
         ..cluster.workload()
     })?;
     let mut rng = Rng::with_seed(seed);
-    let result = inject_faults(&mut cluster, &load, &mut rng, Duration::from_secs(seconds));
+    let (length, mut usage) = (Duration::from_secs(seconds), Usage::default());
+    let result = inject_faults(&mut cluster, &load, &mut rng, &mut usage, length);
     let result = result.and_then(|faults| {
         load.wait_for_grant(TIMEOUT)?;
         Ok(faults)
@@ -69,13 +76,14 @@ pub fn run(binary: &Path, nodes: usize, seconds: u64, seed: u64, sets: bool) -> 
         "chaos: {nodes} nodes, {seconds} s, seed {seed}, {faults} faults: {}",
         load.summary()
     );
-    Ok(())
+    usage.check(length)
 }
 
 fn inject_faults(
     cluster: &mut Cluster,
     load: &Load,
     rng: &mut Rng,
+    usage: &mut Usage,
     length: Duration,
 ) -> Result<usize, String> {
     let end = Instant::now() + length;
@@ -89,13 +97,16 @@ fn inject_faults(
         let Some(fault) = round.pop() else {
             continue;
         };
-        // Target the leader at least half of the time.
-        let leader = cluster.leader()?;
-        let slot = if rng.bool() {
+        // Target the leader about half of the time.
+        let (leader, slots) = (cluster.leader()?, cluster.slots());
+        let mut slot = if rng.bool() {
             leader
         } else {
-            rng.usize(..cluster.slots())
+            rng.usize(..slots)
         };
+        if slot == SURVIVOR && matches!(fault, Fault::Kill | Fault::Restart | Fault::Replace) {
+            slot = (SURVIVOR + rng.usize(1..slots)) % slots;
+        }
         let is_leader = if slot == leader { " (the leader)" } else { "" };
         println!("{fault:?} slot {slot}{is_leader}");
         inject(cluster, rng, fault, slot)?;
@@ -109,7 +120,16 @@ fn inject_faults(
             recovery.as_secs_f64() * 1e3,
             after.as_secs_f64() * 1e3
         );
+        // A connection may fail, because a node can still be rejoining after the fault.
+        let passing = (0..PASSING_CLIENTS).flat_map(|_| cluster.connect(SURVIVOR));
+        for mut client in Vec::from_iter(passing) {
+            client.send_acquire_unless_closed("passing", 1, 1);
+        }
         random_sleep(rng, 200, 1_500);
+        usage.sample(
+            cluster.pid(SURVIVOR),
+            &cluster.node_dir(SURVIVOR).join("data"),
+        );
     }
     Ok(faults)
 }
@@ -164,7 +184,10 @@ fn inject(cluster: &mut Cluster, rng: &mut Rng, fault: Fault, slot: usize) -> Re
             if rng.bool() {
                 cluster.kill(slot)?;
             }
+            let old_data = cluster.node_dir(slot).join("data");
             cluster.replace(slot)?;
+            // An hour of replacements would otherwise leave tens of gigabytes behind.
+            std::fs::remove_dir_all(old_data).map_err(|error| error.to_string())?;
         }
         Fault::Transfer => {
             // The transfer may be rejected if the target has just restarted.
