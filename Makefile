@@ -83,7 +83,7 @@ soak: ## Inject random faults under load (root); MINUTES=10 SEED=n SETS=1
 		SCENARIO="chaos --seconds $$(($(or $(MINUTES),10) * 60)) --seed $(or $(SEED),$$(date +%s)) $(if $(SETS),--sets)"
 
 cluster-test: ## Run SCENARIO=name on real processes (root), or list the scenarios; NODES=3 SHARDS=n ARGS=
-	cargo build --release $(WORKSPACE) --bin ticketing --bin cluster-tests
+	cargo build --release $(WORKSPACE) --bin ticketing --bin loadgen --bin cluster-tests
 	$(CLUSTER_TEST) $(or $(SCENARIO),--help) $(ARGS)
 
 system-test: ## Run a SUITE=name that is slow or needs extra packages, or list the suites
@@ -91,7 +91,7 @@ system-test: ## Run a SUITE=name that is slow or needs extra packages, or list t
 
 ## Benchmarks (docs/reference/benchmarks.md)
 
-bench: ## Run SUITE=micro, consensus, single, cluster, ceiling, baseline, scaling, extension, clients, client-cpu or set-cost; ARGS=
+bench: ## Run SUITE=production, cores, micro, consensus, single, cluster, ceiling, baseline, scaling, extension, clients, client-cpu or set-cost; ARGS=
 	@scripts/bench.sh $(or $(SUITE),micro) $(ARGS)
 
 compare: build ## Run the same load against etcd, ZooKeeper, Redis and PostgreSQL; ARGS=

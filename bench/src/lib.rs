@@ -9,6 +9,7 @@ pub mod client_cost;
 pub mod handoff_limit;
 pub mod machine;
 pub mod measure;
+pub mod production;
 pub mod published_client;
 pub mod raft_step;
 pub mod scaling;

@@ -63,6 +63,14 @@ pub fn cpu_time(pid: u32) -> ProcResult<Duration> {
     Ok(Duration::from_nanos(coarse_ns.max(precise_ns)))
 }
 
+/// The CPU time of a process's threads whose names start with `prefix`.
+pub fn thread_cpu_time(pid: u32, prefix: &str) -> ProcResult<Duration> {
+    let threads = Process::new(pid as i32)?.tasks()?.flatten();
+    let named = threads.filter(|it| it.stat().is_ok_and(|stat| stat.comm.starts_with(prefix)));
+    let times_ns = named.flat_map(|it| it.schedstat().map(|stat| stat.sum_exec_runtime));
+    Ok(Duration::from_nanos(times_ns.sum()))
+}
+
 /// `pids` followed by all their running descendants.
 pub fn with_descendants(pids: &[u32]) -> ProcResult<Vec<u32>> {
     let processes: Vec<_> = all_processes()?.flat_map(|it| it?.stat()).collect();

@@ -9,7 +9,7 @@ use clap::{Args, Parser, Subcommand};
 use ticketing_bench::machine::{Awake, describe};
 use ticketing_bench::measure::Workload;
 use ticketing_bench::throughput::System::{Ceiling, Cluster, Single};
-use ticketing_bench::{Result, baseline, ceiling, client_cost, scaling, throughput};
+use ticketing_bench::{Result, baseline, ceiling, client_cost, production, scaling, throughput};
 use ticketing_loadgen::connect::Target;
 use ticketing_loadgen::local::Launcher;
 use tokio::runtime::Runtime;
@@ -55,6 +55,16 @@ enum Command {
 
 #[derive(Subcommand)]
 enum Suite {
+    /// Measure three nodes with TLS, 1,000 clients and skewed keys.
+    Production {
+        #[command(flatten)]
+        args: production::Args,
+        /// Another `ticketing` binary to compare with.
+        #[arg(long)]
+        baseline: Option<PathBuf>,
+    },
+    /// Measure the CPU time of the shard and consensus executors with 1, 2, 4 and 8 shards.
+    Cores(production::Args),
     /// Compare one node with the minimal server, and measure one hot key.
     Single(throughput::Args),
     /// Compare a 3-node cluster with the minimal server.
@@ -158,6 +168,8 @@ fn run(cli: Cli) -> Result<()> {
     };
     let compare = |args, systems| throughput::run(&args, systems, &launcher, &machine);
     match suite {
+        Suite::Production { args, baseline } => production::run(&launcher, &args, baseline),
+        Suite::Cores(args) => production::cores(&launcher, &args),
         Suite::Single(args) => compare(args, &[Ceiling("sync"), Single("sync"), Single("memory")]),
         Suite::Cluster(args) => compare(args, &[Cluster("sync"), Cluster("memory")]),
         Suite::Ceiling(args) => compare(args, &[]),

@@ -38,6 +38,8 @@ pub struct Launcher {
     pub data_root: PathBuf,
     /// `sync` or `memory`.
     pub durability: &'static str,
+    /// Whether a cluster uses TLS, for clients and between the nodes.
+    pub tls: bool,
     /// Extra `serve` arguments for a single node.
     pub args: Vec<String>,
     /// Whether the kernel kills the servers when the launching thread dies. Requires `setpriv`.
@@ -53,6 +55,7 @@ impl Launcher {
             binary: binary.into(),
             data_root: std::env::temp_dir(),
             durability: "sync",
+            tls: false,
             args: Vec::new(),
             die_with_parent: false,
             canceled: Arc::default(),
@@ -95,16 +98,25 @@ impl Launcher {
     ///
     /// Fails if `cluster init` fails, a node exits, or no leader is ready in time.
     pub fn cluster(&self) -> Result<LocalService> {
+        self.cluster_with(Ok)
+    }
+
+    /// Like [`Self::cluster`], but passes the text of each node's config through `edit`.
+    ///
+    /// # Errors
+    ///
+    /// As [`Self::cluster`], or the error of `edit`.
+    pub fn cluster_with(&self, edit: impl Fn(String) -> Result<String>) -> Result<LocalService> {
         for _ in 1..START_ATTEMPTS {
-            match self.try_cluster() {
+            match self.try_cluster(&edit) {
                 Err(error) if error.kind() == ErrorKind::NotConnected => {}
                 result => return result,
             }
         }
-        self.try_cluster()
+        self.try_cluster(&edit)
     }
 
-    fn try_cluster(&self) -> Result<LocalService> {
+    fn try_cluster(&self, edit: impl Fn(String) -> Result<String>) -> Result<LocalService> {
         let mut service = LocalService::new(&self.data_root)?;
         let root = service.dir().join("cluster");
         let addresses = free_addresses(3 * NODES)?;
@@ -116,6 +128,7 @@ impl Launcher {
             .args(["--client-port", &port(0), "--peer-port", &port(1)])
             .args(["--admin-port", &port(2), "--dir"])
             .arg(&root)
+            .args(self.tls.then_some("--tls"))
             .output()
             .map_err(|error| {
                 let binary = self.binary.display();
@@ -134,7 +147,7 @@ impl Launcher {
         let durability = format!("durability = \"{}\"", self.durability);
         for slot in 0..NODES {
             let config = root.join(format!("slot-{slot}/ticketing.toml"));
-            let text = fs::read_to_string(&config)?;
+            let text = edit(fs::read_to_string(&config)?)?;
             fs::write(&config, text.replace("durability = \"sync\"", &durability))?;
             let mut command = self.command();
             command.args(["serve", "--config"]).arg(config);

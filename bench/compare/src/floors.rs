@@ -53,7 +53,9 @@ use System::{
     ZookeeperCluster,
 };
 
-const BOUNDS: [Bound; 5] = [
+const BOUNDS: [Bound; 7] = [
+    pairs(Load::Production, TicketingCluster, EtcdCluster, 10.0),
+    pairs(Load::Production, TicketingCluster, ZookeeperCluster, 10.0),
     pairs(Load::Contended, TicketingCluster, EtcdCluster, 15.0),
     pairs(Load::Contended, TicketingCluster, ZookeeperCluster, 15.0),
     pairs(Load::Contended, TicketingSync, RedisAlways, 2.0),

@@ -135,7 +135,7 @@ fn zookeeper(
     // The timing settings match Debian's example configuration.
     let mut config = format!(
         "tickTime=2000\ninitLimit=10\nsyncLimit=5\ndataDir={}\nclientPort={}\n\
-         clientPortAddress=127.0.0.1\nadmin.enableServer=false\n",
+         clientPortAddress=127.0.0.1\nadmin.enableServer=false\nmaxClientCnxns=0\n",
         node_dir.display(),
         addrs[node].port()
     );

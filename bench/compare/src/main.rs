@@ -16,6 +16,8 @@ use std::process::{Command, ExitCode};
 
 use clap::{Args, Parser, Subcommand};
 use ticketing_bench::machine::{Awake, describe};
+use ticketing_bench::measure::Workload;
+use ticketing_loadgen::connect::raise_file_limit;
 
 use launch::missing_packages;
 use report::Report;
@@ -75,7 +77,7 @@ struct Compare {
         long,
         num_args = 0..,
         value_delimiter = ',',
-        default_value = "contended,uncontended,hot-key"
+        default_value = "contended,uncontended,hot-key,production"
     )]
     loads: Vec<Load>,
     /// Leader faults for the failover table, comma-separated. Give no value to skip the table.
@@ -158,6 +160,7 @@ fn compare(args: &Compare) -> Result<ExitCode, Box<dyn Error>> {
         );
         return Ok(ExitCode::from(BAD_USAGE));
     }
+    raise_file_limit(3 * Workload::production(0).tasks)?;
     let awake = Awake::keep(!args.let_cores_sleep);
     let machine = describe(&args.data_root, &awake)?;
     let versions = versions(&args.server, &args.only)?;

@@ -79,10 +79,16 @@ fn measure(
     let mut extra_warm_up = system.extra_warm_up();
     let mut runs = Vec::new();
     for &load in &args.loads {
+        let is_production = load == Load::Production;
+        if is_production && system.nodes() == 1 {
+            continue;
+        }
         let label = format!("round {round}, {}, {}", system.name(), load.name());
+        // A thousand clients take longer to reach a steady state.
+        let scale = if is_production { 3 } else { 1 };
         let length = Length::Timed {
-            warm_up: Duration::from_millis(args.warm_up_ms) + std::mem::take(&mut extra_warm_up),
-            window: Duration::from_millis(args.window_ms),
+            warm_up: Duration::from_millis(scale * args.warm_up_ms) + std::mem::take(&mut extra_warm_up),
+            window: Duration::from_millis(scale * args.window_ms),
             pairs_max: args.max_pairs,
         };
         let run = || {
@@ -90,6 +96,7 @@ fn measure(
             let run = clients::run(
                 system.family(),
                 &service,
+                is_production.then_some(workload.tasks),
                 args.connections,
                 workload,
                 length,
@@ -122,6 +129,7 @@ fn start(args: &Compare, system: System) -> Result<LocalService> {
     let launcher = Launcher {
         data_root: args.data_root.clone(),
         die_with_parent: true,
+        tls: true,
         ..Launcher::new(&args.server)
     };
     Ok(match system {

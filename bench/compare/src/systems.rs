@@ -10,6 +10,8 @@ use ticketing_bench::measure::Workload;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ValueEnum)]
 #[serde(rename_all = "kebab-case")]
 pub enum Load {
+    /// 1,000 clients on skewed keys; clusters only.
+    Production,
     /// 64 tasks on 32 keys.
     Contended,
     /// 64 tasks, each on its own key.
@@ -19,10 +21,11 @@ pub enum Load {
 }
 
 impl Load {
-    pub const ALL: [Load; 3] = [Load::Contended, Load::Uncontended, Load::HotKey];
+    pub const ALL: [Load; 4] = [Load::Production, Load::Contended, Load::Uncontended, Load::HotKey];
 
     pub fn name(self) -> &'static str {
         match self {
+            Load::Production => "production",
             Load::Contended => "contended",
             Load::Uncontended => "uncontended",
             Load::HotKey => "hot-key",
@@ -31,6 +34,7 @@ impl Load {
 
     pub fn workload(self, seed: u64) -> Workload {
         let workload = match self {
+            Load::Production => Workload::production(seed),
             Load::Contended => Workload::contended(seed),
             Load::Uncontended => Workload::uncontended(),
             Load::HotKey => Workload::hot_key(),

@@ -10,11 +10,12 @@ use serde::{Deserialize, Serialize};
 use ticketing_loadgen::checker::ExclusionChecker;
 use ticketing_loadgen::engine::{Engine, LockClient, Observer, Op, Outcome, Params, Release};
 use ticketing_loadgen::latency::Latencies;
+use ticketing_loadgen::sale::Zipf;
 use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use crate::Result;
-use crate::machine::{cpu_time, with_descendants};
+use crate::machine::{cpu_time, thread_cpu_time, with_descendants};
 
 /// The lease and wait timeout of every acquire.
 pub const LEASE: Duration = Duration::from_secs(30);
@@ -24,12 +25,18 @@ const DRAIN_TIMEOUT: Duration = Duration::from_secs(40);
 const REORDER_MARGIN_NS: u64 = 5_000_000;
 /// A timed run loops over a precomputed key sequence. Each key appears in it this many times.
 const SCHEDULE_PER_KEY: usize = 500;
+/// With many keys, each appears less often, so that the sequence stays within this length.
+const SCHEDULE_MAX: usize = 1_000_000;
+/// The exponent of YCSB's Zipfian distribution.
+const SKEW: f64 = 0.99;
 
 /// How tasks choose their next key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum KeyOrder {
     /// All keys equally often, shuffled with this seed.
     Shuffled(u64),
+    /// Keys drawn from a Zipf distribution, with this seed.
+    Skewed(u64),
     /// All keys in sequence.
     RoundRobin,
     /// Each task has its own key.
@@ -90,6 +97,10 @@ pub struct Measured {
     /// CPU time per acquire-release pair for each server process, then for each of their child
     /// processes.
     pub server_cpu_us: Vec<f64>,
+    /// The part of the first server's CPU time per pair that its shard threads used.
+    pub shard_cpu_us: f64,
+    /// The part that its consensus thread used, if it has one.
+    pub consensus_cpu_us: f64,
     /// The number of acquires overtaken by a later acquire of the same key.
     pub overtaken: u64,
     /// The number of acquires that lost their turn to an acquire sent more than 5 ms later.
@@ -139,6 +150,16 @@ impl Workload {
         }
     }
 
+    /// 1,000 tasks on 100,000 keys, of which the most popular gets 8% of the acquires.
+    pub fn production(seed: u64) -> Self {
+        Self {
+            tasks: 1_000,
+            keys: 100_000,
+            order: KeyOrder::Skewed(seed),
+            ..Self::contended(0)
+        }
+    }
+
     /// 64 tasks, each on its own key.
     pub fn uncontended() -> Self {
         Self {
@@ -180,7 +201,12 @@ impl Workload {
         let recorder = &engine.observer;
         let next_keys = self.key_source(length);
         let pids = [vec![std::process::id()], with_descendants(server_pids)?].concat();
-        let cpu_times = || Result::<Vec<_>, _>::from_iter(pids.iter().map(|&pid| cpu_time(pid)));
+        let first_server = pids.get(1).unwrap_or(&pids[0]);
+        let cpu_times = || {
+            let threads = ["shard-", "consensus"].map(|name| thread_cpu_time(*first_server, name));
+            let processes = pids.iter().map(|&pid| cpu_time(pid));
+            Result::<Vec<_>, _>::from_iter(threads.into_iter().chain(processes))
+        };
 
         let (mut cpu_before, mut start) = (cpu_times()?, Instant::now());
         let running = engine.closed_loop(self.tasks, next_keys);
@@ -211,6 +237,8 @@ impl Workload {
             let cpu_us = after.saturating_sub(before).as_secs_f64() * 1e6;
             measured.server_cpu_us.push(cpu_us / measured.pairs as f64);
         }
+        measured.shard_cpu_us = measured.server_cpu_us.remove(0);
+        measured.consensus_cpu_us = measured.server_cpu_us.remove(0);
         measured.client_cpu_us = measured.server_cpu_us.remove(0);
         Ok(measured)
     }
@@ -218,11 +246,19 @@ impl Workload {
     fn key_source(self, length: Length) -> impl Fn(usize, usize) -> Option<Vec<u32>> {
         let (entries, limit) = match length {
             Length::Pairs(pairs) => (pairs as usize, pairs as usize),
-            Length::Timed { .. } => (self.keys as usize * SCHEDULE_PER_KEY, usize::MAX),
+            Length::Timed { .. } => (
+                SCHEDULE_MAX.min(self.keys as usize * SCHEDULE_PER_KEY),
+                usize::MAX,
+            ),
         };
         let mut schedule: Vec<u32> = (0..self.keys).cycle().take(entries).collect();
-        if let KeyOrder::Shuffled(seed) = self.order {
-            fastrand::Rng::with_seed(seed).shuffle(&mut schedule);
+        match self.order {
+            KeyOrder::Shuffled(seed) => fastrand::Rng::with_seed(seed).shuffle(&mut schedule),
+            KeyOrder::Skewed(seed) => {
+                let (zipf, mut rng) = (Zipf::new(self.keys, SKEW), fastrand::Rng::with_seed(seed));
+                schedule.fill_with(|| zipf.at(rng.f64()));
+            }
+            KeyOrder::RoundRobin | KeyOrder::PerTask => {}
         }
         let next = AtomicUsize::new(0);
         move |task, _| {

@@ -18,10 +18,12 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(20);
 /// The pause before a retry, as in etcd's Go client.
 const RETRY_DELAY: Duration = Duration::from_millis(25);
 
-/// Connects to `service` with the client of `family` and runs the workload.
+/// Connects to `service` with the client of `family` and runs the workload. `hosts` is the number
+/// of independent clients, if the tasks do not all share one.
 pub async fn run(
     family: Family,
     service: &LocalService,
+    hosts: Option<usize>,
     connections: Option<usize>,
     workload: Workload,
     length: Length,
@@ -29,10 +31,11 @@ pub async fn run(
     let (target, pids) = (&service.target, &service.pids());
     let (addrs, tasks) = (&target.addresses, workload.tasks);
     // This default gave the best throughput in trials with 1, 2, 3, 8 and 64 connections.
-    let connections = connections.unwrap_or(addrs.len().max(2));
+    let connections = hosts.or(connections).unwrap_or(addrs.len().max(2));
     match family {
         Family::Ticketing => {
-            let clients = target.connect(&target.shares(None)).await?;
+            let shares = target.shares(None).repeat(hosts.unwrap_or(1));
+            let clients = target.connect(&shares).await?;
             workload.run(clients, length, pids).await
         }
         Family::Etcd => {

@@ -4,11 +4,8 @@
 //! As the recipe advises, requests are retried after a connection loss, and a znode's name
 //! identifies its creator, so that a create whose reply was lost can be found.
 
-use std::collections::BTreeSet;
-
 use ticketing_bench::Result;
 use ticketing_loadgen::engine::{Failure, Grant, LockClient, Params};
-use tokio::sync::Mutex;
 use zookeeper_client::{Acls, Client, CreateMode, Error};
 
 use super::{LEASE, RETRY_DELAY};
@@ -18,8 +15,6 @@ pub struct ZooKeeper {
     client: Client,
     /// The prefix of this task's znodes.
     name: String,
-    /// Parent znodes known to exist.
-    parents: Mutex<BTreeSet<String>>,
 }
 
 impl ZooKeeper {
@@ -42,7 +37,6 @@ impl ZooKeeper {
             .map(|(client, task)| Self {
                 name: format!("{task}-"),
                 client: client.clone(),
-                parents: Mutex::default(),
             });
         Ok(all.collect())
     }
@@ -53,6 +47,10 @@ impl ZooKeeper {
         let prefix = format!("{parent}/{}", self.name);
         loop {
             match self.client.create(&prefix, b"", &options).await {
+                Err(Error::NoNode) => {
+                    self.create_parent(parent).await?;
+                    continue;
+                }
                 Err(error) if is_connection_loss(&error) => {}
                 result => return Ok(format!("{}{}", self.name, result?.1)),
             }
@@ -66,11 +64,8 @@ impl ZooKeeper {
 
     async fn create_parent(&self, parent: &str) -> Result<(), Error> {
         let options = CreateMode::Persistent.with_acls(Acls::anyone_all());
-        match self.client.create(parent, b"", &options).await {
-            Ok(_) | Err(Error::NodeExists) => {
-                self.parents.lock().await.insert(parent.to_owned());
-                Ok(())
-            }
+        match retry(|| self.client.create(parent, b"", &options)).await {
+            Ok(_) | Err(Error::NodeExists) => Ok(()),
             Err(error) => Err(error),
         }
     }
@@ -81,9 +76,6 @@ impl LockClient for ZooKeeper {
 
     async fn acquire(&self, keys: &[u32], params: &Params) -> Result<Grant<Self::Lock>, Failure> {
         let parent = format!("/{}", params.key_name(keys[0]));
-        if !self.parents.lock().await.contains(&parent) {
-            self.create_parent(&parent).await?;
-        }
         let own = self.enqueue(&parent).await?;
         loop {
             let nodes = retry(|| self.client.list_children(&parent)).await?;
