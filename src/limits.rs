@@ -58,6 +58,10 @@ pub const WAITERS_LISTED_MAX: usize = 10;
 pub const DEPARTED_CLIENTS_KEPT: usize = 8_192;
 /// How many recent leader changes, and lease expiries per shard, the dashboard keeps.
 pub const EVENTS_KEPT: usize = 32;
+/// Time between the samples of the dashboard's charts.
+pub const HISTORY_INTERVAL: Duration = Duration::from_secs(1);
+/// Samples that a node keeps for the dashboard's charts. A new one replaces the oldest.
+pub const HISTORY_SAMPLES: usize = 300;
 /// Pending admin queries per shard. Further ones fail.
 pub const PENDING_QUERIES_MAX: usize = 16;
 

@@ -1,4 +1,4 @@
-//! The dashboard: a single HTML file that makes requests only to this admin server.
+//! The dashboard: a single HTML page that makes requests only to this admin server.
 
 use std::net::IpAddr;
 
@@ -8,6 +8,14 @@ use axum::middleware::Next;
 use axum::response::{Html, IntoResponse, Response};
 
 const PAGE: &str = include_str!("dashboard.html");
+/// The chart library, with the notice that its license requires in every copy.
+const UPLOT_SCRIPT: &str = concat!(
+    "/*\n",
+    include_str!("uplot/LICENSE"),
+    "*/\n",
+    include_str!("uplot/uPlot.iife.min.js")
+);
+const UPLOT_STYLE: &str = include_str!("uplot/uPlot.min.css");
 /// Placeholder for the Content-Security-Policy nonce.
 const NONCE: &str = "{NONCE}";
 
@@ -32,7 +40,11 @@ pub(super) async fn page() -> Response {
         (header::REFERRER_POLICY, "no-referrer"),
         (header::X_CONTENT_TYPE_OPTIONS, "nosniff"),
     ];
-    (headers, Html(PAGE.replace(NONCE, &nonce))).into_response()
+    let page = PAGE
+        .replace(NONCE, &nonce)
+        .replace("{UPLOT_STYLE}", UPLOT_STYLE)
+        .replace("{UPLOT_SCRIPT}", UPLOT_SCRIPT);
+    (headers, Html(page)).into_response()
 }
 
 /// Rejects unexpected Host headers. Otherwise a remote web page could read a loopback-only admin
@@ -112,10 +124,12 @@ mod tests {
             " style=",
             " onclick",
         ] {
-            assert!(!PAGE.contains(forbidden), "{forbidden}");
+            for text in [PAGE, UPLOT_SCRIPT, UPLOT_STYLE] {
+                assert!(!text.contains(forbidden), "{forbidden}");
+            }
         }
-        assert_eq!(PAGE.matches(NONCE).count(), 2);
-        assert_eq!(PAGE.matches("<script").count(), 1);
-        assert_eq!(PAGE.matches("<style").count(), 1);
+        assert_eq!(PAGE.matches(NONCE).count(), 4);
+        assert_eq!(PAGE.matches("<script").count(), 2);
+        assert_eq!(PAGE.matches("<style").count(), 2);
     }
 }

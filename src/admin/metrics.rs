@@ -145,14 +145,14 @@ struct Snapshot {
 
 /// Merged histograms: the sum of all samples, and each bucket's upper bound and count.
 #[derive(Debug, Default)]
-struct Distribution {
+pub(super) struct Distribution {
     sum: f64,
-    buckets: Vec<(f64, u64)>,
+    pub(super) buckets: Vec<(f64, u64)>,
 }
 
 impl Distribution {
     /// Merges `histograms`, dividing their values by `per_unit`.
-    fn of<'a, const FIRST_BIT: u32, const BUCKETS: usize>(
+    pub(super) fn of<'a, const FIRST_BIT: u32, const BUCKETS: usize>(
         histograms: impl Iterator<Item = &'a Histogram<FIRST_BIT, BUCKETS>>,
         per_unit: f64,
     ) -> Self {

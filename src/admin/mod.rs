@@ -6,6 +6,7 @@
 mod audit;
 mod commands;
 mod dashboard;
+mod history;
 mod listener;
 mod metrics;
 mod relay;
@@ -39,6 +40,7 @@ use crate::security::token::Token;
 
 pub use audit::{AUDIT_FILES, AuditLog};
 pub use commands::{CommandBody, CommandHandler, Submission, node_id};
+use history::History;
 use relay::Relay;
 pub use shards::Shards;
 pub use view::{
@@ -74,8 +76,13 @@ pub fn start(
         tokio::net::TcpListener::from_std(listener)?
     };
     let command_handler = Arc::new(command_handler);
-    let relay = Relay::new(to_peers, &view, &command_handler);
-    let router = router(view, command_handler, relay.routes(), guard);
+    let history = Arc::<History>::default();
+    let relay = Relay::new(to_peers, &view, &command_handler, &history);
+    runtime.spawn(history::run(Arc::clone(&view), Arc::clone(&history), {
+        let relay = Arc::clone(&relay);
+        move |peer, sample| relay.send_sample(peer, sample)
+    }));
+    let router = router(view, command_handler, history, relay.routes(), guard);
     runtime.spawn(relay.run());
     std::thread::Builder::new()
         .name("admin".into())
@@ -86,6 +93,7 @@ pub fn start(
 fn router(
     view: Arc<NodeView>,
     command_handler: Arc<CommandHandler>,
+    history: Arc<History>,
     relay_routes: Router,
     guard: Option<Shared<Token>>,
 ) -> Router {
@@ -104,6 +112,7 @@ fn router(
                 .route("/events", get(events))
                 .with_state(shards),
         )
+        .route("/history", get(history::handle).with_state(history))
         .merge(command_routes)
         .merge(relay_routes)
         .layer(middleware::from_fn_with_state(permits, limit_requests));
@@ -327,6 +336,7 @@ mod tests {
             "/metrics",
             "/locks",
             "/events",
+            "/history",
             "/commands",
             "/readyz",
         ] {
@@ -344,7 +354,7 @@ mod tests {
     #[test]
     fn public_address_requires_token_except_for_probes() {
         let loopback = serve([127, 0, 0, 1], true);
-        for path in ["/status", "/metrics", "/locks", "/events"] {
+        for path in ["/status", "/metrics", "/locks", "/events", "/history"] {
             assert_eq!(code(loopback, path, None), 200, "{path} on loopback");
         }
         for (has_token, right) in [(true, 200), (false, 401)] {
@@ -356,7 +366,7 @@ mod tests {
                 503,
                 "/readyz should fail while the node is starting"
             );
-            for path in ["/status", "/metrics", "/locks", "/events"] {
+            for path in ["/status", "/metrics", "/locks", "/events", "/history"] {
                 assert_eq!(code(everywhere, path, None), 401, "{path}");
                 assert_eq!(code(everywhere, path, Some("0123456789abcdeF")), 401);
                 assert_eq!(code(everywhere, path, Some(TOKEN)), right, "{path}");

@@ -1,5 +1,6 @@
 //! Relays requests to other nodes' admin servers over the peer connections. Admin addresses are
 //! usually on loopback, so this is how a command on one host reaches the leader on another.
+//! It also carries the leader's samples for the dashboard.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -15,6 +16,7 @@ use ticketing_raftlog::NodeId;
 use tokio::sync::{Semaphore, oneshot};
 
 use super::audit::Origin;
+use super::history::{History, Sample};
 use super::{
     CommandHandler, LocksQuery, NodeView, SHARDS_TIMED_OUT, Submission, TOO_MANY_REQUESTS, node_id,
 };
@@ -22,6 +24,7 @@ use crate::channels::admin::RelayChannel;
 use crate::limits::{
     ADMIN_RELAY_MESSAGES, ADMIN_RELAY_PART_BYTES, ADMIN_RELAY_TIMEOUT, ADMIN_REQUESTS,
 };
+use crate::runtime;
 
 /// The body of a peer frame of kind Admin.
 #[derive(Serialize, Deserialize)]
@@ -41,6 +44,8 @@ enum Message {
         id: u64,
         reason: String,
     },
+    /// The leader's latest activity. It gets no reply.
+    Sample(Sample),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -67,6 +72,7 @@ pub(super) struct Relay {
     channel: RelayChannel,
     view: Arc<NodeView>,
     handler: Arc<CommandHandler>,
+    history: Arc<History>,
     calls: Mutex<BTreeMap<u64, Call>>,
 }
 
@@ -75,11 +81,13 @@ impl Relay {
         channel: RelayChannel,
         view: &Arc<NodeView>,
         handler: &Arc<CommandHandler>,
+        history: &Arc<History>,
     ) -> Arc<Self> {
         Arc::new(Self {
             channel,
             view: Arc::clone(view),
             handler: Arc::clone(handler),
+            history: Arc::clone(history),
             calls: Mutex::default(),
         })
     }
@@ -114,10 +122,16 @@ impl Relay {
                         let _ = call.done.send(Err(reason));
                     }
                 }
+                Ok(Message::Sample(sample)) => self.history.record(runtime::unix_ms(), sample),
                 Err(error) => tracing::warn!(%peer, "ignoring an invalid admin message: {error}"),
             }
             tokio::task::yield_now().await;
         }
+    }
+
+    pub(super) fn send_sample(&self, peer: &str, sample: &Sample) {
+        let peer = node_id(peer).expect("members have valid node IDs");
+        self.send(peer, &Message::Sample(sample.clone()));
     }
 
     async fn execute(&self, peer: NodeId, request: Request) -> Reply {

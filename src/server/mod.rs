@@ -75,7 +75,7 @@ pub fn serve(config: &Config) {
     let transport = peer_listen.map(|listen| TransportSetup {
         listen,
         tls: secrets.peer_tls.clone(),
-        admin: to_admin,
+        admin: admin.map(|_| to_admin),
     });
     let (running, probes) = wiring.start(config, recovered, transport, &cores);
     watchdog::start(probes, Arc::clone(&view.stalls));

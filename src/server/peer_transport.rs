@@ -26,7 +26,8 @@ use crate::security::tls::{ClientStream, PeerTls};
 pub struct TransportSetup {
     pub(super) listen: SocketAddr,
     pub(super) tls: Option<Shared<PeerTls>>,
-    pub(super) admin: RelayChannel,
+    /// `None` if the node has no admin server.
+    pub(super) admin: Option<RelayChannel>,
 }
 
 /// The sockets of the replica's peer connections.
@@ -85,7 +86,9 @@ impl Transport {
             self.execute(action);
         }
         while let Some((from, message)) = peers.poll_admin_message() {
-            self.setup.admin.send(from, message);
+            if let Some(admin) = &self.setup.admin {
+                admin.send(from, message);
+            }
         }
         Some(result)
     }
@@ -109,7 +112,7 @@ impl Transport {
 
     async fn send_admin_messages(self: Rc<Self>) -> Option<()> {
         loop {
-            let (to, message) = self.setup.admin.recv().await;
+            let (to, message) = self.setup.admin.as_ref()?.recv().await;
             self.with_peers(|peers| peers.send_admin_message(to, &message))?;
             runtime::yield_to_reactor().await;
         }

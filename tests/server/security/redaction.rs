@@ -101,6 +101,7 @@ fn trace_output_contains_no_secrets() -> Result {
         "/metrics",
         "/locks",
         "/events",
+        "/history",
         "/commands",
         "/readyz",
     ] {

@@ -27,7 +27,7 @@ const HANDOFF_INTERVAL: Duration = Duration::from_micros(500);
 /// The paths that the dashboard polls, with requests per second.
 const POLLED_PATHS: [(&str, usize); 4] = [
     ("/status", 2),
-    ("/metrics", 1),
+    ("/history", 1),
     ("/events", 1),
     ("/locks?top=20", 1),
 ];
@@ -214,7 +214,9 @@ fn check_real_dashboard(url: &str, keys: &mut HotKeys) {
     );
     let mut counts: BTreeMap<&str, usize> = BTreeMap::new();
     for path in requests.as_array().expect("list") {
-        *counts.entry(path.as_str().expect("path")).or_default() += 1;
+        // The replay omits `after_ms`, so it fetches the whole history and overstates the cost.
+        let path = path.as_str().expect("path").split("?after_ms=").next();
+        *counts.entry(path.expect("path")).or_default() += 1;
     }
     println!("p99 with Chromium running: {p99:?}; requests in {BROWSER_DURATION:?}: {counts:?}");
     assert_eq!(

@@ -5,6 +5,8 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
+use serde_json::Value;
+use ticketing_harness::admin::http_get;
 use ticketing_harness::cluster::edit_config;
 use ticketing_harness::process::{binary, clean_command};
 use ticketing_harness::{Cluster, Process, Result, wait_for, wait_until};
@@ -75,8 +77,9 @@ fn shows_locks_and_leader_failure() -> Result {
         let script = format!("return {expected}.test(document.getElementById('{id}').textContent)");
         wait_until(id, || leader_page.run(&script) == true);
     }
-    // Let the chart collect some data for the screenshots.
-    std::thread::sleep(Duration::from_secs(5));
+    wait_until("the charts have some data", || {
+        leader_page.run("return charts[0].plot.data[1].filter(Boolean).length >= 5") == true
+    });
     save_screenshots(&leader_page);
     drop(load);
     assert_eq!(
@@ -88,6 +91,10 @@ fn shows_locks_and_leader_failure() -> Result {
     let follower_page = Browser::start();
     follower_page.open(&format!("http://{}/", cluster.admin(follower)));
     wait_for_text(&follower_page, &format!("slot {leader} leads"));
+
+    wait_until("the follower lists the leader's waiters", || {
+        follower_page.run("return document.querySelector('#locks .number')?.textContent") == "3"
+    });
 
     let killed = Instant::now();
     cluster.kill(leader)?;
@@ -106,6 +113,81 @@ fn shows_locks_and_leader_failure() -> Result {
         let title = title.as_str().expect("valid string");
         title.ends_with("leads · Ticketing") && !title.contains(&leader.to_string())
     });
+    Ok(())
+}
+
+#[test]
+fn charts_show_a_failover_that_preceded_the_page() -> Result {
+    let (mut cluster, old) = start_cluster()?;
+    let survivor = cluster.admin(1 - old);
+    // Waits for a sample that `slot` took and in which all `fields` are positive.
+    let wait_for_sample = |slot: usize, fields: &[&str]| {
+        wait_until("the survivor has the sample", || {
+            let text = http_get(survivor, "/history").expect("fetch history");
+            let history: Value = serde_json::from_str(&text).expect("valid JSON");
+            let mut samples = history["samples"].as_array().into_iter().flatten();
+            samples.any(|it| it["slot"] == slot && fields.iter().all(|field| it[field] != 0))
+        });
+    };
+    let mut client = cluster.connect(old)?;
+    client.hold("hot", 200);
+    client.send_acquire("hot", 200, 10);
+    for _ in 0..10 {
+        client.send_acquire("hot", 1, 10);
+    }
+    let load = start_load(&cluster);
+    wait_for_sample(old, &["timed_out_per_s"]);
+    wait_for_sample(old, &["acquired_per_s", "waiting"]);
+    drop(load);
+    cluster.kill(old)?;
+    // Slot 2 may win the election, and its status requires the admin token.
+    let new = wait_for("a new leader", || {
+        let slot = cluster.status(1 - old)?["cluster"]["leader_slot"].as_u64()?;
+        Some(slot as usize).filter(|&slot| slot != old)
+    });
+    let load = start_load(&cluster);
+    wait_for_sample(new, &["acquired_per_s"]);
+    drop(load);
+
+    let page = Browser::start();
+    page.open(&format!("http://{survivor}/"));
+    wait_for_text(&page, &format!("measured on slot {new}"));
+    wait_for_text(&page, &format!("slot {new} leads, term"));
+    let script = format!(
+        "const change = leaderChanges.find((change) => change.slot === {new}).at_ms;
+         const lines = (isIncluded) => charts.flatMap(({{ plot }}) => plot.series
+           .filter((_, line) => line > 0
+             && plot.data[line].some((value, at) => value > 0 && isIncluded(plot.data[0][at])))
+           .map((series) => series.label));
+         return [lines((at) => at < change), lines((at) => at > change)];"
+    );
+    let lines = page.run(&script);
+    let before = ["Grants", "p50", "p99", "Waiters", "Timed out"];
+    for (side, expected) in [(0, &before[..]), (1, &before[..3])] {
+        let found = lines[side].as_array().expect("a list");
+        let has_all = expected.iter().all(|&line| found.contains(&line.into()));
+        assert!(has_all, "{lines}");
+    }
+
+    // The axes and the markers exist only on the canvases, so record the text drawn there.
+    page.run(
+        "window.drawn = charts.map(({ plot: { ctx } }) => {
+           const texts = [], fillText = ctx.fillText.bind(ctx);
+           ctx.fillText = (text, ...position) => { texts.push(text); fillText(text, ...position); };
+           return texts;
+         })",
+    );
+    for pattern in [
+        &format!("^slot {new} leads$"),
+        r"^\d\d:\d\d:\d\d$",
+        r"^[\d.]+(K| [µm]?s)?$",
+    ] {
+        let script = format!(
+            "return drawn.filter((texts) => texts.some((text) => /{pattern}/.test(text))).length"
+        );
+        wait_until(pattern, || page.run(&script) == 4);
+    }
+    assert_eq!(page.console_messages(), [""; 0]);
     Ok(())
 }
 
@@ -137,6 +219,11 @@ fn save_screenshots(browser: &Browser) {
     for (name, width, height) in [("desktop", 1280, 900), ("phone", 360, 740)] {
         for scheme in ["light", "dark"] {
             browser.emulate(width, height, scheme);
+            wait_until("the charts fit their figures", || {
+                let script = "return charts.every(({ plot }) => \
+                              plot.width === plot.root.parentElement.clientWidth)";
+                browser.run(script) == true
+            });
             browser.screenshot(&dir.join(format!("{name}-{scheme}.png")));
             let page_width = browser.run("return document.documentElement.scrollWidth");
             assert!(
