@@ -58,6 +58,10 @@ pub enum Scenario {
         /// Zipf exponent for the popularity of events and seats; 0 is uniform.
         #[arg(long, value_name = "X", default_value_t = 1.0, value_parser = skew)]
         skew: f64,
+        /// Make the sale a spike: the arrival rate halves every S seconds. By default it is
+        /// constant.
+        #[arg(long, value_name = "S", value_parser = seconds)]
+        half_life: Option<Duration>,
         /// Common options.
         #[command(flatten)]
         common: Common,
@@ -65,11 +69,39 @@ pub enum Scenario {
     /// Acquire at a fixed rate (open loop), measuring latency from each request's scheduled time.
     Steady {
         /// Acquires per second.
-        #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000))]
+        #[arg(long, value_name = "N", default_value_t = 1_000, value_parser = clap::value_parser!(u64).range(1..=RATE_MAX))]
         rate: u64,
-        /// Number of keys to choose from at random.
-        #[arg(long, value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
-        keys: u32,
+        /// The keys.
+        #[command(flatten)]
+        keys: KeySpace,
+        /// Common options.
+        #[command(flatten)]
+        common: Common,
+    },
+    /// Find the highest fixed rate that meets a p99 target.
+    ///
+    /// Each step offers one rate for `--warm-up` plus `--seconds`. An acquire that is refused,
+    /// fails or cannot be sent counts as missing the target.
+    #[command(
+        mut_arg("seconds", |arg| arg.default_value("3")),
+        mut_arg("warm_up", |arg| arg.default_value("1")),
+        mut_arg("chaos", |arg| arg.hide(true)),
+        mut_arg("chaos_at", |arg| arg.hide(true)),
+        mut_arg("pids", |arg| arg.hide(true))
+    )]
+    Capacity {
+        /// The target for the p99 acquire latency, in milliseconds.
+        #[arg(long, value_name = "MS", value_parser = positive)]
+        p99: f64,
+        /// The lowest rate to try.
+        #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u64).range(1..=RATE_MAX))]
+        min_rate: u64,
+        /// The highest rate to try.
+        #[arg(long, value_name = "N", default_value_t = RATE_MAX, value_parser = clap::value_parser!(u64).range(1..=RATE_MAX))]
+        max_rate: u64,
+        /// The keys.
+        #[command(flatten)]
+        keys: KeySpace,
         /// Common options.
         #[command(flatten)]
         common: Common,
@@ -104,8 +136,43 @@ impl Scenario {
         match self {
             Self::Sale { common, .. }
             | Self::Steady { common, .. }
+            | Self::Capacity { common, .. }
             | Self::HotKey { common, .. }
             | Self::Uncontended { common, .. } => common,
+        }
+    }
+
+    /// The keys of a scenario that sends at a fixed rate.
+    #[must_use]
+    pub fn key_space(&self) -> Option<&KeySpace> {
+        match self {
+            Self::Steady { keys, .. } | Self::Capacity { keys, .. } => Some(keys),
+            _ => None,
+        }
+    }
+
+    /// Validates combinations of options, for a target with `nodes` addresses.
+    ///
+    /// # Errors
+    ///
+    /// Describes the first conflict.
+    pub fn check(&self, nodes: usize) -> Result<(), String> {
+        match (self, self.key_space()) {
+            (_, Some(keys)) if keys.skew > 0.0 && keys.count > SKEWED_KEYS_MAX => {
+                Err(format!("--skew allows at most {SKEWED_KEYS_MAX} --keys"))
+            }
+            (Self::Capacity { common, .. }, _) if common.chaos.is_some() => {
+                Err("capacity does not support --chaos; use steady".to_owned())
+            }
+            (
+                Self::Capacity {
+                    min_rate, max_rate, ..
+                },
+                _,
+            ) if min_rate > max_rate => Err(format!(
+                "--max-rate must be at least --min-rate, which is {min_rate}"
+            )),
+            _ => self.common().check(nodes),
         }
     }
 
@@ -118,14 +185,26 @@ impl Scenario {
                 buyers,
                 events,
                 seats,
+                half_life,
                 ..
             } => format!(
-                "Sale: {buyers} buyers arrive over {seconds} s and compete for {} seats.",
-                u64::from(*events) * u64::from(*seats)
+                "Sale: {buyers} buyers arrive over {seconds} s and compete for {} seats.{}",
+                u64::from(*events) * u64::from(*seats),
+                half_life.map_or(String::new(), |it| format!(
+                    " The arrival rate halves every {} s.",
+                    it.as_secs_f64()
+                ))
             ),
             Self::Steady { rate, keys, .. } => {
-                format!("Sending {rate} acquires/s across {keys} keys for {seconds} s.")
+                format!(
+                    "Sending {rate} acquires/s across {} keys for {seconds} s.",
+                    keys.count
+                )
             }
+            Self::Capacity { p99, keys, .. } => format!(
+                "Searching for the highest rate across {} keys with a p99 of at most {p99} ms.",
+                keys.count
+            ),
             Self::HotKey {
                 tasks,
                 keys: keys @ 2..,
@@ -148,10 +227,22 @@ impl Scenario {
         match self {
             Self::Sale { .. } => "sale",
             Self::Steady { .. } => "steady",
+            Self::Capacity { .. } => "capacity",
             Self::HotKey { .. } => "hot-key",
             Self::Uncontended { .. } => "uncontended",
         }
     }
+}
+
+/// The keys from which a fixed-rate scenario draws.
+#[derive(Clone, Debug, Args)]
+pub struct KeySpace {
+    /// Number of keys to choose from at random.
+    #[arg(long = "keys", value_name = "N", default_value_t = 10_000, value_parser = clap::value_parser!(u32).range(1..))]
+    pub count: u32,
+    /// Zipf exponent for the popularity of keys; 0 is uniform.
+    #[arg(long, value_name = "X", default_value_t = 0.0, value_parser = skew)]
+    pub skew: f64,
 }
 
 /// Output options.
@@ -196,7 +287,8 @@ pub struct Common {
     /// one per node, or two for a single node.
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=i64::from(CONNECTIONS_MAX)))]
     pub connections: Option<u32>,
-    /// Seconds to measure; for `sale`, the period over which buyers arrive.
+    /// Seconds to measure; for `sale`, the period over which buyers arrive; for `capacity`, per
+    /// step.
     #[arg(long, value_name = "S", default_value_t = 10, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     pub seconds: u64,
     /// Seconds of warm-up, which is checked but not measured. Ignored by `sale`.
@@ -221,6 +313,9 @@ pub struct Common {
     /// `--pids`.
     #[arg(long, value_name = "FAULT", num_args = 0..=1, default_missing_value = "kill")]
     pub chaos: Option<Fault>,
+    /// With `--chaos`: inject the fault this many seconds into the measurement instead.
+    #[arg(long, value_name = "S", requires = "chaos", value_parser = seconds)]
+    pub chaos_at: Option<Duration>,
     /// With `--chaos`: the nodes' process IDs, in slot order.
     #[arg(
         long,
@@ -233,6 +328,9 @@ pub struct Common {
     /// Fail if any key has waiters but no holder for more than this many milliseconds.
     #[arg(long, value_name = "MS", visible_alias = "gap-at-most")]
     pub stall_at_most: Option<u64>,
+    /// Fail if more than this many calls fail.
+    #[arg(long, value_name = "N")]
+    pub failed_at_most: Option<u64>,
     /// Record every grant in this file (about 20 bytes each) for `loadgen merge` to cross-check.
     #[arg(long, value_name = "FILE")]
     pub history: Option<PathBuf>,
@@ -243,6 +341,10 @@ pub struct Common {
 
 /// Maximum connections per process.
 pub const CONNECTIONS_MAX: u32 = 20_000;
+/// Maximum acquires per second and process.
+const RATE_MAX: u64 = 1_000_000;
+/// Maximum keys with `--skew`, whose table takes 8 bytes per key.
+const SKEWED_KEYS_MAX: u32 = 10_000_000;
 
 impl Common {
     /// The wait timeout of each acquire.
@@ -263,12 +365,10 @@ impl Common {
         Duration::from_millis(self.hold)
     }
 
-    /// Validates combinations of options, for a target with `nodes` addresses.
-    ///
-    /// # Errors
-    ///
-    /// Describes the first conflict.
-    pub fn check(&self, nodes: usize) -> Result<(), String> {
+    fn check(&self, nodes: usize) -> Result<(), String> {
+        if self.chaos_at >= Some(Duration::from_secs(self.seconds)) {
+            return Err("--chaos-at must be less than --seconds".to_owned());
+        }
         match self.chaos.filter(|_| self.local_cluster.is_none()) {
             Some(Fault::Transfer) => Err("--chaos transfer requires --local-cluster".to_owned()),
             Some(_) if self.pids.len() != nodes => Err(format!(
@@ -286,6 +386,22 @@ fn skew(text: &str) -> Result<f64, String> {
     match (0.0..=5.0).contains(&skew) {
         true => Ok(skew),
         false => Err("must be between 0 and 5".to_owned()),
+    }
+}
+
+fn positive(text: &str) -> Result<f64, String> {
+    let number = text
+        .parse()
+        .ok()
+        .filter(|it: &f64| it.is_finite() && *it > 0.0);
+    number.ok_or_else(|| "must be a number above 0".to_owned())
+}
+
+fn seconds(text: &str) -> Result<Duration, String> {
+    let seconds = positive(text)?;
+    match (0.001..=86_400.0).contains(&seconds) {
+        true => Ok(Duration::from_secs_f64(seconds)),
+        false => Err("must be between 0.001 and 86400".to_owned()),
     }
 }
 

@@ -7,8 +7,18 @@ use rustix::time::{ClockId, clock_gettime};
 /// `CLOCK_MONOTONIC` in nanoseconds.
 #[must_use]
 pub fn now_ns() -> u64 {
-    let now = clock_gettime(ClockId::Monotonic);
-    // The monotonic clock's seconds and nanoseconds are never negative.
+    read_ns(ClockId::Monotonic)
+}
+
+/// The CPU time that this process has used, in nanoseconds.
+#[must_use]
+pub fn cpu_ns() -> u64 {
+    read_ns(ClockId::ProcessCPUTime)
+}
+
+fn read_ns(clock: ClockId) -> u64 {
+    let now = clock_gettime(clock);
+    // The seconds and nanoseconds of these clocks are never negative.
     now.tv_sec.unsigned_abs() * 1_000_000_000 + now.tv_nsec.unsigned_abs()
 }
 

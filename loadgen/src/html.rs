@@ -2,6 +2,7 @@
 
 use std::fmt::Write;
 
+use crate::capacity::{COLUMNS, Capacity, Step};
 use crate::latency::Latencies;
 use crate::plot::{Axis, LinePlot, Mark, PlotError, Series};
 use crate::report::Report;
@@ -24,6 +25,7 @@ h1{font-size:1.4rem;margin:.5rem 0}h2{font-size:1.1rem;margin:2rem 0 .5rem}
 .figures b{display:block;font-size:1.5rem}.figures span,small{color:var(--quiet)}
 .scrolls{overflow-x:auto}table{border-collapse:collapse;width:100%}
 td,th{padding:.25rem .6rem;border-bottom:1px solid var(--line);text-align:right;font-variant-numeric:tabular-nums}
+.steps{font-size:.8rem;white-space:nowrap}
 td:first-child,th:first-child{text-align:left}
 dl{overflow-wrap:anywhere}dt{color:var(--quiet)}dd{margin:0 0 .6rem}
 svg{display:block;max-width:100%;height:auto;margin:1rem 0}.narrow{display:none}
@@ -44,16 +46,33 @@ pub fn page(report: &Report) -> Result<String, PlotError> {
         escaped(&title)
     );
     verdict(report, &mut page);
-    figures(report, &mut page);
-    for plot in [rate(report), over_time(report), by_percentile(report)] {
+    match &report.capacity {
+        Some(capacity) => {
+            let _ = writeln!(page, "<p><b>{}</b>", escaped(&capacity.answer()));
+            plots(&[by_throughput(capacity), goodput(capacity)], &mut page)?;
+            step_table(capacity, &mut page);
+        }
+        None => {
+            figures(report, &mut page);
+            plots(
+                &[rate(report), over_time(report), by_percentile(report)],
+                &mut page,
+            )?;
+            table(report, &mut page);
+        }
+    }
+    details(report, &mut page);
+    Ok(page)
+}
+
+fn plots(plots: &[LinePlot], page: &mut String) -> Result<(), PlotError> {
+    for plot in plots {
         for (class, (width, height)) in [("wide", WIDE), ("narrow", NARROW)] {
             let svg = plot.svg(width, height)?;
             let _ = writeln!(page, "<div class=\"{class}\">{svg}</div>");
         }
     }
-    table(report, &mut page);
-    details(report, &mut page);
-    Ok(page)
+    Ok(())
 }
 
 fn verdict(report: &Report, page: &mut String) {
@@ -82,30 +101,15 @@ fn verdict(report: &Report, page: &mut String) {
 }
 
 fn figures(report: &Report, page: &mut String) {
-    let mut figures = vec![
-        (format!("{:.0}", report.pairs_per_s), "locks per second"),
-        (
-            format!("{:.1} ms", report.acquire.percentile_ms(50.0)),
-            "p50 acquire latency",
-        ),
-        (
-            format!("{:.1} ms", report.acquire.percentile_ms(99.0)),
-            "p99 acquire latency",
-        ),
-    ];
-    if let Some(sale) = &report.sale {
-        figures.insert(0, (sale.oversold.to_string(), "seats sold twice"));
-    }
-    if report.failover.is_some() {
-        let queues = &report.queues;
-        figures.push((
-            format!("{:.0} ms", queues.longest_stall_ms),
-            "longest stall of a key",
-        ));
-        figures.push((queues.failed_calls.to_string(), "failed calls"));
-    }
+    let latency = |percentile| format!("{:.1} ms", report.acquire.percentile_ms(percentile));
+    let mut figures = report.key_figures();
+    figures.extend([
+        ("locks per second", format!("{:.0}", report.pairs_per_s)),
+        ("p50 acquire latency", latency(50.0)),
+        ("p99 acquire latency", latency(99.0)),
+    ]);
     let _ = writeln!(page, "<div class=\"figures\">");
-    for (figure, label) in figures {
+    for (label, figure) in figures {
         let _ = writeln!(page, "<div><b>{figure}</b><span>{label}</span></div>");
     }
     let _ = writeln!(page, "</div>");
@@ -188,6 +192,62 @@ fn by_percentile(report: &Report) -> LinePlot {
         ],
         marks: Vec::new(),
     }
+}
+
+fn by_throughput(capacity: &Capacity) -> LinePlot {
+    let steps = capacity.by_rate();
+    let line = |name: &str, percentile| {
+        let point = |step: &&Step| {
+            Some((
+                step.load.goodput_per_s,
+                step.load.percentile_ms(percentile)?,
+            ))
+        };
+        Series::new(name, steps.iter().filter_map(point))
+    };
+    let highest = steps
+        .iter()
+        .map(|it| it.load.goodput_per_s)
+        .fold(0.0, f64::max);
+    let target = [0.0, highest].map(|x| (x, capacity.target_p99_ms));
+    let best = capacity
+        .best()
+        .map(|_| Mark::new(capacity.pairs_per_s, "capacity"));
+    LinePlot {
+        title: "Acquire latency by throughput".to_owned(),
+        x: Axis::linear("pairs/s"),
+        y: Axis::log("ms"),
+        series: vec![
+            line("p99", 99.0),
+            line("p50", 50.0),
+            Series::new("p99 target", target),
+        ],
+        marks: best.into_iter().collect(),
+    }
+}
+
+fn goodput(capacity: &Capacity) -> LinePlot {
+    let loads = capacity.by_rate().into_iter().map(|step| &step.load);
+    let points = loads.map(|load| (load.offered_per_s as f64, load.goodput_per_s));
+    LinePlot {
+        title: "Goodput by offered rate".to_owned(),
+        x: Axis::linear("offered acquires/s"),
+        y: Axis::linear("pairs/s"),
+        series: vec![Series::new("goodput", points)],
+        marks: Vec::new(),
+    }
+}
+
+fn step_table(capacity: &Capacity, page: &mut String) {
+    let _ = writeln!(
+        page,
+        "<div class=\"scrolls\"><table class=\"steps\"><tr><th>{}",
+        COLUMNS.join("<th>")
+    );
+    for step in &capacity.steps {
+        let _ = writeln!(page, "<tr><td>{}", step.cells().join("<td>"));
+    }
+    let _ = writeln!(page, "</table></div>");
 }
 
 fn table(report: &Report, page: &mut String) {

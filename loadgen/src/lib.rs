@@ -9,6 +9,7 @@
 #![deny(clippy::print_stderr)]
 
 pub mod args;
+pub mod capacity;
 pub mod chaos;
 pub mod checker;
 pub mod clock;
@@ -24,6 +25,7 @@ pub mod progress;
 pub mod report;
 pub mod run;
 pub mod sale;
+pub mod saturation;
 pub mod signals;
 pub mod stats;
 mod workloads;

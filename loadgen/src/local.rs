@@ -286,6 +286,11 @@ impl LocalService {
         self.nodes.iter().map(Child::id).collect()
     }
 
+    /// The URL of a cluster node's dashboard.
+    pub fn dashboard(&self, slot: usize) -> String {
+        format!("http://{}/", self.admin_addresses[slot])
+    }
+
     /// The slot and `/status` document of the cluster's leader, if one is serving.
     pub fn leader(&self) -> Option<(usize, Value)> {
         let mut addresses = self.admin_addresses.iter().enumerate();

@@ -48,7 +48,7 @@ fn main() -> ExitCode {
 fn run_scenario(scenario: &Scenario) -> Result<bool, (u8, String)> {
     let common = scenario.common();
     let target = Target::from_args(common).map_err(|reason| (BAD_USAGE, reason))?;
-    common
+    scenario
         .check(target.addresses.len())
         .map_err(|reason| (BAD_USAGE, reason))?;
     let failed = |reason: String| (FAILED, reason);
@@ -71,6 +71,13 @@ fn run_scenario(scenario: &Scenario) -> Result<bool, (u8, String)> {
         && stall_ms > max_ms as f64
     {
         let reason = format!("a key stalled for {stall_ms:.0} ms, but --stall-at-most is {max_ms}");
+        return Err(failed(reason));
+    }
+    let failed_calls = report.queues.failed_calls;
+    if let Some(max) = common.failed_at_most
+        && failed_calls > max
+    {
+        let reason = format!("{failed_calls} calls failed, but --failed-at-most is {max}");
         return Err(failed(reason));
     }
     Ok(report.violations == 0)
@@ -145,6 +152,10 @@ fn describe(cluster: &LocalService, progress: &Progress) -> Service {
     let (_, status) = cluster.leader().unwrap_or_default();
     if let Some(slot) = status["cluster"]["leader_slot"].as_u64() {
         progress.print(&format!("Slot {slot} was elected leader."));
+        // Choose a follower, because `--chaos` hits the leader.
+        let follower = (slot as usize + 1) % usize::from(NODES);
+        let url = cluster.dashboard(follower);
+        progress.print(&format!("Dashboard of slot {follower}: {url}"));
     }
     let text = |name: &str| status[name].as_str().map(str::to_owned);
     Service {
@@ -167,26 +178,21 @@ fn writer(path: &Path, prefix: &str) -> Result<Writer, String> {
 fn write_report(report: &Report, output: &Output) -> Result<(), String> {
     let with_path = |path: &Path, error: io::Error| format!("{}: {error}", path.display());
     let json = || serde_json::to_string_pretty(report).map_err(|error| error.to_string());
-    let mut text = report.table();
-    match &output.json {
-        Some(file) if file.as_os_str() == "-" => text = json()? + "\n",
-        Some(file) => {
-            std::fs::write(file, json()? + "\n").map_err(|error| with_path(file, error))?
-        }
-        None => {}
+    let is_stdout = |file: &Path| file.as_os_str() == "-";
+    if let Some(file) = output.json.as_deref().filter(|file| !is_stdout(file)) {
+        std::fs::write(file, json()? + "\n").map_err(|error| with_path(file, error))?;
     }
+    let mut table = report.table();
     if let Some(file) = &output.html {
         let page = html::page(report).map_err(|error| error.to_string())?;
         std::fs::write(file, page).map_err(|error| with_path(file, error))?;
         let absolute = std::fs::canonicalize(file).unwrap_or_else(|_| file.clone());
-        if output
-            .json
-            .as_ref()
-            .is_none_or(|json| json.as_os_str() != "-")
-        {
-            text += &format!("report with plots: {}\n", absolute.display());
-        }
+        table += &format!("report with plots: {}\n", absolute.display());
     }
+    let text = match output.json.as_deref().is_some_and(is_stdout) {
+        true => json()? + "\n",
+        false => table + &report.conclusion(),
+    };
     let mut stdout = io::stdout().lock();
     stdout
         .write_all(text.as_bytes())

@@ -73,6 +73,9 @@ fn read(path: &Path) -> Result<Report, String> {
         VERSION if !report.timeline.is_valid() => {
             Err(with_path("invalid timeline step".to_owned()))
         }
+        VERSION if report.capacity.is_some() => Err(with_path(
+            "capacity searches cannot be merged; use steady".to_owned(),
+        )),
         VERSION => Ok(report),
         other => Err(with_path(format!(
             "unsupported report version {other} (expected {VERSION})"
@@ -117,6 +120,9 @@ fn combine(reports: &[Report]) -> Result<Report, String> {
             (Some(one), Some(other)) => Some(one.with(other)),
             (one, other) => one.or_else(|| other.clone()),
         };
+        if let Some(load) = &report.load {
+            all.load.get_or_insert_default().merge(load);
+        }
         all.violations += report.violations;
         let examples = report.violation_examples.iter();
         all.violation_examples.extend(examples.cloned());
@@ -152,6 +158,7 @@ impl SaleResult {
             sold: self.sold + other.sold,
             taken: self.taken + other.taken,
             unserved: self.unserved + other.unserved,
+            busy_retries: self.busy_retries + other.busy_retries,
             oversold: self.oversold + other.oversold,
             refused_by_fence: self.refused_by_fence + other.refused_by_fence,
         }
@@ -198,6 +205,8 @@ mod tests {
             queues: Default::default(),
             failover: None,
             sale: None,
+            load: None,
+            capacity: None,
             violations: 0,
             violation_examples: Vec::new(),
             checked: Vec::new(),

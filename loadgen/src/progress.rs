@@ -69,8 +69,13 @@ impl Progress {
     }
 
     /// Updates the display until the future is dropped. `length` is the planned duration of the
-    /// run, and `extra` supplies additional status text.
-    pub async fn show(&self, stats: &Stats, length: Duration, extra: impl Fn() -> Option<String>) {
+    /// run if known, and `extra` supplies additional status text.
+    pub async fn show(
+        &self,
+        stats: &Stats,
+        length: Option<Duration>,
+        extra: impl Fn() -> Option<String>,
+    ) {
         let interval = if self.screen.is_some() {
             REDRAW_INTERVAL
         } else {
@@ -108,16 +113,19 @@ impl Progress {
                 _ => failed.collect::<Vec<_>>().join(", "),
             };
             let extra = extra();
-            let time = match length.saturating_sub(elapsed).as_secs() {
-                0 if elapsed > length => format!("{} s, draining", elapsed.as_secs()),
-                left => format!("{left} s left"),
+            let time = match length.map(|length| length.checked_sub(elapsed)) {
+                Some(Some(left)) => format!("{} s left", left.as_secs()),
+                Some(None) => format!("{} s, draining", elapsed.as_secs()),
+                None => format!("{} s so far", elapsed.as_secs()),
             };
             match &self.screen {
                 Some(screen) => {
-                    screen.bar.set_length(length.as_millis() as u64);
-                    screen
-                        .bar
-                        .set_position(elapsed.min(length).as_millis() as u64);
+                    if let Some(length) = length {
+                        screen.bar.set_length(length.as_millis() as u64);
+                        screen
+                            .bar
+                            .set_position(elapsed.min(length).as_millis() as u64);
+                    }
                     screen.bar.set_message(time);
                     screen.lines[0].set_message(throughput);
                     screen.lines[1].set_message(match extra {

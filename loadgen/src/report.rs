@@ -7,16 +7,18 @@ use std::path::PathBuf;
 use procfs::Current;
 use serde::{Deserialize, Serialize};
 
+use crate::capacity::Capacity;
 use crate::chaos::Fault;
 use crate::checker::QueueSummary;
 use crate::clock::{millis, seconds};
 use crate::latency::Latencies;
 use crate::run::RunResult;
 use crate::sale::SaleResult;
+use crate::saturation::Load;
 use crate::stats::Timeline;
 
 /// The version of the JSON format.
-pub const VERSION: u32 = 3;
+pub const VERSION: u32 = 4;
 
 fn command() -> String {
     let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
@@ -66,6 +68,12 @@ pub struct Report {
     /// The result of the `sale` scenario.
     #[serde(skip_serializing_if = "Option::is_none", default)]
     pub sale: Option<SaleResult>,
+    /// The result of the `steady` scenario.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub load: Option<Load>,
+    /// The result of the `capacity` scenario. The other figures then cover all steps together.
+    #[serde(skip_serializing_if = "Option::is_none", default)]
+    pub capacity: Option<Capacity>,
     /// The number of invariant violations.
     pub violations: usize,
     /// The first few violations of each kind.
@@ -117,6 +125,8 @@ pub struct Failover {
     pub slot: usize,
     /// When the fault was injected.
     pub at_unix_ms: u64,
+    /// The acquires that were waiting at that moment.
+    pub waiting: usize,
     /// The run's longest time without a grant on any key.
     pub gap_ms: f64,
 }
@@ -190,10 +200,11 @@ impl Report {
         if oversold > 0 {
             examples.push(format!("oversold: {oversold} seats were sold twice"));
         }
-        let failover = result.injected.map(|injected| Failover {
+        let failover = result.injected.map(|(injected, waiting)| Failover {
             fault: injected.fault,
             slot: injected.slot,
             at_unix_ms: unix_ms(injected.at_ns),
+            waiting,
             gap_ms: millis(totals.gaps.longest_ns.1),
         });
         Self {
@@ -216,6 +227,8 @@ impl Report {
             queues: result.queues,
             failover,
             sale: result.sale.clone(),
+            load: result.load.clone(),
+            capacity: result.capacity.clone(),
             violations: result.violations.count() + oversold,
             violation_examples: examples,
             checked: vec![
@@ -230,9 +243,29 @@ impl Report {
         }
     }
 
-    /// Renders the report as text.
+    /// Renders the report as text, without its [`Self::conclusion`].
     #[must_use]
     pub fn table(&self) -> String {
+        let mut text = match &self.capacity {
+            Some(capacity) => capacity.table(),
+            None => self.latency_table(),
+        };
+        text += &format!("acquires: {}\n", self.outcome_summary());
+        for line in self.notes() {
+            text += &format!("{line}\n");
+        }
+        text += &format!("service: {}\n", self.service);
+        for machine in &self.machines {
+            text += &format!("client machine: {machine}\n");
+        }
+        text += &format!("checked: {}\n", self.checked.join("; "));
+        for violation in &self.violation_examples {
+            text += &format!("  {violation}\n");
+        }
+        text
+    }
+
+    fn latency_table(&self) -> String {
         let mut text = format!(
             "{}: {:.0} pairs/s over {:.1} s{}, {} connections ({} lost); longest gap between \
              grants {:.0} ms\n",
@@ -256,41 +289,45 @@ impl Report {
             }
             text += &format!("{:>10.2}\n", latencies.max_ms());
         }
-        text += &format!("acquires: {}\n", self.outcome_summary());
-        for line in self.notes() {
-            text += &format!("{line}\n");
-        }
-        text += &format!("service: {}\n", self.service);
-        for machine in &self.machines {
-            text += &format!("client machine: {machine}\n");
-        }
-        text += &format!("checked: {}\n", self.checked.join("; "));
-        for violation in &self.violation_examples {
-            text += &format!("  {violation}\n");
-        }
-        text + &format!("{}\n", self.verdict())
+        text
     }
 
-    /// A one-line conclusion.
+    /// The last lines of the text report.
     #[must_use]
-    pub fn verdict(&self) -> String {
-        if self.violations > 0 {
-            return format!("FAILED: {} violations.", self.violations);
-        }
-        let summary = match (&self.sale, self.queues.late) {
-            (Some(_), 0) => {
-                "No violations: no seat was sold twice, and buyers were served in order"
-            }
-            (Some(_), _) => "No violations: no seat was sold twice",
-            (None, _) => "No violations",
+    pub fn conclusion(&self) -> String {
+        let mut text = match self.violations {
+            0 => "No violations.\n".to_owned(),
+            count => format!("FAILED: {count} violations.\n"),
         };
-        match &self.failover {
-            Some(_) => format!(
-                "{summary}. The longest stall was {:.0} ms, and {} calls failed.",
-                self.queues.longest_stall_ms, self.queues.failed_calls
-            ),
-            None => format!("{summary}."),
+        for (label, figure) in self.key_figures() {
+            text += &format!("  {label:<26}{figure}\n");
         }
+        if let Some(capacity) = &self.capacity {
+            text += &format!("{}\n", capacity.answer());
+        }
+        text
+    }
+
+    /// The labels and figures by which a sale or a failover is judged.
+    #[must_use]
+    pub fn key_figures(&self) -> Vec<(&'static str, String)> {
+        let (sale, queues) = (self.sale.iter(), &self.queues);
+        let mut figures =
+            Vec::from_iter(sale.map(|it| ("seats sold twice", it.oversold.to_string())));
+        if self.sale.is_some() || self.failover.is_some() {
+            figures.extend([
+                ("failed calls", queues.failed_calls.to_string()),
+                (
+                    "waiters overtaken",
+                    (queues.overtaken + queues.late).to_string(),
+                ),
+                (
+                    "longest stall of any key",
+                    format!("{:.0} ms", queues.longest_stall_ms),
+                ),
+            ]);
+        }
+        figures
     }
 
     /// The outcome counts on one line.
@@ -301,15 +338,15 @@ impl Report {
         outcomes.join(", ")
     }
 
-    /// Lines that describe the sale, the fault and the wait queues.
+    /// Lines that describe the load, the sale, the fault and the wait queues.
     #[must_use]
     pub fn notes(&self) -> Vec<String> {
-        let mut notes = Vec::new();
+        let mut notes = Vec::from_iter(self.load.iter().flat_map(Load::notes));
         if let Some(sale) = &self.sale {
             let mut line = format!(
                 "sale: {} buyers, {} of {} seats sold, {} sold twice; {} buyers found their seat \
-                 taken",
-                sale.buyers, sale.sold, sale.seats, sale.oversold, sale.taken
+                 taken; {} acquires were refused with Busy and retried",
+                sale.buyers, sale.sold, sale.seats, sale.oversold, sale.taken, sale.busy_retries
             );
             if sale.unserved > 0 {
                 let _ = write!(line, "; {} gave up waiting", sale.unserved);
@@ -325,9 +362,10 @@ impl Report {
         }
         if let Some(failover) = &self.failover {
             notes.push(format!(
-                "fault: {} (slot {})",
+                "fault: {} (slot {}) while {} acquires were waiting",
                 failover.fault.name(),
-                failover.slot
+                failover.slot,
+                failover.waiting
             ));
         }
         notes.push(format!("wait queues: {}", self.queues));

@@ -7,7 +7,8 @@ use ticketing_client::Client;
 use tokio::task::JoinSet;
 use tokio::time::sleep;
 
-use crate::args::Scenario;
+use crate::args::{Common, Scenario};
+use crate::capacity::Capacity;
 use crate::chaos::{Chaos, Injected, leader};
 use crate::checker::{
     Disturbance, HistoryChecker, Pending, QueueChecker, QueueSummary, Violations,
@@ -18,11 +19,14 @@ use crate::engine::{Engine, Observer, Op, Outcome, Params, Release};
 use crate::history::Writer;
 use crate::progress::Progress;
 use crate::sale::{Inventory, SaleResult};
+use crate::saturation::{Load, Meter, Schedule};
 use crate::signals::Signals;
 use crate::stats::{Stats, Totals};
-use crate::workloads;
+use crate::workloads::{self, Crowd, Keys};
 
 const SALE_TIMEOUT: Duration = Duration::from_secs(3_600);
+/// Stands in for the end of a capacity search, which is not known in advance.
+const FAR_FUTURE: Duration = Duration::from_secs(365 * 86_400);
 /// How long in-flight operations may continue after an interrupt.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(6);
@@ -49,20 +53,24 @@ pub struct RunResult {
     pub interrupted: bool,
     /// The result of the `sale` scenario.
     pub sale: Option<SaleResult>,
-    /// The fault injected by `--chaos`.
-    pub injected: Option<Injected>,
+    /// The result of the `steady` scenario.
+    pub load: Option<Load>,
+    /// The result of the `capacity` scenario.
+    pub capacity: Option<Capacity>,
+    /// The fault injected by `--chaos`, and how many acquires were waiting then.
+    pub injected: Option<(Injected, usize)>,
     /// Stalls, failed calls and order.
     pub queues: QueueSummary,
     /// The violations found.
     pub violations: Violations,
 }
 
-/// Runs the scenario until it ends or is interrupted. Injects `chaos` halfway.
+/// Runs the scenario until it ends or is interrupted.
 ///
 /// # Errors
 ///
-/// Fails if no server is reachable, the service cannot sustain the request rate, or the fault
-/// cannot be injected. Safety violations are returned in the result, not as errors.
+/// Fails if no server is reachable or the fault cannot be injected. Saturation and safety
+/// violations are returned in the result, not as errors.
 pub async fn run(
     scenario: &Scenario,
     target: &Target,
@@ -84,11 +92,13 @@ pub async fn run(
         _ => None,
     };
     let [warm_up, duration] = [common.warm_up, common.seconds].map(Duration::from_secs);
-    // A sale has no warm-up and lasts until the last buyer is done.
-    let (from, until) = match inventory {
-        Some(_) => (Duration::ZERO, SALE_TIMEOUT),
-        None => (warm_up, warm_up + duration),
+    let (from, until, planned) = match scenario {
+        // A sale has no warm-up and lasts until the last buyer is done.
+        Scenario::Sale { .. } => (Duration::ZERO, SALE_TIMEOUT, Some(duration)),
+        Scenario::Capacity { .. } => (Duration::ZERO, FAR_FUTURE, None),
+        _ => (warm_up, warm_up + duration, Some(warm_up + duration)),
     };
+    let mut keys = scenario.key_space().map(|it| Keys::new(it.count, it.skew));
     let (start_ns, unix_offset_ns) = (now_ns(), unix_offset_ns());
     let at = |offset: Duration| start_ns + offset.as_nanos() as u64;
     let params = Params {
@@ -104,6 +114,7 @@ pub async fn run(
         queues: QueueChecker::new(params.wait),
         stats: Stats::new((at(from), at(until)), unix_offset_ns),
         checker: HistoryChecker::default(),
+        meter: Meter::default(),
         history,
         last_poll: Mutex::new((start_ns, disruptions(&clients))),
     };
@@ -117,27 +128,64 @@ pub async fn run(
     } = monitor;
     queues.measure_stalls_from(at(from));
 
-    let load = async {
-        let running = match (scenario, &inventory) {
-            (&Scenario::Steady { rate, keys, .. }, _) => {
-                workloads::steady(&engine, start_ns, rate, keys).await?
+    let (mut load, mut capacity) = (None, None);
+    let workload = async {
+        let running = match (scenario, &mut keys, &inventory) {
+            (&Scenario::Steady { rate, .. }, Some(keys), _) => {
+                load = Some(offer(&engine, common, rate, start_ns, keys, signals).await?);
+                return Ok(());
             }
-            (&Scenario::HotKey { tasks, keys, .. }, _) => engine
+            (
+                &Scenario::Capacity {
+                    p99,
+                    min_rate,
+                    max_rate,
+                    ..
+                },
+                Some(keys),
+                _,
+            ) => {
+                let search = capacity.insert(Capacity::new(p99, min_rate..=max_rate));
+                while let Some(rate) = search.next_rate() {
+                    let step = offer(&engine, common, rate, now_ns(), keys, signals).await?;
+                    if engine.is_stopping() {
+                        break;
+                    }
+                    progress.print(&format!(
+                        "{rate} acquires/s: {}.",
+                        search.add(step).result()
+                    ));
+                }
+                return Ok(());
+            }
+            (&Scenario::HotKey { tasks, keys, .. }, ..) => engine
                 .closed_loop(tasks as usize, move |task, iteration| {
                     Some(vec![((task + iteration) % keys as usize) as u32])
                 }),
-            (&Scenario::Uncontended { tasks, .. }, _) => {
+            (&Scenario::Uncontended { tasks, .. }, ..) => {
                 engine.closed_loop(tasks as usize, |task, _| Some(vec![task as u32]))
             }
-            (&Scenario::Sale { buyers, skew, .. }, Some(inventory)) => {
-                let period_ns = start_ns..at(duration);
-                let running = workloads::sale(&engine, period_ns, inventory, buyers, skew).await;
+            (
+                &Scenario::Sale {
+                    buyers,
+                    skew,
+                    half_life,
+                    ..
+                },
+                _,
+                Some(inventory),
+            ) => {
+                let crowd = Crowd {
+                    buyers,
+                    skew,
+                    period_ns: start_ns..at(duration),
+                    half_life,
+                };
+                let running = workloads::sale(&engine, inventory, &crowd).await?;
                 stats.end_of_demand(now_ns());
                 running
             }
-            (Scenario::Sale { .. }, None) => {
-                unreachable!("the sale scenario should always have a seat inventory")
-            }
+            _ => unreachable!("the scenario's keys or seat inventory should exist"),
         };
         drain(running, signals, stats).await
     };
@@ -145,13 +193,18 @@ pub async fn run(
         let Some(chaos) = &mut chaos else {
             return Ok(None);
         };
-        engine.sleep_until(at(from + duration / 2)).await;
+        let delay = common.chaos_at.unwrap_or(duration / 2);
+        engine.sleep_until(at(from + delay)).await;
         if engine.is_stopping() {
             return Ok(None);
         }
         let slot = leader(&clients, None).await?;
+        let waiting = queues.waiting();
         let injected = chaos.inject(slot).await?;
-        progress.print(&format!("Slot {slot}: {}.", injected.fault.name()));
+        let name = injected.fault.name();
+        progress.print(&format!(
+            "Slot {slot}: {name} while {waiting} acquires were waiting."
+        ));
         tokio::select! {
             next = leader(&clients, Some(slot)) => progress.print(&match next {
                 Ok(next) => format!("Slot {next} is the new leader."),
@@ -159,7 +212,7 @@ pub async fn run(
             }),
             () = signals.wait_for(1) => {}
         }
-        Ok(Some(injected))
+        Ok(Some((injected, waiting)))
     };
     let stop = async {
         tokio::select! {
@@ -175,28 +228,50 @@ pub async fn run(
         }
     };
     let status = || inventory.as_ref().map(|inventory| inventory.status());
-    let display = progress.show(stats, from + duration, status);
+    let display = progress.show(stats, planned, status);
     let ((), injected) = tokio::select! {
-        result = async { tokio::try_join!(load, fault) } => result?,
+        result = async { tokio::try_join!(workload, fault) } => result?,
         _ = async { tokio::join!(stop, poll, display) } => unreachable!("polling never ends"),
     };
     progress.done();
     monitor.finish(&clients).await?;
 
+    let sale = inventory.map(|inventory| inventory.result());
+    let mut summary = queues.summary();
+    summary.failed_calls -= sale.as_ref().map_or(0, |sale| sale.busy_retries);
     let result = RunResult {
         totals: stats.totals(),
         unix_offset_ns,
         connections,
         disconnected: clients.iter().map(|it| it.stats().disconnected).sum(),
         disturbed_ns: checker.disturbed_ns(),
-        interrupted: signals.received() || (inventory.is_some() && engine.is_stopping()),
-        sale: inventory.map(|inventory| inventory.result()),
+        interrupted: signals.received() || (sale.is_some() && engine.is_stopping()),
+        sale,
+        load,
+        capacity,
         injected,
-        queues: queues.summary(),
+        queues: summary,
         violations: checker.violations().with(queues.violations()),
     };
     connect::close(clients, CLOSE_TIMEOUT).await;
     Ok(result)
+}
+
+/// Offers a fixed rate from `start_ns` on, and waits until the backlog has drained.
+async fn offer(
+    engine: &Arc<Engine<Client, Monitor>>,
+    common: &Common,
+    rate: u64,
+    start_ns: u64,
+    keys: &mut Keys,
+    signals: &Signals,
+) -> Result<Load, String> {
+    let Monitor { meter, stats, .. } = &engine.observer;
+    let [warm_up, duration] = [common.warm_up, common.seconds].map(Duration::from_secs);
+    let schedule = Schedule::new(rate, start_ns, warm_up, duration);
+    let running = workloads::steady(engine, meter, schedule, keys).await?;
+    drain(running, signals, stats).await?;
+    Ok(meter.load(common.hold()))
 }
 
 /// Waits for all tasks, aborting them shortly after an interrupt.
@@ -225,6 +300,7 @@ struct Monitor {
     wait_ns: u64,
     queues: QueueChecker,
     stats: Stats,
+    meter: Meter,
     checker: HistoryChecker,
     history: Option<Writer>,
     /// When the clients were last polled, and their total of connection disruptions at that time.
@@ -235,6 +311,8 @@ impl Monitor {
     /// Sleeps for one interval, then reports any stall or disconnect to the checker.
     async fn poll(&self, clients: &[Client]) {
         sleep(POLL_INTERVAL).await;
+        // This runs on the main thread, but a long run queue on the workers also delays replies.
+        workloads::wait_for_workers().await;
         let Self {
             checker, last_poll, ..
         } = self;
@@ -271,6 +349,7 @@ impl Observer for Monitor {
     type Pending = (u32, Pending);
 
     fn requested(&self, op: &Op) -> Self::Pending {
+        self.meter.requested(op);
         let key = self.queues.requested(op);
         (key, self.checker.requested(key, op.sent_ns, self.wait_ns))
     }
@@ -282,6 +361,7 @@ impl Observer for Monitor {
 
     fn replied(&self, (key, pending): Self::Pending, op: &Op) {
         let Self { checker, stats, .. } = self;
+        self.meter.replied(op);
         self.queues.replied(key, op);
         if let Some(token) = op.token {
             checker.granted(&pending, token, op.replied_ns, op.valid_until_ns);
@@ -312,6 +392,7 @@ impl Observer for Monitor {
             self.checker
                 .release_rejected(op.keys[0], token, op.done_ns, op.valid_until_ns);
         }
+        self.meter.finished(op);
         self.queues.finished(op);
         self.stats.done(op);
     }

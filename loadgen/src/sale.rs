@@ -16,6 +16,7 @@ pub struct Inventory {
     stock: Vec<AtomicI64>,
     arrived: AtomicU64,
     unserved: AtomicU64,
+    busy_retries: AtomicU64,
     sold: AtomicU64,
     taken: AtomicU64,
     oversold: AtomicU64,
@@ -41,6 +42,8 @@ pub struct SaleResult {
     pub taken: u64,
     /// Buyers that never got the lock.
     pub unserved: u64,
+    /// Busy refusals after which the buyer tried again. They do not count as failed calls.
+    pub busy_retries: u64,
     /// Seats sold twice. Each is a violation.
     pub oversold: u64,
     /// Writes rejected because of a stale fencing token.
@@ -60,6 +63,7 @@ impl Inventory {
                 .collect(),
             arrived: AtomicU64::new(0),
             unserved: AtomicU64::new(0),
+            busy_retries: AtomicU64::new(0),
             sold: AtomicU64::new(0),
             taken: AtomicU64::new(0),
             oversold: AtomicU64::new(0),
@@ -87,6 +91,11 @@ impl Inventory {
     /// Counts a buyer that gave up without getting the lock.
     pub fn record_unserved(&self) {
         self.unserved.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Counts a retry after a Busy refusal.
+    pub fn record_busy_retry(&self) {
+        self.busy_retries.fetch_add(1, Ordering::Relaxed);
     }
 
     /// A status line for the progress display.
@@ -151,6 +160,7 @@ impl Inventory {
             sold: read(&self.sold),
             taken: read(&self.taken),
             unserved: read(&self.unserved),
+            busy_retries: read(&self.busy_retries),
             oversold: read(&self.oversold),
             refused_by_fence: read(&self.stale),
         }

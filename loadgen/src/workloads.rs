@@ -2,6 +2,7 @@
 //!
 //! Each returns its unfinished tasks once it has sent its last request.
 
+use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,103 +13,347 @@ use tokio::time::sleep;
 use crate::clock::now_ns;
 use crate::engine::{Engine, LockClient, Observer, Outcome};
 use crate::sale::{Inventory, Zipf};
+use crate::saturation::{Meter, Schedule};
 
-/// Bounds memory use when the service cannot keep up.
-const IN_FLIGHT_MAX: usize = 200_000;
-const BUYER_RETRIES: usize = 5;
-const BUYER_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Bounds memory use when the service cannot keep up. Further acquires are counted, but not sent.
+pub const IN_FLIGHT_MAX: usize = 200_000;
+const IN_FLIGHT_POLL_INTERVAL: Duration = Duration::from_millis(1);
+/// After spawning this many tasks, a send loop waits for the worker threads to reach them.
+/// Otherwise a loop that is behind schedule would bury the reply handling in the run queue.
+const SPAWN_BATCH: usize = 1_024;
+/// For how long after the end of a run the acquires that were due before the end are still sent.
+const SEND_GRACE_NS: u64 = 250_000_000;
+/// How often a buyer retries after failures other than Busy.
+const BUYER_RETRIES: u32 = 5;
+/// The longest pause before a buyer's first retry. It doubles with each further retry.
+const BACKOFF_MIN: Duration = Duration::from_millis(100);
+const BACKOFF_MAX: Duration = Duration::from_secs(2);
 
-/// Acquires random keys, `rate` times per second, until the engine is stopped.
+/// Draws the keys of a fixed-rate workload.
+pub struct Keys {
+    count: u32,
+    /// `None` if all keys are equally likely, which needs no table.
+    zipf: Option<Zipf>,
+    rng: Rng,
+}
+
+impl Keys {
+    pub fn new(count: u32, skew: f64) -> Self {
+        Self {
+            count,
+            zipf: (skew > 0.0).then(|| Zipf::new(count, skew)),
+            rng: Rng::with_seed(0x5eed),
+        }
+    }
+
+    fn draw(&mut self) -> u32 {
+        match &self.zipf {
+            Some(zipf) => zipf.at(self.rng.f64()),
+            None => self.rng.u32(..self.count),
+        }
+    }
+}
+
+/// Acquires random keys on `schedule`, until it ends or the engine is stopped.
 pub async fn steady(
     engine: &Arc<Engine<impl LockClient, impl Observer>>,
-    start_ns: u64,
-    rate: u64,
-    keys: u32,
+    meter: &Meter,
+    schedule: Schedule,
+    keys: &mut Keys,
 ) -> Result<JoinSet<()>, String> {
-    let mut running = JoinSet::new();
-    let mut rng = Rng::with_seed(0x5eed);
-    let mut number = 0_u64;
-    while !engine.is_stopping() {
-        let due_ns = start_ns + number * 1_000_000_000 / rate;
-        if due_ns > now_ns() {
-            engine.sleep_until(due_ns).await;
-            reap(&mut running)?;
-            continue;
+    meter.start(schedule);
+    let mut tasks = Tasks::default();
+    let (mut next, mut until_ns) = (0, schedule.until_ns);
+    loop {
+        let (now_ns, due_ns) = (now_ns(), schedule.due_ns(next));
+        if now_ns < until_ns && engine.is_stopping() {
+            until_ns = now_ns;
+            meter.interrupt(now_ns);
         }
-        if running.len() >= IN_FLIGHT_MAX {
-            // When the loop is behind schedule, finished tasks pile up in `running`. Remove them
-            // before concluding that too many are in flight.
-            reap(&mut running)?;
-            tokio::task::yield_now().await;
+        if now_ns >= until_ns && (due_ns >= until_ns || now_ns > until_ns + SEND_GRACE_NS) {
+            meter.stopped_at(next);
+            return Ok(tasks.running);
         }
-        if running.len() >= IN_FLIGHT_MAX {
-            return Err(format!(
-                "{IN_FLIGHT_MAX} acquires are in flight: the service cannot sustain --rate {rate}"
-            ));
+        if due_ns > now_ns {
+            engine.sleep_until(due_ns.min(until_ns)).await;
+        } else if tasks.is_full()? {
+            let first_not_due = schedule.due_before(now_ns + 1);
+            meter.skipped(next..first_not_due);
+            next = first_not_due;
+            sleep(IN_FLIGHT_POLL_INTERVAL).await;
+        } else {
+            let (engine, key) = (Arc::clone(engine), keys.draw());
+            let pair = async move {
+                engine.pair(next as usize, vec![key], Some(due_ns)).await;
+            };
+            tasks.spawn(pair).await?;
+            next += 1;
         }
-        let (engine, key) = (Arc::clone(engine), rng.u32(..keys));
-        running.spawn(async move {
-            engine.pair(number as usize, vec![key], Some(due_ns)).await;
-        });
-        number += 1;
     }
-    Ok(running)
 }
 
-fn reap(running: &mut JoinSet<()>) -> Result<(), String> {
-    while let Some(result) = running.try_join_next() {
-        result.map_err(|error| error.to_string())?;
-    }
-    Ok(())
+/// The tasks of a send loop.
+#[derive(Default)]
+struct Tasks {
+    running: JoinSet<()>,
+    spawned: usize,
 }
 
-/// Starts each buyer at a random time within `period_ns`.
+impl Tasks {
+    async fn spawn(
+        &mut self,
+        task: impl Future<Output = ()> + Send + 'static,
+    ) -> Result<(), String> {
+        self.running.spawn(task);
+        self.spawned += 1;
+        if self.spawned.is_multiple_of(SPAWN_BATCH) {
+            wait_for_workers().await;
+            self.reap()?;
+        }
+        Ok(())
+    }
+
+    fn is_full(&mut self) -> Result<bool, String> {
+        if self.running.len() >= IN_FLIGHT_MAX {
+            self.reap()?;
+        }
+        Ok(self.running.len() >= IN_FLIGHT_MAX)
+    }
+
+    fn reap(&mut self) -> Result<(), String> {
+        while let Some(result) = self.running.try_join_next() {
+            result.map_err(|error| error.to_string())?;
+        }
+        Ok(())
+    }
+}
+
+/// Waits until the worker threads have reached the end of the run queue as it is now.
+pub async fn wait_for_workers() {
+    // An empty task fails only if the runtime is shutting down.
+    let _ = tokio::spawn(async {}).await;
+}
+
+/// The buyers of a sale.
+pub struct Crowd {
+    pub buyers: u32,
+    /// The Zipf exponent of the events and the seats.
+    pub skew: f64,
+    /// When buyers arrive, in monotonic time.
+    pub period_ns: Range<u64>,
+    /// The time in which the arrival rate halves; `None` for a constant rate.
+    pub half_life: Option<Duration>,
+}
+
+impl Crowd {
+    /// The time by which `share` (0 to 1) of the buyers have arrived.
+    fn arrival_ns(&self, share: f64) -> u64 {
+        let length_ns = (self.period_ns.end - self.period_ns.start) as f64;
+        let offset_ns = match self.half_life.map(|it| it.as_nanos() as f64) {
+            None => share * length_ns,
+            // The quantile of an exponential distribution that is truncated to the period.
+            Some(half_ns) => {
+                let within_period = 1.0 - (-length_ns / half_ns).exp2();
+                -half_ns * (1.0 - share * within_period).log2()
+            }
+        };
+        self.period_ns.start + offset_ns as u64
+    }
+}
+
+/// Starts each buyer at a random time.
 pub async fn sale(
     engine: &Arc<Engine<impl LockClient, impl Observer>>,
-    period_ns: std::ops::Range<u64>,
     inventory: &Arc<Inventory>,
-    buyers: u32,
-    skew: f64,
-) -> JoinSet<()> {
-    let events = Zipf::new(inventory.events(), skew);
-    let seats = Zipf::new(inventory.per_event(), skew);
+    crowd: &Crowd,
+) -> Result<JoinSet<()>, String> {
+    let events = Zipf::new(inventory.events(), crowd.skew);
+    let seats = Zipf::new(inventory.per_event(), crowd.skew);
     let mut rng = Rng::with_seed(0x5a1e);
-    let mut arrivals: Vec<_> = (0..buyers)
-        .map(|_| {
-            let seat = inventory.seat(events.at(rng.f64()), seats.at(rng.f64()));
-            let work_ms = engine.params.hold.mul_f64(2.0 * rng.f64()).as_millis() as u64;
-            (rng.u64(period_ns.clone()), seat, work_ms)
+    let mut buyers: Vec<_> = (0..crowd.buyers)
+        .map(|number| Buyer {
+            number,
+            seat: inventory.seat(events.at(rng.f64()), seats.at(rng.f64())),
+            work: engine.params.hold.mul_f64(2.0 * rng.f64()),
+            arrival_ns: crowd.arrival_ns(rng.f64()),
         })
         .collect();
-    arrivals.sort_unstable();
+    buyers.sort_unstable_by_key(|buyer| buyer.arrival_ns);
 
-    let mut running = JoinSet::new();
-    for (buyer, (at_ns, seat, work_ms)) in (0_u32..).zip(arrivals) {
-        engine.sleep_until(at_ns).await;
+    let mut tasks = Tasks::default();
+    for buyer in buyers {
+        engine.sleep_until(buyer.arrival_ns).await;
         if engine.is_stopping() {
             break;
         }
         let (engine, inventory) = (Arc::clone(engine), Arc::clone(inventory));
-        running.spawn(async move {
-            let inventory = &*inventory;
-            inventory.record_arrival();
-            let buy = |token: Option<u64>| async move {
-                if inventory.is_free(seat) {
-                    sleep(Duration::from_millis(work_ms)).await;
-                    inventory.sell(seat, buyer, token.unwrap_or(0));
-                }
-            };
-            for _ in 0..=BUYER_RETRIES {
-                let pair = engine.pair_with(buyer as usize, vec![seat], Some(at_ns), buy);
-                match pair.await {
-                    Outcome::Granted => return,
-                    Outcome::TimedOut | Outcome::Busy | Outcome::Invalid => break,
-                    _ if engine.is_stopping() => break,
-                    _ => sleep(BUYER_RETRY_DELAY).await,
-                }
-            }
-            inventory.record_unserved();
-        });
+        let shopping = async move { buyer.shop(&engine, &inventory).await };
+        tasks.spawn(shopping).await?;
     }
-    running
+    Ok(tasks.running)
+}
+
+struct Buyer {
+    number: u32,
+    seat: u32,
+    /// How long the purchase of a free seat takes.
+    work: Duration,
+    arrival_ns: u64,
+}
+
+impl Buyer {
+    async fn shop(&self, engine: &Engine<impl LockClient, impl Observer>, inventory: &Inventory) {
+        inventory.record_arrival();
+        let buy = |token: Option<u64>| async move {
+            if inventory.is_free(self.seat) {
+                sleep(self.work).await;
+                inventory.sell(self.seat, self.number, token.unwrap_or(0));
+            }
+        };
+        let deadline_ns = self.arrival_ns + engine.params.wait.as_nanos() as u64;
+        let (task, mut failures) = (self.number as usize, 0);
+        for retry in 0.. {
+            let pair = engine.pair_with(task, vec![self.seat], Some(self.arrival_ns), buy);
+            let outcome = pair.await;
+            let retry_ns = now_ns() + backoff(retry, fastrand::f64()).as_nanos() as u64;
+            match outcome {
+                Outcome::Granted => return,
+                Outcome::Busy if retry_ns < deadline_ns => {}
+                Outcome::Busy | Outcome::TimedOut | Outcome::Invalid => break,
+                _ if failures == BUYER_RETRIES => break,
+                _ => failures += 1,
+            }
+            engine.sleep_until(retry_ns).await;
+            if engine.is_stopping() {
+                break;
+            }
+            if outcome == Outcome::Busy {
+                inventory.record_busy_retry();
+            }
+        }
+        inventory.record_unserved();
+    }
+}
+
+/// The pause before retry number `retry`, for a `jitter` from 0 to 1.
+fn backoff(retry: u32, jitter: f64) -> Duration {
+    let longest = BACKOFF_MIN.saturating_mul(2_u32.saturating_pow(retry));
+    longest.min(BACKOFF_MAX).mul_f64(0.5 + jitter / 2.0)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+    use super::*;
+    use crate::engine::{Failure, Grant, Op, Params};
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// Fails every acquire with this outcome, or never replies.
+    struct Failing(Option<Outcome>);
+
+    impl LockClient for Failing {
+        type Lock = ();
+
+        async fn acquire(&self, _: &[u32], _: &Params) -> Result<Grant<()>, Failure> {
+            match self.0 {
+                Some(outcome) => Err(Failure::new(outcome, "scripted")),
+                None => std::future::pending().await,
+            }
+        }
+
+        async fn release(&self, (): ()) -> Result<bool, Failure> {
+            unreachable!("nothing is granted")
+        }
+    }
+
+    /// Counts the acquires sent.
+    impl Observer for AtomicUsize {
+        type Pending = ();
+
+        fn requested(&self, _: &Op) {
+            self.fetch_add(1, Relaxed);
+        }
+        fn replied(&self, (): (), _: &Op) {}
+        fn releasing(&self, _: &Op) {}
+        fn finished(&self, _: &Op) {}
+    }
+
+    fn engine(outcome: Option<Outcome>) -> Arc<Engine<Failing, AtomicUsize>> {
+        let clients = vec![Failing(outcome)];
+        Engine::new(clients, Params::default(), AtomicUsize::new(0))
+    }
+
+    #[tokio::test]
+    async fn skips_acquires_at_the_in_flight_bound() {
+        let (engine, meter, mut keys) = (engine(None), Meter::default(), Keys::new(1, 0.0));
+        let schedule = Schedule::new(1_000_000, now_ns(), Duration::ZERO, 3_600 * SECOND);
+        let stop = async {
+            while meter.load(Duration::ZERO).unsent == 0 {
+                sleep(SECOND / 100).await;
+            }
+            engine.stop();
+        };
+        let (running, ()) = tokio::join!(steady(&engine, &meter, schedule, &mut keys), stop);
+        assert_eq!(running.unwrap().len(), IN_FLIGHT_MAX);
+    }
+
+    #[tokio::test]
+    async fn ends_on_time_and_yields_when_behind_schedule() {
+        let (engine, meter) = (engine(Some(Outcome::Busy)), Meter::default());
+        // No machine keeps up with this rate. The runtime has one thread, so tasks run only if the
+        // send loop yields.
+        let rate = 1_000_000_000_000;
+        let schedule = Schedule::new(rate, now_ns(), Duration::ZERO, SECOND);
+        let running = steady(&engine, &meter, schedule, &mut Keys::new(1, 0.0)).await;
+        let (load, sent) = (meter.load(Duration::ZERO), engine.observer.load(Relaxed));
+        let unstarted = running.unwrap().len();
+        assert!(unstarted < SPAWN_BATCH, "{unstarted}");
+        assert_eq!(load.overdue, rate - (sent + unstarted) as u64);
+    }
+
+    #[tokio::test]
+    async fn buyer_gives_up_after_its_retries() {
+        let (engine, inventory) = (engine(Some(Outcome::Unknown)), Inventory::new(1, 1));
+        let buyer = Buyer {
+            number: 0,
+            seat: 0,
+            work: Duration::ZERO,
+            arrival_ns: now_ns(),
+        };
+        buyer.shop(&engine, &inventory).await;
+        assert_eq!(engine.observer.load(Relaxed), 1 + BUYER_RETRIES as usize);
+        assert_eq!(inventory.result().unserved, 1);
+    }
+
+    #[test]
+    fn backoff_doubles_up_to_its_limit() {
+        assert_eq!(backoff(0, 0.0), BACKOFF_MIN / 2);
+        assert_eq!(backoff(1, 1.0), BACKOFF_MIN * 2);
+        assert_eq!(backoff(u32::MAX, 1.0), BACKOFF_MAX);
+    }
+
+    #[test]
+    fn arrival_rate_halves_every_half_life() {
+        let crowd = Crowd {
+            buyers: 7,
+            skew: 0.0,
+            period_ns: 500..3_500,
+            half_life: Some(Duration::from_nanos(1_000)),
+        };
+        // Four buyers arrive in the first half-life, two in the second and one in the third.
+        for (arrived, at_ns) in [(0.0, 500), (4.0, 1_500), (6.0, 2_500), (7.0, 3_500)] {
+            assert!(crowd.arrival_ns(arrived / 7.0).abs_diff(at_ns) <= 1);
+        }
+    }
+
+    #[test]
+    fn skew_favors_the_first_key() {
+        for (skew, expected) in [(0.0, 0..30), (1.0, 150..250)] {
+            let mut keys = Keys::new(100, skew);
+            let first = (0..1_000).filter(|_| keys.draw() == 0).count();
+            assert!(expected.contains(&first), "{first}");
+        }
+    }
 }

@@ -122,6 +122,12 @@ impl QueueChecker {
         self.state().summary
     }
 
+    /// The number of acquires that have been sent and have not completed.
+    #[must_use]
+    pub fn waiting(&self) -> usize {
+        self.state().keys.values().map(|key| key.waiters).sum()
+    }
+
     /// The FIFO violations.
     #[must_use]
     pub fn violations(&self) -> Violations {

@@ -2,6 +2,7 @@
 
 mod faulty_servers;
 mod multi_process;
+mod overload;
 mod scenarios;
 
 use std::net::SocketAddr;

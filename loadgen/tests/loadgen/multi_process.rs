@@ -15,6 +15,7 @@ use crate::{against, assert_stderr, loadgen, parse};
 fn sale_survives_failover_and_cleans_up() {
     let dir = tempfile::tempdir().unwrap();
     let output = loadgen("sale --buyers 2000 --seconds 4 --hold 5 --wait 3 --lease 4 --chaos")
+        .args(["--half-life", "1", "--chaos-at", "1"])
         .arg(format!("--gap-at-most={}", time_limit(secs(3)).as_millis()))
         .args(["--json", "-", "--local-cluster"])
         .arg(binary())
@@ -30,7 +31,13 @@ fn sale_survives_failover_and_cleans_up() {
         report["failover"]["gap_ms"].as_f64() > Some(1.0),
         "{report}"
     );
-    assert_stderr(&output, 0, "leader killed");
+    let waiting = &report["failover"]["waiting"];
+    assert_stderr(
+        &output,
+        0,
+        &format!("leader killed while {waiting} acquires"),
+    );
+    assert_stderr(&output, 0, "Dashboard of slot");
     assert_stderr(&output, 0, "is the new leader");
 
     assert_eq!(std::fs::read_dir(&dir).unwrap().count(), 0);
@@ -67,7 +74,7 @@ fn chaos_kills_only_the_leader() {
 }
 
 /// Runs two `loadgen` processes concurrently, checks that both succeed, and merges their reports.
-fn merge_two(address: SocketAddr, args: &str, prefixes: [&str; 2], exit_code: i32) -> Value {
+pub fn merge_two(address: SocketAddr, args: &str, prefixes: [&str; 2], exit_code: i32) -> Value {
     let dir = tempfile::tempdir().unwrap();
     let children = [0, 1].map(|n| {
         let args = format!("{args} --seconds 2 --prefix {} --history {n}", prefixes[n]);

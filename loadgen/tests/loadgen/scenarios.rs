@@ -91,7 +91,7 @@ fn sale_never_oversells() {
     assert!(count("sold") > 100, "{report}");
 }
 
-fn interrupt(child: Child, signal: Signal) -> serde_json::Value {
+pub fn interrupt(child: Child, signal: Signal) -> serde_json::Value {
     send(&child, signal);
     let report = parse(&child.wait_with_output().unwrap(), 0);
     assert_eq!(report["interrupted"], true);
@@ -187,5 +187,18 @@ fn rejects_invalid_arguments() {
     ] {
         let output = loadgen(&format!("hot-key {args}")).output().unwrap();
         assert_stderr(&output, exit_code, expected);
+    }
+    for (args, expected) in [
+        ("capacity", "--p99"),
+        ("capacity --p99 0", "above 0"),
+        ("capacity --p99 5 --max-rate 99", "at least --min-rate"),
+        ("capacity --p99 5 --chaos", "use steady"),
+        ("steady --rate 1000001", "1..=1000000"),
+        ("steady --skew 1 --keys 10000001", "at most 10000000"),
+        ("sale --half-life 0.0001", "between 0.001"),
+        ("sale --chaos --chaos-at 10", "less than --seconds"),
+    ] {
+        let mut command = loadgen(&format!("{args} --connect 127.0.0.1:1"));
+        assert_stderr(&command.output().unwrap(), 2, expected);
     }
 }
