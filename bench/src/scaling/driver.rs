@@ -19,7 +19,8 @@ use crate::Result;
 /// The protocol's maximum wait and lease, so that nothing times out or expires.
 const WAIT_S: u8 = 255;
 const LEASE_S: u8 = 250;
-const SETUP_BATCH: usize = 4_096;
+/// Few enough acquires at once that the server never sheds them.
+const SETUP_BATCH: usize = 512;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 /// The length of the time slices used to find a run's lowest throughput.

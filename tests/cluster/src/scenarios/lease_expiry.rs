@@ -38,6 +38,8 @@ const CHURN_DELAY_MAX: Duration = Duration::from_secs(3);
 /// Tests mass expiry, then expiry across leader changes, while the nodes' wall clocks keep jumping.
 pub fn run(binary: &Path, count: usize) -> Result<(), String> {
     let mut cluster = Cluster::create(binary, 3)?;
+    // The setup must get all its locks, however long they queue.
+    cluster.add_settings("limits.queue_delay_ms = 60000")?;
     let clock = cluster.root().join("wall-clock");
     set_clock(&clock, "+0")?;
     cluster.env = fake_clock(&clock)?;
