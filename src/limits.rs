@@ -290,14 +290,7 @@ pub const HANDSHAKE_MS: RangeInclusive<u32> = 100..=60_000;
 /// See [`HANDSHAKE_MS`].
 pub const HANDSHAKE_MS_DEFAULT: u32 = 10_000;
 
-/// Connections accepted between pauses, so that a burst of new connections cannot starve existing
-/// ones.
-pub const ACCEPT_BURST: u32 = 32;
-/// How long to sleep after accepting [`ACCEPT_BURST`] connections, so that other tasks can run.
-/// Yielding is not enough, because the accept task would be rescheduled immediately.
-pub const ACCEPT_BURST_PAUSE: Duration = Duration::from_micros(100);
-
-/// The time that a shard spends on handshakes before it serves its established connections again.
+/// The time that a shard spends on new connections before it serves the established ones again.
 /// Thousands of TLS handshakes in a row would take longer than an election timeout.
 pub const HANDSHAKE_SLICE: Duration = Duration::from_millis(1);
 

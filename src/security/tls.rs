@@ -13,7 +13,7 @@ use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor, veri
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, UnixTime};
-use rustls::server::{ParsedCertificate, WebPkiClientVerifier};
+use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::{
     ClientConfig, ClientConnection, Connection, RootCertStore, ServerConfig, ServerConnection,
 };
@@ -208,9 +208,13 @@ impl Identity {
         self,
         config: rustls::ConfigBuilder<ServerConfig, rustls::server::WantsServerCert>,
     ) -> Result<Acceptor, String> {
-        let config = config
+        let mut config = config
             .with_single_cert(self.chain.der, self.key)
             .map_err(|error| format!("{}: {error}", self.shown))?;
+        // Connections last, so sessions are rarely resumed, and all shards would share the cache's
+        // lock.
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        config.send_tls13_tickets = 0;
         Ok(Acceptor {
             config: Arc::new(config),
             expiry: self.expiry,

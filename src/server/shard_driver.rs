@@ -11,12 +11,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
+use futures_lite::future::yield_now;
 use hashbrown::HashMap;
 
 use crate::fatal::Fatal;
 use crate::limits::{
-    ACCEPT_BURST, ACCEPT_BURST_PAUSE, CLIENT_PROBE_INTERVAL, CLIENT_YIELD_BYTES, HANDSHAKE_SLICE,
-    READ_BUFFER_BYTES,
+    CLIENT_PROBE_INTERVAL, CLIENT_YIELD_BYTES, HANDSHAKE_SLICE, READ_BUFFER_BYTES,
 };
 use crate::metrics::counters::ShardCounters;
 use crate::runtime::{self, Alarm, Clock, Listener, Socket, Throttle};
@@ -87,21 +87,21 @@ pub(super) async fn run(setup: Setup, clock: Clock, address: SocketAddr, gate: H
 async fn accept(driver: Rc<RefCell<Driver>>, listener: Listener, gate: HandshakeConfig) {
     let handshakes = Rc::new(Throttle::new(HANDSHAKE_SLICE));
     loop {
-        for _ in 0..ACCEPT_BURST {
-            match listener.accept().await {
-                Ok(socket) if driver.borrow_mut().shard.admit() => {
-                    let (driver, handshakes) = (Rc::clone(&driver), Rc::clone(&handshakes));
-                    runtime::spawn_local(connection(driver, socket, gate.clone(), handshakes));
-                }
-                Ok(socket) => socket.close(),
-                Err(error) => {
-                    driver.borrow().counters.accept_errors.add(1);
-                    tracing::warn!("cannot accept a connection: {error}");
-                    runtime::sleep(ACCEPT_PAUSE).await;
-                }
+        // Accepting takes turns with the handshakes in progress, so that those finish quickly.
+        // Otherwise a burst would have them all advance together, and all time out.
+        match handshakes.run(listener.accept()).await {
+            Ok(socket) if driver.borrow_mut().shard.admit() => {
+                let (driver, handshakes) = (Rc::clone(&driver), Rc::clone(&handshakes));
+                runtime::spawn_local(connection(driver, socket, gate.clone(), handshakes));
+            }
+            Ok(socket) => socket.close(),
+            Err(error) => {
+                driver.borrow().counters.accept_errors.add(1);
+                tracing::warn!("cannot accept a connection: {error}");
+                runtime::sleep(ACCEPT_PAUSE).await;
             }
         }
-        runtime::sleep(ACCEPT_BURST_PAUSE).await;
+        yield_now().await;
     }
 }
 
