@@ -188,7 +188,10 @@ impl Display for Report {
             return Ok(());
         }
         let window = self.window_s;
-        writeln!(f, "medians of {rounds} rounds of {window} s each\n")?;
+        writeln!(
+            f,
+            "medians of {rounds} rounds of {window} s each (production: 3x as long)\n"
+        )?;
         writeln!(
             f,
             "| {:<14} | {:<28} | {:>8} | {:>8} | {:>8} | {:>13} | {:>13} | {:<10} | {:>6} |",

@@ -31,9 +31,19 @@ pub fn rounds(args: &Compare) -> Result<(Vec<Run>, Vec<Failover>)> {
     let (mut runs, mut failovers) = (Vec::new(), Vec::new());
     for round in 1..=args.rounds {
         for (pairing, (ticketing, other)) in PAIRINGS.into_iter().enumerate() {
-            if args.only.contains(&other.family()) && !args.loads.is_empty() {
-                runs.extend(measure(args, round, pairing, ticketing, &interrupted)?);
-                runs.extend(measure(args, round, pairing, other, &interrupted)?);
+            // The production profile runs only on clusters, and on its own, because it uses TLS.
+            let (production, plain) = args.loads.iter().partition(|&&it| it == Load::Production);
+            let production: Vec<_> = if other.nodes() > 1 {
+                production
+            } else {
+                vec![]
+            };
+            for loads in [plain, production] {
+                if args.only.contains(&other.family()) && !loads.is_empty() {
+                    for system in [ticketing, other] {
+                        runs.extend(measure(args, round, pairing, system, &loads, &interrupted)?);
+                    }
+                }
             }
         }
         for &fault in &args.faults {
@@ -56,7 +66,7 @@ fn measure_failover(
 ) -> Result<Failover> {
     let label = format!("round {round}, {}, {fault:?}", system.name());
     rustix::fs::sync();
-    let mut service = start(args, system).map_err(|error| format!("{label}: {error}"))?;
+    let mut service = start(args, system, false).map_err(|error| format!("{label}: {error}"))?;
     service.drop_signal = rustix::process::Signal::KILL;
     let run = failover::run(system, fault, &service);
     let result = block_on(args.multi_thread, interrupted, run)
@@ -70,24 +80,23 @@ fn measure(
     round: u32,
     pairing: usize,
     system: System,
+    loads: &[Load],
     interrupted: &AtomicBool,
 ) -> Result<Vec<Run>> {
+    let is_production = loads.contains(&Load::Production);
     // Flush the previous system's dirty pages, so that they do not slow this one down.
     rustix::fs::sync();
-    let mut service = start(args, system).map_err(|error| format!("{}: {error}", system.name()))?;
+    let mut service = start(args, system, is_production)
+        .map_err(|error| format!("{}: {error}", system.name()))?;
     std::thread::sleep(SETTLE);
     let mut extra_warm_up = system.extra_warm_up();
     let mut runs = Vec::new();
-    for &load in &args.loads {
-        let is_production = load == Load::Production;
-        if is_production && system.nodes() == 1 {
-            continue;
-        }
+    for &load in loads {
         let label = format!("round {round}, {}, {}", system.name(), load.name());
-        // A thousand clients take longer to reach a steady state.
+        // Measure a thousand clients for longer, because each gets few turns.
         let scale = if is_production { 3 } else { 1 };
         let length = Length::Timed {
-            warm_up: Duration::from_millis(scale * args.warm_up_ms) + std::mem::take(&mut extra_warm_up),
+            warm_up: Duration::from_millis(args.warm_up_ms) + std::mem::take(&mut extra_warm_up),
             window: Duration::from_millis(scale * args.window_ms),
             pairs_max: args.max_pairs,
         };
@@ -125,11 +134,12 @@ fn measure(
     Ok(runs)
 }
 
-fn start(args: &Compare, system: System) -> Result<LocalService> {
+/// Starts a system. Only Ticketing uses `tls`, which favors the others.
+fn start(args: &Compare, system: System, tls: bool) -> Result<LocalService> {
     let launcher = Launcher {
         data_root: args.data_root.clone(),
         die_with_parent: true,
-        tls: true,
+        tls,
         ..Launcher::new(&args.server)
     };
     Ok(match system {

@@ -21,7 +21,12 @@ pub enum Load {
 }
 
 impl Load {
-    pub const ALL: [Load; 4] = [Load::Production, Load::Contended, Load::Uncontended, Load::HotKey];
+    pub const ALL: [Load; 4] = [
+        Load::Production,
+        Load::Contended,
+        Load::Uncontended,
+        Load::HotKey,
+    ];
 
     pub fn name(self) -> &'static str {
         match self {

@@ -75,6 +75,8 @@ pub struct Workload {
     pub order: KeyOrder,
     /// See [`Params::yields`].
     pub yields: bool,
+    /// The warm-up of a timed run lasts for at least this many pairs.
+    pub warm_up_pairs: u64,
     /// Failed requests tolerated before the run is aborted.
     pub errors_max: u64,
 }
@@ -146,6 +148,7 @@ impl Workload {
             set_size: 1,
             order: KeyOrder::Shuffled(seed),
             yields: true,
+            warm_up_pairs: 0,
             errors_max: 0,
         }
     }
@@ -156,6 +159,9 @@ impl Workload {
             tasks: 1_000,
             keys: 100_000,
             order: KeyOrder::Skewed(seed),
+            // Throughput falls until the queues of the popular keys have formed, which takes the
+            // same number of pairs on any system.
+            warm_up_pairs: 25_000,
             ..Self::contended(0)
         }
     }
@@ -217,7 +223,10 @@ impl Workload {
         {
             sleep(warm_up).await;
             let all_warm = || (0..self.tasks).all(|task| recorder.task(task).is_warm);
-            while !all_warm() && start.elapsed() < 4 * warm_up {
+            let has_pairs = || recorder.completed.load(Relaxed) >= self.warm_up_pairs;
+            while (!all_warm() && start.elapsed() < 4 * warm_up)
+                || (!has_pairs() && recorder.fatal.get().is_none() && start.elapsed() < RUN_TIMEOUT)
+            {
                 sleep(Duration::from_millis(10)).await;
             }
             (cpu_before, start, time_limit) = (cpu_times()?, Instant::now(), window);
@@ -280,6 +289,8 @@ struct Recorder {
     /// For each key, the latest send time of any granted acquire.
     latest_sent_ns: Vec<AtomicU64>,
     measuring: AtomicBool,
+    /// Pairs completed, including those of the warm-up.
+    completed: AtomicU64,
     pairs_left: AtomicU64,
     errors: AtomicU64,
     errors_max: u64,
@@ -314,6 +325,7 @@ impl Recorder {
             tasks: (0..workload.tasks).map(task).map(Mutex::new).collect(),
             latest_sent_ns: (0..keys).map(|_| 0.into()).collect(),
             measuring: is_warm.into(),
+            completed: 0.into(),
             pairs_left: pairs.into(),
             errors: 0.into(),
             errors_max: workload.errors_max,
@@ -392,6 +404,7 @@ impl Observer for Recorder {
                 format!("the lock on key {key} was no longer held when the client released it")
             }
             Release::Released => {
+                self.completed.fetch_add(1, Relaxed);
                 let mut task = self.task(op.task);
                 if std::mem::replace(&mut task.is_warm, true) && self.measuring.load(Relaxed) {
                     let sample = (op.done_ns - op.sent_ns, task.overtaken_by_ns);
