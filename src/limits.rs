@@ -11,8 +11,9 @@ use std::time::Duration;
 /// Shards per node.
 pub const SHARDS: RangeInclusive<usize> = 1..=64;
 
-/// Upper bound of the default shard count. It keeps a local cluster within the default memlock
-/// limit ([`MEMLOCK_USUAL_BYTES`]) even on a machine with many cores.
+/// Upper bound of the default shard count. This many shards can saturate the consensus executor
+/// (`docs/guide/sizing.md`), and they keep a local cluster within the default memlock limit
+/// ([`MEMLOCK_USUAL_BYTES`]).
 pub const SHARDS_DEFAULT_MAX: usize = 4;
 
 /// On machines with at most this many cores, the Raft loop shares the first shard's thread by
