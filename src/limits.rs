@@ -321,7 +321,7 @@ pub const OVERLOAD_CLEAR_US: u64 = 1_000_000;
 /// Acquires per commit round trip that a shard always admits. A backlog this small is not the cause
 /// of a delay.
 pub const ROUND_ACQUIRES_MIN: u32 = 512;
-/// Acquires per commit round trip that a shard always admits from each connection.
+/// Acquires per commit round trip that each connection may always send to each shard.
 pub const ADMISSION_WINDOW_MIN: u32 = 2;
 
 /// A connection is closed if it stays at its limit of in-flight requests for this long.
@@ -344,6 +344,8 @@ pub const READ_BUFFER_BYTES: usize = 64 * 1024;
 
 /// Bytes read from one client before its task yields, so that a flood cannot starve other clients.
 pub const CLIENT_YIELD_BYTES: usize = 128 * 1024;
+/// Likewise for the number of reads. A TLS read takes 4 KiB, however little plaintext that holds.
+pub const CLIENT_YIELD_READS: usize = 32;
 
 /// Capacity of the channel from other shards to a shard. Each message is a batch.
 pub const SHARD_CHANNEL_MESSAGES: usize = 1_024;

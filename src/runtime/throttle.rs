@@ -34,6 +34,9 @@ impl Throttle {
     }
 
     /// Runs `work`. It does not hold up the other futures while it is pending.
+    ///
+    /// Poll this future before dropping it after a wake-up, as [`super::timeout`] does. glommio's
+    /// semaphore would not pass that wake-up on to the next waiter.
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         loop {

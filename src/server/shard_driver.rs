@@ -16,7 +16,8 @@ use hashbrown::HashMap;
 
 use crate::fatal::Fatal;
 use crate::limits::{
-    CLIENT_PROBE_INTERVAL, CLIENT_YIELD_BYTES, HANDSHAKE_SLICE, READ_BUFFER_BYTES,
+    CLIENT_PROBE_INTERVAL, CLIENT_YIELD_BYTES, CLIENT_YIELD_READS, HANDSHAKE_SLICE,
+    READ_BUFFER_BYTES,
 };
 use crate::metrics::counters::ShardCounters;
 use crate::runtime::{self, Alarm, Clock, Listener, Socket, Throttle};
@@ -201,8 +202,8 @@ impl Driver {
         if !self.shard.output(id).is_empty() {
             self.write(id);
         }
-        let mut bytes_read = 0;
-        while bytes_read < CLIENT_YIELD_BYTES {
+        let (mut reads, mut bytes_read) = (0, 0);
+        while reads < CLIENT_YIELD_READS && bytes_read < CLIENT_YIELD_BYTES {
             let Some((stream, _)) = self.sockets.get(&id) else {
                 return Poll::Ready(ControlFlow::Break(()));
             };
@@ -216,7 +217,7 @@ impl Driver {
                     self.close(id);
                 }
                 Ok(read) => {
-                    bytes_read += read;
+                    (reads, bytes_read) = (reads + 1, bytes_read + read);
                     let buffer = std::mem::take(&mut self.read_buffer);
                     let now_us = self.handle(Event::Bytes(id, &buffer[..read]));
                     self.read_since_us.get_or_insert(now_us);

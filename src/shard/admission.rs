@@ -49,17 +49,24 @@ struct Round {
 struct Window {
     /// Acquires per connection and round.
     size: u32,
-    /// When the limit takes effect, unless a fast round comes first.
+    /// The limit takes effect with the first slow reply after this time.
     from_us: u64,
-    /// The end of the last round that was slow or refused an acquire.
+    /// When a slow reply or a refusal last showed that the limit is needed.
     needed_at_us: u64,
 }
 
+impl Window {
+    fn is_enforced(&self) -> bool {
+        self.needed_at_us >= self.from_us
+    }
+}
+
 impl Admission {
-    pub fn new(limits: &ShardLimits) -> Self {
+    /// Creates one of a shard's `shards` instances, which split its minimum between them.
+    pub fn new(limits: &ShardLimits, shards: usize) -> Self {
         Self {
             queue_delay_us: u64::from(limits.queue_delay_ms) * 1_000,
-            round_acquires_min: limits.round_acquires_min,
+            round_acquires_min: limits.round_acquires_min.div_ceil(shards as u32),
             round: Round::default(),
             admitted: Vec::new(),
             baseline_us: None,
@@ -84,7 +91,7 @@ impl Admission {
             _ => 0,
         };
         if let Some(window) = self.window
-            && now_us >= window.from_us
+            && window.is_enforced()
             && count >= window.size
             && round.admitted >= self.round_acquires_min
         {
@@ -102,6 +109,12 @@ impl Admission {
     pub fn replied(&mut self, now_us: u64, service_us: u64) {
         self.last_reply_us = now_us;
         if now_us.saturating_sub(service_us) < self.round.began_us {
+            // Do not wait for the end of the round to start shedding, because rounds grow quickly.
+            if let Some(window) = self.window.as_mut().filter(|it| !it.is_enforced())
+                && service_us > self.baseline_us.unwrap_or(0) + self.queue_delay_us
+            {
+                window.needed_at_us = now_us;
+            }
             return;
         }
         let target_us = self.update_baseline(service_us) + self.queue_delay_us;
@@ -138,11 +151,13 @@ impl Admission {
             from_us,
             needed_at_us: now_us,
         };
-        let Some(window) = self.window.filter(|window| now_us >= window.from_us) else {
+        let Some(window) = self.window.filter(Window::is_enforced) else {
             let from_us = self
                 .window
                 .map_or(now_us + OVERLOAD_PERSIST_US, |it| it.from_us);
-            return is_slow.then(|| resized(f64::from(heaviest) * ratio, from_us));
+            // Slow but light rounds point to the disk or the network.
+            let is_overloaded = is_slow && self.light_rounds == 0;
+            return is_overloaded.then(|| resized(f64::from(heaviest) * ratio, from_us));
         };
         // Go only part of the way, because a new window takes a round to show its full effect.
         let step = ratio.sqrt().min(GROWTH_MAX);
@@ -189,7 +204,7 @@ mod tests {
         /// Starts after a second of light load.
         fn new() -> Self {
             let mut model = Self {
-                admission: Admission::new(&ShardLimits::default()),
+                admission: Admission::new(&ShardLimits::default(), 1),
                 now_us: 0,
                 free_at_us: 0,
                 latency_us: 1_000,
@@ -268,6 +283,21 @@ mod tests {
         let mut model = Model::new();
         model.free_at_us = model.now_us + 300_000;
         assert_eq!(model.run(2_000, CAPACITY_PER_MS / 5).refused, 0);
+    }
+
+    #[test]
+    fn a_stall_does_not_shed_a_later_burst() {
+        // Stall twice while almost idle, or once under load.
+        for (stalls, per_ms) in [(2, 0), (1, 20 * CAPACITY_PER_MS)] {
+            let mut model = Model::new();
+            for _ in 0..stalls {
+                model.run(10, 0);
+                model.free_at_us = model.now_us + 80_000;
+                model.run(1, per_ms);
+                model.now_us += 400_000;
+            }
+            assert_eq!(model.run(1, 100 * CAPACITY_PER_MS).refused, 0);
+        }
     }
 
     #[test]

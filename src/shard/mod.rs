@@ -122,7 +122,7 @@ impl Shard {
             outputs: Outputs::default(),
             connections: connections::Connections::new(&setup),
             admission: (0..sharding.shards)
-                .map(|_| admission::Admission::new(&setup.limits))
+                .map(|_| admission::Admission::new(&setup.limits, sharding.shards))
                 .collect(),
             leadership: leadership::Leadership::new(),
             resumption: Default::default(),

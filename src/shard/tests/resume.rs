@@ -405,17 +405,19 @@ fn an_overloaded_leader_redirects_once_deposed() {
 fn waiting_for_a_held_key_is_not_overload() {
     let mut f = Fixture::with(|limits| limits.round_acquires_min = 2).extended();
     let mut token = 1;
-    for round in 1..=7 {
+    for (round, wait_ms) in (1..).zip([1, 200, 400, 800, 800]) {
         (10 * round..10 * round + 8).for_each(|acquire_id| f.attempt(b"a", acquire_id, 1, None));
-        f.now_ms += 200;
-        // No client sends this release, so the waiters' grants are the only samples.
-        f.shard.submit(
-            f.shard
-                .internal_release(requests::OWN_ORPHAN, 0, b"a", token),
-        );
-        f.commit_proposals();
-        token = f.shard.table().applied_index();
-        assert!(f.replies().iter().any(|it| matches!(it, Acquired { .. })));
+        assert_eq!(f.shard.setup.counters.shed.get(), 0);
+        f.now_ms += wait_ms;
+        for _ in 0..8 {
+            // No client sends this release, so the waiters' grants are the only samples.
+            let release = f
+                .shard
+                .internal_release(requests::OWN_ORPHAN, 0, b"a", token);
+            f.shard.submit(release);
+            f.commit_proposals();
+            token = f.shard.table().applied_index();
+            assert!(f.replies().iter().any(|it| matches!(it, Acquired { .. })));
+        }
     }
-    assert_eq!(f.shard.setup.counters.shed.get(), 0);
 }
