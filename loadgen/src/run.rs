@@ -151,6 +151,11 @@ pub async fn run(
                     if engine.is_stopping() {
                         break;
                     }
+                    if connect::count_connections(&clients) == 0 {
+                        return Err(format!(
+                            "lost all connections at {rate} acquires/s; check the servers' logs"
+                        ));
+                    }
                     progress.print(&format!(
                         "{rate} acquires/s: {}.",
                         search.add(step).result()

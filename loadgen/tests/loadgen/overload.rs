@@ -138,3 +138,15 @@ async fn busy_is_a_failed_call_only_if_the_buyer_gives_up() {
     assert_eq!(report["outcomes"]["busy"], retries + 20, "{report}");
     assert_eq!(report["sale"]["unserved"], 20, "{report}");
 }
+
+#[test]
+fn search_fails_if_the_server_dies() {
+    let mut server = ticketing_harness::Server::start(ticketing_harness::Options::in_memory());
+    let args = "capacity --p99 5000 --seconds 1 --wait 1 --max-rate 100000";
+    let mut child = against(server.address, args).spawn().unwrap();
+    let mut progress = BufReader::new(child.stderr.take().unwrap()).lines();
+    assert!(progress.any(|line| line.unwrap().starts_with("1000 acquires/s:")));
+    server.kill();
+    assert!(progress.any(|line| line.unwrap().contains("lost all connections")));
+    assert_eq!(child.wait().unwrap().code(), Some(1));
+}
