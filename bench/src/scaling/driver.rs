@@ -19,8 +19,8 @@ use crate::Result;
 /// The protocol's maximum wait and lease, so that nothing times out or expires.
 const WAIT_S: u8 = 255;
 const LEASE_S: u8 = 250;
-/// Few enough acquires at once that the server never sheds them.
-const SETUP_BATCH: usize = 512;
+/// Few enough acquires at once that the server does not shed them.
+const SETUP_BATCH: usize = 256;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 /// The length of the time slices used to find a run's lowest throughput.

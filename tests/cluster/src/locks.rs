@@ -8,7 +8,8 @@ use crate::nodes::Cluster;
 
 /// The longest lease allowed, so that none expires during a scenario.
 const LEASE_S: u8 = 250;
-const PIPELINE_DEPTH: usize = 512;
+/// Few enough acquires at once that the server does not shed them.
+const PIPELINE_DEPTH: usize = 256;
 
 /// A held key and its fencing token.
 pub type Held = (String, u64);

@@ -48,7 +48,7 @@ const FAULTS: [Fault; 9] = [
 
 /// The node that is never stopped, because a restart would hide a leak.
 const SURVIVOR: usize = 0;
-/// Clients that connect, wait for a key and disconnect after each fault.
+/// Clients that connect, send an acquire and disconnect after each fault.
 const PASSING_CLIENTS: usize = 50;
 
 /// After each fault ends, a free key and a contended key must each be granted within this time.
@@ -87,7 +87,7 @@ fn inject_faults(
     length: Duration,
 ) -> Result<usize, String> {
     let end = Instant::now() + length;
-    let mut faults = 0;
+    let (mut faults, mut passed) = (0, false);
     let mut round: Vec<Fault> = Vec::new();
     while Instant::now() < end {
         if round.is_empty() {
@@ -123,7 +123,7 @@ fn inject_faults(
         // A connection may fail, because a node can still be rejoining after the fault.
         let passing = (0..PASSING_CLIENTS).flat_map(|_| cluster.connect(SURVIVOR));
         for mut client in Vec::from_iter(passing) {
-            client.send_acquire_unless_closed("passing", 1, 1);
+            passed |= client.send_acquire_unless_closed("passing", 1, 1).is_some();
         }
         random_sleep(rng, 200, 1_500);
         usage.sample(
@@ -131,7 +131,10 @@ fn inject_faults(
             &cluster.node_dir(SURVIVOR).join("data"),
         );
     }
-    Ok(faults)
+    match passed {
+        true => Ok(faults),
+        false => Err(format!("no client could connect to slot {SURVIVOR}")),
+    }
 }
 
 fn inject(cluster: &mut Cluster, rng: &mut Rng, fault: Fault, slot: usize) -> Result<(), String> {

@@ -71,6 +71,7 @@ pub fn flood(binary: &Path, args: &Args) -> Result {
             );
             let found: Value = loadgen(&cluster, &search)?;
             let capacity = found["capacity"]["pairs_per_s"].as_f64();
+            let capacity = capacity.filter(|&capacity| capacity > 0.0);
             capacity.ok_or("no rate met the latency target")?
         }
     };
