@@ -49,15 +49,22 @@ struct Round {
 struct Window {
     /// Acquires per connection and round.
     size: u32,
-    /// The limit takes effect with the first slow reply after this time.
+    /// When the limit takes effect, if replies are still slow by then.
     from_us: u64,
     /// When a slow reply or a refusal last showed that the limit is needed.
     needed_at_us: u64,
 }
 
 impl Window {
-    fn is_enforced(&self) -> bool {
+    /// Whether a slow reply has shown that the delay lasted until `from_us`.
+    fn is_confirmed(&self) -> bool {
         self.needed_at_us >= self.from_us
+    }
+
+    /// An overloaded shard replies in bursts, so a recent slow reply counts until the next arrives.
+    fn is_enforced(&self, now_us: u64) -> bool {
+        self.is_confirmed()
+            || (self.from_us..self.needed_at_us + OVERLOAD_PERSIST_US).contains(&now_us)
     }
 }
 
@@ -91,7 +98,7 @@ impl Admission {
             _ => 0,
         };
         if let Some(window) = self.window
-            && window.is_enforced()
+            && window.is_enforced(now_us)
             && count >= window.size
             && round.admitted >= self.round_acquires_min
         {
@@ -110,7 +117,7 @@ impl Admission {
         self.last_reply_us = now_us;
         if now_us.saturating_sub(service_us) < self.round.began_us {
             // Do not wait for the end of the round to start shedding, because rounds grow quickly.
-            if let Some(window) = self.window.as_mut().filter(|it| !it.is_enforced())
+            if let Some(window) = self.window.as_mut().filter(|it| !it.is_confirmed())
                 && service_us > self.baseline_us.unwrap_or(0) + self.queue_delay_us
             {
                 window.needed_at_us = now_us;
@@ -151,7 +158,7 @@ impl Admission {
             from_us,
             needed_at_us: now_us,
         };
-        let Some(window) = self.window.filter(Window::is_enforced) else {
+        let Some(window) = self.window.filter(Window::is_confirmed) else {
             let from_us = self
                 .window
                 .map_or(now_us + OVERLOAD_PERSIST_US, |it| it.from_us);
