@@ -409,6 +409,7 @@ fn waiting_for_a_held_key_is_not_overload() {
         (10 * round..10 * round + 8).for_each(|acquire_id| f.attempt(b"a", acquire_id, 1, None));
         assert_eq!(f.shard.setup.counters.shed.get(), 0);
         f.now_ms += wait_ms;
+        f.tick();
         for _ in 0..8 {
             // No client sends this release, so the waiters' grants are the only samples.
             let release = f
