@@ -4,8 +4,7 @@
 //! occupied buckets. A hierarchical wheel would be smaller, but cascading could move thousands of
 //! leases in one call.
 //!
-//! Timers fire in deadline order, then insertion order. Arming and canceling are O(1) and do not
-//! allocate.
+//! Timers fire in deadline order, then insertion order. Arming and canceling are O(1).
 
 #[cfg(test)]
 mod tests;
@@ -66,24 +65,30 @@ pub(super) struct TimerWheel {
     armed: usize,
 }
 
-const PAGE_SLOTS: usize = 1_024;
+/// One bit of [`SlotSet::top`] covers a page.
+const PAGE_SLOTS: usize = 64 * 64;
 
-/// Buckets in pages that are allocated on first use, so that a new wheel need not zero 2 MiB.
-struct Buckets(Vec<Vec<[u32; 2]>>);
+/// Buckets in pages. Only pages with timers use memory: all of them would take 2 MiB, which a wheel
+/// that is rarely used would take hours to reach.
+struct Buckets {
+    pages: Vec<Vec<[u32; 2]>>,
+    /// Emptied pages, which are reused so that a steady load does not allocate.
+    spare: Vec<Vec<[u32; 2]>>,
+}
 
 impl std::ops::Index<usize> for Buckets {
     type Output = [u32; 2];
 
     fn index(&self, slot: usize) -> &[u32; 2] {
-        &self.0[slot / PAGE_SLOTS][slot % PAGE_SLOTS]
+        &self.pages[slot / PAGE_SLOTS][slot % PAGE_SLOTS]
     }
 }
 
 impl std::ops::IndexMut<usize> for Buckets {
     fn index_mut(&mut self, slot: usize) -> &mut [u32; 2] {
-        let page = &mut self.0[slot / PAGE_SLOTS];
+        let page = &mut self.pages[slot / PAGE_SLOTS];
         if page.is_empty() {
-            *page = vec![[0; 2]; PAGE_SLOTS];
+            *page = self.spare.pop().unwrap_or_else(|| vec![[0; 2]; PAGE_SLOTS]);
         }
         &mut page[slot % PAGE_SLOTS]
     }
@@ -95,7 +100,10 @@ impl TimerWheel {
         Self {
             elapsed_ms: now_ms,
             occupied: SlotSet::new(),
-            buckets: Buckets(vec![Vec::new(); SLOTS / PAGE_SLOTS]),
+            buckets: Buckets {
+                pages: vec![Vec::new(); SLOTS / PAGE_SLOTS],
+                spare: Vec::with_capacity(SLOTS / PAGE_SLOTS),
+            },
             due: [NIL; 2],
             armed: 0,
         }
@@ -158,7 +166,7 @@ impl TimerWheel {
         let in_bucket = |end: usize| self.occupied.contains(slot) && self.buckets[slot][end] == id;
         let (first, last) = (in_bucket(0), in_bucket(1));
         match (prev == NIL, next == NIL) {
-            (true, true) if first => self.occupied.remove(slot),
+            (true, true) if first => self.clear_bucket(slot),
             (true, true) => self.due = [NIL; 2],
             (true, false) => {
                 arena.timer_mut(next).prev = NIL;
@@ -187,8 +195,8 @@ impl TimerWheel {
                 break;
             }
             self.elapsed_ms = at_ms;
-            self.occupied.remove(slot);
             self.append_due(arena, self.buckets[slot]);
+            self.clear_bucket(slot);
         }
         self.elapsed_ms = self.elapsed_ms.max(now_ms);
     }
@@ -220,6 +228,15 @@ impl TimerWheel {
             .or_else(|| self.occupied.first_from(0))?;
         let ahead = (slot + SLOTS - current_slot) % SLOTS;
         Some((slot, self.elapsed_ms + ahead as u64))
+    }
+
+    fn clear_bucket(&mut self, slot: usize) {
+        self.occupied.remove(slot);
+        let page = slot / PAGE_SLOTS;
+        if self.occupied.top & bit(page) == 0 {
+            let emptied = std::mem::take(&mut self.buckets.pages[page]);
+            self.buckets.spare.push(emptied);
+        }
     }
 
     fn append_due(&mut self, arena: &mut impl TimerArena, [first, last]: [u32; 2]) {

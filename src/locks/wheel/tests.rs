@@ -158,3 +158,16 @@ fn a_deadline_at_the_horizon_is_refused() {
 fn a_node_is_small() {
     assert!(size_of::<TimerNode>() <= 24);
 }
+
+#[test]
+fn memory_follows_the_armed_timers() {
+    let (mut nodes, mut wheel) = (Nodes::new(2), TimerWheel::new(0));
+    for now_ms in (0..2 * HORIZON_MS).step_by(500) {
+        wheel.arm(&mut nodes, 0, now_ms + 500);
+        wheel.arm(&mut nodes, 1, now_ms + 30_000);
+        wheel.cancel(&mut nodes, 1);
+        assert_eq!(fire(&mut wheel, &mut nodes, now_ms + 500), [0]);
+    }
+    let pages = wheel.buckets.pages.iter().chain(&wheel.buckets.spare);
+    assert_eq!(pages.filter(|page| !page.is_empty()).count(), 2);
+}
