@@ -67,11 +67,11 @@ pub async fn run(system: System, fault: Fault, service: &LocalService) -> Result
     let (target, addrs) = (&service.target, &service.target.addresses);
     match system.family() {
         Family::Etcd => {
-            let clients = Etcd::pinned(addrs, CLIENTS, TASKS).await?;
+            let clients = Etcd::pinned(target, CLIENTS, TASKS).await?;
             measure(clients, system, fault, service).await
         }
         Family::Zookeeper => {
-            let clients = ZooKeeper::connect(addrs, CLIENTS, TASKS).await?;
+            let clients = ZooKeeper::connect(target, CLIENTS, TASKS).await?;
             measure(clients, system, fault, service).await
         }
         _ => {

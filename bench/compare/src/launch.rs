@@ -11,12 +11,19 @@ use std::process::Command;
 use std::time::Duration;
 
 use rustix::process::{Signal, geteuid};
-use ticketing_loadgen::local::{LocalService, free_addresses, with_death_signal};
+use ticketing_loadgen::local::{Launcher, LocalService, free_addresses, with_death_signal};
 
 use crate::systems::{Family, System};
 
 const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 const ZOOKEEPER_JAR: &str = "/usr/share/java/zookeeper.jar";
+/// A logger, and the parts of Netty that TLS needs but Debian's manifest omits.
+const ZOOKEEPER_EXTRA_JARS: [&str; 4] = [
+    "slf4j-simple",
+    "netty-codec",
+    "netty-resolver",
+    "netty-transport-native-unix-common",
+];
 const ZOOKEEPER_MAIN: &str = "org.apache.zookeeper.server.quorum.QuorumPeerMain";
 /// The hot-key workload needs a connection per task; the default limit is 100.
 const POSTGRES_CONNECTIONS: usize = 300;
@@ -29,31 +36,74 @@ struct Probe {
     reply: &'static str,
 }
 
-/// Starts `system` under `data_root` and waits until every node is ready.
-pub fn start(system: System, data_root: &Path) -> Result<LocalService, Box<dyn Error>> {
-    let mut service = LocalService::new(data_root)?;
+/// The addresses of one node.
+struct Ports {
+    client: SocketAddr,
+    /// Used by clients instead of `client` if TLS is on. Readiness checks stay in plaintext.
+    tls_client: SocketAddr,
+    peer: SocketAddr,
+    election: SocketAddr,
+}
+
+/// The PEM files that all nodes of a cluster use, for clients and for each other.
+struct Certificates {
+    ca: PathBuf,
+    certificate: PathBuf,
+    key: PathBuf,
+}
+
+/// Starts `system` and waits until every node is ready. Only etcd and ZooKeeper use `launcher.tls`.
+pub fn start(system: System, launcher: &Launcher) -> Result<LocalService, Box<dyn Error>> {
+    let mut service = LocalService::new(&launcher.data_root)?;
     // Stop the servers with SIGINT, because SIGKILL would leak PostgreSQL's shared memory.
     service.drop_signal = Signal::INT;
-    // Client addresses come first, then peer addresses, then election addresses.
-    let addrs = free_addresses(system.nodes() as u16 * 3)?;
-    let clients = &addrs[..system.nodes()];
-    for (node, &addr) in clients.iter().enumerate() {
+    let addrs = free_addresses(system.nodes() as u16 * 4)?;
+    let ports = |&[client, tls_client, peer, election]: &[SocketAddr; 4]| Ports {
+        client,
+        tls_client,
+        peer,
+        election,
+    };
+    let nodes = Vec::from_iter(addrs.as_chunks().0.iter().map(ports));
+    let issue = || Certificates::issue(&launcher.binary, &service.dir().join("tls"));
+    let tls = launcher.tls.then(issue).transpose()?;
+    service.target.tls_ca = tls.as_ref().map(|tls| tls.ca.clone());
+    for (node, ports) in nodes.iter().enumerate() {
         let node_dir = service.dir().join(format!("node-{node}"));
         fs::create_dir(&node_dir)?;
+        let addr = tls.as_ref().map_or(ports.client, |_| ports.tls_client);
         service.target.addresses.push(addr.to_string());
         service.spawn(match system.family() {
-            Family::Etcd => etcd(node, &addrs, &node_dir),
-            Family::Zookeeper => zookeeper(node, &addrs, &node_dir)?,
+            Family::Etcd => etcd(node, &nodes, &node_dir, tls.as_ref()),
+            Family::Zookeeper => zookeeper(node, &nodes, &node_dir, tls.as_ref())?,
             Family::Redis => redis(system, addr, &node_dir),
             Family::Postgresql => postgres(addr, service.dir(), &node_dir)?,
             Family::Ticketing => return Err("not an external system".into()),
         })?;
     }
     let probe = Probe::of(system.family());
-    for &addr in clients {
-        service.wait_for(|_| probe.succeeds(addr).then_some(()))?;
+    for ports in &nodes {
+        service.wait_for(|_| probe.succeeds(ports.client).then_some(()))?;
     }
     Ok(service)
+}
+
+impl Certificates {
+    /// Has `ticketing` issue them, so that every system uses the same kind of key.
+    fn issue(ticketing: &Path, dir: &Path) -> Result<Self, Box<dyn Error>> {
+        let mut init = Command::new(ticketing);
+        init.args(["cluster", "init", "--nodes", "3", "--tls", "--dir"]);
+        let output = init.arg(dir).output()?;
+        if !output.status.success() {
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            return Err(format!("cannot issue certificates: {stderr}").into());
+        }
+        Ok(Self {
+            ca: dir.join("ca.pem"),
+            certificate: dir.join("slot-0/node.pem"),
+            key: dir.join("slot-0/node.key"),
+        })
+    }
 }
 
 /// The index of a cluster's leader.
@@ -105,16 +155,28 @@ impl Probe {
     }
 }
 
-fn etcd(node: usize, addrs: &[SocketAddr], node_dir: &Path) -> Command {
-    let nodes = addrs.len() / 3;
-    let peer = |node: usize| format!("http://{}", addrs[nodes + node]);
-    let client = format!("http://{}", addrs[node]);
-    let members = (0..nodes).map(|node| format!("node-{node}={}", peer(node)));
+fn etcd(node: usize, nodes: &[Ports], node_dir: &Path, tls: Option<&Certificates>) -> Command {
+    let scheme = tls.map_or("http", |_| "https");
+    let peer = |node: usize| format!("{scheme}://{}", nodes[node].peer);
+    let members = (0..nodes.len()).map(|node| format!("node-{node}={}", peer(node)));
+    let mut clients = format!("http://{}", nodes[node].client);
     let mut command = with_death_signal("KILL", "etcd");
+    if let Some(tls) = tls {
+        clients += &format!(",https://{}", nodes[node].tls_client);
+        for (option, path) in [
+            ("--cert-file", &tls.certificate),
+            ("--key-file", &tls.key),
+            ("--peer-cert-file", &tls.certificate),
+            ("--peer-key-file", &tls.key),
+            ("--peer-trusted-ca-file", &tls.ca),
+        ] {
+            command.arg(option).arg(path);
+        }
+    }
     command
         .args(["--name", &format!("node-{node}"), "--log-level", "error"])
-        .args(["--listen-client-urls", &client])
-        .args(["--advertise-client-urls", &client])
+        .args(["--listen-client-urls", &clients])
+        .args(["--advertise-client-urls", &clients])
         .args(["--listen-peer-urls", &peer(node)])
         .args(["--initial-advertise-peer-urls", &peer(node)])
         .args([
@@ -128,37 +190,50 @@ fn etcd(node: usize, addrs: &[SocketAddr], node_dir: &Path) -> Command {
 
 fn zookeeper(
     node: usize,
-    addrs: &[SocketAddr],
+    nodes: &[Ports],
     node_dir: &Path,
+    tls: Option<&Certificates>,
 ) -> Result<Command, Box<dyn Error>> {
-    let nodes = addrs.len() / 3;
     // The timing settings match Debian's example configuration.
     let mut config = format!(
         "tickTime=2000\ninitLimit=10\nsyncLimit=5\ndataDir={}\nclientPort={}\n\
          clientPortAddress=127.0.0.1\nadmin.enableServer=false\nmaxClientCnxns=0\n",
         node_dir.display(),
-        addrs[node].port()
+        nodes[node].client.port()
     );
-    if nodes > 1 {
-        for other in 0..nodes {
-            let [peer, election] = [nodes, 2 * nodes].map(|from| addrs[from + other].port());
-            config += &format!("server.{other}=127.0.0.1:{peer}:{election}\n");
+    if nodes.len() > 1 {
+        for (other, Ports { peer, election, .. }) in nodes.iter().enumerate() {
+            config += &format!("server.{other}={peer}:{}\n", election.port());
         }
         fs::write(node_dir.join("myid"), node.to_string())?;
     }
+    if let Some(tls) = tls {
+        let key_store = node_dir.join("key-store.pem");
+        fs::write(
+            &key_store,
+            [fs::read(&tls.key)?, fs::read(&tls.certificate)?].concat(),
+        )?;
+        config += &format!(
+            "secureClientPort={}\nsecureClientPortAddress=127.0.0.1\nssl.clientAuth=none\n\
+             serverCnxnFactory=org.apache.zookeeper.server.NettyServerCnxnFactory\n\
+             sslQuorum=true\n",
+            nodes[node].tls_client.port()
+        );
+        for prefix in ["ssl", "ssl.quorum"] {
+            config += &format!(
+                "{prefix}.keyStore.location={}\n{prefix}.trustStore.location={}\n",
+                key_store.display(),
+                tls.ca.display()
+            );
+        }
+    }
     let path = node_dir.join("zoo.cfg");
     fs::write(&path, config)?;
-    fs::write(
-        node_dir.join("log4j.properties"),
-        "log4j.rootLogger=WARN, CONSOLE\n\
-         log4j.appender.CONSOLE=org.apache.log4j.ConsoleAppender\n\
-         log4j.appender.CONSOLE.layout=org.apache.log4j.PatternLayout\n\
-         log4j.appender.CONSOLE.layout.ConversionPattern=%d{ISO8601} %-5p %m%n\n",
-    )?;
+    let libraries = ZOOKEEPER_EXTRA_JARS.map(|name| format!(":/usr/share/java/{name}.jar"));
     let mut command = with_death_signal("KILL", "java");
     command
-        .arg("-cp")
-        .arg(format!("{}:{ZOOKEEPER_JAR}", node_dir.display()))
+        .args(["-Dorg.slf4j.simpleLogger.defaultLogLevel=warn", "-cp"])
+        .arg(format!("{ZOOKEEPER_JAR}{}", libraries.concat()))
         .arg(ZOOKEEPER_MAIN)
         .arg(path);
     Ok(command)

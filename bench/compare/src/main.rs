@@ -124,6 +124,8 @@ struct Output {
 }
 
 fn main() -> ExitCode {
+    // The ZooKeeper client links a second provider, so rustls cannot choose a default by itself.
+    let _ = rustls::crypto::ring::default_provider().install_default();
     let cli = Cli::parse();
     let done = match &cli.command {
         Some(Sub::Report { files, output }) => join(files, output),

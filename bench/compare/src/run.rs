@@ -134,7 +134,6 @@ fn measure(
     Ok(runs)
 }
 
-/// Starts a system. Only Ticketing uses `tls`, which favors the others.
 fn start(args: &Compare, system: System, tls: bool) -> Result<LocalService> {
     let launcher = Launcher {
         data_root: args.data_root.clone(),
@@ -146,7 +145,7 @@ fn start(args: &Compare, system: System, tls: bool) -> Result<LocalService> {
         System::TicketingSync => Single("sync").start(&launcher)?,
         System::TicketingMemory => Single("memory").start(&launcher)?,
         System::TicketingCluster => Cluster("sync").start(&launcher)?,
-        other => launch::start(other, &args.data_root)?,
+        other => launch::start(other, &launcher)?,
     })
 }
 

@@ -7,8 +7,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::{Duration, Instant};
 
-use etcd_client::{Client, ConnectOptions, Error, LockOptions};
+use etcd_client::{Certificate, Client, ConnectOptions, Error, LockOptions, TlsOptions};
 use ticketing_bench::Result;
+use ticketing_loadgen::connect::Target;
 use ticketing_loadgen::engine::{Failure, Grant, LockClient, Params};
 use tokio::time::sleep;
 
@@ -31,25 +32,34 @@ struct Endpoints {
 
 impl Etcd {
     /// Spreads the tasks over `connections`, each of which balances over all nodes.
-    pub async fn connect(addrs: &[String], connections: usize, tasks: usize) -> Result<Vec<Self>> {
-        Self::open(&[addrs], connections, tasks).await
+    pub async fn connect(target: &Target, connections: usize, tasks: usize) -> Result<Vec<Self>> {
+        Self::open(target, target.addresses.len(), connections, tasks).await
     }
 
     /// Spreads the tasks over `connections`, each of which uses one node until it fails. Unlike
     /// the Go client's balancer, this library's would keep sending requests to a frozen node.
-    pub async fn pinned(addrs: &[String], connections: usize, tasks: usize) -> Result<Vec<Self>> {
-        Self::open(&Vec::from_iter(addrs.chunks(1)), connections, tasks).await
+    pub async fn pinned(target: &Target, connections: usize, tasks: usize) -> Result<Vec<Self>> {
+        Self::open(target, 1, connections, tasks).await
     }
 
-    async fn open(groups: &[&[String]], connections: usize, tasks: usize) -> Result<Vec<Self>> {
+    async fn open(
+        target: &Target,
+        nodes_per_client: usize,
+        connections: usize,
+        tasks: usize,
+    ) -> Result<Vec<Self>> {
+        let mut options = ConnectOptions::new()
+            .with_keep_alive(PING_INTERVAL, PING_TIMEOUT)
+            .with_keep_alive_while_idle(false);
+        if let Some(path) = &target.tls_ca {
+            let ca = Certificate::from_pem(std::fs::read(path)?);
+            options = options.with_tls(TlsOptions::new().ca_certificate(ca));
+        }
         let mut shared = Vec::new();
         for connection in 0..connections {
             let mut clients = Vec::new();
-            for addrs in groups {
-                let options = ConnectOptions::new()
-                    .with_keep_alive(PING_INTERVAL, PING_TIMEOUT)
-                    .with_keep_alive_while_idle(false);
-                clients.push(Client::connect(addrs, Some(options)).await?);
+            for addrs in target.addresses.chunks(nodes_per_client) {
+                clients.push(Client::connect(addrs, Some(options.clone())).await?);
             }
             shared.push(Arc::new(Endpoints {
                 clients,

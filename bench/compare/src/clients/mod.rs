@@ -39,11 +39,11 @@ pub async fn run(
             workload.run(clients, length, pids).await
         }
         Family::Etcd => {
-            let clients = etcd::Etcd::connect(addrs, connections, tasks).await?;
+            let clients = etcd::Etcd::connect(target, connections, tasks).await?;
             workload.run(clients, length, pids).await
         }
         Family::Zookeeper => {
-            let clients = zookeeper::ZooKeeper::connect(addrs, connections, tasks).await?;
+            let clients = zookeeper::ZooKeeper::connect(target, connections, tasks).await?;
             workload.run(clients, length, pids).await
         }
         Family::Redis => {

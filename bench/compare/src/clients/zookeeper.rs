@@ -5,8 +5,9 @@
 //! identifies its creator, so that a create whose reply was lost can be found.
 
 use ticketing_bench::Result;
+use ticketing_loadgen::connect::Target;
 use ticketing_loadgen::engine::{Failure, Grant, LockClient, Params};
-use zookeeper_client::{Acls, Client, CreateMode, Error};
+use zookeeper_client::{Acls, Client, CreateMode, Error, TlsOptions};
 
 use super::{LEASE, RETRY_DELAY};
 
@@ -19,15 +20,22 @@ pub struct ZooKeeper {
 
 impl ZooKeeper {
     /// Spreads the tasks over `sessions`, each with a connection to one of the nodes.
-    pub async fn connect(addrs: &[String], sessions: usize, tasks: usize) -> Result<Vec<Self>> {
+    pub async fn connect(target: &Target, sessions: usize, tasks: usize) -> Result<Vec<Self>> {
         let mut clients = Vec::new();
         for session in 0..sessions {
             // A client connects to its first address, so rotate the list to spread sessions over
             // the nodes.
-            let mut addrs = addrs.to_vec();
+            let mut addrs = target.addresses.clone();
             let first = session % addrs.len();
             addrs.rotate_left(first);
-            let connector = Client::connector().with_session_timeout(LEASE);
+            let mut connector = Client::connector().with_session_timeout(LEASE);
+            if let Some(path) = &target.tls_ca {
+                let ca = std::fs::read_to_string(path)?;
+                connector = connector.with_tls(TlsOptions::new().with_pem_ca(&ca)?);
+                addrs
+                    .iter_mut()
+                    .for_each(|addr| addr.insert_str(0, "tcp+tls://"));
+            }
             clients.push(connector.connect(&addrs.join(",")).await?);
         }
         let all = clients
