@@ -2,7 +2,8 @@
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
-use std::task::{Context, Poll, Waker};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::{Context, Poll, Wake, Waker};
 
 use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::time::Sleep;
@@ -36,6 +37,19 @@ impl Connection {
     }
 }
 
+/// The waker of one link's reads. It tells the task which link to poll, since most are idle.
+struct ReadWaker {
+    is_ready: AtomicBool,
+    task: Waker,
+}
+
+impl Wake for ReadWaker {
+    fn wake(self: Arc<Self>) {
+        self.is_ready.store(true, Ordering::Release);
+        self.task.wake_by_ref();
+    }
+}
+
 /// Completes when the core stops.
 pub(crate) struct Task {
     shared: Arc<Shared>,
@@ -47,8 +61,8 @@ pub(crate) struct Task {
     /// False on a multi-threaded runtime, where `yield_now` can delay this task until its worker
     /// thread is idle.
     may_defer: bool,
-    /// Whether a connection attempt has started but was not polled yet.
-    has_new_attempt: bool,
+    /// By link. Created by the first poll.
+    read_wakers: Vec<Arc<ReadWaker>>,
     wakers: Vec<Waker>,
     events: Vec<Event>,
 }
@@ -64,12 +78,10 @@ impl Future for Task {
     fn poll(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {
         let task = self.get_mut();
         // Read before running timers, so that a reply which has arrived is not treated as missing.
-        for link in 0..task.io.connections.len() {
-            task.read(cx, link);
-        }
+        task.read_ready_links(cx);
         loop {
             task.write(cx);
-            let (has_output, timeout, is_stopped) = task.step(|state, io| {
+            let (has_output, is_alone, timeout, is_stopped) = task.step(|state, io| {
                 let mut connections = io.connections.iter_mut().enumerate();
                 let has_output = connections.any(|(link, connection)| {
                     connection.free_output().is_some() && state.core.wants_transmit(link)
@@ -77,15 +89,13 @@ impl Future for Task {
                 state.task = (!has_output).then(|| cx.waker().clone());
                 (
                     has_output,
+                    state.mailboxes.len() <= 1,
                     state.core.next_timeout(),
                     state.core.is_stopped(),
                 )
             });
             if is_stopped {
                 return Poll::Ready(());
-            }
-            if std::mem::take(&mut task.has_new_attempt) {
-                cx.waker().wake_by_ref();
             }
             if task.run_timer(cx, timeout) {
                 continue;
@@ -94,7 +104,8 @@ impl Future for Task {
                 task.yields = 0;
                 return Poll::Pending;
             }
-            if task.yield_before_write(cx) {
+            // A client with one call at a time has nothing to batch.
+            if !is_alone && task.yield_before_write(cx) {
                 return Poll::Pending;
             }
             task.transmit();
@@ -114,7 +125,7 @@ impl Task {
             armed: None,
             yields: 0,
             may_defer: runtime.runtime_flavor() == RuntimeFlavor::CurrentThread,
-            has_new_attempt: false,
+            read_wakers: Vec::new(),
             wakers: Vec::new(),
             events: Vec::new(),
             shared,
@@ -141,7 +152,9 @@ impl Task {
                 self.io.connections[link] = Connection::Connecting(Box::pin(async move {
                     connect(&shared.settings, &shared.settings.endpoints[link]).await
                 }));
-                self.has_new_attempt = true;
+                if let Some(waker) = self.read_wakers.get(link) {
+                    Arc::clone(waker).wake();
+                }
             }
             Event::Up(link) => {
                 let address = &self.shared.settings.endpoints[link].address;
@@ -163,6 +176,21 @@ impl Task {
             }
             Event::Released(_, Err(error)) => tracing::warn!(%error, "background release failed"),
             Event::Queued(..) | Event::Acquired(..) | Event::Released(..) => {}
+        }
+    }
+
+    fn read_ready_links(&mut self, cx: &Context<'_>) {
+        // A spawned task's waker never changes.
+        self.read_wakers.resize_with(self.io.connections.len(), || {
+            let (is_ready, task) = (true.into(), cx.waker().clone());
+            Arc::new(ReadWaker { is_ready, task })
+        });
+        for link in 0..self.read_wakers.len() {
+            let waker = &self.read_wakers[link];
+            if waker.is_ready.swap(false, Ordering::Acquire) {
+                let waker = Waker::from(Arc::clone(waker));
+                self.read(&mut Context::from_waker(&waker), link);
+            }
         }
     }
 
