@@ -249,10 +249,10 @@ pub struct KeySpace {
 #[derive(Clone, Debug, Args)]
 pub struct Output {
     /// Write the result to this file as JSON; `-` prints JSON instead of the table.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = output_file)]
     pub json: Option<PathBuf>,
     /// Write a self-contained HTML report with plots to this file.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", value_parser = output_file)]
     pub html: Option<PathBuf>,
 }
 
@@ -378,6 +378,16 @@ impl Common {
             Some(_) if nodes == 1 => Err("--chaos requires a cluster".to_owned()),
             _ => Ok(()),
         }
+    }
+}
+
+/// Rejects a mistyped path before the run, whose result would otherwise be lost.
+fn output_file(text: &str) -> Result<PathBuf, String> {
+    let path = PathBuf::from(text);
+    match path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
+        _ if path.is_dir() => Err("is a directory; name a file".to_owned()),
+        Some(dir) if !dir.is_dir() => Err(format!("create the directory {} first", dir.display())),
+        _ => Ok(path),
     }
 }
 

@@ -132,7 +132,11 @@ pub async fn run(
     let workload = async {
         let running = match (scenario, &mut keys, &inventory) {
             (&Scenario::Steady { rate, .. }, Some(keys), _) => {
-                load = Some(offer(&engine, common, rate, start_ns, keys, signals).await?);
+                let load =
+                    load.insert(offer(&engine, common, rate, start_ns, keys, signals).await?);
+                if connect::count_connections(&clients) == 0 {
+                    load.lose_service();
+                }
                 return Ok(());
             }
             (

@@ -108,6 +108,8 @@ pub struct Load {
     pub saturated: bool,
     /// Where the backlog of a saturated run formed.
     pub bottleneck: Option<Bottleneck>,
+    /// Whether no connection was left at the end. Such a run says nothing about saturation.
+    pub lost_service: bool,
     /// Loadgen's CPU use as a share of its cores, from 0 to 1. Merging keeps the highest.
     pub cpu_share: f64,
     /// From the scheduled time to the grant.
@@ -141,6 +143,11 @@ impl Load {
         }
     }
 
+    /// Records that no connection was left at the end of the run.
+    pub(crate) fn lose_service(&mut self) {
+        (self.lost_service, self.saturated, self.bottleneck) = (true, false, None);
+    }
+
     /// Adds the results of a concurrent run.
     pub fn merge(&mut self, other: &Self) {
         self.offered_per_s += other.offered_per_s;
@@ -150,6 +157,7 @@ impl Load {
         self.unsent += other.unsent;
         self.overdue += other.overdue;
         self.saturated |= other.saturated;
+        self.lost_service |= other.lost_service;
         // If any process fell behind, the service was not offered the full rate.
         self.bottleneck = self.bottleneck.max(other.bottleneck);
         self.cpu_share = self.cpu_share.max(other.cpu_share);
@@ -180,6 +188,9 @@ impl Load {
                 self.cpu_share * 100.0
             ),
             match self.bottleneck {
+                _ if self.lost_service => {
+                    "saturated: unknown, all connections were lost; check the servers' logs".into()
+                }
                 Some(side) => format!("saturated: yes, the backlog formed in {side}"),
                 None => "saturated: no".to_owned(),
             },

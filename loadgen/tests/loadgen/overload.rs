@@ -57,6 +57,20 @@ async fn steady_reports_its_own_backlog() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn steady_does_not_call_a_dead_service_saturated() {
+    let server = shedding(|_| true).await;
+    let args = format!("steady --rate 100 --seconds 3 --wait 1 {DISTINCT_KEYS}");
+    let child = against(server.address, &args).spawn().unwrap();
+    server.wait_received(RequestKind::Acquire, 1).await;
+    drop(server);
+    let load = &parse(&child.wait_with_output().unwrap(), 0)["load"];
+    assert!(
+        load["lost_service"] == true && load["saturated"] == false,
+        "{load}"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn capacity_finds_the_rate_limit_of_a_server() {
     // A token bucket admits 300 acquires/s, and at most 330 in a step of one second. It refuses the
     // others at once, so the p99 of the grants is good at any rate.

@@ -195,6 +195,8 @@ fn rejects_invalid_arguments() {
         ("capacity --p99 5 --chaos", "use steady"),
         ("steady --rate 1000001", "1..=1000000"),
         ("steady --skew 1 --keys 10000001", "at most 10000000"),
+        ("steady --json /no/such/run.json", "create the directory"),
+        ("steady --html /", "is a directory"),
         ("sale --half-life 0.0001", "between 0.001"),
         ("sale --chaos --chaos-at 10", "less than --seconds"),
     ] {
