@@ -52,7 +52,7 @@ pub fn run(launcher: &Launcher, args: &Args, baseline: Option<PathBuf>) -> Resul
                 binary,
                 ..launcher.clone()
             };
-            let service = start(&launcher, |config| match is_delayed {
+            let mut service = start(&launcher, |config| match is_delayed {
                 true => delay_peers(&config),
                 false => Ok(config),
             })?;
@@ -61,6 +61,8 @@ pub fn run(launcher: &Launcher, args: &Args, baseline: Option<PathBuf>) -> Resul
                 eprintln!("{name}, {keys}: {measured}");
                 runs.push(measured);
             }
+            // A crashed node would go unnoticed otherwise, because the others take over.
+            service.stop()?;
         }
     }
     println!(
@@ -102,12 +104,13 @@ pub fn cores(launcher: &Launcher, args: &Args) -> Result<()> {
     for _ in 0..args.rounds.get() {
         for (shards, runs) in SHARDS.iter().zip(&mut runs) {
             let settings = format!("shards = {shards}\nconsensus_core = \"own\"\n");
-            let service = start(launcher, |config| Ok(format!("{settings}{config}")))?;
+            let mut service = start(launcher, |config| Ok(format!("{settings}{config}")))?;
             for ((clients, tasks), runs) in loads.into_iter().zip(runs) {
                 let measured = measure(&service, workload(tasks), clients, args)?;
                 eprintln!("{shards} shards, {clients} clients: {measured}");
                 runs.push(measured);
             }
+            service.stop()?;
         }
     }
     println!(
