@@ -20,11 +20,16 @@ use crate::runtime;
 #[cfg(test)]
 mod tests;
 
+/// A sample is current until the next one is overdue.
+const CURRENT_FOR_MS: u64 = 2 * HISTORY_INTERVAL.as_millis() as u64;
+
 /// One node's activity during one [`HISTORY_INTERVAL`]. The gauges are from the interval's end.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Sample {
     /// The slot of the measured node; `None` in single mode.
     slot: Option<u8>,
+    /// The term in which that node led, or else its current term.
+    term: u64,
     acquired_per_s: u64,
     released_per_s: u64,
     busy_per_s: u64,
@@ -45,9 +50,27 @@ struct Latency {
     p99_us: u64,
 }
 
-/// The last [`HISTORY_SAMPLES`] samples, oldest first.
+impl Sample {
+    fn add_refusals(&mut self, other: &Self) {
+        let add = |own: &mut u64, other| *own = own.saturating_add(other);
+        add(&mut self.busy_per_s, other.busy_per_s);
+        add(&mut self.timed_out_per_s, other.timed_out_per_s);
+        add(&mut self.indeterminate_per_s, other.indeterminate_per_s);
+        add(&mut self.error_per_s, other.error_per_s);
+    }
+}
+
+/// The last [`HISTORY_SAMPLES`] samples.
 #[derive(Debug, Default)]
-pub(super) struct History(Mutex<VecDeque<Entry>>);
+pub(super) struct History(Mutex<Entries>);
+
+#[derive(Debug, Default)]
+struct Entries {
+    /// Oldest first.
+    list: VecDeque<Entry>,
+    /// The refusals of deposed leaders, to be added to the next sample.
+    carried: Sample,
+}
 
 #[derive(Clone, Debug, Serialize)]
 struct Entry {
@@ -59,23 +82,34 @@ struct Entry {
 
 impl History {
     /// Appends a sample. `at_ms` is the current time in Unix milliseconds.
-    pub(super) fn record(&self, at_ms: u64, sample: Sample) {
-        let mut entries = self.lock();
-        // The charts need increasing times, even if the clock is set back.
-        entries.retain(|entry| entry.at_ms < at_ms);
-        if entries.len() == HISTORY_SAMPLES {
-            entries.pop_front();
+    pub(super) fn record(&self, mut at_ms: u64, mut sample: Sample) {
+        let Entries { list, carried } = &mut *self.lock();
+        if let Some(last) = list.back()
+            && last.at_ms.abs_diff(at_ms) < CURRENT_FOR_MS
+        {
+            if sample.term < last.sample.term {
+                // A deposed leader's rates would show as an outage while its successor is serving.
+                return carried.add_refusals(&sample);
+            }
+            // Samples arrive in a burst after a stall.
+            at_ms = at_ms.max(last.at_ms + 1);
         }
-        entries.push_back(Entry { at_ms, sample });
+        sample.add_refusals(&std::mem::take(carried));
+        // The charts need increasing times, even if the clock is set back.
+        list.retain(|entry| entry.at_ms < at_ms);
+        if list.len() == HISTORY_SAMPLES {
+            list.pop_front();
+        }
+        list.push_back(Entry { at_ms, sample });
     }
 
     fn after(&self, after_ms: u64) -> Vec<Entry> {
         let entries = self.lock();
-        let newer = entries.iter().filter(|entry| entry.at_ms > after_ms);
+        let newer = entries.list.iter().filter(|entry| entry.at_ms > after_ms);
         newer.cloned().collect()
     }
 
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Entry>> {
+    fn lock(&self) -> MutexGuard<'_, Entries> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
@@ -125,14 +159,15 @@ pub(super) async fn run(view: Arc<NodeView>, history: Arc<History>, send: impl F
 /// Turns the node's cumulative counters into samples.
 struct Sampler {
     previous: Totals,
-    was_leader: bool,
+    /// The term, if this node was the leader at the previous sample.
+    led_in: Option<u64>,
 }
 
 impl Sampler {
     fn new(view: &NodeView, now: Instant) -> Self {
         Self {
             previous: Totals::read(view, now),
-            was_leader: false,
+            led_in: None,
         }
     }
 
@@ -141,9 +176,11 @@ impl Sampler {
     fn sample(&mut self, view: &NodeView, now: Instant) -> Option<(Sample, Vec<String>)> {
         let status = view.status();
         let before = std::mem::replace(&mut self.previous, Totals::read(view, now));
-        let was_leader = std::mem::replace(&mut self.was_leader, status.is_leader());
+        let term = view.consensus.term.get();
+        let previous = std::mem::replace(&mut self.led_in, status.is_leader().then_some(term));
+        let led_in = self.led_in.or(previous);
         // A former leader sends one more sample, which has the requests that its step-down failed.
-        let peers = if status.is_leader() || was_leader {
+        let peers = if led_in.is_some() {
             let peers = status.connected_peers();
             peers.map(|peer| peer.node_id.clone()).collect()
         } else if status.cluster.as_ref()?.leader_slot.is_none() {
@@ -152,7 +189,8 @@ impl Sampler {
         } else {
             return None;
         };
-        Some((self.previous.since(&before, &status), peers))
+        let term = led_in.unwrap_or(term);
+        Some((self.previous.since(&before, &status, term), peers))
     }
 }
 
@@ -187,11 +225,12 @@ impl Totals {
         }
     }
 
-    fn since(&self, before: &Self, status: &NodeStatus) -> Sample {
+    fn since(&self, before: &Self, status: &NodeStatus, term: u64) -> Sample {
         let elapsed = self.at - before.at;
         let rate = |of: fn(&Self) -> u64| per_second(of(self).saturating_sub(of(before)), elapsed);
         Sample {
             slot: status.cluster.as_ref().map(|cluster| cluster.slot),
+            term,
             acquired_per_s: rate(|totals| totals.acquired),
             released_per_s: rate(|totals| totals.released),
             busy_per_s: rate(|totals| totals.busy),

@@ -50,10 +50,38 @@ fn keeps_only_the_newest_samples() {
 #[test]
 fn times_increase_when_the_clock_is_set_back() {
     let history = History::default();
-    for at_ms in [10, 20, 30, 40, 20, 25] {
+    for at_ms in [1_000, 2_000, 3_000, 4_000, 2_000, 2_500] {
         history.record(at_ms, Sample::default());
     }
-    assert_eq!(times(&history, 0), [10, 20, 25]);
+    assert_eq!(times(&history, 0), [1_000, 2_000, 2_500]);
+}
+
+#[test]
+fn keeps_samples_that_arrive_together() {
+    let history = History::default();
+    (0..3).for_each(|_| history.record(10, Sample::default()));
+    assert_eq!(times(&history, 0), [10, 11, 12]);
+}
+
+#[test]
+fn a_deposed_leader_contributes_only_its_refusals() {
+    let history = History::default();
+    let sample = |term, acquired_per_s, busy_per_s| Sample {
+        term,
+        acquired_per_s,
+        busy_per_s,
+        ..Sample::default()
+    };
+    history.record(1_000, sample(2, 200, 0));
+    history.record(1_500, sample(1, 23, 5));
+    history.record(2_000, sample(2, 201, 1));
+    // Without a recent sample from a later term, this one is the best available.
+    history.record(2_000 + CURRENT_FOR_MS, sample(1, 0, 7));
+    let charted = Vec::from_iter(history.after(0).into_iter().map(|entry| entry.sample));
+    assert_eq!(
+        charted,
+        [sample(2, 200, 0), sample(2, 201, 6), sample(1, 0, 7)]
+    );
 }
 
 #[test]
@@ -136,7 +164,10 @@ fn sampling_follows_the_leadership() {
         };
         cluster.set(0, state);
         node.view.shards[0].replies_busy.add(busy);
+        // Count terms along with the refusals. The sample after a step-down keeps the old term.
+        node.view.consensus.term.set(busy);
         let (sample, peers) = node.after(1)?;
+        assert_eq!(sample.term, busy.min(3));
         assert_eq!(sample.slot, Some(1));
         Some((sample.busy_per_s, peers.join(",")))
     };
