@@ -366,6 +366,13 @@ impl Common {
     }
 
     fn check(&self, nodes: usize) -> Result<(), String> {
+        if self.hold() >= self.lease() {
+            return Err("--hold (in ms) must be shorter than --lease (in s)".to_owned());
+        }
+        // The longest key that a scenario can use.
+        let key = format!("{}-{}", self.prefix, u32::MAX);
+        ticketing_client::sans_io::Keys::one(key.into())
+            .map_err(|error| format!("--prefix gives invalid keys: {error}"))?;
         if self.chaos_at >= Some(Duration::from_secs(self.seconds)) {
             return Err("--chaos-at must be less than --seconds".to_owned());
         }
@@ -385,7 +392,7 @@ impl Common {
 fn output_file(text: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(text);
     match path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
-        _ if path.is_dir() => Err("is a directory; name a file".to_owned()),
+        _ if path.is_dir() || text.ends_with('/') => Err("is a directory; name a file".to_owned()),
         Some(dir) if !dir.is_dir() => Err(format!("create the directory {} first", dir.display())),
         _ => Ok(path),
     }

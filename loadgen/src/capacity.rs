@@ -70,6 +70,8 @@ pub struct Capacity {
 pub struct Step {
     /// Whether the step met the target without being saturated.
     pub passed: bool,
+    /// The side that made the step miss, if it did.
+    pub slower_side: Bottleneck,
     /// The p99 by [`Load::percentile_ms`].
     pub p99_ms: Option<f64>,
     /// The measurements.
@@ -102,6 +104,7 @@ impl Capacity {
         let p99_ms = load.percentile_ms(99.0);
         self.steps.push(Step {
             passed: !load.saturated && p99_ms.is_some_and(|ms| ms <= self.target_p99_ms),
+            slower_side: load.slower_side(self.target_p99_ms),
             p99_ms,
             load,
         });
@@ -109,7 +112,7 @@ impl Capacity {
         let sustained = |step: &Step| step.load.goodput_per_s.min(step.rate() as f64);
         self.pairs_per_s = self.best().map_or(0.0, sustained);
         let lowest_miss = self.by_rate().into_iter().find(|it| !it.passed);
-        self.limited_by = lowest_miss.map(|it| it.load.slower_side());
+        self.limited_by = lowest_miss.map(|it| it.slower_side);
         &self.steps[self.steps.len() - 1]
     }
 
@@ -181,8 +184,8 @@ impl Step {
     pub fn result(&self) -> String {
         match (self.passed, self.load.saturated) {
             (true, _) => "passed".to_owned(),
-            (false, true) => format!("saturated ({})", self.load.slower_side()),
-            (false, false) => format!("too slow ({})", self.load.slower_side()),
+            (false, true) => format!("saturated ({})", self.slower_side),
+            (false, false) => format!("too slow ({})", self.slower_side),
         }
     }
 

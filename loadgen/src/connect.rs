@@ -231,6 +231,20 @@ pub fn count_connections(clients: &[Client]) -> usize {
     clients.iter().map(|client| client.stats().links_up).sum()
 }
 
+/// Whether a client is connected to a single node or to a cluster's leader. Waits for an election.
+pub async fn is_serving(clients: &[Client]) -> bool {
+    const ELECTION_TIME: Duration = Duration::from_secs(5);
+    let deadline = Instant::now() + ELECTION_TIME;
+    loop {
+        let mut links = clients.iter().flat_map(Client::links);
+        let found = links.any(|it| it.problem.is_none() && (it.is_leader || it.slot.is_none()));
+        if found || Instant::now() >= deadline {
+            return found;
+        }
+        sleep(Duration::from_millis(10)).await;
+    }
+}
+
 /// Closes the clients concurrently, giving up after `within`.
 pub async fn close(clients: Vec<Client>, within: Duration) {
     let closing: tokio::task::JoinSet<()> = clients

@@ -179,15 +179,19 @@ fn write_report(report: &Report, output: &Output) -> Result<(), String> {
     let with_path = |path: &Path, error: io::Error| format!("{}: {error}", path.display());
     let json = || serde_json::to_string_pretty(report).map_err(|error| error.to_string());
     let is_stdout = |file: &Path| file.as_os_str() == "-";
-    if let Some(file) = output.json.as_deref().filter(|file| !is_stdout(file)) {
-        std::fs::write(file, json()? + "\n").map_err(|error| with_path(file, error))?;
-    }
+    let write = |file: &Path, text| std::fs::write(file, text).map_err(|it| with_path(file, it));
     let mut table = report.table();
+    // If a file cannot be written, still print the result.
+    let mut written = Ok(());
+    if let Some(file) = output.json.as_deref().filter(|file| !is_stdout(file)) {
+        written = write(file, json()? + "\n");
+    }
     if let Some(file) = &output.html {
         let page = html::page(report).map_err(|error| error.to_string())?;
-        std::fs::write(file, page).map_err(|error| with_path(file, error))?;
-        let absolute = std::fs::canonicalize(file).unwrap_or_else(|_| file.clone());
-        table += &format!("report with plots: {}\n", absolute.display());
+        written = written.and(write(file, page).map(|()| {
+            let absolute = std::fs::canonicalize(file).unwrap_or_else(|_| file.clone());
+            table += &format!("report with plots: {}\n", absolute.display());
+        }));
     }
     let text = match output.json.as_deref().is_some_and(is_stdout) {
         true => json()? + "\n",
@@ -197,5 +201,6 @@ fn write_report(report: &Report, output: &Output) -> Result<(), String> {
     stdout
         .write_all(text.as_bytes())
         .and_then(|()| stdout.flush())
-        .map_err(|error| format!("cannot write to stdout: {error}"))
+        .map_err(|error| format!("cannot write to stdout: {error}"))?;
+    written
 }

@@ -18,7 +18,7 @@ use crate::saturation::Load;
 use crate::stats::Timeline;
 
 /// The version of the JSON format.
-pub const VERSION: u32 = 4;
+pub const VERSION: u32 = 5;
 
 fn command() -> String {
     let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());

@@ -134,7 +134,7 @@ pub async fn run(
             (&Scenario::Steady { rate, .. }, Some(keys), _) => {
                 let load =
                     load.insert(offer(&engine, common, rate, start_ns, keys, signals).await?);
-                if connect::count_connections(&clients) == 0 {
+                if !connect::is_serving(&clients).await {
                     load.lose_service();
                 }
                 return Ok(());
@@ -155,9 +155,9 @@ pub async fn run(
                     if engine.is_stopping() {
                         break;
                     }
-                    if connect::count_connections(&clients) == 0 {
+                    if !connect::is_serving(&clients).await {
                         return Err(format!(
-                            "lost all connections at {rate} acquires/s; check the servers' logs"
+                            "no leader is reachable after {rate} acquires/s; check the servers' logs"
                         ));
                     }
                     progress.print(&format!(

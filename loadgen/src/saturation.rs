@@ -108,7 +108,7 @@ pub struct Load {
     pub saturated: bool,
     /// Where the backlog of a saturated run formed.
     pub bottleneck: Option<Bottleneck>,
-    /// Whether no connection was left at the end. Such a run says nothing about saturation.
+    /// Whether no leader was reachable at the end. Such a run says nothing about saturation.
     pub lost_service: bool,
     /// Loadgen's CPU use as a share of its cores, from 0 to 1. Merging keeps the highest.
     pub cpu_share: f64,
@@ -130,12 +130,13 @@ impl Load {
         (among_granted <= 100.0).then(|| self.acquire.percentile_ms(among_granted))
     }
 
-    /// The side that caused the backlog or, if there was none, limited the p99 latency.
+    /// The side that caused the backlog or, if there was none, made the p99 miss `target_ms`.
     #[must_use]
-    pub fn slower_side(&self) -> Bottleneck {
-        // The lag counts twice, because replies wait in the same run queue as unsent acquires.
-        let is_lagging =
-            2.0 * self.send_lag.percentile_ms(99.0) > self.response.percentile_ms(99.0);
+    pub fn slower_side(&self, target_ms: f64) -> Bottleneck {
+        let lag_ms = self.send_lag.percentile_ms(99.0);
+        // Replies wait in the same run queue as unsent acquires, so they include the lag too.
+        let service_ms = self.response.percentile_ms(99.0) - lag_ms;
+        let is_lagging = lag_ms > service_ms && service_ms <= target_ms;
         match self.bottleneck {
             Some(bottleneck) => bottleneck,
             None if is_lagging || self.cpu_share > CPU_SHARE_MAX => Bottleneck::Loadgen,
@@ -143,7 +144,7 @@ impl Load {
         }
     }
 
-    /// Records that no connection was left at the end of the run.
+    /// Records that no leader was reachable at the end of the run.
     pub(crate) fn lose_service(&mut self) {
         (self.lost_service, self.saturated, self.bottleneck) = (true, false, None);
     }
@@ -189,7 +190,7 @@ impl Load {
             ),
             match self.bottleneck {
                 _ if self.lost_service => {
-                    "saturated: unknown, all connections were lost; check the servers' logs".into()
+                    "saturated: unknown, no leader is reachable; check the servers' logs".into()
                 }
                 Some(side) => format!("saturated: yes, the backlog formed in {side}"),
                 None => "saturated: no".to_owned(),
@@ -366,6 +367,7 @@ mod tests {
             (10, 0, 201, Some(Service), Service),
             (10, 20, 39, None, Loadgen),
             (10, 20, 41, None, Service),
+            (10, 60, 115, None, Service),
             (10, 900, 500, Some(Loadgen), Loadgen),
             (10, 500, 900, Some(Service), Service),
             (10, 5_000, 500, Some(Loadgen), Loadgen),
@@ -373,7 +375,7 @@ mod tests {
         ] {
             let load = delayed(run_s, lag_ms, response_ms);
             assert_eq!(
-                (load.saturated, load.bottleneck, load.slower_side()),
+                (load.saturated, load.bottleneck, load.slower_side(50.0)),
                 (bottleneck.is_some(), bottleneck, slower_side),
                 "{run_s} {lag_ms} {response_ms}"
             );

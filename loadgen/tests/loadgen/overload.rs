@@ -71,6 +71,15 @@ async fn steady_does_not_call_a_dead_service_saturated() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn prints_the_result_if_a_file_cannot_be_written() {
+    let server = shedding(|_| true).await;
+    let args = format!("steady --rate 10 --seconds 1 --html /dev/full {DISTINCT_KEYS}");
+    let output = against(server.address, &args).output().unwrap();
+    assert_stderr(&output, 1, "/dev/full");
+    assert_eq!(parse(&output, 1)["load"]["offered_per_s"], 10);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn capacity_finds_the_rate_limit_of_a_server() {
     // A token bucket admits 300 acquires/s, and at most 330 in a step of one second. It refuses the
     // others at once, so the p99 of the grants is good at any rate.
@@ -161,6 +170,6 @@ fn search_fails_if_the_server_dies() {
     let mut progress = BufReader::new(child.stderr.take().unwrap()).lines();
     assert!(progress.any(|line| line.unwrap().starts_with("1000 acquires/s:")));
     server.kill();
-    assert!(progress.any(|line| line.unwrap().contains("lost all connections")));
+    assert!(progress.any(|line| line.unwrap().contains("no leader is reachable")));
     assert_eq!(child.wait().unwrap().code(), Some(1));
 }

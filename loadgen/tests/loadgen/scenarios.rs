@@ -197,6 +197,8 @@ fn rejects_invalid_arguments() {
         ("steady --skew 1 --keys 10000001", "at most 10000000"),
         ("steady --json /no/such/run.json", "create the directory"),
         ("steady --html /", "is a directory"),
+        ("steady --hold 1000 --lease 1", "shorter than --lease"),
+        (&format!("steady --prefix {}", "x".repeat(118)), "--prefix"),
         ("sale --half-life 0.0001", "between 0.001"),
         ("sale --chaos --chaos-at 10", "less than --seconds"),
     ] {
