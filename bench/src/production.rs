@@ -159,7 +159,9 @@ fn measure(
         pairs_max: u64::MAX,
     };
     let (target, mut pids) = (&service.target, service.pids());
-    pids.swap(0, service.leader().ok_or("no leader")?.0);
+    let leader = || service.leader().map(|(slot, _)| slot);
+    let first_leader = leader().ok_or("no leader")?;
+    pids.swap(0, first_leader);
     Builder::new_current_thread()
         .enable_all()
         .build()?
@@ -167,6 +169,9 @@ fn measure(
             let clients = target.connect(&target.shares(None).repeat(clients)).await?;
             let measured = workload.run(clients.clone(), length, &pids).await;
             close(clients, CLOSE_TIMEOUT).await;
+            if leader() != Some(first_leader) {
+                return Err(service.with_logs("the leader changed").into());
+            }
             measured.map_err(|error| service.with_logs(error).into())
         })
 }

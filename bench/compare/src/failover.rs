@@ -71,7 +71,7 @@ pub async fn run(system: System, fault: Fault, service: &LocalService) -> Result
             measure(clients, system, fault, service).await
         }
         Family::Zookeeper => {
-            let clients = ZooKeeper::connect(target, CLIENTS, TASKS).await?;
+            let clients = ZooKeeper::with_failover(target, CLIENTS, TASKS).await?;
             measure(clients, system, fault, service).await
         }
         _ => {

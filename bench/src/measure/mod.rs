@@ -20,7 +20,8 @@ use crate::machine::{cpu_time, thread_cpu_time, with_descendants};
 /// The lease and wait timeout of every acquire.
 pub const LEASE: Duration = Duration::from_secs(30);
 const RUN_TIMEOUT: Duration = Duration::from_secs(450);
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(40);
+/// etcd takes over 40 s to serve the production profile's longest queue.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(120);
 /// Requests sent this close together on different connections may arrive in either order.
 const REORDER_MARGIN_NS: u64 = 5_000_000;
 /// A timed run loops over a precomputed key sequence. Each key appears in it this many times.
@@ -159,8 +160,8 @@ impl Workload {
             tasks: 1_000,
             keys: 100_000,
             order: KeyOrder::Skewed(seed),
-            // Throughput falls until the queues of the popular keys have formed, which takes the
-            // same number of pairs on any system.
+            // Throughput falls until the queues of the popular keys have formed. That takes at
+            // least `tasks` / 8% pairs, however fast the system is.
             warm_up_pairs: 25_000,
             ..Self::contended(0)
         }
@@ -225,8 +226,11 @@ impl Workload {
             let all_warm = || (0..self.tasks).all(|task| recorder.task(task).is_warm);
             let has_pairs = || recorder.completed.load(Relaxed) >= self.warm_up_pairs;
             while (!all_warm() && start.elapsed() < 4 * warm_up)
-                || (!has_pairs() && recorder.fatal.get().is_none() && start.elapsed() < RUN_TIMEOUT)
+                || (!has_pairs() && recorder.fatal.get().is_none())
             {
+                if start.elapsed() >= RUN_TIMEOUT {
+                    recorder.abort("the warm-up timed out".to_owned());
+                }
                 sleep(Duration::from_millis(10)).await;
             }
             (cpu_before, start, time_limit) = (cpu_times()?, Instant::now(), window);

@@ -4,6 +4,8 @@
 //! As the recipe advises, requests are retried after a connection loss, and a znode's name
 //! identifies its creator, so that a create whose reply was lost can be found.
 
+use rustix::net::sockopt::set_tcp_nodelay;
+use rustix::process::{PidfdFlags, PidfdGetfdFlags, getpid, pidfd_getfd, pidfd_open};
 use ticketing_bench::Result;
 use ticketing_loadgen::connect::Target;
 use ticketing_loadgen::engine::{Failure, Grant, LockClient, Params};
@@ -19,25 +21,40 @@ pub struct ZooKeeper {
 }
 
 impl ZooKeeper {
-    /// Spreads the tasks over `sessions`, each with a connection to one of the nodes.
+    /// Spreads the tasks over `sessions`, and the sessions evenly over the nodes.
     pub async fn connect(target: &Target, sessions: usize, tasks: usize) -> Result<Vec<Self>> {
-        let mut clients = Vec::new();
-        for session in 0..sessions {
-            // A client connects to its first address, so rotate the list to spread sessions over
-            // the nodes.
-            let mut addrs = target.addresses.clone();
-            let first = session % addrs.len();
-            addrs.rotate_left(first);
-            let mut connector = Client::connector().with_session_timeout(LEASE);
-            if let Some(path) = &target.tls_ca {
-                let ca = std::fs::read_to_string(path)?;
-                connector = connector.with_tls(TlsOptions::new().with_pem_ca(&ca)?);
-                addrs
-                    .iter_mut()
-                    .for_each(|addr| addr.insert_str(0, "tcp+tls://"));
-            }
-            clients.push(connector.connect(&addrs.join(",")).await?);
+        Self::open(target, 1, sessions, tasks).await
+    }
+
+    /// Spreads the tasks over `sessions`, each of which uses a random node until it fails.
+    pub async fn with_failover(
+        target: &Target,
+        sessions: usize,
+        tasks: usize,
+    ) -> Result<Vec<Self>> {
+        Self::open(target, target.addresses.len(), sessions, tasks).await
+    }
+
+    async fn open(
+        target: &Target,
+        nodes_per_session: usize,
+        sessions: usize,
+        tasks: usize,
+    ) -> Result<Vec<Self>> {
+        let mut connector = Client::connector().with_session_timeout(LEASE);
+        let mut addrs = target.addresses.clone();
+        if let Some(path) = &target.tls_ca {
+            let ca = std::fs::read_to_string(path)?;
+            connector = connector.with_tls(TlsOptions::new().with_pem_ca(&ca)?);
+            addrs
+                .iter_mut()
+                .for_each(|addr| addr.insert_str(0, "tcp+tls://"));
         }
+        let mut clients = Vec::new();
+        for addrs in addrs.chunks(nodes_per_session).cycle().take(sessions) {
+            clients.push(connector.clone().connect(&addrs.join(",")).await?);
+        }
+        disable_nagle()?;
         let all = clients
             .iter()
             .cycle()
@@ -104,6 +121,22 @@ impl LockClient for ZooKeeper {
             Ok(()) | Err(Error::NoNode) => Ok(true),
             Err(error) => Err(error.into()),
         }
+    }
+}
+
+/// Sets `TCP_NODELAY` on all of this process's sockets. ZooKeeper's Java client sets it, but this
+/// library neither does nor exposes its socket.
+fn disable_nagle() -> Result<()> {
+    let process = pidfd_open(getpid(), PidfdFlags::empty())?;
+    let entries = std::fs::read_dir("/proc/self/fd")?.flatten();
+    let fds = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    let is_set = |fd: &i32| {
+        let copy = pidfd_getfd(&process, *fd, PidfdGetfdFlags::empty());
+        copy.is_ok_and(|socket| set_tcp_nodelay(socket, true).is_ok())
+    };
+    match fds.filter(is_set).count() {
+        0 => Err("cannot set TCP_NODELAY; is pidfd_getfd(2) blocked?".into()),
+        _ => Ok(()),
     }
 }
 
