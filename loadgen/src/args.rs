@@ -388,7 +388,7 @@ impl Common {
     }
 }
 
-/// Rejects a mistyped path before the run, whose result would otherwise be lost.
+/// Rejects a mistyped path before the run instead of after it.
 fn output_file(text: &str) -> Result<PathBuf, String> {
     let path = PathBuf::from(text);
     match path.parent().filter(|dir| !dir.as_os_str().is_empty()) {
