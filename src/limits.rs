@@ -188,9 +188,9 @@ pub const ORPHANS_MAX: usize = 4_096;
 /// wait in glommio's own queue.
 pub const RING_DEPTH: usize = 128;
 
-/// The ring depth if the memlock limit is at least [`MEMLOCK_LARGE_BYTES`]; it takes 1.5 MiB per
-/// executor. Deeper rings get a larger kernel hash table of pending polls. That table is searched
-/// on every wake-up, and a small one is slow with thousands of connections.
+/// The ring depth if the memlock limit is at least [`MEMLOCK_LARGE_BYTES`] or does not apply; it
+/// takes 1.5 MiB per executor. Deeper rings get a larger kernel hash table of pending polls. That
+/// table is searched on every wake-up, and a small one is slow with thousands of connections.
 pub const RING_DEPTH_LARGE: usize = 4_096;
 /// With a memlock limit at least this high, io_uring rings use [`RING_DEPTH_LARGE`]. This limit
 /// suffices for the maximum shard count, and is the one that `make deploy` sets.

@@ -13,7 +13,7 @@ use futures_lite::FutureExt as _;
 use glommio::timer::Timer;
 use glommio::{LocalExecutor, LocalExecutorBuilder, Placement, TaskQueueHandle};
 use rustix::process::{Resource, getrlimit};
-use rustix::thread::{MembarrierCommand, membarrier};
+use rustix::thread::{CapabilitySet, MembarrierCommand, capabilities, membarrier};
 
 use super::cores;
 use crate::limits::{
@@ -101,6 +101,16 @@ pub fn probe_io_uring() -> io::Result<()> {
     ring.submit().map(drop)
 }
 
+/// Whether io_uring's memory is exempt from this process's memlock limit. That takes `CAP_IPC_LOCK`
+/// in the initial user namespace, which root in a container usually lacks.
+#[must_use]
+pub fn is_memlock_exempt() -> bool {
+    /// The kernel's `PROC_USER_INIT_INO`.
+    const INITIAL_NAMESPACE_INODE: u64 = 0xEFFF_FFFD;
+    rustix::fs::stat("/proc/self/ns/user").is_ok_and(|ns| ns.st_ino == INITIAL_NAMESPACE_INODE)
+        && capabilities(None).is_ok_and(|sets| sets.effective.contains(CapabilitySet::IPC_LOCK))
+}
+
 /// Whether a panic on this thread will be caught and turned into an error. If so, the panic hook
 /// must not exit the process.
 #[must_use]
@@ -156,10 +166,11 @@ pub async fn yield_to_reactor() {
 
 fn build(placement: &Placement) -> io::Result<LocalExecutor> {
     let built = catch_panic(|| {
+        let memlock_bytes = getrlimit(Resource::Memlock).current;
         // Keep the default preemption interval. With a short interval, glommio can go to sleep
         // while tasks are still runnable.
         LocalExecutorBuilder::new(placement.clone())
-            .ring_depth(ring_depth(getrlimit(Resource::Memlock).current))
+            .ring_depth(ring_depth(memlock_bytes.filter(|_| !is_memlock_exempt())))
             .io_memory(IO_BUFFER_BYTES)
             .make()
     });

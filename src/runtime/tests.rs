@@ -359,6 +359,19 @@ fn rings_are_large_only_with_a_large_memlock_limit() {
 }
 
 #[test]
+fn memlock_limit_applies_without_the_capability() {
+    use rustix::thread::{CapabilitySet, capabilities, set_capabilities};
+    // Capabilities belong to a thread, so this does not affect other tests.
+    let is_exempt = std::thread::spawn(|| {
+        let mut sets = capabilities(None).expect("read capabilities");
+        sets.effective.remove(CapabilitySet::IPC_LOCK);
+        set_capabilities(None, sets).expect("drop a capability");
+        is_memlock_exempt()
+    });
+    assert!(!is_exempt.join().expect("no panic"));
+}
+
+#[test]
 fn a_spawned_task_starts_later_and_outlives_its_handle() {
     run(|| async {
         let ran = Rc::new(Cell::new(false));

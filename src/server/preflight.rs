@@ -27,7 +27,7 @@ pub struct Capacity {
 #[derive(Clone, Debug)]
 struct Machine {
     kernel_release: String,
-    privileged: bool,
+    is_memlock_exempt: bool,
     memlock_bytes: Option<u64>,
     open_files_hard: Option<u64>,
 }
@@ -101,7 +101,7 @@ impl Machine {
         let uname = rustix::system::uname();
         Self {
             kernel_release: uname.release().to_string_lossy().into_owned(),
-            privileged: rustix::process::geteuid().is_root(),
+            is_memlock_exempt: runtime::is_memlock_exempt(),
             memlock_bytes: getrlimit(Resource::Memlock).maximum,
             open_files_hard: getrlimit(Resource::Nofile).maximum,
         }
@@ -121,8 +121,11 @@ fn check(
             machine.kernel_release, KERNEL_MIN.0, KERNEL_MIN.1
         ));
     }
-    // For root, io_uring rings do not count against the memlock limit.
-    let charged = if machine.privileged { 0 } else { executors };
+    let charged = if machine.is_memlock_exempt {
+        0
+    } else {
+        executors
+    };
     let needed_bytes = MEMLOCK_MIN_BYTES.max(MEMLOCK_PER_EXECUTOR_BYTES * charged as u64);
     if let Some(memlock_bytes) = machine.memlock_bytes
         && memlock_bytes < needed_bytes
@@ -165,7 +168,7 @@ mod tests {
     fn good() -> Machine {
         Machine {
             kernel_release: "6.1.0-9-amd64".into(),
-            privileged: false,
+            is_memlock_exempt: false,
             memlock_bytes: Some(8 * 1024 * 1024),
             open_files_hard: Some(1_048_576),
         }
@@ -212,9 +215,9 @@ mod tests {
         let refused = check(&machine, 3, None)
             .expect_err("the memlock limit should be too low for 3 executors");
         assert!(refused.contains("LimitMEMLOCK"), "{refused}");
-        machine.privileged = true;
+        machine.is_memlock_exempt = true;
         assert!(check(&machine, 3, None).is_ok());
-        machine.privileged = false;
+        machine.is_memlock_exempt = false;
         machine.memlock_bytes = None;
         assert!(check(&machine, 3, None).is_ok(), "unlimited");
     }
