@@ -11,16 +11,34 @@ use super::connections::Kind;
 use super::requests::{OPERATOR, OWN_ORPHAN, PEER};
 use super::{ConnectionId, Shard};
 
+/// The order of a turn's replies. The sooner a client has a lock, the sooner it can release it, and
+/// that matters most for a key with a wait queue.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Urgency {
+    Handoff,
+    Grant,
+    Other,
+}
+
+impl Urgency {
+    fn of(reply: LockReply) -> Self {
+        match reply {
+            LockReply::Acquired { queued_ms: 1.., .. } => Self::Handoff,
+            LockReply::Acquired { .. } => Self::Grant,
+            _ => Self::Other,
+        }
+    }
+}
+
 impl Shard {
     pub(super) fn route_replies(&mut self) {
         // Releasing an undeliverable grant can produce further replies.
         while !self.outputs.replies.is_empty() {
             let count = self.outputs.replies.len();
-            // Send grants first: the sooner a client has the lock, the sooner it can release it.
-            for grants in [true, false] {
+            for urgency in [Urgency::Handoff, Urgency::Grant, Urgency::Other] {
                 for position in 0..count {
                     let (origin, reply) = self.outputs.replies[position];
-                    if matches!(reply, LockReply::Acquired { .. }) == grants {
+                    if Urgency::of(reply) == urgency {
                         self.route_reply(origin, reply);
                     }
                 }

@@ -213,6 +213,24 @@ fn frames_may_be_split_anywhere() {
 }
 
 #[test]
+fn handoffs_are_sent_before_other_grants_and_releases() {
+    let mut f = Fixture::new();
+    f.request(acquire(7, b"a"));
+    f.expect(&[]);
+    f.now_ms = 10;
+    f.request(acquire(8, b"c"));
+    f.request(release(9, b"a", 1));
+    f.tick();
+    let (key, token) = (b"a", 1);
+    for command in [grant(b"c"), Command::Release { key, token }, grant(key)] {
+        f.commit(&encode(command), true);
+    }
+    let acquired = |request_id, token| Reply::Acquired { request_id, token };
+    let released = Reply::Released { request_id: 9 };
+    f.expect(&[acquired(7, 5), acquired(8, 3), released]);
+}
+
+#[test]
 fn stalled_connection_is_closed_and_its_unwritten_grant_released() {
     let mut f = Fixture::with(|limits| limits.output_bytes = 1);
     for (request_id, key) in [(7, b"c"), (8, b"d")] {
