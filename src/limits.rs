@@ -373,6 +373,14 @@ pub const PROPOSALS_AHEAD: usize = 4;
 /// Approximate maximum size of each of the [`PROPOSALS_AHEAD`] batches.
 pub const PROPOSAL_AHEAD_BYTES: usize = 64 * 1024;
 
+/// A leader that shares its executor with a shard keeps only one batch uncommitted, provided that a
+/// batch has committed this quickly within the last [`PACING_PERIOD_US`].
+pub const PACING_COMMIT_MAX_US: u64 = 1_000;
+/// See [`PACING_COMMIT_MAX_US`].
+pub const PACING_PERIOD_US: u64 = 1_000_000;
+/// After each commit, such a leader yields this many turns to the shard before it proposes again.
+pub const PACING_TURNS: u8 = 4;
+
 /// Size of the cache of recent log entries, which saves disk reads for peers and shards.
 pub const RECENT_BYTES: usize = 16 << 20;
 

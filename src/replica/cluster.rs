@@ -48,6 +48,8 @@ pub struct ClusterSetup {
     pub timing: Timing,
     /// The nodes compare hashes of their lock state at multiples of this log index.
     pub state_hash_every: u64,
+    /// Whether a shard runs on the replica's executor.
+    pub shares_executor: bool,
     /// Where the cluster state is published for the admin server to read.
     pub view: Arc<ClusterView>,
 }

@@ -18,6 +18,7 @@ mod leadership;
 mod log_writer;
 mod membership;
 mod outcomes;
+mod pacing;
 mod proposals;
 mod raft;
 mod read_index;
@@ -53,6 +54,7 @@ use disk::{Actions, Done};
 use dispatch::Dispatcher;
 use leadership::Leadership;
 use log_writer::LogWriter;
+use pacing::{Pace, Pacer};
 use proposals::ProposalQueue;
 pub use raft::RaftEvent;
 use restore::Restore;
@@ -114,6 +116,7 @@ pub struct Replica {
     leadership: Leadership,
     proposals: ProposalQueue,
     commits: Commits,
+    pacer: Pacer,
     writer: LogWriter,
     allocator: SegmentAllocator,
     dispatcher: Dispatcher,
@@ -148,6 +151,7 @@ impl Replica {
         let (node_id, shards) = (opened.identity.node_id, setup.to_shards.len());
         let (last_index, last_term) = (opened.recovery.last_index, opened.recovery.last_term);
         let hash_every = setup.cluster.as_ref().map(|c| c.state_hash_every);
+        let pacer = Pacer::new(setup.cluster.as_ref().is_some_and(|c| c.shares_executor));
         let (core, cluster) = match setup.cluster {
             Some(cluster) => {
                 let (core, cluster) = Cluster::start(now, cluster, &opened)?;
@@ -166,6 +170,7 @@ impl Replica {
             leadership: Leadership::new(node_id),
             proposals: ProposalQueue::default(),
             commits: Commits::default(),
+            pacer,
             allocator: SegmentAllocator::new(&log),
             dispatcher: Dispatcher::new(setup.key_seed, setup.to_shards, first, hash_every),
             snapshots: Snapshots::new(setup.snapshots, setup.snapshot_chunks, shards, &log),
@@ -208,12 +213,13 @@ impl Replica {
         }
         self.receive_from_peers()?;
         self.drop_stale_proposals();
+        let pace = self.pace();
         if has_appended && self.cluster.is_none() && !self.proposals.is_empty() {
             // Start the next append in the next turn, so that the replies for the append that just
             // completed go out first.
             self.doorbell.ring();
         } else {
-            self.write_log()?;
+            self.write_log(pace)?;
         }
         if self.accepts_messages() && self.from_shards.depth() > 0 {
             // Backpressure left messages in the channel, and their wake-up is already consumed.
@@ -391,12 +397,33 @@ impl Replica {
 
     /// Starts the next log write. Proposals that arrived during the previous write form one batch
     /// (group commit).
-    fn write_log(&mut self) -> Result<(), FatalError> {
+    fn write_log(&mut self, pace: Pace) -> Result<(), FatalError> {
         self.writer.write_queued(self.now, &mut self.actions);
-        self.propose_batch()?;
-        self.propose_ahead()?;
+        match pace {
+            Pace::Propose => {
+                self.propose_batch()?;
+                self.propose_ahead()?;
+            }
+            Pace::AwaitCommit => {}
+            Pace::Yield => self.doorbell.ring(),
+        }
         self.writer.write_if_idle(self.now, &mut self.actions);
         Ok(())
+    }
+
+    /// Times the batches that have committed, and decides whether the next one starts in this turn.
+    fn pace(&mut self) -> Pace {
+        let (now_us, is_leader) = (self.now.us, self.leadership.term().is_some());
+        let (commits, commit) = (&mut self.commits, self.core.commit());
+        if let Some(latency_us) = commits.committed(is_leader, commit, now_us, &self.counters) {
+            self.pacer.committed(now_us, latency_us);
+        }
+        if !self.writer.is_open() {
+            // The log is about to close, so there may be no later batch.
+            return Pace::Propose;
+        }
+        self.pacer
+            .turn(now_us, self.proposals.byte_len(), commits.has_uncommitted())
     }
 
     /// Sends the shards the next part of the snapshot being restored, or else committed entries.
@@ -481,8 +508,6 @@ impl Replica {
         if log_full != self.flags.log_full() {
             self.flags.set_log_full(log_full);
         }
-        self.commits
-            .committed(is_leader, core.commit(), self.now.us, counters);
         counters.rounds.add(1);
         counters.term.set(core.term().0);
         counters.last_index.set(core.last_index().0);

@@ -279,6 +279,7 @@ impl Wiring {
                 doorbell: Arc::clone(&self.replica_doorbell),
             },
             state_hash_every: STATE_HASH_EVERY,
+            shares_executor: config.consensus_shared,
             file: member.peers,
             configs: member.configs,
             seed: secret_seed(),
