@@ -6,10 +6,12 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::task::Poll;
 
+use futures_lite::future::{BoxedLocal, FutureExt as _};
+
 use super::appender::Appender;
 use super::peer_transport::{PeerTransport, TransportSetup};
 use crate::fatal::Fatal;
-use crate::replica::{Action, Now, Replica, Setup};
+use crate::replica::{Action, DiskDone, Now, Replica, Setup};
 use crate::runtime::{self, Alarm, Clock};
 
 /// Runs this node's replica until graceful shutdown completes. A fatal error exits the process.
@@ -30,7 +32,7 @@ pub async fn run(setup: Setup, clock: Clock, transport: Option<TransportSetup>) 
         })
     });
     // Runs one turn and its actions. Returns whether an append completed at once.
-    let turn = |appender: &mut Appender| {
+    let turn = |appender: &mut Appender, disk_ops: &mut Vec<BoxedLocal<DiskDone>>| {
         let mut state = replica.borrow_mut();
         state.turn(now()).unwrap_or_else(|error| error.exit());
         let mut has_appended = false;
@@ -43,27 +45,19 @@ pub async fn run(setup: Setup, clock: Clock, transport: Option<TransportSetup>) 
                     has_appended = true;
                 }
                 Action::CloseSegment => appender.close_segment(),
-                Action::Disk(op) => {
-                    let running = runtime::blocking(|| op.run());
-                    // The executor leaks unfinished tasks, so they must not keep the replica alive.
-                    let (replica, doorbell) = (Rc::downgrade(&replica), Arc::clone(&doorbell));
-                    runtime::spawn_local(async move {
-                        let done = running.await;
-                        if let Some(replica) = replica.upgrade() {
-                            replica.borrow_mut().disk_done(done);
-                            doorbell.ring();
-                        }
-                    });
-                }
+                Action::Disk(op) => disk_ops.push(runtime::blocking(|| op.run()).boxed_local()),
             }
         }
         has_appended
     };
     let (mut appender, mut alarm) = (Appender::default(), Alarm::default());
+    // These are not tasks, because the executor leaks unfinished tasks when it exits. A leaked
+    // result could be a new segment, which would keep its file lock.
+    let mut disk_ops = Vec::new();
     loop {
         // An append without a sync completes within its turn. Run a second turn right away to
         // commit it, but let the other tasks run before a third.
-        if turn(&mut appender) && turn(&mut appender) {
+        if turn(&mut appender, &mut disk_ops) && turn(&mut appender, &mut disk_ops) {
             doorbell.ring();
         }
         if let Some(transport) = &transport {
@@ -80,7 +74,12 @@ pub async fn run(setup: Setup, clock: Clock, transport: Option<TransportSetup>) 
                 .poll(cx)
                 .map(|done| replica.borrow_mut().disk_done(done));
             let due = alarm.poll_due(cx, &clock, deadline_ms).is_ready();
-            if rung || appended.is_ready() || due {
+            let running = disk_ops.len();
+            disk_ops.retain_mut(|op| {
+                let done = op.poll(cx).map(|done| replica.borrow_mut().disk_done(done));
+                done.is_pending()
+            });
+            if rung || appended.is_ready() || due || disk_ops.len() < running {
                 return Poll::Ready(());
             }
             has_waited = true;
