@@ -49,7 +49,7 @@ impl Pacer {
     }
 }
 
-/// What a turn does with the queued proposals.
+/// Whether the queued proposals start a batch now or wait.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Pace {
     Propose,
