@@ -29,6 +29,7 @@ mod snapshot;
 mod start;
 #[cfg(test)]
 mod tests;
+mod thrifty;
 mod transfer;
 mod types;
 
@@ -38,6 +39,7 @@ pub use self::config::{
 pub use self::core::Core;
 pub use self::message::{Body, EntryId, Message, Report, Run, Snapshot};
 pub use self::start::{Extent, ExtentKind, Start, StartError, Timing};
+pub use self::thrifty::Thrifty;
 pub use self::types::{
     AppendKind, Epoch, Input, Output, PeerProgress, RefusalReason, Role, Source, TransferResult,
 };

@@ -67,6 +67,9 @@ impl Core {
         kind: AppendKind,
         outputs: &mut Vec<Output>,
     ) {
+        if self.commit == self.last().index {
+            self.awaiting_commit_ms = self.now_ms;
+        }
         let term = self.hard.term;
         self.append(count, bytes, term, kind, Source::Own, outputs);
         if let AppendKind::Config(_) = kind {
@@ -146,6 +149,9 @@ impl Core {
 
     /// Sends a peer its missing entries, up to the flow control window.
     pub(super) fn send_entries(&mut self, pos: usize, outputs: &mut Vec<Output>) {
+        if self.delayed_until_ms(&self.peers[pos]).is_some() {
+            return;
+        }
         loop {
             let peer = &self.peers[pos];
             let streams = match peer.state {
@@ -171,6 +177,7 @@ impl Core {
             };
             self.send(self.peers[pos].id, body, outputs);
             let peer = &mut self.peers[pos];
+            peer.sent_ms = self.now_ms;
             if !streams {
                 peer.state = State::Probe { waiting: true };
                 return;
@@ -318,6 +325,7 @@ impl Core {
             return;
         }
         self.advance_commit(index, outputs);
+        self.mark_spares();
         self.complete_reads(outputs);
         self.advance_membership_change(outputs);
     }

@@ -11,3 +11,4 @@ mod slow_disk;
 mod snapshot_transfer;
 mod snapshots;
 mod steps;
+mod thrifty;
