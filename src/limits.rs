@@ -380,6 +380,10 @@ pub const PACING_COMMIT_MAX_US: u64 = 1_000;
 pub const PACING_PERIOD_US: u64 = 1_000_000;
 /// After each commit, such a leader yields this many turns to the shard before it proposes again.
 pub const PACING_TURNS: u8 = 4;
+/// Such a leader sends entries only this often to a follower that its last commit did not need.
+pub const THRIFTY_INTERVAL_MS: u64 = 50;
+/// It sends to that follower early if a commit takes this long.
+pub const THRIFTY_HEDGE_MS: u64 = 4;
 
 /// Size of the cache of recent log entries, which saves disk reads for peers and shards.
 pub const RECENT_BYTES: usize = 16 << 20;

@@ -3,8 +3,14 @@
 //! Every batch costs each node a write and several wake-ups, however small it is. So the leader
 //! keeps only one batch uncommitted. When that batch commits, the shard sends its replies and reads
 //! its sockets before the next batch starts, so a prompt release does not miss that batch.
+//! Followers that the quorum does not need get several batches at a time.
 
-use crate::limits::{PACING_COMMIT_MAX_US, PACING_PERIOD_US, PACING_TURNS, PROPOSAL_AHEAD_BYTES};
+use ticketing_raftlog::raft::Thrifty;
+
+use crate::limits::{
+    PACING_COMMIT_MAX_US, PACING_PERIOD_US, PACING_TURNS, PROPOSAL_AHEAD_BYTES, THRIFTY_HEDGE_MS,
+    THRIFTY_INTERVAL_MS,
+};
 
 /// Decides when queued proposals wait for more to join them.
 #[derive(Debug)]
@@ -31,6 +37,17 @@ impl Pacer {
             self.until_us = now_us + PACING_PERIOD_US;
         }
         self.turns_left = PACING_TURNS;
+    }
+
+    /// How a batch that is proposed now should be replicated.
+    pub(super) fn thrifty(&self, now_us: u64) -> Thrifty {
+        match now_us < self.until_us {
+            true => Thrifty {
+                interval_ms: THRIFTY_INTERVAL_MS,
+                hedge_ms: THRIFTY_HEDGE_MS,
+            },
+            false => Thrifty::default(),
+        }
     }
 
     /// Decides about the `queued_bytes` of proposals. Call this once per turn.
@@ -87,6 +104,14 @@ mod tests {
         let mut pacer = after_commit(true, 0);
         assert_eq!(pacer.turn(0, 0, false), Propose);
         assert_eq!(pacer.turn(0, 1, false), Propose);
+    }
+
+    #[test]
+    fn delays_appends_only_while_pacing() {
+        let pacer = after_commit(true, 0);
+        assert_ne!(pacer.thrifty(PACING_PERIOD_US - 1), Thrifty::default());
+        assert_eq!(pacer.thrifty(PACING_PERIOD_US), Thrifty::default());
+        assert_eq!(after_commit(false, 0).thrifty(0), Thrifty::default());
     }
 
     #[test]

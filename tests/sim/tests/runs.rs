@@ -42,6 +42,11 @@ fn reaches_rare_storage_states() {
 }
 
 #[test]
+fn paces_on_a_shared_executor() {
+    reaches(Focus::Crashes, &["turns with delayed appends"]);
+}
+
+#[test]
 fn completes_every_scenario() {
     reaches(
         Focus::Scenarios,
