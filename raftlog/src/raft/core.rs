@@ -76,8 +76,8 @@ pub struct Core {
     pub(super) round: u64,
     pub(super) heartbeat_at_ms: u64,
     pub(super) thrifty: Thrifty,
-    /// When the leader began to wait for its next commit, if it has uncommitted entries.
-    pub(super) awaiting_commit_ms: u64,
+    /// The start of the hedge timer, which runs while there are uncommitted entries.
+    pub(super) awaiting_commit_since_ms: u64,
     pub(super) reads: PendingReads,
     pub(super) transfer: Option<Transfer>,
     /// The earliest time to retry transferring leadership because of a full disk.
@@ -153,7 +153,7 @@ impl Core {
             round: 0,
             heartbeat_at_ms: 0,
             thrifty: Thrifty::default(),
-            awaiting_commit_ms: 0,
+            awaiting_commit_since_ms: 0,
             reads: PendingReads::new(),
             transfer: None,
             disk_full_transfer_at_ms: 0,
@@ -201,7 +201,7 @@ impl Core {
             Input::Thrifty(thrifty) => self.thrifty = thrifty,
         }
         if self.role == Role::Leader {
-            self.send_delayed(outputs);
+            self.send_due_appends(outputs);
         }
         self.emit_state_changes(outputs);
         self.check_invariants();

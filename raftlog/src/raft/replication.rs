@@ -68,7 +68,7 @@ impl Core {
         outputs: &mut Vec<Output>,
     ) {
         if self.commit == self.last().index {
-            self.awaiting_commit_ms = self.now_ms;
+            self.awaiting_commit_since_ms = self.now_ms;
         }
         let term = self.hard.term;
         self.append(count, bytes, term, kind, Source::Own, outputs);
@@ -177,12 +177,14 @@ impl Core {
             };
             self.send(self.peers[pos].id, body, outputs);
             let peer = &mut self.peers[pos];
-            peer.sent_ms = self.now_ms;
             if !streams {
                 peer.state = State::Probe { waiting: true };
                 return;
             }
             peer.next = peer.next.plus(u64::from(run.count));
+            if peer.next > self.log.last().index {
+                peer.sent_all_ms = self.now_ms;
+            }
         }
     }
 
@@ -325,7 +327,7 @@ impl Core {
             return;
         }
         self.advance_commit(index, outputs);
-        self.mark_spares();
+        self.record_quorum();
         self.complete_reads(outputs);
         self.advance_membership_change(outputs);
     }
