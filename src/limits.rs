@@ -373,16 +373,15 @@ pub const PROPOSALS_AHEAD: usize = 4;
 /// Approximate maximum size of each of the [`PROPOSALS_AHEAD`] batches.
 pub const PROPOSAL_AHEAD_BYTES: usize = 64 * 1024;
 
-/// A leader that shares its executor with a shard keeps only one batch uncommitted, provided that a
-/// batch has committed this quickly within the last [`PACING_PERIOD_US`].
+/// A commit within this time starts or extends batch pacing (ADR 0010).
 pub const PACING_COMMIT_MAX_US: u64 = 1_000;
-/// See [`PACING_COMMIT_MAX_US`].
+/// Pacing lasts this long after the last such commit.
 pub const PACING_PERIOD_US: u64 = 1_000_000;
-/// After each commit, such a leader yields this many turns to the shard before it proposes again.
+/// If proposals are queued when a batch commits, a pacing leader first yields this many turns.
 pub const PACING_TURNS: u8 = 4;
-/// Such a leader sends entries only this often to a follower that its last commit did not need.
+/// A pacing leader sends entries at this interval to the followers outside the fastest quorum.
 pub const THRIFTY_INTERVAL_MS: u64 = 50;
-/// It sends to that follower early if a commit takes this long.
+/// A pacing leader sends to all followers once a commit has been pending for this long.
 pub const THRIFTY_HEDGE_MS: u64 = 4;
 
 /// Size of the cache of recent log entries, which saves disk reads for peers and shards.

@@ -419,7 +419,7 @@ impl Replica {
             self.pacer.committed(now_us, latency_us);
         }
         if !self.writer.is_open() {
-            // The log is about to close, so there may be no later batch.
+            // The log is about to close, so this might be the last batch.
             return Pace::Propose;
         }
         self.pacer

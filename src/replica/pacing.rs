@@ -16,8 +16,8 @@ use crate::limits::{
 #[derive(Debug)]
 pub(super) struct Pacer {
     is_enabled: bool,
-    // Pacing lasts until this time. It ends when commits are slow, because waiting for one then
-    // costs more than pipelining does.
+    // Pacing lasts until this time. It ends when commits are slow, because pipelining is faster
+    // than waiting for a slow commit.
     until_us: u64,
     turns_left: u8,
 }
@@ -50,7 +50,7 @@ impl Pacer {
         }
     }
 
-    /// Decides about the `queued_bytes` of proposals. Call this once per turn.
+    /// Decides whether `queued_bytes` of proposals start a batch now. Call this once per turn.
     pub(super) fn turn(&mut self, now_us: u64, queued_bytes: usize, has_uncommitted: bool) -> Pace {
         let turns_left = std::mem::take(&mut self.turns_left);
         if now_us >= self.until_us || !(1..PROPOSAL_AHEAD_BYTES).contains(&queued_bytes) {

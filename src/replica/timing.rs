@@ -28,7 +28,7 @@ impl Commits {
         !self.waiting.is_empty()
     }
 
-    /// Records the latency of batches up to `commit`, and returns the newest one's. After a
+    /// Records the latency of batches up to `commit`, and returns the last latency. After a
     /// step-down the samples are discarded, because other entries may commit at those indexes.
     pub(super) fn committed(
         &mut self,
