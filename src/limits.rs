@@ -291,6 +291,10 @@ pub const HANDSHAKE_MS: RangeInclusive<u32> = 100..=60_000;
 /// See [`HANDSHAKE_MS`].
 pub const HANDSHAKE_MS_DEFAULT: u32 = 10_000;
 
+/// A connection that waited this long in the listen backlog is closed without a handshake. Clients
+/// give up after 10 s, so in a longer backlog every handshake would be wasted.
+pub const BACKLOG_WAIT_MAX: Duration = Duration::from_secs(7);
+
 /// The time that a shard spends on new connections before it serves the established ones again.
 /// Thousands of TLS handshakes in a row would take longer than an election timeout.
 pub const HANDSHAKE_SLICE: Duration = Duration::from_millis(1);

@@ -166,6 +166,16 @@ impl Socket {
         Some(SocketAddr::new(address.ip().to_canonical(), address.port()))
     }
 
+    /// How long ago the connection was established, provided that nothing has been written to it.
+    /// Right after `accept`, this is the time spent in the listen backlog.
+    ///
+    /// # Errors
+    /// `getsockopt` failed.
+    pub fn age(&self) -> io::Result<Duration> {
+        let info = fd::tcp_info(fd::of_stream(&self.stream.borrow()))?;
+        Ok(Duration::from_millis(info.tcpi_last_data_sent.into()))
+    }
+
     /// Makes the connection fail once the remote host has been unreachable for `timeout`, which must be
     /// at least two seconds. A waiting client is sent no data, so this needs keepalive probes too.
     ///

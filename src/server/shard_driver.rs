@@ -16,8 +16,8 @@ use hashbrown::HashMap;
 
 use crate::fatal::Fatal;
 use crate::limits::{
-    CLIENT_PROBE_INTERVAL, CLIENT_YIELD_BYTES, CLIENT_YIELD_READS, HANDSHAKE_SLICE,
-    READ_BUFFER_BYTES,
+    BACKLOG_WAIT_MAX, CLIENT_PROBE_INTERVAL, CLIENT_YIELD_BYTES, CLIENT_YIELD_READS,
+    HANDSHAKE_SLICE, READ_BUFFER_BYTES,
 };
 use crate::metrics::counters::ShardCounters;
 use crate::runtime::{self, Alarm, Clock, Listener, Socket, Throttle};
@@ -91,6 +91,12 @@ async fn accept(driver: Rc<RefCell<Driver>>, listener: Listener, gate: Handshake
         // Accepting takes turns with the handshakes in progress, so that those finish quickly.
         // Otherwise a burst would have them all advance together, and all time out.
         match handshakes.run(listener.accept()).await {
+            Ok(socket) if socket.age().is_ok_and(|age| age > BACKLOG_WAIT_MAX) => {
+                let counters = &driver.borrow().counters;
+                counters.accepted.add(1);
+                counters.handshakes_dropped.add(1);
+                socket.close();
+            }
             Ok(socket) if driver.borrow_mut().shard.admit() => {
                 let (driver, handshakes) = (Rc::clone(&driver), Rc::clone(&handshakes));
                 runtime::spawn_local(connection(driver, socket, gate.clone(), handshakes));

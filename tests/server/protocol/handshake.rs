@@ -3,6 +3,8 @@
 use std::io::{ErrorKind, Read, Write};
 use std::time::{Duration, Instant};
 
+use rustix::process::Signal;
+use ticketing::limits::BACKLOG_WAIT_MAX;
 use ticketing_harness::raw::{open, read_hello, read_until_closed, release};
 use ticketing_harness::{Options, RawClient, SLACK, Server, time_limit};
 use ticketing_protocol::handshake::{
@@ -95,6 +97,21 @@ fn accepts_fragmented_or_pipelined_proof() {
     let mut reply = [0; 1 + 11];
     stream.read_exact(&mut reply).expect("verdict and reply");
     assert_eq!(reply, *b"\x01N\0\x08\0\0\0\0\0\0\0\x09");
+}
+
+#[test]
+fn connection_that_waited_too_long_in_the_backlog_is_closed() {
+    let server = Server::start(Options::shards(1));
+    // The signal must take effect before the connect.
+    server.signal(Signal::STOP);
+    std::thread::sleep(Duration::from_millis(500));
+    let stale = open(server.address).expect("connect");
+    std::thread::sleep(BACKLOG_WAIT_MAX + Duration::from_millis(500));
+    let mut fresh = open(server.address).expect("connect");
+    server.signal(Signal::CONT);
+    assert_eq!(read_until_closed(stale), b"");
+    read_hello(&mut fresh).expect("server hello");
+    server.wait_metric("handshakes_dropped", 1);
 }
 
 #[test]
