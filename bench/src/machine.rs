@@ -5,8 +5,8 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::time::Duration;
 
-use procfs::ProcResult;
 use procfs::process::{Process, all_processes};
+use procfs::{CurrentSI as _, KernelStats, ProcResult};
 use ticketing_loadgen::report::Machine;
 
 /// While this file is open, cores avoid sleep states with a higher wake-up latency than the value
@@ -69,6 +69,12 @@ pub fn thread_cpu_time(pid: u32, prefix: &str) -> ProcResult<Duration> {
     let named = threads.filter(|it| it.stat().is_ok_and(|stat| stat.comm.starts_with(prefix)));
     let times_ns = named.flat_map(|it| it.schedstat().map(|stat| stat.sum_exec_runtime));
     Ok(Duration::from_nanos(times_ns.sum()))
+}
+
+/// The time since boot for which the hypervisor withheld a core, averaged over the cores.
+pub fn steal_time() -> ProcResult<Duration> {
+    let stats = KernelStats::current()?;
+    Ok(stats.total.steal_duration().unwrap_or_default() / stats.cpu_time.len().max(1) as u32)
 }
 
 /// `pids` followed by all their running descendants.

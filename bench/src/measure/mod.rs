@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 use tokio::time::{sleep, timeout};
 
 use crate::Result;
-use crate::machine::{cpu_time, thread_cpu_time, with_descendants};
+use crate::machine::{cpu_time, steal_time, thread_cpu_time, with_descendants};
 
 /// The lease and wait timeout of every acquire.
 pub const LEASE: Duration = Duration::from_secs(30);
@@ -104,6 +104,8 @@ pub struct Measured {
     pub shard_cpu_us: f64,
     /// The part that its consensus thread used, if it has one.
     pub consensus_cpu_us: f64,
+    /// The share of the machine's CPU time that the hypervisor took during the measurement.
+    pub steal_percent: f64,
     /// The number of acquires overtaken by a later acquire of the same key.
     pub overtaken: u64,
     /// The number of acquires that lost their turn to an acquire sent more than 5 ms later.
@@ -125,12 +127,14 @@ impl fmt::Display for Measured {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{:>8.0} pairs/s, p50 {:.2} ms, p99 {:.2} ms, CPU us/pair: client {:.2}, servers {:.2}",
+            "{:>8.0} pairs/s, p50 {:.2} ms, p99 {:.2} ms, CPU us/pair: client {:.2}, servers {:.2}, \
+             steal {:.0}%",
             self.pairs_per_s,
             self.p50_ms,
             self.p99_ms,
             self.client_cpu_us,
-            self.total_server_cpu_us()
+            self.total_server_cpu_us(),
+            self.steal_percent
         )?;
         match &self.first_error {
             Some(error) => write!(f, "; {} errors, first: {error}", self.errors),
@@ -236,10 +240,11 @@ impl Workload {
             (cpu_before, start, time_limit) = (cpu_times()?, Instant::now(), window);
             recorder.measuring.store(true, Relaxed);
         }
+        let steal_before = steal_time();
         let timed_out = timeout(time_limit, recorder.done.notified()).await.is_err();
         recorder.measuring.store(false, Relaxed);
         engine.stop();
-        let (elapsed, cpu_after) = (start.elapsed(), cpu_times());
+        let (elapsed, cpu_after, steal_after) = (start.elapsed(), cpu_times(), steal_time());
 
         let drained = timeout(DRAIN_TIMEOUT, running.join_all()).await;
         let mut measured = recorder.summarize(elapsed)?;
@@ -250,6 +255,8 @@ impl Workload {
             let cpu_us = after.saturating_sub(before).as_secs_f64() * 1e6;
             measured.server_cpu_us.push(cpu_us / measured.pairs as f64);
         }
+        let stolen = steal_after?.saturating_sub(steal_before?);
+        measured.steal_percent = 100.0 * stolen.div_duration_f64(elapsed);
         measured.shard_cpu_us = measured.server_cpu_us.remove(0);
         measured.consensus_cpu_us = measured.server_cpu_us.remove(0);
         measured.client_cpu_us = measured.server_cpu_us.remove(0);
