@@ -350,6 +350,9 @@ pub const READ_BUFFER_BYTES: usize = 64 * 1024;
 pub const CLIENT_YIELD_BYTES: usize = 128 * 1024;
 /// Likewise for the number of reads. A TLS read takes 4 KiB, however little plaintext that holds.
 pub const CLIENT_YIELD_READS: usize = 32;
+/// The time that a shard spends reading from clients, or writing to them, before it pauses for the
+/// executor's other tasks. Serving thousands of connections in a row could outlast an election timeout.
+pub const CLIENT_SLICE: Duration = Duration::from_millis(10);
 
 /// Capacity of the channel from other shards to a shard. Each message is a batch.
 pub const SHARD_CHANNEL_MESSAGES: usize = 1_024;
@@ -501,6 +504,11 @@ pub const KEEPALIVE_PROBES: u32 = 3;
 const _: () = assert!(READ_BUFFER_BYTES >= 4 * ticketing_protocol::limits::EXT_REQUEST_FRAME_MAX);
 // An acquire with wait 0 must outlast the longest randomized election timeout.
 const _: () = assert!(2 * *ELECTION_TIMEOUT_MS.end() < crate::locks::limits::TRY_REPLY_MS);
+// Raft may wait for a slice each of handshakes, reads and writes, in both directions of a heartbeat.
+const _: () = assert!(
+    2 * (HANDSHAKE_SLICE.as_millis() + 2 * CLIENT_SLICE.as_millis())
+        < *ELECTION_TIMEOUT_MS.start() as u128
+);
 // A leadership transfer can take one election timeout to fail.
 const _: () = assert!(*ELECTION_TIMEOUT_MS.end() < ADMIN_COMMAND_TIMEOUT.as_millis() as u64);
 // An acquire with wait 0 must outlast the grace period.

@@ -43,7 +43,7 @@ impl Throttle {
             // This cannot fail, because the semaphore is never closed.
             let permit = self.turn.acquire_permit(1).await;
             if self.used.get() >= self.slice {
-                super::sleep(PAUSE).await;
+                pause().await;
                 self.used.take();
             }
             let began = Instant::now();
@@ -56,6 +56,12 @@ impl Throttle {
             }
         }
     }
+}
+
+/// Lets the executor poll for I/O and run its other tasks. Unlike [`super::yield_to_reactor`], this
+/// does not end early when something else wakes the task.
+pub async fn pause() {
+    super::sleep(PAUSE).await;
 }
 
 /// Suspends the task until a waker that it has already registered is called.

@@ -16,7 +16,7 @@ use hashbrown::HashMap;
 
 use crate::fatal::Fatal;
 use crate::limits::{
-    BACKLOG_WAIT_MAX, CLIENT_PROBE_INTERVAL, CLIENT_YIELD_BYTES, CLIENT_YIELD_READS,
+    BACKLOG_WAIT_MAX, CLIENT_PROBE_INTERVAL, CLIENT_SLICE, CLIENT_YIELD_BYTES, CLIENT_YIELD_READS,
     HANDSHAKE_SLICE, READ_BUFFER_BYTES,
 };
 use crate::metrics::counters::ShardCounters;
@@ -38,6 +38,20 @@ struct Driver {
     tcp_timeout: Duration,
     /// The time of the first read since the last turn.
     read_since_us: Option<u64>,
+}
+
+/// Keeps a shard's connections from starving the other tasks of its executor, such as Raft.
+struct Throttles {
+    handshakes: Throttle,
+    /// Covers closes too, because a read detects them.
+    reads: Throttle,
+}
+
+/// Why [`Driver::run_actions`] returned.
+enum Actions {
+    Done,
+    SliceEnded,
+    Stopped,
 }
 
 /// Runs a shard until shutdown is complete.
@@ -79,18 +93,27 @@ pub(super) async fn run(setup: Setup, clock: Clock, address: SocketAddr, gate: H
             // Yield to I/O, because messages from other cores can keep this loop busy indefinitely.
             runtime::yield_to_reactor().await;
         }
-        if driver.borrow_mut().turn(listen).is_break() {
-            return;
+        let tick_us = driver.borrow_mut().tick();
+        loop {
+            let actions = driver.borrow_mut().run_actions(tick_us, listen);
+            match actions {
+                Actions::Done => break,
+                Actions::SliceEnded => runtime::pause().await,
+                Actions::Stopped => return,
+            }
         }
     }
 }
 
 async fn accept(driver: Rc<RefCell<Driver>>, listener: Listener, gate: HandshakeConfig) {
-    let handshakes = Rc::new(Throttle::new(HANDSHAKE_SLICE));
+    let throttles = Rc::new(Throttles {
+        handshakes: Throttle::new(HANDSHAKE_SLICE),
+        reads: Throttle::new(CLIENT_SLICE),
+    });
     loop {
         // Accepting takes turns with the handshakes in progress, so that those finish quickly.
         // Otherwise a burst would have them all advance together, and all time out.
-        match handshakes.run(listener.accept()).await {
+        match throttles.handshakes.run(listener.accept()).await {
             Ok(socket) if socket.age().is_ok_and(|age| age > BACKLOG_WAIT_MAX) => {
                 let counters = &driver.borrow().counters;
                 counters.accepted.add(1);
@@ -98,8 +121,8 @@ async fn accept(driver: Rc<RefCell<Driver>>, listener: Listener, gate: Handshake
                 socket.close();
             }
             Ok(socket) if driver.borrow_mut().shard.admit() => {
-                let (driver, handshakes) = (Rc::clone(&driver), Rc::clone(&handshakes));
-                runtime::spawn_local(connection(driver, socket, gate.clone(), handshakes));
+                let (driver, throttles) = (Rc::clone(&driver), Rc::clone(&throttles));
+                runtime::spawn_local(connection(driver, socket, gate.clone(), throttles));
             }
             Ok(socket) => socket.close(),
             Err(error) => {
@@ -116,7 +139,7 @@ async fn connection(
     driver: Rc<RefCell<Driver>>,
     socket: Socket,
     gate: HandshakeConfig,
-    handshakes: Rc<Throttle>,
+    throttles: Rc<Throttles>,
 ) {
     let address = socket.peer_addr();
     if let Err(error) = socket.fail_if_unreachable(driver.borrow().tcp_timeout) {
@@ -128,7 +151,7 @@ async fn connection(
             Fatal::Panic.exit(format_args!("cannot create a TLS session: {error}"))
         }),
     };
-    let outcome = handshake::accept(&stream, &gate, &handshakes).await;
+    let outcome = handshake::accept(&stream, &gate, &throttles.handshakes).await;
     let waker = poll_fn(|cx| Poll::Ready(cx.waker().clone())).await;
     let Some(id) = driver
         .borrow_mut()
@@ -137,14 +160,14 @@ async fn connection(
         return;
     };
     let read = || poll_fn(|cx| driver.borrow_mut().poll_connection(id, cx));
-    while read().await.is_continue() {
+    while throttles.reads.run(read()).await.is_continue() {
         runtime::yield_to_reactor().await;
     }
 }
 
 impl Driver {
-    /// Runs one turn. Returns `Break` once the shard has stopped.
-    fn turn(&mut self, listen: impl Fn()) -> ControlFlow<()> {
+    /// Starts a turn: handles the messages and ticks the shard. Returns the time of the tick.
+    fn tick(&mut self) -> u64 {
         if let Some(since_us) = self.read_since_us.take() {
             self.counters
                 .parse_us
@@ -155,6 +178,13 @@ impl Driver {
         }
         let tick_us = self.clock.now_us();
         self.shard.tick(tick_us);
+        tick_us
+    }
+
+    /// Executes the turn's actions for at most [`CLIENT_SLICE`]. A single turn can have an action
+    /// for every connection, for example to announce a new leader.
+    fn run_actions(&mut self, tick_us: u64, listen: impl Fn()) -> Actions {
+        let slice_end_us = self.clock.now_us() + CLIENT_SLICE.as_micros() as u64;
         let mut wrote = false;
         while let Some(action) = self.shard.poll_action() {
             match action {
@@ -169,13 +199,16 @@ impl Driver {
                     }
                 }
                 Action::Close(id) => self.close(id),
-                Action::Stopped => return ControlFlow::Break(()),
+                Action::Stopped => return Actions::Stopped,
+            }
+            if self.clock.now_us() >= slice_end_us {
+                return Actions::SliceEnded;
             }
         }
         if wrote {
             self.counters.reply_us.record(self.clock.now_us() - tick_us);
         }
-        ControlFlow::Continue(())
+        Actions::Done
     }
 
     fn end_handshake(

@@ -5,7 +5,7 @@
 //!
 //! 1. Pass each message from [`Shard::next_message`] to [`Shard::handle`].
 //! 2. Call [`Shard::tick`], which fires timers and sends the outputs in batches.
-//! 3. Execute each action from [`Shard::poll_action`].
+//! 3. Execute each action from [`Shard::poll_action`]. Socket events may be reported in between.
 
 mod admission;
 mod clients;

@@ -61,7 +61,7 @@ enum Scenario {
     Failover(failover::Args),
     /// Offer twice the capacity of a leader with a CPU quota. Requires the cgroup CPU controller.
     Overload(overload::Args),
-    /// Connect many TLS clients at once during a steady load.
+    /// Connect and disconnect many TLS clients at once during a steady load.
     ConnectionStorm {
         /// Number of clients. Each connects to all three nodes.
         #[arg(long, default_value_t = 10_000)]

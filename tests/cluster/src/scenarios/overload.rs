@@ -36,6 +36,8 @@ const QUOTA_PERIOD_US: u32 = 10_000;
 /// With three connections each, this many clients fit an open-files limit of 20,000.
 const CLIENTS_PER_PROCESS: usize = 5_000;
 const STORM_TIMEOUT: Duration = Duration::from_secs(120);
+/// Long enough for a stalled node to cause an election.
+const STORM_SETTLE: Duration = Duration::from_secs(3);
 
 #[derive(clap::Args)]
 pub struct Args {
@@ -153,7 +155,8 @@ pub fn flood(binary: &Path, args: &Args) -> Result {
     }
 }
 
-/// Connects `clients` TLS clients to all nodes at once, during a steady load.
+/// Connects `clients` TLS clients to all nodes at once during a steady load, transfers leadership,
+/// and disconnects them at once. Each step gives a node work for every connection.
 pub fn connection_storm(binary: &Path, clients: usize) -> Result {
     let cluster = Cluster::start_with_tls(binary)?;
     let config = cluster.root().join("client.toml");
@@ -190,19 +193,39 @@ pub fn connection_storm(binary: &Path, clients: usize) -> Result {
         load.p99(began).0,
         load.longest_gap(began)
     );
+    let check = |step: &str, terms: &[Option<u64>], resumed: u64| {
+        load.wait_for_turnover()?;
+        load.check_no_failures()?;
+        if cluster.terms() != terms {
+            return Err(format!("{step} caused an election"));
+        }
+        match load.resumed() == resumed {
+            true => Ok(()),
+            false => Err(format!("{step} broke an existing connection")),
+        }
+    };
+    check("connecting", &terms, 0)?;
+
+    let (began, target) = (Instant::now(), (cluster.leader()? + 1) % 3);
+    let terms = Vec::from_iter(terms.iter().map(|term| term.map(|term| term + 1)));
+    let output = cluster.transfer(target);
+    thread::sleep(STORM_SETTLE);
+    load.wait_for_turnover()?;
+    let (gap, resumed) = (load.longest_gap(began), load.resumed());
+    println!("leadership transfer: longest gap between grants {gap:.0?}");
+    check("announcing the new leader", &terms, resumed)
+        .map_err(|error| format!("{error}; transfer-leader printed: {output}"))?;
+
+    let began = Instant::now();
     // Closing a process's stdin disconnects all its clients at once.
+    hosts.iter_mut().for_each(|host| host.stdin = None);
     for mut host in hosts {
         host.wait().map_err(|error| error.to_string())?;
     }
-    load.wait_for_turnover()?;
-    load.check_no_failures()?;
-    if load.resumed() > 0 {
-        return Err("an existing connection was lost".to_owned());
-    }
-    match cluster.terms() == terms {
-        true => Ok(()),
-        false => Err("there was an election".to_owned()),
-    }
+    thread::sleep(STORM_SETTLE);
+    let gap = load.longest_gap(began);
+    println!("all disconnected: longest gap between grants {gap:.0?}");
+    check("disconnecting", &terms, resumed)
 }
 
 /// The client side of [`connection_storm`]. Prints a line once every client is connected to every
