@@ -1,9 +1,9 @@
 //! Per-key state and its storage.
 
-use hashbrown::HashTable;
 use slab::Slab;
 use xxhash_rust::xxh3::xxh3_128;
 
+use super::index::HashIndex;
 use super::limits::{KEY_BYTES_MAX, LEASE_GRACE_MS, LEASE_STRETCH_PER_MILLE};
 use super::owner::{ATTEMPT_BYTES, Attempt, Owner};
 use super::requests::RequestQueue;
@@ -144,7 +144,7 @@ pub(super) struct Locks {
     slab: Slab<Lock>,
     /// One more than the highest slab index ever used.
     index_bound: u32,
-    index: HashTable<u32>,
+    index: HashIndex,
 }
 
 impl Locks {
@@ -152,7 +152,7 @@ impl Locks {
         Self {
             slab: Slab::with_capacity(capacity),
             index_bound: 0,
-            index: HashTable::with_capacity(capacity),
+            index: HashIndex::with_capacity(capacity),
         }
     }
 
@@ -161,11 +161,11 @@ impl Locks {
     }
 
     pub(super) fn find(&self, key_hash: u64, key: &[u8]) -> Option<u32> {
-        let same = |&id: &u32| {
+        let same = |id: u32| {
             let lock = &self.slab[id as usize];
             lock.key_hash == key_hash && *lock.key == *key
         };
-        self.index.find(index_hash(key_hash), same).copied()
+        self.index.find(index_hash(key_hash), same)
     }
 
     /// An exclusive upper bound of the slab indexes.
@@ -181,10 +181,9 @@ impl Locks {
         let id = id as u32;
         self.index_bound = self.index_bound.max(id + 1);
         let slab = &self.slab;
-        self.index
-            .insert_unique(index_hash(key_hash), id, |&other| {
-                index_hash(slab[other as usize].key_hash)
-            });
+        self.index.insert(index_hash(key_hash), id, |other| {
+            index_hash(slab[other as usize].key_hash)
+        });
         id
     }
 
@@ -198,13 +197,7 @@ impl Locks {
             lock.parked.is_empty(),
             "a lock was removed while duplicate releases were waiting on it"
         );
-        match self
-            .index
-            .find_entry(index_hash(lock.key_hash), |&other| other == id)
-        {
-            Ok(entry) => drop(entry.remove()),
-            Err(_) => unreachable!("the lock is missing from the hash index"),
-        }
+        self.index.remove(index_hash(lock.key_hash), id);
     }
 
     /// Like `get`, for an `id` that may be stale.

@@ -31,6 +31,7 @@ mod capture;
 mod deadlines;
 mod entry;
 mod held;
+mod index;
 mod keyset;
 mod leadership;
 mod owner;

@@ -1,9 +1,9 @@
 //! Pending requests and their queues.
 
-use hashbrown::HashTable;
 use slab::Slab;
 use xxhash_rust::xxh3::xxh3_64_with_seed;
 
+use super::index::HashIndex;
 use super::owner::{Attempt, Owner, Sequence};
 use super::queues::FRONT;
 use super::reservations::Reservation;
@@ -159,7 +159,7 @@ impl RequestQueue {
 /// All pending requests, indexed by ID and by origin.
 pub(super) struct Requests {
     slab: Slab<Request>,
-    index: HashTable<u32>,
+    index: HashIndex,
     seed: u64,
 }
 
@@ -167,7 +167,7 @@ impl Requests {
     pub(super) fn with_capacity(capacity: usize, seed: u64) -> Self {
         Self {
             slab: Slab::with_capacity(capacity),
-            index: HashTable::with_capacity(capacity),
+            index: HashIndex::with_capacity(capacity),
             seed,
         }
     }
@@ -187,7 +187,7 @@ impl Requests {
         assert!(id < NIL as usize, "request index exceeds 32 bits");
         let id = id as u32;
         let (slab, seed) = (&self.slab, self.seed);
-        self.index.insert_unique(origin_hash, id, |&other| {
+        self.index.insert(origin_hash, id, |other| {
             self::origin_hash(seed, &slab[other as usize].origin)
         });
         id
@@ -200,22 +200,14 @@ impl Requests {
             !request.timer.is_armed(),
             "a request's timer must be canceled before the request is removed"
         );
-        match self
-            .index
-            .find_entry(origin_hash(self.seed, &request.origin), |&other| {
-                other == id
-            }) {
-            Ok(entry) => drop(entry.remove()),
-            Err(_) => unreachable!("the request is missing from the hash index"),
-        }
+        self.index
+            .remove(origin_hash(self.seed, &request.origin), id);
         request
     }
 
     pub(super) fn find(&self, origin: &Origin) -> Option<u32> {
-        let same = |&id: &u32| self.slab[id as usize].origin == *origin;
-        self.index
-            .find(origin_hash(self.seed, origin), same)
-            .copied()
+        let same = |id: u32| self.slab[id as usize].origin == *origin;
+        self.index.find(origin_hash(self.seed, origin), same)
     }
 
     pub(super) fn get(&self, id: u32) -> &Request {
