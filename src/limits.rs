@@ -324,7 +324,7 @@ pub const OVERLOAD_PERSIST_US: u64 = 100_000;
 pub const OVERLOAD_CLEAR_US: u64 = 1_000_000;
 /// Acquires per commit round trip that a shard always admits. A backlog this small is not the cause
 /// of a delay.
-pub const ROUND_ACQUIRES_MIN: u32 = 512;
+pub const ROUND_ACQUIRES_MIN: u32 = 256;
 /// Acquires per commit round trip that each connection may always send to each shard.
 pub const ADMISSION_WINDOW_MIN: u32 = 2;
 

@@ -319,7 +319,9 @@ mod tests {
     fn a_light_load_is_never_shed() {
         let mut model = Model::new();
         model.latency_us = 100_000;
-        assert_eq!(model.run(10_000, ROUND_ACQUIRES_MIN / 128).refused, 0);
+        // A round takes 101 ms, and the polite connection adds one acquire per ms.
+        let per_ms = ROUND_ACQUIRES_MIN / 101 - 1;
+        assert_eq!(model.run(10_000, per_ms).refused, 0);
     }
 
     #[test]
