@@ -208,13 +208,13 @@ pub fn connection_storm(binary: &Path, clients: usize) -> Result {
 
     let (began, target) = (Instant::now(), (cluster.leader()? + 1) % 3);
     let terms = Vec::from_iter(terms.iter().map(|term| term.map(|term| term + 1)));
-    let output = cluster.transfer(target);
+    cluster.make_leader(target)?;
     thread::sleep(STORM_SETTLE);
     load.wait_for_turnover()?;
     let (gap, resumed) = (load.longest_gap(began), load.resumed());
     println!("leadership transfer: longest gap between grants {gap:.0?}");
-    check("announcing the new leader", &terms, resumed)
-        .map_err(|error| format!("{error}; transfer-leader printed: {output}"))?;
+    // Waiters resume on the new leader, so this step cannot check for lost connections.
+    check("announcing the new leader", &terms, resumed)?;
 
     let began = Instant::now();
     // Closing a process's stdin disconnects all its clients at once.
