@@ -20,7 +20,7 @@ use crate::Result;
 const WAIT_S: u8 = 255;
 const LEASE_S: u8 = 250;
 /// Few enough acquires at once that the server does not shed them.
-const SETUP_BATCH: usize = 256;
+const SETUP_BATCH: usize = 128;
 const REPLY_TIMEOUT: Duration = Duration::from_secs(20);
 const POLL_TIMEOUT: Duration = Duration::from_millis(100);
 /// The length of the time slices used to find a run's lowest throughput.
