@@ -53,7 +53,7 @@ pub const ADVANCE_BUDGET: usize = 8_192;
 pub const PREALLOCATED_LOCKS_MAX: usize = 1 << 20;
 /// Upper bound of the request capacity allocated up front.
 pub const PREALLOCATED_REQUESTS_MAX: usize = 1 << 17;
-/// Locks or requests that are indexed in a table small enough for the CPU's cache (80 KiB).
+/// The number of locks or requests whose index is kept small enough for the CPU's cache (80 KiB).
 pub const INDEX_SMALL_IDS: usize = 4_096;
 
 /// The maximum for any count in [`TableLimits`]. It keeps the sum of the counts within the 32-bit

@@ -166,7 +166,7 @@ async fn connection(
 }
 
 impl Driver {
-    /// Starts a turn: handles the messages and ticks the shard. Returns the time of the tick.
+    /// Handles the shard's messages and ticks it. Returns the time of the tick.
     fn tick(&mut self) -> u64 {
         if let Some(since_us) = self.read_since_us.take() {
             self.counters
@@ -181,7 +181,7 @@ impl Driver {
         tick_us
     }
 
-    /// Executes the turn's actions for at most [`CLIENT_SLICE`]. A single turn can have an action
+    /// Executes the turn's actions for about [`CLIENT_SLICE`]. A single turn can have an action
     /// for every connection, for example to announce a new leader.
     fn run_actions(&mut self, tick_us: u64, listen: impl Fn()) -> Actions {
         let slice_end_us = self.clock.now_us() + CLIENT_SLICE.as_micros() as u64;
