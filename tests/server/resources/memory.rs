@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use ticketing_harness::usage::{anonymous_kib, cpu_time, raise_open_files};
-use ticketing_harness::{Options, RawClient, Server};
+use ticketing_harness::{Options, RawClient, Server, wait_until};
 use ticketing_protocol::extension::{ClientId, ExtAcquire, ExtReply, ExtRequest, Target};
 
 /// Allowance for hash tables, which grow by doubling.
@@ -187,6 +187,10 @@ fn waiters_100k() {
 fn churn(count: usize) {
     let server = server();
     let mut client = RawClient::connect(server.address);
+    // Half fill each shard's small index, so that the churn is spread over both tiers. If only a
+    // few keys reached the large tier, its preallocated pages would not be resident by the baseline.
+    let held = BATCH / 2;
+    client.hold_all(&numbered("held", 0, held), 250);
     let mut before = 0;
     for from in (0..count).step_by(BATCH) {
         let keys = numbered("past", from, BATCH.min(count - from));
@@ -197,7 +201,10 @@ fn churn(count: usize) {
             before = anonymous_kib(server.pid());
         }
     }
-    server.wait_metric("locks_held", 0);
+    // A long run outlasts the leases of the held keys.
+    wait_until("all churned keys are released", || {
+        server.metric("locks_held") <= held as u64
+    });
     assert_growth_within(
         &server,
         &format!("{count} released keys"),
