@@ -349,8 +349,10 @@ fn signal_during_recovery_exits_cleanly() {
     let file = server.data_dir().join("identity");
     let backup = file.with_file_name("../identity");
     fs::rename(&file, &backup).expect("move file");
-    mknodat(CWD, &file, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).expect("create pipe");
     for signal in [rustix::process::Signal::TERM, rustix::process::Signal::INT] {
+        // Use a new FIFO each time. A child that another test is spawning can briefly inherit the
+        // previous writer, and the server would read EOF when that closes.
+        mknodat(CWD, &file, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).expect("create pipe");
         let mut started = Process(
             serve(&server.data_dir())
                 .stdin(Stdio::null())
@@ -371,8 +373,9 @@ fn signal_during_recovery_exits_cleanly() {
         started.signal(signal);
         assert_eq!(started.wait().map(|status| status.code()), Ok(Some(0)));
         drop(writer);
+        assert!(fs::metadata(&file).expect("stat").file_type().is_fifo());
+        fs::remove_file(&file).expect("remove pipe");
     }
-    assert!(fs::metadata(&file).expect("stat").file_type().is_fifo());
     fs::rename(&backup, &file).expect("restore file");
     server.restart();
     RawClient::connect(server.address).release_held("key", token);
