@@ -168,7 +168,8 @@ pub fn connection_storm(binary: &Path, clients: usize) -> Result {
         ..cluster.workload()
     })?;
     let (terms, started) = (cluster.terms(), Instant::now());
-    thread::sleep(secs(2));
+    // Leadership can be transferred only to a node that has served for 4 s.
+    thread::sleep(secs(5));
     let (p99_before, _) = load.p99(started);
 
     let began = Instant::now();
@@ -208,7 +209,8 @@ pub fn connection_storm(binary: &Path, clients: usize) -> Result {
 
     let (began, target) = (Instant::now(), (cluster.leader()? + 1) % 3);
     let terms = Vec::from_iter(terms.iter().map(|term| term.map(|term| term + 1)));
-    cluster.make_leader(target)?;
+    // Do not retry, because a second transfer could start another term.
+    cluster.transfer(target);
     thread::sleep(STORM_SETTLE);
     load.wait_for_turnover()?;
     let (gap, resumed) = (load.longest_gap(began), load.resumed());
