@@ -475,3 +475,26 @@ fn throttled_work_lets_timers_run() {
         }
     });
 }
+
+#[test]
+fn throttle_barrier_waits_for_queued_work_but_not_for_cancelled_work() {
+    run(|| async {
+        // With an empty slice, the throttle pauses before every poll.
+        let throttle = Rc::new(Throttle::new(Duration::ZERO));
+        let done = Rc::new(Cell::new(0));
+        let mut cancelled = Box::pin(throttle.run(async {}));
+        assert!(future::poll_once(&mut cancelled).await.is_none());
+        for position in 0..10 {
+            let (throttle, done) = (Rc::clone(&throttle), Rc::clone(&done));
+            spawn_local(async move {
+                let work = async { assert_eq!(done.replace(position + 1), position) };
+                throttle.run(work).await;
+            });
+        }
+        sleep(Duration::from_millis(1)).await;
+        assert_eq!(done.get(), 0);
+        drop(cancelled);
+        throttle.barrier().await;
+        assert_eq!(done.get(), 10);
+    });
+}

@@ -1,25 +1,34 @@
 //! Keeps many CPU-heavy tasks from monopolizing an executor.
 
-use std::cell::Cell;
+use std::cell::{Cell, RefCell};
+use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::pin::pin;
-use std::task::Poll;
+use std::task::{Poll, Waker};
 use std::time::{Duration, Instant};
 
 use futures_lite::future::poll_once;
-use glommio::sync::Semaphore;
 
 /// Long enough for the executor to poll for I/O and run the tasks that this wakes.
 const PAUSE: Duration = Duration::from_micros(100);
 
-/// Polls futures one at a time, and pauses all of them after each time slice.
+/// Polls futures one at a time in FIFO order, and pauses all of them after each time slice.
 ///
-/// glommio's task queues cannot do this: they are preempted only every 100 ms.
+/// glommio's task queues cannot do this, because they are preempted only every 100 ms. Its
+/// semaphore is not fair.
 #[derive(Debug)]
 pub struct Throttle {
     slice: Duration,
     used: Cell<Duration>,
-    turn: Semaphore,
+    next_ticket: Cell<u64>,
+    /// The wakers by ticket number. The lowest number has its turn.
+    queue: RefCell<BTreeMap<u64, Waker>>,
+}
+
+/// A place in a throttle's queue, until it is dropped.
+struct Ticket<'a> {
+    throttle: &'a Throttle,
+    number: u64,
 }
 
 impl Throttle {
@@ -29,19 +38,16 @@ impl Throttle {
         Self {
             slice,
             used: Cell::default(),
-            turn: Semaphore::new(1),
+            next_ticket: Cell::default(),
+            queue: RefCell::default(),
         }
     }
 
     /// Runs `work`. It does not hold up the other futures while it is pending.
-    ///
-    /// Poll this future before dropping it after a wake-up, as [`super::timeout`] does. glommio's
-    /// semaphore would not pass that wake-up on to the next waiter.
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         loop {
-            // This cannot fail, because the semaphore is never closed.
-            let permit = self.turn.acquire_permit(1).await;
+            let ticket = self.wait_for_turn().await;
             if self.used.get() >= self.slice {
                 pause().await;
                 self.used.take();
@@ -49,11 +55,46 @@ impl Throttle {
             let began = Instant::now();
             let output = poll_once(&mut work).await;
             self.used.update(|used| used + began.elapsed());
-            drop(permit);
+            drop(ticket);
             match output {
                 Some(output) => return output,
                 None => next_wake().await,
             }
+        }
+    }
+
+    /// Waits until every future that is queued now has been polled.
+    pub async fn barrier(&self) {
+        self.wait_for_turn().await;
+    }
+
+    async fn wait_for_turn(&self) -> Ticket<'_> {
+        let number = self.next_ticket.replace(self.next_ticket.get() + 1);
+        let ticket = Ticket {
+            throttle: self,
+            number,
+        };
+        poll_fn(|cx| {
+            let mut queue = self.queue.borrow_mut();
+            queue.insert(number, cx.waker().clone());
+            match queue.keys().next() == Some(&number) {
+                true => Poll::Ready(()),
+                false => Poll::Pending,
+            }
+        })
+        .await;
+        ticket
+    }
+}
+
+impl Drop for Ticket<'_> {
+    fn drop(&mut self) {
+        let mut queue = self.throttle.queue.borrow_mut();
+        queue.remove(&self.number);
+        if let Some((&first, waker)) = queue.first_key_value()
+            && first > self.number
+        {
+            waker.wake_by_ref();
         }
     }
 }

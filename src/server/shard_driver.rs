@@ -66,6 +66,10 @@ pub(super) async fn run(setup: Setup, clock: Clock, address: SocketAddr, gate: H
         read_buffer: vec![0; READ_BUFFER_BYTES],
         read_since_us: None,
     }));
+    let throttles = Rc::new(Throttles {
+        handshakes: Throttle::new(HANDSHAKE_SLICE),
+        reads: Throttle::new(CLIENT_SLICE),
+    });
     let listen = || {
         let listener = Listener::bind(address).unwrap_or_else(|error| {
             Fatal::Listen.exit(format_args!(
@@ -73,7 +77,8 @@ pub(super) async fn run(setup: Setup, clock: Clock, address: SocketAddr, gate: H
             ))
         });
         flags.shard_listens();
-        runtime::spawn_local(accept(Rc::clone(&driver), listener, gate.clone()));
+        let (driver, throttles) = (Rc::clone(&driver), Rc::clone(&throttles));
+        runtime::spawn_local(accept(driver, listener, gate.clone(), throttles));
     };
     let mut alarm = Alarm::default();
     loop {
@@ -93,6 +98,9 @@ pub(super) async fn run(setup: Setup, clock: Clock, address: SocketAddr, gate: H
             // Yield to I/O, because messages from other cores can keep this loop busy indefinitely.
             runtime::yield_to_reactor().await;
         }
+        // Finish the ready reads first. Otherwise the turn could grant a lock to a client that has
+        // disconnected, or fire a timer although the resume or heartbeat has arrived.
+        throttles.reads.barrier().await;
         let tick_us = driver.borrow_mut().tick();
         loop {
             let actions = driver.borrow_mut().run_actions(tick_us, listen);
@@ -105,11 +113,12 @@ pub(super) async fn run(setup: Setup, clock: Clock, address: SocketAddr, gate: H
     }
 }
 
-async fn accept(driver: Rc<RefCell<Driver>>, listener: Listener, gate: HandshakeConfig) {
-    let throttles = Rc::new(Throttles {
-        handshakes: Throttle::new(HANDSHAKE_SLICE),
-        reads: Throttle::new(CLIENT_SLICE),
-    });
+async fn accept(
+    driver: Rc<RefCell<Driver>>,
+    listener: Listener,
+    gate: HandshakeConfig,
+    throttles: Rc<Throttles>,
+) {
     loop {
         // Accepting takes turns with the handshakes in progress, so that those finish quickly.
         // Otherwise a burst would have them all advance together, and all time out.

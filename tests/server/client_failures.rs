@@ -3,7 +3,9 @@
 use std::time::{Duration, Instant};
 
 use fastrand::Rng;
+use rustix::process::Signal;
 use ticketing_harness::raw::is_closed;
+use ticketing_harness::usage::raise_open_files;
 use ticketing_harness::{
     Options, RawClient, SLACK, Server, TIMEOUT, millis, time_limit, wait_until,
 };
@@ -117,6 +119,42 @@ fn dead_waiter_is_skipped() {
         "a disconnected waiter must not be granted the lock"
     );
     assert_eq!(server.metric("expired"), 0);
+}
+
+/// The closes take several time slices to read, which leaves time to commit a lock handoff.
+#[test]
+fn mass_disconnect_is_read_before_the_next_grant() {
+    const DYING: u64 = 2_000;
+    assert!(
+        raise_open_files() >= DYING + 256,
+        "the open file limit is too low; raise `ulimit -n`"
+    );
+    let server = Server::start(Options::shards(1));
+    let mut holder = RawClient::connect(server.address);
+    let token = holder.hold("key", LONG_LEASE_S);
+    let wait = |position| {
+        let mut waiter = RawClient::connect(server.address);
+        waiter.send_acquire("key", LONG_WAIT_S, LONG_LEASE_S);
+        if position == 1 || position >= DYING {
+            server.wait_metric("waiting", position);
+        }
+        waiter
+    };
+    let dying = Vec::from_iter((1..=DYING).map(wait));
+    let mut survivor = wait(DYING + 1);
+
+    // The signal must take effect before the release.
+    server.signal(Signal::STOP);
+    std::thread::sleep(millis(500));
+    holder.send_release("key", token);
+    // The first waiter's close is the last to be read.
+    dying.into_iter().rev().for_each(drop);
+    server.signal(Signal::CONT);
+    let reply = survivor.try_reply(TIMEOUT);
+    assert!(
+        matches!(reply, Ok(Reply::Acquired { .. })),
+        "a disconnected waiter holds the lock: {reply:?}"
+    );
 }
 
 const ROUNDS: u64 = 250;
