@@ -79,6 +79,12 @@ impl Load {
     pub fn start(workload: &Workload) -> Result<Self> {
         Self::start_with_library(workload)
     }
+
+    /// The number of established connections that the clients have lost.
+    pub fn disconnects(&self) -> u64 {
+        let clients = self.engine.clients.iter();
+        clients.map(|client| client.stats().disconnected).sum()
+    }
 }
 
 impl<C: Library> Load<C> {

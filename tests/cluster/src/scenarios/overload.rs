@@ -167,10 +167,11 @@ pub fn connection_storm(binary: &Path, clients: usize) -> Result {
         keys: 32,
         ..cluster.workload()
     })?;
-    let (terms, started) = (cluster.terms(), Instant::now());
+    let started = Instant::now();
     // Leadership can be transferred only to a node that has served for 4 s.
     thread::sleep(secs(5));
     let (p99_before, _) = load.p99(started);
+    let (terms, disconnects) = (cluster.terms(), load.disconnects());
 
     let began = Instant::now();
     let this = std::env::current_exe().map_err(|error| error.to_string())?;
@@ -194,18 +195,18 @@ pub fn connection_storm(binary: &Path, clients: usize) -> Result {
         load.p99(began).0,
         load.longest_gap(began)
     );
-    let check = |step: &str, terms: &[Option<u64>], resumed: u64| {
+    let check = |step: &str, terms: &[Option<u64>]| {
         load.wait_for_turnover()?;
         load.check_no_failures()?;
         if cluster.terms() != terms {
             return Err(format!("{step} caused an election"));
         }
-        match load.resumed() == resumed {
+        match load.disconnects() == disconnects {
             true => Ok(()),
             false => Err(format!("{step} broke an existing connection")),
         }
     };
-    check("connecting", &terms, 0)?;
+    check("connecting", &terms)?;
 
     let (began, target) = (Instant::now(), (cluster.leader()? + 1) % 3);
     let terms = Vec::from_iter(terms.iter().map(|term| term.map(|term| term + 1)));
@@ -213,10 +214,9 @@ pub fn connection_storm(binary: &Path, clients: usize) -> Result {
     cluster.transfer(target);
     thread::sleep(STORM_SETTLE);
     load.wait_for_turnover()?;
-    let (gap, resumed) = (load.longest_gap(began), load.resumed());
+    let gap = load.longest_gap(began);
     println!("leadership transfer: longest gap between grants {gap:.0?}");
-    // Waiters resume on the new leader, so this step cannot check for lost connections.
-    check("announcing the new leader", &terms, resumed)?;
+    check("announcing the new leader", &terms)?;
 
     let began = Instant::now();
     // Closing a process's stdin disconnects all its clients at once.
@@ -227,7 +227,7 @@ pub fn connection_storm(binary: &Path, clients: usize) -> Result {
     thread::sleep(STORM_SETTLE);
     let gap = load.longest_gap(began);
     println!("all disconnected: longest gap between grants {gap:.0?}");
-    check("disconnecting", &terms, resumed)
+    check("disconnecting", &terms)
 }
 
 /// The client side of [`connection_storm`]. Prints a line once every client is connected to every

@@ -296,8 +296,9 @@ impl Cluster {
 
     /// Each node's current term, or `None` for unreachable nodes.
     pub fn terms(&self) -> Vec<Option<u64>> {
+        // Retry, so that a slow reply does not look like a change of term.
         (0..self.slots())
-            .map(|slot| self.status_field(slot, "term"))
+            .map(|slot| (0..10).find_map(|_| self.status_field(slot, "term")))
             .collect()
     }
 
