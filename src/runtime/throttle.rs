@@ -44,6 +44,8 @@ impl Throttle {
     }
 
     /// Runs `work`. It does not hold up the other futures while it is pending.
+    ///
+    /// Keep polling this future, or drop it. While it is queued, it blocks those after it.
     pub async fn run<T>(&self, work: impl Future<Output = T>) -> T {
         let mut work = pin!(work);
         loop {

@@ -98,8 +98,8 @@ pub(super) async fn run(setup: Setup, clock: Clock, address: SocketAddr, gate: H
             // Yield to I/O, because messages from other cores can keep this loop busy indefinitely.
             runtime::yield_to_reactor().await;
         }
-        // Finish the ready reads first. Otherwise the turn could grant a lock to a client that has
-        // disconnected, or fire a timer although the resume or heartbeat has arrived.
+        // Finish the queued reads first. They may hold a close, a resume or a heartbeat that must
+        // stop this turn from sending a grant or firing a timer.
         throttles.reads.barrier().await;
         let tick_us = driver.borrow_mut().tick();
         loop {
