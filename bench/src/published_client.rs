@@ -81,7 +81,7 @@ fn classify(error: TicketError) -> Failure {
         | TicketError::UnsupportedDuration { .. }
         | TicketError::InvalidInput(_)
         | TicketError::Protocol(_) => Outcome::Invalid,
-        _ => Outcome::Refused,
+        _ => Outcome::Failed,
     };
     Failure::new(outcome, error)
 }

@@ -218,7 +218,7 @@ fn classify(error: &AcquireError) -> Outcome {
     match error {
         AcquireError::NotAcquired(NotAcquired::TimedOut) => Outcome::TimedOut,
         AcquireError::NotAcquired(NotAcquired::Busy) => Outcome::Busy,
-        AcquireError::NotAcquired(_) => Outcome::Refused,
+        AcquireError::NotAcquired(_) => Outcome::Failed,
         AcquireError::Indeterminate(Unknown::NoReply) => Outcome::NoReply,
         AcquireError::Indeterminate(_) => Outcome::Unknown,
         AcquireError::InvalidArgument(_) => Outcome::Invalid,

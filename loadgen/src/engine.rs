@@ -106,7 +106,7 @@ impl<L> Grant<L> {
     }
 }
 
-/// A failed request. Converting an error with `From` gives [`Outcome::Refused`].
+/// A failed request. Converting an error with `From` gives [`Outcome::Failed`].
 #[derive(Debug)]
 pub struct Failure {
     /// The kind of failure.
@@ -130,7 +130,7 @@ impl Failure {
 
 impl<E: std::error::Error> From<E> for Failure {
     fn from(error: E) -> Self {
-        Self::new(Outcome::Refused, error)
+        Self::new(Outcome::Failed, error)
     }
 }
 
@@ -151,7 +151,7 @@ pub enum Outcome {
     /// The request was rejected as invalid, so a retry cannot succeed.
     Invalid,
     /// Any other failure, such as having no connection.
-    Refused,
+    Failed,
 }
 
 impl Outcome {
@@ -164,7 +164,7 @@ impl Outcome {
             Self::Busy => "busy",
             Self::Unknown | Self::NoReply => "unknown",
             Self::Invalid => "invalid",
-            Self::Refused => "refused",
+            Self::Failed => "failed",
         }
     }
 }

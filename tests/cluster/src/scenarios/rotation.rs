@@ -113,7 +113,7 @@ pub fn run(binary: &Path) -> Result<(), String> {
              {after:?}"
         ));
     }
-    let lost = load.failed(Outcome::Refused) + load.failed(Outcome::Unknown);
+    let lost = load.failed(Outcome::Failed) + load.failed(Outcome::Unknown);
     if lost > 0 {
         return Err(format!("requests were lost: {}", load.summary()));
     }
