@@ -22,6 +22,8 @@ const ALL_CONNECTIONS_TIMEOUT: Duration = Duration::from_secs(10);
 /// Clients connect in batches because overflowing the listen backlog costs a one-second retry.
 const CONNECT_BATCH: usize = 500;
 const POLL_INTERVAL: Duration = Duration::from_millis(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const PROBE_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The addresses and credentials of a service.
 #[derive(Clone, Debug, Default)]
@@ -231,18 +233,19 @@ pub fn count_connections(clients: &[Client]) -> usize {
     clients.iter().map(|client| client.stats().links_up).sum()
 }
 
-/// Whether a client is connected to a single node or to a cluster's leader. Waits for an election.
-pub async fn is_serving(clients: &[Client]) -> bool {
-    const ELECTION_TIME: Duration = Duration::from_secs(5);
-    let deadline = Instant::now() + ELECTION_TIME;
-    loop {
-        let mut links = clients.iter().flat_map(Client::links);
-        let found = links.any(|it| it.problem.is_none() && (it.is_leader || it.slot.is_none()));
-        if found || Instant::now() >= deadline {
-            return found;
+/// Whether the service grants or refuses an acquire of `key` within 5 s, which allows for an
+/// election. An open connection proves nothing, because a frozen server keeps it open.
+pub async fn is_serving(client: &Client, key: &str) -> bool {
+    let options = AcquireOptions::lease(PROBE_TIMEOUT).wait(Duration::ZERO);
+    let probe = async {
+        while !matches!(
+            client.acquire(key, options).await,
+            Ok(_) | Err(AcquireError::NotAcquired(NotAcquired::Busy))
+        ) {
+            sleep(PROBE_INTERVAL).await;
         }
-        sleep(Duration::from_millis(10)).await;
-    }
+    };
+    timeout(PROBE_TIMEOUT, probe).await.is_ok()
 }
 
 /// Closes the clients concurrently, giving up after `within`.

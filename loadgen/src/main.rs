@@ -31,7 +31,7 @@ fn main() -> ExitCode {
     let result = match parse_args::<Cli>().command {
         Command::Run(scenario) => run_scenario(&scenario),
         Command::Merge { results, output } => merge::merge(&results)
-            .and_then(|report| write_report(&report, &output).map(|()| report.violations == 0))
+            .and_then(|report| write_report(&report, &output).map(|()| report.passed()))
             .map_err(|reason| (FAILED, reason)),
     };
     match result {
@@ -44,7 +44,7 @@ fn main() -> ExitCode {
     }
 }
 
-/// Runs the scenario and returns whether it was free of violations.
+/// Runs the scenario and returns whether it passed.
 fn run_scenario(scenario: &Scenario) -> Result<bool, (u8, String)> {
     let common = scenario.common();
     let target = Target::from_args(common).map_err(|reason| (BAD_USAGE, reason))?;
@@ -80,7 +80,7 @@ fn run_scenario(scenario: &Scenario) -> Result<bool, (u8, String)> {
         let reason = format!("{failed_calls} calls failed, but --failed-at-most is {max}");
         return Err(failed(reason));
     }
-    Ok(report.violations == 0)
+    Ok(report.passed())
 }
 
 /// Runs the scenario, starting and stopping a local cluster if requested.

@@ -105,6 +105,7 @@ fn combine(reports: &[Report]) -> Result<Report, String> {
         all.connections += report.connections;
         all.disconnected += report.disconnected;
         all.interrupted |= report.interrupted;
+        all.lost_service |= report.lost_service;
         all.acquire.merge(&report.acquire);
         all.release.merge(&report.release);
         for (outcome, count) in &report.outcomes {
@@ -195,6 +196,7 @@ mod tests {
             began_unix_ms: from_s * 1_000,
             measured_s: rates.len() as f64,
             interrupted: false,
+            lost_service: false,
             pairs_per_s: rates.iter().sum::<u64>() as f64 / rates.len() as f64,
             acquire,
             release: Latencies::default(),
@@ -213,6 +215,14 @@ mod tests {
             history: None,
             timeline,
         }
+    }
+
+    #[test]
+    fn fails_if_any_run_lost_the_service() {
+        let mut reports = [report(100, &[10]), report(100, &[10])];
+        assert!(combine(&reports).unwrap().passed());
+        reports[1].lost_service = true;
+        assert!(!combine(&reports).unwrap().passed());
     }
 
     #[test]

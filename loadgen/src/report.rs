@@ -18,7 +18,9 @@ use crate::saturation::Load;
 use crate::stats::Timeline;
 
 /// The version of the JSON format.
-pub const VERSION: u32 = 5;
+pub const VERSION: u32 = 6;
+/// The error message for [`Report::lost_service`].
+pub const LOST_SERVICE: &str = "the service stopped replying; check the servers' logs";
 
 fn command() -> String {
     let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
@@ -46,6 +48,8 @@ pub struct Report {
     pub measured_s: f64,
     /// Whether the run was interrupted, making the results partial.
     pub interrupted: bool,
+    /// Whether the service had stopped replying by the end of the run.
+    pub lost_service: bool,
     /// Successful acquire/release pairs per second.
     pub pairs_per_s: f64,
     /// Latency of granted acquires. Open-loop workloads measure from the scheduled send time.
@@ -217,6 +221,7 @@ impl Report {
             began_unix_ms: unix_ms(from_ns),
             measured_s,
             interrupted: result.interrupted,
+            lost_service: result.lost_service,
             pairs_per_s: totals.pairs as f64 / measured_s.max(1e-9),
             acquire: totals.acquire.clone(),
             release: totals.release.clone(),
@@ -292,10 +297,17 @@ impl Report {
         text
     }
 
+    /// Whether the run had no violation and the service was still replying at its end.
+    #[must_use]
+    pub fn passed(&self) -> bool {
+        self.violations == 0 && !self.lost_service
+    }
+
     /// The last lines of the text report.
     #[must_use]
     pub fn conclusion(&self) -> String {
         let mut text = match self.violations {
+            0 if self.lost_service => "FAILED: no violations, but the service is down.\n".into(),
             0 => "No violations.\n".to_owned(),
             count => format!("FAILED: {count} violations.\n"),
         };
@@ -335,13 +347,17 @@ impl Report {
     pub fn outcome_summary(&self) -> String {
         let outcomes = self.outcomes.iter();
         let outcomes: Vec<String> = outcomes.map(|(name, n)| format!("{n} {name}")).collect();
-        outcomes.join(", ")
+        match outcomes.is_empty() {
+            true => "none".to_owned(),
+            false => outcomes.join(", "),
+        }
     }
 
     /// Lines that describe the load, the sale, the fault and the wait queues.
     #[must_use]
     pub fn notes(&self) -> Vec<String> {
-        let mut notes = Vec::from_iter(self.load.iter().flat_map(Load::notes));
+        let mut notes = Vec::from_iter(self.lost_service.then(|| LOST_SERVICE.to_owned()));
+        notes.extend(self.load.iter().flat_map(|it| it.notes(self.lost_service)));
         if let Some(sale) = &self.sale {
             let mut line = format!(
                 "sale: {} buyers, {} of {} seats sold, {} sold twice; {} buyers found their seat \

@@ -18,6 +18,7 @@ use crate::connect::{self, Target};
 use crate::engine::{Engine, Observer, Op, Outcome, Params, Release};
 use crate::history::Writer;
 use crate::progress::Progress;
+use crate::report::LOST_SERVICE;
 use crate::sale::{Inventory, SaleResult};
 use crate::saturation::{Load, Meter, Schedule};
 use crate::signals::Signals;
@@ -51,6 +52,8 @@ pub struct RunResult {
     pub disturbed_ns: u64,
     /// Whether the run ended early.
     pub interrupted: bool,
+    /// Whether the service had stopped replying by the end of the run.
+    pub lost_service: bool,
     /// The result of the `sale` scenario.
     pub sale: Option<SaleResult>,
     /// The result of the `steady` scenario.
@@ -128,15 +131,19 @@ pub async fn run(
     } = monitor;
     queues.measure_stalls_from(at(from));
 
+    let is_lost = || async {
+        let key = format!("{}-probe", common.prefix);
+        tokio::select! {
+            biased;
+            () = signals.wait_for(1) => false,
+            is_serving = connect::is_serving(&clients[0], &key) => !is_serving,
+        }
+    };
     let (mut load, mut capacity) = (None, None);
     let workload = async {
         let running = match (scenario, &mut keys, &inventory) {
             (&Scenario::Steady { rate, .. }, Some(keys), _) => {
-                let load =
-                    load.insert(offer(&engine, common, rate, start_ns, keys, signals).await?);
-                if !connect::is_serving(&clients).await {
-                    load.lose_service();
-                }
+                load = Some(offer(&engine, common, rate, start_ns, keys, signals).await?);
                 return Ok(());
             }
             (
@@ -155,10 +162,8 @@ pub async fn run(
                     if engine.is_stopping() {
                         break;
                     }
-                    if !connect::is_serving(&clients).await {
-                        return Err(format!(
-                            "no leader is reachable after {rate} acquires/s; check the servers' logs"
-                        ));
+                    if step.failed > 0 && is_lost().await {
+                        return Err(format!("at {rate} acquires/s, {LOST_SERVICE}"));
                     }
                     progress.print(&format!(
                         "{rate} acquires/s: {}.",
@@ -248,6 +253,10 @@ pub async fn run(
     let sale = inventory.map(|inventory| inventory.result());
     let mut summary = queues.summary();
     summary.failed_calls -= sale.as_ref().map_or(0, |sale| sale.busy_retries);
+    let lost_service = summary.failed_calls > 0 && is_lost().await;
+    if lost_service && let Some(load) = &mut load {
+        (load.saturated, load.bottleneck) = (false, None);
+    }
     let result = RunResult {
         totals: stats.totals(),
         unix_offset_ns,
@@ -255,6 +264,7 @@ pub async fn run(
         disconnected: clients.iter().map(|it| it.stats().disconnected).sum(),
         disturbed_ns: checker.disturbed_ns(),
         interrupted: signals.received() || (sale.is_some() && engine.is_stopping()),
+        lost_service,
         sale,
         load,
         capacity,

@@ -108,8 +108,6 @@ pub struct Load {
     pub saturated: bool,
     /// Where the backlog of a saturated run formed.
     pub bottleneck: Option<Bottleneck>,
-    /// Whether no leader was reachable at the end. Such a run says nothing about saturation.
-    pub lost_service: bool,
     /// Loadgen's CPU use as a share of its cores, from 0 to 1. Merging keeps the highest.
     pub cpu_share: f64,
     /// From the scheduled time to the grant.
@@ -144,11 +142,6 @@ impl Load {
         }
     }
 
-    /// Records that no leader was reachable at the end of the run.
-    pub(crate) fn lose_service(&mut self) {
-        (self.lost_service, self.saturated, self.bottleneck) = (true, false, None);
-    }
-
     /// Adds the results of a concurrent run.
     pub fn merge(&mut self, other: &Self) {
         self.offered_per_s += other.offered_per_s;
@@ -158,7 +151,6 @@ impl Load {
         self.unsent += other.unsent;
         self.overdue += other.overdue;
         self.saturated |= other.saturated;
-        self.lost_service |= other.lost_service;
         // If any process fell behind, the service was not offered the full rate.
         self.bottleneck = self.bottleneck.max(other.bottleneck);
         self.cpu_share = self.cpu_share.max(other.cpu_share);
@@ -167,9 +159,9 @@ impl Load {
         self.response.merge(&other.response);
     }
 
-    /// The lines for a report.
+    /// The lines for a report. A run that lost the service says nothing about saturation.
     #[must_use]
-    pub fn notes(&self) -> [String; 3] {
+    pub fn notes(&self, lost_service: bool) -> [String; 3] {
         [
             format!(
                 "load: offered {}/s, goodput {:.0}/s; {} refused with Busy, {} failed, {} unsent at \
@@ -189,9 +181,7 @@ impl Load {
                 self.cpu_share * 100.0
             ),
             match self.bottleneck {
-                _ if self.lost_service => {
-                    "saturated: unknown, no leader is reachable; check the servers' logs".into()
-                }
+                _ if lost_service => "saturated: unknown".to_owned(),
                 Some(side) => format!("saturated: yes, the backlog formed in {side}"),
                 None => "saturated: no".to_owned(),
             },

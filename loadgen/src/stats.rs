@@ -135,7 +135,10 @@ impl Stats {
         let count = totals.failed.entry(outcome.name()).or_default();
         *count += 1;
         if *count == 1 {
-            let message = format!("First failure of kind \"{}\": {reason}", outcome.name());
+            let message = format!(
+                "First acquire counted as \"{}\" ({reason}).",
+                outcome.name()
+            );
             totals.first_errors.push(message);
         }
     }

@@ -57,17 +57,22 @@ async fn steady_reports_its_own_backlog() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn steady_does_not_call_a_dead_service_saturated() {
-    let server = shedding(|_| true).await;
-    let args = format!("steady --rate 100 --seconds 3 --wait 1 {DISTINCT_KEYS}");
-    let child = against(server.address, &args).spawn().unwrap();
-    server.wait_received(RequestKind::Acquire, 1).await;
-    drop(server);
-    let load = &parse(&child.wait_with_output().unwrap(), 0)["load"];
-    assert!(
-        load["lost_service"] == true && load["saturated"] == false,
-        "{load}"
-    );
+async fn run_fails_if_the_service_stops_replying() {
+    let servers = [
+        FakeServer::single(|_| Action::Close).await,
+        FakeServer::single(|_| Action::Ignore).await,
+    ];
+    let mut children = Vec::new();
+    for scenario in ["steady --rate 20", "sale --buyers 20", "hot-key --tasks 2"] {
+        let args = format!("{scenario} --seconds 1 --wait 1");
+        let spawn = |server: &FakeServer| against(server.address, &args).spawn().unwrap();
+        children.extend(servers.iter().map(spawn));
+    }
+    for child in children {
+        let report = parse(&child.wait_with_output().unwrap(), 1);
+        assert_eq!(report["lost_service"], true, "{report}");
+        assert_ne!(report["load"]["saturated"], true, "{report}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -170,6 +175,6 @@ fn search_fails_if_the_server_dies() {
     let mut progress = BufReader::new(child.stderr.take().unwrap()).lines();
     assert!(progress.any(|line| line.unwrap().starts_with("1000 acquires/s:")));
     server.kill();
-    assert!(progress.any(|line| line.unwrap().contains("no leader is reachable")));
+    assert!(progress.any(|line| line.unwrap().contains("the service stopped replying")));
     assert_eq!(child.wait().unwrap().code(), Some(1));
 }
