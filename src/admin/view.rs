@@ -298,8 +298,7 @@ impl NodeView {
                         synced_index: member.synced_index,
                         lag: member
                             .synced_index
-                            // The index is 0 until the member has replied to this leader.
-                            .filter(|synced| !member.is_self && *synced > 0)
+                            .filter(|_| !member.is_self)
                             .map(|synced| state.last_index.saturating_sub(synced)),
                         last_contact_ms: member.last_contact_ms,
                         last_error: member.last_error.clone(),

@@ -92,7 +92,8 @@ impl StatusPublisher {
             role,
             is_self,
             synced_index: match heard {
-                Some(peer) => Some(peer.matched.0),
+                // The match index is 0 until the member has replied to this leader.
+                Some(peer) => Some(peer.matched.0).filter(|index| *index > 0),
                 None => is_self.then(|| core.persisted().0),
             },
             last_contact_ms: heard.map(|peer| now_ms.saturating_sub(peer.heard_ms)),

@@ -80,6 +80,17 @@ fn commands_work_through_any_node() -> Result {
 }
 
 #[test]
+fn status_has_no_index_for_a_member_that_never_replied() -> Result {
+    let mut cluster = Cluster::create()?;
+    (0..2).try_for_each(|slot| cluster.start_node(slot))?;
+    cluster.leader()?;
+    let member = &json(&cluster, "status --dir .")["members"][2];
+    assert_eq!(member["slot"], 2, "{member}");
+    assert!(member["synced_index"].is_null(), "{member}");
+    Ok(())
+}
+
+#[test]
 fn hopeless_commands_give_the_reason_and_are_not_audited() -> Result {
     let mut cluster = Cluster::create()?;
     (0..2).try_for_each(|slot| cluster.start_node(slot))?;
