@@ -112,7 +112,11 @@ impl Capacity {
         let sustained = |step: &Step| step.load.goodput_per_s.min(step.rate() as f64);
         self.pairs_per_s = self.best().map_or(0.0, sustained);
         let lowest_miss = self.by_rate().into_iter().find(|it| !it.passed);
-        self.limited_by = lowest_miss.map(|it| it.slower_side);
+        // Blame loadgen only if every attempt at that rate does, because one can be noise.
+        self.limited_by = lowest_miss.and_then(|miss| {
+            let attempts = self.steps.iter().filter(|it| it.rate() == miss.rate());
+            attempts.map(|it| it.slower_side).min()
+        });
         &self.steps[self.steps.len() - 1]
     }
 
@@ -139,9 +143,9 @@ impl Capacity {
         let found = format!("{:.0} pairs/s with {target}", self.pairs_per_s);
         let is_over = self.next_rate().is_none();
         match (self.best(), is_over, self.limited_by) {
-            (None, false, _) => "Capacity: unknown. The search was interrupted.".to_owned(),
+            (None, false, _) => "Capacity: unknown. The search did not finish.".to_owned(),
             (Some(_), false, _) => {
-                format!("Capacity: at least {found}. The search was interrupted.")
+                format!("Capacity: at least {found}. The search did not finish.")
             }
             (None, true, side) => format!(
                 "Capacity: none. Even the lowest rate, {}/s, missed {target}; the limit was {}.",
@@ -268,12 +272,25 @@ mod tests {
             (1_500, Loadgen, 99, ["at least 1500", "limit was loadgen"]),
             (2_000, Service, 99, ["at least 2000", "--max-rate"]),
             (499, Service, 99, ["lowest rate, 500/s", "was the service"]),
-            (1_500, Service, 2, ["at least 1000", "interrupted"]),
-            (1_500, Service, 0, ["unknown", "interrupted"]),
+            (1_500, Service, 2, ["at least 1000", "not finish"]),
+            (1_500, Service, 0, ["unknown", "not finish"]),
         ] {
             let answer = answer(capacity, slow, steps);
             assert!(parts.iter().all(|it| answer.contains(it)), "{answer}");
         }
+    }
+
+    #[test]
+    fn one_attempt_does_not_blame_loadgen() {
+        let mut search = Capacity::new(5.0, RATES);
+        for side in [Bottleneck::Service, Bottleneck::Loadgen] {
+            search.add(Load {
+                saturated: true,
+                bottleneck: Some(side),
+                ..Load::default()
+            });
+        }
+        assert_eq!(search.limited_by, Some(Bottleneck::Service));
     }
 
     #[test]

@@ -233,19 +233,25 @@ pub fn count_connections(clients: &[Client]) -> usize {
     clients.iter().map(|client| client.stats().links_up).sum()
 }
 
-/// Whether the service grants or refuses an acquire of `key` within 5 s, which allows for an
-/// election. An open connection proves nothing, because a frozen server keeps it open.
-pub async fn is_serving(client: &Client, key: &str) -> bool {
+/// Sends an acquire for `key`, and returns whether the service replies to it or to any other
+/// request within 5 s, which allows for an election. An open connection proves nothing, because a
+/// frozen server keeps it open.
+pub async fn is_serving(clients: &[Client], key: &str) -> bool {
+    let replies = || -> u64 {
+        let stats = clients.iter().map(Client::stats);
+        stats.map(|it| it.granted + it.busy + it.released).sum()
+    };
+    let before = replies();
     let options = AcquireOptions::lease(PROBE_TIMEOUT).wait(Duration::ZERO);
     let probe = async {
-        while !matches!(
-            client.acquire(key, options).await,
-            Ok(_) | Err(AcquireError::NotAcquired(NotAcquired::Busy))
-        ) {
+        while replies() == before {
+            // Dropping a ticket releases it.
+            drop(clients[0].acquire(key, options).await);
             sleep(PROBE_INTERVAL).await;
         }
     };
-    timeout(PROBE_TIMEOUT, probe).await.is_ok()
+    let _ = timeout(PROBE_TIMEOUT, probe).await;
+    replies() > before
 }
 
 /// Closes the clients concurrently, giving up after `within`.

@@ -79,14 +79,11 @@ fn verdict(report: &Report, page: &mut String) {
     if report.interrupted {
         let _ = writeln!(page, "<p>The run was interrupted; results are partial.");
     }
-    if report.violations == 0 {
-        let _ = writeln!(page, "<p class=\"verdict\">No violations.");
+    let verdict = escaped(&report.verdict());
+    if report.passed() {
+        let _ = writeln!(page, "<p class=\"verdict\">{verdict}");
     } else {
-        let count = report.violations;
-        let _ = writeln!(
-            page,
-            "<p class=\"verdict broken\">Violations: {count}\n<ul>"
-        );
+        let _ = writeln!(page, "<p class=\"verdict broken\">{verdict}\n<ul>");
         for violation in &report.violation_examples {
             let _ = writeln!(page, "<li>{}", escaped(violation));
         }

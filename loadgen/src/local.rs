@@ -137,7 +137,8 @@ impl Launcher {
         if !init.status.success() {
             let stderr = String::from_utf8_lossy(&init.stderr);
             return Err(Error::other(format!(
-                "`cluster init` failed: {}",
+                "`cluster init` failed ({}): {}",
+                init.status,
                 stderr.trim()
             )));
         }

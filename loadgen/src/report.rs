@@ -19,8 +19,6 @@ use crate::stats::Timeline;
 
 /// The version of the JSON format.
 pub const VERSION: u32 = 6;
-/// The error message for [`Report::lost_service`].
-pub const LOST_SERVICE: &str = "the service stopped replying; check the servers' logs";
 
 fn command() -> String {
     let words = std::env::args_os().map(|word| word.to_string_lossy().into_owned());
@@ -289,6 +287,10 @@ impl Report {
         text += "              count    p50 ms    p90 ms    p99 ms  p99.9 ms    max ms\n";
         for (name, latencies) in [("acquire", &self.acquire), ("release", &self.release)] {
             text += &format!("{name:<9}{:>10}", latencies.count());
+            if latencies.count() == 0 {
+                text += "\n";
+                continue;
+            }
             for percentile in [50.0, 90.0, 99.0, 99.9] {
                 text += &format!("{:>10.2}", latencies.percentile_ms(percentile));
             }
@@ -303,14 +305,22 @@ impl Report {
         self.violations == 0 && !self.lost_service
     }
 
+    /// Whether the run passed, and why not, in one line.
+    #[must_use]
+    pub fn verdict(&self) -> String {
+        let lost = "the service stopped replying; check the servers' logs";
+        match (self.violations, self.lost_service) {
+            (0, false) => "No violations.".to_owned(),
+            (0, true) => format!("FAILED: {lost}."),
+            (count, false) => format!("FAILED: {count} violations."),
+            (count, true) => format!("FAILED: {count} violations, and {lost}."),
+        }
+    }
+
     /// The last lines of the text report.
     #[must_use]
     pub fn conclusion(&self) -> String {
-        let mut text = match self.violations {
-            0 if self.lost_service => "FAILED: no violations, but the service is down.\n".into(),
-            0 => "No violations.\n".to_owned(),
-            count => format!("FAILED: {count} violations.\n"),
-        };
+        let mut text = self.verdict() + "\n";
         for (label, figure) in self.key_figures() {
             text += &format!("  {label:<26}{figure}\n");
         }
@@ -356,8 +366,7 @@ impl Report {
     /// Lines that describe the load, the sale, the fault and the wait queues.
     #[must_use]
     pub fn notes(&self) -> Vec<String> {
-        let mut notes = Vec::from_iter(self.lost_service.then(|| LOST_SERVICE.to_owned()));
-        notes.extend(self.load.iter().flat_map(|it| it.notes(self.lost_service)));
+        let mut notes = Vec::from_iter(self.load.iter().flat_map(|it| it.notes(self.lost_service)));
         if let Some(sale) = &self.sale {
             let mut line = format!(
                 "sale: {} buyers, {} of {} seats sold, {} sold twice; {} buyers found their seat \

@@ -18,7 +18,6 @@ use crate::connect::{self, Target};
 use crate::engine::{Engine, Observer, Op, Outcome, Params, Release};
 use crate::history::Writer;
 use crate::progress::Progress;
-use crate::report::LOST_SERVICE;
 use crate::sale::{Inventory, SaleResult};
 use crate::saturation::{Load, Meter, Schedule};
 use crate::signals::Signals;
@@ -131,15 +130,9 @@ pub async fn run(
     } = monitor;
     queues.measure_stalls_from(at(from));
 
-    let is_lost = || async {
-        let key = format!("{}-probe", common.prefix);
-        tokio::select! {
-            biased;
-            () = signals.wait_for(1) => false,
-            is_serving = connect::is_serving(&clients[0], &key) => !is_serving,
-        }
-    };
-    let (mut load, mut capacity) = (None, None);
+    let probe_key = format!("{}-probe", common.prefix);
+    let is_lost = || async { !connect::is_serving(&clients, &probe_key).await };
+    let (mut load, mut capacity, mut lost_service) = (None, None, false);
     let workload = async {
         let running = match (scenario, &mut keys, &inventory) {
             (&Scenario::Steady { rate, .. }, Some(keys), _) => {
@@ -162,8 +155,9 @@ pub async fn run(
                     if engine.is_stopping() {
                         break;
                     }
-                    if step.failed > 0 && is_lost().await {
-                        return Err(format!("at {rate} acquires/s, {LOST_SERVICE}"));
+                    lost_service = step.failed > 0 && is_lost().await;
+                    if lost_service {
+                        break;
                     }
                     progress.print(&format!(
                         "{rate} acquires/s: {}.",
@@ -253,7 +247,10 @@ pub async fn run(
     let sale = inventory.map(|inventory| inventory.result());
     let mut summary = queues.summary();
     summary.failed_calls -= sale.as_ref().map_or(0, |sale| sale.busy_retries);
-    let lost_service = summary.failed_calls > 0 && is_lost().await;
+    // An interrupt cancels the acquires that would have failed later.
+    if !lost_service && (summary.failed_calls > 0 || signals.received()) {
+        lost_service = is_lost().await;
+    }
     if lost_service && let Some(load) = &mut load {
         (load.saturated, load.bottleneck) = (false, None);
     }

@@ -164,8 +164,9 @@ impl Load {
     pub fn notes(&self, lost_service: bool) -> [String; 3] {
         [
             format!(
-                "load: offered {}/s, goodput {:.0}/s; {} refused with Busy, {} failed, {} unsent at \
-                 the in-flight bound, {} overdue at the end",
+                "load: offered {}/s, goodput {:.0}/s; of the acquires due after the warm-up, {} \
+                 refused with Busy, {} failed, {} unsent at the in-flight bound, {} overdue at the \
+                 end",
                 self.offered_per_s,
                 self.goodput_per_s,
                 self.busy,

@@ -76,6 +76,20 @@ async fn run_fails_if_the_service_stops_replying() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn interrupted_run_fails_if_the_service_stopped_replying() {
+    let server = FakeServer::single(|_| Action::Ignore).await;
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = against(server.address, "steady --rate 20 --html page");
+    let child = command.current_dir(&dir).spawn().unwrap();
+    server.wait_received(RequestKind::Acquire, 1).await;
+    send(&child, Signal::INT);
+    let report = parse(&child.wait_with_output().unwrap(), 1);
+    assert_eq!(report["lost_service"], true, "{report}");
+    let page = std::fs::read_to_string(dir.path().join("page")).unwrap();
+    assert!(page.contains("FAILED: the service stopped"), "{page}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn prints_the_result_if_a_file_cannot_be_written() {
     let server = shedding(|_| true).await;
     let args = format!("steady --rate 10 --seconds 1 --html /dev/full {DISTINCT_KEYS}");
@@ -175,6 +189,7 @@ fn search_fails_if_the_server_dies() {
     let mut progress = BufReader::new(child.stderr.take().unwrap()).lines();
     assert!(progress.any(|line| line.unwrap().starts_with("1000 acquires/s:")));
     server.kill();
-    assert!(progress.any(|line| line.unwrap().contains("the service stopped replying")));
-    assert_eq!(child.wait().unwrap().code(), Some(1));
+    let report = parse(&child.wait_with_output().unwrap(), 1);
+    assert_eq!(report["lost_service"], true, "{report}");
+    assert_eq!(report["capacity"]["steps"][0]["offered_per_s"], 1_000);
 }
