@@ -485,6 +485,8 @@ pub const CLAIM_TIMEOUT: Duration = Duration::from_secs(2);
 pub const WATCHDOG_INTERVAL: Duration = Duration::from_millis(250);
 /// Consecutive checks without progress after which an executor counts as stalled: two seconds.
 pub const WATCHDOG_STALL_CHECKS: u32 = 8;
+/// Checks between two warnings about the same limit: ten seconds.
+pub const REFUSAL_LOG_CHECKS: u32 = 40;
 
 /// Lines that one logging statement may emit in a burst. Further lines are suppressed and counted.
 pub const LOG_BURST_LINES: NonZeroU32 = NonZeroU32::new(20).unwrap();

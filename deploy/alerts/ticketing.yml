@@ -125,15 +125,15 @@ groups:
           runbook: "docs/reference/metrics.md#ticketingconfigreloadfailed"
 
       - alert: TicketingOverloaded
-        expr: rate(ticketing_admission_refused_total[1m]) > 0
+        expr: rate(ticketing_refusals_total{reason=~"locks_per_shard|waiters_per_.*|key_set_bytes|requests_in_flight|shed|shard_backlog|proposal_backlog"}[1m]) > 0
         for: 1m
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.instance }} is overloaded and is rejecting acquires"
+          summary: "{{ $labels.instance }} is rejecting acquires: {{ $labels.reason }}"
           runbook: "docs/reference/metrics.md#ticketingoverloaded"
 
       - alert: TicketingConnectionsRejected
-        expr: rate(ticketing_connections_rejected_total[1m]) > 0 or rate(ticketing_accept_errors_total[1m]) > 0
+        expr: rate(ticketing_refusals_total{reason=~".*connections|listen_backlog"}[1m]) > 0 or rate(ticketing_accept_errors_total[1m]) > 0
         for: 1m
         labels: { severity: ticket }
         annotations:

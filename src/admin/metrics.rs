@@ -9,6 +9,7 @@ use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::metrics::info::Info;
 use prometheus_client::registry::{Registry, Unit};
 
+use crate::locks::Refusal;
 use crate::metrics::counters::{Counter, DurationHistogram, Histogram, ShardCounters};
 
 use super::{NodeStatus, NodeView};
@@ -32,11 +33,6 @@ const COUNTERS: &[(&str, &str, OfShard)] = &[
     ("connections_accepted", "Connections accepted", |s| {
         &s.accepted
     }),
-    (
-        "connections_rejected",
-        "Connections closed on accept because of a connection limit or shutdown",
-        |s| &s.rejected,
-    ),
     ("accept_errors", "Failed accept calls", |s| &s.accept_errors),
     (
         "handshakes_refused",
@@ -52,11 +48,6 @@ const COUNTERS: &[(&str, &str, OfShard)] = &[
         "connections_malformed",
         "Connections closed for malformed framing",
         |s| &s.malformed,
-    ),
-    (
-        "connections_stalled",
-        "Connections closed for not reading replies or for too many requests in flight",
-        |s| &s.stalled,
     ),
     (
         "connections_silent",
@@ -81,16 +72,6 @@ const COUNTERS: &[(&str, &str, OfShard)] = &[
         "requests_forwarded",
         "Requests forwarded to the shard that owns their key",
         |s| &s.forwarded,
-    ),
-    (
-        "admission_refused",
-        "Acquires rejected as Busy because of backpressure",
-        |s| &s.admission_refused,
-    ),
-    (
-        "acquires_shed",
-        "Acquires rejected as Busy because of queueing delay",
-        |s| &s.shed,
     ),
     ("expired", "Leases that expired", |s| &s.expired),
     (
@@ -137,6 +118,7 @@ struct Snapshot {
     counters: Vec<(&'static str, &'static str, u64)>,
     gauges: Vec<(&'static str, &'static str, u64)>,
     replies: Vec<(&'static str, u64)>,
+    refusals: Vec<(&'static str, u64)>,
     times: Vec<(&'static str, &'static str, Distribution)>,
     batches: Distribution,
     channels: Vec<(&'static str, usize)>,
@@ -397,6 +379,10 @@ impl Snapshot {
             status,
             counters,
             gauges,
+            refusals: Refusal::ALL
+                .iter()
+                .map(|&it| (it.label(), view.sum(|shard| shard.refusals(it))))
+                .collect(),
             replies: REPLIES
                 .iter()
                 .map(|&(kind, of)| (kind, view.sum(of)))
@@ -418,14 +404,14 @@ impl Collector for Snapshot {
             let metric = encoder.encode_descriptor(name, help, None, gauge.metric_type())?;
             gauge.encode(metric)?;
         }
-        let replies: Family<[(&str, &str); 1], prometheus_client::metrics::counter::Counter> =
-            Family::default();
-        for &(kind, value) in &self.replies {
-            replies.get_or_create(&[("kind", kind)]).inc_by(value);
-        }
-        let metric =
-            encoder.encode_descriptor("replies", "Replies sent", None, replies.metric_type())?;
-        replies.encode(metric)?;
+        counters_by_label(
+            &mut encoder,
+            ("replies", "Replies sent"),
+            "kind",
+            &self.replies,
+        )?;
+        let metric = ("refusals", "Requests and connections refused");
+        counters_by_label(&mut encoder, metric, "reason", &self.refusals)?;
         for (name, help, times) in &self.times {
             times.encode(&mut encoder, (name, help, Some(&Unit::Seconds)))?;
         }
@@ -484,4 +470,16 @@ fn by_label(
     }
     let metric = encoder.encode_descriptor(name, help, None, family.metric_type())?;
     family.encode(metric)
+}
+
+fn counters_by_label(
+    encoder: &mut DescriptorEncoder<'_>,
+    (name, help): (&str, &str),
+    label: &str,
+    values: &[(&str, u64)],
+) -> Result<(), std::fmt::Error> {
+    let mut metric = encoder.encode_descriptor(name, help, None, MetricType::Counter)?;
+    values.iter().try_for_each(|&(of, value)| {
+        ConstCounter::new(value).encode(metric.encode_family(&[(label, of)])?)
+    })
 }

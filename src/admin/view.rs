@@ -26,7 +26,7 @@ pub struct NodeView {
     durability: Durability,
     phase: AtomicU8,
     pub(crate) stalls: Arc<StallCounters>,
-    pub(super) shards: Vec<Arc<ShardCounters>>,
+    pub(crate) shards: Vec<Arc<ShardCounters>>,
     pub(super) consensus: Arc<ReplicaCounters>,
     pub(super) cluster: Option<Arc<ClusterView>>,
     pub(super) started_ms: u64,

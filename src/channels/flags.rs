@@ -1,6 +1,8 @@
 //! Process-wide atomic flags and connection counts.
 
-use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU16, AtomicU32, AtomicUsize, Ordering};
+
+use crate::locks::Refusal;
 
 /// Atomic state shared by all executors.
 #[derive(Debug, Default)]
@@ -9,7 +11,8 @@ pub struct NodeFlags {
     unauthenticated: AtomicU32,
     extended: AtomicU32,
     stop: AtomicBool,
-    log_full: AtomicBool,
+    // 0, or one more than the index of a `Refusal`.
+    log_refusal: AtomicUsize,
     listening: AtomicU16,
     port_wanted: AtomicBool,
     port_open: AtomicBool,
@@ -28,16 +31,18 @@ impl NodeFlags {
         self.stop.load(Ordering::Acquire)
     }
 
-    /// Sets the flag read by [`Self::log_full`].
-    pub fn set_log_full(&self, full: bool) {
-        self.log_full.store(full, Ordering::Release);
+    /// Sets the value read by [`Self::log_refusal`].
+    pub fn set_log_refusal(&self, refusal: Option<Refusal>) {
+        let value = refusal.map_or(0, |refusal| refusal as usize + 1);
+        self.log_refusal.store(value, Ordering::Release);
     }
 
-    /// Whether acquires must be rejected: this node or a majority is out of disk space, or the
+    /// Why the log takes no new acquires: this node or a majority is out of disk space, or the
     /// voters' lock states have diverged.
     #[must_use]
-    pub fn log_full(&self) -> bool {
-        self.log_full.load(Ordering::Acquire)
+    pub fn log_refusal(&self) -> Option<Refusal> {
+        let index = self.log_refusal.load(Ordering::Acquire).checked_sub(1)?;
+        Some(Refusal::ALL[index])
     }
 
     /// Requests the main thread to claim the client port, because this node can now serve or
@@ -85,17 +90,19 @@ impl NodeFlags {
         self.listening.load(Ordering::Acquire)
     }
 
-    /// Counts a new, unauthenticated connection. Returns `false` without counting it if either
-    /// limit is reached.
-    pub fn admit(&self, connections: u32, unauthenticated: u32) -> bool {
+    /// Counts a new, unauthenticated connection.
+    ///
+    /// # Errors
+    /// The limit that is reached. The connection is then not counted.
+    pub fn admit(&self, connections: u32, unauthenticated: u32) -> Result<(), Refusal> {
         if !increment_below(&self.connections, connections) {
-            return false;
+            return Err(Refusal::Connections);
         }
         if !increment_below(&self.unauthenticated, unauthenticated) {
             self.connections.fetch_sub(1, Ordering::AcqRel);
-            return false;
+            return Err(Refusal::UnauthenticatedConnections);
         }
-        true
+        Ok(())
     }
 
     /// Records that a connection has sent Hello.
@@ -140,18 +147,15 @@ mod tests {
     #[test]
     fn admits_connections_up_to_both_limits() {
         let signals = NodeFlags::default();
-        assert!(signals.admit(2, 2));
-        assert!(signals.admit(2, 2));
-        assert!(
-            !signals.admit(2, 2),
-            "the connection limit should be enforced"
-        );
+        assert_eq!(signals.admit(2, 2), Ok(()));
+        assert_eq!(signals.admit(2, 2), Ok(()));
+        assert_eq!(signals.admit(2, 2), Err(Refusal::Connections));
         signals.connection_closed();
-        assert!(
-            !signals.admit(2, 2),
-            "the unauthenticated connection limit should be enforced"
+        assert_eq!(
+            signals.admit(2, 2),
+            Err(Refusal::UnauthenticatedConnections)
         );
         signals.handshake_finished();
-        assert!(signals.admit(2, 2));
+        assert_eq!(signals.admit(2, 2), Ok(()));
     }
 }

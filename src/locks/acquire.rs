@@ -7,6 +7,7 @@ use super::limits::{
 };
 use super::owner::{Attempt, Owner, Sequence, Waiter};
 use super::queues::FRONT;
+use super::refusal::Refusal;
 use super::requests::{Phase, Request};
 use super::table::{LockTable, Role};
 use super::types::{LockReply, Origin, Outputs};
@@ -92,17 +93,20 @@ impl LockTable {
             let lock = self.locks.get(lock);
             !try_once && lock.awaits_grant() && lock.waiters.is_empty()
         });
-        let busy = match earlier {
+        let refusal = match earlier {
             Earlier::Conflict => return self.reply(origin, LockReply::Stale, out),
-            Earlier::Granting | Earlier::Holder(_) => false,
-            Earlier::Waiter(_) => try_once,
+            Earlier::Granting | Earlier::Holder(_) => None,
+            Earlier::Waiter(_) => try_once.then_some(Refusal::KeyHeld),
             // `locks_total` also applies to a key that is being released, because a new grant would
             // keep the key in the table.
-            Earlier::Nothing if immediate => self.locks.len() >= self.limits.locks_total,
-            Earlier::Nothing => try_once || found.is_some_and(|lock| self.is_queue_full(lock)),
+            Earlier::Nothing if immediate => {
+                (self.locks.len() >= self.limits.locks_total).then_some(Refusal::LocksPerShard)
+            }
+            Earlier::Nothing if try_once => Some(Refusal::KeyHeld),
+            Earlier::Nothing => found.and_then(|lock| self.queue_limit(lock)),
         };
-        if busy {
-            return self.reply(origin, LockReply::Busy, out);
+        if let Some(refusal) = refusal {
+            return self.reply(origin, LockReply::Busy(refusal), out);
         }
 
         let lock = found.unwrap_or_else(|| self.locks.insert(key_hash, key, self.epoch));
@@ -192,7 +196,7 @@ impl LockTable {
         } else if self.now_ms < timeout_ms {
             Ok(timeout_ms)
         } else if waiter.tries_once() {
-            Err(LockReply::Busy)
+            Err(LockReply::Busy(Refusal::Deadline))
         } else if waiter.attempt().is_some() && self.now_ms < timeout_ms + GRANT_REPLY_MS {
             // The wait ran out while the request was forwarded or parked. Extend it just enough to
             // grant the lock if it is free.

@@ -5,6 +5,7 @@ use super::entry::{PendingGrant, Removal, lease_end_ms, lock_hash};
 use super::limits::{KEY_BYTES_MAX, LEASE_MS_MAX};
 use super::owner::Attempt;
 use super::queues::FRONT;
+use super::refusal::Refusal;
 use super::requests::Phase;
 use super::table::{LockTable, Role};
 use super::types::{Applied, GrantRef, LockReply, Orphan, Outputs};
@@ -203,7 +204,7 @@ impl LockTable {
         let timeout_ms =
             entry.timer.deadline_ms() - self.indeterminate_delay_ms(entry.try_once, entry.attempt);
         let reply = if entry.try_once {
-            LockReply::Busy
+            LockReply::Busy(Refusal::KeyHeld)
         } else if self.role != Role::Serving {
             LockReply::NotActive
         } else if self.now_ms >= timeout_ms {

@@ -4,6 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::owner::{Owner, Sequence};
+use super::refusal::Refusal;
 use super::table::LockTable;
 use super::wheel::NIL;
 
@@ -63,9 +64,12 @@ impl LockTable {
             .map(|id| Some(self.requests.get(id).attempt?.owner))
     }
 
-    pub(super) fn is_queue_full(&self, lock: u32) -> bool {
-        self.locks.get(lock).waiters.len() >= self.limits.waiters_per_key
-            || self.stats.waiting >= self.limits.waiters_total as u64
+    /// The limit that keeps another waiter out of the lock's queue, if any.
+    pub(super) fn queue_limit(&self, lock: u32) -> Option<Refusal> {
+        if self.locks.get(lock).waiters.len() >= self.limits.waiters_per_key {
+            return Some(Refusal::WaitersPerKey);
+        }
+        (self.stats.waiting >= self.limits.waiters_total as u64).then_some(Refusal::WaitersPerShard)
     }
 
     /// Inserts a waiter by sequence number. Returns about how many waiters are ahead of it.

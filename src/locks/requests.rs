@@ -6,6 +6,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 use super::index::HashIndex;
 use super::owner::{Attempt, Owner, Sequence};
 use super::queues::FRONT;
+use super::refusal::Refusal;
 use super::reservations::Reservation;
 use super::types::{LockReply, Origin};
 use super::wheel::{NIL, TimerArena, TimerNode};
@@ -73,7 +74,7 @@ impl Request {
     /// The reply if the deadline passes in the wait queue.
     pub(super) fn timeout_reply(&self) -> LockReply {
         match self.try_once {
-            true => LockReply::Busy,
+            true => LockReply::Busy(Refusal::Deadline),
             false => LockReply::TimedOut,
         }
     }

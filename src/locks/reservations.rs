@@ -6,6 +6,7 @@
 use super::entry::{PendingGrant, Removal};
 use super::owner::{Attempt, Sequence};
 use super::queues::FRONT;
+use super::refusal::Refusal;
 use super::requests::{Phase, Request};
 use super::table::{LockTable, Role};
 use super::types::{LockReply, Origin, Outputs, key_hash};
@@ -54,7 +55,7 @@ pub(super) enum ReserveResult {
     Reserved,
     Queued,
     /// The key is busy and the request does not wait, or a limit was reached.
-    Refused,
+    Refused(Refusal),
 }
 
 /// A message about a key set between two lock tables of one node.
@@ -173,7 +174,9 @@ impl LockTable {
                     self.send_set_message(reservation.home, SetMessage::Reserved { reservation })
                 }
                 ReserveResult::Queued => {}
-                ReserveResult::Refused => self.refuse_reservation(reservation, LockReply::Busy),
+                ReserveResult::Refused(refusal) => {
+                    self.refuse_reservation(reservation, LockReply::Busy(refusal))
+                }
             },
             SetMessage::Withdraw { reservation, key } => self.withdraw(reservation, &key, out),
             SetMessage::Check {
@@ -226,7 +229,7 @@ impl LockTable {
         let hash = key_hash(self.sharding.key_seed, key);
         let Some(lock) = self.locks.find(hash, key) else {
             if self.locks.len() >= self.limits.locks_total {
-                return ReserveResult::Refused;
+                return ReserveResult::Refused(Refusal::LocksPerShard);
             }
             let lock = self.locks.insert(hash, key, self.epoch);
             self.locks.get_mut(lock).grant = PendingGrant::Reserved(reservation);
@@ -239,14 +242,16 @@ impl LockTable {
                 && entry.waiters.is_empty()
                 && entry.grant == PendingGrant::None);
         if try_once && !follows_itself {
-            return ReserveResult::Refused;
+            return ReserveResult::Refused(Refusal::KeyHeld);
         }
         if entry.waiters.is_empty() && self.can_reserve(lock, reservation) {
             self.locks.get_mut(lock).grant = PendingGrant::Reserved(reservation);
             return ReserveResult::Reserved;
         }
-        if self.is_queue_full(lock) && !follows_itself {
-            return ReserveResult::Refused;
+        if let Some(refusal) = self.queue_limit(lock)
+            && !follows_itself
+        {
+            return ReserveResult::Refused(refusal);
         }
         let mut request = Request::new(reservation.origin(), lock, Phase::Queued);
         request.attempt = attempt;

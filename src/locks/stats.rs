@@ -33,6 +33,8 @@ pub struct TableStats {
     pub busy: u64,
     /// Indeterminate replies.
     pub indeterminate: u64,
+    /// Those of `indeterminate` that were caused by the limit on `parked_releases`.
+    pub duplicate_releases_refused: u64,
     /// NotActive replies.
     pub not_active: u64,
     /// GroupMismatch replies.

@@ -234,6 +234,7 @@ impl LockTable {
         } else if self.stats.parked_releases >= self.limits.parked_releases as u64 {
             // Too many duplicate releases are waiting. Indeterminate is safe, because retrying a
             // release is harmless.
+            self.stats.duplicate_releases_refused += 1;
             self.reply(origin, LockReply::Indeterminate, out);
         } else {
             let request = self
@@ -501,7 +502,7 @@ impl LockTable {
             LockReply::Released => &mut self.stats.released,
             LockReply::NotFound => &mut self.stats.not_found,
             LockReply::TimedOut => &mut self.stats.timed_out,
-            LockReply::Busy => &mut self.stats.busy,
+            LockReply::Busy(_) => &mut self.stats.busy,
             LockReply::Indeterminate => &mut self.stats.indeterminate,
             LockReply::NotActive => &mut self.stats.not_active,
             LockReply::GroupMismatch => &mut self.stats.group_mismatch,

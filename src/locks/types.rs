@@ -4,6 +4,7 @@ use xxhash_rust::xxh3::xxh3_64_with_seed;
 
 use super::owner::Sequence;
 use super::proposals::Proposals;
+use super::refusal::Refusal;
 use super::reservations::SetMessage;
 use super::wheel::NIL;
 
@@ -120,7 +121,7 @@ pub enum LockReply {
     /// Not granted: the wait timed out.
     TimedOut,
     /// Not granted: the lock is held and the wait was 0, or a limit was reached.
-    Busy,
+    Busy(Refusal),
     /// The command was proposed, and it is unknown whether it will commit.
     Indeterminate,
     /// Not executed: this node is not a ready leader, or is shutting down.

@@ -7,6 +7,8 @@ use std::array;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use crate::locks::Refusal;
+
 /// An atomic counter or gauge.
 #[derive(Debug, Default)]
 pub struct Counter(AtomicU64);
@@ -119,8 +121,6 @@ pub struct ShardCounters {
     pub unauthenticated: Counter,
     /// Connections accepted since the start.
     pub accepted: Counter,
-    /// Connections closed on accept because of a connection limit or shutdown.
-    pub rejected: Counter,
     /// Failed accept calls, usually for lack of file descriptors.
     pub accept_errors: Counter,
     /// Handshakes that failed authentication.
@@ -129,8 +129,6 @@ pub struct ShardCounters {
     pub handshakes_dropped: Counter,
     /// Connections closed for malformed framing.
     pub malformed: Counter,
-    /// Connections closed for not reading replies or for too many requests in flight.
-    pub stalled: Counter,
     /// Connections closed for missing heartbeats or a TCP timeout.
     pub silent: Counter,
     /// Acquires received with an attempt number above 1.
@@ -147,10 +145,6 @@ pub struct ShardCounters {
     pub releases: Counter,
     /// Requests whose key belongs to another shard.
     pub forwarded: Counter,
-    /// Acquires rejected as Busy because of backpressure.
-    pub admission_refused: Counter,
-    /// Those of `admission_refused` that were shed because of queueing delay.
-    pub shed: Counter,
     /// Locks held now.
     pub locks_held: Counter,
     /// Requests in wait queues.
@@ -193,6 +187,15 @@ pub struct ShardCounters {
     pub reply_us: DurationHistogram,
     /// Iterations of the main loop, for the watchdog.
     pub rounds: Counter,
+    refusals: [Counter; Refusal::ALL.len()],
+}
+
+impl ShardCounters {
+    /// The requests or connections refused for this reason.
+    #[must_use]
+    pub fn refusals(&self, refusal: Refusal) -> &Counter {
+        &self.refusals[refusal as usize]
+    }
 }
 
 /// The metrics of the Raft loop and its log.

@@ -42,7 +42,7 @@ use crate::channels::messages::{FromReplica, SnapshotChunk, ToReplica};
 use crate::channels::{Doorbell, Receiver, Sender};
 use crate::fatal::{Fatal, FatalError};
 use crate::limits::CONSENSUS_BYTES_WAITING;
-use crate::locks::ProposalOutcome;
+use crate::locks::{ProposalOutcome, Refusal};
 use crate::metrics::counters::ReplicaCounters;
 use crate::peers::Peers;
 
@@ -501,12 +501,14 @@ impl Replica {
         let (core, counters) = (&self.core, &self.counters);
         let is_leader = self.leadership.term().is_some();
         // Rejecting acquires leaves the rest of the segment for releases, expiries and waiters.
-        let log_full = self.allocator.is_disk_full()
-            || is_leader && !core.quorum_has_space()
-            || self.has_diverged();
+        let is_full = self.allocator.is_disk_full() || is_leader && !core.quorum_has_space();
+        let refusal = match self.has_diverged() {
+            true => Some(Refusal::Diverged),
+            false => is_full.then_some(Refusal::DiskFull),
+        };
         // Every shard reads this flag, so do not invalidate its cache line needlessly.
-        if log_full != self.flags.log_full() {
-            self.flags.set_log_full(log_full);
+        if refusal != self.flags.log_refusal() {
+            self.flags.set_log_refusal(refusal);
         }
         counters.rounds.add(1);
         counters.term.set(core.term().0);

@@ -25,6 +25,7 @@ mod open;
 mod peer_transport;
 mod preflight;
 mod random;
+mod refusals;
 pub mod replica_driver;
 mod resolver;
 mod secrets;
@@ -78,7 +79,7 @@ pub fn serve(config: &Config) {
         admin: admin.map(|_| to_admin),
     });
     let (running, probes) = wiring.start(config, recovered, transport, &cores);
-    watchdog::start(probes, Arc::clone(&view.stalls));
+    watchdog::start(probes, Arc::clone(&view));
 
     let mut warned = false;
     while flags.shards_listening() < config.shards {

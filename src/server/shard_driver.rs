@@ -19,6 +19,7 @@ use crate::limits::{
     BACKLOG_WAIT_MAX, CLIENT_PROBE_INTERVAL, CLIENT_SLICE, CLIENT_YIELD_BYTES, CLIENT_YIELD_READS,
     HANDSHAKE_SLICE, READ_BUFFER_BYTES,
 };
+use crate::locks::Refusal;
 use crate::metrics::counters::ShardCounters;
 use crate::runtime::{self, Alarm, Clock, Listener, Socket, Throttle};
 use crate::security::handshake::{self, HandshakeConfig, Outcome};
@@ -126,7 +127,7 @@ async fn accept(
             Ok(socket) if socket.age().is_ok_and(|age| age > BACKLOG_WAIT_MAX) => {
                 let counters = &driver.borrow().counters;
                 counters.accepted.add(1);
-                counters.handshakes_dropped.add(1);
+                counters.refusals(Refusal::ListenBacklog).add(1);
                 socket.close();
             }
             Ok(socket) if driver.borrow_mut().shard.admit() => {

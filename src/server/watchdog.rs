@@ -7,6 +7,8 @@
 use std::sync::Arc;
 use std::task::Waker;
 
+use super::refusals::RefusalReporter;
+use crate::admin::NodeView;
 use crate::channels::Doorbell;
 use crate::limits::{LOG_LOSS_REPORT_CHECKS, WATCHDOG_INTERVAL, WATCHDOG_STALL_CHECKS};
 use crate::metrics::counters::{ReplicaCounters, ShardCounters, StallCounters};
@@ -95,16 +97,21 @@ impl ExecutorProbe {
     }
 }
 
-/// Starts a thread that checks each executor for stalls and reports dropped log lines.
-pub fn start(mut probes: Vec<ExecutorProbe>, stalls: Arc<StallCounters>) {
+/// Starts a thread that checks each executor for stalls and reports refusals and dropped log
+/// lines.
+pub fn start(mut probes: Vec<ExecutorProbe>, view: Arc<NodeView>) {
     std::thread::Builder::new()
         .name("watchdog".into())
         .spawn(move || {
             let mut lost_lines = LossReporter::default();
+            let mut refusals = RefusalReporter::new(view.shards.clone());
             loop {
                 for _ in 0..LOG_LOSS_REPORT_CHECKS {
                     std::thread::sleep(WATCHDOG_INTERVAL);
-                    probes.iter_mut().for_each(|probe| probe.check(&stalls));
+                    probes
+                        .iter_mut()
+                        .for_each(|probe| probe.check(&view.stalls));
+                    refusals.check();
                 }
                 lost_lines.report();
             }

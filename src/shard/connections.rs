@@ -10,7 +10,7 @@ use ticketing_protocol::reply::Reply;
 
 use crate::channels::flags::NodeFlags;
 use crate::limits::{SHUTDOWN_IDLE_TIMEOUT, STALLED_READ, STALLED_WRITE};
-use crate::locks::{GrantRef, Origin, key_hash};
+use crate::locks::{GrantRef, Origin, Refusal, key_hash};
 use crate::metrics::counters::ShardCounters;
 
 use super::{Action, Setup, ShardLimits, earliest, millis};
@@ -124,13 +124,16 @@ impl Connections {
     /// Admits a new socket if the node is `open` to clients and below its connection limits.
     pub fn admit(&mut self, open: bool) -> bool {
         let limits = &self.limits;
-        let admitted = open && self.flags.admit(limits.connections, limits.unauthenticated);
+        let admitted = match open {
+            true => self.flags.admit(limits.connections, limits.unauthenticated),
+            false => Err(Refusal::NotServing),
+        };
         self.counters.accepted.add(1);
         match admitted {
-            true => self.handshakes += 1,
-            false => self.counters.rejected.add(1),
+            Ok(()) => self.handshakes += 1,
+            Err(refusal) => self.counters.refusals(refusal).add(1),
         }
-        admitted
+        admitted.is_ok()
     }
 
     pub fn handshake_failed(&mut self) {
@@ -281,7 +284,9 @@ impl Connections {
             let is_due = |due_ms: Option<u64>| due_ms.is_some_and(|due_ms| due_ms <= now_ms);
             if is_due(connection.read_due_ms) || is_due(connection.write_due_ms) {
                 let closed = self.close(id);
-                self.counters.stalled.add(closed.into());
+                self.counters
+                    .refusals(Refusal::StalledConnection)
+                    .add(closed.into());
             } else if is_due(connection.silent_at_ms(&self.limits)) {
                 let closed = self.close(id);
                 self.counters.silent.add(closed.into());

@@ -9,7 +9,7 @@ use crate::channels::messages::{LeaderState, ToReplica};
 use crate::limits::PARKED_MS;
 use crate::locks::limits::RELEASE_REPLY_MS;
 use crate::locks::{
-    Command, KeySet, LockReply, Origin, Orphan, Outputs, Owner, ProposalOutcome, Waiter,
+    Command, KeySet, LockReply, Origin, Orphan, Outputs, Owner, ProposalOutcome, Refusal, Waiter,
 };
 
 use super::requests::{OPERATOR, OWN_ORPHAN, Operation, Request};
@@ -254,6 +254,12 @@ impl Shard {
                 parked.push(request.arrived_ms + PARKED_MS, request);
             }
             Decision::Park | Decision::Refuse => {
+                if matches!(decision, Decision::Park) && !self.shutdown.refuses() {
+                    self.setup
+                        .counters
+                        .refusals(Refusal::LeaderChangeBacklog)
+                        .add(1);
+                }
                 self.outputs
                     .replies
                     .push((request.origin, LockReply::NotActive));
@@ -285,13 +291,16 @@ impl Shard {
         let backlogged =
             out.proposals.byte_len() >= setup.limits.proposal_bytes && !request.is_resume();
         // Waiters are still served when the disk is full, so a resumed waiter is too.
-        let is_full =
-            setup.flags.log_full() && request.waiter().and_then(Waiter::sequence).is_none();
+        let log_refusal = setup
+            .flags
+            .log_refusal()
+            .filter(|_| request.waiter().and_then(Waiter::sequence).is_none());
+        if let Operation::Acquire { .. } = request.operation
+            && let Some(refusal) = log_refusal.or(backlogged.then_some(Refusal::ProposalBacklog))
+        {
+            return out.replies.push((origin, LockReply::Busy(refusal)));
+        }
         match (request.operation, keys) {
-            (Operation::Acquire { .. }, _) if backlogged || is_full => {
-                setup.counters.admission_refused.add(1);
-                out.replies.push((origin, LockReply::Busy));
-            }
             (Operation::Acquire { waiter, lease_s }, None) => {
                 table.acquire(now_ms, origin, arrived_ms, hash, key, waiter, lease_s, out);
             }

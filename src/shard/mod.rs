@@ -27,7 +27,7 @@ use ticketing_raftlog::bug;
 
 use crate::channels::messages::{FromReplica, LeaderState, ToShard};
 use crate::fatal::FatalError;
-use crate::locks::{LockTable, Outputs, Sharding, key_hash};
+use crate::locks::{LockTable, Outputs, Refusal, Sharding, key_hash};
 
 pub use connections::ConnectionId;
 pub use setup::{Setup, ShardLimits, Start};
@@ -324,6 +324,9 @@ impl Shard {
         counters.expired.set(stats.expires);
         counters.grants_abandoned.set(stats.grants_abandoned);
         counters.grants_rejected.set(stats.grants_rejected);
+        counters
+            .refusals(Refusal::DuplicateReleases)
+            .set(stats.duplicate_releases_refused);
         counters.applied_index.set(self.table.applied_index());
     }
 }

@@ -171,7 +171,7 @@ mod tests {
         let mut outbox = Outbox::default();
         outbox.reply(origin(1), LockReply::Released);
         assert!(outbox.flush(0, &sender));
-        outbox.reply(origin(2), LockReply::Busy);
+        outbox.reply(origin(2), LockReply::TimedOut);
         outbox.forward(
             origin(3),
             5,
@@ -198,7 +198,7 @@ mod tests {
             Some(ToShard::Replies { replies, .. }) => assert_eq!(
                 replies,
                 vec![
-                    (origin(2), LockReply::Busy),
+                    (origin(2), LockReply::TimedOut),
                     (origin(4), LockReply::NotFound)
                 ]
             ),

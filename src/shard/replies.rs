@@ -92,6 +92,7 @@ impl Shard {
                     self.setup.counters.release_us.record(elapsed_us);
                     admission.replied(self.now_us, elapsed_us);
                 }
+                LockReply::Busy(refusal) => self.setup.counters.refusals(refusal).add(1),
                 _ => {}
             }
             self.reply(id, self.frame(request_id, request.kind, reply));
@@ -155,7 +156,7 @@ impl Shard {
             LockReply::Released => Reply::Released { request_id }.into(),
             LockReply::NotFound => Reply::NotFound { request_id }.into(),
             LockReply::TimedOut => Reply::TimedOut { request_id }.into(),
-            LockReply::Busy => Reply::Busy { request_id }.into(),
+            LockReply::Busy(_) => Reply::Busy { request_id }.into(),
             LockReply::Indeterminate => Reply::Indeterminate { request_id }.into(),
             LockReply::NotActive => self.refusal(request_id).into(),
             LockReply::GroupMismatch => {

@@ -10,7 +10,7 @@ use ticketing_protocol::reply::{ErrorCode, Reply};
 use ticketing_protocol::request::{Refused, Request as Frame, parse_request};
 
 use crate::channels::messages::ForwardedRequest;
-use crate::locks::{Attempt, Origin, Owner, Waiter, owner_of};
+use crate::locks::{Attempt, Origin, Owner, Refusal, Waiter, owner_of};
 
 use super::connections::{Dialect, InFlight, Kind};
 use super::{ConnectionId, Shard};
@@ -280,15 +280,19 @@ impl Shard {
                     true => self.setup.fits_resumes(count, outbox.key_bytes(), limit),
                     false => count < limit,
                 };
-                if connection.in_flight() >= limits.in_flight as usize || !fits {
-                    counters.admission_refused.add(1);
-                    return self.reply(id, Reply::Busy { request_id });
-                }
                 // A follower must redirect, whatever its load was while it led.
                 let may_shed = !waiter.is_resume() && self.leadership.term().is_some();
-                if may_shed && !self.admission[usize::from(shard)].admit(self.now_us, id) {
-                    counters.admission_refused.add(1);
-                    counters.shed.add(1);
+                let refusal = if connection.in_flight() >= limits.in_flight as usize {
+                    Some(Refusal::RequestsInFlight)
+                } else if !fits {
+                    Some(Refusal::ShardBacklog)
+                } else if may_shed && !self.admission[usize::from(shard)].admit(self.now_us, id) {
+                    Some(Refusal::Shed)
+                } else {
+                    None
+                };
+                if let Some(refusal) = refusal {
+                    counters.refusals(refusal).add(1);
                     return self.reply(id, Reply::Busy { request_id });
                 }
             }

@@ -2,7 +2,7 @@
 
 use crate::limits::LOST_STATE_MS;
 use crate::locks::limits::{GRANT_REPLY_MS, RELEASE_REPLY_MS};
-use crate::locks::{LockReply, Origin, Owner, Remaining, Waiter};
+use crate::locks::{LockReply, Origin, Owner, Refusal, Remaining, Waiter};
 
 use super::requests::Request;
 use super::waitlist::Waitlist;
@@ -87,6 +87,10 @@ impl Shard {
             }
             parked.push(deadline_ms, request);
         } else {
+            self.setup
+                .counters
+                .refusals(Refusal::LeaderChangeBacklog)
+                .add(1);
             self.outputs
                 .replies
                 .push((request.origin, LockReply::NotActive));
@@ -107,7 +111,7 @@ impl Shard {
         }
         while let Some(request) = self.resumption.acquires.pop_due(now_ms) {
             let reply = match request.waiter().is_some_and(Waiter::tries_once) {
-                true => LockReply::Busy,
+                true => LockReply::Busy(Refusal::Deadline),
                 false => LockReply::TimedOut,
             };
             self.outputs.replies.push((request.origin, reply));

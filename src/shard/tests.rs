@@ -271,7 +271,7 @@ fn parking_is_bounded_and_does_not_bypass_a_full_disk() {
     f.request(acquire(7, b"c"));
     f.request(acquire(8, b"c"));
     f.expect(&[error(8, ErrorCode::NoLeader)]);
-    f.shard.setup.flags.set_log_full(true);
+    f.shard.setup.flags.set_log_refusal(Some(Refusal::DiskFull));
     f.lead(Ready(Term(2)));
     f.expect(&[Reply::Busy { request_id: 7 }]);
 }

@@ -478,7 +478,7 @@ impl World {
             LockReply::Released => Reply::Released,
             LockReply::NotFound => Reply::NotFound,
             LockReply::TimedOut => Reply::TimedOut,
-            LockReply::Busy => Reply::Busy,
+            LockReply::Busy(_) => Reply::Busy,
             LockReply::Indeterminate => Reply::Indeterminate,
             LockReply::NotActive => Reply::NotActive,
             LockReply::Queued { sequence, .. } => Reply::Queued(sequence.arrival),

@@ -4,7 +4,7 @@
 use crate::origin;
 use crate::script::{Runner, START_MS, run};
 use ticketing::locks::limits::{FRESH_LEADER_MS, RELEASE_REPLY_MS, TRY_REPLY_MS};
-use ticketing::locks::{Command, LockReply, LockTable, Outputs, TableLimits, key_hash};
+use ticketing::locks::{Command, LockReply, LockTable, Outputs, Refusal, TableLimits, key_hash};
 
 #[test]
 fn follower_rejects_requests_and_expires_nothing() {
@@ -101,7 +101,7 @@ fn overdue_request_is_not_proposed() {
     let hash = key_hash(0, b"k");
     let now_ms = 20_000;
     let late_ms = [
-        (0, TRY_REPLY_MS, LockReply::Busy),
+        (0, TRY_REPLY_MS, LockReply::Busy(Refusal::Deadline)),
         (3, 3_000 - 50, LockReply::TimedOut),
     ];
     for (request_id, (wait_s, after_ms, reply)) in (1..).zip(late_ms) {

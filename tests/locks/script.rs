@@ -218,7 +218,7 @@ impl Runner {
                 LockReply::Released => "R".into(),
                 LockReply::NotFound => "N".into(),
                 LockReply::TimedOut => "T".into(),
-                LockReply::Busy => "B".into(),
+                LockReply::Busy(_) => "B".into(),
                 LockReply::Indeterminate => "I".into(),
                 LockReply::NotActive => "X".into(),
                 LockReply::GroupMismatch => "M".into(),

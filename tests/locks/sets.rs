@@ -2,8 +2,8 @@
 
 use crate::key_set;
 use ticketing::locks::{
-    Applied, Command, HeldLock, KeySet, LockReply, LockTable, Origin, Outputs, Shape, Sharding,
-    TableLimits, held_locks, key_hash,
+    Applied, Command, HeldLock, KeySet, LockReply, LockTable, Origin, Outputs, Refusal, Shape,
+    Sharding, TableLimits, held_locks, key_hash,
 };
 
 const SEED: u64 = 9;
@@ -262,7 +262,10 @@ fn waiter_for_a_member_is_granted_after_the_set() {
     };
     let table = &mut node.tables[owner];
     table.acquire(1, origin(1), 1, hash, b"d", 0, 1, &mut node.out);
-    assert_eq!(node.out.replies, [(origin(1), LockReply::Busy)]);
+    assert_eq!(
+        node.out.replies,
+        [(origin(1), LockReply::Busy(Refusal::KeyHeld))]
+    );
     table.acquire(1, origin(2), 1, hash, b"d", 9, 1, &mut node.out);
     // Releasing a single key of the set is rejected.
     table.release(1, origin(3), 1, hash, b"d", token, &mut node.out);

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
+use ticketing::locks::Refusal;
 use ticketing_harness::{Options, RawClient, Server, strict_timing, wait_until};
 
 const ALERTS: &str = "deploy/alerts/ticketing.yml";
@@ -147,4 +148,12 @@ fn histograms_record_request_latency() {
     }
     let entries = value("ticketing_log_batch_entries_sum ");
     assert_eq!(entries, value("ticketing_log_commands_total "));
+}
+
+#[test]
+fn every_reason_is_documented() {
+    let guide = file(GUIDE);
+    for label in Refusal::ALL.iter().map(|it| it.label()) {
+        assert!(guide.contains(&format!("`{label}`")), "{label}");
+    }
 }

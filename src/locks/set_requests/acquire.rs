@@ -6,6 +6,7 @@ use crate::locks::command::Command;
 use crate::locks::keyset::KeySet;
 use crate::locks::limits::{LEASE_S_MAX, LEASE_S_MIN};
 use crate::locks::owner::Waiter;
+use crate::locks::refusal::Refusal;
 use crate::locks::reservations::{ReserveResult, SetMessage};
 use crate::locks::table::{LockTable, Role};
 use crate::locks::types::{GrantRef, LockReply, Origin, Outputs};
@@ -56,11 +57,16 @@ impl LockTable {
         let earlier = waiter
             .attempt()
             .map_or(Earlier::Nothing, |attempt| self.earlier_set(attempt, keys));
-        let full = self.set_requests.len() >= self.limits.waiters_total
-            || self.set_requests.key_bytes() + keys.as_bytes().len() > self.limits.set_bytes_total;
-        match earlier {
-            Earlier::Conflict => return self.reply(origin, LockReply::Stale, out),
-            Earlier::Nothing if full => return self.reply(origin, LockReply::Busy, out),
+        let key_bytes = self.set_requests.key_bytes() + keys.as_bytes().len();
+        let refusal = match self.set_requests.len() >= self.limits.waiters_total {
+            true => Some(Refusal::WaitersPerShard),
+            false => (key_bytes > self.limits.set_bytes_total).then_some(Refusal::KeySetBytes),
+        };
+        match (earlier, refusal) {
+            (Earlier::Conflict, _) => return self.reply(origin, LockReply::Stale, out),
+            (Earlier::Nothing, Some(refusal)) => {
+                return self.reply(origin, LockReply::Busy(refusal), out);
+            }
             _ => {}
         }
         request.sequence = Some(
@@ -135,7 +141,9 @@ impl LockTable {
         match last {
             ReserveResult::Reserved => self.propose_set(number, out),
             ReserveResult::Queued => {}
-            ReserveResult::Refused => self.end_set_request(number, LockReply::Busy, out),
+            ReserveResult::Refused(refusal) => {
+                self.end_set_request(number, LockReply::Busy(refusal), out)
+            }
         }
     }
 
@@ -229,7 +237,7 @@ impl LockTable {
         } else if all {
             LockReply::Indeterminate
         } else if request.try_once {
-            LockReply::Busy
+            LockReply::Busy(Refusal::KeyHeld)
         } else {
             // The grant failed because a key was unexpectedly held. Reply NotActive so that the
             // client retries.

@@ -10,6 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use crate::bug;
 use crate::locks::keyset::KeySet;
 use crate::locks::owner::{Attempt, Owner, Sequence};
+use crate::locks::refusal::Refusal;
 use crate::locks::reservations::{Reservation, SetMessage};
 use crate::locks::table::LockTable;
 use crate::locks::types::{LockReply, Origin, Outputs};
@@ -372,7 +373,7 @@ impl LockTable {
         };
         match request.state {
             State::Reserving { .. } if request.try_once => {
-                self.end_set_request(number, LockReply::Busy, out);
+                self.end_set_request(number, LockReply::Busy(Refusal::Deadline), out);
             }
             State::Reserving { .. } => self.end_set_request(number, LockReply::TimedOut, out),
             State::Granting | State::Applying => {

@@ -52,6 +52,7 @@ impl LockTable {
             _ if self.stats.parked_releases >= self.limits.parked_releases as u64 => {
                 // Too many duplicate releases are waiting. Indeterminate is safe, because retrying
                 // a release is harmless.
+                self.stats.duplicate_releases_refused += 1;
                 self.reply(origin, LockReply::Indeterminate, out);
             }
             _ => {

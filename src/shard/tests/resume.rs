@@ -267,7 +267,7 @@ fn full_disk_refuses_new_acquires_but_not_resumed_waiters() {
     let mut f = Fixture::new().extended();
     f.attempt(b"a", 1, 1, None);
     f.replies();
-    f.shard.setup.flags.set_log_full(true);
+    f.shard.setup.flags.set_log_refusal(Some(Refusal::DiskFull));
     f.attempt(b"a", 2, 1, None);
     f.expect(&[Reply::Busy { request_id: 21 }]);
     f.attempt(b"a", 1, 2, Some(1));
@@ -374,7 +374,7 @@ fn overload_sheds_only_new_acquires() {
     (100..108).for_each(|acquire_id| f.attempt(b"a", acquire_id, 1, None));
     let busy = V3(Reply::Busy { request_id: 1_071 });
     assert!(f.replies().contains(&busy));
-    let shed = f.shard.setup.counters.shed.get();
+    let shed = f.shard.setup.counters.refusals(Refusal::Shed).get();
 
     f.attempt(b"a", 200, 2, Some(1));
     assert!(matches!(f.replies()[..], [Queued { .. }]));
@@ -389,7 +389,7 @@ fn overload_sheds_only_new_acquires() {
     });
     f.commit_proposals();
     assert_eq!(f.replies(), [V3(Reply::Released { request_id })]);
-    assert_eq!(f.shard.setup.counters.shed.get(), shed);
+    assert_eq!(f.shard.setup.counters.refusals(Refusal::Shed).get(), shed);
 }
 
 #[test]
@@ -407,7 +407,7 @@ fn waiting_for_a_held_key_is_not_overload() {
     let mut token = 1;
     for (round, wait_ms) in (1..).zip([1, 200, 400, 800, 800]) {
         (10 * round..10 * round + 8).for_each(|acquire_id| f.attempt(b"a", acquire_id, 1, None));
-        assert_eq!(f.shard.setup.counters.shed.get(), 0);
+        assert_eq!(f.shard.setup.counters.refusals(Refusal::Shed).get(), 0);
         f.now_ms += wait_ms;
         f.tick();
         for _ in 0..8 {

@@ -279,6 +279,11 @@ impl Server {
         metric(self.admin, name)
     }
 
+    /// The number of requests or connections refused for `reason`.
+    pub fn refusals(&self, reason: &str) -> u64 {
+        self.metric(&format!("refusals{{reason=\"{reason}\"}}"))
+    }
+
     /// Waits until a metric equals `value`. Gauges can lag slightly behind replies.
     #[track_caller]
     pub fn wait_metric(&self, name: &str, value: u64) {

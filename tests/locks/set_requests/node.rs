@@ -268,7 +268,7 @@ impl Node {
             Some(LockReply::Released) => "R",
             Some(LockReply::NotFound) => "N",
             Some(LockReply::TimedOut) => "T",
-            Some(LockReply::Busy) => "B",
+            Some(LockReply::Busy(_)) => "B",
             Some(LockReply::Indeterminate) => "I",
             Some(LockReply::NotActive) => "E4",
             Some(LockReply::Queued { .. }) => "Q",

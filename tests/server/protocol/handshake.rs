@@ -188,5 +188,6 @@ fn enforces_connection_limits() {
         b"",
         "a fourth connection should be rejected"
     );
-    assert_eq!(server.metric("connections_rejected"), 3);
+    let refused = ["unauthenticated_connections", "connections"].map(|it| server.refusals(it));
+    assert_eq!(refused, [1, 2]);
 }

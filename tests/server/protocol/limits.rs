@@ -3,8 +3,15 @@
 use std::time::{Duration, Instant};
 
 use ticketing_harness::raw::acquire;
-use ticketing_harness::{Options, RawClient, Server, time_limit};
+use ticketing_harness::{Options, RawClient, Server, time_limit, wait_until};
 use ticketing_protocol::Reply;
+
+fn assert_counted_and_logged(server: &Server, setting: &str, refusals: u64) {
+    assert_eq!(server.refusals(setting), refusals);
+    wait_until("the setting is logged", || {
+        server.stderr().contains(&format!("limits.{setting}"))
+    });
+}
 
 #[test]
 fn in_flight_limit_rejects_acquires_but_not_releases() {
@@ -34,6 +41,7 @@ fn in_flight_limit_rejects_acquires_but_not_releases() {
     server.wait_metric("waiting", 3);
     let reply = client.acquire("also-free", 0, 60);
     assert!(matches!(reply, Reply::Busy { .. }), "{reply:?}");
+    assert_counted_and_logged(&server, "requests_in_flight", 2);
 }
 
 #[test]
@@ -63,6 +71,7 @@ fn enforces_waiters_per_key() {
     let reply = client.acquire("key", 60, 60);
     assert!(matches!(reply, Reply::Busy { .. }), "{reply:?}");
     assert!(other != token);
+    assert_counted_and_logged(&server, "waiters_per_key", 2);
 }
 
 #[test]
@@ -86,6 +95,8 @@ fn enforces_waiters_and_locks_per_shard() {
     );
     client.release_held("c", tokens[2]);
     client.hold("d", 60);
+    assert_counted_and_logged(&server, "locks_per_shard", 1);
+    assert_counted_and_logged(&server, "waiters_per_shard", 1);
 }
 
 #[test]
@@ -104,6 +115,7 @@ fn zero_wait_on_a_held_key_is_busy_immediately() {
         elapsed < time_limit(Duration::from_millis(900)),
         "{elapsed:?}"
     );
+    assert_eq!(server.refusals("key_held"), 100);
     println!("100 tries in {elapsed:?}");
 }
 

@@ -43,7 +43,7 @@ fn stalled_reader_is_closed_and_its_unsent_grants_released() {
     let elapsed = started.elapsed();
     println!("closed after {elapsed:?}, {sent} requests");
     assert!(elapsed >= STALLED_WRITE - SLACK, "{elapsed:?}");
-    server.wait_metric("connections_stalled", 1);
+    server.wait_metric(r#"refusals{reason="stalled_connection"}"#, 1);
     server.wait_metric("connections", 0);
     // Grants written to the socket count as delivered; all others must be released.
     let granted = || server.metric("replies{kind=\"acquired\"}");
@@ -93,7 +93,7 @@ fn releases_beyond_the_reserve_are_delayed_not_rejected() {
         }
         next_id += releases;
     }
-    assert_eq!(server.metric("connections_stalled"), 0);
+    assert_eq!(server.refusals("stalled_connection"), 0);
 }
 
 #[test]

@@ -127,7 +127,7 @@ pub fn flood(binary: &Path, args: &Args) -> Result {
         during.max_ms(),
         polite.outcome_summary(),
         growth_kib >> 10,
-        metric(cluster.admin(leader), "acquires_shed"),
+        metric(cluster.admin(leader), r#"refusals{reason="shed"}"#),
     );
     let only = |report: &Report, outcomes: &[&str]| {
         report.outcomes.keys().all(|it| outcomes.contains(&&**it))

@@ -52,7 +52,7 @@ impl Liveness {
         }
         if let Some((node, _)) = processes
             .iter()
-            .find(|(_, p)| p.flags.shutdown_requested() || p.flags.log_full())
+            .find(|(_, p)| p.flags.shutdown_requested() || p.flags.log_refusal().is_some())
         {
             return Err(format!(
                 "node {node} is stuck in shutdown or still reports a full disk"

@@ -1,0 +1,119 @@
+//! The reasons for which a node refuses a request or a connection.
+
+macro_rules! refusals {
+    ($($(#[$doc:meta])* $variant:ident = $label:literal, $warning:expr;)*) => {
+        /// Why a request or a connection was refused. Clients are not told; operators are.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Refusal {
+            $($(#[$doc])* $variant,)*
+        }
+
+        impl Refusal {
+            /// Every reason, indexed by `reason as usize`.
+            pub const ALL: &[Self] = &[$(Self::$variant,)*];
+
+            /// The `reason` label in metrics and logs.
+            pub const fn label(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $label,)*
+                }
+            }
+
+            /// The limit that was reached, and the remedy. `None` for a refusal that is part of
+            /// normal operation.
+            pub const fn warning(self) -> Option<&'static str> {
+                match self {
+                    $(Self::$variant => $warning,)*
+                }
+            }
+        }
+    };
+}
+
+refusals! {
+    /// The acquire does not wait, and its key is taken.
+    KeyHeld = "key_held", None;
+    /// The acquire does not wait, and its reply deadline passed before it could be served.
+    Deadline = "deadline", None;
+    /// The lock table is full.
+    LocksPerShard = "locks_per_shard", Some(
+        "limits.locks_per_shard is reached, so acquires of free keys get Busy; raise it, or find \
+         the client that holds the locks with `ticketing locks`"
+    );
+    /// The key's wait queue is full.
+    WaitersPerKey = "waiters_per_key", Some(
+        "limits.waiters_per_key is reached, so acquires of that key get Busy; raise it, or find \
+         the key with `ticketing locks`"
+    );
+    /// The shard has too many waiters, or too many pending key sets.
+    WaitersPerShard = "waiters_per_shard", Some(
+        "limits.waiters_per_shard is reached, so acquires that must wait get Busy; raise it, or \
+         shorten the clients' waits"
+    );
+    /// The keys of the shard's pending key sets take too much memory.
+    KeySetBytes = "key_set_bytes", Some(
+        "pending key sets fill the fixed space for their keys, so further sets get Busy; use \
+         shorter keys or more shards"
+    );
+    /// The connection has too many requests in flight.
+    RequestsInFlight = "requests_in_flight", Some(
+        "a connection reached limits.requests_in_flight, so its acquires get Busy; raise it, or \
+         use more connections"
+    );
+    /// Load shedding.
+    Shed = "shed", Some(
+        "requests queue for longer than limits.queue_delay_ms, so the heaviest connections get \
+         Busy; reduce the load or add capacity"
+    );
+    /// The shard that owns the key does not keep up with the requests forwarded to it.
+    ShardBacklog = "shard_backlog", Some(
+        "the fixed buffer for requests to another shard is full, so acquires get Busy; check that \
+         every shard has a core"
+    );
+    /// The log does not keep up with the shard's proposals.
+    ProposalBacklog = "proposal_backlog", Some(
+        "the fixed buffer for proposals is full, so acquires get Busy; check the disks and the \
+         network between the nodes"
+    );
+    /// This node or a majority cannot allocate a log segment.
+    DiskFull = "disk_full", Some(
+        "the leader or a majority has no space in data_dir, so acquires get Busy; free some space"
+    );
+    /// No majority agrees on the lock state.
+    Diverged = "diverged", Some(
+        "the voters' lock states have diverged, so acquires get Busy; keep the data directories \
+         and report this bug"
+    );
+    /// Too many requests wait for a new leader or for the end of its grace period.
+    LeaderChangeBacklog = "leader_change_backlog", Some(
+        "the fixed buffer for requests that wait out a leader change is full, so further requests \
+         must be retried"
+    );
+    /// Too many duplicate releases wait for the first one to commit.
+    DuplicateReleases = "duplicate_releases", Some(
+        "the fixed buffer for duplicate releases is full, so further ones get Indeterminate; find \
+         the client that repeats its releases"
+    );
+    /// The node has too many client connections.
+    Connections = "connections", Some(
+        "limits.connections is reached, so new connections are closed; raise it and LimitNOFILE, \
+         or find the client that leaks connections"
+    );
+    /// Too many connections are in their handshake.
+    UnauthenticatedConnections = "unauthenticated_connections", Some(
+        "limits.unauthenticated_connections is reached, so new connections are closed; raise it, \
+         or find the source of the connections"
+    );
+    /// The connection waited to be accepted until its client had probably given up.
+    ListenBacklog = "listen_backlog", Some(
+        "connections wait too long to be accepted, and are closed; spread out the clients' \
+         reconnects or add shards"
+    );
+    /// The connection was closed after backpressure had blocked it for too long.
+    StalledConnection = "stalled_connection", Some(
+        "closed connections that did not read their replies (limits.output_bytes) or stayed above \
+         limits.requests_in_flight; fix the client"
+    );
+    /// The node is shutting down, or may have been replaced.
+    NotServing = "not_serving", None;
+}
