@@ -120,6 +120,15 @@ unavailable() {
 	done
 }
 
+# A node with damaged files still serves, and may repair them. Once stopped, it is lost.
+require_restartable() {
+	local slot blockers
+	for slot in "$@"; do
+		blockers=$(restart_blockers "$slot")
+		[[ -z $blockers ]] || { echo "$blockers" >&2; abort "$(name_of "$slot") was not restarted because it would not start again"; }
+	done
+}
+
 restart_node() {
 	local slot=$1
 	run_remote "$slot" "$SSH_TIMEOUT_S" host use "${TARGET[slot]}" || abort "$(name_of "$slot") could not switch binaries"
@@ -136,6 +145,7 @@ mark_done() {
 # These nodes are not serving, so restarting them together costs no availability.
 roll_unavailable() {
 	local slot
+	require_restartable "$@"
 	for slot in "$@"; do
 		echo "$(name_of "$slot"): not serving; restarting it without waiting for the other nodes"
 		restart_node "$slot"
@@ -147,6 +157,7 @@ roll_unavailable() {
 roll_one() {
 	local slot=$1
 	wait_healthy "$HEALTHY_S" "$slot" || abort "$(name_of "$slot") was not restarted because another node is unhealthy"
+	require_restartable "$slot"
 	if [[ $slot == "$LEADER" ]]; then
 		transfer_leadership "$slot" || abort "$(name_of "$slot") was not restarted because the leadership transfer failed"
 	fi

@@ -8,7 +8,7 @@ read_inventory "$1"
 poll_cluster
 show_cluster
 if [[ -n $LEADER ]]; then
-	as_root "$LEADER" "$SSH_TIMEOUT_S" /opt/ticketing/current/ticketing status --config /etc/ticketing/ticketing.toml
+	as_root "$LEADER" "$SSH_TIMEOUT_S" /opt/ticketing/current/ticketing status --config /etc/ticketing/ticketing.toml || true
 fi
 problems=$(health_problems)
 [[ -z $problems ]] || { echo "$problems" >&2; dial_errors >&2; exit 1; }

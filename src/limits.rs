@@ -42,6 +42,8 @@ pub const ADMIN_RELAY_TIMEOUT: Duration =
 pub const ADMIN_IDLE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Size of the admin server's blocking thread pool.
 pub const ADMIN_HELPERS: usize = 8;
+/// How long a scrape waits for the free disk space to be measured.
+pub const STATVFS_TIMEOUT: Duration = Duration::from_millis(500);
 /// Effectively forever, so that the admin server's blocking pool is never empty. tokio panics if
 /// the pool is empty and spawning a thread fails.
 pub const ADMIN_HELPER_KEEP_ALIVE: Duration = Duration::from_secs(365 * 24 * 3_600);
@@ -222,7 +224,7 @@ const _: () = assert!(
 /// Threads per executor: its own, and glommio's blocking thread.
 pub const THREADS_PER_EXECUTOR: usize = 2;
 /// Threads that a node needs besides its executors: blocking pools, io_uring workers, the admin
-/// server and the watchdog.
+/// server, the watchdog and the config check.
 pub const THREADS_RESERVE: usize = 16 + ADMIN_HELPERS;
 
 /// Open files reserved for log segments, peers and the admin address.
@@ -447,6 +449,21 @@ pub const SCRUB_BYTES_PER_SECOND: RangeInclusive<u64> = 64 << 10..=128 << 20;
 pub const SCRUB_BYTES_PER_SECOND_DEFAULT: u64 = 1 << 20;
 /// The size of the scrubber's reads. It is small so that an append never waits long for the disk.
 pub const SCRUB_STEP_BYTES: usize = 128 << 10;
+/// How often a node checks its data directory, and the longest that it leaves its disk unwritten.
+pub const DIR_CHECK_MS: u64 = 1_000;
+/// How often a node checks that its config, token and certificate files are still valid.
+pub const CONFIG_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// How often the replica reviews the members' health.
+pub const HEALTH_CHECK_MS: u64 = 2 * PEER_ALIVE_MS;
+/// How long a member may be disconnected before it is unhealthy. It allows for a reconnect.
+pub const MEMBER_ABSENT_MS: u64 = 1_000;
+/// How long a member may send nothing, or know no leader, before it is unhealthy.
+pub const MEMBER_SILENT_MS: u64 = 2_000;
+/// How long a member may take to persist a committed entry before it is unhealthy.
+pub const MEMBER_LAGGING_MS: u64 = 3_000;
+/// How long a hung or full disk must work again before it counts as healthy. It spans two test
+/// writes, so that a disk that keeps failing is reported once.
+pub const DISK_RECOVERY_MS: u64 = 3 * DIR_CHECK_MS;
 /// How often the replica checks whether a repair can proceed.
 pub const REPAIR_POLL_MS: u64 = 100;
 

@@ -177,6 +177,7 @@ fn start(
         key_seed: 0,
         durability: Durability::Memory,
         scrub: Default::default(),
+        disk_timeout_ms: ticketing::limits::DISK_TIMEOUT_MS_DEFAULT,
         snapshots: SnapshotPolicy {
             log_bytes: SNAPSHOT_LOG_BYTES_DEFAULT,
             log_entries: SNAPSHOT_LOG_ENTRIES_DEFAULT,

@@ -19,6 +19,14 @@ groups:
           summary: "{{ $labels.instance }} is not responding"
           runbook: "docs/reference/metrics.md#ticketingnodedown"
 
+      - alert: TicketingNodeUnhealthy
+        expr: ticketing_unhealthy == 1
+        for: 30s
+        labels: { severity: page }
+        annotations:
+          summary: "{{ $labels.instance }} is unhealthy: {{ $labels.reason }}"
+          runbook: "docs/reference/metrics.md#ticketingnodeunhealthy"
+
       - alert: TicketingCertificateExpiryImminent
         expr: ticketing_certificate_expiry_time_seconds - time() < 2 * 86400
         labels: { severity: page }
@@ -53,7 +61,7 @@ groups:
         expr: increase(ticketing_storage_errors_total[10m]) > 0 or ticketing_storage_damaged == 1
         labels: { severity: ticket }
         annotations:
-          summary: "{{ $labels.instance }} found damage in its log or snapshot"
+          summary: "{{ $labels.instance }} found damage in its data directory"
           runbook: "docs/reference/metrics.md#ticketingstoragedamaged"
 
       - alert: TicketingStorageNotDurable
@@ -63,21 +71,15 @@ groups:
           summary: "The data directory of {{ $labels.instance }} is not on durable storage"
           runbook: "docs/reference/metrics.md#ticketingstoragenotdurable"
 
-      - alert: TicketingMemberDisconnected
-        expr: ticketing_member_connected == 0 and on (job, instance) ticketing_leading == 1
-        for: 1m
+      - alert: TicketingRedundancyLost
+        # A node without a leader may be the one that is isolated, so its view is ignored. The
+        # reasons are merged, so that the alert does not start over when one leads to another.
+        expr: max by (job, slot) (ticketing_member_unhealthy and on (job, instance) ticketing_leader_known == 1) == 1
+        for: 30s
         labels: { severity: ticket }
         annotations:
-          summary: "The leader of {{ $labels.job }} is disconnected from slot {{ $labels.slot }}"
-          runbook: "docs/reference/metrics.md#ticketingmemberdisconnected"
-
-      - alert: TicketingMemberLagging
-        expr: ticketing_member_lag > 100000
-        for: 1m
-        labels: { severity: ticket }
-        annotations:
-          summary: "Slot {{ $labels.slot }} of {{ $labels.job }} is {{ $value }} entries behind"
-          runbook: "docs/reference/metrics.md#ticketingmemberlagging"
+          summary: "{{ $labels.job }} cannot count on slot {{ $labels.slot }}"
+          runbook: "docs/reference/metrics.md#ticketingredundancylost"
 
       - alert: TicketingFrequentLeaderChanges
         expr: max by (job) (increase(ticketing_leader_changes_total[10m])) > 3

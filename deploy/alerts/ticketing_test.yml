@@ -10,7 +10,11 @@ tests:
       - { series: 'ticketing_leading{job="ticketing", instance="a"}', values: "1x120 0x120" }
       - { series: 'ticketing_leading{job="ticketing", instance="b"}', values: "0x120 1x120" }
       - { series: 'ticketing_leader_changes_total{job="ticketing", instance="a"}', values: "1x120 2x120" }
-      - { series: 'ticketing_member_connected{job="ticketing", instance="a", slot="1"}', values: "1x240" }
+      # A restart of slot 1 takes 15 s.
+      - { series: 'ticketing_leader_known{job="ticketing", instance="a"}', values: "1x240" }
+      - { series: 'ticketing_member_unhealthy{job="ticketing", instance="a", slot="1", reason="unreachable"}', values: "0x129 1x2 0x107" }
+      - { series: 'ticketing_unhealthy{job="ticketing", instance="b", reason="lagging"}', values: "0x131 1 0x107" }
+      - { series: 'ticketing_refusals_total{job="ticketing", instance="a", reason="key_held"}', values: "0+50x240" }
       - { series: 'ticketing_grants_rejected_total{job="ticketing", instance="a"}', values: "0x240" }
       - { series: 'ticketing_expired_total{job="ticketing", instance="a"}', values: "0+1x240" }
       - { series: 'ticketing_replies_total{job="ticketing", instance="a", kind="acquired"}', values: "0+5000x240" }
@@ -19,7 +23,10 @@ tests:
     alert_rule_test:
       - { eval_time: 11m, alertname: TicketingNoLeader }
       - { eval_time: 11m, alertname: TicketingNodeDown }
-      - { eval_time: 11m, alertname: TicketingMemberDisconnected }
+      - { eval_time: 11m, alertname: TicketingRedundancyLost }
+      - { eval_time: 11m, alertname: TicketingNodeUnhealthy }
+      - { eval_time: 11m, alertname: TicketingOverloaded }
+      - { eval_time: 11m, alertname: TicketingConnectionsRejected }
       - { eval_time: 11m, alertname: TicketingFrequentLeaderChanges }
       - { eval_time: 11m, alertname: TicketingGrantRejected }
       - { eval_time: 18m, alertname: TicketingLeasesExpiring }
@@ -79,24 +86,26 @@ tests:
               summary: "b is not responding"
               runbook: "docs/reference/metrics.md#ticketingnodedown"
 
-  - name: a disconnected follower and slow releases
+  - name: an isolated follower and slow releases
     interval: 5s
     input_series:
-      - { series: 'ticketing_leading{job="ticketing", instance="a"}', values: "1x120" }
-      - { series: 'ticketing_leading{job="ticketing", instance="b"}', values: "0x120" }
-      - { series: 'ticketing_member_connected{job="ticketing", instance="a", slot="2"}', values: "0x120" }
-      - { series: 'ticketing_member_connected{job="ticketing", instance="b", slot="2"}', values: "0x120" }
+      - { series: 'ticketing_leader_known{job="ticketing", instance="a"}', values: "1x120" }
+      - { series: 'ticketing_leader_known{job="ticketing", instance="c"}', values: "0x120" }
+      - { series: 'ticketing_member_unhealthy{job="ticketing", instance="a", slot="1", reason="unreachable"}', values: "0x120" }
+      - { series: 'ticketing_member_unhealthy{job="ticketing", instance="a", slot="2", reason="silent"}', values: "1x57 0x62" }
+      - { series: 'ticketing_member_unhealthy{job="ticketing", instance="a", slot="2", reason="unreachable"}', values: "0x57 1x62" }
+      - { series: 'ticketing_member_unhealthy{job="ticketing", instance="c", slot="0", reason="unreachable"}', values: "1x120" }
       - { series: 'ticketing_release_seconds_bucket{job="ticketing", instance="a", le="0.131072"}', values: "0x120" }
       - { series: 'ticketing_release_seconds_bucket{job="ticketing", instance="a", le="0.196608"}', values: "0+100x120" }
       - { series: 'ticketing_release_seconds_bucket{job="ticketing", instance="a", le="+Inf"}', values: "0+100x120" }
     alert_rule_test:
       - eval_time: 5m
-        alertname: TicketingMemberDisconnected
+        alertname: TicketingRedundancyLost
         exp_alerts:
-          - exp_labels: { severity: ticket, job: ticketing, instance: a, slot: "2" }
+          - exp_labels: { severity: ticket, job: ticketing, slot: "2" }
             exp_annotations:
-              summary: "The leader of ticketing is disconnected from slot 2"
-              runbook: "docs/reference/metrics.md#ticketingmemberdisconnected"
+              summary: "ticketing cannot count on slot 2"
+              runbook: "docs/reference/metrics.md#ticketingredundancylost"
       - eval_time: 5m
         alertname: TicketingSlowReleases
         exp_alerts:
@@ -104,3 +113,26 @@ tests:
             exp_annotations:
               summary: "p99 release latency of ticketing is above 100 ms"
               runbook: "docs/reference/metrics.md#ticketingslowreleases"
+
+  - name: a single node with a hung disk and a full lock table
+    interval: 5s
+    input_series:
+      - { series: 'ticketing_unhealthy{job="ticketing", instance="a", reason="disk_hung"}', values: "0x11 1x24 0x24" }
+      - { series: 'ticketing_unhealthy{job="ticketing", instance="a", reason="disk_full"}', values: "0x60" }
+      - { series: 'ticketing_refusals_total{job="ticketing", instance="a", reason="locks_per_shard"}', values: "0+1x60" }
+    alert_rule_test:
+      - eval_time: 1m35s
+        alertname: TicketingNodeUnhealthy
+        exp_alerts:
+          - exp_labels: { severity: page, job: ticketing, instance: a, reason: disk_hung }
+            exp_annotations:
+              summary: "a is unhealthy: disk_hung"
+              runbook: "docs/reference/metrics.md#ticketingnodeunhealthy"
+      - { eval_time: 4m, alertname: TicketingNodeUnhealthy }
+      - eval_time: 4m
+        alertname: TicketingOverloaded
+        exp_alerts:
+          - exp_labels: { severity: ticket, job: ticketing, instance: a, reason: locks_per_shard }
+            exp_annotations:
+              summary: "a is rejecting acquires: locks_per_shard"
+              runbook: "docs/reference/metrics.md#ticketingoverloaded"

@@ -23,8 +23,10 @@ poll_cluster() {
 	for ((slot = 0; slot < NODES; slot++)); do
 		STATUS[slot]=''
 		[[ -z ${SKIPPED[slot]-} ]] || continue
+		# Without a leader, the command prints the status and then fails.
 		STATUS[slot]=$(as_root "$slot" "$SSH_TIMEOUT_S" /opt/ticketing/current/ticketing status --json \
-			--config /etc/ticketing/ticketing.toml 2> /dev/null) || STATUS[slot]=''
+			--config /etc/ticketing/ticketing.toml 2> /dev/null) \
+			|| [[ ${STATUS[slot]} == '{'*'}' ]] || STATUS[slot]=''
 		[[ ${STATUS[slot]} != *'"is_ready": true'* ]] || LEADER=$slot
 	done
 }
@@ -42,7 +44,29 @@ health_problems() {
 			replication_problem "$slot"
 		fi
 	done
+	reported_problems "$except"
 	[[ -n $LEADER ]] || echo 'the cluster has no leader'
+}
+
+# reported_problems EXCEPT: prints the problems that the nodes report of each other, ignoring those of and by EXCEPT.
+reported_problems() {
+	local slot observer
+	for ((slot = 0; slot < NODES; slot++)); do
+		[[ $slot != "$1" && -z ${SKIPPED[slot]-} ]] || continue
+		for ((observer = 0; observer < NODES; observer++)); do
+			[[ $observer == "$1" ]] || problems_of "$slot" "$observer"
+		done | sort -u
+	done
+}
+
+# problems_of SLOT OBSERVER: prints the problems of SLOT that are in the status of OBSERVER.
+problems_of() {
+	sed -n "s|^ *\"message\": \"slot $1 \(is unhealthy: .*\)\",*$|$(name_of "$1") \1|p" <<< "${STATUS[$2]-}"
+}
+
+# restart_blockers SLOT: prints the problems that would keep the running node from starting again.
+restart_blockers() {
+	problems_of "$1" "$1" | grep -E ': (storage_damaged|data_dir_moved|config_invalid): ' || true
 }
 
 # Prints why each node cannot reach its disconnected peers.

@@ -320,6 +320,30 @@ expect_problem 'slot 2 (10.0.0.3) is not a member' '1=s/"slot": 2,/"slot": null,
 output=$(EXCEPT=2 problems_with "2=s/.*//")
 [[ -z $output ]] || fail 'the excluded slot was reported'
 
+# reports OBSERVER SLOT REASON: a change for problems_with that adds a problem to a status.
+reports() { printf '%s=1s/^{/{ "problems": [ {\\n "message": "slot %s is unhealthy: %s: remedy"\\n } ],/' "$@"; }
+
+# A connected voter without lag may still be unable to write, and then the others must stay up.
+expect_problem 'slot 0 (10.0.0.1) is unhealthy: disk_hung: remedy' "$(reports 0 0 disk_hung)"
+EXCEPT=2 expect_problem 'slot 0 (10.0.0.1) is unhealthy: silent' "$(reports 1 0 silent)"
+output=$(EXCEPT=0 problems_with "$(reports 1 0 disk_hung)" "$(reports 0 2 unreachable)")
+[[ -z $output ]] || fail "a problem of the excluded slot was reported: $output"
+for reason in storage_damaged data_dir_moved config_invalid disk_full; do
+	CASE_COUNT=$((CASE_COUNT + 1))
+	problems_with "$(reports 0 0 "$reason")" > /dev/null
+	output=$(restart_blockers 0)$(restart_blockers 1)
+	[[ $reason == disk_full && -z $output || $reason != disk_full && $output == 'slot 0 '*"$reason: remedy" ]] \
+		|| fail "$reason: the restart blockers are \"$output\""
+done
+# A node without a leader still counts as responding, although `status` fails.
+output=$(
+	# shellcheck disable=SC2317 # Called by poll_cluster.
+	as_root() { echo '{ "phase": "leaderless" }'; return 1; }
+	poll_cluster
+	health_problems
+)
+[[ $output == *'slot 0 (10.0.0.1) is leaderless'* ]] || fail "a failed status was discarded: $output"
+
 # expect_unavailable SLOTS SLOT=SED...: LEADER_IS overrides the leader's slot.
 expect_unavailable() {
 	local slot output=''

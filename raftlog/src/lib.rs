@@ -91,6 +91,7 @@ mod tests;
 mod types;
 mod wal;
 
+pub use datadir::check::{DirCheck, DirReport};
 pub use datadir::hardstate::{HardStateStore, NodeState};
 pub use datadir::identity::Identity;
 pub use datadir::peers_file::PeersFile;

@@ -20,6 +20,8 @@ use crate::channels::admin::{AdminCommand, AdminRequest, AdminResult};
 use crate::channels::inspect::ForceReleaseResult;
 use crate::channels::messages::ToReplica;
 use crate::limits::{ADMIN_COMMAND_TIMEOUT, REASON_BYTES};
+use crate::metrics::counters::ReplicaCounters;
+use crate::metrics::health::Problem;
 use crate::security::shared::Shared;
 use crate::security::token::Token;
 
@@ -43,6 +45,8 @@ pub struct CommandHandler {
     pub token: Shared<Token>,
     /// Records every command.
     pub audit: AuditLog,
+    /// Shows whether the audit log's disk is hung.
+    pub counters: Arc<ReplicaCounters>,
 }
 
 /// An admin command in its JSON form.
@@ -202,6 +206,11 @@ impl CommandHandler {
             return AdminResult::NotLeader {
                 leader_slot: state.leader_slot,
             };
+        }
+        // The command would hold a helper thread, and then run whenever the disk recovers.
+        if self.counters.health.get().contains(Problem::DiskHung) {
+            let message = format!("cannot write the audit log: {}", Problem::DiskHung);
+            return AdminResult::Later { message };
         }
         let this = Arc::clone(self);
         tokio::task::spawn_blocking(move || this.audit_and_execute(&submission, &origin))

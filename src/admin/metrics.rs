@@ -11,6 +11,7 @@ use prometheus_client::registry::{Registry, Unit};
 
 use crate::locks::Refusal;
 use crate::metrics::counters::{Counter, DurationHistogram, Histogram, ShardCounters};
+use crate::metrics::health::{Problem, Problems};
 
 use super::{NodeStatus, NodeView};
 
@@ -123,6 +124,8 @@ struct Snapshot {
     batches: Distribution,
     channels: Vec<(&'static str, usize)>,
     status: NodeStatus,
+    own_problems: Problems,
+    term_entries: Option<u64>,
 }
 
 /// Merged histograms: the sum of all samples, and each bucket's upper bound and count.
@@ -306,21 +309,17 @@ impl Snapshot {
             ),
         ]);
         // If statvfs fails, omit the disk metrics instead of reporting wrong values.
-        let disk = view
-            .data_dir
-            .as_deref()
-            .and_then(|dir| rustix::fs::statvfs(dir).ok());
-        if let Some(disk) = disk {
+        if let Some((free_bytes, size_bytes)) = *view.disk_bytes.get() {
             gauges.extend([
                 (
                     "disk_free_bytes",
                     "Free space on the data directory's file system",
-                    disk.f_bavail * disk.f_frsize,
+                    free_bytes,
                 ),
                 (
                     "disk_size_bytes",
                     "Size of the data directory's file system",
-                    disk.f_blocks * disk.f_frsize,
+                    size_bytes,
                 ),
             ]);
         }
@@ -377,6 +376,8 @@ impl Snapshot {
                 .as_ref()
                 .map_or_else(Vec::new, |channels| channels.depths().to_vec()),
             status,
+            own_problems: view.health().get(),
+            term_entries: view.cluster.as_ref().and_then(|it| it.get().term_entries),
             counters,
             gauges,
             refusals: Refusal::ALL
@@ -430,7 +431,27 @@ impl Collector for Snapshot {
             .map(|(slot, member)| (slot, u64::from(member.is_connected)));
         let help = "1 while this node is connected to the peer in the given slot";
         by_label(&mut encoder, ("member_connected", help), "slot", connected)?;
-        let lag = others.filter_map(|(slot, member)| Some((slot, member.lag?)));
+        let own = Problem::ALL
+            .iter()
+            .map(|&it| (it.label().to_owned(), self.own_problems.contains(it).into()));
+        let help = "1 while this node has the given problem";
+        by_label(&mut encoder, ("unhealthy", help), "reason", own)?;
+        let help = "1 while the peer in the given slot has the given problem";
+        let mut metric =
+            encoder.encode_descriptor("member_unhealthy", help, None, MetricType::Gauge)?;
+        for (slot, member) in others.clone() {
+            for reason in Problem::ALL.iter().map(|it| it.label()) {
+                let is_present = self
+                    .status
+                    .problems_of(member)
+                    .any(|it| it.reason == reason);
+                let labels = [("slot", slot.as_str()), ("reason", reason)];
+                ConstGauge::new(i64::from(is_present)).encode(metric.encode_family(&labels)?)?;
+            }
+        }
+        // A member that has never replied to this leader lacks at least the entries of its term.
+        let lag =
+            others.filter_map(|(slot, member)| Some((slot, member.lag.or(self.term_entries)?)));
         let help = "Log entries by which the peer in the given slot lags; reported by the leader";
         by_label(&mut encoder, ("member_lag", help), "slot", lag)?;
         let status = &self.status;

@@ -24,6 +24,7 @@ use axum::http::{StatusCode, header};
 use axum::middleware::{self, Next};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, post};
+use rustix::fs::StatVfs;
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
 use tokio::task::LocalSet;
@@ -32,9 +33,10 @@ use crate::channels::admin::RelayChannel;
 use crate::channels::inspect::{Expiry, LockFilter, LockStatus};
 use crate::limits::{
     ADMIN_HELPER_KEEP_ALIVE, ADMIN_HELPERS, ADMIN_REQUESTS, LISTEN_BACKLOG, LOCK_LISTING_TIMEOUT,
-    LOCKS_LISTED_MAX,
+    LOCKS_LISTED_MAX, STATVFS_TIMEOUT,
 };
 use crate::metrics::cluster_view::LeaderChange;
+use crate::metrics::health::Problem;
 use crate::security::shared::Shared;
 use crate::security::token::Token;
 
@@ -44,7 +46,8 @@ use history::History;
 use relay::Relay;
 pub use shards::Shards;
 pub use view::{
-    Channels, ClusterStatus, MemberStatus, NodeStatus, NodeView, SecretsStatus, cluster_phase,
+    Channels, ClusterStatus, MemberStatus, NodeStatus, NodeView, ProblemStatus, SecretsStatus,
+    cluster_phase,
 };
 
 /// Starts the admin server and returns its bound address. On a non-loopback address, every route
@@ -224,23 +227,55 @@ async fn health(State(view): State<Arc<NodeView>>) -> impl IntoResponse {
     }
 }
 
+/// Fails only for this node's own problems: taking the healthy nodes out of service as well would
+/// turn a loss of redundancy into an outage. The body lists the problems of all members.
 async fn ready(State(view): State<Arc<NodeView>>) -> impl IntoResponse {
-    if view.stalls.current.get() > 0 {
-        STALLED
-    } else if view.is_serving() {
-        (StatusCode::OK, "serving\n")
-    } else {
-        (StatusCode::SERVICE_UNAVAILABLE, "not serving\n")
-    }
+    let (is_healthy, problems) = (view.health().get().is_empty(), view.status().problems);
+    let (code, summary) = match view.is_serving() {
+        _ if view.stalls.current.get() > 0 => STALLED,
+        false => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "not serving
+",
+        ),
+        true if !is_healthy => (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "unhealthy
+",
+        ),
+        true if !problems.is_empty() => (
+            StatusCode::OK,
+            "degraded
+",
+        ),
+        true => (
+            StatusCode::OK,
+            "serving
+",
+        ),
+    };
+    let lines = problems.into_iter().map(|problem| {
+        problem.message
+            + "
+"
+    });
+    (code, summary.to_owned() + &lines.collect::<String>())
 }
 
 async fn exposition(State(view): State<Arc<NodeView>>) -> impl IntoResponse {
     const TYPE: &str = "application/openmetrics-text; version=1.0.0; charset=utf-8";
-    // Use a blocking thread: collecting the metrics calls statvfs, which can hang on a bad disk.
-    let encoded = tokio::task::spawn_blocking(move || metrics::encode(&view)).await;
-    let reason = match encoded {
-        Ok(Ok(text)) => return (StatusCode::OK, [(header::CONTENT_TYPE, TYPE)], text),
-        Ok(Err(error)) => error.to_string(),
+    if let Some(dir) = view.data_dir.clone()
+        && !view.health().get().contains(Problem::DiskHung)
+    {
+        // statvfs can hang on a bad disk. The scrape then reports the previous measurement.
+        let measure = tokio::task::spawn_blocking(move || rustix::fs::statvfs(&dir));
+        if let Ok(Ok(disk)) = tokio::time::timeout(STATVFS_TIMEOUT, measure).await {
+            let bytes = |it: StatVfs| (it.f_bavail * it.f_frsize, it.f_blocks * it.f_frsize);
+            view.disk_bytes.set(disk.ok().map(bytes));
+        }
+    }
+    let reason = match metrics::encode(&view) {
+        Ok(text) => return (StatusCode::OK, [(header::CONTENT_TYPE, TYPE)], text),
         Err(error) => error.to_string(),
     };
     (
@@ -280,6 +315,7 @@ mod tests {
             to_replica: channel(1, &Doorbell::new()).0,
             shards,
             token: Shared::new(token),
+            counters: Arc::default(),
             audit: AuditLog::in_dir(std::path::Path::new("/nonexistent")),
         };
         let bound = start(

@@ -11,6 +11,7 @@ use crate::channels::Sender;
 use crate::channels::messages::{FromReplica, ToReplica, ToShard};
 use crate::metrics::cluster_view::{ClusterState, ClusterView};
 use crate::metrics::counters::{Counter, ReplicaCounters, ShardCounters, StallCounters};
+use crate::metrics::health::{Health, Problem};
 use crate::runtime;
 use crate::security::certificate::Expiry;
 use crate::security::shared::Shared;
@@ -32,6 +33,8 @@ pub struct NodeView {
     pub(super) started_ms: u64,
     pub(super) channels: Option<Channels>,
     pub(super) data_dir: Option<PathBuf>,
+    /// The free and total bytes of its file system, as last measured.
+    pub(super) disk_bytes: Shared<Option<(u64, u64)>>,
     secrets: Shared<SecretsStatus>,
 }
 
@@ -84,8 +87,22 @@ pub struct NodeStatus {
     /// `None` in single mode.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterStatus>,
+    /// The problems of all members, as far as the reporting node knows them.
+    #[serde(default)]
+    pub problems: Vec<ProblemStatus>,
     /// The cluster's members; in single mode only this node.
     pub members: Vec<MemberStatus>,
+}
+
+/// One reason why a member is unhealthy.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ProblemStatus {
+    /// The member's node ID, in hex.
+    pub node_id: String,
+    /// A [`Problem::label`].
+    pub reason: String,
+    /// Names the member, the problem and the remedy. `deploy/lib/health.sh` parses its start.
+    pub message: String,
 }
 
 /// The state of the settings that SIGHUP reloads.
@@ -167,6 +184,21 @@ impl NodeStatus {
         self.cluster.as_ref().is_none_or(|cluster| cluster.is_ready)
     }
 
+    /// The problems of one member.
+    pub fn problems_of(&self, member: &MemberStatus) -> impl Iterator<Item = &ProblemStatus> {
+        self.problems
+            .iter()
+            .filter(|it| it.node_id == member.node_id)
+    }
+
+    /// Whether a leader is known. Always true in single mode.
+    #[must_use]
+    pub fn knows_leader(&self) -> bool {
+        self.cluster
+            .as_ref()
+            .is_none_or(|cluster| cluster.leader_slot.is_some())
+    }
+
     /// The other members to which the reporting node is connected.
     pub fn connected_peers(&self) -> impl Iterator<Item = &MemberStatus> {
         self.members
@@ -207,6 +239,7 @@ impl NodeView {
             started_ms: runtime::unix_ms(),
             channels: None,
             data_dir: None,
+            disk_bytes: Shared::new(None),
             secrets: Shared::new(SecretsStatus::default()),
         }
     }
@@ -250,6 +283,32 @@ impl NodeView {
             STOPPING => "stopping",
             _ => "starting",
         }
+    }
+
+    pub(crate) fn health(&self) -> &Health {
+        &self.consensus.health
+    }
+
+    fn problems(&self, cluster: Option<&ClusterState>) -> Vec<ProblemStatus> {
+        let status = |node_id: &str, slot: Option<u8>, problem: Problem| ProblemStatus {
+            node_id: node_id.to_owned(),
+            reason: problem.label().to_owned(),
+            message: match (slot, cluster) {
+                (Some(slot), _) => format!("slot {slot} is unhealthy: {problem}"),
+                (None, Some(_)) => format!("node {node_id} is unhealthy: {problem}"),
+                (None, None) => format!("this node is unhealthy: {problem}"),
+            },
+        };
+        let (own_id, own_slot) = (self.node_id.to_string(), cluster.map(|state| state.slot));
+        let own = self.health().get().iter();
+        let members = cluster.into_iter().flat_map(|state| &state.members);
+        let others = members.flat_map(|member| {
+            let problems = member.problems.iter();
+            problems.map(|problem| status(&member.node_id, member.slot, problem))
+        });
+        own.map(|problem| status(&own_id, own_slot, problem))
+            .chain(others)
+            .collect()
     }
 
     /// Sums a counter over all shards.
@@ -335,6 +394,7 @@ impl NodeView {
                 config_index: state.config_index,
                 config_committed: state.config_committed,
             }),
+            problems: self.problems(state.as_ref()),
             members,
         }
     }

@@ -6,7 +6,9 @@ use super::Failure;
 use super::admin::{Endpoint, Nodes, statuses};
 use crate::admin::NodeStatus;
 
-/// Show each member's role, term, indexes and lag, and the lock counts.
+/// Show each member's role, term, indexes, lag and problems, and the lock counts.
+///
+/// Exits with code 1 if there is no leader.
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
     #[command(flatten)]
@@ -33,11 +35,21 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
     });
     let (endpoint, status) = replies.swap_remove(0);
     let report = Report::collect(endpoint, status?);
-    if args.json {
-        return print_json(&report.status);
+    match args.json {
+        true => print_json(&report.status)?,
+        false => report.print(),
     }
-    report.print();
-    Ok(())
+    require_leader(&[report.status])
+}
+
+fn require_leader(statuses: &[NodeStatus]) -> Result<(), Failure> {
+    match statuses.iter().any(NodeStatus::knows_leader) {
+        true => Ok(()),
+        false => Err(Failure::failed(
+            "no leader is known, so no locks can be granted; start or reconnect a majority of the \
+             nodes",
+        )),
+    }
 }
 
 fn show_each(args: &Args, endpoints: &[Endpoint]) -> Result<(), Failure> {
@@ -62,7 +74,7 @@ fn show_each(args: &Args, endpoints: &[Endpoint]) -> Result<(), Failure> {
         print_json(&shown)?;
     }
     match endpoints.len() - shown.len() {
-        0 => Ok(()),
+        0 => require_leader(&shown),
         failed => Err(Failure::failed(format!(
             "{failed} of {} nodes did not report a status",
             endpoints.len()
@@ -102,6 +114,15 @@ impl Report {
         self.warnings
             .extend(peer.secrets.warnings().map(|it| format!("{name}: {it}")));
         self.waiting += peer.waiting;
+        let trusted = peer
+            .members
+            .iter()
+            .filter(|it| it.is_self || peer.is_leader());
+        for problem in trusted.flat_map(|member| peer.problems_of(member)) {
+            if !self.status.problems.contains(problem) {
+                self.status.problems.push(problem.clone());
+            }
+        }
         for member in &mut self.status.members {
             match peer.members.iter().find(|it| it.node_id == member.node_id) {
                 Some(own) if own.is_self => {
@@ -123,6 +144,9 @@ impl Report {
     fn print(&self) {
         print_summary(&self.status, self.waiting);
         print_members(&self.status);
+        for problem in &self.status.problems {
+            outln!("{}", problem.message);
+        }
         for warning in &self.warnings {
             outln!("warning: {warning}");
         }
@@ -139,11 +163,16 @@ fn print_json(value: &impl serde::Serialize) -> Result<(), Failure> {
 
 fn print_summary(status: &NodeStatus, waiting: u64) {
     outln!(
-        "ticketing {} · {} · {} · {} · {} shard{}",
+        "ticketing {} · {} · {} · {}{} · {} shard{}",
         status.version,
         status.mode,
         status.durability,
         status.phase,
+        if status.problems.is_empty() {
+            ""
+        } else {
+            ", degraded"
+        },
         status.shards,
         if status.shards == 1 { "" } else { "s" }
     );

@@ -57,7 +57,7 @@ pub struct Config {
     pub limits: Limits,
     /// Segment size and snapshot thresholds.
     pub log: LogConfig,
-    /// Raft's timeouts. A single node ignores them.
+    /// Raft's timeouts. A single node uses only the disk timeout, to report a hung disk.
     pub raft: RaftConfig,
     /// The config file's path; `None` if configured by flags.
     pub source: Option<PathBuf>,

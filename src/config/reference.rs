@@ -299,7 +299,7 @@ fn raft() -> Section {
     let default = RaftConfig::default();
     Section {
         table: Some("raft"),
-        description: "Cluster mode only: timeouts. Use the same values on every node.",
+        description: "Timeouts. Use the same values on every node. A single node uses only disk_timeout_ms.",
         optional: true,
         keys: vec![
             bounded(

@@ -5,6 +5,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use serde::{Deserialize, Serialize};
 
+use super::health::Problems;
 use crate::limits::EVENTS_KEPT;
 
 /// One member, as this node sees it.
@@ -24,6 +25,8 @@ pub struct MemberView {
     pub last_contact_ms: Option<u64>,
     /// Whether this node is connected to the member.
     pub is_connected: bool,
+    /// Empty for this node, whose problems are in [`super::health::Health`].
+    pub problems: Problems,
     /// The address of a disconnected member, and why the last attempt to reach it failed.
     pub last_error: Option<String>,
 }
@@ -45,6 +48,8 @@ pub struct ClusterState {
     pub is_ready: bool,
     /// This node's last log index, sampled together with `members`.
     pub last_index: u64,
+    /// On the leader, the number of entries that it has appended in this term.
+    pub term_entries: Option<u64>,
     /// Log index of the current membership configuration.
     pub config_index: u64,
     /// Whether the current configuration is committed.

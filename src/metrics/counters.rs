@@ -7,6 +7,7 @@ use std::array;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use super::health::Health;
 use crate::locks::Refusal;
 
 /// An atomic counter or gauge.
@@ -201,6 +202,8 @@ impl ShardCounters {
 /// The metrics of the Raft loop and its log.
 #[derive(Debug, Default)]
 pub struct ReplicaCounters {
+    /// This node's problems.
+    pub health: Health,
     /// Current term.
     pub term: Counter,
     /// Last log index appended.
@@ -239,6 +242,8 @@ pub struct ReplicaCounters {
     pub scrubbed_bytes: Counter,
     /// Completed passes of the scrubber.
     pub scrub_passes: Counter,
+    /// Completed checks of the data directory.
+    pub dir_checks: Counter,
     /// Damaged files found.
     pub storage_errors: Counter,
     /// 1 until the damaged files have been replaced.

@@ -2,3 +2,4 @@
 
 pub mod cluster_view;
 pub mod counters;
+pub mod health;

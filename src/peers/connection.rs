@@ -8,6 +8,7 @@ use ticketing_raftlog::peers::{Claim, Reason};
 
 use crate::address::Address;
 use crate::limits::PEER_OUTPUT_BYTES;
+use crate::metrics::health::Problems;
 use crate::security::token::Token;
 
 use super::handshake::Transcript;
@@ -20,6 +21,9 @@ pub(super) struct Connection {
     /// Whether the peer has announced its listen address.
     pub(super) has_announced: bool,
     pub(super) heard_ms: u64,
+    /// The fields of the last keepalive in each direction.
+    pub(super) received_health: (Problems, bool),
+    pub(super) sent_health: (Problems, bool),
     /// The next keepalive of an admitted connection, or the timeout of any other.
     pub(super) deadline_ms: u64,
     pub(super) input: Input,

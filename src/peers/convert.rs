@@ -167,7 +167,7 @@ pub fn received(frame: &peer::Frame<'_>) -> Option<Received> {
         }
         Body::Ready => return Some(Received::Ready { term }),
         // Keepalives and address lists are handled by the connection task, not passed to Raft.
-        Body::Alive | Body::Addresses(_) | Body::Admin(_) => return None,
+        Body::Alive { .. } | Body::Addresses(_) | Body::Admin(_) => return None,
     };
     let message = Message { term, body };
     Some(Received::Raft { message, bytes })

@@ -66,6 +66,17 @@ impl Peers {
         })
     }
 
+    /// The peers file as it is on disk. `None` while it is being replaced.
+    #[must_use]
+    pub fn saved_file(&self) -> Option<&PeersFile> {
+        (!matches!(self.store.save, Save::Running { .. })).then_some(&self.store.file)
+    }
+
+    /// Makes [`Peers::poll_disk_op`] replace the peers file, because it is damaged.
+    pub fn save_again(&mut self) {
+        self.store.due_ms = Some(self.now_ms);
+    }
+
     /// Handles the result of a disk operation.
     ///
     /// # Errors

@@ -14,6 +14,7 @@ mod convert;
 mod dialer;
 mod disk;
 mod handshake;
+mod health;
 mod network;
 
 use std::collections::{BTreeMap, VecDeque};
@@ -32,6 +33,7 @@ use crate::limits::{
     PEER_ALIVE_MS, PEER_CONNECT_TIMEOUT, PEER_DIAL_BY_NAME_TIMEOUT, PEER_INPUT_BYTES,
     PEER_OUTPUT_BYTES, REMOVED_PEER_CLOSE_MS,
 };
+use crate::metrics::health::Problems;
 use crate::security::shared::Shared;
 use crate::security::token::Tokens;
 
@@ -41,6 +43,7 @@ pub use convert::{Received, body, received};
 use dialer::Dialer;
 use disk::RegistryStore;
 pub use disk::{DiskDone, DiskOp};
+pub use health::HealthReport;
 pub use network::{Action, ConnectionId};
 
 /// Parameters of the peer transport.
@@ -129,6 +132,9 @@ pub struct Peers {
     // No timer expires before this time.
     deadline_ms: Option<u64>,
     ended: bool,
+    // What the keepalives report.
+    problems: Problems,
+    lagging: Vec<NodeId>,
 }
 
 impl Peers {
@@ -158,6 +164,8 @@ impl Peers {
             committed_ms: 0,
             deadline_ms: None,
             ended: false,
+            problems: Problems::default(),
+            lagging: Vec::new(),
         };
         peers.dial();
         peers
@@ -186,9 +194,7 @@ impl Peers {
             let connection = self.connection(id);
             // Align the keepalives of all connections, so that they share one wake-up.
             connection.deadline_ms = (now_ms + 1).next_multiple_of(PEER_ALIVE_MS);
-            if connection.output.unsent().is_empty() {
-                self.send_on(id, self.raft.term, Body::Alive);
-            }
+            self.send_keepalive(id, node);
         }
         self.dial();
         let deadlines = self.connections.values().map(|c| c.deadline_ms);

@@ -10,6 +10,7 @@ use ticketing_raftlog::peers::{Claim, Reason};
 
 use crate::address::Address;
 use crate::limits::{PEER_HANDSHAKE_TIMEOUT, PEER_READ_BYTES, PEER_UNAUTHENTICATED_MAX};
+use crate::metrics::health::Problems;
 
 use super::connection::{CloseReason, Connection, State};
 use super::{Event, Peers, convert};
@@ -283,7 +284,13 @@ impl Peers {
             };
             start += consumed;
             match frame.body {
-                Body::Alive => {}
+                Body::Alive {
+                    problems,
+                    receiver_lags,
+                } => {
+                    self.connection(id).received_health =
+                        (Problems::from_bits(problems), receiver_lags);
+                }
                 Body::Admin(message) => self.admin_messages.push_back((from, message.to_vec())),
                 Body::Addresses(addresses) => self.on_addresses(id, from, addresses),
                 _ => {

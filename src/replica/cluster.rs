@@ -207,7 +207,7 @@ impl Replica {
         let is_ready = self.leadership.is_ready();
         if cluster
             .status
-            .publish(self.now, core, is_ready, &cluster.peers)
+            .publish(self.now, core, is_ready, &cluster.peers, &self.health)
         {
             // The response to diverged lock state depends on which node is the leader.
             self.compare_hashes()?;

@@ -5,7 +5,9 @@ use std::io;
 use std::sync::Arc;
 
 use ticketing_raftlog::raft::Snapshot;
-use ticketing_raftlog::{HardState, HardStateStore, Reserve, Segment, SnapshotReader};
+use ticketing_raftlog::{
+    DirCheck, DirReport, HardState, HardStateStore, Reserve, Segment, SnapshotReader,
+};
 
 use super::allocator::Allocate;
 use super::log_writer::StateChange;
@@ -99,6 +101,10 @@ impl DiskOp {
                 Done::RestoreReserve
             }
             Op::Scrub(scrub) => Done::Scrub(Box::new(scrub.run())),
+            Op::CheckDir { check, is_probe } => {
+                let probed = if is_probe { check.probe() } else { Ok(()) };
+                Done::CheckDir(Box::new(probed.map(|()| check.run())))
+            }
             Op::Peers(op) => Done::Peers(op.run()),
         })
     }
@@ -132,6 +138,10 @@ pub(super) enum Op {
     Install(Install),
     RestoreReserve(Reserve),
     Scrub(Scrub),
+    CheckDir {
+        check: DirCheck,
+        is_probe: bool,
+    },
     Peers(peers::DiskOp),
 }
 
@@ -156,6 +166,7 @@ pub(super) enum Done {
     },
     RestoreReserve,
     Scrub(Box<Scrubbed>),
+    CheckDir(Box<io::Result<DirReport>>),
     Peers(peers::DiskDone),
 }
 

@@ -33,6 +33,9 @@ pub(super) struct LogWriter {
     phase: Phase,
     buffer: Vec<u8>,
     idle_since_ms: u64,
+    // When the last append or write of the state file was started.
+    started_ms: u64,
+    has_rewrite_failed: bool,
 }
 
 enum InFlight {
@@ -72,6 +75,8 @@ pub(super) enum StateChange {
     /// power loss.
     Ceiling(LogIndex),
     CleanStop,
+    /// A new file with the same state, in place of a damaged one. Appends do not wait for it.
+    Rewrite,
 }
 
 impl StateChange {
@@ -81,6 +86,7 @@ impl StateChange {
             Self::SecondCopy => store.write_second(),
             Self::Ceiling(ceiling) => store.raise_ceiling(ceiling),
             Self::CleanStop => store.record_clean_stop(),
+            Self::Rewrite => store.rewrite(),
         }
     }
 
@@ -90,6 +96,7 @@ impl StateChange {
             Self::SecondCopy => "persisting the second copy of term and vote",
             Self::Ceiling(_) => "persisting the upper bound on log indexes",
             Self::CleanStop => "recording the clean shutdown",
+            Self::Rewrite => "repairing the state file",
         }
     }
 }
@@ -116,6 +123,8 @@ impl LogWriter {
             phase: Phase::Open,
             buffer: Vec::new(),
             idle_since_ms: now.ms(),
+            started_ms: now.ms(),
+            has_rewrite_failed: false,
         }
     }
 
@@ -139,6 +148,23 @@ impl LogWriter {
     /// When the last entry was written.
     pub(super) fn idle_since_ms(&self) -> u64 {
         self.idle_since_ms
+    }
+
+    /// When the write that is holding up the log was started.
+    pub(super) fn busy_since_ms(&self) -> Option<u64> {
+        self.in_flight.as_ref().map(|_| self.started_ms)
+    }
+
+    /// `None` while the state file is being written.
+    pub(super) fn store(&self) -> Option<&HardStateStore> {
+        self.store.as_ref()
+    }
+
+    pub(super) fn rewrite_state(&mut self, actions: &mut Actions) {
+        if let Some(store) = self.store.take() {
+            let change = StateChange::Rewrite;
+            actions.start(Op::State { store, change });
+        }
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -225,7 +251,12 @@ impl LogWriter {
 
     /// Starts writing the next change that Raft has requested, unless a write is in progress.
     pub(super) fn write_queued(&mut self, now: Now, actions: &mut Actions) {
-        if self.in_flight.is_some() || self.phase > Phase::Flushing {
+        if self.in_flight.is_some() {
+            return;
+        }
+        // Every turn passes through here before it starts a write.
+        self.started_ms = now.ms();
+        if self.phase > Phase::Flushing {
             return;
         }
         if let Some(change) = self.state_change_due() {
@@ -357,6 +388,15 @@ impl LogWriter {
         result: io::Result<()>,
         actions: &mut Actions,
     ) -> Result<Option<Input>, FatalError> {
+        if let StateChange::Rewrite = change {
+            // The old file stays in use after a failure, and the next check tries again.
+            let had_failed = std::mem::replace(&mut self.has_rewrite_failed, result.is_err());
+            if let (Err(error), false) = (result, had_failed) {
+                tracing::error!("{} failed: {error}; retrying", change.description());
+            }
+            self.store = Some(store);
+            return Ok(None);
+        }
         result.map_err(|error| disk_error(&error, change.description()))?;
         if !matches!(change, StateChange::SecondCopy) {
             self.in_flight = None;
@@ -368,7 +408,7 @@ impl LogWriter {
                 return Ok(Some(Input::HardStatePersisted(state)));
             }
             StateChange::Ceiling(ceiling) => self.log.ceiling_raised(ceiling),
-            StateChange::SecondCopy | StateChange::CleanStop => {}
+            StateChange::SecondCopy | StateChange::CleanStop | StateChange::Rewrite => {}
         }
         self.store = Some(store);
         Ok(None)

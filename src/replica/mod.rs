@@ -11,9 +11,11 @@
 mod admin;
 mod allocator;
 mod cluster;
+mod dir_monitor;
 mod disk;
 mod dispatch;
 mod hashes;
+mod health;
 mod leadership;
 mod log_writer;
 mod membership;
@@ -35,7 +37,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use ticketing_raftlog::raft::{Core, Input, Output, Start};
-use ticketing_raftlog::{DataDir, Durability, Log, Opened};
+use ticketing_raftlog::{Durability, Log, Opened};
 
 use crate::channels::flags::NodeFlags;
 use crate::channels::messages::{FromReplica, SnapshotChunk, ToReplica};
@@ -49,9 +51,11 @@ use crate::peers::Peers;
 use allocator::SegmentAllocator;
 use cluster::Cluster;
 pub use cluster::ClusterSetup;
+use dir_monitor::DirMonitor;
 pub use disk::{Action, Append, DiskDone, DiskOp};
 use disk::{Actions, Done};
 use dispatch::Dispatcher;
+use health::HealthMonitor;
 use leadership::Leadership;
 use log_writer::LogWriter;
 use pacing::{Pace, Pacer};
@@ -78,6 +82,8 @@ pub struct Setup {
     pub snapshots: SnapshotPolicy,
     /// How often and how fast to verify the files.
     pub scrub: ScrubPolicy,
+    /// How long a write may take before the disk is reported as hung.
+    pub disk_timeout_ms: u64,
     /// Rings when the replica needs another turn.
     pub doorbell: Arc<Doorbell>,
     /// Proposals and other messages from the shards.
@@ -122,6 +128,8 @@ pub struct Replica {
     dispatcher: Dispatcher,
     snapshots: Snapshots,
     scrubber: Scrubber,
+    dir: DirMonitor,
+    health: HealthMonitor,
     restore: Restore,
     shutdown: Shutdown,
     // `None` in single mode.
@@ -137,8 +145,6 @@ pub struct Replica {
     doorbell: Arc<Doorbell>,
     counters: Arc<ReplicaCounters>,
     flags: Arc<NodeFlags>,
-    // Keeps the data directory locked.
-    _data_dir: DataDir,
 }
 
 impl Replica {
@@ -180,6 +186,8 @@ impl Replica {
                 setup.scrub,
                 opened.snapshot.as_ref().map(|reader| reader.meta()),
             ),
+            dir: DirMonitor::new(now.ms(), opened.data_dir, setup.scrub.interval_ms),
+            health: HealthMonitor::new(now.ms(), node_id, setup.disk_timeout_ms),
             restore: Restore::new(opened.snapshot),
             shutdown: Shutdown::default(),
             cluster,
@@ -192,7 +200,6 @@ impl Replica {
             doorbell: setup.doorbell,
             counters: setup.counters,
             flags: setup.flags,
-            _data_dir: opened.data_dir,
         })
     }
 
@@ -227,6 +234,7 @@ impl Replica {
         }
         self.dispatch()?;
         self.manage_storage()?;
+        self.check_health();
         self.maintain_cluster()?;
         self.publish();
         Ok(())
@@ -255,6 +263,8 @@ impl Replica {
             self.allocator.next_deadline_ms(),
             self.snapshots.next_deadline_ms(now_ms),
             self.scrubber.next_deadline_ms(now_ms),
+            self.dir.next_deadline_ms(),
+            Some(self.health.next_deadline_ms()),
             cluster.and_then(Cluster::next_deadline_ms),
             cluster.map(|_| self.core.next_deadline_ms()),
         ];
@@ -264,7 +274,16 @@ impl Replica {
     /// Whether graceful shutdown is complete.
     #[must_use]
     pub fn is_stopped(&self) -> bool {
-        self.writer.is_closed() && !self.dispatcher.is_parked() && !self.snapshots.is_busy()
+        // The last check of the directory follows the closing of the log, and may start repairs.
+        let is_saving = self.writer.store().is_none()
+            || self
+                .cluster
+                .as_ref()
+                .is_some_and(|it| it.peers.saved_file().is_none());
+        self.dir.is_finished()
+            && !is_saving
+            && !self.dispatcher.is_parked()
+            && !self.snapshots.is_busy()
     }
 
     /// The peer connections, whose bytes the driver moves. `None` in single mode.
@@ -327,6 +346,7 @@ impl Replica {
                     .disk_done(now_ms, *done, self.writer.log_mut(), &self.counters);
                 None
             }
+            Done::CheckDir(report) => return self.dir_checked(*report),
             Done::Peers(done) => {
                 return cluster::of(&mut self.cluster)
                     .peers
@@ -451,8 +471,14 @@ impl Replica {
     /// Scrubs the files, allocates log segments and takes snapshots.
     fn manage_storage(&mut self) -> Result<(), FatalError> {
         let now_ms = self.now.ms();
-        self.scrubber
-            .turn(now_ms, self.writer.log(), &self.counters, &mut self.actions);
+        self.check_dir();
+        self.scrubber.turn(
+            now_ms,
+            self.writer.log(),
+            &self.dir,
+            &self.counters,
+            &mut self.actions,
+        );
         // A local snapshot must lie within the log, so an installed one can be rewritten only after
         // the log has been reset to it.
         let damaged = self.scrubber.damaged_snapshot();

@@ -2,13 +2,15 @@
 //! still repair it from its locks in memory (`docs/reference/log-format.md`, "Scrubbing").
 
 use std::collections::VecDeque;
+use std::fmt::Display;
 
 use ticketing_raftlog::raft::EntryId;
 use ticketing_raftlog::snapshot::SnapshotScrub;
 use ticketing_raftlog::{
-    Location, Log, LogIndex, OpenError, SegmentId, SegmentScrub, SnapshotMeta, bug,
+    DirReport, Location, Log, LogIndex, OpenError, SegmentId, SegmentScrub, SnapshotMeta, bug,
 };
 
+use super::dir_monitor::DirMonitor;
 use super::disk::{Actions, Op};
 use crate::disk::is_full;
 use crate::fatal::{Fatal, FatalError};
@@ -45,6 +47,8 @@ pub(super) struct Scrubber {
     // The newest snapshot's last entry.
     snapshot: Option<EntryId>,
     is_snapshot_damaged: bool,
+    // The snapshot that a check of the directory is opening, unless it has been replaced since.
+    checked_snapshot: Option<LogIndex>,
     is_repairing: bool,
     // When `prioritize_snapshot` may next interrupt a pass.
     interrupt_ms: u64,
@@ -89,6 +93,7 @@ impl Scrubber {
             remaining: VecDeque::new(),
             snapshot: snapshot.map(SnapshotMeta::last),
             is_snapshot_damaged: false,
+            checked_snapshot: None,
             is_repairing: false,
             interrupt_ms: 0,
         }
@@ -108,15 +113,20 @@ impl Scrubber {
         &mut self,
         now_ms: u64,
         log: &Log,
+        dir: &DirMonitor,
         counters: &ReplicaCounters,
         actions: &mut Actions,
     ) {
-        let is_damaged = self.is_snapshot_damaged || log.is_damaged();
+        let is_damaged = self.is_snapshot_damaged || log.is_damaged() || dir.is_damaged();
         if std::mem::replace(&mut self.is_repairing, is_damaged) && !is_damaged {
             tracing::warn!("storage repaired; the damaged files have been replaced");
         }
         counters.storage_damaged.set(is_damaged.into());
         if now_ms < self.due_ms || matches!(self.state, State::Reading { .. }) {
+            return;
+        }
+        if dir.is_blocked() {
+            self.due_ms = now_ms + self.policy.interval_ms;
             return;
         }
         let current = match std::mem::replace(&mut self.state, State::BetweenPasses) {
@@ -167,10 +177,7 @@ impl Scrubber {
             }
             // The process is out of file descriptors. The next pass tries again.
             Scrubbed(_, Err(OpenError::Io { source, .. })) if is_full(&source) => {}
-            Scrubbed(Scrub::Snapshot(_), Err(error)) => {
-                self.is_snapshot_damaged = true;
-                report(&error, counters);
-            }
+            Scrubbed(Scrub::Snapshot(_), Err(error)) => self.snapshot_failed(&error, counters),
             Scrubbed(Scrub::Segment(scrub), Err(error)) => {
                 if log.confirms_damage(&scrub)
                     && !bug::injected("IgnoresDamage")
@@ -179,6 +186,51 @@ impl Scrubber {
                     report(&error, counters);
                 }
             }
+        }
+    }
+
+    /// Starts to repair the segments and the snapshot that a check of the directory found damaged.
+    pub(super) fn dir_checked(
+        &mut self,
+        found: &DirReport,
+        log: &mut Log,
+        counters: &ReplicaCounters,
+    ) {
+        // Repairing the newest one also deletes the others.
+        if let Some((id, damage)) = found.segments.last()
+            && log.mark_damaged(*id)
+        {
+            report(damage, counters);
+        }
+        if let Some((index, error)) = &found.snapshot
+            && !matches!(error, OpenError::Io { source, .. } if is_full(source))
+            && self.checked_snapshot.take() == Some(*index)
+        {
+            self.snapshot_failed(error, counters);
+        }
+    }
+
+    /// The snapshot for the next check of the directory, unless it is known to be damaged.
+    pub(super) fn snapshot_to_check(&mut self) -> Option<LogIndex> {
+        let intact = self.snapshot.filter(|_| !self.is_snapshot_damaged);
+        self.checked_snapshot = intact.map(|last| last.index);
+        self.checked_snapshot
+    }
+
+    /// Ends the pause between two passes.
+    pub(super) fn hasten(&mut self, now_ms: u64) {
+        if let State::BetweenPasses = self.state {
+            self.due_ms = now_ms;
+        }
+    }
+
+    pub(super) fn is_repairing(&self) -> bool {
+        self.is_repairing
+    }
+
+    fn snapshot_failed(&mut self, error: &OpenError, counters: &ReplicaCounters) {
+        if !std::mem::replace(&mut self.is_snapshot_damaged, true) {
+            report(error, counters);
         }
     }
 
@@ -205,6 +257,7 @@ impl Scrubber {
     /// Called when a snapshot has been written or installed.
     pub(super) fn snapshot_replaced(&mut self, last: EntryId) {
         (self.snapshot, self.is_snapshot_damaged) = (Some(last), false);
+        self.checked_snapshot = None;
         match &mut self.state {
             State::Reading {
                 is_snapshot_replaced,
@@ -251,10 +304,14 @@ pub(super) fn damage_at(location: &Location) -> OpenError {
     }
 }
 
-fn report(error: &OpenError, counters: &ReplicaCounters) {
-    // Leave out the remedy, which is meant for a node that cannot start.
+/// The remedy in an [`OpenError`] is meant for a node that cannot start.
+pub(super) fn without_remedy(error: &impl Display) -> String {
     let message = error.to_string();
-    let finding = message.split("; ").next().unwrap_or_default();
+    message.split("; ").next().unwrap_or_default().to_owned()
+}
+
+fn report(error: &impl Display, counters: &ReplicaCounters) {
+    let finding = without_remedy(error);
     counters.storage_damaged.set(1);
     counters.storage_errors.add(1);
     tracing::error!(

@@ -7,6 +7,7 @@ use ticketing_raftlog::raft::{Core, Role};
 use ticketing_raftlog::{Identity, NodeId};
 
 use super::Now;
+use super::health::HealthMonitor;
 use super::leadership::leader_slot;
 use crate::limits::PUBLISH_CLUSTER_MS;
 use crate::metrics::cluster_view::{ClusterState, ClusterView, MemberView};
@@ -42,7 +43,14 @@ impl StatusPublisher {
     }
 
     /// Publishes periodically, and at once when leadership changes. Returns whether it changed.
-    pub(super) fn publish(&mut self, now: Now, core: &Core, is_ready: bool, peers: &Peers) -> bool {
+    pub(super) fn publish(
+        &mut self,
+        now: Now,
+        core: &Core,
+        is_ready: bool,
+        peers: &Peers,
+        health: &HealthMonitor,
+    ) -> bool {
         let leader_slot = leader_slot(core);
         let changed = self.published != (is_ready, leader_slot);
         if !changed && now.ms() < self.due_ms {
@@ -58,10 +66,13 @@ impl StatusPublisher {
             leader_slot,
             is_ready,
             last_index: core.last_index().0,
+            term_entries: core
+                .term_start()
+                .map(|start| core.last_index().next().0.saturating_sub(start.0)),
             config_index: entry.index.0,
             config_committed: entry.index <= core.commit(),
             members: nodes
-                .map(|node| self.member(now.ms(), node, core, peers))
+                .map(|node| self.member(now.ms(), node, core, peers, health))
                 .collect(),
             ..self.template.clone()
         };
@@ -69,7 +80,14 @@ impl StatusPublisher {
         changed
     }
 
-    fn member(&self, now_ms: u64, node: NodeId, core: &Core, peers: &Peers) -> MemberView {
+    fn member(
+        &self,
+        now_ms: u64,
+        node: NodeId,
+        core: &Core,
+        peers: &Peers,
+        health: &HealthMonitor,
+    ) -> MemberView {
         let (config, is_leader) = (core.config().config, core.role() == Role::Leader);
         let is_self = node == self.node_id;
         let progress = core.peers().find(|peer| peer.node == node);
@@ -98,6 +116,7 @@ impl StatusPublisher {
             },
             last_contact_ms: heard.map(|peer| now_ms.saturating_sub(peer.heard_ms)),
             is_connected,
+            problems: health.problems_of(node),
             last_error: peers.last_error(node).filter(|_| !is_self),
         }
     }

@@ -20,6 +20,7 @@ use crate::security::port::{self, Claim};
 use crate::server::signals::{SignalAction, SignalWatcher};
 
 mod appender;
+mod config_monitor;
 pub mod crash;
 mod open;
 mod peer_transport;
@@ -80,6 +81,7 @@ pub fn serve(config: &Config) {
     });
     let (running, probes) = wiring.start(config, recovered, transport, &cores);
     watchdog::start(probes, Arc::clone(&view));
+    config_monitor::start(config, Arc::clone(&view));
 
     let mut warned = false;
     while flags.shards_listening() < config.shards {

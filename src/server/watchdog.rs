@@ -12,6 +12,7 @@ use crate::admin::NodeView;
 use crate::channels::Doorbell;
 use crate::limits::{LOG_LOSS_REPORT_CHECKS, WATCHDOG_INTERVAL, WATCHDOG_STALL_CHECKS};
 use crate::metrics::counters::{ReplicaCounters, ShardCounters, StallCounters};
+use crate::metrics::health::Problem;
 use crate::runtime::logging::LossReporter;
 
 /// Something that counts the rounds of an executor's main loop.
@@ -111,6 +112,8 @@ pub fn start(mut probes: Vec<ExecutorProbe>, view: Arc<NodeView>) {
                     probes
                         .iter_mut()
                         .for_each(|probe| probe.check(&view.stalls));
+                    view.health()
+                        .set(Problem::ExecutorStalled, view.stalls.current.get() > 0);
                     refusals.check();
                 }
                 lost_lines.report();

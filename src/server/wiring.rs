@@ -138,6 +138,7 @@ impl Wiring {
             to_replica: self.to_replica.clone(),
             shards: self.shards_handle(config),
             token: self.secrets.admin_token.clone(),
+            counters: Arc::clone(&self.replica_counters),
             audit: AuditLog::in_dir(&config.data_dir),
         }
     }
@@ -192,6 +193,7 @@ impl Wiring {
                 interval_ms: config.log.scrub_interval_ms,
                 bytes_per_second: config.log.scrub_bytes_per_second,
             },
+            disk_timeout_ms: config.raft.disk_timeout_ms,
             snapshot_chunks: self.snapshot_chunks,
             to_shards: self.commits,
             counters: Arc::clone(&self.replica_counters),

@@ -53,11 +53,11 @@ fn unreachable_peer_shows_its_last_error() -> Result {
         extend_config(&cluster.node_dir(slot), &certificate.peer_section(false))?;
         cluster.start_node(slot)?;
     }
-    let admin = format!("--admin=localhost:{}", cluster.admin(0).port());
+    let admin = format!("localhost:{}", cluster.admin(0).port());
     for (slot, cause) in [(1, "not valid for name"), (2, "Connection refused")] {
         let prefix = format!("slot {slot} is unreachable at ");
         cluster.wait_until(&format!("status and log say: {cause}"), || {
-            let status = cluster.command(&["status", &admin]).unwrap_or_default();
+            let status = cluster.status_text(&admin);
             status
                 .lines()
                 .any(|line| line.starts_with(&prefix) && line.contains(cause))

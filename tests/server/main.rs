@@ -5,6 +5,7 @@ mod cli;
 mod client_failures;
 mod diagnostics;
 mod durability;
+mod health;
 mod history;
 mod metrics;
 mod offline_log;

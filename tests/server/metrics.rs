@@ -6,6 +6,7 @@ use std::fs;
 use std::path::Path;
 
 use ticketing::locks::Refusal;
+use ticketing::metrics::health::Problem;
 use ticketing_harness::{Options, RawClient, Server, strict_timing, wait_until};
 
 const ALERTS: &str = "deploy/alerts/ticketing.yml";
@@ -153,7 +154,8 @@ fn histograms_record_request_latency() {
 #[test]
 fn every_reason_is_documented() {
     let guide = file(GUIDE);
-    for label in Refusal::ALL.iter().map(|it| it.label()) {
+    let problems = Problem::ALL.iter().map(|it| it.label());
+    for label in Refusal::ALL.iter().map(|it| it.label()).chain(problems) {
         assert!(guide.contains(&format!("`{label}`")), "{label}");
     }
 }

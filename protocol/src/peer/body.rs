@@ -220,8 +220,13 @@ pub enum Body<'a> {
     },
     /// Kind 35: the sender is the leader and is serving clients. No body.
     Ready,
-    /// Kind 36: keepalive. No body.
-    Alive,
+    /// Kind 36: keepalive, with the sender's health.
+    Alive {
+        /// One bit for each problem of the sender.
+        problems: u32,
+        /// Whether the sender leads, and the receiver is far behind it.
+        receiver_lags: bool,
+    },
     /// Kind 37: the addresses of the sender and its connected peers.
     Addresses(Addresses<'a>),
     /// Kind 38: a JSON message between the nodes' admin servers.
@@ -253,7 +258,7 @@ impl<'a> Body<'a> {
             Self::ReleaseReply { .. } => kind::RELEASE_REPLY,
             Self::StateHash { .. } => kind::STATE_HASH,
             Self::Ready => kind::READY,
-            Self::Alive => kind::ALIVE,
+            Self::Alive { .. } => kind::ALIVE,
             Self::Addresses(_) => kind::ADDRESSES,
             Self::Admin(_) => kind::ADMIN,
         }
@@ -335,8 +340,14 @@ impl<'a> Body<'a> {
             | Self::NotLeading
             | Self::StaleTerm
             | Self::NeedsSnapshot
-            | Self::Ready
-            | Self::Alive => {}
+            | Self::Ready => {}
+            Self::Alive {
+                problems,
+                receiver_lags,
+            } => {
+                put_u32(out, problems);
+                out.push(receiver_lags.into());
+            }
             Self::Release { number, token, key } => {
                 put_u64(out, number);
                 put_u64(out, token);
@@ -443,7 +454,10 @@ impl<'a> Body<'a> {
                 hash: u128::from_le_bytes(reader.array()?),
             },
             kind::READY => Self::Ready,
-            kind::ALIVE => Self::Alive,
+            kind::ALIVE => Self::Alive {
+                problems: reader.u32()?,
+                receiver_lags: reader.bool()?,
+            },
             kind::ADDRESSES => Self::Addresses(Addresses::read(reader)?),
             kind::ADMIN => Self::Admin(reader.rest()),
             _ => return None,

@@ -124,7 +124,10 @@ fn bodies<'a>(config: &'a [u8], address_list: &'a AddressesBuffer) -> Vec<Body<'
             hash: u128::MAX - 1,
         },
         Body::Ready,
-        Body::Alive,
+        Body::Alive {
+            problems: 0x21,
+            receiver_lags: true,
+        },
         Body::Addresses(address_list.addresses()),
         Body::Admin(b"{}"),
     ]

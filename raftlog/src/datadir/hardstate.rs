@@ -5,11 +5,12 @@
 //! silently restore an old vote.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
+use crate::datadir::check::Expected;
 use crate::error::OpenError;
 use crate::format::{BlockFault, STATE, StateLayout, open_block, seal_block};
-use crate::fs::{File, Fs};
+use crate::fs::{File, FileId, Fs};
 use crate::limits::BLOCK_BYTES;
 use crate::types::{BootId, Durability, HardState, LogIndex, NodeId, Term};
 
@@ -38,7 +39,12 @@ pub struct NodeState {
 /// The state file, open for writing. Writes are synced in every durability mode.
 #[derive(Debug)]
 pub struct HardStateStore {
+    fs: Fs,
+    dir: PathBuf,
     file: File,
+    file_id: FileId,
+    // False while a power loss could still bring back the file that `rewrite` replaced.
+    is_name_durable: bool,
     newest: Newest,
 }
 
@@ -113,6 +119,22 @@ impl HardStateStore {
         self.update(|state| state.clean_stop = true)
     }
 
+    /// Durably replaces a damaged or missing file with one that has the current state. Blocks.
+    ///
+    /// # Errors
+    /// Any I/O error. The store stays usable.
+    pub fn rewrite(&mut self) -> io::Result<()> {
+        let path = self.dir.join(STATE_FILE);
+        let temp_path = path.with_extension("new");
+        let file = self.fs.create(&temp_path)?;
+        file.write_at(&self.content(), 0)?;
+        file.sync()?;
+        let file_id = file.id()?;
+        self.fs.rename(&temp_path, &path)?;
+        (self.file, self.file_id, self.is_name_durable) = (file, file_id, false);
+        self.sync_name()
+    }
+
     /// The current state.
     #[must_use]
     pub fn state(&self) -> &NodeState {
@@ -136,7 +158,28 @@ impl HardStateStore {
         Ok(())
     }
 
-    fn write_slot(&self, slot: usize, block: &[u8]) -> io::Result<()> {
+    /// Valid whenever no second copy is outstanding.
+    pub(crate) fn expected(&self) -> Expected {
+        Expected {
+            id: Some(self.file_id),
+            ..Expected::content(self.content())
+        }
+    }
+
+    fn content(&self) -> Vec<u8> {
+        encode(&self.newest.state, self.newest.sequence).repeat(2)
+    }
+
+    fn sync_name(&mut self) -> io::Result<()> {
+        if !self.is_name_durable {
+            self.fs.sync_dir(&self.dir)?;
+            self.is_name_durable = true;
+        }
+        Ok(())
+    }
+
+    fn write_slot(&mut self, slot: usize, block: &[u8]) -> io::Result<()> {
+        self.sync_name()?;
         self.file.write_at(block, (slot * BLOCK_BYTES) as u64)?;
         self.file.sync_data()
     }
@@ -152,7 +195,14 @@ impl HardStateStore {
             .open_for_writing(&path)
             .map_err(|e| missing_or(&path, e))?;
         let newest = select_slot(&read_slots(&file, &path)?, &path)?;
-        Ok(Self { file, newest })
+        Ok(Self {
+            fs: fs.clone(),
+            dir: dir.to_path_buf(),
+            file_id: file.id().map_err(|e| missing_or(&path, e))?,
+            file,
+            is_name_durable: true,
+            newest,
+        })
     }
 }
 

@@ -11,6 +11,7 @@
 //! DIR/creating     present only while the directory is being created
 //! ```
 
+pub(crate) mod check;
 pub(crate) mod hardstate;
 pub(crate) mod identity;
 pub(crate) mod incarnation;
@@ -123,12 +124,19 @@ impl NewMember {
     }
 }
 
-/// An exclusive lock on a data directory, released on drop.
-#[derive(Debug)]
+/// An exclusive lock on a data directory, released when the last clone is dropped.
+#[derive(Debug, Clone)]
 pub struct DataDir {
     dir: PathBuf,
+    handle: File,
+    // Stays within `handle`, so that the node never writes to another directory at the same path.
+    pub(crate) fs: Fs,
+    // Resolves `dir` as the next start would.
+    outer_fs: Fs,
     // Closing this file releases the lock.
-    _lock: File,
+    lock: File,
+    // The names and contents of the files that never change.
+    constant_files: Vec<(&'static str, Vec<u8>)>,
 }
 
 impl DataDir {
@@ -192,17 +200,34 @@ impl DataDir {
             }
             Err(error) => return Err(OpenError::io(&path, "lock the directory", error)),
         }
-        let holder = format!("{}\n", std::process::id());
         // Overwrite before truncating: on a full disk, a freed block might not be available again.
-        file.write_at(holder.as_bytes(), 0)
-            .and_then(|()| file.truncate(holder.len() as u64))
+        write_pid(&file)
+            .and_then(|bytes| file.truncate(bytes))
             // The PID is only informational, so it must not prevent a start on a full disk.
             .or_else(|e| if is_full(&e) { Ok(()) } else { Err(e) })
             .map_err(|e| OpenError::io(&path, "write the lock file", e))?;
+        let handle = fs
+            .open(dir)
+            .map_err(|e| OpenError::io(dir, "open the directory", e))?;
         Ok(Self {
             dir: dir.to_path_buf(),
-            _lock: file,
+            fs: fs.anchored(dir, &handle),
+            outer_fs: fs.clone(),
+            handle,
+            lock: file,
+            constant_files: Vec::new(),
         })
+    }
+
+    /// Keeps a copy of a validated file that never changes, for [`DataDir::check`].
+    pub(crate) fn remember(&mut self, name: &'static str) -> Result<(), OpenError> {
+        let path = self.dir.join(name);
+        let content = self
+            .fs
+            .read(&path)
+            .map_err(|e| OpenError::io(&path, "read the file", e))?;
+        self.constant_files.push((name, content));
+        Ok(())
     }
 
     /// Creates a cluster node's data directory. Blocks.
@@ -348,6 +373,13 @@ impl DataDir {
         }
         Ok(())
     }
+}
+
+/// Returns the number of bytes written.
+fn write_pid(lock: &File) -> io::Result<u64> {
+    let holder = format!("{}\n", std::process::id());
+    lock.write_at(holder.as_bytes(), 0)?;
+    Ok(holder.len() as u64)
 }
 
 /// Writes the cluster's initial snapshot: the founding members and no locks.

@@ -4,6 +4,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::datadir::check::Expected;
 use crate::error::OpenError;
 use crate::format::{PEERS, PeersLayout, open_block, seal_block};
 use crate::fs::Fs;
@@ -84,6 +85,10 @@ impl PeersFile {
         self.fs.replace_synced(&self.dir.join(PEERS_FILE), &bytes)?;
         self.registry.clone_from(registry);
         Ok(())
+    }
+
+    pub(crate) fn expected(&self) -> Expected {
+        Expected::content(encode(self.cluster_id, self.node_id, &self.registry))
     }
 }
 

@@ -48,12 +48,14 @@ trait FileSystem: Debug + Send + Sync {
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()>;
     fn remove(&self, path: &Path) -> io::Result<()>;
     fn free_bytes(&self, dir: &Path) -> io::Result<u64>;
+    fn check_access(&self, dir: &Path) -> io::Result<()>;
 }
 
 trait OpenFile: Debug + Send + Sync {
     fn read_exact_at(&self, bytes: &mut [u8], offset: u64) -> io::Result<()>;
     fn write_at(&self, bytes: &[u8], offset: u64) -> io::Result<()>;
     fn size(&self) -> io::Result<u64>;
+    fn id(&self) -> io::Result<FileId>;
     fn truncate(&self, size: u64) -> io::Result<()>;
     fn allocate(&self, size: u64) -> io::Result<()>;
     fn sync(&self) -> io::Result<()>;
@@ -78,6 +80,13 @@ pub(crate) enum Lock {
     Exclusive,
 }
 
+/// Identifies a file for as long as it is open.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct FileId {
+    device: u64,
+    inode: u64,
+}
+
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Stat {
     pub is_dir: bool,
@@ -96,7 +105,7 @@ impl Fs {
     /// The operating system's file system.
     #[must_use]
     pub fn os() -> Self {
-        Self(Arc::new(os::OsFs))
+        Self(Arc::new(os::OsFs::default()))
     }
 
     /// Opens a file for reading.
@@ -175,6 +184,20 @@ impl Fs {
         self.0.free_bytes(dir)
     }
 
+    /// A file system in which paths below `dir` lead into the open directory `handle`, even after it
+    /// has been renamed, unmounted or mounted over.
+    pub(crate) fn anchored(&self, dir: &Path, handle: &File) -> Self {
+        match os::OsFs::anchored(dir, handle) {
+            Some(fs) => Self(Arc::new(fs)),
+            None => self.clone(),
+        }
+    }
+
+    /// Fails unless the process may list `dir` and create files in it.
+    pub(crate) fn check_access(&self, dir: &Path) -> io::Result<()> {
+        self.0.check_access(dir)
+    }
+
     /// Like [`Fs::create`], but never truncates.
     pub(crate) fn open_or_create(&self, path: &Path) -> io::Result<File> {
         self.0.open(path, Access::Create)
@@ -240,6 +263,10 @@ impl File {
     #[must_use]
     pub fn as_os(&self) -> Option<&std::fs::File> {
         self.0.as_os()
+    }
+
+    pub(crate) fn id(&self) -> io::Result<FileId> {
+        self.0.id()
     }
 
     /// Reads up to `max_bytes` from the start of the file.

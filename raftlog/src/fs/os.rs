@@ -2,23 +2,52 @@
 
 use std::fs;
 use std::io;
+use std::os::fd::AsRawFd;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use rustix::fs::{FallocateFlags, FlockOperation, fallocate, flock, statvfs};
 
-use super::{Access, File, FileSystem, Lock, Mapping, OpenFile, Stat};
+use super::{Access, File, FileId, FileSystem, Lock, Mapping, OpenFile, Stat};
 
 /// Owner-only, because the files contain the names of clients' locks.
 const FILE_MODE: u32 = 0o600;
 const DIR_MODE: u32 = 0o700;
 
+#[derive(Debug, Default)]
+pub(super) struct OsFs(Option<Anchor>);
+
+/// Redirects the paths below `dir` to `target`, which names an open descriptor in `/proc`.
 #[derive(Debug)]
-pub(super) struct OsFs;
+struct Anchor {
+    dir: PathBuf,
+    target: PathBuf,
+    _descriptor: File,
+}
 
 #[derive(Debug)]
 struct OsFile(fs::File);
+
+impl OsFs {
+    /// `None` if `handle` is not a file of the operating system.
+    pub(super) fn anchored(dir: &Path, handle: &File) -> Option<Self> {
+        Some(Self(Some(Anchor {
+            dir: dir.to_path_buf(),
+            target: format!("/proc/self/fd/{}", handle.as_os()?.as_raw_fd()).into(),
+            _descriptor: handle.clone(),
+        })))
+    }
+
+    fn resolve(&self, path: &Path) -> PathBuf {
+        let anchored =
+            |anchor: &Anchor| Some(anchor.target.join(path.strip_prefix(&anchor.dir).ok()?));
+        self.0
+            .as_ref()
+            .and_then(anchored)
+            .unwrap_or_else(|| path.to_path_buf())
+    }
+}
 
 impl FileSystem for OsFs {
     fn open(&self, path: &Path, access: Access) -> io::Result<File> {
@@ -28,24 +57,28 @@ impl FileSystem for OsFs {
             .create(access >= Access::Create)
             .truncate(access == Access::Truncate)
             .mode(FILE_MODE)
-            .open(path)?;
+            .open(self.resolve(path))?;
         Ok(File(Arc::new(OsFile(file))))
     }
 
     fn create_dir(&self, dir: &Path) -> io::Result<()> {
-        fs::DirBuilder::new().mode(DIR_MODE).create(dir)
+        fs::DirBuilder::new()
+            .mode(DIR_MODE)
+            .create(self.resolve(dir))
     }
 
     fn sync_dir(&self, dir: &Path) -> io::Result<()> {
-        fs::File::open(dir)?.sync_all()
+        fs::File::open(self.resolve(dir))?.sync_all()
     }
 
     fn list(&self, dir: &Path) -> io::Result<Vec<PathBuf>> {
-        fs::read_dir(dir)?.map(|entry| Ok(entry?.path())).collect()
+        fs::read_dir(self.resolve(dir))?
+            .map(|entry| Ok(dir.join(entry?.file_name())))
+            .collect()
     }
 
     fn stat(&self, path: &Path) -> io::Result<Stat> {
-        path.metadata().map(|found| Stat {
+        self.resolve(path).metadata().map(|found| Stat {
             is_dir: found.is_dir(),
             size: found.len(),
             allocated_bytes: found.blocks().saturating_mul(512),
@@ -53,16 +86,22 @@ impl FileSystem for OsFs {
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
-        fs::rename(from, to)
+        fs::rename(self.resolve(from), self.resolve(to))
     }
 
     fn remove(&self, path: &Path) -> io::Result<()> {
-        fs::remove_file(path)
+        fs::remove_file(self.resolve(path))
     }
 
     fn free_bytes(&self, dir: &Path) -> io::Result<u64> {
-        let disk = statvfs(dir)?;
+        let disk = statvfs(self.resolve(dir))?;
         Ok(disk.f_bavail.saturating_mul(disk.f_frsize))
+    }
+
+    fn check_access(&self, dir: &Path) -> io::Result<()> {
+        use rustix::fs::{Access, access};
+        let needed = Access::READ_OK | Access::WRITE_OK | Access::EXEC_OK;
+        Ok(access(self.resolve(dir), needed)?)
     }
 }
 
@@ -77,6 +116,13 @@ impl OpenFile for OsFile {
 
     fn size(&self) -> io::Result<u64> {
         Ok(self.0.metadata()?.len())
+    }
+
+    fn id(&self) -> io::Result<FileId> {
+        self.0.metadata().map(|found| FileId {
+            device: found.dev(),
+            inode: found.ino(),
+        })
     }
 
     fn truncate(&self, size: u64) -> io::Result<()> {

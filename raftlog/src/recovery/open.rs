@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::repair::{self, RecoveryReport};
 use crate::datadir::hardstate::HardStateStore;
-use crate::datadir::identity::Identity;
+use crate::datadir::identity::{IDENTITY_FILE, Identity};
 use crate::datadir::peers_file::PeersFile;
 use crate::datadir::{DataDir, OpenOptions, incarnation};
 use crate::error::OpenError;
@@ -52,7 +52,12 @@ impl DataDir {
     /// # Errors
     /// An [`OpenError`], whose message includes the remedy.
     pub fn open_single(dir: &Path, options: &OpenOptions) -> Result<Opened, OpenError> {
-        let (data_dir, identity, created) = Self::lock_single(dir, options)?;
+        let (mut data_dir, identity, created) = Self::lock_single(dir, options)?;
+        let options = &OpenOptions {
+            fs: data_dir.fs.clone(),
+            ..options.clone()
+        };
+        data_dir.remember(IDENTITY_FILE)?;
         let mut store = HardStateStore::open(&options.fs, dir)?;
         let (log, snapshot, mut recovery) = repair::recover(dir, &identity, &mut store, options)?;
         recovery.created = created;
@@ -72,7 +77,12 @@ impl DataDir {
     /// # Errors
     /// An [`OpenError`], whose message includes the remedy.
     pub fn open_member(dir: &Path, options: &OpenOptions) -> Result<OpenedMember, OpenError> {
-        let (data_dir, identity) = Self::lock_member(dir, options)?;
+        let (mut data_dir, identity) = Self::lock_member(dir, options)?;
+        let options = &OpenOptions {
+            fs: data_dir.fs.clone(),
+            ..options.clone()
+        };
+        data_dir.remember(IDENTITY_FILE)?;
         let mut store = HardStateStore::open(&options.fs, dir)?;
         let peers = PeersFile::open(&options.fs, dir, identity.cluster_id, identity.node_id)?;
         if repair::memory_log_was_lost(&store, options) {
@@ -82,6 +92,7 @@ impl DataDir {
         }
         let (log, snapshot, recovery) = repair::recover(dir, &identity, &mut store, options)?;
         let incarnation = incarnation::load_or_create(dir, &identity, recovery.last_term, options)?;
+        data_dir.remember(incarnation::INCARNATION_FILE)?;
         let unknown = ConfigEntry {
             index: log.index().base(),
             config: Config::unknown(),

@@ -158,7 +158,11 @@ impl SnapshotScrub {
     /// The file is damaged, unreadable or missing.
     pub fn step(&mut self, bytes: usize) -> Result<usize, OpenError> {
         let Some(reader) = &mut self.reader else {
-            self.reader = Some(Box::new(self.open()?));
+            let mut reader = self.open()?;
+            reader.file.drop_cache();
+            // Read the header again, this time from the disk.
+            reader.rewind()?;
+            self.reader = Some(Box::new(reader));
             return Ok(BLOCK_BYTES);
         };
         let (start, mut body) = (reader.offset, Vec::new());
@@ -166,13 +170,13 @@ impl SnapshotScrub {
         Ok((reader.offset - start) as usize)
     }
 
-    fn open(&mut self) -> Result<SnapshotReader, OpenError> {
+    /// Opens the file and validates its header.
+    pub(crate) fn open(&mut self) -> Result<SnapshotReader, OpenError> {
         loop {
             let path = path_of(&self.dir, self.index);
             let failed = |error| OpenError::io(&path, "open the snapshot", error);
             match self.fs.open(&path) {
                 Ok(file) => {
-                    file.drop_cache();
                     return SnapshotReader::read_header(file, path, self.cluster_id, self.index);
                 }
                 // A newer snapshot may just have replaced the file.

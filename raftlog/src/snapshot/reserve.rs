@@ -3,6 +3,7 @@
 use std::io;
 use std::path::{Path, PathBuf};
 
+use crate::datadir::make_dir;
 use crate::fs::{File, Fs};
 
 /// Write size for zero-filling when `fallocate` is unsupported.
@@ -39,6 +40,10 @@ impl Reserve {
         if self.is_held() {
             return Ok(());
         }
+        // The directory may have been deleted while the node was running.
+        self.path
+            .parent()
+            .map_or(Ok(()), |dir| make_dir(&self.fs, dir))?;
         let file = self.fs.create(&self.path)?;
         let result = allocate(&file, self.bytes);
         if result.is_err() {

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 
 use super::files::{path_of, remove_older, temp_path_of};
 use super::format::{Encoder, SnapshotMeta};
+use crate::datadir::make_dir;
 use crate::fs::{File, Fs};
 use crate::limits::SNAPSHOT_SYNC_BYTES;
 use crate::raft::ConfigEntry;
@@ -53,6 +54,8 @@ impl SnapshotWriter {
     /// # Errors
     /// Any I/O error. The file is deleted, so [`io::ErrorKind::StorageFull`] is recoverable.
     pub fn create(spec: &SnapshotSpec) -> io::Result<Self> {
+        // The directory may have been deleted while the node was running.
+        make_dir(&spec.fs, &spec.dir)?;
         let file = spec.fs.create(&temp_path_of(&spec.dir, spec.meta.index))?;
         let mut buffer = Vec::new();
         let encoder = Encoder::begin(spec.cluster_id, &spec.meta, &spec.config, &mut buffer);

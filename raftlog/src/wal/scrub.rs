@@ -2,11 +2,13 @@
 //! (`docs/reference/log-format.md`, "Scrubbing").
 
 use std::io;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use super::log::Log;
 use super::parse::{Block, inspect, is_zero};
 use super::segment::{SegmentLayout, file_name, validate_header};
+use crate::datadir::check::Expected;
 use crate::error::OpenError;
 use crate::format::crc_seed;
 use crate::fs::Fs;
@@ -149,13 +151,7 @@ impl Log {
     /// Whether a damaged segment file still exists.
     #[must_use]
     pub fn is_damaged(&self) -> bool {
-        let mut oldest_first = self
-            .surplus
-            .iter()
-            .copied()
-            .chain(self.reusing)
-            .chain(self.segments_on_disk());
-        oldest_first.next().is_some_and(|id| id <= self.damaged)
+        *self.segment_ids().start() <= self.damaged
     }
 
     /// The index that a snapshot must cover before the damaged files can be deleted. `None` if no
@@ -175,6 +171,29 @@ impl Log {
             .max()
             .map(LogIndex::previous)
             .filter(|index| *index > self.index.base())
+    }
+
+    /// The ids that segment files may have now, including files being deleted or created.
+    pub(crate) fn segment_ids(&self) -> RangeInclusive<SegmentId> {
+        let obsolete = self.surplus.iter().copied().chain(self.reusing);
+        let oldest = obsolete.chain(self.segments_on_disk()).next();
+        oldest.unwrap_or(self.next_id)..=self.next_id
+    }
+
+    /// The segment files that are not known to be damaged.
+    pub(crate) fn expected_segments(&self) -> impl Iterator<Item = (SegmentId, Expected)> {
+        let open = self.segments.iter().map(|it| &**it).chain(&self.spares);
+        let open = open.map(|segment| (segment.layout(), Some(segment.file_id())));
+        let all = self
+            .retired
+            .iter()
+            .map(|&layout| (layout, None))
+            .chain(open);
+        all.filter(|(layout, _)| layout.segment_id > self.damaged)
+            .map(|(layout, id)| {
+                let (size, content) = (layout.segment_bytes.into(), None);
+                (layout.segment_id, Expected { id, size, content })
+            })
     }
 
     /// Whether the next batch starts a new segment, because the current one is to be deleted.

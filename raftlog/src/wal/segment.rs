@@ -11,9 +11,10 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::{Duration, Instant};
 
+use crate::datadir::make_dir;
 use crate::error::OpenError;
 use crate::format::{SEGMENT, SegmentHeader, crc_seed, open_block, seal_block};
-use crate::fs::{File, Fs, Lock, Mapping};
+use crate::fs::{File, FileId, Fs, Lock, Mapping};
 use crate::limits::{
     AWAIT_WRITES_INTERVAL, BLOCK_BYTES, MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES,
 };
@@ -47,6 +48,7 @@ pub struct Segment {
     segment_bytes: u32,
     path: PathBuf,
     file: File,
+    file_id: FileId,
     map: Mapping,
     // Bytes below this offset are immutable until the segment is recycled.
     written: AtomicU32,
@@ -73,6 +75,8 @@ impl SegmentSpec {
     /// # Errors
     /// Any I/O error.
     pub fn remove_surplus(&self) -> io::Result<()> {
+        // The directory may have been deleted along with them.
+        make_dir(&self.fs, &self.dir)?;
         remove_oldest_first(&self.fs, &self.dir, &self.surplus)
     }
 }
@@ -94,8 +98,10 @@ impl Segment {
         let path = spec.dir.join(file_name(spec.segment_id));
         spec.remove_surplus()?;
         let file = match spec.reuse {
-            Some(old) => Self::reuse_file(spec, old, &temp_path),
-            None => Self::fill(spec, &temp_path),
+            Some(old) if fs.exists(&spec.dir.join(file_name(old)))? => {
+                Self::reuse_file(spec, old, &temp_path)
+            }
+            _ => Self::fill(spec, &temp_path),
         };
         let result = file.and_then(|file| {
             fs.rename(&temp_path, &path)?;
@@ -236,6 +242,10 @@ impl Segment {
         matches!(inspect(bytes, position, self.crc_seed), Block::Batch(_))
     }
 
+    pub(super) fn file_id(&self) -> FileId {
+        self.file_id
+    }
+
     pub(super) fn layout(&self) -> SegmentLayout {
         SegmentLayout {
             segment_id: self.segment_id,
@@ -296,6 +306,7 @@ impl Segment {
             recycled_from: SegmentId(header.recycled_from),
             segment_bytes: header.segment_bytes,
             path,
+            file_id: file.id()?,
             file,
             map,
             written: AtomicU32::new(written),

@@ -145,6 +145,7 @@ fn sampling_follows_the_leadership() {
     let mut node = Node::new(Some(Arc::clone(&cluster)));
     // This node is slot 1, and slot 2 is disconnected.
     let member = |slot: u8| MemberView {
+        problems: Default::default(),
         slot: Some(slot),
         node_id: format!("node-{slot}"),
         role: "follower",

@@ -74,6 +74,22 @@ impl Disk {
         .map(drop)
     }
 
+    pub fn path(&self, name: &str) -> PathBuf {
+        self.mount.join(name)
+    }
+
+    /// Runs `action` while an empty file system is mounted over this one.
+    pub fn while_hidden(&self, action: impl FnOnce() -> Result<(), String>) -> Result<(), String> {
+        stdout_of(
+            Command::new("mount")
+                .args(["-t", "tmpfs", "none"])
+                .arg(&self.mount),
+        )?;
+        let result = action();
+        stdout_of(Command::new("umount").arg(&self.mount))?;
+        result
+    }
+
     /// Overwrites the start of the first segment's header.
     pub fn damage_log(&self) -> Result<(), String> {
         let path = self.mount.join("data/log/00000001.seg");

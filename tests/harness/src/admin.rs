@@ -23,6 +23,19 @@ pub(crate) fn http_get_within(
     request.call()?.body_mut().read_to_string()
 }
 
+/// The status code and body of `/readyz`, if the node replies.
+pub fn readyz(admin: SocketAddr) -> Option<(u16, String)> {
+    let config = ureq::Agent::config_builder()
+        .proxy(None)
+        .http_status_as_error(false)
+        .timeout_global(Some(TIMEOUT))
+        .build();
+    let request = config.new_agent().get(format!("http://{admin}/readyz"));
+    let mut response = request.call().ok()?;
+    let body = response.body_mut().read_to_string().ok()?;
+    Some((response.status().as_u16(), body))
+}
+
 /// Scrapes one integer metric. `name` includes any labels and omits `ticketing_` and `_total`.
 pub fn metric(admin: SocketAddr, name: &str) -> u64 {
     let text = http_get(admin, "/metrics").expect("scrape metrics");

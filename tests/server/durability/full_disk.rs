@@ -187,6 +187,8 @@ fn rejects_acquires_until_space_is_freed() {
         "{granted:?}"
     );
     assert_eq!(server.metric("log_full"), 1);
+    assert_eq!(server.metric(r#"unhealthy{reason="disk_full"}"#), 1);
+    assert!(server.refusals("disk_full") >= 60);
     assert_eq!(
         server.metric("snapshots"),
         0,

@@ -5,6 +5,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::Instant;
 
+use rustix::process::Signal;
 use ticketing_harness::admin::metric;
 use ticketing_harness::cluster::extend_config;
 use ticketing_harness::{Cluster, Options, Result, Server, wait_until};
@@ -102,6 +103,89 @@ fn every_member_repairs_itself_and_can_restart() -> Result {
     Ok(())
 }
 
+/// Replaces a file with a copy, as an editor or a restore does.
+fn replace(path: &Path, content: &[u8]) {
+    let temp_path = path.with_extension("copy");
+    fs::write(&temp_path, content).unwrap();
+    fs::rename(temp_path, path).unwrap();
+}
+
+#[test]
+fn idle_node_repairs_everything_that_startup_needs() {
+    let mut server = Server::start(Options::shards(1).sections(LOG));
+    let data = server.data_dir();
+    let first_segment = || files(&data.join("log"), "seg").remove(0);
+    let (old_state, old_path) = (fs::read(data.join("state")).unwrap(), first_segment());
+    let old_segment = fs::read(&old_path).unwrap();
+    let copy = |path: &Path| replace(path, &fs::read(path).unwrap());
+    let damages: [&dyn Fn(); 11] = [
+        &|| fs::write(data.join("identity"), "").unwrap(),
+        &|| flip_bit(&data.join("identity"), 30),
+        &|| flip_bit(&data.join("state"), 4_096 + 30),
+        &|| fs::write(data.join("state"), &old_state).unwrap(),
+        // The node would keep writing to the file that no longer has a name.
+        &|| copy(&data.join("state")),
+        &|| copy(&first_segment()),
+        &|| replace(&old_path, &old_segment),
+        &|| fs::write(data.join("creating"), "").unwrap(),
+        &|| fs::remove_file(data.join("lock")).unwrap(),
+        &|| fs::rename(data.join("log"), data.join("log.old")).unwrap(),
+        &|| fs::rename(data.join("snapshots"), data.join("snapshots.old")).unwrap(),
+    ];
+    let connect = |server: &Server| ticketing_harness::RawClient::connect(server.address);
+    let mut token = connect(&server).hold("seat", 250);
+    for damage in damages {
+        server.kill();
+        server.restart();
+        connect(&server).release_held("seat", token);
+        token = connect(&server).hold("seat", 250);
+        damage();
+        wait_until("the damage is repaired", || {
+            server.metric("storage_errors") > 0 && server.metric("storage_damaged") == 0
+        });
+        let lock = fs::File::open(data.join("lock")).unwrap();
+        assert!(lock.try_lock().is_err(), "the directory should be locked");
+    }
+    server.kill();
+    server.restart();
+    connect(&server).release_held("seat", token);
+}
+
+#[test]
+fn cluster_restarts_after_its_files_were_deleted_on_every_node() -> Result {
+    let mut cluster = Cluster::start()?;
+    let token = cluster.connect(cluster.leader()?)?.hold("seat", 250);
+    // A graceful shutdown repairs the files even if it follows at once.
+    for is_graceful in [false, true] {
+        for slot in 0..3 {
+            cluster.wait_caught_up(slot)?;
+            for name in ["identity", "incarnation", "state", "peers"] {
+                fs::remove_file(cluster.node_dir(slot).join("data").join(name)).unwrap();
+            }
+            if is_graceful {
+                cluster.signal(slot, Signal::TERM)?;
+                assert!(cluster.wait_exit(slot)?.success());
+                cluster.start_node(slot)?;
+            }
+        }
+        for slot in 0..3 {
+            let (admin, data) = (cluster.admin(slot), cluster.node_dir(slot).join("data"));
+            cluster.wait_until("the files are repaired", || {
+                ["identity", "incarnation", "state", "peers"]
+                    .iter()
+                    .all(|it| data.join(it).exists())
+                    && (is_graceful || metric(admin, "storage_errors") >= 3)
+            })?;
+        }
+        (0..3).try_for_each(|slot| cluster.kill(slot))?;
+        cluster.start_all()?;
+    }
+    cluster
+        .connect(cluster.leader()?)?
+        .release_held("seat", token);
+    Ok(())
+}
+
 #[test]
 fn leader_repairs_its_snapshot_when_a_peer_needs_it() -> Result {
     let mut cluster = cluster_with(
@@ -118,11 +202,10 @@ fn leader_repairs_its_snapshot_when_a_peer_needs_it() -> Result {
     wait_until("a snapshot is written", || {
         metric(cluster.admin(leader), "snapshots") == 1
     });
-    fs::write(
+    flip_bit(
         &files(&cluster.node_dir(leader).join("data/snapshots"), "snap")[0],
-        "",
-    )
-    .unwrap();
+        4_096 + 20,
+    );
     cluster.start_node(2)?;
     cluster.wait_caught_up(2)?;
     wait_for_repair(cluster.admin(leader), 1);

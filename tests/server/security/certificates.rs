@@ -47,7 +47,8 @@ fn warns_of_expiry_and_never_loads_an_invalid_certificate() -> Result {
         assert!(format!("{output:?}").contains(message), "{output:?}");
     };
     check(&["check-config"], 0, "expires at");
-    check(&["status", "--config"], 0, "expires at");
+    // `status` fails, because one node cannot elect a leader.
+    check(&["status", "--config"], 1, "expires at");
     cluster.wait_until("the node warns", || cluster.log(0).contains("expires at"))?;
 
     for (files, bad, message) in [
@@ -60,7 +61,7 @@ fn warns_of_expiry_and_never_loads_an_invalid_certificate() -> Result {
         check(&["check-config"], 2, message);
         check(&["serve", "--config"], 2, message);
         assert!(!reload(&cluster, 0)?, "{message}");
-        check(&["status", "--config"], 0, message);
+        check(&["status", "--config"], 1, message);
         assert_eq!(
             ["client", "peer"].map(|it| days_left(&cluster, 0, it)),
             [1, 1]

@@ -10,6 +10,7 @@ use ticketing::channels::flags::NodeFlags;
 use ticketing::channels::messages::{ToReplica, ToShard};
 use ticketing::channels::{Doorbell, Sender, channel};
 use ticketing::fatal::FatalError;
+use ticketing::limits::DISK_TIMEOUT_MS_DEFAULT;
 use ticketing::locks::TableLimits;
 use ticketing::metrics::cluster_view::ClusterView;
 use ticketing::metrics::counters::ReplicaCounters;
@@ -31,7 +32,7 @@ use crate::world::events::Us;
 use crate::world::rng::Rng;
 
 pub const CLUSTER: ClusterId = ClusterId([7; 16]);
-const DATA_DIR: &str = "/data";
+pub const DATA_DIR: &str = "/data";
 const CREATED_UNIX_S: u64 = 1;
 /// The index before the first entry of a log created at [`CREATED_UNIX_S`].
 pub const GENESIS: LogIndex = LogIndex((1 << 20) - 1);
@@ -117,6 +118,8 @@ pub struct Host {
     pub process: Option<Process>,
     /// Disk operations do not run before this time.
     pub hung_until_us: Us,
+    /// When that hang began, or the process started if that was later.
+    pub hung_since_us: Us,
     /// Whether an I/O error has been injected since the process started.
     pub disk_fails: bool,
 }
@@ -187,6 +190,7 @@ impl Host {
             boot_id: None,
             process: None,
             hung_until_us: 0,
+            hung_since_us: 0,
             disk_fails: false,
         }
     }
@@ -218,6 +222,7 @@ impl Host {
         rng: &mut Rng,
     ) -> Result<HardState, FatalError> {
         self.generation += 1;
+        self.hung_since_us = now_us;
         let options = OpenOptions {
             fs: self.disk.fs(),
             durability: plan.durability,
@@ -311,6 +316,7 @@ impl Host {
             durability: plan.durability,
             snapshots: plan.snapshots,
             scrub: plan.scrub,
+            disk_timeout_ms: DISK_TIMEOUT_MS_DEFAULT,
             doorbell: Arc::clone(doorbell),
             from_shards: proposals,
             snapshot_chunks,

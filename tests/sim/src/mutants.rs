@@ -86,6 +86,10 @@ pub const MUTANTS: &[Mutant] = &[
     ("AcceptsStaleBytes", Focus::Crashes),
     // A damaged segment is left in place, so the node cannot restart.
     ("IgnoresDamage", Focus::BitRot),
+    // A damaged or missing state file is left as it is, so the node cannot restart.
+    ("IgnoresStateFile", Focus::BitRot),
+    // A node does not report that its disk is hung.
+    ("HidesHungDisk", Focus::Any),
     // Entries are read from the disk without checking their checksum, so damage spreads to peers.
     ("ReadsUnverified", Focus::BitRot),
 ];

@@ -66,6 +66,8 @@ pub enum Fault {
     BitFlip,
     /// A bit flips anywhere in the log or snapshot of a node that keeps running.
     BitRot,
+    /// A small file that startup needs is deleted, emptied or corrupted while its node runs.
+    FileLoss,
     /// A process pauses, as if by SIGSTOP.
     Freeze,
     PartitionOneWay,
@@ -107,12 +109,13 @@ pub enum Fault {
 }
 
 /// Each fault, with the per-mille probability that a run enables it.
-const ALL: [(Fault, u32); 27] = [
+const ALL: [(Fault, u32); 28] = [
     (Fault::Kill, 600),
     (Fault::PowerLoss, 500),
     (Fault::Blackout, 150),
     (Fault::BitFlip, 80),
     (Fault::BitRot, 150),
+    (Fault::FileLoss, 150),
     (Fault::Freeze, 400),
     (Fault::PartitionOneWay, 400),
     (Fault::PartitionBothWays, 400),
@@ -203,7 +206,11 @@ impl Plan {
             // This mode does not promise to keep locks through the loss of the page cache.
             excluded.extend([Fault::PowerLoss, Fault::Blackout, Fault::BitFlip]);
         }
-        if plan.nodes == 1 && plan.faults.contains(&Fault::BitRot) {
+        if plan.nodes == 1
+            && [Fault::BitRot, Fault::FileLoss]
+                .iter()
+                .any(|it| plan.faults.contains(it))
+        {
             // A restart before the repair would stop the only node for good.
             excluded.extend([
                 Fault::Kill,
@@ -215,7 +222,7 @@ impl Plan {
         }
         if plan.wrong_dir_interval_us.is_some() {
             // These runs restore copies of data directories, which would bring repaired damage back.
-            excluded.push(Fault::BitRot);
+            excluded.extend([Fault::BitRot, Fault::FileLoss]);
         }
         plan.faults.retain(|fault| !excluded.contains(fault));
         plan
@@ -310,7 +317,7 @@ impl Plan {
             Focus::BitRot => {
                 // Memory durability reads every entry from the file instead of caching it.
                 self.durability = *rng.pick(&[Durability::Sync, Durability::Memory]);
-                &[BitRot, BitRot, BitRot, Isolate, Heal]
+                &[BitRot, BitRot, BitRot, FileLoss, Isolate, Heal]
             }
             Focus::Crashes => &[PowerLoss, Blackout, Kill, DiskError, BitFlip, Split, Heal],
             Focus::FullDisks => {

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use rustix::io::Errno;
 
 use self::inode::Inode;
-use super::{Access, File, FileSystem, Fs, Lock, Mapping, OpenFile, Stat};
+use super::{Access, File, FileId, FileSystem, Fs, Lock, Mapping, OpenFile, Stat};
 use crate::limits::BLOCK_BYTES;
 
 /// The unit of atomic writes.
@@ -255,6 +255,10 @@ impl FileSystem for MemFs {
     fn free_bytes(&self, _dir: &Path) -> io::Result<u64> {
         Ok(self.step()?.free_bytes())
     }
+
+    fn check_access(&self, dir: &Path) -> io::Result<()> {
+        self.step()?.find(dir).map(drop)
+    }
 }
 
 impl MemFile {
@@ -295,6 +299,11 @@ impl OpenFile for MemFile {
 
     fn size(&self) -> io::Result<u64> {
         Ok(self.step(Access::Read)?.inode(self.inode).size())
+    }
+
+    fn id(&self) -> io::Result<FileId> {
+        let inode = self.inode;
+        Ok(FileId { device: 0, inode })
     }
 
     fn truncate(&self, size: u64) -> io::Result<()> {

@@ -1,11 +1,14 @@
 //! Full or hung disks during snapshots must not crash a node or make another node's log grow
-//! without bound.
+//! without bound. Every node must report a hung or hidden disk, even in an idle cluster.
 
 use std::path::Path;
 use std::time::{Duration, Instant};
 
 use rustix::process::Signal;
+use ticketing_harness::admin::readyz;
 use ticketing_harness::cluster::extend_config;
+
+use ticketing_harness::{Options, Server, try_wait_for};
 
 use super::large_snapshot::LOG_RETENTION;
 use crate::disks::Disk;
@@ -54,12 +57,59 @@ pub fn run(binary: &Path) -> Result<(), String> {
         extend_config(&cluster.node_dir(slot), &log)?;
     }
     cluster.start_all()?;
-    let result = fill_first_segment(&cluster)
+    let result = idle_disks_hang(&cluster, &disks)
+        .and_then(|()| disk_is_mounted_over(&cluster, &disks))
+        .and_then(|()| single_node_hangs(&disks[0]))
+        .and_then(|()| fill_first_segment(&cluster))
         .and_then(|()| follower_hangs(&cluster, &disks))
         .and_then(|()| follower_is_full(&mut cluster, &disks))
         .and_then(|()| all_are_full(&mut cluster, &disks))
         .and_then(|()| check_all_running(&mut cluster));
     result.inspect_err(|_| cluster.print_logs())
+}
+
+fn idle_disks_hang(cluster: &Cluster, disks: &[Disk]) -> Result<(), String> {
+    for (role, offset) in [("follower", 1), ("leader", 0)] {
+        cluster.wait_healthy()?;
+        let slot = (cluster.leader()? + offset) % NODES;
+        let frozen = disks[slot].freeze_for(HANG_DURATION)?;
+        if role == "leader" {
+            // The write that makes it step down comes only after the report.
+            cluster.wait_reported(slot, "disk_hung", &[slot])?;
+            let _ = hold(&mut cluster.connect(slot)?, "unwritten", 1);
+        }
+        let reported = cluster.wait_reported(slot, "disk_hung", &[0, 1, 2]);
+        frozen.wait()?;
+        reported?;
+        println!("every node reported the hung disk of an idle {role}");
+    }
+    cluster.wait_healthy()
+}
+
+fn disk_is_mounted_over(cluster: &Cluster, disks: &[Disk]) -> Result<(), String> {
+    let slot = cluster.leader()?;
+    disks[slot].while_hidden(|| {
+        cluster.wait_reported(slot, "data_dir_moved", &[0, 1, 2])?;
+        round(cluster)
+    })?;
+    println!("every node reported a data directory that was mounted over");
+    cluster.wait_healthy()
+}
+
+fn single_node_hangs(disk: &Disk) -> Result<(), String> {
+    let server = Server::start(Options::shards(1).data_dir(disk.path("single")));
+    let wait_for = |code, text: &str| {
+        try_wait_for(&format!("/readyz of a single node says {text}"), || {
+            readyz(server.admin).filter(|it| it.0 == code && it.1.contains(text))
+        })
+    };
+    let frozen = disk.freeze_for(HANG_DURATION / 2)?;
+    let reported = wait_for(503, "disk_hung");
+    frozen.wait()?;
+    reported?;
+    wait_for(200, "serving")?;
+    println!("an idle single node reported its hung disk");
+    Ok(())
 }
 
 /// Writes enough log entries to trigger a snapshot.
@@ -90,6 +140,9 @@ fn follower_hangs(cluster: &Cluster, disks: &[Disk]) -> Result<(), String> {
         peak = peak.max(disks[leader].segments()?);
     }
     frozen.wait()?;
+    if !cluster.log(follower).contains("unhealthy: lagging") {
+        return Err("the leader did not notify the follower of its lag".to_owned());
+    }
     println!(
         "follower disk hung for {rounds} snapshot intervals: the leader kept at most {peak} \
          segments (limit {SEGMENTS_MAX})"

@@ -102,6 +102,10 @@ fn shows_locks_and_leader_failure() -> Result {
     let leader_delay = killed.elapsed();
     wait_for_text(&follower_page, "no connection");
     let follower_delay = killed.elapsed();
+    wait_for_text(
+        &follower_page,
+        &format!("slot {leader} is unhealthy: unreachable"),
+    );
     println!(
         "leader failure shown after {leader_delay:?} on its own dashboard, {follower_delay:?} on a \
          follower's"

@@ -1,5 +1,6 @@
 //! A cluster of server processes on loopback.
 
+mod health;
 mod replace;
 
 use std::fs::{self, File};

@@ -11,8 +11,9 @@ use super::Check;
 #[derive(Debug, Default)]
 pub struct Corruption {
     corrupted: BTreeSet<usize>,
-    /// The running node that has unrepaired damage, and its count of scrub passes at the time.
-    rotted: Option<(usize, u64)>,
+    /// The running node that has unrepaired damage, and its counts of scrub passes and directory
+    /// checks at the time.
+    rotted: Option<(usize, [u64; 2])>,
     ever_rotted: BTreeSet<usize>,
 }
 
@@ -22,14 +23,18 @@ impl Corruption {
         self.corrupted.insert(node);
     }
 
-    pub fn bit_rotted(&mut self, node: usize, passes: u64) {
-        self.rotted = Some((node, passes));
+    pub fn bit_rotted(&mut self, node: usize, counters: &ReplicaCounters) {
+        self.rotted = Some((node, passes_of(counters)));
         self.ever_rotted.insert(node);
     }
 
     /// Whether any node may be unable to restart.
     pub fn has_damage(&self) -> bool {
         self.rotted.is_some() || !self.corrupted.is_empty()
+    }
+
+    pub fn is_rotted(&self, node: usize) -> bool {
+        self.rotted.is_some_and(|(rotted, _)| rotted == node)
     }
 
     /// Returns `true` once, when the damage on `node` must be gone.
@@ -39,7 +44,10 @@ impl Corruption {
         self.rotted
             .take_if(|(rotted, passes)| {
                 *rotted == node
-                    && counters.scrub_passes.get() >= *passes + 3
+                    && passes_of(counters)
+                        .iter()
+                        .zip(passes)
+                        .all(|(now, then)| *now >= *then + 3)
                     && counters.storage_damaged.get() == 0
             })
             .is_some()
@@ -59,7 +67,7 @@ impl Corruption {
 
     /// Called when recovery rejects the log of `node`.
     pub fn refused(&self, node: usize, reason: &str) -> Check {
-        if self.corrupted.contains(&node) || self.rotted.is_some_and(|(rotted, _)| rotted == node) {
+        if self.corrupted.contains(&node) || self.is_rotted(node) {
             return Ok(());
         }
         Err(format!(
@@ -76,4 +84,8 @@ impl Corruption {
         }
         Ok(())
     }
+}
+
+fn passes_of(counters: &ReplicaCounters) -> [u64; 2] {
+    [counters.scrub_passes.get(), counters.dir_checks.get()]
 }

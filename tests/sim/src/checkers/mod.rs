@@ -28,7 +28,7 @@ mod replaced;
 mod sequence_order;
 mod sets;
 mod state_machine_safety;
-mod status;
+pub mod status;
 mod tokens;
 
 use std::collections::BTreeMap;

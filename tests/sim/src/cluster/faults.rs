@@ -1,5 +1,6 @@
 //! Random fault injection.
 
+use std::path::Path;
 use std::sync::Arc;
 
 use ticketing::channels::admin::AdminCommand;
@@ -8,7 +9,7 @@ use ticketing::locks::{Command, Proposals};
 
 use super::sim::{Event, Sim};
 use super::transport::Packet;
-use crate::host::{SocketId, Status};
+use crate::host::{DATA_DIR, SocketId, Status};
 use crate::plan::{Fault, Focus, MS, Plan, SECOND};
 use crate::world::events::Us;
 use crate::world::network::Block;
@@ -66,6 +67,9 @@ impl Sim {
             Fault::Bridge => self.partition(left, right, block),
             Fault::Heal => self.heal(),
             Fault::DiskHang => {
+                if machine.hung_until_us <= now_us {
+                    machine.hung_since_us = now_us;
+                }
                 machine.hung_until_us = until_us;
                 self.checkers.commits_stall(until_us);
             }
@@ -88,8 +92,10 @@ impl Sim {
                 machine.disk_fails = true;
                 machine.disk.fail_after(Some(rng.below(60)));
             }
-            Fault::BitFlip | Fault::BitRot if self.checkers.corruption.has_damage() => {}
+            Fault::BitFlip | Fault::BitRot | Fault::FileLoss
+                if self.checkers.corruption.has_damage() => {}
             Fault::BitRot => self.rot_bit(host, &mut rng),
+            Fault::FileLoss => self.lose_file(host, &mut rng),
             Fault::BitFlip => self.flip_bit(host, rng.below(BATCH_HEADER_BITS)),
             Fault::Freeze => self.stall(host, None, until_us),
             Fault::CoreStall => {
@@ -235,8 +241,30 @@ impl Sim {
         let byte = (rng.below(size) / 4_096 * 4_096 + rng.below(range)).min(size - 1);
         disk.flip_bit(path, byte * 8 + rng.below(8));
         self.trace(|| format!("a bit flips at offset {byte} of {}", path.display()));
-        let passes = self.process(host).counters.scrub_passes.get();
-        self.checkers.corruption.bit_rotted(host, passes);
+        let counters = Arc::clone(&self.process(host).counters);
+        self.checkers.corruption.bit_rotted(host, &counters);
+    }
+
+    fn lose_file(&mut self, host: usize, rng: &mut Rng) {
+        // Before the first entry, a missing incarnation would pass for a first start.
+        let is_new = self.process(host).replica.log().index().last_term().0 == 0
+            || self.process(host).replica.core().persisted()
+                < self.process(host).replica.core().last_index();
+        let name = rng.pick(&["identity", "incarnation", "state", "peers", "lock"]);
+        let (disk, path) = (&self.hosts[host].disk, Path::new(DATA_DIR).join(name));
+        if is_new || self.hosts[host].disk_fails || !disk.fs().exists(&path).is_ok_and(|it| it) {
+            return;
+        }
+        match rng.below(3) {
+            0 if *name != "lock" => disk.flip_bit(&path, rng.below(4_096 * 8)),
+            // An emptied state file may have no space for the next vote, which is fatal.
+            1 if *name != "state" => drop(disk.fs().create(&path).expect("an existing file")),
+            _ => disk.fs().remove_if_present(&path).expect("a working disk"),
+        }
+        self.trace(|| format!("{} is damaged", path.display()));
+        self.checkers.reached("damaged metadata files");
+        let counters = Arc::clone(&self.process(host).counters);
+        self.checkers.corruption.bit_rotted(host, &counters);
     }
 
     /// Blocks both directions between the two groups.

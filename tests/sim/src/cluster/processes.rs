@@ -66,6 +66,10 @@ impl Sim {
             Fatal::DataDir if error.message.contains("incarnation: No space") => {
                 self.restart_later(host)
             }
+            // Without its identity, a directory looks uninitialized.
+            Fatal::DataDir if self.checkers.corruption.is_rotted(host) => {
+                machine.status = Status::Corrupt
+            }
             Fatal::Corrupt => {
                 machine.status = Status::Corrupt;
                 self.checkers.refused(host, &error.message);

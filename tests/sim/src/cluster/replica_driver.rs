@@ -11,7 +11,7 @@ use ticketing_raftlog::raft::Output;
 
 use super::sim::{Event, Sim};
 use super::transport::{Owner, Packet};
-use crate::checkers::identity;
+use crate::checkers::{identity, status};
 use crate::host::{SocketId, host_at};
 use crate::plan::{Fault, MS};
 use crate::world::events::Us;
@@ -32,6 +32,14 @@ impl Sim {
         let events = replica.take_raft_events();
         self.observe_replica(host, &events, result.is_ok());
         result?;
+        // A node does not blame its disk for the time that it was paused itself.
+        let pauses = [Fault::Freeze, Fault::CoreStall, Fault::ClockJump];
+        if self.plan.scenario_interval_us.is_none()
+            && !pauses.iter().any(|it| self.plan.faults.contains(it))
+        {
+            let check = status::hung_disk(host, &self.hosts[host], self.now_us());
+            self.checkers.check("status", check);
+        }
 
         let counters = std::sync::Arc::clone(&self.process(host).counters);
         if self.checkers.corruption.is_repaired(host, &counters) {
@@ -236,7 +244,7 @@ impl Sim {
         while let Parsed::Frame { frame, consumed } = parse(frames) {
             let bytes = frames.split_off(..consumed).unwrap_or_default();
             let profile = &self.plan.profile;
-            if matches!(frame.body, Body::Alive | Body::Addresses(_)) {
+            if matches!(frame.body, Body::Alive { .. } | Body::Addresses(_)) {
                 ordered.extend(bytes);
             } else if self.block_of(socket) != Some(Block::Frames)
                 && !self.scenario_drops(self.sockets[socket ^ 1].host, &frame)

@@ -56,9 +56,8 @@ const LEADER_CHANGES: usize = 5;
 const RESTARTS: usize = 3;
 /// Long enough for two scrapes to see each restart.
 const BETWEEN_RESTARTS: Duration = Duration::from_millis(2_200);
-/// How many locks a lagging node misses. At two log entries per lock, its lag exceeds the
-/// `TicketingMemberLagging` alert's threshold of 100,000 entries.
-const MISSED_LOCKS: usize = 60_000;
+/// Long enough for a hung disk to be noticed and scraped, and for its alerts to fire.
+const HANG_DURATION: Duration = Duration::from_secs(8);
 
 pub fn run(binary: &Path, rules: &Path, dashboard: &Path) -> Result<(), String> {
     let text = std::fs::read_to_string(rules);
@@ -115,7 +114,7 @@ fn trigger_all(
     certificates::expire(cluster, certificate, &mut watch)?;
     restart_often(cluster, disks, &mut watch)?;
     client_and_disk_faults(cluster, disks, &mut watch)?;
-    lose_a_follower(cluster, &mut watch)?;
+    lose_a_follower(cluster, disks, &mut watch)?;
     let (panels, queries) = grafana::check_queries(&prometheus, dashboard, began)?;
     println!("alerts: all {queries} queries of the {panels} Grafana panels return data");
     lose_the_majority(cluster, &mut watch)?;
@@ -299,21 +298,19 @@ fn client_and_disk_faults(
     request_flood.stop()
 }
 
-fn lose_a_follower(cluster: &mut Cluster, watch: &mut Watch) -> Result<(), String> {
+fn lose_a_follower(cluster: &mut Cluster, disks: &[Disk], watch: &mut Watch) -> Result<(), String> {
     let slot = follower(cluster)?;
     cluster.wait_caught_up(slot)?;
-    let down = watch.expect_alerts(
-        &["TicketingNodeDown", "TicketingMemberDisconnected"],
-        "killed a follower",
-    )?;
-    let description =
-        format!("acquired and released {MISSED_LOCKS} locks while a follower was down");
-    let lagging = watch.expect_alerts(&["TicketingMemberLagging"], &description)?;
+    let alerts = ["TicketingNodeUnhealthy", "TicketingRedundancyLost"];
+    let hung = watch.expect_alerts(&alerts, "froze a follower's disk")?;
+    let frozen = disks[slot].freeze_for(HANG_DURATION)?;
+    let fired = watch.wait_firing(hung);
+    frozen.wait()?;
+    fired?;
+    let alerts = ["TicketingNodeDown", "TicketingRedundancyLost"];
+    let down = watch.expect_alerts(&alerts, "killed a follower")?;
     cluster.kill(slot)?;
-    let held = locks::acquire(cluster, "missed", MISSED_LOCKS)?;
-    locks::release_all(cluster, &held)?;
     watch.wait_firing(down)?;
-    watch.wait_firing(lagging)?;
     cluster.spawn(slot)?;
     cluster.wait_listening(slot)?;
     cluster.wait_caught_up(slot)

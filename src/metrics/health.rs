@@ -1,0 +1,142 @@
+//! Why a member is unhealthy. The log, `status`, the dashboard, `/readyz`, the metrics and the
+//! deployment scripts all report these problems.
+//!
+//! To add one, append it to the list below and to `docs/reference/metrics.md`, and call
+//! [`Health::set`] on the node that has it. Its peers learn of it from its keepalives.
+
+use std::fmt;
+use std::sync::atomic::{AtomicU32, Ordering};
+
+macro_rules! problems {
+    ($($variant:ident = $label:literal, $description:literal;)*) => {
+        /// A reason why the cluster cannot count on a member, now or after its next restart.
+        #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+        pub enum Problem {
+            $(#[doc = $description] $variant,)*
+        }
+
+        impl Problem {
+            /// Every problem, in the order of their bits in the peer protocol.
+            pub const ALL: &[Self] = &[$(Self::$variant,)*];
+
+            /// The `reason` in metrics, logs and `/status`.
+            #[must_use]
+            pub const fn label(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $label,)*
+                }
+            }
+
+            const fn description(self) -> &'static str {
+                match self {
+                    $(Self::$variant => $description,)*
+                }
+            }
+        }
+    };
+}
+
+problems! {
+    Unreachable = "unreachable", "there is no connection to it; check its process and the network";
+    Silent = "silent",
+        "it is connected but sends nothing; check for a frozen process or a partition";
+    Lagging = "lagging",
+        "it is seconds behind the leader, or has never replied to it; check its disk and network";
+    NoLeader = "no_leader", "it knows no leader; check that it can reach a majority";
+    ExecutorStalled = "executor_stalled",
+        "an executor makes no progress; check for a hung file system, swapping or a busy core";
+    DiskHung = "disk_hung",
+        "a disk write takes longer than raft.disk_timeout_ms; check the volume of its data_dir";
+    DiskFull = "disk_full", "it has no space for its log; free space in its data_dir";
+    StorageDamaged = "storage_damaged",
+        "files in its data_dir are damaged or missing; do not restart it, and see its log";
+    DataDirMoved = "data_dir_moved",
+        "its data_dir was renamed, deleted, unmounted or mounted over; do not restart it until \
+         the directory is back";
+    ConfigInvalid = "config_invalid",
+        "its config, token or certificate files would fail the next start; run \
+         `ticketing check-config` on it";
+    Diverged = "diverged",
+        "no majority agrees on the lock state; keep the data directories and report this bug";
+    Refused = "refused", "a peer refuses its identity; see its log";
+}
+
+const _: () = assert!(Problem::ALL.len() < u32::BITS as usize);
+
+impl Problem {
+    const fn bit(self) -> u32 {
+        1 << self as u32
+    }
+}
+
+impl fmt::Display for Problem {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}: {}", self.label(), self.description())
+    }
+}
+
+/// A set of problems. A member is healthy if its set is empty.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Problems(u32);
+
+impl Problems {
+    /// Ignores the bits that this version does not know.
+    #[must_use]
+    pub const fn from_bits(bits: u32) -> Self {
+        Self(bits & ((1 << Problem::ALL.len()) - 1))
+    }
+
+    /// The encoding in the peer protocol.
+    #[must_use]
+    pub const fn bits(self) -> u32 {
+        self.0
+    }
+
+    /// Whether the member is healthy.
+    #[must_use]
+    pub const fn is_empty(self) -> bool {
+        self.0 == 0
+    }
+
+    /// Whether the member has this problem.
+    #[must_use]
+    pub const fn contains(self, problem: Problem) -> bool {
+        self.0 & problem.bit() != 0
+    }
+
+    /// The set with `problem` added, if there is one.
+    #[must_use]
+    pub fn with(self, problem: Option<Problem>) -> Self {
+        Self(self.0 | problem.map_or(0, Problem::bit))
+    }
+
+    /// The problems in the order of [`Problem::ALL`].
+    pub fn iter(self) -> impl Iterator<Item = Problem> {
+        let all = Problem::ALL.iter().copied();
+        all.filter(move |&problem| self.contains(problem))
+    }
+}
+
+/// This node's own problems. Any thread may set one, but each problem has a single source.
+#[derive(Debug, Default)]
+pub struct Health(AtomicU32);
+
+impl Health {
+    /// The current problems.
+    #[must_use]
+    pub fn get(&self) -> Problems {
+        Problems(self.0.load(Ordering::Relaxed))
+    }
+
+    /// Adds or removes a problem, and logs a change. Cheap if nothing changes.
+    pub fn set(&self, problem: Problem, is_present: bool) {
+        if self.get().contains(problem) == is_present {
+            return;
+        }
+        self.0.fetch_xor(problem.bit(), Ordering::Relaxed);
+        match is_present {
+            true => tracing::warn!("this node is unhealthy: {problem}"),
+            false => tracing::warn!("this node has recovered from {}", problem.label()),
+        }
+    }
+}

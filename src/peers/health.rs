@@ -1,0 +1,55 @@
+//! Exchanges the members' health in keepalives.
+
+use ticketing_protocol::peer::Body;
+use ticketing_raftlog::NodeId;
+
+use super::{ConnectionId, Peers};
+use crate::metrics::health::Problems;
+
+/// The latest state of a connected peer.
+#[derive(Clone, Copy, Debug)]
+pub struct HealthReport {
+    /// When the peer last sent anything.
+    pub heard_ms: u64,
+    /// The problems that the peer knows it has.
+    pub problems: Problems,
+    /// Whether the peer leads, and this node is far behind it.
+    pub receiver_lags: bool,
+}
+
+impl Peers {
+    /// Sets what the next keepalives report: this node's problems, and the members that lag it.
+    pub fn set_health(&mut self, problems: Problems, lagging: Vec<NodeId>) {
+        (self.problems, self.lagging) = (problems, lagging);
+    }
+
+    /// `None` if there is no connection with that node.
+    #[must_use]
+    pub fn report_of(&self, node: NodeId) -> Option<HealthReport> {
+        let all = self.connections.values();
+        let connections = all.filter(|it| it.admitted() == Some(node));
+        let latest = connections.max_by_key(|it| it.heard_ms)?;
+        let (problems, receiver_lags) = latest.received_health;
+        Some(HealthReport {
+            heard_ms: latest.heard_ms,
+            problems,
+            receiver_lags,
+        })
+    }
+
+    /// Other frames keep a busy connection alive, so it gets a keepalive only to report a change.
+    pub(super) fn send_keepalive(&mut self, id: ConnectionId, to: NodeId) {
+        let health @ (problems, receiver_lags) = (self.problems, self.lagging.contains(&to));
+        let connection = self.connection(id);
+        if std::mem::replace(&mut connection.sent_health, health) != health
+            || connection.output.unsent().is_empty()
+        {
+            let problems = problems.bits();
+            let body = Body::Alive {
+                problems,
+                receiver_lags,
+            };
+            self.send_on(id, self.raft.term, body);
+        }
+    }
+}

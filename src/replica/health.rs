@@ -1,0 +1,258 @@
+//! Decides which members are unhealthy ([`crate::metrics::health`]). Raft never acts on the result.
+
+use std::collections::BTreeMap;
+
+use ticketing_raftlog::raft::{Core, Role};
+use ticketing_raftlog::{LogIndex, NodeId, bug};
+
+use super::Replica;
+use crate::limits::{
+    DISK_RECOVERY_MS, HEALTH_CHECK_MS, MEMBER_ABSENT_MS, MEMBER_LAGGING_MS, MEMBER_SILENT_MS,
+};
+use crate::metrics::health::{Health, Problem, Problems};
+use crate::peers::Peers;
+
+#[derive(Debug)]
+pub(super) struct HealthMonitor {
+    node_id: NodeId,
+    disk_timeout_ms: u64,
+    now_ms: u64,
+    // When this node last resumed after a pause. Disks and peers are not blamed for earlier time.
+    awake_since_ms: u64,
+    due_ms: u64,
+    hung_until_ms: u64,
+    full_until_ms: u64,
+    leader_known_ms: u64,
+    members: BTreeMap<NodeId, Member>,
+}
+
+/// Another member, as this node sees it.
+#[derive(Debug, Default)]
+struct Member {
+    problems: Problems,
+    connected_ms: u64,
+    // Only on the leader.
+    lag: Option<Lag>,
+}
+
+/// Measures lag in time, because no number of entries suits both an idle and a busy cluster.
+#[derive(Debug)]
+struct Lag {
+    // The commit index at `since_ms`, which the member has to reach.
+    target: LogIndex,
+    since_ms: u64,
+    is_lagging: bool,
+}
+
+impl Replica {
+    /// Updates the problems of this node and of its peers.
+    pub(super) fn check_health(&mut self) {
+        let (monitor, health) = (&mut self.health, &self.counters.health);
+        let since_ms = [self.writer.busy_since_ms(), self.dir.busy_since_ms()];
+        monitor.advance(self.now.ms());
+        monitor.check_disk(
+            since_ms.into_iter().flatten().min(),
+            self.allocator.is_disk_full(),
+            health,
+        );
+        health.set(Problem::StorageDamaged, self.scrubber.is_repairing());
+        health.set(Problem::DataDirMoved, self.dir.is_moved());
+        if !monitor.take_due() || !self.writer.is_open() {
+            return;
+        }
+        if let Some(cluster) = &mut self.cluster {
+            health.set(Problem::Diverged, cluster.hashes.has_diverged());
+            health.set(Problem::Refused, self.flags.suspended());
+            monitor.check_leader(&self.core, &cluster.peers, health);
+            let lagging = monitor.check_members(&self.core, &cluster.peers);
+            cluster.peers.set_health(health.get(), lagging);
+        }
+    }
+}
+
+impl HealthMonitor {
+    pub(super) fn new(now_ms: u64, node_id: NodeId, disk_timeout_ms: u64) -> Self {
+        Self {
+            node_id,
+            disk_timeout_ms,
+            now_ms,
+            awake_since_ms: now_ms,
+            due_ms: now_ms,
+            hung_until_ms: 0,
+            full_until_ms: 0,
+            leader_known_ms: now_ms,
+            members: BTreeMap::new(),
+        }
+    }
+
+    pub(super) fn next_deadline_ms(&self) -> u64 {
+        self.due_ms
+    }
+
+    /// The problems of another member.
+    pub(super) fn problems_of(&self, node: NodeId) -> Problems {
+        let member = self.members.get(&node);
+        member.map(|member| member.problems).unwrap_or_default()
+    }
+
+    fn advance(&mut self, now_ms: u64) {
+        if now_ms > self.now_ms + MEMBER_ABSENT_MS {
+            self.awake_since_ms = now_ms;
+        }
+        self.now_ms = now_ms;
+    }
+
+    fn take_due(&mut self) -> bool {
+        let is_due = self.now_ms >= self.due_ms;
+        if is_due {
+            // The keepalives are aligned in the same way, so that both share one wake-up.
+            self.due_ms = (self.now_ms + 1).next_multiple_of(HEALTH_CHECK_MS);
+        }
+        is_due
+    }
+
+    fn waited_ms(&self, since_ms: u64) -> u64 {
+        self.now_ms
+            .saturating_sub(since_ms.max(self.awake_since_ms))
+    }
+
+    fn check_disk(&mut self, busy_since_ms: Option<u64>, is_full: bool, health: &Health) {
+        if busy_since_ms.is_some_and(|since_ms| self.waited_ms(since_ms) >= self.disk_timeout_ms)
+            && !bug::injected("HidesHungDisk")
+        {
+            self.hung_until_ms = self.now_ms + DISK_RECOVERY_MS;
+        }
+        if is_full {
+            self.full_until_ms = self.now_ms + DISK_RECOVERY_MS;
+        }
+        health.set(Problem::DiskHung, self.now_ms < self.hung_until_ms);
+        health.set(Problem::DiskFull, self.now_ms < self.full_until_ms);
+    }
+
+    fn check_leader(&mut self, core: &Core, peers: &Peers, health: &Health) {
+        if let Some(leader) = core.leader() {
+            self.leader_known_ms = self.now_ms;
+            let report = peers.report_of(leader);
+            health.set(Problem::Lagging, report.is_some_and(|it| it.receiver_lags));
+            health.set(Problem::NoLeader, false);
+        } else if self.waited_ms(self.leader_known_ms) >= MEMBER_SILENT_MS {
+            health.set(Problem::NoLeader, true);
+        }
+    }
+
+    /// Returns the members that lag this leader.
+    fn check_members(&mut self, core: &Core, peers: &Peers) -> Vec<NodeId> {
+        let (config, mut lagging) = (core.config().config, Vec::new());
+        self.members.retain(|&node, _| config.is_member(node));
+        let (own_id, now_ms) = (self.node_id, self.now_ms);
+        for node in config.members().filter(|&node| node != own_id) {
+            let mut member = self.members.remove(&node).unwrap_or(Member {
+                connected_ms: now_ms,
+                ..Member::default()
+            });
+            let progress = core.peers().find(|peer| peer.node == node);
+            let progress = progress.filter(|_| core.role() == Role::Leader);
+            member.lag = progress.map(|peer| self.lag(member.lag, peer.matched, core.commit()));
+            let is_lagging = member.lag.as_ref().is_some_and(|lag| lag.is_lagging);
+            lagging.extend(is_lagging.then_some(node));
+            let only = |problem| Problems::default().with(Some(problem));
+            let problems = match peers.report_of(node) {
+                None if self.waited_ms(member.connected_ms) >= MEMBER_ABSENT_MS => {
+                    only(Problem::Unreachable)
+                }
+                None => member.problems,
+                Some(report) if self.waited_ms(report.heard_ms) >= MEMBER_SILENT_MS => {
+                    only(Problem::Silent)
+                }
+                Some(report) => report.problems.with(is_lagging.then_some(Problem::Lagging)),
+            };
+            if peers.is_connected(node) {
+                member.connected_ms = now_ms;
+            }
+            if std::mem::replace(&mut member.problems, problems) != problems {
+                log_change(node, config.slot_of(node).map(|slot| slot.0), problems);
+            }
+            self.members.insert(node, member);
+        }
+        lagging
+    }
+
+    /// A member lags from when it misses a target until it reaches one in time.
+    fn lag(&self, before: Option<Lag>, matched: LogIndex, commit: LogIndex) -> Lag {
+        let is_late = |lag: &Lag| self.waited_ms(lag.since_ms) >= MEMBER_LAGGING_MS;
+        match before {
+            Some(lag) if matched < lag.target => Lag {
+                is_lagging: lag.is_lagging || is_late(&lag),
+                ..lag
+            },
+            reached => Lag {
+                // The match index is 0 until the member replies, and so is a new commit index.
+                target: commit.max(LogIndex(1)),
+                since_ms: self.now_ms,
+                is_lagging: reached.as_ref().is_some_and(is_late) && matched < commit,
+            },
+        }
+    }
+}
+
+fn log_change(node: NodeId, slot: Option<u8>, problems: Problems) {
+    let name = slot.map_or_else(|| format!("node {node}"), |slot| format!("slot {slot}"));
+    let described: Vec<_> = problems.iter().map(|it| it.to_string()).collect();
+    match problems.is_empty() {
+        true => tracing::warn!("{name} is healthy again"),
+        false => tracing::warn!("{name} is unhealthy: {}", described.join(". ")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const TIMEOUT_MS: u64 = 1_000;
+
+    fn monitor() -> HealthMonitor {
+        HealthMonitor::new(0, NodeId([1; 16]), TIMEOUT_MS)
+    }
+
+    fn run_until(monitor: &mut HealthMonitor, end_ms: u64) {
+        (monitor.now_ms..=end_ms).for_each(|now_ms| monitor.advance(now_ms));
+    }
+
+    #[test]
+    fn a_disk_is_hung_from_its_timeout_until_it_has_stayed_well() {
+        let (mut monitor, health) = (monitor(), Health::default());
+        let mut is_hung = |at_ms, busy_since_ms| {
+            run_until(&mut monitor, at_ms);
+            monitor.check_disk(busy_since_ms, false, &health);
+            health.get().contains(Problem::DiskHung)
+        };
+        assert!(!is_hung(TIMEOUT_MS - 1, Some(0)));
+        assert!(is_hung(TIMEOUT_MS, Some(0)));
+        assert!(is_hung(TIMEOUT_MS + DISK_RECOVERY_MS - 1, None));
+        assert!(!is_hung(TIMEOUT_MS + DISK_RECOVERY_MS, None));
+    }
+
+    #[test]
+    fn a_paused_process_does_not_blame_its_disk() {
+        let (mut monitor, health) = (monitor(), Health::default());
+        monitor.advance(60_000);
+        monitor.check_disk(Some(0), false, &health);
+        assert!(health.get().is_empty());
+    }
+
+    #[test]
+    fn a_member_lags_until_it_reaches_a_target_in_time() {
+        let (mut monitor, mut lag) = (monitor(), None);
+        let mut is_lagging = |at_ms, matched, commit| {
+            run_until(&mut monitor, at_ms);
+            let next = monitor.lag(lag.take(), LogIndex(matched), LogIndex(commit));
+            lag.insert(next).is_lagging
+        };
+        assert!(!is_lagging(0, 0, 0));
+        assert!(!is_lagging(MEMBER_LAGGING_MS - 1, 0, 10));
+        assert!(is_lagging(MEMBER_LAGGING_MS, 0, 10), "it never replied");
+        assert!(is_lagging(10_000, 10, 500), "it reached the target late");
+        assert!(is_lagging(10_100, 400, 600));
+        assert!(!is_lagging(10_200, 500, 700));
+    }
+}
