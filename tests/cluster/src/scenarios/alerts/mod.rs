@@ -42,6 +42,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const CONNECTIONS: usize = 64;
 /// The nodes' per-connection request limit.
 const IN_FLIGHT: usize = 640;
+/// High enough that a slow machine does not shed the acquires that fill the log.
+const QUEUE_DELAY_MS: u32 = 10_000;
 /// A small log segment size, so that a node soon needs a new segment and notices its full disk.
 /// Does not apply to the first segment, which has the default size.
 const SEGMENT_BYTES: usize = 1 << 20;
@@ -67,7 +69,8 @@ pub fn run(binary: &Path, rules: &Path, dashboard: &Path) -> Result<(), String> 
     divergence::inject_lock(&cluster, EXTRA_LOCK_LEASE_MS)?;
     let disks = Disk::for_each(&cluster)?;
     let config = format!(
-        "\n[limits]\nconnections = {CONNECTIONS}\nrequests_in_flight = {IN_FLIGHT}\n\n\
+        "\n[limits]\nconnections = {CONNECTIONS}\nrequests_in_flight = {IN_FLIGHT}\n\
+         queue_delay_ms = {QUEUE_DELAY_MS}\n\n\
          [log]\nsegment_bytes = {SEGMENT_BYTES}\nscrub_interval_ms = 1000\n\
          scrub_bytes_per_second = 16777216\n"
     );
