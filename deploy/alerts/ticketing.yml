@@ -135,7 +135,7 @@ groups:
           runbook: "docs/reference/metrics.md#ticketingoverloaded"
 
       - alert: TicketingConnectionsRejected
-        expr: rate(ticketing_refusals_total{reason=~".*connections|listen_backlog"}[1m]) > 0 or rate(ticketing_accept_errors_total[1m]) > 0
+        expr: sum without (reason) (rate(ticketing_refusals_total{reason=~".*connections|listen_backlog"}[1m])) > 0 or rate(ticketing_accept_errors_total[1m]) > 0
         for: 1m
         labels: { severity: ticket }
         annotations:
