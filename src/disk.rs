@@ -32,6 +32,20 @@ pub(crate) fn with_reserve<T>(
     }
 }
 
+/// Whether another program deleted a temporary file before it was complete. Nothing depends on such
+/// a file, so writing it again is safe.
+pub(crate) fn was_deleted(error: &io::Error) -> bool {
+    error.kind() == io::ErrorKind::NotFound
+}
+
+/// Runs a blocking operation that creates a file, and repeats it once if that file was deleted.
+pub(crate) fn retry_if_deleted<T>(mut create: impl FnMut() -> io::Result<T>) -> io::Result<T> {
+    match create() {
+        Err(error) if was_deleted(&error) => create(),
+        done => done,
+    }
+}
+
 /// Tries to reserve the disk space for snapshots again. Errors are ignored, because the caller
 /// already reports a full or failing disk.
 pub(crate) fn restore_reserve(reserve: &Reserve) {

@@ -9,7 +9,7 @@ use ticketing_raftlog::peers::{PeerHistory, PeerRegistry};
 use ticketing_raftlog::raft::Config;
 use ticketing_raftlog::{LogIndex, NodeId, PeersFile, Reserve, Term};
 
-use crate::disk::{disk_error, is_full, restore_reserve, with_reserve};
+use crate::disk::{disk_error, is_full, restore_reserve, retry_if_deleted, with_reserve};
 use crate::fatal::FatalError;
 
 use super::Peers;
@@ -39,10 +39,11 @@ impl DiskOp {
     pub fn run(self) -> DiskDone {
         match self {
             Self::SaveRegistry(mut file, registry, reserve) => {
+                let mut save = || retry_if_deleted(|| file.replace(&registry));
                 let result = match reserve.filter(Reserve::is_held) {
-                    None => file.replace(&registry),
+                    None => save(),
                     Some(reserve) => {
-                        let result = with_reserve(&reserve, || file.replace(&registry));
+                        let result = with_reserve(&reserve, save);
                         restore_reserve(&reserve);
                         result
                     }

@@ -8,7 +8,7 @@ use ticketing_raftlog::{Log, Reserve, Segment, SegmentSpec};
 use super::disk::{Actions, Op};
 use super::log_writer::LogWriter;
 use super::snapshots::Snapshots;
-use crate::disk::{disk_error, is_full, restore_reserve};
+use crate::disk::{disk_error, is_full, restore_reserve, retry_if_deleted};
 use crate::fatal::FatalError;
 use crate::limits::{
     FULL_REMINDER_MS, SPARE_RETRY_MS, SPARES_AHEAD_FREE, SPARES_AHEAD_IDLE_MS,
@@ -195,7 +195,8 @@ impl Allocate {
             _ if spec.reuse.is_none() => reserve.hold()?,
             _ => {}
         }
-        let segment = Segment::create(&spec).inspect_err(|_| restore_reserve(&reserve))?;
+        let segment = retry_if_deleted(|| Segment::create(&spec))
+            .inspect_err(|_| restore_reserve(&reserve))?;
         match reserve.hold() {
             Err(error) if !is_full(&error) => Err(error),
             _ => Ok(segment),

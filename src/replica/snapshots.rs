@@ -13,7 +13,7 @@ use ticketing_raftlog::{
 
 use crate::channels::Receiver;
 use crate::channels::messages::{FromReplica, SnapshotChunk};
-use crate::disk::{disk_error, is_full, restore_reserve};
+use crate::disk::{disk_error, is_full, restore_reserve, was_deleted};
 use crate::fatal::FatalError;
 use crate::limits::{
     LOG_KEPT_FOR_PEERS, SNAPSHOT_CHUNKS_WAITING, SNAPSHOT_RETRY_MS, SNAPSHOT_SEGMENT_FILES,
@@ -279,7 +279,7 @@ impl Snapshots {
                     log_for_peers,
                 }));
             }
-            Err(error) if is_full(&error) => {
+            Err(error) if is_full(&error) || was_deleted(&error) => {
                 tracing::warn!("cannot write a snapshot: {error}; will retry");
                 if current.has_reserve {
                     self.space = Space::Exhausted;

@@ -152,6 +152,27 @@ fn idle_node_repairs_everything_that_startup_needs() {
 }
 
 #[test]
+fn node_rebuilds_a_directory_that_is_emptied_while_it_creates_a_segment() {
+    let mut server =
+        Server::start(Options::shards(1).sections("\n[log]\nsegment_bytes = 16777216\n"));
+    let connect = |server: &Server| ticketing_harness::RawClient::connect(server.address);
+    let token = connect(&server).hold("seat", 250);
+    let (data, log) = (server.data_dir(), server.data_dir().join("log"));
+    wait_until("a segment is being created", || {
+        !files(&log, "new").is_empty() || files(&log, "seg").len() > 4
+    });
+    for name in ["log", "snapshots", "identity", "state", "lock"] {
+        fs::rename(data.join(name), data.with_file_name(name)).unwrap();
+    }
+    wait_until("the damage is repaired", || {
+        server.metric("storage_errors") > 0 && server.metric("storage_damaged") == 0
+    });
+    server.kill();
+    server.restart();
+    connect(&server).release_held("seat", token);
+}
+
+#[test]
 fn cluster_restarts_after_its_files_were_deleted_on_every_node() -> Result {
     let mut cluster = Cluster::start()?;
     let token = cluster.connect(cluster.leader()?)?.hold("seat", 250);
