@@ -114,6 +114,15 @@ pub const CONFIG_BYTES: u64 = 256;
 /// Sanity limit on a term received from a peer. No real cluster holds this many elections.
 pub const MAX_TERM: u64 = 1 << 60;
 
+/// How often a timeout may double on a slow cluster: up to 32 times its configured value.
+pub const MAX_BACKOFF_DOUBLINGS: u32 = 5;
+
+/// A leader is stable once it has lasted this many election timeouts.
+pub const STABLE_LEADER_TIMEOUTS: u64 = 4;
+
+/// A slow write or commit extends the timeouts for one to two windows of this length.
+pub const LATENCY_WINDOW_MS: u64 = 10_000;
+
 /// Maximum pending ReadIndex requests. Further requests fail.
 pub const MAX_PENDING_READS: usize = 1 << 10;
 
@@ -132,6 +141,10 @@ pub const PEER_SILENT_MS: u64 = 1_000;
 /// How long a process retries, before exiting, while peers report that its node id is already
 /// connected. Much longer than [`PEER_SILENT_MS`], so a normal restart succeeds.
 pub const DUPLICATE_PROCESS_RETRY_MS: u64 = 10_000;
+
+/// A node remembers the process ids of this many starts. A restored backup is recognized until it
+/// has been started this often.
+pub const REMEMBERED_STARTS: usize = 32;
 
 /// Maximum nodes in the peer registry. The oldest non-member is evicted first.
 pub const MAX_REMEMBERED_NODES: usize = 64;

@@ -174,6 +174,21 @@ impl Replica {
             // `dispatch` and `propose` read these results from the core and the log.
             Output::Commit { .. } | Output::ProposalRefused { .. } => {}
             Output::RoleChanged { role, term, leader } => self.role_changed(role, term, leader),
+            Output::ElectionTimeoutChanged { timeout_ms, cause } => match cause {
+                Some(cause) => tracing::warn!(
+                    "elections keep failing, so the election timeout is now {timeout_ms} ms: {cause}"
+                ),
+                None => tracing::info!(
+                    "the leader is stable; the election timeout is now {timeout_ms} ms"
+                ),
+            },
+            Output::SlowElection {
+                elapsed_ms,
+                write_ms,
+            } => tracing::warn!(
+                "slow election: it took {elapsed_ms} ms, which exceeds raft.election_timeout_ms; \
+                 this node's slowest recent disk write took {write_ms} ms"
+            ),
             Output::ReadIndexReady { request, index } => cluster::of(&mut self.cluster)
                 .reads
                 .confirmed(request, index),
@@ -257,9 +272,6 @@ impl Replica {
         };
         let leader_slot = leader.and(leader_slot(&self.core));
         tracing::info!(term = term.0, leader_slot, "became {name}");
-        if leader.is_some() {
-            self.flags.set_suspended(false);
-        }
         self.step_down();
         match self.core.term_start().filter(|_| role == Role::Leader) {
             Some(noop) => self.leadership.elected(term, noop, &mut self.dispatcher),

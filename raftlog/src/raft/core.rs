@@ -1,5 +1,6 @@
 //! The core's state and input dispatch.
 
+use super::backoff::Backoff;
 use super::config::{ConfigEntry, Configs};
 use super::extents::Extents;
 use super::fast_failover::FastFailover;
@@ -52,6 +53,8 @@ pub struct Core {
     /// The time of the last message from the leader.
     pub(super) heard_leader_ms: u64,
     pub(super) failover: FastFailover,
+    pub(super) backoff: Backoff,
+    pub(super) is_quarantined: bool,
 
     // Follower state.
     /// The last index known to match the leader's log.
@@ -65,6 +68,8 @@ pub struct Core {
 
     // Whether this node became a candidate because of a leadership transfer.
     pub(super) by_transfer: bool,
+    /// When this node became a candidate in the current term, as long as it can still win that term.
+    pub(super) campaign_since_ms: Option<u64>,
 
     // Per-peer state, used while this node is a candidate or the leader.
     pub(super) peers: Vec<Progress>,
@@ -142,12 +147,15 @@ impl Core {
             election_at_ms: 0,
             heard_leader_ms: 0,
             failover: FastFailover::default(),
+            backoff: Backoff::default(),
+            is_quarantined: false,
             verified: covered,
             acknowledged: LogIndex(0),
             ack_due: false,
             vote_due: None,
             incoming: None,
             by_transfer: false,
+            campaign_since_ms: None,
             peers: Vec::with_capacity(MAX_VOTERS + 1 + MAX_LEARNERS),
             term_start: last.next(),
             round: 0,
@@ -198,6 +206,7 @@ impl Core {
             }
             Input::DiskSpace { has_space } => self.report.has_space = has_space,
             Input::FitToLead { fit } => self.report.fit_to_lead = fit,
+            Input::Quarantine { active } => self.set_quarantined(active, outputs),
             Input::Thrifty(thrifty) => self.thrifty = thrifty,
         }
         if self.role == Role::Leader {
@@ -223,6 +232,12 @@ impl Core {
     #[must_use]
     pub fn leader(&self) -> Option<NodeId> {
         self.leader
+    }
+
+    /// Whether the log has ever had an entry. Until then, an election needs every voter.
+    #[must_use]
+    pub fn is_bootstrapped(&self) -> bool {
+        self.log.last().term > Term(0)
     }
 
     /// The last index appended, persisted or not.
@@ -329,8 +344,14 @@ impl Core {
     }
 
     fn tick_leader(&mut self, outputs: &mut Vec<Output>) {
-        if !self.current_config().is_single() && (self.disk_is_hung() || !self.quorum_is_active()) {
-            return self.step_down(outputs);
+        if !self.current_config().is_single() {
+            // CheckQuorum (thesis 6.2): a majority must have responded within an election timeout.
+            let silence_ms = self.now_ms - self.quorum_value(self.now_ms, |peer| peer.heard_ms);
+            let has_quorum = silence_ms < self.election_timeout_ms() || self.awaits_first_replies();
+            if !has_quorum || self.write_is_stalled(self.write_timeout_ms()) {
+                return self.step_down(outputs);
+            }
+            self.record_contact(silence_ms, outputs);
         }
         self.tick_transfer(outputs);
         if self.role == Role::Leader && self.now_ms >= self.heartbeat_at_ms {
@@ -338,10 +359,9 @@ impl Core {
         }
     }
 
-    /// CheckQuorum (thesis 6.2): whether a majority responded within the last election timeout.
-    fn quorum_is_active(&self) -> bool {
-        let heard_ms = self.quorum_value(self.now_ms, |peer| peer.heard_ms);
-        self.now_ms.saturating_sub(heard_ms) < self.timing.election_ms
+    /// Whether `peer` has replied to this leader within the election timeout.
+    pub(super) fn is_responsive(&self, peer: &Progress) -> bool {
+        self.now_ms - peer.heard_ms < self.election_timeout_ms()
     }
 
     /// This node's last entry.

@@ -13,6 +13,8 @@ impl Core {
             return;
         }
         match body {
+            Body::LeaderProbe => return self.handle_leader_probe(from, outputs),
+            _ if self.is_quarantined => return,
             Body::PreVote { last } => return self.handle_pre_vote(from, term, last, outputs),
             Body::Vote { last, transfer } => {
                 return self.handle_vote(from, term, last, transfer, outputs);
@@ -20,7 +22,6 @@ impl Core {
             Body::PreVoteReply { granted: true } => {
                 return self.pre_vote_granted(from, term, outputs);
             }
-            Body::LeaderProbe => return self.handle_leader_probe(from, outputs),
             _ => {}
         }
         let from_leader = matches!(
@@ -63,7 +64,7 @@ impl Core {
             Body::TimeoutNow => self.handle_timeout_now(from, outputs),
             Body::NotLeading => self.handle_not_leading(from),
             Body::VoteReply { granted } => self.handle_vote_reply(from, granted, outputs),
-            Body::PreVoteReply { .. } => self.pre_vote_refused(from),
+            Body::PreVoteReply { .. } => self.pre_vote_refused(),
             Body::Matched { up_to } => self.handle_matched(from, up_to, outputs),
             Body::Conflict { refused, hint } => self.handle_conflict(from, refused, hint, outputs),
             Body::NeedsSnapshot => self.handle_needs_snapshot(from, outputs),
@@ -90,6 +91,7 @@ impl Core {
         if !same_term || self.role != Role::Follower || self.leader.is_none() {
             self.become_follower(term, Some(from), outputs);
         }
+        self.record_contact(self.now_ms - self.heard_leader_ms, outputs);
         self.heard_leader_ms = self.now_ms;
         self.failover.clear();
         self.reset_election_timer();

@@ -10,22 +10,32 @@ use crate::types::{HardState, NodeId, Term};
 
 impl Core {
     pub(super) fn reset_election_timer(&mut self) {
-        let timeout_ms = self.timing.election_ms;
+        let timeout_ms = self.election_timeout_ms();
         let wait_ms = self.jitter.between(timeout_ms, 2 * timeout_ms);
         self.election_at_ms = self.now_ms.saturating_add(wait_ms);
     }
 
-    /// A node may campaign if it is a voter, its disk can persist a vote, and it is not installing
-    /// a snapshot.
+    /// A node may campaign if it is a voter, its disk can persist a vote, and it is neither
+    /// quarantined nor installing a snapshot.
     pub(super) fn may_campaign(&self) -> bool {
         self.role != Role::Leader
             && self.current_config().is_voter(self.node_id)
+            && !self.is_quarantined
+            && !self.is_persisting_vote()
             && !self.disk_is_hung()
             && !self.is_installing()
             && self.hard.term.0 < MAX_TERM
     }
 
+    /// Whether the current election is waiting for this node's disk. Starting or supporting the next
+    /// one would abort it, and on a slow disk every election would end that way.
+    fn is_persisting_vote(&self) -> bool {
+        !self.hard_persisted && !bug::injected("FixedTimeouts")
+    }
+
     /// Starts a pre-vote. A sole voter skips straight to the election.
+    ///
+    /// A candidate keeps the votes that it has, and can still win its term if the rest arrive late.
     pub(super) fn pre_campaign(&mut self, outputs: &mut Vec<Output>) {
         if self.current_config().is_single() {
             if self.role != Role::Candidate {
@@ -37,7 +47,13 @@ impl Core {
         self.by_transfer = false;
         // Forget the old leader: a node that believes in a live leader refuses others' pre-votes.
         self.leader = None;
-        self.reset_peers();
+        self.campaign_since_ms
+            .take_if(|_| bug::injected("FixedTimeouts"));
+        if self.campaign_since_ms.is_some() {
+            self.peers.iter_mut().for_each(|peer| peer.pre_vote = false);
+        } else {
+            self.reset_peers();
+        }
         let retry_ms = self.pre_vote_retry_ms();
         self.election_at_ms = self.now_ms.saturating_add(retry_ms);
         let term = Term(self.hard.term.0 + 1);
@@ -48,6 +64,9 @@ impl Core {
     /// Starts an election. Vote requests wait until the new term and own vote are persisted, so a
     /// crash cannot lead to two campaigns with different logs in one term.
     pub(super) fn campaign(&mut self, by_transfer: bool, outputs: &mut Vec<Output>) {
+        if by_transfer {
+            self.backoff.excuse_term();
+        }
         self.become_follower(Term(self.hard.term.0 + 1), None, outputs);
         self.set_hard(HardState {
             term: self.hard.term,
@@ -55,13 +74,14 @@ impl Core {
         });
         self.role = Role::Candidate;
         self.by_transfer = by_transfer;
+        self.campaign_since_ms = Some(self.now_ms);
         self.reset_peers();
         self.reset_election_timer();
     }
 
     /// Called once the candidate's own vote is persisted.
     pub(super) fn request_votes(&mut self, outputs: &mut Vec<Output>) {
-        if self.has_won() {
+        if self.has_won(|peer| peer.vote) {
             return self.become_leader(outputs);
         }
         let body = Body::Vote {
@@ -85,12 +105,14 @@ impl Core {
             // pre-vote.
             return self.send(from, Body::PreVoteReply { granted: false }, outputs);
         }
-        if self.has_live_leader() || last < self.last_for_votes() {
+        if self.has_live_leader() || self.is_persisting_vote() || last < self.last_for_votes() {
             return self.send(from, Body::PreVoteReply { granted: false }, outputs);
         }
-        // Abandon this node's own pre-vote: two simultaneous candidates would split the vote.
-        if self.role == Role::PreCandidate {
+        // Two simultaneous candidates would split the vote, so one abandons its pre-vote. If both
+        // did, as they would whenever their requests cross on a slow link, neither would ever win.
+        if self.role == Role::PreCandidate && (last, from) > (self.last_for_votes(), self.node_id) {
             self.role = Role::Follower;
+            self.reset_election_timer();
         }
         self.defer_election();
         let body = Body::PreVoteReply { granted: true };
@@ -102,18 +124,23 @@ impl Core {
         if self.role != Role::PreCandidate || term.0 != self.hard.term.0 + 1 {
             return;
         }
-        self.record_vote(from, true);
-        if self.has_won() {
+        if let Some(pos) = self.peer_position(from) {
+            self.peers[pos].pre_vote = true;
+        }
+        if self.has_won(|peer| peer.pre_vote) {
             self.campaign(false, outputs);
         }
     }
 
-    pub(super) fn pre_vote_refused(&mut self, from: NodeId) {
-        if self.role == Role::PreCandidate {
-            self.record_vote(from, false);
-        } else if self.leader.is_none() && self.role == Role::Follower {
-            // The pre-vote was refused with a higher term, so this node is now a follower. Retry
-            // soon.
+    pub(super) fn pre_vote_refused(&mut self) {
+        if self.leader.is_some() || self.role != Role::Follower {
+            return;
+        }
+        // The pre-vote was refused with a higher term, so this node is now a follower. Retry soon,
+        // unless elections are slow: that term's may still be in progress.
+        if self.backoff.is_active() {
+            self.reset_election_timer();
+        } else {
             let retry_ms = self.pre_vote_retry_ms();
             let at_ms = self.now_ms.saturating_add(retry_ms);
             self.election_at_ms = self.election_at_ms.min(at_ms);
@@ -136,6 +163,9 @@ impl Core {
             // (thesis 4.2.3).
             if !transfer && self.has_live_leader() {
                 return;
+            }
+            if transfer {
+                self.backoff.excuse_term();
             }
             self.become_follower(term, None, outputs);
         }
@@ -172,13 +202,16 @@ impl Core {
         granted: bool,
         outputs: &mut Vec<Output>,
     ) {
-        if self.role != Role::Candidate || !self.hard_persisted {
+        if self.campaign_since_ms.is_none() || !self.hard_persisted {
             return;
         }
-        self.record_vote(from, granted);
-        if self.has_won() {
+        if let Some(pos) = self.peer_position(from) {
+            // A refusal that arrives out of order must not override a granted vote.
+            self.peers[pos].vote |= granted;
+        }
+        if self.has_won(|peer| peer.vote) {
             self.become_leader(outputs);
-        } else if !granted {
+        } else if !granted && !self.backoff.is_active() {
             // The vote is split or this node's log is behind; retry before the full timeout.
             let retry_ms = self.split_vote_retry_ms();
             let at_ms = self.now_ms.saturating_add(retry_ms);
@@ -205,18 +238,20 @@ impl Core {
     /// Whether this node is the leader or heard from one within the election timeout.
     pub(super) fn has_live_leader(&self) -> bool {
         let heard_ms = self.now_ms.saturating_sub(self.heard_leader_ms);
-        self.role == Role::Leader || self.leader.is_some() && heard_ms < self.timing.election_ms
+        self.role == Role::Leader || self.leader.is_some() && heard_ms < self.election_timeout_ms()
     }
 
-    fn has_won(&self) -> bool {
-        self.quorum_value(1, |peer| u64::from(peer.vote == Some(true))) == 1
-    }
-
-    fn record_vote(&mut self, from: NodeId, granted: bool) {
-        if let Some(peer) = self.peers.iter_mut().find(|peer| peer.id == from) {
-            // A refusal that arrives out of order must not override a granted vote.
-            peer.vote = Some(granted || peer.vote == Some(true));
-        }
+    /// Whether enough voters have granted their vote or pre-vote.
+    ///
+    /// The first election needs all of them. Otherwise a majority that lost its state and started
+    /// from empty logs would bootstrap the cluster a second time.
+    fn has_won(&self, granted: impl Fn(&Progress) -> bool) -> bool {
+        let config = self.current_config();
+        let mut voters = self.peers.iter().filter(|peer| config.is_voter(peer.id));
+        self.quorum_value(1, |peer| u64::from(granted(peer))) == 1
+            && (self.is_bootstrapped()
+                || voters.all(&granted)
+                || bug::injected("MajorityBootstraps"))
     }
 
     /// Resets per-peer state for a new election.

@@ -65,6 +65,7 @@ impl Core {
 
     pub(super) fn peer_refused(&mut self, peer: NodeId) {
         if self.is_suspected(peer) {
+            self.backoff.excuse_term();
             self.leader_is_gone();
         }
     }

@@ -42,10 +42,9 @@ impl Core {
             // already be caught up or it could stall commits (thesis 4.2.1).
             let learner = self.peers.iter().find(|peer| peer.id == new);
             let caught_up = learner.is_some_and(|peer| {
-                let heard = self.now_ms.saturating_sub(peer.heard_ms) < self.timing.election_ms;
                 let lag = self.last().index.0 - peer.matched.0;
                 let streams = matches!(peer.state, State::Stream);
-                heard && streams && lag <= PROMOTION_LAG_ENTRIES
+                self.is_responsive(peer) && streams && lag <= PROMOTION_LAG_ENTRIES
             });
             if !caught_up {
                 return Err(ChangeRefusal::NotCaughtUp);

@@ -7,6 +7,7 @@
 //! `docs/internals/raft.md` maps each rule of the Raft paper and Ongaro's thesis to its code and
 //! tests.
 
+mod backoff;
 mod config;
 mod config_bytes;
 mod core;
@@ -41,5 +42,6 @@ pub use self::message::{Body, EntryId, Message, Report, Run, Snapshot};
 pub use self::start::{Extent, ExtentKind, Start, StartError, Timing};
 pub use self::thrifty::Thrifty;
 pub use self::types::{
-    AppendKind, Epoch, Input, Output, PeerProgress, RefusalReason, Role, Source, TransferResult,
+    AppendKind, ElectionFailure, Epoch, Input, Output, PeerProgress, RefusalReason, Role, Source,
+    TransferResult,
 };

@@ -2,14 +2,18 @@
 
 use super::core::Core;
 use super::types::{Epoch, Output, Role};
+use crate::bug;
 use crate::types::{HardState, LogIndex};
 
 impl Core {
     /// Whether an outstanding write has made no progress for `disk_hung_ms`.
     pub(super) fn disk_is_hung(&self) -> bool {
-        self.writing_since_ms.is_some_and(|since_ms| {
-            self.now_ms.saturating_sub(since_ms) >= self.timing.disk_hung_ms
-        })
+        self.write_is_stalled(self.timing.disk_hung_ms)
+    }
+
+    pub(super) fn write_is_stalled(&self, timeout_ms: u64) -> bool {
+        self.writing_since_ms
+            .is_some_and(|since_ms| self.now_ms - since_ms >= timeout_ms)
     }
 
     pub(super) fn disk_write_started(&mut self) {
@@ -17,6 +21,10 @@ impl Core {
     }
 
     pub(super) fn disk_write_finished(&mut self) {
+        if let Some(since_ms) = self.writing_since_ms {
+            self.backoff
+                .record_write(self.now_ms, self.now_ms - since_ms);
+        }
         let idle = self.hard_persisted && self.persisted == self.log.last().index;
         self.writing_since_ms = (!idle).then_some(self.now_ms);
     }
@@ -31,6 +39,10 @@ impl Core {
         }
         self.hard_persisted = true;
         self.disk_write_finished();
+        if hard.voted_for.is_some() && !bug::injected("FixedTimeouts") {
+            // The vote is sent only now, so the election gets a whole timeout from here.
+            self.reset_election_timer();
+        }
         if self.role == Role::Candidate {
             self.request_votes(outputs);
         }

@@ -29,8 +29,10 @@ pub(super) struct Progress {
     /// The value of `next` when the last heartbeat was sent. If the reply shows that entries before
     /// this index are missing, they were dropped in transit and must be resent.
     pub(super) next_at_round: LogIndex,
-    /// The peer's vote or pre-vote.
-    pub(super) vote: Option<bool>,
+    /// Whether the peer granted the current round's pre-vote.
+    pub(super) pre_vote: bool,
+    /// Whether the peer voted for this node in the current term.
+    pub(super) vote: bool,
     pub(super) report: Option<Report>,
     /// For a peer removed from the cluster: when to stop replicating to it.
     pub(super) leaving_until_ms: Option<u64>,
@@ -75,7 +77,8 @@ impl Progress {
             is_outside_quorum: false,
             acked_round: 0,
             next_at_round: next,
-            vote: None,
+            pre_vote: false,
+            vote: false,
             report: None,
             leaving_until_ms: None,
         }

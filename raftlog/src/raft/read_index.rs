@@ -119,7 +119,7 @@ impl Core {
         }
         let is_newest = round == self.round;
         let now_ms = self.now_ms;
-        let stuck_ms = self.timing.election_ms;
+        let stuck_ms = self.election_timeout_ms();
         let peer = &mut self.peers[pos];
         peer.report = Some(report);
         peer.acked_round = peer.acked_round.max(round);

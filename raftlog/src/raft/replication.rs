@@ -20,6 +20,9 @@ impl Core {
         self.role = Role::Leader;
         self.leader = Some(self.node_id);
         self.by_transfer = false;
+        if let Some(since_ms) = self.campaign_since_ms.take() {
+            self.election_won(self.now_ms - since_ms, outputs);
+        }
         self.failover.clear();
         self.incoming = None;
         self.snapshot_wanted = false;
@@ -72,6 +75,8 @@ impl Core {
         }
         let term = self.hard.term;
         self.append(count, bytes, term, kind, Source::Own, outputs);
+        self.backoff
+            .time_commits(self.now_ms, self.commit, self.last().index);
         if let AppendKind::Config(_) = kind {
             self.sync_peers();
         }
@@ -121,7 +126,7 @@ impl Core {
         let config = *self.current_config();
         let next = self.last().index.next();
         let now_ms = self.now_ms;
-        let drop_at_ms = now_ms.saturating_add(2 * self.timing.election_ms);
+        let drop_at_ms = now_ms.saturating_add(2 * self.election_timeout_ms());
         for peer in &mut self.peers {
             // Keep replicating to a removed peer for a while, so it learns that it was removed.
             peer.leaving_until_ms = match config.is_member(peer.id) {
@@ -327,6 +332,8 @@ impl Core {
             return;
         }
         self.advance_commit(index, outputs);
+        self.backoff
+            .time_commits(self.now_ms, index, self.last().index);
         self.record_quorum();
         self.complete_reads(outputs);
         self.advance_membership_change(outputs);

@@ -18,6 +18,7 @@ impl Core {
             self.end_transfer(outputs);
         }
         if term > self.hard.term {
+            self.term_ended(outputs);
             self.set_hard(HardState {
                 term,
                 voted_for: None,
@@ -31,6 +32,19 @@ impl Core {
         self.role = Role::Follower;
         self.leader = leader;
         self.by_transfer = false;
+        self.campaign_since_ms = None;
+    }
+
+    pub(super) fn set_quarantined(&mut self, active: bool, outputs: &mut Vec<Output>) {
+        if std::mem::replace(&mut self.is_quarantined, active) == active {
+            return;
+        }
+        self.vote_due = None;
+        self.reset_election_timer();
+        match self.role {
+            Role::Leader => self.step_down(outputs),
+            _ => self.become_follower(self.hard.term, None, outputs),
+        }
     }
 
     /// Steps down and notifies the peers, so they need not wait for an election timeout.

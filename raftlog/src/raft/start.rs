@@ -58,7 +58,7 @@ pub struct Timing {
     /// The heartbeat interval.
     pub heartbeat_ms: u64,
     /// The minimum election timeout, randomized up to twice this value. Also the timeout for leader
-    /// stickiness, CheckQuorum and leadership transfer.
+    /// stickiness, CheckQuorum and leadership transfer. A slow cluster extends it.
     pub election_ms: u64,
     /// How long a write may stall before the disk is considered hung.
     pub disk_hung_ms: u64,

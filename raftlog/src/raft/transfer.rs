@@ -42,9 +42,14 @@ impl Core {
     }
 
     fn begin_transfer(&mut self, to: NodeId, removed: bool, outputs: &mut Vec<Output>) {
+        // A removed leader has nothing to gain by waiting, because it steps down either way.
+        let timeout_ms = match removed {
+            true => self.timing.election_ms,
+            false => self.transfer_timeout_ms(),
+        };
         self.transfer = Some(Transfer {
             to,
-            until_ms: self.now_ms.saturating_add(self.timing.election_ms),
+            until_ms: self.now_ms.saturating_add(timeout_ms),
             timeout_now_sent: false,
             removed,
         });
@@ -67,8 +72,7 @@ impl Core {
     fn best_successor(&self, eligible: impl Fn(&Progress) -> bool) -> Option<NodeId> {
         let settled = self.current_config().settled();
         let candidates = self.peers.iter().filter(|peer| {
-            let heard = self.now_ms.saturating_sub(peer.heard_ms) < self.timing.election_ms;
-            settled.voters().contains(&peer.id) && heard && eligible(peer)
+            settled.voters().contains(&peer.id) && self.is_responsive(peer) && eligible(peer)
         });
         // `max_by_key` returns the last maximum, so reverse to prefer the first peer in a tie.
         let best = candidates.rev().max_by_key(|peer| peer.matched)?;
@@ -114,7 +118,8 @@ impl Core {
             return;
         }
         if let Some(to) = self.fit_successor(None) {
-            self.disk_full_transfer_at_ms = self.now_ms.saturating_add(2 * self.timing.election_ms);
+            self.disk_full_transfer_at_ms =
+                self.now_ms.saturating_add(2 * self.transfer_timeout_ms());
             self.begin_transfer(to, false, outputs);
         }
     }

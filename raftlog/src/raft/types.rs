@@ -117,6 +117,11 @@ pub enum Input {
         /// keep it false just after startup and during shutdown.
         fit: bool,
     },
+    /// Starts or ends quarantine. A quarantined node does not lead, campaign, vote or accept entries.
+    Quarantine {
+        /// Whether this node may have lost state. Initially false.
+        active: bool,
+    },
     /// Changes the delays of thrifty replication. Initially there are none.
     Thrifty(Thrifty),
 }
@@ -201,6 +206,20 @@ pub enum Output {
         term: Term,
         /// The leader, if known.
         leader: Option<NodeId>,
+    },
+    /// The election timeout was raised after failed elections, or lowered under a stable leader.
+    ElectionTimeoutChanged {
+        /// The new minimum election timeout.
+        timeout_ms: u64,
+        /// Why the last term failed; `None` if the timeout was lowered.
+        cause: Option<ElectionFailure>,
+    },
+    /// This node won an election that took longer than the configured election timeout.
+    SlowElection {
+        /// The time from becoming a candidate to becoming the leader.
+        elapsed_ms: u64,
+        /// The duration of this node's slowest recent write.
+        write_ms: u64,
     },
     /// A proposal was refused and will never appear in the log.
     ProposalRefused {
@@ -310,6 +329,23 @@ pub enum Role {
     Leader,
 }
 
+/// Why a term ended without having had a stable leader.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
+pub enum ElectionFailure {
+    /// This node's writes take at least half of the configured election timeout.
+    #[error("the disk is slow: a write took {write_ms} ms")]
+    SlowDisk {
+        /// The duration of the slowest recent write.
+        write_ms: u64,
+    },
+    /// The vote was split, or the votes did not arrive.
+    #[error("no candidate got a majority in time; check the peers' disks and the network latency")]
+    NoWinner,
+    /// The new leader stepped down or fell silent.
+    #[error("the new leader soon lost contact; check for an overloaded network or CPU")]
+    LeaderLost,
+}
+
 /// The reason a proposal was refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum RefusalReason {
@@ -326,7 +362,7 @@ pub enum RefusalReason {
 pub enum TransferResult {
     /// This node stepped down. The target has not necessarily won the election.
     SteppedDown,
-    /// The transfer did not finish within an election timeout; this node remains the leader.
+    /// The transfer did not finish in time; this node remains the leader.
     TimedOut,
     /// This node is not the leader.
     NotLeader,

@@ -86,7 +86,14 @@ fn resends_lost_first_append() {
 fn early_reconnect_needs_no_snapshot() {
     let mut net = Net::new(3, 0);
     net.begin_at(1 << 40);
-    net.partition(node_id(1), node_id(3));
+    // Node 3 votes, but then hears nothing from the leader.
+    net.drop_if = |envelope| {
+        let is_vote = matches!(
+            envelope.message.body,
+            Body::PreVote { .. } | Body::Vote { .. }
+        );
+        envelope.to == node_id(3) && !is_vote
+    };
     net.elect(node_id(1));
     for input in [
         Input::PeerLost { peer: node_id(3) },
@@ -102,7 +109,7 @@ fn early_reconnect_needs_no_snapshot() {
             "the leader should not request a snapshot: no entries were compacted"
         );
     }
-    net.blocked_links.clear();
+    net.drop_if = |_| false;
     net.run(3 * net.timing.heartbeat_ms);
     assert_eq!(net.core(node_id(3)).commit(), LogIndex((1 << 40) + 1));
 }

@@ -158,9 +158,12 @@ impl Driver {
     }
 
     fn receive(&mut self, term: Term, body: Body, rng: &mut Rng) {
-        let from = node_id(2);
         let message = Message { term, body };
-        self.step(Input::Received { from, message }, rng);
+        // The first election needs both peers.
+        let last = if self.core.is_bootstrapped() { 2 } else { 3 };
+        for from in (2..=last).map(node_id) {
+            self.step(Input::Received { from, message }, rng);
+        }
     }
 
     /// Fakes the replies needed to elect the core and commit its log.

@@ -1,5 +1,6 @@
 //! Tests of the Raft core, alone and on an in-memory network.
 
+mod backoff;
 mod basics;
 mod bounds;
 mod invalid_messages;

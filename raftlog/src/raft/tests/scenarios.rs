@@ -23,6 +23,7 @@
 //! | `add-learner a d`, `remove-learner a d`, `replace a 0 a d` | membership change via `a` |
 //! | `compact a keep 2` | snapshot at the commit index, keeping 2 entries |
 //! | `fit-to-lead a`, `disk-space a no` | set the status that `a` reports |
+//! | `quarantine a yes` | start or end the quarantine of `a` |
 //! | `lost a b`, `refused a b`, `connected a b` | events on the connection from `a` to `b` |
 //! | `clear-outputs` | discard the recorded outputs |
 //! | `expect a leads`, `follows`, `candidate`, `pre-candidate` | check the role |
@@ -188,6 +189,10 @@ impl Script {
                 let id = node(name)?;
                 net.write_log(id, &numbers(terms)?, number(term)?);
                 net.start(id);
+            }
+            ["quarantine", name, active] => {
+                let active = *active == "yes";
+                net.step(node(name)?, Input::Quarantine { active });
             }
             ["elect", name] => net.elect(node(name)?),
             ["tick", name, ms] => net.tick(node(name)?, number(ms)?),

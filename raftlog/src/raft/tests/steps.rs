@@ -47,6 +47,13 @@ pub(super) fn start() -> Start {
     }
 }
 
+/// Like [`start`], after the first election.
+fn in_term_1() -> Start {
+    let mut start = start();
+    (start.hard_state.term, start.base) = (Term(1), entry_id(1, 1));
+    start
+}
+
 #[test]
 fn node_without_config_stays_idle() {
     let mut configs = start().configs;
@@ -69,19 +76,23 @@ pub(super) fn leader() -> Core {
     step(&mut core, Input::Tick { now_ms: 0 });
     step(&mut core, Input::Tick { now_ms: 1_000 });
     let granted = true;
-    step(
-        &mut core,
-        message_from(node_id(2), 1, Body::PreVoteReply { granted }),
-    );
+    for peer in [2, 3].map(node_id) {
+        step(
+            &mut core,
+            message_from(peer, 1, Body::PreVoteReply { granted }),
+        );
+    }
     let vote = HardState {
         term: Term(1),
         voted_for: Some(node_id(1)),
     };
     step(&mut core, Input::HardStatePersisted(vote));
-    step(
-        &mut core,
-        message_from(node_id(2), 1, Body::VoteReply { granted }),
-    );
+    for peer in [2, 3].map(node_id) {
+        step(
+            &mut core,
+            message_from(peer, 1, Body::VoteReply { granted }),
+        );
+    }
     assert_eq!(core.role(), Role::Leader);
     persisted(&mut core, 1);
     matched(&mut core, node_id(2), 1);
@@ -383,7 +394,11 @@ fn fast_failover_is_staggered_by_rank() {
     for seed in 0..20 {
         let mut waits = Vec::new();
         for rank in 0..2 {
-            let mut core = Core::new(Start { seed, ..start() }).unwrap();
+            let mut core = Core::new(Start {
+                seed,
+                ..in_term_1()
+            })
+            .unwrap();
             step(&mut core, Input::Tick { now_ms: 0 });
             let heartbeat = Body::Heartbeat {
                 round: 1,
@@ -546,6 +561,7 @@ fn steps_down_on_higher_term() {
     step(&mut candidate, Input::Tick { now_ms: 10_000 });
     let granted = Body::PreVoteReply { granted: true };
     step(&mut candidate, message_from(node_id(2), 1, granted));
+    step(&mut candidate, message_from(node_id(3), 1, granted));
     for (mut core, role, term) in [(candidate, Role::Candidate, 1), (leader(), Role::Leader, 1)] {
         assert_eq!((core.role(), core.term()), (role, Term(term)));
         step(&mut core, message_from(node_id(3), term, Body::StaleTerm));
@@ -659,7 +675,7 @@ fn ignores_votes_while_leader_is_alive() {
 
 #[test]
 fn fast_failover_retries_split_vote_early() {
-    let mut core = Core::new(start()).unwrap();
+    let mut core = Core::new(in_term_1()).unwrap();
     step(&mut core, Input::Tick { now_ms: 0 });
     let heartbeat = Body::Heartbeat {
         round: 1,

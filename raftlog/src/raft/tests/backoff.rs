@@ -1,0 +1,72 @@
+//! Timeouts on a slow cluster.
+
+use super::network::{Net, node_id};
+use crate::limits::{LATENCY_WINDOW_MS, MAX_BACKOFF_DOUBLINGS, STABLE_LEADER_TIMEOUTS};
+use crate::raft::{Body, ElectionFailure, Output, Role};
+
+fn started() -> Net {
+    let mut net = Net::new(3, 0);
+    net.elect(node_id(1));
+    net.run(2 * STABLE_LEADER_TIMEOUTS * net.timing.election_ms);
+    net
+}
+
+/// Proposes an entry on the leader, and lets the disks of the `slow` nodes take `latency_ms` for it.
+fn write(net: &mut Net, slow: &[u8], latency_ms: u64) {
+    slow.iter()
+        .for_each(|n| net.node_mut(node_id(*n)).disk_stalled = true);
+    net.propose(net.leader().unwrap(), 1);
+    net.run(latency_ms);
+    for n in slow {
+        net.node_mut(node_id(*n)).disk_stalled = false;
+        net.persist(node_id(*n));
+    }
+    net.settle();
+}
+
+#[test]
+fn timeout_doubles_up_to_its_bound_and_returns_under_a_stable_leader() {
+    let mut net = started();
+    let (configured_ms, node) = (net.timing.election_ms, node_id(2));
+    net.drop_if = |envelope| {
+        matches!(
+            envelope.message.body,
+            Body::Vote { .. } | Body::Heartbeat { .. }
+        )
+    };
+    net.run(300 * configured_ms);
+    let longest_ms = configured_ms << MAX_BACKOFF_DOUBLINGS;
+    let changes = net
+        .node(node)
+        .outputs
+        .iter()
+        .filter_map(|output| match output {
+            Output::ElectionTimeoutChanged { timeout_ms, cause } => Some((*timeout_ms, *cause)),
+            _ => None,
+        });
+    let doubled =
+        (1..=MAX_BACKOFF_DOUBLINGS).map(|n| (configured_ms << n, Some(ElectionFailure::NoWinner)));
+    assert_eq!(Vec::from_iter(changes), Vec::from_iter(doubled));
+
+    net.drop_if = |_| false;
+    net.run((3 + STABLE_LEADER_TIMEOUTS) * longest_ms);
+    assert_eq!(net.core(node).election_timeout_ms(), configured_ms);
+}
+
+#[test]
+fn leader_tolerates_a_slow_disk_only_if_the_others_are_slow_too() {
+    let mut net = started();
+    let (hung_ms, leader) = (net.timing.disk_hung_ms, node_id(1));
+    write(&mut net, &[1, 2, 3], hung_ms * 3 / 4);
+    for _ in 0..3 {
+        write(&mut net, &[1, 2, 3], 2 * hung_ms);
+        assert_eq!(net.core(leader).role(), Role::Leader);
+    }
+    // Only its own disk stays slow.
+    for _ in 0..2 * LATENCY_WINDOW_MS / hung_ms + 2 {
+        if net.leader() == Some(leader) {
+            write(&mut net, &[1], 2 * hung_ms);
+        }
+    }
+    assert_ne!(net.core(leader).role(), Role::Leader);
+}
