@@ -102,8 +102,12 @@ pub const PEER_UNAUTHENTICATED_MAX: usize = 64;
 /// would pile up on a hung disk.
 pub const PEER_IDENTITY_CHECKS_MAX: usize = 4;
 
-/// Timeout of the peer handshake.
+/// Timeout of an outbound peer handshake. See also [`PEER_TIMEOUT_DOUBLINGS`].
 pub const PEER_HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long an inbound peer connection may take to authenticate, and then to send its verdict.
+pub const PEER_ACCEPT_TIMEOUT: Duration = Duration::from_secs(8);
+/// How often the connect and handshake timeouts double while attempts to reach a peer time out.
+pub const PEER_TIMEOUT_DOUBLINGS: u32 = 3;
 
 /// How long a dial waits for a host name lookup. A slower lookup continues, and serves a later dial.
 pub const PEER_LOOKUP_TIMEOUT: Duration = Duration::from_secs(1);
@@ -113,12 +117,14 @@ pub const PEER_LOOKUP_REFRESH_TIMEOUT: Duration = Duration::from_millis(10);
 /// How long a dial by name may take to try all of the name's IP addresses.
 pub const PEER_DIAL_BY_NAME_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// How long connecting to one IP address of a peer may take.
+/// How long connecting to one IP address of a peer may take. See also [`PEER_TIMEOUT_DOUBLINGS`].
 pub const PEER_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// `TCP_USER_TIMEOUT` for peer connections. Without it, TCP's retransmission backoff could keep a
 /// connection stalled for up to two minutes after a partition heals.
 pub const PEER_TCP_USER_TIMEOUT: Duration = Duration::from_secs(1);
+/// On a slow link, that timeout is instead this many round trips, as measured when connecting.
+pub const PEER_TCP_USER_TIMEOUT_ROUND_TRIPS: u32 = 8;
 
 /// How often peers send each other keepalive frames. A peer that is silent for
 /// [`ticketing_raftlog::limits::PEER_SILENT_MS`] is presumed dead. Only then may another process
@@ -133,7 +139,7 @@ pub const PEER_REDIAL_MAX_MS: u64 = 500;
 pub const PEER_ADDRESSES_MAX: usize = 32;
 
 /// Minimum election timeout; the actual one is randomized up to twice this. A leader steps down
-/// after this long without contact with a majority.
+/// after this long without contact with a majority. Failed elections raise it temporarily.
 pub const ELECTION_TIMEOUT_MS: RangeInclusive<u64> = 100..=2_000;
 /// See [`ELECTION_TIMEOUT_MS`].
 pub const ELECTION_TIMEOUT_MS_DEFAULT: u64 = 300;
@@ -154,8 +160,8 @@ pub const HEARTBEATS_PER_ELECTION_MIN: u64 = 5;
 /// Delay before a leader that is shutting down retries a failed leadership transfer.
 pub const SHUTDOWN_TRANSFER_RETRY_MS: u64 = 40;
 
-/// A leader steps down if a write takes this long. The default tolerates latency spikes but allows
-/// failover within a second.
+/// A leader steps down if a write takes this long, unless the other disks are just as slow. The
+/// default tolerates latency spikes but allows failover within a second.
 pub const DISK_TIMEOUT_MS: RangeInclusive<u64> = 100..=30_000;
 /// See [`DISK_TIMEOUT_MS`].
 pub const DISK_TIMEOUT_MS_DEFAULT: u64 = 700;

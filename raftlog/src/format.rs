@@ -248,6 +248,8 @@ pub struct StateLayout {
     pub clean_stop: u8,
     /// Reserved; always zero.
     pub reserved: [u8; 5],
+    /// See [`crate::peers::StartHistory`].
+    pub start_history: [[u8; 4]; crate::limits::REMEMBERED_STARTS],
 }
 
 /// The peers file's zero-padded header block. The body follows: peer records, then the ids of
@@ -404,7 +406,7 @@ pub fn read<T: Pod>(bytes: &[u8]) -> Option<T> {
 const _: () = {
     assert!(BATCH_HEADER_BYTES == 64 && RECORD_HEADER_BYTES == 24);
     assert!(size_of::<SegmentHeader>() == 48);
-    assert!(size_of::<IdentityLayout>() == 72 && size_of::<StateLayout>() == 96);
+    assert!(size_of::<IdentityLayout>() == 72 && size_of::<StateLayout>() == 224);
     assert!(size_of::<PeersLayout>() == 64 && size_of::<PeerRecord>() == 80);
     assert!(BATCH_HEADER_BYTES.is_multiple_of(RECORD_ALIGN));
     assert!(RECORD_HEADER_BYTES.is_multiple_of(RECORD_ALIGN));

@@ -146,6 +146,9 @@ pub struct ClusterStatus {
     pub config_index: u64,
     /// Whether the current configuration is committed.
     pub config_committed: bool,
+    /// Why the reporting node cannot take part in an election: a peer refuses it, or the first
+    /// election is waiting for a voter.
+    pub blocked: Option<String>,
 }
 
 /// One member as seen by the reporting node.
@@ -197,6 +200,12 @@ impl NodeStatus {
         self.cluster
             .as_ref()
             .is_none_or(|cluster| cluster.leader_slot.is_some())
+    }
+
+    /// Messages for the operator about the reporting node.
+    pub fn warnings(&self) -> impl Iterator<Item = String> {
+        let blocked = self.cluster.as_ref().and_then(|it| it.blocked.clone());
+        blocked.into_iter().chain(self.secrets.warnings())
     }
 
     /// The other members to which the reporting node is connected.
@@ -393,6 +402,7 @@ impl NodeView {
                 is_ready: state.is_ready,
                 config_index: state.config_index,
                 config_committed: state.config_committed,
+                blocked: state.blocked.clone(),
             }),
             problems: self.problems(state.as_ref()),
             members,

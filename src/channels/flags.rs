@@ -73,7 +73,7 @@ impl NodeFlags {
         self.suspended.store(suspended, Ordering::Release);
     }
 
-    /// Whether clients must be disconnected because this node may have been replaced.
+    /// Whether clients must be disconnected because a peer reports that this node was replaced.
     #[must_use]
     pub fn suspended(&self) -> bool {
         self.suspended.load(Ordering::Acquire)

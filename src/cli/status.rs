@@ -97,7 +97,7 @@ impl Report {
             .map(|it| (it.name(), endpoint.peer(it)))
             .unzip();
         let mut report = Self {
-            warnings: status.secrets.warnings().collect(),
+            warnings: status.warnings().collect(),
             waiting: status.waiting,
             status,
         };
@@ -112,7 +112,7 @@ impl Report {
 
     fn merge(&mut self, name: &str, peer: &NodeStatus) {
         self.warnings
-            .extend(peer.secrets.warnings().map(|it| format!("{name}: {it}")));
+            .extend(peer.warnings().map(|it| format!("{name}: {it}")));
         self.waiting += peer.waiting;
         let trusted = peer
             .members

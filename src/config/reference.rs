@@ -307,7 +307,7 @@ fn raft() -> Section {
                 default.election_timeout_ms,
                 &limits::ELECTION_TIMEOUT_MS,
                 "A follower starts an election after one to two times this long without hearing \
-                 from the leader.",
+                 from the leader. Failed elections raise it temporarily.",
             ),
             bounded(
                 "heartbeat_interval_ms",
@@ -319,7 +319,8 @@ fn raft() -> Section {
                 "disk_timeout_ms",
                 default.disk_timeout_ms,
                 &limits::DISK_TIMEOUT_MS,
-                "A leader steps down if a write to its log takes this long.",
+                "A leader steps down if a write to its log takes this long, unless the other \
+                 nodes' disks are just as slow.",
             ),
         ],
     }

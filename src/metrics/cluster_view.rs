@@ -54,6 +54,8 @@ pub struct ClusterState {
     pub config_index: u64,
     /// Whether the current configuration is committed.
     pub config_committed: bool,
+    /// Why this node cannot take part in an election, and the remedy.
+    pub blocked: Option<String>,
     /// Voters in slot order, then learners.
     pub members: Vec<MemberView>,
 }

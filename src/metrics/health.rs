@@ -58,7 +58,7 @@ problems! {
          `ticketing check-config` on it";
     Diverged = "diverged",
         "no majority agrees on the lock state; keep the data directories and report this bug";
-    Refused = "refused", "a peer refuses its identity; see its log";
+    Refused = "refused", "a peer refuses its identity, so it neither votes nor serves; see its log";
 }
 
 const _: () = assert!(Problem::ALL.len() < u32::BITS as usize);

@@ -2,17 +2,18 @@
 //!
 //! A successful check updates the in-memory registry and disconnects the node's other processes in
 //! one step, so concurrent handshakes cannot admit two processes. The connection carries frames only
-//! after the identity is saved.
+//! after each node has saved the other's identity.
 
 use std::time::Duration;
 
+use ticketing_raftlog::Term;
 use ticketing_raftlog::peers::{Admission, Claim, LiveConnection, Reason, Refusal};
 
-use crate::limits::{PEER_ALIVE_MS, PEER_IDENTITY_CHECKS_MAX};
+use crate::limits::{PEER_ACCEPT_TIMEOUT, PEER_ALIVE_MS, PEER_IDENTITY_CHECKS_MAX};
 
 use super::connection::{CloseReason, Connection, State};
 use super::handshake::Transcript;
-use super::{Action, ConnectionId, Event, Peers};
+use super::{Action, ConnectionId, Event, Peers, Quarantine};
 
 impl Peers {
     /// The identity that the peer on this connection claimed, and whether this node admitted it.
@@ -64,11 +65,12 @@ impl Peers {
         if refusal.is_none() && !self.store.ensure_saved(claim.node_id) {
             return self.setup.doorbell.ring();
         }
-        if dialed.is_none() {
-            let verdict = transcript.verdict(refusal.as_ref().map(Refusal::reason));
-            self.write(id, |out| out.extend(verdict));
-        }
+        let verdict = transcript.verdict(refusal.as_ref().map(Refusal::reason));
+        self.write(id, |out| out.extend(verdict));
         match refusal {
+            None if dialed.is_none() => {
+                self.enter(id, State::Accepted(transcript), PEER_ACCEPT_TIMEOUT);
+            }
             None => self.admit(id, claim),
             Some(refusal) => {
                 self.handshake_failed(dialed.as_ref(), &refusal.to_string());
@@ -78,7 +80,7 @@ impl Peers {
     }
 
     /// Checks `claim` and makes its process the only one with that node ID.
-    fn register(&mut self, claim: &Claim) -> Result<(), Refusal> {
+    pub(super) fn register(&mut self, claim: &Claim) -> Result<(), Refusal> {
         let other_process = |connection: &Connection| {
             let other = connection.claim()?;
             let is_rival = other.node_id == claim.node_id && other.process != claim.process;
@@ -93,6 +95,8 @@ impl Peers {
             cluster_id: self.setup.cluster_id,
             config: &self.raft.config,
             leads: self.raft.is_leader,
+            is_unused: self.raft.term == Term(0)
+                && !matches!(self.quarantine(), Some(Quarantine::Refused(..))),
             registry: self.store.registry(),
         };
         let history = admission.check(live.as_ref(), claim)?;
@@ -107,7 +111,7 @@ impl Peers {
         Ok(())
     }
 
-    fn admit(&mut self, id: ConnectionId, claim: Claim) {
+    pub(super) fn admit(&mut self, id: ConnectionId, claim: Claim) {
         let node = claim.node_id;
         self.enter(
             id,
@@ -118,12 +122,14 @@ impl Peers {
         if let Some(address) = self.connection(id).dialed.clone() {
             self.dialer.target(&address).admitted(node);
         }
+        self.admitted_by(node);
+        self.check_started();
         self.send_addresses(id, node);
         // Keep an existing route while it lasts, because switching can lose frames in flight.
         if *self.routes.entry(node).or_insert(id) == id {
             self.push(Event::Connected(node));
         }
-        // Frames that arrived during the save may have filled the small handshake buffer.
+        // Frames that arrived with the verdict may have filled the small handshake buffer.
         self.actions.push_back(Action::Read(id));
         self.parse_input(id);
     }

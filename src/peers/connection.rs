@@ -21,9 +21,8 @@ pub(super) struct Connection {
     /// Whether the peer has announced its listen address.
     pub(super) has_announced: bool,
     pub(super) heard_ms: u64,
-    /// The fields of the last keepalive in each direction.
+    /// The problems and the lag flag in the last keepalive received.
     pub(super) received_health: (Problems, bool),
-    pub(super) sent_health: (Problems, bool),
     /// The next keepalive of an admitted connection, or the timeout of any other.
     pub(super) deadline_ms: u64,
     pub(super) input: Input,
@@ -42,6 +41,8 @@ pub(super) enum State {
     AwaitingVerdict(Transcript),
     /// The peer is authenticated, but its identity is not yet saved.
     Checking(Transcript),
+    /// Inbound: this node has accepted the peer, and waits for the peer's verdict.
+    Accepted(Transcript),
     Admitted(Claim),
     /// Flushes the output, then waits for the peer to close. Input is discarded.
     Closing {
@@ -64,6 +65,15 @@ pub(super) enum CloseReason {
     Shutdown,
 }
 
+impl CloseReason {
+    pub(super) fn is_timeout(&self) -> bool {
+        match self {
+            Self::Io(error) => error.kind() == io::ErrorKind::TimedOut,
+            other => matches!(other, Self::TimedOut),
+        }
+    }
+}
+
 impl Connection {
     /// The peer, if the connection carries frames.
     pub(super) fn admitted(&self) -> Option<NodeId> {
@@ -76,7 +86,7 @@ impl Connection {
     /// The peer's identity, if it is authenticated and was not refused.
     pub(super) fn claim(&self) -> Option<Claim> {
         match &self.state {
-            State::Checking(transcript) => Some(transcript.claim()),
+            State::Checking(transcript) | State::Accepted(transcript) => Some(transcript.claim()),
             State::Admitted(claim) => Some(*claim),
             _ => None,
         }

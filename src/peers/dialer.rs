@@ -1,11 +1,12 @@
 //! The dial schedule: one outbound connection per address, with exponential backoff.
 
 use std::collections::BTreeMap;
+use std::time::Duration;
 
 use ticketing_raftlog::NodeId;
 
 use crate::address::Address;
-use crate::limits::{PEER_REDIAL_MAX_MS, PEER_REDIAL_MIN_MS};
+use crate::limits::{PEER_REDIAL_MAX_MS, PEER_REDIAL_MIN_MS, PEER_TIMEOUT_DOUBLINGS};
 use crate::security::token::{Token, Tokens};
 
 #[derive(Default)]
@@ -21,6 +22,12 @@ pub(super) struct Target {
     last_node: Option<NodeId>,
     last_error: Option<String>,
     uses_previous_token: bool,
+    // Attempts that have timed out since the last admitted connection.
+    timeouts: u32,
+    // Whether the last attempt gave the peer its chance to refuse this node for lost state.
+    is_tried: bool,
+    // The peer has put off its decision about the current attempt.
+    is_deferred: bool,
 }
 
 impl Dialer {
@@ -47,6 +54,11 @@ impl Dialer {
         self.0.values().filter_map(|target| target.redial_ms).min()
     }
 
+    /// Whether the node at every address has checked this node's identity, or is unreachable.
+    pub(super) fn has_tried_all(&self) -> bool {
+        self.0.values().all(|target| target.is_tried)
+    }
+
     pub(super) fn last_error(&self, address: &Address) -> Option<&str> {
         self.0.get(address)?.last_error.as_deref()
     }
@@ -69,6 +81,21 @@ impl Target {
         previous.unwrap_or(&tokens.current).clone()
     }
 
+    /// Doubles `timeout` for each attempt that has timed out, in case the link or the peer is slow.
+    /// It then starts over, because short attempts notice the end of a partition sooner.
+    pub(super) fn extend(&self, timeout: Duration) -> Duration {
+        timeout * (1 << (self.timeouts % (PEER_TIMEOUT_DOUBLINGS + 1)))
+    }
+
+    pub(super) fn timed_out(&mut self) {
+        self.timeouts = self.timeouts.wrapping_add(1);
+    }
+
+    /// Records that the peer is still connected to another process with this node's ID.
+    pub(super) fn deferred(&mut self) {
+        self.is_deferred = true;
+    }
+
     /// The node that was last admitted at this address.
     pub(super) fn last_node(&self) -> Option<NodeId> {
         self.last_node
@@ -77,6 +104,7 @@ impl Target {
     pub(super) fn admitted(&mut self, node: NodeId) {
         *self = Self {
             last_node: Some(node),
+            is_tried: true,
             ..Self::default()
         };
     }
@@ -93,6 +121,7 @@ impl Target {
     }
 
     pub(super) fn closed(&mut self, now_ms: u64) {
+        self.is_tried = !std::mem::take(&mut self.is_deferred);
         self.redial_ms = Some(now_ms + self.backoff_ms);
         self.backoff_ms = (self.backoff_ms * 2).clamp(PEER_REDIAL_MIN_MS, PEER_REDIAL_MAX_MS);
     }

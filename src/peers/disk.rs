@@ -1,4 +1,4 @@
-//! Saves the peer registry and the address table.
+//! Saves the peer registry, the refusals and the address table.
 
 use std::io;
 use std::path::PathBuf;
@@ -7,7 +7,7 @@ use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::limits::PEERS_SAVE_MS;
 use ticketing_raftlog::peers::{PeerHistory, PeerRegistry};
 use ticketing_raftlog::raft::Config;
-use ticketing_raftlog::{LogIndex, NodeId, PeersFile, Reserve, Term};
+use ticketing_raftlog::{NodeId, PeersFile, Reserve};
 
 use crate::disk::{disk_error, is_full, restore_reserve, retry_if_deleted, with_reserve};
 use crate::fatal::FatalError;
@@ -22,6 +22,8 @@ pub enum DiskOp {
     SaveRegistry(PeersFile, PeerRegistry, Option<Reserve>),
     /// Replaces the address file with these bytes.
     SaveAddresses(Fs, PathBuf, Vec<u8>),
+    /// Replaces the refusals file with this text, or removes it if the text is empty.
+    SaveRefusals(Fs, PathBuf, String),
 }
 
 /// The result of a [`DiskOp`], for [`Peers::disk_done`].
@@ -31,6 +33,8 @@ pub enum DiskDone {
     Registry(io::Result<PeersFile>),
     /// Whether the address file was saved.
     Addresses(io::Result<()>),
+    /// The new contents of the refusals file.
+    Refusals(io::Result<String>),
 }
 
 impl DiskOp {
@@ -53,6 +57,15 @@ impl DiskOp {
             Self::SaveAddresses(fs, path, bytes) => {
                 DiskDone::Addresses(fs.replace_synced(&path, &bytes))
             }
+            Self::SaveRefusals(fs, path, text) => {
+                let result = match text.is_empty() {
+                    true => fs
+                        .remove_if_present(&path)
+                        .and_then(|()| fs.sync_dir(path.parent().unwrap_or(&path))),
+                    false => fs.replace_synced(&path, text.as_bytes()),
+                };
+                DiskDone::Refusals(result.map(|()| text))
+            }
         }
     }
 }
@@ -60,7 +73,8 @@ impl DiskOp {
 impl Peers {
     /// Returns the next disk operation to start.
     pub fn poll_disk_op(&mut self) -> Option<DiskOp> {
-        let registry = self.store.poll_save(self.now_ms);
+        let refusals = self.refusals.poll_save(&self.setup);
+        let registry = refusals.or_else(|| self.store.poll_save(self.now_ms));
         registry.or_else(|| {
             self.addresses
                 .poll_save(&self.setup.fs, &self.setup.data_dir)
@@ -86,6 +100,7 @@ impl Peers {
         self.now_ms = now_us / 1_000;
         match done {
             DiskDone::Addresses(result) => self.addresses.saved(result),
+            DiskDone::Refusals(result) => self.refusals.saved(result),
             DiskDone::Registry(Err(error)) if !is_full(&error) => {
                 return Err(disk_error(&error, "saving the peers file"));
             }
@@ -152,18 +167,15 @@ impl RegistryStore {
         is_saved
     }
 
-    pub(super) fn acknowledged(
+    pub(super) fn record_progress(
         &mut self,
         node: NodeId,
-        term: Term,
-        up_to: LogIndex,
-        commit: LogIndex,
         now_ms: u64,
+        record: impl FnOnce(&mut PeerHistory),
     ) {
         if let Some(history) = self.registry.of_mut(node) {
             let before = *history;
-            history.record_ack(term, up_to);
-            history.record_commit(term, commit);
+            record(history);
             if *history != before {
                 self.due_ms.get_or_insert(now_ms + PEERS_SAVE_MS);
             }

@@ -1,5 +1,5 @@
-//! The token handshake: the acceptor sends a hello, the dialer replies with a hello and a proof, and
-//! the acceptor sends a verdict with its own proof.
+//! The token handshake: the acceptor sends a hello, the dialer replies with a hello and a proof, the
+//! acceptor sends its verdict on the dialer, and the dialer its verdict on the acceptor.
 
 use sha2::{Digest, Sha256};
 use ticketing_protocol::limits::SLOT_UNKNOWN;
@@ -7,13 +7,13 @@ use ticketing_protocol::peer::EntryId;
 use ticketing_protocol::peer::hello::{
     self, HELLO_LEN, Hello, PROOF_LEN, Refusal as WireRefusal, VERDICT_LEN, Verdict,
 };
-use ticketing_raftlog::peers::{Claim, Incarnation, ProcessId, Reason};
+use ticketing_raftlog::peers::{Claim, Incarnation, ProcessId, Reason, StartHistory};
 use ticketing_raftlog::{ClusterId, LogIndex, NodeId, Term};
 
 use crate::security::token::Token;
 
 use super::connection::State;
-use super::{ConnectionId, Event, Peers};
+use super::{ConnectionId, Peers};
 
 const WRONG_TOKEN: &str = "the peer has the wrong peer token";
 
@@ -35,12 +35,13 @@ impl Transcript {
             incarnation: Incarnation(remote.incarnation),
             starts: remote.start_counter,
             process: ProcessId(remote.process),
+            start_history: StartHistory(remote.start_history),
             term: Term(remote.term),
             last_index: LogIndex(remote.last.index),
         }
     }
 
-    /// Encodes the acceptor's verdict.
+    /// Encodes this node's verdict on the peer.
     pub(super) fn verdict(&self, refusal: Option<Reason>) -> [u8; VERDICT_LEN] {
         let verdict = refusal
             .map(wire_refusal)
@@ -68,6 +69,7 @@ impl Peers {
                 index: self.raft.last.index.0,
             },
             nonce: nonce.finalize().into(),
+            start_history: setup.start_history.0,
         }
     }
 
@@ -103,7 +105,7 @@ impl Peers {
         self.authenticated(id, Transcript { token, own, remote })
     }
 
-    /// On the dialer: verifies the acceptor's verdict.
+    /// Verifies the peer's verdict on this node.
     pub(super) fn on_verdict(
         &mut self,
         id: ConnectionId,
@@ -113,19 +115,23 @@ impl Peers {
         let Transcript { token, own, remote } = &transcript;
         let verdict =
             hello::parse_verdict(token.bytes(), remote, own, verdict).ok_or(WRONG_TOKEN)?;
-        let node = NodeId(remote.node_id);
-        if node == self.setup.node_id {
+        let (claim, dialed) = (transcript.claim(), self.connection(id).dialed.clone());
+        if claim.node_id == self.setup.node_id {
             return Err("this node dialed itself; correct peers.addresses".into());
         }
         if let Verdict::Refused(refusal) = verdict {
             let reason = reason(refusal);
-            if remote.cluster_id == own.cluster_id {
-                self.push(Event::Rejected(node, reason));
+            if let (Some(address), Reason::DuplicateProcess) = (&dialed, reason) {
+                self.dialer.target(address).deferred();
             }
+            self.refused_by(&claim, reason);
             return Err(format!("the peer rejected this node: {reason}"));
         }
-        self.push(Event::Accepted(node));
-        self.authenticated(id, transcript)
+        if dialed.is_some() {
+            return self.authenticated(id, transcript);
+        }
+        self.admit(id, claim);
+        Ok(())
     }
 
     fn authenticated(&mut self, id: ConnectionId, transcript: Transcript) -> Result<(), String> {

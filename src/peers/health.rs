@@ -37,19 +37,12 @@ impl Peers {
         })
     }
 
-    /// Other frames keep a busy connection alive, so it gets a keepalive only to report a change.
     pub(super) fn send_keepalive(&mut self, id: ConnectionId, to: NodeId) {
-        let health @ (problems, receiver_lags) = (self.problems, self.lagging.contains(&to));
-        let connection = self.connection(id);
-        if std::mem::replace(&mut connection.sent_health, health) != health
-            || connection.output.unsent().is_empty()
-        {
-            let problems = problems.bits();
-            let body = Body::Alive {
-                problems,
-                receiver_lags,
-            };
-            self.send_on(id, self.raft.term, body);
-        }
+        let body = Body::Alive {
+            problems: self.problems.bits(),
+            receiver_lags: self.lagging.contains(&to),
+            durable_commit: self.raft.durable_commit.0,
+        };
+        self.send_on(id, self.raft.term, body);
     }
 }

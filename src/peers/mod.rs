@@ -16,6 +16,7 @@ mod disk;
 mod handshake;
 mod health;
 mod network;
+mod quarantine;
 
 use std::collections::{BTreeMap, VecDeque};
 use std::path::PathBuf;
@@ -23,12 +24,13 @@ use std::sync::Arc;
 
 use ticketing_protocol::peer::{Body, Frame};
 use ticketing_raftlog::fs::Fs;
-use ticketing_raftlog::peers::{Incarnation, ProcessId, Reason};
+use ticketing_raftlog::peers::{Incarnation, PeerHistory, ProcessId, StartHistory};
 use ticketing_raftlog::raft::{Config, EntryId};
 use ticketing_raftlog::{ClusterId, LogIndex, NodeId, PeersFile, Reserve, Term, bug};
 
 use crate::address::Address;
 use crate::channels::Doorbell;
+use crate::fatal::FatalError;
 use crate::limits::{
     PEER_ALIVE_MS, PEER_CONNECT_TIMEOUT, PEER_DIAL_BY_NAME_TIMEOUT, PEER_INPUT_BYTES,
     PEER_OUTPUT_BYTES, REMOVED_PEER_CLOSE_MS,
@@ -45,6 +47,8 @@ use disk::RegistryStore;
 pub use disk::{DiskDone, DiskOp};
 pub use health::HealthReport;
 pub use network::{Action, ConnectionId};
+pub use quarantine::Quarantine;
+use quarantine::Refusals;
 
 /// Parameters of the peer transport.
 #[derive(Debug)]
@@ -61,11 +65,13 @@ pub struct Setup {
     pub starts: u64,
     /// A random ID chosen at startup (not the PID).
     pub process: ProcessId,
+    /// The data directory's last starts, including this one.
+    pub start_history: StartHistory,
     /// The address at which peers reach this node.
     pub advertised: Address,
     /// The configured peer addresses in slot order.
     pub dial: Vec<Address>,
-    /// The data directory, where the address table is saved.
+    /// The data directory, where the address table and refusals are saved.
     pub data_dir: PathBuf,
     /// The secrets that authenticate peers.
     pub tokens: Shared<Tokens>,
@@ -92,10 +98,8 @@ pub enum Event {
     Refused(NodeId),
     /// The peer sent a frame.
     Frame(NodeId, Received),
-    /// The peer rejected this node's identity.
-    Rejected(NodeId, Reason),
-    /// The peer accepted this node's identity.
-    Accepted(NodeId),
+    /// A peer rejected this node's identity; see [`Peers::refusal_outcome`].
+    Rejected,
 }
 
 /// The Raft state that handshakes need.
@@ -109,6 +113,8 @@ pub struct RaftState {
     pub term: Term,
     /// The last log entry.
     pub last: EntryId,
+    /// The highest committed index that this node has persisted.
+    pub durable_commit: LogIndex,
 }
 
 /// This node's connections to its peers.
@@ -116,6 +122,9 @@ pub struct Peers {
     setup: Setup,
     raft: RaftState,
     store: RegistryStore,
+    refusals: Refusals,
+    // Some address has not been tried since the process started.
+    is_starting: bool,
     addresses: AddressTable,
     dialer: Dialer,
     connections: BTreeMap<ConnectionId, Connection>,
@@ -138,16 +147,20 @@ pub struct Peers {
 }
 
 impl Peers {
-    /// Reads the saved address table, which blocks, and starts dialing.
-    #[must_use]
+    /// Reads the saved refusals and address table, which blocks, and starts dialing.
+    ///
+    /// # Errors
+    /// The refusals file exists but cannot be read.
     pub fn new(
         now_us: u64,
         setup: Setup,
         raft: RaftState,
         file: PeersFile,
         reserve: Reserve,
-    ) -> Self {
+    ) -> Result<Self, FatalError> {
         let mut peers = Self {
+            refusals: Refusals::load(&setup)?,
+            is_starting: true,
             addresses: AddressTable::load(&setup.fs, &setup.data_dir),
             setup,
             raft,
@@ -168,7 +181,7 @@ impl Peers {
             lagging: Vec::new(),
         };
         peers.dial();
-        peers
+        Ok(peers)
     }
 
     /// Runs the timers that are due.
@@ -191,9 +204,8 @@ impl Peers {
                 self.close(id, &CloseReason::Evicted);
                 continue;
             }
-            let connection = self.connection(id);
             // Align the keepalives of all connections, so that they share one wake-up.
-            connection.deadline_ms = (now_ms + 1).next_multiple_of(PEER_ALIVE_MS);
+            self.connection(id).deadline_ms = (now_ms + 1).next_multiple_of(PEER_ALIVE_MS);
             self.send_keepalive(id, node);
         }
         self.dial();
@@ -264,16 +276,11 @@ impl Peers {
 
     /// Records that `node` has acknowledged the log up to `up_to`, so that a later loss of those
     /// entries is detected.
-    pub fn acknowledged(
-        &mut self,
-        node: NodeId,
-        term: Term,
-        up_to: LogIndex,
-        commit: LogIndex,
-        now_ms: u64,
-    ) {
-        self.store.acknowledged(node, term, up_to, commit, now_ms);
-        self.wake_at(self.store.due_ms());
+    pub fn acknowledged(&mut self, node: NodeId, term: Term, up_to: LogIndex, commit: LogIndex) {
+        self.record_progress(node, |history| {
+            history.record_ack(term, up_to);
+            history.record_commit(term, commit);
+        });
     }
 
     /// Whether `node` is a former member. `None` while its removal is not yet saved.
@@ -317,14 +324,21 @@ impl Peers {
             .collect();
         for address in self.dialer.start_due(&wanted, self.now_ms) {
             let id = self.open(Some(address.clone()));
+            let per_ip = self.dialer.target(&address).extend(PEER_CONNECT_TIMEOUT);
             let timeout = match address.numeric() {
-                Some(_) => PEER_CONNECT_TIMEOUT,
+                Some(_) => per_ip,
                 None => PEER_DIAL_BY_NAME_TIMEOUT,
             };
             self.enter(id, State::Connecting, timeout);
-            self.actions.push_back(Action::Dial(id, address));
+            self.actions.push_back(Action::Dial(id, address, per_ip));
         }
+        self.check_started();
         self.wake_at(self.dialer.next_deadline_ms());
+    }
+
+    fn record_progress(&mut self, node: NodeId, record: impl FnOnce(&mut PeerHistory)) {
+        self.store.record_progress(node, self.now_ms, record);
+        self.wake_at(self.store.due_ms());
     }
 
     fn send_on(&mut self, id: ConnectionId, term: Term, body: Body<'_>) {

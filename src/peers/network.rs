@@ -5,11 +5,13 @@ use std::time::Duration;
 
 use ticketing_protocol::peer::hello::DIALER_REPLY_LEN;
 use ticketing_protocol::peer::{Body, Parsed, parse};
-use ticketing_raftlog::NodeId;
 use ticketing_raftlog::peers::{Claim, Reason};
+use ticketing_raftlog::{LogIndex, NodeId};
 
 use crate::address::Address;
-use crate::limits::{PEER_HANDSHAKE_TIMEOUT, PEER_READ_BYTES, PEER_UNAUTHENTICATED_MAX};
+use crate::limits::{
+    PEER_ACCEPT_TIMEOUT, PEER_HANDSHAKE_TIMEOUT, PEER_READ_BYTES, PEER_UNAUTHENTICATED_MAX,
+};
 use crate::metrics::health::Problems;
 
 use super::connection::{CloseReason, Connection, State};
@@ -22,8 +24,9 @@ pub struct ConnectionId(pub u64);
 /// Work for the network driver.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Action {
-    /// Connect, then call [`Peers::connected`] or [`Peers::closed`].
-    Dial(ConnectionId, Address),
+    /// Connect, then call [`Peers::connected`] or [`Peers::closed`]. If a host name has several IP
+    /// addresses, try each for this long.
+    Dial(ConnectionId, Address, Duration),
     /// Write [`Peers::output`] until it is empty.
     Write(ConnectionId),
     /// Resume reading, if [`Peers::read_buffer`] had paused it.
@@ -66,7 +69,7 @@ impl Peers {
         } else {
             let own = self.own_hello(id);
             self.write(id, |out| out.extend(own.encode()));
-            self.enter(id, State::AwaitingProof(own), PEER_HANDSHAKE_TIMEOUT);
+            self.enter(id, State::AwaitingProof(own), PEER_ACCEPT_TIMEOUT);
         }
         id
     }
@@ -75,11 +78,10 @@ impl Peers {
     pub fn connected(&mut self, now_us: u64, id: ConnectionId) {
         self.now_ms = now_us / 1_000;
         if let Some(address) = self.connections.get(&id).and_then(|c| c.dialed.as_ref()) {
-            let token = self
-                .dialer
-                .target(address)
-                .next_token(&self.setup.tokens.get());
-            self.enter(id, State::AwaitingHello(token), PEER_HANDSHAKE_TIMEOUT);
+            let target = self.dialer.target(address);
+            let token = target.next_token(&self.setup.tokens.get());
+            let timeout = target.extend(PEER_HANDSHAKE_TIMEOUT);
+            self.enter(id, State::AwaitingHello(token), timeout);
         }
     }
 
@@ -198,7 +200,11 @@ impl Peers {
             _ => tracing::debug!(?dialed, "peer handshake abandoned: {reason}"),
         }
         if let Some(address) = dialed {
-            self.dialer.target(address).closed(self.now_ms);
+            let target = self.dialer.target(address);
+            if reason.is_timeout() {
+                target.timed_out();
+            }
+            target.closed(self.now_ms);
             self.dial();
         }
     }
@@ -261,7 +267,7 @@ impl Peers {
                 let (reply, own) = (input.take::<DIALER_REPLY_LEN>()?, *own);
                 self.on_proof(id, own, reply.first_chunk()?, reply.last_chunk()?)
             }
-            State::AwaitingVerdict(transcript) => {
+            State::AwaitingVerdict(transcript) | State::Accepted(transcript) => {
                 let (verdict, transcript) = (input.take()?, transcript.clone());
                 self.on_verdict(id, transcript, &verdict)
             }
@@ -287,9 +293,12 @@ impl Peers {
                 Body::Alive {
                     problems,
                     receiver_lags,
+                    durable_commit,
                 } => {
                     self.connection(id).received_health =
                         (Problems::from_bits(problems), receiver_lags);
+                    let up_to = LogIndex(durable_commit);
+                    self.record_progress(from, |history| history.record_durable_commit(up_to));
                 }
                 Body::Admin(message) => self.admin_messages.push_back((from, message.to_vec())),
                 Body::Addresses(addresses) => self.on_addresses(id, from, addresses),

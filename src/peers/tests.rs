@@ -2,10 +2,11 @@ use std::io::ErrorKind;
 
 use ticketing_raftlog::fs::MemFs;
 use ticketing_raftlog::limits::{MIN_SEGMENT_BYTES, PEER_SILENT_MS, PEERS_SAVE_MS};
+use ticketing_raftlog::peers::{Claim, Reason};
 use ticketing_raftlog::{DataDir, OpenOptions};
 
 use super::*;
-use crate::limits::{PEER_HANDSHAKE_TIMEOUT, PEER_IDENTITY_CHECKS_MAX, PEER_UNAUTHENTICATED_MAX};
+use crate::limits::{PEER_ACCEPT_TIMEOUT, PEER_IDENTITY_CHECKS_MAX, PEER_UNAUTHENTICATED_MAX};
 use crate::security::token::Token;
 
 const CLUSTER: ClusterId = ClusterId([7; 16]);
@@ -42,6 +43,9 @@ fn node(slot: u8, starts: u8) -> Peers {
         incarnation: Incarnation(node_id.0),
         starts: starts.into(),
         process: ProcessId([starts; 16]),
+        start_history: StartHistory(std::array::from_fn(|ago| {
+            [starts.saturating_sub(ago as u8); 4]
+        })),
         advertised: address(slot),
         dial: Vec::from_iter((slot != 0).then(|| address(0))),
         data_dir,
@@ -58,8 +62,9 @@ fn node(slot: u8, starts: u8) -> Peers {
             term: Term(1),
             index: LogIndex(1),
         },
+        durable_commit: LogIndex(1),
     };
-    Peers::new(0, setup, raft, file, reserve)
+    Peers::new(0, setup, raft, file, reserve).unwrap()
 }
 
 /// Moves as many bytes as `to` will read, `step` at a time.
@@ -87,6 +92,14 @@ fn save(peers: &mut Peers) {
     }
 }
 
+/// Completes a handshake that [`authenticate`] began.
+fn exchange_verdicts(dialer: &mut Peers, acceptor: &mut Peers, id: ConnectionId) {
+    save(acceptor);
+    transfer((acceptor, id), (dialer, DIALED), 1);
+    save(dialer);
+    transfer((dialer, DIALED), (acceptor, id), 1);
+}
+
 fn verdict(peers: &Peers, id: ConnectionId) -> Option<Result<(), Reason>> {
     peers.admission(id).map(|(_, verdict)| verdict)
 }
@@ -103,7 +116,7 @@ fn evicts_the_oldest_unauthenticated_connection() {
     assert!(is_closed(&peers, idle[0]));
     assert!(!is_closed(&peers, idle[1]) && !is_closed(&peers, authenticated));
     assert_ne!(peers.output(idle[1]), peers.output(idle[2]), "nonce reused");
-    peers.tick(PEER_HANDSHAKE_TIMEOUT.as_micros() as u64);
+    peers.tick(PEER_ACCEPT_TIMEOUT.as_micros() as u64);
     assert!(peers.connections.is_empty());
 }
 
@@ -112,23 +125,20 @@ fn limits_each_nodes_handshakes_that_wait_for_the_disk() {
     let mut peers = node(0, 1);
     let [waiting @ .., excess] =
         [(); PEER_IDENTITY_CHECKS_MAX + 1].map(|()| authenticate(&mut node(1, 1), &mut peers));
-    authenticate(&mut node(2, 1), &mut peers);
+    let other = authenticate(&mut node(2, 1), &mut peers);
     assert!(is_closed(&peers, excess) && !peers.is_connected(NODES[1]));
     save(&mut peers);
-    assert!(
-        waiting
-            .iter()
-            .all(|&id| verdict(&peers, id) == Some(Ok(())))
-    );
-    assert!(peers.is_connected(NODES[2]));
+    let is_accepted = |id| matches!(peers.connections[id].state, State::Accepted(_));
+    assert!(waiting.iter().chain([&other]).all(is_accepted));
 }
 
 #[test]
 fn concurrent_handshakes_admit_one_process() {
     let mut peers = node(0, 1);
-    let first = authenticate(&mut node(1, 1), &mut peers);
+    let mut original = node(1, 1);
+    let first = authenticate(&mut original, &mut peers);
     let copy = authenticate(&mut node(1, 2), &mut peers);
-    save(&mut peers);
+    exchange_verdicts(&mut original, &mut peers, first);
     assert_eq!(verdict(&peers, first), Some(Ok(())));
     assert_eq!(verdict(&peers, copy), Some(Err(Reason::DuplicateProcess)));
 
@@ -149,6 +159,64 @@ fn concurrent_handshakes_admit_one_process() {
 }
 
 #[test]
+fn a_starting_node_waits_for_each_reachable_peer() {
+    let (mut peer, mut first, mut second) = (node(0, 1), node(1, 1), node(1, 2));
+    let id = authenticate(&mut first, &mut peer);
+    assert_eq!(first.quarantine(), Some(Quarantine::Starting));
+    exchange_verdicts(&mut first, &mut peer, id);
+    assert_eq!(first.quarantine(), None);
+
+    // The peer cannot judge a second process while the first is alive.
+    let id = authenticate(&mut second, &mut peer);
+    exchange_verdicts(&mut second, &mut peer, id);
+    assert_eq!(second.quarantine(), Some(Quarantine::Starting));
+    second.tick(crate::limits::PEER_REDIAL_MAX_MS * 1_000);
+    second.closed(
+        second.now_ms * 1_000,
+        second.last_id,
+        ErrorKind::ConnectionRefused.into(),
+    );
+    assert_eq!(second.quarantine(), None);
+}
+
+#[test]
+fn a_dialer_refuses_too() {
+    let mut dialer = node(1, 1);
+    let seen = Claim {
+        cluster_id: CLUSTER,
+        node_id: NODES[0],
+        incarnation: Incarnation([9; 16]),
+        starts: 1,
+        process: ProcessId([9; 16]),
+        start_history: StartHistory::default(),
+        term: Term(1),
+        last_index: LogIndex(1),
+    };
+    dialer.register(&seen).unwrap();
+    let mut wiped = node(0, 1);
+    let id = authenticate(&mut dialer, &mut wiped);
+    exchange_verdicts(&mut dialer, &mut wiped, id);
+    let refused = Quarantine::Refused(NODES[1], Reason::IncarnationMismatch);
+    assert_eq!(wiped.quarantine(), Some(refused));
+    assert!(!wiped.is_connected(NODES[1]));
+}
+
+#[test]
+fn dial_timeouts_double_and_start_over() {
+    let mut peers = node(1, 1);
+    for timeout_ms in [500, 1_000, 2_000, 4_000, 500] {
+        let Some(Action::Dial(_, _, timeout)) = peers.actions.pop_back() else {
+            panic!("no dial");
+        };
+        assert_eq!(timeout.as_millis(), timeout_ms);
+        // The attempt times out, and the next one starts after the backoff.
+        for _ in 0..2 {
+            peers.tick(peers.next_deadline_ms().unwrap() * 1_000);
+        }
+    }
+}
+
+#[test]
 fn a_failed_save_admits_no_peer() {
     let mut peers = node(0, 1);
     for (error, is_fatal) in [(ErrorKind::StorageFull, false), (ErrorKind::Other, true)] {
@@ -165,7 +233,7 @@ fn saves_new_acknowledgments_after_a_delay() {
     authenticate(&mut node(1, 1), &mut peers);
     save(&mut peers);
     for (now_ms, is_new) in [(0, true), (PEERS_SAVE_MS, false)] {
-        peers.acknowledged(NODES[1], Term(1), LogIndex(9), LogIndex(9), now_ms);
+        peers.acknowledged(NODES[1], Term(1), LogIndex(9), LogIndex(9));
         peers.tick((now_ms + PEERS_SAVE_MS - 1) * 1_000);
         assert!(peers.poll_disk_op().is_none());
         peers.tick((now_ms + PEERS_SAVE_MS) * 1_000);
@@ -180,12 +248,11 @@ fn saves_new_acknowledgments_after_a_delay() {
 fn bounds_output_and_input() {
     let (mut sender, mut receiver) = (node(0, 1), node(1, 1));
     let id = authenticate(&mut receiver, &mut sender);
-    save(&mut sender);
+    exchange_verdicts(&mut receiver, &mut sender, id);
     while receiver.event_bytes < PEER_INPUT_BYTES {
         (0..PEER_OUTPUT_BYTES / 100).for_each(|_| sender.send(NODES[1], Term(1), FRAME));
         assert!(sender.output(id).len().abs_diff(PEER_OUTPUT_BYTES) < 200);
         transfer((&mut sender, id), (&mut receiver, DIALED), 1_000);
-        save(&mut receiver);
         assert!(receiver.is_connected(NODES[0]));
     }
     assert!(receiver.read_buffer(DIALED).is_none());
@@ -199,7 +266,7 @@ fn bounds_output_and_input() {
 fn redials_with_bounded_backoff() {
     let (mut peers, mut now_ms) = (node(1, 1), 0);
     for backoff_ms in [10, 20, 40, 80, 160, 320, 500, 500] {
-        let Some(Action::Dial(id, _)) = peers.actions.pop_back() else {
+        let Some(Action::Dial(id, ..)) = peers.actions.pop_back() else {
             panic!("no dial at {now_ms} ms");
         };
         peers.closed(now_ms * 1_000, id, ErrorKind::ConnectionRefused.into());

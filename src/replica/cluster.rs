@@ -29,7 +29,7 @@ use crate::disk::disk_error;
 use crate::fatal::{Fatal, FatalError};
 use crate::limits::PEER_EVENTS_PER_TURN;
 use crate::metrics::cluster_view::ClusterView;
-use crate::peers::{self, Event, Peers, RaftState, Received};
+use crate::peers::{self, Event, Peers, Quarantine, RaftState, Received};
 
 /// The extra parameters that the replica needs in cluster mode.
 #[derive(Debug)]
@@ -111,7 +111,9 @@ impl Cluster {
             timing: setup.timing,
             seed: setup.seed,
         };
-        let core = Core::new(start).map_err(|error| Fatal::Corrupt.error(error))?;
+        let mut core = Core::new(start).map_err(|error| Fatal::Corrupt.error(error))?;
+        // A new core has no role to give up, so this has no outputs.
+        core.step(Input::Quarantine { active: true }, &mut Vec::new());
         let data_dir = setup.peers.data_dir.clone();
         let cluster = Self {
             peers: Peers::new(
@@ -120,7 +122,7 @@ impl Cluster {
                 raft_state(&core),
                 setup.file,
                 log.reserve(),
-            ),
+            )?,
             reads: ReadIndex::default(),
             snapshot_sender,
             snapshot_receiver: SnapshotReceiver::default(),
@@ -157,6 +159,7 @@ impl Replica {
             return Ok(());
         };
         cluster.peers.tick(self.now.us);
+        self.update_quarantine()?;
         for handled in 1..=PEER_EVENTS_PER_TURN {
             let Some(event) = of(&mut self.cluster).peers.next_event() else {
                 break;
@@ -230,8 +233,10 @@ impl Replica {
             }
             Event::Refused(peer) => self.step(Input::PeerRefused { peer })?,
             Event::Frame(from, received) => self.handle_frame(from, received)?,
-            Event::Accepted(by) => of(&mut self.cluster).membership.accepted_by(by),
-            Event::Rejected(by, reason) => self.rejected_by(by, reason)?,
+            Event::Rejected => {
+                let cluster = of(&mut self.cluster);
+                cluster.membership.check_refusals(&cluster.peers)?;
+            }
         }
         Ok(())
     }
@@ -243,19 +248,17 @@ impl Replica {
                 if let Body::Matched { up_to } = message.body
                     && self.leadership.term() == Some(message.term)
                 {
-                    let (commit, now_ms) = (self.core.commit(), self.now.ms());
+                    let commit = self.core.commit();
                     cluster
                         .peers
-                        .acknowledged(from, message.term, up_to, commit, now_ms);
+                        .acknowledged(from, message.term, up_to, commit);
                 }
                 let payload = Payload::Received(bytes);
                 self.step_with(Input::Received { from, message }, payload)?;
             }
             Received::Ready { term } => {
-                if term == self.core.term() && self.core.leader() == Some(from) {
-                    self.leadership
-                        .leader_ready(&self.core, &mut self.dispatcher);
-                }
+                self.leadership
+                    .leader_ready(term, &self.core, &mut self.dispatcher);
             }
             Received::Release { number, token, key } => {
                 if self.is_ready() {
@@ -283,16 +286,14 @@ impl Replica {
         Ok(())
     }
 
-    fn rejected_by(&mut self, by: NodeId, reason: Reason) -> Result<(), FatalError> {
-        let membership = &mut of(&mut self.cluster).membership;
-        membership.rejected_by(self.now.ms(), by, reason, &self.core.config().config)?;
-        if reason == Reason::Replaced && self.core.leader().is_none() && !self.flags.suspended() {
-            tracing::warn!(
-                %by,
-                "a minority of peers report that this node was replaced; disconnecting clients \
-                 until a leader makes contact"
-            );
-            self.flags.set_suspended(true);
+    fn update_quarantine(&mut self) -> Result<(), FatalError> {
+        let quarantine = of(&mut self.cluster).peers.quarantine();
+        let active = quarantine.is_some();
+        self.step(Input::Quarantine { active })?;
+        // A replaced node closes its client port, because its successor may need the address.
+        let is_replaced = matches!(quarantine, Some(Quarantine::Refused(_, Reason::Replaced)));
+        if is_replaced != self.flags.suspended() {
+            self.flags.set_suspended(is_replaced);
             self.leadership.follow(&self.core, &mut self.dispatcher);
         }
         Ok(())
@@ -472,6 +473,7 @@ fn raft_state(core: &Core) -> RaftState {
             term: core.term_at(last).unwrap_or_default(),
             index: last,
         },
+        durable_commit: core.commit().min(core.persisted()),
     }
 }
 

@@ -10,7 +10,7 @@ use crate::limits::{
     DISK_RECOVERY_MS, HEALTH_CHECK_MS, MEMBER_ABSENT_MS, MEMBER_LAGGING_MS, MEMBER_SILENT_MS,
 };
 use crate::metrics::health::{Health, Problem, Problems};
-use crate::peers::Peers;
+use crate::peers::{Peers, Quarantine};
 
 #[derive(Debug)]
 pub(super) struct HealthMonitor {
@@ -62,7 +62,8 @@ impl Replica {
         }
         if let Some(cluster) = &mut self.cluster {
             health.set(Problem::Diverged, cluster.hashes.has_diverged());
-            health.set(Problem::Refused, self.flags.suspended());
+            let is_refused = matches!(cluster.peers.quarantine(), Some(Quarantine::Refused(..)));
+            health.set(Problem::Refused, is_refused);
             monitor.check_leader(&self.core, &cluster.peers, health);
             let lagging = monitor.check_members(&self.core, &cluster.peers);
             cluster.peers.set_health(health.get(), lagging);

@@ -10,6 +10,8 @@ use crate::channels::messages::{FromReplica, LeaderState};
 pub(super) struct Leadership {
     node_id: NodeId,
     state: State,
+    /// The latest term whose leader has announced that it serves clients.
+    announced: Term,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -17,7 +19,6 @@ enum State {
     Follower {
         /// The slot to which the shards redirect clients.
         redirect: Option<u8>,
-        leader_is_ready: bool,
     },
     /// Waiting for every shard to apply the entries before the term's no-op (Raft paper, section 8).
     Elected {
@@ -28,16 +29,14 @@ enum State {
     Ready(Term),
 }
 
-const NO_LEADER: State = State::Follower {
-    redirect: None,
-    leader_is_ready: false,
-};
+const NO_LEADER: State = State::Follower { redirect: None };
 
 impl Leadership {
     pub(super) fn new(node_id: NodeId) -> Self {
         Self {
             node_id,
             state: NO_LEADER,
+            announced: Term(0),
         }
     }
 
@@ -93,55 +92,37 @@ impl Leadership {
 
     /// Handles a new term or leader on a node that does not lead.
     pub(super) fn follow(&mut self, core: &Core, dispatcher: &mut Dispatcher) {
-        self.redirect_to(core.term(), self.leader_slot(core), false, dispatcher);
+        let (term, redirect) = (core.term(), self.leader_slot(core));
+        self.state = State::Follower { redirect };
+        notify(dispatcher, LeaderState::Follower(redirect));
+        if let Some(slot) = redirect.filter(|_| self.announced == term) {
+            dispatcher.broadcast(|| FromReplica::LeaderReady { term, slot });
+        }
     }
 
-    /// Handles the leader's announcement that it serves clients.
-    pub(super) fn leader_ready(&mut self, core: &Core, dispatcher: &mut Dispatcher) {
-        if let State::Follower { redirect, .. } = self.state {
-            self.redirect_to(core.term(), redirect, true, dispatcher);
+    /// Handles the announcement that the leader of `term` serves clients. A starting node can get it
+    /// before it follows that leader.
+    pub(super) fn leader_ready(&mut self, term: Term, core: &Core, dispatcher: &mut Dispatcher) {
+        self.announced = self.announced.max(term);
+        if term == core.term() && self.term().is_none() {
+            self.follow(core, dispatcher);
         }
     }
 
     /// Looks up the leader's slot again. A lagging follower can hear from a newly promoted leader
     /// before it has the configuration that gives that leader a slot.
     pub(super) fn config_changed(&mut self, core: &Core, dispatcher: &mut Dispatcher) {
-        if let State::Follower {
-            redirect,
-            leader_is_ready,
-        } = self.state
+        if let State::Follower { redirect } = self.state
             && redirect != self.leader_slot(core)
             && !bug::injected("LeaderLookedUpOnce")
         {
-            self.redirect_to(
-                core.term(),
-                self.leader_slot(core),
-                leader_is_ready,
-                dispatcher,
-            );
+            self.follow(core, dispatcher);
         }
     }
 
     fn become_ready(&mut self, term: Term, dispatcher: &mut Dispatcher) {
         self.state = State::Ready(term);
         notify(dispatcher, LeaderState::Ready(term));
-    }
-
-    fn redirect_to(
-        &mut self,
-        term: Term,
-        redirect: Option<u8>,
-        leader_is_ready: bool,
-        dispatcher: &mut Dispatcher,
-    ) {
-        self.state = State::Follower {
-            redirect,
-            leader_is_ready,
-        };
-        notify(dispatcher, LeaderState::Follower(redirect));
-        if leader_is_ready && let Some(slot) = redirect {
-            dispatcher.broadcast(|| FromReplica::LeaderReady { term, slot });
-        }
     }
 
     /// The leader's slot, unless it is also this node's. A node shares its slot with its

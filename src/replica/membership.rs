@@ -4,7 +4,7 @@ use std::fmt::Display;
 use std::path::PathBuf;
 
 use ticketing_raftlog::fs::Fs;
-use ticketing_raftlog::peers::{Outcome, Reason, RefusalTracker};
+use ticketing_raftlog::peers::{Outcome, Reason};
 use ticketing_raftlog::raft::{Config, Core};
 use ticketing_raftlog::{NodeId, bug};
 
@@ -19,7 +19,6 @@ pub(super) struct Membership {
     fs: Fs,
     data_dir: PathBuf,
     committed: Config,
-    refusals: RefusalTracker,
     state: State,
 }
 
@@ -46,7 +45,6 @@ impl Membership {
             fs,
             data_dir,
             committed: committed.map_or(Config::unknown(), |entry| entry.config),
-            refusals: RefusalTracker::new(node_id),
             state: State::Joining,
         }
     }
@@ -108,20 +106,9 @@ impl Membership {
         Ok(())
     }
 
-    pub(super) fn accepted_by(&mut self, peer: NodeId) {
-        self.refusals.record_admission(peer);
-    }
-
-    /// Records that `peer` rejected this node's identity. Fails once a majority has.
-    pub(super) fn rejected_by(
-        &mut self,
-        now_ms: u64,
-        peer: NodeId,
-        reason: Reason,
-        config: &Config,
-    ) -> Result<(), FatalError> {
-        self.refusals.refused(config, peer, reason, now_ms);
-        let Outcome::Exit(reason) = self.refusals.outcome(config) else {
+    /// Fails once a majority has rejected this node's identity.
+    pub(super) fn check_refusals(&self, peers: &Peers) -> Result<(), FatalError> {
+        let Outcome::Exit(reason) = peers.refusal_outcome() else {
             return Ok(());
         };
         Err(match reason {

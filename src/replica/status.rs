@@ -11,7 +11,7 @@ use super::health::HealthMonitor;
 use super::leadership::leader_slot;
 use crate::limits::PUBLISH_CLUSTER_MS;
 use crate::metrics::cluster_view::{ClusterState, ClusterView, MemberView};
-use crate::peers::Peers;
+use crate::peers::{Peers, Quarantine};
 
 #[derive(Debug)]
 pub(super) struct StatusPublisher {
@@ -22,6 +22,7 @@ pub(super) struct StatusPublisher {
     due_ms: u64,
     // This node's readiness and the leader's slot, as last published.
     published: (bool, Option<u8>),
+    blocked: Option<String>,
 }
 
 impl StatusPublisher {
@@ -39,6 +40,7 @@ impl StatusPublisher {
             template,
             due_ms: 0,
             published: (false, None),
+            blocked: None,
         }
     }
 
@@ -58,6 +60,7 @@ impl StatusPublisher {
         }
         self.published = (is_ready, leader_slot);
         self.due_ms = now.ms() + PUBLISH_CLUSTER_MS;
+        self.update_blocked(core, peers);
         let entry = core.config();
         let non_member = (!entry.config.is_member(self.node_id)).then_some(self.node_id);
         let nodes = entry.config.members().chain(non_member);
@@ -71,6 +74,7 @@ impl StatusPublisher {
                 .map(|start| core.last_index().next().0.saturating_sub(start.0)),
             config_index: entry.index.0,
             config_committed: entry.index <= core.commit(),
+            blocked: self.blocked.clone(),
             members: nodes
                 .map(|node| self.member(now.ms(), node, core, peers, health))
                 .collect(),
@@ -78,6 +82,34 @@ impl StatusPublisher {
         };
         self.view.set(now.unix_ms, state);
         changed
+    }
+
+    /// Finds out why this node cannot take part in an election, and logs a change.
+    fn update_blocked(&mut self, core: &Core, peers: &Peers) {
+        let name = |node| match core.config().config.slot_of(node) {
+            Some(slot) => format!("slot {}", slot.0),
+            None => format!("node {node}"),
+        };
+        let blocked = match peers.quarantine() {
+            Some(Quarantine::Refused(by, reason)) => Some(format!(
+                "this node neither votes nor serves, because {} refuses it: {reason}",
+                name(by)
+            )),
+            Some(Quarantine::Starting) => None,
+            _ if core.is_bootstrapped() || peers.absent_voters().next().is_none() => None,
+            _ => Some(format!(
+                "waiting for {}: the first election of a new cluster needs every voter. If this \
+                 cluster has run before, this node has lost its data and must be replaced",
+                Vec::from_iter(peers.absent_voters().map(name)).join(", ")
+            )),
+        };
+        if blocked != self.blocked {
+            match &blocked {
+                Some(message) => tracing::warn!("{message}"),
+                None => tracing::info!("this node can take part in elections now"),
+            }
+            self.blocked = blocked;
+        }
     }
 
     fn member(

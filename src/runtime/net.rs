@@ -18,7 +18,7 @@ use socket2::{Domain, Protocol, Type};
 
 use crate::limits::{
     CLIENT_PROBE_INTERVAL, KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES, LISTEN_BACKLOG,
-    PEER_TCP_USER_TIMEOUT,
+    PEER_TCP_USER_TIMEOUT, PEER_TCP_USER_TIMEOUT_ROUND_TRIPS,
 };
 
 use super::fd;
@@ -83,7 +83,6 @@ impl ThreadedListener {
         let domain = Domain::for_address(address);
         let socket = socket2::Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
         prepare(socket.as_fd())?;
-        set_user_timeout(socket.as_fd(), PEER_TCP_USER_TIMEOUT)?;
         socket.bind(&address.into())?;
         socket.listen(LISTEN_BACKLOG)?;
         Ok(Self {
@@ -98,6 +97,7 @@ impl ThreadedListener {
     pub async fn accept(&self) -> io::Result<Socket> {
         let socket = Arc::clone(&self.socket);
         let (stream, _) = super::blocking(move || socket.accept()).await?;
+        set_peer_timeout(stream.as_fd())?;
         Ok(Socket::new(fd::adopt(stream)))
     }
 }
@@ -119,7 +119,6 @@ impl Socket {
         let socket = socket2::Socket::new(domain, Type::STREAM, Some(Protocol::TCP))?;
         socket.set_nonblocking(true)?;
         prepare(socket.as_fd())?;
-        set_user_timeout(socket.as_fd(), PEER_TCP_USER_TIMEOUT)?;
         let can_reach = from.is_ipv4() == address.is_ipv4()
             && (address.ip().is_loopback() || !from.is_loopback());
         if can_reach && !from.is_unspecified() {
@@ -134,6 +133,7 @@ impl Socket {
         // Wait for the connection with an empty write, which completes once connecting succeeds or
         // fails.
         poll_fn(|cx| socket.poll_write(cx, &[])).await?;
+        set_peer_timeout(fd::of_stream(&socket.stream.borrow()))?;
         Ok(socket)
     }
 
@@ -214,6 +214,13 @@ fn prepare(fd: BorrowedFd<'_>) -> io::Result<()> {
     sockopt::set_tcp_keepintvl(fd, KEEPALIVE_INTERVAL)?;
     sockopt::set_tcp_keepcnt(fd, KEEPALIVE_PROBES)?;
     Ok(())
+}
+
+/// Sets `TCP_USER_TIMEOUT` on an established peer connection.
+fn set_peer_timeout(fd: BorrowedFd<'_>) -> io::Result<()> {
+    let round_trip = Duration::from_micros(fd::tcp_info(fd)?.tcpi_rtt.into());
+    let timeout = PEER_TCP_USER_TIMEOUT.max(round_trip * PEER_TCP_USER_TIMEOUT_ROUND_TRIPS);
+    set_user_timeout(fd, timeout)
 }
 
 fn set_user_timeout(fd: BorrowedFd<'_>, timeout: Duration) -> io::Result<()> {

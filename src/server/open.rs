@@ -6,7 +6,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::limits::MAX_RETIRED_SEGMENTS;
-use ticketing_raftlog::peers::Incarnation;
+use ticketing_raftlog::peers::{Incarnation, ProcessId};
 use ticketing_raftlog::raft::ConfigEntry;
 use ticketing_raftlog::{
     BootId, ClusterId, DataDir, NodeId, OpenOptions, Opened, PeersFile, RecoveryReport,
@@ -26,6 +26,7 @@ pub(super) struct Recovered {
 /// Recovered state that exists only in cluster mode.
 pub(super) struct Member {
     pub(super) incarnation: Incarnation,
+    pub(super) process: ProcessId,
     pub(super) peers: PeersFile,
     pub(super) configs: Vec<ConfigEntry>,
 }
@@ -44,6 +45,7 @@ pub(super) fn open(config: &Config) -> Recovered {
         new_cluster_id: ClusterId(random_id()),
         new_node_id: NodeId(random_id()),
         new_incarnation: Incarnation(random_id()),
+        process: ProcessId(random_id()),
     };
     let recovered = match config.cluster {
         None => DataDir::open_single(&config.data_dir, &options).map(|opened| Recovered {
@@ -54,6 +56,7 @@ pub(super) fn open(config: &Config) -> Recovered {
             opened: recovered.opened,
             member: Some(Member {
                 incarnation: recovered.incarnation,
+                process: options.process,
                 peers: recovered.peers,
                 configs: recovered.configs,
             }),

@@ -96,7 +96,9 @@ impl Transport {
     fn execute(self: &Rc<Self>, action: Action) -> Option<()> {
         let tasks = &self.tasks;
         match action {
-            Action::Dial(id, address) => self.spawn(id, Rc::clone(self).dial(id, address)),
+            Action::Dial(id, address, timeout) => {
+                self.spawn(id, Rc::clone(self).dial(id, address, timeout))
+            }
             Action::Read(id) | Action::Write(id) => {
                 tasks.borrow().get(&id)?.waker.as_ref()?.wake_by_ref()
             }
@@ -137,8 +139,16 @@ impl Transport {
         }
     }
 
-    async fn dial(self: Rc<Self>, id: ConnectionId, address: Address) -> io::Result<()> {
-        let socket = self.resolver.connect(self.setup.listen, &address).await?;
+    async fn dial(
+        self: Rc<Self>,
+        id: ConnectionId,
+        address: Address,
+        timeout: Duration,
+    ) -> io::Result<()> {
+        let socket = self
+            .resolver
+            .connect(self.setup.listen, &address, timeout)
+            .await?;
         let stream = match &self.setup.tls {
             None => ClientStream::Plain(socket),
             Some(tls) => tls.get().connect(socket, &address.host)?,

@@ -6,14 +6,13 @@ use std::future::poll_fn;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::task::{Context, Poll, ready};
+use std::time::Duration;
 
 use futures_lite::FutureExt as _;
 use futures_lite::future::BoxedLocal;
 
 use crate::address::Address;
-use crate::limits::{
-    PEER_ADDRESSES_MAX, PEER_CONNECT_TIMEOUT, PEER_LOOKUP_REFRESH_TIMEOUT, PEER_LOOKUP_TIMEOUT,
-};
+use crate::limits::{PEER_ADDRESSES_MAX, PEER_LOOKUP_REFRESH_TIMEOUT, PEER_LOOKUP_TIMEOUT};
 use crate::runtime::{self, Socket};
 
 /// Connects to peers without blocking the executor. Each address has at most one lookup running.
@@ -30,17 +29,19 @@ struct Name {
 
 impl Resolver {
     /// Connects from the IP address of `from` to the first of `address`'s IP addresses that accepts.
-    pub(super) async fn connect(&self, from: SocketAddr, address: &Address) -> io::Result<Socket> {
+    pub(super) async fn connect(
+        &self,
+        from: SocketAddr,
+        address: &Address,
+        timeout_per_ip: Duration,
+    ) -> io::Result<Socket> {
         if let Some(to) = address.numeric() {
             return Socket::connect(from.ip(), to).await;
         }
         let (mut kinds, mut causes) = (Vec::new(), Vec::new());
         for to in self.resolve(address).await? {
             let connect = Socket::connect(from.ip(), to);
-            match runtime::timeout(PEER_CONNECT_TIMEOUT, connect)
-                .await
-                .flatten()
-            {
+            match runtime::timeout(timeout_per_ip, connect).await.flatten() {
                 Ok(socket) => return Ok(socket),
                 Err(error) => {
                     kinds.push(error.kind());

@@ -6,7 +6,6 @@ use std::time::Duration;
 
 use ticketing_protocol::handshake::{Mode, cluster_fingerprint};
 use ticketing_raftlog::Opened;
-use ticketing_raftlog::peers::ProcessId;
 
 use crate::admin::{AuditLog, Channels, CommandHandler, NodeView, Shards};
 use crate::channels::flags::NodeFlags;
@@ -271,7 +270,8 @@ impl Wiring {
                 slot: Some(cluster.slot),
                 incarnation: member.incarnation,
                 starts: opened.store.state().starts,
-                process: ProcessId(random_id()),
+                process: member.process,
+                start_history: opened.store.state().start_history,
                 advertised: cluster.advertised.clone(),
                 dial: cluster.addresses.clone(),
                 data_dir: config.data_dir.clone(),

@@ -7,6 +7,7 @@ mod diagnostics;
 mod durability;
 mod health;
 mod history;
+mod lost_state;
 mod metrics;
 mod offline_log;
 mod protocol;

@@ -220,12 +220,14 @@ pub enum Body<'a> {
     },
     /// Kind 35: the sender is the leader and is serving clients. No body.
     Ready,
-    /// Kind 36: keepalive, with the sender's health.
+    /// Kind 36: keepalive, with the sender's health and progress.
     Alive {
         /// One bit for each problem of the sender.
         problems: u32,
         /// Whether the sender leads, and the receiver is far behind it.
         receiver_lags: bool,
+        /// The highest committed index that the sender has persisted.
+        durable_commit: u64,
     },
     /// Kind 37: the addresses of the sender and its connected peers.
     Addresses(Addresses<'a>),
@@ -344,9 +346,11 @@ impl<'a> Body<'a> {
             Self::Alive {
                 problems,
                 receiver_lags,
+                durable_commit,
             } => {
                 put_u32(out, problems);
                 out.push(receiver_lags.into());
+                put_u64(out, durable_commit);
             }
             Self::Release { number, token, key } => {
                 put_u64(out, number);
@@ -457,6 +461,7 @@ impl<'a> Body<'a> {
             kind::ALIVE => Self::Alive {
                 problems: reader.u32()?,
                 receiver_lags: reader.bool()?,
+                durable_commit: reader.u64()?,
             },
             kind::ADDRESSES => Self::Addresses(Addresses::read(reader)?),
             kind::ADMIN => Self::Admin(reader.rest()),

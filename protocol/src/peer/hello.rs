@@ -1,8 +1,9 @@
-//! The peer handshake: 353 bytes that identify both nodes and prove that they know the peer token.
+//! The peer handshake: identifies both nodes and proves that they know the peer token.
 //!
 //! 1. The acceptor sends its [`Hello`].
 //! 2. The dialer sends its own hello and a proof (an HMAC) over both.
 //! 3. The acceptor sends its [`Verdict`] and a proof over both hellos and the verdict.
+//! 4. If it was accepted, the dialer sends its own verdict in the same way.
 //!
 //! Nonces prevent replay, and separate HMAC domains prevent reflection. Refusals are authenticated
 //! too, so an attacker cannot convince a node that it was replaced. An invalid proof closes the
@@ -22,12 +23,14 @@ use super::wire::{Reader, put_u64};
 use crate::limits::{SLOT_MAX, SLOT_UNKNOWN};
 
 /// Size of a hello, in bytes.
-pub const HELLO_LEN: usize = 144;
+pub const HELLO_LEN: usize = 144 + 4 * START_HISTORY_LEN;
+/// The number of starts in [`Hello::start_history`].
+pub const START_HISTORY_LEN: usize = 32;
 /// Size of a proof, in bytes.
 pub const PROOF_LEN: usize = 32;
 /// Size of the dialer's hello and proof, in bytes.
 pub const DIALER_REPLY_LEN: usize = HELLO_LEN + PROOF_LEN;
-/// Size of the acceptor's verdict and proof, in bytes.
+/// Size of a verdict and its proof, in bytes.
 pub const VERDICT_LEN: usize = 1 + PROOF_LEN;
 /// Size of a nonce, in bytes.
 pub const NONCE_LEN: usize = 32;
@@ -36,7 +39,7 @@ pub const SUPPORTED_VERSIONS: Versions = Versions { oldest: 1, more: 0 };
 
 const MAGIC: [u8; 8] = *b"TCKPEER1";
 const DIALER_DOMAIN: [u8; 16] = *b"TCK/PEER/DIALED1";
-const ACCEPTOR_DOMAIN: [u8; 16] = *b"TCK/PEER/ACCEPT1";
+const VERDICT_DOMAIN: [u8; 16] = *b"TCK/PEER/VERDICT";
 
 /// A contiguous range of peer protocol versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -94,6 +97,8 @@ pub struct Hello {
     pub last: EntryId,
     /// A random value, unique to this connection.
     pub nonce: [u8; NONCE_LEN],
+    /// The first four bytes of `process` at the node's last starts, beginning with this one.
+    pub start_history: [[u8; 4]; START_HISTORY_LEN],
 }
 
 /// An invalid peer hello.
@@ -124,7 +129,7 @@ pub enum Refusal {
     NotAMember = 3,
     /// The node's data directory was recreated.
     IncarnationMismatch = 4,
-    /// The node's start counter did not advance, so its data directory is a copy or a backup.
+    /// The node has no record of a start that was seen, so its data directory is a copy or a backup.
     StaleStartCounter = 5,
     /// The node's log lacks entries that it acknowledged.
     LogLost = 6,
@@ -147,10 +152,10 @@ impl Refusal {
     ];
 }
 
-/// The acceptor's decision. Encoded as 1 for accepted, or 2 to 8 for a [`Refusal`].
+/// One node's decision about the other. Encoded as 1 for accepted, or 2 to 8 for a [`Refusal`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// The dialer is admitted; frames follow.
+    /// The node is admitted. Frames follow once both nodes have sent this.
     Accepted,
     /// The connection is closed after this.
     Refused(Refusal),
@@ -202,6 +207,7 @@ impl Hello {
         put_u64(&mut out, self.last.term);
         put_u64(&mut out, self.last.index);
         out.extend_from_slice(&self.nonce);
+        out.extend_from_slice(self.start_history.as_flattened());
         let mut bytes = [0; HELLO_LEN];
         bytes.copy_from_slice(&out);
         bytes
@@ -248,6 +254,7 @@ impl Hello {
                 index: reader.u64()?,
             },
             nonce: reader.array()?,
+            start_history: *reader.rest().as_chunks().0.first_chunk()?,
         })
     }
 
@@ -275,18 +282,18 @@ pub fn verify_dialer(
     dialer_proof(token, acceptor, dialer).ct_eq(claimed).into()
 }
 
-/// Encodes the acceptor's verdict and proof. Send it only after verifying the dialer's proof.
+/// Encodes a verdict and its proof. Send it only after the receiver has authenticated itself.
 #[must_use]
 pub fn encode_verdict(
     token: &[u8],
-    acceptor: &Hello,
-    dialer: &Hello,
+    sender: &Hello,
+    receiver: &Hello,
     verdict: Verdict,
 ) -> [u8; VERDICT_LEN] {
     let byte = [verdict.to_byte()];
     let mut bytes = [0; VERDICT_LEN];
     bytes[..1].copy_from_slice(&byte);
-    bytes[1..].copy_from_slice(&proof(token, &ACCEPTOR_DOMAIN, acceptor, dialer, &byte));
+    bytes[1..].copy_from_slice(&proof(token, &VERDICT_DOMAIN, sender, receiver, &byte));
     bytes
 }
 
@@ -294,12 +301,12 @@ pub fn encode_verdict(
 #[must_use]
 pub fn parse_verdict(
     token: &[u8],
-    acceptor: &Hello,
-    dialer: &Hello,
+    sender: &Hello,
+    receiver: &Hello,
     bytes: &[u8; VERDICT_LEN],
 ) -> Option<Verdict> {
     let (byte, claimed) = bytes.split_first_chunk::<1>()?;
-    let expected = proof(token, &ACCEPTOR_DOMAIN, acceptor, dialer, byte);
+    let expected = proof(token, &VERDICT_DOMAIN, sender, receiver, byte);
     let is_authentic: bool = expected[..].ct_eq(claimed).into();
     Verdict::from_byte(byte[0]).filter(|_| is_authentic)
 }
@@ -307,15 +314,15 @@ pub fn parse_verdict(
 fn proof(
     token: &[u8],
     domain: &[u8; 16],
-    acceptor: &Hello,
-    dialer: &Hello,
+    first: &Hello,
+    second: &Hello,
     verdict: &[u8],
 ) -> [u8; PROOF_LEN] {
     let mut mac =
         Hmac::<Sha256>::new_from_slice(token).expect("HMAC should accept a key of any length");
     mac.update(domain);
-    mac.update(&acceptor.encode());
-    mac.update(&dialer.encode());
+    mac.update(&first.encode());
+    mac.update(&second.encode());
     mac.update(verdict);
     mac.finalize().into_bytes().into()
 }

@@ -127,6 +127,7 @@ fn bodies<'a>(config: &'a [u8], address_list: &'a AddressesBuffer) -> Vec<Body<'
         Body::Alive {
             problems: 0x21,
             receiver_lags: true,
+            durable_commit: 9,
         },
         Body::Addresses(address_list.addresses()),
         Body::Admin(b"{}"),
@@ -398,6 +399,7 @@ fn enforces_size_limits() {
 fn hello(n: u8) -> Hello {
     Hello {
         versions: hello::SUPPORTED_VERSIONS,
+        start_history: [[n; 4]; hello::START_HISTORY_LEN],
         slot: n,
         cluster_id: [0xc1; 16],
         node_id: node(n),
@@ -464,6 +466,8 @@ fn proofs_bind_token_direction_and_hellos() {
         let parsed = parse_verdict(TOKEN, &acceptor, &dialer, &bytes);
         assert_eq!(parsed, Some(verdict));
         assert_eq!(parse_verdict(b"another", &acceptor, &dialer, &bytes), None);
+        // The acceptor's own verdict must not pass as the dialer's.
+        assert_eq!(parse_verdict(TOKEN, &dialer, &acceptor, &bytes), None);
         for at in 0..VERDICT_LEN {
             let mut changed = bytes;
             changed[at] ^= 1;

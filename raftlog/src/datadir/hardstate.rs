@@ -12,6 +12,7 @@ use crate::error::OpenError;
 use crate::format::{BlockFault, STATE, StateLayout, open_block, seal_block};
 use crate::fs::{File, FileId, Fs};
 use crate::limits::BLOCK_BYTES;
+use crate::peers::StartHistory;
 use crate::types::{BootId, Durability, HardState, LogIndex, NodeId, Term};
 
 pub(crate) const STATE_FILE: &str = "state";
@@ -34,6 +35,8 @@ pub struct NodeState {
     pub next_index_floor: LogIndex,
     /// The number of times the directory was opened for writing.
     pub starts: u64,
+    /// The processes of the last of those starts.
+    pub start_history: StartHistory,
 }
 
 /// The state file, open for writing. Writes are synced in every durability mode.
@@ -278,6 +281,7 @@ fn encode(state: &NodeState, sequence: u64) -> Vec<u8> {
         },
         clean_stop: u8::from(state.clean_stop),
         reserved: [0; 5],
+        start_history: state.start_history.0,
     })
 }
 
@@ -302,6 +306,7 @@ fn decode(layout: &StateLayout) -> Option<NodeState> {
         ceiling: LogIndex(layout.ceiling),
         next_index_floor: LogIndex(layout.next_index_floor),
         starts: layout.starts,
+        start_history: StartHistory(layout.start_history),
     })
 }
 
@@ -408,6 +413,7 @@ mod tests {
             ceiling: LogIndex(11),
             next_index_floor: LogIndex(12),
             starts: 13,
+            start_history: StartHistory([[14; 4]; 32]),
         };
         let bytes = [encode(&state, 1), vec![0; BLOCK_BYTES]].concat();
         assert_eq!(selected(&bytes).state, state);

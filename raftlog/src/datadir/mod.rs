@@ -33,7 +33,7 @@ use crate::limits::{
     INDEXES_PER_SECOND, MAX_INDEX, MAX_RETIRED_SEGMENTS, MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES,
     SEGMENT_HEADER_BYTES,
 };
-use crate::peers::Incarnation;
+use crate::peers::{Incarnation, ProcessId};
 use crate::raft::{Config, ConfigEntry};
 use crate::snapshot::{self, SNAPSHOT_DIR, SnapshotMeta, SnapshotSpec, SnapshotWriter};
 use crate::types::{
@@ -71,6 +71,8 @@ pub struct OpenOptions {
     pub new_node_id: NodeId,
     /// A random id for the data directory. It is used only at a cluster node's first start.
     pub new_incarnation: Incarnation,
+    /// This process's random id.
+    pub process: ProcessId,
 }
 
 impl Default for OpenOptions {
@@ -86,6 +88,7 @@ impl Default for OpenOptions {
             new_cluster_id: ClusterId::default(),
             new_node_id: NodeId::default(),
             new_incarnation: Incarnation([0; 16]),
+            process: ProcessId([0; 16]),
         }
     }
 }

@@ -160,6 +160,7 @@ mod tests {
             incarnation: Incarnation([5; 16]),
             starts,
             process: ProcessId([starts as u8; 16]),
+            start_history: Default::default(),
             term: Term(1),
             last_index: LogIndex(9),
         })

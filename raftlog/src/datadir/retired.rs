@@ -12,9 +12,6 @@ pub(crate) const RETIRED_FILE: &str = "retired";
 /// Durably marks a data directory as unusable, because its node was replaced, was refused by a
 /// majority, or diverged. Later starts fail with exit code `code`. Blocks.
 ///
-/// Peers detect a stale copy of a directory by its low count of starts. Without this marker,
-/// restarting the copy often enough would make it look current.
-///
 /// # Errors
 /// Any I/O error. The directory may then remain usable.
 pub fn retire(fs: &Fs, dir: &Path, code: u8, reason: &str) -> io::Result<()> {

@@ -5,8 +5,8 @@
 //! acknowledged indexes, and refuses wiped, copied, restored and removed nodes. Detection requires
 //! a reachable peer that saw the earlier state.
 //!
-//! [`Admission::check`] runs on the accepting node. [`RefusalTracker`] runs on the refused node and
-//! decides when it must exit.
+//! Both ends of a connection run [`Admission::check`]. [`RefusalTracker`] runs on the refused node,
+//! and decides whether it must stay out of Raft or exit.
 
 mod refusals;
 mod registry;
@@ -15,7 +15,7 @@ pub use refusals::{Outcome, RefusalTracker};
 pub use registry::{PeerHistory, PeerRegistry};
 
 use crate::bug;
-use crate::limits::{PEER_PING_MS, PEER_SILENT_MS};
+use crate::limits::{PEER_PING_MS, PEER_SILENT_MS, REMEMBERED_STARTS};
 use crate::raft::Config;
 use crate::types::{ClusterId, LogIndex, NodeId, Term};
 
@@ -27,6 +27,29 @@ pub struct Incarnation(pub [u8; 16]);
 /// A random id chosen at every start. Distinguishes processes with the same node id.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct ProcessId(pub [u8; 16]);
+
+/// The first four bytes of the process ids of a data directory's last starts, newest first.
+///
+/// A restored backup lacks the starts that came after it. Restarting it raises its start counter,
+/// but cannot bring back their random ids.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct StartHistory(pub [[u8; 4]; REMEMBERED_STARTS]);
+
+impl StartHistory {
+    /// Records a start, and forgets the oldest.
+    pub fn push(&mut self, process: ProcessId) {
+        self.0.rotate_right(1);
+        self.0[0].copy_from_slice(&process.0[..4]);
+    }
+
+    /// Whether `process` may have run `starts_ago` starts before the newest.
+    fn may_include(&self, process: ProcessId, starts_ago: u64) -> bool {
+        let prefix = usize::try_from(starts_ago)
+            .ok()
+            .and_then(|at| self.0.get(at));
+        prefix.is_none_or(|prefix| process.0.starts_with(prefix))
+    }
+}
 
 /// The identity and progress that a peer reports in its handshake.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -41,6 +64,8 @@ pub struct Claim {
     pub starts: u64,
     /// The random id that the peer's process chose at startup.
     pub process: ProcessId,
+    /// The peer's last starts, including this one.
+    pub start_history: StartHistory,
     /// The peer's current term.
     pub term: Term,
     /// The last index of the peer's log or snapshot, whichever is higher.
@@ -82,6 +107,9 @@ pub struct Admission<'a> {
     pub config: &'a Config,
     /// Whether this node is the leader, and so has the latest configuration.
     pub leads: bool,
+    /// Whether this node has neither taken part in an election nor been refused. It then has no
+    /// evidence against any peer: either the cluster is new, or this node itself has lost state.
+    pub is_unused: bool,
     /// What this node has recorded about each peer, used to detect peers that lost data.
     pub registry: &'a PeerRegistry,
 }
@@ -104,10 +132,10 @@ pub enum Refusal {
          with a new node"
     )]
     IncarnationMismatch(NodeId),
-    /// The number of starts that the peer reports conflicts with what it reported earlier.
+    /// The peer's starts do not include the last one that this node saw.
     #[error(
-        "node {node} reports start counter {claimed}, but {seen} was already seen: its data \
-         directory is a copy or a restored backup; replace it with a new node"
+        "node {node} is at start {claimed}, but has no record of its earlier start {seen}: its \
+         data directory is a copy or a restored backup; replace it with a new node"
     )]
     StaleStartCounter {
         /// The node.
@@ -167,7 +195,7 @@ pub enum Reason {
          a new one"
     )]
     IncarnationMismatch,
-    /// A peer has seen a higher start count from this node, so this data directory is out of date.
+    /// A peer has seen a start that this data directory has no record of.
     #[error(
         "the cluster has seen a later start of this data directory: this is a copy or a restored \
          backup; replace this node with a new one"
@@ -190,7 +218,7 @@ pub enum Consequence {
     /// Retry for [`crate::limits::DUPLICATE_PROCESS_RETRY_MS`], then treat the refusal as
     /// [`Self::Exit`].
     RetryForAWhile,
-    /// Exit once a majority of voters has rejected this node, since retrying cannot help.
+    /// Stay out of Raft while the refusal stands, and exit once a majority of voters agrees.
     Exit,
 }
 
@@ -253,9 +281,17 @@ impl Admission<'_> {
                 return Err(Refusal::NotAMember(node));
             }
         }
-        match self.registry.of(node) {
-            Some(history) => history.check(live, claim),
-            None => Ok(PeerHistory::first(claim)),
+        let Some(history) = self.registry.of(node) else {
+            return Ok(PeerHistory::first(claim));
+        };
+        match history.check(live, claim) {
+            // Provisioning a node again is harmless before the first election.
+            Err(refusal)
+                if self.is_unused && refusal.reason().consequence() == Consequence::Exit =>
+            {
+                Ok(PeerHistory::first(claim))
+            }
+            verdict => verdict,
         }
     }
 }
@@ -274,7 +310,16 @@ impl PeerHistory {
             return Err(Refusal::DuplicateProcess(node));
         }
         let same_process = claim.process == self.process;
-        if same_process != (claim.starts == self.starts) || claim.starts < self.starts {
+        let continues = match claim.starts.checked_sub(self.starts) {
+            None => false,
+            Some(0) => same_process,
+            Some(ago) => {
+                let history = &claim.start_history;
+                !same_process
+                    && (history.may_include(self.process, ago) || bug::injected("CountsStartsOnly"))
+            }
+        };
+        if !continues {
             if bug::injected("AdmitsStaleDataDir") {
                 return Ok(Self::first(claim));
             }

@@ -1,9 +1,17 @@
-//! Decides whether this node must exit when its peers refuse to admit it.
+//! Decides whether this node must stay out of Raft, or exit, when its peers refuse to admit it.
 
 use super::{Consequence, Reason};
-use crate::limits::DUPLICATE_PROCESS_RETRY_MS;
+use crate::limits::{DUPLICATE_PROCESS_RETRY_MS, MAX_REMEMBERED_NODES};
 use crate::raft::Config;
 use crate::types::NodeId;
+
+/// The reasons with [`Consequence::Exit`], most significant first, and their saved names.
+const STANDING: [(Reason, &str); 4] = [
+    (Reason::Replaced, "replaced"),
+    (Reason::IncarnationMismatch, "wiped"),
+    (Reason::StaleStartCounter, "restored"),
+    (Reason::LogLost, "log-lost"),
+];
 
 /// What this node should do after peers have refused its connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -14,14 +22,14 @@ pub enum Outcome {
     Exit(Reason),
 }
 
-/// Tracks which voters have rejected this node's handshake, to decide whether it must exit.
+/// Tracks which peers have refused this node's handshake.
 ///
-/// One faulty voter or misconfigured address must not stop a healthy node, so exiting requires
-/// refusals from a majority of voters (both majorities under joint consensus).
+/// One refusal for lost state keeps the node out of Raft. Exiting retires its data, which a faulty
+/// peer must not cause, so that takes a majority of voters (both majorities under joint consensus).
 #[derive(Debug, Clone)]
 pub struct RefusalTracker {
     node_id: NodeId,
-    /// The handshake refusals received, at most one per voter.
+    /// The handshake refusals received, at most one per peer.
     refusals: Vec<ReceivedRefusal>,
 }
 
@@ -29,6 +37,8 @@ pub struct RefusalTracker {
 struct ReceivedRefusal {
     by: NodeId,
     reason: Reason,
+    /// Whether the refusal counts toward an exit.
+    is_trusted: bool,
     since_ms: u64,
     last_ms: u64,
 }
@@ -43,28 +53,73 @@ impl RefusalTracker {
         }
     }
 
+    /// Restores the refusals saved by [`RefusalTracker::encode`]. `None` if `text` is invalid. They
+    /// count toward an exit only once they are repeated.
+    #[must_use]
+    pub fn decode(node_id: NodeId, text: &str) -> Option<Self> {
+        let mut tracker = Self::new(node_id);
+        for line in text.lines() {
+            let (by, name) = line.split_once(' ')?;
+            let (reason, _) = STANDING.iter().find(|(_, known)| *known == name)?;
+            tracker.refused(NodeId::parse(by)?, *reason, false, 0);
+        }
+        Some(tracker)
+    }
+
+    /// The standing refusals, one per line: the peer's node id, a space and the reason.
+    #[must_use]
+    pub fn encode(&self) -> String {
+        let lines = self.refusals.iter().filter_map(|refusal| {
+            let (_, name) = STANDING
+                .iter()
+                .find(|(reason, _)| *reason == refusal.reason)?;
+            Some(format!("{} {name}\n", refusal.by))
+        });
+        lines.collect()
+    }
+
+    /// A peer that has refused this node for lost state or removal, and has not admitted it since.
+    #[must_use]
+    pub fn standing(&self) -> Option<(NodeId, Reason)> {
+        STANDING.iter().find_map(|(reason, _)| {
+            let refusal = self.refusals.iter().find(|it| it.reason == *reason)?;
+            Some((refusal.by, refusal.reason))
+        })
+    }
+
     /// Records that peer `by` admitted this node, which clears its earlier refusal.
     pub fn record_admission(&mut self, by: NodeId) {
         self.refusals.retain(|refusal| refusal.by != by);
     }
 
-    /// Records that the authenticated peer `by` refused this node's handshake. Refusals from
-    /// non-voters are ignored. `now_ms` is monotonic time.
-    pub fn refused(&mut self, config: &Config, by: NodeId, reason: Reason, now_ms: u64) {
-        self.refusals.retain(|refusal| config.is_voter(refusal.by));
-        if by == self.node_id || !config.is_voter(by) {
+    /// Records that the authenticated peer `by` refused this node's handshake. `is_trusted` is
+    /// whether this node would admit that peer. `now_ms` is monotonic time.
+    ///
+    /// The peer need not be a known voter, because a restored backup has an old configuration.
+    pub fn refused(&mut self, by: NodeId, reason: Reason, is_trusted: bool, now_ms: u64) {
+        if by == self.node_id || reason.consequence() == Consequence::Retry {
             return;
         }
+        let stands = |reason: Reason| reason.consequence() == Consequence::Exit;
         let refusal = ReceivedRefusal {
             by,
             reason,
+            is_trusted,
             since_ms: now_ms,
             last_ms: now_ms,
         };
         match self.refusals.iter_mut().find(|refusal| refusal.by == by) {
-            Some(known) if known.reason == reason => known.last_ms = now_ms,
+            Some(known) if known.reason == reason => {
+                (known.last_ms, known.is_trusted) = (now_ms, is_trusted);
+            }
+            // Only an admission lifts a standing refusal.
+            Some(known) if stands(known.reason) && !stands(reason) => {}
             Some(known) => *known = refusal,
             None => self.refusals.push(refusal),
+        }
+        if self.refusals.len() > MAX_REMEMBERED_NODES {
+            let temporary = self.refusals.iter().position(|it| !stands(it.reason));
+            self.refusals.remove(temporary.unwrap_or(0));
         }
     }
 
@@ -95,7 +150,7 @@ impl RefusalTracker {
             }
             Consequence::Exit => true,
         };
-        is_final.then_some(refusal.reason)
+        (is_final && refusal.is_trusted).then_some(refusal.reason)
     }
 }
 
@@ -116,10 +171,10 @@ mod tests {
         Config::new(&voters, &[]).unwrap()
     }
 
-    fn refused_by(config: &Config, voters: &[u8], reason: Reason) -> RefusalTracker {
+    fn refused_by(voters: &[u8], reason: Reason) -> RefusalTracker {
         let mut tracker = RefusalTracker::new(SELF);
         for voter in voters {
-            tracker.refused(config, node(*voter), reason, 0);
+            tracker.refused(node(*voter), reason, true, 0);
         }
         tracker
     }
@@ -135,9 +190,9 @@ mod tests {
                 Reason::StaleStartCounter,
                 Reason::LogLost,
             ] {
-                let all = refused_by(&config, &voters, reason);
+                let all = refused_by(&voters, reason);
                 assert_eq!(all.outcome(&config), Outcome::Exit(reason));
-                let one_less = refused_by(&config, &voters[1..], reason);
+                let one_less = refused_by(&voters[1..], reason);
                 assert_eq!(one_less.outcome(&config), Outcome::Continue);
                 let mut changed = all.clone();
                 changed.record_admission(node(1));
@@ -154,9 +209,9 @@ mod tests {
     fn transient_refusals_never_cause_exit() {
         let config = cluster(2);
         for reason in [Reason::OtherCluster, Reason::NotAMember] {
-            let mut all = refused_by(&config, &[1, 2], reason);
+            let mut all = refused_by(&[1, 2], reason);
             for voter in [1, 2] {
-                all.refused(&config, node(voter), reason, u64::MAX);
+                all.refused(node(voter), reason, true, u64::MAX);
             }
             assert_eq!(all.outcome(&config), Outcome::Continue);
         }
@@ -165,22 +220,51 @@ mod tests {
     #[test]
     fn counts_each_other_voter_once() {
         let config = cluster(4);
-        let mut tracker = refused_by(&config, &[1, 2, 2, 1, 9, 50, 51], Reason::Replaced);
-        assert_eq!(tracker.refusals.len(), 2);
+        let mut tracker = refused_by(&[1, 2, 2, 1, 9, 50, 51], Reason::Replaced);
         assert_eq!(tracker.outcome(&config), Outcome::Continue);
-        tracker.refused(&config, node(3), Reason::Replaced, 0);
+        tracker.refused(node(3), Reason::Replaced, true, 0);
         assert_eq!(tracker.outcome(&config), Outcome::Exit(Reason::Replaced));
         // Once nodes 2 and 3 are no longer voters, their refusals must not make this node exit.
         let later = Config::new(&[1, 6, 7, 8, 9].map(node), &[]).unwrap();
         assert_eq!(tracker.outcome(&later), Outcome::Continue);
         let unknown = Config::unknown();
         assert_eq!(tracker.outcome(&unknown), Outcome::Continue);
-        tracker.refused(&later, node(6), Reason::Replaced, 0);
-        assert_eq!(
-            tracker.refusals.len(),
-            2,
-            "refusals from former voters should be dropped"
-        );
+    }
+
+    #[test]
+    fn one_refusal_stands_until_that_peer_admits_this_node() {
+        for (reason, _) in STANDING {
+            // Node 50 joined after this node's backup was taken.
+            let mut tracker = refused_by(&[50], reason);
+            tracker.refused(node(50), Reason::DuplicateProcess, true, 0);
+            tracker.refused(node(50), Reason::NotAMember, true, 0);
+            tracker.record_admission(node(1));
+            let mut restarted = RefusalTracker::decode(SELF, &tracker.encode()).unwrap();
+            assert_eq!(restarted.standing(), Some((node(50), reason)));
+            restarted.record_admission(node(50));
+            assert_eq!((restarted.standing(), &*restarted.encode()), (None, ""));
+        }
+        assert_eq!(refused_by(&[1], Reason::DuplicateProcess).standing(), None);
+        for damaged in ["x", "x wiped", &format!("{} wipe", node(1))] {
+            assert!(RefusalTracker::decode(SELF, damaged).is_none());
+        }
+    }
+
+    #[test]
+    fn peers_that_this_node_refuses_cannot_make_it_exit() {
+        let mut tracker = refused_by(&[1], Reason::IncarnationMismatch);
+        tracker.refused(node(2), Reason::IncarnationMismatch, false, 0);
+        assert_eq!(tracker.outcome(&cluster(2)), Outcome::Continue);
+    }
+
+    #[test]
+    fn remembers_a_bounded_number_of_refusals() {
+        let mut tracker = refused_by(&[1], Reason::LogLost);
+        for peer in 10..200 {
+            tracker.refused(node(peer), Reason::DuplicateProcess, true, 0);
+        }
+        assert_eq!(tracker.refusals.len(), MAX_REMEMBERED_NODES);
+        assert_eq!(tracker.standing(), Some((node(1), Reason::LogLost)));
     }
 
     #[test]
@@ -191,7 +275,7 @@ mod tests {
         });
         let voters = [node(1), node(2), SELF];
         let joint = Config::joint(&voters, replacement, &[]).unwrap();
-        let outcome = |voters: &[u8]| refused_by(&joint, voters, Reason::LogLost).outcome(&joint);
+        let outcome = |voters: &[u8]| refused_by(voters, Reason::LogLost).outcome(&joint);
         assert_eq!(
             outcome(&[1, 2]),
             Outcome::Continue,
@@ -203,7 +287,7 @@ mod tests {
         // and the new voters, so their refusals make it exit.
         let replacement = replacement.map(|r| Replacement { slot: Slot(2), ..r });
         let leaving = Config::joint(&voters, replacement, &[]).unwrap();
-        let both = refused_by(&leaving, &[1, 2], Reason::Replaced);
+        let both = refused_by(&[1, 2], Reason::Replaced);
         assert_eq!(both.outcome(&leaving), Outcome::Exit(Reason::Replaced));
     }
 
@@ -211,9 +295,9 @@ mod tests {
     fn duplicate_process_exits_after_retry_period() {
         let config = cluster(2);
         let refused_until = |last_ms| {
-            let mut tracker = refused_by(&config, &[1, 2], Reason::DuplicateProcess);
+            let mut tracker = refused_by(&[1, 2], Reason::DuplicateProcess);
             for voter in [1, 2] {
-                tracker.refused(&config, node(voter), Reason::DuplicateProcess, last_ms);
+                tracker.refused(node(voter), Reason::DuplicateProcess, true, last_ms);
             }
             tracker
         };
@@ -227,9 +311,9 @@ mod tests {
         let mut again = after;
         again.record_admission(node(2));
         again.refused(
-            &config,
             node(2),
             Reason::DuplicateProcess,
+            true,
             DUPLICATE_PROCESS_RETRY_MS,
         );
         assert_eq!(
@@ -243,10 +327,10 @@ mod tests {
     #[test]
     fn reports_most_common_reason() {
         let config = cluster(4);
-        let mut tracker = refused_by(&config, &[1, 2], Reason::LogLost);
-        tracker.refused(&config, node(3), Reason::Replaced, 0);
+        let mut tracker = refused_by(&[1, 2], Reason::LogLost);
+        tracker.refused(node(3), Reason::Replaced, true, 0);
         assert_eq!(tracker.outcome(&config), Outcome::Exit(Reason::LogLost));
-        tracker.refused(&config, node(4), Reason::Replaced, 0);
+        tracker.refused(node(4), Reason::Replaced, true, 0);
         assert_eq!(tracker.outcome(&config), Outcome::Exit(Reason::Replaced));
     }
 }

@@ -17,7 +17,7 @@ pub struct PeerHistory {
     pub(super) process: ProcessId,
     /// The latest term and index that the peer acknowledged to this node.
     pub(super) acknowledged: (Term, LogIndex),
-    /// The highest acknowledged index known to be committed.
+    /// The highest committed index that the peer is known to have persisted.
     pub(super) committed: LogIndex,
 }
 
@@ -48,6 +48,11 @@ impl PeerHistory {
         } else if term == newest {
             self.acknowledged.1 = last.max(up_to);
         }
+    }
+
+    /// Records the peer's own report that it has persisted the committed entries through `up_to`.
+    pub fn record_durable_commit(&mut self, up_to: LogIndex) {
+        self.committed = self.committed.max(up_to);
     }
 
     /// Records this node's commit index as leader of `term`.

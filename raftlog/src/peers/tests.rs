@@ -28,6 +28,10 @@ fn claim(incarnation: u8, starts: u64, process: u8, term: u64, last_index: u64) 
         incarnation: Incarnation([incarnation; 16]),
         starts,
         process: ProcessId([process; 16]),
+        // The process of start 3 has the id 30.
+        start_history: StartHistory(std::array::from_fn(|ago| {
+            [(starts.saturating_sub(ago as u64) * 10) as u8; 4]
+        })),
         term: Term(term),
         last_index: LogIndex(last_index),
     }
@@ -51,6 +55,7 @@ fn checked(
         cluster_id: CLUSTER,
         config: &config([1, 2, 3], &[]),
         leads: true,
+        is_unused: false,
         registry,
     };
     admission.check(live, claim)
@@ -117,6 +122,43 @@ fn refuses_copied_or_restored_data_dir() {
         Err(stale_counter(4)),
         "the same process with a different start counter should be refused"
     );
+}
+
+#[test]
+fn restarts_do_not_make_a_restored_backup_look_current() {
+    // The backup was taken before start 3, so all its processes have other ids than 30.
+    let mut restored = claim(1, 2, 20, 4, 50);
+    for starts in 3..=3 + REMEMBERED_STARTS as u64 {
+        (restored.starts, restored.process) = (starts, ProcessId([100 + starts as u8; 16]));
+        restored.start_history.push(restored.process);
+        let is_remembered = starts - 3 < REMEMBERED_STARTS as u64;
+        assert_eq!(verdict(&restored).is_err(), is_remembered, "start {starts}");
+    }
+}
+
+#[test]
+fn unused_node_admits_a_peer_that_was_provisioned_again() {
+    let admission = Admission {
+        cluster_id: CLUSTER,
+        config: &config([1, 2, 3], &[]),
+        leads: false,
+        is_unused: true,
+        registry: &sample_registry(),
+    };
+    let wiped = claim(2, 1, 40, 0, 0);
+    assert_eq!(
+        admission.check(None, &wiped),
+        Ok(PeerHistory::first(&wiped))
+    );
+}
+
+#[test]
+fn refuses_log_that_lacks_reported_commits() {
+    let mut history = PeerHistory::first(&claim(1, 3, 30, 4, 20));
+    history.record_durable_commit(LogIndex(40));
+    history.record_durable_commit(LogIndex(30));
+    assert!(history.check(None, &claim(1, 4, 40, 4, 39)).is_err());
+    assert!(history.check(None, &claim(1, 4, 40, 4, 40)).is_ok());
 }
 
 #[test]
@@ -278,6 +320,7 @@ fn refuses_removed_and_unknown_nodes() {
             cluster_id: CLUSTER,
             config,
             leads,
+            is_unused: false,
             registry: &registry,
         };
         let claim = Claim {

@@ -224,6 +224,7 @@ pub(crate) fn recover(
             state.durability = options.durability;
             state.clean_stop = false;
             state.starts += 1;
+            state.start_history.push(options.process);
             state.ceiling = ceiling.unwrap_or(state.ceiling);
         })
         .map_err(io_error)?;

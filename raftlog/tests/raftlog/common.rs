@@ -26,6 +26,7 @@ pub fn options(boot_id: BootId, durability: Durability) -> OpenOptions {
         retired_segments: 2,
         new_cluster_id: ClusterId([0xc; 16]),
         new_node_id: NodeId([0xd; 16]),
+        process: ticketing_raftlog::peers::ProcessId([4; 16]),
         new_incarnation: Incarnation([0xe; 16]),
     }
 }

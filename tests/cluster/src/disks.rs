@@ -3,6 +3,8 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::sync::Arc;
+use std::sync::atomic::AtomicU64;
 use std::time::{Duration, Instant};
 
 use rustix::fs::{FallocateFlags, fallocate};
@@ -11,6 +13,7 @@ use ticketing_harness::cluster::edit_config;
 use ticketing_harness::process::stdout_of;
 
 use crate::nodes::{Cluster, copy_dir};
+use crate::slow_device;
 
 /// A slow disk is simulated by repeatedly freezing it for this long and thawing it for
 /// [`SLOW_THAWED`].
@@ -24,6 +27,7 @@ const BLOCK_BYTES: u64 = 4096;
 /// An ext4 image mounted in this process's mount namespace.
 pub struct Disk {
     mount: PathBuf,
+    _slow_device: Option<fuser::BackgroundSession>,
 }
 
 /// The process that will thaw a frozen file system.
@@ -32,8 +36,20 @@ pub struct Frozen(Child);
 impl Disk {
     /// Moves each node's data directory to its own disk. The nodes must not be running.
     pub fn for_each(cluster: &Cluster) -> Result<Vec<Self>, String> {
+        Self::attach(cluster, None)
+    }
+
+    /// Like [`Disk::for_each`], but every flush takes as long as `flush_ms` then says.
+    pub fn slow_for_each(
+        cluster: &Cluster,
+        flush_ms: &Arc<AtomicU64>,
+    ) -> Result<Vec<Self>, String> {
+        Self::attach(cluster, Some(flush_ms))
+    }
+
+    fn attach(cluster: &Cluster, flush_ms: Option<&Arc<AtomicU64>>) -> Result<Vec<Self>, String> {
         let attach = |slot| {
-            let disk = Self::mount(&cluster.root(), slot)?;
+            let disk = Self::mount(&cluster.root(), slot, flush_ms)?;
             let data = disk.move_here(&cluster.node_dir(slot).join("data"))?;
             let changed = format!("data_dir = \"{}\"", data.display());
             edit_config(
@@ -45,7 +61,7 @@ impl Disk {
         (0..cluster.slots()).map(attach).collect()
     }
 
-    fn mount(root: &Path, slot: usize) -> Result<Self, String> {
+    fn mount(root: &Path, slot: usize, flush_ms: Option<&Arc<AtomicU64>>) -> Result<Self, String> {
         let image = root.join(format!("disk-{slot}.img"));
         let mount = root.join(format!("disk-{slot}"));
         let failed = |error: std::io::Error| error.to_string();
@@ -57,12 +73,17 @@ impl Disk {
                 .args(["-q", "-m", "0"])
                 .arg(&image),
         )?;
+        let slow_device = flush_ms.map(|flush_ms| slow_device::mount(&image, flush_ms));
+        let slow_device = slow_device.transpose().map_err(failed)?;
         stdout_of(
             Command::new("mount")
                 .args(["-o", "loop"])
                 .args([&image, &mount]),
         )?;
-        Ok(Self { mount })
+        Ok(Self {
+            mount,
+            _slow_device: slow_device,
+        })
     }
 
     pub fn remount(&self, option: &str) -> Result<(), String> {

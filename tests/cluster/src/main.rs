@@ -9,6 +9,7 @@ mod locks;
 mod network;
 mod nodes;
 mod scenarios;
+mod slow_device;
 
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -17,10 +18,10 @@ use clap::{Parser, Subcommand};
 
 use scenarios::{
     alerts, chaos, disk_full, divergence, failover, host_names, identity, large_snapshot, latency,
-    lease_expiry, overload, peer_port, rotation, upgrade, wait_queue,
+    lease_expiry, overload, peer_port, rotation, slow_cluster, upgrade, wait_queue,
 };
 
-const QUICK: [&str; 13] = [
+const QUICK: [&str; 14] = [
     "host-names",
     "identity",
     "rotation",
@@ -32,6 +33,7 @@ const QUICK: [&str; 13] = [
     "chaos --seconds 30 --seed 2 --sets --shards 4",
     "large-snapshot",
     "upgrade",
+    "slow-cluster --flush-ms 250 --pause-ms",
     "failover --rounds 1 --lease 8 --no-bounds",
     "failover --rounds 1 --faults kill,freeze --keys 4 --no-resume --no-bounds",
 ];
@@ -88,6 +90,8 @@ enum Scenario {
         #[arg(long, default_value_t = 3)]
         rounds: usize,
     },
+    /// Kill the leader while all disks or all CPUs are slow. Requires /dev/fuse.
+    SlowCluster(slow_cluster::Args),
     /// Fill and hang disks while nodes need snapshots.
     DiskFull,
     /// Expire leases in bulk, with clock jumps and leader changes. Requires libfaketime.
@@ -179,6 +183,7 @@ fn run() -> Result<(), String> {
         Scenario::StableLeader { seconds } => latency::stable_leader(&server, cli.nodes, seconds),
         Scenario::ReplaceNode { rounds } => latency::replace_node(&server, cli.nodes, rounds),
         Scenario::SlowDisk { rounds } => latency::slow_disk(&server, rounds),
+        Scenario::SlowCluster(args) => slow_cluster::run(&server, cli.nodes, &args),
         Scenario::DiskFull => disk_full::run(&server),
         Scenario::LeaseExpiry { count } => lease_expiry::run(&server, count),
         Scenario::WaitQueue {

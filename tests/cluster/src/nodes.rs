@@ -1,13 +1,13 @@
 //! Wraps the test harness's cluster for fault injection. Each node gets its own IP address, so that
 //! packets can be filtered per node, and is checked for stalled event loops.
 
-use std::fs;
 use std::ops::{Deref, DerefMut};
 use std::path::Path;
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+pub use ticketing_harness::process::copy_dir;
 use ticketing_harness::{RawClient, Signal};
 use ticketing_loadgen::connect::Target;
 
@@ -134,22 +134,6 @@ impl Drop for Cluster {
             }
         }
     }
-}
-
-/// Copies a directory recursively.
-pub fn copy_dir(from: &Path, to: &Path) -> Result<(), String> {
-    let failed = |error: std::io::Error| format!("{}: {error}", from.display());
-    fs::create_dir(to).map_err(failed)?;
-    for entry in fs::read_dir(from).map_err(failed)? {
-        let entry = entry.map_err(failed)?;
-        let target = to.join(entry.file_name());
-        if entry.file_type().map_err(failed)?.is_dir() {
-            copy_dir(&entry.path(), &target)?;
-        } else {
-            fs::copy(entry.path(), target).map_err(failed)?;
-        }
-    }
-    Ok(())
 }
 
 /// The IP address of a slot's node.

@@ -84,6 +84,22 @@ pub fn temp_dir() -> TempDir {
         .expect("create temporary directory")
 }
 
+/// Copies a directory recursively.
+pub fn copy_dir(from: &Path, to: &Path) -> Result {
+    let failed = |error: std::io::Error| format!("{}: {error}", from.display());
+    fs::create_dir(to).map_err(failed)?;
+    for entry in fs::read_dir(from).map_err(failed)? {
+        let entry = entry.map_err(failed)?;
+        let target = to.join(entry.file_name());
+        if entry.file_type().map_err(failed)?.is_dir() {
+            copy_dir(&entry.path(), &target)?;
+        } else {
+            fs::copy(entry.path(), target).map_err(failed)?;
+        }
+    }
+    Ok(())
+}
+
 fn find_above_executable(name: &str) -> Option<PathBuf> {
     let executable = env::current_exe().ok()?;
     executable

@@ -8,7 +8,8 @@ use ticketing_harness::raw::read_until_closed;
 use ticketing_harness::{Certificate, Cluster, Result, wait_until};
 use ticketing_protocol::peer::EntryId;
 use ticketing_protocol::peer::hello::{
-    HELLO_LEN, Hello, SUPPORTED_VERSIONS, VERDICT_LEN, Verdict, dialer_proof, parse_verdict,
+    HELLO_LEN, Hello, SUPPORTED_VERSIONS, VERDICT_LEN, Verdict, dialer_proof, encode_verdict,
+    parse_verdict,
 };
 
 use super::wire::{Wire, client_config, connect, replay};
@@ -26,6 +27,7 @@ fn id(hex: &serde_json::Value) -> [u8; 16] {
 pub fn hello(cluster: &Cluster) -> Hello {
     let identity = &cluster.identity;
     Hello {
+        start_history: Default::default(),
         versions: SUPPORTED_VERSIONS,
         slot: FAKE_SLOT as u8,
         cluster_id: id(&identity["cluster_id"]),
@@ -50,6 +52,10 @@ pub fn handshake(wire: &mut dyn Wire, local: &Hello, token: &[u8]) -> Option<Ver
     let mut verdict = [0; VERDICT_LEN];
     wire.read_exact(&mut verdict).ok()?;
     let verdict = parse_verdict(token, &remote, local, &verdict);
+    if verdict == Some(Verdict::Accepted) {
+        let own = encode_verdict(token, local, &remote, Verdict::Accepted);
+        wire.write_all(&own).ok()?;
+    }
     Some(verdict.expect("the node's verdict should have a valid proof"))
 }
 

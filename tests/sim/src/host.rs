@@ -233,6 +233,7 @@ impl Host {
             new_cluster_id: CLUSTER,
             new_node_id: node_id(host),
             new_incarnation: Incarnation(rng.bytes()),
+            process: ProcessId(rng.bytes()),
         };
         let (count, key_seed, now) = (rng.range(1, 4) as usize, rng.draw(), self.now(now_us));
         let executors: Vec<Executor> = (0..=count).map(|_| Executor::default()).collect();
@@ -248,7 +249,8 @@ impl Host {
                 slot: Some(self.slot),
                 incarnation: member.incarnation,
                 starts: member.opened.store.state().starts,
-                process: ProcessId(rng.bytes()),
+                process: options.process,
+                start_history: member.opened.store.state().start_history,
                 advertised: peer_address(host),
                 dial: self.dials.iter().copied().map(peer_address).collect(),
                 data_dir: DATA_DIR.into(),
@@ -352,6 +354,8 @@ pub enum WrongDir {
     Empty,
     /// A backup taken before the node's last start.
     Stale,
+    /// A backup of a running node, which has persisted more committed entries since.
+    Behind,
     /// A clone of a running node, started on another host.
     Copy,
     /// A directory from another cluster.

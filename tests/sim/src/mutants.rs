@@ -76,6 +76,18 @@ pub const MUTANTS: &[Mutant] = &[
     ("AdmitsDuplicateProcess", Focus::WrongDirs),
     // A peer is admitted although its start counter shows that it runs on an old backup.
     ("AdmitsStaleDataDir", Focus::WrongDirs),
+    // A restored backup is admitted once restarts have raised its start counter.
+    ("CountsStartsOnly", Focus::LostMajority),
+    // A majority of unused data directories can elect the first leader.
+    ("MajorityBootstraps", Focus::LostMajority),
+    // A node keeps voting unless a majority refuses it.
+    ("OutvotesRefusal", Focus::LostMajority),
+    // A restart lifts the peers' refusals.
+    ("ForgetsRefusals", Focus::LostMajority),
+    // A starting node votes before its reachable peers have checked it.
+    ("VotesUnchecked", Focus::LostMajority),
+    // Elections neither wait for slow disks nor back off.
+    ("FixedTimeouts", Focus::Slowness),
     // Recovery mistakes corrupt synced data for an interrupted write and discards it.
     ("TrimsBelowMark", Focus::Crashes),
     // A sync reports success without making data durable.

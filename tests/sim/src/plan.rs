@@ -39,6 +39,8 @@ pub enum Focus {
     FullDisks,
     /// Key sets that contend across shards.
     KeySets,
+    /// A majority of the nodes is wiped, or restored from backups.
+    LostMajority,
     /// Only leadership transfers, drains and graceful restarts, under load.
     Maintenance,
     /// Replacing voters.
@@ -49,6 +51,8 @@ pub enum Focus {
     Resumes,
     /// Scripted sequences, such as figure 8 of the Raft paper.
     Scenarios,
+    /// The disks, links or CPUs of all nodes stay slow, and leaders are killed.
+    Slowness,
     /// Stalled cores.
     Stalls,
     /// Wiped, restored, cloned and foreign data directories.
@@ -106,6 +110,27 @@ pub enum Fault {
     Transfer,
     /// A graceful shutdown, followed by a restart.
     Stop,
+}
+
+/// A slowness that affects all nodes and lasts until faults stop.
+#[derive(Clone, Copy, Debug)]
+pub enum Slowness {
+    /// Every disk operation takes about this much longer.
+    Disks(Us),
+    /// Every packet between nodes takes this much longer.
+    Links(Us),
+    /// Every process runs only briefly between pauses of this length.
+    Cpus(Us),
+}
+
+impl Slowness {
+    /// How long one step of an election or a commit can be delayed.
+    pub fn delay_us(self) -> Us {
+        match self {
+            Self::Disks(delay_us) => delay_us,
+            Self::Links(delay_us) | Self::Cpus(delay_us) => 2 * delay_us,
+        }
+    }
 }
 
 /// Each fault, with the per-mille probability that a run enables it.
@@ -179,6 +204,7 @@ pub struct Plan {
     pub scenario_interval_us: Option<Us>,
     /// Mean time between starts on a wrong data directory, if enabled.
     pub wrong_dir_interval_us: Option<Us>,
+    pub slowness: Option<Slowness>,
     /// Each client uses one of these.
     pub recoveries: &'static [Recovery],
     /// How many of every 1,000 acquires of an even-numbered key also request other keys.
@@ -283,6 +309,7 @@ impl Plan {
             shared_addresses: rng.chance(400),
             scenario_interval_us: rng.chance(50).then(|| rng.range(1, 5) * SECOND),
             wrong_dir_interval_us: rng.chance(100).then(|| rng.range(300, 2_000) * MS),
+            slowness: None,
             recoveries: match rng.below(5) {
                 0 => &[Recovery::PlainV3],
                 1 => &[Recovery::Resume],
@@ -302,9 +329,11 @@ impl Plan {
         if matches!(
             self.focus,
             Focus::Failover
+                | Focus::LostMajority
                 | Focus::Maintenance
                 | Focus::Partitions
                 | Focus::Scenarios
+                | Focus::Slowness
                 | Focus::Stalls
         ) {
             // These need proposals in flight at a leader change, so keep many keys changing hands.
@@ -328,7 +357,7 @@ impl Plan {
                 (self.sets_per_mille, self.misbehave_per_mille, self.keys) = (600, 300, 6);
                 &[CoreStall]
             }
-            Focus::Maintenance | Focus::Failover => {
+            Focus::Maintenance | Focus::Failover | Focus::LostMajority | Focus::Slowness => {
                 (
                     self.spares,
                     self.scenario_interval_us,
@@ -338,6 +367,22 @@ impl Plan {
                 self.faults.clear();
                 match self.focus {
                     Focus::Maintenance => &[Transfer, Transfer, Drain, Stop],
+                    Focus::LostMajority => {
+                        self.heal_at_us = 30 * SECOND;
+                        self.faults
+                            .extend([Kill, PowerLoss, Transfer, Isolate, Heal, Heal]);
+                        self.fault_interval_us = 3 * SECOND;
+                        return;
+                    }
+                    Focus::Slowness => {
+                        let kinds = [
+                            Slowness::Disks(rng.range(100, 1_500) * MS),
+                            Slowness::Links(rng.range(50, 700) * MS),
+                            Slowness::Cpus(rng.range(100, 700) * MS),
+                        ];
+                        (self.slowness, self.heal_at_us) = (Some(*rng.pick(&kinds)), 45 * SECOND);
+                        &[]
+                    }
                     _ => &[Kill, PowerLoss, Freeze, ClientDisconnect],
                 }
             }

@@ -42,6 +42,22 @@ fn reaches_rare_storage_states() {
 }
 
 #[test]
+fn loses_majorities_and_stays_slow() {
+    reaches(
+        Focus::LostMajority,
+        &["wiped majorities", "restored majorities"],
+    );
+    reaches(
+        Focus::Slowness,
+        &[
+            "grants under lasting slowness",
+            "election timeouts raised",
+            "election timeouts lowered",
+        ],
+    );
+}
+
+#[test]
 fn paces_on_a_shared_executor() {
     reaches(Focus::Crashes, &["turns with delayed appends"]);
 }

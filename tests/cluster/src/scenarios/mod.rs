@@ -13,5 +13,6 @@ pub mod lease_expiry;
 pub mod overload;
 pub mod peer_port;
 pub mod rotation;
+pub mod slow_cluster;
 pub mod upgrade;
 pub mod wait_queue;

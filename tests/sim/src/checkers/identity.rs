@@ -23,10 +23,15 @@ pub fn admission(
             Reason::Replaced,
         ],
         Some(WrongDir::Empty) => &[Reason::IncarnationMismatch],
-        // A node restored from a backup must be caught by its start counter, or as a duplicate
-        // if its previous process still appears connected. `LogLost` is not enough, because
-        // only a former leader can detect missing entries.
+        // A node restored from a backup must be caught by its starts, or as a duplicate if its
+        // previous process still appears connected. `LogLost` is not enough, because an idle node
+        // loses no entries.
         Some(WrongDir::Stale) => &[Reason::StaleStartCounter, Reason::DuplicateProcess],
+        Some(WrongDir::Behind) => &[
+            Reason::LogLost,
+            Reason::StaleStartCounter,
+            Reason::DuplicateProcess,
+        ],
         Some(WrongDir::Copy) => &[Reason::DuplicateProcess],
         Some(WrongDir::Foreign) => &[Reason::OtherCluster],
     };

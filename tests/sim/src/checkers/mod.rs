@@ -23,6 +23,7 @@ mod observe_requests;
 mod one_holder;
 mod one_reply;
 mod one_vote;
+pub mod progress;
 mod quorums;
 mod replaced;
 mod sequence_order;
@@ -126,6 +127,7 @@ pub struct Checkers {
     one_holder: one_holder::OneHolder,
     one_reply: one_reply::OneReply,
     one_vote: one_vote::OneVote,
+    pub progress: progress::Progress,
     quorums: quorums::Quorums,
     replaced: replaced::Replaced,
     sequence_order: sequence_order::SequenceOrder,

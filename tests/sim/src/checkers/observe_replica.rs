@@ -87,6 +87,10 @@ impl Checkers {
                     self.elected(node, term.0);
                 }
             }
+            Output::ElectionTimeoutChanged { cause, .. } => self.reached(match cause {
+                Some(_) => "election timeouts raised",
+                None => "election timeouts lowered",
+            }),
             Output::ConfigChanged { .. } => {
                 self.moved.changed(node, now_us);
                 if leads {
@@ -198,6 +202,9 @@ impl Checkers {
         } else {
             "keys granted"
         });
+        if let Some(proposed_us) = self.log_matching.proposed_us(token, granted.term) {
+            self.progress.granted(proposed_us, granted.term);
+        }
         self.check(
             "definite replies",
             self.definite

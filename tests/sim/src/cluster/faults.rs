@@ -31,7 +31,11 @@ impl Sim {
         // These runs take down one node at a time, and expect more of the cluster in return.
         let waits = matches!(self.plan.focus, Focus::Maintenance | Focus::Failover)
             && !(0..self.plan.nodes).all(|host| self.is_responsive(host));
-        if self.scenario.is_some() || self.plan.faults.is_empty() || waits {
+        if self.scenario.is_some()
+            || self.is_losing_majority()
+            || self.plan.faults.is_empty()
+            || waits
+        {
             return;
         }
         self.stop_cloned_node();
@@ -153,7 +157,7 @@ impl Sim {
     }
 
     /// Stops one executor, or all of them, until `until_us`.
-    fn stall(&mut self, host: usize, only: Option<usize>, until_us: Us) {
+    pub fn stall(&mut self, host: usize, only: Option<usize>, until_us: Us) {
         self.trace(|| {
             format!(
                 "node {host} stalls executor {only:?} until {} ms",

@@ -2,11 +2,13 @@
 
 mod client_driver;
 mod faults;
+mod lost_majority;
 mod operator;
 mod processes;
 mod replica_driver;
 mod scenarios;
 mod shard_driver;
 pub mod sim;
+mod slowness;
 mod transport;
 mod wrong_dirs;

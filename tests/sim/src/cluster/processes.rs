@@ -19,10 +19,7 @@ const OVERDUE_TURNS_MAX: u32 = 200;
 
 impl Sim {
     pub fn start(&mut self, host: usize) {
-        if self.hosts[host].process.is_some()
-            || self.hosts[host].status != Status::InService
-            || !self.may_start(host)
-        {
+        if self.hosts[host].process.is_some() || self.hosts[host].status != Status::InService {
             return;
         }
         self.trace(|| format!("node {host} starts"));

@@ -66,7 +66,8 @@ impl Sim {
             return Ok(());
         }
         while let Some(action) = self.process(host).replica.poll_action() {
-            let mut delay_us = self.rng.range(self.plan.sync_us.0, self.plan.sync_us.1);
+            let mut delay_us =
+                self.rng.range(self.plan.sync_us.0, self.plan.sync_us.1) + self.disk_delay_us();
             match action {
                 Action::Append(append) => {
                     self.start_disk_op(host, if append.sync { delay_us } else { 1 }, || {
@@ -190,9 +191,9 @@ impl Sim {
             .peers_mut()
             .and_then(peers::Peers::poll_action)
         {
-            let (Dial(id, _) | Write(id) | Read(id) | Finish(id) | Close(id)) = action;
+            let (Dial(id, ..) | Write(id) | Read(id) | Finish(id) | Close(id)) = action;
             match (&action, self.process(host).peer_sockets.get(&id).copied()) {
-                (Dial(_, address), _) => {
+                (Dial(_, address, _), _) => {
                     let socket = self.dial(Some(host), Owner::Peers(id), host_at(address));
                     let process = self.process(host);
                     process.peer_sockets.insert(id, socket);
@@ -231,7 +232,7 @@ impl Sim {
         let peers = self.process(host).peers();
         let output = peers.output(id).to_vec();
         peers.written(id, output.len());
-        let handshake_bytes = [DIALER_REPLY_LEN, HELLO_LEN + VERDICT_LEN][socket % 2];
+        let handshake_bytes = [DIALER_REPLY_LEN, HELLO_LEN][socket % 2] + VERDICT_LEN;
         let sent_bytes = &mut self.sockets[socket].sent_bytes;
         let (handshake, mut frames) = output.split_at(
             handshake_bytes

@@ -5,8 +5,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use ticketing_raftlog::raft::{Core, Role};
 
 use super::client_driver::Timer;
+use super::lost_majority::LostMajority;
 use super::operator::Operator;
 use super::scenarios::Scenario;
+use super::slowness::SlowCluster;
 use super::transport::{Packet, Socket};
 use super::wrong_dirs::WrongDirs;
 use crate::checkers::{Checkers, Coverage, Failure};
@@ -53,6 +55,9 @@ pub enum Event {
     Scenario,
     /// A node's data directory is swapped for an invalid one, or swapped back.
     WrongDirs,
+    Slowness,
+    /// A host's process pauses for this long.
+    Throttle(usize, Us),
     StopFaults,
 }
 
@@ -85,6 +90,8 @@ pub(super) struct Sim {
     pub operator: Operator,
     pub scenario: Option<Scenario>,
     pub wrong_dirs: WrongDirs,
+    pub lost_majority: Option<LostMajority>,
+    pub slow: SlowCluster,
 }
 
 /// Runs `seed` until all work has finished or an invariant is violated.
@@ -132,6 +139,7 @@ impl Sim {
         events.at(SECOND, Event::Fault);
         events.at(2 * SECOND, Event::WrongDirs);
         events.at(2 * SECOND, Event::Scenario);
+        events.at(*rng.pick(&[0, 2 * SECOND]), Event::Slowness);
         events.at(plan.heal_at_us, Event::StopFaults);
         Self {
             fault_rng: rng.fork(3),
@@ -147,6 +155,8 @@ impl Sim {
             operator: Operator::new(spares),
             scenario: None,
             wrong_dirs: WrongDirs::default(),
+            lost_majority: None,
+            slow: SlowCluster::default(),
             rng,
             plan,
         }
@@ -225,7 +235,10 @@ impl Sim {
             Event::Fault => self.fault(),
             Event::ExtraFault => self.inject_any(),
             Event::Scenario => self.step_scenario(),
+            Event::WrongDirs if self.plan.focus == Focus::LostMajority => self.step_lost_majority(),
             Event::WrongDirs => self.step_wrong_dirs(),
+            Event::Slowness => self.step_slowness(),
+            Event::Throttle(host, pause_us) => self.throttle(host, pause_us),
         }
     }
 

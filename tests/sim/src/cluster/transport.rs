@@ -115,6 +115,10 @@ impl Sim {
     /// Sends a packet that later packets may overtake. Returns its arrival time.
     pub fn send_unordered(&mut self, socket: SocketId, packet: Packet) -> Option<Us> {
         let (now_us, block) = (self.now_us(), self.block_of(socket));
+        let is_peer = [socket, socket ^ 1]
+            .iter()
+            .all(|end| self.sockets[*end].host.is_some());
+        let leaves_us = now_us + if is_peer { self.link_delay_us() } else { 0 };
         let state = &mut self.sockets[socket];
         if state.is_severed {
             return None;
@@ -129,7 +133,7 @@ impl Sim {
         }
         let at_us = state
             .last_arrival_us
-            .max(now_us + self.plan.profile.draw_delay_us(&mut self.rng));
+            .max(leaves_us + self.plan.profile.draw_delay_us(&mut self.rng));
         self.events.at(at_us, Event::Packet(socket ^ 1, packet));
         Some(at_us)
     }

@@ -26,10 +26,8 @@ pub struct WrongDirs {
 #[derive(Debug)]
 struct Injection {
     kind: WrongDir,
-    host: usize,
-    has_started: bool,
-    /// The host's own disk and status, to restore afterward.
-    original: (MemFs, Status),
+    /// The affected hosts, with their own disk and status to restore afterward.
+    originals: BTreeMap<usize, (MemFs, Status)>,
     /// The hosts that can detect the wrong directory.
     witnesses: Vec<usize>,
 }
@@ -40,7 +38,7 @@ impl WrongDirs {
         Some(
             self.active
                 .as_ref()
-                .filter(|active| active.host == host)?
+                .filter(|active| active.originals.contains_key(&host))?
                 .kind,
         )
     }
@@ -48,7 +46,7 @@ impl WrongDirs {
     /// Whether one of the hosts runs on a wrong directory and the other may be unable to tell.
     pub fn is_undetectable(&self, a: usize, b: usize) -> bool {
         self.active.as_ref().is_some_and(|active| {
-            [a, b].contains(&active.host)
+            active.originals.contains_key(&a) != active.originals.contains_key(&b)
                 && !active.witnesses.iter().any(|host| [a, b].contains(host))
         })
     }
@@ -70,17 +68,6 @@ impl Sim {
             mean_us = 3 * SECOND;
         }
         self.repeat(mean_us, Event::WrongDirs);
-    }
-
-    /// A node starts only once on a wrong directory. Peers recognize an old backup by its low start
-    /// counter, and each start raises the counter.
-    pub fn may_start(&mut self, host: usize) -> bool {
-        let active = self
-            .wrong_dirs
-            .active
-            .as_mut()
-            .filter(|active| active.host == host);
-        active.is_none_or(|active| !std::mem::replace(&mut active.has_started, true))
     }
 
     fn inject_wrong_dir(&mut self) -> bool {
@@ -122,35 +109,43 @@ impl Sim {
             WrongDir::Foreign => (spare, new_disk(&self.plan, OTHER_CLUSTER, node)),
             _ => return false,
         };
-        self.trace(|| {
-            format!("host {host} gets a wrong data directory ({kind:?}) for node {node}")
-        });
-        self.end_process(host, false);
-        let (slot, boot_id, machine) = (
-            self.hosts[node].slot,
-            self.hosts[node].boot_id,
-            &mut self.hosts[host],
-        );
-        (machine.slot, machine.boot_id) = (slot, boot_id);
-        let original = (
-            std::mem::replace(&mut machine.disk, disk),
-            std::mem::replace(&mut machine.status, Status::InService),
-        );
-        self.wrong_dirs.active = Some(Injection {
-            kind,
-            host,
-            has_started: false,
-            original,
-            witnesses,
-        });
-        self.checkers.reached("wrong data directories");
-        self.events.after(20 * MS, Event::Start(host));
+        (self.hosts[host].slot, self.hosts[host].boot_id) =
+            (self.hosts[node].slot, self.hosts[node].boot_id);
+        self.swap_data_dirs(kind, vec![(host, disk)], witnesses);
         true
     }
 
-    /// Whether `witness` has admitted the process that now runs on `node`, and is connected to it.
-    fn has_admitted(&mut self, witness: usize, node: usize) -> bool {
+    /// Restarts each host on the given disk, until [`Sim::restore_data_dir`].
+    pub fn swap_data_dirs(
+        &mut self,
+        kind: WrongDir,
+        disks: Vec<(usize, MemFs)>,
+        witnesses: Vec<usize>,
+    ) {
+        let mut originals = BTreeMap::new();
+        for (host, disk) in disks {
+            self.trace(|| format!("host {host} gets a wrong data directory ({kind:?})"));
+            self.end_process(host, false);
+            let machine = &mut self.hosts[host];
+            let status = std::mem::replace(&mut machine.status, Status::InService);
+            originals.insert(host, (std::mem::replace(&mut machine.disk, disk), status));
+            self.events.after(20 * MS, Event::Start(host));
+        }
+        self.wrong_dirs.active = Some(Injection {
+            kind,
+            originals,
+            witnesses,
+        });
+        self.checkers.reached("wrong data directories");
+    }
+
+    /// Whether `witness` has admitted the process that now runs on `node`, is connected to it, and
+    /// will hold that against another data directory.
+    pub fn has_admitted(&mut self, witness: usize, node: usize) -> bool {
         self.is_responsive(witness)
+            && self
+                .core(witness)
+                .is_some_and(|core| core.is_bootstrapped())
             && self
                 .process(witness)
                 .peer_sockets
@@ -168,12 +163,20 @@ impl Sim {
                 })
     }
 
-    /// Stops the node that runs on a wrong data directory, and restores the host's own disk.
+    /// Stops the nodes that run on a wrong data directory, and restores their hosts' own disks.
     pub fn restore_data_dir(&mut self) {
-        if let Some(Injection { host, .. }) = self.wrong_dirs.active {
-            self.end_process(host, false);
+        for host in 0..self.hosts.len() {
+            if self.wrong_dirs.kind_of(host).is_some() {
+                self.end_process(host, false);
+            }
         }
-        if let Some(Injection { host, original, .. }) = self.wrong_dirs.active.take() {
+        for (host, original) in self
+            .wrong_dirs
+            .active
+            .take()
+            .into_iter()
+            .flat_map(|it| it.originals)
+        {
             self.trace(|| format!("the wrong data directory is removed from host {host}"));
             let machine = &mut self.hosts[host];
             (machine.disk, machine.status) = original;
