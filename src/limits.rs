@@ -131,6 +131,12 @@ pub const PEER_TCP_USER_TIMEOUT_ROUND_TRIPS: u32 = 8;
 /// connect under the same node ID.
 pub const PEER_ALIVE_MS: u64 = 100;
 
+/// The peers' progress is saved after this multiple of the last save's duration, if that exceeds
+/// [`ticketing_raftlog::limits::PEERS_SAVE_MS`]. Otherwise the saves would monopolize a slow disk.
+pub const PEERS_SAVE_INTERVAL_FACTOR: u64 = 10;
+/// Upper bound of that delay.
+pub const PEERS_SAVE_MAX_MS: u64 = 30_000;
+
 /// Initial delay before redialing a peer. It doubles with each failure.
 pub const PEER_REDIAL_MIN_MS: u64 = 10;
 /// Maximum delay before redialing a peer.

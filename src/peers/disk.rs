@@ -11,6 +11,7 @@ use ticketing_raftlog::{NodeId, PeersFile, Reserve};
 
 use crate::disk::{disk_error, is_full, restore_reserve, retry_if_deleted, with_reserve};
 use crate::fatal::FatalError;
+use crate::limits::{PEERS_SAVE_INTERVAL_FACTOR, PEERS_SAVE_MAX_MS};
 
 use super::Peers;
 use super::connection::{CloseReason, State};
@@ -121,7 +122,7 @@ impl Peers {
 
 /// The current peer registry and the schedule for saving it.
 ///
-/// Identities and removals are saved at once. Acknowledgments are saved [`PEERS_SAVE_MS`] later, to
+/// Identities and removals are saved at once. Progress is saved at least [`PEERS_SAVE_MS`] later, to
 /// keep the file off the replication path.
 pub(super) struct RegistryStore {
     registry: PeerRegistry,
@@ -129,13 +130,15 @@ pub(super) struct RegistryStore {
     reserve: Reserve,
     save: Save,
     due_ms: Option<u64>,
+    // The delay before progress is saved.
+    delay_ms: u64,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Save {
     Idle,
     WantedByHandshake,
-    Running { for_handshake: bool },
+    Running { for_handshake: bool, since_ms: u64 },
 }
 
 impl RegistryStore {
@@ -146,6 +149,7 @@ impl RegistryStore {
             reserve,
             save: Save::Idle,
             due_ms: None,
+            delay_ms: PEERS_SAVE_MS,
         }
     }
 
@@ -177,7 +181,7 @@ impl RegistryStore {
             let before = *history;
             record(history);
             if *history != before {
-                self.due_ms.get_or_insert(now_ms + PEERS_SAVE_MS);
+                self.due_ms.get_or_insert(now_ms + self.delay_ms);
             }
         }
     }
@@ -203,7 +207,13 @@ impl RegistryStore {
         if !for_handshake && now_ms < self.due_ms()? {
             return None;
         }
-        (self.save, self.due_ms) = (Save::Running { for_handshake }, None);
+        (self.save, self.due_ms) = (
+            Save::Running {
+                for_handshake,
+                since_ms: now_ms,
+            },
+            None,
+        );
         // A handshake may use the reserved space, because the cluster may need the peer for a quorum.
         let reserve = for_handshake.then(|| self.reserve.clone());
         Some(DiskOp::SaveRegistry(
@@ -216,13 +226,17 @@ impl RegistryStore {
     /// Ends a save that succeeded or found the disk full. An error fails the waiting handshakes.
     fn saved(&mut self, result: io::Result<PeersFile>, now_ms: u64) -> Result<(), CloseReason> {
         let save = std::mem::replace(&mut self.save, Save::Idle);
+        if let Save::Running { since_ms, .. } = save {
+            let delay_ms = PEERS_SAVE_INTERVAL_FACTOR * now_ms.saturating_sub(since_ms);
+            self.delay_ms = delay_ms.clamp(PEERS_SAVE_MS, PEERS_SAVE_MAX_MS);
+        }
         let Err(error) = result.map(|file| self.file = file) else {
             return Ok(());
         };
         tracing::debug!("saving the peers file failed: {error}; retrying");
         self.due_ms.get_or_insert(now_ms + PEERS_SAVE_MS);
         match save {
-            Save::Running { for_handshake } if for_handshake => {
+            Save::Running { for_handshake, .. } if for_handshake => {
                 Err(CloseReason::Rejected(format!(
                     "cannot record the peer's identity ({error}); free some space in the data \
                  directory's file system"

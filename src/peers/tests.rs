@@ -245,6 +245,18 @@ fn saves_new_acknowledgments_after_a_delay() {
 }
 
 #[test]
+fn saves_progress_less_often_on_a_slow_disk() {
+    for (save_ms, delay_ms) in [(500, 5_000), (60_000, crate::limits::PEERS_SAVE_MAX_MS)] {
+        let mut peers = node(0, 1);
+        authenticate(&mut node(1, 1), &mut peers);
+        let done = peers.poll_disk_op().unwrap().run();
+        peers.disk_done(save_ms * 1_000, done).unwrap();
+        peers.acknowledged(NODES[1], Term(1), LogIndex(9), LogIndex(9));
+        assert_eq!(peers.store.due_ms(), Some(save_ms + delay_ms));
+    }
+}
+
+#[test]
 fn bounds_output_and_input() {
     let (mut sender, mut receiver) = (node(0, 1), node(1, 1));
     let id = authenticate(&mut receiver, &mut sender);
