@@ -438,9 +438,13 @@ pub const SNAPSHOT_LOG_ENTRIES: RangeInclusive<u64> = 16..=1 << 32;
 pub const SNAPSHOT_LOG_ENTRIES_DEFAULT: u64 = 1 << 20;
 
 /// Log retained for lagging peers during compaction, as a multiple of the snapshot threshold or the
-/// snapshot size, whichever is larger. It lets a peer catch up from the log after installing a
-/// snapshot.
+/// snapshot size, whichever is larger.
 pub const LOG_KEPT_FOR_PEERS: u64 = 2;
+
+/// Log bytes retained for a peer while it receives a snapshot and the entries after it.
+pub const CATCH_UP_BYTES: RangeInclusive<u64> = 0..=1 << 40;
+/// See [`CATCH_UP_BYTES`].
+pub const CATCH_UP_BYTES_DEFAULT: u64 = 1 << 30;
 
 /// This many segment files force a snapshot regardless of the configured thresholds.
 pub const SNAPSHOT_SEGMENT_FILES: usize = ticketing_raftlog::limits::MAX_SEGMENTS / 2;

@@ -179,6 +179,7 @@ fn start(
         scrub: Default::default(),
         disk_timeout_ms: ticketing::limits::DISK_TIMEOUT_MS_DEFAULT,
         snapshots: SnapshotPolicy {
+            catch_up_bytes: 0,
             log_bytes: SNAPSHOT_LOG_BYTES_DEFAULT,
             log_entries: SNAPSHOT_LOG_ENTRIES_DEFAULT,
         },

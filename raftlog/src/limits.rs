@@ -107,6 +107,10 @@ pub const MAX_UNPERSISTED_BYTES: u64 = 4 * WINDOW_BYTES;
 /// Maximum snapshot bytes per message.
 pub const SNAPSHOT_CHUNK_BYTES: u32 = 256 << 10;
 
+/// How long the log is kept for a peer that stops making progress after it has needed a snapshot.
+/// This outlasts a reconnect, the installation of the snapshot, and one message on a slow link.
+pub const CATCH_UP_STALL_MS: u64 = 60_000;
+
 /// Maximum size of an encoded membership configuration. Flow control counts every configuration
 /// entry as this many bytes.
 pub const CONFIG_BYTES: u64 = 256;

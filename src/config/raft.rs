@@ -19,6 +19,8 @@ pub struct LogConfig {
     pub snapshot_log_bytes: u64,
     /// Log entries between snapshots.
     pub snapshot_log_entries: u64,
+    /// The most log bytes kept for a peer that is catching up from a snapshot.
+    pub catch_up_bytes: u64,
     /// The pause before each pass of the scrubber.
     pub scrub_interval_ms: u64,
     /// The scrubber's highest read rate.
@@ -31,6 +33,7 @@ impl Default for LogConfig {
             segment_bytes: limits::SEGMENT_BYTES_DEFAULT,
             snapshot_log_bytes: limits::SNAPSHOT_LOG_BYTES_DEFAULT,
             snapshot_log_entries: limits::SNAPSHOT_LOG_ENTRIES_DEFAULT,
+            catch_up_bytes: limits::CATCH_UP_BYTES_DEFAULT,
             scrub_interval_ms: limits::SCRUB_INTERVAL_MS_DEFAULT,
             scrub_bytes_per_second: limits::SCRUB_BYTES_PER_SECOND_DEFAULT,
         }
@@ -54,6 +57,11 @@ impl LogConfig {
                 "log.snapshot_log_entries",
                 self.snapshot_log_entries,
                 &limits::SNAPSHOT_LOG_ENTRIES,
+            ),
+            out_of_range(
+                "log.catch_up_bytes",
+                self.catch_up_bytes,
+                &limits::CATCH_UP_BYTES,
             ),
             out_of_range(
                 "log.scrub_interval_ms",

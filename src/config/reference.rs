@@ -280,6 +280,13 @@ fn log() -> Section {
                 "Log entries between snapshots. This bounds the replay at startup.",
             ),
             bounded(
+                "catch_up_bytes",
+                default.catch_up_bytes,
+                &limits::CATCH_UP_BYTES,
+                "The most log that a leader keeps for a peer while that peer receives a snapshot \
+                 and catches up.",
+            ),
+            bounded(
                 "scrub_interval_ms",
                 default.scrub_interval_ms,
                 &limits::SCRUB_INTERVAL_MS,

@@ -20,7 +20,7 @@ use super::raft::Payload;
 use super::read_index::ReadIndex;
 use super::restore::Restore;
 use super::snapshot_transfer::{Installed, SnapshotReceiver, SnapshotSender};
-use super::snapshots::{Written, compaction_index};
+use super::snapshots::Written;
 use super::status::StatusPublisher;
 use super::{Now, Replica};
 use crate::channels::admin::AdminRequest;
@@ -385,8 +385,8 @@ impl Replica {
             log.recycle(&meta);
             return Ok(());
         };
-        let needed = self.core.needed_from().map(LogIndex::previous);
-        let index = compaction_index(log, meta.index, needed, written.log_for_peers);
+        let needed = self.core.needed_from();
+        let index = written.retention.compaction_index(log, meta.index, needed);
         if let Some(term) = self.core.term_at(index)
             && index > log.index().base()
         {

@@ -25,6 +25,7 @@ mod proposals;
 mod raft;
 mod read_index;
 mod restore;
+mod retention;
 mod scrubber;
 mod shutdown;
 mod snapshot_transfer;

@@ -15,13 +15,12 @@ use crate::channels::Receiver;
 use crate::channels::messages::{FromReplica, SnapshotChunk};
 use crate::disk::{disk_error, is_full, restore_reserve, was_deleted};
 use crate::fatal::FatalError;
-use crate::limits::{
-    LOG_KEPT_FOR_PEERS, SNAPSHOT_CHUNKS_WAITING, SNAPSHOT_RETRY_MS, SNAPSHOT_SEGMENT_FILES,
-};
+use crate::limits::{SNAPSHOT_CHUNKS_WAITING, SNAPSHOT_RETRY_MS, SNAPSHOT_SEGMENT_FILES};
 use crate::metrics::counters::ReplicaCounters;
 
 use super::disk::{Actions, Op};
 use super::dispatch::Dispatcher;
+use super::retention::Retention;
 
 /// Snapshot thresholds. Reaching either one triggers a snapshot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -30,6 +29,8 @@ pub struct SnapshotPolicy {
     pub log_bytes: u64,
     /// Log entries since the last snapshot.
     pub log_entries: u64,
+    /// The most log bytes to keep for a peer that is catching up from a snapshot.
+    pub catch_up_bytes: u64,
 }
 
 pub(super) struct Snapshots {
@@ -101,8 +102,7 @@ pub(super) enum SnapshotProgress {
 pub(super) struct Written {
     pub(super) meta: SnapshotMeta,
     pub(super) file: File,
-    /// The most log bytes to retain for lagging peers.
-    pub(super) log_for_peers: u64,
+    pub(super) retention: Retention,
 }
 
 impl Snapshots {
@@ -269,14 +269,14 @@ impl Snapshots {
                 counters.snapshot_bytes.set(bytes);
                 self.log_bytes = self.log_bytes.saturating_sub(current.log_bytes);
                 self.log_entries = self.log_entries.saturating_sub(current.log_entries);
-                let log_for_peers = log_for_peers(&self.policy, bytes, log, self.is_disk_full());
+                let retention = Retention::new(&self.policy, bytes, log, self.is_disk_full());
                 self.space = Space::Available;
                 self.wanted = false;
                 self.state = State::Idle;
                 return Ok(Some(Written {
                     meta,
                     file,
-                    log_for_peers,
+                    retention,
                 }));
             }
             Err(error) if is_full(&error) || was_deleted(&error) => {
@@ -348,33 +348,6 @@ impl SnapshotOp {
         };
         result.inspect_err(|_| restore_reserve(reserve))
     }
-}
-
-/// The index up to which the log can be compacted after a snapshot at `index`.
-///
-/// For each reachable peer, `needed` gives the index after which that peer still needs entries.
-/// Peers more than `max_bytes` behind are ignored, so that a stuck peer cannot fill this node's
-/// disk. Damaged segments are not kept for peers.
-pub(super) fn compaction_index(
-    log: &Log,
-    index: LogIndex,
-    needed: impl Iterator<Item = LogIndex>,
-    max_bytes: u64,
-) -> LogIndex {
-    needed
-        .filter(|needed| log.bytes_after(*needed) <= max_bytes)
-        .map(|needed| needed.max(log.repair_index().unwrap_or(needed)))
-        .fold(index, LogIndex::min)
-}
-
-/// How many bytes of log to keep for lagging peers after a snapshot of size `bytes`. If segments
-/// must be freed, keeps only as many bytes as the newest segment holds.
-fn log_for_peers(policy: &SnapshotPolicy, bytes: u64, log: &Log, needs_segments: bool) -> u64 {
-    if needs_segments || log.segment_files() >= SNAPSHOT_SEGMENT_FILES {
-        let newest = log.segments().last();
-        return newest.map_or(0, |segment| u64::from(segment.written_bytes()));
-    }
-    policy.log_bytes.max(bytes) * LOG_KEPT_FOR_PEERS
 }
 
 /// Receives the chunks for one write job.

@@ -187,6 +187,7 @@ impl Wiring {
             snapshots: SnapshotPolicy {
                 log_bytes: config.log.snapshot_log_bytes,
                 log_entries: config.log.snapshot_log_entries,
+                catch_up_bytes: config.log.catch_up_bytes,
             },
             scrub: ScrubPolicy {
                 interval_ms: config.log.scrub_interval_ms,

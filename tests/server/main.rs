@@ -1,6 +1,7 @@
 //! Integration tests that run the `ticketing` binary.
 
 mod addresses;
+mod catch_up;
 mod cli;
 mod client_failures;
 mod diagnostics;

@@ -57,6 +57,7 @@ impl Core {
                 self.peers[pos].connection_changed();
                 self.send_entries(pos, outputs);
                 self.resume_snapshot(pos, outputs);
+                self.peers[pos].connected(self.now_ms);
             }
         } else if self.is_suspected(peer) {
             self.send(peer, Body::LeaderProbe, outputs);

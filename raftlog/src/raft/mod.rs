@@ -39,6 +39,7 @@ pub use self::config::{
 };
 pub use self::core::Core;
 pub use self::message::{Body, EntryId, Message, Report, Run, Snapshot};
+pub use self::snapshot::Needed;
 pub use self::start::{Extent, ExtentKind, Start, StartError, Timing};
 pub use self::thrifty::Thrifty;
 pub use self::types::{

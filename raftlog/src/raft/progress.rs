@@ -34,6 +34,8 @@ pub(super) struct Progress {
     /// Whether the peer voted for this node in the current term.
     pub(super) vote: bool,
     pub(super) report: Option<Report>,
+    /// When the peer last made progress, from the start of a snapshot transfer until it has caught up.
+    pub(super) catching_up_ms: Option<u64>,
     /// For a peer removed from the cluster: when to stop replicating to it.
     pub(super) leaving_until_ms: Option<u64>,
 }
@@ -80,6 +82,7 @@ impl Progress {
             pre_vote: false,
             vote: false,
             report: None,
+            catching_up_ms: None,
             leaving_until_ms: None,
         }
     }
@@ -109,6 +112,14 @@ impl Progress {
             State::Probe { .. } => self.probe_from(self.next),
             State::Stream => self.probe_from(self.acknowledged().next()),
             State::Snapshot(_) => {}
+        }
+    }
+
+    /// A new connection counts as progress of a snapshot transfer, because on a slow link the first
+    /// reply comes only after a whole chunk.
+    pub(super) fn connected(&mut self, now_ms: u64) {
+        if matches!(self.state, State::Snapshot(_)) {
+            self.catching_up_ms = Some(now_ms);
         }
     }
 

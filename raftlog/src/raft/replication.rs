@@ -255,6 +255,9 @@ impl Core {
         let peer = &mut self.peers[pos];
         let advanced = up_to > peer.matched;
         peer.matched = peer.matched.max(up_to);
+        if advanced && peer.catching_up_ms.is_some() {
+            peer.catching_up_ms = (up_to < self.commit).then_some(self.now_ms);
+        }
         match peer.state {
             State::Probe { .. } if up_to.next() >= peer.next => peer.stream_from(up_to.next()),
             // The peer no longer needs this snapshot, so go back to probing. If the log has been

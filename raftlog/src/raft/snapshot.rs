@@ -4,8 +4,20 @@ use super::core::Core;
 use super::message::{Body, Snapshot};
 use super::progress::{SnapshotSend, State};
 use super::types::{Output, Role};
-use crate::limits::SNAPSHOT_CHUNK_BYTES;
+use crate::limits::{CATCH_UP_STALL_MS, SNAPSHOT_CHUNK_BYTES};
 use crate::types::{LogIndex, NodeId};
+
+/// The part of the leader's log that a peer lacks.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Needed {
+    /// The peer.
+    pub peer: NodeId,
+    /// The first entry that it needs.
+    pub from: LogIndex,
+    /// Whether the peer is working through a snapshot or the entries after it. If those entries are
+    /// compacted, it has to start over.
+    pub is_catching_up: bool,
+}
 
 impl Core {
     pub(super) fn compacted(
@@ -47,17 +59,25 @@ impl Core {
         }
     }
 
-    /// For each responsive peer, the first log index that it still needs. Compaction should keep
-    /// these entries if disk space allows.
-    pub fn needed_from(&self) -> impl Iterator<Item = LogIndex> {
+    /// The entries that responsive or progressing peers still need. Compaction should keep them if
+    /// disk space allows.
+    pub fn needed_from(&self) -> impl Iterator<Item = Needed> {
         let first = self.log.base().index.next();
-        let peers = self.peers.iter().filter(|peer| {
-            let heard = self.now_ms.saturating_sub(peer.heard_ms) < self.timing.election_ms;
-            heard && self.role == Role::Leader
-        });
-        peers.map(move |peer| match peer.state {
-            State::Snapshot(sending) => first.max(sending.snapshot.last.index.next()),
-            _ => first.max(peer.matched.next()),
+        let peers = self.peers.iter().filter(|_| self.role == Role::Leader);
+        peers.filter_map(move |peer| {
+            let has = match peer.state {
+                State::Snapshot(sending) => sending.snapshot.last.index,
+                _ => peer.matched,
+            };
+            // On a slow link, heartbeats queue behind the data, so progress is the better signal.
+            let is_catching_up = peer
+                .catching_up_ms
+                .is_some_and(|at_ms| self.now_ms.saturating_sub(at_ms) < CATCH_UP_STALL_MS);
+            (is_catching_up || self.is_responsive(peer)).then_some(Needed {
+                peer: peer.id,
+                from: first.max(has.next()),
+                is_catching_up,
+            })
         })
     }
 
@@ -93,6 +113,9 @@ impl Core {
         let Some(entry) = self.configs.at(snapshot.last.index) else {
             unreachable!("compaction should keep the newest snapshot's configuration");
         };
+        if self.is_responsive(&self.peers[pos]) {
+            self.peers[pos].catching_up_ms = Some(self.now_ms);
+        }
         self.peers[pos].state = State::Snapshot(SnapshotSend {
             snapshot,
             config: *entry,
@@ -164,6 +187,9 @@ impl Core {
         let moved = sending.offset != next_offset;
         sending.offset = next_offset;
         sending.last_activity_ms = now_ms;
+        if moved {
+            self.peers[pos].catching_up_ms = Some(now_ms);
+        }
         // After the last chunk, wait for the peer to install the snapshot and send `Matched`.
         if moved && next_offset < snapshot.bytes {
             self.send_chunk(pos, outputs);

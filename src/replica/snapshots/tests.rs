@@ -1,10 +1,11 @@
 //! Tests for snapshots on a full disk, and for how much log is kept after a snapshot.
 
-use ticketing_raftlog::raft::{Config, ConfigEntry};
+use ticketing_raftlog::raft::{Config, ConfigEntry, Needed};
 use ticketing_raftlog::{DataDir, EntryKind, NodeId, OpenOptions, Term, blocking};
 
 use super::*;
 use crate::channels::{Doorbell, channel};
+use crate::limits::LOG_KEPT_FOR_PEERS;
 
 /// A log of several segments, and the last index of each of its batches.
 fn log() -> (tempfile::TempDir, DataDir, Log, Vec<LogIndex>) {
@@ -34,6 +35,7 @@ fn log() -> (tempfile::TempDir, DataDir, Log, Vec<LogIndex>) {
 const POLICY: SnapshotPolicy = SnapshotPolicy {
     log_bytes: 1_000,
     log_entries: 1_000,
+    catch_up_bytes: 7_000,
 };
 
 fn snapshots(log: &Log) -> Snapshots {
@@ -97,21 +99,40 @@ fn retention_limit_applies_per_peer() {
     let (_dir, _data_dir, log, batches) = log();
     let last = batches[batches.len() - 1];
     let (far, near) = (batches[1], batches[8]);
-    let up_to =
-        |needed: &[LogIndex], max| compaction_index(&log, last, needed.iter().copied(), max);
     let far_bytes = log.bytes_after(far);
-    assert_eq!(up_to(&[], u64::MAX), last);
-    assert_eq!(up_to(&[near, far], far_bytes), far);
-    assert_eq!(up_to(&[near, far], far_bytes - 1), near);
-    assert_eq!(up_to(&[far], far_bytes - 1), last);
+    for is_catching_up in [false, true] {
+        let up_to = |has: &[LogIndex], bytes| {
+            let retention = Retention {
+                lagging_bytes: if is_catching_up { 0 } else { bytes },
+                catch_up_bytes: if is_catching_up { bytes } else { u64::MAX },
+                remedy: "",
+            };
+            let needed = has.iter().map(|has| Needed {
+                peer: NodeId::default(),
+                from: has.next(),
+                is_catching_up,
+            });
+            retention.compaction_index(&log, last, needed)
+        };
+        assert_eq!(up_to(&[], u64::MAX), last);
+        assert_eq!(up_to(&[near, far], far_bytes), far);
+        assert_eq!(up_to(&[near, far], far_bytes - 1), near);
+        assert_eq!(up_to(&[far], far_bytes - 1), last);
+    }
 }
 
 #[test]
 fn retention_scales_with_snapshot_size() {
     let (_dir, _data_dir, log, _) = log();
-    let kept = |bytes, needs_segments| log_for_peers(&POLICY, bytes, &log, needs_segments);
-    assert_eq!(kept(10, false), POLICY.log_bytes * LOG_KEPT_FOR_PEERS);
-    assert_eq!(kept(5_000, false), 5_000 * LOG_KEPT_FOR_PEERS);
+    let kept = |bytes, is_disk_full| {
+        let retention = Retention::new(&POLICY, bytes, &log, is_disk_full);
+        [retention.lagging_bytes, retention.catch_up_bytes]
+    };
+    assert_eq!(
+        kept(10, false),
+        [POLICY.log_bytes * LOG_KEPT_FOR_PEERS, POLICY.catch_up_bytes]
+    );
+    assert_eq!(kept(5_000, false), [5_000 * LOG_KEPT_FOR_PEERS; 2]);
     let newest = log.segments().last().expect("the log has a segment");
-    assert_eq!(kept(5_000, true), u64::from(newest.written_bytes()));
+    assert_eq!(kept(5_000, true), [u64::from(newest.written_bytes()); 2]);
 }

@@ -23,6 +23,8 @@ pub enum NetworkFault {
     TruncateReplies(usize),
     /// Reset the connection after this many more bytes from the client.
     TruncateRequests(usize),
+    /// Forward at most this many bytes per second in each direction of each connection.
+    Throttle(u32),
     /// Add random delays and reset each connection after a random number of bytes.
     Chaos {
         /// Seeds the delays and byte counts.
@@ -161,6 +163,10 @@ async fn pump(
             (NetworkFault::BlackHole, _) => continue,
             (NetworkFault::TruncateRequests(bytes), true)
             | (NetworkFault::TruncateReplies(bytes), false) => Some(bytes),
+            (NetworkFault::Throttle(bytes_per_second), _) => {
+                tokio::time::sleep(Duration::from_secs(count as u64) / bytes_per_second).await;
+                None
+            }
             (NetworkFault::Chaos { seed, below }, _) => {
                 let mut chaos = Rng::with_seed(seed ^ rng.u64(..));
                 if chaos.u64(..8) == 0 {

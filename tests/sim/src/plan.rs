@@ -295,6 +295,7 @@ impl Plan {
             snapshots: SnapshotPolicy {
                 log_bytes: rng.range(64, 2_048) << 10,
                 log_entries: rng.range(16, 400),
+                catch_up_bytes: rng.range(0, 8_192) << 10,
             },
             scrub: ScrubPolicy {
                 interval_ms: rng.range(500, 2_000),

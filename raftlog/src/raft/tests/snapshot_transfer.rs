@@ -135,19 +135,22 @@ fn tracks_entries_needed_by_live_peers() {
     persisted(&mut core, 10);
     matched(&mut core, node_id(2), 10);
     assert_eq!(
-        core.needed_from().min(),
+        core.needed_from().map(|needed| needed.from).min(),
         Some(LogIndex(1)),
         "the whole log should be needed: node 3 has no entries yet"
     );
     matched(&mut core, node_id(3), 4);
-    assert_eq!(core.needed_from().min(), Some(LogIndex(5)));
+    assert_eq!(
+        core.needed_from().map(|needed| needed.from).min(),
+        Some(LogIndex(5))
+    );
     let silent = Timing::default().election_ms;
     let now_ms = 1_000 + silent - 1;
     step(&mut core, Input::Tick { now_ms });
     matched(&mut core, node_id(2), 10);
     step(&mut core, Input::Tick { now_ms: now_ms + 1 });
     assert_eq!(
-        core.needed_from().min(),
+        core.needed_from().map(|needed| needed.from).min(),
         Some(LogIndex(11)),
         "no entries should be kept for node 3 once it stops responding"
     );
@@ -168,12 +171,36 @@ fn tracks_entries_needed_by_live_peers() {
     step(&mut core, Input::PeerConnected { peer });
     assert!(core.sends_snapshot(&snapshot));
     assert_eq!(
-        core.needed_from().min(),
+        core.needed_from().map(|needed| needed.from).min(),
         Some(LogIndex(11)),
         "node 3 should need only the entries after the snapshot"
     );
+    let catching_up = |core: &Core| core.needed_from().any(|needed| needed.is_catching_up);
+    assert!(catching_up(&core), "node 3 has just connected");
+    core.now_ms += 5;
+    let body = Body::SnapshotReply {
+        snapshot,
+        next_offset: 1,
+    };
+    let message = crate::raft::Message {
+        term: core.term(),
+        body,
+    };
+    step(
+        &mut core,
+        Input::Received {
+            from: peer,
+            message,
+        },
+    );
+    let stalled_ms = core.now_ms + crate::limits::CATCH_UP_STALL_MS;
+    for (now_ms, expected) in [(stalled_ms - 1, true), (stalled_ms, false)] {
+        // Set the time directly, because a tick would depose a leader that has not heard a quorum.
+        core.now_ms = now_ms;
+        assert_eq!(catching_up(&core), expected);
+    }
     matched(&mut core, node_id(3), 10);
-    assert!(!core.sends_snapshot(&snapshot));
+    assert!(!core.sends_snapshot(&snapshot) && !catching_up(&core));
 }
 
 /// The ways in which a snapshot transfer is interrupted.

@@ -1,0 +1,128 @@
+//! A follower behind a slow link catches up while the leader keeps compacting its log.
+
+use ticketing_harness::cluster::edit_config;
+use ticketing_harness::{Cluster, FaultProxy, NetworkFault, RawClient, Signal, wait_until};
+use ticketing_protocol::Reply;
+
+const INSTALLING: &str = "installing the leader's snapshot";
+
+/// A cluster with a 600 kB snapshot, which one follower needs but has yet to request.
+struct Lagging {
+    cluster: Cluster,
+    follower: usize,
+    client: Option<RawClient>,
+    /// Every peer connection passes through one of these.
+    proxies: Vec<FaultProxy>,
+    _runtime: tokio::runtime::Runtime,
+}
+
+impl Lagging {
+    fn start(settings: &str, bytes_per_second: u32) -> Self {
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let mut cluster = Cluster::create().unwrap();
+        let proxy = |slot| runtime.block_on(FaultProxy::to(cluster.peer(slot)));
+        let proxies: Vec<FaultProxy> = (0..3).map(proxy).collect();
+        let list = |addresses: [String; 3]| format!("addresses = {addresses:?}");
+        let direct = list([0, 1, 2].map(|slot| cluster.peer(slot).to_string()));
+        // A node advertises its listed address only if that is a name.
+        let proxied =
+            list([0, 1, 2].map(|slot| format!("localhost:{}", proxies[slot].address.port())));
+        let log = format!("segment_bytes = 262144\nsnapshot_log_bytes = 524288\n{settings}");
+        for slot in 0..3 {
+            let changes = [(&*direct, &*proxied), ("segment_bytes = 4194304", &log)];
+            edit_config(&cluster.node_dir(slot), &changes).unwrap();
+        }
+        cluster.start_all().unwrap();
+        let follower = (cluster.leader().unwrap() + 1) % 3;
+        cluster.kill(follower).unwrap();
+        let mut lagging = Self {
+            cluster,
+            follower,
+            client: None,
+            proxies,
+            _runtime: runtime,
+        };
+        for _ in 0..20 {
+            lagging.acquire(200, 250);
+        }
+        // Each of these takes a 4 KiB batch, so they push the locks into a snapshot.
+        (0..500).for_each(|_| lagging.acquire(1, 1));
+        lagging.set(NetworkFault::Throttle(bytes_per_second));
+        lagging.cluster.spawn(follower).unwrap();
+        lagging
+    }
+
+    fn set(&self, fault: NetworkFault) {
+        self.proxies.iter().for_each(|proxy| proxy.set(fault));
+    }
+
+    /// Requests `count` new keys from the leader, and waits for the replies.
+    fn acquire(&mut self, count: usize, lease_s: u8) {
+        let connect = || {
+            self.cluster
+                .connect(self.cluster.leader().unwrap())
+                .unwrap()
+        };
+        let mut client = self.client.take().unwrap_or_else(connect);
+        let width = if count > 1 { 128 } else { 1 };
+        let keys: Vec<String> = (0..count)
+            .map(|_| format!("{:0width$x}", fastrand::u64(..)))
+            .collect();
+        client.send_acquires(&keys, 0, lease_s);
+        let replies = std::iter::repeat_with(|| client.reply());
+        let mut replies = replies
+            .filter(|reply| !matches!(reply, Reply::Leader { .. }))
+            .take(count);
+        if replies.all(|reply| matches!(reply, Reply::Acquired { .. } | Reply::Busy { .. })) {
+            self.client = Some(client);
+        }
+    }
+
+    fn load_until(&mut self, condition: &str, is_met: impl Fn(&Cluster, usize) -> bool) {
+        wait_until(condition, || {
+            (0..20).for_each(|_| self.acquire(1, 1));
+            is_met(&self.cluster, self.follower)
+        });
+    }
+}
+
+#[test]
+fn needs_only_one_snapshot() {
+    let mut lagging = Lagging::start("", 250_000);
+    let terms = lagging.cluster.terms().into_iter().max().flatten().unwrap();
+    lagging.load_until("the follower catches up", |cluster, follower| {
+        let commit = |slot| cluster.status_field(slot, "commit_index");
+        let leader = commit(cluster.leader().unwrap());
+        commit(follower)
+            .zip(leader)
+            .is_some_and(|(follower, leader)| follower + 100 > leader)
+    });
+    // Only a new leader may lack the entries.
+    let leaders = lagging.cluster.terms().into_iter().max().flatten().unwrap() - terms + 1;
+    let installs = lagging
+        .cluster
+        .log(lagging.follower)
+        .matches(INSTALLING)
+        .count();
+    assert!(
+        (1..=leaders).contains(&(installs as u64)),
+        "{installs} snapshots from {leaders} leaders"
+    );
+}
+
+#[test]
+fn leader_names_the_limit_that_prevents_it() {
+    let mut lagging = Lagging::start("catch_up_bytes = 0", 20_000);
+    // Freeze the follower in the middle of a transfer, which at this rate takes half a minute.
+    let (cluster, follower) = (&lagging.cluster, lagging.follower);
+    wait_until("the leader reaches the follower", || {
+        cluster.is_connected(cluster.leader().unwrap(), follower)
+    });
+    cluster.signal(follower, Signal::STOP).unwrap();
+    lagging.set(NetworkFault::None);
+    lagging.load_until("the leader warns", |cluster, _| {
+        cluster
+            .logs()
+            .any(|(_, log)| log.contains("raise log.catch_up_bytes"))
+    });
+}
