@@ -28,6 +28,7 @@ pub mod runtime;
 pub mod security;
 pub mod server;
 pub mod shard;
+pub mod tokens;
 
 // Lets the lock table use the switch without importing the log.
 use ticketing_raftlog::bug;

@@ -446,6 +446,24 @@ pub const CATCH_UP_BYTES: RangeInclusive<u64> = 0..=1 << 40;
 /// See [`CATCH_UP_BYTES`].
 pub const CATCH_UP_BYTES_DEFAULT: u64 = 1 << 30;
 
+/// How far fencing tokens may be ahead of the leader's clock without a warning. It allows for the
+/// skew between the clocks of successive leaders.
+pub const TOKENS_AHEAD_MS_MAX: u64 = 1_000;
+
+/// The interval between warnings while fencing tokens are ahead of the clock.
+pub const TOKENS_AHEAD_REMINDER_MS: u64 = 600_000;
+
+/// The pause between writes of the `commit-times` file.
+pub const COMMIT_TIMES_SAVE_MS: u64 = 250;
+
+/// How long after its write a batch counts as committed, if the process ended before recording the
+/// commit. Any value keeps leases safe, because clients count them from no later than the proposal.
+pub const COMMIT_ALLOWANCE_MS: u64 = 500;
+
+/// How often a leader and its followers exchange commit times, which they also do on connecting and
+/// after an election. This reaches a follower that was paused, and makes up for dropped frames.
+pub const COMMIT_AGES_INTERVAL_MS: u64 = 1_000;
+
 /// This many segment files force a snapshot regardless of the configured thresholds.
 pub const SNAPSHOT_SEGMENT_FILES: usize = ticketing_raftlog::limits::MAX_SEGMENTS / 2;
 

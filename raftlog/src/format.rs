@@ -28,7 +28,7 @@ pub struct FileKind {
 /// A segment file.
 pub const SEGMENT: FileKind = FileKind {
     magic: *b"TCKSEG\xff\0",
-    version: 2,
+    version: 3,
 };
 
 /// The identity file.
@@ -115,6 +115,10 @@ pub struct BatchHeader {
     pub flags: u32,
     /// Wall-clock write time in Unix milliseconds, or 0 if not set. Informational only.
     pub written_unix_ms: u64,
+    /// Identifies the clock of `written_boot_ms`, or 0 if not set. See [`crate::BootTime`].
+    pub boot_clock_id: u64,
+    /// The write time on the boot clock, in milliseconds.
+    pub written_boot_ms: u64,
 }
 
 /// The header of a record.
@@ -248,6 +252,8 @@ pub struct StateLayout {
     pub clean_stop: u8,
     /// Reserved; always zero.
     pub reserved: [u8; 5],
+    /// See [`crate::NodeState::token_offset`].
+    pub token_offset: u64,
     /// See [`crate::peers::StartHistory`].
     pub start_history: [[u8; 4]; crate::limits::REMEMBERED_STARTS],
 }
@@ -404,9 +410,9 @@ pub fn read<T: Pod>(bytes: &[u8]) -> Option<T> {
 }
 
 const _: () = {
-    assert!(BATCH_HEADER_BYTES == 64 && RECORD_HEADER_BYTES == 24);
+    assert!(BATCH_HEADER_BYTES == 80 && RECORD_HEADER_BYTES == 24);
     assert!(size_of::<SegmentHeader>() == 48);
-    assert!(size_of::<IdentityLayout>() == 72 && size_of::<StateLayout>() == 224);
+    assert!(size_of::<IdentityLayout>() == 72 && size_of::<StateLayout>() == 232);
     assert!(size_of::<PeersLayout>() == 64 && size_of::<PeerRecord>() == 80);
     assert!(BATCH_HEADER_BYTES.is_multiple_of(RECORD_ALIGN));
     assert!(RECORD_HEADER_BYTES.is_multiple_of(RECORD_ALIGN));

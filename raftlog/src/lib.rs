@@ -96,7 +96,7 @@ pub use datadir::hardstate::{HardStateStore, NodeState};
 pub use datadir::identity::Identity;
 pub use datadir::peers_file::PeersFile;
 pub use datadir::retired::retire;
-pub use datadir::{DataDir, Genesis, NewMember, OpenOptions};
+pub use datadir::{DataDir, NewMember, OpenOptions};
 pub use error::OpenError;
 pub use format::RecordKind;
 pub use fs::is_full as is_disk_full;
@@ -109,7 +109,8 @@ pub use snapshot::{
     SnapshotSpec, SnapshotWriter, SnapshotWritten,
 };
 pub use types::{
-    BootId, ClusterId, Durability, HardState, LogIndex, Mode, NodeId, Position, SegmentId, Term,
+    BootId, BootTime, ClusterId, Durability, HardState, LogIndex, Mode, NodeId, Position,
+    SegmentId, Term,
 };
 pub use wal::batch::{BatchBuilder, BatchSummary, Control, EntryKind, Full};
 pub use wal::blocking;

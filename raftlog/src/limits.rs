@@ -46,9 +46,9 @@ pub const SNAPSHOT_SYNC_BYTES: u64 = 8 << 20;
 /// fencing tokens in the discarded entries are never reissued.
 pub const GAP_INDEXES: u64 = 1 << 20;
 
-/// A new log starts at index (Unix time in seconds) * this value, so that fencing tokens keep
-/// increasing even if the log is recreated.
-pub const INDEXES_PER_SECOND: u64 = 1 << 20;
+/// The first log index of a single node or a new cluster. A node that joins later starts at index 1,
+/// so it counts as lagging until it has installed a snapshot.
+pub const FIRST_INDEX: u64 = 1 << 20;
 
 /// How far the persisted upper bound on log indexes ([`crate::NodeState::ceiling`]) is raised at a
 /// time. Used only with memory durability.
@@ -58,8 +58,9 @@ pub const CEILING_STEP: u64 = 1 << 28;
 /// the log comes within this many indexes of it.
 pub const CEILING_MARGIN: u64 = 1 << 27;
 
-/// Maximum log index. Keeps fencing tokens exactly representable as a double.
-pub const MAX_INDEX: u64 = 1 << 53;
+/// Maximum log index: half of the range in which a double represents fencing tokens exactly. The
+/// token offset gets the other half.
+pub const MAX_INDEX: u64 = 1 << 52;
 
 /// Maximum index accepted from a peer. Leaves headcapacity for this node's own appends.
 pub const MAX_PEER_INDEX: u64 = MAX_INDEX - (1 << 32);
@@ -191,7 +192,7 @@ const _: () = {
     // entries that a learner may still lack when promoted.
     assert!(MAX_APPEND_ENTRIES as u64 <= WINDOW_ENTRIES && MAX_APPEND_BYTES <= WINDOW_BYTES);
     assert!(WINDOW_ENTRIES <= MAX_UNCOMMITTED_ENTRIES && WINDOW_BYTES <= MAX_UNCOMMITTED_BYTES);
-    assert!(PROMOTION_LAG_ENTRIES <= WINDOW_ENTRIES);
+    assert!(PROMOTION_LAG_ENTRIES <= WINDOW_ENTRIES && PROMOTION_LAG_ENTRIES < FIRST_INDEX);
     assert!(LEARNER_APPEND_ENTRIES <= LEARNER_WINDOW_ENTRIES);
     assert!(LEARNER_APPEND_ENTRIES <= MAX_APPEND_ENTRIES as u64);
     assert!(MAX_PROPOSAL_BYTES <= MAX_APPEND_BYTES && MAX_RECORDS_PER_BATCH <= MAX_APPEND_ENTRIES);

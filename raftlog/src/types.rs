@@ -6,7 +6,7 @@ use std::fmt;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct Term(pub u64);
 
-/// The index of a log entry. A grant's index is its fencing token.
+/// The index of a log entry.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub struct LogIndex(pub u64);
 
@@ -50,6 +50,23 @@ pub struct ClusterId(pub [u8; 16]);
 /// The kernel's boot id (`/proc/sys/kernel/random/boot_id`).
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub struct BootId(pub [u8; 16]);
+
+/// A reading of the machine's boot clock, which keeps running across process restarts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+pub struct BootTime {
+    /// Identifies the clock, and so changes at every reboot. 0 if the clock is unknown.
+    pub clock_id: u64,
+    /// Milliseconds since the machine booted.
+    pub ms: u64,
+}
+
+impl BootTime {
+    /// Whether both readings come from one clock, and this one is not the later.
+    #[must_use]
+    pub fn precedes(self, now: Self) -> bool {
+        self.clock_id != 0 && self.clock_id == now.clock_id && self.ms <= now.ms
+    }
+}
 
 /// A segment's sequence number. A recycled file gets a new id, which invalidates its old contents.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]

@@ -8,7 +8,7 @@ use ticketing_raftlog::{LogIndex, NodeId, RecordRef, Segment, Term};
 use crate::channels::admin::AdminRequest;
 use crate::channels::inspect::ShardQuery;
 use crate::locks::{
-    GrantRef, LockReply, Origin, Owner, ProposalOutcome, Proposals, SetMessage, Waiter,
+    CommitTimes, GrantRef, LockReply, Origin, Owner, ProposalOutcome, Proposals, SetMessage, Waiter,
 };
 
 /// From one shard to another.
@@ -225,6 +225,8 @@ pub enum FromReplica {
         /// The log index at which the held locks' hashes are summed.
         index: LogIndex,
     },
+    /// When the grants of earlier terms committed, on the process clock. Sent to a ready leader.
+    CommitTimes(CommitTimes),
     /// The node's leadership state has changed.
     LeaderState(LeaderState),
     /// This node is stepping down during a leadership transfer. Sent just before the new
@@ -302,6 +304,8 @@ pub enum LeaderState {
 pub struct Restored {
     /// The last log index that the snapshot covers.
     pub index: LogIndex,
+    /// That entry's token.
+    pub token: u64,
     /// Concatenated [`crate::locks::HeldLock`] encodings.
     pub locks: Vec<u8>,
 }
@@ -326,6 +330,8 @@ pub struct Committed {
     pub buffer: Records,
     /// Whether this process proposed the commands. If so, clients may be waiting for them.
     pub own: bool,
+    /// The difference between the entries' fencing tokens and their log indexes.
+    pub token_offset: u64,
     /// When the commands were sent to the shard, in microseconds since process start (wraps
     /// around).
     pub since_us: u32,

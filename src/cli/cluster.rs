@@ -5,7 +5,7 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 use ticketing_protocol::handshake::cluster_fingerprint;
 use ticketing_raftlog::raft::Config as Members;
-use ticketing_raftlog::{ClusterId, Genesis, NewMember, NodeId};
+use ticketing_raftlog::{ClusterId, NewMember, NodeId};
 
 use super::Failure;
 use crate::address::{Address, Host};
@@ -141,11 +141,7 @@ fn init(args: &Init) -> Result<(), Failure> {
     let node_ids = (0..nodes)
         .map(|_| random_id().map(NodeId))
         .collect::<Result<Vec<_>, _>>()?;
-    let members = Members::new(&node_ids, &[]).map_err(Failure::failed)?;
-    let genesis = Genesis {
-        first_index: NewMember::first_index_at(now_unix_s),
-        config: members,
-    };
+    let genesis = Members::new(&node_ids, &[]).map_err(Failure::failed)?;
     let file = ClusterFile {
         cluster_id: cluster_id.to_string(),
         identity_fingerprint: hex(&cluster_fingerprint(&cluster_id.0)),

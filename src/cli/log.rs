@@ -14,6 +14,7 @@ use ticketing_raftlog::{BootId, LogReader, LogReport, NodeId, RecordKind, Record
 
 use super::Failure;
 use crate::locks::{Attempt, Command as LockCommand, Shape, held_locks};
+use crate::tokens::{Noop, TokenOffsets};
 
 /// Inspect the log of a stopped or running node.
 #[derive(Debug, clap::Subcommand)]
@@ -137,6 +138,7 @@ fn dump(args: &DumpArgs) -> Result<(), Failure> {
         return holds::dump(args);
     }
     let (reader, report) = open(&args.dir)?;
+    let offsets = token_offsets(&reader, &report)?;
     let from = match (args.from, report.snapshot) {
         (Some(from), _) => from,
         (None, None) => 0,
@@ -149,11 +151,39 @@ fn dump(args: &DumpArgs) -> Result<(), Failure> {
         .for_each(&report, |_, batch| {
             for (_, record) in batch.records() {
                 if record.index.0 >= from {
-                    show(args, &record, batch.written_unix_ms());
+                    let token = offsets
+                        .get(record.term)
+                        .map(|offset| record.index.0 + offset);
+                    show(args, &record, token, batch.written_unix_ms());
                 }
             }
         })
         .map_err(Failure::failed)
+}
+
+/// Finds the token offset of each term in the log files. Only entries that precede an installed
+/// snapshot can be left without one.
+fn token_offsets(reader: &LogReader, report: &LogReport) -> Result<TokenOffsets, Failure> {
+    let mut offsets = TokenOffsets::default();
+    if let Some(snapshot) = reader.snapshot().map_err(Failure::failed)? {
+        offsets.add_snapshot(&snapshot);
+    }
+    // A control record, too, has the term of the entry that then ends the log.
+    let mut last_term = None;
+    reader
+        .for_each(report, |_, batch| {
+            for (_, record) in batch.records() {
+                if let (Some(term), Some(noop)) = (last_term, Noop::of(&record))
+                    && offsets.get(term).is_none()
+                {
+                    offsets.insert(term, noop.previous_offset);
+                }
+                offsets.add_record(&record);
+                last_term = Some(record.term);
+            }
+        })
+        .map_err(Failure::failed)?;
+    Ok(offsets)
 }
 
 /// Prints every lock in the newest snapshot.
@@ -163,7 +193,8 @@ fn show_snapshot(args: &DumpArgs, reader: &LogReader) -> Result<(), Failure> {
     };
     let meta = snapshot.meta();
     if args.key.is_none() {
-        let locks = &details(("locks", snapshot.items()), None);
+        let token = meta.index.0 + snapshot.token_offset();
+        let locks = &[("locks", json!(snapshot.items())), ("token", json!(token))];
         print_line(
             args,
             meta.index.0,
@@ -203,7 +234,7 @@ fn open(dir: &Path) -> Result<(LogReader, LogReport), Failure> {
     Ok((reader, report))
 }
 
-fn show(args: &DumpArgs, record: &RecordRef<'_>, written_unix_ms: Option<u64>) {
+fn show(args: &DumpArgs, record: &RecordRef<'_>, token: Option<u64>, written_unix_ms: Option<u64>) {
     let at = written_unix_ms.and_then(time);
     let (index, term) = (record.index.0, record.term.0);
     let command = match record.kind {
@@ -244,15 +275,13 @@ fn show(args: &DumpArgs, record: &RecordRef<'_>, written_unix_ms: Option<u64>) {
         LockCommand::ReleaseSet { token, .. } => ("release-set", ("token", token)),
         LockCommand::ExpireSet { token, .. } => ("expire-set", ("token", token)),
     };
-    print_line(
-        args,
-        index,
-        term,
-        what,
-        &keys,
-        &details(detail, command.attempt()),
-        at,
-    );
+    let mut details = details(detail, command.attempt());
+    if let (LockCommand::Grant { .. } | LockCommand::GrantSet { .. }, Some(token)) =
+        (command, token)
+    {
+        details.insert(1, ("token", json!(token)));
+    }
+    print_line(args, index, term, what, &keys, &details, at);
 }
 
 /// A line's named values: one number, then the owner if there is one.

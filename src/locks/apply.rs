@@ -13,37 +13,38 @@ use super::wheel::NIL;
 use crate::bug;
 
 impl LockTable {
-    /// Applies the committed entry at `index`. Never fails.
+    /// Applies a committed entry. Never fails. The table identifies every entry by its token, which
+    /// rises with the log index, and a grant gets the token of its entry.
     ///
     /// Set `own` if this table proposed the command, so that it completes the key's in-flight
     /// proposal of the same kind. Entries must arrive in log order. Those at or below
-    /// [`LockTable::applied_index`] are ignored.
+    /// [`LockTable::applied_token`] are ignored.
     pub fn apply(
         &mut self,
         now_ms: u64,
-        index: u64,
+        entry_token: u64,
         key_hash: u64,
         command: Command<'_>,
         own: bool,
         out: &mut Outputs,
     ) -> Applied {
         self.observe(now_ms);
-        if index <= self.applied_index {
+        if entry_token <= self.applied_token {
             return Applied::Noop;
         }
-        self.applied_index = index;
+        self.applied_token = entry_token;
         if !(1..=KEY_BYTES_MAX).contains(&command.key().len()) {
             return Applied::Noop;
         }
         let applied = match command {
             Command::GrantSet { .. } | Command::ReleaseSet { .. } | Command::ExpireSet { .. } => {
-                self.apply_set(index, command, own, out)
+                self.apply_set(entry_token, command, own, out)
             }
             Command::Grant {
                 key,
                 lease_ms,
                 attempt,
-            } => self.apply_grant(index, key_hash, key, (lease_ms, attempt), own, out),
+            } => self.apply_grant(entry_token, key_hash, key, (lease_ms, attempt), own, out),
             Command::Release { key, token } => {
                 let removed = self.apply_removal(key_hash, key, token, Removal::Release, own, out);
                 if removed {
@@ -70,7 +71,7 @@ impl LockTable {
 
     fn apply_grant(
         &mut self,
-        index: u64,
+        entry_token: u64,
         key_hash: u64,
         key: &[u8],
         (lease_ms, attempt): (u32, Option<Attempt>),
@@ -97,13 +98,13 @@ impl LockTable {
         let lock = found.unwrap_or_else(|| self.locks.insert(key_hash, key, self.epoch));
         // An overlong lease would panic the timer wheel. Decoding rejects those, but clamp anyway.
         let lease_ms = lease_ms.min(LEASE_MS_MAX);
-        self.take_lock(lock, index, lease_ms, attempt, false);
+        self.take_lock(lock, entry_token, lease_ms, attempt, false);
         let lease_end_ms = lease_end_ms(self.now_ms, lease_ms);
         self.leases.arm(&mut self.locks, lock, lease_end_ms);
         self.stats.grants += 1;
         self.deliver_grant(lock, pending, out);
         self.settle(lock, out);
-        Applied::Granted { token: index }
+        Applied::Granted { token: entry_token }
     }
 
     /// Marks the free `lock` as held with `token`.
@@ -116,7 +117,7 @@ impl LockTable {
         is_set_member: bool,
     ) {
         self.preserve(lock);
-        let granted_ms = self.now_ms;
+        let granted_ms = self.now_ms.cast_signed();
         let entry = self.locks.get_mut(lock);
         entry.token = token;
         entry.lease_ms = lease_ms;

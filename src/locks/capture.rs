@@ -4,6 +4,7 @@
 //! first (copy-on-write), so even a large table never pauses the shard
 //! (`docs/adr/0003-incremental-snapshots.md`).
 
+use super::commit_times::backdated_end_ms;
 use super::entry::{Lock, lease_end_ms};
 use super::held::{HELD_LOCK_BYTES_MAX, HELD_SET_BYTES_MAX, HeldLock, Shape};
 use super::keyset::KeySet;
@@ -61,7 +62,7 @@ impl LockTable {
             changed: Vec::new(),
             taken: 0,
             sets_done: 0,
-            sets_end: self.applied_index,
+            sets_end: self.applied_token,
         });
     }
 
@@ -150,17 +151,17 @@ impl LockTable {
             held.shape == Shape::SetMember,
         );
         let entry = self.locks.get_mut(lock);
-        entry.granted_ms = now_ms.saturating_sub(whole_ms - end_ms);
+        entry.granted_ms -= (whole_ms - end_ms).cast_signed();
         if !entry.is_set_member {
             self.leases.arm(&mut self.locks, lock, end_ms);
         }
         true
     }
 
-    /// Records that the restored snapshot covers the log up to `index`.
-    pub fn restored_up_to(&mut self, index: u64) {
-        self.applied_index = self.applied_index.max(index);
-        self.set_requests.applied_everywhere(index);
+    /// Records that the restored snapshot covers the log up to the entry with `token`.
+    pub fn restored_up_to(&mut self, token: u64) {
+        self.applied_token = self.applied_token.max(token);
+        self.set_requests.applied_everywhere(token);
     }
 
     fn restore_set(&mut self, held: &HeldLock<'_>, keys: KeySet<'_>) -> bool {
@@ -232,7 +233,7 @@ fn held(lock: &Lock, at_ms: u64) -> HeldLock<'_> {
         // value is only displayed in lock listings.
         true => (
             Shape::SetMember,
-            lease_end_ms(lock.granted_ms, lock.lease_ms),
+            backdated_end_ms(lock.granted_ms, lock.lease_ms),
         ),
         false => (Shape::Lock, lock.lease_timer.deadline_ms()),
     };

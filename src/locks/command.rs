@@ -43,7 +43,7 @@ const _: () = assert!(COMMAND_BYTES_MAX.is_multiple_of(8));
 /// A replicated change of lock state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Command<'a> {
-    /// Acquire `key`. The fencing token is the entry's log index.
+    /// Acquire `key`. The fencing token derives from the entry's log index.
     Grant {
         /// The lock's name.
         key: &'a [u8],
@@ -66,7 +66,7 @@ pub enum Command<'a> {
         /// The fencing token of the expired grant.
         token: u64,
     },
-    /// Acquire all of `keys`, under one token: the index of the entry in the log.
+    /// Acquire all of `keys`, under one token.
     GrantSet {
         /// The locks' names.
         keys: KeySet<'a>,

@@ -28,6 +28,7 @@ impl LockTable {
             self.time_out_set(number, out);
         }
         self.flush_set_messages(out);
+        self.continue_backdating();
         // Only the leader expires leases. Other nodes keep overdue leases until they become leader.
         if self.role != Role::Serving {
             return;
@@ -57,7 +58,8 @@ impl LockTable {
             .chain(self.sets.next_deadline_ms())
             .filter(|_| self.role == Role::Serving);
         let sets_ms = self.set_requests.next_deadline_ms();
-        let at_once_ms = (!self.set_messages.is_empty()).then_some(self.now_ms);
+        let has_work = !self.set_messages.is_empty() || self.backdating.is_some();
+        let at_once_ms = has_work.then_some(self.now_ms);
         waits_ms
             .into_iter()
             .chain(leases_ms)

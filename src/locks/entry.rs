@@ -44,8 +44,8 @@ pub(super) struct Lock {
     pub(super) token: u64,
     /// The holder, if it used an extended acquire.
     pub(super) attempt: Option<Attempt>,
-    /// When the current grant was applied.
-    pub(super) granted_ms: u64,
+    /// When the current lease began. Negative if that was before the process started.
+    pub(super) granted_ms: i64,
     /// Fires at [`lease_end_ms`]. Disarmed while a Release or Expire is in flight.
     pub(super) lease_timer: TimerNode,
     pub(super) lease_ms: u32,

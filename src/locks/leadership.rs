@@ -92,7 +92,7 @@ impl LockTable {
     ) {
         self.observe(now_ms);
         if bug::injected("AcquiredFromSnapshot") && outcome == ProposalOutcome::Unknown {
-            self.apply(now_ms, self.applied_index + 1, key_hash, command, true, out);
+            self.apply(now_ms, self.applied_token + 1, key_hash, command, true, out);
             return;
         }
         if command.keys().is_some() {

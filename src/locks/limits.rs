@@ -24,6 +24,13 @@ pub const LEASE_STRETCH_PER_MILLE: u64 = 1_001;
 pub const TRY_REPLY_MS: u64 = 4_500;
 /// How long after the end of its wait an extended acquire still waits for its grant to commit.
 pub const GRANT_REPLY_MS: u64 = 1_000;
+/// The resolution of commit times, and so the most that a lease gains from any number of restarts.
+pub const COMMIT_TIME_STEP_MS: i64 = 250;
+/// The age from which commit times need not be told apart, because every lease has ended.
+pub const COMMIT_AGE_MS_MAX: i64 = LEASE_END_MS_MAX as i64 + 1_000;
+/// The most commit times that a node keeps: one per step, and the newest of the older ones.
+pub const COMMIT_MARKS_MAX: usize = (COMMIT_AGE_MS_MAX / COMMIT_TIME_STEP_MS) as usize + 3;
+
 /// Reply deadline for a release.
 pub const RELEASE_REPLY_MS: u64 = 1_500;
 /// A new leader times out waiters early for this long after it starts serving.

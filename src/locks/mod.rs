@@ -15,7 +15,7 @@
 //! let hash = key_hash(0, b"gate");
 //! table.acquire(0, origin, 0, hash, b"gate", 5, 30, &mut out);
 //!
-//! // The proposal commits as log entry 41.
+//! // The proposal commits as the log entry with token 41.
 //! let payload = out.proposals.payloads().next().unwrap().to_vec();
 //! let command = Command::decode(&payload).unwrap();
 //! table.apply(1, 41, hash, command, true, &mut out);
@@ -28,6 +28,7 @@ pub mod limits;
 mod acquire;
 mod apply;
 mod capture;
+mod commit_times;
 mod deadlines;
 mod entry;
 mod held;
@@ -50,6 +51,7 @@ mod wheel;
 pub use acquire::Remaining;
 pub use capture::CaptureChunk;
 pub use command::{Command, CommandError};
+pub use commit_times::{CommitMark, CommitTimes};
 pub use held::{
     HELD_LOCK_BYTES_MAX, HELD_SET_BYTES_MAX, HeldLock, HeldLockError, Shape, held_locks,
 };

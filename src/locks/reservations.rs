@@ -118,8 +118,8 @@ pub enum SetMessage {
     },
     /// Informs the shard that proposed a multi-key command that another shard has applied it.
     Applied {
-        /// The command's log index.
-        index: u64,
+        /// The token of the command's log entry.
+        entry_token: u64,
         /// For a GrantSet, whether the reporting shard granted all of the set's keys that it owns.
         all: bool,
     },
@@ -208,7 +208,7 @@ impl LockTable {
                 reservation,
                 is_current,
             } => self.on_checked(reservation.set, is_current, out),
-            SetMessage::Applied { index, all } => self.on_applied(index, all, out),
+            SetMessage::Applied { entry_token, all } => self.on_applied(entry_token, all, out),
         }
     }
 

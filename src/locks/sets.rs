@@ -6,6 +6,7 @@ use std::collections::BTreeMap;
 use slab::Slab;
 
 use super::command::Command;
+use super::commit_times::backdated_end_ms;
 use super::entry::{Removal, lease_end_ms};
 use super::held::{HeldLock, Shape};
 use super::keyset::KeySet;
@@ -154,6 +155,14 @@ impl HeldSets {
         true
     }
 
+    /// Counts the set's lease from `granted_ms`, if it then ends earlier.
+    pub(super) fn backdate(&mut self, token: u64, granted_ms: i64) {
+        if let Some(id) = self.id(token) {
+            let end_ms = backdated_end_ms(granted_ms, self.get_mut(id).lease_ms);
+            self.leases.hasten(&mut self.sets, id, end_ms);
+        }
+    }
+
     fn id(&self, token: u64) -> Option<u32> {
         self.by_token.get(&token).copied()
     }
@@ -179,7 +188,7 @@ impl LockTable {
     /// updates the record of the set.
     pub(super) fn apply_set(
         &mut self,
-        index: u64,
+        entry_token: u64,
         command: Command<'_>,
         own: bool,
         out: &mut Outputs,
@@ -201,26 +210,26 @@ impl LockTable {
                 let lease_ms = lease_ms.min(LEASE_MS_MAX);
                 let mut all = true;
                 for (hash, key) in owned {
-                    all &= self.grant_member(index, hash, key, lease_ms, attempt, out);
+                    all &= self.grant_member(entry_token, hash, key, lease_ms, attempt, out);
                 }
                 if is_home {
                     let end_ms = lease_end_ms(self.now_ms, lease_ms);
-                    let is_new = self.sets.insert(index, lease_ms, keys, end_ms);
+                    let is_new = self.sets.insert(entry_token, lease_ms, keys, end_ms);
                     debug_assert!(is_new, "a GrantSet was applied twice");
                 }
                 match own {
-                    true if is_home => self.set_granted(index, keys, all, out),
-                    true => self.notify_home(index, keys, all),
+                    true if is_home => self.set_granted(entry_token, keys, all, out),
+                    true => self.notify_home(entry_token, keys, all),
                     false => {}
                 }
                 match all {
-                    true => Applied::Granted { token: index },
+                    true => Applied::Granted { token: entry_token },
                     false => Applied::GrantRejected,
                 }
             }
             Command::ReleaseSet { token, .. } => {
                 let any = self.remove_members(owned, token, out);
-                let removed = self.remove_set(index, keys, token, Removal::Release, own, out);
+                let removed = self.remove_set(entry_token, keys, token, Removal::Release, own, out);
                 if removed || any {
                     self.stats.releases += 1;
                     Applied::Released
@@ -231,7 +240,8 @@ impl LockTable {
             }
             Command::ExpireSet { token, .. } => {
                 let any = self.remove_members(owned, token, out);
-                let existed = self.remove_set(index, keys, token, Removal::Expire, own, out) || any;
+                let existed =
+                    self.remove_set(entry_token, keys, token, Removal::Expire, own, out) || any;
                 if existed {
                     self.stats.expires += 1;
                 } else {
@@ -244,7 +254,7 @@ impl LockTable {
             }
         };
         if own && is_home {
-            self.set_requests.forget_reports(index);
+            self.set_requests.forget_reports(entry_token);
         }
         applied
     }
@@ -297,16 +307,16 @@ impl LockTable {
     }
 
     /// Notifies the shard that owns the set's first key that this table has applied the entry.
-    fn notify_home(&mut self, index: u64, keys: KeySet<'_>, all: bool) {
+    fn notify_home(&mut self, entry_token: u64, keys: KeySet<'_>, all: bool) {
         let home = self.sharding.shard_of(keys.first());
-        self.send_set_message(home, SetMessage::Applied { index, all });
+        self.send_set_message(home, SetMessage::Applied { entry_token, all });
     }
 
     /// Removes the key set's record and returns whether the set was held. Only the shard that owns
     /// the set's first key has that record, so other shards return `false`.
     fn remove_set(
         &mut self,
-        index: u64,
+        entry_token: u64,
         keys: KeySet<'_>,
         token: u64,
         kind: Removal,
@@ -315,7 +325,7 @@ impl LockTable {
     ) -> bool {
         if self.sharding.hash_if_owned(keys.first()).is_none() {
             if own {
-                self.notify_home(index, keys, true);
+                self.notify_home(entry_token, keys, true);
             }
             return false;
         }
@@ -331,7 +341,7 @@ impl LockTable {
             let waiting = (set.releaser.take(), std::mem::take(&mut set.parked));
             self.stats.in_flight -= 1;
             self.sets.settle(id);
-            self.set_removed(index, (keys, token), waiting, was_held, out);
+            self.set_removed(entry_token, (keys, token), waiting, was_held, out);
         } else {
             self.stats.unexpected += u64::from(own);
             self.sets.settle(id);

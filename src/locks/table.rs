@@ -5,6 +5,7 @@ use std::ops::Range;
 
 use super::capture::Capture;
 use super::command::Command;
+use super::commit_times::Backdating;
 use super::entry::{Lock, Locks, PendingGrant, Removal};
 use super::limits::{
     COUNT_MAX, PREALLOCATED_LOCKS_MAX, PREALLOCATED_REQUESTS_MAX, RELEASE_REPLY_MS, TableLimits,
@@ -41,7 +42,7 @@ pub struct LockTable {
     pub(super) role: Role,
     pub(super) now_ms: u64,
     pub(super) ready_ms: u64,
-    pub(super) applied_index: u64,
+    pub(super) applied_token: u64,
     /// Sum of the hashes of the locks held.
     pub(super) state_sum: u128,
     pub(super) locks: Locks,
@@ -68,6 +69,7 @@ pub struct LockTable {
     /// snapshot.
     pub(super) epoch: u32,
     pub(super) capture: Option<Capture>,
+    pub(super) backdating: Option<Backdating>,
 }
 
 impl LockTable {
@@ -83,7 +85,7 @@ impl LockTable {
             role: Role::Following,
             now_ms,
             ready_ms: now_ms,
-            applied_index: 0,
+            applied_token: 0,
             state_sum: 0,
             locks: Locks::with_capacity(locks),
             requests: Requests::with_capacity(requests, limits.origin_seed),
@@ -100,6 +102,7 @@ impl LockTable {
             stats: TableStats::default(),
             epoch: 0,
             capture: None,
+            backdating: None,
             limits,
         }
     }
@@ -191,7 +194,7 @@ impl LockTable {
     /// Handles a release of `key`.
     ///
     /// In a cluster, the caller must first complete a ReadIndex round if `token` is above
-    /// [`LockTable::applied_index`], because a newer leader may have issued it.
+    /// [`LockTable::applied_token`], because a newer leader may have issued it.
     #[expect(
         clippy::too_many_arguments,
         reason = "avoids copying the request into a struct"
@@ -214,7 +217,7 @@ impl LockTable {
             let lock = self.locks.get(lock);
             lock.is_released_by(token)
         });
-        // NotFound is safe even for a token above `applied_index`, since no acknowledged grant can
+        // NotFound is safe even for a token above `applied_token`, since no acknowledged grant can
         // still be unapplied: a single node applies before replying, and a cluster leader has done
         // a ReadIndex before this call.
         let Some(lock) = current else {
@@ -286,9 +289,9 @@ impl LockTable {
         self.stats.in_flight == 0 && self.set_requests.is_empty() && self.set_messages.is_empty()
     }
 
-    /// Index of the last entry applied here; 0 before the first.
-    pub fn applied_index(&self) -> u64 {
-        self.applied_index
+    /// The token of the last entry applied here; 0 before the first.
+    pub fn applied_token(&self) -> u64 {
+        self.applied_token
     }
 
     /// The wrapping sum of the hashes of all held locks (key, token, lease and attempt). The total
@@ -515,7 +518,7 @@ impl LockTable {
 fn view(lock: &Lock, now_ms: u64) -> LockView<'_> {
     let next = lock.grant != PendingGrant::None;
     let held_for_ms = if lock.is_held() {
-        now_ms.saturating_sub(lock.granted_ms)
+        now_ms.saturating_add_signed(-lock.granted_ms)
     } else {
         0
     };

@@ -136,7 +136,7 @@ pub enum LockReply {
 pub enum Applied {
     /// A Grant took the lock.
     Granted {
-        /// The grant's fencing token, which is the index of its log entry.
+        /// The grant's fencing token.
         token: u64,
     },
     /// A Grant command was rejected because the lock was already held, which indicates a bug.

@@ -1,10 +1,12 @@
 //! Converts between Raft messages and wire frames.
 
-use ticketing_protocol::peer::{self, Body, Kind};
+use ticketing_protocol::peer::{self, Body, CommitAge, Kind};
 use ticketing_raftlog::raft::{
     self, AppendKind, Config, ConfigEntry, EntryId, Message, Report, Run, Snapshot,
 };
 use ticketing_raftlog::{LogIndex, RecordKind, RecordRef, Term};
+
+use crate::tokens::Noop;
 
 /// A decoded peer frame that owns its payload.
 #[derive(Debug)]
@@ -41,6 +43,8 @@ pub enum Received {
         /// The sum of the hashes of all held locks.
         hash: u128,
     },
+    /// How long ago entries committed, at least.
+    CommitAges(Vec<CommitAge>),
     /// The sender is the leader and ready to serve.
     Ready {
         /// The sender's term.
@@ -56,6 +60,7 @@ impl Received {
             + match self {
                 Self::Raft { bytes, .. } => bytes.len(),
                 Self::Release { key, .. } => key.len(),
+                Self::CommitAges(ages) => size_of_val(&ages[..]),
                 _ => 0,
             }
     }
@@ -165,6 +170,7 @@ pub fn received(frame: &peer::Frame<'_>) -> Option<Received> {
                 hash,
             });
         }
+        Body::CommitAges(ages) => return Some(Received::CommitAges(ages.iter().collect())),
         Body::Ready => return Some(Received::Ready { term }),
         // Keepalives and address lists are handled by the connection task, not passed to Raft.
         Body::Alive { .. } | Body::Addresses(_) | Body::Admin(_) => return None,
@@ -183,7 +189,7 @@ fn run_kind(previous: LogIndex, run: &peer::Run<'_>) -> Option<AppendKind> {
     while !rest.is_empty() {
         let (record, bytes) = RecordRef::read(rest)?;
         let kind_fits = match run.kind {
-            Kind::Noop => record.kind == RecordKind::Noop && record.payload.is_empty(),
+            Kind::Noop => Noop::of(&record).is_some(),
             Kind::Commands => record.kind == RecordKind::Command,
             Kind::Config => record.kind == RecordKind::Config,
         };

@@ -222,6 +222,7 @@ impl Replica {
         match event {
             Event::Connected(peer) => {
                 tracing::info!(%peer, "peer connected");
+                self.send_commit_ages([peer]);
                 self.step(Input::PeerConnected { peer })?;
                 if self.is_ready() {
                     self.send_frame(peer, WireBody::Ready);
@@ -278,6 +279,7 @@ impl Replica {
                 self.dispatcher
                     .broadcast(|| FromReplica::OrphanDone { token: number });
             }
+            Received::CommitAges(ages) => self.lease_clock.learn(&ages, self.now),
             Received::StateHash { index, hash } => {
                 cluster.hashes.record(from, index, hash);
                 self.compare_hashes()?;
@@ -299,7 +301,7 @@ impl Replica {
         Ok(())
     }
 
-    fn send_frame(&mut self, to: NodeId, body: WireBody<'_>) {
+    pub(super) fn send_frame(&mut self, to: NodeId, body: WireBody<'_>) {
         if let Some(cluster) = &mut self.cluster {
             cluster.peers.send(to, self.core.term(), body);
         }
@@ -442,6 +444,7 @@ impl Replica {
         self.snapshots.forget();
         self.scrubber.snapshot_replaced(snapshot.last);
         self.dispatcher.reset(snapshot.last);
+        self.dispatcher.token_offsets.add_snapshot(&reader);
         self.restore = Restore::new(Some(reader));
         self.step(Input::SnapshotInstalled {
             snapshot,

@@ -10,6 +10,7 @@ use ticketing_raftlog::{
 };
 
 use super::allocator::Allocate;
+use super::lease_clock::Save;
 use super::log_writer::StateChange;
 use super::restore::Chunk;
 use super::scrubber::{Scrub, Scrubbed};
@@ -105,6 +106,7 @@ impl DiskOp {
                 let probed = if is_probe { check.probe() } else { Ok(()) };
                 Done::CheckDir(Box::new(probed.map(|()| check.run())))
             }
+            Op::SaveCommitTimes(save) => Done::SaveCommitTimes(save.run()),
             Op::Peers(op) => Done::Peers(op.run()),
         })
     }
@@ -142,6 +144,7 @@ pub(super) enum Op {
         check: DirCheck,
         is_probe: bool,
     },
+    SaveCommitTimes(Save),
     Peers(peers::DiskOp),
 }
 
@@ -167,6 +170,7 @@ pub(super) enum Done {
     RestoreReserve,
     Scrub(Box<Scrubbed>),
     CheckDir(Box<io::Result<DirReport>>),
+    SaveCommitTimes(io::Result<()>),
     Peers(peers::DiskDone),
 }
 

@@ -11,6 +11,7 @@ use crate::fatal::{Fatal, FatalError};
 use crate::limits::COMMITTED_RECORDS_PER_MESSAGE;
 use crate::locks::{Command, HeldLockError, KeySet, ProposalOutcome, held_locks, key_hash};
 use crate::metrics::counters::ReplicaCounters;
+use crate::tokens::TokenOffsets;
 
 use super::log_writer::LogWriter;
 use super::outcomes::{Pending, PendingOutcomes};
@@ -36,6 +37,8 @@ pub(super) struct Dispatcher {
     led: Vec<Term>,
     // The term of the last entry examined.
     term: Term,
+    // Covers that term, and every later one in the log.
+    pub(super) token_offsets: TokenOffsets,
     // The lock state is hashed once per this many log entries. `None` on a single node.
     hash_every: Option<u64>,
     ended: bool,
@@ -47,6 +50,7 @@ impl Dispatcher {
         key_seed: u64,
         to_shards: Vec<Sender<FromReplica>>,
         cursor: LogIndex,
+        token_offsets: TokenOffsets,
         hash_every: Option<u64>,
     ) -> Self {
         Self {
@@ -61,6 +65,7 @@ impl Dispatcher {
             outcomes: PendingOutcomes::default(),
             led: Vec::new(),
             term: Term(0),
+            token_offsets,
             hash_every,
             ended: false,
         }
@@ -128,7 +133,8 @@ impl Dispatcher {
 
     /// Routes a snapshot chunk's locks to their shards. Every shard gets a message, so that each
     /// learns the snapshot's index.
-    pub(super) fn restore(&mut self, index: LogIndex, chunk: &[u8]) -> Result<(), HeldLockError> {
+    pub(super) fn restore(&mut self, last: EntryId, chunk: &[u8]) -> Result<(), HeldLockError> {
+        let (index, token) = (last.index, self.token_offsets.token(last));
         let mut locks = vec![Vec::new(); self.shards()];
         for lock in held_locks(chunk) {
             let lock = lock?;
@@ -136,7 +142,14 @@ impl Dispatcher {
         }
         for (shard, locks) in locks.into_iter().enumerate() {
             self.dispatched_to[shard] = index;
-            self.send(shard, FromReplica::Restore(Restored { index, locks }));
+            self.send(
+                shard,
+                FromReplica::Restore(Restored {
+                    index,
+                    token,
+                    locks,
+                }),
+            );
         }
         Ok(())
     }
@@ -249,7 +262,6 @@ impl Dispatcher {
         let mut taken = 0;
         let mut barrier = None;
         let mut hashed = None;
-        let mut own = None;
         for (offset, record) in all {
             if record.index < self.cursor {
                 continue;
@@ -258,14 +270,14 @@ impl Dispatcher {
                 break;
             }
             if record.term > self.term {
-                // Terms never decrease along the log, so forget the older terms in which this node
-                // was leader.
+                // A message holds entries of one term, which share a leader and a token offset.
+                if taken > 0 {
+                    break;
+                }
+                // Terms never decrease along the log, so forget the older ones.
                 self.term = record.term;
                 self.led.retain(|led| *led >= record.term);
-            }
-            let is_own = self.led.contains(&record.term);
-            if *own.get_or_insert(is_own) != is_own {
-                break;
+                self.token_offsets.forget_before(record.term);
             }
             if !self.outcomes.is_empty() {
                 // This entry shows that some of this node's proposals will never commit. Send the
@@ -324,7 +336,8 @@ impl Dispatcher {
             if !records.is_empty() {
                 let committed = Committed {
                     buffer: buffer.clone(),
-                    own: own.unwrap_or(false),
+                    own: self.led.contains(&self.term),
+                    token_offset: self.token_offsets.get(self.term).unwrap_or(0),
                     // The cast wraps on purpose, as the shards' timestamps do.
                     since_us: now_us as u32,
                     records,

@@ -28,6 +28,7 @@ pub(super) struct LogWriter {
     // `None` while the state file is being written.
     store: Option<HardStateStore>,
     hard_state_due: Option<HardState>,
+    token_offset_due: Option<u64>,
     in_flight: Option<InFlight>,
     stalled: Option<Stalled>,
     phase: Phase,
@@ -74,6 +75,8 @@ pub(super) enum StateChange {
     /// A higher bound on log indexes. With memory durability it keeps tokens monotonic after a
     /// power loss.
     Ceiling(LogIndex),
+    /// A single node's token offset, for the same purpose.
+    TokenOffset(u64),
     CleanStop,
     /// A new file with the same state, in place of a damaged one. Appends do not wait for it.
     Rewrite,
@@ -85,6 +88,7 @@ impl StateChange {
             Self::HardState(state) => store.write_first(&state),
             Self::SecondCopy => store.write_second(),
             Self::Ceiling(ceiling) => store.raise_ceiling(ceiling),
+            Self::TokenOffset(offset) => store.raise_token_offset(offset),
             Self::CleanStop => store.record_clean_stop(),
             Self::Rewrite => store.rewrite(),
         }
@@ -95,6 +99,7 @@ impl StateChange {
             Self::HardState(_) => "persisting term and vote",
             Self::SecondCopy => "persisting the second copy of term and vote",
             Self::Ceiling(_) => "persisting the upper bound on log indexes",
+            Self::TokenOffset(_) => "persisting the token offset",
             Self::CleanStop => "recording the clean shutdown",
             Self::Rewrite => "repairing the state file",
         }
@@ -118,6 +123,7 @@ impl LogWriter {
             last,
             store: Some(store),
             hard_state_due: None,
+            token_offset_due: None,
             in_flight: None,
             stalled: None,
             phase: Phase::Open,
@@ -214,6 +220,10 @@ impl LogWriter {
 
     pub(super) fn persist_hard_state(&mut self, state: HardState) {
         self.hard_state_due = Some(state);
+    }
+
+    pub(super) fn persist_token_offset(&mut self, offset: u64) {
+        self.token_offset_due = Some(offset);
     }
 
     pub(super) fn append(&mut self, entries: Entries, epoch: Epoch) {
@@ -408,6 +418,7 @@ impl LogWriter {
                 return Ok(Some(Input::HardStatePersisted(state)));
             }
             StateChange::Ceiling(ceiling) => self.log.ceiling_raised(ceiling),
+            StateChange::TokenOffset(_) => self.token_offset_due = None,
             StateChange::SecondCopy | StateChange::CleanStop | StateChange::Rewrite => {}
         }
         self.store = Some(store);
@@ -433,7 +444,11 @@ impl LogWriter {
     fn state_change_due(&self) -> Option<StateChange> {
         let reset_to = self.tail.pending_reset().map(LogIndex::next);
         let ceiling = self.log.ceiling_due(reset_to).map(StateChange::Ceiling);
-        self.hard_state_due.map(StateChange::HardState).or(ceiling)
+        let offset = self.token_offset_due.map(StateChange::TokenOffset);
+        self.hard_state_due
+            .map(StateChange::HardState)
+            .or(ceiling)
+            .or(offset)
     }
 
     /// Returns `false` if the state file is still being written.
@@ -447,7 +462,7 @@ impl LogWriter {
     }
 
     fn write_batch(&mut self, now: Now, mut batch: BatchBuilder, actions: &mut Actions) {
-        batch.set_time(now.unix_ms);
+        batch.set_time(now.unix_ms, now.boot);
         let sealed = self.log.finish(batch);
         self.write(now, sealed, self.durability, actions);
     }

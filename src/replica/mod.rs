@@ -5,11 +5,12 @@
 //! [`Replica::turn`] whenever the doorbell rings or [`Replica::next_deadline_ms`] passes, and then
 //! executes the [`Action`]s. The server and the simulator each have such a driver.
 //!
-//! This file, `raft` and `cluster` route events between the components in the other modules. Each
+//! This file, `raft`, `cluster` and `clocks` route events between the components in the other modules. Each
 //! component keeps its state private and borrows only the parts of the replica that it needs.
 
 mod admin;
 mod allocator;
+mod clocks;
 mod cluster;
 mod dir_monitor;
 mod disk;
@@ -17,6 +18,7 @@ mod dispatch;
 mod hashes;
 mod health;
 mod leadership;
+mod lease_clock;
 mod log_writer;
 mod membership;
 mod outcomes;
@@ -33,12 +35,13 @@ mod snapshots;
 mod status;
 mod tail;
 mod timing;
+mod token_clock;
 
 use std::collections::VecDeque;
 use std::sync::Arc;
 
 use ticketing_raftlog::raft::{Core, Input, Output, Start};
-use ticketing_raftlog::{Durability, Log, Opened};
+use ticketing_raftlog::{BootTime, Durability, Log, Opened};
 
 use crate::channels::flags::NodeFlags;
 use crate::channels::messages::{FromReplica, SnapshotChunk, ToReplica};
@@ -58,6 +61,7 @@ use disk::{Actions, Done};
 use dispatch::Dispatcher;
 use health::HealthMonitor;
 use leadership::Leadership;
+use lease_clock::LeaseClock;
 use log_writer::LogWriter;
 use pacing::{Pace, Pacer};
 use proposals::ProposalQueue;
@@ -69,6 +73,7 @@ use shutdown::Shutdown;
 pub use snapshots::SnapshotPolicy;
 use snapshots::Snapshots;
 use timing::Commits;
+use token_clock::TokenClock;
 
 /// The replica's parameters and recovered state.
 #[derive(Debug)]
@@ -101,13 +106,15 @@ pub struct Setup {
     pub cluster: Option<ClusterSetup>,
 }
 
-/// The time at which a turn starts. One reading per turn is enough, because the replica does not
-/// time leases.
+/// The time at which a turn starts. One reading per turn is enough, because every event that a
+/// turn handles has happened by then.
 #[derive(Clone, Copy, Debug)]
 pub struct Now {
+    /// Read before `us`, so that a delay between the readings makes leases end later, not earlier.
+    pub boot: BootTime,
     /// Microseconds on the monotonic process clock.
     pub us: u64,
-    /// Wall-clock time in Unix milliseconds, recorded only for operators.
+    /// Wall-clock time in Unix milliseconds. It raises fencing tokens, and times nothing.
     pub unix_ms: u64,
 }
 
@@ -133,6 +140,8 @@ pub struct Replica {
     health: HealthMonitor,
     restore: Restore,
     shutdown: Shutdown,
+    token_clock: TokenClock,
+    lease_clock: LeaseClock,
     // `None` in single mode.
     cluster: Option<Cluster>,
 
@@ -169,6 +178,9 @@ impl Replica {
                 (Core::new(start).map_err(|e| Fatal::Corrupt.error(e))?, None)
             }
         };
+        let offsets = clocks::recover_token_offsets(&opened);
+        let lease_clock = LeaseClock::recover(now, &opened, &offsets);
+        let token_clock = TokenClock::new(opened.store.state().token_offset);
         let log = opened.log;
         // The shards load the state before the log's first entry from the snapshot.
         let first = log.index().base().next();
@@ -179,7 +191,13 @@ impl Replica {
             commits: Commits::default(),
             pacer,
             allocator: SegmentAllocator::new(&log),
-            dispatcher: Dispatcher::new(setup.key_seed, setup.to_shards, first, hash_every),
+            dispatcher: Dispatcher::new(
+                setup.key_seed,
+                setup.to_shards,
+                first,
+                offsets,
+                hash_every,
+            ),
             snapshots: Snapshots::new(setup.snapshots, setup.snapshot_chunks, shards, &log),
             writer: LogWriter::new(now, log, opened.store, setup.durability, last_index),
             scrubber: Scrubber::new(
@@ -191,6 +209,8 @@ impl Replica {
             health: HealthMonitor::new(now.ms(), node_id, setup.disk_timeout_ms),
             restore: Restore::new(opened.snapshot),
             shutdown: Shutdown::default(),
+            token_clock,
+            lease_clock,
             cluster,
             now,
             from_shards: setup.from_shards,
@@ -235,6 +255,7 @@ impl Replica {
         }
         self.dispatch()?;
         self.manage_storage()?;
+        self.maintain_clocks();
         self.check_health();
         self.maintain_cluster()?;
         self.publish();
@@ -266,6 +287,7 @@ impl Replica {
             self.scrubber.next_deadline_ms(now_ms),
             self.dir.next_deadline_ms(),
             Some(self.health.next_deadline_ms()),
+            self.lease_clock.next_deadline_ms(),
             cluster.and_then(Cluster::next_deadline_ms),
             cluster.map(|_| self.core.next_deadline_ms()),
         ];
@@ -342,6 +364,10 @@ impl Replica {
             Done::Restore(chunk) => return self.restore.chunk_read(*chunk, &mut self.dispatcher),
             Done::Install { snapshot, result } => return self.installed(snapshot, result),
             Done::RestoreReserve => None,
+            Done::SaveCommitTimes(result) => {
+                self.lease_clock.saved(self.now, result);
+                None
+            }
             Done::Scrub(done) => {
                 self.scrubber
                     .disk_done(now_ms, *done, self.writer.log_mut(), &self.counters);

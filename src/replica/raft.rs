@@ -1,9 +1,9 @@
 //! Feeds the Raft core and routes its outputs to the components.
 
 use ticketing_raftlog::raft::{
-    AppendKind, Body, Config, Input, Message, Output, Role, Source, TransferResult,
+    AppendKind, Body, Config, EntryId, Input, Message, Output, Role, Source, TransferResult,
 };
-use ticketing_raftlog::{BatchBuilder, LogIndex, NodeId, RecordKind, Term, bug};
+use ticketing_raftlog::{BatchBuilder, LogIndex, NodeId, RecordKind, RecordRef, Term, bug};
 
 use super::leadership::leader_slot;
 use super::proposals::Filled;
@@ -153,11 +153,17 @@ impl Replica {
                 self.step_down();
                 tracing::info!(%from, "truncating entries that conflict with the leader's log");
                 self.writer.truncate(from, previous_term, epoch);
+                let (term, index) = (previous_term, from.previous());
+                let token = self.dispatcher.token_offsets.token(EntryId { term, index });
+                self.lease_clock.truncated_after(token);
                 if bug::injected("MovedAtTruncation") {
                     self.dispatcher.resolve_outcomes(from, self.core.term());
                 }
             }
-            Output::Reset { index, term, epoch } => self.writer.reset(index, term, epoch),
+            Output::Reset { index, term, epoch } => {
+                self.writer.reset(index, term, epoch);
+                self.lease_clock.truncated_after(0);
+            }
             Output::Append {
                 first,
                 count,
@@ -165,6 +171,10 @@ impl Replica {
                 ..
             } => {
                 let entries = Entries::within(payload.received(), skip, first, count);
+                // A no-op is always sent alone.
+                if let Some((record, _)) = RecordRef::read(&entries.records) {
+                    self.dispatcher.token_offsets.add_record(&record);
+                }
                 self.writer.append(entries, self.core.epoch());
             }
             Output::Append {
@@ -239,7 +249,19 @@ impl Replica {
     fn append_own(&mut self, first: LogIndex, term: Term, kind: AppendKind, payload: &mut Payload) {
         let epoch = self.core.epoch();
         let entries = match kind {
-            AppendKind::Noop => one(RecordKind::Noop, term, first, &[]),
+            AppendKind::Noop => {
+                let offsets = &mut self.dispatcher.token_offsets;
+                let previous = self.core.term_at(first.previous());
+                let previous = previous.and_then(|term| offsets.get(term));
+                let noop = self
+                    .token_clock
+                    .noop(first, previous.unwrap_or(0), self.now);
+                offsets.insert(term, noop.offset);
+                if self.cluster.is_none() {
+                    self.writer.persist_token_offset(noop.offset);
+                }
+                one(RecordKind::Noop, term, first, &noop.encode())
+            }
             AppendKind::Config(config) => {
                 let mut bytes = Vec::new();
                 config.encode(&mut bytes);

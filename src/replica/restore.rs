@@ -67,13 +67,15 @@ impl Restore {
         })?;
         // Pass on even the empty read at end of file. Otherwise shards would never learn the log
         // index of a snapshot that holds no locks.
-        dispatcher.restore(index, &chunk.body).map_err(|error| {
-            Fatal::Corrupt.error(format_args!(
+        dispatcher
+            .restore(chunk.reader.meta().last(), &chunk.body)
+            .map_err(|error| {
+                Fatal::Corrupt.error(format_args!(
                 "{}: {error}; the snapshot is damaged or from another version; do not restart on \
                  this data directory",
                 chunk.reader.path().display()
             ))
-        })?;
+            })?;
         *self = Self::new(locks.map(|_| chunk.reader));
         Ok(())
     }

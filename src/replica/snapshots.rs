@@ -178,6 +178,14 @@ impl Snapshots {
         self.space == Space::Exhausted || !log.could_recycle()
     }
 
+    /// The last entry of the snapshot in progress.
+    pub(super) fn in_progress(&self) -> Option<EntryId> {
+        match &self.state {
+            State::InProgress(current) => Some(current.meta.last()),
+            _ => None,
+        }
+    }
+
     /// Whether a background thread is writing a snapshot.
     pub(super) fn is_busy(&self) -> bool {
         matches!(&self.state, State::InProgress(current) if current.writer.is_none())
@@ -242,7 +250,11 @@ impl Snapshots {
             && let Some(config) = core.config_at(index)
         {
             dispatcher.broadcast(|| FromReplica::Snapshot { index });
-            self.begin(log.snapshot_spec_at(last, config), actions);
+            let spec = SnapshotSpec {
+                token_offset: dispatcher.token_offsets.get(last.term).unwrap_or(0),
+                ..log.snapshot_spec_at(last, config)
+            };
+            self.begin(spec, actions);
         }
         Ok(())
     }

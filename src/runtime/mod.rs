@@ -63,7 +63,7 @@ impl Clock {
     }
 }
 
-/// Wall-clock time in Unix milliseconds. It can jump, so use it only for display.
+/// Wall-clock time in Unix milliseconds. It can jump, so never measure a duration with it.
 #[must_use]
 pub fn unix_ms() -> u64 {
     let since = SystemTime::now().duration_since(UNIX_EPOCH);

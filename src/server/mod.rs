@@ -20,6 +20,7 @@ use crate::security::port::{self, Claim};
 use crate::server::signals::{SignalAction, SignalWatcher};
 
 mod appender;
+mod boot_clock;
 mod config_monitor;
 pub mod crash;
 mod open;

@@ -135,7 +135,7 @@ fn report(recovery: &RecoveryReport, data_dir: &Path) {
     }
 }
 
-fn boot_id() -> BootId {
+pub(super) fn boot_id() -> BootId {
     const FILE: &str = "/proc/sys/kernel/random/boot_id";
     fs::read_to_string(FILE)
         .ok()

@@ -9,6 +9,7 @@ use std::task::Poll;
 use futures_lite::future::{BoxedLocal, FutureExt as _};
 
 use super::appender::Appender;
+use super::boot_clock::BootClock;
 use super::peer_transport::{PeerTransport, TransportSetup};
 use crate::fatal::Fatal;
 use crate::replica::{Action, DiskDone, Now, Replica, Setup};
@@ -16,7 +17,9 @@ use crate::runtime::{self, Alarm, Clock};
 
 /// Runs this node's replica until graceful shutdown completes. A fatal error exits the process.
 pub async fn run(setup: Setup, clock: Clock, transport: Option<TransportSetup>) {
+    let boot_clock = BootClock::new();
     let now = || Now {
+        boot: boot_clock.now(),
         us: clock.now_us(),
         unix_ms: runtime::unix_ms(),
     };

@@ -231,13 +231,13 @@ impl Shard {
         }
     }
 
-    /// A token above the applied index may come from a newer leader, so NotFound could be wrong.
+    /// A token above the last applied one may come from a newer leader, so NotFound could be wrong.
     /// Likewise, a newer leader may have granted the lock to a cancelled owner.
     fn needs_read_index(&self, operation: Operation) -> bool {
         self.setup.is_cluster
             && match operation {
                 Operation::Release { token } => {
-                    token > self.table.applied_index() && !bug::injected("NotFoundUnapplied")
+                    token > self.table.applied_token() && !bug::injected("NotFoundUnapplied")
                 }
                 Operation::Cancel { .. } => true,
                 Operation::Acquire { .. } => false,

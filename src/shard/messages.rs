@@ -65,6 +65,7 @@ impl Shard {
                 let sum = self.table.state_sum();
                 self.to_replica.push(ToReplica::StateSum { index, sum });
             }
+            FromReplica::CommitTimes(times) => self.table.backdate_leases(times),
             FromReplica::Transferred => self.leadership.transferred(),
             FromReplica::LeaderState(state) => self.on_leader_state(state),
             FromReplica::LeaderReady { term, slot } => self.on_leader_ready(term, slot),
@@ -139,7 +140,9 @@ impl Shard {
                 ))
             })?;
             let (hash, out) = (record.key_hash, &mut self.outputs);
-            let applied = self.table.apply(now_ms, index, hash, command, own, out);
+            let token = index + committed.token_offset;
+            self.applied_index = index;
+            let applied = self.table.apply(now_ms, token, hash, command, own, out);
             if let Some(attempt) = command.attempt() {
                 self.continue_cancels(attempt.owner, hash);
             }
@@ -162,7 +165,8 @@ impl Shard {
                 )));
             }
         }
-        self.table.restored_up_to(restored.index.0);
+        self.applied_index = restored.index.0;
+        self.table.restored_up_to(restored.token);
         Ok(())
     }
 }

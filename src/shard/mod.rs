@@ -88,6 +88,8 @@ pub struct Shard {
     now_us: u64,
     lifecycle: Lifecycle,
     table: LockTable,
+    /// The last log entry or snapshot that this shard received.
+    applied_index: u64,
     outputs: Outputs,
     connections: connections::Connections,
     /// Indexed by the shard that owns the key.
@@ -118,6 +120,7 @@ impl Shard {
         Self {
             now_us,
             lifecycle: Lifecycle::Starting,
+            applied_index: 0,
             table: LockTable::new(setup.table.clone(), now_us / 1_000).of(sharding),
             outputs: Outputs::default(),
             connections: connections::Connections::new(&setup),
@@ -327,7 +330,7 @@ impl Shard {
         counters
             .refusals(Refusal::DuplicateReleases)
             .set(stats.duplicate_releases_refused);
-        counters.applied_index.set(self.table.applied_index());
+        counters.applied_index.set(self.applied_index);
     }
 }
 

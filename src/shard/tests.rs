@@ -83,7 +83,7 @@ impl Fixture {
 
     fn commit(&mut self, payload: &[u8], own: bool) {
         let key_hash = key_hash(0, Command::decode(payload).unwrap().key());
-        let index = LogIndex(self.shard.table().applied_index() + 1);
+        let index = LogIndex(self.shard.table().applied_token() + 1);
         let mut record = Vec::new();
         RecordRef {
             kind: RecordKind::Command,
@@ -95,6 +95,7 @@ impl Fixture {
         self.send(FromReplica::Committed(Committed {
             buffer: Records::Memory(record.into()),
             own,
+            token_offset: 0,
             since_us: 0,
             records: vec![CommittedRecord {
                 offset: 0,

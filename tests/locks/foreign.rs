@@ -166,7 +166,7 @@ fn ignores_replayed_and_invalid_entries() {
         ),
         Applied::Released
     );
-    assert_eq!(table.applied_index(), 10);
+    assert_eq!(table.applied_token(), 10);
     assert_eq!(table.stats().locks, 0);
 }
 

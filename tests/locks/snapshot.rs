@@ -240,7 +240,7 @@ fn restored_lease_resumes_its_remaining_time() {
         };
         assert!(table.restore_lock(1_000, hash, &lock));
         table.restored_up_to(12);
-        assert_eq!(table.applied_index(), 12);
+        assert_eq!(table.applied_token(), 12);
         table.set_ready(1_000);
         let due_ms = table
             .next_deadline_ms()

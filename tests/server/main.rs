@@ -4,6 +4,7 @@ mod addresses;
 mod catch_up;
 mod cli;
 mod client_failures;
+mod clocks;
 mod diagnostics;
 mod durability;
 mod health;

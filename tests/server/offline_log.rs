@@ -3,9 +3,12 @@
 use std::fs;
 use std::path::Path;
 
-use ticketing_raftlog::{BootId, DataDir, Durability, HardState, OpenOptions, Opened, Term};
+use ticketing::tokens::Noop;
+use ticketing_raftlog::{
+    BootId, DataDir, Durability, EntryKind, HardState, OpenOptions, Opened, Term, blocking,
+};
 
-/// Opens the data directory and starts a new term.
+/// Opens the data directory and starts a new term, with the same token offset.
 pub fn open(data: &Path) -> Opened {
     let boot_id = fs::read_to_string("/proc/sys/kernel/random/boot_id").expect("read");
     let options = OpenOptions {
@@ -20,5 +23,17 @@ pub fn open(data: &Path) -> Opened {
     };
     opened.store.write(&hard).expect("write file");
     opened.hard_state = hard;
+    let noop = Noop::new(
+        opened.log.next_index(),
+        opened.store.state().token_offset,
+        0,
+    );
+    blocking::ensure_spare(&mut opened.log).expect("allocate spare segment");
+    let mut batch = opened.log.begin(Vec::new());
+    batch
+        .push(EntryKind::Noop, hard.term, &noop.encode())
+        .expect("batch has capacity");
+    let write = opened.log.finish(batch).expect("finish batch");
+    blocking::append(&mut opened.log, write).expect("write file");
     opened
 }

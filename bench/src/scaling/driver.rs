@@ -160,7 +160,7 @@ impl Driver {
         Ok(())
     }
 
-    /// The highest fencing token received so far. A token is the log index of its grant.
+    /// The highest fencing token received so far. Within a term, tokens rise with the log index.
     pub fn highest_token(&self) -> u64 {
         self.highest
     }

@@ -16,8 +16,7 @@ use seats_postgres::{OPEN, SCHEMA, SELL, Strategy, create_hall};
 use ticketing_harness::{Options, Process, Server, Signal, TIMEOUT};
 
 const SEATS: i64 = 8;
-/// Time between server kills. A restart renews every lease, so this must be well above the lease
-/// duration for any lease to expire.
+/// Time between server kills.
 const KILL_INTERVAL: Duration = Duration::from_secs(5);
 /// Every nth buyer is paused with SIGSTOP between its read and its write.
 const STOPPED_EVERY: usize = 3;

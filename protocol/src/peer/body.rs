@@ -1,6 +1,7 @@
 //! Peer message bodies. Fields are packed without implicit padding.
 
 use super::addresses::Addresses;
+use super::commit_ages::CommitAges;
 use super::frame::Malformed;
 use super::wire::{Reader, put_u32, put_u64};
 use crate::limits::{
@@ -98,6 +99,7 @@ kinds! {
     ALIVE = 36,
     ADDRESSES = 37,
     ADMIN = 38,
+    COMMIT_AGES = 39,
 }
 
 /// The body of a peer frame.
@@ -233,6 +235,8 @@ pub enum Body<'a> {
     Addresses(Addresses<'a>),
     /// Kind 38: a JSON message between the nodes' admin servers.
     Admin(&'a [u8]),
+    /// Kind 39: how long ago entries committed, from which a leader counts leases.
+    CommitAges(CommitAges<'a>),
 }
 
 impl<'a> Body<'a> {
@@ -263,6 +267,7 @@ impl<'a> Body<'a> {
             Self::Alive { .. } => kind::ALIVE,
             Self::Addresses(_) => kind::ADDRESSES,
             Self::Admin(_) => kind::ADMIN,
+            Self::CommitAges(_) => kind::COMMIT_AGES,
         }
     }
 
@@ -363,6 +368,7 @@ impl<'a> Body<'a> {
                 out.extend_from_slice(&hash.to_le_bytes());
             }
             Self::Addresses(addresses) => out.extend_from_slice(addresses.bytes()),
+            Self::CommitAges(ages) => out.extend_from_slice(ages.0),
             Self::Admin(message) => out.extend_from_slice(message),
         }
     }
@@ -465,6 +471,7 @@ impl<'a> Body<'a> {
             },
             kind::ADDRESSES => Self::Addresses(Addresses::read(reader)?),
             kind::ADMIN => Self::Admin(reader.rest()),
+            kind::COMMIT_AGES => Self::CommitAges(CommitAges::read(reader)?),
             _ => return None,
         })
     }

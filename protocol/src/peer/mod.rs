@@ -5,11 +5,13 @@
 
 pub mod addresses;
 pub mod body;
+mod commit_ages;
 pub mod frame;
 pub mod hello;
 mod wire;
 
 pub use addresses::{Addresses, AddressesBuffer};
 pub use body::{Body, EntryId, Kind, Report, Run, SnapshotId};
+pub use commit_ages::{CommitAge, CommitAges};
 pub use frame::{Frame, Malformed, Parsed, parse};
 pub use hello::{Hello, HelloError, Refusal, Verdict, Versions};

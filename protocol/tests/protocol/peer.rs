@@ -11,8 +11,8 @@ use ticketing_protocol::peer::hello::{
     verify_dialer,
 };
 use ticketing_protocol::peer::{
-    AddressesBuffer, Body, EntryId, Frame, Hello, HelloError, Kind, Malformed, Parsed, Refusal,
-    Report, Run, SnapshotId, Verdict, Versions, parse,
+    AddressesBuffer, Body, CommitAges, EntryId, Frame, Hello, HelloError, Kind, Malformed, Parsed,
+    Refusal, Report, Run, SnapshotId, Verdict, Versions, parse,
 };
 
 const TOKEN: &[u8] = b"a-token-that-only-peers-know";
@@ -131,6 +131,7 @@ fn bodies<'a>(config: &'a [u8], address_list: &'a AddressesBuffer) -> Vec<Body<'
         },
         Body::Addresses(address_list.addresses()),
         Body::Admin(b"{}"),
+        Body::CommitAges(CommitAges(&[7; 24])),
     ]
 }
 
@@ -187,8 +188,8 @@ fn validates_body_length_per_kind() {
                 | Body::Release { .. }
                 | Body::Admin(_)
         );
-        // A truncated address list still parses if it ends between two addresses.
-        let is_list = matches!(body, Body::Addresses(_));
+        // A truncated list still parses if it ends between two items.
+        let is_list = matches!(body, Body::Addresses(_) | Body::CommitAges(_));
         let longer = {
             let mut frame = bytes.clone();
             frame.push(b'x');

@@ -37,6 +37,9 @@ pub struct NodeState {
     pub starts: u64,
     /// The processes of the last of those starts.
     pub start_history: StartHistory,
+    /// A single node's highest difference between fencing tokens and log indexes. The log records
+    /// it too, but memory durability can lose the log.
+    pub token_offset: u64,
 }
 
 /// The state file, open for writing. Writes are synced in every durability mode.
@@ -111,6 +114,14 @@ impl HardStateStore {
             "the new upper bound on log indexes must exceed the current bound"
         );
         self.update(|state| state.ceiling = ceiling)
+    }
+
+    /// Durably raises [`NodeState::token_offset`]. Blocks.
+    ///
+    /// # Errors
+    /// See [`HardStateStore::write`].
+    pub fn raise_token_offset(&mut self, offset: u64) -> io::Result<()> {
+        self.update(|state| state.token_offset = state.token_offset.max(offset))
     }
 
     /// Durably records a graceful shutdown. Call this after the log's final batch is synced.
@@ -282,6 +293,7 @@ fn encode(state: &NodeState, sequence: u64) -> Vec<u8> {
         clean_stop: u8::from(state.clean_stop),
         reserved: [0; 5],
         start_history: state.start_history.0,
+        token_offset: state.token_offset,
     })
 }
 
@@ -307,6 +319,7 @@ fn decode(layout: &StateLayout) -> Option<NodeState> {
         next_index_floor: LogIndex(layout.next_index_floor),
         starts: layout.starts,
         start_history: StartHistory(layout.start_history),
+        token_offset: layout.token_offset,
     })
 }
 
@@ -414,6 +427,7 @@ mod tests {
             next_index_floor: LogIndex(12),
             starts: 13,
             start_history: StartHistory([[14; 4]; 32]),
+            token_offset: 14,
         };
         let bytes = [encode(&state, 1), vec![0; BLOCK_BYTES]].concat();
         assert_eq!(selected(&bytes).state, state);

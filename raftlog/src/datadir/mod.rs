@@ -30,8 +30,7 @@ use crate::error::OpenError;
 use crate::fs::{File, Fs, Lock, is_full};
 use crate::limits::{
     AWAIT_WRITES_TIMEOUT, BLOCK_BYTES, DEFAULT_RETIRED_SEGMENTS, DEFAULT_SEGMENT_BYTES,
-    INDEXES_PER_SECOND, MAX_INDEX, MAX_RETIRED_SEGMENTS, MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES,
-    SEGMENT_HEADER_BYTES,
+    FIRST_INDEX, MAX_RETIRED_SEGMENTS, MAX_SEGMENT_BYTES, MIN_SEGMENT_BYTES, SEGMENT_HEADER_BYTES,
 };
 use crate::peers::{Incarnation, ProcessId};
 use crate::raft::{Config, ConfigEntry};
@@ -58,7 +57,7 @@ pub struct OpenOptions {
     pub durability: Durability,
     /// The kernel's current boot id.
     pub boot_id: BootId,
-    /// The current Unix time in seconds; used only when creating the directory.
+    /// The current Unix time in seconds, which a new directory records for operators.
     pub now_unix_s: u64,
     /// Size of new segments: a multiple of 4,096 in `MIN_SEGMENT_BYTES..=MAX_SEGMENT_BYTES`.
     pub segment_bytes: u32,
@@ -100,31 +99,13 @@ pub struct NewMember {
     pub cluster_id: ClusterId,
     /// The node.
     pub node_id: NodeId,
-    /// The cluster's initial state. `None` for a node that joins later and learns the membership
-    /// from a snapshot.
-    pub genesis: Option<Genesis>,
+    /// The cluster's initial membership. `None` for a node that joins later and learns the
+    /// membership from a snapshot.
+    pub genesis: Option<Config>,
     /// The current Unix time in seconds.
     pub now_unix_s: u64,
     /// The size of each log segment file; see [`OpenOptions`].
     pub segment_bytes: u32,
-}
-
-/// A cluster's initial state, identical on all founding members.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Genesis {
-    /// The first log index.
-    pub first_index: LogIndex,
-    /// The initial membership.
-    pub config: Config,
-}
-
-impl NewMember {
-    /// The first log index for a cluster created at the given Unix time. If the clock is correct,
-    /// it exceeds every fencing token issued by an earlier cluster.
-    #[must_use]
-    pub fn first_index_at(now_unix_s: u64) -> LogIndex {
-        LogIndex((now_unix_s * INDEXES_PER_SECOND).max(1))
-    }
 }
 
 /// An exclusive lock on a data directory, released when the last clone is dropped.
@@ -143,6 +124,12 @@ pub struct DataDir {
 }
 
 impl DataDir {
+    /// The directory's path.
+    #[must_use]
+    pub fn path(&self) -> &Path {
+        &self.dir
+    }
+
     /// Locks a single node's directory, creating it if needed. The returned `bool` is true if it
     /// was created.
     pub(crate) fn lock_single(
@@ -164,8 +151,7 @@ impl DataDir {
             mode: Mode::Single,
             cluster_id: options.new_cluster_id,
             node_id: options.new_node_id,
-            // The first index is never 0, because 0 is not a valid fencing token.
-            first_index: NewMember::first_index_at(options.now_unix_s),
+            first_index: LogIndex(FIRST_INDEX),
             created_unix_s: options.now_unix_s,
         };
         let created = data_dir.create_if_missing(&new, None, options)?;
@@ -254,13 +240,10 @@ impl DataDir {
             node_id: member.node_id,
             // A node that joins an existing cluster starts its log at index 1, so that any snapshot
             // from the leader is newer than its log.
-            first_index: member
-                .genesis
-                .map_or(LogIndex(1), |genesis| genesis.first_index),
+            first_index: LogIndex(member.genesis.map_or(1, |_| FIRST_INDEX)),
             created_unix_s: member.now_unix_s,
         };
-        let config = member.genesis.map(|genesis| genesis.config);
-        let created = data_dir.create_if_missing(&identity, config, &options)?;
+        let created = data_dir.create_if_missing(&identity, member.genesis, &options)?;
         match created {
             true => Ok(()),
             false => Err(foreign(dir, "it is already initialized for a node")),
@@ -403,6 +386,7 @@ fn write_genesis_snapshot(
             position: Position::ZERO,
         },
         config: ConfigEntry { index, config },
+        token_offset: 0,
     })?;
     writer.finish().map(drop)
 }
@@ -452,14 +436,6 @@ impl OpenOptions {
                 reason: format!(
                     "cannot keep {} segments for reuse: the limit is {MAX_RETIRED_SEGMENTS}",
                     self.retired_segments
-                ),
-            });
-        }
-        if self.now_unix_s >= MAX_INDEX / INDEXES_PER_SECOND / 2 {
-            return Err(OpenError::BadOption {
-                reason: format!(
-                    "the system clock (Unix time {}) is too far in the future",
-                    self.now_unix_s
                 ),
             });
         }

@@ -41,6 +41,8 @@ pub struct SnapshotHeader {
     pub reserved: u32,
     /// The configuration ([`Config::encode`]), zero-padded.
     pub config: [u8; CONFIG_BYTES as usize],
+    /// See [`crate::SnapshotSpec::token_offset`].
+    pub token_offset: u64,
 }
 
 /// The header of a chunk.
@@ -150,6 +152,7 @@ impl Encoder {
         cluster_id: ClusterId,
         meta: &SnapshotMeta,
         config: &ConfigEntry,
+        token_offset: u64,
         out: &mut Vec<u8>,
     ) -> Self {
         assert!(
@@ -176,6 +179,7 @@ impl Encoder {
             config_bytes: members.len() as u32,
             reserved: 0,
             config: padded,
+            token_offset,
         }));
         Self {
             seed: seed_of(cluster_id, meta.index),
@@ -236,6 +240,7 @@ impl Encoder {
 pub struct Decoder {
     meta: SnapshotMeta,
     config: ConfigEntry,
+    token_offset: u64,
     seed: u32,
     file_bytes: u64,
     chunks_crc: u32,
@@ -277,6 +282,7 @@ impl Decoder {
         Ok(Self {
             meta,
             config: read_config(&header).map_err(|reason| damaged(56, reason))?,
+            token_offset: header.token_offset,
             seed: seed_of(cluster_id, meta.index),
             file_bytes,
             chunks_crc: 0,
@@ -297,6 +303,12 @@ impl Decoder {
     #[must_use]
     pub fn config(&self) -> ConfigEntry {
         self.config
+    }
+
+    /// See [`crate::SnapshotSpec::token_offset`].
+    #[must_use]
+    pub fn token_offset(&self) -> u64 {
+        self.token_offset
     }
 
     /// The number of items decoded so far.
@@ -443,7 +455,7 @@ fn trailer_crc(seed: u32, trailer: &SnapshotTrailer) -> u32 {
 }
 
 const _: () = {
-    assert!(size_of::<SnapshotHeader>() == 328 && size_of::<SnapshotHeader>() <= BLOCK_BYTES);
+    assert!(size_of::<SnapshotHeader>() == 336 && size_of::<SnapshotHeader>() <= BLOCK_BYTES);
     assert!(CHUNK_HEADER_BYTES == 16 && SNAPSHOT_TRAILER_BYTES == 40);
     assert!(CHUNK_HEADER_BYTES.is_multiple_of(CHUNK_ALIGN));
 };

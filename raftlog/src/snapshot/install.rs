@@ -61,6 +61,7 @@ impl InstallSpec {
                 position: Position::ZERO,
             },
             config: *config,
+            token_offset: received.token_offset(),
         })?;
         let mut body = Vec::new();
         let to_io_error = |error: OpenError| match error {

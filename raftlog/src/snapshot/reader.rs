@@ -93,6 +93,12 @@ impl SnapshotReader {
         self.decoder.config()
     }
 
+    /// See [`crate::SnapshotSpec::token_offset`].
+    #[must_use]
+    pub fn token_offset(&self) -> u64 {
+        self.decoder.token_offset()
+    }
+
     /// The file's path.
     #[must_use]
     pub fn path(&self) -> &Path {

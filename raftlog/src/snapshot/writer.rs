@@ -24,6 +24,8 @@ pub struct SnapshotSpec {
     pub meta: SnapshotMeta,
     /// The configuration in effect at the snapshot index.
     pub config: ConfigEntry,
+    /// The difference between fencing tokens and log indexes at the snapshot index.
+    pub token_offset: u64,
 }
 
 /// Writes a snapshot to a temporary file, which recovery ignores.
@@ -58,7 +60,13 @@ impl SnapshotWriter {
         make_dir(&spec.fs, &spec.dir)?;
         let file = spec.fs.create(&temp_path_of(&spec.dir, spec.meta.index))?;
         let mut buffer = Vec::new();
-        let encoder = Encoder::begin(spec.cluster_id, &spec.meta, &spec.config, &mut buffer);
+        let encoder = Encoder::begin(
+            spec.cluster_id,
+            &spec.meta,
+            &spec.config,
+            spec.token_offset,
+            &mut buffer,
+        );
         let mut writer = Self {
             fs: spec.fs.clone(),
             dir: spec.dir.clone(),

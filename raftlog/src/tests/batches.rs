@@ -235,17 +235,17 @@ fn forged(change: impl FnOnce(&mut [u8])) -> (Vec<u8>, Position) {
 
 #[test]
 fn rejects_invalid_content() {
-    // The Gap record is at byte 64 of the batch, and the commands are at 88, 120 and 152.
+    // The Gap record is at byte 80 of the batch, and the commands are at 104, 136 and 168.
     type Forgery = (&'static str, fn(&mut [u8]));
     let forgeries: [Forgery; 13] = [
-        ("decreasing term", |b| b[120 + 8] = 4),
-        ("gap with the wrong term", |b| b[64 + 8] = 1),
-        ("duplicate index", |b| b[120 + 16] -= 1),
-        ("gap with the wrong index", |b| b[64 + 16] += 1),
-        ("an unknown kind", |b| b[120 + 4] = 4),
-        ("invalid configuration", |b| b[120 + 4] = 3),
-        ("a control record among entries", |b| b[120 + 4] = 18),
-        ("payload past the end of the body", |b| b[152] = 200),
+        ("decreasing term", |b| b[136 + 8] = 4),
+        ("gap with the wrong term", |b| b[80 + 8] = 1),
+        ("duplicate index", |b| b[136 + 16] -= 1),
+        ("gap with the wrong index", |b| b[80 + 16] += 1),
+        ("an unknown kind", |b| b[136 + 4] = 4),
+        ("invalid configuration", |b| b[136 + 4] = 3),
+        ("a control record among entries", |b| b[136 + 4] = 18),
+        ("payload past the end of the body", |b| b[168] = 200),
         ("record count too high", |b| b[44] += 1),
         ("entry count too low", |b| b[48] -= 1),
         ("an unknown flag", |b| b[52] = 4),
@@ -282,7 +282,7 @@ fn timestamp_is_optional() {
     assert_eq!(batch.written_unix_ms(), None);
     let mut log = MemLog::new();
     let mut batch = log.planner.begin(Vec::new(), None);
-    batch.set_time(1_800_000_000_123);
+    batch.set_time(1_800_000_000_123, crate::BootTime::default());
     let planned = log.planner.plan(batch, None, false).unwrap();
     let written = valid(&planned.bytes, planned.summary.position).unwrap();
     assert_eq!(written.written_unix_ms(), Some(1_800_000_000_123));

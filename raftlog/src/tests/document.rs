@@ -16,6 +16,8 @@ const CLUSTER: ClusterId = ClusterId([0, 1, 2, 3, 4, 5, 6, 7, 8, 9, 10, 11, 12, 
 /// The position of a log's second batch.
 const POSITION: Position = Position::new(SegmentId(1), 0x2000);
 
+const TOKEN_OFFSET: u64 = 1_876_951_040_000_000;
+
 /// Parses one of the document's hex dumps. Omitted lines are zero.
 fn documented(dump: usize, size: usize) -> Vec<u8> {
     let dump = DOCUMENT
@@ -54,17 +56,18 @@ fn written() -> Vec<u8> {
         },
         offset: POSITION.offset(),
         previous_crc: 0x1122_3344,
-        next_index: LogIndex(1_876_951_040_000_000),
+        next_index: LogIndex(2_000_000),
         last_term: Term(2),
         carried: Position::ZERO,
         ceiling: None,
     });
     let gap = Control::Gap {
-        next: LogIndex(1_876_951_041_048_576),
+        next: LogIndex(3_048_576),
         last_term: Term(2),
     };
     let mut batch = planner.begin(Vec::new(), Some(gap));
-    batch.push(EntryKind::Noop, Term(3), &[]).unwrap();
+    let offsets = [TOKEN_OFFSET, 0].map(u64::to_le_bytes).concat();
+    batch.push(EntryKind::Noop, Term(3), &offsets).unwrap();
     batch
         .push(EntryKind::Command, Term(3), b"grant seat-14")
         .unwrap();
@@ -88,7 +91,7 @@ fn batch_example_parses() {
     let records: Vec<_> = batch.records().collect();
     assert_eq!(records.len(), 3);
     let (offset, command) = records[2];
-    assert_eq!(offset, 0x2000 + 0x70);
+    assert_eq!(offset, 0x2000 + 0x90);
     assert_eq!(
         (command.term, command.payload),
         (Term(3), &b"grant seat-14"[..])
@@ -97,7 +100,8 @@ fn batch_example_parses() {
 
 /// The example snapshot from the format documentation, which holds one lock.
 fn snapshot() -> Vec<u8> {
-    let token: u64 = 1_876_951_041_048_577;
+    let index = LogIndex(3_048_577);
+    let token = index.0 + TOKEN_OFFSET;
     let lock = [
         &token.to_le_bytes()[..],
         &30_000_u32.to_le_bytes(),
@@ -107,17 +111,17 @@ fn snapshot() -> Vec<u8> {
     ]
     .concat();
     let meta = SnapshotMeta {
-        index: LogIndex(token),
+        index,
         term: Term(3),
         position: Position::new(SegmentId(1), 0x3000),
     };
     let mut bytes = Vec::new();
     let id = |first| NodeId(std::array::from_fn(|n| first + n as u8));
     let config = ConfigEntry {
-        index: LogIndex(1_876_951_040_000_000),
+        index: LogIndex(2_000_000),
         config: Config::new(&[id(0x20), id(0x40), id(0x60)], &[]).unwrap(),
     };
-    let mut encoder = Encoder::begin(CLUSTER, &meta, &config, &mut bytes);
+    let mut encoder = Encoder::begin(CLUSTER, &meta, &config, TOKEN_OFFSET, &mut bytes);
     encoder.chunk(1, &lock, &mut bytes);
     encoder.end(&mut bytes);
     bytes

@@ -16,7 +16,7 @@ use crate::types::{BootId, ClusterId, Durability, LogIndex, Mode, NodeId, Positi
 use crate::wal::batch::{Control, EntryKind};
 use crate::wal::blocking;
 use crate::wal::segment;
-use crate::{Genesis, NewMember, OpenOptions, OpenedMember};
+use crate::{NewMember, OpenOptions, OpenedMember};
 
 pub(super) const BOOT: BootId = BootId([1; 16]);
 pub(super) const NEXT_BOOT: BootId = BootId([2; 16]);
@@ -29,17 +29,14 @@ fn members() -> Config {
 }
 
 fn first_index() -> LogIndex {
-    NewMember::first_index_at(NOW_UNIX_S)
+    LogIndex(crate::limits::FIRST_INDEX)
 }
 
 pub(super) fn new_member(genesis: bool) -> NewMember {
     NewMember {
         cluster_id: CLUSTER,
         node_id: NodeId([1; 16]),
-        genesis: genesis.then(|| Genesis {
-            first_index: first_index(),
-            config: members(),
-        }),
+        genesis: genesis.then(members),
         now_unix_s: NOW_UNIX_S,
         segment_bytes: MIN_SEGMENT_BYTES,
     }
@@ -373,6 +370,7 @@ fn trims_torn_tail_without_index_gap() {
 pub(super) fn receive(opened: &OpenedMember, last: EntryId, config: ConfigEntry) {
     let sender = Dir::in_memory();
     let mut writer = SnapshotWriter::create(&SnapshotSpec {
+        token_offset: 0,
         fs: sender.fs.clone(),
         dir: sender.to_path_buf(),
         cluster_id: CLUSTER,

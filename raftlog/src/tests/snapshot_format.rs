@@ -33,7 +33,7 @@ fn encode(meta: &SnapshotMeta, chunks: &Chunks) -> Vec<u8> {
 
 fn encode_with(meta: &SnapshotMeta, config: &ConfigEntry, chunks: &Chunks) -> Vec<u8> {
     let mut bytes = Vec::new();
-    let mut encoder = Encoder::begin(CLUSTER, meta, config, &mut bytes);
+    let mut encoder = Encoder::begin(CLUSTER, meta, config, 0, &mut bytes);
     for (items, body) in chunks {
         encoder.chunk(*items, body, &mut bytes);
     }

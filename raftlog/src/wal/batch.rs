@@ -7,7 +7,7 @@ use crate::format::{
 };
 use crate::limits::{BLOCK_BYTES, MAX_BATCH_BYTES, MAX_PAYLOAD_BYTES, MAX_RECORDS_PER_BATCH};
 use crate::raft::Config;
-use crate::types::{LogIndex, Position, Term};
+use crate::types::{BootTime, LogIndex, Position, Term};
 use crate::wal::parse::RecordRef;
 
 /// The type of a log entry.
@@ -122,7 +122,6 @@ pub struct BatchBuilder {
     entries: u32,
     configs: u32,
     limit_bytes: usize,
-    written_unix_ms: u64,
 }
 
 impl BatchBuilder {
@@ -149,7 +148,6 @@ impl BatchBuilder {
             entries: 0,
             configs: 0,
             limit_bytes: limit_bytes.min(MAX_BATCH_BYTES),
-            written_unix_ms: 0,
         };
         if let Some(control) = control {
             if !(bug::injected("TruncatesWithoutRecord")
@@ -174,8 +172,8 @@ impl BatchBuilder {
     /// [`Full`] if the entry does not fit; the batch is unchanged.
     ///
     /// # Panics
-    /// If the payload exceeds [`MAX_PAYLOAD_BYTES`], a no-op has a payload, a configuration is
-    /// invalid, or the term is below the previous entry's.
+    /// If the payload exceeds [`MAX_PAYLOAD_BYTES`], a configuration is invalid, or the term is
+    /// below the previous entry's.
     pub fn push(&mut self, kind: EntryKind, term: Term, payload: &[u8]) -> Result<LogIndex, Full> {
         assert!(
             payload.len() <= MAX_PAYLOAD_BYTES,
@@ -192,14 +190,10 @@ impl BatchBuilder {
             EntryKind::Command => RecordKind::Command,
             EntryKind::Config => RecordKind::Config,
         };
-        match kind {
-            RecordKind::Noop => assert!(payload.is_empty(), "a no-op entry must have no payload"),
-            RecordKind::Config => assert!(
-                Config::decode_members(payload).is_ok(),
-                "invalid configuration payload"
-            ),
-            _ => {}
-        }
+        assert!(
+            kind != RecordKind::Config || Config::decode_members(payload).is_ok(),
+            "invalid configuration payload"
+        );
         let end = self.bytes.len() + padded_record_bytes(payload.len());
         if self.records == MAX_RECORDS_PER_BATCH
             || padded_batch_bytes(end - BATCH_HEADER_BYTES) > self.limit_bytes
@@ -278,9 +272,15 @@ impl BatchBuilder {
         self.start_index
     }
 
-    /// Sets the batch's wall-clock timestamp in Unix milliseconds. Only log inspection uses it.
-    pub fn set_time(&mut self, unix_ms: u64) {
-        self.written_unix_ms = unix_ms;
+    /// Sets the batch's write time. Only log inspection uses the wall-clock time.
+    pub fn set_time(&mut self, unix_ms: u64, boot: BootTime) {
+        let header = BatchHeader {
+            written_unix_ms: unix_ms,
+            boot_clock_id: boot.clock_id,
+            written_boot_ms: boot.ms,
+            ..bytemuck::Zeroable::zeroed()
+        };
+        self.bytes[..BATCH_HEADER_BYTES].copy_from_slice(bytemuck::bytes_of(&header));
     }
 
     /// Pads the batch and fills in its header, trailer and checksum.
@@ -304,7 +304,8 @@ impl BatchBuilder {
             records: self.records,
             entries: self.entries,
             flags: placement.flags,
-            written_unix_ms: self.written_unix_ms,
+            // The times from `set_time`.
+            ..bytemuck::pod_read_unaligned(&self.bytes[..BATCH_HEADER_BYTES])
         };
         self.bytes[..BATCH_HEADER_BYTES].copy_from_slice(bytemuck::bytes_of(&header));
         header.crc = batch_crc(placement.seed, &self.bytes);

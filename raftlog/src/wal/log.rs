@@ -7,7 +7,7 @@ use std::sync::Arc;
 use crate::bug;
 use crate::fs::Fs;
 use crate::limits::SEGMENT_HEADER_BYTES;
-use crate::types::{ClusterId, LogIndex, Position, SegmentId, Term};
+use crate::types::{BootTime, ClusterId, LogIndex, Position, SegmentId, Term};
 use crate::wal::batch::{BatchBuilder, BatchSummary, Control};
 use crate::wal::index::{BatchIndex, Span};
 use crate::wal::parse::RecordRef;
@@ -64,6 +64,16 @@ impl Location {
     #[must_use]
     pub fn is_intact(&self) -> bool {
         self.segment.has_intact_batch(self.batch_offset) || bug::injected("ReadsUnverified")
+    }
+
+    /// When the batch was written.
+    #[must_use]
+    pub fn written(&self) -> BootTime {
+        let header = *self.segment.batch(self.batch_offset).header();
+        BootTime {
+            clock_id: header.boot_clock_id,
+            ms: header.written_boot_ms,
+        }
     }
 
     /// The entry at `index` and its offset in the segment's file; `None` outside the batch.

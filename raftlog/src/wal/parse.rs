@@ -19,7 +19,7 @@ pub struct RecordRef<'a> {
     pub term: Term,
     /// A log index, whose meaning depends on the [`RecordKind`].
     pub index: LogIndex,
-    /// The entry's payload; empty for all but commands and configurations.
+    /// The entry's payload; empty for control records.
     pub payload: &'a [u8],
 }
 

@@ -125,6 +125,7 @@ impl Log {
                 position: self.planner.synced_end(),
             },
             config,
+            token_offset: 0,
         }
     }
 

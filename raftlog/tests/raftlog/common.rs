@@ -14,7 +14,7 @@ use ticketing_raftlog::{
 pub const BOOT_A: BootId = BootId([0xa; 16]);
 pub const BOOT_B: BootId = BootId([0xb; 16]);
 pub const NOW_UNIX_S: u64 = 1_790_000_000;
-pub const FIRST: LogIndex = LogIndex(NOW_UNIX_S << 20);
+pub const FIRST: LogIndex = LogIndex(ticketing_raftlog::limits::FIRST_INDEX);
 
 pub fn options(boot_id: BootId, durability: Durability) -> OpenOptions {
     OpenOptions {

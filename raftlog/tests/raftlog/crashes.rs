@@ -435,7 +435,7 @@ fn invalid_config_error_names_file_and_offset() {
     damage(&file, |bytes| {
         let batch = &mut bytes[begin.offset() as usize..][..4096];
         // Set an invalid voter count and fix the checksum.
-        batch[64 + 24] = 2;
+        batch[80 + 24] = 2;
         let crc = batch_crc(seed, batch);
         batch[8..12].copy_from_slice(&crc.to_le_bytes());
     });

@@ -7,12 +7,9 @@ use crate::common::*;
 use ticketing_raftlog::format::{
     IDENTITY, IdentityLayout, SEGMENT, STATE, SegmentHeader, StateLayout, open_block, seal_block,
 };
-use ticketing_raftlog::limits::{
-    INDEXES_PER_SECOND, MAX_INDEX, MAX_SEGMENT_BYTES, MAX_SEGMENTS, MIN_SEGMENT_BYTES,
-};
+use ticketing_raftlog::limits::{MAX_SEGMENT_BYTES, MAX_SEGMENTS, MIN_SEGMENT_BYTES};
 use ticketing_raftlog::{
-    DataDir, Durability, EntryKind, HardState, LogIndex, Mode, NodeId, OpenError, OpenOptions,
-    Term, blocking,
+    DataDir, Durability, EntryKind, HardState, Mode, NodeId, OpenError, OpenOptions, Term, blocking,
 };
 
 const SEGMENT_FILE: &str = "log/00000001.seg";
@@ -40,14 +37,16 @@ fn new_log_starts_at_clock_based_index() {
 }
 
 #[test]
-fn first_index_is_never_zero() {
-    let dir = tempfile::tempdir().unwrap();
-    let options = OpenOptions {
-        now_unix_s: 0,
-        ..options(BOOT_A, Durability::Sync)
-    };
-    let opened = DataDir::open_single(dir.path(), &options).unwrap();
-    assert_eq!(opened.log.next_index(), LogIndex(1));
+fn first_index_ignores_the_clock() {
+    for now_unix_s in [0, u64::MAX] {
+        let dir = tempfile::tempdir().unwrap();
+        let options = OpenOptions {
+            now_unix_s,
+            ..options(BOOT_A, Durability::Sync)
+        };
+        let opened = DataDir::open_single(dir.path(), &options).unwrap();
+        assert_eq!(opened.log.next_index(), FIRST);
+    }
 }
 
 #[test]
@@ -349,24 +348,6 @@ fn validates_segment_size() {
             "{bytes}: {error}"
         );
     }
-}
-
-#[test]
-fn rejects_far_future_clock() {
-    let with = |now_unix_s| {
-        let dir = tempfile::tempdir().unwrap();
-        let options = OpenOptions {
-            now_unix_s,
-            ..options(BOOT_A, Durability::Sync)
-        };
-        DataDir::open_single(dir.path(), &options)
-    };
-    let bound = MAX_INDEX / INDEXES_PER_SECOND / 2;
-    assert!(matches!(refusal(with(bound)), OpenError::BadOption { .. }));
-    assert_eq!(
-        with(bound - 1).unwrap().log.next_index().0,
-        (bound - 1) << 20
-    );
 }
 
 #[test]

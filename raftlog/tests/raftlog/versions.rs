@@ -12,8 +12,8 @@ use ticketing_raftlog::fs::Fs;
 use ticketing_raftlog::limits::{BLOCK_BYTES, MIN_SEGMENT_BYTES};
 use ticketing_raftlog::raft::Config;
 use ticketing_raftlog::{
-    ClusterId, DataDir, Durability, EntryKind, Genesis, Log, LogIndex, LogReader, NewMember,
-    NodeId, OpenError, Opened, Term, blocking,
+    ClusterId, DataDir, Durability, EntryKind, Log, LogIndex, LogReader, NewMember, NodeId,
+    OpenError, Opened, Term, blocking,
 };
 
 const TIME: u64 = 1_800_000_000_123;
@@ -23,7 +23,7 @@ fn append_timed(log: &mut Log, payload: &[u8]) -> LogIndex {
     blocking::ensure_spare(log).unwrap();
     let mut batch = log.begin(Vec::new());
     let index = batch.push(EntryKind::Command, Term(1), payload).unwrap();
-    batch.set_time(TIME);
+    batch.set_time(TIME, ticketing_raftlog::BootTime::default());
     let write = log.finish(batch).unwrap();
     blocking::append(log, write).unwrap();
     index
@@ -62,10 +62,7 @@ fn member(dir: &Path) {
         &NewMember {
             cluster_id: ClusterId([7; 16]),
             node_id: nodes[0],
-            genesis: Some(Genesis {
-                first_index: FIRST,
-                config: Config::new(&nodes, &[]).unwrap(),
-            }),
+            genesis: Some(Config::new(&nodes, &[]).unwrap()),
             now_unix_s: NOW_UNIX_S,
             segment_bytes: MIN_SEGMENT_BYTES,
         },

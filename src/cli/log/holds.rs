@@ -13,10 +13,11 @@ use ticketing_raftlog::{
 };
 
 use super::ledger::{End, Hold, Ledger, Since, UnixMs};
-use super::{DumpArgs, Failure, is_wanted, names, open, time};
+use super::{DumpArgs, Failure, is_wanted, names, open, time, token_offsets};
 use crate::admin::{AUDIT_FILES, CommandBody, Submission};
 use crate::channels::admin::AdminResult;
 use crate::locks::{Command, Shape, held_locks};
+use crate::tokens::TokenOffsets;
 
 /// How many times to try opening the log. A try can fail if a running node replaces its snapshot.
 const MAX_ATTEMPTS: u32 = 5;
@@ -29,6 +30,7 @@ pub(super) fn dump(args: &DumpArgs) -> Result<(), Failure> {
     let mut replay = Replay {
         args,
         forced: ForcedReleases::read(&args.dir)?,
+        offsets: token_offsets(&reader, report)?,
         ledger: Ledger::new(snapshot.is_some()),
         snapshot,
     };
@@ -68,6 +70,7 @@ fn open_consistent(dir: &Path) -> Result<(LogReader, LogReport, Option<SnapshotR
 struct Replay<'a> {
     args: &'a DumpArgs,
     forced: ForcedReleases,
+    offsets: TokenOffsets,
     ledger: Ledger,
     /// The snapshot's locks are added to the tracked state once the replay passes its index.
     snapshot: Option<SnapshotReader>,
@@ -93,8 +96,8 @@ impl Replay<'_> {
                     Some(keys) => is_wanted(self.args, &names(keys.iter())),
                     None => is_wanted(self.args, &names([command.key()])),
                 };
-                if is_wanted {
-                    let finished = self.ledger.apply(index, command);
+                if is_wanted && let Some(offset) = self.offsets.get(record.term) {
+                    let finished = self.ledger.apply(index + offset, command);
                     self.print(index, &finished);
                 }
             }

@@ -1,7 +1,7 @@
 //! Replays log entries to reconstruct each "hold": the period from a lock's grant to its end.
 //!
-//! A fencing token is the log index of its grant, so a release identifies its grant even if that
-//! entry was compacted away. Memory use depends on the number of locks held at once, plus one hash
+//! A release carries its grant's fencing token, so it identifies the grant even if that entry was
+//! compacted away. Memory use depends on the number of locks held at once, plus one hash
 //! per key seen before the snapshot's index.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -99,7 +99,7 @@ impl Ledger {
     }
 
     /// Applies a committed entry, and returns a `Hold` for each grant that the entry ended.
-    pub(super) fn apply(&mut self, index: u64, command: Command<'_>) -> Vec<Hold> {
+    pub(super) fn apply(&mut self, entry_token: u64, command: Command<'_>) -> Vec<Hold> {
         let keys: Vec<&[u8]> = match command.keys() {
             Some(keys) => keys.iter().collect(),
             None => vec![command.key()],
@@ -107,7 +107,7 @@ impl Ledger {
         let now = self.clock.now_ms;
         match command {
             Command::Grant { lease_ms, .. } | Command::GrantSet { lease_ms, .. } => {
-                self.grant(index, &keys, lease_ms)
+                self.grant(entry_token, &keys, lease_ms)
             }
             Command::Release { token, .. } | Command::ReleaseSet { token, .. } => {
                 self.end(&keys, token, End::Released(now))

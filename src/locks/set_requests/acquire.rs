@@ -191,7 +191,7 @@ impl LockTable {
     /// every key that it needs from this shard.
     pub(in crate::locks) fn set_granted(
         &mut self,
-        index: u64,
+        entry_token: u64,
         keys: KeySet<'_>,
         all: bool,
         out: &mut Outputs,
@@ -204,7 +204,7 @@ impl LockTable {
         if let Some(request) = self.set_requests.requests.get_mut(&number) {
             request.state = State::Applying;
         }
-        self.applied_here(index, keys, Completion::Granted(number), all, out);
+        self.applied_here(entry_token, keys, Completion::Granted(number), all, out);
     }
 
     /// Finds the request that proposed the GrantSet for `keys`, by looking up which request has

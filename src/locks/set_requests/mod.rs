@@ -165,20 +165,20 @@ impl SetRequests {
         }
     }
 
-    /// Discards other shards' `Applied` messages for `index` if no request is waiting for them.
-    pub(in crate::locks) fn forget_reports(&mut self, index: u64) {
+    /// Discards other shards' `Applied` messages for `entry_token` if no request is waiting for them.
+    pub(in crate::locks) fn forget_reports(&mut self, entry_token: u64) {
         if self
             .progress
-            .get(&index)
+            .get(&entry_token)
             .is_some_and(|p| p.completion.is_none())
         {
-            self.progress.remove(&index);
+            self.progress.remove(&entry_token);
         }
     }
 
-    /// Stops tracking key set commands up to `index`, because every shard has applied them.
-    pub(in crate::locks) fn applied_everywhere(&mut self, index: u64) {
-        self.progress.retain(|at, _| *at > index);
+    /// Stops tracking key set commands up to `entry_token`, because every shard has applied them.
+    pub(in crate::locks) fn applied_everywhere(&mut self, entry_token: u64) {
+        self.progress.retain(|at, _| *at > entry_token);
     }
 
     /// Returns the list of duplicate release requests for `token`, which get their replies once
@@ -295,7 +295,7 @@ impl LockTable {
 
     fn applied_here(
         &mut self,
-        index: u64,
+        entry_token: u64,
         keys: KeySet<'_>,
         completion: Completion,
         all: bool,
@@ -308,40 +308,45 @@ impl LockTable {
         if bug::injected("RepliesBeforeAllApplied") {
             others.clear();
         }
-        let progress = self.set_requests.progress.entry(index).or_default();
+        let progress = self.set_requests.progress.entry(entry_token).or_default();
         progress.all = all && (progress.seen == 0 || progress.all);
         progress.completion = Some(completion);
         progress.needed = others.len();
-        self.finish_if_applied(index, out);
+        self.finish_if_applied(entry_token, out);
     }
 
-    pub(in crate::locks) fn on_applied(&mut self, index: u64, all: bool, out: &mut Outputs) {
-        let is_known = self.set_requests.progress.contains_key(&index);
-        if !is_known && index <= self.applied_index {
+    pub(in crate::locks) fn on_applied(&mut self, entry_token: u64, all: bool, out: &mut Outputs) {
+        let is_known = self.set_requests.progress.contains_key(&entry_token);
+        if !is_known && entry_token <= self.applied_token {
             // Ignore the other shard's report: this entry is already applied and no request awaits
             // it.
             return;
         }
-        let progress = self.set_requests.progress.entry(index).or_default();
+        let progress = self.set_requests.progress.entry(entry_token).or_default();
         let is_first = progress.seen == 0 && progress.completion.is_none();
         progress.all = all && (is_first || progress.all);
         progress.seen += 1;
-        self.finish_if_applied(index, out);
+        self.finish_if_applied(entry_token, out);
     }
 
-    fn finish_if_applied(&mut self, index: u64, out: &mut Outputs) {
+    fn finish_if_applied(&mut self, entry_token: u64, out: &mut Outputs) {
         let is_done = |p: &Progress| p.completion.is_some() && p.seen >= p.needed;
-        if !self.set_requests.progress.get(&index).is_some_and(is_done) {
+        if !self
+            .set_requests
+            .progress
+            .get(&entry_token)
+            .is_some_and(is_done)
+        {
             return;
         }
         let Some(Progress {
             completion, all, ..
-        }) = self.set_requests.progress.remove(&index)
+        }) = self.set_requests.progress.remove(&entry_token)
         else {
             return;
         };
         match completion {
-            Some(Completion::Granted(number)) => self.deliver_set(number, index, all, out),
+            Some(Completion::Granted(number)) => self.deliver_set(number, entry_token, all, out),
             Some(Completion::Removed {
                 releaser,
                 parked,

@@ -153,7 +153,7 @@ impl LockTable {
     /// Records that this table has applied a ReleaseSet or ExpireSet that it proposed.
     pub(in crate::locks) fn set_removed(
         &mut self,
-        index: u64,
+        entry_token: u64,
         (keys, token): (KeySet<'_>, u64),
         (releaser, parked): (Option<u32>, Vec<u32>),
         was_held: bool,
@@ -165,7 +165,7 @@ impl LockTable {
             parked,
             was_held,
         };
-        self.applied_here(index, keys, completion, true, out);
+        self.applied_here(entry_token, keys, completion, true, out);
     }
 
     /// Fails a release. Returns whether its client was still waiting.

@@ -417,7 +417,7 @@ fn waiting_for_a_held_key_is_not_overload() {
                 .internal_release(requests::OWN_ORPHAN, 0, b"a", token);
             f.shard.submit(release);
             f.commit_proposals();
-            token = f.shard.table().applied_index();
+            token = f.shard.table().applied_token();
             assert!(f.replies().iter().any(|it| matches!(it, Acquired { .. })));
         }
     }

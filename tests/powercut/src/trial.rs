@@ -55,8 +55,10 @@ struct Totals {
 /// The lock state reconstructed from the log after a power loss.
 #[derive(Default)]
 struct Log {
+    /// The token of the last entry that the snapshot covers.
     snapshot: u64,
     last: u64,
+    highest_token: u64,
     grants: BTreeMap<u64, String>,
     held: BTreeMap<String, u64>,
 }
@@ -228,7 +230,7 @@ impl Trial {
         let tokens = histories.iter().flat_map(|history| &history.granted);
         self.highest_token = tokens
             .map(|&(token, _)| token)
-            .chain([log.last, self.highest_token])
+            .chain([log.highest_token, self.highest_token])
             .max()
             .unwrap_or(0);
         let mut client = RawClient::connect(server.address);
@@ -291,19 +293,20 @@ fn read_log(server: &Server) -> Result<Log, String> {
             .as_u64()
             .ok_or("a line of the log dump has no `index` field")?;
         log.last = log.last.max(index);
+        log.highest_token = log.highest_token.max(line["token"].as_u64().unwrap_or(0));
         let key = line["key"].as_str().unwrap_or_default().to_owned();
         match (line["command"].as_str(), line["token"].as_u64()) {
-            (Some("snapshot"), _) => log.snapshot = index,
+            (Some("snapshot"), Some(token)) => log.snapshot = token,
             (Some("held"), Some(token)) => {
                 log.held.insert(key, token);
             }
-            (Some("grant"), _) => {
-                if let Some(before) = log.held.insert(key.clone(), index) {
+            (Some("grant"), Some(token)) => {
+                if let Some(before) = log.held.insert(key.clone(), token) {
                     return Err(format!(
                         "the log grants a key still held with token {before}: {line}"
                     ));
                 }
-                log.grants.insert(index, key);
+                log.grants.insert(token, key);
             }
             (Some("release"), Some(token)) => {
                 let holder = log.held.remove(&key);

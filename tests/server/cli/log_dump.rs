@@ -27,6 +27,17 @@ fn by_token(holds: Vec<Value>) -> BTreeMap<u64, Value> {
     all
 }
 
+/// The difference between tokens and log indexes, for a server that has run only once.
+fn token_offset(server: &Server) -> u64 {
+    let records = server.dump_log(&[]);
+    let has_own_token = |line: &&Value| line["command"] == "snapshot" || line["command"] == "grant";
+    let line = records
+        .iter()
+        .find(has_own_token)
+        .expect("a snapshot or a grant");
+    line["token"].as_u64().expect("token") - line["index"].as_u64().expect("index")
+}
+
 #[test]
 fn reports_how_and_when_each_hold_ended() {
     let server = Server::start(Options::shards(2).admin_token(ADMIN_TOKEN));
@@ -75,7 +86,8 @@ fn reports_how_and_when_each_hold_ended() {
     assert_eq!(only("b"), [all[&set].clone()]);
     assert_eq!(only("released"), [all[&released].clone()]);
     // `--from` also lists earlier grants that are still held at that index, such as the key set.
-    let later = by_token(holds(&server, &["--from", &held.to_string()]));
+    let from = held - token_offset(&server);
+    let later = by_token(holds(&server, &["--from", &from.to_string()]));
     assert!(later.keys().eq([&set, &held, &expired]), "{later:?}");
     let text = server
         .log_command(&["dump", "--holds"])
@@ -119,7 +131,7 @@ fn reports_holds_from_a_compacted_log() {
         live = by_token(holds(&server, &[]));
         first_index() == first
     });
-    let first = first.expect("index");
+    let first = first.expect("index") + token_offset(&server);
     assert!(
         long < first,
         "the first grant should have been compacted out of the log"

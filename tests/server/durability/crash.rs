@@ -36,6 +36,7 @@ struct Trial {
     held: BTreeMap<String, u64>,
     /// The highest log index checked so far.
     last_index: u64,
+    last_token: u64,
     totals: Totals,
 }
 
@@ -61,6 +62,7 @@ impl Trial {
             rng: Rng::with_seed(u64::from(shards)),
             held: BTreeMap::new(),
             last_index: 0,
+            last_token: 0,
             totals: Totals::default(),
         }
     }
@@ -129,10 +131,12 @@ impl Trial {
                 continue;
             };
             match (line["command"].as_str(), line["token"].as_u64()) {
-                (Some("grant"), None) => {
-                    let before = self.held.insert(key.to_owned(), index);
+                (Some("grant"), Some(token)) => {
+                    assert!(token > self.last_token, "not in order: {line}");
+                    self.last_token = token;
+                    let before = self.held.insert(key.to_owned(), token);
                     assert_eq!(before, None, "granted while held: {line}");
-                    grants.insert(index, key.to_owned());
+                    grants.insert(token, key.to_owned());
                 }
                 (Some("release"), Some(token)) => {
                     assert_eq!(self.held.remove(key), Some(token), "{line}");
@@ -189,7 +193,7 @@ impl Trial {
                 (Reply::Acquired { token, .. }, None) => {
                     assert_eq!(holder, None, "the lock on {key} was lost");
                     assert!(
-                        token > self.last_index && token > highest,
+                        token > self.last_token && token > highest,
                         "token {token} did not increase"
                     );
                     client.release_held(&key, token);

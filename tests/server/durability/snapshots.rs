@@ -275,8 +275,9 @@ fn check_recovery(durability: &'static str, seed: u64) {
         match command {
             // Skip members of key sets; each set has its own record.
             Some("held") if key.contains('.') => {}
-            Some("held" | "held-set") => drop(held.insert(name, record["token"].as_u64())),
-            Some("grant" | "grant-set") => drop(held.insert(name, record["index"].as_u64())),
+            Some("held" | "held-set" | "grant" | "grant-set") => {
+                held.insert(name, record["token"].as_u64());
+            }
             Some("release" | "release-set") => drop(held.remove(&name)),
             other => panic!("{other:?}"),
         }
@@ -418,6 +419,7 @@ fn replays_a_million_commands_quickly() {
     let mut server = Server::start(Options::shards(1).default_log());
     server.kill();
     let mut opened = open(&server.data_dir());
+    let offset = opened.store.state().token_offset;
     append(&mut opened, COMMANDS, |number, index, payload| {
         // Alternate commands: each even one grants a lock, and the next one releases it.
         if number % 2 == 0 {
@@ -430,7 +432,7 @@ fn replays_a_million_commands_quickly() {
             };
             Command::Release {
                 key,
-                token: index - 1,
+                token: offset + index - 1,
             }
             .encode(payload);
         }

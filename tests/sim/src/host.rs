@@ -23,7 +23,7 @@ use ticketing_raftlog::fs::MemFs;
 use ticketing_raftlog::peers::{Incarnation, ProcessId};
 use ticketing_raftlog::raft::{Config, ConfigEntry};
 use ticketing_raftlog::{
-    BootId, ClusterId, DataDir, Genesis, HardState, LogIndex, NewMember, NodeId, OpenOptions,
+    BootId, BootTime, ClusterId, DataDir, HardState, LogIndex, NewMember, NodeId, OpenOptions,
 };
 
 use crate::plan::Plan;
@@ -33,9 +33,9 @@ use crate::world::rng::Rng;
 
 pub const CLUSTER: ClusterId = ClusterId([7; 16]);
 pub const DATA_DIR: &str = "/data";
-const CREATED_UNIX_S: u64 = 1;
-/// The index before the first entry of a log created at [`CREATED_UNIX_S`].
-pub const GENESIS: LogIndex = LogIndex((1 << 20) - 1);
+const CREATED_UNIX_S: u64 = 1_800_000_000;
+/// The index before the first entry of a new log.
+pub const GENESIS: LogIndex = LogIndex(ticketing_raftlog::limits::FIRST_INDEX - 1);
 /// State hashes are compared at log indexes that are multiples of this value.
 pub const HASH_EVERY: u64 = 16;
 
@@ -74,14 +74,10 @@ pub fn genesis(voters: usize) -> ConfigEntry {
 /// A disk as `cluster init` or `cluster add-node` leaves it. A single node starts on an empty one.
 pub fn new_disk(plan: &Plan, cluster_id: ClusterId, host: usize) -> MemFs {
     let disk = MemFs::new();
-    let (first_index, config) = (GENESIS.next(), genesis(plan.nodes).config);
     let member = NewMember {
         cluster_id,
         node_id: node_id(host),
-        genesis: (host < plan.nodes).then_some(Genesis {
-            first_index,
-            config,
-        }),
+        genesis: (host < plan.nodes).then_some(genesis(plan.nodes).config),
         now_unix_s: CREATED_UNIX_S,
         segment_bytes: plan.segment_bytes,
     };
@@ -106,6 +102,8 @@ pub enum Status {
 pub struct Host {
     pub status: Status,
     pub clock: Clock,
+    /// How far the wall clock is ahead of the true time.
+    pub wall_error_ms: i64,
     pub disk: MemFs,
     /// The slot in the node's config file.
     pub slot: u8,
@@ -183,6 +181,7 @@ impl Host {
                 Status::Unused
             },
             clock,
+            wall_error_ms: 0,
             disk: new_disk(plan, CLUSTER, host),
             slot: host as u8,
             dials: (0..plan.nodes).filter(|other| *other != host).collect(),
@@ -196,9 +195,17 @@ impl Host {
     }
 
     pub fn now(&self, now_us: Us) -> Now {
+        let us = self.clock.local_us(now_us);
+        let clock_id = self
+            .boot_id
+            .map_or(0, |id| u128::from_le_bytes(id.0) as u64);
+        // Each boot's clock has its own origin, close enough to the last for a mix-up to matter.
+        let ms = us / 1_000 + clock_id % 20_000;
+        let unix_ms = CREATED_UNIX_S * 1_000 + now_us / 1_000;
         Now {
-            us: self.clock.local_us(now_us),
-            unix_ms: now_us / 1_000,
+            boot: BootTime { clock_id, ms },
+            us,
+            unix_ms: unix_ms.saturating_add_signed(self.wall_error_ms),
         }
     }
 

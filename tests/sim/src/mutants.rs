@@ -50,6 +50,14 @@ pub const MUTANTS: &[Mutant] = &[
     ("OrphansForgotten", Focus::Partitions),
     // Every election restarts all leases.
     ("LeaseRestarted", Focus::Maintenance),
+    // A node counts a lease from when it applied the grant, so every restart renews it.
+    ("RestartRenewsLeases", Focus::Maintenance),
+    // A node that has rebooted does not learn the time left from its peers.
+    ("IgnoresPeerAges", Focus::Failover),
+    // Times from before a reboot are compared with the new boot clock, so a lease can expire early.
+    ("TrustsEarlierBoot", Focus::Crashes),
+    // Only a log's first leader raises the tokens to the clock, so a rollback reissues tokens.
+    ("TokensIgnoreClock", Focus::Rollbacks),
     // A shard applies entries with its previous clock reading, so a lease can expire early.
     ("StaleClock", Focus::Stalls),
     // Releases in flight during a leadership transfer get Indeterminate.

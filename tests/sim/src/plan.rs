@@ -49,6 +49,8 @@ pub enum Focus {
     Partitions,
     /// Attempts and replies that arrive after the acquire was resumed or cancelled.
     Resumes,
+    /// Every node is restored from a backup at once, or a single node starts on an empty disk.
+    Rollbacks,
     /// Scripted sequences, such as figure 8 of the Raft paper.
     Scenarios,
     /// The disks, links or CPUs of all nodes stay slow, and leaders are killed.
@@ -91,6 +93,10 @@ pub enum Fault {
     Full,
     ClockJump,
     ClockDrift,
+    /// The wall clock is set to a wrong time, from before 1970 to the year 9999, or corrected.
+    WallClock,
+    /// All nodes stop, and their data directories are backed up, restored or wiped.
+    Rollback,
     /// One executor pauses while the others keep running.
     CoreStall,
     /// The disk fails with EIO, possibly during recovery.
@@ -134,7 +140,7 @@ impl Slowness {
 }
 
 /// Each fault, with the per-mille probability that a run enables it.
-const ALL: [(Fault, u32); 28] = [
+const ALL: [(Fault, u32); 29] = [
     (Fault::Kill, 600),
     (Fault::PowerLoss, 500),
     (Fault::Blackout, 150),
@@ -153,6 +159,7 @@ const ALL: [(Fault, u32); 28] = [
     (Fault::Full, 200),
     (Fault::ClockJump, 100),
     (Fault::ClockDrift, 300),
+    (Fault::WallClock, 300),
     (Fault::CoreStall, 400),
     (Fault::DiskError, 150),
     (Fault::SlowClient, 300),
@@ -249,6 +256,17 @@ impl Plan {
         if plan.wrong_dir_interval_us.is_some() {
             // These runs restore copies of data directories, which would bring repaired damage back.
             excluded.extend([Fault::BitRot, Fault::FileLoss]);
+        }
+        if plan.focus == Focus::Rollbacks {
+            // Only a correct clock protects tokens, and a restore would undo injected damage.
+            excluded.extend([
+                Fault::WallClock,
+                Fault::BitFlip,
+                Fault::BitRot,
+                Fault::FileLoss,
+            ]);
+            // A wiped node cannot create its log on a full disk.
+            excluded.extend((plan.nodes == 1).then_some(Fault::Full));
         }
         plan.faults.retain(|fault| !excluded.contains(fault));
         plan
@@ -394,6 +412,11 @@ impl Plan {
             Focus::Partitions => {
                 self.snapshots.log_entries = 16;
                 &[Isolate, Split, Heal, Heal, ClientDisconnect, SlowClient]
+            }
+            Focus::Rollbacks => {
+                (self.nodes, self.spares) = (*rng.pick(&[1, 3]), 0);
+                (self.scenario_interval_us, self.wrong_dir_interval_us) = (None, None);
+                &[Rollback, Rollback, Kill, Heal]
             }
             Focus::Scenarios => {
                 self.nodes = *rng.pick(&[3, 5]);

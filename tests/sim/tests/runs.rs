@@ -84,3 +84,15 @@ fn exercises_operations_and_key_sets() {
         &["key sets expired", "replies: GroupMismatch"],
     );
 }
+
+#[test]
+fn rolls_back_single_nodes_and_clusters() {
+    reaches(
+        Focus::Rollbacks,
+        &[
+            "rollbacks: a single node is wiped",
+            "rollbacks: a single node is restored",
+            "rollbacks: a cluster is restored",
+        ],
+    );
+}

@@ -115,8 +115,12 @@ async fn at_most_once(mut server: Server, proxy: &FaultProxy, client: &Client, b
             Ok(ticket) => {
                 granted += 1;
                 assert_eq!(times, 1, "{key}");
-                let line = format!("{} term=1 grant {key} ", ticket.token());
-                assert!(log.contains(&line), "the log lacks `{line}`");
+                let parts = [
+                    format!(" grant {key} "),
+                    format!(" token={} ", ticket.token()),
+                ];
+                let is_grant = |line: &str| parts.iter().all(|part| line.contains(part));
+                assert!(log.lines().any(is_grant), "the log lacks {parts:?}");
             }
             Err(AcquireError::NotAcquired(error)) => assert_eq!(times, 0, "{key}: {error}"),
             Err(AcquireError::Indeterminate(_)) => {

@@ -81,6 +81,7 @@ pub fn inject_lock(cluster: &Cluster, lease_ms: u32) -> Result<(), String> {
         .snapshot
         .ok_or("a newly created node should have an initial snapshot")?;
     let spec = SnapshotSpec {
+        token_offset: snapshot.token_offset(),
         fs: Fs::os(),
         dir: data.join(SNAPSHOT_DIR),
         cluster_id: opened.identity.cluster_id,

@@ -55,6 +55,11 @@ impl Cluster {
 
     /// Like [`Cluster::create`], with extra `flags` for `cluster init`.
     pub fn create_with(flags: &[&str]) -> Result<Self> {
+        Self::create_by(binary(), flags)
+    }
+
+    /// Like [`Cluster::create_with`], with another binary.
+    pub fn create_by(binary: &Path, flags: &[&str]) -> Result<Self> {
         let ports = Ports::reserve();
         let [client, peer, admin] = [0, 3, 6].map(|offset| (ports.first + offset).to_string());
         let args = [
@@ -65,7 +70,7 @@ impl Cluster {
             "--admin-port",
             &admin,
         ];
-        let mut cluster = Self::init(binary(), 3, &[&args, flags].concat())?;
+        let mut cluster = Self::init(binary, 3, &[&args, flags].concat())?;
         cluster._ports = Some(ports);
         // The default shard count grows with the number of cores, and would exhaust the memlock
         // limit.

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::Check;
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct ElectionSafety {
     led: BTreeMap<u64, usize>,
 }

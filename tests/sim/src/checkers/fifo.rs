@@ -17,9 +17,9 @@ pub struct Fifo {
     arrivals: u64,
     requests: BTreeMap<u64, (QueueId, u64)>,
     sets: BTreeMap<(usize, u16, u32, u8), (QueueId, u64)>,
-    /// For each wait queue, maps a request's arrival number to its rank in grant order. A Grant at
-    /// log index `i` has rank `2i`. A key set that reserves the key between entries `i` and `i+1`
-    /// has rank `2i+1`.
+    /// For each wait queue, maps a request's arrival number to its rank in grant order. A Grant with
+    /// token `i` has rank `2i`. A key set that reserves the key after the entry with token `i` has
+    /// rank `2i+1`.
     granted: BTreeMap<QueueId, BTreeMap<u64, u64>>,
 }
 
@@ -63,7 +63,7 @@ impl Fifo {
     }
 
     /// Checks that a multi-key acquire got one of its keys in FIFO order relative to that key's
-    /// other waiters. `applied` is the last log index that the shard has applied.
+    /// other waiters. `applied` is the token of the last entry that the shard applied.
     pub fn set_reserved(&mut self, id: (usize, Reservation), applied: u64) -> Check {
         let Some((queue, arrival_order)) = self.sets.remove(&id_of(id)) else {
             return Ok(());
@@ -71,7 +71,7 @@ impl Fifo {
         self.served(queue, arrival_order, 2 * applied + 1)
             .map_err(|others| {
                 format!(
-                    "{:?} got its key out of FIFO order after index {applied}: {others}",
+                    "{:?} got its key out of FIFO order after token {applied}: {others}",
                     id.1
                 )
             })

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use ticketing::locks::{Attempt, Command, Owner};
+use ticketing::tokens::Noop;
 use ticketing_raftlog::raft::{Config, ConfigEntry};
 use ticketing_raftlog::{RecordKind, RecordRef};
 use xxhash_rust::xxh3::{xxh3_64_with_seed, xxh3_128};
@@ -22,6 +23,8 @@ pub struct Entry {
     /// The encoded command. Empty for other kinds of entry.
     pub payload: Rc<[u8]>,
     pub config: Option<Box<ConfigEntry>>,
+    /// The token offset that a no-op sets.
+    pub token_offset: Option<u64>,
 }
 
 impl Entry {
@@ -36,6 +39,7 @@ impl Entry {
             chain: xxh3_64_with_seed(&bytes, chain),
             payload: if is_command { record.payload } else { &[] }.into(),
             config: record.config().map(Box::new),
+            token_offset: Noop::of(record).map(|noop| noop.offset),
         }
     }
 }
@@ -51,6 +55,7 @@ pub struct Granted {
     pub lease_s: u64,
     pub attempt: Option<Attempt>,
     pub term: u64,
+    pub index: u64,
     /// When a node first saw the Grant committed.
     pub at_us: Us,
     /// The log index and time at which the grant ended, and whether it expired.
@@ -68,7 +73,7 @@ impl Granted {
 /// The effect of an entry on the lock state.
 #[derive(Debug)]
 pub enum Change {
-    Granted(Granted),
+    Granted(u64, Granted),
     Released(u64),
     /// The grant with this token expired.
     Expired(u64, Granted),
@@ -76,7 +81,7 @@ pub enum Change {
     None,
 }
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct History {
     /// Each entry, with the term of the node that first saw it committed.
     entries: BTreeMap<u64, (Entry, u64)>,
@@ -87,6 +92,7 @@ pub struct History {
     owners: BTreeMap<Owner, Vec<u64>>,
     state_hashes: BTreeMap<u64, u128>,
     configs: Vec<ConfigEntry>,
+    token_offset: u64,
 }
 
 impl History {
@@ -174,6 +180,7 @@ impl History {
     }
 
     fn apply(&mut self, entry: &Entry, now_us: Us) -> Change {
+        self.token_offset = entry.token_offset.unwrap_or(self.token_offset);
         if let Some(config) = &entry.config {
             self.configs.push(**config);
             return Change::Config;
@@ -234,7 +241,7 @@ impl History {
         attempt: Option<Attempt>,
         now_us: Us,
     ) -> Change {
-        let requested = keys_of(name);
+        let (token, requested) = (index + self.token_offset, keys_of(name));
         let free: Vec<Rc<[u8]>> = requested
             .iter()
             .filter(|key| !self.held.contains_key(*key))
@@ -245,16 +252,16 @@ impl History {
             return Change::None;
         }
         for key in &free {
-            self.held.insert(key.clone(), index);
+            self.held.insert(key.clone(), token);
         }
         let lease_s = u64::from(lease_ms / 1_000);
         if is_complete {
             self.attempts
                 .entry((name.clone(), lease_s, attempt))
-                .or_insert(index);
+                .or_insert(token);
         }
         if let Some(attempt) = attempt {
-            self.owners.entry(attempt.owner).or_default().push(index);
+            self.owners.entry(attempt.owner).or_default().push(token);
         }
         let after_removal = match &requested[..] {
             [key] => self.last_removal.get(key).copied(),
@@ -267,13 +274,14 @@ impl History {
             lease_s,
             attempt,
             term,
+            index,
             at_us: now_us,
             ended: None,
             after_removal,
         };
-        self.grants.insert(index, granted.clone());
+        self.grants.insert(token, granted.clone());
         match is_complete {
-            true => Change::Granted(granted),
+            true => Change::Granted(token, granted),
             // Only some of the requested keys were granted. No client is notified of such a grant,
             // so there is nothing to check yet.
             false => Change::None,

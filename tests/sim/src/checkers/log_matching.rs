@@ -7,7 +7,7 @@ use super::Check;
 use crate::world::events::Us;
 
 /// Maps each (index, term) to the first node that appended it, that node's log hash, and the time.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct LogMatching {
     seen: BTreeMap<(u64, u64), (usize, u64, Us)>,
 }

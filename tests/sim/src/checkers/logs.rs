@@ -7,7 +7,7 @@ use ticketing_raftlog::{Log, RecordRef};
 
 use super::history::{Entry, History};
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct ShadowLog {
     base: u64,
     base_chain: u64,
@@ -35,6 +35,10 @@ impl ShadowLog {
         self.entries
             .last_key_value()
             .map_or(self.base, |(index, _)| *index)
+    }
+
+    pub fn durable(&self) -> u64 {
+        self.durable
     }
 
     /// The first entry after `index`.

@@ -10,10 +10,12 @@ mod handoff;
 mod history;
 pub mod identity;
 mod joining_node;
+mod late_expiry;
 mod leader_append_only;
 mod leader_completeness;
 mod liveness;
 mod log_matching;
+mod log_view;
 mod logs;
 mod lost_grants;
 mod membership;
@@ -32,14 +34,15 @@ mod state_machine_safety;
 pub mod status;
 mod tokens;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::rc::Rc;
 
-use ticketing::locks::{Origin, Sequence};
+use ticketing::locks::{Origin, Owner, Sequence};
 use ticketing_raftlog::NodeId;
 
 use self::history::History;
+pub use self::log_view::LogView;
 use crate::host::{Process, genesis, node_id};
 use crate::messages::{AcquireId, Request};
 use crate::plan::{Fault, Focus, Plan, SECOND};
@@ -106,6 +109,10 @@ pub struct Checkers {
     forwarded: BTreeMap<(usize, Origin), u64>,
     /// When each running node last started or installed a snapshot.
     since_us: BTreeMap<usize, Us>,
+    /// The acquires that began before a rollback, whose sequence numbers no leader can honor.
+    rolled_back: BTreeSet<Owner>,
+    /// When a process last started on any node.
+    last_start_us: Us,
     /// For each term, the leader and the time it became ready.
     ready: BTreeMap<u64, (usize, Us)>,
     stalled_until_us: BTreeMap<usize, Us>,
@@ -119,7 +126,7 @@ pub struct Checkers {
     election_safety: election_safety::ElectionSafety,
     fifo: fifo::Fifo,
     handoff: handoff::Handoff,
-    leases: early_expiry::Leases,
+    late_expiry: late_expiry::LateExpiry,
     liveness: liveness::Liveness,
     log_matching: log_matching::LogMatching,
     lost_grants: lost_grants::LostGrants,
@@ -142,6 +149,7 @@ impl Checkers {
             focus: plan.focus,
             heal_at_us: plan.heal_at_us,
             history: History::new(genesis(plan.nodes)),
+            late_expiry: late_expiry::LateExpiry::new(plan),
             logs: (0..plan.nodes + plan.spares)
                 .map(|_| Default::default())
                 .collect(),
@@ -216,8 +224,12 @@ impl Checkers {
     pub fn ended(&mut self, node: usize) {
         self.deadlines.ended(node);
         self.replaced.ended(node);
-        self.leases.forget(node);
+        self.late_expiry.ended(node, self.logs[node].durable());
         self.since_us.remove(&node);
+    }
+
+    pub fn rebooted(&mut self, node: usize) {
+        self.late_expiry.forget_after(node, 0);
     }
 
     /// Records that a core of `node` is stalled, which excuses late replies and expiries.

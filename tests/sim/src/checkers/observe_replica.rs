@@ -7,8 +7,8 @@ use ticketing_raftlog::{HardState, RecordRef};
 use super::history::{Change, Entry, Granted};
 use super::logs::ShadowLog;
 use super::{
-    Checkers, leader_append_only, leader_completeness, lost_grants, membership, quorums, replaced,
-    state_machine_safety, status,
+    Checkers, early_expiry, leader_append_only, leader_completeness, lost_grants, membership,
+    quorums, replaced, state_machine_safety, status,
 };
 use crate::host::{Process, node_id};
 use crate::plan::{Focus, SECOND};
@@ -27,6 +27,7 @@ impl Checkers {
         self.logs[node].written(log);
         self.replaced.started(node, base, &self.history);
         self.since_us.insert(node, self.now_us);
+        self.last_start_us = self.now_us;
         self.sets.started(node);
         self.fifo.started(node);
         self.forwarded.retain(|(of, _), _| *of != node);
@@ -130,6 +131,7 @@ impl Checkers {
                 if leads {
                     self.check("quorums", quorums::committed(node, up_to.0, &self.logs));
                 }
+                self.late_expiry.committed(node, up_to.0, now_us);
                 self.committed(node, up_to.0, event.term.0);
                 self.replaced
                     .committed(node, up_to.0, false, now_us, &self.history);
@@ -175,7 +177,7 @@ impl Checkers {
             && entry.index <= up_to
         {
             match self.history.push(&entry, observed_term, self.now_us) {
-                Change::Granted(granted) => self.granted(entry.index, &granted),
+                Change::Granted(token, granted) => self.granted(token, &granted),
                 Change::Released(token) => {
                     self.grant_ended(token);
                     self.handoff
@@ -221,7 +223,7 @@ impl Checkers {
         {
             self.check(
                 "lock handoff",
-                self.handoff.granted(token, removal, arrival),
+                self.handoff.granted(granted.index, removal, arrival),
             );
         }
     }
@@ -233,14 +235,24 @@ impl Checkers {
         } else {
             "keys expired"
         });
-        let leader = term.and_then(|term| self.ready.get(&term));
-        let leader =
-            leader.map(|&(node, ready_us)| (node, ready_us.max(self.commits_stall_until_us)));
+        let proposed_us = self.log_matching.proposed_us(granted.index, granted.term);
         if !self.clocks_jump {
-            self.check(
-                "early expiry",
-                self.leases.expired(token, granted, self.now_us, leader),
-            );
+            let interrupted_us = proposed_us.filter(|at_us| *at_us < self.last_start_us);
+            let check = early_expiry::expired(token, granted, interrupted_us, self.now_us);
+            self.check("early expiry", check);
+        }
+        if let Some(&(leader, ready_us)) = term.and_then(|term| self.ready.get(&term))
+            && !self.clocks_jump
+        {
+            let ready_us = ready_us.max(self.commits_stall_until_us);
+            let running = self.since_us.iter();
+            let sources = running
+                .filter(|(node, _)| **node == leader || self.late_expiry.is_connected)
+                .map(|(node, since_us)| (*node, ready_us.max(*since_us)));
+            let check = self
+                .late_expiry
+                .expired(token, granted, self.now_us, sources);
+            self.check("late expiry", check);
         }
         self.grant_ended(token);
         if matches!(self.focus, Focus::Failover | Focus::Maintenance) {
@@ -256,7 +268,6 @@ impl Checkers {
             .leader(granted.term)
             .filter(|node| self.is_member(*node));
         let since_us = proposer.and_then(|node| self.since_us.get(&node));
-        let proposed_us = self.log_matching.proposed_us(token, granted.term);
         let alive = since_us
             .zip(proposed_us)
             .is_some_and(|(since, at)| *since < at);

@@ -149,14 +149,12 @@ impl Checkers {
             FromReplica::Committed(committed) => {
                 for record in &committed.records {
                     let record = committed.buffer.record(record.offset);
-                    self.leases.applied(node, record.index.0, self.now_us);
                     self.check(
                         "state machine safety",
                         state_machine_safety::applied(node, &record, &self.history),
                     );
                 }
             }
-            FromReplica::Reset => self.leases.forget(node),
             FromReplica::StateSum { index } => {
                 let (shards, sum) = self.state_sums.remove(&(node, index.0)).unwrap_or_default();
                 let sum = sum.wrapping_add(process.shards[shard].table().state_sum());
@@ -193,7 +191,7 @@ impl Checkers {
             if let SetMessage::Reserved { reservation } = *message {
                 let check = self
                     .fifo
-                    .set_reserved((node, reservation), shard.table().applied_index());
+                    .set_reserved((node, reservation), shard.table().applied_token());
                 self.check("FIFO order", check);
             }
         }
@@ -277,6 +275,7 @@ impl Checkers {
         // An owner that was granted before keeps its turn, whatever its sequence number.
         if let (Some(attempt), Some(sequence)) = (waiter.attempt(), sequence)
             && self.history.tokens_of(attempt.owner).first() == Some(&token)
+            && !self.rolled_back.contains(&attempt.owner)
             && !self.clocks_jump
         {
             let (granted, proposed_us) = (
@@ -313,7 +312,9 @@ impl Checkers {
         let check = self.tokens.learned(token, before);
         self.check("tokens", check);
         self.one_holder.holds(token, until_us);
-        if self.history.grants()[&token].ended.is_some() {
+        // A rollback may have removed the grant while its reply was in flight.
+        let granted = self.history.grants().get(&token);
+        if granted.is_some_and(|granted| granted.ended.is_some()) {
             self.grant_ended(token);
         }
     }

@@ -7,7 +7,7 @@ use ticketing_raftlog::HardState;
 
 use super::Check;
 
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct OneVote {
     seen: BTreeMap<usize, HardState>,
 }

@@ -12,7 +12,7 @@ use super::logs::ShadowLog;
 use crate::host::{host_of, node_id};
 
 /// Tracks durable votes by term and voter.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Quorums {
     votes: BTreeMap<u64, BTreeMap<usize, NodeId>>,
 }

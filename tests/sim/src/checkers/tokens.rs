@@ -1,6 +1,6 @@
-//! A fencing token is unique, equals the log index of its Grant, and exceeds every token that any
-//! client had received when the request was sent (docs/reference/client-protocol.md, "Lock
-//! semantics").
+//! A fencing token is unique, below 2^53, derived from the log index of its Grant, and exceeds every
+//! token that any client had received when the request was sent, even across a rollback
+//! (docs/reference/client-protocol.md, "Lock semantics").
 
 use std::collections::BTreeMap;
 
@@ -18,6 +18,11 @@ impl Tokens {
     /// The highest token that any client has received.
     pub fn highest(&self) -> u64 {
         self.highest
+    }
+
+    /// The highest token that any node has replied with.
+    pub fn highest_issued(&self) -> u64 {
+        self.given.last_key_value().map_or(0, |(token, _)| *token)
     }
 
     /// The request that was granted `token`.
@@ -38,10 +43,13 @@ impl Tokens {
                 "token {token} was issued to requests {other:?} and {request}"
             ));
         }
+        if token >= 1 << 53 {
+            return Err(format!("token {token} does not fit in a double"));
+        }
         if history.granted_to(acquire) != Some(token) {
             return Err(format!(
-                "request {request} got token {token}, but its Grant is not committed at that \
-                 index"
+                "request {request} got token {token}, but its Grant is not committed with that \
+                 token"
             ));
         }
         Ok(())

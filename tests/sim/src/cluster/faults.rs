@@ -18,7 +18,7 @@ use crate::world::rng::Rng;
 /// The token of an injected Expire. It precedes every real token.
 pub const STALE_TOKEN: u64 = 1;
 /// The size of a log batch's header, which its checksum always covers.
-const BATCH_HEADER_BITS: u64 = 64 * 8;
+const BATCH_HEADER_BITS: u64 = ticketing_raftlog::format::BATCH_HEADER_BYTES as u64 * 8;
 
 impl Sim {
     pub fn fault(&mut self) {
@@ -88,6 +88,12 @@ impl Sim {
                 self.checkers.commits_stall(self.plan.heal_at_us);
             }
             Fault::ClockJump => machine.clock.jump(rng.range(1, 20) * SECOND),
+            Fault::WallClock => {
+                const YEAR_MS: i64 = 365 * 24 * 3_600 * 1_000;
+                let years = [-60, -1, 0, 0, 1, 273, 7_972].map(|years| years * YEAR_MS);
+                machine.wall_error_ms = *rng.pick(&years) + rng.below(5_000) as i64;
+            }
+            Fault::Rollback => self.roll_back(&mut rng),
             Fault::ClockDrift => machine
                 .clock
                 .set_rate(now_us, Plan::draw_drift_ppm(&mut rng)),

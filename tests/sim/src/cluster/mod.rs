@@ -6,6 +6,7 @@ mod lost_majority;
 mod operator;
 mod processes;
 mod replica_driver;
+mod rollbacks;
 mod scenarios;
 mod shard_driver;
 pub mod sim;

@@ -110,6 +110,7 @@ impl Sim {
         }
         if power_lost {
             self.hosts[host].boot_id = None;
+            self.checkers.rebooted(host);
             let report = self.hosts[host].disk.lose_power(self.rng.draw());
             self.trace(|| format!("node {host} loses power: {report:?}"));
         }

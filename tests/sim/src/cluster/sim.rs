@@ -7,6 +7,7 @@ use ticketing_raftlog::raft::{Core, Role};
 use super::client_driver::Timer;
 use super::lost_majority::LostMajority;
 use super::operator::Operator;
+use super::rollbacks::Backup;
 use super::scenarios::Scenario;
 use super::slowness::SlowCluster;
 use super::transport::{Packet, Socket};
@@ -88,6 +89,7 @@ pub(super) struct Sim {
     /// The host behind each entry (slot) of the clients' address list.
     pub addresses: Vec<usize>,
     pub operator: Operator,
+    pub backups: Vec<Backup>,
     pub scenario: Option<Scenario>,
     pub wrong_dirs: WrongDirs,
     pub lost_majority: Option<LostMajority>,
@@ -153,6 +155,7 @@ impl Sim {
             partitions: Partitions::new(),
             addresses: (0..plan.nodes).collect(),
             operator: Operator::new(spares),
+            backups: Vec::new(),
             scenario: None,
             wrong_dirs: WrongDirs::default(),
             lost_majority: None,

@@ -1,0 +1,63 @@
+//! Raises the fencing tokens to the wall clock at the start of a term, and warns while the clock
+//! could not keep them rising after a rollback.
+
+use ticketing_raftlog::{LogIndex, bug};
+
+use super::Now;
+use crate::limits::{TOKENS_AHEAD_MS_MAX, TOKENS_AHEAD_REMINDER_MS};
+use crate::tokens::{Noop, PLAUSIBLE_UNIX_MS, TOKENS_PER_SECOND, token_at};
+
+#[derive(Debug)]
+pub(super) struct TokenClock {
+    // The offset in the state file. It outlasts a log that was lost under memory durability.
+    stored_offset: u64,
+    warned_ms: Option<u64>,
+    is_suspended: bool,
+}
+
+impl TokenClock {
+    pub(super) fn new(stored_offset: u64) -> Self {
+        Self {
+            stored_offset,
+            warned_ms: None,
+            is_suspended: false,
+        }
+    }
+
+    /// The no-op at `index` that starts this node's term as leader.
+    pub(super) fn noop(&self, index: LogIndex, previous_offset: u64, now: Now) -> Noop {
+        let ignores_clock = bug::injected("TokensIgnoreClock") && previous_offset > 0;
+        let unix_ms = if ignores_clock { 0 } else { now.unix_ms };
+        let mut noop = Noop::new(index, previous_offset, unix_ms);
+        noop.offset = noop.offset.max(self.stored_offset);
+        noop
+    }
+
+    /// Compares a ready leader's latest `token` with the clock.
+    pub(super) fn check(&mut self, token: u64, now: Now) {
+        let clock = token_at(now.unix_ms).filter(|_| PLAUSIBLE_UNIX_MS.contains(&now.unix_ms));
+        let ahead_ms = clock.map(|clock| token.saturating_sub(clock) * 1_000 / TOKENS_PER_SECOND);
+        if ahead_ms == Some(0) && std::mem::take(&mut self.is_suspended) {
+            tracing::info!("the clock is ahead of the fencing tokens again");
+        }
+        let is_reminder_due = |at_ms| now.ms() >= at_ms + TOKENS_AHEAD_REMINDER_MS;
+        if ahead_ms.is_some_and(|ahead_ms| ahead_ms <= TOKENS_AHEAD_MS_MAX)
+            || self.is_suspended && !self.warned_ms.is_none_or(is_reminder_due)
+        {
+            return;
+        }
+        (self.warned_ms, self.is_suspended) = (Some(now.ms()), true);
+        match ahead_ms {
+            Some(ahead_ms) => tracing::warn!(
+                ahead_ms,
+                "fencing tokens are ahead of the clock, so restoring or losing the data \
+                 directories would make them go backwards; check the clock of every node"
+            ),
+            None => tracing::warn!(
+                unix_ms = now.unix_ms,
+                "the clock is not between 2025 and 2099, so restoring or losing the data \
+                 directories would make fencing tokens go backwards; set the clock"
+            ),
+        }
+    }
+}
