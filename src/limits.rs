@@ -125,6 +125,9 @@ pub const PEER_CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 pub const PEER_TCP_USER_TIMEOUT: Duration = Duration::from_secs(1);
 /// On a slow link, that timeout is instead this many round trips, as measured when connecting.
 pub const PEER_TCP_USER_TIMEOUT_ROUND_TRIPS: u32 = 8;
+/// That timeout doubles whenever it breaks a connection to a live peer. It applies to the connections
+/// made within this time.
+pub const PEER_SEND_BACKOFF_MS: u64 = 600_000;
 
 /// How often peers send each other keepalive frames. A peer that is silent for
 /// [`ticketing_raftlog::limits::PEER_SILENT_MS`] is presumed dead. Only then may another process

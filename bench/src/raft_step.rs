@@ -56,10 +56,12 @@ fn leader(outputs: &mut Vec<Output>) -> Core {
     let now_ms = core.next_deadline_ms();
     core.step(Input::Tick { now_ms }, outputs);
     let granted = true;
-    core.step(
-        received(2, Term(1), Body::PreVoteReply { granted }),
-        outputs,
-    );
+    for voter in [2, 3] {
+        core.step(
+            received(voter, Term(1), Body::PreVoteReply { granted }),
+            outputs,
+        );
+    }
     let hard = outputs.iter().find_map(|output| match output {
         Output::PersistHardState(hard) => Some(*hard),
         _ => None,
@@ -68,7 +70,12 @@ fn leader(outputs: &mut Vec<Output>) -> Core {
         Input::HardStatePersisted(hard.expect("the candidate should persist its vote")),
         outputs,
     );
-    core.step(received(2, Term(1), Body::VoteReply { granted }), outputs);
+    for voter in [2, 3] {
+        core.step(
+            received(voter, Term(1), Body::VoteReply { granted }),
+            outputs,
+        );
+    }
     assert_eq!(core.role(), Role::Leader);
     acknowledge(&mut core, outputs);
     core

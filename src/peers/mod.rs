@@ -138,6 +138,8 @@ pub struct Peers {
     now_ms: u64,
     // When the last membership change committed.
     committed_ms: u64,
+    // How often the send timeout is doubled, and when that was last needed.
+    send_backoff: (u32, u64),
     // No timer expires before this time.
     deadline_ms: Option<u64>,
     ended: bool,
@@ -175,6 +177,7 @@ impl Peers {
             admin_messages: VecDeque::new(),
             now_ms: now_us / 1_000,
             committed_ms: 0,
+            send_backoff: (0, 0),
             deadline_ms: None,
             ended: false,
             problems: Problems::default(),

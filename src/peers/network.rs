@@ -5,12 +5,14 @@ use std::time::Duration;
 
 use ticketing_protocol::peer::hello::DIALER_REPLY_LEN;
 use ticketing_protocol::peer::{Body, Parsed, parse};
+use ticketing_raftlog::limits::{MAX_BACKOFF_DOUBLINGS, PEER_SILENT_MS};
 use ticketing_raftlog::peers::{Claim, Reason};
 use ticketing_raftlog::{LogIndex, NodeId};
 
 use crate::address::Address;
 use crate::limits::{
-    PEER_ACCEPT_TIMEOUT, PEER_HANDSHAKE_TIMEOUT, PEER_READ_BYTES, PEER_UNAUTHENTICATED_MAX,
+    PEER_ACCEPT_TIMEOUT, PEER_HANDSHAKE_TIMEOUT, PEER_READ_BYTES, PEER_SEND_BACKOFF_MS,
+    PEER_TCP_USER_TIMEOUT, PEER_UNAUTHENTICATED_MAX,
 };
 use crate::metrics::health::Problems;
 
@@ -72,6 +74,12 @@ impl Peers {
             self.enter(id, State::AwaitingProof(own), PEER_ACCEPT_TIMEOUT);
         }
         id
+    }
+
+    /// The `TCP_USER_TIMEOUT` for a new connection.
+    #[must_use]
+    pub fn send_timeout(&self) -> Duration {
+        PEER_TCP_USER_TIMEOUT * (1 << self.send_doublings())
     }
 
     /// Reports that an [`Action::Dial`] succeeded.
@@ -157,7 +165,13 @@ impl Peers {
 
     /// Closes a connection without flushing its output.
     pub(super) fn close(&mut self, id: ConnectionId, reason: &CloseReason) {
-        let Some(Connection { state, dialed, .. }) = self.connections.remove(&id) else {
+        let Some(Connection {
+            state,
+            dialed,
+            heard_ms,
+            ..
+        }) = self.connections.remove(&id)
+        else {
             return;
         };
         self.actions.push_back(Action::Close(id));
@@ -168,6 +182,18 @@ impl Peers {
                 // Do not log I/O errors: a TCP reset is normal when the peer exits.
                 if let CloseReason::Rejected(cause) = reason {
                     tracing::warn!(node = %claim.node_id, "peer connection closed: {cause}");
+                }
+                // The peer's keepalives still arrived, so the link is slow instead of down.
+                if reason.is_timeout() && self.now_ms.saturating_sub(heard_ms) < PEER_SILENT_MS / 2
+                {
+                    let doublings = (self.send_doublings() + 1).min(MAX_BACKOFF_DOUBLINGS);
+                    self.send_backoff = (doublings, self.now_ms);
+                    tracing::warn!(
+                        node = %claim.node_id,
+                        "the link to a peer is too slow for its traffic; reconnecting with a send \
+                         timeout of {:?}",
+                        self.send_timeout()
+                    );
                 }
                 self.reroute(claim.node_id, id);
             }
@@ -206,6 +232,14 @@ impl Peers {
             }
             target.closed(self.now_ms);
             self.dial();
+        }
+    }
+
+    fn send_doublings(&self) -> u32 {
+        let (doublings, needed_ms) = self.send_backoff;
+        match self.now_ms < needed_ms + PEER_SEND_BACKOFF_MS {
+            true => doublings,
+            false => 0,
         }
     }
 

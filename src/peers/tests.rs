@@ -217,6 +217,19 @@ fn dial_timeouts_double_and_start_over() {
 }
 
 #[test]
+fn send_timeout_doubles_only_if_the_peer_was_still_sending() {
+    for (silent_ms, timeout_s) in [(0, 2), (PEER_SILENT_MS, 1)] {
+        let (mut dialer, mut peers) = (node(1, 1), node(0, 1));
+        let id = authenticate(&mut dialer, &mut peers);
+        exchange_verdicts(&mut dialer, &mut peers, id);
+        peers.closed(silent_ms * 1_000, id, ErrorKind::TimedOut.into());
+        assert_eq!(peers.send_timeout().as_secs(), timeout_s);
+        peers.tick(crate::limits::PEER_SEND_BACKOFF_MS * 1_000);
+        assert_eq!(peers.send_timeout().as_secs(), 1);
+    }
+}
+
+#[test]
 fn a_failed_save_admits_no_peer() {
     let mut peers = node(0, 1);
     for (error, is_fatal) in [(ErrorKind::StorageFull, false), (ErrorKind::Other, true)] {

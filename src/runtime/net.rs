@@ -18,7 +18,7 @@ use socket2::{Domain, Protocol, Type};
 
 use crate::limits::{
     CLIENT_PROBE_INTERVAL, KEEPALIVE_IDLE, KEEPALIVE_INTERVAL, KEEPALIVE_PROBES, LISTEN_BACKLOG,
-    PEER_TCP_USER_TIMEOUT, PEER_TCP_USER_TIMEOUT_ROUND_TRIPS,
+    PEER_TCP_USER_TIMEOUT_ROUND_TRIPS,
 };
 
 use super::fd;
@@ -97,7 +97,6 @@ impl ThreadedListener {
     pub async fn accept(&self) -> io::Result<Socket> {
         let socket = Arc::clone(&self.socket);
         let (stream, _) = super::blocking(move || socket.accept()).await?;
-        set_peer_timeout(stream.as_fd())?;
         Ok(Socket::new(fd::adopt(stream)))
     }
 }
@@ -133,7 +132,6 @@ impl Socket {
         // Wait for the connection with an empty write, which completes once connecting succeeds or
         // fails.
         poll_fn(|cx| socket.poll_write(cx, &[])).await?;
-        set_peer_timeout(fd::of_stream(&socket.stream.borrow()))?;
         Ok(socket)
     }
 
@@ -190,6 +188,21 @@ impl Socket {
         set_user_timeout(fd, timeout)
     }
 
+    /// Makes the connection fail once the remote host has accepted no data for `timeout`, or for
+    /// several round trips if that is longer.
+    ///
+    /// # Errors
+    /// `getsockopt` or `setsockopt` failed.
+    pub fn fail_if_stalled(&self, timeout: Duration) -> io::Result<()> {
+        let stream = self.stream.borrow();
+        let fd = fd::of_stream(&stream);
+        let round_trip = Duration::from_micros(fd::tcp_info(fd)?.tcpi_rtt.into());
+        set_user_timeout(
+            fd,
+            timeout.max(round_trip * PEER_TCP_USER_TIMEOUT_ROUND_TRIPS),
+        )
+    }
+
     /// Shuts down both directions, which wakes a pending read.
     pub fn close(&self) {
         // Fails only if the connection is already closed.
@@ -214,13 +227,6 @@ fn prepare(fd: BorrowedFd<'_>) -> io::Result<()> {
     sockopt::set_tcp_keepintvl(fd, KEEPALIVE_INTERVAL)?;
     sockopt::set_tcp_keepcnt(fd, KEEPALIVE_PROBES)?;
     Ok(())
-}
-
-/// Sets `TCP_USER_TIMEOUT` on an established peer connection.
-fn set_peer_timeout(fd: BorrowedFd<'_>) -> io::Result<()> {
-    let round_trip = Duration::from_micros(fd::tcp_info(fd)?.tcpi_rtt.into());
-    let timeout = PEER_TCP_USER_TIMEOUT.max(round_trip * PEER_TCP_USER_TIMEOUT_ROUND_TRIPS);
-    set_user_timeout(fd, timeout)
 }
 
 fn set_user_timeout(fd: BorrowedFd<'_>, timeout: Duration) -> io::Result<()> {

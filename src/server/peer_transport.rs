@@ -129,10 +129,13 @@ impl Transport {
             };
             self.with_peers(|peers| {
                 let id = peers.accepted(self.clock.now_us());
-                let stream = match &self.setup.tls {
-                    None => Ok(ClientStream::Plain(socket)),
-                    Some(tls) => tls.get().accept(socket),
-                };
+                let stream =
+                    socket.fail_if_stalled(peers.send_timeout()).and_then(|()| {
+                        match &self.setup.tls {
+                            None => Ok(ClientStream::Plain(socket)),
+                            Some(tls) => tls.get().accept(socket),
+                        }
+                    });
                 let this = Rc::clone(&self);
                 self.spawn(id, async move { this.run(id, stream?).await });
             })?;
@@ -149,6 +152,8 @@ impl Transport {
             .resolver
             .connect(self.setup.listen, &address, timeout)
             .await?;
+        self.with_peers(|peers| socket.fail_if_stalled(peers.send_timeout()))
+            .transpose()?;
         let stream = match &self.setup.tls {
             None => ClientStream::Plain(socket),
             Some(tls) => tls.get().connect(socket, &address.host)?,

@@ -63,6 +63,7 @@ fn survivors_keep_the_activity_of_both_leaders() -> Result {
 #[test]
 fn follower_without_an_admin_address_ignores_samples() -> Result {
     let mut cluster = Cluster::create()?;
+    cluster.bootstrap()?;
     let setting = format!("admin = \"{}\"", cluster.admin(2));
     edit_config(&cluster.node_dir(2), &[(&setting, "")])?;
     (0..2).try_for_each(|slot| cluster.start_node(slot))?;

@@ -82,6 +82,7 @@ fn commands_work_through_any_node() -> Result {
 #[test]
 fn status_has_no_index_for_a_member_that_never_replied() -> Result {
     let mut cluster = Cluster::create()?;
+    cluster.bootstrap()?;
     (0..2).try_for_each(|slot| cluster.start_node(slot))?;
     cluster.leader()?;
     let member = &json(&cluster, "status --dir .")["members"][2];
@@ -93,6 +94,7 @@ fn status_has_no_index_for_a_member_that_never_replied() -> Result {
 #[test]
 fn hopeless_commands_give_the_reason_and_are_not_audited() -> Result {
     let mut cluster = Cluster::create()?;
+    cluster.bootstrap()?;
     (0..2).try_for_each(|slot| cluster.start_node(slot))?;
     cluster.leader()?;
     for (slot, reason) in [(1, "Connection refused"), (0, "no leader")] {
@@ -115,6 +117,7 @@ fn hopeless_commands_give_the_reason_and_are_not_audited() -> Result {
 #[test]
 fn wildcard_admin_address_works_and_another_cluster_is_refused() -> Result {
     let (mut cluster, other) = (Cluster::create()?, Cluster::create()?);
+    cluster.bootstrap()?;
     edit_config(
         &cluster.node_dir(0),
         &[("admin = \"127.0.0.1", "admin = \"0.0.0.0")],

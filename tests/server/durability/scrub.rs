@@ -213,6 +213,7 @@ fn leader_repairs_its_snapshot_when_a_peer_needs_it() -> Result {
         "snapshot_log_entries = 100\nscrub_interval_ms = 600000\n\
          [raft]\nelection_timeout_ms = 2000\ndisk_timeout_ms = 30000",
     )?;
+    cluster.bootstrap()?;
     (0..2).try_for_each(|slot| cluster.spawn(slot))?;
     let leader = cluster.leader()?;
     cluster.wait_listening(leader)?;

@@ -2,12 +2,12 @@
 //! remedy, exit with the right code and modify nothing.
 
 use std::fs;
-use std::os::unix::fs::{FileTypeExt, OpenOptionsExt, PermissionsExt, symlink};
+use std::os::unix::fs::{FileTypeExt, PermissionsExt, symlink};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use rustix::fs::{CWD, FileType, Mode, OFlags, mknodat};
+use rustix::fs::{CWD, FileType, Mode, mknodat};
 use rustix::process::geteuid;
 use tempfile::TempDir;
 use ticketing_harness::process::{
@@ -345,14 +345,12 @@ fn signal_during_recovery_exits_cleanly() {
     let mut client = RawClient::connect(server.address);
     let token = client.hold("key", 250);
     server.kill();
-    // Replace the identity file with a FIFO, so that startup blocks while reading it.
+    // Replace the identity file with a FIFO, so that startup blocks while opening it.
     let file = server.data_dir().join("identity");
     let backup = file.with_file_name("../identity");
     fs::rename(&file, &backup).expect("move file");
+    mknodat(CWD, &file, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).expect("create pipe");
     for signal in [rustix::process::Signal::TERM, rustix::process::Signal::INT] {
-        // Use a new FIFO each time. A child that another test is spawning can briefly inherit the
-        // previous writer, and the server would read EOF when that closes.
-        mknodat(CWD, &file, FileType::Fifo, Mode::RUSR | Mode::WUSR, 0).expect("create pipe");
         let mut started = Process(
             serve(&server.data_dir())
                 .stdin(Stdio::null())
@@ -360,22 +358,19 @@ fn signal_during_recovery_exits_cleanly() {
                 .spawn()
                 .expect("spawn"),
         );
-        let mut writer = None;
-        wait_until("the server opens the identity file", || {
-            let nonblocking = i32::try_from(OFlags::NONBLOCK.bits()).expect("flag");
-            let opened = fs::File::options()
-                .write(true)
-                .custom_flags(nonblocking)
-                .open(&file);
-            writer = opened.ok();
-            writer.is_some()
+        // Opening the FIFO's other end would let startup continue, and race with the signal.
+        wait_until("the server handles the signal", || {
+            let status = fs::read_to_string(format!("/proc/{}/status", started.pid()));
+            let status = status.expect("read the process status");
+            let mask = status.lines().find_map(|line| line.strip_prefix("SigCgt:"));
+            let mask = u64::from_str_radix(mask.expect("a signal mask").trim(), 16);
+            mask.expect("a hex mask") >> (signal.as_raw() - 1) & 1 == 1
         });
         started.signal(signal);
         assert_eq!(started.wait().map(|status| status.code()), Ok(Some(0)));
-        drop(writer);
         assert!(fs::metadata(&file).expect("stat").file_type().is_fifo());
-        fs::remove_file(&file).expect("remove pipe");
     }
+    fs::remove_file(&file).expect("remove pipe");
     fs::rename(&backup, &file).expect("restore file");
     server.restart();
     RawClient::connect(server.address).release_held("key", token);

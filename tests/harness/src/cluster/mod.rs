@@ -193,10 +193,20 @@ impl Cluster {
             .map_err(|error| format!("cannot connect to {address}: {error}"))
     }
 
-    /// Starts every node and waits until all of them accept clients.
+    /// Starts every node, and waits until all of them accept clients and one leads.
     pub fn start_all(&mut self) -> Result {
         (0..self.slots()).try_for_each(|slot| self.spawn(slot))?;
-        (0..self.slots()).try_for_each(|slot| self.wait_listening(slot))
+        (0..self.slots()).try_for_each(|slot| self.wait_listening(slot))?;
+        self.wait_until("a leader is ready", || {
+            let mut statuses = (0..self.slots()).filter_map(|slot| self.status(slot));
+            statuses.any(|status| status["cluster"]["is_ready"] == true)
+        })
+    }
+
+    /// Holds the first election, which needs every node, and stops the nodes again.
+    pub fn bootstrap(&mut self) -> Result {
+        self.start_all()?;
+        (0..self.slots()).try_for_each(|slot| self.kill(slot))
     }
 
     /// Starts one node and waits for its admin and peer ports, which open without a quorum.

@@ -78,6 +78,7 @@ pub fn run(binary: &Path, rules: &Path, dashboard: &Path) -> Result<(), String> 
         extend_config(&cluster.node_dir(slot), &config)?;
     }
     let certificate = certificates::enable_peer_tls(&cluster)?;
+    cluster.bootstrap()?;
     // Start the diverged node last, so that it is a follower.
     for slot in (0..NODES).filter(|&slot| slot != divergence::SLOT) {
         cluster.spawn(slot)?;
