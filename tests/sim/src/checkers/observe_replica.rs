@@ -204,7 +204,7 @@ impl Checkers {
         } else {
             "keys granted"
         });
-        if let Some(proposed_us) = self.log_matching.proposed_us(token, granted.term) {
+        if let Some(proposed_us) = self.log_matching.proposed_us(granted.index, granted.term) {
             self.progress.granted(proposed_us, granted.term);
         }
         self.check(
