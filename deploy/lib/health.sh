@@ -45,6 +45,9 @@ health_problems() {
 		fi
 	done
 	reported_problems "$except"
+	for ((slot = 0; slot < NODES; slot++)); do
+		[[ $slot == "$except" ]] || sed -n "s|^ *\"blocked\": \"\(.*\)\",*$|$(name_of "$slot"): \1|p" <<< "${STATUS[slot]-}"
+	done
 	[[ -n $LEADER ]] || echo 'the cluster has no leader'
 }
 

@@ -122,7 +122,7 @@ pub const MAX_TERM: u64 = 1 << 60;
 /// How often a timeout may double on a slow cluster: up to 32 times its configured value.
 pub const MAX_BACKOFF_DOUBLINGS: u32 = 5;
 
-/// A leader is stable once it has lasted this many election timeouts.
+/// A leader is stable once it has lasted this many times the configured election timeout.
 pub const STABLE_LEADER_TIMEOUTS: u64 = 4;
 
 /// A slow write or commit extends the timeouts for one to two windows of this length.

@@ -43,13 +43,15 @@ pub(super) fn run(args: &Args) -> Result<(), Failure> {
 }
 
 fn require_leader(statuses: &[NodeStatus]) -> Result<(), Failure> {
-    match statuses.iter().any(NodeStatus::knows_leader) {
-        true => Ok(()),
-        false => Err(Failure::failed(
-            "no leader is known, so no locks can be granted; start or reconnect a majority of the \
-             nodes",
-        )),
+    if statuses.iter().any(NodeStatus::knows_leader) {
+        return Ok(());
     }
+    let mut clusters = statuses.iter().filter_map(|status| status.cluster.as_ref());
+    let blocked = clusters.find_map(|cluster| cluster.blocked.as_deref());
+    Err(Failure::failed(format!(
+        "no leader is known, so no locks can be granted; {}",
+        blocked.unwrap_or("start or reconnect a majority of the nodes")
+    )))
 }
 
 fn show_each(args: &Args, endpoints: &[Endpoint]) -> Result<(), Failure> {

@@ -110,7 +110,11 @@ impl Core {
             return;
         };
         contact.longest_silence_ms = contact.longest_silence_ms.max(silence_ms);
-        if self.now_ms - contact.since_ms < STABLE_LEADER_TIMEOUTS * timeout_ms {
+        // Judge a period only once it is long enough and no silence is in progress.
+        let configured_ms = self.timing.election_ms;
+        if self.now_ms - contact.since_ms < STABLE_LEADER_TIMEOUTS * configured_ms
+            || silence_ms >= configured_ms
+        {
             return;
         }
         let longest_silence_ms = std::mem::replace(contact, new).longest_silence_ms;
@@ -118,7 +122,7 @@ impl Core {
             backoff.failure = None;
         }
         // Lower the timeout only as far as the observed silences leave a safe margin.
-        let suffices = |terms| self.timing.election_ms * factor(terms) >= 2 * longest_silence_ms;
+        let suffices = |terms| configured_ms * factor(terms) >= 2 * longest_silence_ms;
         if let Some(terms) = (0..backoff.failed_terms).find(|terms| suffices(*terms)) {
             self.set_failed_terms(terms, None, outputs);
         }

@@ -49,7 +49,7 @@ fn timeout_doubles_up_to_its_bound_and_returns_under_a_stable_leader() {
     assert_eq!(Vec::from_iter(changes), Vec::from_iter(doubled));
 
     net.drop_if = |_| false;
-    net.run((3 + STABLE_LEADER_TIMEOUTS) * longest_ms);
+    net.run(3 * longest_ms);
     assert_eq!(net.core(node).election_timeout_ms(), configured_ms);
 }
 

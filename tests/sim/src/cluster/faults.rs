@@ -289,6 +289,10 @@ impl Sim {
     }
 
     pub fn heal(&mut self) {
+        if !self.partitions.is_empty() {
+            // After failed elections, a leader can outlast seconds of isolation.
+            self.checkers.commits_stall(self.now_us());
+        }
         self.partitions.clear();
         self.resend_held();
     }

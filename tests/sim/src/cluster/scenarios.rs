@@ -81,6 +81,8 @@ impl Sim {
         if self.scenario.is_none() && !self.begin_scenario() {
             return self.events.after(100 * MS, Event::Scenario);
         }
+        // A scenario drops appends, so that even a leader with a quorum may be unable to commit.
+        self.checkers.commits_stall(self.now_us());
         self.advance_scenario();
         if self
             .scenario
