@@ -140,6 +140,14 @@ pub const PEERS_SAVE_INTERVAL_FACTOR: u64 = 10;
 /// Upper bound of that delay.
 pub const PEERS_SAVE_MAX_MS: u64 = 30_000;
 
+/// A node detects a fork if the peer's last entry is from one of this many terms that it saw last.
+pub const PEER_COMPARED_TERMS: usize = 256;
+
+/// While a frame of at least this size arrives, its bytes stand in for the heartbeats behind it.
+pub const PEER_LARGE_FRAME_BYTES: usize = 4 << 10;
+/// How often such progress is reported to Raft.
+pub const PEER_PROGRESS_MS: u64 = 20;
+
 /// Initial delay before redialing a peer. It doubles with each failure.
 pub const PEER_REDIAL_MIN_MS: u64 = 10;
 /// Maximum delay before redialing a peer.

@@ -107,6 +107,11 @@ impl TokenOffsets {
         self.0.get(&term).copied()
     }
 
+    /// The known terms and their offsets, oldest first.
+    pub fn iter(&self) -> impl Iterator<Item = (Term, u64)> {
+        self.0.iter().map(|(term, offset)| (*term, *offset))
+    }
+
     /// The token of an entry in this node's log. Only the start of a new log has no offset.
     #[must_use]
     pub fn token(&self, entry: EntryId) -> u64 {

@@ -37,7 +37,7 @@ macro_rules! problems {
 }
 
 problems! {
-    Unreachable = "unreachable", "there is no connection to it; check its process and the network";
+    Unreachable = "unreachable", "there is no connection to it; `ticketing status` shows the last error";
     Silent = "silent",
         "it is connected but sends nothing; check for a frozen process or a partition";
     Lagging = "lagging",

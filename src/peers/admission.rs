@@ -9,11 +9,13 @@ use std::time::Duration;
 use ticketing_raftlog::Term;
 use ticketing_raftlog::peers::{Admission, Claim, LiveConnection, Reason, Refusal};
 
-use crate::limits::{PEER_ACCEPT_TIMEOUT, PEER_ALIVE_MS, PEER_IDENTITY_CHECKS_MAX};
+use crate::limits::{
+    PEER_ACCEPT_TIMEOUT, PEER_ALIVE_MS, PEER_COMPARED_TERMS, PEER_IDENTITY_CHECKS_MAX,
+};
 
 use super::connection::{CloseReason, Connection, State};
 use super::handshake::Transcript;
-use super::{Action, ConnectionId, Event, Peers, Quarantine};
+use super::{Action, ConnectionId, Event, Peers};
 
 impl Peers {
     /// The identity that the peer on this connection claimed, and whether this node admitted it.
@@ -61,7 +63,8 @@ impl Peers {
         };
         let (transcript, dialed) = (transcript.clone(), dialed.clone());
         let claim = transcript.claim();
-        let refusal = self.register(&claim).err();
+        let checked = self.register(&claim);
+        let refusal = checked.and_then(|()| self.check_fork(&transcript)).err();
         if refusal.is_none() && !self.store.ensure_saved(claim.node_id) {
             return self.setup.doorbell.ring();
         }
@@ -76,6 +79,31 @@ impl Peers {
                 self.handshake_failed(dialed.as_ref(), &refusal.to_string());
                 self.finish(id, Some((claim, refusal.reason())));
             }
+        }
+    }
+
+    /// Records the token offset that the leader of `term` chose.
+    pub fn record_token_offset(&mut self, term: Term, offset: u64) {
+        if self.token_offsets.insert(term, offset).is_none()
+            && self.token_offsets.len() > PEER_COMPARED_TERMS
+        {
+            self.token_offsets.pop_first();
+        }
+    }
+
+    /// A node that lost its vote can give a term a second leader. Raft would take the two logs for
+    /// identical, but each leader derives the term's token offset from its own clock.
+    fn check_fork(&self, transcript: &Transcript) -> Result<(), Refusal> {
+        match transcript.token_offset() {
+            Some((term, offset))
+                if self
+                    .token_offsets
+                    .get(&term)
+                    .is_some_and(|own| *own != offset) =>
+            {
+                Err(Refusal::Forked(transcript.claim().node_id, term))
+            }
+            _ => Ok(()),
         }
     }
 
@@ -95,8 +123,8 @@ impl Peers {
             cluster_id: self.setup.cluster_id,
             config: &self.raft.config,
             leads: self.raft.is_leader,
-            is_unused: self.raft.term == Term(0)
-                && !matches!(self.quarantine(), Some(Quarantine::Refused(..))),
+            // Even an unused node remembers who refused it, so that a copy cannot lift the refusal.
+            is_unused: self.raft.term == Term(0) && !self.refusals.is_by(claim.node_id),
             registry: self.store.registry(),
         };
         let history = admission.check(live.as_ref(), claim)?;

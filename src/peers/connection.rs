@@ -21,6 +21,8 @@ pub(super) struct Connection {
     /// Whether the peer has announced its listen address.
     pub(super) has_announced: bool,
     pub(super) heard_ms: u64,
+    /// When [`super::Event::Receiving`] was last reported.
+    pub(super) progress_ms: u64,
     /// The problems and the lag flag in the last keepalive received.
     pub(super) received_health: (Problems, bool),
     /// The next keepalive of an admitted connection, or the timeout of any other.

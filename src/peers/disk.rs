@@ -34,8 +34,8 @@ pub enum DiskDone {
     Registry(io::Result<PeersFile>),
     /// Whether the address file was saved.
     Addresses(io::Result<()>),
-    /// The new contents of the refusals file.
-    Refusals(io::Result<String>),
+    /// Whether the refusals file now exists.
+    Refusals(io::Result<bool>),
 }
 
 impl DiskOp {
@@ -63,9 +63,10 @@ impl DiskOp {
                     true => fs
                         .remove_if_present(&path)
                         .and_then(|()| fs.sync_dir(path.parent().unwrap_or(&path))),
+                    false if fs.read(&path).is_ok_and(|saved| saved == text.as_bytes()) => Ok(()),
                     false => fs.replace_synced(&path, text.as_bytes()),
                 };
-                DiskDone::Refusals(result.map(|()| text))
+                DiskDone::Refusals(result.map(|()| !text.is_empty()))
             }
         }
     }

@@ -41,6 +41,14 @@ impl Transcript {
         }
     }
 
+    /// The term of the peer's last entry, and that term's token offset if it has one.
+    pub(super) fn token_offset(&self) -> Option<(Term, u64)> {
+        let Hello {
+            last, token_offset, ..
+        } = self.remote;
+        (token_offset > 0).then_some((Term(last.term), token_offset))
+    }
+
     /// Encodes this node's verdict on the peer.
     pub(super) fn verdict(&self, refusal: Option<Reason>) -> [u8; VERDICT_LEN] {
         let verdict = refusal
@@ -69,6 +77,10 @@ impl Peers {
                 index: self.raft.last.index.0,
             },
             nonce: nonce.finalize().into(),
+            token_offset: self
+                .token_offsets
+                .get(&self.raft.last.term)
+                .map_or(0, |it| *it),
             start_history: setup.start_history.0,
         }
     }
@@ -150,6 +162,7 @@ fn wire_refusal(reason: Reason) -> WireRefusal {
         Reason::IncarnationMismatch => WireRefusal::IncarnationMismatch,
         Reason::StaleStartCounter => WireRefusal::StaleStartCounter,
         Reason::LogLost => WireRefusal::LogLost,
+        Reason::Forked => WireRefusal::Forked,
     }
 }
 
@@ -162,5 +175,6 @@ fn reason(refusal: WireRefusal) -> Reason {
         WireRefusal::IncarnationMismatch => Reason::IncarnationMismatch,
         WireRefusal::StaleStartCounter => Reason::StaleStartCounter,
         WireRefusal::LogLost => Reason::LogLost,
+        WireRefusal::Forked => Reason::Forked,
     }
 }

@@ -98,6 +98,8 @@ pub enum Event {
     Refused(NodeId),
     /// The peer sent a frame.
     Frame(NodeId, Received),
+    /// Part of a large frame from this peer has arrived.
+    Receiving(NodeId),
     /// A peer rejected this node's identity; see [`Peers::refusal_outcome`].
     Rejected,
 }
@@ -123,6 +125,7 @@ pub struct Peers {
     raft: RaftState,
     store: RegistryStore,
     refusals: Refusals,
+    token_offsets: BTreeMap<Term, u64>,
     // Some address has not been tried since the process started.
     is_starting: bool,
     addresses: AddressTable,
@@ -162,6 +165,7 @@ impl Peers {
     ) -> Result<Self, FatalError> {
         let mut peers = Self {
             refusals: Refusals::load(&setup)?,
+            token_offsets: BTreeMap::new(),
             is_starting: true,
             addresses: AddressTable::load(&setup.fs, &setup.data_dir),
             setup,

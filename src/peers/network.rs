@@ -11,8 +11,8 @@ use ticketing_raftlog::{LogIndex, NodeId};
 
 use crate::address::Address;
 use crate::limits::{
-    PEER_ACCEPT_TIMEOUT, PEER_HANDSHAKE_TIMEOUT, PEER_READ_BYTES, PEER_SEND_BACKOFF_MS,
-    PEER_TCP_USER_TIMEOUT, PEER_UNAUTHENTICATED_MAX,
+    PEER_ACCEPT_TIMEOUT, PEER_HANDSHAKE_TIMEOUT, PEER_LARGE_FRAME_BYTES, PEER_PROGRESS_MS,
+    PEER_READ_BYTES, PEER_SEND_BACKOFF_MS, PEER_TCP_USER_TIMEOUT, PEER_UNAUTHENTICATED_MAX,
 };
 use crate::metrics::health::Problems;
 
@@ -219,8 +219,7 @@ impl Peers {
                 self.dial_failed(dialed, &format!("handshake failed: {error}"));
             }
             (State::AwaitingHello(_) | State::AwaitingVerdict(_), CloseReason::TimedOut) => {
-                let cause =
-                    "the handshake timed out; the peer is stalled, or only one side uses TLS";
+                let cause = "the handshake timed out; the peer or its disk is stalled, or only one side uses TLS";
                 self.dial_failed(dialed, cause);
             }
             _ => tracing::debug!(?dialed, "peer handshake abandoned: {reason}"),
@@ -344,6 +343,12 @@ impl Peers {
             }
         };
         input.consume(start);
+        let now_ms = self.now_ms;
+        let progress_ms = &mut self.connection(id).progress_ms;
+        if need >= PEER_LARGE_FRAME_BYTES && now_ms >= *progress_ms + PEER_PROGRESS_MS {
+            *progress_ms = now_ms;
+            self.push(Event::Receiving(from));
+        }
         input.set_capacity(need.max(PEER_READ_BYTES));
         self.connection(id).input = input;
         Ok(())

@@ -32,8 +32,7 @@ pub enum Quarantine {
 pub(super) struct Refusals {
     tracker: RefusalTracker,
     path: PathBuf,
-    // The file's contents; empty if there is no file.
-    saved: String,
+    has_file: bool,
     is_dirty: bool,
     is_saving: bool,
 }
@@ -57,27 +56,33 @@ impl Refusals {
         Ok(Self {
             tracker: tracker.ok_or_else(|| unreadable(&"the file is damaged"))?,
             path,
-            saved,
+            has_file: !saved.is_empty(),
             is_dirty: false,
             is_saving: false,
         })
     }
 
+    pub(super) fn is_by(&self, peer: NodeId) -> bool {
+        self.tracker.is_refused_by(peer)
+    }
+
+    /// A standing refusal is compared with the file whenever it is repeated, in case the file has
+    /// been deleted.
     pub(super) fn poll_save(&mut self, setup: &Setup) -> Option<DiskOp> {
         if self.is_saving || !std::mem::take(&mut self.is_dirty) {
             return None;
         }
         let text = self.tracker.encode();
-        self.is_saving = text != self.saved && !bug::injected("ForgetsRefusals");
+        self.is_saving = (self.has_file || !text.is_empty()) && !bug::injected("ForgetsRefusals");
         self.is_saving
             .then(|| DiskOp::SaveRefusals(setup.fs.clone(), self.path.clone(), text))
     }
 
     /// After a failure, the next handshake retries the save.
-    pub(super) fn saved(&mut self, result: io::Result<String>) {
+    pub(super) fn saved(&mut self, result: io::Result<bool>) {
         self.is_saving = false;
         match result {
-            Ok(text) => self.saved = text,
+            Ok(has_file) => self.has_file = has_file,
             Err(error) => tracing::error!(
                 "cannot save {}: {error}; do not restart this node",
                 self.path.display()
@@ -101,6 +106,12 @@ impl Peers {
         // can detect a later copy of the same unused directory.
         let is_unused = self.raft.term == Term(0) && !bug::injected("MajorityBootstraps");
         (is_unused && self.absent_voters().next().is_some()).then_some(Quarantine::Unused)
+    }
+
+    /// Whether `peer` and this node refuse each other.
+    #[must_use]
+    pub fn is_refusal_mutual(&self, peer: NodeId) -> bool {
+        self.refusals.tracker.is_mutual(peer)
     }
 
     /// The other voters to which this node has no connection.

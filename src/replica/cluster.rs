@@ -196,6 +196,9 @@ impl Replica {
         };
         let (now_ms, core) = (self.now.ms(), &self.core);
         cluster.peers.set_raft_state(raft_state(core));
+        for (term, offset) in self.dispatcher.token_offsets.iter() {
+            cluster.peers.record_token_offset(term, offset);
+        }
         while let Some(op) = cluster.peers.poll_disk_op() {
             self.actions.start(Op::Peers(op));
         }
@@ -234,6 +237,7 @@ impl Replica {
             }
             Event::Refused(peer) => self.step(Input::PeerRefused { peer })?,
             Event::Frame(from, received) => self.handle_frame(from, received)?,
+            Event::Receiving(peer) => self.step(Input::Receiving { peer })?,
             Event::Rejected => {
                 let cluster = of(&mut self.cluster);
                 cluster.membership.check_refusals(&cluster.peers)?;
@@ -292,7 +296,7 @@ impl Replica {
         let quarantine = of(&mut self.cluster).peers.quarantine();
         let active = quarantine.is_some();
         self.step(Input::Quarantine { active })?;
-        // A replaced node closes its client port, because its successor may need the address.
+        // A replaced node disconnects its clients, so that they look for its successor.
         let is_replaced = matches!(quarantine, Some(Quarantine::Refused(_, Reason::Replaced)));
         if is_replaced != self.flags.suspended() {
             self.flags.set_suspended(is_replaced);

@@ -168,7 +168,7 @@ impl Replica {
         let (last_index, last_term) = (opened.recovery.last_index, opened.recovery.last_term);
         let hash_every = setup.cluster.as_ref().map(|c| c.state_hash_every);
         let pacer = Pacer::new(setup.cluster.as_ref().is_some_and(|c| c.shares_executor));
-        let (core, cluster) = match setup.cluster {
+        let (core, mut cluster) = match setup.cluster {
             Some(cluster) => {
                 let (core, cluster) = Cluster::start(now, cluster, &opened)?;
                 (core, Some(cluster))
@@ -179,6 +179,11 @@ impl Replica {
             }
         };
         let offsets = clocks::recover_token_offsets(&opened);
+        if let Some(cluster) = &mut cluster {
+            offsets
+                .iter()
+                .for_each(|(term, offset)| cluster.peers.record_token_offset(term, offset));
+        }
         let lease_clock = LeaseClock::recover(now, &opened, &offsets);
         let token_clock = TokenClock::new(opened.store.state().token_offset);
         let log = opened.log;

@@ -192,6 +192,11 @@ impl Replica {
                     "the leader is stable; the election timeout is now {timeout_ms} ms"
                 ),
             },
+            Output::CommitConflict { index } => tracing::error!(
+                %index,
+                "the leader's log contradicts an entry that this node has committed: {}",
+                ticketing_raftlog::peers::Reason::Forked
+            ),
             Output::SlowElection {
                 elapsed_ms,
                 write_ms,

@@ -92,10 +92,17 @@ impl StatusPublisher {
         };
         let blocked = match peers.quarantine() {
             Some(Quarantine::Refused(by, reason)) => Some(format!(
-                "this node neither votes nor serves, because {} refuses it: {reason}",
-                name(by)
+                "this node neither votes nor serves, because {} refuses it (peer id {by}): {}",
+                name(by),
+                match peers.is_refusal_mutual(by) {
+                    true => "each has evidence that the other has the wrong data directory; find \
+                             out which one has before replacing either"
+                        .to_owned(),
+                    false => reason.to_string(),
+                }
             )),
             Some(Quarantine::Starting) => None,
+            _ if !core.config().config.is_voter(self.node_id) => None,
             _ if core.is_bootstrapped() || peers.absent_voters().next().is_none() => None,
             _ => Some(format!(
                 "waiting for {}: the first election of a new cluster needs every voter. If this \

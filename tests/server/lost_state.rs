@@ -139,6 +139,63 @@ fn faulty_peers_do_not_retire_a_healthy_node() -> Result {
 }
 
 #[test]
+fn forked_logs_are_never_merged() -> Result {
+    // Split votes can keep the two histories from sharing a term. Raft then repairs the logs.
+    for _ in 0..10 {
+        if fork_in_one_term()? {
+            return Ok(());
+        }
+    }
+    Err("no term had two leaders".to_owned())
+}
+
+fn fork_in_one_term() -> Result<bool> {
+    let mut cluster = Cluster::create()?;
+    cluster.bootstrap()?;
+    back_up(&cluster, &[1], "old")?;
+    [0, 1]
+        .into_iter()
+        .try_for_each(|slot| cluster.start_node(slot))?;
+    hold(&cluster, "seat");
+    let term = cluster.terms()[0];
+    kill(&mut cluster, &[0, 1])?;
+    // Slot 2 missed that run, so it cannot tell that slot 1 has forgotten it.
+    restore(&mut cluster, &[1], "old")?;
+    cluster.start_node(2)?;
+    hold(&cluster, "seat");
+    if cluster.terms()[2] != term {
+        return Ok(false);
+    }
+    kill(&mut cluster, &[1, 2])?;
+    [0, 2]
+        .into_iter()
+        .try_for_each(|slot| cluster.start_node(slot))?;
+    wait_blocked(&cluster, 0, "the logs have forked")?;
+    assert!(!cluster.is_connected(0, 2));
+    Ok(true)
+}
+
+#[test]
+fn wiped_node_does_not_refuse_a_peer_that_got_its_data_back() -> Result {
+    let mut cluster = Cluster::create()?;
+    back_up(&cluster, &ALL, "init")?;
+    cluster.start_all()?;
+    let token = hold(&cluster, "seat");
+    kill(&mut cluster, &[1, 2])?;
+    back_up(&cluster, &[1], "current")?;
+    restore(&mut cluster, &[1, 2], "init")?;
+    wait_refusals_saved(&cluster, &[1, 2])?;
+    wait_connected(&cluster, 2, &[1])?;
+    // A deleted record of a refusal comes back.
+    fs::remove_file(refusals(&cluster, 2)).expect("remove the file");
+    wait_refusals_saved(&cluster, &[2])?;
+    cluster.kill(1)?;
+    restore(&mut cluster, &[1], "current")?;
+    wait_connected(&cluster, 2, &[1])?;
+    assert_held(&cluster, "seat", token)
+}
+
+#[test]
 fn damaged_refusals_file_prevents_startup() -> Result {
     let mut cluster = Cluster::create()?;
     fs::write(refusals(&cluster, 0), "?").expect("write the file");

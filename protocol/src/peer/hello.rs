@@ -23,7 +23,7 @@ use super::wire::{Reader, put_u64};
 use crate::limits::{SLOT_MAX, SLOT_UNKNOWN};
 
 /// Size of a hello, in bytes.
-pub const HELLO_LEN: usize = 144 + 4 * START_HISTORY_LEN;
+pub const HELLO_LEN: usize = 152 + 4 * START_HISTORY_LEN;
 /// The number of starts in [`Hello::start_history`].
 pub const START_HISTORY_LEN: usize = 32;
 /// Size of a proof, in bytes.
@@ -97,6 +97,8 @@ pub struct Hello {
     pub last: EntryId,
     /// A random value, unique to this connection.
     pub nonce: [u8; NONCE_LEN],
+    /// The token offset of the last entry's term, or 0 if it has none.
+    pub token_offset: u64,
     /// The first four bytes of `process` at the node's last starts, beginning with this one.
     pub start_history: [[u8; 4]; START_HISTORY_LEN],
 }
@@ -137,11 +139,13 @@ pub enum Refusal {
     DuplicateProcess = 7,
     /// The node was permanently replaced or removed.
     Replaced = 8,
+    /// The two nodes have entries from different leaders of one term.
+    Forked = 9,
 }
 
 impl Refusal {
     /// All refusal reasons.
-    pub const ALL: [Self; 7] = [
+    pub const ALL: [Self; 8] = [
         Self::OtherCluster,
         Self::NotAMember,
         Self::IncarnationMismatch,
@@ -149,10 +153,11 @@ impl Refusal {
         Self::LogLost,
         Self::DuplicateProcess,
         Self::Replaced,
+        Self::Forked,
     ];
 }
 
-/// One node's decision about the other. Encoded as 1 for accepted, or 2 to 8 for a [`Refusal`].
+/// One node's decision about the other. Encoded as 1 for accepted, or 2 to 9 for a [`Refusal`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
     /// The node is admitted. Frames follow once both nodes have sent this.
@@ -207,6 +212,7 @@ impl Hello {
         put_u64(&mut out, self.last.term);
         put_u64(&mut out, self.last.index);
         out.extend_from_slice(&self.nonce);
+        put_u64(&mut out, self.token_offset);
         out.extend_from_slice(self.start_history.as_flattened());
         let mut bytes = [0; HELLO_LEN];
         bytes.copy_from_slice(&out);
@@ -254,6 +260,7 @@ impl Hello {
                 index: reader.u64()?,
             },
             nonce: reader.array()?,
+            token_offset: reader.u64()?,
             start_history: *reader.rest().as_chunks().0.first_chunk()?,
         })
     }

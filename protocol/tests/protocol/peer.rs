@@ -400,6 +400,7 @@ fn enforces_size_limits() {
 fn hello(n: u8) -> Hello {
     Hello {
         versions: hello::SUPPORTED_VERSIONS,
+        token_offset: 5,
         start_history: [[n; 4]; hello::START_HISTORY_LEN],
         slot: n,
         cluster_id: [0xc1; 16],

@@ -107,8 +107,8 @@ pub struct Admission<'a> {
     pub config: &'a Config,
     /// Whether this node is the leader, and so has the latest configuration.
     pub leads: bool,
-    /// Whether this node has neither taken part in an election nor been refused. It then has no
-    /// evidence against any peer: either the cluster is new, or this node itself has lost state.
+    /// Whether this node has never taken part in an election. It then has no evidence against the
+    /// peer: either the cluster is new, or this node itself has lost state.
     pub is_unused: bool,
     /// What this node has recorded about each peer, used to detect peers that lost data.
     pub registry: &'a PeerRegistry,
@@ -134,8 +134,8 @@ pub enum Refusal {
     IncarnationMismatch(NodeId),
     /// The peer's starts do not include the last one that this node saw.
     #[error(
-        "node {node} is at start {claimed}, but has no record of its earlier start {seen}: its \
-         data directory is a copy or a restored backup; replace it with a new node"
+        "node {node} has no record of a start that this node saw (number {seen}): its data \
+         directory is a copy or a restored backup; replace it with a new node"
     )]
     StaleStartCounter {
         /// The node.
@@ -164,6 +164,9 @@ pub enum Refusal {
         /// The index that the peer's log must reach.
         needs: LogIndex,
     },
+    /// The peer's last entry is from another leader of a term that this node has also seen.
+    #[error("node {0} followed another leader of term {1} than this node: {forked}", forked = Reason::Forked)]
+    Forked(NodeId, Term),
 }
 
 /// The refusal reason, as sent to the refused node.
@@ -191,13 +194,13 @@ pub enum Reason {
     Replaced,
     /// The node's data directory was wiped or swapped ([`Refusal::IncarnationMismatch`]).
     #[error(
-        "the cluster knows this node id with a different data directory; replace this node with \
+        "the peer knows this node id with a different data directory; replace this node with \
          a new one"
     )]
     IncarnationMismatch,
     /// A peer has seen a start that this data directory has no record of.
     #[error(
-        "the cluster has seen a later start of this data directory: this is a copy or a restored \
+        "the peer has seen a later start of this data directory: this is a copy or a restored \
          backup; replace this node with a new one"
     )]
     StaleStartCounter,
@@ -207,6 +210,12 @@ pub enum Reason {
          with a new one"
     )]
     LogLost,
+    /// One term has had two leaders; see [`Refusal::Forked`].
+    #[error(
+        "the logs have forked, because a node that had lost state took part in an election; create \
+         a new cluster"
+    )]
+    Forked,
 }
 
 /// What a node does after a peer rejects its handshake.
@@ -232,7 +241,8 @@ impl Reason {
             Self::Replaced
             | Self::IncarnationMismatch
             | Self::StaleStartCounter
-            | Self::LogLost => Consequence::Exit,
+            | Self::LogLost
+            | Self::Forked => Consequence::Exit,
         }
     }
 }
@@ -249,6 +259,7 @@ impl Refusal {
             Self::StaleStartCounter { .. } => Reason::StaleStartCounter,
             Self::DuplicateProcess(_) => Reason::DuplicateProcess,
             Self::LogLost { .. } => Reason::LogLost,
+            Self::Forked(..) => Reason::Forked,
         }
     }
 }

@@ -6,12 +6,16 @@ use crate::raft::Config;
 use crate::types::NodeId;
 
 /// The reasons with [`Consequence::Exit`], most significant first, and their saved names.
-const STANDING: [(Reason, &str); 4] = [
+const STANDING: [(Reason, &str); 5] = [
     (Reason::Replaced, "replaced"),
     (Reason::IncarnationMismatch, "wiped"),
     (Reason::StaleStartCounter, "restored"),
     (Reason::LogLost, "log-lost"),
+    (Reason::Forked, "forked"),
 ];
+
+/// Marks a saved refusal by a peer that this node refuses too.
+const MUTUAL: &str = " mutual";
 
 /// What this node should do after peers have refused its connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -53,27 +57,29 @@ impl RefusalTracker {
         }
     }
 
-    /// Restores the refusals saved by [`RefusalTracker::encode`]. `None` if `text` is invalid. They
-    /// count toward an exit only once they are repeated.
+    /// Restores the refusals saved by [`RefusalTracker::encode`]. `None` if `text` is invalid.
     #[must_use]
     pub fn decode(node_id: NodeId, text: &str) -> Option<Self> {
         let mut tracker = Self::new(node_id);
         for line in text.lines() {
-            let (by, name) = line.split_once(' ')?;
+            let mutual = line.strip_suffix(MUTUAL);
+            let (by, name) = mutual.unwrap_or(line).split_once(' ')?;
             let (reason, _) = STANDING.iter().find(|(_, known)| *known == name)?;
-            tracker.refused(NodeId::parse(by)?, *reason, false, 0);
+            tracker.refused(NodeId::parse(by)?, *reason, mutual.is_none(), 0);
         }
         Some(tracker)
     }
 
-    /// The standing refusals, one per line: the peer's node id, a space and the reason.
+    /// The standing refusals, one per line: the peer's node id, the reason, and `mutual` if this
+    /// node refuses that peer too.
     #[must_use]
     pub fn encode(&self) -> String {
         let lines = self.refusals.iter().filter_map(|refusal| {
             let (_, name) = STANDING
                 .iter()
                 .find(|(reason, _)| *reason == refusal.reason)?;
-            Some(format!("{} {name}\n", refusal.by))
+            let suffix = if refusal.is_trusted { "" } else { MUTUAL };
+            Some(format!("{} {name}{suffix}\n", refusal.by))
         });
         lines.collect()
     }
@@ -85,6 +91,20 @@ impl RefusalTracker {
             let refusal = self.refusals.iter().find(|it| it.reason == *reason)?;
             Some((refusal.by, refusal.reason))
         })
+    }
+
+    /// Whether `peer` has refused this node, and has not admitted it since.
+    #[must_use]
+    pub fn is_refused_by(&self, peer: NodeId) -> bool {
+        self.refusals.iter().any(|refusal| refusal.by == peer)
+    }
+
+    /// Whether `peer` and this node refuse each other.
+    #[must_use]
+    pub fn is_mutual(&self, peer: NodeId) -> bool {
+        self.refusals
+            .iter()
+            .any(|it| it.by == peer && !it.is_trusted)
     }
 
     /// Records that peer `by` admitted this node, which clears its earlier refusal.
@@ -148,7 +168,8 @@ impl RefusalTracker {
             Consequence::RetryForAWhile => {
                 refusal.last_ms - refusal.since_ms >= DUPLICATE_PROCESS_RETRY_MS
             }
-            Consequence::Exit => true,
+            // Either side of a fork may have grants that the other lacks.
+            Consequence::Exit => refusal.reason != Reason::Forked,
         };
         (is_final && refusal.is_trusted).then_some(refusal.reason)
     }
@@ -254,7 +275,11 @@ mod tests {
     fn peers_that_this_node_refuses_cannot_make_it_exit() {
         let mut tracker = refused_by(&[1], Reason::IncarnationMismatch);
         tracker.refused(node(2), Reason::IncarnationMismatch, false, 0);
-        assert_eq!(tracker.outcome(&cluster(2)), Outcome::Continue);
+        let restarted = RefusalTracker::decode(SELF, &tracker.encode()).unwrap();
+        assert!(restarted.is_mutual(node(2)) && !restarted.is_mutual(node(1)));
+        for tracker in [tracker, restarted, refused_by(&[1, 2], Reason::Forked)] {
+            assert_eq!(tracker.outcome(&cluster(2)), Outcome::Continue);
+        }
     }
 
     #[test]

@@ -186,6 +186,7 @@ impl Core {
             Input::Persisted { epoch, up_to } => self.log_persisted(epoch, up_to, outputs),
             Input::HardStatePersisted(hard) => self.hard_state_persisted(hard, outputs),
             Input::Received { from, message } => self.receive(from, message, outputs),
+            Input::Receiving { peer } => self.receiving(peer, outputs),
             Input::PeerConnected { peer } => self.peer_connected(peer, outputs),
             Input::PeerLost { peer } => self.peer_lost(peer),
             Input::PeerRefused { peer } => self.peer_refused(peer),

@@ -4,7 +4,7 @@ use super::core::Core;
 use super::message::{Body, Message};
 use super::types::{Output, Role};
 use crate::limits::MAX_TERM;
-use crate::types::{NodeId, Term};
+use crate::types::{LogIndex, NodeId, Term};
 
 impl Core {
     pub(super) fn receive(&mut self, from: NodeId, message: Message, outputs: &mut Vec<Output>) {
@@ -78,6 +78,16 @@ impl Core {
                 next_offset,
             } => self.handle_snapshot_reply(from, snapshot, next_offset, outputs),
             Body::StaleTerm | Body::PreVote { .. } | Body::Vote { .. } | Body::LeaderProbe => {}
+        }
+    }
+
+    /// On a slow link, heartbeats queue behind a large message for longer than any timeout. Its
+    /// bytes then count as contact, and a reply that acknowledges nothing keeps the leader in office.
+    pub(super) fn receiving(&mut self, from: NodeId, outputs: &mut Vec<Output>) {
+        let is_overdue = self.now_ms - self.heard_leader_ms >= 2 * self.timing.heartbeat_ms;
+        if self.leader == Some(from) && is_overdue && self.hard_persisted {
+            self.follow(from, self.hard.term, outputs);
+            self.send(from, Body::Matched { up_to: LogIndex(0) }, outputs);
         }
     }
 

@@ -32,6 +32,15 @@ impl Core {
             return self.send(from, Body::NeedsSnapshot, outputs);
         }
         let end = previous.index.plus(u64::from(run.count));
+        let index = end.min(self.commit);
+        let term = if index == previous.index {
+            previous.term
+        } else {
+            run.term
+        };
+        if index >= previous.index && self.log.term_at(index).is_some_and(|own| own != term) {
+            return outputs.push(Output::CommitConflict { index });
+        }
         // Skip the consistency check for committed entries, which match every leader's log.
         let known = self.commit.max(previous.index);
         if end <= self.commit {

@@ -50,6 +50,11 @@ pub enum Input {
         /// executed the outputs that this input produces.
         message: Message,
     },
+    /// Part of a large message from a peer has arrived.
+    Receiving {
+        /// The sender.
+        peer: NodeId,
+    },
     /// A connection to a peer was established. Earlier messages may have been lost.
     PeerConnected {
         /// The peer.
@@ -220,6 +225,12 @@ pub enum Output {
         elapsed_ms: u64,
         /// The duration of this node's slowest recent write.
         write_ms: u64,
+    },
+    /// The leader's log contradicts a committed entry, which only lost state can cause. This node
+    /// ignores the append.
+    CommitConflict {
+        /// The committed entry.
+        index: LogIndex,
     },
     /// A proposal was refused and will never appear in the log.
     ProposalRefused {

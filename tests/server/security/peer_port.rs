@@ -28,6 +28,7 @@ pub fn hello(cluster: &Cluster) -> Hello {
     let identity = &cluster.identity;
     Hello {
         start_history: Default::default(),
+        token_offset: 0,
         versions: SUPPORTED_VERSIONS,
         slot: FAKE_SLOT as u8,
         cluster_id: id(&identity["cluster_id"]),

@@ -2,7 +2,7 @@
 
 use super::network::{Net, node_id};
 use crate::limits::{LATENCY_WINDOW_MS, MAX_BACKOFF_DOUBLINGS, STABLE_LEADER_TIMEOUTS};
-use crate::raft::{Body, ElectionFailure, Output, Role};
+use crate::raft::{Body, ElectionFailure, Input, Output, Role};
 
 fn started() -> Net {
     let mut net = Net::new(3, 0);
@@ -51,6 +51,22 @@ fn timeout_doubles_up_to_its_bound_and_returns_under_a_stable_leader() {
     net.drop_if = |_| false;
     net.run(3 * longest_ms);
     assert_eq!(net.core(node).election_timeout_ms(), configured_ms);
+}
+
+#[test]
+fn a_large_message_in_transit_counts_as_contact() {
+    let mut net = started();
+    let (leader, follower) = (node_id(1), node_id(2));
+    net.crash(node_id(3));
+    net.drop_if = |envelope| envelope.from == node_id(1);
+    for _ in 0..100 {
+        net.run(net.timing.heartbeat_ms);
+        net.step(follower, Input::Receiving { peer: leader });
+    }
+    assert_eq!(
+        (net.leader(), net.core(follower).leader()),
+        (Some(leader), Some(leader))
+    );
 }
 
 #[test]

@@ -134,6 +134,7 @@ fn handshake(cluster: &Cluster, versions: Versions) -> Result<Option<Verdict>, S
         last: EntryId { term: 0, index: 0 },
         nonce: [0xee; 32],
         start_history: Default::default(),
+        token_offset: 0,
     };
     let mut reply = local.encode().to_vec();
     reply.extend(dialer_proof(token, &remote, &local));
