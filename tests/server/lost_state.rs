@@ -191,7 +191,8 @@ fn wiped_node_does_not_refuse_a_peer_that_got_its_data_back() -> Result {
     wait_refusals_saved(&cluster, &[2])?;
     cluster.kill(1)?;
     restore(&mut cluster, &[1], "current")?;
-    wait_connected(&cluster, 2, &[1])?;
+    // Slot 2 exits once it has admitted slot 1, which makes a majority that refuses it.
+    assert_eq!(cluster.wait_exit(2)?.code(), Some(19));
     assert_held(&cluster, "seat", token)
 }
 

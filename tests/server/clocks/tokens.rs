@@ -142,7 +142,8 @@ fn survive_wrong_clocks_in_a_cluster() {
     machine.set_year(Some(9999));
     let mut cluster = Cluster::create_by(&machine.binary(), &[]).unwrap();
     let mut highest = 0;
-    for year in [Some(1960), None, Some(2300), Some(1970)] {
+    // Linux cannot set its clock to before 1970, which the admin server relies on.
+    for year in [Some(1970), None, Some(2300), Some(1970)] {
         machine.set_year(year);
         cluster.start_all().unwrap();
         let (_, token) = hold_new(&cluster, 250);

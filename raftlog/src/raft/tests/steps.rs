@@ -555,6 +555,25 @@ fn refuses_vote_from_stale_term() {
 }
 
 #[test]
+fn reports_an_append_that_contradicts_a_commit() {
+    let mut core = leader();
+    let run = crate::raft::Run {
+        term: Term(2),
+        count: 1,
+        bytes: 0,
+        kind: crate::raft::AppendKind::Noop,
+    };
+    let (previous, commit) = (entry_id(0, 0), LogIndex(0));
+    let append = Body::Append {
+        previous,
+        run,
+        commit,
+    };
+    let outputs = step(&mut core, message_from(node_id(3), 2, append));
+    assert!(outputs.contains(&Output::CommitConflict { index: LogIndex(1) }));
+}
+
+#[test]
 fn steps_down_on_higher_term() {
     let mut candidate = Core::new(start()).unwrap();
     step(&mut candidate, Input::Tick { now_ms: 0 });

@@ -111,6 +111,8 @@ impl Checkers {
             }
             Output::Reset { index, .. } => {
                 self.reached("snapshots installed");
+                // The batch headers were the only record of a crashed process's last commits.
+                self.late_expiry.forget_after(node, 0);
                 self.logs[node] = ShadowLog::after(index.0, &self.history);
                 self.replaced
                     .committed(node, index.0, true, now_us, &self.history);
