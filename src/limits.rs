@@ -16,10 +16,6 @@ pub const SHARDS: RangeInclusive<usize> = 1..=64;
 /// ([`MEMLOCK_USUAL_BYTES`]).
 pub const SHARDS_DEFAULT_MAX: usize = 4;
 
-/// On machines with at most this many cores, the Raft loop shares the first shard's thread by
-/// default. A separate thread would be slower, because of cross-thread wake-ups.
-pub const SHARED_CORES_MAX: usize = 2;
-
 /// Concurrent admin connections. At the limit, a new one evicts the one that has been idle longest.
 pub const ADMIN_CONNECTIONS: usize = 64;
 /// Concurrent admin requests other than health probes. Further ones get status 503.
@@ -404,17 +400,6 @@ pub const PROPOSALS_AHEAD: usize = 4;
 
 /// Approximate maximum size of each of the [`PROPOSALS_AHEAD`] batches.
 pub const PROPOSAL_AHEAD_BYTES: usize = 64 * 1024;
-
-/// A commit within this time starts or extends batch pacing (ADR 0010).
-pub const PACING_COMMIT_MAX_US: u64 = 1_000;
-/// Pacing lasts this long after the last such commit.
-pub const PACING_PERIOD_US: u64 = 1_000_000;
-/// If proposals are queued when a batch commits, a pacing leader first yields this many turns.
-pub const PACING_TURNS: u8 = 4;
-/// A pacing leader sends entries at this interval to the followers outside the fastest quorum.
-pub const THRIFTY_INTERVAL_MS: u64 = 50;
-/// A pacing leader sends to all followers once a commit has been pending for this long.
-pub const THRIFTY_HEDGE_MS: u64 = 4;
 
 /// Size of the cache of recent log entries, which saves disk reads for peers and shards.
 pub const RECENT_BYTES: usize = 16 << 20;

@@ -104,9 +104,7 @@ pub fn cores(launcher: &Launcher, args: &Args) -> Result<()> {
     for _ in 0..args.rounds.get() {
         for (shards, runs) in SHARDS.iter().zip(&mut runs) {
             // The deep pipelines saturate the leader on purpose, so turn shedding off.
-            let settings = format!(
-                "shards = {shards}\nconsensus_core = \"own\"\nlimits.queue_delay_ms = 60000\n"
-            );
+            let settings = format!("shards = {shards}\nlimits.queue_delay_ms = 60000\n");
             let mut service = start(launcher, |config| Ok(format!("{settings}{config}")))?;
             for ((clients, tasks), runs) in loads.into_iter().zip(runs) {
                 let measured = measure(&service, workload(tasks), clients, args)?;

@@ -49,8 +49,6 @@ pub struct Config {
     pub admin_token: Token,
     /// TLS for client connections.
     pub tls: Option<Acceptor>,
-    /// Whether the Raft loop shares the first shard's thread instead of having its own.
-    pub consensus_shared: bool,
     /// CPU pinning of the executors.
     pub cores: CoreChoice,
     /// Resource limits.
@@ -63,32 +61,6 @@ pub struct Config {
     pub source: Option<PathBuf>,
     /// `None` in single mode.
     pub cluster: Option<ClusterConfig>,
-}
-
-/// Which executor thread runs this node's Raft loop.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize)]
-#[serde(rename_all = "kebab-case")]
-pub enum ConsensusCore {
-    /// Chooses `Shared` on machines with at most [`limits::SHARED_CORES_MAX`] cores, otherwise
-    /// `Own`.
-    #[default]
-    Auto,
-    /// Run the Raft loop on a dedicated thread.
-    Own,
-    /// Run the Raft loop on the first shard's thread.
-    Shared,
-}
-
-impl ConsensusCore {
-    /// Whether the Raft loop shares a thread with a shard on a machine with `cores` cores.
-    #[must_use]
-    pub fn is_shared(self, cores: usize) -> bool {
-        match self {
-            Self::Auto => cores <= limits::SHARED_CORES_MAX,
-            Self::Own => false,
-            Self::Shared => true,
-        }
-    }
 }
 
 /// The `[limits]` section. Limits are per node unless stated otherwise (see [`crate::limits`]).
@@ -193,8 +165,6 @@ struct FileConfig {
     client_token_file: Option<PathBuf>,
     previous_client_token_file: Option<PathBuf>,
     #[serde(default)]
-    consensus_core: ConsensusCore,
-    #[serde(default)]
     cores: CoreChoice,
     tls: Option<FileTls>,
     #[serde(default)]
@@ -265,7 +235,6 @@ impl Config {
             client_tokens: Tokens::one(client_token),
             admin_token,
             tls: None,
-            consensus_shared: ConsensusCore::default().is_shared(cores()),
             cores: CoreChoice::default(),
             limits: Limits::default(),
             log: LogConfig::default(),
@@ -327,7 +296,6 @@ impl Config {
             client_tokens,
             admin_token,
             tls: tls(parsed.tls, base, &mut problems),
-            consensus_shared: parsed.consensus_core.is_shared(cores()),
             cores: parsed.cores,
             limits: parsed.limits.checked(&mut problems),
             log: parsed.log.checked(&mut problems),
@@ -364,10 +332,10 @@ impl Config {
             .collect()
     }
 
-    /// The number of executor threads: one per shard, plus one if the Raft loop has its own thread.
+    /// The number of executor threads: one per shard, plus the consensus executor.
     #[must_use]
     pub fn executors(&self) -> usize {
-        usize::from(self.shards) + usize::from(!self.consensus_shared)
+        usize::from(self.shards) + 1
     }
 
     fn check(self, mut problems: Vec<String>) -> Result<Self, Problems> {

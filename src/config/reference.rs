@@ -134,15 +134,6 @@ fn top() -> Section {
                  cores this process may use; or a list of cores, the first for Raft and then one \
                  per shard, such as [3, 1, 2]. Pin only to cores that no other busy process uses.",
             ),
-            optional(
-                "consensus_core",
-                "\"auto\"",
-                format!(
-                    "The thread that runs Raft. \"own\": a dedicated thread; \"shared\": the first \
-                     shard's thread; \"auto\": shared on {} cores or fewer.",
-                    limits::SHARED_CORES_MAX
-                ),
-            ),
         ],
     }
 }
@@ -519,7 +510,6 @@ mod tests {
             written.log.checked(&mut problems)
         );
         assert_eq!(whole.raft, written.raft);
-        assert_eq!(whole.consensus_core, written.consensus_core);
         assert_eq!(whole.durability as u8, written.durability as u8);
         let mut limits = whole.limits.checked(&mut problems);
         assert_eq!(limits.connections.take(), Some(limits::CONNECTIONS_DEFAULT));

@@ -187,20 +187,21 @@ fn enforces_log_ranges() {
 #[test]
 fn parses_and_validates_cores() {
     let cores = |written: &str| {
-        parse(&format!(
-            "{SMALLEST}shards = 1\nconsensus_core = \"shared\"\n{written}"
-        ))
-        .map(|config| config.cores)
+        parse(&format!("{SMALLEST}shards = 1\n{written}")).map(|config| config.cores)
     };
     assert_eq!(cores(""), Ok(CoreChoice::Any));
-    assert_eq!(cores("cores = \"pinned\"\n"), Ok(CoreChoice::Pinned));
     assert_eq!(cores("cores = \"any\"\n"), Ok(CoreChoice::Any));
-    assert_eq!(cores("cores = [0]\n"), Ok(CoreChoice::These(vec![0])));
+    let [first, second, ..] = allowed_cores()[..] else {
+        return assert!(cores("cores = \"pinned\"\n").is_err());
+    };
+    assert_eq!(cores("cores = \"pinned\"\n"), Ok(CoreChoice::Pinned));
+    let listed = cores(&format!("cores = [{first}, {second}]\n"));
+    assert_eq!(listed, Ok(CoreChoice::These(vec![first, second])));
     for (written, expected) in [
         ("cores = \"all\"\n", "\"any\", \"pinned\", or a list"),
-        ("cores = []\n", "needs its own core"),
-        ("cores = [0, 0]\n", "twice"),
-        ("cores = [100000]\n", "may not run on core"),
+        ("cores = [0]\n", "needs its own core"),
+        (&format!("cores = [{first}, {first}]\n"), "twice"),
+        ("cores = [100000, 0]\n", "may not run on core"),
     ] {
         let refused = cores(written).expect_err(written).to_string();
         assert!(refused.contains(expected), "{written}: {refused}");

@@ -8,7 +8,7 @@ use ticketing_protocol::peer::Body as WireBody;
 use ticketing_raftlog::peers::Reason;
 use ticketing_raftlog::raft::{
     Body, Config, ConfigEntry, Core, EntryId, Extent, ExtentKind, Input, Role, Snapshot, Start,
-    Thrifty, Timing,
+    Timing,
 };
 use ticketing_raftlog::{Log, LogIndex, NodeId, Opened, PeersFile, RecordKind, SnapshotMeta};
 
@@ -48,8 +48,6 @@ pub struct ClusterSetup {
     pub timing: Timing,
     /// The nodes compare hashes of their lock state at multiples of this log index.
     pub state_hash_every: u64,
-    /// Whether a shard runs on the replica's executor.
-    pub shares_executor: bool,
     /// Where the cluster state is published for the admin server to read.
     pub view: Arc<ClusterView>,
 }
@@ -382,9 +380,6 @@ impl Replica {
 
     /// Compacts the log after a local snapshot has been written.
     pub(super) fn compact(&mut self, written: Written) -> Result<(), FatalError> {
-        // Send delayed entries while the log still has them, or their follower would need the
-        // snapshot. The next proposal restores the delays.
-        self.step(Input::Thrifty(Thrifty::default()))?;
         let (meta, log) = (written.meta, self.writer.log_mut());
         self.scrubber.snapshot_replaced(meta.last());
         let Some(cluster) = &mut self.cluster else {

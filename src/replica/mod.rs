@@ -22,7 +22,6 @@ mod lease_clock;
 mod log_writer;
 mod membership;
 mod outcomes;
-mod pacing;
 mod proposals;
 mod raft;
 mod read_index;
@@ -63,7 +62,6 @@ use health::HealthMonitor;
 use leadership::Leadership;
 use lease_clock::LeaseClock;
 use log_writer::LogWriter;
-use pacing::{Pace, Pacer};
 use proposals::ProposalQueue;
 pub use raft::RaftEvent;
 use restore::Restore;
@@ -130,7 +128,6 @@ pub struct Replica {
     leadership: Leadership,
     proposals: ProposalQueue,
     commits: Commits,
-    pacer: Pacer,
     writer: LogWriter,
     allocator: SegmentAllocator,
     dispatcher: Dispatcher,
@@ -167,7 +164,6 @@ impl Replica {
         let (node_id, shards) = (opened.identity.node_id, setup.to_shards.len());
         let (last_index, last_term) = (opened.recovery.last_index, opened.recovery.last_term);
         let hash_every = setup.cluster.as_ref().map(|c| c.state_hash_every);
-        let pacer = Pacer::new(setup.cluster.as_ref().is_some_and(|c| c.shares_executor));
         let (core, mut cluster) = match setup.cluster {
             Some(cluster) => {
                 let (core, cluster) = Cluster::start(now, cluster, &opened)?;
@@ -194,7 +190,6 @@ impl Replica {
             leadership: Leadership::new(node_id),
             proposals: ProposalQueue::default(),
             commits: Commits::default(),
-            pacer,
             allocator: SegmentAllocator::new(&log),
             dispatcher: Dispatcher::new(
                 setup.key_seed,
@@ -236,9 +231,7 @@ impl Replica {
     pub fn turn(&mut self, now: Now) -> Result<(), FatalError> {
         self.now = now;
         self.step(Input::Tick { now_ms: now.ms() })?;
-        let mut has_appended = false;
         while let Some(DiskDone(done)) = self.completed.pop_front() {
-            has_appended |= matches!(done, Done::Append { .. });
             self.handle_disk_done(done)?;
         }
         while let Some(message) = self.next_message() {
@@ -246,14 +239,10 @@ impl Replica {
         }
         self.receive_from_peers()?;
         self.drop_stale_proposals();
-        let pace = self.pace();
-        if has_appended && self.cluster.is_none() && !self.proposals.is_empty() {
-            // Start the next append in the next turn, so that the replies for the append that just
-            // completed go out first.
-            self.doorbell.ring();
-        } else {
-            self.write_log(pace)?;
-        }
+        let is_leader = self.leadership.term().is_some();
+        self.commits
+            .committed(is_leader, self.core.commit(), now.us, &self.counters);
+        self.write_log()?;
         if self.accepts_messages() && self.from_shards.depth() > 0 {
             // Backpressure left messages in the channel, and their wake-up is already consumed.
             self.doorbell.ring();
@@ -449,33 +438,12 @@ impl Replica {
 
     /// Starts the next log write. Proposals that arrived during the previous write form one batch
     /// (group commit).
-    fn write_log(&mut self, pace: Pace) -> Result<(), FatalError> {
+    fn write_log(&mut self) -> Result<(), FatalError> {
         self.writer.write_queued(self.now, &mut self.actions);
-        match pace {
-            Pace::Propose => {
-                self.propose_batch()?;
-                self.propose_ahead()?;
-            }
-            Pace::AwaitCommit => {}
-            Pace::Yield => self.doorbell.ring(),
-        }
+        self.propose_batch()?;
+        self.propose_ahead()?;
         self.writer.write_if_idle(self.now, &mut self.actions);
         Ok(())
-    }
-
-    /// Times the batches that have committed, and decides whether the next one starts in this turn.
-    fn pace(&mut self) -> Pace {
-        let (now_us, is_leader) = (self.now.us, self.leadership.term().is_some());
-        let (commits, commit) = (&mut self.commits, self.core.commit());
-        if let Some(latency_us) = commits.committed(is_leader, commit, now_us, &self.counters) {
-            self.pacer.committed(now_us, latency_us);
-        }
-        if !self.writer.is_open() {
-            // The log is about to close, so this might be the last batch.
-            return Pace::Propose;
-        }
-        self.pacer
-            .turn(now_us, self.proposals.byte_len(), commits.has_uncommitted())
     }
 
     /// Sends the shards the next part of the snapshot being restored, or else committed entries.

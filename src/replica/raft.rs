@@ -122,7 +122,6 @@ impl Replica {
     ) -> Result<bool, FatalError> {
         let (before, bytes) = (self.writer.last_index(), bytes as u64);
         if count > 0 {
-            self.step(Input::Thrifty(self.pacer.thrifty(self.now.us)))?;
             self.step_with(Input::Propose { count, bytes }, payload)?;
         }
         let last = self.writer.last_index();

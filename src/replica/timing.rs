@@ -23,30 +23,21 @@ impl Commits {
         }
     }
 
-    /// Whether this leader has proposed a batch that is not yet committed.
-    pub(super) fn has_uncommitted(&self) -> bool {
-        !self.waiting.is_empty()
-    }
-
-    /// Records the latency of batches up to `commit`, and returns the last latency. After a
-    /// step-down the samples are discarded, because other entries may commit at those indexes.
+    /// Records the latency of batches up to `commit`. After a step-down the samples are discarded,
+    /// because other entries may commit at those indexes.
     pub(super) fn committed(
         &mut self,
         is_leader: bool,
         commit: LogIndex,
         now_us: u64,
         counters: &ReplicaCounters,
-    ) -> Option<u64> {
+    ) {
         if !is_leader {
             self.waiting.clear();
         }
-        let mut latency_us = None;
         while let Some((_, since_us)) = self.waiting.pop_front_if(|(last, _)| *last <= commit) {
-            counters
-                .commit_us
-                .record(*latency_us.insert(now_us - since_us));
+            counters.commit_us.record(now_us - since_us);
         }
-        latency_us
     }
 }
 
@@ -64,13 +55,11 @@ mod tests {
         };
         commits.proposed(LogIndex(5), 100);
         commits.proposed(LogIndex(9), 150);
-        assert_eq!(commits.committed(true, LogIndex(4), 200, &counters), None);
+        commits.committed(true, LogIndex(4), 200, &counters);
         assert_eq!(timed(&counters), (0, 0));
-        let latency_us = commits.committed(true, LogIndex(8), 300, &counters);
-        assert_eq!((latency_us, timed(&counters)), (Some(200), (1, 200)));
-        assert!(commits.has_uncommitted());
+        commits.committed(true, LogIndex(8), 300, &counters);
+        assert_eq!(timed(&counters), (1, 200));
         commits.committed(false, LogIndex(8), 400, &counters);
-        assert!(!commits.has_uncommitted());
         commits.committed(true, LogIndex(9), 500, &counters);
         assert_eq!(
             timed(&counters),

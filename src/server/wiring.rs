@@ -172,7 +172,6 @@ impl Wiring {
         let cluster = self.cluster_setup(config, &recovered.opened, recovered.member);
 
         let start = Start::of(&recovered.opened.recovery);
-        let mut probes = Vec::new();
         let is_volatile = super::storage::warn_if_volatile(&config.data_dir);
         self.replica_counters
             .storage_volatile
@@ -201,13 +200,16 @@ impl Wiring {
             cluster,
         };
         let clock = self.clock;
-        let mut shared = Some(move || super::replica_driver::run(consensus, clock, transport));
-        let mut running = Vec::new();
-        if !config.consensus_shared
-            && let Some(consensus) = shared.take()
-        {
-            running.push(executor("consensus", cores.first().copied(), consensus));
-        }
+        let consensus = executor("consensus", cores.first().copied(), move || {
+            super::replica_driver::run(consensus, clock, transport)
+        });
+        let mut probes = vec![ExecutorProbe::new(
+            "consensus",
+            consensus.waker(),
+            self.replica_doorbell,
+            self.replica_counters,
+        )];
+        let mut running = vec![consensus];
         for (id, part) in self.shards.into_iter().enumerate() {
             let name = format!("shard-{id}");
             let setup = shard::Setup {
@@ -228,14 +230,9 @@ impl Wiring {
                 flags: Arc::clone(&self.flags),
             };
             let (listen, gate) = (self.listen, gate.clone());
-            let colocated = shared.take();
             let core = cores.get(running.len()).copied();
-            let shard = executor(&name, core, move || async move {
-                let consensus = colocated.map(|run| runtime::spawn_local(run()));
-                super::shard_driver::run(setup, clock, listen, gate).await;
-                if let Some(consensus) = consensus {
-                    consensus.await;
-                }
+            let shard = executor(&name, core, move || {
+                super::shard_driver::run(setup, clock, listen, gate)
             });
             probes.push(ExecutorProbe::new(
                 &name,
@@ -245,13 +242,6 @@ impl Wiring {
             ));
             running.push(shard);
         }
-        // The Raft loop always runs on the first executor, either alone or together with shard 0.
-        probes.push(ExecutorProbe::new(
-            "consensus",
-            running[0].waker(),
-            self.replica_doorbell,
-            self.replica_counters,
-        ));
         (running, probes)
     }
 
@@ -282,7 +272,6 @@ impl Wiring {
                 doorbell: Arc::clone(&self.replica_doorbell),
             },
             state_hash_every: STATE_HASH_EVERY,
-            shares_executor: config.consensus_shared,
             file: member.peers,
             configs: member.configs,
             seed: secret_seed(),

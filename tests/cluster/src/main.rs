@@ -48,7 +48,7 @@ struct Cli {
     /// Cluster size, for scenarios that support more than 3 nodes.
     #[arg(long, global = true, default_value_t = 3)]
     nodes: usize,
-    /// Run each node with this many shards and a dedicated consensus executor.
+    /// Run each node with this many shards.
     #[arg(long, global = true)]
     shards: Option<u16>,
     #[command(subcommand)]

@@ -13,7 +13,7 @@ use ticketing_loadgen::connect::Target;
 
 use crate::load::Workload;
 
-/// If set, every node runs this many shards and a dedicated consensus executor.
+/// If set, every node runs this many shards.
 pub static SHARDS: OnceLock<u16> = OnceLock::new();
 
 /// The number of executor stalls found in node logs. Updated when a `Cluster` is dropped.
@@ -54,7 +54,7 @@ impl Cluster {
         let flags = [&["--hosts", &hosts], flags].concat();
         let mut cluster = ticketing_harness::Cluster::init(binary, nodes, &flags)?;
         if let Some(shards) = SHARDS.get() {
-            cluster.add_settings(&format!("shards = {shards}\nconsensus_core = \"own\""))?;
+            cluster.add_settings(&format!("shards = {shards}"))?;
         }
         Ok(Self(cluster))
     }

@@ -52,13 +52,7 @@ struct Totals {
 impl Trial {
     fn new(durability: &'static str, shards: u16) -> Self {
         Self {
-            // Test the Raft loop both on its own thread and sharing a thread with a shard.
-            server: Server::start(Options::shards(shards).durability(durability).settings(
-                match durability {
-                    "sync" => "consensus_core = \"own\"",
-                    _ => "consensus_core = \"shared\"",
-                },
-            )),
+            server: Server::start(Options::shards(shards).durability(durability)),
             rng: Rng::with_seed(u64::from(shards)),
             held: BTreeMap::new(),
             last_index: 0,

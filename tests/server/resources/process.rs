@@ -38,7 +38,11 @@ fn executors_have_own_rings_and_segments_are_mapped() {
         client.release_held("k", token);
         let pid = server.pid();
         let (rings, executors) = (rings(pid), executors(pid));
-        assert!(executors >= usize::from(shards), "{executors}");
+        assert_eq!(
+            executors,
+            usize::from(shards) + 1,
+            "one per shard, and one for consensus"
+        );
         assert_eq!(
             rings,
             3 * executors,
@@ -60,22 +64,6 @@ fn executors_have_own_rings_and_segments_are_mapped() {
             mapped.iter().all(|map| map.perms.as_str() == "r--s"),
             "segments should be mapped shared and read-only: {mapped:?}"
         );
-    }
-}
-
-#[test]
-fn replica_executor_is_dedicated_or_shared() {
-    for (settings, executors_expected) in [
-        ("consensus_core = \"own\"", 3),
-        ("consensus_core = \"shared\"", 2),
-    ] {
-        let server = Server::start(Options::shards(2).settings(settings));
-        let mut client = RawClient::connect(server.address);
-        for key in ["a", "b", "c", "d"] {
-            let token = client.hold(key, 5);
-            client.release_held(key, token);
-        }
-        assert_eq!(executors(server.pid()), executors_expected, "{settings}");
     }
 }
 
@@ -123,19 +111,15 @@ fn sigbus_has_its_own_exit_code() {
 #[test]
 fn only_executors_are_pinned_and_only_if_configured() {
     let all_cores = threads(std::process::id()).remove(0).cpus_allowed_list;
-    let &(_, last) = all_cores
-        .iter()
-        .flatten()
-        .last()
-        .expect("at least one core");
-    let pinned = Some(vec![(last, last)]);
-    for (cores, expected) in [
-        (format!("cores = [{last}]"), &pinned),
-        ("cores = \"pinned\"".to_owned(), &pinned),
-        (String::new(), &all_cores),
-    ] {
-        let settings = format!("consensus_core = \"shared\"\n{cores}");
-        let server = Server::start(Options::shards(1).settings(&settings));
+    let mut cases = vec![(String::new(), [all_cores.clone(), all_cores.clone()])];
+    // Pinning needs a core for each of the two executors.
+    if let [.., low, high] = ticketing::runtime::allowed_cores()[..] {
+        let only = |core: usize| Some(vec![(core as u32, core as u32)]);
+        cases.push((format!("cores = [{low}, {high}]"), [low, high].map(only)));
+        cases.push(("cores = \"pinned\"".to_owned(), [high, low].map(only)));
+    }
+    for (cores, [consensus, shard]) in cases {
+        let server = Server::start(Options::shards(1).settings(&cores));
         let mut client = RawClient::connect(server.address);
         let token = client.hold("a", 5);
         client.release_held("a", token);
@@ -144,7 +128,8 @@ fn only_executors_are_pinned_and_only_if_configured() {
                                cpus_allowed_list: allowed,
                                ..
                            }: &Status| match name.as_str() {
-            "shard-0" => allowed == expected,
+            "consensus" => *allowed == consensus,
+            "shard-0" => *allowed == shard,
             // `iou-` threads are the kernel's io_uring workers.
             name => name.starts_with("iou-") || *allowed == all_cores,
         };
@@ -160,8 +145,7 @@ fn only_executors_are_pinned_and_only_if_configured() {
 
 #[test]
 fn probes_fail_while_an_executor_is_stalled() {
-    let options = Options::shards(2).settings("consensus_core = \"own\"");
-    let server = inspectable(|| Server::start(options));
+    let server = inspectable(|| Server::start(Options::shards(2)));
     let probes = || ["/healthz", "/readyz"].map(|path| http_get(server.admin, path).is_ok());
     for name in ["shard-1", "consensus"] {
         assert_eq!(probes(), [true; 2]);

@@ -274,7 +274,6 @@ impl Host {
                 seed: rng.draw(),
                 timing: plan.timing,
                 state_hash_every: HASH_EVERY,
-                shares_executor: rng.chance(500),
                 view: Arc::clone(&view),
             };
             (member.opened, Some(cluster))

@@ -58,11 +58,6 @@ fn loses_majorities_and_stays_slow() {
 }
 
 #[test]
-fn paces_on_a_shared_executor() {
-    reaches(Focus::Crashes, &["turns with delayed appends"]);
-}
-
-#[test]
 fn completes_every_scenario() {
     reaches(
         Focus::Scenarios,

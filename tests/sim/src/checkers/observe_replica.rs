@@ -61,9 +61,6 @@ impl Checkers {
                 self.check("status", status::published(node, process));
             }
         }
-        if process.replica.core().peers().any(|peer| peer.is_delayed) {
-            self.reached("turns with delayed appends");
-        }
         if process.replica.is_ready() {
             self.ready
                 .entry(process.replica.core().term().0)
