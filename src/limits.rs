@@ -398,8 +398,13 @@ pub const CONSENSUS_BYTES_WAITING: usize = 4 * 1024 * 1024;
 /// earlier write.
 pub const PROPOSALS_AHEAD: usize = 4;
 
-/// Approximate maximum size of each of the [`PROPOSALS_AHEAD`] batches.
-pub const PROPOSAL_AHEAD_BYTES: usize = 64 * 1024;
+/// A batch of proposals ends with the command, or the lock handoff, that reaches this size.
+pub const PROPOSAL_BATCH_BYTES: usize = 256 * 1024;
+// Even a batch of empty commands must be within Raft's limit.
+const _: () = assert!(
+    PROPOSAL_BATCH_BYTES / ticketing_raftlog::format::RECORD_HEADER_BYTES + 2
+        < ticketing_raftlog::limits::MAX_RECORDS_PER_BATCH as usize
+);
 
 /// Size of the cache of recent log entries, which saves disk reads for peers and shards.
 pub const RECENT_BYTES: usize = 16 << 20;

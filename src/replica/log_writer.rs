@@ -3,6 +3,7 @@
 use std::io;
 use std::sync::Arc;
 
+use bytes::Bytes;
 use ticketing_raftlog::raft::{Epoch, Input};
 use ticketing_raftlog::{
     BatchBuilder, Control, Durability, HardState, HardStateStore, Log, LogIndex, NeedSegment,
@@ -196,6 +197,11 @@ impl LogWriter {
         !self.is_blocked() && self.tail.has_space(&self.log)
     }
 
+    /// Whether a new batch would be written at once.
+    pub(super) fn is_free(&self) -> bool {
+        self.phase <= Phase::Flushing && self.is_idle() && !self.is_blocked()
+    }
+
     /// Whether new proposals may be queued behind the append in progress.
     pub(super) fn accepts_ahead(&self) -> bool {
         self.is_appending() && self.tail.len() < PROPOSALS_AHEAD
@@ -216,6 +222,19 @@ impl LogWriter {
         each: impl FnMut(RecordRef<'_>),
     ) -> bool {
         self.tail.read(&self.log, first, count, each)
+    }
+
+    /// Returns `count` encoded entries, or the index of the first that is missing or damaged.
+    pub(super) fn records(&self, first: LogIndex, count: u32) -> Result<Bytes, LogIndex> {
+        if let Some(records) = self.tail.whole_run(first, count) {
+            return Ok(records);
+        }
+        let (mut records, mut next) = (Vec::new(), first);
+        let is_complete = self.read(first, count.into(), |record| {
+            record.encode(&mut records);
+            next = record.index.next();
+        });
+        is_complete.then(|| records.into()).ok_or(next)
     }
 
     pub(super) fn persist_hard_state(&mut self, state: HardState) {
@@ -282,36 +301,11 @@ impl LogWriter {
             Some(Stalled::Batch(batch)) => Some(batch),
             _ => self.tail.next_batch(&self.log, &mut self.buffer),
         };
-        if let Some(batch) = batch {
-            self.write_batch(now, batch, actions);
+        if let Some(mut batch) = batch {
+            batch.set_time(now.unix_ms, now.boot);
+            let sealed = self.log.finish(batch);
+            self.write(now, sealed, self.durability, actions);
         }
-    }
-
-    /// Returns an empty batch for new proposals, if it could be written at once.
-    pub(super) fn begin_batch(&mut self) -> Option<BatchBuilder> {
-        let is_free = self.phase <= Phase::Flushing && self.is_idle() && !self.is_blocked();
-        is_free.then(|| self.log.begin(std::mem::take(&mut self.buffer)))
-    }
-
-    /// Writes a batch from [`LogWriter::begin_batch`] whose proposals Raft has accepted.
-    pub(super) fn write_proposals(
-        &mut self,
-        now: Now,
-        batch: BatchBuilder,
-        is_read_early: bool,
-        epoch: Epoch,
-        actions: &mut Actions,
-    ) {
-        // Copy the records only if they are read before the write completes, or cached. Otherwise
-        // shards read them from the mapped segment.
-        let entries = (is_read_early || self.tail.keeps_recent()).then(|| Entries {
-            first: batch.first_index(),
-            count: batch.entries(),
-            records: bytes::Bytes::copy_from_slice(batch.record_bytes()),
-        });
-        self.tail.writes_own(entries, epoch);
-        self.last = batch.next_index().previous();
-        self.write_batch(now, batch, actions);
     }
 
     /// With no entries left to write, records the synced position or continues closing the log.
@@ -459,12 +453,6 @@ impl LogWriter {
         self.in_flight = Some(InFlight::Other);
         actions.start(Op::State { store, change });
         true
-    }
-
-    fn write_batch(&mut self, now: Now, mut batch: BatchBuilder, actions: &mut Actions) {
-        batch.set_time(now.unix_ms, now.boot);
-        let sealed = self.log.finish(batch);
-        self.write(now, sealed, self.durability, actions);
     }
 
     fn write(

@@ -440,8 +440,7 @@ impl Replica {
     /// (group commit).
     fn write_log(&mut self) -> Result<(), FatalError> {
         self.writer.write_queued(self.now, &mut self.actions);
-        self.propose_batch()?;
-        self.propose_ahead()?;
+        self.propose()?;
         self.writer.write_if_idle(self.now, &mut self.actions);
         Ok(())
     }

@@ -2,11 +2,10 @@
 
 use std::collections::VecDeque;
 
-use ticketing_raftlog::{BatchBuilder, EntryKind, LogIndex, RecordKind, RecordRef, Term};
+use ticketing_raftlog::{LogIndex, RecordKind, RecordRef, Term};
 
-use crate::limits::PROPOSAL_AHEAD_BYTES;
+use crate::limits::PROPOSAL_BATCH_BYTES;
 use crate::locks::Proposals;
-use crate::locks::command::COMMAND_BYTES_MAX;
 use crate::metrics::counters::{DurationHistogram, between_us};
 
 /// One shard's proposals from one term.
@@ -57,38 +56,7 @@ impl ProposalQueue {
         }
     }
 
-    /// Copies proposals from `term` into `batch` until it is full. They stay queued until
-    /// [`ProposalQueue::taken`].
-    pub(super) fn fill(&self, batch: &mut BatchBuilder, term: Term) -> Filled {
-        let mut filled = Filled {
-            messages: 0,
-            units: self.units_done,
-        };
-        for message in self.messages.iter().take_while(|m| m.term == term) {
-            for unit in message.proposals.units().skip(filled.units) {
-                // Require capacity for two commands, so that a Release and the next Grant stay in
-                // one batch.
-                if !batch.has_capacity_for(2, COMMAND_BYTES_MAX) {
-                    return filled;
-                }
-                for payload in unit.payloads() {
-                    let pushed = batch.push(EntryKind::Command, term, payload);
-                    assert!(
-                        pushed.is_ok(),
-                        "the command should fit: capacity was checked above"
-                    );
-                }
-                filled.units += 1;
-            }
-            filled = Filled {
-                messages: filled.messages + 1,
-                units: 0,
-            };
-        }
-        filled
-    }
-
-    /// Encodes about [`PROPOSAL_AHEAD_BYTES`] of proposals from `term` as log records starting at
+    /// Encodes about [`PROPOSAL_BATCH_BYTES`] of proposals from `term` as log records starting at
     /// index `first`. Returns the records, their count, and how much of the queue they cover; pass
     /// that to [`ProposalQueue::taken`] to dequeue them.
     pub(super) fn encode(&self, first: LogIndex, term: Term) -> (Vec<u8>, u32, Filled) {
@@ -100,7 +68,7 @@ impl ProposalQueue {
         };
         for message in self.messages.iter().take_while(|m| m.term == term) {
             for unit in message.proposals.units().skip(filled.units) {
-                if records.len() >= PROPOSAL_AHEAD_BYTES {
+                if records.len() >= PROPOSAL_BATCH_BYTES {
                     return (records, count, filled);
                 }
                 for payload in unit.payloads() {
@@ -239,7 +207,7 @@ mod tests {
             one.add(0, TERM, handoffs(1), 0);
             one.encode(FIRST, TERM)
         };
-        let units = PROPOSAL_AHEAD_BYTES.div_ceil(records.len()) as u64;
+        let units = PROPOSAL_BATCH_BYTES.div_ceil(records.len()) as u64;
         // A batch holds exactly `units` Release and Grant pairs, so an extra pair must stay queued.
         for more in [0, 1] {
             let mut queue = ProposalQueue::default();
@@ -250,7 +218,7 @@ mod tests {
                 2 * units,
                 "a batch should never separate a Release from the Grant that follows it"
             );
-            assert!(encoded.len() < PROPOSAL_AHEAD_BYTES + records.len());
+            assert!(encoded.len() < PROPOSAL_BATCH_BYTES + records.len());
             queue.taken(filled, 0, &DurationHistogram::default());
             assert_eq!(queue.is_empty(), more == 0);
             let (_, rest, filled) = queue.encode(FIRST, TERM);

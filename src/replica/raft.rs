@@ -1,12 +1,12 @@
 //! Feeds the Raft core and routes its outputs to the components.
 
+use bytes::Bytes;
 use ticketing_raftlog::raft::{
     AppendKind, Body, Config, EntryId, Input, Message, Output, Role, Source, TransferResult,
 };
-use ticketing_raftlog::{BatchBuilder, LogIndex, NodeId, RecordKind, RecordRef, Term, bug};
+use ticketing_raftlog::{LogIndex, NodeId, RecordKind, RecordRef, Term, bug};
 
 use super::leadership::leader_slot;
-use super::proposals::Filled;
 use super::tail::{Entries, one};
 use super::{Replica, cluster, scrubber};
 use crate::channels::messages::FromReplica;
@@ -31,10 +31,8 @@ pub(super) enum Payload {
     None,
     /// A peer's log records or snapshot chunk.
     Received(Vec<u8>),
-    /// Proposals that can be written at once.
-    Batch(BatchBuilder),
-    /// Proposals that must wait for the append in progress.
-    Ahead(Entries),
+    /// The shards' commands.
+    Proposed(Entries),
 }
 
 impl Replica {
@@ -71,38 +69,43 @@ impl Replica {
         self.step(follow_up)
     }
 
-    /// Proposes as many queued commands as fit in one batch, if the disk is idle.
-    pub(super) fn propose_batch(&mut self) -> Result<(), FatalError> {
-        if let Some(term) = self.proposing_term()
-            && let Some(mut batch) = self.writer.begin_batch()
-        {
-            let filled = self.proposals.fill(&mut batch, term);
-            let (count, bytes) = (batch.entries(), batch.byte_len());
-            self.propose(count, bytes, filled, Payload::Batch(batch))?;
-        }
-        Ok(())
-    }
-
-    /// Replicates new proposals while the local disk is busy. Followers can commit them without the
-    /// leader's write (Raft dissertation, section 10.2.1).
-    pub(super) fn propose_ahead(&mut self) -> Result<(), FatalError> {
-        while self.cluster.is_some()
-            && self.writer.accepts_ahead()
-            && let Some(term) = self.proposing_term()
+    /// Proposes the queued commands in batches. Each batch is encoded once, for the log, the
+    /// followers and the shards.
+    pub(super) fn propose(&mut self) -> Result<(), FatalError> {
+        while let Some(term) = self.proposing_term()
+            && self.may_start_batch()
         {
             let first = self.writer.last_index().next();
             let (records, count, filled) = self.proposals.encode(first, term);
-            let (bytes, records) = (records.len(), records.into());
+            let bytes = records.len() as u64;
+            // Drop the spare capacity, which the cache's limit would not count.
+            let records = records.into_boxed_slice().into();
             let entries = Entries {
                 first,
                 count,
                 records,
             };
-            if !self.propose(count, bytes, filled, Payload::Ahead(entries))? {
+            if count > 0 {
+                self.step_with(Input::Propose { count, bytes }, Payload::Proposed(entries))?;
+            }
+            let last = self.writer.last_index();
+            if last < first {
+                // Raft has too many uncommitted entries, so the commands stay queued.
                 break;
             }
+            self.commits.proposed(last, self.now.us);
+            // The cast wraps on purpose: the shards' timestamps are also wrapping microseconds.
+            self.proposals
+                .taken(filled, self.now.us as u32, &self.counters.queue_us);
+            self.writer.write_queued(self.now, &mut self.actions);
         }
         Ok(())
+    }
+
+    /// In a cluster, a batch need not wait for the local disk: followers can commit it without the
+    /// leader's write (Raft dissertation, section 10.2.1).
+    fn may_start_batch(&self) -> bool {
+        self.writer.is_free() || self.cluster.is_some() && self.writer.accepts_ahead()
     }
 
     /// The current term, if there are queued proposals and this node may propose them.
@@ -110,28 +113,6 @@ impl Replica {
         let is_paused =
             self.proposals.is_empty() || self.core.is_transferring() || self.has_diverged();
         self.leadership.term().filter(|_| !is_paused)
-    }
-
-    /// Returns whether Raft accepted the proposals. Otherwise they stay queued.
-    fn propose(
-        &mut self,
-        count: u32,
-        bytes: usize,
-        filled: Filled,
-        payload: Payload,
-    ) -> Result<bool, FatalError> {
-        let (before, bytes) = (self.writer.last_index(), bytes as u64);
-        if count > 0 {
-            self.step_with(Input::Propose { count, bytes }, payload)?;
-        }
-        let last = self.writer.last_index();
-        if last > before {
-            self.commits.proposed(last, self.now.us);
-            // The cast wraps on purpose: the shards' timestamps are also wrapping microseconds.
-            self.proposals
-                .taken(filled, self.now.us as u32, &self.counters.queue_us);
-        }
-        Ok(last > before)
     }
 
     /// Executes one output. Returns the input that completes it, if it completed at once.
@@ -272,17 +253,7 @@ impl Replica {
                 one(RecordKind::Config, term, first, &bytes)
             }
             AppendKind::Commands => match std::mem::replace(payload, Payload::None) {
-                Payload::Ahead(entries) if entries.first == first => entries,
-                Payload::Batch(batch) if batch.first_index() == first => {
-                    let is_read_early = self.cluster.is_some() || self.trace.is_some();
-                    return self.writer.write_proposals(
-                        self.now,
-                        batch,
-                        is_read_early,
-                        epoch,
-                        &mut self.actions,
-                    );
-                }
+                Payload::Proposed(entries) if entries.first == first => entries,
                 _ => unreachable!("no commands were proposed at index {first}"),
             },
         };
@@ -317,21 +288,14 @@ impl Replica {
         if !cluster.peers.is_connected(to) {
             return Ok(());
         }
-        let (mut payload, mut config) = (Vec::new(), Vec::new());
-        match message.body {
+        let payload = match message.body {
             Body::Append { previous, run, .. } => {
-                let mut next = previous.index.next();
-                let is_complete = self.writer.read(next, run.count.into(), |record| {
-                    record.encode(&mut payload);
-                    next = record.index.next();
-                });
-                if !is_complete {
-                    return scrubber::check_entry(
-                        next,
-                        self.dispatcher.next(),
-                        self.writer.log_mut(),
-                        &self.counters,
-                    );
+                match self.writer.records(previous.index.next(), run.count) {
+                    Ok(records) => records,
+                    Err(unreadable) => {
+                        let (next, log) = (self.dispatcher.next(), self.writer.log_mut());
+                        return scrubber::check_entry(unreadable, next, log, &self.counters);
+                    }
                 }
             }
             Body::SnapshotChunk {
@@ -344,10 +308,14 @@ impl Replica {
                     self.scrubber
                         .prioritize_snapshot(self.now.ms(), self.writer.log());
                 }
-                payload = cluster.snapshot_sender.read(&snapshot, offset, bytes);
+                cluster
+                    .snapshot_sender
+                    .read(&snapshot, offset, bytes)
+                    .into()
             }
-            _ => {}
-        }
+            _ => Bytes::new(),
+        };
+        let mut config = Vec::new();
         let body = peers::body(message, &payload, &mut config);
         cluster.peers.send(to, message.term, body);
         Ok(())

@@ -66,6 +66,9 @@ impl Entries {
 
     /// The byte offset of entry `index`, or the total length if it is absent.
     fn offset_of(&self, index: LogIndex) -> usize {
+        if index > self.last() {
+            return self.records.len();
+        }
         self.with_offsets()
             .find(|(_, record)| record.index == index)
             .map_or(self.records.len(), |(offset, _)| offset)
@@ -110,10 +113,6 @@ impl Tail {
             writing_control: None,
             writing_epoch: Epoch::default(),
         }
-    }
-
-    pub(super) fn keeps_recent(&self) -> bool {
-        self.keeps_recent
     }
 
     /// Whether no changes are queued.
@@ -229,12 +228,6 @@ impl Tail {
         Some(batch)
     }
 
-    /// Registers a batch of local proposals that is about to be written.
-    pub(super) fn writes_own(&mut self, entries: Option<Entries>, epoch: Epoch) {
-        self.writing.extend(entries);
-        self.writing_epoch = epoch;
-    }
-
     /// Marks the current batch as written. Returns the batch's epoch, which lets the Raft core
     /// ignore writes that were issued before a truncation.
     pub(super) fn written(&mut self) -> Epoch {
@@ -341,6 +334,13 @@ impl Tail {
         let limit = first.plus(COMMITTED_RECORDS_PER_MESSAGE as u64);
         let end = entries.offset_of(last.next().min(limit));
         Some(entries.records.slice(entries.offset_of(first)..end))
+    }
+
+    /// Returns these entries without a copy, if they were appended together and are still in memory.
+    pub(super) fn whole_run(&self, first: LogIndex, count: u32) -> Option<Bytes> {
+        let (entries, last_valid) = self.find_run(first)?;
+        let is_whole = (entries.first, entries.count, entries.last()) == (first, count, last_valid);
+        is_whole.then(|| entries.records.clone())
     }
 
     /// Calls `each` for `count` entries starting at `first`, from memory or the file. Returns

@@ -299,6 +299,9 @@ fn caches_recent_entries_until_truncated() {
     assert_eq!(held(&tail, next.plus(4), next.plus(9)), Some(vec![(9, 2)]));
     assert_eq!(held(&tail, next.plus(5), next.plus(9)), None);
 
+    assert_eq!(tail.whole_run(next, 3), tail.held(next, next.plus(2)));
+    assert_eq!(tail.whole_run(next, 2), None);
+
     // Truncate in the middle of a cached batch, and check before and after the write.
     let from = next.plus(1);
     let control = Control::Truncate {
@@ -312,6 +315,7 @@ fn caches_recent_entries_until_truncated() {
             write_next(&mut tail, &mut log);
         }
         assert_eq!(held(&tail, next, next.plus(9)), Some(vec![(5, 2)]));
+        assert_eq!(tail.whole_run(next, 3), None);
         assert_eq!(held(&tail, from, next.plus(9)), Some(vec![(6, 3)]));
         assert_eq!(held(&tail, next.plus(2), next.plus(9)), None);
         assert_eq!(
@@ -348,7 +352,7 @@ fn cache_respects_its_limit() {
         records: vec![0; bytes].into(),
     };
     let mut write = |at, bytes| {
-        tail.writes_own(Some(run(at, bytes)), Epoch(0));
+        tail.writing.push(run(at, bytes));
         tail.written();
         (tail.recent.len(), tail.recent_bytes)
     };
