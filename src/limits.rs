@@ -418,6 +418,10 @@ pub const COMMITTED_RECORDS_PER_MESSAGE: usize = 4_096;
 /// Capacity of the channel from the Raft loop to a shard.
 pub const COMMITTED_MESSAGES_WAITING: usize = 64;
 
+/// Memory for committed entries that do not fit in that channel, per shard. At this limit, dispatch
+/// pauses for all shards. A stalled shard stops proposing, so on a leader its backlog stays small.
+pub const SHARD_BACKLOG_BYTES: usize = 32 << 20;
+
 /// After this much idle time, an empty batch is appended to inform crash recovery that all earlier
 /// batches were synced.
 pub const IDLE_MARK_MS: u64 = 50;

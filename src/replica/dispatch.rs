@@ -13,19 +13,18 @@ use crate::locks::{Command, HeldLockError, KeySet, ProposalOutcome, held_locks, 
 use crate::metrics::counters::ReplicaCounters;
 use crate::tokens::TokenOffsets;
 
+use super::backlog::Backlog;
 use super::log_writer::LogWriter;
 use super::outcomes::{Pending, PendingOutcomes};
 use super::scrubber::damage_at;
 use super::tail::Tail;
 
-/// A cursor over the committed log that pauses while a shard's channel is full.
+/// A cursor over the committed log. Each shard has its own backlog, so that a slow shard does not
+/// delay the others.
 #[derive(Debug)]
 pub(super) struct Dispatcher {
     key_seed: u64,
-    to_shards: Vec<Sender<FromReplica>>,
-    // Per shard, messages that did not fit in its channel. No further log entries are dispatched
-    // until all of these are sent.
-    parked: Vec<Vec<FromReplica>>,
+    to_shards: Vec<Backlog>,
     cursor: LogIndex,
     dispatched: Option<EntryId>,
     // Per shard, the index of the last entry or snapshot sent to it.
@@ -55,10 +54,8 @@ impl Dispatcher {
     ) -> Self {
         Self {
             key_seed,
-
-            parked: to_shards.iter().map(|_| Vec::new()).collect(),
             dispatched_to: vec![LogIndex(0); to_shards.len()],
-            to_shards,
+            to_shards: to_shards.into_iter().map(Backlog::new).collect(),
             cursor,
             dispatched: None,
             barrier: None,
@@ -115,8 +112,14 @@ impl Dispatcher {
     }
 
     /// Whether any message is waiting for channel capacity.
-    pub(super) fn is_parked(&self) -> bool {
-        self.parked.iter().any(|messages| !messages.is_empty())
+    pub(super) fn has_backlog(&self) -> bool {
+        !self.to_shards.iter().all(Backlog::is_empty)
+    }
+
+    /// Whether further entries should stay in the log: no shard could take them now, or one shard is
+    /// too far behind.
+    fn is_paused(&self) -> bool {
+        !self.to_shards.iter().any(Backlog::is_empty) || self.to_shards.iter().any(Backlog::is_full)
     }
 
     /// The last entry that was sent to the shards or queued for sending.
@@ -174,13 +177,13 @@ impl Dispatcher {
     /// Sends `End` as the last message to every shard, discarding unsent messages.
     pub(super) fn end(&mut self) {
         if !self.ended {
-            self.parked.iter_mut().for_each(Vec::clear);
+            self.to_shards.iter_mut().for_each(Backlog::clear);
             self.broadcast(|| FromReplica::End);
             self.ended = true;
         }
     }
 
-    /// Sends the entries up to `commit` to the shards, until a shard's channel fills up.
+    /// Sends the entries up to `commit` to the shards, as far as backpressure allows.
     ///
     /// This may include entries not yet on the local disk. A majority has them, so clients need not
     /// wait for a slow local write.
@@ -194,7 +197,7 @@ impl Dispatcher {
         // Limit reads from the log file to entries that no pending truncation will remove.
         let in_file = commit.min(tail.stale_from().previous());
         let holds_nothing = tail.is_resetting();
-        while !self.is_parked() && self.cursor <= commit {
+        while !self.is_paused() && self.cursor <= commit {
             let held = match holds_nothing {
                 true => None,
                 false => tail.held(self.cursor, commit),
@@ -357,27 +360,16 @@ impl Dispatcher {
     }
 
     fn send(&mut self, shard: usize, message: FromReplica) {
-        if self.ended {
-            return;
-        }
-        if !self.parked[shard].is_empty() {
-            self.parked[shard].push(message);
-        } else if let Err(message) = self.to_shards[shard].try_send(message) {
-            self.parked[shard].push(message);
+        if !self.ended {
+            self.to_shards[shard].send(message);
         }
     }
 
-    /// Resends the messages that were held back because a shard's channel was full.
-    pub(super) fn unpark(&mut self) {
-        for (shard, parked) in self.parked.iter_mut().enumerate() {
-            let mut messages = std::mem::take(parked).into_iter();
-            for message in messages.by_ref() {
-                if let Err(message) = self.to_shards[shard].try_send(message) {
-                    parked.push(message);
-                    break;
-                }
-            }
-            parked.extend(messages);
-        }
+    /// Retries the messages that were held back because a shard's channel was full.
+    pub(super) fn flush(&mut self) {
+        self.to_shards.iter_mut().for_each(Backlog::flush);
     }
 }
+
+#[cfg(test)]
+mod tests;

@@ -10,6 +10,7 @@
 
 mod admin;
 mod allocator;
+mod backlog;
 mod clocks;
 mod cluster;
 mod dir_monitor;
@@ -274,7 +275,7 @@ impl Replica {
         let cluster = self.cluster.as_ref().filter(|_| self.writer.is_open());
         let deadlines = [
             // A shard does not wake the replica when it frees capacity in a full channel.
-            self.dispatcher.is_parked().then_some(now_ms + 1),
+            self.dispatcher.has_backlog().then_some(now_ms + 1),
             self.writer.next_deadline_ms(),
             self.allocator.next_deadline_ms(),
             self.snapshots.next_deadline_ms(now_ms),
@@ -299,7 +300,7 @@ impl Replica {
                 .is_some_and(|it| it.peers.saved_file().is_none());
         self.dir.is_finished()
             && !is_saving
-            && !self.dispatcher.is_parked()
+            && !self.dispatcher.has_backlog()
             && !self.snapshots.is_busy()
     }
 
@@ -447,7 +448,7 @@ impl Replica {
 
     /// Sends the shards the next part of the snapshot being restored, or else committed entries.
     fn dispatch(&mut self) -> Result<(), FatalError> {
-        self.dispatcher.unpark();
+        self.dispatcher.flush();
         if self.writer.is_closed() {
             self.dispatcher.end();
         } else if !self.restore.is_done() {

@@ -45,7 +45,7 @@ impl Restore {
 
     /// Starts reading the next chunk, unless a shard's channel is full.
     pub(super) fn read_next(&mut self, dispatcher: &Dispatcher, actions: &mut Actions) {
-        if let Some(reader) = self.reader.take_if(|_| !dispatcher.is_parked()) {
+        if let Some(reader) = self.reader.take_if(|_| !dispatcher.has_backlog()) {
             actions.start(Op::Restore(reader));
         }
     }

@@ -1,0 +1,124 @@
+use ticketing_raftlog::fs::MemFs;
+use ticketing_raftlog::limits::MIN_SEGMENT_BYTES;
+use ticketing_raftlog::raft::Epoch;
+use ticketing_raftlog::{DataDir, OpenOptions};
+
+use super::*;
+use crate::channels::{Doorbell, Receiver, channel};
+use crate::limits::SHARD_BACKLOG_BYTES;
+use crate::replica::tail::{Entries, Op};
+
+/// Two shards whose channels hold one message each. Shard 0 owns the even log indexes.
+struct Node {
+    dispatcher: Dispatcher,
+    shards: [Receiver<FromReplica>; 2],
+    log: Log,
+    tail: Tail,
+    next: LogIndex,
+    now_us: u64,
+}
+
+impl Node {
+    fn new() -> Self {
+        let options = OpenOptions {
+            fs: MemFs::new().fs(),
+            segment_bytes: MIN_SEGMENT_BYTES,
+            ..OpenOptions::default()
+        };
+        let log = DataDir::open_single("/data".as_ref(), &options)
+            .expect("opened")
+            .log;
+        let [(to_0, from_0), (to_1, from_1)] = [(); 2].map(|()| channel(1, &Doorbell::new()));
+        let next = log.index().next_index();
+        Self {
+            dispatcher: Dispatcher::new(0, vec![to_0, to_1], next, TokenOffsets::default(), None),
+            shards: [from_0, from_1],
+            log,
+            tail: Tail::new(false),
+            next,
+            now_us: 0,
+        }
+    }
+
+    /// Commits a batch with `per_shard` entries for each shard, and returns its size in bytes.
+    fn commit(&mut self, per_shard: u32) -> usize {
+        let payloads = [0, 1].map(|shard| {
+            let mut keys = (b'a'..).map(|byte| [byte; 128]);
+            let key = &keys
+                .find(|key| self.dispatcher.owner_of(key) == shard)
+                .expect("a key");
+            let mut payload = Vec::new();
+            Command::Release { key, token: 1 }.encode(&mut payload);
+            payload
+        });
+        let (first, count, mut records) = (self.next, 2 * per_shard, Vec::new());
+        for _ in 0..count {
+            let record = RecordRef {
+                kind: RecordKind::Command,
+                term: Term(1),
+                index: self.next,
+                payload: &payloads[self.next.0 as usize % 2],
+            };
+            record.encode(&mut records);
+            self.next = self.next.next();
+        }
+        let (bytes, records) = (records.len(), records.into());
+        self.tail.push(
+            Op::Entries(Entries {
+                first,
+                count,
+                records,
+            }),
+            Epoch(0),
+        );
+        bytes
+    }
+
+    /// Dispatches until `shard` gets no more entries, and returns their indexes.
+    fn drain(&mut self, shard: usize) -> Vec<u64> {
+        let mut indexes = Vec::new();
+        loop {
+            self.dispatcher.flush();
+            let result =
+                self.dispatcher
+                    .run(self.now_us, &self.log, &self.tail, self.next.previous());
+            result.expect("the entries are in memory");
+            let Some(FromReplica::Committed(it)) = self.shards[shard].try_recv() else {
+                return indexes;
+            };
+            indexes.extend(
+                it.records
+                    .iter()
+                    .map(|record| it.buffer.record(record.offset).index.0),
+            );
+        }
+    }
+}
+
+#[test]
+fn stalled_shard_delays_only_itself() {
+    let mut node = Node::new();
+    let first = node.next.0;
+    for _ in 0..1_000 {
+        node.commit(1);
+        assert_eq!(node.drain(1).len(), 1);
+    }
+    assert_eq!(
+        node.drain(0),
+        Vec::from_iter((first..node.next.0).step_by(2))
+    );
+    assert!(!node.dispatcher.has_backlog());
+}
+
+#[test]
+fn entries_stay_in_the_log_while_a_backlog_is_full() {
+    let mut node = Node::new();
+    let mut bytes = node.commit(1_000);
+    while !node.drain(1).is_empty() {
+        assert!(bytes <= SHARD_BACKLOG_BYTES);
+        bytes += node.commit(1_000);
+    }
+    assert!(bytes > SHARD_BACKLOG_BYTES / 2);
+    node.drain(0);
+    assert_eq!(node.drain(1).len(), 1_000);
+}
